@@ -49,6 +49,7 @@ format: setup ## let ruff lay out the code, and fix what it can
 	$(BIN)/ruff format
 	$(BIN)/ruff check --fix
 
+unit: WORKERS ?= 2
 unit: ## tests that start no process
 swarm: ## tests on real hivemind peers
 job: ## tests on real Ray, through the command line

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import gc
 import os
 import secrets
 from collections.abc import Iterator
@@ -27,6 +28,17 @@ os.environ.setdefault(TEXT, secrets.token_hex(32))
 
 # For s3://..., Amazon's client in pyarrow would look for a metadata service, which answers on Amazon's machines alone.
 os.environ.setdefault("AWS_EC2_METADATA_DISABLED", "true")
+
+
+@pytest.hookimpl(wrapper=True)
+def pytest_collection() -> Iterator[None]:
+    """Keeps the garbage collector from searching the millions of objects that torch and Ray create at import."""
+    gc.disable()
+    try:
+        return (yield)
+    finally:
+        gc.freeze()
+        gc.enable()
 
 
 @pytest.fixture

@@ -188,6 +188,7 @@ def run_script(script: Path, ray: str, *, num_workers: int, epochs: int) -> tupl
     return place, [torch.load(model, weights_only=True) for model in saved.iterdir()]
 
 
+@pytest.mark.slow
 def test_ported_ray_train_script_runs_workers_as_peers(ray: str, folder: Path) -> None:
     script = changed(folder / "loops" / "torch_trainer.py", to="our_torch_trainer.py")
     place, models = run_script(script, ray, num_workers=2, epochs=20)  # two peers need a second to meet

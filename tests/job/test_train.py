@@ -23,7 +23,7 @@ PROMISED_KEYS = (
 
 @pytest.fixture(scope="session")
 def quickstart(tmp_path_factory: pytest.TempPathFactory) -> Run:
-    """The run of `make demo`, with --json. It takes 20 to 30 s on two idle cores."""
+    """The run of `make demo`, with --json."""
     with Run(tmp_path_factory.mktemp("quickstart") / "run", "configs/quickstart.yaml") as run:
         run.wait_until_training()
         assert run.finish().code == 0, run

@@ -43,7 +43,7 @@ SWEEP = (
 @pytest.fixture(scope="session")
 def sweep(ray: str, tmp_path_factory: pytest.TempPathFactory) -> Run:
     """A sweep with a good trial, and then a hopeless one."""
-    words = (*SWEEP, "space.optimizer.lr.grid=[0.05, 0.0000001]")
+    words = (*SWEEP, "gossip.steps=10", "space.optimizer.lr.grid=[0.05, 0.0000001]")
     with Run(tmp_path_factory.mktemp("sweep") / "sweep", *words, command="tune", address=ray) as run:
         run.wait_for("PeerStarted", count=2, trial="trial-002")
         run.look()

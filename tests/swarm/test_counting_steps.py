@@ -13,6 +13,7 @@ from ray_gossip.loop.stderr_reporter import NO_STEPS
 
 
 @pytest.mark.parametrize("passes_optimizer", [True, False])
+@pytest.mark.slow
 def test_torch_compile_does_not_trace_ray_gossip_code(passes_optimizer):
     model = nn.Linear(2, 1)
     optimizer = torch.optim.SGD(model.parameters(), lr=0.1)

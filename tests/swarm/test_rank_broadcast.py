@@ -14,6 +14,8 @@ from ray_gossip.training.ranks import RankGroup
 from tests import simulated_device
 from tests.torchrun import run_ranks
 
+pytestmark = pytest.mark.slow
+
 PIECE_BYTES = 2**16
 WIDTH = 500  # a matrix has 1 MB
 

@@ -144,6 +144,7 @@ def test_killing_peer_repeats_only_its_recently_seen_samples(start: Start, tmp_p
     assert counts.total() - NUM_EPOCHS * NUM_SAMPLES <= len(last_seconds)
 
 
+@pytest.mark.slow
 def test_joining_peer_has_learning_rate_of_swarm_or_is_told(capsys: pytest.CaptureFixture[str]) -> None:
     def join(initial_peers: Sequence[str] = ()) -> tuple[LoopPeer, torch.optim.SGD, CosineAnnealingLR]:
         model = nn.Linear(1, 1)

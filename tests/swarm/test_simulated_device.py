@@ -191,7 +191,8 @@ def check_two_ranks(folder, has_fault):
 RUNS = [check_builtin_loop, check_late_peer, check_two_ranks]
 
 
-@pytest.mark.parametrize("check", [RUNS[0], *(pytest.param(check, marks=pytest.mark.slow) for check in RUNS[1:])])
+@pytest.mark.parametrize("check", RUNS)
+@pytest.mark.slow
 def test_peers_train_and_average_on_simulated_gpu(on_device, check, tmp_path):
     on_device(check, tmp_path, False)
 

@@ -14,6 +14,8 @@ from ray_gossip.errors import UserError
 from ray_gossip.system.tensor_memory import tensor_to_bytes
 from tests.torchrun import run_ranks
 
+pytestmark = pytest.mark.slow
+
 CONFIG = {"gossip": {"steps": 2}, "swarm": {"start_s": 120, "final_s": 60}}
 BATCHES = [(10, 13, 11), (13, 10, 10), (4, 4, 4), (0, 2, 5)]  # of each rank, in each epoch
 
@@ -151,7 +153,6 @@ def two_sharded_peers():
     return {"epochs": epochs, "outcome": outcome, "parameters": nn.utils.parameters_to_vector(model.parameters())}
 
 
-@pytest.mark.slow
 def test_peers_average_with_sharded_optimizer_and_uneven_inputs():
     ranks, errors = run_ranks(two_sharded_peers, 4)
     assert [found["outcome"] for found in ranks] == ["averaged"] * 4

@@ -3,13 +3,13 @@
 import json
 import math
 from dataclasses import replace
-from functools import partial
+from functools import cache, partial
 
 import numpy as np
 import pytest
 
 from ray_gossip import cli
-from ray_gossip.cli.plan import Conditions, predict
+from ray_gossip.cli.plan import Conditions, predict, prediction
 from ray_gossip.cli.plan.measurement import count_lost_rounds, measure_run
 from ray_gossip.config import GossipConfig
 from ray_gossip.mixing import (
@@ -25,6 +25,14 @@ from ray_gossip.telemetry import Observer, RunLog
 from tests.unit.telemetry_records import a_config, because, lost, progress, report, started
 
 OWN_MODEL = ("--parameters", "1e6")
+
+
+@pytest.fixture(scope="module", autouse=True)
+def cache_forecasts():
+    """Most plans here simulate the same swarms, with the same seed."""
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr(prediction, "forecast", cache(forecast))
+        yield
 
 
 def planned(capsys, *words):

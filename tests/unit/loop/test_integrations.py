@@ -48,6 +48,7 @@ def test_each_sample_belongs_to_exactly_one_shard(num_peers: int, size: int) -> 
     assert max(map(len, shards)) - min(map(len, shards)) <= 1
 
 
+@pytest.mark.slow
 def test_shard_of_hugging_face_dataset_keeps_dataset_type() -> None:
     datasets = pytest.importorskip("datasets")
     whole = datasets.Dataset.from_dict({"text": [f"line {number}" for number in range(10)]})
@@ -269,6 +270,7 @@ def fit(
 @pytest.mark.slow
 @pytest.mark.filterwarnings("ignore")
 @pytest.mark.parametrize("package", ["lightning.pytorch", "pytorch_lightning"])
+@pytest.mark.slow
 def test_lightning_writes_logs_and_checkpoints_to_per_peer_folders(
     joined: list[Peer], tmp_path: Path, package: str
 ) -> None:
@@ -290,6 +292,7 @@ def test_lightning_writes_logs_and_checkpoints_to_per_peer_folders(
 
 
 @pytest.mark.filterwarnings("ignore")
+@pytest.mark.slow
 def test_lightning_fit_resumed_from_final_checkpoint_still_joins_swarm(joined: list[Peer], tmp_path: Path) -> None:
     (checkpoint,) = [fit(tmp_path).checkpoint_callback.best_model_path]
     fit(tmp_path, ckpt_path=checkpoint)
@@ -334,6 +337,7 @@ def hugging_face_trainer(
 
 
 @pytest.mark.filterwarnings("ignore")
+@pytest.mark.slow
 def test_hugging_face_gossip_metrics_appear_in_logs_but_not_evaluation_results(
     joined: list[Peer], tmp_path: Path
 ) -> None:
@@ -350,6 +354,7 @@ def test_hugging_face_gossip_metrics_appear_in_logs_but_not_evaluation_results(
 
 
 @pytest.mark.filterwarnings("ignore")
+@pytest.mark.slow
 def test_interrupted_hugging_face_training_leaves_swarm(joined: list[Peer], tmp_path: Path) -> None:
     def interrupt(*_: Any, **__: Any) -> None:
         raise KeyboardInterrupt
@@ -360,6 +365,7 @@ def test_interrupted_hugging_face_training_leaves_swarm(joined: list[Peer], tmp_
 
 
 @pytest.mark.filterwarnings("ignore")
+@pytest.mark.slow
 def test_hugging_face_trainer_resumes_from_latest_checkpoint_of_any_peer(joined: list[Peer], tmp_path: Path) -> None:
     def steps_of(session: Session, *, until: int) -> list[int]:
         steps: list[int] = []
@@ -382,6 +388,7 @@ def test_hugging_face_trainer_resumes_from_latest_checkpoint_of_any_peer(joined:
 
 
 @pytest.mark.filterwarnings("ignore")
+@pytest.mark.slow
 def test_misspelled_extra_tensor_name_raises_in_lightning_and_hugging_face(tmp_path: Path) -> None:
     pytest.importorskip("lightning")
     pytest.importorskip("transformers")

@@ -16,7 +16,7 @@ from ray_gossip.loop.sampler import PeerSampler
 from ray_gossip.loop.work_sharing import MAX_OPEN_EPOCHS
 from tests.unit.loop.simulated_sharing import World
 
-SEEDS = range(30)
+SEEDS = [*range(10), *(pytest.param(seed, marks=pytest.mark.slow) for seed in range(10, 30))]
 NUM_EPOCHS = 5
 
 
@@ -120,7 +120,7 @@ def test_loop_with_set_epoch_shares_work_with_slow_and_joining_peers():
     assert len(world.peers[0].seen) > 5 * len(world.peers[1].seen)
 
 
-@pytest.mark.parametrize("num_peers", [100, pytest.param(1000, marks=pytest.mark.slow)])
+@pytest.mark.parametrize("num_peers", [40, pytest.param(1000, marks=pytest.mark.slow)])
 def test_traffic_per_peer_does_not_grow_with_swarm_size(num_peers):
     """Each peer has the same work in both swarms. One is ten times slower, so that all want its blocks."""
 

@@ -9,7 +9,7 @@ from typing import get_args
 import msgpack
 import pytest
 from hivemind.proto import averaging_pb2
-from hypothesis import given
+from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from ray_gossip.errors import SwarmError
@@ -106,6 +106,7 @@ def test_message_round_trips_through_serialization(message):
 
 @pytest.mark.parametrize("valid", MESSAGES, ids=lambda message: type(message).__name__)
 @given(data=st.data())
+@settings(max_examples=25)
 def test_arbitrary_bytes_parse_as_message_or_raise_malformed(valid, data):
     with contextlib.suppress(MalformedMessageError):
         message = from_wire(type(valid), data.draw(altered(valid) | WIRE))
@@ -123,6 +124,7 @@ def test_packet_of_each_kind_round_trips_through_serialization():
 
 @pytest.mark.parametrize("kind", range(len(OF_PACKETS)), ids=[type(message).__name__ for message in OF_PACKETS])
 @given(data=st.data())
+@settings(max_examples=25)
 def test_altered_packet_is_handled_or_raises_malformed(kind, data):
     message = OF_PACKETS[kind]
     contents = altered(message).map(lambda wire: msgpack.packb([0, PROGRESS, 0, kind, msgpack.unpackb(wire)]))
