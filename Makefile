@@ -30,7 +30,7 @@ setup: $(READY) ## install everything into .venv, once and after a change of pyp
 demo: setup ## train a swarm of four peers on this machine, then say where to look
 	$(BIN)/ray-gossip train configs/quickstart.yaml $(ARGS)
 
-test: lint unit swarm job ## what every change must pass: lint, types, and each feature once; about 15 minutes on two cores
+test: lint unit swarm job ## what every change must pass: lint, types, and each feature once; about 10 minutes on two cores
 
 test-slow: ## the tests that take long: kills, stalls, several nodes, every documented command; about an hour on two cores
 	$(MAKE) --keep-going unit swarm job WHICH=slow
