@@ -335,9 +335,11 @@ class NetworkClient:
             time.sleep(pause_s)
             if self._is_ending:
                 return
+            # If the others are gone or restart too, later attempts start alone and dial the known members later.
+            # A peer that knows none would stay alone, so it tries its initial peers until the last attempt.
+            dials = attempt == 0 or (len(self.view.members) < 2 and pause_s != _PAUSES_S[-1])
             try:
-                # If the others are gone or restart too, later attempts start alone and dial them later.
-                process, identity = self._start_replacement_process(self._addresses_to_dial() if attempt == 0 else ())
+                process, identity = self._start_replacement_process(self._addresses_to_dial() if dials else ())
             except Exception as error:  # an exception in this thread would never reach the training thread
                 latest = str(error) or type(error).__name__
                 continue
