@@ -194,6 +194,7 @@ class GossipPeer:
     """A real peer whose model is one vector. It requires tokens if the environment holds a secret."""
 
     def __init__(self, config: Config, peer_index: int, size: int, initial_peers: Sequence[str]) -> None:
+        torch.set_num_threads(1)  # as in an actor; idle threads of several peers would spin on the same cores
         swarm_settings = SwarmSettings.from_config(config, run_id="test", has_driver=True)
         listen, place = ListenOptions(secret=read_secret(None)), PeerSlot(swarm_settings, peer_index)
         self.network = NetworkClient(config, listen=listen, initial_peers=initial_peers, place=place)

@@ -147,11 +147,11 @@ def _install(plan: FaultPlan, peer_pid: int) -> None:
             await super().run(*arguments, **options)
             plan.totals += torch.tensor([1, self.bytes_sent])
 
-    class FaultyBlock(allreduce._Block):
+    class FaultyBlock(allreduce._FloatBlock):
         def decode(self, payload: bytes) -> Any:
             if plan.fault == Fault.DECODER_RAISES:
                 raise TypeError("only 0-dimensional arrays can be converted to Python scalars")
             return super().decode(payload)
 
     ray_gossip.hive.rounds.AllReduce = FaultyAllReduce  # type: ignore[attr-defined,misc]
-    allreduce._Block = FaultyBlock  # type: ignore[misc]
+    allreduce._FloatBlock = FaultyBlock  # type: ignore[misc]
