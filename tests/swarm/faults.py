@@ -148,10 +148,10 @@ def _install(plan: FaultPlan, peer_pid: int) -> None:
             plan.totals += torch.tensor([1, self.bytes_sent])
 
     class FaultyBlock(allreduce._FloatBlock):
-        def decode(self, payload: bytes) -> Any:
+        def _decode(self, payload: bytes) -> Any:
             if plan.fault == Fault.DECODER_RAISES:
                 raise TypeError("only 0-dimensional arrays can be converted to Python scalars")
-            return super().decode(payload)
+            return super()._decode(payload)
 
     ray_gossip.hive.rounds.AllReduce = FaultyAllReduce  # type: ignore[attr-defined,misc]
     allreduce._FloatBlock = FaultyBlock  # type: ignore[misc]
