@@ -44,7 +44,7 @@ from ray_gossip.system.tensor_memory import (
     tensor_to_bytes,
 )
 from ray_gossip.training.device import tensor_buckets_for_transfer
-from ray_gossip.training.named_tensors import NamedTensor, iter_named_tensors, unwrap_model
+from ray_gossip.training.named_tensors import NamedTensor, iter_named_tensors, to_state_dict_key, unwrap_model
 
 HOW_TO_ADD = "name it or its module in join(extra_tensors=[...]) or in gossip.extra_tensors"
 
@@ -294,7 +294,7 @@ class ModelState:
             return []
         stepped = {id(parameter) for group in self._optimizer.param_groups for parameter in group["params"]}
         return [
-            _TensorSpec("momentum", name, parameter.shape, parameter.dtype)
+            _TensorSpec("momentum", to_state_dict_key(name), parameter.shape, parameter.dtype)
             for name, parameter in self.model.named_parameters()
             if parameter.requires_grad and parameter.numel() and id(parameter) in stepped
         ]
@@ -347,9 +347,9 @@ def _tensor_identities(model: nn.Module) -> Iterator[Any]:
 
 
 def _matches_pattern(pattern: str, name: str) -> bool:
-    """Returns whether a pattern covers a tensor or one of its modules. torch.compile's prefix does not matter."""
-    pattern, name = (text.replace("_orig_mod.", "") for text in (pattern, name))
-    return fnmatchcase(f"{name}.", f"{pattern.replace('[', '[[]')}.*")
+    """Returns whether a pattern covers a tensor or one of its modules. The names of wrappers do not matter."""
+    pattern, name = (to_state_dict_key(f"{text}.").replace("_orig_mod.", "") for text in (pattern, name))
+    return fnmatchcase(name, f"{pattern.replace('[', '[[]')}*")
 
 
 def _select_extra_tensors(model: nn.Module, patterns: Sequence[str]) -> set[str]:
@@ -363,9 +363,8 @@ def _select_extra_tensors(model: nn.Module, patterns: Sequence[str]) -> set[str]
             raise UserError(
                 f"extra_tensors: the model has no tensor or module {pattern!r}; {suggest_names(pattern, names)}"
             )
-        usable = [
-            found for found in matched if found.can_be_averaged and (found.is_persistent or found.name == pattern)
-        ]
+        key = to_state_dict_key(pattern)
+        usable = [found for found in matched if found.can_be_averaged and (found.is_persistent or found.name == key)]
         if not usable:
             raise UserError(
                 f"extra_tensors: {pattern!r} matches no dense floating-point tensor of the state_dict: leave it out"
@@ -386,6 +385,8 @@ def _averaged_tensors(model: nn.Module, extra_names: set[str]) -> Iterator[tuple
         name, tensor = found.name, found.tensor
         if is_lazy(tensor):
             raise UserError(f"{name} has no shape yet: run a forward pass first")
+        if tensor.is_meta and tensor.requires_grad:
+            raise UserError(f"{name} is on the meta device: call model.to_empty() and initialize it first")
         if not tensor.numel():
             continue
         if isinstance(tensor, nn.Parameter):

@@ -19,6 +19,7 @@ _WRAPPERS = {
     "_FabricModule": "module",  # of Lightning Fabric
 }
 _PREFIXES = ("_orig_mod.", "module.")  # that the wrappers add to the keys of a state_dict
+_CHECKPOINT_WRAPPER = "_checkpoint_wrapped_module."  # in the names of modules, but not in the keys of a state_dict
 
 
 class NamedTensor(NamedTuple):
@@ -59,11 +60,16 @@ class NamedTensor(NamedTuple):
 def iter_named_tensors(model: nn.Module) -> Iterator[NamedTensor]:
     """Yields every parameter and buffer under each of its names, in the order of the model."""
     for path, module in model.named_modules(remove_duplicate=False):
-        prefix = f"{path}." if path else ""
+        prefix = to_state_dict_key(f"{path}.") if path else ""
         for name, parameter in module.named_parameters(recurse=False, remove_duplicate=False):
             yield NamedTensor(prefix + name, parameter, module, True)
         for name, buffer in module.named_buffers(recurse=False, remove_duplicate=False):
             yield NamedTensor(prefix + name, buffer, module, name not in module._non_persistent_buffers_set)
+
+
+def to_state_dict_key(name: str) -> str:
+    """Returns a name without the part that torch's `checkpoint_wrapper` adds, which peers may use or not."""
+    return name.replace(_CHECKPOINT_WRAPPER, "")
 
 
 def unwrap_model(model: nn.Module) -> nn.Module:

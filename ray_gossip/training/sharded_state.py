@@ -21,6 +21,7 @@ from ray_gossip.system import usage
 from ray_gossip.system.tensor_memory import is_dtensor, local_tensor, tensor_to_bytes
 from ray_gossip.training.loop_state import LoopState
 from ray_gossip.training.model_state import ModelState, check_same_shape_and_dtype
+from ray_gossip.training.named_tensors import to_state_dict_key
 from ray_gossip.training.ranks import RankGroup
 
 
@@ -76,7 +77,8 @@ class ShardedState(LoopState):
 
     def unaveraged_tensors(self) -> dict[str, Tensor]:
         """Touches no sharded parameter, because a forward pass replaces it by one whose memory comes and goes."""
-        buffers = {name: buffer for name, buffer in self.model.named_buffers() if name in self._rest}
+        buffers = {to_state_dict_key(name): buffer for name, buffer in self.model.named_buffers()}
+        buffers = {name: buffer for name, buffer in buffers.items() if name in self._rest}
         return self._rest | buffers | self._frozen_copies
 
     def load_unaveraged_tensors(self, rest: Mapping[str, Tensor]) -> list[str]:
@@ -132,6 +134,8 @@ class ShardedState(LoopState):
                 ([local_tensor(tensor)], [self._scatter(tensor, whole, torch.float32)])
                 for tensor, whole in self._pair_tensors_with_views(flat)
             )
+        if self.ranks.is_connected:  # the delta fits only rank 0's values of what each rank updates by itself
+            self.ranks.broadcast([tensor for tensor in self.averaged.current_tensors() if not is_dtensor(tensor)])
 
     @torch.no_grad()
     def _write(self, flat: Tensor | None) -> None:

@@ -7,6 +7,7 @@ import os
 import pytest
 import torch
 from torch import distributed, nn
+from torch.distributed.algorithms._checkpoint.checkpoint_wrapper import checkpoint_wrapper
 from torch.distributed.device_mesh import DeviceMesh
 
 import ray_gossip
@@ -97,7 +98,9 @@ def plain_donor():
 def exchange_with_plain_model(mesh):
     """Does to a sharded model what the engine does. Returns pairs of what it then holds, and what a plain one does."""
     mesh = DeviceMesh("cpu", mesh, mesh_dim_names=("replicate", "shard"))
-    donor, model = plain_donor(), shard(Net(seed=0), mesh if mesh.size(0) > 1 else mesh["shard"])
+    donor, model = plain_donor(), Net(seed=0)
+    model.frozen, model.body = checkpoint_wrapper(model.frozen), checkpoint_wrapper(model.body)  # the donor's are not
+    shard(model, mesh if mesh.size(0) > 1 else mesh["shard"])
     optimizer = adam(model)
     state = ShardedState(model, ModelState(model), optimizer, RankGroup(distributed.group.WORLD), averaging_bytes=1)
 
@@ -125,6 +128,7 @@ def exchange_with_plain_model(mesh):
     with torch.no_grad():
         model.head.set_reshard_after_forward(False)
         model(inputs)  # leaves whole parameters behind
+        model.norm.running_mean.add_(state.ranks.rank)  # as after different batches
         in_rank_zero(lambda state: state.add_to_state(delta))
         donor.add_to_state(delta)
         pairs["forward after delta"] = model(inputs), donor.model(inputs)
@@ -207,6 +211,7 @@ def refusals():
         "DeepSpeed": refusal(partitioned),
         "tensor parallelism": refusal(parallelize_module(nn.Linear(4, 4), world, ColwiseParallel())),
         "tensor parallelism with FSDP2": refusal(fsdp.fully_shard(both, mesh=grid["dp"])),
+        "meta device": refusal(shard(Net(0).to("meta"), world)),
         "other ranks": refusal(shard(Net(0), grid["tp"]), process_group=distributed.group.WORLD),
     }
     with pytest.MonkeyPatch.context() as patch:
@@ -315,6 +320,7 @@ def test_saving_in_rank_zero_only_raises_instead_of_hanging(ranks):
         ("DeepSpeed", "uses DeepSpeed"),
         ("tensor parallelism", "weight uses tensor parallelism"),
         ("tensor parallelism with FSDP2", "weight uses tensor parallelism"),
+        ("meta device", "body.0.weight is on the meta device"),
         ("other ranks", "but this peer has the ranks [0, 1, 2, 3]"),
         ("several machines", "sharded over several machines"),
         ("memory", "rank 0 averages the whole sharded model"),

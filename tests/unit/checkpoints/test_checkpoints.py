@@ -13,6 +13,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 from safetensors.torch import load_file
 from torch import nn
+from torch.distributed.algorithms._checkpoint.checkpoint_wrapper import checkpoint_wrapper
 
 from ray_gossip import cli
 from ray_gossip.checkpoints import manifest as manifests
@@ -316,7 +317,15 @@ class Frozen(Tied):
         self.adapter = nn.Parameter(torch.tensor([value]))
 
 
-@pytest.mark.parametrize("kind", [Tied, Frozen])
+class Recomputed(Tied):
+    """Uses activation checkpointing, whose wrapper is missing from the keys of the state_dict."""
+
+    def __init__(self, value):
+        super().__init__(value)
+        self.last = checkpoint_wrapper(self.last)
+
+
+@pytest.mark.parametrize("kind", [Tied, Frozen, Recomputed])
 def test_export_writes_mean_of_tied_tensor_under_each_name(kind, tmp_path):
     models = [kind(float(index)) for index in range(2)]
     states = [{"model": model.state_dict(), "averaged": ModelState(model).averaged_names()} for model in models]

@@ -7,6 +7,7 @@ import torch
 from hypothesis import given
 from hypothesis import strategies as st
 from torch import nn
+from torch.distributed.algorithms._checkpoint.checkpoint_wrapper import checkpoint_wrapper
 from torch.nn.utils import parametrizations, spectral_norm
 
 from ray_gossip.errors import UserError
@@ -164,6 +165,16 @@ def test_layout_depends_only_on_averaged_names_and_shapes():
     frozen = nn.Linear(3, 4)
     frozen.bias.requires_grad_(False)
     assert ModelState(frozen).layout_digest == ModelState(nn.Linear(3, 4, bias=False)).layout_digest
+
+
+@pytest.mark.parametrize(
+    "pattern", ["1", "1.weight", "1._checkpoint_wrapped_module", "*._checkpoint_wrapped_module.weight"]
+)
+def test_activation_checkpointing_does_not_change_the_layout(pattern):
+    plain = nn.Sequential(nn.Linear(3, 4), nn.Linear(4, 4, bias=False).requires_grad_(False))
+    wrapped = nn.Sequential(*map(checkpoint_wrapper, plain))
+    expected = ModelState(plain, extra_tensors=["1"]).layout_digest
+    assert ModelState(wrapped, extra_tensors=[pattern]).layout_digest == expected
 
 
 class Frozen(nn.Module):
