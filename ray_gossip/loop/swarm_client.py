@@ -21,6 +21,7 @@ from ray_gossip.loop.sharing_thread import SharingThread
 from ray_gossip.loop.stderr_reporter import StderrReporter
 from ray_gossip.loop.streams import NOTE_PREFIX, StreamOrders
 from ray_gossip.loop.work_sharing import WorkSharing
+from ray_gossip.telemetry import format_peers
 from ray_gossip.training.drift import DriftCheck
 from ray_gossip.training.model_state import ModelState
 
@@ -181,6 +182,12 @@ class SwarmClient:
         """Runs the final round, in which all peers average."""
         self.warn_of_drift()
         self._compare_stream_orders()
+        training = {member.peer_index for member in self.network.view.training} - {self.network.identity.peer_index}
+        if training and self._session is None:  # the wait would look like a hang
+            wait_s = self.gossip_engine.swarm.final_s
+            self.output.notify(
+                f"waiting for {format_peers(training)} to finish, for at most {wait_s:g} s (swarm.final_s)"
+            )
         final = self.engine.run_final_round(local_step)
         self._bytes_sent += final.bytes_sent
         self.forward_reports(final.reports)

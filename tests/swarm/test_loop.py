@@ -291,6 +291,22 @@ def test_surviving_peer_reports_lost_peer_after_final_round(start: Start) -> Non
 
 
 @pytest.mark.slow
+def test_leaving_peer_says_that_it_waits_for_a_peer_that_still_trains(start: Start) -> None:
+    first = start(1.0, final_s=2)
+    first.receive()
+    second = start(1.0, first.call(multiaddrs), final_s=2)
+    second.receive()
+    for loop in (first, second):
+        loop.call(Loop.steps_in_background)
+    wait_for_cause(first, "")
+    first.call(Loop.stop)
+    outcome, told = first.call(Loop.leave_and_tell)
+    second.call(Loop.stop)
+    assert outcome == "alone"
+    assert "waiting for peer 1 to finish, for at most 2 s (swarm.final_s)" in told
+
+
+@pytest.mark.slow
 def test_joining_peer_warns_about_overwritten_frozen_parameters(start: Start) -> None:
     first = start(1.0, freezes=True)
     first.receive()
