@@ -100,7 +100,7 @@ class MadeUpPeer:
             sizes = dict.fromkeys(("trainer", "network", "helper", "memory", "memory_free", "disk_free"), 10**10)
             common |= {f"{name}_bytes": size for name, size in sizes.items()}
             records.append(Usage(**common, open_files=100, most_open_files=65_536))
-        return self._sampler.summarize_unsampled_rounds(records, age_s=self._round / ROUNDS_PER_S)
+        return self._sampler.summarize_omitted_rounds(records, age_s=self._round / ROUNDS_PER_S)
 
     def _next_round(self) -> RoundReport:
         self._round += 1

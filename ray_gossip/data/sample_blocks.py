@@ -80,7 +80,7 @@ def highest_blocks(blocks: int, count: int) -> int:
 
 
 @dataclass
-class BegunBlocks:
+class StartedBlocks:
     """The blocks that are known to be begun. They only grow, so peers can merge theirs in any order."""
 
     layout: EpochLayout
@@ -121,7 +121,7 @@ class BegunBlocks:
         return {"deck": asdict(self.layout), "first": self.first_open_epoch, "begun": begun}
 
     @classmethod
-    def from_dict(cls, values: Mapping[str, Any]) -> BegunBlocks:
+    def from_dict(cls, values: Mapping[str, Any]) -> StartedBlocks:
         """Reverses `to_dict`, also after a round trip through JSON.
 
         Raises:

@@ -278,7 +278,7 @@ def check_gossip_settings(config: Config) -> Iterator[Finding]:
         )
         yield Finding("config", problem, f"lower gossip.min_group_size to {largest} or less")
     is_robust = gossip.robust != "none" and gossip.schedule != "hivemind"
-    if is_robust and not gossip.exact_every and (num_parts := _count_components_under_robust_mean(config)) > 1:
+    if is_robust and not gossip.exact_every and (num_parts := _count_connected_peer_groups(config)) > 1:
         problem = (
             f"gossip.robust={gossip.robust} skips groups of fewer than {MIN_ROBUST_GROUP}; without them, "
             f"gossip.schedule={gossip.schedule} with gossip.group_size={gossip.group_size} leaves {num_peers} peers "
@@ -325,7 +325,7 @@ def _largest_group_size(config: Config) -> int:
     return max(map(len, _scheduled_groups(config)))
 
 
-def _count_components_under_robust_mean(config: Config) -> int:
+def _count_connected_peer_groups(config: Config) -> int:
     """Counts the connected components of the swarm if only groups large enough for a robust mean link peers."""
     parent = list(range(config.swarm.num_peers))  # union-find
 

@@ -199,7 +199,7 @@ def _find_module(label: str, module_name: str) -> ModuleSpec | None:
     *packages, _ = accumulate(module_name.split("."), "{}.{}".format)
     for package in packages:
         spec = _find_spec(label, package, path)
-        if _mentions_dunder_path(_parse_module(label, spec)):
+        if _uses_package_path(_parse_module(label, spec)):
             return None
         path = list(spec.submodule_search_locations or ())
     return _find_spec(label, module_name, path)
@@ -238,7 +238,7 @@ def _parse_source(source: str) -> ast.Module:
 
 
 @lru_cache(maxsize=64)
-def _mentions_dunder_path(tree: ast.Module) -> bool:
+def _uses_package_path(tree: ast.Module) -> bool:
     return any(isinstance(node, ast.Name) and node.id == "__path__" for node in ast.walk(tree))
 
 

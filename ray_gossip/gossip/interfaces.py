@@ -105,7 +105,7 @@ class Engine(Protocol):
     notices: list[Notice]  # for the user; the caller removes those that it has shown
 
     @property
-    def peer_indices_with_shard(self) -> tuple[int, ...] | None:
+    def peers_with_data_shard(self) -> tuple[int, ...] | None:
         """The indices of the peers that currently get a shard of the data, or None if unknown."""
 
     def join(self, *, num_initial_peers: int, local_step: int = 0, has_swarm_model: bool = False) -> object:

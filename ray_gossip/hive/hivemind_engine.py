@@ -186,7 +186,7 @@ class HivemindEngine:
         self.config = config
         self._gossip_engine = gossip_engine
         self.peer_index = identity.peer_index
-        self.peer_indices_with_shard: tuple[int, ...] | None = None  # hivemind does not expose them
+        self.peers_with_data_shard: tuple[int, ...] | None = None  # hivemind does not expose them
         install_fork_hooks()
         silence_hivemind_logs()
         self._ports = PortReserver(config.swarm.port_range)

@@ -68,7 +68,7 @@ class QuantizedAverager:
         self.sketch = BlockSketch(layout, torch.device("cpu"))
         self._residuals: dict[tuple[int, frozenset[str]], Tensor] = {}  # by reference id and members, oldest first
 
-    def read_norm_and_sketch(self, encoding: Encoding) -> tuple[float, NDArray[np.float64]]:
+    def decode_norm_and_sketch(self, encoding: Encoding) -> tuple[float, NDArray[np.float64]]:
         """Returns the norm and the sketch of this peer's parameters. They are finite only if the whole state is."""
         message = self.layout.message(self.memory.message, encoding)
         norm, sketch = float(message.norm), message.sketch.numpy().astype(np.float64)

@@ -117,7 +117,7 @@ class RoundRunner:
         if encoding is None:
             norm, before = self._summarize_snapshot()
         else:
-            norm, before = self._quantized.read_norm_and_sketch(encoding)
+            norm, before = self._quantized.decode_norm_and_sketch(encoding)
         after = before
         is_finite = bool(np.isfinite(before).all())
         round = Round(

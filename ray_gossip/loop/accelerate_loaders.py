@@ -31,7 +31,7 @@ def exempt_from_accelerate(share: _Share) -> _Share:
 def _wrap_prepare_data_loader(prepare: Callable[..., Any]) -> Callable[..., Any]:
     @functools.wraps(prepare)
     def prepare_data_loader(loader: Any, *args: Any, **kwargs: Any) -> Any:
-        if _contains_registered_share(loader, depth=_MAX_DEPTH):
+        if _contains_peer_stream(loader, depth=_MAX_DEPTH):
             if kwargs.get("split_batches") and kwargs.get("num_processes") != 1:
                 raise UserError(
                     "split_batches=True would split this process's share of the data again: switch it off, and give "
@@ -44,11 +44,11 @@ def _wrap_prepare_data_loader(prepare: Callable[..., Any]) -> Callable[..., Any]
     return prepare_data_loader
 
 
-def _contains_registered_share(source: object, *, depth: int) -> bool:
+def _contains_peer_stream(source: object, *, depth: int) -> bool:
     """Returns whether this is a registered share, or an iterable that holds one."""
     if id(source) in _shares:
         return True
     if depth == 0 or not isinstance(source, Iterable):
         return False
     parts = source[:_MAX_PARTS] if isinstance(source, (list, tuple)) else getattr(source, "__dict__", {}).values()
-    return any(_contains_registered_share(part, depth=depth - 1) for part in parts)
+    return any(_contains_peer_stream(part, depth=depth - 1) for part in parts)

@@ -415,7 +415,7 @@ class BuiltinLoop:
 
     def _reshard_if_members_changed(self) -> None:
         """Takes another shard if the swarm has grown or shrunk, so that every sample is still seen."""
-        peers = self._peer.status.peer_indices_with_shard
+        peers = self._peer.status.peers_with_data_shard
         own = self._session.peer_index
         if self._shares_samples or peers is None or peers == self._sharded_among or own not in peers:
             return

@@ -52,7 +52,7 @@ class RoundSampler:
         self._num_intervals = 0
         self._round_interval_s = 0.0  # a moving average
 
-    def summarize_unsampled_rounds(self, records: Sequence[Record], *, age_s: float) -> list[Record]:
+    def summarize_omitted_rounds(self, records: Sequence[Record], *, age_s: float) -> list[Record]:
         """Returns the records with a summary in place of this peer's rounds that are not in the sample."""
         # The report on injected faults needs the time at which a peer averages again.
         if age_s < _YOUNG_RUN_S or self._config.faults.is_enabled:

@@ -11,7 +11,7 @@ from typing import Any, NamedTuple
 import torch
 from torch.utils.data import DistributedSampler
 
-from ray_gossip.data.sample_blocks import MAX_BLOCKS, BegunBlocks, Block, EpochLayout
+from ray_gossip.data.sample_blocks import MAX_BLOCKS, Block, EpochLayout, StartedBlocks
 from ray_gossip.errors import UserError
 from ray_gossip.loop.work_sharing import WorkSharing
 
@@ -28,10 +28,10 @@ def epoch_layout(dataset: Sized, *, seed: int, shuffle: bool) -> EpochLayout:
     return EpochLayout(len(dataset), seed, bool(shuffle))
 
 
-def parse_position(state: Mapping[str, Any]) -> tuple[BegunBlocks, dict[Block, int]]:
+def parse_position(state: Mapping[str, Any]) -> tuple[StartedBlocks, dict[Block, int]]:
     """Returns the begun blocks of a sampler's saved state, and the offsets of the unfinished ones. Raises UserError."""
     try:
-        saved = BegunBlocks.from_dict(state)
+        saved = StartedBlocks.from_dict(state)
         for epoch, block, offset in state["offsets"]:
             if not saved.layout.is_valid_offset(epoch, block, offset):
                 raise ValueError(f"offset {offset} in block {block} of epoch {epoch}")

@@ -30,7 +30,7 @@ class SwarmStatus(NamedTuple):
     """What every rank of a peer knows about its swarm."""
 
     present: tuple[int, ...]  # indices of the peers that were there in the latest rounds
-    peer_indices_with_shard: tuple[int, ...] | None  # the peers that shard the swarm's data set; None: not known
+    peers_with_data_shard: tuple[int, ...] | None  # the peers that shard the swarm's data set; None: not known
     rounds: Counter[Outcome]  # that have ended
     bytes_sent: int
     num_sampled: int  # indices that the peer's samplers have yielded
@@ -79,7 +79,7 @@ class SwarmClient:
         roster = self.gossip_engine.roster
         return SwarmStatus(
             present=roster.present if roster is not None else (self.gossip_engine.peer_index,),
-            peer_indices_with_shard=self.engine.peer_indices_with_shard,
+            peers_with_data_shard=self.engine.peers_with_data_shard,
             rounds=self._rounds,
             bytes_sent=self._bytes_sent,
             num_sampled=sum(sampler.num_yielded for sampler in self.samplers),

@@ -6,7 +6,7 @@ from collections.abc import Callable, Mapping, Sequence
 from itertools import islice
 from typing import Any
 
-from ray_gossip.data.sample_blocks import BegunBlocks, EpochLayout
+from ray_gossip.data.sample_blocks import EpochLayout, StartedBlocks
 from ray_gossip.loop.sampler import PeerSampler, parse_position
 from ray_gossip.loop.swarm_client import SwarmClient
 
@@ -52,4 +52,4 @@ class SwarmEpochs:
         """Counts the first samples as done, for a run that began with `train.local_steps`."""
         layout = self._sampler.layout
         epoch, num_blocks = divmod(num_samples * layout.num_blocks // layout.num_samples, layout.num_blocks)
-        self._sharing.load_position(_SAMPLER_NUMBER, BegunBlocks(layout, epoch, {epoch: (1 << num_blocks) - 1}), {})
+        self._sharing.load_position(_SAMPLER_NUMBER, StartedBlocks(layout, epoch, {epoch: (1 << num_blocks) - 1}), {})

@@ -24,7 +24,7 @@ from typing import Annotated, Any, NamedTuple
 import msgpack
 from pydantic import Field, TypeAdapter
 
-from ray_gossip.data.sample_blocks import MAX_BLOCKS, BegunBlocks, Block, EpochLayout, blocks_by_owner, highest_blocks
+from ray_gossip.data.sample_blocks import MAX_BLOCKS, Block, EpochLayout, StartedBlocks, blocks_by_owner, highest_blocks
 from ray_gossip.errors import UserError
 from ray_gossip.protocol.members import Member, MembershipView
 
@@ -75,9 +75,9 @@ class Ledger:
 
     number: int  # samplers of different peers are matched by it
     layout: EpochLayout
-    begun: BegunBlocks
+    begun: StartedBlocks
     # Its part of a checkpoint. The other peers save their own blocks at other moments, and resume from those.
-    to_save: BegunBlocks
+    to_save: StartedBlocks
     remainders: dict[Block, int] = field(default_factory=dict)  # begun blocks that this peer is to finish, from where
     lent: dict[str, dict[int, int]] = field(default_factory=dict)  # by peer id and epoch
     borrowed: dict[str, dict[int, int]] = field(default_factory=dict)  # the same
@@ -160,7 +160,7 @@ class WorkSharing:
             return ledger
 
     def load_position(
-        self, number: int, saved: BegunBlocks, remainders: Mapping[Block, int], *, covers_all_peers: bool = False
+        self, number: int, saved: StartedBlocks, remainders: Mapping[Block, int], *, covers_all_peers: bool = False
     ) -> None:
         """Adds a saved position.
 
@@ -293,7 +293,7 @@ class WorkSharing:
             if sender not in self._others or not has_room:
                 return
             ledger = self._find_or_add_ledger(note.number, layout)
-            self._update_ledger_from_note(ledger, sender, note)
+            self._merge_peer_progress(ledger, sender, note)
             if note.asked_at is not None:
                 self._send(ledger, sender, answers=note.asked_at)
             if note.answers is not None:
@@ -301,7 +301,7 @@ class WorkSharing:
                 if (sender, note.answers) == self._pending_request:
                     self._answer = note
 
-    def _update_ledger_from_note(self, ledger: Ledger, sender: str, note: _Note) -> None:
+    def _merge_peer_progress(self, ledger: Ledger, sender: str, note: _Note) -> None:
         self._silent_peers.discard(sender)
         epochs = range(note.first_open_epoch, note.first_open_epoch + MAX_OPEN_EPOCHS)
         self._mark_begun(ledger, _decode_blocks(note.begun, epochs), first_open_epoch=note.first_open_epoch)
@@ -460,7 +460,7 @@ class WorkSharing:
 
     def _find_or_add_ledger(self, number: int, layout: EpochLayout) -> Ledger:
         if (number, layout) not in self._ledgers:
-            self._ledgers[number, layout] = Ledger(number, layout, BegunBlocks(layout), BegunBlocks(layout))
+            self._ledgers[number, layout] = Ledger(number, layout, StartedBlocks(layout), StartedBlocks(layout))
         return self._ledgers[number, layout]
 
     def _open_epochs(self, ledger: Ledger, first: int, last: float) -> range:
@@ -485,7 +485,7 @@ def _union(sets: Iterable[int]) -> int:
     return reduce(or_, sets, 0)
 
 
-def _open_loans(loans: Mapping[str, Mapping[int, int]], begun: BegunBlocks) -> dict[str, dict[int, int]]:
+def _open_loans(loans: Mapping[str, Mapping[int, int]], begun: StartedBlocks) -> dict[str, dict[int, int]]:
     open_loans = {
         peer_id: {epoch: left for epoch, blocks in by_epoch.items() if (left := blocks & begun.remaining(epoch))}
         for peer_id, by_epoch in loans.items()

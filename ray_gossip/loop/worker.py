@@ -312,7 +312,7 @@ class Worker:
         records = [session.records.get_nowait() for _ in range(session.records.qsize())]
         # The progress of an evaluation is stale unless it is the latest record.
         records = [each for each in records[:-1] if not isinstance(each, Evaluating)] + records[-1:]
-        records = self._round_sampler.summarize_unsampled_rounds(records, age_s=session.age_s)
+        records = self._round_sampler.summarize_omitted_rounds(records, age_s=session.age_s)
         if session.peer is not None and session.peer.has_begun and not session.peer.has_left:
             records += self._meter.measure_if_due(peer_index=session.peer_index, local_step=self.local_step)
         return records

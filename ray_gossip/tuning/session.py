@@ -68,7 +68,7 @@ def run_sweep(
     """
     with (
         _redirect_sweep_log(stream),
-        _local_or_upload_staging_folder(place) as folder,
+        _local_output_folder(place) as folder,
         connect_or_start_ray(address),
         contextlib.ExitStack() as stack,
     ):
@@ -119,7 +119,7 @@ def check_saved_state(place: str) -> None:
 
 
 @contextlib.contextmanager
-def _local_or_upload_staging_folder(place: str) -> Iterator[Path]:
+def _local_output_folder(place: str) -> Iterator[Path]:
     """Yields the folder that the driver writes to. For a URI, it is a temporary folder that is uploaded on exit."""
     if not storage.is_uri(place):
         yield Path(place)

@@ -100,7 +100,7 @@ def called_to(peer: GossipPeer) -> int:
 
 @pytest.mark.slow
 @pytest.mark.parametrize("build", [GossipPeer, FaultyPeer], ids=["of the fork server", "of a test"])
-def test_suspended_network_process_exits_with_peer(build: type[GossipPeer]) -> None:
+def test_suspended_network_process_ends_when_its_peer_exits(build: type[GossipPeer]) -> None:
     with start_swarm(blocking(1), 1_000, build=build) as peers:
         processes = network_processes(peers[0])
         processes[0].suspend()

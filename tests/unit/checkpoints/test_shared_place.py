@@ -131,7 +131,7 @@ def test_existing_checkpoints_without_resume_raise_error_with_resume_hint(runs, 
         runs.run(first, resume=False, terms=terms)
 
 
-def test_gossip_trainer_suggests_resume_argument_for_used_run_dir(runs, first):
+def test_gossip_trainer_suggests_resume_if_run_dir_holds_a_run(runs, first):
     runs.run(first, 100)
     with pytest.raises(ConfigError, match=r"^run_dir .* already holds a run: add resume=True"):
         GossipTrainer(run_dir=first, verbose=False).fit()

@@ -33,7 +33,7 @@ class NoLaunchers:
     def prefetch_launcher_commands(self, nodes): ...
 
 
-def test_given_placement_group_never_moves_bundles_and_reports_lost_ones_as_unplaced(monkeypatch):
+def test_lost_bundles_of_user_placement_group_stay_unplaced(monkeypatch):
     places = Placement(parse({}).swarm, object())
     monkeypatch.setattr(placement, "WorkerLaunchers", NoLaunchers)
     monkeypatch.setattr(
@@ -106,7 +106,7 @@ class Group:
         return True
 
 
-def test_all_resources_are_reserved_again_after_race_with_competing_job(monkeypatch):
+def test_reservation_is_retried_after_losing_race_to_another_job(monkeypatch):
     """Never a part: two runs would wait for each other."""
     cluster = Cluster(3, others=iter([0.5]))
     monkeypatch.setattr(placement, "placement_group", cluster.placement_group)

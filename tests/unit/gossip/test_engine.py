@@ -104,12 +104,12 @@ def test_local_steps_do_not_block_after_network_process_dies_in_allreduce() -> N
     assert time.monotonic() - started < 2.0
 
 
-def test_peers_sharing_data_change_only_after_two_rounds_report_same_members() -> None:
+def test_data_is_split_again_only_after_membership_is_stable_for_two_rounds() -> None:
     engine = engine_on(Rounds((0,), (0, 1), (), (0,), (0,)), "gossip.overlap=false")
     counted = []
     for local_step in range(1, 6):
         engine.after_step(local_step)
-        counted.append(engine.peer_indices_with_shard)
+        counted.append(engine.peers_with_data_shard)
     assert counted == [(0, 1)] * 4 + [(0,)]
 
 

@@ -197,9 +197,9 @@ def test_reported_sketch_and_norm_match_the_applied_update():
     peer, before = swarm.peers[0], swarm.values[0]
     (result,) = swarm.run_round()
     norm, change = swarm.means["0"].measure_change()
-    _, sketch_before = peer.means.read_norm_and_sketch(result.encoding)
+    _, sketch_before = peer.means.decode_norm_and_sketch(result.encoding)
     peer.quantizer.encode(peer.state, peer.memory.message)
-    _, sketch_after = peer.means.read_norm_and_sketch(result.encoding)
+    _, sketch_after = peer.means.decode_norm_and_sketch(result.encoding)
     assert norm == pytest.approx(float((swarm.values[0] - before)[:NUM_PARAMETERS].norm()), rel=0.01)
     assert abs(sketch_after - sketch_before - change).max() < 0.3 * abs(change).max()
 

@@ -58,7 +58,7 @@ def test_resumed_round_timer_skips_earlier_rounds(steps, warmup_rounds):
         assert pace.is_due(begun[pace.next_round])
 
 
-def test_group_wait_time_equals_round_interval_with_lower_bound():
+def test_wait_for_groupmates_is_the_longer_of_interval_and_minimum():
     pace = RoundTimer(GossipConfig(steps=10), position=0.0)
     for step_s in (0.5, 0.5, 9.0, 0.5):  # one evaluation does not count
         pace.record_step_duration(step_s)
@@ -98,7 +98,7 @@ def test_automatic_interval_is_one_step_unless_steps_are_too_short(num_rounds, w
 
 
 @pytest.mark.parametrize(("running_s", "interval"), [(0.004, 16), (0.008, 4), (0.015, 1)])
-def test_short_steps_average_less_often_when_they_wait_for_a_core(running_s, interval):
+def test_cpu_contention_lengthens_interval_for_short_steps(running_s, interval):
     assert interval_after(10, work_s=0.0, step_s=0.04, core_wait_s=0.04 - running_s) == interval
 
 

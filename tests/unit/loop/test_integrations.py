@@ -204,7 +204,7 @@ def test_overlong_metric_name_is_truncated_to_its_suffix(joined: list[Peer]) -> 
     assert [name[-20:] for name in joined[0].reported[0]] == [f"{15 * 'x'}_loss"]
 
 
-def test_metrics_logged_after_leaving_swarm_are_reported_only_if_run_has_driver(
+def test_reporting_metrics_after_leave_requires_a_driver(
     joined: list[Peer],
 ) -> None:
     assert TrainerPeer({}, how_to_shard="").report({"loss": 1.0}) == {}

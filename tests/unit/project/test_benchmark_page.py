@@ -73,7 +73,7 @@ def test_page_labels_extrapolated_time_and_traffic(written_page: str) -> None:
     assert line.endswith("| timed for 6 steps |")
 
 
-def test_page_leaves_out_earlier_versions(written_page: str) -> None:
+def test_page_omits_results_of_older_releases(written_page: str) -> None:
     assert "2.345" not in written_page
 
 

@@ -53,7 +53,7 @@ def long_run(config, make_round, *, num_reports=12, age_s=DAY_S):
         for peer in peers:
             rounds = [make_round(peer, number) for number in range(first, first + ROUNDS_PER_REPORT)]
             last = progress(peer, rounds[-1].local_step, wall_time=rounds[-1].wall_time)
-            sent += samplers[peer].summarize_unsampled_rounds([*rounds, last], age_s=age_s)
+            sent += samplers[peer].summarize_omitted_rounds([*rounds, last], age_s=age_s)
     return sent
 
 
@@ -75,7 +75,7 @@ def reported_rounds(num_peers, *, rounds_per_s, age_s, faults_per_hour=0):
     """Returns the numbers of those of its 3,000 rounds that a peer reports in full."""
     config = parse({"swarm": {"num_peers": num_peers}, "faults": {"per_peer_hour": faults_per_hour}})
     rounds = [replace(a_round(0, number), wall_time=number / rounds_per_s) for number in range(3000)]
-    sent = RoundSampler(config, peer_index=0, num_peers=num_peers).summarize_unsampled_rounds(rounds, age_s=age_s)
+    sent = RoundSampler(config, peer_index=0, num_peers=num_peers).summarize_omitted_rounds(rounds, age_s=age_s)
     return [record.round for record in sent if isinstance(record, RoundReport)]
 
 
