@@ -12,7 +12,6 @@ from ray_gossip.checkpoints.manifest import Manifest
 from ray_gossip.checkpoints.writer import load_peer_file
 from ray_gossip.errors import UserError
 from ray_gossip.system import storage
-from ray_gossip.training.named_tensors import to_state_dict_key
 
 SUFFIXES = (".pt", ".safetensors")
 
@@ -29,7 +28,8 @@ def averaged_state_dict(place: str, manifest: Manifest) -> dict[str, Tensor]:
     state = load_peer_file(place, manifest.mark, first.name)
     state_dict: dict[str, Tensor] = state["model"]
     # Tied parameters share memory, so each name gets a sum of its own.
-    names = map(to_state_dict_key, state["averaged"])  # formats 1 and 2 may hold the names of modules
+    # Stored names may include torch's checkpoint_wrapper, which the keys of a state_dict leave out.
+    names = [name.replace("_checkpoint_wrapped_module.", "") for name in state["averaged"]]
     sums = {name: _copy_for_summation(state_dict[name]) for name in names if name in state_dict}
     for peer in others:
         other = load_peer_file(place, manifest.mark, peer.name)["model"]
