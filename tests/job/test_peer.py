@@ -38,6 +38,7 @@ def averaged(run: Run, *, peer_index: int) -> list[dict[str, Any]]:
     return [r for r in run.events("RoundReport") if r["peer_index"] == peer_index and r["outcome"] == "averaged"]
 
 
+@pytest.mark.slow
 def test_two_external_peers_form_swarm_and_finish_with_same_model(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

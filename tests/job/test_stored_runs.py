@@ -32,6 +32,7 @@ def test_run_stored_by_earlier_version_can_be_inspected_and_resumed(stored: Path
     assert run.summary["merged_accuracy"] > 0.95
 
 
+@pytest.mark.slow
 def test_sweep_stored_by_earlier_version_resumes_and_finishes(stored: Path, ray: str) -> None:
     with Run(stored / "sweep", "--resume", command="tune", address=ray) as sweep:
         assert sweep.finish().code == 0, sweep

@@ -121,6 +121,7 @@ def average_in_pairs(folder: Path, peer_index: int, *, dies_in: int = 0) -> None
     rounds.AllReduce = create_allreduce
 
 
+@pytest.mark.slow
 def test_final_average_over_three_levels_is_true_mean(tmp_path: Path) -> None:
     with start_patched_swarm(5, average_in_pairs, tmp_path) as peers:
         assert [final.cause for final in assert_final_average(peers, range(5))] == [""] * 5

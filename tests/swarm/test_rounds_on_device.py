@@ -288,6 +288,8 @@ def check_builtin_loop_does_not_wait():
     assert not [notice for notice in only(Notice, records) if "on the CPU" in notice.text]
 
 
-@pytest.mark.parametrize("check", [check_own_loop_does_not_wait, check_builtin_loop_does_not_wait])
+@pytest.mark.parametrize(
+    "check", [pytest.param(check_own_loop_does_not_wait, marks=pytest.mark.slow), check_builtin_loop_does_not_wait]
+)
 def test_steps_and_two_bit_rounds_do_not_wait_for_device(on_device, check):
     on_device(check)

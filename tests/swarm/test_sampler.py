@@ -113,6 +113,7 @@ def start_swarm(start: Start, number: int) -> list[RemotePeer]:
     return [first, *others]
 
 
+@pytest.mark.slow
 def test_each_epoch_covers_every_sample_once_despite_membership_changes(start: Start, tmp_path: Path) -> None:
     loops = start_swarm(start, 3)
     loops[1].call(wait_for_samples, 20)
