@@ -43,10 +43,6 @@ class Place:
         """Moves this process, and those that it starts later, into the namespace."""
         delay.enter(self.namespace)
 
-    def bytes_sent(self) -> int:
-        path = f"/sys/class/net/{self.interface}/statistics/tx_bytes"
-        return int(_run("ip", "netns", "exec", self.namespace, "cat", path))
-
 
 @dataclass(frozen=True)
 class Link:
