@@ -68,8 +68,10 @@ class Swarm:
 
     def rounds_between(self, begin: float, end: float, pids: list[int]) -> tuple[int, float]:
         """Returns how many rounds of these processes have averaged, and how many were due."""
-        steps = self.steps()
-        within = [step for pid in pids for step in steps[pid] if begin <= step["time"] < end]
+        steps, within = self.steps(), []
+        for pid in pids:  # whole intervals only, since peers in step would all miss the round of a begun one
+            own = [step for step in steps[pid] if begin <= step["time"] < end]
+            within += own[: len(own) - len(own) % INTERVAL_STEPS]
         outcomes = [outcome for step in within for outcome in step["rounds"]]
         return outcomes.count("averaged"), max(len(outcomes), len(within) / INTERVAL_STEPS)
 
