@@ -159,10 +159,14 @@ def test_failing_final_average_changes_nothing_and_reports_bytes_of_all_attempts
     with start_swarm(blocking(2), SIZE, build=FaultyPeer) as peers:
         peers.call_with_per_peer_argument(fill, [0, 1])
         peers[0].call(FaultyPeer.fail_at, Fault.DECODER_RAISES)
-        for index, final in enumerate(peers.call_all(finish)):
-            assert (final.outcome, final.agreed) == ("failed", False)
-            assert final.bytes_sent > 0
-            assert peers[index].call(FaultyPeer.totals) == [3, final.bytes_sent]
+        finals = peers.call_all(finish)
+        # The first to give up leaves. If the other hears of that during its last attempt, it ends alone.
+        assert sorted(final.outcome for final in finals) in (["failed", "failed"], ["alone", "failed"])
+        for index, final in enumerate(finals):
+            num_attempts, bytes_sent = peers[index].call(FaultyPeer.totals)
+            assert num_attempts >= (3 if final.outcome == "failed" else 2)
+            assert final.bytes_sent == bytes_sent > 0
+            assert not final.agreed
             assert peers[index].call(distance_from_mean, [index]) == 0.0
 
 
