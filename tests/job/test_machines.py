@@ -28,7 +28,7 @@ ASKED = (*PACED, "swarm.num_peers=4", "swarm.cpus_per_peer=1", "gossip.group_siz
 
 @dataclass
 class Machines:
-    """Three, and a swarm of four peers on two of them: a third one could take the peers of another."""
+    """Three, with room for two peers each, and a swarm of four. Ray usually, but not always, leaves one empty."""
 
     run: Run
     links: Any  # of `benchmarks/support/links.py`
@@ -38,8 +38,8 @@ class Machines:
         return {peer for peer, address in where.items() if address == place.ip_address}
 
     def far(self) -> Any:
-        """A machine with peers, which is not that of the driver."""
-        return next(place for place in self.links.places[1:] if self.peers_at(place))
+        """The machine with the most peers, other than that of the driver."""
+        return max(self.links.places[1:], key=lambda place: len(self.peers_at(place)))
 
     def groups(self, since: float, until: float = math.inf) -> list[set[int]]:
         """That have averaged between these times."""
@@ -87,8 +87,8 @@ def test_partitioned_swarm_keeps_averaging_and_converges_after_reconnecting(mach
     wait_for(lambda: any(map(is_mixed, machines.groups(ended))), within_s=AGAIN_S, what="a round of both halves")
     wait_for(lambda: machines.distances(ended), within_s=AGAIN_S, what="a round of all")  # by then, all have told
     apart = machines.groups(began + SPLIT_S, until=ended)
-    assert apart.count(here) >= 6, "a group is told by each of the two"
-    assert apart.count(there) >= 6
+    for half in (here, there):
+        assert len(half) == 1 or sum(group <= half for group in apart) >= 6, "each member reports its group's round"
     wait_for(lambda: machines.distances(ended)[-1] <= usual, within_s=AGAIN_S, what=f"{usual} after {apart}")
     lost = machines.run.events("PeerLost")
     assert all(each["is_replaced"] for each in lost), "Ray may take one for lost whose connection was reset"
