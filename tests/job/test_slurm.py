@@ -28,7 +28,6 @@ wait
 wait
 """
 COMMANDS = {"srun": SRUN, "scontrol": '#!/bin/bash\necho "$*" >> "$SAID"\n'}
-STEPS = "train.local_steps=3000"
 
 
 @pytest.mark.skipif(shutil.which("bash") is None, reason="needs bash")
@@ -46,12 +45,13 @@ def test_timed_out_job_saves_checkpoint_and_resumes_when_requeued(tmp_path: Path
         "RUN_DIR": str(run),
         "SAID": str(scontrol_log),
     }
-    command = ["bash", str(SCRIPT), "swarm.num_peers=2", STEPS]
+    num_steps = 1_000_000  # the first job must not finish, however fast the machine is
 
     def has_averaged() -> bool:
         return (run / "events.jsonl").exists() and '"SwarmRound"' in (run / "events.jsonl").read_text()
 
     for is_first in (True, False):
+        command = ["bash", str(SCRIPT), "swarm.num_peers=2", f"train.local_steps={num_steps}"]
         with (tmp_path / "log").open("w") as log:
             job = subprocess.Popen(command, env=environment, stdout=log, stderr=log, start_new_session=True)
             try:
@@ -66,4 +66,6 @@ def test_timed_out_job_saves_checkpoint_and_resumes_when_requeued(tmp_path: Path
         assert code == (1 if is_first else 0), output
         assert scontrol_log.read_text() == f"requeue {environment['SLURM_JOB_ID']}\n"
         assert ("resuming from checkpoint" in output) != is_first
+        events = map(json.loads, (run / "events.jsonl").read_text().splitlines())
+        num_steps = 200 + max(event.get("local_step") or 0 for event in events)
     assert json.loads((run / "summary.json").read_text())["final_outcome"] == ["averaged", "averaged"]
