@@ -117,6 +117,8 @@ def measure(swarm: Swarm, num_peers: int, seconds: float, num_kills: int) -> dic
     found["final_missing"] = num_peers - len(victims) - len(ends)
     found["final_models"] = len({end["after"].tobytes() for end in ends})
     found["final_error"] = max(float(np.abs(end["after"] - mean).max()) for end in ends)
+    if found["final_models"] != 1:  # the folder is temporary, and the driver's last lines name the cause
+        print((swarm.folder / "driver.log").read_text()[-5000:], flush=True)
     return found
 
 
