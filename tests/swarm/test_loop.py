@@ -271,8 +271,8 @@ def test_single_peer_warns_about_missing_peers_and_leave_is_idempotent(start: St
     wait_until_alone(loop)
 
 
-@pytest.mark.slow
-def test_surviving_peer_reports_lost_peer_after_final_round(start: Start) -> None:
+def start_averaging_pair(start: Start):
+    """Starts two peers that train in the background, and wait 2 s for each other in the end."""
     first = start(1.0, final_s=2)
     first.receive()
     second = start(1.0, first.call(multiaddrs), final_s=2)
@@ -280,6 +280,12 @@ def test_surviving_peer_reports_lost_peer_after_final_round(start: Start) -> Non
     for loop in (first, second):
         loop.call(Loop.steps_in_background)
     wait_for_cause(first, "")  # of a round that has averaged
+    return first, second
+
+
+@pytest.mark.slow
+def test_surviving_peer_reports_lost_peer_after_final_round(start: Start) -> None:
+    first, second = start_averaging_pair(start)
     second.process.kill()
     wait_for_cause(first, Code.NO_OTHERS)  # it has been declared dead
     first.call(Loop.stop)
@@ -292,13 +298,7 @@ def test_surviving_peer_reports_lost_peer_after_final_round(start: Start) -> Non
 
 @pytest.mark.slow
 def test_leaving_peer_says_that_it_waits_for_a_peer_that_still_trains(start: Start) -> None:
-    first = start(1.0, final_s=2)
-    first.receive()
-    second = start(1.0, first.call(multiaddrs), final_s=2)
-    second.receive()
-    for loop in (first, second):
-        loop.call(Loop.steps_in_background)
-    wait_for_cause(first, "")
+    first, second = start_averaging_pair(start)
     first.call(Loop.stop)
     outcome, told = first.call(Loop.leave_and_tell)
     second.call(Loop.stop)
