@@ -23,6 +23,7 @@ with warnings.catch_warnings():
 
 from ray_gossip.hive.dht import install_fork_hooks, silence_hivemind_logs, start_dht, stop_dht
 from ray_gossip.hive.patches import (
+    cache_peer_ids,
     limit_dht_requests,
     limit_message_size,
     patch_daemon_arguments,
@@ -39,3 +40,4 @@ patch_streams()
 limit_dht_requests()
 patch_daemon_arguments()
 patch_routing_table()
+cache_peer_ids()

@@ -23,7 +23,7 @@ async def wait_for_hung_process(dht: DHT, daemon: P2P, *, silent_s: float) -> st
     """
     questions: dict[str, Callable[[], Awaitable[Any]]] = {
         "DHT process": lambda: dht.run_coroutine(_noop_ping, return_future=True),
-        "libp2p daemon": daemon.list_peers,
+        "libp2p daemon": lambda: daemon.get_visible_maddrs(latest=True),
     }
     answers = dict.fromkeys(questions, 0)
     heartbeats = {name: SilenceTimer() for name in questions}

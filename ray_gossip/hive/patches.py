@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import functools
 import os
 from collections import deque
 from collections.abc import Iterator
@@ -17,6 +18,7 @@ from uuid import UUID
 from hivemind.averaging.group_info import GroupInfo
 from hivemind.dht.protocol import DHTProtocol
 from hivemind.p2p import P2P, P2PContext, P2PDaemonError, PeerID
+from hivemind.p2p.p2p_daemon_bindings import datastructures
 from hivemind.p2p.p2p_daemon_bindings.control import ControlClient
 from hivemind.proto import averaging_pb2, dht_pb2
 from hivemind.utils.asyncio import achain, as_aiter
@@ -26,6 +28,7 @@ from ray_gossip.hive.stream_patch import wait_until_caller_closes
 _MAX_MESSAGE_BYTES = 2**22  # per message; a part has 512 KB
 _MESSAGE_S = 60.0  # timeout from the first byte of a message to its last
 _MAX_FIND_KEYS, _MAX_STORE_KEYS = 64, 1000  # keys per DHT request; our peers send one, or four to a new node
+_MAX_PEER_IDS = 4096
 _MAX_ENDED_GROUPS = 200  # ended groups to remember; parts may still arrive for the last two
 
 
@@ -69,6 +72,11 @@ def patch_daemon_arguments() -> None:
         P2P._make_process_args = staticmethod(_patched_make_process_args)
 
 
+def cache_peer_ids() -> None:
+    """Encodes each peer id once. hivemind does that in Python for every request, and for every peer that it lists."""
+    PeerID.__init__ = _patched_peer_id_init
+
+
 def limit_message_size() -> None:
     """Ends a stream whose next message is too long or too slow. hivemind buffers any length for any time."""
     P2P.receive_raw_data = staticmethod(_patched_receive_raw_data)
@@ -91,6 +99,11 @@ def limit_dht_requests() -> None:
     DHTProtocol.get_stub = _patched_get_stub
     DHTProtocol.rpc_find = _patched_rpc_find
     DHTProtocol.rpc_store = _patched_rpc_store
+
+
+def _patched_peer_id_init(self: Any, peer_id_bytes: bytes) -> None:
+    self._bytes = peer_id_bytes
+    self._b58_str = _encode_base58(peer_id_bytes).decode()
 
 
 async def _patched_update_routing_table(
@@ -193,6 +206,7 @@ class CleanShutdownMixin:
             await asyncio.wait_for(averager.remove_p2p_handlers(averager._p2p, namespace=averager.prefix), timeout)
 
 
+_encode_base58 = functools.lru_cache(_MAX_PEER_IDS)(datastructures.base58.b58encode)
 _original_update = DHTProtocol.update_routing_table
 _original_stub = DHTProtocol.get_stub
 _original_find = DHTProtocol.rpc_find

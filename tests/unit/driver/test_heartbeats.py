@@ -77,13 +77,13 @@ def test_process_is_unresponsive_only_if_all_health_checks_fail(
     monkeypatch.setattr(health, "_EVERY_S", 0.01)
     asked = itertools.count()
 
-    async def list_peers() -> None:
+    async def get_visible_maddrs(latest: bool) -> None:
         if next(asked) in failures:
             raise ConnectionError("busy")
 
     async def found() -> str | None:
         dht = SimpleNamespace(run_coroutine=lambda *_, **__: asyncio.sleep(0))
-        daemon = SimpleNamespace(list_peers=list_peers)
+        daemon = SimpleNamespace(get_visible_maddrs=get_visible_maddrs)
         with contextlib.suppress(asyncio.TimeoutError):
             return await asyncio.wait_for(
                 health.wait_for_hung_process(cast(Any, dht), cast(Any, daemon), silent_s=0.2), 0.6
