@@ -40,7 +40,7 @@ from ray_gossip.protocol.messages import (
 from ray_gossip.system.addresses import PortReserver
 
 _DIAL_S = 2.0  # a firewall may drop the attempt silently
-_CONNECT_S = 10.0  # for the whole setup
+CONNECT_S = 10.0  # for the whole setup in a round, and for each of its steps
 _MIN_RETRY_S, _MAX_RETRY_S = 1.0, 600.0  # until a direct connection is tried again; the pause doubles each time
 _LINGER_S = 60.0  # a replaced stream stays open this long, because libp2p may drop data in flight when it is closed
 _MAX_PACKET_BYTES = 4096  # fits into a socket's buffer, so sending never blocks
@@ -134,12 +134,14 @@ class ConnectionPool:
             self._pop_idle_channel(peer_id).close()
         if peer_id in self._acquired:
             self._acquired.pop(peer_id).abort()
-        if peer_id in self._awaited and not self._awaited[peer_id].done():
-            self._awaited[peer_id].set_exception(ConnectionError())
+        if peer_id in self._awaited:
+            self._awaited[peer_id].cancel()
 
-    async def acquire_channels(self, peer_ids: Collection[str], group_id: bytes) -> dict[str, Channel]:
+    async def acquire_channels(
+        self, peer_ids: Collection[str], group_id: bytes, *, within_s: float = CONNECT_S
+    ) -> dict[str, Channel]:
         """Returns channels to these peers for one all-reduce. Unreachable peers are left out."""
-        found = await asyncio.gather(*(self._acquire_channel(peer_id, group_id) for peer_id in peer_ids))
+        found = await asyncio.gather(*(self._acquire_channel(peer_id, group_id, within_s) for peer_id in peer_ids))
         self._acquired = {peer_id: channel for peer_id, channel in zip(peer_ids, found, strict=True) if channel}
         for channel in self._acquired.values():
             channel.will_switch = channel.has_successor_channel()
@@ -205,7 +207,7 @@ class ConnectionPool:
                 channel.send(MessageKind.VOID, to_wire(AbortMessage(self._own, Cause(why))))
         channel.close()
 
-    async def _acquire_channel(self, peer_id: str, group_id: bytes) -> Channel | None:
+    async def _acquire_channel(self, peer_id: str, group_id: bytes, within_s: float) -> Channel | None:
         if peer_id in self._idle:
             channel = self._pop_idle_channel(peer_id)
             with contextlib.suppress(OSError, MalformedMessageError):
@@ -214,16 +216,18 @@ class ConnectionPool:
                 if channel.pending_header is None or channel.pending_header.group_id == group_id:
                     return channel
             self._close_channel_with_reason(channel, Code.HAD_ENDED)
-        with contextlib.suppress(*_ERRORS):
-            if self._own < peer_id:
-                channel = await asyncio.wait_for(self._open_channel(peer_id), _CONNECT_S)
-                self._start_or_stop_direct_retries(peer_id, channel)
-                return channel
-            self._awaited[peer_id] = self._loop.create_future()
-            try:
-                return await asyncio.wait_for(self._awaited[peer_id], _CONNECT_S)
-            finally:
-                del self._awaited[peer_id]
+        is_dialer = self._own < peer_id
+        awaited = self._loop.create_task(self._open_channel(peer_id)) if is_dialer else self._loop.create_future()
+        self._awaited[peer_id] = awaited
+        try:
+            await asyncio.wait([awaited], timeout=within_s)
+        finally:
+            del self._awaited[peer_id]
+            awaited.cancel()
+        if awaited.done() and not awaited.cancelled():
+            with contextlib.suppress(*_ERRORS):
+                self._start_or_stop_direct_retries(peer_id, awaited.result())
+                return awaited.result()
         return None
 
     # ---- the dialing side -----------------------------------------------------------------------------------------
@@ -283,7 +287,7 @@ class ConnectionPool:
             if self._needs_successor_channel(peer_id):
                 with contextlib.suppress(*_ERRORS):
                     channel = await asyncio.wait_for(
-                        self._dial_direct_connection(peer_id, is_successor=True), _CONNECT_S
+                        self._dial_direct_connection(peer_id, is_successor=True), CONNECT_S
                     )
                     if channel is not None:
                         self._add_successor_channel(peer_id, channel)
@@ -338,7 +342,7 @@ class ConnectionPool:
         arrive = self._add_successor_channel if is_successor else self._on_incoming_channel
         try:
             with contextlib.suppress(OSError):
-                arrive(peer_id, await self._run_in_thread(accept, listening, key, _CONNECT_S / 2))
+                arrive(peer_id, await self._run_in_thread(accept, listening, key, CONNECT_S / 2))
         finally:
             ports.release()
             if self._listening.get(peer_id) is listening:
@@ -346,7 +350,7 @@ class ConnectionPool:
 
     async def _accept_stream(self, stream: Any, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
         peer_id = stream.peer_id.to_base58()
-        await asyncio.wait_for(reader.readexactly(1), _CONNECT_S)
+        await asyncio.wait_for(reader.readexactly(1), CONNECT_S)
         connection = await _detach_socket_from_event_loop(writer)
         with contextlib.suppress(OSError, KeyError):
             self._on_incoming_channel(
@@ -356,7 +360,7 @@ class ConnectionPool:
     def _on_incoming_channel(self, peer_id: str, channel: Channel) -> None:
         self._start_or_stop_direct_retries(peer_id, channel)
         awaited = self._awaited.get(peer_id)
-        if awaited is not None and not awaited.done():
+        if awaited is not None and not awaited.done() and peer_id < self._own:
             awaited.set_result(channel)
         else:
             self.release_channel(peer_id, channel)
@@ -387,7 +391,7 @@ def _poll_packet(channel: Channel) -> bytes | None:
 async def _detach_socket_from_event_loop(writer: asyncio.StreamWriter) -> socket.socket:
     """Takes the socket of a stream away from the event loop and returns it."""
     connection = socket.socket(fileno=os.dup(writer.get_extra_info("socket").fileno()))
-    connection.settimeout(_CONNECT_S)  # until both ends have greeted
+    connection.settimeout(CONNECT_S)  # until both ends have greeted
     writer.close()
     await writer.wait_closed()
     return connection

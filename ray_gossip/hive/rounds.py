@@ -24,7 +24,7 @@ from ray_gossip.gossip.quantization import BlockLayout
 from ray_gossip.gossip.round_result import RoundResult
 from ray_gossip.gossip.shared_memory import SharedBuffers, SharedSignals
 from ray_gossip.hive.allreduce import AllReduce, Block
-from ray_gossip.hive.connections import ConnectionPool
+from ray_gossip.hive.connections import CONNECT_S, ConnectionPool
 from ray_gossip.hive.messenger import ANSWER_S, Messenger
 from ray_gossip.hive.mixer import Mixer
 from ray_gossip.hive.quantized_mean import QuantizedAverager, agree_on_encoding
@@ -422,7 +422,8 @@ class GroupAverager:
             state: [size], or the fragment of it that starts at `begin`.
             exact: disables compression.
             extra_blocks: see `AllReduce`.
-            is_final: writes the mean itself, and allows any weights.
+            is_final: writes the mean itself, and allows any weights. It waits as long as `gossip.allreduce_s` allows,
+                since a failure starts all connections anew, and failure detection ends the wait for a dead member.
             is_robust: applies `gossip.robust`.
 
         Raises:
@@ -432,7 +433,11 @@ class GroupAverager:
         started, members = time.monotonic(), group.members
         own = self._membership.own.peer_id
         indices = self.peer_indices(group)
-        channels = await self._connections.acquire_channels([each for each in members if each != own], group.id)
+        channels = await self._connections.acquire_channels(
+            [each for each in members if each != own],
+            group.id,
+            within_s=max(CONNECT_S, self._gossip.allreduce_s) if is_final else CONNECT_S,
+        )
         allreduce = AllReduce(
             group_id=group.id,
             members=members,
@@ -451,7 +456,7 @@ class GroupAverager:
         try:
             await allreduce.run(
                 self._threads,
-                silent_s=self._deadline.timeout_s(num_bytes),
+                silent_s=self._gossip.allreduce_s if is_final else self._deadline.timeout_s(num_bytes),
                 longest_s=self._total_timeout_s(2 * num_bytes * (len(members) - 1) / len(members), exact=exact),
             )
         finally:

@@ -25,7 +25,7 @@ from ray_gossip.events.records import Outcome
 from ray_gossip.protocol.group_formation import Group
 from ray_gossip.protocol.members import Member, MembershipView, PartialMean
 from ray_gossip.protocol.membership import DEAD_S, Membership
-from ray_gossip.protocol.messages import FinalProposal
+from ray_gossip.protocol.messages import FinalProposal, Message
 from ray_gossip.protocol.tree import Cell, cell_containing, split_cell
 
 ARITY = 16  # the largest group; a swarm of this size needs one all-reduce
@@ -138,7 +138,8 @@ class FinalAverage:
         """Records that the all-reduce of `step` has completed, or why it has not."""
         assert self.step is not None
         step = self.step
-        self.step = self._planned = None
+        self.step = None
+        self._planned = step if failure else None  # it is withdrawn, since members may still wait for a connection
         self._failures[step.group.members] += bool(failure) and step.id != self._abandoned_id
         if self._failures[step.group.members] == _MAX_FAILURES:
             self.give_up(*failure)
@@ -149,14 +150,14 @@ class FinalAverage:
         """Leaves the others to finish without this peer."""
         self._end("failed", causes)
 
-    def receive(self, sender: str, proposal: FinalProposal) -> None:
-        if not self._membership.is_present(sender):
+    def receive(self, sender: str, message: Message) -> None:
+        del self._num_unanswered[sender]  # any message shows that the link works
+        if not isinstance(message, FinalProposal) or not self._membership.is_present(sender):
             return
-        self._proposed_step_ids[sender] = proposal.step_id
-        del self._num_unanswered[sender]
-        if self.step is not None and proposal.withdrawn_id == self.step.id:
+        self._proposed_step_ids[sender] = message.step_id
+        if self.step is not None and message.withdrawn_id == self.step.id:
             self._abandon_step(self.step, sender)
-        if proposal.wants_answer:
+        if message.wants_answer:
             self._propose_to(sender)
 
     def advance(self) -> float:

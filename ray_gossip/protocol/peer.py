@@ -15,7 +15,7 @@ from ray_gossip.protocol.consensus_control import ConsensusControl
 from ray_gossip.protocol.final_average import FinalAverage
 from ray_gossip.protocol.members import Member
 from ray_gossip.protocol.membership import Membership
-from ray_gossip.protocol.messages import FinalProposal, Packet, ParameterSummary, Proposal
+from ray_gossip.protocol.messages import Packet, ParameterSummary, Proposal
 from ray_gossip.protocol.rounds import Rounds
 
 
@@ -54,10 +54,10 @@ class PeerProtocol:
         match packet.message:
             case Proposal() as proposal:
                 self.rounds.receive(sender, proposal)
-            case FinalProposal() as proposal if self.final_average is not None:
-                self.final_average.receive(sender, proposal)
             case ParameterSummary() as summary if self.consensus_control is not None:
                 self.consensus_control.receive(sender, summary)
+        if self.final_average is not None:
+            self.final_average.receive(sender, packet.message)
 
     def on_connection_lost(self, peer_id: str) -> None:
         self.rounds.on_connection_lost(peer_id)

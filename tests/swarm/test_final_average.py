@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import itertools
 import os
 import signal
@@ -17,6 +18,7 @@ from ray_gossip.gossip.interfaces import FinalResult
 from ray_gossip.hive import rounds
 from ray_gossip.hive.allreduce import AllReduce
 from ray_gossip.hive.channel import Channel, MessageKind
+from ray_gossip.hive.connections import CONNECT_S, ConnectionPool
 from ray_gossip.protocol import final_average
 from tests.swarm.changed import PatchedPeer, die
 from tests.swarm.swarms import blocking, distance_from_mean, fill, finish, kill, num_members, wait_until, without
@@ -136,6 +138,25 @@ def test_survivors_agree_when_head_of_tree_dies_in_all_reduce(tmp_path: Path, di
         peers[0].send(finish)
         for final in assert_final_average(without(peers, 0), seeds):
             assert (final.cause, final.vanished_peers) == ("peer-00 could not be reached", ("peer-00",))
+
+
+# An overloaded machine.
+
+
+def connect_slowly(folder: Path, peer_index: int) -> None:
+    open_channel = ConnectionPool._open_channel
+
+    async def open_channel_late(pool: ConnectionPool, peer_id: str) -> Channel:
+        await asyncio.sleep(CONNECT_S + 1.0)
+        return await open_channel(pool, peer_id)
+
+    ConnectionPool._open_channel = open_channel_late
+
+
+@pytest.mark.slow
+def test_final_average_waits_longer_for_connections_than_a_round(tmp_path: Path) -> None:
+    with start_patched_swarm(3, connect_slowly, tmp_path) as peers:
+        assert [final.cause for final in assert_final_average(peers, range(3))] == [""] * 3
 
 
 # Members that do not come.
