@@ -284,7 +284,7 @@ class CurveBuilder:
         }
 
     def _advance_plot_step(self, kind: str, steps: Sequence[int]) -> int:
-        mean = round(sum(steps) / len(steps)) if steps else 0
+        mean = sum(steps) // len(steps) if steps else 0  # rounding up would plot the last step twice
         self._last_step[kind] = max(self._last_step[kind], mean)
         return self._last_step[kind]
 

@@ -72,6 +72,11 @@ class TestEventLog:
         assert math.isnan(curve(log, "peer-00", "train/loss")[0][1])
         assert curve(log, "swarm", "train/loss") == [(10, 2.0)]
 
+    def test_swarm_curve_reaches_last_step_only_with_all_peers(self, write):
+        steps = [progress(0, 99), progress(1, 100), finished(1), progress(0, 100)]
+        log = write([started(0), started(1), *steps])
+        assert [step for step, _ in curve(log, "swarm", "train/loss")] == [99, 100]
+
     def test_event_log_and_curves_are_flushed_after_every_record(self, tmp_path):
         with RunLog(tmp_path, Observer(a_config()), run_id="a-run") as log:
             for step in range(50):  # nothing stays in a buffer, which kill -9 would lose
