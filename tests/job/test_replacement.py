@@ -11,7 +11,7 @@ import pytest
 
 from tests.job.networks import PACED
 from tests.job.processes import family, wait_until_gone
-from tests.job.runs import Run
+from tests.job.runs import RUN_S, Run
 
 pytestmark = pytest.mark.slow
 
@@ -47,7 +47,7 @@ def with_losses(ray: str, tmp_path_factory: pytest.TempPathFactory) -> Run:
         run.wait_for("PeerLost", count=3, within_s=20.0)
         run.wait_for("PeerStarted", count=7, within_s=BACK_S)
         (folder / "order").touch()
-        assert run.finish().code == 0, run
+        assert run.finish(2 * RUN_S).code == 0, run  # four peers take 5,000 more steps
     return run
 
 
