@@ -60,13 +60,13 @@ def disconnect_daemons(folder: Path, peer_index: int) -> None:
     """Disconnects the libp2p daemons of a pair after it has met, just before it opens its connection."""
     take = ConnectionPool._acquire_channel
 
-    async def disconnect_and_take(self: ConnectionPool, peer_id: str, group_id: bytes) -> Any:
+    async def disconnect_and_take(self: ConnectionPool, peer_id: str, *arguments: Any) -> Any:
         (folder / self._own).touch()
         if self._own < peer_id:
             while not (folder / peer_id).exists():
                 await asyncio.sleep(0.01)
             await self._p2p._client.disconnect(PeerID.from_base58(peer_id))
-        return await take(self, peer_id, group_id)
+        return await take(self, peer_id, *arguments)
 
     ConnectionPool._acquire_channel = disconnect_and_take  # type: ignore[method-assign]
 
