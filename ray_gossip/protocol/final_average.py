@@ -139,7 +139,8 @@ class FinalAverage:
         assert self.step is not None
         step = self.step
         self.step = None
-        self._planned = step if failure else None  # it is withdrawn, since members may still wait for a connection
+        # `_plan` withdraws a failed step from its members, who may still wait for a connection.
+        self._planned = step if failure else None
         self._failures[step.group.members] += bool(failure) and step.id != self._abandoned_id
         if self._failures[step.group.members] == _MAX_FAILURES:
             self.give_up(*failure)
