@@ -5,7 +5,7 @@ import statistics
 import pytest
 
 from benchmarks.support.final_faults import FAULTS, run_final_average_with_faults
-from benchmarks.support.simulation import SimulatedPeer
+from benchmarks.support.simulation import ALLREDUCE_TIMEOUT_S, SimulatedPeer
 from ray_gossip.events.causes import Code
 from ray_gossip.protocol.final_average import ARITY
 from tests.unit.protocol.swarms import named, start
@@ -76,6 +76,23 @@ def test_only_larger_side_of_partition_reports_averaged(minority):
     finish(simulation, peers)
     assert [peer.outcome.outcome for peer in peers] == ["partial" if i in minority else "averaged" for i in range(6)]
     assert [peers[index].model.value for index in minority] == pytest.approx([mean] * len(minority))
+
+
+def test_members_stop_waiting_for_peer_whose_step_has_failed(monkeypatch):
+    simulation, peers = start(3, steps=1000)
+    failing, join = {peers[0]}, simulation.join_allreduce
+
+    def fail_to_connect_once(peer, part):
+        if peer in failing:
+            failing.remove(peer)
+            peer.allreduce = part._replace(group=part.group._replace(id=b"never begun"))
+            peer.end_allreduce_after(0.5, peer.allreduce, None)
+        else:
+            join(peer, part)
+
+    monkeypatch.setattr(simulation, "join_allreduce", fail_to_connect_once)
+    assert_one_model(peers, finish(simulation, peers, within_s=ALLREDUCE_TIMEOUT_S / 2))
+    assert not failing
 
 
 def test_single_peer_finishes_alone():
