@@ -9,12 +9,12 @@ from collections.abc import Iterator, Sequence
 from pathlib import Path
 from typing import Any
 
+from tests.job.nodes import start_node
 from tests.job.processes import family, wait_until_gone
-from tests.job.waiting import wait_for
 
 RAY = Path(sys.executable).with_name("ray")
 OPTIONS = "--object-store-memory=80000000 --block --disable-usage-stats"
-START_S = 60.0
+END_S = 60.0
 
 
 @contextlib.contextmanager
@@ -32,30 +32,15 @@ def start_machines(places: Sequence[Any], scripts: Sequence[str], *, folder: Pat
         for number, (place, script) in enumerate(zip(places, scripts, strict=True)):
             first = "--head --port=6379 --include-dashboard=false" if number == 0 else f"--address={address}"
             start = f"{RAY} start {first} --node-ip-address={place.ip_address} --num-cpus=2 {OPTIONS}"
-            log = stack.enter_context((folder / f"node-{number}.log").open("w"))
-            node = subprocess.Popen(
-                place.command(["sh", "-ec", f"{script}\nexec {start} $OPTIONS"]),
-                stdin=subprocess.DEVNULL,
-                stdout=log,
-                stderr=subprocess.STDOUT,
-            )
-            stack.callback(_end, node)
+            command = place.command(["sh", "-ec", f"{script}\nexec {start} $OPTIONS"])
             # one after the other: of those that start together, some do not within the 30 s that Ray allows
-            _wait_for_start(node, folder / f"node-{number}.log")
+            stack.callback(_end, start_node(command, folder / f"node-{number}.log"))
         yield address
-
-
-def _wait_for_start(node: subprocess.Popen[bytes], log: Path) -> None:
-    def started() -> bool:
-        assert node.poll() is None, log.read_text()
-        return "Ray runtime started" in log.read_text()
-
-    wait_for(started, within_s=START_S, what=log.read_text)
 
 
 def _end(node: subprocess.Popen[bytes]) -> None:
     if node.poll() is None:
         processes = family(node.pid)
         node.terminate()
-        node.wait(START_S)
-        wait_until_gone(processes, within_s=START_S)
+        node.wait(END_S)
+        wait_until_gone(processes, within_s=END_S)

@@ -6,7 +6,6 @@ import contextlib
 import json
 import os
 import signal
-import socket
 import subprocess
 import sys
 from collections.abc import Iterator
@@ -15,10 +14,11 @@ from typing import Any
 
 import pytest
 
+from tests.job.nodes import start_node
 from tests.job.processes import family, left, wait_until_gone
 from tests.job.runs import ROOT, Run
 from tests.job.test_jobs import BIN, free_ports
-from tests.job.waiting import allowed, wait_for
+from tests.job.waiting import allowed
 
 pytestmark = pytest.mark.slow
 
@@ -85,41 +85,20 @@ def autoscaled(tmp_path_factory: pytest.TempPathFactory) -> Iterator[str]:
         "autoscaling-config": config,
     }
     environment = {**os.environ, "AUTOSCALER_UPDATE_INTERVAL_S": "1", "RAY_FAKE_CLUSTER": "1"}
-    with (
-        (config.parent / "head.log").open("w") as log,
-        subprocess.Popen(
-            [
-                BIN / "ray",
-                "start",
-                "--head",
-                "--block",
-                "--disable-usage-stats",
-                *(f"--{k}={v}" for k, v in words.items()),
-            ],
-            env=environment | {"RAY_OVERRIDE_NODE_ID_FOR_TESTING": HEAD_ID},
-            stdout=log,
-            stderr=subprocess.STDOUT,
-            start_new_session=True,
-        ) as head,
-    ):
-        try:
-            wait_for(lambda: is_there(gcs), within_s=START_S, what="a head")
-            subprocess.run([sys.executable, "-c", _WATCHED, address], cwd=ROOT, timeout=allowed(START_S), check=True)
-            yield address
-        finally:
-            processes = family(head.pid)
-            head.send_signal(signal.SIGTERM)
-            head.wait(timeout=60.0)
-            for process in left(processes):  # nodes whose provider has ended
-                with contextlib.suppress(ProcessLookupError):
-                    os.kill(process.pid, signal.SIGKILL)
-            wait_until_gone(processes, within_s=30.0)
-
-
-def is_there(port: int) -> bool:
-    with contextlib.suppress(OSError), socket.create_connection(("127.0.0.1", port), timeout=1.0):
-        return True
-    return False
+    environment["RAY_OVERRIDE_NODE_ID_FOR_TESTING"] = HEAD_ID
+    command = [BIN / "ray", "start", "--head", "--block", "--disable-usage-stats"]
+    head = start_node([*command, *(f"--{k}={v}" for k, v in words.items())], config.parent / "head.log", environment)
+    try:
+        subprocess.run([sys.executable, "-c", _WATCHED, address], cwd=ROOT, timeout=allowed(START_S), check=True)
+        yield address
+    finally:
+        processes = family(head.pid)
+        head.send_signal(signal.SIGTERM)
+        head.wait(timeout=60.0)
+        for process in left(processes):  # nodes whose provider has ended
+            with contextlib.suppress(ProcessLookupError):
+                os.kill(process.pid, signal.SIGKILL)
+        wait_until_gone(processes, within_s=30.0)
 
 
 def test_swarm_waits_for_autoscaler_to_add_nodes(autoscaled: str, tmp_path: Path) -> None:

@@ -20,6 +20,7 @@ import pytest
 from tensorboard.backend.event_processing.event_accumulator import EventAccumulator
 
 from tests.job.networks import PACED
+from tests.job.nodes import start_node
 from tests.job.processes import Process, family, wait_until_gone
 from tests.job.runs import COMMAND, ROOT
 from tests.job.waiting import allowed, wait_for
@@ -56,22 +57,17 @@ class Head:
         words = [f"--{name}={value}" for name, value in options.items()]
         self.folder = folder
         self.secrets = folder / "state" / "ray_gossip"
-        self.log = (folder / "head.log").open("w")
+        self.log = folder / "head.log"
         before = signal.signal(signal.SIGINT, signal.SIG_IGN)  # like a shell's background job
         try:
-            self.process = subprocess.Popen(
-                [BIN / "ray", "start", "--head", "--block", "--disable-usage-stats", *words],
-                env=self.environment,
-                stdout=self.log,
-                stderr=subprocess.STDOUT,
-                start_new_session=True,
-            )
+            command = [BIN / "ray", "start", "--head", "--block", "--disable-usage-stats", *words]
+            self.process = start_node(command, self.log, self.environment)
         finally:
             signal.signal(signal.SIGINT, before)
         wait_for(self._is_up, within_s=60.0, what="the dashboard")
 
     def _is_up(self) -> bool:
-        assert self.process.poll() is None, Path(self.log.name).read_text()
+        assert self.process.poll() is None, self.log.read_text()
         with contextlib.suppress(OSError):
             return bool(self.ask("/api/jobs/"))
         return False
@@ -121,7 +117,6 @@ class Head:
         processes = family(self.process.pid)
         self.process.send_signal(signal.SIGTERM)
         self.process.wait(timeout=60.0)
-        self.log.close()
         wait_until_gone(processes, within_s=30.0)
 
 
