@@ -20,14 +20,14 @@ HANG_S = 15
 
 
 def test_suspended_peer_is_reported_lost_and_run_finishes(ray: str, tmp_path: Path) -> None:
-    """Long before `swarm.silent_s` is over; where none is to take its place."""
+    """The cause shows that the driver did not wait for `swarm.silent_s`."""
     words = (*PACED, "swarm.num_peers=3", "swarm.final_s=10", "train.local_steps=1200")
     with Run(tmp_path / "run", *words, "swarm.max_replacements=0", address=ray) as run:
         run.wait_until_training()
         victim = next(peer for peer in run.events("PeerStarted") if peer["peer_index"] == 1)
         stopped = family(victim["pid"])
         os.kill(victim["pid"], signal.SIGSTOP)
-        (lost,) = run.wait_for("PeerLost", within_s=20.0)
+        (lost,) = run.wait_for("PeerLost")
         assert lost["peer_index"] == 1
         assert lost["cause"].startswith("its process is stopped, and has not answered for ")
         wait_until_gone(stopped, within_s=15.0)

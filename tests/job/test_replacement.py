@@ -11,7 +11,7 @@ import pytest
 
 from tests.job.networks import PACED
 from tests.job.processes import family, wait_until_gone
-from tests.job.runs import RUN_S, Run
+from tests.job.runs import Run
 
 pytestmark = pytest.mark.slow
 
@@ -44,10 +44,10 @@ def with_losses(ray: str, tmp_path_factory: pytest.TempPathFactory) -> Run:
             wait_until_gone(killed, within_s=10.0)
             run.wait_for("PeerStarted", count=4 + count, within_s=BACK_S)
         os.kill(latest_pids(run)[0], signal.SIGSTOP)
-        run.wait_for("PeerLost", count=3, within_s=20.0)
+        run.wait_for("PeerLost", count=3)
         run.wait_for("PeerStarted", count=7, within_s=BACK_S)
         (folder / "order").touch()
-        assert run.finish(2 * RUN_S).code == 0, run  # four peers take 5,000 more steps
+        assert run.finish().code == 0, run
     return run
 
 

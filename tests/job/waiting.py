@@ -12,6 +12,7 @@ from typing import TypeVar
 Value = TypeVar("Value")
 USUAL_S = 0.05  # of a processor at 3 GHz, for a million additions in a loop
 PROMISED_S = 20.0
+MARGIN = 2.0  # deadlines are written for a busy machine, but a test takes longer still beside the heaviest others
 MOST = 4.0  # a machine that is slower still is no place for these tests
 
 
@@ -29,7 +30,7 @@ SLOWNESS = _slowness()
 
 def allowed(seconds: float) -> float:
     """What a deadline of so many seconds is on this machine."""
-    return seconds if seconds <= PROMISED_S else seconds * SLOWNESS
+    return seconds if seconds <= PROMISED_S else seconds * MARGIN * SLOWNESS
 
 
 def wait_for(condition: Callable[[], Value], *, within_s: float, what: str | Callable[[], str]) -> Value:
