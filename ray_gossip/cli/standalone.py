@@ -29,7 +29,7 @@ from ray_gossip.telemetry.status_text import print_summary
 from ray_gossip.text import shell_command
 
 if TYPE_CHECKING:
-    from ray_gossip.loop.worker import Worker
+    from ray_gossip.host.worker import Worker
 
 _BEAT_S = 1.0
 _LAST_RECORDS_S = 2.0  # the longest wait for the last records to reach a driver
@@ -72,7 +72,7 @@ def run_peer(
     import torch  # only after the checks that need no heavy library
 
     from ray_gossip.gossip.identity import InitialPeer, ListenOptions
-    from ray_gossip.loop.worker import Worker, WorkerSpec
+    from ray_gossip.host.worker import Worker, WorkerSpec
 
     torch.set_num_threads(max(1, int(config.swarm.cpus_per_peer)))  # as Ray does, since peers may share this machine
     role = None if initial_peers else InitialPeer(run_id=new_run_id(), peer_index=0, has_driver=False)

@@ -99,7 +99,7 @@ class PeerActor:
             pickled_factories = _unpack_user_code(pickled_user_code)
             from ray_gossip.checkpoints.writer import ResumeSource
             from ray_gossip.gossip.identity import InitialPeer, ListenOptions
-            from ray_gossip.loop.worker import Worker, WorkerSpec
+            from ray_gossip.host.worker import Worker, WorkerSpec
 
             role = InitialPeer(**identity, has_driver=True)
             checkpoint = None if resumed is None else ResumeSource(**resumed)

@@ -1,4 +1,4 @@
-"""The training process: `join`, the peer that it returns, the built-in loop, samplers and a peer's other ranks.
+"""What a user's training loop calls: `join`, and the peer that it returns.
 
 It runs in a Ray actor or in the user's own process, and imports no Ray.
 """

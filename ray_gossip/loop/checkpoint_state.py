@@ -13,8 +13,6 @@ from torch.utils._python_dispatch import TorchDispatchMode
 
 from ray_gossip.checkpoints.writer import ResumeSource, load_peer_file
 from ray_gossip.errors import ResourceError, UserError, error_message_as_one_line
-from ray_gossip.loop.sampler import PeerSampler, parse_position
-from ray_gossip.loop.work_sharing import WorkSharing
 from ray_gossip.system.tensor_memory import copy_state_to_cpu
 from ray_gossip.training.checkpoint_state import random_states, set_random_states
 from ray_gossip.training.named_tensors import strip_wrapper_prefix
@@ -24,6 +22,8 @@ from ray_gossip.training.optimizer_state import (
     optimizer_signature,
 )
 from ray_gossip.training.sharded_state import is_sharded, shard_like
+from ray_gossip.work.sampler import PeerSampler, parse_position
+from ray_gossip.work.work_sharing import WorkSharing
 
 _PLAIN_TYPES = (bool, int, float, str, bytes, type(None))
 # Raised by loading another model's state.

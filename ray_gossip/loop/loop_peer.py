@@ -19,19 +19,19 @@ from torch.optim.lr_scheduler import LRScheduler
 from ray_gossip.errors import UserError
 from ray_gossip.events.records import Outcome, Progress, Record, RoundReport
 from ray_gossip.gossip.interfaces import FinalResult
-from ray_gossip.loop.accelerate_loaders import exempt_from_accelerate
 from ray_gossip.loop.checkpoint_state import LoopCheckpointState
-from ray_gossip.loop.rank_shards import RankSampler
-from ray_gossip.loop.sampler import PeerSampler, epoch_layout
-from ray_gossip.loop.schedule_follower import ScheduleFollower
 from ray_gossip.loop.session import Session
 from ray_gossip.loop.stderr_reporter import NO_STEPS, exit_messages
-from ray_gossip.loop.streams import PeerStream, StreamOrders, is_instance_of, split_ray_dataset
 from ray_gossip.loop.swarm_client import SwarmClient
 from ray_gossip.loop.uneven_inputs import UnevenInputs
 from ray_gossip.training.device import is_capturing_graph, standalone_device
 from ray_gossip.training.drift import DriftCheck
 from ray_gossip.training.loop_state import LoopState
+from ray_gossip.work.accelerate_loaders import exempt_from_accelerate
+from ray_gossip.work.rank_shards import RankSampler
+from ray_gossip.work.sampler import PeerSampler, epoch_layout
+from ray_gossip.work.schedule_follower import ScheduleFollower
+from ray_gossip.work.streams import PeerStream, StreamOrders, is_instance_of, split_ray_dataset
 
 _Result = TypeVar("_Result")
 

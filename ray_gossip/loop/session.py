@@ -25,15 +25,15 @@ from ray_gossip.events.records import Evaluating, Notice, PeerStarted, Progress,
 from ray_gossip.gossip.identity import PeerIdentity
 from ray_gossip.gossip.interfaces import FinalResult
 from ray_gossip.gossip.network_client import NetworkClient
-from ray_gossip.loop.round_sampling import report_interval_s
-from ray_gossip.loop.streams import StreamOrders
 from ray_gossip.protocol.members import Roster
 from ray_gossip.system.linux import pid_namespace
 from ray_gossip.system.tensor_memory import copy_state_to_cpu
 from ray_gossip.training.device import describe_device
 from ray_gossip.training.model_state import ModelState
 from ray_gossip.training.ranks import RankGroup
+from ray_gossip.work.streams import StreamOrders
 
+_LONG_RUN_REPORTS_PER_S = 20.0  # of all peers together
 _MAX_NAME_LENGTH = 100  # of a metric
 _MAX_ELEMENTS = 200  # of one metric: each becomes a curve for every peer
 _TOO_MANY_ELEMENTS = f"it has more than {_MAX_ELEMENTS} elements"
@@ -274,6 +274,11 @@ class Session:
         """
         if gather is not None or self.peer_index in sorted(present)[:2]:
             self.final_model = copy_state_to_cpu(model.state_dict(), gather=gather)
+
+
+def report_interval_s(config: Config, *, num_peers: int, age_s: float) -> float:
+    """Returns the time between two reports of a peer that has run for `age_s`."""
+    return max(config.report_every_s(age_s), min(age_s / 1000, num_peers / _LONG_RUN_REPORTS_PER_S))
 
 
 def current_session() -> Session | None:

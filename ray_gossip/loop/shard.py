@@ -11,7 +11,8 @@ from torch.utils.data import IterableDataset, Subset
 
 from ray_gossip.errors import UserError
 from ray_gossip.loop.session import current_session
-from ray_gossip.loop.streams import (
+from ray_gossip.text import format_count
+from ray_gossip.work.streams import (
     PeerStream,
     SizedPeerStream,
     describe_shuffling,
@@ -19,7 +20,6 @@ from ray_gossip.loop.streams import (
     split_by_files,
     split_ray_dataset,
 )
-from ray_gossip.text import format_count
 
 
 def shard_of(dataset: Any) -> Any:

@@ -15,15 +15,15 @@ from ray_gossip.gossip.absence_detection import rejoin_if_absent
 from ray_gossip.gossip.engine import GossipEngine
 from ray_gossip.gossip.interfaces import Engine, FinalResult, StateShape
 from ray_gossip.gossip.network_client import NetworkClient
-from ray_gossip.loop.sampler import PeerSampler
 from ray_gossip.loop.session import Session
-from ray_gossip.loop.sharing_thread import SharingThread
 from ray_gossip.loop.stderr_reporter import StderrReporter
-from ray_gossip.loop.streams import NOTE_PREFIX, StreamOrders
-from ray_gossip.loop.work_sharing import WorkSharing
 from ray_gossip.telemetry import format_peers
 from ray_gossip.training.drift import DriftCheck
 from ray_gossip.training.model_state import ModelState
+from ray_gossip.work.sampler import PeerSampler
+from ray_gossip.work.sharing_thread import SharingThread
+from ray_gossip.work.streams import NOTE_PREFIX, StreamOrders
+from ray_gossip.work.work_sharing import WorkSharing
 
 
 class SwarmStatus(NamedTuple):

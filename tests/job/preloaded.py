@@ -26,7 +26,7 @@ from ray_gossip.system import environment
 from tests.job.forked import COMMANDS, WORKERS, receive, send
 
 # Ray reads the environment of a worker, which names the job that it is for, when it is loaded: workers load it.
-_OF_ALL = ("torch", "torchvision", "tensorboard", "pandas", "pyarrow", "optuna", "ray_gossip.loop.worker")
+_OF_ALL = ("torch", "torchvision", "tensorboard", "pandas", "pyarrow", "optuna", "ray_gossip.host.worker")
 _OF_COMMANDS = ("ray.tune", "ray_gossip.api.launch", "ray_gossip.driver.actor", "ray_gossip.tuning.sweep")
 _WITHOUT_THREADS = {
     "OMP_NUM_THREADS": "1",

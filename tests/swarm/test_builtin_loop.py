@@ -18,7 +18,7 @@ from ray_gossip.checkpoints.writer import ResumeSource
 from ray_gossip.config import Config
 from ray_gossip.errors import ConfigError
 from ray_gossip.events.records import Evaluation, Notice, PeerFinished, RoundReport, Saved
-from ray_gossip.loop.worker import Worker, WorkerSpec
+from ray_gossip.host.worker import Worker, WorkerSpec
 from ray_gossip.training.checkpoint_state import serialize_snapshot
 from ray_gossip.training.trainer import Trainer
 from tests.swarm.workers import only, run, start_workers

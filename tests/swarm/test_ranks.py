@@ -17,7 +17,7 @@ import ray_gossip
 from ray_gossip import config
 from ray_gossip.errors import UserError
 from ray_gossip.events.records import Notice, PeerFinished, PeerStarted, Progress, RoundReport
-from ray_gossip.loop.worker import Worker
+from ray_gossip.host.worker import Worker
 from tests.swarm.workers import RUN_S, only, run, start_worker, start_workers
 
 STEPS, INTERVAL = 30, 10

@@ -15,7 +15,7 @@ from ray_gossip import config, data, models
 from ray_gossip.checkpoints.writer import ResumeSource
 from ray_gossip.errors import ConfigError, UserError
 from ray_gossip.events.records import Evaluation, PeerFinished, PeerStarted, RoundReport, Saved
-from ray_gossip.loop.worker import Worker
+from ray_gossip.host.worker import Worker
 from ray_gossip.training.drift import DriftCheck
 from ray_gossip.training.model_state import ModelState
 from ray_gossip.training.trainer import Trainer

@@ -17,8 +17,8 @@ from ray_gossip import config
 from ray_gossip.checkpoints.writer import ResumeSource
 from ray_gossip.data import Dataset
 from ray_gossip.events.records import Evaluation, PeerFinished, Progress, Saved
+from ray_gossip.host.worker import Worker
 from ray_gossip.loop.session import current_session
-from ray_gossip.loop.worker import Worker
 from tests.swarm.workers import only, run, start_worker, start_workers
 
 NUM_SAMPLES, BATCH_SIZE, STEP_S = 400, 8, 0.03

@@ -30,7 +30,7 @@ _WITHOUT_THREADS = {
     "JE_ARROW_MALLOC_CONF": "background_thread:false",
 }
 # Ray is left out, because it reads the worker's job from the environment at import.
-_MODULES = ("torch", "torch.utils.data", "ray_gossip.loop.worker", "ray_gossip.data.digits")
+_MODULES = ("torch", "torch.utils.data", "ray_gossip.host.worker", "ray_gossip.data.digits")
 
 
 class _WorkerForkServer(ForkServer):

@@ -18,7 +18,7 @@ from ray.train import CheckpointConfig, FailureConfig, RunConfig, ScalingConfig
 from ray_gossip import GossipTrainer
 from ray_gossip.api.ray_train import has_default_run_dir, run_dir_from_run_config, translate_scaling_config
 from ray_gossip.errors import ConfigError, ResourceError
-from ray_gossip.loop.user_loop import is_raised_by_ray_train
+from ray_gossip.host.user_loop import is_raised_by_ray_train
 
 
 def loop(config: dict[str, Any]) -> None:

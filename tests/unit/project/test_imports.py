@@ -25,8 +25,9 @@ training
 models protocol
 gossip
 hive telemetry
+work
 loop
-integrations
+host integrations
 driver
 tuning
 api
@@ -44,7 +45,7 @@ HOMES = {
     "sklearn": {"data", "cli"},  # the template of `ray-gossip init`
     "lightning": {"integrations"},
     "transformers": {"integrations"},
-    "pydantic": {"events", "checkpoints", "config", "protocol", "telemetry", "loop", "tuning"},
+    "pydantic": {"events", "checkpoints", "config", "protocol", "telemetry", "work", "tuning"},
 }
 
 HEAVY = {"torch", "ray", "hivemind"}

@@ -37,13 +37,13 @@ USES = [
     Use("torch", "_foreach_add_ _foreach_copy_", MODEL_TESTS),
     Use("torch.nn", "_BatchNorm _NormBase", MODEL_TESTS),
     Use("Module", "_parameters _buffers _non_persistent_buffers_set", MODEL_TESTS),
-    Use("torch.utils.data", "_utils _worker_info", "unit/loop/test_streams.py"),
-    Use("LRScheduler, ChainedScheduler", "_initial_step _schedulers", "unit/loop/test_schedule_follower.py"),
+    Use("torch.utils.data", "_utils _worker_info", "unit/work/test_streams.py"),
+    Use("LRScheduler, ChainedScheduler", "_initial_step _schedulers", "unit/work/test_schedule_follower.py"),
     Use("torch.utils", "_python_dispatch", "swarm/test_uneven_inputs.py"),
     Use("DistributedDataParallel", "_join_config", "swarm/test_uneven_inputs.py"),
     Use("DTensor", "_local_tensor", "swarm/test_sharded.py"),
     # datasets 5.2
-    Use("IterableDataset", "_ex_iterable", "unit/loop/test_streams.py"),
+    Use("IterableDataset", "_ex_iterable", "unit/work/test_streams.py"),
     # Lightning 2.6
     Use("TensorBoardLogger, CSVLogger", "_version _experiment", "unit/loop/test_integrations.py"),
     Use("WeightAveraging", "_average_model", "swarm/test_lightning.py"),

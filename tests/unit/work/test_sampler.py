@@ -10,11 +10,11 @@ import pytest
 import torch
 from torch.utils.data import DataLoader
 
-from ray_gossip.data.sample_blocks import MAX_BLOCKS, EpochLayout, blocks_by_owner
 from ray_gossip.errors import UserError
-from ray_gossip.loop.sampler import PeerSampler
-from ray_gossip.loop.work_sharing import MAX_OPEN_EPOCHS
-from tests.unit.loop.simulated_sharing import World
+from ray_gossip.work.sample_blocks import MAX_BLOCKS, EpochLayout, blocks_by_owner
+from ray_gossip.work.sampler import PeerSampler
+from ray_gossip.work.work_sharing import MAX_OPEN_EPOCHS
+from tests.unit.work.simulated_sharing import World
 
 SEEDS = [*range(10), *(pytest.param(seed, marks=pytest.mark.slow) for seed in range(10, 30))]
 NUM_EPOCHS = 5

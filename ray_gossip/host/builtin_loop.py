@@ -17,15 +17,14 @@ from ray_gossip import data, models
 from ray_gossip.checkpoints.writer import ResumeSource, load_peer_file
 from ray_gossip.config import Config
 from ray_gossip.config.factory import Factories
-from ray_gossip.data.sample_blocks import EpochLayout
 from ray_gossip.errors import ConfigError, DivergedError, OverflowsError, UserError
 from ray_gossip.events.records import Evaluating, Evaluation, Progress, Statistics
 from ray_gossip.gossip.identity import InitialPeer
+from ray_gossip.host.swarm_epochs import SwarmEpochs
 from ray_gossip.loop.checkpoint_state import LoopCheckpointState
 from ray_gossip.loop.loop_peer import LoopPeer
 from ray_gossip.loop.session import Session, StopRequested
 from ray_gossip.loop.swarm_client import SwarmClient
-from ray_gossip.loop.swarm_epochs import SwarmEpochs
 from ray_gossip.text import format_count
 from ray_gossip.training.checkpoint_state import (
     checkpoint_state,
@@ -40,6 +39,7 @@ from ray_gossip.training.eval_mode import has_train_and_eval_modes
 from ray_gossip.training.loss_spikes import LossSpikeDetector
 from ray_gossip.training.optimizer import build_optimizer
 from ray_gossip.training.trainer import Trainer, build_model_state
+from ray_gossip.work.sample_blocks import EpochLayout
 
 _EXTERNAL_RECORDS_S = 2.0
 _LAST_ROUND_S = 2.0  # a peer that moves to another node waits this long for its round

@@ -7,10 +7,10 @@ from collections import Counter
 from functools import partial
 from itertools import count, islice
 
-from ray_gossip.data.sample_blocks import EpochLayout
-from ray_gossip.loop.sampler import PeerSampler
-from ray_gossip.loop.work_sharing import TICK_S, WorkSharing
 from ray_gossip.protocol.members import Member, MembershipView
+from ray_gossip.work.sample_blocks import EpochLayout
+from ray_gossip.work.sampler import PeerSampler
+from ray_gossip.work.work_sharing import TICK_S, WorkSharing
 
 DETECTED_S = 12.0  # a dead peer stays in the member list for this long
 LONGEST_RUN_S = 3600.0

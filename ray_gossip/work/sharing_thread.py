@@ -8,8 +8,8 @@ import threading
 import time
 
 from ray_gossip.gossip.network_client import NetworkClient
-from ray_gossip.loop.work_sharing import TICK_S, WorkSharing
 from ray_gossip.protocol.members import Member
+from ray_gossip.work.work_sharing import TICK_S, WorkSharing
 
 _MAX_QUEUED_NOTES = 1000  # further ones are dropped, as the network may do
 

@@ -6,9 +6,9 @@ from collections.abc import Callable, Mapping, Sequence
 from itertools import islice
 from typing import Any
 
-from ray_gossip.data.sample_blocks import EpochLayout, StartedBlocks
-from ray_gossip.loop.sampler import PeerSampler, parse_position
 from ray_gossip.loop.swarm_client import SwarmClient
+from ray_gossip.work.sample_blocks import EpochLayout, StartedBlocks
+from ray_gossip.work.sampler import PeerSampler, parse_position
 
 _SAMPLER_NUMBER = -1  # a user's loop may join with samplers of its own, which count from 0
 

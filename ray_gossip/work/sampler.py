@@ -11,9 +11,9 @@ from typing import Any, NamedTuple
 import torch
 from torch.utils.data import DistributedSampler
 
-from ray_gossip.data.sample_blocks import MAX_BLOCKS, Block, EpochLayout, StartedBlocks
 from ray_gossip.errors import UserError
-from ray_gossip.loop.work_sharing import WorkSharing
+from ray_gossip.work.sample_blocks import MAX_BLOCKS, Block, EpochLayout, StartedBlocks
+from ray_gossip.work.work_sharing import WorkSharing
 
 _CACHED_ORDERS = 2  # the current epoch, and an earlier one that a lost peer left unfinished
 

@@ -20,19 +20,14 @@ from ray_gossip.events.records import (
     RoundSummary,
     SimilarRounds,
 )
+from ray_gossip.loop.session import report_interval_s
 
 _GOLDEN_RATIO = (5**0.5 - 1) / 2
 _YOUNG_RUN_S = 600.0  # for this long, the sample is as dense as the next two limits allow
 _MAX_PEER_ROUNDS_PER_S = 25.0
 _MAX_SWARM_ROUNDS_PER_S = 200.0  # of all peers together; each takes 450 bytes of the log
 _FIRST_ROUNDS_S = 10.0  # a peer reports all its first rounds, as many as these limits allow in this time
-_LONG_RUN_REPORTS_PER_S = 20.0  # of all peers together
 _SMOOTHING = 0.02  # the weight of the latest interval between two rounds
-
-
-def report_interval_s(config: Config, *, num_peers: int, age_s: float) -> float:
-    """Returns the time between two reports of a peer that has run for `age_s`."""
-    return max(config.report_every_s(age_s), min(age_s / 1000, num_peers / _LONG_RUN_REPORTS_PER_S))
 
 
 class RoundSampler:

@@ -24,9 +24,9 @@ from typing import Annotated, Any, NamedTuple
 import msgpack
 from pydantic import Field, TypeAdapter
 
-from ray_gossip.data.sample_blocks import MAX_BLOCKS, Block, EpochLayout, StartedBlocks, blocks_by_owner, highest_blocks
 from ray_gossip.errors import UserError
 from ray_gossip.protocol.members import Member, MembershipView
+from ray_gossip.work.sample_blocks import MAX_BLOCKS, Block, EpochLayout, StartedBlocks, blocks_by_owner, highest_blocks
 
 TICK_S = 0.25
 MAX_OPEN_EPOCHS = 48  # a peer runs no further ahead of the earliest open epoch, so that a note can hold all of them

@@ -7,8 +7,8 @@ import torch
 
 from ray_gossip.config import parse
 from ray_gossip.events.records import Evaluating, Notice
+from ray_gossip.host.watchdog import Watchdog
 from ray_gossip.loop.session import Session, no_hang_timeout, use_session
-from ray_gossip.loop.watchdog import Watchdog
 from ray_gossip.telemetry import Observer
 from tests.unit.telemetry_records import Clock, lost, progress, started
 
