@@ -14,10 +14,13 @@ import threading
 from collections.abc import Iterable, Iterator
 from dataclasses import replace
 from typing import Any
+from unittest.mock import patch
 
 import psutil
 import ray
 from ray import _raylet
+from ray._private import node as ray_node
+from ray._private import ray_constants
 from ray.core.generated.autoscaler_pb2 import GetClusterStatusReply
 from ray.experimental.internal_kv import _internal_kv_get
 from ray.util.scheduling_strategies import NodeAffinitySchedulingStrategy
@@ -196,7 +199,7 @@ def local_ray() -> Iterator[None]:
     # The command line has already set RAY, but a script has not.
     with _temporary_auth_token(), temporary_default_env_vars(RAY):
         try:
-            with preserve_signal_handlers(hold_ctrl_c=True):
+            with preserve_signal_handlers(hold_ctrl_c=True), _contact_no_other_host():
                 ray.init(
                     address="local",
                     num_cpus=int(local_machine_resources()["CPU"]),
@@ -217,6 +220,21 @@ def local_ray() -> Iterator[None]:
             yield
         finally:
             ray.shutdown()
+
+
+@contextlib.contextmanager
+def _contact_no_other_host() -> Iterator[None]:
+    """Makes the Ray that starts within this context listen on loopback, and start no API server.
+
+    Without a dashboard, that process only collects usage statistics. It asks the metadata addresses of three cloud
+    providers even if they are disabled, and Ray has no option against that.
+    """
+    with (
+        patch.object(ray_node.Node, "start_api_server", lambda *_, **__: None),
+        patch.object(ray_constants, "ENABLE_RAY_CLUSTER", False),  # Ray has read the variable at import
+        temporary_default_env_vars({ray_constants.ENABLE_RAY_CLUSTERS_ENV_VAR: "0"}),
+    ):
+        yield
 
 
 def _ray_temp_dir() -> str | None:

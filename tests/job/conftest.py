@@ -36,6 +36,13 @@ def ray_environment() -> Iterator[None]:
         environment.setenv("RAY_TMPDIR", folder)
         environment.setenv("RAY_prestart_worker_first_driver", "0")  # for nodes that are not started by ray-gossip
         environment.delenv("RAY_ADDRESS", raising=False)
+        # A head that is not started by ray-gossip asks the cloud providers' metadata addresses unless this file exists.
+        # It also reports that usage statistics are disabled.
+        Path(folder, "ray_bootstrap_config.yaml").write_text("{}")
+        environment.setenv("HOME", folder)
+        environment.setenv("RAY_USAGE_STATS_ENABLED", "0")
+        environment.setenv("RAY_USAGE_STATS_REPORT_URL", "none://")
+        environment.setenv("RAY_ENABLE_WINDOWS_OR_OSX_CLUSTER", "0")  # nodes listen on loopback
         with kept_fork_server(), preloaded(Path(folder)):
             yield
 

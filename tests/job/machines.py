@@ -9,6 +9,8 @@ from collections.abc import Iterator, Sequence
 from pathlib import Path
 from typing import Any
 
+import pytest
+
 from tests.job.nodes import start_node
 from tests.job.processes import family, wait_until_gone
 
@@ -29,6 +31,7 @@ def start_machines(places: Sequence[Any], scripts: Sequence[str], *, folder: Pat
     """
     address = f"{places[0].ip_address}:6379"
     with contextlib.ExitStack() as stack:
+        stack.enter_context(pytest.MonkeyPatch.context()).setenv("RAY_ENABLE_WINDOWS_OR_OSX_CLUSTER", "1")
         for number, (place, script) in enumerate(zip(places, scripts, strict=True)):
             first = "--head --port=6379 --include-dashboard=false" if number == 0 else f"--address={address}"
             start = f"{RAY} start {first} --node-ip-address={place.ip_address} --num-cpus=2 {OPTIONS}"

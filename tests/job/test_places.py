@@ -55,6 +55,36 @@ def test_train_command_succeeds_in_restricted_environment_with_unusual_paths(tmp
     assert summary["final_outcome"] == ["averaged", "averaged"]
 
 
+# Records and refuses every address that is not this machine's loopback.
+ONLY_LOOPBACK = """
+import os, sys
+
+def check(event, arguments):
+    if event in ("socket.connect", "socket.sendto", "socket.getaddrinfo"):
+        address = arguments if event == "socket.getaddrinfo" else arguments[1]
+        if isinstance(address, tuple):
+            with open(os.environ["CONTACTED"], "a") as log:
+                print(address[0], file=log)
+            if address[0] not in ("127.0.0.1", "::1", "localhost", None, os.uname().nodename):
+                raise OSError(f"{address[0]} is another host")
+
+sys.addaudithook(check)
+"""
+
+
+def test_local_run_contacts_no_other_host_and_leaves_only_font_cache_in_home(tmp_path: Path) -> None:
+    home, log = tmp_path / "home", tmp_path / "contacted"
+    home.mkdir()
+    log.touch()
+    (tmp_path / "sitecustomize.py").write_text(ONLY_LOOPBACK)
+    environment = {name: value for name, value in os.environ.items() if not name.startswith(("RAY_USAGE", "RAY_ENA"))}
+    environment |= {"HOME": str(home), "CONTACTED": str(log), "PYTHONPATH": f"{tmp_path}:{ROOT}"}
+    command = [sys.executable, "-m", "ray_gossip.cli", "train", *SHORT]
+    subprocess.run(command, cwd=tmp_path, env=environment, check=True, timeout=allowed(RUN_S))
+    assert set(log.read_text().split()) - {"::1", "localhost", "None", os.uname().nodename} == {"127.0.0.1"}
+    assert [path for path in home.rglob("*") if path.is_file() and "matplotlib" not in path.parts] == []
+
+
 def test_train_succeeds_on_rhel_8_kernel(tmp_path: Path) -> None:
     """Which has no descriptors of processes. The system calls that are newer than Linux 4.18 are refused."""
     shutil.copytree(ROOT / "ray_gossip", tmp_path / "ray_gossip")  # whose fork server does not run yet

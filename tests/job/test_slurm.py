@@ -39,6 +39,7 @@ def test_timed_out_job_saves_checkpoint_and_resumes_when_requeued(tmp_path: Path
     environment = {name: value for name, value in os.environ.items() if name != "RAY_ADDRESS"} | {
         "PATH": f"{tmp_path}:{Path(sys.executable).parent}:{os.environ['PATH']}",
         "SLURM_JOB_ID": str(os.getpid()),
+        "RAY_ENABLE_WINDOWS_OR_OSX_CLUSTER": "1",
         "SLURM_JOB_NAME": "gossip",
         "SLURM_NNODES": "2",
         "SLURM_CPUS_PER_TASK": "1",
