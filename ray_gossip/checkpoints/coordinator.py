@@ -7,6 +7,7 @@ import math
 import time
 from collections.abc import Callable, Iterator, Mapping
 from functools import partial
+from itertools import zip_longest
 
 from ray_gossip.checkpoints.best import best_checkpoint_candidates, explain_why_best_checkpoint_is_unknown
 from ray_gossip.checkpoints.manifest import (
@@ -19,6 +20,7 @@ from ray_gossip.checkpoints.manifest import (
     prune_checkpoints,
     save_manifest,
 )
+from ray_gossip.checkpoints.position import NO_POSITION, merge_positions
 from ray_gossip.config import Config, mask_secrets
 from ray_gossip.errors import mask_secrets_for_printing
 from ray_gossip.events.records import Notice, PeerLeft, PeerLost, PeerStarted, Progress, Record, Saved
@@ -269,6 +271,7 @@ class CheckpointCoordinator:
 
     def _commit_checkpoint(self, step: int, saved: list[Saved]) -> list[Notice]:
         indices = {each.peer_index for each in saved}
+        positions = zip_longest(*(each.positions for each in saved), fillvalue=NO_POSITION)
         manifest = Manifest(
             mark=step,
             run_id=self._run_id,
@@ -277,6 +280,7 @@ class CheckpointCoordinator:
             num_peers=self._num_peers,
             peers=tuple(PeerFile.from_saved_record(each) for each in saved),
             other_samples=sum(seen for index, seen in self._samples.items() if index not in indices),
+            positions=tuple(map(merge_positions, positions)),
             metrics={name: value for name, value in self._metrics().items() if math.isfinite(value)},
         )
         try:

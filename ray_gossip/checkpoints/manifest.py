@@ -61,6 +61,7 @@ class Manifest:
     num_peers: _Number  # of the run; peers that were lost and not replaced have no file
     peers: tuple[PeerFile, ...]
     other_samples: _Number = 0  # seen by the peers without a file
+    positions: tuple[dict[str, Any], ...] | None = None  # by loader or sampler; earlier versions have them in the files
     metrics: dict[str, float] = field(default_factory=dict)  # the peers' mean at the time of saving
     version: int = _VERSION
 

@@ -8,7 +8,7 @@ import secrets
 import threading
 import time
 from collections import deque
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass
 from pathlib import Path
 from queue import Empty, SimpleQueue
@@ -85,6 +85,7 @@ class CheckpointWriter:
                 mark=step,
                 local_step=state["local_step"],
                 samples=state["samples"],
+                positions=tuple(state.get("samplers", ())),
                 **outcome,
             )
         )
@@ -153,6 +154,7 @@ class ResumeSource:
     num_bytes: int  # of the file
     samples: int  # counted as already seen by this peer
     is_same_shard: bool  # it resumes its own file, and the number of peers is unchanged
+    positions: Sequence[Mapping[str, Any]] | None = None  # of the swarm; None: they are in `sampler_files`
     sampler_files: tuple[str, ...] = ()  # the files whose sampler positions it takes over
     swarm_samples: int = 0  # that all peers had seen
 

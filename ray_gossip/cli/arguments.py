@@ -164,7 +164,7 @@ def _add_train_commands(subparsers: _Subparsers) -> None:
         parser.add_argument("--tensorboard", action="store_true", help="start TensorBoard and print its address")
     text = f"faults per hour in the swarm, 0 for none (default: the config's faults, else {commands.FAULTS_PER_HOUR:g})"
     chaos.add_argument("--rate", type=_parse_non_negative_number, metavar="N", help=text)
-    text = "how long to train; overrides train.epochs and train.local_steps (default: 10)"
+    text = "how long to train; overrides the config's length (default: 10)"
     chaos.add_argument("--minutes", type=_parse_positive_number, default=10.0, metavar="M", help=text)
 
 

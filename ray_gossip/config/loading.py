@@ -5,6 +5,7 @@ Strings are taken literally. OmegaConf is not used because it would interpolate 
 
 from __future__ import annotations
 
+import itertools
 import json
 import math
 import re
@@ -30,12 +31,12 @@ EXCLUSIVE_KEYS = [
     for section, *keys in (
         ("gossip", "steps", "seconds"),
         ("checkpoint", "every_s", "every_steps"),
-        ("train", "epochs", "local_steps"),
+        ("train", "epochs", "steps", "local_steps"),
         ("data", "name", "factory"),
         ("model", "name", "factory"),
         ("optimizer", "name", "factory"),
     )
-    for pair in (keys, reversed(keys))
+    for pair in itertools.permutations(keys, 2)
 ]
 
 
@@ -440,8 +441,8 @@ def _parse_override(override: str) -> Tree:
     if not equals or not all(names):
         safe = MASK if _contains_secret_name(override) else override
         raise ConfigError(f"cannot read the override {safe!r}: write key=value, such as gossip.group_size=2")
-    if key == "train.epochs" and not text.strip():  # an unset shell variable would silently select train.local_steps
-        raise ConfigError("train.epochs= has no value: give a number, or write train.epochs=null to count local steps")
+    if key in ("train.epochs", "train.steps") and not text.strip():  # as from an unset shell variable
+        raise ConfigError(f"{key}= has no value: give a number, or write {key}=null to count local steps")
     try:
         value = _parse_override_value(text)
     except YamlError as error:

@@ -75,8 +75,8 @@ class Config(Section):
     def num_swarm_steps(self) -> int | None:
         """The length of the built-in loop in such steps. None if it depends on the size of a factory's data."""
         if self.train.epochs is None or self.data.num_train is None:
-            return self.train.local_steps
-        return -(-self.train.epochs * self.data.num_train // self.samples_per_swarm_step)
+            return self.train.steps or self.train.local_steps
+        return -(-self.train.num_samples(self.data.num_train) // self.samples_per_swarm_step)
 
     def report_every_s(self, age_s: float) -> float:
         """Returns the time between two reports of a peer, in a run that has trained for this long."""

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 from typing import Annotated, Any, ClassVar, Literal
 
 from pydantic import Field, field_validator, model_validator
@@ -11,6 +12,7 @@ from ray_gossip.config.section import Args, Count, Meaning, Positive, Seconds, S
 
 _LOSSES = ("cross_entropy", "mse")
 _MAX_REPORT_S = 10.0
+LENGTH_KEYS = ("epochs", "steps", "local_steps")  # a run has one of them
 Name = Annotated[str, Field(pattern=r"^[A-Za-z]\w{0,30}$")]
 
 
@@ -19,10 +21,12 @@ class TrainConfig(Section):
 
     meaning: ClassVar[Meaning] = Meaning(changeable=True)
 
-    epochs: Annotated[Positive | None, Meaning(shared=True)] = None
-    """Passes of the whole swarm over the training data, instead of local_steps. Fast peers do more of them, and all end
-    together. Steps in train.eval_every, optimizer.warmup_steps and tune.* then count the swarm's work: one step is one
-    batch for each of swarm.num_peers."""
+    epochs: Annotated[Annotated[float, Field(gt=0, le=1e9)] | None, Meaning(shared=True)] = None
+    """Passes of the whole swarm over the training data, instead of local_steps; may be a fraction. Fast peers do more
+    of them, and all end together. Steps in train.eval_every, optimizer.warmup_steps and tune.* then count the swarm's
+    work: one step is one batch for each of swarm.num_peers."""
+    steps: Annotated[Positive | None, Meaning(shared=True)] = None
+    """The swarm's work in such steps, instead of epochs."""
     local_steps: Annotated[Positive | None, Meaning(shared=True)] = 1000
     """Local steps that every peer takes, so the run lasts as long as its slowest peer."""
     loop: Annotated[str | None, Meaning(shared=True)] = None
@@ -64,19 +68,33 @@ class TrainConfig(Section):
         """Returns the report interval after `age_s` of training. At 0.5 s, a peer would send a million a week."""
         return max(self.report_s, min(_MAX_REPORT_S, age_s / 1000))
 
+    @property
+    def length_key(self) -> str:
+        """The one of `LENGTH_KEYS` that is set."""
+        return next(key for key in LENGTH_KEYS if getattr(self, key) is not None)
+
+    @property
+    def length_setting(self) -> str:
+        """That key with its value, as on the command line."""
+        return f"train.{self.length_key}={getattr(self, self.length_key):.10g}"
+
+    def num_samples(self, num_train: int) -> int:
+        """Returns the samples in `epochs` of a data set."""
+        assert self.epochs is not None
+        return math.ceil(round(self.epochs * num_train, 6))
+
     @model_validator(mode="before")
     @classmethod
-    def _unset_local_steps_if_epochs_set(cls, values: Any) -> Any:
-        if isinstance(values, dict) and values.get("epochs") is not None:
-            if values.get("local_steps") is not None:
-                raise ValueError("epochs and local_steps are both set; keep one of them")
-            values = {**values, "local_steps": None}
-        return values
+    def _unset_local_steps_if_work_is_shared(cls, values: Any) -> Any:
+        given = [key for key in LENGTH_KEYS if isinstance(values, dict) and values.get(key) is not None]
+        if len(given) > 1:
+            raise ValueError(f"{given[0]} and {given[1]} are both set; keep one of them")
+        return {"local_steps": None, **values} if given else values
 
     @model_validator(mode="after")
     def _check_has_length(self) -> TrainConfig:
-        if self.epochs is None and self.local_steps is None:
-            raise ValueError("neither epochs nor local_steps is set; set one of them")
+        if self.epochs is None and self.steps is None and self.local_steps is None:
+            raise ValueError("neither epochs nor local_steps is set, nor steps; set one of them")
         return self
 
     @field_validator("loop")

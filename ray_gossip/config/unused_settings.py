@@ -35,8 +35,9 @@ def unused_setting_notices(config: Config) -> list[str]:
         notices.append(f"model.norm={config.model.norm} is skipped: model.factory takes model.args")
     if config.train.loop is not None and config.model.weights is not None:
         notices.append("model.weights is skipped: train.loop builds its own model, and must load the file itself")
-    if config.train.loop is not None and config.train.epochs is not None:
-        notices.append("train.epochs is skipped: train.loop sets its own length, with sampler.epochs(n)")
+    if config.train.loop is not None and config.train.local_steps is None:
+        key = config.train.length_key
+        notices.append(f"train.{key} is skipped: train.loop sets its own length, with loader.{key}(n)")
     if config.train.loop is not None and config.optimizer != OptimizerConfig():
         notices.append("optimizer.* is skipped: train.loop builds its own optimizer")
     if config.engine == "hivemind" and config.checkpoint != CheckpointConfig():
@@ -63,7 +64,7 @@ def _short_run_notices(config: Config) -> Iterator[str]:
     train, num_steps = config.train, config.num_swarm_steps
     if train.loop is not None or num_steps is None:
         return
-    length = f"train.local_steps={num_steps}" if train.epochs is None else f"train.epochs={train.epochs}"
+    length = train.length_setting
     if config.optimizer.warmup_steps >= num_steps:
         yield (
             f"optimizer.warmup_steps={config.optimizer.warmup_steps} leaves no step after the warmup: {length} gives "

@@ -10,7 +10,6 @@ There is no DataLoader: a peer keeps its shard on its device as one tensor, and 
     shards.py         splits the training samples among peers
     augment.py        crops, flips, masks and normalises whole batches
     batches.py        endless batches from one shard
-    sample_blocks.py  cuts epochs into the blocks that peers share
 
 Nothing here touches a GPU before `Batches` is built.
 """

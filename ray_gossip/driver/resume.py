@@ -99,6 +99,7 @@ class ResumePoint:
                 "num_bytes": assignment.file.num_bytes,
                 "samples": assignment.samples,
                 "is_same_shard": assignment.is_same_shard,
+                "positions": self.manifest.positions,
                 "sampler_files": assignment.sampler_files,
             }
             for assignment in assign_files_to_peers(self.manifest, num_peers=num_peers)

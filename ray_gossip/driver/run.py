@@ -166,8 +166,13 @@ class Run:
 
         Raises:
             UserError: every peer was lost before its first local step, for a reason that the user can fix.
-            SwarmError: no peer is left to give its model, or the model cannot be written.
+            SwarmError: work is missing, no peer is left to give its model, or the model cannot be written.
         """
+        if self._supervisor.has_finished and (num_missing := self.state.num_samples_left_by_lost_peers()):
+            raise SwarmError(
+                f"{format_count(num_missing, 'sample')} of the work had no training, because the last peers that "
+                f"trained were lost; to go on, {self._terms.resume_instructions(self.run_dir)}"
+            )
         with self._log.open_atomic("model.pt") as file:
             if (source := self._supervisor.write_model(file, on_wait=self._report_driver_alive)) is None:
                 if self._supervisor.user_error is not None and self.state.first_step_time is None:

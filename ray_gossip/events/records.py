@@ -69,6 +69,15 @@ class PeerStarted(Record):
     pid_namespace: int = 0  # the kernel's id of the namespace in which `pid` is valid
 
 
+class SampleCounts(NamedTuple):
+    """The work that a swarm shares, as one peer knows it."""
+
+    asked: int = 0  # by the loop
+    done: int = 0  # by the whole swarm, each counted once: trained on or skipped
+    trained: int = 0  # by this process
+    skipped: int = 0  # by this process
+
+
 @dataclass(frozen=True, kw_only=True)
 class Progress(Record):
     """Local training since this peer's previous Progress.
@@ -83,6 +92,7 @@ class Progress(Record):
     lr: float | None = None  # None if unknown
     samples_per_s: float
     share_done: float | None = None  # of the swarm's work, 0..1; None if each peer has its own amount
+    work: SampleCounts | None = None  # None if `share_done` is
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -239,6 +249,7 @@ class Saved(Record):
     digest: str = ""
     cause: str = ""  # why there is no file; empty on success
     has_diverged: bool = False  # the cause is that its parameters are not finite
+    positions: tuple[Mapping[str, Any], ...] = ()  # of its loaders and samplers, for the manifest
 
 
 LOW_MEMORY_FRACTION = 0.06  # memory is low if less than this fraction is free; at 0.05 Ray kills processes
@@ -307,14 +318,14 @@ _OMITTED_IF_EMPTY = ("causes", "final_causes", "indirect_peers", "incomplete", "
 def to_json(record: Record, *, with_sketches: bool = False) -> dict[str, Any]:
     """Returns a record as a JSON object, in which `event` names its type.
 
-    Sketches are left out by default, because only the driver's memory needs them. Optional fields that are None are
-    left out too, because null stands for a number that is not finite.
+    Sketches and positions are left out by default, because only the driver's memory needs them. Optional fields that
+    are None are left out too, because null stands for a number that is not finite.
     """
     fields: dict[str, Any] = {"event": type(record).__name__}
     for each in dataclasses.fields(record):  # `dataclasses.asdict` would copy every number of a sketch
         name, value = each.name, getattr(record, each.name)
         is_unknown = each.default is value is None or (name in _OMITTED_IF_EMPTY and not value)
-        if not is_unknown and (with_sketches or not name.startswith("sketch")):
+        if not is_unknown and (with_sketches or not name.startswith(("sketch", "positions"))):
             fields[name] = tuple(map(dataclasses.asdict, value)) if name == "averaged" else value
     return fields
 

@@ -6,8 +6,9 @@ import contextlib
 import math
 import threading
 import time
-from collections.abc import Iterator
+from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import replace
+from functools import partial
 from typing import Any, Literal
 
 import torch
@@ -20,8 +21,7 @@ from ray_gossip.config.factory import Factories
 from ray_gossip.errors import ConfigError, DivergedError, OverflowsError, UserError
 from ray_gossip.events.records import Evaluating, Evaluation, Progress, Statistics
 from ray_gossip.gossip.identity import InitialPeer
-from ray_gossip.host.swarm_epochs import SwarmEpochs
-from ray_gossip.loop.checkpoint_state import LoopCheckpointState
+from ray_gossip.loop.checkpoint_state import LoopCheckpointState, load_positions, saved_positions
 from ray_gossip.loop.loop_peer import LoopPeer
 from ray_gossip.loop.session import Session, StopRequested
 from ray_gossip.loop.swarm_client import SwarmClient
@@ -39,8 +39,9 @@ from ray_gossip.training.eval_mode import has_train_and_eval_modes
 from ray_gossip.training.loss_spikes import LossSpikeDetector
 from ray_gossip.training.optimizer import build_optimizer
 from ray_gossip.training.trainer import Trainer, build_model_state
-from ray_gossip.work.sample_blocks import EpochLayout
+from ray_gossip.work.batch_queue import BatchQueue, batch_layout
 
+_LEDGER_NUMBER = -1  # a user's loop may join with loaders of its own, which count from 0
 _EXTERNAL_RECORDS_S = 2.0
 _LAST_ROUND_S = 2.0  # a peer that moves to another node waits this long for its round
 _MODEL_UPDATE_S = 2.0  # to apply the final mean and recalibrate BatchNorm
@@ -88,9 +89,9 @@ class BuiltinLoop:
             )
         self._step_lock = _FairLock()
         # Skewed shards stand for data that cannot move, so there the peers share only the amount of work.
-        self._shares_samples = config.train.epochs is not None and config.data.shards == "iid"
-        self._swarm_epochs: SwarmEpochs | None = None  # with train.epochs, in rank 0
-        self._snapshot_position: dict[str, Any] | None = None
+        self._shares_samples = config.train.local_steps is None and config.data.shards == "iid"
+        self._queue: BatchQueue | None = None  # if the peers share their work, in rank 0
+        self._positions: Sequence[Sequence[Mapping[str, Any]]] = ()  # of the snapshot or the checkpoint
         self._latest_progress: Progress | None = None
         self._spike_detector = LossSpikeDetector(config.train.loss_spike)
 
@@ -125,15 +126,15 @@ class BuiltinLoop:
         session.get_checkpoint_state = self._checkpoint_state
 
     def run(self) -> None:
-        """Trains for `train.epochs` or `train.local_steps`, waits for the other peers, and averages with them.
+        """Trains for the config's length, waits for the other peers, and averages with them.
 
         Raises:
             StopRequested: the driver has asked the loop to end.
         """
         self._join_swarm()
         try:
-            epochs = self._config.train.epochs
-            last_step = self._train_local_steps() if epochs is None else self._train_epochs(epochs)
+            shares_work = self._config.train.local_steps is None
+            last_step = self._train_shared_work() if shares_work else self._train_local_steps()
             self._average_and_evaluate(last_step)
         except StopRequested:
             self._checkpoint_on_stop()
@@ -149,12 +150,11 @@ class BuiltinLoop:
         assert self._session.network is not None
         with self._step_lock.hold():
             network = self._session.network
-            epochs = self._swarm_epochs
             return serialize_snapshot(
                 self.trainer,
                 kept=network.averaging_state.clone(),
                 round=network.last_started_round,
-                sampler=self._snapshot_position if epochs is None else epochs.snapshot_position(),
+                samplers=self._current_positions(),
             )
 
     def _join_swarm(self) -> None:
@@ -175,9 +175,14 @@ class BuiltinLoop:
         if session.identity.slot.incarnation or not session.is_supervised:  # the driver knows its initial peers
             session.queue_records(session.peer_started_record())
         is_first_start = role is not None and not role.incarnation and session.resume_source is None
-        self._peer.begin_at(trainer.local_step, is_first_start=is_first_start)
-        if config.train.epochs is not None:
-            self._peer.call_on_rank_zero(self._start_swarm_epochs)
+        self._peer.begin_at(
+            trainer.local_step,
+            is_first_start=is_first_start,
+            saved=self._positions,
+            first_number=_LEDGER_NUMBER,
+            is_current=self._has_snapshot,
+            on_wait=self._serve_while_waiting,
+        )
         trainer.take_progress()  # keeps the wait for the others out of the first rate
         if config.swarm.gpus_per_peer > 0 and trainer.device.type == "cpu":
             reserved = f"swarm.gpus_per_peer={config.swarm.gpus_per_peer:g} is reserved"
@@ -194,33 +199,35 @@ class BuiltinLoop:
             has_swarm_model=restarts or self._session.resume_source is not None,
         )
 
-    def _start_swarm_epochs(self, client: SwarmClient) -> None:
-        """Creates the sampler, at the position of the snapshot or the checkpoint."""
-        config = self._config
-        assert config.train.epochs is not None
-        layout = EpochLayout(self._dataset.num_train, config.seed)
-        epochs = SwarmEpochs(client, layout, config.train.epochs, on_wait=lambda: self._serve_while_waiting(client))
-        if self._snapshot_position is not None:
-            epochs.load_snapshot_position(self._snapshot_position)
-        elif (resumed := self._session.resume_source) is not None:
-            files = [
-                load_peer_file(resumed.place, resumed.checkpoint_step, name, only="sampler")
-                for name in resumed.sampler_files
-            ]
-            epochs.load_checkpoint_positions([file["sampler"] for file in files if "sampler" in file])
-            if files and "sampler" not in files[0]:
-                epochs.skip_samples(resumed.swarm_samples)
-        self._swarm_epochs = epochs
+    def _begin_shared_work(self, client: SwarmClient) -> float:
+        """Returns the length of the work in swarm steps."""
+        config, resumed = self._config, self._session.resume_source
+        step_size = config.samples_per_swarm_step // config.swarm.num_peers
+        num_peers = (
+            self._session.identity.swarm_settings.num_peers
+        )  # the config of a peer that joins need not name them
+        num_train = self._dataset.num_train
+        layout = batch_layout(num_train, seed=config.seed, shuffle=True, step_size=step_size, num_peers=num_peers)
+        queue = client.work.add(layout, partial(BatchQueue, batch_size=step_size))
+        if config.train.steps is not None:  # of the peers with which the run began
+            num_steps = float(config.train.steps)
+            num_samples = config.train.steps * (queue.share.layout.step_size or layout.step_size)
+        else:
+            num_samples = config.train.num_samples(num_train)
+            num_steps = num_samples / layout.step_size
+        began_with_local_steps = bool(self._positions) and not any(self._positions)
+        queue.begin(num_samples, num_done=resumed.swarm_samples if resumed and began_with_local_steps else 0)
+        queue.begin_single_pass()
+        self._queue = queue
+        return num_steps
 
-    @property
-    def _samples_per_swarm_step(self) -> int:
-        """Counts the swarm's initial peers, which the config of a peer that joins need not name."""
-        per_peer = self._config.samples_per_swarm_step // self._config.swarm.num_peers
-        return per_peer * self._session.identity.swarm_settings.num_peers
+    def _current_positions(self) -> Sequence[Mapping[str, Any]]:
+        return next(iter(self._positions), []) if self._queue is None else [self._queue.state_dict()]
 
-    def _serve_while_waiting(self, client: SwarmClient) -> None:
+    def _serve_while_waiting(self) -> None:
+        assert self._peer.swarm_client is not None
         with self._step_lock.hold():
-            client.serve_while_waiting(self.trainer.local_step)
+            self._peer.swarm_client.serve_while_waiting(self.trainer.local_step)
 
     def _train_local_steps(self) -> int:
         """Takes this peer's own number of steps, and returns the last one."""
@@ -234,18 +241,18 @@ class BuiltinLoop:
                 self._evaluate("peer", trainer.local_step)
         return trainer.local_step
 
-    def _train_epochs(self, num_epochs: int) -> int:
+    def _train_shared_work(self) -> int:
         """Trains until the swarm has done its work. Returns that in swarm steps, at which all peers evaluate."""
         peer = self._peer
         trainer = self.trainer
         eval_every = self._config.train.eval_every
-        num_samples = trainer.batches.batch_size * self._config.train.accumulate
-        num_steps = num_epochs * self._dataset.num_train / self._samples_per_swarm_step
+        num_steps = peer.call_on_rank_zero(self._begin_shared_work)
         evaluated_step = None
 
         def take_samples(_: SwarmClient) -> list[int]:
-            assert self._swarm_epochs is not None
-            return self._swarm_epochs.take_samples(num_samples)
+            assert self._queue is not None
+            delivery = self._queue.next_batch()
+            return [] if delivery is None else delivery.upcoming[0]
 
         while True:
             self._session.raise_if_stopping(may_save=False)
@@ -351,16 +358,18 @@ class BuiltinLoop:
         session = self._session
         client = self._peer.swarm_client
         share_done = client.swarm_progress if client is not None else None
+        work = self._queue.share.counts if self._queue is not None else None
         if not trainer.has_unreported_progress:
             latest = self._latest_progress
             if latest is None or share_done != 1 or latest.share_done == 1:
                 return []
-            self._latest_progress = replace(latest, share_done=share_done)  # the others have finished the work
+            self._latest_progress = replace(latest, share_done=share_done, work=work)  # the others have finished
             return [self._latest_progress]
         self._latest_progress = progress = Progress(
             peer_index=session.peer_index,
             wall_time=time.time(),
             share_done=share_done,
+            work=work,
             **trainer.take_progress()._asdict(),
         )
         why = self._spike_detector.describe_divergence(progress.loss) if progress.loss is not None else ""
@@ -435,8 +444,7 @@ class BuiltinLoop:
         network = self._session.network
         assert network is not None
         own: dict[str, Any] = {"dealt_to": list(self._sharded_among), "round": network.last_started_round}
-        if self._swarm_epochs is not None:
-            own["sampler"] = self._swarm_epochs.checkpoint_position()
+        own["samplers"] = self._current_positions()
         return checkpoint_state(self.trainer, kept=network.averaging_state) | own
 
     def _restore_state(self) -> None:
@@ -451,7 +459,7 @@ class BuiltinLoop:
         if self._snapshot is not None:
             found = load_snapshot(trainer, self._snapshot)
             self._snapshot = None
-            self._snapshot_position = found.get("sampler")
+            self._positions = [saved_positions(found)]
             own_state = found if incarnation else None  # else it is the snapshot of another swarm
         elif role is not None and resumed is None:
             trainer.batches.skip(role.samples)
@@ -459,6 +467,7 @@ class BuiltinLoop:
         seed_random_generators(self._config.seed, session.peer_index, incarnation, checkpoint_step, rank=rank)
         if resumed is not None:
             own_state = load_peer_file(resumed.place, resumed.checkpoint_step, resumed.name)
+            self._positions = load_positions(resumed) if rank == 0 else []
             load_checkpoint(trainer, own_state, resumed, sharded_among=self._sharded_among)
         if own_state is not None and session.network is not None:
             session.network.load_averaging_state(own_state["kept"])

@@ -22,8 +22,6 @@ from ray_gossip.training.optimizer_state import (
     optimizer_signature,
 )
 from ray_gossip.training.sharded_state import is_sharded, shard_like
-from ray_gossip.work.sampler import PeerSampler, parse_position
-from ray_gossip.work.work_sharing import WorkSharing
 
 _PLAIN_TYPES = (bool, int, float, str, bytes, type(None))
 # Raised by loading another model's state.
@@ -35,7 +33,7 @@ class LoopCheckpointState:
 
     Args:
         state: a result of the method `state_dict`, or None for a new run.
-        samplers: the states of the samplers of each earlier peer whose data this one goes on with.
+        positions: see `PeerWork`.
 
     Attributes:
         local_step: the step at which the state was saved.
@@ -52,12 +50,12 @@ class LoopCheckpointState:
         optimizer: Optimizer | None,
         *,
         state: Mapping[str, Any] | None = None,
-        samplers: Sequence[Sequence[Mapping[str, Any]]] = (),
+        positions: Sequence[Sequence[Mapping[str, Any]]] = (),
     ) -> None:
         self._model = model
         self._optimizer = optimizer
-        self._sampler_states = samplers
-        self._samplers = list[PeerSampler]()
+        self.positions = positions
+        self._checked_values = set[tuple[str, type]]()
         self.local_step = 0
         self.round = -1
         self.user_state: dict[str, Any] | None = None
@@ -79,7 +77,7 @@ class LoopCheckpointState:
         """
         try:
             state = state if rank == 0 else {**state, "random": None}
-            return cls(model, optimizer, state=state, samplers=[state["samplers"]])
+            return cls(model, optimizer, state=state, positions=[state["samplers"]])
         except _MISMATCH_ERRORS as error:
             raise UserError(
                 f"join(resumed=...) was saved from a different model or optimizer: {error_message_as_one_line(error)}"
@@ -96,14 +94,11 @@ class LoopCheckpointState:
             SwarmError: it cannot be read.
         """
         state = load_peer_file(resumed.place, resumed.checkpoint_step, resumed.name, is_sharded=is_sharded(model))
-        samplers = [
-            load_peer_file(resumed.place, resumed.checkpoint_step, name, only="samplers")["samplers"]
-            for name in resumed.sampler_files
-        ]
+        positions = load_positions(resumed) if rank == 0 else []
         try:
             if rank > 0 or not resumed.is_same_shard:  # processes that load one file need different random numbers
                 state["random"] = None
-            return cls(model, optimizer, state=state, samplers=samplers)
+            return cls(model, optimizer, state=state, positions=positions)
         except _MISMATCH_ERRORS as error:
             raise UserError(
                 f"checkpoint {resumed.checkpoint_step} was saved from a different "
@@ -117,27 +112,13 @@ class LoopCheckpointState:
         if self._optimizer is not None:
             self._optimizer.register_step_pre_hook(torch.compiler.disable(_make_hook_to_move_optimizer_state()))
 
-    def publish_sampler_positions(self, sharing: WorkSharing) -> None:
-        """Tells the other peers which blocks were begun. They cannot wait until the loop creates its samplers."""
-        for states in self._sampler_states:
-            for number, state in enumerate(states):
-                sharing.load_position(number, *parse_position(state))
-
-    def register_sampler(self, sampler: PeerSampler) -> None:
-        """Registers the loop's next sampler, and restores its position. Samplers are matched by their order."""
-        number = len(self._samplers)
-        self._samplers.append(sampler)
-        for states in self._sampler_states:
-            if number < len(states):
-                sampler.load_state_dict(states[number])
-
     def state_dict(
         self,
         own: Mapping[str, Any],
         *,
         local_step: int,
         samples: int,
-        counts_samples: bool,
+        positions: Sequence[Mapping[str, Any]] = (),
         averaging_state: Tensor,
         averaged: Sequence[str],
         on_optimizer_error: Callable[[str], None] | None = None,
@@ -146,7 +127,7 @@ class LoopCheckpointState:
 
         Args:
             own: what the loop adds: objects with a `state_dict()`, and plain values.
-            counts_samples: the loop says how many samples it has trained on. Otherwise all count that were sampled.
+            positions: of its loaders and samplers.
             averaged: the names of the model's averaged tensors.
             on_optimizer_error: gets the reason if the optimizer cannot be saved, which is then left out. An error of
                 the model then becomes a ResourceError, which skips a checkpoint. None: raise both.
@@ -154,7 +135,6 @@ class LoopCheckpointState:
         Raises:
             UserError: a value cannot be loaded again with `weights_only=True`.
         """
-        is_exact = counts_samples and len(self._samplers) == 1  # the count does not say which sampler it is for
         return {
             "local_step": local_step,
             "samples": samples,
@@ -164,13 +144,21 @@ class LoopCheckpointState:
             "random": random_states(),
             "kept": copy_state_to_cpu(averaging_state, check=self.check_memory),
             "averaged": [*averaged],
-            "samplers": [
-                each.state_dict(seen=each.num_trained_samples if is_exact else None) for each in self._samplers
-            ],
-            "own": {
-                name: self._copy_serializable_state(value, f"checkpoint({name}=...)") for name, value in own.items()
-            },
+            "samplers": [*positions],
+            "own": self._copy_own_state(own),
         }
+
+    def check_own_state(self, own: Mapping[str, Any]) -> None:
+        """Raises UserError for a value that cannot be stored. Looks at each name once for each type of its value."""
+        for name, value in own.items():
+            if (name, type(value)) not in self._checked_values:
+                self._checked_values.add((name, type(value)))
+                with contextlib.suppress(ResourceError):  # a save skips its checkpoint then, and says so
+                    self._copy_own_state({name: value})
+
+    def _copy_own_state(self, own: Mapping[str, Any]) -> dict[str, Any]:
+        """Returns a copy of what the loop adds to its state. Raises UserError if that cannot be stored."""
+        return {name: self._copy_serializable_state(value, f"checkpoint({name}=...)") for name, value in own.items()}
 
     def _model_state(self, *, may_skip: bool) -> Any:
         try:
@@ -238,6 +226,21 @@ class LoopCheckpointState:
             }
             own["optimizer"] = {**state["optimizer"], "state": shards}
         return own
+
+
+def load_positions(resumed: ResumeSource) -> list[Sequence[Mapping[str, Any]]]:
+    """Returns the `saved` of `PeerWork`. Earlier versions have stored a part of the position in each peer's file."""
+    if resumed.positions is not None:
+        return [resumed.positions]
+    files = (
+        load_peer_file(resumed.place, resumed.checkpoint_step, name, only="samplers") for name in resumed.sampler_files
+    )
+    return [saved_positions(file) for file in files]
+
+
+def saved_positions(state: Mapping[str, Any]) -> list[Mapping[str, Any]]:
+    """The built-in loop of earlier versions has stored its one position under another key."""
+    return list(state.get("samplers", [state["sampler"]] if state.get("sampler") else []))
 
 
 class _RefuseCollectives(TorchDispatchMode):

@@ -3,12 +3,14 @@
 from __future__ import annotations
 
 import atexit
+import contextlib
 import math
 import os
 import sys
 import threading
 import time
-from collections.abc import Callable, Iterable, Mapping, Sequence, Sized
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence, Sized
+from functools import partial
 from typing import Any, TypeVar
 
 import torch
@@ -17,19 +19,21 @@ from torch.optim import Optimizer
 from torch.optim.lr_scheduler import LRScheduler
 
 from ray_gossip.errors import UserError
-from ray_gossip.events.records import Outcome, Progress, Record, RoundReport
+from ray_gossip.events.records import Outcome, Progress, Record, RoundReport, SampleCounts
 from ray_gossip.gossip.interfaces import FinalResult
 from ray_gossip.loop.checkpoint_state import LoopCheckpointState
-from ray_gossip.loop.session import Session
+from ray_gossip.loop.session import Session, note_sign_of_life
 from ray_gossip.loop.stderr_reporter import NO_STEPS, exit_messages
 from ray_gossip.loop.swarm_client import SwarmClient
 from ray_gossip.loop.uneven_inputs import UnevenInputs
 from ray_gossip.training.device import is_capturing_graph, standalone_device
 from ray_gossip.training.drift import DriftCheck
+from ray_gossip.training.evaluation import training_batch_norm_layers
 from ray_gossip.training.loop_state import LoopState
 from ray_gossip.work.accelerate_loaders import exempt_from_accelerate
+from ray_gossip.work.loader import EvalLoader, PeerLoader, check_dataset
 from ray_gossip.work.rank_shards import RankSampler
-from ray_gossip.work.sampler import PeerSampler, epoch_layout
+from ray_gossip.work.sampler import PeerSampler, sampler_layout
 from ray_gossip.work.schedule_follower import ScheduleFollower
 from ray_gossip.work.streams import PeerStream, StreamOrders, is_instance_of, split_ray_dataset
 
@@ -41,7 +45,7 @@ _OTHER_RANKS_S = 120.0  # rank 0 of a sharded model waits this long for the othe
 class LoopPeer:
     """A member of a swarm, as `join` returns it. As a context manager, it leaves the swarm at the end.
 
-    In a peer of several processes each rank has its own LoopPeer, and all ranks call `step`, `sampler` and `leave`.
+    In a peer of several processes each rank has its own LoopPeer, and all ranks call `step`, `loader` and `leave`.
     With a sharded model, all also call `checkpoint` and `state_dict`.
 
     Args:
@@ -99,6 +103,9 @@ class LoopPeer:
         self._samples_seen = self._samples_at_last_step = 0
         self._began_at = self._stepped_at = self._reported_at = time.monotonic()
         self._reported_step = self._reported_samples = 0
+        self._reported_work: SampleCounts | None = None
+        self._followers: list[ScheduleFollower] = []
+        self._num_work_loops = 0  # over a loader's `epochs` or `steps`, that are open
         self._num_peers = 1  # at its start
         self._late_join_step: int | None = None  # at which it joined a running swarm, until a scheduler is checked
         self.peer_index, self.multiaddrs = self.call_on_rank_zero(self._attach_engine)
@@ -125,7 +132,7 @@ class LoopPeer:
 
     @property
     def samples(self) -> int:
-        """Samples so far: those passed to `step` and `saw`, or else those that its samplers have yielded."""
+        """Samples so far: those passed to `step` and `saw`, or else those that its loaders and samplers yielded."""
         if self._ranks.size == 1 and self.swarm_client is not None:
             return self._samples_seen or self.swarm_client.status().num_sampled
         return self._samples_seen or self.status.num_sampled  # the same in all ranks
@@ -142,20 +149,21 @@ class LoopPeer:
 
     @property
     def swarm_progress(self) -> float | None:
-        """The share of `sampler.epochs(n)` that the swarm has done, from 0 to 1. None before that loop has begun."""
+        """The share of `epochs(n)` or `steps(n)` that the swarm has done, from 0 to 1. None before that loop begins."""
         if self._ranks.size == 1 and self.swarm_client is not None:
             return self.swarm_client.swarm_progress
         return self.status.progress  # the same in all ranks
 
-    def begin_at(self, local_step: int, *, num_peers: int = 1, is_first_start: bool = False) -> None:
+    def begin_at(self, local_step: int, *, num_peers: int = 1, is_first_start: bool = False, **work: Any) -> None:
         """Starts counting at this local step. `join` calls it when the peer has entered the swarm.
 
         Args:
             num_peers: the number of peers that it starts with.
             is_first_start: it is an initial peer, and has no saved position that the others lack.
+            work: arguments of `PeerWork`.
         """
         self.has_begun = True
-        self._num_peers = num_peers
+        self._num_peers = self.call_on_rank_zero(lambda _: num_peers)
         if local_step > self._checkpoint_state.local_step:
             self._late_join_step = local_step
         self.local_step = local_step
@@ -165,8 +173,8 @@ class LoopPeer:
         if self.swarm_client is not None:
             self.swarm_client.forward_reports()
             self.swarm_client.drift_check = DriftCheck(self.averaged, self._optimizer)
-            self.swarm_client.start_sharing(is_first_start=is_first_start)
-            self._checkpoint_state.publish_sampler_positions(self.swarm_client.sharing)
+            work = {"saved": self._checkpoint_state.positions, "on_wait": self._serve_while_waiting} | work
+            self.swarm_client.start_sharing(is_first_start=is_first_start, **work)
         self._checkpoint_state.restore_rng_and_hook_optimizer()
 
     def step(self, *, samples: int | None = None) -> list[RoundReport]:
@@ -199,11 +207,85 @@ class LoopPeer:
         self._counts_samples = True
         self._samples_seen += samples * self._ranks.size
 
+    def loader(
+        self,
+        dataset: Any,
+        batch_size: int | None = 1,
+        shuffle: bool = True,
+        *,
+        drop_last: bool = False,
+        accumulate: int = 1,
+        sort_key: Callable[[int], Any] | None = None,
+        device: torch.device | str | int | None = None,
+        **options: Any,
+    ) -> PeerLoader:
+        """Returns a DataLoader that shares the training on a map-style data set with the other peers.
+
+        All peers pass the same data set, and a fast peer gets more batches than a slow one. A loop with several loaders
+        creates them in the same order in every peer.
+
+        Args:
+            batch_size: of this process. Every batch is full.
+            shuffle: use a new order in each epoch, determined by the swarm's `seed`.
+            drop_last: drop the samples of an epoch that do not fill a step. Otherwise its first samples fill that up.
+            accumulate: the number of batches for each optimizer step.
+            sort_key: maps an index to a value, such as the sample's length. Batches then hold similar samples.
+            device: move the batches there.
+            options: other arguments of `DataLoader`, such as `num_workers` and `collate_fn`.
+
+        Raises:
+            UserError: an argument is invalid.
+        """
+        if sort_key is not None and not callable(sort_key):
+            raise UserError("peer.loader(sort_key=...): give a function of the index, such as lengths.__getitem__")
+        loader = PeerLoader(
+            dataset,
+            batch_size=batch_size,
+            accumulate=accumulate,
+            drop_last=drop_last,
+            device=device,
+            options=options,
+            num_peers=self._num_peers,
+            ranks=self._ranks,
+            call=lambda name, action: self.call_on_rank_zero(lambda _: action(loader.queue), name=name),
+            while_working=self._follow_work,
+        )
+        if self.swarm_client is not None:
+            with self._ranks.forward_errors_to_other_ranks():
+                loader.join_work(self.swarm_client.work, seed=self._seed, shuffle=bool(shuffle), sort_key=sort_key)
+        return exempt_from_accelerate(loader)
+
+    def eval_loader(
+        self,
+        dataset: Any,
+        batch_size: int | None = 1,
+        *,
+        device: torch.device | str | int | None = None,
+        **options: Any,
+    ) -> EvalLoader:
+        """Returns a DataLoader for evaluation: every n-th sample for each of n live peers, in order.
+
+        It advances neither the progress nor the position. Each batch shows that the loop does not hang.
+
+        Raises:
+            UserError: an argument is invalid.
+        """
+        loader = EvalLoader(
+            dataset,
+            batch_size=batch_size,
+            device=device,
+            options=options,
+            ranks=self._ranks,
+            own_place=self._place_among_live_peers,
+            on_batch=note_sign_of_life,
+        )
+        return exempt_from_accelerate(loader)
+
     def sampler(self, dataset: Sized, *, shuffle: bool = True) -> PeerSampler | RankSampler:
         """Returns a sampler for this process's share of a map-style data set: `DataLoader(dataset, sampler=...)`.
 
-        All peers pass the same data set. A fast peer gets more samples of an epoch than a slow one. A loop with several
-        samplers creates them in the same order in every peer.
+        Prefer `loader`, unless the loop makes its own batches: a sampler cannot see which of its samples were trained
+        on. All peers pass the same data set, and create several samplers in the same order.
 
         Args:
             shuffle: use a new order in each epoch, determined by the swarm's `seed`.
@@ -222,9 +304,9 @@ class LoopPeer:
     def follow_progress(self, scheduler: LRScheduler, *, total_steps: int | None = None) -> ScheduleFollower:
         """Makes a scheduler follow the swarm: `scheduler = peer.follow_progress(scheduler)`.
 
-        The schedule spans the work of `sampler.epochs(n)`, however many steps this peer takes. A loop without that
-        follows `local_step`. So a peer that is slow, joins late or resumes has the learning rate of the others, and the
-        scheduler need not be saved.
+        The schedule spans the work of the next `epochs(n)` or `steps(n)`, however many steps this peer takes. So a peer
+        that is slow, joins late or resumes has the learning rate of the others, and the scheduler need not be saved.
+        Without such work it follows `local_step`, or the loop's calls of `step` if they are rarer.
 
         Args:
             total_steps: the number of the scheduler's steps that span the training, such as the number of epochs for
@@ -237,9 +319,17 @@ class LoopPeer:
             UserError: the scheduler does not count steps, or its length is unknown.
         """
         self._late_join_step = None
-        return ScheduleFollower(
-            scheduler, total_steps, progress=lambda: self.swarm_progress, local_step=lambda: self.local_step
+        follower = ScheduleFollower(
+            scheduler,
+            total_steps,
+            progress=lambda: self.swarm_progress,
+            local_step=lambda: self.local_step,
+            warn=self._notify,
         )
+        for earlier in self._followers:
+            earlier.is_replaced |= earlier.has_ended and earlier.optimizer is follower.optimizer
+        self._followers.append(follower)
+        return follower
 
     def shard_of(self, stream: Any) -> Any:
         """Returns this process's share of an iterable data set that is the same in every peer.
@@ -251,8 +341,8 @@ class LoopPeer:
             UserError: it is a Ray Dataset that is not materialized.
         """
         if is_instance_of(stream, "ray.data", "Dataset"):
-            peers = sorted({self.peer_index, *self.status.present})
-            return split_ray_dataset(stream, index=peers.index(self.peer_index), num_parts=len(peers))
+            index, num_peers = self._place_among_live_peers()
+            return split_ray_dataset(stream, index=index, num_parts=num_peers)
         share = PeerStream(
             stream,
             own=self.peer_index,
@@ -267,7 +357,7 @@ class LoopPeer:
         """Saves this peer if a checkpoint of the run is due. Call it wherever the loop could resume.
 
         When the run resumes, `join` restores the model, the optimizer, the random number generators and `local_step`,
-        and each `sampler` goes on at its position. Without a driver it does nothing: save `state_dict()` instead.
+        and each loader goes on at its position. Without a driver it does nothing: save `state_dict()` instead.
 
         Args:
             own: further state, which `resumed` returns: objects with a `state_dict()`, tensors, numbers, strings,
@@ -276,10 +366,16 @@ class LoopPeer:
         Raises:
             UserError: a value is of another type.
         """
-        if (session := self._session) is not None and not self.has_left:
-            self._run_save_action(
-                "checkpoint", lambda: session.checkpoint_if_due(self.local_step, lambda: self.checkpoint_state(own))
-            )
+        if (session := self._session) is None or self.has_left:
+            return
+
+        def save() -> None:
+            # A value that cannot be stored must not end the run at its first save, ten minutes later.
+            if session.checkpoint_saver is not None:
+                self._checkpoint_state.check_own_state(own)
+            session.checkpoint_if_due(self.local_step, lambda: self.checkpoint_state(own))
+
+        self._run_save_action("checkpoint", save)
 
     def state_dict(self, **own: Any) -> dict[str, Any]:
         """Returns a copy, in host memory, of all that `join(resumed=...)` needs. See `checkpoint` for `own`.
@@ -330,7 +426,7 @@ class LoopPeer:
             own,
             local_step=self.local_step,
             samples=self._total_samples,
-            counts_samples=self._counts_samples,
+            positions=self.swarm_client.work.state_dicts(),
             averaging_state=network.averaging_state,
             averaged=self.averaged.averaged_names(),
             on_optimizer_error=on_optimizer_error,
@@ -392,9 +488,11 @@ class LoopPeer:
         return self.final.outcome if self.final is not None else None
 
     def progress(self) -> Sequence[Record]:
-        """Returns a record of the steps since the last call, or none if there were no steps."""
-        if self.local_step == self._reported_step:
+        """Returns a record of the steps since the last call, or none if nothing has changed."""
+        work = self.swarm_client.work.counts if self.has_begun and self.swarm_client is not None else None
+        if self.local_step == self._reported_step and work == self._reported_work:
             return []
+        self._reported_work = work
         now, samples = time.monotonic(), self.samples
         samples_per_s = (samples - self._reported_samples) / max(now - self._reported_at, 1e-9)
         self._reported_at = now
@@ -411,13 +509,14 @@ class LoopPeer:
                 lr=float(groups[0]["lr"]) if groups else None,
                 samples_per_s=samples_per_s,
                 share_done=self.swarm_progress,
+                work=work,
             )
         ]
 
-    def call_on_rank_zero(self, action: Callable[[SwarmClient], _Result]) -> _Result:
+    def call_on_rank_zero(self, action: Callable[[SwarmClient], _Result], *, name: str = "") -> _Result:
         """Runs an action in rank 0, and gives all ranks its result and its changes to the model. Internal."""
         result, self.status = self._ranks.call_on_rank_zero(
-            self.swarm_client, lambda client: (action(client), client.status())
+            self.swarm_client, lambda client: (action(client), client.status()), name=name
         )
         self.rounds = self.status.rounds
         self.bytes_sent = self.status.bytes_sent
@@ -453,17 +552,41 @@ class LoopPeer:
         return client.network.identity.peer_index, client.network.identity.multiaddrs
 
     def _new_sampler(self, client: SwarmClient, dataset: Sized, *, shuffle: bool) -> PeerSampler:
-        sampler = PeerSampler(
-            epoch_layout(dataset, seed=self._seed, shuffle=shuffle),
-            client.sharing,
-            number=len(client.samplers),
-            num_peers=self._num_peers,
-            num_reported=lambda: self._samples_seen,
-            on_wait=lambda: client.serve_while_waiting(self.local_step),
+        layers = training_batch_norm_layers(self.model)
+        return client.work.add(
+            sampler_layout(check_dataset("peer.sampler", dataset), seed=self._seed, shuffle=shuffle),
+            partial(
+                PeerSampler,
+                num_peers=self._num_peers,
+                num_reported=lambda: self._samples_seen,
+                is_only_source=lambda: len(client.work.sources) == 1,
+                needs_full_batches=bool(layers),
+                warn=self._notify,
+            ),
         )
-        client.samplers.append(sampler)
-        self._checkpoint_state.register_sampler(sampler)
-        return sampler
+
+    @contextlib.contextmanager
+    def _follow_work(self) -> Iterator[None]:
+        """Ends the schedules with the outermost loop over a loader's work."""
+        self._num_work_loops += 1
+        try:
+            yield
+        finally:
+            self._num_work_loops -= 1
+            for follower in self._followers if not self._num_work_loops else ():
+                follower.has_ended = True
+
+    def _place_among_live_peers(self) -> tuple[int, int]:
+        peers = sorted({self.peer_index, *self.status.present})
+        return peers.index(self.peer_index), len(peers)
+
+    def _serve_while_waiting(self) -> None:
+        assert self.swarm_client is not None
+        self.swarm_client.serve_while_waiting(self.local_step)
+
+    def _notify(self, text: str) -> None:
+        if self.swarm_client is not None:
+            self.swarm_client.output.notify(text)
 
     def _refresh_status(self) -> None:
         self.call_on_rank_zero(lambda _: None)
@@ -511,9 +634,7 @@ class LoopPeer:
         )
         self._samples_at_last_step = self._samples_seen
         if self.swarm_client is not None:
-            samplers = self.swarm_client.samplers
-            for sampler in samplers:  # a count does not say which sampler it is for
-                sampler.count_step(is_reported=self._counts_samples and len(samplers) == 1)
+            self.swarm_client.work.count_step(is_reported=self._counts_samples)
             self._warn_of_restarted_schedule(self.swarm_client)
         self.local_step, reports = self.call_on_rank_zero(lambda client: client.after_step(self.local_step))
         self._last_common_step = self.local_step

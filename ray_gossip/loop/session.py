@@ -313,6 +313,12 @@ def no_hang_timeout() -> Iterator[None]:
         session.num_untimed_blocks -= 1
 
 
+def note_sign_of_life() -> None:
+    """Shows that the loop does not hang, although it takes no step. Does nothing without a driver."""
+    if _current is not None:
+        _current.num_signs_of_life += 1
+
+
 def metrics_to_scalars(metrics: Any) -> tuple[dict[str, float], dict[str, str]]:
     """Returns the values that metrics add to curves, and by name why the other metrics cannot be drawn.
 

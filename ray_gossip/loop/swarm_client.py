@@ -7,7 +7,7 @@ import time
 from collections import Counter
 from collections.abc import Sequence
 from dataclasses import replace
-from typing import NamedTuple
+from typing import Any, NamedTuple
 
 from ray_gossip.config import Config
 from ray_gossip.events.records import Outcome, PeerDone, RoundReport
@@ -20,10 +20,9 @@ from ray_gossip.loop.stderr_reporter import StderrReporter
 from ray_gossip.telemetry import format_peers
 from ray_gossip.training.drift import DriftCheck
 from ray_gossip.training.model_state import ModelState
-from ray_gossip.work.sampler import PeerSampler
+from ray_gossip.work.peer_work import PeerWork
 from ray_gossip.work.sharing_thread import SharingThread
 from ray_gossip.work.streams import NOTE_PREFIX, StreamOrders
-from ray_gossip.work.work_sharing import WorkSharing
 
 
 class SwarmStatus(NamedTuple):
@@ -33,8 +32,8 @@ class SwarmStatus(NamedTuple):
     peers_with_data_shard: tuple[int, ...] | None  # the peers that shard the swarm's data set; None: not known
     rounds: Counter[Outcome]  # that have ended
     bytes_sent: int
-    num_sampled: int  # indices that the peer's samplers have yielded
-    progress: float | None  # of the swarm's work, 0..1; None unless a sampler is in `epochs`
+    num_sampled: int  # that the peer's loaders and samplers have yielded
+    progress: float | None  # of the swarm's work, 0..1; None until the loop has asked for an amount
 
 
 class SwarmClient:
@@ -67,8 +66,8 @@ class SwarmClient:
             from ray_gossip.hive.hivemind_engine import HivemindEngine
 
             self.engine = HivemindEngine(config, self.gossip_engine, network.identity)
-        self.samplers: list[PeerSampler] = []
-        self._sharing_thread: SharingThread | None = None  # once the peer has entered the swarm
+        self._work: PeerWork | None = None  # once the peer has entered the swarm
+        self._sharing_thread: SharingThread | None = None  # the same
         self.drift_check: DriftCheck | None = None  # once the peer has the swarm's model
         self.stream_orders = StreamOrders() if session is None else session.stream_orders
         network.on_note = self._on_note
@@ -82,32 +81,38 @@ class SwarmClient:
             peers_with_data_shard=self.engine.peers_with_data_shard,
             rounds=self._rounds,
             bytes_sent=self._bytes_sent,
-            num_sampled=sum(sampler.num_yielded for sampler in self.samplers),
+            num_sampled=0 if self._work is None else self._work.num_yielded,
             progress=self.swarm_progress,
         )
 
     @property
     def swarm_progress(self) -> float | None:
-        """The progress of the latest sampler that has an amount of work."""
-        return next((each.progress for each in reversed(self.samplers) if each.num_epochs is not None), None)
+        return None if self._work is None else self._work.progress
 
     @property
-    def sharing(self) -> WorkSharing:
-        assert self._sharing_thread is not None
-        return self._sharing_thread.sharing
+    def work(self) -> PeerWork:
+        assert self._work is not None
+        return self._work
 
-    def start_sharing(self, *, is_first_start: bool) -> None:
-        """Begins to answer the samplers of other peers. A peer without a sampler does too, because it owns blocks."""
+    def start_sharing(self, *, is_first_start: bool, **options: Any) -> None:
+        """Begins to answer the notes of other peers. A peer without a loader does too, because it owns blocks.
+
+        Args:
+            options: of `PeerWork`.
+        """
         self._sharing_thread = SharingThread(self.network, is_first_start=is_first_start)
+        if self._session is not None:
+            options["on_end"] = self._session.report_progress
+        self._work = PeerWork(self._sharing_thread.sharing, **options)
 
     def stop_sampling(self) -> None:
-        """Hands over what the samplers have left, so that no sample is lost or repeated."""
+        """Hands over what is done and what is left, so that no sample is lost or repeated."""
         session = self._session
         is_run_over = (
             session is not None and session.is_supervised and session.stopping.is_set() and not session.is_moving
         )
         if self._sharing_thread is not None and not is_run_over:
-            self.sharing.stop({sampler.ledger: sampler.unfinished_blocks() for sampler in self.samplers})
+            self._sharing_thread.sharing.stop()
 
     def shutdown(self) -> None:
         """Announces the departure and ends the network process."""
@@ -116,7 +121,7 @@ class SwarmClient:
         self.engine.shutdown()
 
     def serve_while_waiting(self, local_step: int) -> None:
-        """Does what cannot wait for the next step, while a sampler waits for other peers.
+        """Does what cannot wait for the next step, while a loader or sampler waits for other peers.
 
         Raises:
             StopRequested: the driver has asked the loop to end.

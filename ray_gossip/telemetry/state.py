@@ -32,6 +32,7 @@ from ray_gossip.events.records import (
     RoundReport,
     RoundSummary,
     RunResumed,
+    SampleCounts,
 )
 from ray_gossip.mixing import spread_of_sketches
 from ray_gossip.telemetry.symptom_tally import RoundTotals
@@ -99,6 +100,7 @@ Status = Literal["starting", "training", "final", "finished", "stopped", "left",
 
 _ROUNDING = 1e-5  # of a sketch, relative to its norm; peers with the same mean differ by 2e-8 at most
 _NUM_RECENT_ROUNDS = 9  # their median ignores the single round of 16 bits that follows a join
+_SAME_STOP_S = 30.0  # peers whose last steps lie this close have stopped for the same reason
 _MAX_EVENTS = 10_000  # that wait to be shown
 # These limit the memory for sketches if a peer stops reporting rounds.
 _MAX_OPEN_ROUNDS = 64
@@ -258,6 +260,7 @@ class SwarmState:
     faults: list[Fault]
     first_step_time: float | None  # the Unix time of the first local step of an initial peer
     share_done: float | None  # of the swarm's work; None if each peer has its own amount
+    work: SampleCounts | None  # `trained` and `skipped` are sums over all processes of the run
     first_share: Progress | None  # the first record with a share, since the run was last resumed
     _first_record_at: float  # of initial peers, since the run was last resumed
     _last_record_at: float
@@ -283,6 +286,7 @@ class SwarmState:
         self.num_events = 0  # including those that `events` has dropped
         self.first_step_time = None
         self.share_done = None
+        self.work = None
         self.first_share = None
         self._first_record_at = math.inf
         self._last_record_at = -math.inf
@@ -338,6 +342,8 @@ class SwarmState:
                 self.samples += record.samples - peer.progress.samples if peer.progress else 0
                 if peer.progress is None or peer.progress.local_step != record.local_step:
                     peer.last_step_at = record.wall_time
+                if record.work is not None:
+                    self._count_work(record.work, peer)
                 peer.progress = record
                 peer.first_progress = peer.first_progress or record
                 if record.share_done is not None and record.peer_index in self.initial_peers:
@@ -388,6 +394,23 @@ class SwarmState:
                     peer.left = record
                 for reports in self._open_rounds.values():
                     reports.pop(record.peer_index, None)
+
+    def _count_work(self, now: SampleCounts, peer: PeerState) -> None:
+        total = self.work or SampleCounts()
+        before = (peer.progress and peer.progress.work) or SampleCounts()
+        if peer.peer_index in self.initial_peers:
+            known = SampleCounts() if self.share_done is None else total  # a run may resume with another length
+            total = total._replace(asked=max(known.asked, now.asked), done=max(known.done, now.done))
+        self.work = total._replace(
+            trained=total.trained + now.trained - before.trained, skipped=total.skipped + now.skipped - before.skipped
+        )
+
+    def num_samples_left_by_lost_peers(self) -> int:
+        """Returns the shared work that is missing because the last peers that trained were lost, and not by choice."""
+        working = [peer for peer in self.peers.values() if peer.progress and peer.progress.work]
+        stopped_at = max((peer.last_step_at for peer in working if peer.finished), default=-math.inf)
+        has_gone_on = any(peer.lost and peer.last_step_at > stopped_at + _SAME_STOP_S for peer in working)
+        return self.work.asked - self.work.done if self.work is not None and has_gone_on else 0
 
     def _count_rounds(self, outcome: Outcome, causes: Causes, num_rounds: int) -> None:
         self.rounds[outcome] += num_rounds

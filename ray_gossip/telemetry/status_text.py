@@ -288,7 +288,12 @@ def print_summary(summary: Mapping[str, Any], run_dir: Path, *, stream: TextIO) 
     rounds = ", ".join(f"{count} {outcome}" for outcome, count in summary["rounds"].items())
     if summary["rounds"].get("alone"):
         rounds += f" ({WHAT_ALONE_MEANS})"
-    lines = [*_result_lines(summary), ("rounds", rounds)]
+    lines = _result_lines(summary)
+    if summary.get("samples_asked"):  # earlier versions stored none
+        counts = "{samples_trained:,} trained on, of {samples_asked:,} asked for"
+        counts += "; {samples_repeated:,} repeated, {samples_skipped:,} skipped"
+        lines.append(("samples", counts.format_map(summary)))
+    lines.append(("rounds", rounds))
     lines += [("warning", each["text"] + ("; resolved" if each["is_over"] else "")) for each in summary["troubles"]]
     lines += [("network", text) for text in indirect_connection_lines(summary.get("indirect_connections", ()))]
     if summary["consensus_distance"] is not None:

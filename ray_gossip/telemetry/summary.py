@@ -23,6 +23,7 @@ def summarize(
     run_dir: Path,
     model: Path | None,
     recovery: Mapping[str, Any] | None = None,
+    samples_per_step: int = 0,
 ) -> Summary:
     """Returns the summary of a run, however it ended. Values that were never measured are None.
 
@@ -30,6 +31,7 @@ def summarize(
         started_at, ended_at: Unix times. For a resumed run, those of its last part.
         model: where the averaged model was saved, if it was.
         recovery: the report on injected faults.
+        samples_per_step: of one peer of the built-in loop.
     """
     peers = [peer for _, peer in sorted(state.peers.items())]
     merged = state.saved_model_evaluation()
@@ -56,6 +58,7 @@ def summarize(
         "final_outcome": [peer.finished.final_outcome if peer.finished else None for peer in peers],
         "troubles": [dataclasses.asdict(warning) for warning in state.warnings.values()],
         "consensus_distance": state.consensus_distance,
+        **_sample_counts(state, samples_per_step),
         "samples_per_s": _samples_per_s(state),
         "bytes_sent": state.bytes_sent,
         "bits": bits,
@@ -81,6 +84,25 @@ def mean_metrics(measures: Iterable[Mapping[str, float]]) -> dict[str, float]:
         for name, value in measure.items():
             by_name.setdefault(name, []).append(value)
     return {name: sum(values) / len(values) for name, values in by_name.items()}
+
+
+def _sample_counts(state: SwarmState, samples_per_step: int) -> dict[str, int | None]:
+    """Returns counts for which trained = asked - skipped + repeated. Only `trained` is known of every loop."""
+    trained = sum(latest.samples for peer in state.peers.values() if (latest := peer.progress or peer.started))
+    if state.work is not None:
+        asked, once = state.work.asked, max(0, state.work.done - state.work.skipped)
+        trained = max(once, state.work.trained)  # the log lacks a killed peer's last steps, or an earlier run
+    elif state.final_step is not None:
+        asked = state.final_step * len(state.initial_peers) * samples_per_step
+        once = min(asked, trained)
+    else:
+        return {"samples_asked": None, "samples_trained": trained, "samples_repeated": None, "samples_skipped": None}
+    return {
+        "samples_asked": asked,
+        "samples_trained": trained,
+        "samples_repeated": trained - once,
+        "samples_skipped": asked - once,
+    }
 
 
 def _samples_per_s(state: SwarmState) -> float:

@@ -55,14 +55,17 @@ class RankGroup:
         """Whether there are other ranks that listen to rank 0."""
         return self._message_group is not None
 
-    def call_on_rank_zero(self, target: _Target | None, action: Callable[[_Target], _Result]) -> _Result:
+    def call_on_rank_zero(
+        self, target: _Target | None, action: Callable[[_Target], _Result], *, name: str = ""
+    ) -> _Result:
         """Calls `action(target)` in rank 0, and returns its result or raises its error in every rank.
 
         Args:
             target: an object that only rank 0 has. None in the other ranks.
+            name: tells the calls of loaders and samplers apart, which a rank may leave out by mistake.
 
         Raises:
-            UserError: the ranks are no longer connected, or some have run out of batches.
+            UserError: the ranks are no longer connected, make different calls, or some have run out of batches.
         """
         if self.size > 1 and not self.is_connected:
             raise UserError("this peer has left its swarm: use its samplers before leave()")
@@ -73,11 +76,16 @@ class RankGroup:
             )
         self.before_call()
         if target is None:
-            result: _Result = self._receive_from_rank_zero()
-            return result
+            received: tuple[str, _Result] = self._receive_from_rank_zero()
+            if received[0] != name:
+                raise UserError(
+                    f"rank {self.rank} is at {name or 'a step or leave()'}, but rank 0 at "
+                    f"{received[0] or 'a step or leave()'}: all ranks must iterate a loader or sampler equally far"
+                )
+            return received[1]
         with self.forward_errors_to_other_ranks():
             result = action(target)
-        self._send_to_other_ranks("result", result)
+        self._send_to_other_ranks("result", (name, result))
         return result
 
     @contextlib.contextmanager

@@ -13,7 +13,7 @@
 | `rounds_averaged`, `_partial`, `_alone`, `_failed` | rounds so far, counted once per peer |
 | `samples_per_s`, `live_peers` | current values |
 | `lost_peers` | peers that currently have no replacement |
-| `share_done` | the fraction of the work that is done; nan for a user's loop without `sampler.epochs` |
+| `share_done` | the fraction of the work that is done; nan for a user's loop without shared work |
 | `finished` | 1 if the trial did all its local steps, else 0 |
 
 Metrics that a user's loop reports keep their names and are averaged over the live peers. A built-in metric with the

@@ -227,7 +227,8 @@ def _name(trial: Trial) -> str:
 
 
 def _max_local_steps(sweep: Sweep) -> int:
-    if sweep.base.train.loop is not None or sweep.base.train.local_steps is None or "train.epochs" in sweep.space:
+    varies_work = not sweep.space.keys().isdisjoint(("train.epochs", "train.steps"))
+    if sweep.base.train.loop is not None or sweep.base.train.local_steps is None or varies_work:
         return UNLIMITED  # the length of a user's loop is unknown, and that of an epoch may be
     varied = sweep.space.get("train.local_steps")
     longest = max(filter(None, varied.values_to_validate()), default=0) if varied else 0

@@ -54,8 +54,8 @@ def is_maximized(objective: Objective) -> bool:
 def describe_run_length(config: Config) -> str:
     """Returns the key that sets the length of the built-in loop, with its value."""
     if config.train.epochs is None:
-        return f"train.local_steps={config.train.local_steps}"
-    return f"the {config.num_swarm_steps} steps of train.epochs={config.train.epochs}"
+        return config.train.length_setting
+    return f"the {config.num_swarm_steps} steps of {config.train.length_setting}"
 
 
 class TuneConfig(Section):

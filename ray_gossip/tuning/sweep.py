@@ -76,7 +76,7 @@ def _check_trials_comparable(sweep: Sweep) -> None:
             "value, or set tune.scheduler=none"
         )
     needed = max(settings.grace_steps, settings.train.eval_every + 1)
-    for key in ("train.local_steps", "train.epochs"):
+    for key in ("train.local_steps", "train.epochs", "train.steps"):
         if (lengths := sweep.space.get(key)) is None:
             continue
         for length in sorted(filter(None, lengths.values_to_validate())):  # with null, the other key sets the length

@@ -189,8 +189,8 @@ def _metrics_of_earlier_attempt(place: str, trial: str) -> Metrics:
 
 
 def scale_eval_interval(config: Config, base: Config) -> Config:
-    """Returns the config of a trial with `train.epochs` that evaluates after as many samples as `base` would."""
-    if config.train.epochs is None or config.train.loop is not None:
+    """Returns the config of a trial with shared work that evaluates after as many samples as `base` would."""
+    if config.train.local_steps is not None or config.train.loop is not None:
         return config
     eval_every = round(config.train.eval_every * base.samples_per_swarm_step / config.samples_per_swarm_step)
     return replace_values(config, {"train.eval_every": min(max(1, eval_every), UNLIMITED)})

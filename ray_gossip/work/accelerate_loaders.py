@@ -12,6 +12,7 @@ from typing import Any, TypeVar
 from weakref import WeakValueDictionary
 
 from ray_gossip.errors import UserError
+from ray_gossip.work.loader import EvalLoader, PeerLoader
 
 _Share = TypeVar("_Share")
 _MAX_DEPTH = 4  # from a loader through batch samplers and streams that wrap each other
@@ -20,7 +21,7 @@ _shares: WeakValueDictionary[int, Any] = WeakValueDictionary()  # by id
 
 
 def exempt_from_accelerate(share: _Share) -> _Share:
-    """Registers a sampler or a stream that yields the share of this process alone, and returns it."""
+    """Registers a loader, a sampler or a stream that yields the share of this process alone, and returns it."""
     _shares[id(share)] = share
     module: Any = sys.modules.get("accelerate.accelerator")
     if module is not None and not hasattr(module.prepare_data_loader, "keeps_shares_whole"):
@@ -37,6 +38,10 @@ def _wrap_prepare_data_loader(prepare: Callable[..., Any]) -> Callable[..., Any]
                     "split_batches=True would split this process's share of the data again: switch it off, and give "
                     "the DataLoader the batch size of one process"
                 )
+            if isinstance(loader, (PeerLoader, EvalLoader)):  # accelerate's copy would read ahead, and lack `epochs`
+                if kwargs.get("put_on_device"):
+                    loader.device = args[0] if args else kwargs.get("device")
+                return loader
             kwargs |= {"num_processes": 1, "process_index": 0, "dispatch_batches": False}
         return prepare(loader, *args, **kwargs)
 

@@ -33,16 +33,16 @@ class RankSampler(DistributedSampler[int]):
         self._sampler = sampler
         self._ranks = ranks
         self._on_epoch = on_epoch
-        self.shuffle = self._call_on_rank_zero(lambda sampler: sampler.shuffle)
+        self.shuffle = self._call_on_rank_zero("sampler", lambda sampler: sampler.shuffle)
 
     def set_epoch(self, epoch: int) -> None:
         """See `PeerSampler.set_epoch`."""
-        self._call_on_rank_zero(lambda sampler: sampler.set_epoch(epoch))
+        self._call_on_rank_zero("set_epoch", lambda sampler: sampler.set_epoch(epoch))
 
-    def epochs(self, num_epochs: int) -> Iterator[int]:
+    def epochs(self, num_epochs: float) -> Iterator[int]:
         """See `PeerSampler.epochs`."""
         epochs = iter(()) if self._sampler is None else self._sampler.epochs(num_epochs)
-        while (epoch := self._call_on_rank_zero(lambda _: next(epochs, None))) is not None:
+        while (epoch := self._call_on_rank_zero("next epoch", lambda _: next(epochs, None))) is not None:
             self._on_epoch()
             yield epoch
         self._on_epoch()
@@ -69,15 +69,17 @@ class RankSampler(DistributedSampler[int]):
     def _broadcast_peer_indices(self) -> Iterator[int]:
         """Sends many indices at a time. A checkpoint counts those that are not passed on yet as unseen."""
         indices = iter(self._sampler if self._sampler is not None else ())
-        while chunk := self._call_on_rank_zero(lambda _: list(islice(indices, _CHUNK * self._ranks.size))):
+        while chunk := self._call_on_rank_zero(
+            "next samples", lambda _: list(islice(indices, _CHUNK * self._ranks.size))
+        ):
             for num_passed, index in enumerate(chunk, start=1):
                 if self._sampler is not None:
                     self._sampler.set_num_prefetched_samples(len(chunk) - num_passed)
                 yield index
 
-    def _call_on_rank_zero(self, action: Callable[[PeerSampler], _Item]) -> _Item:
+    def _call_on_rank_zero(self, name: str, action: Callable[[PeerSampler], _Item]) -> _Item:
         """Also refreshes `epoch` and the length, which a single rank may then read, as a progress bar does."""
         result, self.epoch, self._num_peer_samples = self._ranks.call_on_rank_zero(
-            self._sampler, lambda sampler: (action(sampler), sampler.epoch, len(sampler))
+            self._sampler, lambda sampler: (action(sampler), sampler.epoch, len(sampler)), name=name
         )
         return result

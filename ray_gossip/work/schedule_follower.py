@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import copy
 import warnings
 from collections.abc import Callable, Mapping
 from typing import Any
@@ -14,16 +15,32 @@ from ray_gossip.errors import UserError
 
 _ROUNDING = 1e-6  # of a step; a progress of exactly k steps must not round down to k - 1
 
+_MAX_SETBACK = 0.05  # of the schedule; a saved position lacks the last moments of other peers
+_FOLLOWS_CALLS = (
+    "follow_progress knows no amount of work, and has advanced the schedule at each local step so far. The loop calls "
+    "scheduler.step() less often, so the schedule starts again and follows these calls: to follow the swarm, loop "
+    "over peer.loader(dataset).epochs(n)"
+)
+_LACKS_POSITION = (
+    "the scheduler was saved at a later point than the swarm's work has reached, so earlier work is done again: load "
+    "the loader's state_dict too, or pass start= to its epochs or steps"
+)
+_HAS_ENDED = (
+    "the schedule of follow_progress has ended with the previous call of epochs or steps, and keeps its last rate: ask "
+    "for all the work in one call, or pass a new scheduler to follow_progress before each"
+)
+
 
 class ScheduleFollower:
     """Steps a scheduler, before each step of its optimizer, until it is as far as the swarm.
 
-    It stands in for the scheduler, so that a loop's calls of `step` and `load_state_dict` do no harm.
+    It stands in for the scheduler, so that a loop may go on calling `step`, `state_dict` and `load_state_dict`.
 
     Args:
         total_steps: the length of the schedule. None: read it from the scheduler.
         progress: returns the share of the swarm's work that is done, or None if the swarm has no amount of work.
         local_step: returns the step to follow in that case.
+        warn: gets a sentence for the user.
 
     Raises:
         UserError: the scheduler does not count steps, or its length is unknown.
@@ -36,6 +53,7 @@ class ScheduleFollower:
         *,
         progress: Callable[[], float | None],
         local_step: Callable[[], int],
+        warn: Callable[[str], None] = lambda _: None,
     ) -> None:
         if not isinstance(scheduler, LRScheduler) or isinstance(scheduler, ReduceLROnPlateau):
             raise UserError(
@@ -54,36 +72,75 @@ class ScheduleFollower:
         self._total_steps = total_steps
         self._progress = progress
         self._local_step = local_step
+        self._warn = warn
         self._num_steps = _reset_rates_to_scheduler_step(scheduler)
+        self._initial = (self._num_steps, copy.deepcopy(scheduler.state_dict()))
+        self._continue_at(self._num_steps)
+        self._follows_calls = False
+        self.has_ended = False  # with the work that it spans; further work has a progress of its own
+        self.is_replaced = False  # by a later schedule of the same optimizer
         self.optimizer.register_step_pre_hook(torch.compiler.disable(self._before_optimizer_step))
+        self.optimizer.register_load_state_dict_post_hook(self._restore_rates)
 
     def step(self) -> None:
         """Catches up with the swarm. Calling it is optional."""
+        if self._progress() is None and not self._num_calls and self._local_step() > self._first_local_step + 1:
+            self._follows_calls = True
+            self._num_steps, state = self._initial
+            self.scheduler.load_state_dict(copy.deepcopy(state))
+            self._restore_rates()
+            self._warn(_FOLLOWS_CALLS)
+        self._num_calls += 1
         self._step_to_swarm_progress(max_steps=self._total_steps)
 
     def get_last_lr(self) -> list[Any]:
         return self.scheduler.get_last_lr()
 
     def state_dict(self) -> dict[str, Any]:
-        """Returns nothing, because the swarm's progress determines the state."""
-        return {}
+        """Returns the scheduler's step. It matters only if the swarm has no amount of work."""
+        return {"last_epoch": self._num_steps}
 
     def load_state_dict(self, state: Mapping[str, Any]) -> None:
-        """Ignores the state, for the same reason."""
+        """Takes the step from a result of `state_dict`, or from the state of the scheduler itself."""
+        first_part = state if "last_epoch" in state else state.get("_schedulers", [{}])[0]  # of a ChainedScheduler
+        self._continue_at(first_part.get("last_epoch", 0))
+
+    def _continue_at(self, step: int) -> None:
+        self._first_step = step
+        self._first_local_step = self._local_step()
+        self._num_calls = 0
+
+    def _restore_rates(self, *_: Any) -> None:
+        """Most schedulers compute each rate from the previous one, which must be their own."""
+        if not self.has_ended:
+            _set_rates(self.optimizer.param_groups, self.scheduler.get_last_lr())
 
     def _before_optimizer_step(self, *_: Any) -> None:
+        if self.has_ended and not self.is_replaced:
+            self.is_replaced = True
+            self._warn(_HAS_ENDED)
+        if self._first_step and self._progress() is not None:
+            if self._first_step > self._wanted_step() + 1 + _MAX_SETBACK * self._total_steps:
+                self._warn(_LACKS_POSITION)
+            self._first_step = 0
         # Beyond that, the rate of some schedules is 0 or negative.
         self._step_to_swarm_progress(max_steps=self._total_steps - 1)
 
+    def _wanted_step(self) -> int:
+        if (progress := self._progress()) is not None:
+            return int(progress * self._total_steps + _ROUNDING)
+        if self._follows_calls:
+            return self._first_step + self._num_calls
+        return self._local_step() + max(0, self._first_step - self._first_local_step)
+
     def _step_to_swarm_progress(self, *, max_steps: int) -> None:
-        progress = self._progress()
-        wanted = self._local_step() if progress is None else int(progress * self._total_steps + _ROUNDING)
-        if self._num_steps == 0 < min(wanted, max_steps):
+        wanted = 0 if self.has_ended else min(self._wanted_step(), max_steps)
+        if self._num_steps == 0 < wanted:
             with warnings.catch_warnings():  # a joining peer catches up before its first step, on purpose
                 warnings.filterwarnings("ignore", message=r".*`(lr_scheduler|optimizer)\.step\(\)`")
                 self.scheduler.step()
             self._num_steps = 1
-        while self._num_steps < min(wanted, max_steps):
+        while self._num_steps < wanted:
             self.scheduler.step()
             self._num_steps += 1
 

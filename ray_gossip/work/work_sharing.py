@@ -1,93 +1,89 @@
-"""Shares the blocks of each epoch among the peers, so that fast peers do more of them. There is no coordinator.
+"""Shares the blocks of the work among the peers, so that fast peers do more of them. There is no coordinator.
 
-1. Every block has an owner, a pure function of the members. Only the owner begins it, or a peer to which it lends it.
+1. Every block has an owner, a pure function of the members. Only the owner takes it, or a peer to which it lends it.
 2. A peer that has run out of blocks asks an owner that has some left, for as many as it needs in half a second.
-3. Four times a second, a peer tells one other which blocks it knows to be begun. That is the swarm's progress.
-4. A block that changes owner is frozen for some seconds. In that time all peers see the change, borrowers drop their
-   loans of the block, and the new owner hears whether it was begun.
+3. A block is done when a loop has trained on it. Four times a second, a peer tells one other which blocks are done.
+4. A peer holds a block only while its loop advances, and tells the owner for how long. Then the owner may lend it anew.
+5. A block that changes owner is frozen for some seconds. In that time all peers see the change, and the new owner hears
+   whether the block is done or who holds it.
+6. A member that answers no note for long owns no blocks from then on. It may still borrow them.
 
 Every note repeats all that its receiver needs, so notes may be lost, delayed or reordered.
 """
 
 from __future__ import annotations
 
+import copy
 import math
 import random
 import threading
 from collections import deque
-from collections.abc import Callable, Iterable, Mapping
-from dataclasses import dataclass, field
+from collections.abc import Callable, Sequence
 from functools import reduce
+from itertools import islice
 from operator import or_
 from typing import Annotated, Any, NamedTuple
 
 import msgpack
 from pydantic import Field, TypeAdapter
 
-from ray_gossip.errors import UserError
-from ray_gossip.protocol.members import Member, MembershipView
-from ray_gossip.work.sample_blocks import MAX_BLOCKS, Block, EpochLayout, StartedBlocks, blocks_by_owner, highest_blocks
+from ray_gossip.checkpoints.position import BlockSet, Count, EpochLayout, Position, SavedPosition
+from ray_gossip.errors import SwarmError, UserError
+from ray_gossip.protocol.members import Member, MembershipView, PeerId
+from ray_gossip.work.ledger import (
+    MAX_LEASE_S,
+    OWNER_PERIOD,
+    WINDOW,
+    Ledger,
+    Loan,
+    Piece,
+    blocks_by_owner,
+    select_blocks,
+    union,
+)
 
 TICK_S = 0.25
-MAX_OPEN_EPOCHS = 48  # a peer runs no further ahead of the earliest open epoch, so that a note can hold all of them
 _FREEZE_S = 3.0  # for the views to agree; news needs two more ticks for each doubling of the swarm
 _LOAN_S = 0.5  # the work in one loan, and the wait for it; the peers end about this far apart
 _MAX_LOAN_S = 5.0  # on a far link, a loan lasts for 20 round trips, but no longer than this
-_MAX_REFUSALS = 4  # in a row, after which a peer regards an epoch as handed out
+_MAX_REFUSALS = 4  # in a row, after which a peer regards the blocks as handed out
 _BORROWERS_PER_OWNER = 4  # about this many peers ask an owner; otherwise the whole swarm would ask the slowest
-_GIVE_UP_S = 30.0  # without any progress; longer than it takes to find a dead peer and thaw its blocks
+_MIN_BLOCKS_PER_TURN = 16  # that a peer takes of its own, before it asks whether others need help
+_SILENT_S = 20.0  # longer than it takes to find a dead peer
+_GIVE_UP_S = MAX_LEASE_S + 300.0  # without any progress
 _POLL_S = 0.02
 _MAX_LEDGERS = 1000  # limits the memory that other peers can make this one use
-_MAX_REMAINDERS = 2000  # that fit into a note
+_MAX_LISTED = 64  # partly done blocks, and silent peers, in one note
 _HANDOVER_PEERS = 3  # a leaving peer tries this many others
 _HANDOVER_ATTEMPTS = 5  # for each of them
 _HANDOVER_S = 0.2  # for each attempt
 
-_Count = Annotated[int, Field(ge=0, lt=2**53)]
-_Bits = Annotated[bytes, Field(max_length=MAX_BLOCKS // 8)]
-_BlocksByEpoch = Annotated[dict[_Count, _Bits], Field(max_length=MAX_OPEN_EPOCHS)]
-_Time = Annotated[float, Field(allow_inf_nan=False)]
+_Blocks = tuple[Count, Annotated[bytes, Field(max_length=WINDOW // 8 + 1)]]
+_Number = Annotated[float, Field(allow_inf_nan=False)]
 
 
 class _Note(NamedTuple):
-    """The only message. Every note holds the sender's progress, and the receiver's loans."""
+    """The only message. Every note holds the swarm's position, and the loans between its sender and its receiver."""
 
-    number: Annotated[int, Field(ge=-1, lt=2**31)]  # of the sampler
-    layout: tuple[Annotated[int, Field(ge=1, lt=2**53)], _Count, bool]
-    is_sampling: bool  # the sender has this sampler, and has not stopped
-    has_stopped: bool  # the sender begins no more blocks
-    first_open_epoch: _Count
-    begun: _BlocksByEpoch
-    lent: _BlocksByEpoch  # to the receiver
-    has_taken_remainders: bool  # those of the receiver
-    asked_at: _Time | None = None  # asks for an answer; the time by the sender's clock
-    answers: _Time | None = None  # repeats `asked_at`
-    wanted: tuple[_Count, _Count, _Count] | None = None  # a loan: the first and last epoch, and the number of blocks
-    remainders: Annotated[tuple[tuple[_Count, _Count, _Count], ...], Field(max_length=_MAX_REMAINDERS)] = ()
+    number: Annotated[int, Field(ge=-1, lt=2**31)]  # of the ledger
+    layout: EpochLayout
+    is_proposal: bool = False  # the sender has no ledger yet, and asks which layout to use
+    is_sampling: bool = False  # the sender uses this ledger, and has not stopped
+    has_stopped: bool = False  # the sender takes no more blocks
+    first: Count = 0
+    done: _Blocks = (0, b"")
+    reached: Annotated[tuple[tuple[Count, Count], ...], Field(max_length=_MAX_LISTED)] = ()
+    estimate: _Number = 0.0
+    held: _Blocks = (0, b"")  # blocks of the receiver
+    lease_s: _Number = 0.0  # for how much longer the sender holds them
+    lent: _Blocks = (0, b"")  # to the receiver
+    excluded: Annotated[tuple[PeerId, ...], Field(max_length=_MAX_LISTED)] = ()  # members that own no blocks
+    asked_at: _Number | None = None  # asks for an answer; the time by the sender's clock
+    answers: _Number | None = None  # repeats `asked_at`
+    wanted: tuple[Count, Count, Count] | None = None  # a loan: from and up to which sample, and the number of blocks
 
 
 _NOTE = TypeAdapter(_Note)
-
-
-@dataclass(eq=False)
-class Ledger:
-    """One peer's records for one sampler. A peer that lacks the sampler keeps them too, and lends all its blocks."""
-
-    number: int  # samplers of different peers are matched by it
-    layout: EpochLayout
-    begun: StartedBlocks
-    # Its part of a checkpoint. The other peers save their own blocks at other moments, and resume from those.
-    to_save: StartedBlocks
-    remainders: dict[Block, int] = field(default_factory=dict)  # begun blocks that this peer is to finish, from where
-    lent: dict[str, dict[int, int]] = field(default_factory=dict)  # by peer id and epoch
-    borrowed: dict[str, dict[int, int]] = field(default_factory=dict)  # the same
-    taken_remainders_of: set[str] = field(default_factory=set)
-    last_lender: str = ""  # if it may have more
-    sampling_peer: str = ""  # a peer that has this sampler
-    is_used: bool = False  # by a sampler of this peer
-    first_begun_at: float = math.inf  # by this peer
-    changed_at: float = -math.inf
-    begin_times: deque[float] = field(default_factory=lambda: deque(maxlen=MAX_BLOCKS))
 
 
 class WorkSharing:
@@ -96,7 +92,7 @@ class WorkSharing:
     Args:
         own: this peer.
         num_initial_peers: the peers with indices below this own equal parts.
-        is_first_start: this peer begins a new run together with the members in the view, so no block has been begun.
+        is_first_start: this peer begins a new run together with the members in the view, so no block has been taken.
         view: returns the current members.
         send: sends a note to a peer id.
         wait: sleeps for at most so many seconds, and may return early when a note has arrived.
@@ -120,20 +116,21 @@ class WorkSharing:
         self._current_view = view
         self._send_bytes = send
         self._wait = wait
-        self._clock = clock
+        self.clock = clock
         self._random = random.Random(own.peer_id)
         self._lock = threading.RLock()
         self._ledgers: dict[tuple[int, EpochLayout], Ledger] = {}
         self._view: MembershipView | None = None
         self._others: dict[str, Member] = {}  # by peer id
-        self._owned_blocks: dict[str, int] = {}  # by peer id
-        self._freezes: list[tuple[float, int]] = []  # until when, and which blocks
-        self._peers_to_inform: list[str] = []  # the peers that have not had their turn
-        self._silent_peers = set[str]()  # peers whose answer is overdue
+        self._owned: dict[str, int] = {}  # by the peer id of each owner: its pattern of blocks
+        self._freezes: list[tuple[float, int]] = []  # until when, and a pattern of blocks
+        self._neighbours: list[str] = []  # the peers that this one informs
+        self._peers_to_inform: list[str] = []  # those that have not had their turn
+        self._silent_since: dict[str, float] = {}  # peers whose answer is overdue
+        self._excluded = set[str]()
         self._pending_request: tuple[str, float] | None = None  # its peer and time; the loop waits for it
         self._answer: _Note | None = None
         self._round_trips_s = deque[float](maxlen=8)
-        self._departure_at = -math.inf  # of the latest peer that has gone
         self._started_at = clock()
         self._has_stopped = False
         self._update_members()
@@ -152,354 +149,489 @@ class WorkSharing:
 
     # For the loop's thread
 
-    def open_ledger(self, number: int, layout: EpochLayout) -> Ledger:
-        """Returns the ledger for a new sampler of this peer."""
+    def find_ledger(self, number: int, proposed: EpochLayout) -> Ledger | None:
+        """Returns the swarm's ledger for this data set, if this peer knows of one."""
         with self._lock:
-            ledger = self._find_or_add_ledger(number, layout)
-            ledger.is_used = True
-            return ledger
+            numbered = (ledger for ledger in self._ledgers.values() if ledger.number == number)
+            found = (ledger for ledger in numbered if ledger.position.layout.data == proposed.data)
+            return max(found, key=lambda ledger: ledger.is_used, default=None)
 
-    def load_position(
-        self, number: int, saved: StartedBlocks, remainders: Mapping[Block, int], *, covers_all_peers: bool = False
-    ) -> None:
+    def open_ledger(self, number: int, proposed: EpochLayout, *, on_wait: Callable[[], None]) -> Ledger:
+        """Returns the ledger of a data set. Peers may differ in their batches, so the first owner picks its layout.
+
+        Raises:
+            SwarmError: no peer has answered.
+        """
+        waiting_since = next_attempt_at = self.clock()
+        while (ledger := self.find_ledger(number, proposed)) is None:
+            with self._lock:
+                self._update_members()
+                first_owner = next(iter(self._owned))
+                if self._may_pick_layout():
+                    self._add_ledger(number, proposed)
+                    continue
+                if first_owner != self._own.peer_id and self.clock() >= next_attempt_at:
+                    next_attempt_at = self.clock() + TICK_S
+                    if self._random.random() * len(self._others) < _BORROWERS_PER_OWNER:
+                        self._silent_since.setdefault(first_owner, self.clock())
+                        self._send_bytes(first_owner, msgpack.packb(_Note(number, proposed, is_proposal=True)))
+                self._exclude_silent_peers()
+            if self.clock() > waiting_since + _GIVE_UP_S:
+                raise SwarmError(f"no peer has said for {_GIVE_UP_S:g} s how the swarm shares its work")
+            on_wait()
+            self._wait(_POLL_S)
+        ledger.is_used = True
+        return ledger
+
+    def load_position(self, number: int, saved: Position, *, is_current: bool = False) -> Ledger:
         """Adds a saved position.
 
         Args:
-            covers_all_peers: it holds the blocks of all peers, so there is no need to wait for theirs.
+            is_current: no other peer knows of more, so there is no need to wait for theirs.
         """
         with self._lock:
-            ledger = self._find_or_add_ledger(number, saved.layout)
-            by_epoch = dict(saved.by_epoch)
-            for epoch, block in remainders:
-                by_epoch[epoch] = by_epoch.get(epoch, 0) | 1 << block
-            ledger.remainders |= remainders
-            ledger.to_save.add(by_epoch, first_open_epoch=saved.first_open_epoch)
-            if self._mark_begun(ledger, by_epoch, first_open_epoch=saved.first_open_epoch):
+            ledger = self._ledgers.get((number, saved.layout)) or self._add_ledger(number, saved.layout)
+            ledger.is_used = True
+            if self._add_done(ledger, saved.first, saved.done, [*saved.reached.items()]):
                 self.is_first_start = False
-                if self._others and not covers_all_peers:
-                    self._freeze(self._owned_blocks[self._own.peer_id])
+                if self._others and not is_current:
+                    self._freeze(self._owned.get(self._own.peer_id, 0))
+            return ledger
 
-    def position_to_save(
-        self, ledger: Ledger, *, covers_all_peers: bool = False
-    ) -> tuple[dict[str, Any], dict[Block, int]]:
-        """Returns this peer's part of the begun blocks, or all that it knows of, and its remainders."""
+    def position_to_save(self, ledger: Ledger, also_done: Sequence[tuple[int, int]] = ()) -> SavedPosition:
+        """Returns a copy of the position, with these blocks done up to a sample."""
         with self._lock:
-            return (ledger.begun if covers_all_peers else ledger.to_save).to_dict(), dict(ledger.remainders)
+            saved = Ledger(ledger.number, copy.deepcopy(ledger.position), ledger.own_blocks, ledger.own_parts)
+        saved.add_own(also_done)
+        return SavedPosition(saved.position, saved.own_blocks, saved.own_parts)
 
-    def num_begun_samples(self, ledger: Ledger, num_epochs: int) -> float:
-        """Returns about how many samples of the first `num_epochs` the swarm has begun."""
-        layout = ledger.layout
+    def num_done(self, ledger: Ledger, stop: int) -> int:
+        """Returns how many samples before `stop` are known to be done."""
         with self._lock:
-            left = sum(layout.block_size(block) - offset for (_, block), offset in ledger.remainders.items())
-            return ledger.begun.count(num_epochs) * layout.num_samples / layout.num_blocks - left
+            return ledger.position.count(stop)
 
-    def earliest_epoch(self, ledger: Ledger) -> int:
-        """Returns the earliest epoch that has samples left."""
-        with self._lock:
-            return min([ledger.begun.first_open_epoch, *(epoch for epoch, _ in ledger.remainders)])
-
-    def begin_block(self, ledger: Ledger, first: int, last: int) -> tuple[Block, int] | None:
-        """Begins a block of these epochs: one of this peer's, or else a borrowed one.
+    def take(self, ledger: Ledger, start: int, stop: int) -> Piece | None:
+        """Takes a block with work between two places on the line: one of this peer's, or else a borrowed one.
 
         Returns:
-            The block and the offset at which to start, or None if there is none to be had now.
+            None if there is none to be had now.
 
         Raises:
-            UserError: this peer has left, or its sampler differs from that of the others.
+            UserError: this peer has left, or its data set differs from that of the others.
         """
-        refused = set[str]()
-        while (found := self._begin_available_block(ledger, first, last)) is None:
-            lender = self._choose_lender(ledger, first, last, refused) if len(refused) < _MAX_REFUSALS else None
-            ledger.last_lender = lender or ""
-            if lender is None:
+        layout = ledger.position.layout
+        num_epochs = math.ceil(_MIN_BLOCKS_PER_TURN * len(self._owned) / layout.blocks_per_epoch)
+        turn = min(OWNER_PERIOD, num_epochs * layout.blocks_per_epoch)
+        while True:
+            with self._lock:
+                self._note_activity(ledger)
+                self._skip_given_up_blocks(ledger)
+                earliest = max(ledger.position.first, layout.block_of(start))
+                ledger.horizon = max(ledger.horizon, (earliest // turn + 1) * turn)
+                horizon = layout.block_start(ledger.horizon)
+                end = min(stop, horizon, ledger.window_end)
+            if (piece := self._take_or_borrow(ledger, max(start, ledger.skip_until), end)) is not None:
+                return piece
+            if end == horizon:
+                ledger.horizon += turn
+            if end < horizon or end == stop:
                 return None
-            refused.add(lender)
-            if lender in self._silent_peers:  # it may be dead, so only find out whether it is back
-                self._request(ledger, lender, within_s=0.0)
-                continue
-            loan_s = min(max(_LOAN_S, 20 * min(self._round_trips_s, default=0.0)), _MAX_LOAN_S)
-            since = self._clock() - loan_s
-            num_wanted = max(1, sum(at > since for at in ledger.begin_times))
-            if self._request(ledger, lender, within_s=loan_s, wanted=(first, last, num_wanted)) is None:
-                self._silent_peers.add(lender)
-        return found
 
-    def wait_for_block(
-        self, ledger: Ledger, last: int, *, is_over: Callable[[], bool], on_wait: Callable[[], None]
-    ) -> tuple[Block, int] | None:
-        """Like `begin_block` for all epochs up to `last`, but tries until `is_over`, or the swarm stands still."""
-        waiting_since = self._clock()
-        while (found := self.begin_block(ledger, 0, last)) is None:
-            next_attempt_at = self._clock() + TICK_S
-            while self._clock() < next_attempt_at:
-                if is_over() or self._clock() > max(waiting_since, ledger.changed_at) + _GIVE_UP_S:
-                    return self._begin_available_block(ledger, 0, last)
+    def wait_for_piece(
+        self, ledger: Ledger, stop: int, *, on_wait: Callable[[], None], only_for_own: bool = False
+    ) -> Piece | None:
+        """Like `take`, but tries until all work before `stop` is done. The loop must have finished what it has taken.
+
+        Args:
+            only_for_own: wait only while this peer owns blocks that are frozen or too far ahead.
+
+        Raises:
+            SwarmError: the swarm stands still with work left.
+        """
+        waiting_since = self.clock()
+        while (piece := self.take(ledger, 0, stop)) is None:
+            next_attempt_at = self.clock() + TICK_S
+            while self.clock() < next_attempt_at:
+                if self._is_wait_over(ledger, stop, only_for_own=only_for_own):
+                    return self._take_without_asking(ledger, ledger.skip_until, min(stop, ledger.window_end))
                 on_wait()
                 self._wait(_POLL_S)
-        return found
+            if self.clock() > max(waiting_since, ledger.changed_at) + _GIVE_UP_S:
+                raise SwarmError(
+                    f"{stop - self.num_done(ledger, stop):,} of {stop:,} samples are not trained on, and for "
+                    f"{_GIVE_UP_S:g} s no peer has trained on them or handed them over: resume the run"
+                )
+        return piece
 
-    def has_blocks_on_hold(self, ledger: Ledger, last: int) -> bool:
-        """Returns whether this peer owns blocks up to epoch `last` that are frozen or too far ahead."""
-        with self._lock:
-            frozen = self._owned_blocks[self._own.peer_id] & self._frozen_blocks()
-            epochs = self._open_epochs(ledger, 0, last)
-            return last >= epochs.stop or any(frozen & ledger.begun.remaining(epoch) for epoch in epochs)
-
-    def wait_for_swarm_progress(self, on_wait: Callable[[], None]) -> None:
-        """Waits until a peer that has just joined or resumed has heard of the others' progress."""
-        deadline = self._clock() + self.freeze_s
-        while self._frozen_blocks() and self._clock() < deadline:
+    def wait_for_swarm_position(self, on_wait: Callable[[], None]) -> None:
+        """Waits until a peer that has just joined or resumed has heard how far the others are."""
+        deadline = self.clock() + self.freeze_s
+        while self._frozen_pattern() and self.clock() < deadline:
             on_wait()
             self._wait(_POLL_S)
 
-    def stop(self, unfinished: Mapping[Ledger, Mapping[Block, int]]) -> None:
-        """Makes sure that another peer knows all blocks that this one has begun. This one still lends afterwards.
+    def keep_pieces(self, ledger: Ledger) -> None:
+        """Notes that the loop goes on. If it was stuck meanwhile, some of its pieces are lost now."""
+        with self._lock:
+            self._note_activity(ledger)
+            ledger.forget_done_blocks()
 
-        Args:
-            unfinished: for each sampler, the blocks that the other peer should finish, and from which offset.
-        """
+    def finish(self, ledger: Ledger, reached: Sequence[tuple[Piece, int]], *, num_samples: int) -> None:
+        """Records that the loop has trained on each of these pieces up to a sample, `num_samples` in all."""
+        with self._lock:
+            self._note_activity(ledger)
+            for piece, stop in reached:
+                if stop == piece.stop and ledger.pieces.get(piece.block) is piece:
+                    ledger.drop(BlockSet(piece.block, 1))
+                    piece.is_lost = False
+            # Each peer assumes that all do as much as itself. Notes average the estimates, so their mean is right.
+            ledger.estimate += num_samples * (1 + len(self._others))
+            ledger.add_own((piece.block, stop) for piece, stop in reached)
+            ledger.changed_at = self.clock()
+            ledger.step_times.append(self.clock())
+
+    def skip(self, ledger: Ledger, stop: int) -> None:
+        """Gives up this peer's blocks before `stop`, also those that it gets later. Other peers go on with theirs."""
+        with self._lock:
+            ledger.skip_until = max(ledger.skip_until, stop)
+            ledger.drop(ledger.taken)
+            self._skip_given_up_blocks(ledger)
+
+    def start_at(self, ledger: Ledger, sample: int) -> None:
+        """Counts all samples before this one as done, for a script that resumes by itself."""
+        with self._lock:
+            block = ledger.position.layout.block_of(sample)
+            self._add_done(ledger, block, BlockSet(), [(block, sample)])
+
+    def stop(self) -> None:
+        """Lets go of all blocks, and makes sure that another peer knows what is done. This one still lends."""
         with self._lock:
             self._has_stopped = True
-            others = sorted(self._others, key=lambda peer_id: (peer_id in self._silent_peers, self._random.random()))
-        for ledger, offsets in unfinished.items():
-            remainders = tuple((*block, offset) for block, offset in offsets.items())[:_MAX_REMAINDERS]
-            if remainders or self._clock() < ledger.changed_at + self.freeze_s:
-                self._hand_over(ledger, remainders, others[:_HANDOVER_PEERS])
+            others = sorted(self._others, key=lambda peer_id: (peer_id in self._silent_since, self._random.random()))
+            ledgers = [each for each in self._ledgers.values() if self.clock() < each.changed_at + self.freeze_s]
+            for ledger in self._ledgers.values():
+                ledger.drop(ledger.taken | ledger.borrowed)
+        for ledger in ledgers:
+            self._hand_over(ledger, others[:_HANDOVER_PEERS])
 
     # For the other thread
 
     def tick(self) -> None:
-        """Spreads the progress, and reminds a borrower of its loans. Call it every `TICK_S`."""
+        """Spreads the position, and renews loans. Call it every `TICK_S`."""
         with self._lock:
             self._update_members()
+            self._exclude_silent_peers()
+            now = self.clock()
             for ledger in self._ledgers.values():
-                ledger.lent = _open_loans(ledger.lent, ledger.begun)
-                ledger.borrowed = _open_loans(ledger.borrowed, ledger.begun)
-                if ledger.lent:  # the loan may have been lost, or the borrower may have stopped
-                    self._send(ledger, self._random.choice(list(ledger.lent)), asked_at=self._clock())
-                if self._others and self._clock() < ledger.changed_at + self.freeze_s:
-                    self._send(ledger, self._next_peer_to_inform())
+                ledger.forget_done_blocks()
+                self._skip_given_up_blocks(ledger)
+                # Notes cannot list the partly done blocks of a large swarm.
+                slack = max(0, len(self._others) - _MAX_LISTED) * ledger.position.layout.block_start(1)
+                ledger.correct_estimate(num_ticks=2 * len(self._neighbours), slack=slack)
+                # A loan may have been lost, a borrower may have stopped, and a silent peer may be back.
+                borrowers = [peer_id for peer_id, loan in ledger.loans.items() if now < loan.expires_at]
+                for peer_id in self._sample(borrowers, 1) + self._sample([*self._silent_since], 1):
+                    self._send(ledger, peer_id, asked_at=now)
+                if now < ledger.lease_ends_at:
+                    held = self._count_by_other_owner(ledger.taken | ledger.borrowed)
+                    for peer_id in self._sample([*held], _BORROWERS_PER_OWNER):
+                        self._send(ledger, peer_id)
+                if self._others and now < ledger.changed_at + self.freeze_s:
+                    self._peers_to_inform = self._peers_to_inform or self._sample(self._neighbours)
+                    self._send(ledger, self._peers_to_inform.pop())
 
     def receive(self, sender: str, payload: bytes) -> None:
         """Handles a note. Ignores one that is malformed, or from a peer that is not a member."""
         try:
-            note = _NOTE.validate_python(msgpack.unpackb(payload, use_list=False, strict_map_key=False))
+            note = _NOTE.validate_python(msgpack.unpackb(payload, use_list=False))
         except (ValueError, TypeError, msgpack.UnpackException):
             return
-        layout = EpochLayout(*note.layout)
         with self._lock:
             self._update_members()
-            has_room = len(self._ledgers) < _MAX_LEDGERS or (note.number, layout) in self._ledgers
-            if sender not in self._others or not has_room:
+            ledger = self._ledgers.get((note.number, note.layout))
+            if sender not in self._others or (ledger is None and len(self._ledgers) >= _MAX_LEDGERS):
                 return
-            ledger = self._find_or_add_ledger(note.number, layout)
-            self._merge_peer_progress(ledger, sender, note)
-            if note.asked_at is not None:
+            self._silent_since.pop(sender, None)
+            if note.is_proposal:
+                if (ledger := self.find_ledger(note.number, note.layout)) is None and self._may_pick_layout():
+                    ledger = self._add_ledger(note.number, note.layout)
+                if ledger is not None:
+                    self._send(ledger, sender)
+                return
+            ledger = self._add_ledger(note.number, note.layout, note) if ledger is None else ledger
+            self._merge_position(ledger, note)
+            self._merge_loans(ledger, sender, note)
+            if note.asked_at is not None or (sender in self._excluded and not note.excluded):
                 self._send(ledger, sender, answers=note.asked_at)
             if note.answers is not None:
-                self._round_trips_s.append(self._clock() - note.answers)
+                self._round_trips_s.append(self.clock() - note.answers)
                 if (sender, note.answers) == self._pending_request:
                     self._answer = note
 
-    def _merge_peer_progress(self, ledger: Ledger, sender: str, note: _Note) -> None:
-        self._silent_peers.discard(sender)
-        epochs = range(note.first_open_epoch, note.first_open_epoch + MAX_OPEN_EPOCHS)
-        self._mark_begun(ledger, _decode_blocks(note.begun, epochs), first_open_epoch=note.first_open_epoch)
-        for epoch, blocks in _decode_blocks(note.lent, epochs).items():
-            loans = ledger.borrowed.setdefault(sender, {})
-            loans[epoch] = loans.get(epoch, 0) | (blocks & self._owned_blocks[sender])
+    def _merge_position(self, ledger: Ledger, note: _Note) -> None:
+        if excluded := {*note.excluded} & {self._own.peer_id, *self._others} - self._excluded:
+            self._excluded |= excluded
+            self._update_owners()
+        window = BlockSet.between(note.first, note.first + WINDOW)
+        reached = [(block, sample) for block, sample in note.reached if window.has(block)]
+        self._add_done(ledger, note.first, window & BlockSet.from_bytes(*note.done), reached)
+        ledger.estimate = max(ledger.num_done, (ledger.estimate + note.estimate) / 2)
+
+    def _merge_loans(self, ledger: Ledger, sender: str, note: _Note) -> None:
+        now = self.clock()
         if note.is_sampling:
             ledger.sampling_peer = sender
+        if now < ledger.lease_ends_at and not self._has_stopped:
+            lent = select_blocks(ledger.window & BlockSet.from_bytes(*note.lent), self._owned.get(sender, 0))
+            ledger.borrowed |= lent - ledger.taken - ledger.position.done
         if note.has_stopped:
-            ledger.lent.pop(sender, None)
-        if note.wanted is not None:
-            self._lend(ledger, sender, *note.wanted)
-        is_handover = note.has_stopped and note.asked_at is not None and sender not in ledger.taken_remainders_of
-        if is_handover and note.remainders and ledger.is_used and not self._has_stopped:
-            ledger.taken_remainders_of.add(sender)
-            for epoch, block, offset in note.remainders:
-                if ledger.layout.is_valid_offset(epoch, block, offset):
-                    ledger.remainders[epoch, block] = offset
-
-    def _lend(self, ledger: Ledger, borrower: str, first: int, last: int, num_blocks: int) -> None:
-        # In a run of a few seconds, a peer that starts a moment later would get no sample at all.
-        if ledger.first_begun_at == math.inf and self._clock() < self._started_at + self.freeze_s:
+            ledger.loans.pop(sender, None)
             return
-        for epoch in self._open_epochs(ledger, first, last):
-            if free := self._usable_own_blocks(ledger, epoch):
-                loans = ledger.lent.setdefault(borrower, {})
-                loans[epoch] = loans.get(epoch, 0) | highest_blocks(free, num_blocks)
-                return
+        loan = ledger.loans.pop(sender, None) or Loan(BlockSet(), -math.inf)
+        if note.lease_s > 0:
+            loan.expires_at = max(loan.expires_at, now + min(note.lease_s, MAX_LEASE_S) + _FREEZE_S)
+            # It may have got them from their previous owner.
+            loan.blocks |= self._unheld_own_blocks(ledger, ledger.window & BlockSet.from_bytes(*note.held))
+        ledger.loans[sender] = loan
+        # In a run of a few seconds, a peer that starts a moment later would get no sample at all.
+        is_starting = ledger.first_taken_at == math.inf and now < self._started_at + self.freeze_s
+        if note.wanted is not None and note.lease_s > 0 and not is_starting:
+            start, stop, num_blocks = note.wanted
+            free = self._free_own_blocks(ledger, start, min(stop, ledger.window_end))
+            loan.blocks |= BlockSet.of(islice(free.ascending(), min(num_blocks, OWNER_PERIOD)))
+        if not loan.blocks:
+            del ledger.loans[sender]
 
-    def _begin_available_block(self, ledger: Ledger, first: int, last: int) -> tuple[Block, int] | None:
-        """Begins the earliest block that this peer may begin without asking."""
+    # Taking blocks
+
+    def _take_or_borrow(self, ledger: Ledger, start: int, stop: int) -> Piece | None:
+        refused = set[str]()
+        while (piece := self._take_without_asking(ledger, start, stop)) is None:
+            lender = self._choose_lender(ledger, start, stop, refused) if len(refused) < _MAX_REFUSALS else None
+            ledger.last_lender = lender or ""
+            if lender is None:
+                return None
+            refused.add(lender)
+            loan_s = min(max(_LOAN_S, 20 * min(self._round_trips_s, default=0.0)), _MAX_LOAN_S)
+            since = self.clock() - loan_s
+            num_wanted = max(1, sum(at > since for at in ledger.take_times))
+            if self._request(ledger, lender, within_s=loan_s, wanted=(start, stop, num_wanted)) is None:
+                with self._lock:
+                    self._silent_since.setdefault(lender, self.clock())
+        return piece
+
+    def _take_without_asking(self, ledger: Ledger, start: int, stop: int) -> Piece | None:
         with self._lock:
             self._update_members()
             self._check_can_sample(ledger)
-            remainder = min((block for block in ledger.remainders if first <= block[0] <= last), default=None)
-            for epoch in self._open_epochs(ledger, first, last if remainder is None else remainder[0] - 1):
-                borrowed = _union(loans.get(epoch, 0) for loans in ledger.borrowed.values())
-                # Borrowed blocks come first, because no other peer can take them over.
-                if blocks := borrowed & ledger.begun.remaining(epoch) or self._usable_own_blocks(ledger, epoch):
-                    lowest = blocks & -blocks
-                    self._mark_begun(ledger, {epoch: lowest})
-                    ledger.to_save.add({epoch: lowest})
-                    ledger.begin_times.append(self._clock())
-                    ledger.first_begun_at = min(ledger.first_begun_at, self._clock())
-                    return (epoch, lowest.bit_length() - 1), 0
-            return None if remainder is None else (remainder, ledger.remainders.pop(remainder))
+            self._note_activity(ledger)
+            # Borrowed blocks come first, because no other peer can take them over.
+            borrowed = ledger.borrowed and ledger.position.remaining(start, stop) & ledger.borrowed
+            if not (blocks := borrowed or self._free_own_blocks(ledger, start, stop)):
+                return None
+            ledger.take_times.append(self.clock())
+            ledger.first_taken_at = min(ledger.first_taken_at, self.clock())
+            return ledger.take(next(blocks.ascending()), stop)
+
+    def _free_own_blocks(self, ledger: Ledger, start: int, stop: int) -> BlockSet:
+        """Returns the blocks that this peer may take or lend. If there are none, it takes back those of stuck loops."""
+        pattern = self._owned.get(self._own.peer_id, 0) & ~self._frozen_pattern()
+        wanted = select_blocks(ledger.position.remaining(start, stop), pattern)
+        if free := self._unheld_own_blocks(ledger, wanted):
+            return free
+        now = self.clock()
+        if now > ledger.lease_ends_at:
+            ledger.drop(wanted)
+        for loan in ledger.loans.values():
+            if now > loan.expires_at:
+                loan.blocks -= wanted
+        return self._unheld_own_blocks(ledger, wanted)
+
+    def _unheld_own_blocks(self, ledger: Ledger, among: BlockSet) -> BlockSet:
+        own = select_blocks(among, self._owned.get(self._own.peer_id, 0))
+        return own - ledger.taken - ledger.borrowed - union(loan.blocks for loan in ledger.loans.values())
+
+    def _note_activity(self, ledger: Ledger) -> None:
+        now = self.clock()
+        if now > ledger.lease_ends_at:  # their owners may have given them to others
+            held = ledger.taken | ledger.borrowed
+            ledger.drop(held - select_blocks(held, self._owned.get(self._own.peer_id, 0)))
+        ledger.active_at = now
+
+    def _skip_given_up_blocks(self, ledger: Ledger) -> None:
+        position, stop = ledger.position, ledger.skip_until
+        if position.next_sample(position.first) >= stop:
+            return
+        if position.layout.block_of(stop) > position.first + WINDOW // 2:  # the others' blocks would hold it up
+            ledger.num_skipped += stop - position.count(stop)
+            self.start_at(ledger, stop)
+        elif blocks := self._free_own_blocks(ledger, 0, stop) | position.remaining(0, stop) & ledger.borrowed:
+            reached = [(block, min(stop, position.layout.block_start(block + 1))) for block in blocks.ascending()]
+            ledger.num_skipped += sum(end - position.next_sample(block) for block, end in reached)
+            ledger.add_own(reached)
+            ledger.changed_at = self.clock()
+
+    def _is_wait_over(self, ledger: Ledger, stop: int, *, only_for_own: bool) -> bool:
+        with self._lock:
+            if stop > ledger.window_end:
+                return False
+            remaining = ledger.position.remaining(ledger.skip_until, stop)
+            if only_for_own:
+                remaining = select_blocks(remaining, self._owned.get(self._own.peer_id, 0) & self._frozen_pattern())
+            return not remaining
 
     def _check_can_sample(self, ledger: Ledger) -> None:
         if self._has_stopped:
-            raise UserError("this peer has left the swarm, so its sampler gets no more samples")
-        if self._clock() > ledger.first_begun_at + self.freeze_s:  # the mistake of a later peer must not end this one
+            raise UserError("this peer has left the swarm, so it gets no more samples")
+        if self.clock() > ledger.first_taken_at + self.freeze_s:  # the mistake of a later peer must not end this one
             return
         for other in self._ledgers.values():
             if other.number == ledger.number and other is not ledger and other.sampling_peer in self._others:
+                name = self._others[other.sampling_peer].name
+                theirs, own = other.position.layout.data, ledger.position.layout.data
+                if theirs == own:
+                    raise UserError(f"{name} has resumed another run: load the saved position in all peers")
                 raise UserError(
-                    f"the sampler of {self._others[other.sampling_peer].name} has {other.layout}, but this one has "
-                    f"{ledger.layout}: give peer.sampler the same data in every peer, and create several samplers in "
-                    "the same order"
+                    f"the data of {name} has {theirs}, but this peer's has {own}: give peer.loader or peer.sampler the "
+                    "same data in every peer, and create several of them in the same order"
                 )
 
-    def _choose_lender(self, ledger: Ledger, first: int, last: int, refused: set[str]) -> str | None:
+    def _choose_lender(self, ledger: Ledger, start: int, stop: int, refused: set[str]) -> str | None:
         """Returns the previous lender, or draws an owner of remaining blocks. One that has more is more likely."""
         with self._lock:
-            remaining = _union(map(ledger.begun.remaining, self._open_epochs(ledger, first, last)))
-            counts = {
-                peer_id: blocks.bit_count()
-                for peer_id in self._others
-                if (blocks := self._owned_blocks[peer_id] & remaining) and peer_id not in refused
-            }
+            counts = self._count_by_other_owner(ledger.position.remaining(start, stop) - ledger.taken)
+            for peer_id in (*refused, *self._silent_since):
+                counts.pop(peer_id, None)
             if ledger.last_lender in counts:
                 return ledger.last_lender
             if _BORROWERS_PER_OWNER * len(counts) <= self._random.random() * len(self._others):
                 return None
             return self._random.choices(list(counts), list(counts.values()))[0]
 
-    def _hand_over(self, ledger: Ledger, remainders: tuple[tuple[int, int, int], ...], peer_ids: list[str]) -> None:
+    def _count_by_other_owner(self, blocks: BlockSet) -> dict[str, int]:
+        """Returns about how many of these blocks each other peer owns, if it owns any."""
+        bits, pattern = blocks.bits << blocks.start % OWNER_PERIOD, 0
+        while bits:
+            pattern |= bits & (2**OWNER_PERIOD - 1)
+            bits >>= OWNER_PERIOD
+        if not pattern & ~self._owned.get(self._own.peer_id, 0):
+            return {}
+        counts = ((peer_id, (pattern & owned).bit_count()) for peer_id, owned in self._owned.items())
+        return {peer_id: count for peer_id, count in counts if count and peer_id != self._own.peer_id}
+
+    # Notes
+
+    def _hand_over(self, ledger: Ledger, peer_ids: list[str]) -> None:
         for peer_id in peer_ids:
             for _ in range(_HANDOVER_ATTEMPTS):
-                answer = self._request(ledger, peer_id, within_s=_HANDOVER_S, remainders=remainders)
+                answer = self._request(ledger, peer_id, within_s=_HANDOVER_S)
                 if answer is not None or peer_id not in self._others:
                     break
-            if answer is not None and (answer.has_taken_remainders if remainders else not answer.has_stopped):
+            if answer is not None and not answer.has_stopped:
                 return
 
     def _request(self, ledger: Ledger, peer_id: str, *, within_s: float, **fields: Any) -> _Note | None:
         """Sends a note, and returns the answer, or None if there is none in time."""
         with self._lock:
-            asked_at = self._clock()
+            asked_at = self.clock()
             self._pending_request = (peer_id, asked_at)
             self._answer = None
             self._send(ledger, peer_id, asked_at=asked_at, **fields)
-        while self._answer is None and self._clock() < asked_at + within_s:
+        while self._answer is None and self.clock() < asked_at + within_s:
             self._wait(_POLL_S)
         return self._answer
 
     def _send(self, ledger: Ledger, peer_id: str, **fields: Any) -> None:
-        layout = ledger.layout
-        epochs = self._open_epochs(ledger, 0, math.inf)
+        position, window = ledger.position, ledger.window
+        loan = ledger.loans.get(peer_id)
+        lent = window & loan.blocks if loan is not None and self.clock() < loan.expires_at else BlockSet()
+        reached = self._sample([*position.reached.items()])
+        reached.sort(key=lambda part: not (part[0] in ledger.own_parts or lent.has(part[0])))
         note = _Note(
             number=ledger.number,
-            layout=(layout.num_samples, layout.seed, layout.shuffle),
+            layout=position.layout,
             is_sampling=ledger.is_used and not self._has_stopped,
             has_stopped=self._has_stopped,
-            first_open_epoch=epochs.start,
-            begun=_encode_blocks(ledger.begun.by_epoch, epochs),
-            lent=_encode_blocks(_open_loans(ledger.lent, ledger.begun).get(peer_id, {}), epochs),
-            has_taken_remainders=peer_id in ledger.taken_remainders_of,
+            first=position.first,
+            done=(window & position.done).to_bytes(),
+            reached=tuple(reached[:_MAX_LISTED]),
+            estimate=ledger.estimate,
+            held=select_blocks(window & (ledger.taken | ledger.borrowed), self._owned.get(peer_id, 0)).to_bytes(),
+            lease_s=max(0.0, ledger.lease_ends_at - self.clock()),
+            lent=lent.to_bytes(),
+            excluded=tuple(self._sample(sorted(self._excluded), _MAX_LISTED)),
             **fields,
         )
         self._send_bytes(peer_id, msgpack.packb(note))
 
-    def _next_peer_to_inform(self) -> str:
-        """Returns the peers 1, 2, 4, ... places further in turn: news reaches everybody over few connections."""
-        if not self._peers_to_inform:
-            ring = sorted(self._others.values(), key=lambda each: (each.peer_index < self.peer_index, each.peer_index))
-            self._peers_to_inform = [ring[2**power - 1].peer_id for power in range(len(ring).bit_length())]
-            self._random.shuffle(self._peers_to_inform)
-        return self._peers_to_inform.pop()
+    def _sample(self, items: list[Any], number: float = math.inf) -> list[Any]:
+        return self._random.sample(items, int(min(number, len(items))))
+
+    # Ledgers and members
+
+    def _may_pick_layout(self) -> bool:
+        """A peer that has just joined may be about to hear of the swarm's layout."""
+        is_informed = self.is_first_start or not self._others or self.clock() > self._started_at + self.freeze_s
+        return is_informed and next(iter(self._owned)) == self._own.peer_id
+
+    def _add_ledger(self, number: int, layout: EpochLayout, note: _Note | None = None) -> Ledger:
+        ledger = self._ledgers[number, layout] = Ledger(number, Position(layout), changed_at=self.clock())
+        if note is not None:
+            ledger.estimate = note.estimate
+            self._merge_position(ledger, note)
+        for peer_id in self._neighbours:  # at once, because they may be waiting for the layout
+            self._send(ledger, peer_id)
+        return ledger
+
+    def _add_done(self, ledger: Ledger, first: int, done: BlockSet, reached: Sequence[tuple[int, int]]) -> bool:
+        if is_new := ledger.position.add(first, done, reached):
+            ledger.changed_at = self.clock()
+            ledger.forget_done_blocks()
+        return is_new
+
+    def _exclude_silent_peers(self) -> None:
+        """A training process can hang as a whole while its network process keeps it a member."""
+        if silent := {peer_id for peer_id, since in self._silent_since.items() if self.clock() > since + _SILENT_S}:
+            self._excluded |= silent
+            self._silent_since = {key: since for key, since in self._silent_since.items() if key not in silent}
+            self._update_owners()
 
     def _update_members(self) -> None:
         if (view := self._current_view()) is self._view:
             return
         self._view = view
         by_index = {each.peer_index: each for each in sorted(view.present, key=lambda each: each.incarnation)}
-        by_index[self.peer_index] = self._own
-        others = {member.peer_id: member for member in by_index.values() if member is not self._own}
-        if self._owned_blocks and others.keys() == self._others.keys():
+        by_index.pop(self.peer_index, None)
+        others = {member.peer_id: member for member in by_index.values()}
+        if self._owned and others.keys() == self._others.keys():
             return
-        gone = self._others.keys() - others.keys()
-        owned_before = self._owned_blocks.get(self._own.peer_id, 0)
-        owned = blocks_by_owner(tuple(sorted(by_index)), self._num_initial_peers)
         self._others = others
-        self._owned_blocks = {member.peer_id: owned[index] for index, member in by_index.items()}
+        self._excluded &= {self._own.peer_id, *others}
+        self._silent_since = {peer_id: since for peer_id, since in self._silent_since.items() if peer_id in others}
+        # The peers 1, 2, 4, ... places further: news reaches everybody over few connections.
+        ring = sorted(others.values(), key=lambda each: (each.peer_index < self.peer_index, each.peer_index))
+        self._neighbours = [ring[2**power - 1].peer_id for power in range(len(ring).bit_length())]
         self._peers_to_inform = []
-        self._freeze(owned[self.peer_index] & ~owned_before)
-        if gone:
-            self._departure_at = self._clock()
         for ledger in self._ledgers.values():
-            for peer_id in gone:
-                self._freeze(_union(ledger.lent.pop(peer_id, {}).values()))
-            ledger.borrowed = {
-                lender: {epoch: blocks & self._owned_blocks.get(lender, 0) for epoch, blocks in loans.items()}
-                for lender, loans in ledger.borrowed.items()
-            }
-            self._mark_begun(ledger, {})
-            ledger.changed_at = self._clock()  # so that new owners hear of it
+            for peer_id in ledger.loans.keys() - others.keys():  # until its last notes have spread
+                loan = ledger.loans[peer_id]
+                loan.expires_at = min(loan.expires_at, self.clock() + self.freeze_s)
+        self._update_owners()
 
-    def _mark_begun(self, ledger: Ledger, by_epoch: Mapping[int, int], *, first_open_epoch: int = 0) -> bool:
-        if is_new := ledger.begun.add(by_epoch, first_open_epoch=first_open_epoch):
-            ledger.changed_at = self._clock()
-        # A peer that has gone saves nothing, and its blocks cannot be told from those of others.
-        has_inherited = self._clock() < self._departure_at + self.freeze_s
-        inherited = ledger.begun.by_epoch if has_inherited else {}
-        ledger.to_save.add(inherited, first_open_epoch=ledger.begun.first_open_epoch)
-        return is_new
+    def _update_owners(self) -> None:
+        members = sorted([self._own, *self._others.values()], key=lambda member: member.peer_index)
+        owners = [member for member in members if member.peer_id not in self._excluded] or members
+        owned = blocks_by_owner(tuple(member.peer_index for member in owners), self._num_initial_peers)
+        owned_before = self._owned.get(self._own.peer_id, 0)
+        self._owned = {member.peer_id: owned[member.peer_index] for member in owners}
+        self._freeze(self._owned.get(self._own.peer_id, 0) & ~owned_before)
+        for ledger in self._ledgers.values():
+            ledger.changed_at = self.clock()  # so that new owners hear what is done
 
-    def _find_or_add_ledger(self, number: int, layout: EpochLayout) -> Ledger:
-        if (number, layout) not in self._ledgers:
-            self._ledgers[number, layout] = Ledger(number, layout, StartedBlocks(layout), StartedBlocks(layout))
-        return self._ledgers[number, layout]
+    def _freeze(self, pattern: int) -> None:
+        now = self.clock()
+        self._freezes = [*(each for each in self._freezes if each[0] > now), (now + self.freeze_s, pattern)]
 
-    def _open_epochs(self, ledger: Ledger, first: int, last: float) -> range:
-        earliest = ledger.begun.first_open_epoch
-        return range(max(first, earliest), int(min(last + 1, earliest + MAX_OPEN_EPOCHS)))
-
-    def _usable_own_blocks(self, ledger: Ledger, epoch: int) -> int:
-        """Returns the blocks that this peer may begin or lend."""
-        lent = _union(loans.get(epoch, 0) for loans in ledger.lent.values())
-        return self._owned_blocks[self._own.peer_id] & ledger.begun.remaining(epoch) & ~lent & ~self._frozen_blocks()
-
-    def _freeze(self, blocks: int) -> None:
-        now = self._clock()
-        self._freezes = [*(each for each in self._freezes if each[0] > now), (now + self.freeze_s, blocks)]
-
-    def _frozen_blocks(self) -> int:
-        now = self._clock()
-        return _union(blocks for until, blocks in self._freezes if until > now)
-
-
-def _union(sets: Iterable[int]) -> int:
-    return reduce(or_, sets, 0)
-
-
-def _open_loans(loans: Mapping[str, Mapping[int, int]], begun: StartedBlocks) -> dict[str, dict[int, int]]:
-    open_loans = {
-        peer_id: {epoch: left for epoch, blocks in by_epoch.items() if (left := blocks & begun.remaining(epoch))}
-        for peer_id, by_epoch in loans.items()
-    }
-    return {peer_id: by_epoch for peer_id, by_epoch in open_loans.items() if by_epoch}
-
-
-def _encode_blocks(by_epoch: Mapping[int, int], epochs: range) -> dict[int, bytes]:
-    return {
-        epoch: blocks.to_bytes(-(-blocks.bit_length() // 8), "little")
-        for epoch, blocks in by_epoch.items()
-        if epoch in epochs
-    }
-
-
-def _decode_blocks(by_epoch: Mapping[int, bytes], epochs: range) -> dict[int, int]:
-    return {epoch: int.from_bytes(bits, "little") for epoch, bits in by_epoch.items() if epoch in epochs}
+    def _frozen_pattern(self) -> int:
+        now = self.clock()
+        return reduce(or_, (pattern for until, pattern in self._freezes if until > now), 0)

@@ -7,7 +7,7 @@ ray-gossip train config.yaml swarm.num_peers=8 swarm.gpus_per_peer=1  # a GPU fo
 import torch
 from sklearn.datasets import load_digits
 from torch import nn
-from torch.utils.data import DataLoader, TensorDataset
+from torch.utils.data import TensorDataset
 
 import ray_gossip
 
@@ -37,10 +37,9 @@ def train_loop(config):
 
     peer = ray_gossip.join(model, optimizer=optimizer)  # from here on, optimizer steps trigger averaging
     model.to(peer.device)
-    sampler = peer.sampler(training)  # gives each sample of an epoch to one peer
-    loader = DataLoader(training, batch_size=config["batch_size"], sampler=sampler)
+    loader = peer.loader(training, batch_size=config["batch_size"])  # gives each batch of an epoch to one peer
 
-    for epoch in sampler.epochs(config["epochs"]):
+    for epoch in loader.epochs(config["epochs"]):
         model.train()
         for inputs, labels in loader:
             optimizer.zero_grad()

@@ -146,7 +146,7 @@ def test_setting_without_effect_is_reported(overrides, skipped_keys):
     ("overrides", "message"),
     [
         (["train.epochs="], "train.epochs= has no value: give a number"),
-        (["train.epochs=1e30"], r"train.epochs=1e\+30 is out of range"),
+        (["train.epochs=1e30"], r"train.epochs=1e\+30 should be less than or equal to"),
     ],
 )
 def test_empty_or_huge_number_of_epochs_is_rejected(overrides, message):

@@ -36,7 +36,6 @@ ROUND_TRIP: dict[str, Any] = {
 OF_STATE: Any = {
     "local_step": 7,
     "samples": 56,
-    "counts_samples": False,
     "averaging_state": torch.ones(2),
     "averaged": [],
 }
@@ -122,7 +121,7 @@ def test_saved_state_is_unaffected_by_later_in_place_changes() -> None:
     model, optimizer = stepped_model_and_optimizer(0)
     weight = torch.ones(2)
     state = LoopCheckpointState(model, optimizer).state_dict(
-        {"weight": weight}, local_step=1, samples=1, counts_samples=False, averaging_state=torch.ones(1), averaged=[]
+        {"weight": weight}, local_step=1, samples=1, averaging_state=torch.ones(1), averaged=[]
     )
     before = state["model"]["0.weight"].clone()
     weight.zero_()

@@ -1,6 +1,7 @@
-"""Runs the real samplers and `WorkSharing` of many peers on a simulated clock, network and member list."""
+"""Runs the real batch queues, samplers and `WorkSharing` of many peers on a simulated clock, network and member list."""
 
 import heapq
+import math
 import random
 import threading
 from collections import Counter
@@ -8,8 +9,9 @@ from functools import partial
 from itertools import count, islice
 
 from ray_gossip.protocol.members import Member, MembershipView
-from ray_gossip.work.sample_blocks import EpochLayout
-from ray_gossip.work.sampler import PeerSampler
+from ray_gossip.work.batch_queue import BatchQueue, batch_layout
+from ray_gossip.work.sampler import PeerSampler, sampler_layout
+from ray_gossip.work.share import Share
 from ray_gossip.work.work_sharing import TICK_S, WorkSharing
 
 DETECTED_S = 12.0  # a dead peer stays in the member list for this long
@@ -25,6 +27,7 @@ class Peer:
         self.seen = []  # time, epoch and sample
         self.is_alive = True
         self.should_leave = False
+        self.loop_hangs_until = self.process_hangs_until = 0.0
         self.ended_at = None
         self.sharing = WorkSharing(
             member,
@@ -35,7 +38,8 @@ class Peer:
             wait=self.sleep,
             clock=lambda: world.now,
         )
-        self.sampler = PeerSampler(world.layout, self.sharing, num_peers=world.num_initial_peers)
+        self.sampler = PeerSampler(Share(world.layout, self.sharing), num_peers=world.num_initial_peers)
+        self.queue = None
         world.at(world.now + world.random.uniform(0, TICK_S), self._tick)
 
     def train(self, *, num_epochs, step_s, batch_size=1):
@@ -43,16 +47,48 @@ class Peer:
         for epoch in self.sampler.epochs(num_epochs):
             samples = iter(self.sampler)
             while batch := list(islice(samples, batch_size)):
+                self.sleep(step_s * self.world.random.uniform(0.8, 1.2))
                 self.seen += [(self.world.now, epoch, sample) for sample in batch]
                 self.sampler.count_step()
+                if self.should_leave:
+                    return self.leave()
+        self.ended_at = self.world.now
+        return self.stop()
+
+    def make_queue(self, batch_size):
+        layout = self.world.layout
+        options = {"step_size": batch_size, "num_peers": self.world.num_initial_peers}
+        layout = batch_layout(layout.num_samples, seed=layout.seed, shuffle=True, **options)
+        self.queue = BatchQueue(Share(layout, self.sharing), batch_size=batch_size)
+        return self.queue
+
+    def train_on_batches(self, *, num_samples, step_s, depth=1, before_step=lambda: None):
+        """Does the same as a loop over a loader, which loads `depth` batches ahead."""
+        self.queue.begin(num_samples)
+        while (epoch := self.queue.next_epoch()) is not None:
+            loaded = []
+            while (delivery := self.queue.next_batch(depth)) is not None:
+                batch, *loaded = (loaded + delivery.upcoming)[delivery.num_lost :]
                 self.sleep(step_s * self.world.random.uniform(0.8, 1.2))
+                before_step()
+                self.seen += [(self.world.now, epoch, sample) for sample in batch]
+                self.queue.count_step()
                 if self.should_leave:
                     return self.leave()
         self.ended_at = self.world.now
         return self.stop()
 
     def stop(self):
-        self.sharing.stop({self.sampler.ledger: self.sampler.unfinished_blocks()})
+        self.sharing.stop()
+
+    def hang(self, seconds, *, is_whole_process):
+        """Stops the loop wherever it is, and perhaps the thread that answers notes. The peer stays a member."""
+        self.loop_hangs_until = self.world.now + seconds
+        self.process_hangs_until = self.loop_hangs_until if is_whole_process else 0.0
+
+    @property
+    def answers(self):
+        return self.is_alive and self.world.now >= self.process_hangs_until
 
     def leave(self):
         self.stop()
@@ -63,23 +99,17 @@ class Peer:
         self.is_alive = False
         self.world.at(self.world.now + DETECTED_S, partial(self.world.remove_member, self.member))
 
-    def fetched_but_unseen(self):
-        """Returns the epochs and samples of its unfinished batch and block."""
-        layout = self.world.layout
-        return {
-            (epoch, sample)
-            for (epoch, block), offset in self.sampler.unfinished_blocks().items()
-            for sample in layout.sample_order(epoch)[slice(*layout.block_bounds(block))][offset:].tolist()
-        }
-
     def sleep(self, seconds):
         self.world.sleep(seconds)
-        if not self.is_alive:
+        while self.is_alive and self.world.now < self.loop_hangs_until < math.inf:
+            self.world.sleep(self.loop_hangs_until - self.world.now)
+        if not self.is_alive or self.loop_hangs_until == math.inf:
             raise SystemExit
 
     def _tick(self):
-        if self.is_alive:
+        if self.answers:
             self.sharing.tick()
+        if self.is_alive:
             self.world.at(self.world.now + TICK_S, self._tick)
 
 
@@ -94,7 +124,7 @@ class World:
 
     def __init__(self, num_peers, num_samples, *, seed=0, loss=0.0, delay_s=0.0, lag_s=0.0, is_first_start=True):
         self.random = random.Random(seed)
-        self.layout = EpochLayout(num_samples, seed)
+        self.layout = sampler_layout(num_samples, seed=seed, shuffle=True)
         self.num_initial_peers = num_peers
         self.loss = loss
         self.delay_s = delay_s
@@ -168,7 +198,7 @@ class World:
         return Counter((epoch, sample) for epoch in range(num_epochs) for sample in range(self.layout.num_samples))
 
     def _deliver(self, sender_id, peer_id, payload):
-        if (peer := self._peers_by_id[peer_id]).is_alive:
+        if (peer := self._peers_by_id[peer_id]).answers:
             peer.sharing.receive(sender_id, payload)
 
     def _set_members(self, members):
@@ -195,7 +225,7 @@ class World:
     def _run_loop(self, loop):
         try:
             loop()
-        except SystemExit:  # it was killed
+        except SystemExit:  # it was killed, or hangs for ever
             pass
         except BaseException as error:
             self._errors.append(error)

@@ -8,16 +8,20 @@ from itertools import islice
 import msgpack
 import pytest
 import torch
-from torch.utils.data import DataLoader
+from torch.utils.data import BatchSampler, DataLoader
 
+from ray_gossip.checkpoints.position import merge_positions
 from ray_gossip.errors import UserError
-from ray_gossip.work.sample_blocks import MAX_BLOCKS, EpochLayout, blocks_by_owner
-from ray_gossip.work.sampler import PeerSampler
-from ray_gossip.work.work_sharing import MAX_OPEN_EPOCHS
+from ray_gossip.work.ledger import OWNER_PERIOD, blocks_by_owner
+from ray_gossip.work.peer_work import PeerWork
+from ray_gossip.work.sample_order import sample_indices
+from ray_gossip.work.sampler import PeerSampler, sampler_layout
+from ray_gossip.work.share import Share
 from tests.unit.work.simulated_sharing import World
 
 SEEDS = [*range(10), *(pytest.param(seed, marks=pytest.mark.slow) for seed in range(10, 30))]
 NUM_EPOCHS = 5
+LATER_ORDER = [5, 2, 6, 8, 7, 4, 1, 3, 0, 9]  # of ten samples with seed 0 in epoch 77; stored runs depend on it
 
 
 def random_world(seed):
@@ -64,7 +68,7 @@ def test_killing_peer_repeats_only_its_recently_seen_samples(seed):
     seen, wanted = world.count_seen(), world.every_sample_once(NUM_EPOCHS)
     recent = {(epoch, sample) for peer, at in killed_at.items() for when, epoch, sample in peer.seen if when > at - 3}
     assert set(seen - wanted) <= recent
-    assert set(wanted - seen) <= {each for peer in killed_at for each in peer.fetched_but_unseen()}
+    assert not wanted - seen
 
 
 def train_four_peers(slowness, *, kill_at=None):
@@ -97,8 +101,8 @@ def test_dead_peer_does_not_delay_other_peers():
 
 def test_peer_that_hangs_or_has_no_sampler_lends_its_blocks():
     world = World(2, 100)
-    world.peers[0].train(num_epochs=2 * MAX_OPEN_EPOCHS, step_s=0.01, batch_size=50)
-    assert world.count_seen() == world.every_sample_once(2 * MAX_OPEN_EPOCHS)
+    world.peers[0].train(num_epochs=100, step_s=0.01, batch_size=50)
+    assert world.count_seen() == world.every_sample_once(100)
 
 
 def test_loop_with_set_epoch_shares_work_with_slow_and_joining_peers():
@@ -144,30 +148,30 @@ def test_block_owners_are_balanced_and_change_minimally_with_membership():
     assert all(four[index] & ~three[index] == 0 for index in three)
     assert all(five[index] & ~four[index] == 0 for index in four)
     for owners in (three, five):
-        assert sum(owners.values()) == 2**MAX_BLOCKS - 1
-        assert all(abs(blocks.bit_count() - MAX_BLOCKS / len(owners)) < 100 for blocks in owners.values())
+        assert sum(owners.values()) == 2**OWNER_PERIOD - 1
+        assert all(abs(blocks.bit_count() - OWNER_PERIOD / len(owners)) < 100 for blocks in owners.values())
 
 
 def test_work_sharing_ignores_malformed_notes_and_unknown_senders():
     world = World(2, 10)
     peer = world.peers[0]
-    all_done = [0, [10, 0, True], True, False, 7, {}, {}, False]
+    all_done = [0, list(world.layout), False, True, False, 70, [0, b""], []]
     peer.sharing.receive("stranger", msgpack.packb(all_done))
-    damages = [(1, [0, 0, True]), (4, -1), (4, "x"), (5, {7: b"x" * 513}), (5, {(1,): b""}), (6, None)]
+    damages = [(1, [0, 0, True, 0]), (5, -1), (5, "x"), (6, [70, b"x" * 20_000]), (6, None), (7, [[1]])]
     for position, value in damages:
         peer.sharing.receive("1.0", msgpack.packb([*all_done[:position], value, *all_done[position + 1 :]]))
     for payload in (b"", b"\xc1", b"\x91" * 5000, msgpack.packb({}), b"\x81\x80\x00"):
         peer.sharing.receive("1.0", payload)
-    assert peer.sharing.earliest_epoch(peer.sampler.ledger) == 0
+    assert peer.sampler.share.first_open_sample == 0
     peer.sharing.receive("1.0", msgpack.packb(all_done))
-    assert peer.sharing.earliest_epoch(peer.sampler.ledger) == 7
+    assert peer.sampler.share.first_open_sample == 70
 
 
 def test_peer_with_different_dataset_size_is_rejected_without_stopping_others():
     world = World(1, 100)
     world.start(partial(world.peers[0].train, num_epochs=1, step_s=0.2))
     world.sleep(6)
-    world.layout = EpochLayout(60, seed=0)
+    world.layout = sampler_layout(60, seed=0, shuffle=True)
     with pytest.raises(UserError, match=r"peer-00 .*num_samples=100.*num_samples=60"):
         world.join(1).train(num_epochs=1, step_s=0.2)
     world.run()
@@ -184,8 +188,9 @@ def test_sampler_raises_after_peer_has_left():
 # Passes
 
 
-def single_peer_sampler(num_samples, *, seed=0, shuffle=True):
-    return PeerSampler(EpochLayout(num_samples, seed, shuffle), World(1, 1).peers[0].sharing, number=1)
+def single_peer_sampler(num_samples, *, seed=0, shuffle=True, **options):
+    layout = sampler_layout(num_samples, seed=seed, shuffle=shuffle)
+    return PeerSampler(Share(layout, World(1, 1).peers[0].sharing, number=1), **options)
 
 
 def train_on(sampler, samples):
@@ -283,8 +288,8 @@ def test_epochs_ignores_set_epoch_of_wrapping_loader():
 def test_invalid_use_of_epochs_and_set_epoch_is_rejected():
     with pytest.raises(UserError, match="iterate the sampler in every epoch"):
         list(single_peer_sampler(10).epochs(2))
-    with pytest.raises(UserError, match="whole number of epochs"):
-        list(single_peer_sampler(10).epochs(1.5))
+    with pytest.raises(UserError, match=r"epochs\(-1\): give a number, 0 or more"):
+        list(single_peer_sampler(10).epochs(-1))
     with pytest.raises(UserError, match="number of an epoch"):
         single_peer_sampler(10).set_epoch(-1)
 
@@ -309,10 +314,91 @@ def test_progress_counts_trained_samples_of_whole_swarm():
 
 
 def test_sample_order_does_not_depend_on_default_device():
-    layouts = [EpochLayout(10, seed=0, shuffle=shuffle) for shuffle in (True, False)]
-    orders = [layout.sample_order(1).tolist() for layout in layouts]
+    layout = sampler_layout(10, seed=0, shuffle=True)
     with torch.device("meta"):  # stands in for "cuda"
-        assert [layout.sample_order(1).tolist() for layout in layouts] == orders
+        assert sample_indices(layout, 770, 780) == LATER_ORDER
+
+
+@pytest.mark.parametrize("num_samples", [2**20 + 1, 3_000_000])
+def test_large_data_set_is_shuffled_without_table(num_samples):
+    layout = sampler_layout(num_samples, seed=0, shuffle=True)
+    order = torch.tensor(sample_indices(layout, 0, num_samples))
+    assert torch.equal(order.sort().values, torch.arange(num_samples))
+    first = order[:100_000].double() / num_samples
+    assert (first.histc(10, 0, 1) - 10_000).abs().max() < 400
+    later = torch.tensor(sample_indices(layout, num_samples, num_samples + 100_000)).double()
+    assert torch.stack([first[:-1], first[1:], later[1:]]).corrcoef().triu(1).abs().max() < 0.015
+
+
+def test_fraction_of_epoch_ends_after_its_samples():
+    sampler = single_peer_sampler(10_000)
+    assert len({sample for _ in sampler.epochs(0.2501) for sample in train_on(sampler, sampler)}) == 2501
+    assert sampler.progress == 1
+
+
+def test_first_set_epoch_resumes_at_that_epoch():
+    sampler = single_peer_sampler(100)
+    for epoch in (3, 4):
+        sampler.set_epoch(epoch)
+        assert sorted(train_on(sampler, sampler)) == list(range(100))
+
+
+# What the sampler cannot know
+
+
+def read_ahead(sampler):
+    for _ in sampler.epochs(2):
+        train_on(sampler, list(sampler))
+
+
+def leave_each_pass_early(sampler):
+    for _ in sampler.epochs(1):
+        train_on(sampler, islice(sampler, 5))
+
+
+def train_two_stages(sampler):
+    for _ in range(2):
+        for _ in sampler.epochs(1):
+            train_on(sampler, sampler)
+
+
+def validate_with_gradients(sampler):
+    list(sampler), list(sampler)
+
+
+def train_on_batches_of_seven(sampler):
+    for _ in sampler.epochs(2):
+        train_on(sampler, BatchSampler(sampler, 7, drop_last=False))
+
+
+@pytest.mark.parametrize(
+    ("loop", "advice"),
+    [
+        (read_ahead, "peer.loader(dataset, sort_key=...)"),
+        (leave_each_pass_early, "limit the steps of each epoch, use peer.loader"),
+        (train_two_stages, "which adds n epochs"),
+        (validate_with_gradients, "peer.eval_loader"),
+        (train_on_batches_of_seven, "drop_last=True"),
+    ],
+)
+def test_sampler_warns_once_and_names_loader(loop, advice):
+    world, warnings = World(2, 100), []
+    world.sleep(10)
+    share = Share(world.layout, world.peers[0].sharing)
+    loop(PeerSampler(share, is_only_source=lambda: False, needs_full_batches=True, warn=warnings.append))
+    (warning,) = warnings
+    assert advice in warning
+
+
+def test_reported_samples_count_for_sampler_that_loop_reads_ahead_beside_another():
+    work, num_reported = PeerWork(World(1, 1).peers[0].sharing), 0
+    make = partial(PeerSampler, num_reported=lambda: num_reported)
+    sampler, _ = (work.add(sampler_layout(100, seed=0, shuffle=True), make) for _ in range(2))
+    for _ in sampler.epochs(1):
+        for _ in list(sampler):
+            num_reported += 1
+            work.count_step(is_reported=True)
+            assert work.progress == num_reported / 100
 
 
 # Saved positions
@@ -345,7 +431,7 @@ def test_loaded_sampler_resumes_at_next_sample(num_samples, cut):
 @pytest.mark.parametrize("is_first", [True, False])
 def test_prefetched_samples_are_not_lost_when_merging_sampler_states(is_first):
     ahead, other, later = (single_peer_sampler(100) for _ in range(3))
-    taken = list(islice(ahead, 10))
+    taken = train_on(ahead, islice(ahead, 10))  # the steps count the prefetched samples too
     other.load_state_dict(ahead.state_dict())
     for state in (ahead.state_dict(seen=5), other.state_dict())[:: 1 if is_first else -1]:
         later.load_state_dict(state)
@@ -359,9 +445,10 @@ def test_prefetched_samples_are_not_lost_when_merging_sampler_states(is_first):
 
 def test_sampler_state_dict_format_is_stable():
     sampler = single_peer_sampler(10, shuffle=False)
-    list(islice(sampler, 3))
-    layout = {"num_samples": 10, "seed": 0, "shuffle": False}
-    assert sampler.state_dict() == {"deck": layout, "first": 0, "begun": {0: "e000"}, "offsets": []}
+    sampler.load_state_dict(
+        {"position": '[[10, 0, false, 10, 2, 0], 1, [1, "eJxjAgAAAwAD"], [[3, 7]], [0, "eJwDAAAAAAE="], [], []]'}
+    )
+    assert list(sampler) == [2, 3, 7, 8, 9]
 
 
 def test_sampler_loads_state_dict_of_earlier_version():
@@ -373,16 +460,21 @@ def test_sampler_loads_state_dict_of_earlier_version():
     assert [(epoch, sorted(sampler)) for epoch in sampler.epochs(3)] == [(2, [1, 3, 5, 6, 7, 9])]
 
 
+EARLIER_STATE = {"deck": {"num_samples": 10, "seed": 0, "shuffle": True}, "first": 0, "begun": {}, "offsets": []}
 DAMAGES = [{"deck": None}, {"begun": []}, {"begun": {"0": "xyz"}}, {"first": -5}]
 OFFSETS = [[[1]], [["a", 1, 2]], [[0, 4, 99]], [[0, 11, 0]], [[-1, 0, 0]]]
+POSITIONS = [None, "[", "[]", '[[10, 0, true, 10, 1, 0], 0, [0, "x"], [], [0, ""], [], []]']
 
 
-@pytest.mark.parametrize("damage", [*DAMAGES, *({"offsets": each} for each in OFFSETS)])
+@pytest.mark.parametrize(
+    "damage", [*DAMAGES, *({"offsets": each} for each in OFFSETS), *({"position": each} for each in POSITIONS)]
+)
 def test_corrupt_or_mismatched_sampler_state_is_rejected(damage):
     sampler = single_peer_sampler(10)
-    for state in ({**sampler.state_dict(), **damage}, {}, None):
+    for state in (EARLIER_STATE | damage, {}, None):
         with pytest.raises(UserError, match="damaged"):
             sampler.load_state_dict(state)
+    next(iter(sampler))
     with pytest.raises(UserError, match=r"num_samples=10.*num_samples=11"):
         single_peer_sampler(11).load_state_dict(sampler.state_dict())
 
@@ -403,21 +495,20 @@ def test_samples_seen_after_checkpoint_are_repeated_after_crash(num_peers):
     saved.append(slow.state_dict())
 
     again = World(num_peers, 100, is_first_start=False)
-    for number, state in enumerate(saved):
-        again.peers[number % num_peers].sampler.load_state_dict(state)
     for peer in again.peers:
+        peer.sampler.load_state_dict(merge_positions(saved))
         again.start(partial(peer.train, num_epochs=1, step_s=0.1))
     again.run()
     assert sorted(seen + [sample for _, sample in again.count_seen().elements()]) == list(range(100))
 
 
-def test_peer_that_saves_and_leaves_keeps_its_unfinished_block():
-    world = World(2, 10 * MAX_BLOCKS)
+def test_leaving_peer_hands_over_rest_of_its_block():
+    world = World(2, 10 * OWNER_PERIOD)
     leaving, staying = world.peers
-    train_on(leaving.sampler, islice(leaving.sampler, 3))
-    assert leaving.sampler.state_dict()["offsets"] == [[0, 0, 3]]
+    seen = train_on(leaving.sampler, islice(leaving.sampler, 3))
     leaving.leave()
-    assert staying.sampler.state_dict()["offsets"] == []
+    staying.train(num_epochs=1, step_s=0.1, batch_size=1000)
+    assert sorted(seen + [sample for *_, sample in staying.seen]) == list(range(10 * OWNER_PERIOD))
 
 
 def test_unseen_samples_at_epoch_end_survive_second_resume():

@@ -77,6 +77,52 @@ def test_one_cycle_schedule_ends_without_error_in_peer_that_takes_more_steps():
     assert 0 < follower.get_last_lr()[0] < 1e-3
 
 
+@pytest.mark.parametrize("is_state_of_follower", [True, False])
+@pytest.mark.parametrize("kind", SCHEDULERS)
+def test_script_that_loads_its_own_checkpoint_continues_schedule(kind, is_state_of_follower):
+    saved_optimizer, saved, _ = train_without_follower(kind, 15)
+    *_, rates = train_without_follower(kind, TOTAL)
+    optimizer, local_step = new_optimizer(), 0
+    options = {"progress": lambda: None, "local_step": lambda: local_step}
+    follower = ScheduleFollower(SCHEDULERS[kind](optimizer), TOTAL, **options)
+    optimizer.load_state_dict(saved_optimizer.state_dict())
+    follower.load_state_dict(
+        (ScheduleFollower(saved, TOTAL, **options) if is_state_of_follower else saved).state_dict()
+    )
+    for rate in rates[15:]:
+        optimizer.step()
+        assert optimizer.param_groups[0]["lr"] == pytest.approx(rate)
+        local_step += 1
+        follower.step()
+
+
+def test_schedule_follows_calls_that_are_rarer_than_steps_and_says_so():
+    optimizer, local_step, rates, warnings = new_optimizer(), 0, [], []
+    scheduler = lr_scheduler.MultiStepLR(optimizer, [2, 4])
+    follower = ScheduleFollower(
+        scheduler, 6, progress=lambda: None, local_step=lambda: local_step, warn=warnings.append
+    )
+    for _ in range(6):
+        for _ in range(50):
+            optimizer.step()
+            local_step += 1
+        rates.append(optimizer.param_groups[0]["lr"])
+        follower.step()
+    assert rates[1:] == pytest.approx([0.1, 0.01, 0.01, 0.001, 0.001])
+    (warning,) = warnings
+    assert "peer.loader" in warning
+
+
+@pytest.mark.parametrize(("progress", "num_warnings"), [(0.0, 1), (15 / TOTAL, 0)])
+def test_scheduler_that_resumes_without_position_of_loader_is_reported(progress, num_warnings):
+    optimizer, warnings = new_optimizer(), []
+    options = {"progress": lambda: progress, "local_step": lambda: 0, "warn": warnings.append}
+    ScheduleFollower(SCHEDULERS["cosine"](optimizer), TOTAL, **options).load_state_dict({"last_epoch": 15})
+    optimizer.step()
+    optimizer.step()
+    assert len(warnings) == num_warnings
+
+
 def test_scheduler_without_steps_or_length_is_rejected():
     def follow(scheduler):
         ScheduleFollower(scheduler, None, progress=lambda: None, local_step=lambda: 0)

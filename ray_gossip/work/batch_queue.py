@@ -1,0 +1,218 @@
+"""Cuts a peer's share of the work into full batches of indices, and knows which of them the loop has trained on."""
+
+from __future__ import annotations
+
+import math
+import random
+from collections import deque
+from collections.abc import Callable, Mapping
+from functools import lru_cache
+from itertools import islice
+from typing import Any, NamedTuple
+
+from ray_gossip.checkpoints.position import EpochLayout
+from ray_gossip.work.ledger import Piece
+from ray_gossip.work.sample_order import sample_indices
+from ray_gossip.work.share import Share
+
+_PEERS_PER_BLOCK_STEP = 32  # a larger swarm gets larger blocks, so that its notes stay small
+_SORTED_STEPS = 32  # in a block that is sorted: more save little padding, and keep the others waiting at the end
+_MIN_BLOCKS_PER_PEER = 4  # in an epoch
+
+
+def batch_layout(
+    num_samples: int, *, seed: int, shuffle: bool, step_size: int, num_peers: int, is_sorted: bool = False
+) -> EpochLayout:
+    """Returns a layout whose blocks hold whole steps of `step_size` samples."""
+    wanted = max(math.ceil(num_peers / _PEERS_PER_BLOCK_STEP), _SORTED_STEPS if is_sorted else 1)
+    num_steps = max(1, min(wanted, num_samples // (step_size * num_peers * _MIN_BLOCKS_PER_PEER)))
+    return EpochLayout(num_samples, seed, shuffle, num_samples, num_steps * step_size, step_size * num_peers)
+
+
+class _Batch(NamedTuple):
+    indices: list[int]
+    parts: list[tuple[Piece, int, int]]  # each with its start and stop on the line
+
+    @property
+    def is_lost(self) -> bool:
+        return all(piece.is_lost for piece, _, _ in self.parts)
+
+
+class Delivery(NamedTuple):
+    """What a loader needs to give its loop the next batch."""
+
+    upcoming: list[list[int]]  # batches to load, after those of earlier deliveries
+    num_lost: int  # loaded batches to pass over first, because other peers have taken them over
+
+
+class BatchQueue:
+    """Hands out the batches of one pass after the other. A batch counts as trained on at the next local step.
+
+    Args:
+        batch_size: of all ranks together.
+        sort_key: orders the samples within each block by their indices.
+
+    Attributes:
+        num_yielded: the samples that the loop has received.
+        num_read_ahead: the latest batches that a wrapper has received, but not passed on to the loop.
+    """
+
+    def __init__(self, share: Share, *, batch_size: int, sort_key: Callable[[int], Any] | None = None) -> None:
+        self.share = share
+        self.num_yielded = 0
+        self.num_read_ahead = 0
+        self._batch_size = batch_size
+        self._sort_key = sort_key
+        self._block_indices = lru_cache(maxsize=1)(self._compute_block_indices)
+        self._batches = deque[_Batch]()  # that are not trained on
+        self._num_received = 0  # of these
+        self._num_announced = 0
+        self._rest: tuple[Piece, int] | None = None  # a piece, and its first sample that is in no batch
+        self._pass_stop = 0  # a place on the line
+        self._is_handed_out = False  # this pass has no more samples for now
+        self._is_pass_over = True
+
+    def begin(self, num_samples: int, *, num_done: int = 0) -> None:
+        """Asks for this much work after that of earlier calls. What the loop has left of those is skipped.
+
+        Args:
+            num_done: the first samples of this work, on which an earlier run has trained.
+        """
+        start = 0 if self.share.span is None else self.share.span.stop
+        self._skip_until(start)
+        self.share.begin(start, start + num_samples)
+        self.share.is_in_use = True
+        if num_done:
+            self.share.start_at(start + min(num_done, num_samples))
+        self._pass_stop = start
+
+    def begin_single_pass(self) -> None:
+        """Makes all the work one pass, whose batches run on from epoch to epoch."""
+        self._begin_pass(self._stop)
+
+    def next_epoch(self) -> int | None:
+        """Begins the pass over the next epoch that has samples for this peer. Returns None when the work is done."""
+        if not self._is_pass_over:
+            self._skip_until(self._pass_stop)
+        piece = self.share.wait(self._stop) if self._pass_stop < self._stop else None
+        if piece is None:
+            self.share.on_end()
+            return None
+        epoch_size = self.share.layout.epoch_size
+        epoch = max(piece.start, self._pass_stop) // epoch_size  # samples that come late go into the current pass
+        self._begin_pass(min(self._stop, (epoch + 1) * epoch_size))
+        self._rest = (piece, piece.start)
+        return epoch
+
+    def restart(self) -> None:
+        """Hands out again the batches on which no step has trained, for a new iteration."""
+        self.num_yielded -= self._num_received * self._batch_size
+        self._num_received = self._num_announced = 0
+
+    def next_batch(self, depth: int = 1) -> Delivery | None:
+        """Gives the loop a batch, and announces up to `depth` with it. Returns None at the end of the pass.
+
+        The last pass ends when the swarm has done all its work, because a peer that is lost leaves some.
+        """
+        if self._is_pass_over:
+            return None
+        self.share.sharing.keep_pieces(self.share.ledger)
+        num_lost = 0
+        while self._num_received < len(self._batches) and self._batches[self._num_received].is_lost:
+            del self._batches[self._num_received]
+            if self._num_announced > self._num_received:
+                self._num_announced -= 1
+                num_lost += 1
+        self._fill(depth)
+        if self._num_received == len(self._batches):
+            self._finish(self._num_received)  # also if no step followed, as when a gradient scaler skips it
+            piece = self.share.wait(self._pass_stop) if self._must_wait() else None
+            if piece is None:
+                self._is_pass_over = True
+                return None
+            self._rest, self._is_handed_out = (piece, piece.start), False
+            self._fill(depth)
+        upcoming = [batch.indices for batch in islice(self._batches, self._num_announced, None)]
+        self._num_announced = len(self._batches)
+        self._num_received += 1
+        self.num_yielded += self._batch_size
+        return Delivery(upcoming, num_lost)
+
+    def count_step(self) -> None:
+        self._finish(self._num_received - self.num_read_ahead)
+
+    def state_dict(self) -> dict[str, Any]:
+        untrained = [(piece, start) for batch in self._batches for piece, start, _ in batch.parts]
+        return self.share.state_dict(untrained=[*untrained, *([self._rest] if self._rest is not None else [])])
+
+    def load_state_dict(self, state: Mapping[str, Any]) -> None:
+        self.share.load_state_dict(state)
+
+    @property
+    def _stop(self) -> int:
+        assert self.share.span is not None
+        return self.share.span.stop
+
+    def _must_wait(self) -> bool:
+        """An epoch that reaches beyond the window may only seem to be handed out."""
+        return self._pass_stop == self._stop or self._pass_stop > self.share.ledger.window_end
+
+    def _begin_pass(self, stop: int) -> None:
+        self._pass_stop = stop
+        self._is_pass_over = self._is_handed_out = False
+
+    def _skip_until(self, stop: int) -> None:
+        self.restart()
+        self._batches.clear()
+        self._rest = None
+        self.share.sharing.skip(self.share.ledger, stop)
+
+    def _finish(self, num_batches: int) -> None:
+        if num_batches <= 0:
+            return
+        trained = [self._batches.popleft() for _ in range(num_batches)]
+        self._num_received -= num_batches
+        self._num_announced -= num_batches
+        reached = [(piece, stop) for batch in trained for piece, _, stop in batch.parts]
+        self.share.finish(reached, num_samples=num_batches * self._batch_size)
+
+    def _fill(self, depth: int) -> None:
+        while len(self._batches) < self._num_received + depth:
+            if self._is_handed_out and self._num_received < len(self._batches):
+                return  # it asks the other peers again when it has no batch left, not at each step
+            batch = self._assemble_batch()
+            self._is_handed_out = batch is None
+            if batch is None:
+                return
+            self._batches.append(batch)
+
+    def _assemble_batch(self) -> _Batch | None:
+        batch, layout = _Batch([], []), self.share.layout
+        while (num_missing := self._batch_size - len(batch.indices)) > 0:
+            if self._rest is None or self._rest[0].is_lost:
+                if (piece := self.share.take(0, self._pass_stop)) is None:
+                    self._rest = None
+                    break
+                self._rest = (piece, piece.start)
+            piece, start = self._rest
+            stop = min(piece.stop, start + num_missing)
+            first = layout.block_start(piece.block)
+            batch.indices.extend(self._block_indices(piece.block)[start - first : stop - first])
+            batch.parts.append((piece, start, stop))
+            self._rest = (piece, stop) if stop < piece.stop else None
+        if not batch.parts:
+            return None
+        if num_missing:  # BatchNorm fails on a single sample, and a compiled model would compile again
+            batch.indices.extend(sample_indices(layout, stop, stop + num_missing))
+        return batch
+
+    def _compute_block_indices(self, block: int) -> list[int]:
+        layout = self.share.layout
+        indices = sample_indices(layout, layout.block_start(block), layout.block_start(block + 1))
+        if self._sort_key is None:
+            return indices
+        indices.sort(key=self._sort_key)
+        batches = [indices[start : start + self._batch_size] for start in range(0, len(indices), self._batch_size)]
+        if layout.shuffle:  # or each block would go from short samples to long ones
+            random.Random(f"{layout.seed} {block}").shuffle(batches)
+        return [index for batch in batches for index in batch]

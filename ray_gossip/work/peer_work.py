@@ -1,0 +1,93 @@
+"""All the work of one peer: its loaders and samplers, their saved positions, and the swarm's progress."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Mapping, Sequence
+from typing import Any, TypeVar
+
+from ray_gossip.checkpoints.position import EpochLayout, SavedPosition
+from ray_gossip.events.records import SampleCounts
+from ray_gossip.work.batch_queue import BatchQueue
+from ray_gossip.work.sampler import PeerSampler
+from ray_gossip.work.share import Share
+from ray_gossip.work.work_sharing import WorkSharing
+
+_Source = TypeVar("_Source", BatchQueue, PeerSampler)
+
+
+class PeerWork:
+    """Only rank 0 has it. Loaders and samplers are numbered in the order in which the loop creates them.
+
+    Args:
+        saved: for each saved peer whose work this one takes over, the states of its loaders and samplers.
+        first_number: keeps the work of the built-in loop apart from that of a user's loop in the same swarm.
+        is_current: see `WorkSharing.load_position`.
+        on_wait, on_end: see `Share`.
+    """
+
+    def __init__(
+        self,
+        sharing: WorkSharing,
+        *,
+        saved: Sequence[Sequence[Mapping[str, Any]]] = (),
+        first_number: int = 0,
+        is_current: bool = False,
+        on_wait: Callable[[], None] = lambda: None,
+        on_end: Callable[[], None] = lambda: None,
+    ) -> None:
+        self.sharing = sharing
+        self.sources: list[BatchQueue | PeerSampler] = []
+        self.on_wait = on_wait
+        self._saved = saved
+        self._first_number = first_number
+        self._on_end = on_end
+        for states in saved:  # the other peers cannot wait until this loop creates its loaders
+            for number, state in enumerate(states, start=first_number):
+                if (position := SavedPosition.from_state_dict(state)) is not None:
+                    sharing.load_position(number, position.swarm, is_current=is_current)
+
+    def add(self, layout: EpochLayout, make: Callable[[Share], _Source]) -> _Source:
+        """Creates the loop's next loader or sampler, at its saved position."""
+        index = len(self.sources)
+        number = self._first_number + index
+        source = make(Share(layout, self.sharing, number=number, on_wait=lambda: self.on_wait(), on_end=self._on_end))
+        for states in self._saved:
+            if index < len(states):
+                source.load_state_dict(states[index])
+        self.sources.append(source)
+        return source
+
+    @property
+    def progress(self) -> float | None:
+        """That of the outermost loop over a loader, or else of the work which the loop has asked for last."""
+        shares = sorted((source.share for source in self.sources), key=lambda share: share.began_at)
+        return next((share for share in shares if share.is_in_use), shares[-1]).progress if shares else None
+
+    @property
+    def counts(self) -> SampleCounts | None:
+        """None unless the loop has asked for an amount of work."""
+        found = [source.share.counts for source in self.sources if source.share.span is not None]
+        return SampleCounts(*map(sum, zip(*found, strict=True))) if found else None
+
+    @property
+    def num_yielded(self) -> int:
+        return sum(source.num_yielded for source in self.sources)
+
+    def count_step(self, *, is_reported: bool = False) -> None:
+        """Counts what the loop has received as trained on.
+
+        Args:
+            is_reported: the loop says how many samples it has trained on.
+        """
+        samplers = [each for each in self.sources if isinstance(each, PeerSampler) and each.has_untrained_samples]
+        for source in self.sources:
+            if isinstance(source, BatchQueue):
+                source.count_step()
+            else:  # a count does not say which sampler it is for
+                source.count_step(is_reported=is_reported and samplers == [source])
+
+    def state_dicts(self) -> list[dict[str, Any]]:
+        """Returns the positions, also of saved loaders that the loop has not created again yet."""
+        later = max(self._saved, key=len, default=())[len(self.sources) :]
+        own = [each.state_dict() if isinstance(each, BatchQueue) else each.checkpoint_state() for each in self.sources]
+        return [*own, *map(dict, later)]
