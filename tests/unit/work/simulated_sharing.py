@@ -1,4 +1,4 @@
-"""Runs the real batch queues, samplers and `WorkSharing` of many peers on a simulated clock, network and member list."""
+"""Runs the real batch queues, samplers and `WorkSharing` of many peers on a simulated clock and network."""
 
 import heapq
 import math

@@ -1,4 +1,4 @@
-"""A seeded search over simulated swarms whose peers hang in any state, die, leave, join, and resume from checkpoints."""
+"""A seeded search over simulated swarms whose peers hang in any state, die, leave, join and resume."""
 
 import math
 import random
@@ -77,7 +77,7 @@ class Attempt:
         return Counter(sample for peer in self.world.peers for at, _, sample in peer.seen if is_counted(peer, at))
 
     def allowed_repeats(self):
-        """For each fault: what the peer had trained on just before, the batch in its hands, and its first ones after."""
+        """For each fault: what the peer had trained on just before, the batch in its hands, and its next ones."""
         total = 0
         for peer, at in self.disturbed_at:
             woke_at = next((when for when, _, _ in peer.seen if when > at), math.inf)
