@@ -5,7 +5,7 @@ from __future__ import annotations
 import contextlib
 import math
 import time
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Callable, Collection, Iterator, Mapping
 from functools import partial
 from itertools import zip_longest
 
@@ -18,12 +18,14 @@ from ray_gossip.checkpoints.manifest import (
     checkpoint_folder,
     list_manifests,
     prune_checkpoints,
+    remove_late_files,
     save_manifest,
 )
 from ray_gossip.checkpoints.position import NO_POSITION, merge_positions
 from ray_gossip.config import Config, mask_secrets
 from ray_gossip.errors import mask_secrets_for_printing
-from ray_gossip.events.records import Notice, PeerLeft, PeerLost, PeerStarted, Progress, Record, Saved
+from ray_gossip.events.pauses import Pauses
+from ray_gossip.events.records import Notice, Paused, PeerLeft, PeerLost, PeerStarted, Progress, Record, Saved
 from ray_gossip.system import storage
 from ray_gossip.text import format_count
 
@@ -60,6 +62,7 @@ class CheckpointCoordinator:
         self._metrics = get_metrics
         self._clock = clock
         self._num_peers = config.swarm.num_peers
+        self._patience_s = max(config.swarm.final_s, config.checkpoint.every_s or 0.0)  # with a peer that pauses
         self._requested_at = clock()
         self._samples: dict[int, int] = {}  # by peer, including its earlier incarnations
         self._shares_work = False  # then slow peers take fewer steps, and never reach those of the fast ones
@@ -78,12 +81,16 @@ class CheckpointCoordinator:
         self._local_steps: dict[int, int] = {}  # by peer
         self._local_steps_at_request: dict[int, int] = {}  # at the last timed request
         self._last_periodic_steps: dict[int, int] = {}  # by peer: the step of its last save without a request
+        self._pauses = Pauses()
+        self._reported_left_out = set[int]()  # peers that were named, and have not been in a checkpoint since
+        self._partial_step: int | None = None  # of the latest checkpoint that lacks a live peer
         self._has_reported_mismatch = False
         self._reported_at: dict[str, float] = {}  # by cause, so that it is not reported at every checkpoint
         self._num_unreported = 0  # incomplete checkpoints whose notice was suppressed
         self._last_timed_step = -1  # checkpoint step of the last timed request
         self._requested_step = self.latest_step = -1  # steps of the last requested and the last complete checkpoint
         self._kept_steps: list[int] = []  # checkpoints that this run may prune
+        self._stop_step = -1  # checkpoint step of a stop
         self._resumed_step = -1  # checkpoint step from which the run resumed
         # By step up to the resumed one: the peers that saved for it again.
         self._peers_by_repeated_step: dict[int, set[int]] = {}
@@ -96,7 +103,10 @@ class CheckpointCoordinator:
 
     def observe(self, record: Record) -> Iterator[Notice]:
         """Processes a record. Yields a notice if a checkpoint turns out to be incomplete."""
+        self._pauses.observe(record)
         match record:
+            case Paused():
+                pass  # a checkpoint may no longer wait for this peer
             case PeerStarted():
                 # A new peer missed the request for a checkpoint in progress, even if it is behind that step.
                 self._start_steps[record.peer_index] = max(record.local_step, self._last_timed_step)
@@ -114,12 +124,16 @@ class CheckpointCoordinator:
                 # checkpoint under a new step, once nobody is writing the old one.
                 peers = self._peers_by_repeated_step.setdefault(step, set())
                 peers.add(record.peer_index)
+                self._remove_late_file(record)
                 if peers.issuperset(self._peers_expected_to_save(step)):
                     self._requested_step += 1
                     self._request_save(self._requested_step)
                 return
-            case Saved() if record.peer_index >= self._num_peers or record.mark <= self.latest_step:
-                return  # from an external peer, or for a checkpoint that was completed without this peer
+            case Saved() if record.peer_index >= self._num_peers:
+                return  # from an external peer
+            case Saved() if record.mark <= self.latest_step:  # this or a later checkpoint did not wait for the peer
+                self._remove_late_file(record)
+                return
             case Saved(mark=step) if step in self._abandoned_steps:
                 self._remove_checkpoint(step)
                 return
@@ -163,7 +177,7 @@ class CheckpointCoordinator:
         Args:
             reached: an upper bound on the steps of periodic checkpoints.
         """
-        self._requested_step = max(reached, self.latest_step, self._requested_step) + 1
+        self._requested_step = self._stop_step = max(reached, self.latest_step, self._requested_step) + 1
         return self._requested_step
 
     def checkpoint_step_for_finish(self) -> int | None:
@@ -182,8 +196,16 @@ class CheckpointCoordinator:
         return self.latest_step >= self._requested_step
 
     def close(self) -> Iterator[Notice]:
-        """Commits what is complete at the end of a run, and reports what is not."""
-        yield from self._commit_complete_checkpoints()  # a commit may have been interrupted
+        """Commits what can be after a stop, and reports what cannot.
+
+        The last requested checkpoint counts with the peers that have saved. Earlier ones may lack peers that pause.
+        """
+        yield from self._commit_complete_checkpoints(without=self._pauses.current)
+        if self._stop_step in self._pending:
+            for step in self._pending.keys() - {self._stop_step}:  # they would displace complete ones
+                del self._pending[step]
+                self._remove_checkpoint(step)
+            yield from self._commit_complete_checkpoints(without=self._start_steps)
         if self._num_unreported:
             verb = "was" if self._num_unreported == 1 else "were"
             yield Notice.create(f"{format_count(self._num_unreported, 'more checkpoint')} {verb} incomplete: {BUSY}")
@@ -197,15 +219,41 @@ class CheckpointCoordinator:
             yield self._incomplete_checkpoint_notice(last, reason, continues=False)
         self._pending.clear()
 
-    def _peers_expected_to_save(self, step: int) -> list[int]:
+    def remove_files_saved_after_close(self) -> None:
+        """Removes what peers have added to a checkpoint that did not wait for them. Call it when they have ended."""
+        if (step := self._partial_step) is not None:
+            with contextlib.suppress(OSError, ValueError):  # such files do no harm, and go with their checkpoint
+                remove_late_files(self.place, step, storage.list_entries(checkpoint_folder(self.place, step)))
+
+    def _remove_late_file(self, saved: Saved) -> None:
+        with contextlib.suppress(OSError, ValueError):  # it does no harm, and goes with its checkpoint
+            remove_late_files(self.place, saved.mark, [saved.name] if saved.name else [])
+
+    def _peers_started_before(self, step: int) -> list[int]:
         """Returns the live peers that started before this step. External peers keep their own checkpoints."""
         return [index for index, start in self._start_steps.items() if start < step and index < self._num_peers]
 
-    def _commit_complete_checkpoints(self) -> Iterator[Notice]:
+    def _peers_expected_to_save(self, step: int) -> list[int]:
+        hung = self._pauses.overdue(at_least_s=self._patience_s)
+        return [index for index in self._peers_started_before(step) if index not in hung]
+
+    def _report_left_out_peers(self, step: int, saved: Collection[int]) -> Iterator[Notice]:
+        """Names each live peer that a committed checkpoint lacks, unless the previous one lacked it too."""
+        left_out = set(self._peers_started_before(step)).difference(saved)
+        if left_out:
+            self._partial_step = step
+        for index in sorted(left_out - self._reported_left_out):
+            pause = self._pauses.current.get(index)
+            why = "did not save in time" if pause is None else f"has shown no sign of life for {pause.pause_s:.0f} s"
+            yield Notice.create(f"checkpoints leave out peer {index} from checkpoint {step} on, because it {why}")
+        self._reported_left_out = left_out
+
+    def _commit_complete_checkpoints(self, *, without: Collection[int] = ()) -> Iterator[Notice]:
+        """Commits the checkpoints that wait for no peer, or only for those in `without`."""
         for step in sorted(self._pending):
             saved = self._pending[step]
             expected = self._peers_expected_to_save(step)
-            if missing := [index for index in expected if index not in saved]:
+            if missing := [index for index in expected if index not in saved and index not in without]:
                 yield from self._report_save_step_mismatch(step, missing)
                 continue
             failed = [each for index, each in sorted(saved.items()) if each.cause and index in expected]
@@ -218,6 +266,8 @@ class CheckpointCoordinator:
                 self._remove_checkpoint(step)  # repeated failures would otherwise fill the disk
             elif succeeded and step > self.latest_step:
                 notices = self._commit_checkpoint(step, succeeded)
+                if self.latest_step == step:
+                    notices += self._report_left_out_peers(step, saved)
             del self._pending[step]  # only after the commit, which Ctrl-C may interrupt
             yield from notices
 
@@ -247,8 +297,8 @@ class CheckpointCoordinator:
 
     def _report_save_step_mismatch(self, step: int, missing: list[int]) -> Iterator[Notice]:
         """Reports, once, that a peer saves at other local steps than the rest, or never."""
-        if any(self._local_steps.get(index, step) < step for index in missing):  # the peer is only slower
-            return
+        if any(self._local_steps.get(index, step) < step or index in self._pauses.current for index in missing):
+            return  # the peer is only slower
         never = [index for index in missing if index not in self._last_periodic_steps]
         if self._has_reported_mismatch or step < self.latest_step or len(self._pending) <= _PENDING_BEFORE_NOTICE:
             return

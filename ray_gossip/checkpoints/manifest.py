@@ -131,6 +131,20 @@ def _read_manifest(place: str, step: int) -> Manifest:
     return manifest
 
 
+def remove_late_files(place: str, step: int, names: Iterable[str]) -> None:
+    """Removes those of these files that the checkpoint does not list, or its folder if it has no manifest.
+
+    Raises:
+        OSError, ValueError: the manifest cannot be read, so nothing is removed.
+    """
+    folder = checkpoint_folder(place, step)
+    if not storage.exists(folder, _NAME):
+        storage.remove_folder(folder)
+        return
+    for name in set(names) - {_NAME, *(peer.name for peer in _read_manifest(place, step).peers)}:
+        storage.remove(folder, name)
+
+
 def describe_checkpoint_damage(place: str, manifest: Manifest) -> str:
     """Reads all files of a checkpoint and describes the first damage. Returns "" if they are intact."""
     for peer in manifest.peers:

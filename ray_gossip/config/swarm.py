@@ -49,7 +49,8 @@ class SwarmConfig(Section):
     hang_s: Seconds | None = None
     """A peer counts as lost when its loop has taken no local step and reported nothing for this many seconds. Waiting
     for other peers does not count, nor does a block of `ray_gossip.no_hang_timeout()`. Unset: 1800, but a `train.loop`,
-    which may be in a long evaluation, only gets a warning then."""
+    which may be in a long evaluation, only gets a warning then. Once the shared work is done, a peer that hangs
+    is ended sooner."""
     max_replacements: Count | None = None
     """How many times in a row a peer is replaced, with less than a minute of training between losses; 0: never. A
     replacement takes over the model, optimizer and local step of a live peer. Unset: 3, but 0 for a `train.loop`, which

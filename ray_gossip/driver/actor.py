@@ -156,6 +156,10 @@ class PeerActor:
         self._worker.stop_waiting_for_peer(peer_index)
 
     @ray.method(concurrency_group="control")
+    def end_as_hung(self, cause: str) -> None:
+        self._worker.end_as_hung(cause)
+
+    @ray.method(concurrency_group="control")
     def stop(self, *, saves: bool) -> int:
         return self._worker.stop(saves=saves)
 

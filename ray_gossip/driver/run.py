@@ -103,6 +103,8 @@ class Run:
     def __enter__(self) -> Run:
         with ExitStack() as stack:  # closes the log if the next step fails
             stack.enter_context(self._log)
+            if self._coordinator is not None:
+                stack.callback(self._coordinator.remove_files_saved_after_close)
             stack.enter_context(self._supervisor)
             self._exit_stack = stack.pop_all()
         return self

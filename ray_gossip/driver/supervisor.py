@@ -36,6 +36,7 @@ from ray_gossip.driver.fault_injection import FaultInjector
 from ray_gossip.driver.heartbeat import HeartbeatMonitor
 from ray_gossip.driver.placement import Placement
 from ray_gossip.errors import SwarmError, UserError, mask_secrets_for_printing
+from ray_gossip.events.pauses import Pauses
 from ray_gossip.events.records import (
     Notice,
     PeerDone,
@@ -90,6 +91,7 @@ class SupervisedPeer:
     restarts_swarm: bool = False  # it found no other peer, and starts the swarm again from its snapshot
     is_done: bool = False  # with its local steps
     may_finish: bool = False  # it was told to begin the final round
+    is_hung: bool = False  # it was told to end, because it hangs although the work is done
 
     # What its processes have reported.
     started_record: PeerStarted | None = None
@@ -199,6 +201,8 @@ class Supervisor:
         self._loopback = False
         self._polled_at = -math.inf
         self._heartbeat = HeartbeatMonitor(config.swarm.silent_s, placement)
+        self._pauses = Pauses()
+        self._is_work_done = False  # the work that the peers share
         self._replacements_left = config.swarm.max_replacements_per_run
         self._may_replace = True
         self._final_checkpoint_step: Callable[[], int | None] | None = None
@@ -367,6 +371,7 @@ class Supervisor:
                     yield from self._run_replacement_if_started(peer)
             yield from self._kill_unresponsive_peers()
             if self._stop_deadline is None:
+                self._end_hung_peers_if_work_is_done()
                 yield from self._evict_from_drained_nodes()
                 self._finish_peer_moves()
                 yield from self._inject_faults()
@@ -462,6 +467,7 @@ class Supervisor:
             resumed=self._resumed[peer.index] if self._resumed and not peer.incarnation else None,
             secret=self._secret,
         )
+        self._pauses.current.pop(peer.index, None)
         peer.state = PeerLifecycle.STARTING
         peer.actor = actor
         peer.pending = actor.peer_started_record.remote()
@@ -511,6 +517,8 @@ class Supervisor:
         for record in reports:
             if record.peer_index == peer.index:  # it also forwards the records of external peers
                 peer.update(record)
+                self._pauses.observe(record)
+                self._is_work_done |= isinstance(record, Progress) and record.share_done == 1
                 if isinstance(record, PeerStarted):
                     peer.begin_training()
                 elif isinstance(record, PeerLeft):
@@ -631,6 +639,27 @@ class Supervisor:
             _, started = watched[index]
             self._placement.kill_process(started)
             yield self._handle_peer_loss(self._peers[index], cause)
+
+    def _end_hung_peers_if_work_is_done(self) -> None:
+        """Ends the peers that hang, once the final round waits only for them. So it leaves out their stale models."""
+        if not self._is_work_done or not self._pauses.current:
+            return
+        swarm = self._config.swarm
+        overdue = self._pauses.overdue(at_least_s=max(swarm.final_s, swarm.hang_s or 0.0))
+        hung = {index for index, pause in overdue.items() if not pause.is_excused}
+        peers = self._peers_with_open_stream()
+        awaited = [peer for peer in peers if not peer.is_done]
+        if len(awaited) == len(peers) or any(peer.index not in hung for peer in awaited):
+            return
+        fix = "set swarm.hang_s" if self._config.train.loop is None else "put it into ray_gossip.no_hang_timeout()"
+        for peer in awaited:
+            if not peer.is_hung:
+                peer.is_hung = True
+                self._cancel_replacements()
+                peer.actor.end_as_hung.remote(
+                    f"it has hung for {overdue[peer.index].pause_s:.0f} s, and the other peers have done the work; "
+                    f"if its own work only takes that long, {fix}"
+                )
 
     def _kill_overdue_replacements(self) -> Iterator[PeerLost]:
         for peer in self._peers_in_state(PeerLifecycle.STARTING):

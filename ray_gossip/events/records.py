@@ -201,6 +201,16 @@ class RoundSummary(Record):
 
 
 @dataclass(frozen=True, kw_only=True)
+class Paused(Record):
+    """A peer's loop has shown no sign of life for long. Repeated as the pause grows, and when it ends."""
+
+    pause_s: float
+    has_ended: bool = False
+    is_joining: bool = False  # the pause began before the peer had entered the swarm
+    is_excused: bool = False  # the loop is in `no_hang_timeout`, or had seen the end of the swarm's work
+
+
+@dataclass(frozen=True, kw_only=True)
 class PeerDone(Record):
     """The peer has done all its local steps. Under a driver it waits for the others; the final round follows."""
 
@@ -307,7 +317,7 @@ KINDS: dict[str, type[Record]] = {
     kind.__name__: kind
     for kind in (
         *(PeerStarted, Progress, Evaluating, Evaluation, Reported, RoundReport, PeerDone, PeerFinished, Saved),
-        *(PeerLost, PeerLeft, Fault, RunResumed, Notice, Usage, RoundSummary),
+        *(PeerLost, PeerLeft, Fault, RunResumed, Notice, Usage, RoundSummary, Paused),
     )
 }
 

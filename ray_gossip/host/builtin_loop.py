@@ -7,7 +7,6 @@ import math
 import threading
 import time
 from collections.abc import Iterator, Mapping, Sequence
-from dataclasses import replace
 from functools import partial
 from typing import Any, Literal
 
@@ -92,7 +91,6 @@ class BuiltinLoop:
         self._shares_samples = config.train.local_steps is None and config.data.shards == "iid"
         self._queue: BatchQueue | None = None  # if the peers share their work, in rank 0
         self._positions: Sequence[Sequence[Mapping[str, Any]]] = ()  # of the snapshot or the checkpoint
-        self._latest_progress: Progress | None = None
         self._spike_detector = LossSpikeDetector(config.train.loss_spike)
 
     def set_up_for_session(self, session: Session) -> None:
@@ -358,18 +356,13 @@ class BuiltinLoop:
         session = self._session
         client = self._peer.swarm_client
         share_done = client.swarm_progress if client is not None else None
-        work = self._queue.share.counts if self._queue is not None else None
         if not trainer.has_unreported_progress:
-            latest = self._latest_progress
-            if latest is None or share_done != 1 or latest.share_done == 1:
-                return []
-            self._latest_progress = replace(latest, share_done=share_done, work=work)  # the others have finished
-            return [self._latest_progress]
-        self._latest_progress = progress = Progress(
+            return []
+        progress = Progress(
             peer_index=session.peer_index,
             wall_time=time.time(),
             share_done=share_done,
-            work=work,
+            work=self._peer.sample_counts,
             **trainer.take_progress()._asdict(),
         )
         why = self._spike_detector.describe_divergence(progress.loss) if progress.loss is not None else ""

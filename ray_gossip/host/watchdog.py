@@ -10,7 +10,8 @@ from collections.abc import Callable
 from dataclasses import replace
 
 from ray_gossip.config import Config
-from ray_gossip.events.records import Progress
+from ray_gossip.events.pauses import PAUSE_MARGIN
+from ray_gossip.events.records import Paused, Progress
 from ray_gossip.loop.session import Session
 from ray_gossip.system.linux import create_memfd
 
@@ -18,6 +19,8 @@ _DEFAULT_HANG_S = 1800.0  # compiling a large model, or a first batch from a col
 _STANDSTILL_S = 90.0  # without a report of a local step, after which the peer's speed counts as 0
 _MAX_TICK_S = 5.0  # a longer gap between two checks means that the whole process was suspended
 _FINAL_ROUND_DEADLINES = 3  # the final round may be repeated
+_PAUSE_GROWTH = 1.2  # between two reports of one pause, so that one of a day takes fewer than 50 records
+_FRESH_S = 2.0  # what the peer knows this early in a pause counts as seen by its loop
 
 
 def hang_limit_s(config: Config) -> float:
@@ -40,6 +43,10 @@ class Watchdog:
         self._progress_age_s = 0.0
         self._longest_progress_age_s = 0.0
         self._has_fired = False  # in this pause
+        self._idle_s = 0.0  # like `_pause_s`, but also while the peer joins and in `no_hang_timeout`
+        self._reported_idle_s = 0.0
+        self._began_idle_joining = True
+        self._has_seen_end_of_work = False
 
     @property
     def may_end_peer(self) -> bool:
@@ -54,6 +61,7 @@ class Watchdog:
         self._ticked_at = now
         self._report_zero_speed_if_overdue(tick_s)
         signs_of_life = (session.peer.local_step if session.peer is not None else 0, session.num_signs_of_life)
+        self._report_pause(tick_s, is_alive=signs_of_life != self._signs_of_life or session.last_step is not None)
         if signs_of_life != self._signs_of_life or self._is_pause_expected():
             self._signs_of_life = signs_of_life
             self._pause_s = 0.0
@@ -66,6 +74,32 @@ class Watchdog:
             return False
         self._has_fired = True
         return True
+
+    def _report_pause(self, tick_s: float, *, is_alive: bool) -> None:
+        """Reports long pauses of a loop that is not done. Only the driver can compare them with those of others."""
+        session = self._session
+        self._idle_s += tick_s
+        is_joining = session.peer is None or not session.peer.has_begun
+        has_ended = is_alive or (self._began_idle_joining and not is_joining)
+        if not has_ended and self._idle_s <= _FRESH_S + tick_s:  # later, others may finish the work of a hung loop
+            self._has_seen_end_of_work = session.is_work_done
+        due_s = max(session.config.swarm.final_s / PAUSE_MARGIN, _PAUSE_GROWTH * self._reported_idle_s)
+        if session.is_supervised and (self._reported_idle_s > 0 if has_ended else self._idle_s >= due_s):
+            self._reported_idle_s = self._idle_s
+            session.records.put(  # `queue_records` would count as a sign of life
+                Paused(
+                    peer_index=session.peer_index,
+                    wall_time=time.time(),
+                    pause_s=self._idle_s,
+                    has_ended=has_ended,
+                    is_joining=self._began_idle_joining,
+                    is_excused=self._has_seen_end_of_work or session.num_untimed_blocks > 0,
+                )
+            )
+            session.flush_requested.set()
+        if has_ended:
+            self._idle_s = self._reported_idle_s = 0.0
+            self._began_idle_joining = is_joining
 
     def _is_pause_expected(self) -> bool:
         session = self._session

@@ -10,6 +10,7 @@ import threading
 import time
 from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass, replace
+from typing import NoReturn
 
 from ray_gossip.checkpoints.writer import CheckpointSaver, ResumeSource
 from ray_gossip.config import Config
@@ -122,6 +123,7 @@ class Worker:
         self._error: BaseException | None = None
         self._final_records: list[Record] = []
         self._is_over = False
+        self._hang_cause: str | None = None  # set when the driver ends the loop
         self.rank_failed_at = math.inf  # when a rank was found to have failed or to hang
 
     @property
@@ -168,6 +170,10 @@ class Worker:
             self._raise_if_follower_failed()
             if self._watchdog.tick():
                 yield from self._handle_hang()
+            if self._hang_cause is not None:
+                session.notify(f"its loop hangs\n{self._format_stacks()}")
+                yield self._take_records()
+                self._end_hung_loop(self._hang_cause)
         if records := [*self._take_records(), *self._checkpoint_saver.take_records()]:
             yield records
 
@@ -184,6 +190,10 @@ class Worker:
         if checkpoint_step is not None and self.session.state_step == self.local_step:
             self.session.request_checkpoint(checkpoint_step)
         self.session.may_finish.set()
+
+    def end_as_hung(self, cause: str) -> None:
+        """Makes `run` yield the loop's stacks and raise a SwarmError with this text."""
+        self._hang_cause = cause
 
     def stop_waiting_for_peer(self, peer_index: int) -> None:
         """Stops waiting for an initial peer that is lost."""
@@ -252,24 +262,31 @@ class Worker:
         """
         session, may_end = self.session, self._watchdog.may_end_peer
         what = f"its loop has taken no local step and reported nothing for {hang_limit_s(self.config):g} s"
-        stacks = format_thread_stacks() + self._followers.format_stacks()
+        stacks = self._format_stacks()
         is_finished = session.peer is not None and session.peer.final is not None
         kept = "; its training is done and its model is kept" if may_end and is_finished else ""
         session.report_notice(Notice.create(f"{what}{kept}\n{stacks}", code=None if may_end else "hung"))
         yield self._take_records()
         if not may_end:
             return
-        self.rank_failed_at = time.monotonic()  # its device may hang too
         if is_finished:
+            self.rank_failed_at = time.monotonic()  # its device may hang too
             self._finish_without_waiting_for_loop()
             return
+        fix = "raise swarm.hang_s" if self.config.train.loop is None else "put it into ray_gossip.no_hang_timeout()"
+        self._end_hung_loop(
+            f"it hangs for swarm.hang_s={hang_limit_s(self.config):g}; if its work only takes that long, {fix}"
+        )
+
+    def _format_stacks(self) -> str:
+        return format_thread_stacks() + self._followers.format_stacks()
+
+    def _end_hung_loop(self, cause: str) -> NoReturn:
+        self.rank_failed_at = time.monotonic()  # its device may hang too
         self._followers.kill()
         for child in multiprocessing.active_children():  # a deadlocked DataLoader worker would outlive this process
             child.kill()
-        fix = "raise swarm.hang_s" if self.config.train.loop is None else "put it into ray_gossip.no_hang_timeout()"
-        raise SwarmError(
-            f"it hangs for swarm.hang_s={hang_limit_s(self.config):g}; if its work only takes that long, {fix}"
-        )
+        raise SwarmError(cause)
 
     def _finish_without_waiting_for_loop(self) -> None:
         self._final_records = [_peer_finished_record(self.joined_peer, samples_before=self.session.earlier_samples)]

@@ -154,6 +154,11 @@ class LoopPeer:
             return self.swarm_client.swarm_progress
         return self.status.progress  # the same in all ranks
 
+    @property
+    def sample_counts(self) -> SampleCounts | None:
+        """The shared work, for a driver. Internal."""
+        return self.swarm_client.work.counts if self.has_begun and self.swarm_client is not None else None
+
     def begin_at(self, local_step: int, *, num_peers: int = 1, is_first_start: bool = False, **work: Any) -> None:
         """Starts counting at this local step. `join` calls it when the peer has entered the swarm.
 
@@ -489,7 +494,7 @@ class LoopPeer:
 
     def progress(self) -> Sequence[Record]:
         """Returns a record of the steps since the last call, or none if nothing has changed."""
-        work = self.swarm_client.work.counts if self.has_begun and self.swarm_client is not None else None
+        work = self.sample_counts
         if self.local_step == self._reported_step and work == self._reported_work:
             return []
         self._reported_work = work

@@ -21,7 +21,16 @@ from torch import Tensor, nn
 from ray_gossip.checkpoints.writer import CheckpointSaver, ResumeSource
 from ray_gossip.config import Config
 from ray_gossip.errors import to_masked_printable_line
-from ray_gossip.events.records import Evaluating, Notice, PeerStarted, Progress, Record, Reported, RoundReport
+from ray_gossip.events.records import (
+    Evaluating,
+    Notice,
+    PeerStarted,
+    Progress,
+    Record,
+    Reported,
+    RoundReport,
+    SampleCounts,
+)
 from ray_gossip.gossip.identity import PeerIdentity
 from ray_gossip.gossip.interfaces import FinalResult
 from ray_gossip.gossip.network_client import NetworkClient
@@ -55,6 +64,12 @@ class JoinedPeer(Protocol):
     has_begun: bool
     has_left: bool
     final: FinalResult | None
+
+    @property
+    def swarm_progress(self) -> float | None: ...
+
+    @property
+    def sample_counts(self) -> SampleCounts | None: ...
 
     def leave(self, *, agree: bool = True) -> object: ...
 
@@ -182,6 +197,15 @@ class Session:
         """Queues the progress since the last call. For the thread of the loop."""
         self._reported_at = time.monotonic()
         self.queue_records(*self.take_progress())
+        latest = self.latest_progress
+        if latest is not None and latest.share_done != 1 and self.is_work_done:  # others have taken the last steps
+            work = self.peer.sample_counts if self.peer is not None else None
+            self.queue_records(replace(latest, wall_time=time.time(), loss=None, share_done=1.0, work=work))
+
+    @property
+    def is_work_done(self) -> bool:
+        """Whether the swarm has done its shared work, as far as this peer knows."""
+        return self.peer is not None and self.peer.swarm_progress == 1
 
     def report_metrics(self, metrics: Any, *, local_step: int) -> None:
         """Queues the metrics that can be drawn as curves. The first peer warns once about each of the others.
@@ -310,6 +334,7 @@ def no_hang_timeout() -> Iterator[None]:
     try:
         yield
     finally:
+        session.num_signs_of_life += 1  # the time in the block does not count toward the next pause
         session.num_untimed_blocks -= 1
 
 

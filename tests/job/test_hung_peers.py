@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import json
 import os
 import signal
 import time
@@ -106,3 +107,24 @@ def test_no_peer_is_dropped_during_long_evaluation_or_driver_pause(ray: str, tmp
         assert run.finish().code == 0, run
     assert run.events("PeerLost") == []
     assert len(run.events("Evaluation")) == 6
+
+
+SHARED_WORK = ("train.loop=tests.job.hanging_loop:share_work", "swarm.num_peers=2")
+
+
+def test_stop_saves_checkpoint_without_hung_peer(ray: str, tmp_path: Path) -> None:
+    with Run(tmp_path / "run", *SHARED_WORK, "train.loop_args={num_samples: 100000, hang_at: 5}", address=ray) as run:
+        wait_for(lambda: any(each["local_step"] > 100 for each in run.events("Progress")), within_s=120.0, what="steps")
+        run.press_ctrl_c()
+        assert run.finish().code == 130, run
+    (manifest,) = (tmp_path / "run").glob("checkpoints/*/manifest.json")
+    assert [peer["peer_index"] for peer in json.loads(manifest.read_text())["peers"]] == [0]
+    assert sum("leave out peer 1" in each["text"] for each in run.events("Notice")) == 1
+
+
+def test_long_tail_of_script_after_shared_work_is_no_hang(ray: str, tmp_path: Path) -> None:
+    words = ("train.loop_args={num_samples: 300, tail_s: 12}", "swarm.final_s=5")
+    with Run(tmp_path / "run", *SHARED_WORK, *words, address=ray) as run:
+        assert run.finish().code == 0, run
+    assert run.events("PeerLost") == []
+    assert max(each["pause_s"] for each in run.events("Paused") if not each["is_joining"]) > 5

@@ -14,7 +14,9 @@ from unittest import mock
 import ray
 
 from ray_gossip.config import parse
+from ray_gossip.driver.actor import PeerFailure
 from ray_gossip.driver.supervisor import Supervisor
+from ray_gossip.errors import SwarmError
 from ray_gossip.events.records import PeerDone, PeerLeft
 from tests.unit.telemetry_records import finished, started
 
@@ -83,6 +85,8 @@ class Actor:
                 if self.incarnation and self._joins:
                     self.report(self._started)
                 return self.stream
+            case "end_as_hung":
+                self.stream.items.append(PeerFailure.from_exception(SwarmError(*args)))
             case "leave":
                 self.report_left()
             case "begin_final_round":

@@ -19,6 +19,7 @@ from ray_gossip.events.records import (
     AveragedTensor,
     Evaluation,
     Outcome,
+    Paused,
     PeerFinished,
     PeerLost,
     PeerStarted,
@@ -151,6 +152,10 @@ def usage(peer: int, step: int = 1) -> Usage:
         shared_free_bytes=12 * GB,
         disk_free_bytes=50 * GB,
     )
+
+
+def paused(peer_index, pause_s, **fields):
+    return Paused(peer_index=peer_index, wall_time=0.0, pause_s=pause_s, **fields)
 
 
 def lost(peer: int, cause: str = "its process died") -> PeerLost:

@@ -10,7 +10,7 @@ from ray_gossip.checkpoints.manifest import describe_checkpoint_damage, list_man
 from ray_gossip.config import parse
 from ray_gossip.events.records import Saved
 from ray_gossip.system import storage
-from tests.unit.telemetry_records import TOTAL_STEPS, lost, progress, started
+from tests.unit.telemetry_records import TOTAL_STEPS, lost, paused, progress, started
 
 
 class Driver:
@@ -280,3 +280,41 @@ def test_manifest_masks_secrets_in_model_args(tmp_path):
     driver = Driver(tmp_path, model={"factory": "a:b", "args": {"hf_token": "hunter2-model", "width": 3}})
     driver.saves(100)
     assert list_manifests(str(tmp_path))[0].model["args"] == {"hf_token": "***", "width": 3}
+
+
+@pytest.mark.parametrize("settings", [{"every_s": 10.0}, {"every_steps": 100}])
+@pytest.mark.parametrize("is_joining", [False, True])
+def test_checkpoints_go_on_without_hung_peer_and_name_it_once(tmp_path, settings, is_joining):
+    driver = Driver(tmp_path, **settings)
+    driver.saves(100, peers=[0])
+    assert driver.send(paused(1, 59, is_joining=is_joining)) == driver.steps() == []
+    (notice,) = driver.send(paused(1, 70, is_joining=is_joining))
+    assert "leave out peer 1" in notice
+    assert driver.saves(200, 300, peers=[0]) == []
+    assert driver.steps() == [300, 200]
+    driver.send(paused(1, 90, has_ended=True))
+    driver.saves(100, 300, peers=[1])
+    assert sorted(path.name for path in tmp_path.iterdir()) == ["000000200", "000000300"]
+    assert not [*tmp_path.glob("*/peer-01-*")], "its late files are removed"
+    assert describe_checkpoint_damage(str(tmp_path), list_manifests(str(tmp_path))[0]) == ""
+    driver.saves(400, peers=[0])
+    assert driver.steps()[0] == 300, "it is awaited again"
+
+
+def test_checkpoint_waits_for_pause_of_usual_length(tmp_path):
+    driver = Driver(tmp_path, every_steps=100)
+    driver.send(paused(0, 200, has_ended=True), paused(1, 500))
+    driver.saves(100, peers=[0])
+    assert driver.steps() == []
+
+
+def test_stop_commits_checkpoint_of_peers_that_saved(driver):
+    driver.saves(50, peers=[0])
+    step = driver.coordinator.checkpoint_step_for_stop(70)
+    driver.saves(step, peers=[0])
+    (notice,) = driver.coordinator.close()
+    assert "leave out peer 1" in notice.text
+    assert driver.steps() == [step]
+    driver.saved(1, step)
+    driver.coordinator.remove_files_saved_after_close()
+    assert sorted(path.name for path in driver.place.glob("*/*")) == ["manifest.json", "peer-00-0123abcd.pt"]

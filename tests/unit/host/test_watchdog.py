@@ -6,7 +6,7 @@ import pytest
 import torch
 
 from ray_gossip.config import parse
-from ray_gossip.events.records import Evaluating, Notice
+from ray_gossip.events.records import Evaluating, Notice, Paused
 from ray_gossip.host.watchdog import Watchdog
 from ray_gossip.loop.session import Session, no_hang_timeout, use_session
 from ray_gossip.telemetry import Observer
@@ -17,8 +17,8 @@ class WatchedPeer:
     """A peer that has joined, on a clock that moves when the test waits."""
 
     def __init__(self, **sections):
-        identity = SimpleNamespace(peer_index=0, swarm_settings=SimpleNamespace(num_peers=2))
-        self.peer = SimpleNamespace(local_step=1, has_begun=True, final=None)
+        identity = SimpleNamespace(peer_index=0, swarm_settings=SimpleNamespace(num_peers=2, has_driver=True))
+        self.peer = SimpleNamespace(local_step=1, has_begun=True, final=None, swarm_progress=0.5)
         self.session = Session(parse(sections), identity, torch.device("cpu"), peer=self.peer)
         self.clock = Clock()
         self.watchdog = Watchdog(self.session, clock=self.clock)
@@ -87,7 +87,8 @@ def test_unusually_long_pause_reports_zero_speed(watched):
     for speeds in ([100.0, 0.0], [100.0]):
         watched.session.queue_records(progress(0, 10))
         watched.wait(300)
-        assert [records.get().samples_per_s for _ in range(records.qsize())] == speeds
+        queued = [records.get() for _ in range(records.qsize())]
+        assert [each.samples_per_s for each in queued if not isinstance(each, Paused)] == speeds
 
 
 @pytest.mark.parametrize("last", [progress(1, 11), lost(1)])
@@ -99,3 +100,45 @@ def test_warning_of_hung_loop_clears_when_peer_advances_or_is_lost(last):
     assert warning.text.startswith("peer 1 may hang")
     observer.observe(last)
     assert observer.state.active_warnings() == []
+
+
+def pauses(watched):
+    records = watched.session.records
+    return [each for each in (records.get() for _ in range(records.qsize())) if isinstance(each, Paused)]
+
+
+def test_long_pause_is_reported_as_it_grows_and_when_it_ends(watched):
+    watched.wait(15)
+    assert pauses(watched) == []
+    watched.peer.swarm_progress = 1.0  # the others have finished meanwhile
+    watched.wait(3600)
+    watched.peer.local_step += 1
+    watched.wait(1)
+    *growing, last = pauses(watched)
+    assert 10 < len(growing) < 40
+    assert not any(each.has_ended or each.is_excused or each.is_joining for each in growing)
+    assert (last.has_ended, last.pause_s) == (True, 3615)
+
+
+def test_pause_is_excused_in_no_hang_timeout_and_after_end_of_work(watched):
+    with use_session(watched.session), no_hang_timeout():
+        watched.wait(100)
+    assert {each.is_excused for each in pauses(watched)} == {True}
+    watched.peer.swarm_progress = 1.0
+    watched.wait(100)
+    ended, *tail = pauses(watched)
+    assert ended.has_ended
+    assert {each.is_excused for each in tail} == {True}
+
+
+def test_pause_while_joining_is_reported(watched):
+    watched.peer.has_begun = False
+    watched.wait(100)
+    assert {(each.is_joining, each.is_excused) for each in pauses(watched)} == {(True, False)}
+
+
+def test_end_of_work_is_reported_without_new_step(watched):
+    watched.session.queue_records(progress(0, 10))
+    watched.peer.swarm_progress = 1.0
+    watched.session.report_progress()
+    assert watched.session.latest_progress.share_done == 1
