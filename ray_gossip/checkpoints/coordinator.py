@@ -320,7 +320,11 @@ class CheckpointCoordinator:
         return Notice.create(f"checkpoint {step} is incomplete and does not count: {reason}; {before}{then}")
 
     def _commit_checkpoint(self, step: int, saved: list[Saved]) -> list[Notice]:
-        indices = {each.peer_index for each in saved}
+        files = [each for each in saved if each.name]
+        if not files:
+            return [self._incomplete_checkpoint_notice(step, "none of the checkpoint.num_models peers has saved")]
+        indices = {each.peer_index for each in files}
+        samples = self._samples | {each.peer_index: each.samples for each in saved}
         positions = zip_longest(*(each.positions for each in saved), fillvalue=NO_POSITION)
         manifest = Manifest(
             mark=step,
@@ -328,14 +332,14 @@ class CheckpointCoordinator:
             wall_time=time.time(),
             model=self._model,
             num_peers=self._num_peers,
-            peers=tuple(PeerFile.from_saved_record(each) for each in saved),
-            other_samples=sum(seen for index, seen in self._samples.items() if index not in indices),
+            peers=tuple(PeerFile.from_saved_record(each) for each in files),
+            other_samples=sum(seen for index, seen in samples.items() if index not in indices),
             positions=tuple(map(merge_positions, positions)),
             metrics={name: value for name, value in self._metrics().items() if math.isfinite(value)},
         )
         try:
             present = {*storage.list_entries(checkpoint_folder(self.place, step))}
-            if lost := [each.peer_index for each in saved if each.name not in present]:
+            if lost := [each.peer_index for each in files if each.name not in present]:
                 self._remove_checkpoint(step)
                 if self._should_suppress_notice("unshared folder"):
                     return []

@@ -21,6 +21,8 @@ from ray_gossip.errors import RayGossipError, ResourceError, SwarmError, first_l
 from ray_gossip.events.records import Saved
 from ray_gossip.system import storage
 
+WITHOUT_FILE = "without_file"  # a key in the state of a peer that leaves it to others to store the model
+
 
 class CheckpointWriter:
     """Writes one peer's states in a thread, one at a time, and queues a `Saved` record for each."""
@@ -43,7 +45,7 @@ class CheckpointWriter:
         Args:
             state: tensors that no longer change, numbers, strings, and mappings and lists of these. It must contain
                 `local_step` and `samples`. It is not written unless the tensors of `model` that `averaged` names are
-                finite.
+                finite. With `WITHOUT_FILE`, only the record is queued.
         """
         # Not a daemon, so that the process does not exit before the file is written.
         self._thread = threading.Thread(target=self._write, args=[step, state], name="checkpoint")
@@ -61,6 +63,9 @@ class CheckpointWriter:
     def _write(self, step: int, state: Mapping[str, Any]) -> None:
         hashing: _HashingFile | None = None
         has_diverged = False
+        if state.get(WITHOUT_FILE):
+            self._queue_saved_record(step, state)
+            return
         try:
             if has_diverged := _has_non_finite_parameters(state):
                 raise SwarmError(f"the parameters of peer {self._peer_index} are not finite")
@@ -107,8 +112,10 @@ def load_peer_file(
     try:
         folder = checkpoint_folder(place, step)
         is_mapped = (only is not None or is_sharded) and not storage.is_uri(folder)
-        source: Any = Path(folder, name) if is_mapped else io.BytesIO(storage.read(folder, name))
-        state: dict[str, Any] = torch.load(source, map_location="cpu", weights_only=True, mmap=is_mapped)
+        # Tensors are read straight from the file, so that its bytes are not in memory a second time.
+        with storage.open_for_reading(folder, name) as file:
+            source = Path(folder, name) if is_mapped else file
+            state: dict[str, Any] = torch.load(source, map_location="cpu", weights_only=True, mmap=is_mapped)
     except Exception as error:  # torch raises many types for an invalid file
         raise SwarmError(f"checkpoint {step}: {name} cannot be read: {first_line(error)}") from error
     return state

@@ -22,6 +22,9 @@ class CheckpointConfig(Section):
     """Local steps between checkpoints, instead of every_s."""
     keep: Positive = 2
     """Number of recent checkpoints to keep."""
+    num_models: Positive | None = None
+    """Only this many peers store their model and optimizer; the others resume from these. The position in the data is
+    still that of all. Use 2 or 3 for a large model whose peers average often. Unset: all peers."""
     best_by: str | None = None
     """Also keep the best checkpoint by the peers' mean of a metric: max:accuracy, min:loss, ..."""
     place: str | None = Field(None, min_length=1, max_length=2000)

@@ -254,7 +254,7 @@ class Saved(Record):
     mark: int  # the step that names the checkpoint
     local_step: int  # this and `samples` are 0 if the state could not be copied
     samples: int
-    name: str = ""  # of its file
+    name: str = ""  # of its file, if it is among those that store one
     num_bytes: int = 0
     digest: str = ""
     cause: str = ""  # why there is no file; empty on success

@@ -6,7 +6,7 @@ import contextlib
 import math
 import threading
 import time
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Iterator, Mapping
 from functools import partial
 from typing import Any, Literal
 
@@ -14,21 +14,21 @@ import torch
 from torch import Tensor
 
 from ray_gossip import data, models
-from ray_gossip.checkpoints.writer import ResumeSource, load_peer_file
+from ray_gossip.checkpoints.writer import WITHOUT_FILE, ResumeSource
 from ray_gossip.config import Config
 from ray_gossip.config.factory import Factories
 from ray_gossip.errors import ConfigError, DivergedError, OverflowsError, UserError
 from ray_gossip.events.records import Evaluating, Evaluation, Progress, Statistics
 from ray_gossip.gossip.identity import InitialPeer
-from ray_gossip.loop.checkpoint_state import LoopCheckpointState, load_positions, saved_positions
+from ray_gossip.loop.checkpoint_state import LoopCheckpointState, saved_positions
 from ray_gossip.loop.loop_peer import LoopPeer
 from ray_gossip.loop.session import Session, StopRequested
 from ray_gossip.loop.swarm_client import SwarmClient
+from ray_gossip.system.tensor_memory import copy_state_to_cpu
+from ray_gossip.system.usage import check_memory_for_copy
 from ray_gossip.text import format_count
 from ray_gossip.training.checkpoint_state import (
-    checkpoint_state,
-    load_checkpoint,
-    load_snapshot,
+    parse_snapshot,
     seed_random_generators,
     serialize_snapshot,
 )
@@ -90,7 +90,6 @@ class BuiltinLoop:
         # Skewed shards stand for data that cannot move, so there the peers share only the amount of work.
         self._shares_samples = config.train.local_steps is None and config.data.shards == "iid"
         self._queue: BatchQueue | None = None  # if the peers share their work, in rank 0
-        self._positions: Sequence[Sequence[Mapping[str, Any]]] = ()  # of the snapshot or the checkpoint
         self._spike_detector = LossSpikeDetector(config.train.loss_spike)
 
     def set_up_for_session(self, session: Session) -> None:
@@ -116,8 +115,8 @@ class BuiltinLoop:
             optimizer=self._optimizer,
             ranks=session.ranks,
         )
-        self._restore_state()
-        session.peer = self._peer = LoopPeer(trainer, client, LoopCheckpointState(trainer.model, None), session=session)
+        self._saved = self._restore_state()
+        session.peer = self._peer = LoopPeer(trainer, client, self._saved, session=session)
         self._peer.local_step = trainer.local_step
         session.earlier_samples = trainer.samples
         session.take_progress = self._take_progress_and_check_loss
@@ -152,7 +151,9 @@ class BuiltinLoop:
                 self.trainer,
                 kept=network.averaging_state.clone(),
                 round=network.last_started_round,
-                samplers=self._current_positions(),
+                samplers=next(iter(self._saved.positions), [])
+                if self._queue is None
+                else [self._queue.share.state_dict()],
             )
 
     def _join_swarm(self) -> None:
@@ -176,7 +177,6 @@ class BuiltinLoop:
         self._peer.begin_at(
             trainer.local_step,
             is_first_start=is_first_start,
-            saved=self._positions,
             first_number=_LEDGER_NUMBER,
             is_current=self._has_snapshot,
             on_wait=self._serve_while_waiting,
@@ -213,14 +213,11 @@ class BuiltinLoop:
         else:
             num_samples = config.train.num_samples(num_train)
             num_steps = num_samples / layout.step_size
-        began_with_local_steps = bool(self._positions) and not any(self._positions)
+        began_with_local_steps = bool(self._saved.positions) and not any(self._saved.positions)
         queue.begin(num_samples, num_done=resumed.swarm_samples if resumed and began_with_local_steps else 0)
         queue.begin_single_pass()
         self._queue = queue
         return num_steps
-
-    def _current_positions(self) -> Sequence[Mapping[str, Any]]:
-        return next(iter(self._positions), []) if self._queue is None else [self._queue.state_dict()]
 
     def _serve_while_waiting(self) -> None:
         assert self._peer.swarm_client is not None
@@ -434,37 +431,41 @@ class BuiltinLoop:
             self._session.notify(self.trainer.notices.pop(0))
 
     def _checkpoint_state(self) -> dict[str, Any]:
-        network = self._session.network
-        assert network is not None
-        own: dict[str, Any] = {"dealt_to": list(self._sharded_among), "round": network.last_started_round}
-        own["samplers"] = self._current_positions()
-        return checkpoint_state(self.trainer, kept=network.averaging_state) | own
+        """The trainer saves the optimizer itself, because a resumed run takes its settings from the config."""
+        with self.trainer.optimizer_eval_mode():
+            state = self._peer.checkpoint_state({})
+            if WITHOUT_FILE not in state:
+                state |= copy_state_to_cpu(self.trainer.checkpoint_entries(), check=check_memory_for_copy)
+        return state | {"dealt_to": list(self._sharded_among)}
 
-    def _restore_state(self) -> None:
+    def _restore_state(self) -> LoopCheckpointState:
         """Loads the snapshot or the checkpoint, if there is one, and seeds the random number generators."""
-        session = self._session
-        trainer = self.trainer
-        role = self._role
-        resumed = self._session.resume_source
-        incarnation = session.identity.slot.incarnation
-        rank = session.ranks.rank
-        own_state: dict[str, Any] | None = None
-        if self._snapshot is not None:
-            found = load_snapshot(trainer, self._snapshot)
+        session, trainer = self._session, self.trainer
+        resumed, incarnation, rank = session.resume_source, session.identity.slot.incarnation, session.ranks.rank
+        if resumed is not None:
+            load = partial(self._load_trainer, resumed)
+            saved = LoopCheckpointState.from_checkpoint(trainer.model, None, resumed, rank=rank, load_more=load)
+        elif self._snapshot is not None:
+            found = parse_snapshot(self._snapshot)
             self._snapshot = None
-            self._positions = [saved_positions(found)]
-            own_state = found if incarnation else None  # else it is the snapshot of another swarm
-        elif role is not None and resumed is None:
-            trainer.batches.skip(role.samples)
+            positions, load = [saved_positions(found)], partial(trainer.load_state_dict)
+            saved = LoopCheckpointState(trainer.model, None, state=found, positions=positions, load_more=load)
+        else:
+            saved = LoopCheckpointState(trainer.model, None)
+            trainer.batches.skip(0 if self._role is None else self._role.samples)
         checkpoint_step = resumed.checkpoint_step if resumed is not None else 0
         seed_random_generators(self._config.seed, session.peer_index, incarnation, checkpoint_step, rank=rank)
-        if resumed is not None:
-            own_state = load_peer_file(resumed.place, resumed.checkpoint_step, resumed.name)
-            self._positions = load_positions(resumed) if rank == 0 else []
-            load_checkpoint(trainer, own_state, resumed, sharded_among=self._sharded_among)
-        if own_state is not None and session.network is not None:
-            session.network.load_averaging_state(own_state["kept"])
-            session.network.first_round = own_state.get("round", -1) + 1
+        is_of_this_swarm = resumed is not None or incarnation
+        if is_of_this_swarm and session.network is not None:
+            saved.restore_averaging_state(session.network)
+        saved.check_memory = check_memory_for_copy
+        return saved
+
+    def _load_trainer(self, resumed: ResumeSource, state: Mapping[str, Any]) -> None:
+        """If the same peers shard the data, the epoch goes on where it was."""
+        is_same_shard = resumed.is_same_shard and state["dealt_to"] == list(self._sharded_among)
+        position = state["position"] if is_same_shard else 0
+        self.trainer.load_state_dict({**state, "samples": resumed.samples, "position": position})
 
 
 class _FairLock:

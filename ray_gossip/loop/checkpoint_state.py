@@ -1,4 +1,4 @@
-"""Saves and restores the state of a user's loop: model, optimizer, random number generators and samplers."""
+"""Saves and restores the state of any loop: model, optimizer, random number generators and position."""
 
 from __future__ import annotations
 
@@ -13,6 +13,7 @@ from torch.utils._python_dispatch import TorchDispatchMode
 
 from ray_gossip.checkpoints.writer import ResumeSource, load_peer_file
 from ray_gossip.errors import ResourceError, UserError, error_message_as_one_line
+from ray_gossip.gossip.network_client import NetworkClient
 from ray_gossip.system.tensor_memory import copy_state_to_cpu
 from ray_gossip.training.checkpoint_state import random_states, set_random_states
 from ray_gossip.training.named_tensors import strip_wrapper_prefix
@@ -34,6 +35,7 @@ class LoopCheckpointState:
     Args:
         state: a result of the method `state_dict`, or None for a new run.
         positions: see `PeerWork`.
+        load_more: gets the whole state, for the built-in loop's own entries.
 
     Attributes:
         local_step: the step at which the state was saved.
@@ -51,6 +53,7 @@ class LoopCheckpointState:
         *,
         state: Mapping[str, Any] | None = None,
         positions: Sequence[Sequence[Mapping[str, Any]]] = (),
+        load_more: Callable[[Mapping[str, Any]], None] = lambda _: None,
     ) -> None:
         self._model = model
         self._optimizer = optimizer
@@ -65,6 +68,7 @@ class LoopCheckpointState:
         self._random: Mapping[str, Any] | None = None
         if state is not None:
             self._load(state)
+            load_more(state)
 
     @classmethod
     def from_state_dict(
@@ -85,7 +89,7 @@ class LoopCheckpointState:
 
     @classmethod
     def from_checkpoint(
-        cls, model: nn.Module, optimizer: Optimizer | None, resumed: ResumeSource, *, rank: int = 0
+        cls, model: nn.Module, optimizer: Optimizer | None, resumed: ResumeSource, *, rank: int = 0, **options: Any
     ) -> LoopCheckpointState:
         """Loads a checkpoint.
 
@@ -98,12 +102,17 @@ class LoopCheckpointState:
         try:
             if rank > 0 or not resumed.is_same_shard:  # processes that load one file need different random numbers
                 state["random"] = None
-            return cls(model, optimizer, state=state, positions=positions)
+            return cls(model, optimizer, state=state, positions=positions, **options)
         except _MISMATCH_ERRORS as error:
             raise UserError(
                 f"checkpoint {resumed.checkpoint_step} was saved from a different "
                 f"model or optimizer: {error_message_as_one_line(error)}"
             ) from error
+
+    def restore_averaging_state(self, network: NetworkClient) -> None:
+        if self.averaging_state is not None:
+            network.load_averaging_state(self.averaging_state)
+            network.first_round = self.round + 1
 
     def restore_rng_and_hook_optimizer(self) -> None:
         """Restores the random number generators. The optimizer's state moves to the model's device at its next step."""
@@ -193,7 +202,7 @@ class LoopCheckpointState:
 
     def _load(self, state: Mapping[str, Any]) -> None:
         kept = state["kept"]
-        random = state["random"]
+        random = state.get("random")
         local_step = state["local_step"]
         if not isinstance(kept, Tensor) or type(local_step) is not int or local_step < 0:
             raise ValueError(f"local step {local_step}, and kept a {type(kept).__name__}")
@@ -207,7 +216,7 @@ class LoopCheckpointState:
             self._optimizer.load_state_dict(state["optimizer"])
         self._random = random
         self.local_step = local_step
-        self.user_state = dict(state["own"])
+        self.user_state = dict(state.get("own", {}))
         self.averaging_state = kept
         self.round = int(state.get("round", -1))
 

@@ -230,9 +230,7 @@ def start_swarm(engine: GossipEngine, saved: LoopCheckpointState, *, num_initial
         text = f"the other peers started without it, so it continues from their model at local step {local_step}"
         engine.notices.append(Notice.create(text))
         return local_step
-    if saved.averaging_state is not None:
-        engine.network.load_averaging_state(saved.averaging_state)
-        engine.network.first_round = saved.round + 1
+    saved.restore_averaging_state(engine.network)
     engine.join(
         num_initial_peers=num_initial_peers, local_step=saved.local_step, has_swarm_model=saved.user_state is not None
     )

@@ -18,6 +18,7 @@ from torch.nn.parallel import DistributedDataParallel
 from torch.optim import Optimizer
 from torch.optim.lr_scheduler import LRScheduler
 
+from ray_gossip.checkpoints.writer import WITHOUT_FILE
 from ray_gossip.errors import UserError
 from ray_gossip.events.records import Outcome, Progress, Record, RoundReport, SampleCounts
 from ray_gossip.gossip.interfaces import FinalResult
@@ -408,11 +409,20 @@ class LoopPeer:
     def checkpoint_state(self, own: Mapping[str, Any]) -> dict[str, Any]:
         """Returns `state_dict` for a driver, whose request must not end the loop. Internal.
 
-        It leaves out an optimizer that cannot be saved, and says so once.
+        It leaves out an optimizer that cannot be saved, and says so once. If other peers store the model, it holds only
+        the counters and the position.
 
         Raises:
             ResourceError: the model cannot be saved, so this checkpoint is skipped.
         """
+        if self._session is not None and self.swarm_client is not None and not self._session.stores_model:
+            positions = self.swarm_client.work.state_dicts()
+            return {
+                "local_step": self.local_step,
+                "samples": self._total_samples,
+                "samplers": positions,
+                WITHOUT_FILE: True,
+            }
         return self._copy_state(own, on_optimizer_error=self._warn_of_unsaved_optimizer)
 
     def _warn_of_unsaved_optimizer(self, why: str) -> None:

@@ -132,6 +132,14 @@ class Session:
         swarm = self.identity.swarm_settings
         return swarm.has_driver and self.peer_index < swarm.num_peers
 
+    @property
+    def stores_model(self) -> bool:
+        """Whether this peer writes a file for a checkpoint. The live peers with the lowest indices do."""
+        limit = self.config.checkpoint.num_models
+        if limit is None or self.network is None or not self.is_supervised:
+            return True
+        return len({each.peer_index for each in self.network.view.present if each.peer_index < self.peer_index}) < limit
+
     # Records for the driver
 
     def queue_records(self, *records: Record) -> None:

@@ -164,15 +164,19 @@ def exists(place: str, name: str) -> bool:
     return name in list_entries(place)
 
 
+def open_for_reading(place: str, name: str) -> IO[bytes]:
+    """Returns a file that can seek. Raises OSError."""
+    if not is_uri(place):
+        return Path(place, name).open("rb")
+    filesystem, path = _filesystem_and_path(place)
+    file: IO[bytes] = filesystem.open_input_file(f"{path}/{name}")
+    return file
+
+
 def read_chunks(place: str, name: str, num_bytes: int) -> Iterator[bytes]:
     """Yields the content of a file in chunks of `num_bytes`. Raises OSError."""
-    with contextlib.ExitStack() as stack:
-        if is_uri(place):
-            filesystem, path = _filesystem_and_path(place)
-            stream = stack.enter_context(filesystem.open_input_stream(f"{path}/{name}"))
-        else:
-            stream = stack.enter_context(Path(place, name).open("rb"))
-        while chunk := stream.read(num_bytes):
+    with open_for_reading(place, name) as file:
+        while chunk := file.read(num_bytes):
             yield chunk
 
 

@@ -1,4 +1,4 @@
-"""Saves and loads a trainer: checkpoints, which resume bit for bit, snapshots, and the final model."""
+"""Serializes snapshots and the final model, and saves and seeds the random number generators."""
 
 from __future__ import annotations
 
@@ -6,19 +6,13 @@ import io
 import os
 import random
 import threading
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Iterator, Mapping
 from typing import Any
 
 import numpy as np
 import torch
-from torch import Tensor
 
-from ray_gossip.checkpoints.writer import ResumeSource
-from ray_gossip.errors import ConfigError, error_message_as_one_line
-from ray_gossip.system.tensor_memory import copy_state_to_cpu
-from ray_gossip.system.usage import check_memory_for_copy
 from ray_gossip.training.device import gpu_random_states, set_gpu_random_states
-from ray_gossip.training.optimizer_state import match_parameter_strides
 from ray_gossip.training.trainer import Trainer
 
 _PIECE_BYTES = 2**26
@@ -50,52 +44,6 @@ def serialize_in_chunks(state: Mapping[str, Any]) -> Iterator[bytes]:
         raise error
 
 
-def checkpoint_state(trainer: Trainer, *, kept: Tensor) -> dict[str, Any]:
-    """Returns a copy of the trainer's state in host memory. Call it between two local steps.
-
-    Args:
-        kept: the reference parameters and the outer momentum.
-
-    Raises:
-        ResourceError: this machine has too little memory for it.
-    """
-    with trainer.optimizer_eval_mode():
-        state: dict[str, Any] = copy_state_to_cpu(trainer.state_dict() | {"kept": kept}, check=check_memory_for_copy)
-    names = trainer.averaged.averaged_names()
-    return state | {
-        "position": trainer.batches.samples,
-        "seed": trainer.batches.seed,
-        "random": random_states(),
-        "averaged": names,
-    }
-
-
-def load_checkpoint(
-    trainer: Trainer, state: Mapping[str, Any], resumed: ResumeSource, *, sharded_among: Sequence[int]
-) -> None:
-    """Loads a result of `checkpoint_state` before the first local step. Keeps this config's hyperparameters.
-
-    Args:
-        sharded_among: the peers that shard the data now. If they are the same, the epoch goes on where it was.
-
-    Raises:
-        ConfigError: the state belongs to another model or optimizer.
-    """
-    try:
-        is_same_shard = resumed.is_same_shard and state["dealt_to"] == list(sharded_among)
-        trainer.load_state_dict(
-            {**state, "samples": resumed.samples, "position": state["position"] if is_same_shard else 0}
-        )
-        match_parameter_strides(trainer.optimizer)
-        if is_same_shard and trainer.ranks.rank == 0:  # processes that load one file need different random numbers
-            set_random_states(state["random"])
-    except (RuntimeError, ValueError, KeyError, TypeError) as error:
-        raise ConfigError(
-            f"checkpoint {resumed.checkpoint_step} was saved from a different model or optimizer: "
-            f"{error_message_as_one_line(error)}"
-        ) from error
-
-
 def serialize_snapshot(trainer: Trainer, **more: Any) -> bytes:
     """Serializes the trainer's state and further values. Call it between two local steps."""
     buffer = io.BytesIO()
@@ -104,10 +52,9 @@ def serialize_snapshot(trainer: Trainer, **more: Any) -> bytes:
     return buffer.getvalue()
 
 
-def load_snapshot(trainer: Trainer, snapshot: bytes) -> dict[str, Any]:
-    """Loads a result of `serialize_snapshot` before the first local step, and returns its contents."""
+def parse_snapshot(snapshot: bytes) -> dict[str, Any]:
+    """Returns the contents of a result of `serialize_snapshot`."""
     found: dict[str, Any] = torch.load(io.BytesIO(snapshot), map_location="cpu", weights_only=True)
-    trainer.load_state_dict(found)
     return found
 
 

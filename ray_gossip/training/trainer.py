@@ -300,6 +300,11 @@ class Trainer(LoopState):
             "scaler": self._stepper.state_dict(),
         }
 
+    def checkpoint_entries(self) -> dict[str, Any]:
+        """Returns what a checkpoint needs besides the model to resume bit for bit, not copied."""
+        entries = self.state_dict() | {"position": self.batches.samples, "seed": self.batches.seed}
+        return {name: value for name, value in entries.items() if name != "model"}
+
     def load_state_dict(self, found: Mapping[str, Any]) -> None:
         """Loads a result of `state_dict`, but keeps this config's hyperparameters. Call it before the first local step.
 
@@ -312,6 +317,7 @@ class Trainer(LoopState):
         counts = found.get("groups", [{}] * len(self.optimizer.param_groups))  # older states have none
         groups = param_groups_with_counters(self.optimizer, counts)
         self.optimizer.load_state_dict({"state": found["optimizer"], "param_groups": groups})
+        match_parameter_strides(self.optimizer)
         set_optimizer_train_mode(self.optimizer)
         self._stepper.load_state_dict(found["scaler"])
         self.skip_to_step(found["local_step"])

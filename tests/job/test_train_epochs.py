@@ -55,3 +55,15 @@ def test_asha_compares_trials_with_different_batch_sizes_at_equal_work(ray: str,
         first_share = {each["local_step"]: each["share_done"] for each in reversed(results)}
         assert first_share.keys() - {0} == {25, 50, 75, 100}
         assert [first_share[step] for step in (25, 50, 75)] == pytest.approx([0.25, 0.5, 0.75], abs=0.1)
+
+
+def test_run_of_steps_resumes_from_one_model_and_does_each_step_once(tmp_path, ray):
+    words = ["swarm.num_peers=3", "checkpoint.num_models=1", "data.batch_size=8"]
+    for length in ("train.steps=100", "train.steps=250"):
+        with Run(tmp_path / "run", *words, length, "--resume", address=ray) as run:
+            assert run.finish().code == 0, run
+    assert {path.name[:7] for path in tmp_path.glob("run/checkpoints/*/*.pt")} == {"peer-00"}
+    summary = run.summary
+    assert (summary["samples_asked"], summary["samples_skipped"]) == (250 * 3 * 8, 0)
+    assert summary["samples_repeated"] < 2 * 3 * 8  # each peer fills up its last batch
+    assert summary["merged_accuracy"] > 0.9

@@ -231,6 +231,55 @@ def test_epoch_samples_are_split_across_all_ranks_of_all_peers(tmp_path):
     assert sorted([*stream_00, *stream_01, *stream_10, *stream_11]) == sorted([*range(23), 21])  # repeated to fill up
 
 
+def loop_with_loader(config):
+    model = DistributedDataParallel(nn.Linear(1, 1))
+    peer = ray_gossip.join(model)
+    rank, seen = distributed.get_rank(), []
+    loader = peer.loader(torch.arange(96.0)[:, None], batch_size=4, num_workers=rank)
+    if rank == 0:
+        next(iter(loader))
+    for _ in loader.epochs(2):
+        for batch in loader:
+            model(batch).sum().backward()
+            peer.step()
+            seen += batch.flatten().int().tolist()
+    evaluated = [sample for batch in peer.eval_loader(range(8), batch_size=3) for sample in batch.tolist()]
+    torch.save((seen, evaluated, peer.swarm_progress), Path(config["folder"]) / f"{peer.rank}-{rank}.pt")
+
+
+@pytest.mark.slow
+def test_loaders_split_samples_across_all_ranks_of_all_peers(tmp_path):
+    overrides = ("swarm.num_peers=2", f"train.loop_args.folder={tmp_path}")
+    with start_workers(loop_settings("loop_with_loader", *overrides)) as peers:
+        peers.call_all(run)
+    seen, evaluated, progress = zip(*map(torch.load, sorted(tmp_path.glob("*.pt"))), strict=True)
+    assert sorted(sample for of_rank in seen for sample in of_rank) == sorted([*range(96)] * 2)
+    assert (len(seen[0]), len(seen[2])) == (len(seen[1]), len(seen[3]))
+    assert evaluated == ([0, 4], [2, 6], [1, 5], [3, 7])
+    assert progress == (1, 1, 1, 1)
+
+
+def loop_that_one_rank_leaves(config):
+    peer = ray_gossip.join(DistributedDataParallel(nn.Linear(1, 1)))
+    source = getattr(peer, config["source"])(range(1000))
+    for _ in source.epochs(2):
+        for _ in source:
+            peer.step()
+            if distributed.get_rank() == config["rank"]:
+                break
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(("source", "rank"), [("sampler", 0), ("sampler", 1), ("loader", 1)])
+def test_rank_that_leaves_pass_alone_gets_error_instead_of_hanging(source, rank):
+    overrides = ("swarm.num_peers=1", f"train.loop_args.source={source}", f"train.loop_args.rank={rank}")
+    with (
+        start_workers(loop_settings("loop_that_one_rank_leaves", *overrides)) as (peer,),
+        pytest.raises(AssertionError, match="all ranks must iterate a loader or sampler equally far"),
+    ):
+        peer.call(run)
+
+
 def loop_that_fails_late():
     model = DistributedDataParallel(nn.Linear(2, 2))
     ray_gossip.join(model).leave()

@@ -7,8 +7,9 @@ import pytest
 import torch
 from torch import nn
 
-from ray_gossip.checkpoints.writer import ResumeSource
-from ray_gossip.training.checkpoint_state import checkpoint_state, load_checkpoint, seed_random_generators
+from ray_gossip.loop.checkpoint_state import LoopCheckpointState
+from ray_gossip.system.tensor_memory import copy_state_to_cpu
+from ray_gossip.training.checkpoint_state import seed_random_generators
 from tests.unit.trainers import EVERYTHING, make_trainer
 
 KEPT = torch.arange(3.0)
@@ -32,10 +33,15 @@ def trainer(**sections):
 
 
 def resume(trainer, state, *, samples, is_same_shard):
-    resumed = ResumeSource(
-        place="", checkpoint_step=1, name="", num_bytes=0, samples=samples, is_same_shard=is_same_shard
-    )
-    load_checkpoint(trainer, state | {"dealt_to": [0]}, resumed, sharded_among=[0])
+    state = state | {"samples": samples, "position": state["position"] if is_same_shard else 0}
+    saved = LoopCheckpointState(trainer.model, None, state=state, load_more=trainer.load_state_dict)
+    saved.restore_rng_and_hook_optimizer()
+
+
+def checkpoint_state(trainer, *, kept):
+    saved = LoopCheckpointState(trainer.model, None)
+    state = saved.state_dict({}, local_step=0, samples=0, averaging_state=kept, averaged=[])
+    return state | copy_state_to_cpu(trainer.checkpoint_entries())
 
 
 def saved_at(local_step, *, then):

@@ -8,7 +8,7 @@ from torch.nn import functional as F
 
 from ray_gossip.config import parse
 from ray_gossip.errors import ConfigError, UserError
-from ray_gossip.training.checkpoint_state import load_snapshot, serialize_snapshot
+from ray_gossip.training.checkpoint_state import parse_snapshot, serialize_snapshot
 from tests.unit.trainers import build_model, make_trainer, state_of
 
 STEPS = 8
@@ -114,14 +114,14 @@ def test_snapshot_restores_loss_scale_and_data_position():
         whole.step()
     for _ in range(5):
         first.step()
-    load_snapshot(second, serialize_snapshot(first))
+    second.load_state_dict(parse_snapshot(serialize_snapshot(first)))
     second.take_progress()
     for _ in range(5):
         second.step()
     assert torch.equal(state_of(second), state_of(whole))
     assert second.samples == whole.samples
     other = make_trainer(optimizer=RATE, train={"accumulate": 1})  # as in a population
-    load_snapshot(other, serialize_snapshot(first))
+    other.load_state_dict(parse_snapshot(serialize_snapshot(first)))
     assert other.samples == first.samples
 
 

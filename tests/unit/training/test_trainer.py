@@ -16,7 +16,7 @@ from torch.nn import functional as F
 from ray_gossip import data, models
 from ray_gossip.config import parse
 from ray_gossip.training import evaluation
-from ray_gossip.training.checkpoint_state import load_snapshot, serialize_snapshot
+from ray_gossip.training.checkpoint_state import parse_snapshot, serialize_snapshot
 from ray_gossip.training.device import choose_memory_format
 from ray_gossip.training.optimizer import lr_factor
 from ray_gossip.training.trainer import Trainer
@@ -256,7 +256,7 @@ def test_trainer_resumed_from_snapshot_matches_uninterrupted_run_bitwise(
     snapshot = serialize_snapshot(first)
 
     second = make_trainer(shard=shard, model=with_batch_norm(), **sections)
-    load_snapshot(second, snapshot)
+    second.load_state_dict(parse_snapshot(snapshot))
     assert (second.local_step, second.samples, second.lr) == (11, first.samples, first.lr)
     for _ in range(9):
         first.step()
@@ -274,7 +274,7 @@ def test_loading_snapshot_keeps_local_hyperparameters() -> None:
     for _ in range(5):
         first.step()
     second = make_trainer(optimizer={"lr": 0.02, "schedule": "linear"}, train={"local_steps": 20})
-    load_snapshot(second, serialize_snapshot(first))
+    second.load_state_dict(parse_snapshot(serialize_snapshot(first)))
     assert second.lr == pytest.approx(0.02 * 15 / 20)
     second.step()
     assert second.optimizer.param_groups[0]["momentum"] == 0.9
@@ -431,7 +431,7 @@ def test_schedule_free_mean_weights_are_used_for_evaluation_averaging_and_saving
     torch.testing.assert_close(state_of(trainer), mean + delta)
 
     resumed = made()
-    load_snapshot(resumed, serialize_snapshot(trainer))
+    resumed.load_state_dict(parse_snapshot(serialize_snapshot(trainer)))
     for each in (trainer, resumed):
         each.step()
     assert state_of(resumed).equal(state_of(trainer))
