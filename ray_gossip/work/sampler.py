@@ -21,11 +21,10 @@ _USUAL_BLOCKS = 4096  # of an epoch
 _USUAL_MAX_BLOCK_SIZE = 256
 _MAX_BLOCKS = 2**16  # a loop that reads a whole epoch ahead must stay within the window
 _MAX_STEPS_AHEAD = 32  # a DataLoader with 16 workers prefetches this many batches
-_MAX_REPORTED_STEPS_AHEAD = 256
 
 _READS_AHEAD = (
     "its loop reads the sampler far ahead, and the sampler cannot see which samples were trained on, so the progress, "
-    "the learning rate or the saved position are wrong: use peer.loader(dataset, sort_key=...)"
+    "the learning rate or the saved position may be wrong: use peer.loader(dataset, sort_key=...)"
 )
 _UNTRAINED_PASS = (
     "a sampler was iterated without a local step and outside torch.no_grad(), so its samples were shared as training "
@@ -233,8 +232,7 @@ class PeerSampler(DistributedSampler[int]):
         self._yielded_at_step = self.num_yielded
         self._step_size = max(num_new, 0) or self._step_size
         self._num_steps_without_samples = 0 if num_new else self._num_steps_without_samples + 1
-        limit = _MAX_REPORTED_STEPS_AHEAD if self._is_reported else _MAX_STEPS_AHEAD
-        if self._is_in_epochs_loop and self._num_steps_without_samples > limit:
+        if self._is_in_epochs_loop and self._num_steps_without_samples > _MAX_STEPS_AHEAD:
             self._warn_once(_READS_AHEAD)
 
     @property
