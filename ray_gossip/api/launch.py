@@ -19,9 +19,8 @@ from ray_gossip.driver.resume import (
     COMMAND_LINE,
     OptionNames,
     ResumePoint,
-    checkpoint_place,
+    checkpoint_root,
     prepare_starting_point,
-    shared_checkpoint_place,
     summary_if_finished,
 )
 from ray_gossip.errors import ConfigError
@@ -135,8 +134,7 @@ def _prepare_checkpoints(
     config: Config, run_dir: Path, *, run_id: str, resume: bool, terms: OptionNames, trial: WithinTrial | None
 ) -> tuple[str | None, ResumePoint]:
     """Returns where the run saves checkpoints, or None if it saves none, and what it starts from."""
-    shared = shared_checkpoint_place(config, run_dir)
-    root = checkpoint_place(config, run_dir) if shared is None else shared.root
+    root = checkpoint_root(config, run_dir)
     warnings = [] if root is None else raise_first_fatal_finding(preflight.check_checkpoint_place(config, root))
     trial_path = trial.stored_path if trial is not None and trial.run_dir == run_dir else None
     try:

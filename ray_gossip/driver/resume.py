@@ -54,11 +54,18 @@ def shared_checkpoint_place(
     return SharedCheckpointRoot(config.checkpoint.place, run_dir, identity=identity)
 
 
+def checkpoint_root(config: Config, run_dir: Path) -> str | None:
+    """Returns the folder or URI below which a run saves checkpoints, or None if it saves none. Reads nothing."""
+    if (shared := shared_checkpoint_place(config, run_dir)) is not None:
+        return shared.root
+    return str(run_dir.absolute() / CHECKPOINTS) if _is_checkpointing_enabled(config) else None
+
+
 def checkpoint_place(config: Config, run_dir: Path) -> str | None:
     """Returns the folder or URI of a run's latest checkpoints, or None if it saves none."""
     shared = shared_checkpoint_place(config, run_dir)
     if shared is None:
-        return str(run_dir.absolute() / CHECKPOINTS) if _is_checkpointing_enabled(config) else None
+        return checkpoint_root(config, run_dir)
     with contextlib.suppress(OSError):  # the caller gets the same error when it reads the folder
         if (latest := shared.find_latest_folder()) is not None:
             return latest[0]
@@ -181,11 +188,11 @@ def prepare_starting_point(
     shared = shared_checkpoint_place(config, run_dir, identity=trial_path)
     if not resume:
         remove_untrained_run(run_dir)
-    source, _ = _find_resume_folder(config, run_dir, shared)
+    source, run_ids = _find_resume_folder(config, run_dir, shared)
     if resume and (
         (run_dir / "events.jsonl").exists() or (source is not None and list_checkpoint_folder_steps(source))
     ):
-        start = find_resume_point(config, run_dir, terms, shared=shared)
+        start = _resume_point_in(source, run_ids, config, run_dir, terms)
     else:
         notice = f"{terms.resume}: {run_dir} holds no run, so a new one starts there"
         start = ResumePoint(notices=[notice] if resume else [])
@@ -208,24 +215,28 @@ def _find_resume_folder(
 ) -> tuple[str | None, list[str] | None]:
     """Returns the folder to resume from, if any, and the run ids that count there, or None if all do."""
     if shared is None:
-        return checkpoint_place(config, run_dir), None
+        return checkpoint_root(config, run_dir), None
     return shared.find_latest_folder() or (shared.folder_for_run("new"), None)
 
 
-def find_resume_point(
-    config: Config, run_dir: Path, terms: OptionNames = COMMAND_LINE, *, shared: SharedCheckpointRoot | None = None
-) -> ResumePoint:
+def find_resume_point(config: Config, run_dir: Path, terms: OptionNames = COMMAND_LINE) -> ResumePoint:
     """Finds the starting point of the run in `run_dir`. A run that never saved starts from scratch.
 
     Raises:
         ConfigError: checkpoints are off or were saved elsewhere, none is usable, or the run is past its last step.
     """
+    place, run_ids = _find_resume_folder(config, run_dir, shared_checkpoint_place(config, run_dir))
+    return _resume_point_in(place, run_ids, config, run_dir, terms)
+
+
+def _resume_point_in(
+    place: str | None, run_ids: list[str] | None, config: Config, run_dir: Path, terms: OptionNames
+) -> ResumePoint:
+    """Does the same with the result of `_find_resume_folder`."""
     has_events = (run_dir / "events.jsonl").exists()  # if not, its disk is gone and checkpoint.place is elsewhere
     if has_events:
         _end_unfinished_log_line(run_dir / "events.jsonl")
     notices: list[str] = []
-    shared = shared or shared_checkpoint_place(config, run_dir)
-    place, run_ids = _find_resume_folder(config, run_dir, shared)
     if place is None:
         raise ConfigError(
             f"{terms.resume} needs checkpoints, but this run saves none: set checkpoint.every_s or .every_steps; "
@@ -242,7 +253,7 @@ def find_resume_point(
         if is_elsewhere:
             raise ConfigError(
                 f"{terms.resume}: the checkpoints of this run are in {earlier}, not in "
-                f"{place if shared is None else shared.root}: give the same checkpoint.place"
+                f"{checkpoint_root(config, run_dir)}: give the same checkpoint.place"
             )
     manifest = latest_usable_manifest(config, place, notices=notices, run_ids=run_ids)
     if manifest is None and notices:
