@@ -90,7 +90,8 @@ class GossipTrainer:
         num_peers, cpus_per_peer, gpus_per_peer: override the config's `swarm` section.
         run_dir: a new folder for the results. Default: runs/<run id>.
         resume: resume the run in `run_dir` from its latest checkpoint, or start it if there is none, so that the same
-            script can be run again after a failure.
+            script can be run again after a failure. Settings that are not given keep their saved values; a Config gives
+            them all.
         verbose: show the progress on standard output.
         of_torch_trainer: other arguments of Ray Train's TorchTrainer. Each raises an error that says what to use.
 
@@ -120,8 +121,15 @@ class GossipTrainer:
         remember_secrets(train_loop_config)  # it is not part of the config if it holds more than plain data
         if run_dir is not None and is_uri(run_dir):
             raise ConfigError(f"run_dir={run_dir} is a URI, which only a sweep writes to; name a folder")
-        values = to_config(config).model_dump()
         named = run_dir_from_run_config(run_config)
+        self._run_dir = named if run_dir is None else Path(run_dir).expanduser()
+        self._notices: list[str] = []
+        if resume and self._run_dir is not None and not isinstance(config, Config):
+            from ray_gossip.driver.resume import config_for_resume
+
+            source = config if config is None or isinstance(config, Mapping) else Path(config)
+            config, self._notices = config_for_resume(self._run_dir, source or {})
+        values = to_config(config).model_dump()
         values["swarm"] |= translate_scaling_config(scaling_config) | translate_failure_config(run_config)
         values["checkpoint"] |= translate_checkpoint_config(run_config)
         if run_dir is not None and not has_default_run_dir(run_config):
@@ -149,7 +157,6 @@ class GossipTrainer:
             loop=loop,
             loop_config=train_loop_config,
         )
-        self._run_dir = named if run_dir is None else Path(run_dir).expanduser()
         if resume and self._run_dir is None:
             raise ConfigError("resume=True needs run_dir: name the folder of the run to resume or start")
         self._resume = resume
@@ -183,6 +190,7 @@ class GossipTrainer:
                 run_dir = self._resolve_run_dir(launch.new_run_id())
             if trial is None and not path_outlives_ray_job(run_dir):
                 stream.write("the results are in this job's working directory, which Ray deletes: give run_dir\n")
+            stream.write("".join(f"{notice}\n" for notice in self._notices))
             summary = launch.train(
                 self.config,
                 address=None if address in (None, "", "local") else address,

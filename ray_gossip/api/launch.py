@@ -20,6 +20,7 @@ from ray_gossip.driver.resume import (
     OptionNames,
     ResumePoint,
     checkpoint_root,
+    describe_config_changes,
     prepare_starting_point,
     summary_if_finished,
 )
@@ -94,6 +95,7 @@ def train(
     raise_first_fatal_finding(preflight.check_configs([config], address=address, factories=factories))
     if resume and (run_dir / "events.jsonl").exists():
         stream.write(f"resuming the run in {run_dir}: checking its latest checkpoint\n")
+        stream.write("".join(f"{line}\n" for line in describe_config_changes(config, run_dir)))
         stream.flush()
     from ray_gossip.driver.cluster import connect_or_start_ray
     from ray_gossip.driver.run import Run  # imports Ray, so it comes after the checks that do not need it

@@ -36,11 +36,11 @@ _TEMPLATES = ("config.yaml", "train.py")
 
 
 def handle_train(options: Namespace, stop: GracefulStop) -> int:
-    return _run_training(_load_config(options.config), options, stop)
+    return _run_training(_load_run_config(options), options, stop)
 
 
 def handle_chaos(options: Namespace, stop: GracefulStop) -> int:
-    config = _load_config(options.config)
+    config = _load_run_config(options, show_notices=False)
     overrides = [] if config.train.loop else ["train.epochs=null", f"train.local_steps={UNLIMITED}"]
     if options.rate is not None or not config.faults.is_enabled:
         rate = FAULTS_PER_HOUR if options.rate is None else options.rate
@@ -48,7 +48,7 @@ def handle_chaos(options: Namespace, stop: GracefulStop) -> int:
         if rate > max_rate:
             raise ConfigError(f"--rate {rate:g} is above {max_rate:g}, one fault per second and peer; lower it")
         overrides.append(f"faults.per_peer_hour={rate / config.swarm.num_peers}")
-    return _run_training(_load_config([*options.config, *overrides]), options, stop, duration_s=60 * options.minutes)
+    return _run_training(_load_run_config(options, overrides), options, stop, duration_s=60 * options.minutes)
 
 
 def _run_training(config: Config, options: Namespace, stop: GracefulStop, *, duration_s: float | None = None) -> int:
@@ -299,6 +299,31 @@ def _load_config(arguments: Sequence[str], *, needs_secrets: bool = True) -> Con
     config = configs.load(file, overrides)
     if needs_secrets:
         configs.check_no_masked_secrets(config)
+    return config
+
+
+def _load_run_config(options: Namespace, more: Sequence[str] = (), *, show_notices: bool = True) -> Config:
+    """Returns the config of `train` or `chaos`, with more overrides. With --resume, it starts from the saved one."""
+    if not options.resume or options.run_dir is None:
+        return _load_config([*options.config, *more])
+    from ray_gossip.driver.resume import config_for_resume
+
+    file, overrides = split_config_arguments([*options.config, *more])
+    _extend_module_path(file)
+    config, notices = config_for_resume(options.run_dir, file, overrides)
+    functions = {
+        "train.loop": config.train.loop,
+        "model.factory": config.model.factory,
+        "data.factory": config.data.factory,
+    }
+    for key, name in functions.items():
+        if name is not None and (name.startswith("__main__:") or "<" in name):  # <lambda>, <locals>
+            raise ConfigError(
+                f"{key}={name} was passed by a script, and cannot be imported: run that script with resume=True, or "
+                f"set {key}=package.module:function"
+            )
+    for notice in notices if show_notices else ():
+        print(notice, file=_progress_stream(options), flush=True)
     return config
 
 

@@ -339,10 +339,26 @@ def load(path: Path | None = None, overrides: Sequence[str] = ()) -> Config:
     Raises:
         ConfigError: one line that names the key and the fix.
     """
+    return parse(_load_tree_of_run(path, overrides))
+
+
+def load_onto(saved: Config, source: Mapping[str, Any] | Path | None, overrides: Sequence[str] = ()) -> Config:
+    """Like `load`, but what a file or nested dicts and the overrides do not set is taken from `saved`."""
+    given = dict(source) if isinstance(source, Mapping) else _load_tree_of_run(source, overrides)
+    tree = saved.model_dump()
+    _remove_replaced_keys(tree, given)
+    # An empty section sets nothing.
+    _merge_trees(tree, {name: each for name, each in given.items() if name not in tree or each not in (None, {})})
+    for override in overrides:  # again, so that args={} args.a=1 also removes the saved args
+        _merge_trees(tree, _parse_override(override))
+    return parse(tree)
+
+
+def _load_tree_of_run(path: Path | None, overrides: Sequence[str]) -> Tree:
     tree = load_unvalidated_tree(path, overrides)
     if tree.keys() & _SWEEP_SECTIONS:
         raise ConfigError(f"{path or 'this'} is a sweep, with space: or tune: in it; run it with ray-gossip tune")
-    return parse(tree)
+    return tree
 
 
 def load_unvalidated_tree(path: Path | None = None, overrides: Sequence[str] = ()) -> Tree:
@@ -351,14 +367,18 @@ def load_unvalidated_tree(path: Path | None = None, overrides: Sequence[str] = (
     changes: Tree = {}
     for override in overrides:
         _merge_trees(changes, _parse_override(override))
+    _remove_replaced_keys(tree, changes)
+    for override in overrides:  # one by one, so that args={} args.a=1 leaves only a
+        _merge_trees(tree, _parse_override(override))
+    return tree
+
+
+def _remove_replaced_keys(tree: Tree, changes: Tree) -> None:
     for section, overridden in changes.items():
         if isinstance(overridden, dict) and isinstance(present := tree.get(section), dict):
             for name, value in overridden.items():
                 for replaced in _sibling_keys_conflicting_with_override(f"{section}.{name}", value):
                     present.pop(replaced, None)  # for example, gossip.seconds=5 replaces the file's gossip.steps
-    for override in overrides:  # one by one, so that args={} args.a=1 leaves only a
-        _merge_trees(tree, _parse_override(override))
-    return tree
 
 
 def to_config(source: Config | Mapping[str, Any] | Path | str | None) -> Config:

@@ -1,4 +1,4 @@
-"""Finds what `--resume` continues from: the earlier records of a run, and its latest intact checkpoint."""
+"""Finds what `--resume` continues from: the saved config, the earlier records and the latest intact checkpoint."""
 
 from __future__ import annotations
 
@@ -6,7 +6,7 @@ import contextlib
 import json
 import os
 import time
-from collections.abc import Iterator
+from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any
@@ -18,11 +18,24 @@ from ray_gossip.checkpoints.manifest import (
     latest_intact_manifest,
     list_checkpoint_folder_steps,
 )
+from ray_gossip.checkpoints.position import SavedPosition
 from ray_gossip.checkpoints.shared_root import SharedCheckpointRoot
-from ray_gossip.config import Config, keys_with_masked_secrets, masked_config
+from ray_gossip.config import (
+    Config,
+    keys_with_masked_secrets,
+    load_unvalidated_tree,
+    mask_secrets,
+    masked_config,
+    replace_values,
+    to_config,
+)
+from ray_gossip.config.loading import load, load_onto
+from ray_gossip.config.section import UNLIMITED
+from ray_gossip.config.train import LENGTH_KEYS
 from ray_gossip.errors import ConfigError, mask_secrets_for_printing
 from ray_gossip.events.records import Notice, Record, RunResumed
 from ray_gossip.telemetry import Summary, archive_earlier_attempt, read_run_config, remove_untrained_run
+from ray_gossip.telemetry.earlier_runs import has_untrained_run, keep_earlier_config
 from ray_gossip.text import format_count, shell_command
 
 CHECKPOINTS = "checkpoints"  # subfolder of the run, unless checkpoint.place is set
@@ -132,6 +145,58 @@ class ResumePoint:
             yield Notice.create(mask_secrets_for_printing(text))
 
 
+def config_for_resume(
+    run_dir: Path, source: Mapping[str, Any] | Path | None, overrides: Sequence[str] = ()
+) -> tuple[Config, list[str]]:
+    """Returns the run's saved config with a file or nested dicts and then the overrides applied, and notices.
+
+    A file cannot shorten the run: it may be the file that the first command lengthened with an override.
+
+    Raises:
+        ConfigError: the result is invalid, or nothing is given and the saved config cannot be read.
+    """
+    has_run = (run_dir / "events.jsonl").exists()
+    if has_run and source is None and not overrides:
+        return read_run_config(run_dir), []
+    # The settings of a run that failed before its first step may be the mistake that is being corrected.
+    saved = _previous_config(run_dir) if has_run and not has_untrained_run(run_dir) else None
+    if saved is None:
+        return to_config(source) if isinstance(source, Mapping) else load(source, overrides), []
+    config = load_onto(saved, source, overrides)
+    key = saved.train.length_key
+    length = getattr(saved.train, key)
+    is_overridden = any(name in LENGTH_KEYS for name in load_unvalidated_tree(None, overrides).get("train") or ())
+    is_timed = length == UNLIMITED  # `chaos` saves no length
+    if isinstance(source, Mapping) or is_overridden or is_timed or (getattr(config.train, key) or 0) >= length:
+        return config, []
+    notice = (
+        f"keeping the run's {saved.train.length_setting}: a config file can only raise that; to use the file's "
+        f"{config.train.length_setting}, give it as an override"
+    )
+    return replace_values(config, {f"train.{key}": length}), [notice]
+
+
+def describe_config_changes(config: Config, run_dir: Path) -> list[str]:
+    """Returns a line for each key that differs from the run's saved config, with secrets masked."""
+    previous = _previous_config(run_dir)
+    if previous is None:
+        return [f"{run_dir / 'config.yaml'} cannot be read, so none of its settings are used"]
+    old, new = (dict(_dotted_items(mask_secrets(each.model_dump(mode="json")))) for each in (previous, config))
+    return [
+        f"changing {key} from {json.dumps(old.get(key))} to {json.dumps(new.get(key))}"
+        for key in old | new
+        if old.get(key) != new.get(key)
+    ]
+
+
+def _dotted_items(tree: Mapping[str, Any], prefix: str = "") -> Iterator[tuple[str, Any]]:
+    for name, value in tree.items():
+        if isinstance(value, dict):
+            yield from _dotted_items(value, f"{prefix}{name}.")
+        else:
+            yield f"{prefix}{name}", value
+
+
 def summary_if_finished(config: Config, run_dir: Path, terms: OptionNames = COMMAND_LINE) -> Summary | None:
     """Returns the summary of a finished run, or None if it has not finished or `config` extends it.
 
@@ -147,12 +212,12 @@ def summary_if_finished(config: Config, run_dir: Path, terms: OptionNames = COMM
     previous = masked_config(read_run_config(run_dir))  # earlier versions saved the secrets
     current = masked_config(config)
     if previous.train != current.train or previous.model != current.model or previous.data != current.data:
-        key = "local_steps" if previous.train.epochs is None else "epochs"
+        key = previous.train.length_key
         length = getattr(previous.train, key)
         if config.train.loop is None and (getattr(config.train, key) or 0) <= length:
             raise ConfigError(
                 f"{terms.resume}: the run in {run_dir} has finished, and had other train, model or data settings: to "
-                f"extend it, set train.{key} above {length}; for a new run, name a new {terms.run_dir}"
+                f"extend it, set train.{key} above {length:.10g}; for a new run, name a new {terms.run_dir}"
             )
         place = checkpoint_place(config, run_dir)
         if place is None or latest_committed_step(place) is None:
@@ -199,6 +264,8 @@ def prepare_starting_point(
         # In a shared place nothing would be overwritten, but the user may have forgotten to resume. Tune has not.
         if source is not None and (shared is None or (trial_path is None and shared.belongs_to_same_run_dir(source))):
             check_no_earlier_checkpoints(source, terms)
+    if resume and (run_dir / "config.yaml").exists() and describe_config_changes(config, run_dir):
+        keep_earlier_config(run_dir)
     if shared is None:
         return source, start
     place = shared.claim_folder(run_id, resume=start.manifest is not None)
@@ -270,12 +337,37 @@ def _resume_point_in(
             f"{terms.resume}: the run has done {local_step:,} local steps, more than train.local_steps="
             f"{config.train.local_steps:,}: raise it"
         )
+    # The same length is never refused, because `Manifest.samples` may include a few repeats.
+    if config.train.loop is None and (previous is None or previous.train.length_setting != config.train.length_setting):
+        _check_shared_work_is_not_exceeded(config, manifest, terms)
     text = (
         f"resuming from checkpoint {manifest.mark} of {format_count(len(manifest.peers), 'peer')} with "
         f"{format_count(num_peers, 'peer')}: local step {local_step}, {format_count(manifest.samples, 'sample')}"
     )
     log_dir = run_dir if has_events and (run_dir / "events.jsonl").stat().st_size else None
     return ResumePoint(manifest=manifest, place=place, log_dir=log_dir, notices=[*notices, text])
+
+
+def _check_shared_work_is_not_exceeded(config: Config, manifest: Manifest, terms: OptionNames) -> None:
+    """Raises ConfigError if the checkpoint holds more work than `train.epochs` or `train.steps`."""
+    num_done, num_train, step_size = manifest.samples, config.data.num_train, config.samples_per_swarm_step
+    if manifest.positions and (saved := SavedPosition.from_state_dict(manifest.positions[0])) is not None:
+        position, layout = saved.swarm, saved.swarm.layout
+        begun = {*position.done.ascending(), *position.reached}
+        num_done = layout.block_start(position.first)
+        num_done += sum(position.next_sample(block) - layout.block_start(block) for block in begun)
+        num_train, step_size = layout.num_samples, layout.step_size or step_size
+    if config.train.steps is not None:
+        num_samples = config.train.steps * step_size
+    elif config.train.epochs is not None and num_train is not None:
+        num_samples = config.train.num_samples(num_train)
+    else:
+        return
+    if num_done > num_samples:
+        raise ConfigError(
+            f"{terms.resume}: the run has trained on {num_done:,} samples, more than the {num_samples:,} of "
+            f"{config.train.length_setting}: raise it"
+        )
 
 
 def latest_usable_manifest(

@@ -1,4 +1,4 @@
-"""Removes or moves the files of an earlier run, so that a new run can use its folder."""
+"""Removes or moves the files of an earlier run, so that a new run can use its folder, and keeps its configs."""
 
 from __future__ import annotations
 
@@ -8,7 +8,10 @@ from collections.abc import Iterable
 from itertools import count
 from pathlib import Path
 
+from ray_gossip.config import mask_secrets, parse_config_text, write_yaml
+from ray_gossip.errors import ConfigError
 from ray_gossip.events.records import KINDS, Evaluation, PeerFinished, Progress, Reported, RoundReport
+from ray_gossip.system.storage import write_atomically
 from ray_gossip.telemetry.saved_state import STATE_FILE
 
 _TRAINING_EVENTS = {kind.__name__ for kind in (Progress, Evaluation, Reported, RoundReport, PeerFinished)}
@@ -59,6 +62,16 @@ def archive_earlier_attempt(run_dir: Path, *, with_checkpoints: bool = False) ->
         target.parent.mkdir(parents=True, exist_ok=True)
         path.rename(target)
     _remove_empty_parents(run_dir, earlier)
+
+
+def keep_earlier_config(run_dir: Path) -> None:
+    """Copies the run's `config.yaml` to a new file: `config-1.yaml`, `config-2.yaml`, ... Raises OSError."""
+    content = (run_dir / "config.yaml").read_bytes()
+    with contextlib.suppress(ConfigError):  # a damaged file is kept as it is
+        tree = parse_config_text(content, called="config.yaml")
+        content = write_yaml(mask_secrets(tree)).encode()  # earlier versions saved the secrets
+    files = (run_dir / f"config-{number}.yaml" for number in count(1))
+    write_atomically(next(file for file in files if not file.exists()), content)
 
 
 def _find_files_of_run(run_dir: Path, patterns: Iterable[str]) -> list[Path]:

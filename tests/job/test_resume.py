@@ -212,3 +212,18 @@ def test_same_named_runs_keep_separate_checkpoints_under_shared_root(ray: str, t
     assert first_step(first, 40) == 0
     assert first_step(second, 100) == 0
     assert first_step(first.rename(tmp_path / "moved"), 60) == 40
+
+
+def test_same_file_without_first_overrides_does_not_shorten_run(ray: str, tmp_path: Path) -> None:
+    file = tmp_path / "short.yaml"
+    file.write_text("swarm: {num_peers: 1}\ntrain: {local_steps: 20}\ncheckpoint: {every_steps: 30}\n")
+    first = ("model.factory=tests.job.networks:Dropping", "model.args.step_s=0.02", "train.local_steps=400")
+    with Run(tmp_path / "run", str(file), *first, address=ray) as run:
+        run.wait_for("Saved", count=1)
+        run.press_ctrl_c()
+        assert run.finish().code == 130, run
+    run = train(tmp_path / "run", str(file), "model.args.step_s=0", "--resume", address=ray)
+    assert samples(run) == {0: 400 * BATCH}
+    assert "keeping the run's train.local_steps=400" in run.stderr
+    assert "changing model.args.step_s from 0.02 to 0" in run.stderr
+    assert "step_s: 0.02" in (tmp_path / "run" / "config-1.yaml").read_text()
