@@ -16,7 +16,7 @@ from torch import Tensor
 from ray_gossip.errors import SwarmError, to_masked_printable_line
 from ray_gossip.gossip.interfaces import TrainingState
 from ray_gossip.system import usage
-from ray_gossip.system.tensor_memory import cpu_copy, is_finite, is_plain, split_sparse_tensors, tensor_to_bytes
+from ray_gossip.system.tensor_memory import cpu_copy, is_finite, is_plain, iter_tensor_bytes, split_sparse_tensors
 from ray_gossip.training.optimizer_state import (
     NotTransferable,
     export_optimizer_state,
@@ -68,7 +68,8 @@ def unaveraged_tensors_digest(unaveraged: Mapping[str, Tensor]) -> str:
         if name.rpartition(".")[2] == "num_batches_tracked":
             continue
         digest.update(f"{name} {list(tensor.shape)} {tensor.dtype}".encode())
-        digest.update(tensor_to_bytes(tensor))
+        for piece in iter_tensor_bytes(tensor):
+            digest.update(piece)
     return digest.hexdigest()
 
 

@@ -4,7 +4,8 @@ from __future__ import annotations
 
 import contextlib
 from collections import Counter
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from itertools import zip_longest
 from typing import Any, NamedTuple
 
 import numpy as np
@@ -12,6 +13,7 @@ import torch
 from torch import Tensor
 
 _CHUNK_ELEMENTS = 2**24  # elements, 64 MB
+_PIECE_BYTES = 2**23  # hashed or compared at a time
 _SPARSE_PARTS = {  # the methods that return the arguments of each layout's constructor
     torch.sparse_coo: ("indices", "values"),
     torch.sparse_csr: ("crow_indices", "col_indices", "values"),
@@ -203,20 +205,47 @@ def _copy_recursively(value: Any, memo: dict[Any, tuple[Tensor, Tensor]], copy: 
 
 
 def tensor_to_bytes(tensor: Tensor) -> bytes:
-    """Returns the bytes of the elements in row-major order, or of the tensors that a sparse one or a wrapper holds."""
+    """Returns all of `iter_tensor_bytes` at once, for a small tensor."""
+    return b"".join(iter_tensor_bytes(tensor))
+
+
+def iter_tensor_bytes(tensor: Tensor) -> Iterator[bytes]:
+    """Yields the bytes of the elements in row-major order, or of the tensors that a sparse one or a wrapper holds.
+
+    The pieces are small, and their sizes depend only on shapes and dtypes.
+    """
     tensor = local_tensor(tensor)
     if tensor.is_meta:
-        return b""
+        return
     if parts := sparse_parts(tensor):  # a dense copy may not fit into any memory
-        return b"".join(map(tensor_to_bytes, parts.values()))
-    if hasattr(tensor, "__tensor_flatten__"):
-        return b"".join(tensor_to_bytes(getattr(tensor, name)) for name in tensor.__tensor_flatten__()[0])
-    plain = tensor.detach().to("cpu")
-    plain = plain.dequantize() if plain.is_quantized else plain.to_dense()
-    # Always a copy: `numpy()` would forbid resizing the user's tensor, which quantization observers do.
-    flat = torch.empty(plain.numel(), dtype=plain.dtype, device="cpu")
-    flat.view(plain.shape).copy_(plain)
-    return flat.view(torch.uint8).numpy().tobytes()
+        for part in parts.values():
+            yield from iter_tensor_bytes(part)
+    elif hasattr(tensor, "__tensor_flatten__"):
+        for name in tensor.__tensor_flatten__()[0]:
+            yield from iter_tensor_bytes(getattr(tensor, name))
+    else:
+        plain = tensor.detach()
+        plain = plain.to("cpu").dequantize() if plain.is_quantized else plain.to_dense()
+        for piece in split_into_pieces(plain, max_bytes=_PIECE_BYTES):
+            # Always a copy: `numpy()` would forbid resizing the user's tensor, which quantization observers do.
+            flat = torch.empty(piece.numel(), dtype=piece.dtype, device="cpu")
+            flat.view(piece.shape).copy_(piece.to("cpu"))
+            yield flat.view(torch.uint8).numpy().tobytes()
+
+
+def have_same_bytes(first: Tensor, second: Tensor) -> bool:
+    """Returns whether two tensors of one shape and dtype are equal bit for bit. Unlike `torch.equal`, NaN is."""
+    return all(own == other for own, other in zip_longest(iter_tensor_bytes(first), iter_tensor_bytes(second)))
+
+
+def split_into_pieces(tensor: Tensor, *, max_bytes: int) -> Iterator[Tensor]:
+    """Yields views that cover a tensor in row-major order. They depend on its shape, but not on its strides."""
+    num_bytes = tensor.numel() * tensor.element_size()
+    if num_bytes > max_bytes:
+        for rows in torch.split(tensor, max(1, max_bytes // (num_bytes // len(tensor)))):
+            yield from split_into_pieces(rows.squeeze(0), max_bytes=max_bytes)
+    elif num_bytes:
+        yield tensor
 
 
 def is_finite(values: Tensor) -> bool:

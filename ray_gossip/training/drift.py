@@ -11,7 +11,7 @@ import torch
 from torch import Tensor, nn
 from torch.optim import Optimizer
 
-from ray_gossip.system.tensor_memory import MemoryRegion, is_plain, narrow_expanded_dims, tensor_to_bytes
+from ray_gossip.system.tensor_memory import MemoryRegion, is_plain, iter_tensor_bytes, narrow_expanded_dims
 from ray_gossip.training.device import HostCopy
 from ray_gossip.training.model_state import HOW_TO_ADD, ModelState
 from ray_gossip.training.named_tensors import NamedTensor, iter_named_tensors
@@ -196,7 +196,10 @@ def _summarize(tensor: Tensor) -> Tensor:
 
 
 def _digest(tensor: Tensor) -> bytes:
-    return hashlib.blake2b(tensor_to_bytes(tensor), digest_size=8).digest()
+    digest = hashlib.blake2b(digest_size=8)
+    for piece in iter_tensor_bytes(tensor):
+        digest.update(piece)
+    return digest.digest()
 
 
 def _abbreviate_names(names: list[str]) -> str:

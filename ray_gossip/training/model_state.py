@@ -38,10 +38,11 @@ from ray_gossip.events.records import AveragedTensor, Kind
 from ray_gossip.system.tensor_memory import (
     MemoryRegion,
     first_overlapping_pair,
+    have_same_bytes,
     is_dtensor,
+    iter_tensor_bytes,
     local_tensor,
     narrow_expanded_dims,
-    tensor_to_bytes,
 )
 from ray_gossip.training.device import tensor_buckets_for_transfer
 from ray_gossip.training.named_tensors import NamedTensor, iter_named_tensors, to_state_dict_key, unwrap_model
@@ -195,7 +196,7 @@ class ModelState:
             own = found.tensor
             if given is own:  # the other ranks receive their tensors in place
                 continue
-            if isinstance(own, nn.Parameter) and tensor_to_bytes(own) != tensor_to_bytes(given):
+            if isinstance(own, nn.Parameter) and not have_same_bytes(own, given):
                 differing.append(found.name)
             narrow_expanded_dims(own).copy_(narrow_expanded_dims(given, like=own))
         self.num_transfers += 1
@@ -215,7 +216,8 @@ class ModelState:
         for found in iter_named_tensors(self.model):
             if found.is_persistent and not found.is_updated_by_forward:
                 digest.update(f"{found.name} {list(found.tensor.shape)} {found.tensor.dtype}".encode())
-                digest.update(tensor_to_bytes(gather(found.tensor) if is_dtensor(found.tensor) else found.tensor))
+                for piece in iter_tensor_bytes(gather(found.tensor) if is_dtensor(found.tensor) else found.tensor):
+                    digest.update(piece)
         return digest.hexdigest()
 
     def current_tensors(self) -> list[Tensor]:

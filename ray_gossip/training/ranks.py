@@ -11,7 +11,7 @@ import torch
 from torch import Tensor, distributed
 
 from ray_gossip.errors import RayGossipError, SwarmError, UserError, to_masked_printable_line
-from ray_gossip.system.tensor_memory import narrow_expanded_dims
+from ray_gossip.system.tensor_memory import narrow_expanded_dims, split_into_pieces
 
 _Target = TypeVar("_Target")
 _Result = TypeVar("_Result")
@@ -115,7 +115,7 @@ class RankGroup:
         distributed.all_reduce(on_device, distributed.ReduceOp.MIN, group=self._message_group)
         alike: dict[tuple[torch.dtype, bool], list[Tensor]] = {}
         for tensor, is_on_device in zip(tensors, on_device.tolist(), strict=True):
-            alike.setdefault((tensor.dtype, is_on_device), []).extend(_split_tensor_into_pieces(tensor))
+            alike.setdefault((tensor.dtype, is_on_device), []).extend(split_into_pieces(tensor, max_bytes=_PIECE_BYTES))
         for (_, is_on_device), pieces in alike.items():
             for bucket in _group_tensors_into_buckets(pieces):
                 if is_on_device:
@@ -207,16 +207,6 @@ class RankGroup:
                 self.has_received_error = True
                 raise value
             self.on_notification(value)
-
-
-def _split_tensor_into_pieces(tensor: Tensor) -> Iterator[Tensor]:
-    """Yields views of at most `_PIECE_BYTES` that cover a tensor. They depend on its shape, but not on its strides."""
-    num_bytes = tensor.numel() * tensor.element_size()
-    if num_bytes > _PIECE_BYTES:
-        for rows in torch.split(tensor, max(1, _PIECE_BYTES // (num_bytes // len(tensor)))):
-            yield from _split_tensor_into_pieces(rows.squeeze(0))
-    elif num_bytes:
-        yield tensor
 
 
 def _group_tensors_into_buckets(pieces: Sequence[Tensor]) -> Iterator[list[Tensor]]:

@@ -18,7 +18,7 @@ from torch.optim import Optimizer
 
 from ray_gossip.errors import ResourceError, UserError
 from ray_gossip.system import usage
-from ray_gossip.system.tensor_memory import is_dtensor, local_tensor, tensor_to_bytes
+from ray_gossip.system.tensor_memory import have_same_bytes, is_dtensor, local_tensor
 from ray_gossip.training.loop_state import LoopState
 from ray_gossip.training.model_state import ModelState, check_same_shape_and_dtype
 from ray_gossip.training.named_tensors import to_state_dict_key
@@ -86,7 +86,7 @@ class ShardedState(LoopState):
             check_same_shape_and_dtype(name, own, rest.get(name))
         differing = super().load_unaveraged_tensors(rest)
         for name, own in self._frozen_copies.items():
-            if tensor_to_bytes(own) != tensor_to_bytes(rest[name]):
+            if not have_same_bytes(own, rest[name]):
                 differing.append(name)
                 self._run_in_all_ranks(self._write_frozen, own.copy_(rest[name]), name)
         return differing

@@ -2,10 +2,11 @@
 
 import io
 
+import pytest
 import torch
 from torch import nn
 
-from ray_gossip.system.tensor_memory import copy_state_to_cpu
+from ray_gossip.system.tensor_memory import copy_state_to_cpu, have_same_bytes, iter_tensor_bytes
 
 
 def test_state_copy_preserves_tied_weights():
@@ -39,3 +40,23 @@ def test_temporary_tensors_at_reused_address_are_copied_separately():
 
     found = copy_state_to_cpu(Made({str(value): value for value in range(20)}))
     assert [int(found[str(value)][0]) for value in range(20)] == [*range(20)]
+
+
+@pytest.mark.parametrize(
+    "view",
+    [lambda x: x, lambda x: x.view(2, -1), lambda x: x.view(1000, -1).t(), lambda x: x[:5].expand(10**6, 5)],
+    ids=["flat", "long rows", "transposed", "expanded"],
+)
+def test_bytes_of_large_tensor_come_in_small_pieces_in_row_major_order(view):
+    tensor = view(torch.arange(5_000_000, dtype=torch.float32))
+    pieces = list(iter_tensor_bytes(tensor))
+    assert max(map(len, pieces)) <= 2**23
+    assert b"".join(pieces) == tensor.contiguous().numpy().tobytes()
+
+
+def test_comparison_in_pieces_ignores_strides_and_finds_last_difference():
+    tensor = torch.full((2000, 2000), torch.nan)
+    other = tensor.clone().t()
+    assert have_same_bytes(tensor, other)
+    other[-1, -1] = 0.0
+    assert not have_same_bytes(tensor, other)
