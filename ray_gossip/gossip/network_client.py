@@ -249,6 +249,10 @@ class NetworkClient:
         self._own_member = self._own_member._replace(is_done=is_done)
         return self.call("record_progress", local_step=local_step, is_done=is_done)
 
+    def update_record(self, **fields: Any) -> Future[None]:
+        self._own_member = self._own_member._replace(**fields)
+        return self.call("update_record", **fields)
+
     def gossip_round(self, round: int, **arguments: Any) -> Future[RoundResult]:
         def record(done: Future[RoundResult]) -> None:
             if done.exception() is None:
@@ -258,9 +262,9 @@ class NetworkClient:
         future.add_done_callback(record)
         return future
 
-    def final_average(self, *, local_step: int, wait_s: float) -> Future[FinalResult]:
+    def final_average(self, *, local_step: int, wait_s: float, is_work_done: bool = False) -> Future[FinalResult]:
         self._own_member = self._own_member._replace(is_done=True)
-        return self.call("final_average", local_step=local_step, wait_s=wait_s)
+        return self.call("final_average", local_step=local_step, wait_s=wait_s, is_work_done=is_work_done)
 
     def enable_model_downloads(self) -> Future[None]:
         self._shares_state = True

@@ -254,9 +254,9 @@ class NetworkServer:
             self._mixer.save_averaging_state(self._memory.averaging_states[self._averaging_state_index])
         return replace(result, averaging_state_index=self._averaging_state_index)
 
-    async def final_average(self, local_step: int, wait_s: float) -> FinalResult:
+    async def final_average(self, local_step: int, wait_s: float, is_work_done: bool) -> FinalResult:
         """Averages the snapshot with all members, and leaves the swarm; see `RoundRunner.run_final_average`."""
-        return await self._rounds.run_final_average(local_step=local_step, wait_s=wait_s)
+        return await self._rounds.run_final_average(local_step=local_step, wait_s=wait_s, is_work_done=is_work_done)
 
     async def join(
         self, *, is_initial_peer: bool, averaging_state_index: int | None, known: tuple[Member, ...] = (), **fields: Any
@@ -295,6 +295,10 @@ class NetworkServer:
         self._membership.record_progress(local_step=local_step)
         if is_done:
             self._membership.update(is_done=True)
+
+    async def update_record(self, **fields: Any) -> None:
+        """Changes fields of this peer's `Member`."""
+        self._membership.update(**fields)
 
     async def leave(self) -> None:
         """Announces the departure. The others leave this peer out from their next round on."""

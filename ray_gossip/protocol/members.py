@@ -45,6 +45,7 @@ class Member(NamedTuple):
     is_done: bool = False  # it has finished training, and takes no further part in rounds
     mean: PartialMean | None = None  # set once it has begun the final average
     is_overdue: bool = False  # it has waited `swarm.final_s` for members that still train
+    finishing_step: Count = 0  # its local step on the last of the shared work, while others wait for it
 
     @property
     def name(self) -> str:
@@ -82,6 +83,10 @@ class MembershipView:
     def training(self) -> tuple[Member, ...]:
         """The members that have neither left nor finished their local steps."""
         return tuple(member for member in self.present if not member.is_done)
+
+    @cached_property
+    def has_final_average_begun(self) -> bool:
+        return any(member.mean is not None for member in self.present)
 
 
 class SwarmProgress(NamedTuple):
