@@ -107,6 +107,10 @@ class Code(str, Enum):
     FAR_OUT = CodeInfo("is far from the others, and held back by gossip.robust")
 
     # Peers were out of step.
+    OTHER_GENERATION = CodeInfo(
+        "holds another generation of the weights",
+        advice="peers average again when all have called peer.start_generation with the same number",
+    )
     CAME_LATE = CodeInfo("came too late", "came too late: the swarm is about to begin round {}")
     OTHER_VIEW = CodeInfo("sees other members this round")
     AHEAD = CodeInfo("is already in a later round")
@@ -133,6 +137,8 @@ class Code(str, Enum):
     )
     RESTARTS = CodeInfo("its network side is started again", "its network process restarts: {}", is_expected=True)
     WAS_AWAY = CodeInfo("was away for long", "this peer was away for long", is_expected=True)
+    NOT_LOADED = CodeInfo("has not loaded the saved weights that others began with", is_expected=True)
+    WEIGHTS_REPLACED = CodeInfo("the loop replaced the weights during the round", is_expected=True)
     LEFT_BY_ITSELF = CodeInfo("the loop left by itself", final_advice="end it with peer.leave(), or by returning")
 
     # The round averaged, but only within a part of the swarm.
@@ -162,6 +168,7 @@ class Cause(NamedTuple):
 
 
 Causes = tuple[Cause, ...]
+NEEDS_SWARM_MODEL = frozenset({Code.WAS_AWAY, Code.NOT_LOADED})  # the peer joins anew
 
 
 def attach_peer_indices_to_causes(causes: Mapping[str, Cause], indices: Mapping[str, int]) -> Causes:

@@ -11,7 +11,7 @@ from collections.abc import Callable
 from typing import TYPE_CHECKING
 
 from ray_gossip.errors import SwarmError
-from ray_gossip.events.causes import Code, cause_codes
+from ray_gossip.events.causes import NEEDS_SWARM_MODEL, Code, cause_codes
 from ray_gossip.events.records import Notice, RoundReport
 
 if TYPE_CHECKING:
@@ -78,21 +78,26 @@ class AbsenceDetector:
 
 
 def rejoin_if_absent(engine: Engine, local_step: int, reports: list[RoundReport]) -> int:
-    """Rejoins the swarm if a report says that this peer was absent. Returns the local step to continue from.
+    """Rejoins the swarm if a report says that this peer was absent, or lacks the saved weights of the others.
 
     Args:
         reports: of the rounds that have just ended. A round that ends during the call is appended.
+
+    Returns:
+        The local step to continue from.
     """
-    if not any(Code.WAS_AWAY in cause_codes(report.causes) for report in reports):
+    codes = NEEDS_SWARM_MODEL & cause_codes(
+        cause for report in reports for cause in report.causes if cause.peer_index is None
+    )
+    if not codes:
         return local_step
+    why = "was suspended for long" if Code.WAS_AWAY in codes else "has not loaded saved weights as others have"
     reports += engine.finish_round(local_step, within_s=math.inf)
     try:
         reached = engine.join_running_swarm()
     except SwarmError as error:
-        engine.notices.append(
-            Notice.create(f"this peer was suspended for long, and continues with its own model: {error}")
-        )
+        engine.notices.append(Notice.create(f"this peer {why}, and continues with its own model: {error}"))
         return local_step
-    text = f"this peer was suspended for long, and continues with the swarm's model at local step {reached}"
+    text = f"this peer {why}, and continues with the swarm's model at local step {reached}"
     engine.notices.append(Notice.create(text))
     return max(local_step, reached)

@@ -12,7 +12,8 @@ from dataclasses import dataclass, replace
 
 from ray_gossip.config import Config
 from ray_gossip.errors import SwarmError
-from ray_gossip.events.records import Record, RoundReport
+from ray_gossip.events.causes import Cause, Code
+from ray_gossip.events.records import Notice, Record, RoundReport
 from ray_gossip.gossip.exchange import StateExchange
 from ray_gossip.gossip.external_records import pack_record
 from ray_gossip.gossip.identity import PeerIdentity
@@ -23,14 +24,19 @@ from ray_gossip.gossip.round_result import RoundResult
 from ray_gossip.gossip.round_timing import RoundTimer, round_timer_at_step
 from ray_gossip.gossip.round_wait import RoundWaitPolicy, clock_s_excluding_cpu_waits, core_wait_s
 from ray_gossip.gossip.snapshot import Snapshot
-from ray_gossip.protocol.members import MembershipView, Roster
+from ray_gossip.protocol.members import LOADED_GENERATION, MembershipView, Roster
 from ray_gossip.training.device import DeviceStopwatch
+from ray_gossip.training.weight_loads import WeightLoads
 
 _LEAVE_S = 3.0  # to announce a departure
 _IDLE_POLL_S = 1.0  # how often a peer that has finished checks for requests of its model
 # From this share on, the shared work counts as handed out: the rest is the blocks that peers are still training on.
 _NEARLY_DONE = 0.99
 _FINISHING_NEWS_S = 5.0  # between two reports of steps on those blocks; each goes to all members
+LOAD_WARNING = (
+    "the loop has loaded weights during training, and averaging with peers that have not yet done so undoes a part of "
+    "that: if all peers load, call peer.start_generation(1) after loading, 2 the next time, and so on"
+)
 
 
 @dataclass
@@ -54,6 +60,8 @@ class GossipEngine:
 
     Attributes:
         swarm_progress: returns the share of the shared work that is done, or None if this peer shares none.
+        weight_loads: set for a user's loop, which may load weights at any time.
+        first_step: the local step at which `join` has ended. It is another peer's if only that had a saved state.
     """
 
     def __init__(self, config: Config, network: NetworkClient, identity: PeerIdentity, *, data: str = "") -> None:
@@ -85,6 +93,9 @@ class GossipEngine:
         self._snapshot_samples = 0
         self._has_waited_for_peers = False
         self.swarm_progress: Callable[[], float | None] = lambda: None
+        self.weight_loads: WeightLoads | None = None
+        self.first_step = 0
+        self._has_stepped = self._was_loaded_for_last_step = self._has_warned_of_load = False
         self._reported_progress = 0.0
         self._progress_reported_at = -math.inf
         self._joiner = SwarmJoiner(network, self.snapshot, swarm=config.swarm, peer_index=self.peer_index, data=data)
@@ -103,6 +114,11 @@ class GossipEngine:
         """Whether this peer shares work with the others, of which only their last blocks are left."""
         return (self.swarm_progress() or 0.0) >= _NEARLY_DONE
 
+    @property
+    def generation(self) -> int:
+        """The number that the loop has last given to the weights, or 0."""
+        return max(LOADED_GENERATION, self.network.generation)
+
     def attach(self, state: TrainingState) -> None:
         """Sets the state to average. Call it after the model is on its device."""
         self.snapshot.attach(state)
@@ -115,11 +131,19 @@ class GossipEngine:
                 done.
             has_swarm_model: this peer already holds the swarm's model, so it skips the comparison with the first peer.
         """
-        self._joiner.start_swarm(
+        self.first_step = self._joiner.start_swarm(
             num_initial_peers=num_initial_peers, local_step=local_step, has_swarm_model=has_swarm_model
         )
-        self._start_round_timer(round_timer_at_step(self.gossip, local_step))
+        self._start_round_timer(round_timer_at_step(self.gossip, self.first_step))
         return self.network.view
+
+    def declare_saved_weights(self, generation: int) -> None:
+        """Makes initial peers without saved weights take over this peer's. Call it before `join`."""
+        self._joiner.set_generation(generation)
+
+    def can_become_initial_peer(self) -> bool:
+        """Returns whether the swarm that this peer has dialed may still begin with this peer's weights."""
+        return not self._swarm_settings.has_driver and not self._joiner.have_rounds_begun()
 
     def join_running_swarm(self, *, own_step: int | None = None) -> int:
         """Joins a running swarm: downloads a peer's model and takes part from a future round on.
@@ -154,17 +178,17 @@ class GossipEngine:
         if local_step is None:
             return self.join_running_swarm()
         self.join(num_initial_peers=num_initial_peers, local_step=local_step, has_swarm_model=True)
-        return local_step
+        return self.first_step
 
     def after_step(self, local_step: int) -> list[RoundReport]:
         """Advances averaging after a local step. Returns reports of the rounds that have ended, usually none."""
         self._stop_timing_step()
         self.network.signals.record_step(self.pace.usual_step_s)
         self.network.restart_if_dead_or_hung()
+        reports = self._handle_load_before_step(local_step)
         self.snapshot.serve_model_requests(local_step)
         if self.network.view.has_final_average_begun:
             self._report_finishing_step(local_step)
-        reports = []
         if self._pending_round is not None and self._wait_for_round(self._pending_round, local_step):
             reports.append(self._complete_round(local_step))
         if self._pending_round is None and self._should_begin_round(local_step):
@@ -172,6 +196,13 @@ class GossipEngine:
             if self._wait_for_round(self._pending_round, local_step):
                 reports.append(self._complete_round(local_step))
         self._start_timing_step()
+        return reports
+
+    def start_generation(self, local_step: int, generation: int) -> list[RoundReport]:
+        """Continues from the weights that the loop has just changed, and averages only with that generation of them."""
+        self._take_load()
+        reports = self._restart_averaging(local_step)
+        self._joiner.set_generation(generation)
         return reports
 
     def wait_for_driver_peers(self, local_step: int, over: threading.Event) -> Iterator[None]:
@@ -227,6 +258,8 @@ class GossipEngine:
 
     def finish_round(self, local_step: int, *, within_s: float = math.inf) -> list[RoundReport]:
         """Waits for the round in flight and returns its report, or nothing if there is no round or it times out."""
+        if self._take_load():  # such as the best weights, after the last step
+            return self._restart_averaging(local_step)
         if self._pending_round is None or (
             within_s < math.inf and not wait([self._pending_round.result], timeout=within_s).done
         ):
@@ -262,9 +295,38 @@ class GossipEngine:
 
     def shutdown(self) -> None:
         """Announces the departure and ends the network process."""
+        if self.weight_loads is not None:
+            self.weight_loads.close()
         with contextlib.suppress(*TIMEOUTS, SwarmError):  # if it has died, the others find that out
             self.network.call("leave").result(timeout=_LEAVE_S)
         self.network.shutdown()
+
+    def _take_load(self) -> bool:
+        return self.weight_loads is not None and self.weight_loads.take_change()
+
+    def _handle_load_before_step(self, local_step: int) -> list[RoundReport]:
+        """Restarts averaging if the loop has loaded weights since the previous step."""
+        was_loaded = self._take_load()
+        # A loop that loads for every step trains in that way, as Reptile does. It would lose all its rounds.
+        is_new = was_loaded and not self._was_loaded_for_last_step
+        self._was_loaded_for_last_step = was_loaded
+        reports = self._restart_averaging(local_step) if is_new else []
+        if is_new and self._has_stepped and not self._has_warned_of_load:
+            self._has_warned_of_load = True
+            self.notices.append(Notice.create(LOAD_WARNING))
+        self._has_stepped = True
+        return reports
+
+    def _restart_averaging(self, local_step: int) -> list[RoundReport]:
+        """Drops all that stems from the weights which the loop has replaced, including the round in flight."""
+        reports = [] if self._pending_round is None else [self._complete_round(local_step, discards=True)]
+        self.exchange.drop_references()
+        self.snapshot.capture(local_step)
+        self._joiner.restart_mixer(is_initial_peer=True)
+        is_guest = self._swarm_settings.has_driver and self.peer_index >= self._swarm_settings.num_peers
+        if not (self._has_stepped or self._is_external or is_guest):  # a later peer's checkpoint may be old
+            self._joiner.set_generation(self.generation)
+        return reports
 
     def _report_finishing_step(self, local_step: int) -> None:
         """Asks the peers that have finished to wait on, if this one is about to.
@@ -348,8 +410,8 @@ class GossipEngine:
         self._snapshot_samples = samples
         return _PendingRound(round, local_step, future, interval_steps, clock_s_excluding_cpu_waits() - started)
 
-    def _complete_round(self, local_step: int) -> RoundReport:
-        """Waits for the round in flight and applies its result."""
+    def _complete_round(self, local_step: int, *, discards: bool = False) -> RoundReport:
+        """Waits for the round in flight and applies its result, unless it `discards` that."""
         assert self._pending_round is not None
         pending = self._pending_round
         started = clock_s_excluding_cpu_waits()
@@ -360,6 +422,10 @@ class GossipEngine:
             self.network.signals.set_in_allreduce(is_running=False)  # it may have died in an all-reduce
         # Not earlier: Ctrl-C in a notebook ends the wait, but the round still reads the snapshot.
         self._pending_round = None
+        if discards:
+            if result.outcome == "averaged":
+                self.network.mark_round_applied(result)  # the network process goes on in that half of the memory
+            result = replace(result, outcome="failed", causes=(Cause(Code.WEIGHTS_REPLACED),), is_diverged=False)
         with self._time_round_work():
             self.exchange.end_round(result)
         self._record_round_work()

@@ -14,7 +14,7 @@ from ray_gossip.errors import ConfigError, DivergedError, SwarmError
 from ray_gossip.events.records import Notice, NoticeCode
 from ray_gossip.gossip.network_client import CallInterruptedError, NetworkClient
 from ray_gossip.gossip.snapshot import Snapshot, StateTransfer
-from ray_gossip.protocol.members import Member, MembershipView, SwarmProgress
+from ray_gossip.protocol.members import BUILT_GENERATION, Member, MembershipView, SwarmProgress
 from ray_gossip.training.optimizer_state import reset_optimizer_state
 
 _POLL_S = 0.2  # how often a waiting peer looks at its view
@@ -56,11 +56,14 @@ class SwarmJoiner:
         self._has_joined = False
         self._warnings = set[str]()  # about downloads; each is shown once
 
-    def start_swarm(self, *, num_initial_peers: int, local_step: int, has_swarm_model: bool = False) -> None:
+    def start_swarm(self, *, num_initial_peers: int, local_step: int, has_swarm_model: bool = False) -> int:
         """Starts a swarm together with the other initial peers. Waits at most `swarm.start_s` for them.
 
         Args:
             has_swarm_model: this peer already holds the swarm's model, so it skips the comparison with the first peer.
+
+        Returns:
+            The local step of the model that this peer holds now.
         """
         deadline = self._new_startup_deadline()
         self._snapshot.capture(local_step)
@@ -79,21 +82,51 @@ class SwarmJoiner:
             # Until the first round, this is the only sign for late peers that the swarm has started.
             self._call_with_retry(lambda: self._network.record_progress(max(1, local_step)))
         self._check_same_dataset()
-        if not has_swarm_model:
+        saved_step = self._adopt_saved_model(deadline)
+        if saved_step is None and not has_swarm_model:
             self._adopt_first_peer_model(began_as, deadline)
         self._has_joined = True
+        return local_step if saved_step is None else saved_step
+
+    def set_generation(self, generation: int) -> None:
+        """Tells the swarm the generation of the weights that the snapshot holds."""
+        if generation != self._network.generation:
+            self._snapshot.generation = generation
+            self._call_with_retry(lambda: self._network.update_record(generation=generation))
+
+    def restart_mixer(self, *, is_initial_peer: bool, averaging_state_index: int | None = None) -> None:
+        """See `NetworkServer.restart_mixer`."""
+        arguments = {"is_initial_peer": is_initial_peer, "averaging_state_index": averaging_state_index}
+        self._call_with_retry(lambda: self._network.call("restart_mixer", **arguments))
 
     def _num_missing_peers(self, num_initial_peers: int) -> int:
         """Returns how many initial peers may still come."""
         known = {member.peer_index for member in self._network.view.members} | self._network.lost_initial_peers
         return max(0, num_initial_peers - len(known))
 
+    def _adopt_saved_model(self, deadline: float) -> int | None:
+        """Downloads the model of a peer that began with saved weights, if this one has none. Returns its local step."""
+        while self._network.generation == BUILT_GENERATION:
+            donor = max(self._network.view.present, key=lambda member: member.generation, default=None)
+            if donor is None or donor.generation == BUILT_GENERATION:
+                break
+            answer = self._try_download_model(donor=donor.peer_id, with_averaging_state=True)
+            if isinstance(answer, int):
+                index = 0 if self._network.has_loaded_averaging_state else None  # no round has changed the half yet
+                self.restart_mixer(is_initial_peer=False, averaging_state_index=index)
+                self._add_notice(
+                    f"this peer has no saved state, so it continues from that of {donor.name} at local step {answer}"
+                )
+                return answer
+            self._pause_or_raise_timeout(deadline, answer)
+        return None
+
     def _adopt_first_peer_model(self, began_as: str, deadline: float) -> None:
         """Downloads the first peer's model if this peer's differs. If that peer dies, the next one takes its place."""
         while (first := _first_initial_peer(self._network.view)).began_as != began_as:
             answer = self._try_download_model(donor=first.peer_id)
             if isinstance(answer, int):
-                self._call_with_retry(lambda: self._network.call("restart_mixer", is_initial_peer=True))
+                self.restart_mixer(is_initial_peer=True)
                 self._warn_of_different_initial_model(first.name)
                 return
             self._pause_or_raise_timeout(deadline, answer)
@@ -143,10 +176,12 @@ class SwarmJoiner:
         """Returns whether the others have started without this initial peer."""
         return self._read_progress() != SwarmProgress()
 
+    def have_rounds_begun(self) -> bool:
+        return self._read_progress().latest_round >= 0
+
     def load_state_before_start(self) -> int | None:
         """Loads the model of a swarm that has not started yet and returns its local step. Returns None if it has."""
-        has_started = self._read_progress().latest_round >= 0
-        return None if has_started else self._download_from_any_peer(self._new_startup_deadline())
+        return None if self.have_rounds_begun() else self._download_from_any_peer(self._new_startup_deadline())
 
     def restore_from_peer(self) -> str:
         """Replaces this peer's model by that of an advanced peer, and returns the name of that peer.
@@ -162,7 +197,7 @@ class SwarmJoiner:
             why = "there is no other peer"
             for member in others:
                 if isinstance(answer := self._try_download_model(donor=member.peer_id), int):
-                    self._call_with_retry(lambda: self._network.call("restart_mixer", is_initial_peer=False))
+                    self.restart_mixer(is_initial_peer=False)
                     if self._snapshot.live_state.optimizer is None:
                         self._add_notice(_NO_OPTIMIZER)
                     return member.name
@@ -196,11 +231,15 @@ class SwarmJoiner:
     def _download_from_any_peer(self, deadline: float) -> int:
         """Downloads the model of any peer, and returns its local step."""
         digest = self._snapshot.unaveraged_digest()  # computed once, because it takes seconds for a large model
-        while not isinstance(answer := self._try_download_model(unaveraged_digest=digest), int):
+        while not isinstance(
+            answer := self._try_download_model(unaveraged_digest=digest, with_averaging_state=True), int
+        ):
             self._pause_or_raise_timeout(deadline, answer)
         return answer
 
-    def _try_download_model(self, *, donor: str = "", unaveraged_digest: str = "") -> int | str:
+    def _try_download_model(
+        self, *, donor: str = "", unaveraged_digest: str = "", with_averaging_state: bool = False
+    ) -> int | str:
         """Loads the model of `donor`, or of any peer. Returns its local step, or the reason for the failure."""
         unaveraged_digest = unaveraged_digest or self._snapshot.unaveraged_digest()
         state_transfer: StateTransfer | str = self._call_with_retry(
@@ -208,7 +247,7 @@ class SwarmJoiner:
         )
         if isinstance(state_transfer, str):
             return state_transfer
-        if not donor:  # this peer is joining, and is no member yet
+        if with_averaging_state:
             # Drop what it kept before an absence, even if the donor sends nothing.
             self._network.has_loaded_averaging_state = False
             self._network.load_averaging_state(state_transfer.averaging_state)
@@ -218,6 +257,7 @@ class SwarmJoiner:
             if warning not in self._warnings:
                 self._warnings.add(warning)
                 self._add_notice(warning)
+        self.set_generation(state_transfer.generation)
         return state_transfer.local_step
 
     def _pause_or_raise_timeout(self, deadline: float, latest: str) -> None:

@@ -144,6 +144,11 @@ class NetworkClient:
         """The latest round that this peer has begun, including earlier parts of a resumed run; -1 if none."""
         return max(self.signals.last_started_round, self.first_round - 1)
 
+    @property
+    def generation(self) -> int:
+        """The generation of this peer's weights, as its record states it."""
+        return self._own_member.generation
+
     def open(self, shape: StateShape, *, node: str = "", data: str = "") -> None:
         """Prepares the averaging of states of this shape.
 

@@ -15,6 +15,7 @@ from torch import Tensor
 
 from ray_gossip.errors import SwarmError, to_masked_printable_line
 from ray_gossip.gossip.interfaces import TrainingState
+from ray_gossip.protocol.members import BUILT_GENERATION
 from ray_gossip.system import usage
 from ray_gossip.system.tensor_memory import cpu_copy, is_finite, is_plain, iter_tensor_bytes, split_sparse_tensors
 from ray_gossip.training.optimizer_state import (
@@ -44,6 +45,7 @@ class StateTransfer:
     averaging_state: Tensor = field(default_factory=lambda: torch.empty(0, device="cpu"))
     layout: str = ""  # of the state
     is_current: bool = True  # False if the donor's trainer has stalled and this is its last snapshot
+    generation: int = BUILT_GENERATION
 
     @property
     def num_bytes(self) -> int:
@@ -139,6 +141,7 @@ class Snapshot:
         self, values: torch.Tensor, *, averaging_state: Callable[[], torch.Tensor], usual_step_s: Callable[[], float]
     ) -> None:
         self.values = values
+        self.generation = BUILT_GENERATION  # of the weights; set it after the snapshot holds them
         self._get_averaging_state = averaging_state
         self._usual_step_s = usual_step_s
         self._model_requests = ModelRequestQueue()
@@ -189,6 +192,7 @@ class Snapshot:
                     )
         self.live_state.write_state(state_transfer.state)
         self.capture(state_transfer.local_step)
+        self.generation = state_transfer.generation
         return warnings
 
     def serve_model_requests(self, local_step: int, *, within_s: float = 0.0) -> None:
@@ -216,6 +220,7 @@ class Snapshot:
         if state_transfer is None:
             unaveraged = self._copy_unaveraged_tensors(budget)
             marker = export_untransferable_marker("the donor did not finish a local step in time")
+            generation = self.generation  # first, so that earlier weights never pass for a later generation
             local_step, state = self._copy_without_training_thread()
             state_transfer = StateTransfer(
                 local_step=local_step,
@@ -223,6 +228,7 @@ class Snapshot:
                 unaveraged_tensors=unaveraged,
                 optimizer_state=marker,
                 is_current=False,
+                generation=generation,
             )
         if not is_finite(state_transfer.state):
             raise SwarmError("its parameters are not finite")
@@ -275,6 +281,7 @@ class Snapshot:
             unaveraged_tensors=self._copy_unaveraged_tensors(budget),
             averaging_state=current.clone() if budget.reserve(current.nbytes) else torch.empty(0, device="cpu"),
             optimizer_state=self._optimizer_state(budget),
+            generation=self.generation,
         )
 
     def _optimizer_state(self, budget: _MemoryBudget) -> dict[str, Tensor]:

@@ -11,13 +11,16 @@ from hivemind.utils import MPFuture, get_dht_time
 from ray_gossip.events.causes import Cause, Code
 from ray_gossip.hive.mixer import Mixer
 from ray_gossip.protocol.group_formation import Group
-from ray_gossip.protocol.messages import NO_REFERENCE, MalformedMessageError, to_wire, unpack_untrusted
+from ray_gossip.protocol.members import BUILT_GENERATION
+from ray_gossip.protocol.messages import NO_REFERENCE, MalformedMessageError, from_wire, to_wire
 from ray_gossip.protocol.rounds import RoundAborted
 
 WINDOW_S = 5.0  # the default of `gossip.matchmaking_s`
 
 
-async def find_group_with_hivemind(matchmaking: Matchmaking, *, mixer: Mixer, window_s: float) -> Group:
+async def find_group_with_hivemind(
+    matchmaking: Matchmaking, generation: int, *, mixer: Mixer, window_s: float
+) -> Group:
     """Finds a group for a round. Raises RoundAborted if there is none."""
     deadline = get_dht_time() + 2 * window_s
     step = StepControl(
@@ -25,7 +28,7 @@ async def find_group_with_hivemind(matchmaking: Matchmaking, *, mixer: Mixer, wi
         deadline=deadline,
         allow_retries=False,
         weight=1.0,
-        data_for_gather=to_wire(mixer.reference_id),
+        data_for_gather=to_wire((mixer.reference_id, generation)),
     )
     step.attach(MPFuture(), MPFuture())
     step.allow_allreduce()
@@ -33,11 +36,13 @@ async def find_group_with_hivemind(matchmaking: Matchmaking, *, mixer: Mixer, wi
     if found is None:
         raise RoundAborted("alone", Cause(Code.NOBODY_FOUND, f"{2 * window_s:g}"))
     present = tuple(peer_id.to_base58() for peer_id in found.peer_ids)
-    return Group(found.group_id, present, frozenset(map(_parse_reference_id, found.gathered)))
+    reference_ids, generations = zip(*map(_parse_reference_id_and_generation, found.gathered), strict=True)
+    if {*generations} != {generation}:
+        raise RoundAborted("alone", Cause(Code.OTHER_GENERATION))
+    return Group(found.group_id, present, frozenset(reference_ids))
 
 
-def _parse_reference_id(wire: bytes) -> int:
+def _parse_reference_id_and_generation(wire: bytes) -> tuple[int, int]:
     with contextlib.suppress(MalformedMessageError):
-        reference_id = unpack_untrusted(wire)
-        return reference_id if type(reference_id) is int else NO_REFERENCE
-    return NO_REFERENCE
+        return from_wire(tuple[int, int], wire)
+    return NO_REFERENCE, BUILT_GENERATION

@@ -276,13 +276,14 @@ class NetworkServer:
         if is_new:
             self._start_task(self._discovery.run())
 
-    async def restart_mixer(self, is_initial_peer: bool) -> None:
-        """Restarts outer momentum from the snapshot, which now holds another peer's model.
+    async def restart_mixer(self, is_initial_peer: bool, averaging_state_index: int | None = None) -> None:
+        """Restarts outer momentum from the snapshot, which now holds other weights.
 
         Args:
             is_initial_peer: the whole swarm starts from this model, so it also serves as reference parameters.
+            averaging_state_index: see `join`.
         """
-        self._start_mixer(is_initial_peer=is_initial_peer)
+        self._start_mixer(is_initial_peer=is_initial_peer, averaging_state_index=averaging_state_index)
 
     async def read_progress(self) -> SwarmProgress:
         """Returns the swarm's progress. A peer that is no member yet asks for that and for the members first."""
@@ -326,13 +327,16 @@ class NetworkServer:
         )
 
     async def rank_donors(self) -> list[Member]:
-        """Returns some other members, the more advanced half first: a stalled one may have only an old model."""
+        """Returns some other members, the latest generation and the more advanced half first.
+
+        A stalled one may have only an old model.
+        """
         membership = self._membership
         if not membership.has_joined:
             await self._discovery.find_members()
-        sample = [
-            each for each in membership.sample_of_others(_NUM_DONORS) if each.peer_index != membership.own.peer_index
-        ]
+        shuffled = membership.sample_of_others(len(membership.view.present))
+        others = [each for each in shuffled if each.peer_index != membership.own.peer_index]
+        sample = sorted(others, key=lambda member: -member.generation)[:_NUM_DONORS]
         for member in sample:
             membership.local_steps.pop(member.peer_id, None)
             membership.ping(member.peer_id)
@@ -340,7 +344,7 @@ class NetworkServer:
         await self._messenger.wait_for(lambda: all(each.peer_id in steps for each in sample), within_s=_TICK_S)
         answered = sorted(steps[each.peer_id] for each in sample if each.peer_id in steps)
         middle = answered[len(answered) // 2] if answered else 0
-        return sorted(sample, key=lambda member: -min(steps.get(member.peer_id, -1), middle))
+        return sorted(sample, key=lambda member: (-member.generation, -min(steps.get(member.peer_id, -1), middle)))
 
     async def send_to_driver(self, record: bytes) -> None:
         """Sends a record of this external peer to one of the driver's peers. It is lost if none can be reached."""

@@ -32,6 +32,7 @@ from ray_gossip.mixing import Sketch
 from ray_gossip.protocol.consensus_control import parameter_summary
 from ray_gossip.protocol.final_average import OUTCOMES_WITH_MEAN, FinalAverage, Step
 from ray_gossip.protocol.group_formation import Group
+from ray_gossip.protocol.members import BUILT_GENERATION
 from ray_gossip.protocol.membership import Membership
 from ray_gossip.protocol.messages import Encoding
 from ray_gossip.protocol.peer import PeerProtocol
@@ -61,7 +62,7 @@ class RoundRunner:
 
     Args:
         num_parameters: the leading elements of the state that are parameters.
-        match: hivemind's own matchmaking, for `gossip.schedule=hivemind`.
+        match: hivemind's own matchmaking, for `gossip.schedule=hivemind`. It gets this peer's generation.
     """
 
     def __init__(
@@ -76,7 +77,7 @@ class RoundRunner:
         mixer: Mixer,
         absence: AbsenceDetector,
         threads: Executor,
-        match: Callable[[], Awaitable[Group]],
+        match: Callable[[int], Awaitable[Group]],
     ) -> None:
         self._gossip = gossip
         self._num_parameters = num_parameters
@@ -228,6 +229,8 @@ class RoundRunner:
         """Returns why this peer cannot take part in a round, if it cannot."""
         if self._absence.is_stale(round, self._membership, step_s=self._signals.usual_step_s):
             return Cause(Code.WAS_AWAY)
+        if self._membership.own.generation == BUILT_GENERATION and self._membership.view.has_loaded_weights:
+            return Cause(Code.NOT_LOADED)
         if not is_finite:
             return Cause(Code.NOT_FINITE)
         return None if self._gossip.is_exact_round(round) else self._mixer.fp16_overflow_cause(self._snapshot)
@@ -317,7 +320,7 @@ class RoundRunner:
                 assert group is not None
                 return group
             self._messenger.advance()  # calls the others to this round
-            return await self._find_group_with_hivemind()
+            return await self._find_group_with_hivemind(self._membership.own.generation)
         finally:
             measured.matchmaking_s += time.monotonic() - started
 

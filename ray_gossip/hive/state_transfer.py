@@ -62,6 +62,7 @@ async def stream_model(model: Future[StateTransfer], *, layout: str) -> AsyncIte
         _describe_tensors(state_transfer.optimizer_state),
         state_transfer.unaveraged_digest,
         state_transfer.averaging_state.numel(),
+        state_transfer.generation,
     )
     yield averaging_pb2.DownloadData(metadata=to_wire(head))
     loop = asyncio.get_running_loop()
@@ -194,6 +195,7 @@ async def receive_model(
         averaging_state=averaging_state,
         layout=layout,
         is_current=offered.is_current,
+        generation=offered.generation,
     )
 
 

@@ -42,6 +42,7 @@ class LoopCheckpointState:
         user_state: what the loop added to the state. None for a new run.
         averaging_state: the reference parameters and the outer momentum.
         round: the latest round that had begun.
+        generation: of the weights.
         check_memory: called with a number of bytes before they are copied. It may raise if memory is short.
         gather: returns all of a DTensor in host memory.
     """
@@ -61,6 +62,7 @@ class LoopCheckpointState:
         self._checked_values = set[tuple[str, type]]()
         self.local_step = 0
         self.round = -1
+        self.generation = 0
         self.user_state: dict[str, Any] | None = None
         self.averaging_state: Tensor | None = None
         self.check_memory: Callable[[int], None] = lambda _: None
@@ -219,6 +221,7 @@ class LoopCheckpointState:
         self.user_state = dict(state.get("own", {}))
         self.averaging_state = kept
         self.round = int(state.get("round", -1))
+        self.generation = int(state.get("generation", 0))
 
     def _select_own_shards(self, state: Mapping[str, Any]) -> dict[str, Any]:
         """Returns the state with this rank's parts of the whole tensors that it holds."""

@@ -41,6 +41,7 @@ from ray_gossip.training.model_state import ModelState
 from ray_gossip.training.named_tensors import unwrap_model
 from ray_gossip.training.ranks import RankGroup
 from ray_gossip.training.sharded_state import ShardedState, is_sharded, reshard, select_process_group
+from ray_gossip.training.weight_loads import WeightLoads
 
 _SHARED_KEYS = ("engine", "seed", "gossip.")  # the data, the model and the number of steps are each loop's own
 _MULTI_MACHINE_PEER_WARNING = (
@@ -95,7 +96,8 @@ def join(
             prints its path. None: use RAY_GOSSIP_SECRET_FILE or RAY_GOSSIP_SECRET, look the secret up by the address,
             or create one for a new swarm.
         resumed: the result of `peer.state_dict()` to resume from. A peer that joins a running swarm still takes over
-            the swarm's model. Every rank passes the same state.
+            the swarm's model. Initial peers without one take over that of a peer with one.
+            Every rank passes the same state.
         process_group: the ranks that form this peer, which must average their gradients among themselves. None: the
             group of a DDP or sharded model, or else this process alone. Only rank 0 uses the addresses.
 
@@ -208,9 +210,10 @@ def join_without_driver(
     def enter(client: SwarmClient) -> int:
         for line in greeting:
             client.output.notify(line)
-        if initial_peers and invitations is None:
-            return client.gossip_engine.join_and_load_model(num_initial_peers=founders)
-        return start_swarm(client.gossip_engine, saved, num_initial_peers=founders)
+        engine = client.gossip_engine
+        if initial_peers and invitations is None and not (saved.local_step and engine.can_become_initial_peer()):
+            return engine.join_and_load_model(num_initial_peers=founders)
+        return start_swarm(engine, saved, num_initial_peers=founders)
 
     try:
         if peer.call_on_rank_zero(lambda _: saved.local_step) != saved.local_step:
@@ -231,10 +234,12 @@ def start_swarm(engine: GossipEngine, saved: LoopCheckpointState, *, num_initial
         engine.notices.append(Notice.create(text))
         return local_step
     saved.restore_averaging_state(engine.network)
+    if saved.local_step:
+        engine.declare_saved_weights(saved.generation)
     engine.join(
         num_initial_peers=num_initial_peers, local_step=saved.local_step, has_swarm_model=saved.user_state is not None
     )
-    return saved.local_step
+    return engine.first_step
 
 
 def _enter_swarm_and_start_peer(
@@ -251,6 +256,7 @@ def _enter_swarm_and_start_peer(
     if peer.swarm_client is None:
         peer.begin_at(local_step)
         return
+    peer.swarm_client.gossip_engine.weight_loads = WeightLoads(peer.averaged, optimizer)
     slot = peer.swarm_client.network.identity.slot
     num_peers = max(slot.swarm_settings.num_peers, founders)
     is_first_start = slot.peer_index < num_peers and not slot.incarnation and not local_step and peer.resumed is None

@@ -31,6 +31,7 @@ from ray_gossip.training.device import is_capturing_graph, standalone_device
 from ray_gossip.training.drift import DriftCheck
 from ray_gossip.training.evaluation import training_batch_norm_layers
 from ray_gossip.training.loop_state import LoopState
+from ray_gossip.training.weight_loads import EmptyStepFilter
 from ray_gossip.work.accelerate_loaders import exempt_from_accelerate
 from ray_gossip.work.loader import EvalLoader, PeerLoader, check_dataset
 from ray_gossip.work.rank_shards import RankSampler
@@ -116,6 +117,7 @@ class LoopPeer:
         self._last_common_step = 0  # the latest local step that all ranks took together
         self._pending_reports: list[RoundReport] = []  # rounds that ended with a `Join` block, for the next `step`
         self._has_warned_of_uneven_inputs = self._has_warned_of_optimizer = False
+        self._empty_steps = EmptyStepFilter(self._ranks if state.is_sharded else None)
         self._step_hook = None
         if optimizer is not None:  # torch.compile(optimizer.step) would trace through the hook, and all of the engine
             self._step_hook = optimizer.register_step_post_hook(torch.compiler.disable(self._on_optimizer_step))
@@ -445,7 +447,32 @@ class LoopPeer:
             averaging_state=network.averaging_state,
             averaged=self.averaged.averaged_names(),
             on_optimizer_error=on_optimizer_error,
-        ) | {"round": network.last_started_round}
+        ) | {"round": network.last_started_round, "generation": self.generation}
+
+    @property
+    def generation(self) -> int:
+        """The number of the latest `start_generation`, or 0. A peer that joins or resumes gets it with the weights."""
+        return self.status.generation
+
+    def start_generation(self, generation: int) -> None:
+        """Declares that the loop has just changed the weights as all peers will, as in a rollback. All ranks call it.
+
+        From now on this peer averages only with those that have passed the same number, so the earlier weights never
+        come back. It waits for the round in flight, which it discards, but not for the other peers to get here.
+
+        Args:
+            generation: 1 for the first change, 2 for the second, and so on.
+
+        Raises:
+            UserError: the number is below 1 or below `peer.generation`, or the peer has left.
+        """
+        if self.has_left:
+            raise UserError("this peer has left its swarm: call start_generation before leave()")
+        if type(generation) is not int or not max(1, self.generation) <= generation < 2**53:
+            raise UserError(f"start_generation({generation!r}): give a whole number from {max(1, self.generation)} on")
+        self.call_on_rank_zero(
+            lambda client: client.forward_reports(client.gossip_engine.start_generation(self.local_step, generation))
+        )
 
     def report(self, metrics: Mapping[str, Any]) -> None:
         """Shows metrics as curves and in the live table. Does nothing without a driver, or in other ranks than 0.
@@ -607,6 +634,8 @@ class LoopPeer:
         self.call_on_rank_zero(lambda _: None)
 
     def _on_optimizer_step(self, optimizer: Optimizer, *_: Any) -> None:
+        if self._empty_steps.is_empty(optimizer):
+            return
         if not getattr(optimizer, "found_inf", None):  # a fused optimizer skips the step by itself after an overflow
             self._advance_step()
 

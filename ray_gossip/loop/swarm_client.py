@@ -34,6 +34,7 @@ class SwarmStatus(NamedTuple):
     bytes_sent: int
     num_sampled: int  # that the peer's loaders and samplers have yielded
     progress: float | None  # of the swarm's work, 0..1; None until the loop has asked for an amount
+    generation: int  # of the weights
 
 
 class SwarmClient:
@@ -84,6 +85,7 @@ class SwarmClient:
             bytes_sent=self._bytes_sent,
             num_sampled=0 if self._work is None else self._work.num_yielded,
             progress=self.swarm_progress,
+            generation=self.gossip_engine.generation,
         )
 
     @property

@@ -46,8 +46,9 @@ def join_torchrun(
     """Makes each machine of a torchrun job a peer. Call it in every process, in place of `DistributedDataParallel`.
 
     The processes of a machine average their gradients among themselves, and the machines gossip. The peers start
-    together, from the model of rank 0, and are numbered like the machines. They get the swarm's address and secret
-    through torchrun's store. A secret that the user gives, as for `join`, does not pass through the store.
+    together, from the model of rank 0 unless another has a saved state, and are numbered like the machines. They get
+    the swarm's address and secret through torchrun's store.
+    A secret that the user gives, as for `join`, does not pass through the store.
 
     It creates the default process group, over all ranks, unless the script has done so.
 

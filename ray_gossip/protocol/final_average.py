@@ -4,6 +4,7 @@ Each member publishes in its record which *partial mean* it holds, at first its 
 is a pure function of these records (`next_step`):
 
 - **Up.** When each subcell of a cell has a member that holds its mean, these members compute the cell's weighted mean.
+  Only the latest generation of the weights counts.
 - **Down.** When a member holds the mean of the whole swarm, it sends it to one member of each subcell that lacks it.
 - **End.** When all members hold that mean, each applies it and leaves.
 
@@ -30,7 +31,6 @@ from ray_gossip.protocol.tree import Cell, cell_containing, split_cell
 
 ARITY = 16  # the largest group; a swarm of this size needs one all-reduce
 OUTCOMES_WITH_MEAN = ("averaged", "partial")  # the peer applies the mean that it holds
-_OWN_MODEL = PartialMean(level=0, weight=1, id=0)
 _REPEAT_S = 0.5
 _LATE_NEWS_S = 3.0
 _MAX_FAILURES = 3  # of one group
@@ -40,7 +40,7 @@ class Step(NamedTuple):
     """One all-reduce of the final average."""
 
     members: tuple[Member, ...]
-    weights: tuple[int, ...]  # on the way down, all but one are 0
+    weights: tuple[int, ...]  # 0 for an earlier generation; on the way down, all but one are 0
     id: int  # it changes with the members' records, so a repeated step has a new one
     result: PartialMean
 
@@ -85,9 +85,11 @@ def _plan_step_up(level: int, cells: list[Cell]) -> Step | None:
     holders = tuple(holder for cell in cells if (holder := _find_mean_holder(cell)) is not None)
     if len(holders) < len(cells):
         return None
-    weights = tuple(holder.mean.weight for holder in holders if holder.mean is not None)
+    means = [holder.mean for holder in holders if holder.mean is not None]
+    generation = max(mean.generation for mean in means)
+    weights = tuple(mean.weight if mean.generation == generation else 0 for mean in means)
     step_id = _step_id(holders)
-    return Step(holders, weights, step_id, PartialMean(level, sum(weights), step_id))
+    return Step(holders, weights, step_id, PartialMean(level, sum(weights), step_id, generation))
 
 
 def _plan_step_down(holder: Member, members: Cell, cells: list[Cell]) -> Step | None:
@@ -134,7 +136,8 @@ class FinalAverage:
 
         self.step: Step | None = None  # set while all members of the planned step are ready, or run it
         self.result: FinalOutcome | None = None
-        membership.update(status="alive", is_done=True, is_overdue=False, mean=_OWN_MODEL)
+        self._own_model = PartialMean(level=0, weight=1, id=0, generation=membership.own.generation)
+        membership.update(status="alive", is_done=True, is_overdue=False, mean=self._own_model)
 
     def end_step(self, failure: Causes = ()) -> None:
         """Records that the all-reduce of `step` has completed, or why it has not."""
@@ -250,7 +253,7 @@ class FinalAverage:
                 causes[member.peer_index] = Cause(Code.UNREACHABLE)
             elif member.layout != own.layout:
                 causes[member.peer_index] = Cause(Code.OTHER_MODEL)
-            elif member.left and (member.mean != own.mean or own.mean == _OWN_MODEL):
+            elif member.left and (member.mean != own.mean or own.mean == self._own_model):
                 causes[member.peer_index] = Cause(Code.HAS_LEFT)
             elif member.mean is None:
                 causes[member.peer_index] = Cause(Code.TOO_LATE, f"{self._wait_s:g}")
@@ -258,13 +261,13 @@ class FinalAverage:
                 causes[member.peer_index] = Cause(Code.SILENT)
             else:
                 causes.pop(member.peer_index, None)
-        if not causes and own.mean and own.mean.weight == 1:
+        if not causes and own.mean and own.mean.level == 0:
             return (Cause(Code.CUT_OFF if self._membership.is_isolated else Code.NO_OTHERS),)
         return tuple(cause._replace(peer_index=index) for index, cause in sorted(causes.items()))
 
     def _finish(self) -> None:
         mean = self._membership.own.mean
-        if mean is None or mean.weight == 1:
+        if mean is None or mean.level == 0:
             self._end("alone", self._causes_of_absence())
         else:
             self._end("averaged" if self._has_majority() else "partial", self._causes_of_absence())

@@ -99,7 +99,9 @@ class GroupFormation:
 
     def proposal(self, *, wants_answer: bool = False) -> Proposal:
         members = tuple(map(short_id, (self._own.peer_id, *self._remaining)))
-        return Proposal(self.stage, members, self.absent, self._reference_id, wants_answer, self._encoding)
+        return Proposal(
+            self.stage, members, self.absent, self._reference_id, wants_answer, self._encoding, self._own.generation
+        )
 
     def includes(self, peer_id: str) -> bool:
         return peer_id in self._remaining
@@ -118,6 +120,8 @@ class GroupFormation:
         elif proposal.stage > self.stage:
             self._latest_absent_round = max(self._latest_absent_round, proposal.stage.round)
             self._remove(sender, Cause(Code.AHEAD))
+        elif proposal.generation != self._own.generation:  # it removes this peer too, and each side may form a group
+            self._remove(sender, Cause(Code.OTHER_GENERATION))
         elif short_id(self._own.peer_id) in members:
             earlier = self._proposals.get(sender, proposal)
             self._proposals[sender] = min(proposal, earlier, key=lambda each: len(each.members))

@@ -13,9 +13,13 @@ from pydantic import Field
 MAX_PEER_INDEX = 10**7  # more peers than any swarm has in its lifetime
 MAX_ADDRESSES = 16  # of one peer
 MAX_INTERVAL_MULTIPLIER = 8  # the most by which consensus control lengthens an interval
+# Peers average only within a *generation* of the weights. From 1 on, the loop numbers them: `start_generation`.
+BUILT_GENERATION = -1  # the swarm began with the weights that its scripts had built
+LOADED_GENERATION = 0  # it began with saved weights, which replace the built ones
 
 PeerId = Annotated[str, Field(min_length=1, max_length=100)]  # libp2p, base58
 Count = Annotated[int, Field(ge=0, lt=2**53)]
+Generation = Annotated[int, Field(ge=BUILT_GENERATION, lt=2**53)]
 _Text = Annotated[str, Field(max_length=300)]
 
 
@@ -25,6 +29,7 @@ class PartialMean(NamedTuple):
     level: Annotated[int, Field(ge=0, le=64)]  # of the cell of the tree whose mean it is; 0: the member's own model
     weight: Annotated[int, Field(ge=1, le=MAX_PEER_INDEX)]  # the number of models in it
     id: int  # above level 0, equal ids mean equal bits
+    generation: Generation = BUILT_GENERATION  # of the models in it
 
 
 class Member(NamedTuple):
@@ -46,6 +51,7 @@ class Member(NamedTuple):
     mean: PartialMean | None = None  # set once it has begun the final average
     is_overdue: bool = False  # it has waited `swarm.final_s` for members that still train
     finishing_step: Count = 0  # its local step on the last of the shared work, while others wait for it
+    generation: Generation = BUILT_GENERATION  # of its weights
 
     @property
     def name(self) -> str:
@@ -83,6 +89,10 @@ class MembershipView:
     def training(self) -> tuple[Member, ...]:
         """The members that have neither left nor finished their local steps."""
         return tuple(member for member in self.present if not member.is_done)
+
+    @cached_property
+    def has_loaded_weights(self) -> bool:
+        return any(member.generation == LOADED_GENERATION for member in self.present)
 
     @cached_property
     def has_final_average_begun(self) -> bool:

@@ -14,7 +14,7 @@ from pydantic import AfterValidator, Field, TypeAdapter, ValidationError
 
 from ray_gossip.events.causes import Cause
 from ray_gossip.mixing.bit_budget import BIT_WIDTHS
-from ray_gossip.protocol.members import Count, Member, PeerId, SwarmProgress
+from ray_gossip.protocol.members import BUILT_GENERATION, Count, Generation, Member, PeerId, SwarmProgress
 
 MAX_RECORDS = 2000  # in one message; libp2p's daemon takes 2 MB
 NUM_BUCKETS = 128  # into which a repair divides the members
@@ -94,6 +94,7 @@ class Proposal(NamedTuple):
     reference_id: int = 0  # of `gossip.compression=int8`
     wants_answer: bool = False
     encoding: Encoding | None = None
+    generation: Generation = BUILT_GENERATION  # the sender's record may not have arrived yet
 
 
 class FinalProposal(NamedTuple):
@@ -196,6 +197,7 @@ class TransferHeader(NamedTuple):
     optimizer_state: tuple[TensorInfo, ...]
     unaveraged_digest: _Text  # a receiver with the same digest stops before these tensors
     averaging_state_size: _Size  # elements of the averaging state, sent between the state and the optimizer's state
+    generation: Generation = BUILT_GENERATION
 
 
 _Form = TypeVar("_Form")

@@ -17,7 +17,7 @@ from dataclasses import dataclass
 
 from ray_gossip.config import GossipConfig
 from ray_gossip.config.gossip import MIN_ROBUST_GROUP
-from ray_gossip.events.causes import Cause, Causes, Code, describe_causes
+from ray_gossip.events.causes import NEEDS_SWARM_MODEL, Cause, Causes, Code, describe_causes
 from ray_gossip.events.records import Outcome
 from ray_gossip.mixing.schedule import (
     grid_shape,
@@ -145,7 +145,8 @@ class Rounds:
             if busy_s or not own.is_training:
                 cause = Cause(Code.BUSY, f"{busy_s:.0f}") if own.is_training else Cause(Code.IS_DONE)
                 absent = (cause._replace(peer_index=own.peer_index),)
-                self._membership.send(sender, Proposal(proposal.stage, (short_id(own.peer_id),), absent))
+                refusal = Proposal(proposal.stage, (short_id(own.peer_id),), absent, generation=own.generation)
+                self._membership.send(sender, refusal)
                 return
             self._store_if_early(sender, proposal, stage)
             if proposal.wants_answer:
@@ -219,7 +220,7 @@ class Rounds:
         self._early_proposals = {
             sender: proposal for sender, proposal in self._early_proposals.items() if proposal.stage > stage
         }
-        if excuse and (len(scheduled) > 1 or excuse.code is Code.WAS_AWAY):
+        if excuse and (len(scheduled) > 1 or excuse.code in NEEDS_SWARM_MODEL):
             round.aborted = _error_for_excuse(excuse)
             formation.advance()  # tells the groupmates
         elif len(scheduled) == 1:
@@ -293,7 +294,7 @@ class Rounds:
 
 
 def _error_for_excuse(excuse: Cause) -> RoundAborted:
-    if excuse.code is Code.WAS_AWAY:
+    if excuse.code in NEEDS_SWARM_MODEL:
         return RoundAborted("alone", excuse)
     return RoundAborted("failed", Cause(Code.NOT_SENT), excuse)
 

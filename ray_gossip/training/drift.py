@@ -102,7 +102,9 @@ class DriftCheck:
     def _read_tensors(self) -> None:
         began_at = time.monotonic()
         self._readings = [
-            _Reading(found, is_registered, found.tensor.shape, found.tensor.dtype, HostCopy(_summarize(found.tensor)))
+            _Reading(
+                found, is_registered, found.tensor.shape, found.tensor.dtype, HostCopy(summarize_tensor(found.tensor))
+            )
             for found, is_registered in self._watched_tensors()
         ]
         ended_at = time.monotonic()
@@ -175,7 +177,7 @@ def _is_derived_tensor(found: NamedTensor) -> bool:
 
 
 @torch.no_grad()
-def _summarize(tensor: Tensor) -> Tensor:
+def summarize_tensor(tensor: Tensor) -> Tensor:
     """Returns a few bytes that depend on all values: of a large tensor, the sums of its rows and columns.
 
     It waits for the device only if the tensor is sparse, quantized or of a subclass.

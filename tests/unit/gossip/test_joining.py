@@ -181,6 +181,7 @@ def test_initial_peer_that_misses_start_joins_running_swarm(round, begins_at):
     engine = SimpleNamespace(
         has_swarm_already_started=late,
         join=lambda **_: None,
+        first_step=0,
         join_running_swarm=lambda: 70,
         notices=[],
         network=ScriptedNetwork(),

@@ -25,6 +25,7 @@ from ray_gossip.loop.session import Session, StopRequested
 from ray_gossip.system import usage
 from ray_gossip.training.model_state import ModelState
 from ray_gossip.training.named_tensors import unwrap_model
+from ray_gossip.training.weight_loads import EmptyStepFilter
 
 ROUND_TRIP: dict[str, Any] = {
     "epoch": 3,
@@ -264,7 +265,9 @@ def test_step_skipped_by_grad_scaler_is_not_counted_even_with_fused_optimizer() 
     for is_fused in (False, True):
         parameter, counted = nn.Parameter(torch.ones(2)), list[int]()
         optimizer = torch.optim.SGD([parameter], lr=0.1, fused=is_fused)
-        peer: Any = SimpleNamespace(_advance_step=lambda counted=counted: counted.append(1))
+        peer: Any = SimpleNamespace(
+            _empty_steps=EmptyStepFilter(None), _advance_step=lambda counted=counted: counted.append(1)
+        )
         optimizer.register_step_post_hook(partial(LoopPeer._on_optimizer_step, peer))
         scaler = torch.amp.GradScaler("cpu")
         for value in (torch.inf, 1.0):

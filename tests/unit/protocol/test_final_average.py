@@ -61,6 +61,16 @@ def test_peer_missing_final_deadline_is_reported_late_and_finishes_alone():
     assert (slow.outcome.outcome, named(slow.outcome.causes)) == ("alone", [(Code.HAS_LEFT, 1), (Code.HAS_LEFT, 2)])
 
 
+@pytest.mark.parametrize(("num_peers", "latest"), [(2, [1]), (20, [3, 4]), (20, [0, 19])])
+def test_all_peers_end_with_mean_of_latest_generation(num_peers, latest):
+    simulation, peers = start(num_peers, steps=1000)
+    for index in latest:
+        peers[index].membership.update(generation=1)
+    mean = statistics.fmean(peers[index].model.value for index in latest)
+    finish(simulation, peers)
+    assert_one_model(peers, mean)
+
+
 def advance_on_last_block(simulation, peer, *, seconds):
     for step in range(1, seconds):
         simulation.after(step, lambda step=step: peer.after(0.0, lambda: peer.membership.update(finishing_step=step)))

@@ -1,0 +1,114 @@
+"""Notices that a loop loads weights into its model, and the optimizer steps that only serve the loading."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from typing import Any
+
+import torch
+from torch import Tensor, nn
+from torch.optim import Optimizer
+
+from ray_gossip.system.tensor_memory import is_plain, local_tensor
+from ray_gossip.training.drift import summarize_tensor
+from ray_gossip.training.model_state import ModelState
+from ray_gossip.training.ranks import RankGroup
+
+_MAX_CHECKED_STEPS = 8  # in a row at rate 0; saving or loading takes one or two
+
+
+class WeightLoads:
+    """Watches `load_state_dict` of a model and of its parts. Only that call costs time, and waits for the device.
+
+    It ignores a teacher, a target network or an EMA, which loops load as a part of training.
+
+    Args:
+        optimizer: its parameters are watched. None: the trainable ones, except for extra tensors.
+    """
+
+    def __init__(self, averaged: ModelState, optimizer: Optimizer | None) -> None:
+        if optimizer is None:
+            trained = [each for name, each in averaged.model.named_parameters() if not averaged.is_extra_tensor(name)]
+        else:
+            trained = [each for group in optimizer.param_groups for each in group["params"]]
+        watched = {id(parameter) for parameter in trained if parameter.requires_grad}
+        self._before: dict[int, Tensor] = {}  # by parameter: a summary of it before the first load
+        self._changed = set[int]()
+        self._hooks: list[_LoadHook] = []
+        for module in averaged.model.modules():
+            if names := [name for name, each in module.named_parameters(recurse=False) if id(each) in watched]:
+                self._hooks.append(hook := _LoadHook(self, module, names))
+                module._load_state_dict_pre_hooks[id(hook)] = hook  # a scripted module refuses the method for it
+
+    def take_change(self) -> bool:
+        """Returns whether loading has changed the weights since the last call. A swap that was undone has not."""
+        has_changed = bool(self._changed)
+        self._before.clear()
+        self._changed.clear()
+        return has_changed
+
+    def record_load(self, parameter: Tensor, loaded: Tensor) -> None:
+        """Records that `loaded` is about to be copied into a parameter."""
+        own, given = local_tensor(parameter).detach(), local_tensor(loaded).detach()
+        if id(parameter) not in self._before:
+            self._before[id(parameter)] = summarize_tensor(own).to("cpu", copy=True)
+        # torch.distributed.checkpoint reads into the parameter itself, so its earlier values are unknown.
+        is_comparable = is_plain(own) and is_plain(given) and given.data_ptr() != own.data_ptr()
+        if is_comparable and torch.equal(summarize_tensor(given.to(own.dtype)).cpu(), self._before[id(parameter)]):
+            self._changed.discard(id(parameter))
+        else:
+            self._changed.add(id(parameter))
+
+    def close(self) -> None:
+        """Removes the hooks from the model."""
+        for hook in self._hooks:
+            hook.module._load_state_dict_pre_hooks.pop(id(hook), None)
+        self._hooks = []
+
+
+class _LoadHook:
+    def __init__(self, loads: WeightLoads, module: nn.Module, names: list[str]) -> None:
+        self._loads = loads
+        self.module = module
+        self._names = names
+
+    def __call__(self, state: Mapping[str, Any], prefix: str, *_: Any) -> None:
+        for name in self._names:
+            parameter, loaded = getattr(self.module, name, None), state.get(prefix + name)
+            if isinstance(parameter, Tensor) and isinstance(loaded, Tensor):
+                self._loads.record_load(parameter, loaded)
+
+    def __reduce__(self) -> tuple[Any, ...]:
+        """Gives a copy or a pickle of the model a hook that does nothing, and loads without this package."""
+        return getattr, ("", "format")
+
+
+class EmptyStepFilter:
+    """Recognizes steps with neither a rate nor gradients, by which torch.distributed.checkpoint creates the state.
+
+    Reading gradients waits for the device, so it looks only at the first few steps in a row that have rate 0. Later
+    ones count, so that a loop at rate 0 takes part in rounds whatever its gradients are.
+
+    Args:
+        shard_ranks: the ranks, if each has its own part of the gradients. They must come to the same answer.
+    """
+
+    def __init__(self, shard_ranks: RankGroup | None) -> None:
+        self._shard_ranks = shard_ranks
+        self._num_steps_at_rate_zero = 0
+
+    def is_empty(self, optimizer: Optimizer) -> bool:
+        """Returns whether the step that has just ended was one. Call it after every step, in all ranks."""
+        is_rate_zero = all(_is_zero_on_host(group.get("lr")) for group in optimizer.param_groups)
+        self._num_steps_at_rate_zero = self._num_steps_at_rate_zero + 1 if is_rate_zero else 0
+        if not 0 < self._num_steps_at_rate_zero <= _MAX_CHECKED_STEPS:
+            return False
+        gradients = [each.grad for group in optimizer.param_groups for each in group["params"] if each.grad is not None]
+        has_gradients = any(not is_plain(each) or bool(each.any()) for each in map(local_tensor, gradients))
+        if self._shard_ranks is not None and self._shard_ranks.is_connected:
+            has_gradients = any(found for (found,) in self._shard_ranks.start_all_gather(has_gradients)())
+        return not has_gradients
+
+
+def _is_zero_on_host(rate: Any) -> bool:
+    return (not isinstance(rate, Tensor) or rate.is_cpu) and bool(rate == 0)
