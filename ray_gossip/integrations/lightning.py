@@ -17,6 +17,7 @@ from ray_gossip.integrations.trainer_peer import (
     peer_folder_name,
 )
 from ray_gossip.loop import shard_of
+from ray_gossip.loop.session import note_sign_of_life
 from ray_gossip.training.named_tensors import NamedTensor, iter_named_tensors
 from ray_gossip.training.sharded_state import reshard
 
@@ -109,6 +110,12 @@ class GossipCallback(*_lightning_classes("callbacks", "Callback")):  # type: ign
         for _ in range(self._num_steps):
             self._trainer_peer.step()
         self._num_steps = 0
+
+    def on_validation_batch_end(self, *_: Any, **__: Any) -> None:
+        """Shows that the peer does not hang: an evaluation takes no step, and logs only at its end."""
+        note_sign_of_life()
+
+    on_test_batch_end = on_predict_batch_end = on_validation_batch_end
 
     def teardown(self, trainer: Trainer, pl_module: LightningModule, stage: str) -> None:
         self._detach_logger(trainer)

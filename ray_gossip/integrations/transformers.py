@@ -12,7 +12,7 @@ from transformers import Trainer, TrainerCallback, TrainerControl, TrainerState,
 from ray_gossip.errors import UserError
 from ray_gossip.integrations.trainer_peer import TrainerPeer, check_data_parallel, peer_folder_name
 from ray_gossip.loop import shard_of
-from ray_gossip.loop.session import current_session
+from ray_gossip.loop.session import current_session, note_sign_of_life
 
 # Suffixes of the metrics about speed, which get no curves.
 _SPEED_METRICS = ("_runtime", "_per_second", "total_flos")
@@ -130,6 +130,12 @@ class GossipCallback(TrainerCallback):
         self, args: TrainingArguments, state: TrainerState, control: TrainerControl, **kwargs: Any
     ) -> None:
         self.trainer_peer.count_samples(args.train_batch_size)  # a last batch that is smaller counts as a whole one
+
+    def on_prediction_step(
+        self, args: TrainingArguments, state: TrainerState, control: TrainerControl, **kwargs: Any
+    ) -> None:
+        """Shows that the peer does not hang: an evaluation takes no step, and logs only at its end."""
+        note_sign_of_life()
 
     def on_log(
         self,
