@@ -187,7 +187,6 @@ class SimulatedPeer:
         self.allreduce: _AllReduce | None = None
         self.rounds: list[EndedRound] = []
         self._final: FinalAverage | None = None
-        self.is_work_done = False  # see `FinalAverage`
         self._mean = self.model
         self.outcome: FinalOutcome | None = None  # of the final average
         self.vanished: list[Member] = []  # at that time
@@ -353,9 +352,7 @@ class SimulatedPeer:
     def _begin_final_average(self) -> None:
         self._mean = self.model
         wait_s = self._simulation.config.swarm.final_s
-        self._final = self.protocol.begin_final_average(
-            wait_s=wait_s, transfer_s=ALLREDUCE_TIMEOUT_S, is_work_done=self.is_work_done
-        )
+        self._final = self.protocol.begin_final_average(wait_s=wait_s, transfer_s=ALLREDUCE_TIMEOUT_S)
 
     def _advance_final_average(self, final: FinalAverage) -> None:
         def on_end(mean: Model | None) -> None:

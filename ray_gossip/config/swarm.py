@@ -63,8 +63,7 @@ class SwarmConfig(Section):
     stop_s: Seconds = 10.0
     """Deadline in seconds for an orderly stop. Processes that are left then are killed."""
     final_s: Seconds = 60.0
-    """Seconds that the final round, in which all peers average, waits for peers that still train. At the end of shared
-    work (`train.epochs`, `sampler.epochs`), it counts from their latest step on that work. The round begins when all of
+    """Seconds that the final round, in which all peers average, waits for peers that still train. It begins when all of
     the driver's peers have finished, so this matters for external peers and for loops without a driver."""
 
     @property

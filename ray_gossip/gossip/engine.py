@@ -6,7 +6,7 @@ import contextlib
 import math
 import threading
 import time
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Iterator, Sequence
 from concurrent.futures import Future, wait
 from dataclasses import dataclass, replace
 
@@ -30,9 +30,6 @@ from ray_gossip.training.weight_loads import WeightLoads
 
 _LEAVE_S = 3.0  # to announce a departure
 _IDLE_POLL_S = 1.0  # how often a peer that has finished checks for requests of its model
-# From this share on, the shared work counts as handed out: the rest is the blocks that peers are still training on.
-_NEARLY_DONE = 0.99
-_FINISHING_NEWS_S = 5.0  # between two reports of steps on those blocks; each goes to all members
 LOAD_WARNING = (
     "the loop has loaded weights during training, and averaging with peers that have not yet done so undoes a part of "
     "that: if all peers load, call peer.start_generation(1) after loading, 2 the next time, and so on"
@@ -59,7 +56,6 @@ class GossipEngine:
             it gets no shard.
 
     Attributes:
-        swarm_progress: returns the share of the shared work that is done, or None if this peer shares none.
         weight_loads: set for a user's loop, which may load weights at any time.
         first_step: the local step at which `join` has ended. It is another peer's if only that had a saved state.
     """
@@ -92,12 +88,9 @@ class GossipEngine:
         self._wait_policy = RoundWaitPolicy(network, is_device_behind=self._step_stopwatch.is_behind)
         self._snapshot_samples = 0
         self._has_waited_for_peers = False
-        self.swarm_progress: Callable[[], float | None] = lambda: None
         self.weight_loads: WeightLoads | None = None
         self.first_step = 0
         self._has_stepped = self._was_loaded_for_last_step = self._has_warned_of_load = False
-        self._reported_progress = 0.0
-        self._progress_reported_at = -math.inf
         self._joiner = SwarmJoiner(network, self.snapshot, swarm=config.swarm, peer_index=self.peer_index, data=data)
         self.has_swarm_already_started = self._joiner.has_swarm_already_started
         self._divergence_guard = DivergenceGuard(
@@ -108,11 +101,6 @@ class GossipEngine:
     def peers_with_data_shard(self) -> tuple[int, ...] | None:
         """The indices of the peers that get a shard of the data."""
         return None if self.roster is None else self.roster.with_shard
-
-    @property
-    def is_work_done(self) -> bool:
-        """Whether this peer shares work with the others, of which only their last blocks are left."""
-        return (self.swarm_progress() or 0.0) >= _NEARLY_DONE
 
     @property
     def generation(self) -> int:
@@ -187,8 +175,6 @@ class GossipEngine:
         self.network.restart_if_dead_or_hung()
         reports = self._handle_load_before_step(local_step)
         self.snapshot.serve_model_requests(local_step)
-        if self.network.view.has_final_average_begun:
-            self._report_finishing_step(local_step)
         if self._pending_round is not None and self._wait_for_round(self._pending_round, local_step):
             reports.append(self._complete_round(local_step))
         if self._pending_round is None and self._should_begin_round(local_step):
@@ -228,7 +214,7 @@ class GossipEngine:
             over.wait(_IDLE_POLL_S)
 
     def run_final_round(self, local_step: int) -> FinalResult:
-        """Averages with all peers, and leaves the swarm. `swarm.final_s` limits the wait for the others."""
+        """Averages with all peers, and leaves the swarm. Waits at most `swarm.final_s` for those that still train."""
         reports = self.finish_round(local_step)
         if self._has_waited_for_peers:
             self._joiner.warn_if_stopped_early(local_step)
@@ -245,15 +231,12 @@ class GossipEngine:
     def _run_final_average(self, local_step: int) -> FinalResult:
         """Begins again whenever the network process dies, since the others wait for its successor."""
         deadline = time.monotonic() + self.swarm.final_s
-        is_work_done = self.is_work_done
         had_others = len(self.network.view.present) > 1
         while True:
             self.network.wait_for_restart(self.swarm.start_s)
-            wait_s = self.swarm.final_s if is_work_done else max(_IDLE_POLL_S, deadline - time.monotonic())
+            wait_s = max(_IDLE_POLL_S, deadline - time.monotonic())
             with contextlib.suppress(CallInterruptedError):  # too many restarts raise SwarmError
-                final = self.network.wait(
-                    self.network.final_average(local_step=local_step, wait_s=wait_s, is_work_done=is_work_done)
-                )
+                final = self.network.wait(self.network.final_average(local_step=local_step, wait_s=wait_s))
                 return replace(final, agreed=final.has_mean or (final.agreed and not had_others))
 
     def finish_round(self, local_step: int, *, within_s: float = math.inf) -> list[RoundReport]:
@@ -327,20 +310,6 @@ class GossipEngine:
         if not (self._has_stepped or self._is_external or is_guest):  # a later peer's checkpoint may be old
             self._joiner.set_generation(self.generation)
         return reports
-
-    def _report_finishing_step(self, local_step: int) -> None:
-        """Asks the peers that have finished to wait on, if this one is about to.
-
-        Only steps that advance the last of the shared work count, so a peer that trains on for hours holds nobody.
-        """
-        now = time.monotonic()
-        if now - self._progress_reported_at < min(_FINISHING_NEWS_S, self.swarm.final_s / 4):
-            return
-        progress = self.swarm_progress() or 0.0
-        if progress >= _NEARLY_DONE and progress != self._reported_progress:
-            self._reported_progress = progress
-            self._progress_reported_at = now
-            self.network.update_record(finishing_step=local_step)
 
     def _replace_diverged_model(self) -> str:
         self.exchange.drop_references()

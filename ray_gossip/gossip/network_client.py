@@ -267,9 +267,9 @@ class NetworkClient:
         future.add_done_callback(record)
         return future
 
-    def final_average(self, *, local_step: int, wait_s: float, is_work_done: bool = False) -> Future[FinalResult]:
+    def final_average(self, *, local_step: int, wait_s: float) -> Future[FinalResult]:
         self._own_member = self._own_member._replace(is_done=True)
-        return self.call("final_average", local_step=local_step, wait_s=wait_s, is_work_done=is_work_done)
+        return self.call("final_average", local_step=local_step, wait_s=wait_s)
 
     def enable_model_downloads(self) -> Future[None]:
         self._shares_state = True

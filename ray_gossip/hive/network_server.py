@@ -254,9 +254,9 @@ class NetworkServer:
             self._mixer.save_averaging_state(self._memory.averaging_states[self._averaging_state_index])
         return replace(result, averaging_state_index=self._averaging_state_index)
 
-    async def final_average(self, local_step: int, wait_s: float, is_work_done: bool) -> FinalResult:
+    async def final_average(self, local_step: int, wait_s: float) -> FinalResult:
         """Averages the snapshot with all members, and leaves the swarm; see `RoundRunner.run_final_average`."""
-        return await self._rounds.run_final_average(local_step=local_step, wait_s=wait_s, is_work_done=is_work_done)
+        return await self._rounds.run_final_average(local_step=local_step, wait_s=wait_s)
 
     async def join(
         self, *, is_initial_peer: bool, averaging_state_index: int | None, known: tuple[Member, ...] = (), **fields: Any

@@ -169,13 +169,13 @@ class RoundRunner:
             num_axes=round.num_axes,
         )
 
-    async def run_final_average(self, *, local_step: int, wait_s: float, is_work_done: bool) -> FinalResult:
+    async def run_final_average(self, *, local_step: int, wait_s: float) -> FinalResult:
         """Averages the snapshot with all members. If the result `has_mean`, the delta holds the mean itself."""
         self._raise_if_replaced()
         sent_before = self._averager.bytes_sent
         self._membership.record_progress(local_step=local_step)
         transfer_s = self._gossip.allreduce_timeout_s(2 * self._snapshot.nbytes)
-        final = self._protocol.begin_final_average(wait_s=wait_s, transfer_s=transfer_s, is_work_done=is_work_done)
+        final = self._protocol.begin_final_average(wait_s=wait_s, transfer_s=transfer_s)
         if not np.isfinite(self._sketch_parameters(self._snapshot)).all():
             final.give_up(Cause(Code.NOT_SENT), Cause(Code.NOT_FINITE))
         outliers: list[Cause] = []

@@ -62,7 +62,6 @@ class SwarmClient:
         self._session = session
         self.output: Session | StderrReporter = session or StderrReporter(config, network.identity.peer_index)
         self.gossip_engine = GossipEngine(config, network, network.identity, data=data)
-        self.gossip_engine.swarm_progress = lambda: self.swarm_progress
         self.engine: Engine = self.gossip_engine
         if config.engine == "hivemind":
             from ray_gossip.hive.hivemind_engine import HivemindEngine
@@ -193,9 +192,8 @@ class SwarmClient:
         training = {member.peer_index for member in self.network.view.training} - {self.network.identity.peer_index}
         if training and self._session is None:  # the wait would look like a hang
             wait_s = self.gossip_engine.swarm.final_s
-            since = " after the latest step on the shared work" if self.gossip_engine.is_work_done else ""
             self.output.notify(
-                f"waiting for {format_peers(training)} to finish, for at most {wait_s:g} s (swarm.final_s){since}"
+                f"waiting for {format_peers(training)} to finish, for at most {wait_s:g} s (swarm.final_s)"
             )
         final = self.engine.run_final_round(local_step)
         self._bytes_sent += final.bytes_sent

@@ -113,15 +113,13 @@ class FinalAverage:
     Args:
         wait_s: for members that still train.
         transfer_s: the longest time that other members' all-reduce may take.
-        is_work_done: the shared work is at its end. Then `wait_s` begins anew whenever a member reports a step on it.
     """
 
-    def __init__(self, membership: Membership, *, wait_s: float, transfer_s: float, is_work_done: bool = False) -> None:
+    def __init__(self, membership: Membership, *, wait_s: float, transfer_s: float) -> None:
         self._membership = membership
         self._wait_s = wait_s
         self._patience_s = wait_s + 2 * DEAD_S + _MAX_FAILURES * transfer_s
-        self._is_work_done = is_work_done
-        self._began_at = self._progressed_at = self._waiting_since = membership.clock()
+        self._began_at = self._progressed_at = membership.clock()
         self._had_others = membership.is_isolated
         self._members: dict[str, Member] = {}  # all that were present at some time
         self._is_overdue = False
@@ -175,7 +173,7 @@ class FinalAverage:
         if self.result is not None or self.step is not None:
             return math.inf
         now = self._membership.clock()
-        overdue_at = math.inf if self._is_overdue else self._waiting_since + self._wait_s
+        overdue_at = math.inf if self._is_overdue else self._began_at + self._wait_s
         if now >= overdue_at and any(member.mean is None for member in self._membership.view.present):
             self._membership.update(is_overdue=True)
         if self._view is not self._membership.view:
@@ -202,8 +200,6 @@ class FinalAverage:
             known = self._members.get(member.peer_id)
             if known is not None and known.mean != member.mean:
                 self._progressed_at = now
-            if known is not None and self._is_work_done and member.finishing_step > known.finishing_step:
-                self._progressed_at = self._waiting_since = now
             self._members[member.peer_id] = member
             self._is_overdue |= member.is_overdue
         members = [each for each in view.present if each.layout == own.layout and (each.mean or not self._is_overdue)]

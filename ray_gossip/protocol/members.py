@@ -50,7 +50,6 @@ class Member(NamedTuple):
     is_done: bool = False  # it has finished training, and takes no further part in rounds
     mean: PartialMean | None = None  # set once it has begun the final average
     is_overdue: bool = False  # it has waited `swarm.final_s` for members that still train
-    finishing_step: Count = 0  # its local step on the last of the shared work, while others wait for it
     generation: Generation = BUILT_GENERATION  # of its weights
 
     @property
@@ -93,10 +92,6 @@ class MembershipView:
     @cached_property
     def has_loaded_weights(self) -> bool:
         return any(member.generation == LOADED_GENERATION for member in self.present)
-
-    @cached_property
-    def has_final_average_begun(self) -> bool:
-        return any(member.mean is not None for member in self.present)
 
 
 class SwarmProgress(NamedTuple):

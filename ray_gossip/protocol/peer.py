@@ -45,10 +45,8 @@ class PeerProtocol:
         self.consensus_control = None if target is None else ConsensusControl(self.membership, target)
         self.final_average: FinalAverage | None = None
 
-    def begin_final_average(self, *, wait_s: float, transfer_s: float, is_work_done: bool = False) -> FinalAverage:
-        self.final_average = FinalAverage(
-            self.membership, wait_s=wait_s, transfer_s=transfer_s, is_work_done=is_work_done
-        )
+    def begin_final_average(self, *, wait_s: float, transfer_s: float) -> FinalAverage:
+        self.final_average = FinalAverage(self.membership, wait_s=wait_s, transfer_s=transfer_s)
         return self.final_average
 
     def receive(self, sender: str, packet: Packet) -> None:

@@ -24,7 +24,7 @@ from ray_gossip.gossip.identity import ListenOptions, PeerIdentity, PeerSlot, Sw
 from ray_gossip.gossip.interfaces import FinalResult
 from ray_gossip.gossip.network_client import CallInterruptedError
 from ray_gossip.gossip.round_result import RoundResult
-from ray_gossip.protocol.members import MembershipView, PartialMean
+from ray_gossip.protocol.members import MembershipView
 from tests.unit.fake_network import FakeNetwork, answered, averaged_in
 from tests.unit.members import member
 
@@ -226,25 +226,3 @@ def test_failed_network_start_leaks_no_file_descriptors(monkeypatch):
             network_client.NetworkClient(parse({}), listen=ListenOptions(), initial_peers=[])
     gc.collect()
     assert num_files() == before
-
-
-@pytest.mark.parametrize(
-    ("progress", "reported"),
-    [([0.9997, 0.9998, 0.9999], [1, 2, 3]), ([1.0, 1.0, 1.0], [1]), ([0.5, 0.6, 0.7], []), ([None] * 3, [])],
-    ids=["last block", "trains on without the sampler", "longer run", "shares no work"],
-)
-def test_peer_asks_finished_peers_to_wait_only_while_it_advances_last_of_shared_work(progress, reported):
-    steps = []
-
-    class Recording(Rounds):
-        def call(self, method, **arguments):
-            steps.extend([arguments["finishing_step"]] if method == "update_record" else [])
-            return super().call(method, **arguments)
-
-    engine = engine_on(Recording(), "gossip.steps=100", "swarm.final_s=0.001")
-    engine.network.view = MembershipView((member("A", 0), member("B", 1, mean=PartialMean(0, 1, 0))))
-    for step, share in enumerate(progress, 1):
-        engine.swarm_progress = lambda share=share: share
-        time.sleep(0.001)
-        engine.after_step(step)
-    assert steps == reported

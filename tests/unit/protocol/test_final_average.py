@@ -71,32 +71,6 @@ def test_all_peers_end_with_mean_of_latest_generation(num_peers, latest):
     assert_one_model(peers, mean)
 
 
-def advance_on_last_block(simulation, peer, *, seconds):
-    for step in range(1, seconds):
-        simulation.after(step, lambda step=step: peer.after(0.0, lambda: peer.membership.update(finishing_step=step)))
-
-
-def test_final_average_waits_for_peer_that_advances_on_last_of_shared_work():
-    simulation, peers = start(3, steps=1000, swarm={"final_s": 5.0})
-    mean = statistics.fmean(peer.model.value for peer in peers)
-    for peer in peers:
-        peer.is_work_done = True
-    advance_on_last_block(simulation, peers[0], seconds=600)
-    simulation.after(600.0, peers[0].finish)
-    finish(simulation, peers[1:], within_s=610.0)
-    simulation.run(1.0)
-    assert_one_model(peers, mean)
-
-
-@pytest.mark.parametrize(("is_work_done", "within_s"), [(True, 26.0), (False, 6.0)])
-def test_wait_ends_if_peer_stops_advancing_or_work_is_not_done(is_work_done, within_s):
-    simulation, (slow, *others) = start(3, steps=1000, swarm={"final_s": 5.0})
-    for peer in others:
-        peer.is_work_done = is_work_done
-    advance_on_last_block(simulation, slow, seconds=20)
-    assert_one_model(others, finish(simulation, others, within_s=within_s), [(Code.TOO_LATE, 0)])
-
-
 @pytest.mark.parametrize("victim", [0, 16, 19])
 def test_survivors_get_their_exact_mean_and_name_dead_peer(victim):
     simulation, peers = start(20, steps=1000)
