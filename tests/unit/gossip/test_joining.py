@@ -11,6 +11,7 @@ from ray_gossip.errors import ConfigError, SwarmError
 from ray_gossip.gossip.joining import SwarmJoiner
 from ray_gossip.gossip.network_client import CallInterruptedError
 from ray_gossip.gossip.snapshot import Snapshot, StateTransfer
+from ray_gossip.loop.checkpoint_state import LoopCheckpointState
 from ray_gossip.loop.join_swarm import start_swarm
 from ray_gossip.protocol.members import MembershipView, SwarmProgress
 from ray_gossip.training.optimizer_state import export_optimizer_state
@@ -186,7 +187,7 @@ def test_initial_peer_that_misses_start_joins_running_swarm(round, begins_at):
         notices=[],
         network=ScriptedNetwork(),
     )
-    new = SimpleNamespace(user_state=None, averaging_state=None, local_step=0)
+    new = LoopCheckpointState(torch.nn.Linear(1, 1), None)
     assert start_swarm(engine, new, num_initial_peers=2) == begins_at
     assert len(engine.notices) == (begins_at > 0)
 

@@ -26,7 +26,8 @@ def test_epochs_and_local_steps_replace_each_other(tmp_path):
     [
         (["train.epochs=3", "train.local_steps=7"], "both set"),
         (["train.local_steps=null"], "neither epochs nor local_steps"),
-        (["train.epochs=0.5"], "train.epochs"),
+        (["train.epochs=0"], "train.epochs"),
+        (["train.epochs=0.5", "train.steps=7"], "both set"),
     ],
 )
 def test_invalid_epochs_or_local_steps_are_rejected(words, message):
