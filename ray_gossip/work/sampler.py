@@ -131,7 +131,7 @@ class PeerSampler(DistributedSampler[int]):
         self._step_size = 0  # the samples of the latest step that had any
         self._num_steps_without_samples = 0  # in a row
         self._num_evaluations = 0
-        self._has_loaded_state = False
+        self._has_loaded_state = self._has_iterated = False
 
     @property
     def epoch(self) -> int:  # type: ignore[override]
@@ -206,8 +206,9 @@ class PeerSampler(DistributedSampler[int]):
                 self.share.wait_for_swarm_position()
             if current is None or (current.is_complete and not self._is_epoch_set):
                 current = self._start_pass(self.epoch)
-            elif not self._pieces and not self.share.ledger.num_done:  # the script has resumed by itself
+            elif not (self._has_iterated or self._pieces or self.share.ledger.num_done):  # the script has resumed
                 self.share.start_at(current.epoch * self._num_samples)
+            self._has_iterated = True
             yield from self._iterate_pass(current)
 
     def __len__(self) -> int:

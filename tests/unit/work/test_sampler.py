@@ -343,6 +343,17 @@ def test_first_set_epoch_resumes_at_that_epoch():
         assert sorted(train_on(sampler, sampler)) == list(range(100))
 
 
+def test_peer_with_empty_first_pass_does_not_end_that_epoch_for_others():
+    first, second = World(2, 1).peers
+    second.sampler.set_epoch(0)
+    assert list(second.sampler) == []
+    second.sampler.set_epoch(1)
+    list(second.sampler)
+    first.sleep(1)
+    first.sampler.set_epoch(0)
+    assert list(first.sampler) == [0]
+
+
 # What the sampler cannot know
 
 
