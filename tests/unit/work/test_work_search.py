@@ -26,7 +26,7 @@ class Attempt:
         self.position = position
         network = {"loss": drawn.choice([0, 0.1]), "delay_s": drawn.choice([0, 1.5]), "lag_s": drawn.choice([0, 1])}
         self.world = world = World(drawn.randint(2, 5), num_samples, seed=seed, is_first_start=not position, **network)
-        self.disturbed_at = []  # peer and time
+        self.disturbed_at = []  # peer, time, and since when no other peer may have heard of its work
         self.saves = []  # peer, time and state
         for peer in list(world.peers):
             self.start(peer, at=drawn.uniform(0, 2))
@@ -61,7 +61,8 @@ class Attempt:
         if kind == "leave":
             peer.should_leave = True
             return
-        self.disturbed_at.append((peer, self.world.now))
+        is_heard = any(other.answers for other in self.world.peers if other is not peer)
+        self.disturbed_at.append((peer, self.world.now, self.world.now - NEWS_S if is_heard else 0.0))
         if kind == "kill":
             peer.kill()
         else:
@@ -79,9 +80,9 @@ class Attempt:
     def allowed_repeats(self):
         """For each fault: what the peer had trained on just before, the batch in its hands, and its next ones."""
         total = 0
-        for peer, at in self.disturbed_at:
+        for peer, at, unheard_since in self.disturbed_at:
             woke_at = next((when for when, _, _ in peer.seen if when > at), math.inf)
-            total += BATCH_SIZE + sum(at - NEWS_S < when <= woke_at + NEWS_S for when, _, _ in peer.seen)
+            total += BATCH_SIZE + sum(unheard_since < when <= woke_at + NEWS_S for when, _, _ in peer.seen)
         return total
 
 
