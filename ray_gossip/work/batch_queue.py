@@ -54,13 +54,11 @@ class BatchQueue:
 
     Attributes:
         num_yielded: the samples that the loop has received.
-        num_read_ahead: the latest batches that a wrapper has received, but not passed on to the loop.
     """
 
     def __init__(self, share: Share, *, batch_size: int, sort_key: Callable[[int], Any] | None = None) -> None:
         self.share = share
         self.num_yielded = 0
-        self.num_read_ahead = 0
         self._batch_size = batch_size
         self._sort_key = sort_key
         self._block_indices = lru_cache(maxsize=1)(self._compute_block_indices)
@@ -139,7 +137,7 @@ class BatchQueue:
         return Delivery(upcoming, num_lost)
 
     def count_step(self) -> None:
-        self._finish(self._num_received - self.num_read_ahead)
+        self._finish(self._num_received)
 
     def state_dict(self) -> dict[str, Any]:
         untrained = [(piece, start) for batch in self._batches for piece, start, _ in batch.parts]
