@@ -1,17 +1,19 @@
-"""Measures how long a fixed amount of work takes if one of four peers is slow or dies.
+"""Measures how long a fixed amount of work takes if one of four peers is slow, dies or hangs.
 
 The work is `--epochs` of the digits in batches of 16, and each step sleeps for `--step_s`, as if it waited for a GPU.
 The time runs from the first step to the saved model. The ideal is the work divided by the peers' summed speed, which a
-plain loop measures first. ray_gossip runs on Ray, with `train.epochs` and with the loop of `ray-gossip init`. DDP gives
-each process an equal share. torchft's LocalSGD trains until its replicas together have committed the work; it needs
-`--extras`: see `support/methods/requirements.txt`.
+plain loop measures first. ray_gossip runs on Ray: the built-in loop with `train.epochs`, the loop of `ray-gossip init`
+with `peer.loader`, and the two trainers with `share_work=True`. DDP gives each process an equal share. torchft's
+LocalSGD trains until its replicas together have committed the work; it needs `--extras`: see
+`support/methods/requirements.txt`.
 
     quiet              no disturbance
     slow 3, slow 10    the last peer is 3 or 10 times slower
     killed             the second peer is killed when a quarter of the work is done, and is not replaced
+    hung               its loop stops then, but its process lives on; ray_gossip only, which has `swarm.final_s` more
 
-    python benchmarks/slow_peers.py --extras FOLDER                        about 18 minutes on two idle cores
-    python benchmarks/slow_peers.py --only "init loop" --conditions "slow 3"
+    python benchmarks/slow_peers.py --extras FOLDER                        about 40 minutes on two idle cores
+    python benchmarks/slow_peers.py --only peer.loader --conditions "slow 3"
 """
 
 from __future__ import annotations
@@ -43,7 +45,8 @@ from ray_gossip.config import Config
 
 NUM_PEERS, BATCH_SIZE, KILLED_PEER, KILLED_AT = 4, 16, 1, 0.25
 NUM_SAMPLES = Config().data.num_train or 0
-OURS = ("train.epochs", "init loop")
+LOOPS = {"peer.loader": "loader_loop", "Lightning": "lightning_loop", "Hugging Face": "hugging_face_loop"}
+OURS = ("train.epochs", *LOOPS)
 OTHERS = (DDP, LOCAL_SGD)
 MAX_TIMES_IDEAL = 1.15
 MAX_ACCURACY_LOSS = 0.015  # five of the test images
@@ -53,6 +56,12 @@ START_S, POLL_S = 300.0, 0.1
 class Condition(NamedTuple):
     slowness: float = 1.0  # of the last peer
     kills: bool = False
+    hangs: bool = False
+
+    @property
+    def notice_s(self) -> float:
+        """How long a run waits for a peer that may only pause."""
+        return Config().swarm.final_s if self.hangs else 0.0
 
 
 CONDITIONS = {
@@ -60,6 +69,7 @@ CONDITIONS = {
     "quiet": Condition(),
     "slow 10": Condition(slowness=10.0),
     "killed": Condition(kills=True),
+    "hung": Condition(hangs=True),
 }
 
 
@@ -82,7 +92,7 @@ class Work(NamedTuple):
     def ideal_s(self, condition: Condition) -> float:
         num_steps = self.epochs * NUM_SAMPLES / BATCH_SIZE
         steps_per_s = 1 / (self.step_s + self.compute_s)
-        if condition.kills:
+        if condition.kills or condition.hangs:
             return (num_steps - KILLED_AT * self.quiet_s * steps_per_s) / ((NUM_PEERS - 1) * steps_per_s)
         return num_steps / ((NUM_PEERS - 1) * steps_per_s + 1 / (condition.slowness * self.step_s + self.compute_s))
 
@@ -124,7 +134,7 @@ def main() -> int:
         ideal_s = work.ideal_s(CONDITIONS[condition])
         times_ideal = result.seconds / ideal_s
         rows.append([condition, method, result.seconds, ideal_s, times_ideal, *result[1:]])
-        if method in OURS and not times_ideal <= MAX_TIMES_IDEAL:
+        if method in OURS and not result.seconds <= MAX_TIMES_IDEAL * ideal_s + CONDITIONS[condition].notice_s:
             failures.append(f"{method}, {condition}: {times_ideal:.2f} times the ideal {result.note}")
         if method in OURS and result.accuracy < results.get(("quiet", method), result).accuracy - MAX_ACCURACY_LOSS:
             failures.append(f"{method}, {condition}: accuracy {result.accuracy:.3f} is below that of the quiet run")
@@ -146,6 +156,7 @@ def measure_all(options: argparse.Namespace, work: Work) -> dict[tuple[str, str]
         return result
 
     runs = [(each, method) for method in (*OTHERS, *OURS) if method in options.only for each in options.conditions]
+    runs = [(condition, method) for condition, method in runs if method in OURS or not CONDITIONS[condition].hangs]
     longest = [(condition, method) for condition, method in runs if condition == "slow 10" and method in OTHERS]
     with ThreadPoolExecutor(max_workers=len(OTHERS)) as pool:
         futures = {run: pool.submit(measure, *run) for run in longest}
@@ -157,16 +168,16 @@ def measure_ours(method: str, condition: Condition, work: Work, folder: Path) ->
     """Starts the clock when all peers are ready for their first step."""
     pace = json.dumps({"folder": str(folder), "step_s": work.step_s, "slowness": condition.slowness})
     environment = {**ProcessTag().environment(), "OMP_NUM_THREADS": "1"}
-    if method == "init loop":
+    if method in LOOPS:
         subprocess.run([*RAY_GOSSIP, "init"], cwd=folder, env=environment, check=True, capture_output=True)
-        words = ["config.yaml", "train.loop=support.uneven_peers:init_loop", f"train.loop_args.pace={pace}"]
+        words = ["config.yaml", f"train.loop=support.uneven_peers:{LOOPS[method]}", f"train.loop_args.pace={pace}"]
         words += [f"train.loop_args.epochs={work.epochs}", f"train.loop_args.batch_size={BATCH_SIZE}"]
     else:
         words = ["model.factory=support.uneven_peers:build_model", f"model.args.pace={pace}"]
         words += [f"train.epochs={work.epochs}", f"data.batch_size={BATCH_SIZE}"]
     words += [f"swarm.num_peers={NUM_PEERS}", "swarm.max_replacements=0", "--run-dir", "run"]
     deadline = work.deadline(condition)
-    should_kill = condition.kills
+    is_fault_due = condition.kills or condition.hangs
     with (
         (folder / "output").open("wb") as output,
         subprocess.Popen(
@@ -177,10 +188,13 @@ def measure_ours(method: str, condition: Condition, work: Work, folder: Path) ->
             while run.poll() is None and time.time() < deadline:
                 if len(list(folder.glob("ready-*"))) == NUM_PEERS and not (folder / "go").exists():
                     (folder / "go").touch()
-                if should_kill and time.time() > first_step_time(folder) + KILLED_AT * work.quiet_s:
+                if is_fault_due and time.time() > first_step_time(folder) + KILLED_AT * work.quiet_s:
+                    is_fault_due = False
                     (ready,) = folder.glob(f"ready-{KILLED_PEER}-*")
-                    os.kill(int(ready.name.rpartition("-")[2]), signal.SIGKILL)
-                    should_kill = False
+                    if condition.kills:
+                        os.kill(int(ready.name.rpartition("-")[2]), signal.SIGKILL)
+                    else:
+                        (folder / f"hang-{KILLED_PEER}").touch()
                 time.sleep(POLL_S)
         finally:
             run.terminate()

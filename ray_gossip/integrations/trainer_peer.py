@@ -53,14 +53,21 @@ class TrainerPeer:
 
     Args:
         options: arguments of `ray_gossip.join`.
-        how_to_shard: the code that gives each peer its part of the data, for a warning.
+        how_to_shard: the code that gives each peer its part of the data, for a warning. None: they share the work.
     """
 
-    def __init__(self, options: Mapping[str, Any], *, how_to_shard: str) -> None:
+    def __init__(self, options: Mapping[str, Any], *, how_to_shard: str | None) -> None:
         self._options = dict(options)
         self._how_to_shard = how_to_shard
         self.peer: LoopPeer | None = None
+        self._saved_parts: Mapping[str, Any] = {}
         self._finished_peer: LoopPeer | None = None  # under a driver, it reports evaluations of the averaged model
+
+    @property
+    def num_initial_peers(self) -> int:
+        """It is known before the peer joins."""
+        session = current_session()
+        return int(self._options.get("founders", 1)) if session is None else session.num_peers
 
     def join_swarm(
         self,
@@ -88,11 +95,27 @@ class TrainerPeer:
             options["extra_tensors"] = [*([given] if isinstance(given, str) else given), *trained_later]
         self.peer = join(model, optimizer=optimizer, **options)
         session = current_session()
-        if session is not None and session.num_peers > 1 and not session.is_sharded:
+        if session is not None and session.num_peers > 1 and self._how_to_shard and not session.shards:
             session.notify(
                 "it trains on the whole data set, as all peers do, and with one seed for all on the same batches: "
                 f"{self._how_to_shard} gives each its part"
             )
+
+    @property
+    def joined_peer(self) -> LoopPeer:
+        assert self.peer is not None
+        return self.peer
+
+    def restore_and_save(self, parts: Mapping[str, Any]) -> None:
+        """Loads these objects from the run's checkpoint, if it resumes. From now on `checkpoint` saves them."""
+        self._saved_parts = parts
+        for name, state in (self.joined_peer.resumed or {}).items():
+            if state and name in parts:
+                parts[name].load_state_dict(state)
+
+    def checkpoint(self) -> None:
+        """Saves the peer if a checkpoint of the run is due."""
+        self.joined_peer.checkpoint(**self._saved_parts)
 
     def step(self) -> None:
         """Counts a local step, for a trainer with several optimizers."""

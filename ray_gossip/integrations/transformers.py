@@ -3,22 +3,29 @@
 from __future__ import annotations
 
 import functools
+import json
+import math
+import sys
 from collections.abc import Callable
 from pathlib import Path
 from typing import Any
 
+from torch.optim.lr_scheduler import LRScheduler, ReduceLROnPlateau
 from transformers import Trainer, TrainerCallback, TrainerControl, TrainerState, TrainingArguments
+from transformers.optimization import GreedyLR
 
 from ray_gossip.errors import UserError
+from ray_gossip.integrations.trainer_loader import TrainerLoader
 from ray_gossip.integrations.trainer_peer import TrainerPeer, check_data_parallel, peer_folder_name
 from ray_gossip.loop import shard_of
 from ray_gossip.loop.session import current_session, note_sign_of_life
 
 # Suffixes of the metrics about speed, which get no curves.
 _SPEED_METRICS = ("_runtime", "_per_second", "total_flos")
+_POSITION = "ray_gossip"  # its key among the callbacks' states in the trainer's own checkpoints
 
 
-def prepare_trainer(trainer: Trainer, **options: Any) -> Trainer:
+def prepare_trainer(trainer: Trainer, *, share_work: bool = False, **options: Any) -> Trainer:
     """Makes a trainer a peer, and returns it. Under torchrun, all processes form one peer.
 
     The trainer gets this peer's part of `train_dataset`, a folder of its own in `output_dir`, and a `GossipCallback`
@@ -28,6 +35,8 @@ def prepare_trainer(trainer: Trainer, **options: Any) -> Trainer:
     `output_dir`, or starts anew if there is none.
 
     Args:
+        share_work: take the batches from `peer.loader` in place of a fixed part, so that a fast peer takes over work of
+            a slow or lost one. The scheduler follows the swarm, and the trainer resumes from the run's checkpoints.
         options: arguments of `ray_gossip.join`, such as `initial_peers`. Under a driver, only `extra_tensors`.
 
     Raises:
@@ -37,14 +46,20 @@ def prepare_trainer(trainer: Trainer, **options: Any) -> Trainer:
     _check_trainer_parallelism(trainer.args)
     if any(isinstance(callback, GossipCallback) for callback in trainer.callback_handler.callbacks):
         raise UserError("this trainer has a GossipCallback already: prepare it once, and leave the callback out")
-    if trainer.train_dataset is not None:  # no callback could do this: the Trainer fixes max_steps before it calls any
+    callback = GossipCallback(**options)
+    callbacks: list[TrainerCallback] = [callback]
+    if share_work:
+        callback.trainer_peer = TrainerPeer(options, how_to_shard=None)
+        callbacks.append(_WorkSharingCallback(trainer, callback.trainer_peer))
+    elif (
+        trainer.train_dataset is not None
+    ):  # no callback could do this: the Trainer fixes max_steps before it calls any
         trainer.train_dataset = shard_of(trainer.train_dataset)
     folder = peer_folder_name()
     of_all = Path(trainer.args.output_dir)
     if folder is not None:
         trainer.args.output_dir = str(of_all / folder)
-    callback = GossipCallback(**options)
-    trainer.callback_handler.callbacks.insert(0, callback)
+    trainer.callback_handler.callbacks[:0] = callbacks
     trainer.train = _wrap_trainer_train_method(trainer.train, callback, of_all)
     return trainer
 
@@ -108,7 +123,7 @@ class GossipCallback(TrainerCallback):
     """
 
     def __init__(self, **options: Any) -> None:
-        self.trainer_peer = TrainerPeer(options, how_to_shard="prepare_trainer(trainer)")
+        self.trainer_peer = TrainerPeer(options, how_to_shard="prepare_trainer(trainer, share_work=True)")
 
     def on_train_begin(
         self, args: TrainingArguments, state: TrainerState, control: TrainerControl, **kwargs: Any
@@ -116,10 +131,8 @@ class GossipCallback(TrainerCallback):
         _check_trainer_parallelism(args)
         if args.auto_find_batch_size and current_session() is not None:
             raise UserError("auto_find_batch_size trains again and again, and a peer joins once: switch it off")
-        optimizer = kwargs["optimizer"]
         kwargs["model"].train()  # as the Trainer does next: running statistics are averaged of layers that train
-        optimizer = getattr(optimizer, "optimizer", optimizer)  # accelerate wraps it
-        self.trainer_peer.join_swarm(kwargs["model"], optimizer, num_processes=args.world_size)
+        self.trainer_peer.join_swarm(kwargs["model"], kwargs["optimizer"], num_processes=args.world_size)
 
     def on_pre_optimizer_step(
         self, args: TrainingArguments, state: TrainerState, control: TrainerControl, **kwargs: Any
@@ -155,3 +168,129 @@ class GossipCallback(TrainerCallback):
         self, args: TrainingArguments, state: TrainerState, control: TrainerControl, **kwargs: Any
     ) -> None:
         self.trainer_peer.leave_swarm(agree=True)
+
+
+class _WorkSharingCallback(TrainerCallback):
+    """Runs the trainer's epochs on a `TrainerLoader`, and saves and restores the trainer with the run's checkpoints.
+
+    It comes right after `GossipCallback`, so the peer has joined, and the trainer's own flow sees what it changes.
+    """
+
+    def __init__(self, trainer: Trainer, trainer_peer: TrainerPeer) -> None:
+        self._trainer = trainer
+        self._trainer_peer = trainer_peer
+        self._get_original_loader = trainer.get_train_dataloader
+        self._count_equal_share = trainer.set_initial_training_values
+        trainer.get_train_dataloader = self._get_loader
+        trainer.set_initial_training_values = self._count_steps
+        self._run_trainer_epoch = trainer._run_epoch
+        trainer._run_epoch = self._run_epoch
+
+    def _get_loader(self) -> TrainerLoader:
+        accelerator, args = self._trainer.accelerator, self._trainer.args
+        accelerator.prepare = lambda loader: loader  # it would split the data among the ranks
+        try:
+            original = self._get_original_loader()
+        finally:
+            del accelerator.prepare
+        args.ignore_data_skip = True  # the loader resumes by itself
+        num_processes = self._trainer_peer.num_initial_peers * args.world_size
+        return TrainerLoader(original, accumulate=args.gradient_accumulation_steps, num_processes=num_processes)
+
+    def _count_steps(self, args: TrainingArguments, loader: TrainerLoader) -> tuple[Any, ...]:
+        """Keeps `max_steps` of an equal share for the scheduler, and lifts the limits on epochs and their length."""
+        self._loader = loader
+        self._num_epochs, _, *counts, _, max_steps = self._count_equal_share(args, loader)
+        return (sys.maxsize, sys.maxsize, *counts, sys.maxsize, max_steps)
+
+    def _run_epoch(self, **kwargs: Any) -> None:
+        """The trainer would take a step before it sees that it should stop."""
+        if self._loader.next_epoch is None:
+            self._trainer.control.should_training_stop = True
+        else:
+            self._run_trainer_epoch(**kwargs | {"train_dataloader": self._loader.batches()})
+
+    def on_train_begin(
+        self, args: TrainingArguments, state: TrainerState, control: TrainerControl, **kwargs: Any
+    ) -> None:
+        trainer, peer, loader = self._trainer, self._trainer_peer.joined_peer, self._loader
+        state.num_train_epochs = self._num_epochs
+        is_plateau = isinstance(trainer.lr_scheduler, (ReduceLROnPlateau, GreedyLR))
+        parts = {
+            "trainer": _SavedTrainerState(state),
+            "scaler": trainer.accelerator.scaler,
+            "scheduler": trainer.lr_scheduler if is_plateau else None,
+        }
+        self._trainer_peer.restore_and_save({name: part for name, part in parts.items() if part is not None})
+        state.global_step = max(state.global_step, peer.local_step)
+        trainer._globalstep_last_logged = trainer._initial_global_step = state.global_step
+        max_steps = args.max_steps if args.max_steps > 0 else None
+        loader.begin(
+            peer,
+            num_epochs=args.num_train_epochs if max_steps is None else None,
+            max_steps=max_steps,
+            position=state.stateful_callbacks.get(_POSITION),
+            start=math.floor(state.epoch or 0),
+            device=args.device,
+        )
+        if not is_plateau:
+            loader.follow_progress(trainer.lr_scheduler, total_steps=state.max_steps)
+            trainer.lr_scheduler = _FollowedScheduler(trainer.lr_scheduler)
+
+    def on_epoch_begin(
+        self, args: TrainingArguments, state: TrainerState, control: TrainerControl, **kwargs: Any
+    ) -> None:
+        if (epoch := self._loader.begin_epoch()) is not None:
+            state.epoch = max(epoch, state.epoch or 0)
+
+    def on_step_end(self, args: TrainingArguments, state: TrainerState, control: TrainerControl, **kwargs: Any) -> None:
+        loader = self._loader
+        self._trainer_peer.checkpoint()
+        loader.look_ahead()
+        control.should_epoch_stop = loader.next_epoch != loader.epoch
+        state.epoch = loader.epochs_done
+        # At `max_steps` the trainer evaluates, saves and stops. A fast peer goes beyond an equal share.
+        is_done = loader.next_epoch is None
+        state.max_steps = state.global_step if is_done else max(state.max_steps, state.global_step + 1)
+        if args.save_strategy != "no":
+            state.stateful_callbacks[_POSITION] = loader.position()
+
+    def on_train_end(
+        self, args: TrainingArguments, state: TrainerState, control: TrainerControl, **kwargs: Any
+    ) -> None:
+        self._loader.end()
+        if isinstance(self._trainer.lr_scheduler, _FollowedScheduler):
+            self._trainer.lr_scheduler = self._trainer.lr_scheduler.scheduler
+
+
+class _FollowedScheduler:
+    """A scheduler that follows the swarm, as the trainer sees it: it reads and saves it, but cannot step it."""
+
+    def __init__(self, scheduler: LRScheduler) -> None:
+        self.scheduler = scheduler
+
+    def __getattr__(self, name: str) -> Any:
+        return getattr(self.scheduler, name)
+
+    def step(self) -> None:
+        """Does nothing."""
+
+
+class _SavedTrainerState:
+    """What a checkpoint of the run holds of a `TrainerState`."""
+
+    _COUNTS = ("log_history", "total_flos", "num_input_tokens_seen")
+    _BEST = ("best_metric", "best_global_step", "best_model_checkpoint")
+
+    def __init__(self, state: TrainerState) -> None:
+        self._state = state
+
+    def state_dict(self) -> dict[str, str]:
+        values = {name: getattr(self._state, name) for name in (*self._COUNTS, *self._BEST)}
+        return {"json": json.dumps(values, default=lambda value: value.tolist())}  # logs may hold values of numpy
+
+    def load_state_dict(self, saved: dict[str, str]) -> None:
+        values = json.loads(saved["json"])
+        is_best_gone = (folder := values["best_model_checkpoint"]) is not None and not Path(folder).is_dir()
+        for name in self._COUNTS if is_best_gone else values:
+            setattr(self._state, name, values[name])

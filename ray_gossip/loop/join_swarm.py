@@ -38,7 +38,7 @@ from ray_gossip.system.linux import machine_id
 from ray_gossip.system.usage import check_memory_for_copy
 from ray_gossip.training.loop_state import LoopState
 from ray_gossip.training.model_state import ModelState
-from ray_gossip.training.named_tensors import unwrap_model
+from ray_gossip.training.named_tensors import unwrap_model, unwrap_optimizer
 from ray_gossip.training.ranks import RankGroup
 from ray_gossip.training.sharded_state import ShardedState, is_sharded, reshard, select_process_group
 from ray_gossip.training.weight_loads import WeightLoads
@@ -459,19 +459,13 @@ def _unwrap_arguments(
                 "the model is sharded over several machines, but a peer is one machine: give fully_shard a mesh of "
                 "this machine's ranks, and call ray_gossip.join_torchrun(model)"
             )
-    return unwrap_model(model), _unwrap_optimizer(optimizer), group, ddp_models
+    return unwrap_model(model), unwrap_optimizer(optimizer), group, ddp_models
 
 
 def _find_ddp_modules(model: nn.Module) -> list[DistributedDataParallel]:
     """Returns each DistributedDataParallel in a model, which may be compiled or hold several."""
     modules = model.modules() if isinstance(model, nn.Module) else ()
     return [module for module in modules if isinstance(module, DistributedDataParallel)]
-
-
-def _unwrap_optimizer(optimizer: Any) -> Any:
-    """Returns the optimizer inside of accelerate's wrapper, which has no hooks."""
-    is_wrapped = type(optimizer).__module__.startswith("accelerate.")
-    return getattr(optimizer, "optimizer", optimizer) if is_wrapped else optimizer
 
 
 def _check_join_arguments(model: nn.Module, optimizer: Optimizer | None, config: Config) -> None:

@@ -23,7 +23,7 @@ from ray_gossip.errors import UserError
 from ray_gossip.events.records import Outcome, Progress, Record, RoundReport, SampleCounts
 from ray_gossip.gossip.interfaces import FinalResult
 from ray_gossip.loop.checkpoint_state import LoopCheckpointState
-from ray_gossip.loop.session import Session, note_sign_of_life
+from ray_gossip.loop.session import Session, check_not_a_shard, note_sign_of_life
 from ray_gossip.loop.stderr_reporter import NO_STEPS, exit_messages
 from ray_gossip.loop.swarm_client import SwarmClient
 from ray_gossip.loop.uneven_inputs import UnevenInputs
@@ -246,6 +246,7 @@ class LoopPeer:
         """
         if sort_key is not None and not callable(sort_key):
             raise UserError("peer.loader(sort_key=...): give a function of the index, such as lengths.__getitem__")
+        check_not_a_shard("peer.loader", dataset)
         loader = PeerLoader(
             dataset,
             batch_size=batch_size,
@@ -309,7 +310,7 @@ class LoopPeer:
             return exempt_from_accelerate(sampler)
         return exempt_from_accelerate(RankSampler(sampler, self._ranks, on_epoch=self._refresh_status))
 
-    def follow_progress(self, scheduler: LRScheduler, *, total_steps: int | None = None) -> ScheduleFollower:
+    def follow_progress(self, scheduler: LRScheduler, *, total_steps: float | None = None) -> ScheduleFollower:
         """Makes a scheduler follow the swarm: `scheduler = peer.follow_progress(scheduler)`.
 
         The schedule spans the work of the next `epochs(n)` or `steps(n)`, however many steps this peer takes. So a peer
@@ -332,7 +333,7 @@ class LoopPeer:
             total_steps,
             progress=lambda: self.swarm_progress,
             local_step=lambda: self.local_step,
-            warn=self._notify,
+            warn=self.notify,
         )
         for earlier in self._followers:
             earlier.is_replaced |= earlier.has_ended and earlier.optimizer is follower.optimizer
@@ -603,7 +604,7 @@ class LoopPeer:
                 num_reported=lambda: self._samples_seen,
                 is_only_source=lambda: len(client.work.sources) == 1,
                 needs_full_batches=bool(layers),
-                warn=self._notify,
+                warn=self.notify,
             ),
         )
 
@@ -626,7 +627,8 @@ class LoopPeer:
         assert self.swarm_client is not None
         self.swarm_client.serve_while_waiting(self.local_step)
 
-    def _notify(self, text: str) -> None:
+    def notify(self, text: str) -> None:
+        """Tells the user, in rank 0. Internal."""
         if self.swarm_client is not None:
             self.swarm_client.output.notify(text)
 

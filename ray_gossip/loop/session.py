@@ -20,7 +20,7 @@ from torch import Tensor, nn
 
 from ray_gossip.checkpoints.writer import CheckpointSaver, ResumeSource
 from ray_gossip.config import Config
-from ray_gossip.errors import to_masked_printable_line
+from ray_gossip.errors import UserError, to_masked_printable_line
 from ray_gossip.events.records import (
     Evaluating,
     Notice,
@@ -94,7 +94,7 @@ class Session:
     take_progress: Callable[[], Sequence[Record]] = list  # returns the records of the steps since the last call
     shard_size: int = 0  # known for the built-in loop
     class_counts: tuple[int, ...] = ()  # the same
-    is_sharded: bool = False  # the loop has called `shard_of`
+    shards: list[Any] = field(default_factory=list)  # what `shard_of` has returned
     stream_orders: StreamOrders = field(default_factory=StreamOrders)  # it may split streams before it joins
     get_checkpoint_state: Callable[[], dict[str, Any]] | None = None  # returns a copy; None: the loop saves none
     state_step: int = -1  # the local step for which `get_checkpoint_state` is valid
@@ -350,6 +350,12 @@ def note_sign_of_life() -> None:
     """Shows that the loop does not hang, although it takes no step. Does nothing without a driver."""
     if _current is not None:
         _current.num_signs_of_life += 1
+
+
+def check_not_a_shard(call: str, dataset: Any) -> None:
+    """Raises UserError for a result of `shard_of`, of which the peers together would see one n-th."""
+    if _current is not None and any(dataset is shard for shard in _current.shards):
+        raise UserError(f"{call} splits the data among the peers by itself: leave shard_of(...) out")
 
 
 def metrics_to_scalars(metrics: Any) -> tuple[dict[str, float], dict[str, str]]:

@@ -10,7 +10,7 @@ from typing import Any
 from torch.utils.data import IterableDataset, Subset
 
 from ray_gossip.errors import UserError
-from ray_gossip.loop.session import current_session
+from ray_gossip.loop.session import Session, current_session
 from ray_gossip.text import format_count
 from ray_gossip.work.streams import (
     PeerStream,
@@ -26,7 +26,7 @@ def shard_of(dataset: Any) -> Any:
     """Returns every n-th sample of a data set, for one of the n peers that a driver has started.
 
     The part never changes, so learning-rate schedules can rely on its length, but nobody sees the part of a peer that
-    is lost. A plain loop can use `peer.sampler(dataset)` instead. Without a driver, it returns the data set as it is.
+    is lost. A plain loop can use `peer.loader(dataset)` instead. Without a driver, it returns the data set as it is.
 
     All processes of a peer get the same part: Lightning and Hugging Face split it among them by themselves.
 
@@ -38,12 +38,14 @@ def shard_of(dataset: Any) -> Any:
             materialized.
     """
     session = current_session()
-    if session is None:
+    if session is None or session.num_peers == 1:
         return dataset
-    session.is_sharded = True
+    session.shards.append(shard := _split(dataset, session))
+    return shard
+
+
+def _split(dataset: Any, session: Session) -> Any:
     num_peers = session.num_peers
-    if num_peers == 1:
-        return dataset
     own = session.peer_index % num_peers
     if is_instance_of(dataset, "ray.data", "Dataset"):
         return split_ray_dataset(dataset, index=own, num_parts=num_peers)

@@ -79,6 +79,12 @@ def unwrap_model(model: nn.Module) -> nn.Module:
     return model
 
 
+def unwrap_optimizer(optimizer: Any) -> Any:
+    """Returns the optimizer inside of accelerate's wrapper, which has no hooks."""
+    is_wrapped = type(optimizer).__module__.startswith("accelerate.")
+    return getattr(optimizer, "optimizer", optimizer) if is_wrapped else optimizer
+
+
 def strip_wrapper_prefix(state: Mapping[str, Any], model: nn.Module) -> Mapping[str, Any]:
     """Returns a state_dict with the keys of this model, even if it was saved from a wrapped one."""
     names = model.state_dict().keys()

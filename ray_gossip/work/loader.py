@@ -145,7 +145,7 @@ class PeerLoader(_Loader):
         """Returns the batches in an equal share of an epoch. A pass yields more or fewer."""
         return self._length
 
-    def epochs(self, num_epochs: float, *, start: float = 0) -> Iterator[int]:
+    def epochs(self, num_epochs: float, *, start: float = 0, max_steps: int | None = None) -> Iterator[int]:
         """Yields the numbers of the epochs until the swarm has done `num_epochs`. Iterate the loader in each.
 
         It leaves out the epochs that the others have finished, as for a peer that is slow, joins late or resumes. If
@@ -154,10 +154,13 @@ class PeerLoader(_Loader):
         Args:
             num_epochs: may be a fraction.
             start: the epochs that count as done, for a script that resumes without the loader's `state_dict`.
+            max_steps: end earlier, after the work of `steps(max_steps)`.
         """
+        if max_steps is not None:
+            check_amount("epochs(max_steps={})", max_steps, is_whole=True)
         check_amount("epochs({})", num_epochs)
         check_amount("epochs(start={})", start)
-        return self._iterate_epochs(num_epochs, start)
+        return self._iterate_epochs(num_epochs, start, max_steps)
 
     def steps(self, num_steps: int, *, start: int = 0) -> Iterator[Any]:
         """Yields batches until the swarm has done the work of `num_steps` steps of each initial peer.
@@ -197,7 +200,7 @@ class PeerLoader(_Loader):
             f"or iterate loader.steps(n); {_TO_LOOK}"
         )
 
-    def _iterate_epochs(self, num_epochs: float, start: float) -> Iterator[int]:
+    def _iterate_epochs(self, num_epochs: float, start: float, max_steps: int | None) -> Iterator[int]:
         def begin(queue: BatchQueue) -> None:
             epoch_size = queue.share.layout.epoch_size
 
@@ -206,7 +209,10 @@ class PeerLoader(_Loader):
                 part = math.ceil(round(fraction * epoch_size / self._step_size, 6)) * self._step_size
                 return int(whole) * epoch_size + min(part, epoch_size)
 
-            queue.begin(to_samples(num_epochs), num_done=to_samples(start))
+            num_samples = to_samples(num_epochs)
+            if max_steps is not None:
+                num_samples = min(num_samples, int(max_steps) * self._swarm_step_size(queue))
+            queue.begin(num_samples, num_done=to_samples(start))
 
         with self._work("epochs", begin):
             while (epoch := self._call("next epoch", BatchQueue.next_epoch)) is not None:
@@ -215,13 +221,17 @@ class PeerLoader(_Loader):
 
     def _iterate_steps(self, num_steps: int, start: int) -> Iterator[Any]:
         def begin(queue: BatchQueue) -> None:
-            step_size = queue.share.layout.step_size or self._step_size * self._num_peers
+            step_size = self._swarm_step_size(queue)
             queue.begin(num_steps * step_size, num_done=start * step_size)
             queue.begin_single_pass()
 
         with self._work("steps", begin):
             yield from self._iterate_pass()
             self._call("next epoch", BatchQueue.next_epoch)
+
+    def _swarm_step_size(self, queue: BatchQueue) -> int:
+        """A run that resumes with other peers keeps the size of its first start, and so its amount of work."""
+        return queue.share.layout.step_size or self._step_size * self._num_peers
 
     @contextmanager
     def _work(self, name: str, begin: Callable[[BatchQueue], None]) -> Iterator[None]:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import copy
+import math
 import warnings
 from collections.abc import Callable, Mapping
 from typing import Any
@@ -12,6 +13,7 @@ from torch import Tensor
 from torch.optim.lr_scheduler import ChainedScheduler, LRScheduler, ReduceLROnPlateau, SequentialLR
 
 from ray_gossip.errors import UserError
+from ray_gossip.training.named_tensors import unwrap_optimizer
 
 _ROUNDING = 1e-6  # of a step; a progress of exactly k steps must not round down to k - 1
 
@@ -49,7 +51,7 @@ class ScheduleFollower:
     def __init__(
         self,
         scheduler: LRScheduler,
-        total_steps: int | None,
+        total_steps: float | None,
         *,
         progress: Callable[[], float | None],
         local_step: Callable[[], int],
@@ -62,13 +64,13 @@ class ScheduleFollower:
             )
         if total_steps is None:  # of OneCycleLR and CosineAnnealingLR; `total_iters` is often only a warmup
             total_steps = getattr(scheduler, "total_steps", None) or getattr(scheduler, "T_max", None)
-        if not isinstance(total_steps, int) or total_steps < 1:
+        if not isinstance(total_steps, (int, float)) or not 0 < total_steps < math.inf:
             raise UserError(
                 f"follow_progress needs the length of this {type(scheduler).__name__}: pass total_steps, the number of "
                 "its steps that span the whole training"
             )
         self.scheduler = scheduler
-        self.optimizer = scheduler.optimizer
+        self.optimizer = unwrap_optimizer(scheduler.optimizer)
         self._total_steps = total_steps
         self._progress = progress
         self._local_step = local_step
@@ -91,7 +93,7 @@ class ScheduleFollower:
             self._restore_rates()
             self._warn(_FOLLOWS_CALLS)
         self._num_calls += 1
-        self._step_to_swarm_progress(max_steps=self._total_steps)
+        self._step_to_swarm_progress(max_steps=math.ceil(self._total_steps))
 
     def get_last_lr(self) -> list[Any]:
         return self.scheduler.get_last_lr()
@@ -124,7 +126,7 @@ class ScheduleFollower:
                 self._warn(_LACKS_POSITION)
             self._first_step = 0
         # Beyond that, the rate of some schedules is 0 or negative.
-        self._step_to_swarm_progress(max_steps=self._total_steps - 1)
+        self._step_to_swarm_progress(max_steps=math.ceil(self._total_steps) - 1)
 
     def _wanted_step(self) -> int:
         if (progress := self._progress()) is not None:

@@ -73,6 +73,6 @@ def test_interrupted_example_resumes_and_sees_each_sample_once_in_each_epoch(ray
     seen = count_seen(tmp_path)
     assert len(seen) == NUM_SAMPLES
     assert min(seen.values()) == NUM_EPOCHS
-    assert seen.total() == NUM_EPOCHS * NUM_SAMPLES + 1  # two ranks fill up the first epoch, whose size is odd
+    assert seen.total() == NUM_EPOCHS * 1824  # each epoch is filled up to whole steps of the first start
     assert count_seen(tmp_path, 0).total() - before > 2 * count_seen(tmp_path, 1).total() > 0
     assert run.summary["final_outcome"] == ["averaged"] * 2

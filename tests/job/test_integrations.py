@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 import shutil
+from collections import Counter
 from pathlib import Path
 from typing import Any
 
@@ -12,8 +13,10 @@ import torch
 from safetensors.torch import load_file
 from tensorboard.backend.event_processing.event_accumulator import EventAccumulator
 
-from tests.job.runs import ROOT, finish_forked
+from tests.job.runs import ROOT, RUN_S, Run, finish_forked
 from tests.job.scripts import changed
+from tests.job.waiting import wait_for
+from tests.trainer_scripts import PEAK_LR
 
 pytestmark = pytest.mark.slow
 
@@ -89,3 +92,37 @@ def test_ported_transformers_script_matches_original_on_one_peer_and_trains_on_t
     run = train(ray, folder, ours, NUM_PEERS)
     check_swarm(run, curve="loss", num_points=9, local_steps=94, samples=752)  # the last batch is of 2
     assert merged(run).keys() == alone.keys()
+
+
+@pytest.mark.parametrize("trainer", ["lightning", "hugging_face"])
+def test_trainer_shares_its_work_and_resumes_from_the_checkpoint_of_the_run(
+    ray: str, tmp_path: Path, trainer: str
+) -> None:
+    """A peer of two processes is stopped in the second of four epochs. A fast and a slow peer go on."""
+    size, num_epochs = 960, 4
+
+    def loop(*batch_s: float) -> list[str]:
+        args = {"folder": str(tmp_path), "trainer": trainer, "size": size, "epochs": num_epochs, "batch_s": batch_s}
+        words = ["train.loop=tests.trainer_scripts:loop", f"train.loop_args={json.dumps(args)}"]
+        return [*words, f"swarm.num_peers={len(batch_s)}"]
+
+    def steps(peer_index: object = "*") -> list[dict[str, Any]]:
+        lines = [line for path in tmp_path.glob(f"steps-{peer_index}-*") for line in path.read_text().splitlines()]
+        return sorted(map(json.loads, lines), key=lambda step: step["at"])
+
+    with Run(tmp_path / "run", *loop(0.05), "swarm.processes_per_peer=2", address=ray) as run:
+        wait_for(lambda: any(step["epoch"] == 1 for step in steps()) or not run.running, within_s=RUN_S, what="epoch 1")
+        run.press_ctrl_c()
+        assert run.finish().code == 130, run
+    before = steps()
+    with Run(tmp_path / "run", *loop(0.02, 0.1), "swarm.processes_per_peer=1", "--resume", address=ray) as run:
+        assert run.finish().code == 0, run
+    assert [notice["text"] for notice in run.events("Notice") if notice["peer_index"] is not None] == []
+    assert Counter(index for step in steps() for index in step["indices"]) == dict.fromkeys(range(size), num_epochs)
+    assert len(steps(0)) - len(before) > 2 * len(steps(1)) > 0
+    resumed = steps()[len(before) :]
+    assert (resumed[0]["epoch"], resumed[0]["step"]) == (1, before[-1]["step"] + 1)
+    for number, step in enumerate(steps()):
+        assert step["lr"] == pytest.approx(PEAK_LR * (1 - number / len(steps())), abs=0.03 * PEAK_LR)
+    assert run.summary["final_outcome"] == ["averaged"] * 2
+    assert (run.summary["samples_asked"], run.summary["samples_skipped"]) == (size * num_epochs, 0)

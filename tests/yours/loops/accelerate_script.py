@@ -4,7 +4,7 @@ import torch
 from accelerate import Accelerator
 from sklearn.datasets import load_digits
 from torch import nn
-from torch.utils.data import DataLoader, TensorDataset
+from torch.utils.data import TensorDataset
 
 import ray_gossip
 
@@ -21,14 +21,12 @@ def main():
     model, optimizer = accelerator.prepare(model, optimizer)
     peer = ray_gossip.join(model, optimizer=optimizer)
     peer.follow_progress(scheduler)
-    sampler = peer.sampler(train_set)
-    loader = accelerator.prepare(DataLoader(train_set, batch_size=8, sampler=sampler))
-    for _ in sampler.epochs(3):
+    loader = accelerator.prepare(peer.loader(train_set, batch_size=8, accumulate=2))
+    for _ in loader.epochs(3):
         for inputs, labels in loader:
             with accelerator.accumulate(model):
                 loss = nn.functional.cross_entropy(model(inputs), labels)
                 accelerator.backward(loss)
-                peer.saw(len(inputs))
                 optimizer.step()
                 optimizer.zero_grad()
             if accelerator.sync_gradients:

@@ -1,0 +1,118 @@
+"""`share_work=True` in one real peer gives the steps, rates, epochs and evaluations of the plain trainer."""
+
+from collections import Counter
+
+import pytest
+import torch
+from torch.utils.data import BatchSampler, DataLoader, WeightedRandomSampler
+
+from ray_gossip.errors import UserError
+from tests.trainer_scripts import NUM_SAMPLES, Line, hugging_face, lightning, samples
+
+pytestmark = [pytest.mark.slow, pytest.mark.filterwarnings("ignore")]
+
+SHARE = {"share_work": True}
+
+
+def run(train, folder, **options):
+    steps = []
+    trainer, validated = train(folder, Line(steps.append), **options)
+    return trainer, steps, validated
+
+
+def count(steps):
+    return Counter(index for step in steps for index in step["indices"])
+
+
+def counters(steps):
+    return [(step["step"], step["epoch"], pytest.approx(step["lr"]), len(step["indices"])) for step in steps]
+
+
+@pytest.mark.parametrize(
+    ("train", "options"),
+    [
+        (lightning, {"epochs": 3}),
+        (lightning, {"epochs": 3, "interval": "epoch"}),
+        (lightning, {"epochs": 2, "val_check_interval": 0.5}),
+        (lightning, {"steps": 24}),
+        (lightning, {"epochs": 2, "steps": 100}),
+        (lightning, {"epochs": 2, "data": DataLoader(samples(), 4, num_workers=2, persistent_workers=True)}),
+        (hugging_face, {"epochs": 3}),
+        (hugging_face, {"epochs": 1.5, "warmup_steps": 4}),
+        (hugging_face, {"steps": 29, "eval_strategy": "steps", "eval_steps": 10}),
+        (hugging_face, {"epochs": 3, "lr_scheduler_type": "reduce_lr_on_plateau", "metric_for_best_model": "loss"}),
+    ],
+)
+def test_one_peer_trains_as_the_plain_trainer_does(train, options, tmp_path, capsys):
+    _, expected, expected_validations = run(train, tmp_path, gossip=None, **options)
+    _, steps, validations = run(train, tmp_path, gossip=SHARE, **options)
+    assert counters(steps) == counters(expected)
+    assert validations == expected_validations
+    assert sorted(count(steps).values()) == sorted(count(expected).values())
+    ours = [line for line in capsys.readouterr().err.splitlines() if line.startswith("ray_gossip")]
+    assert len(ours) == 2, "its address and its secret"
+
+
+def test_lightning_resumes_within_an_epoch_from_its_own_checkpoint(tmp_path):
+    from lightning.pytorch.callbacks import ModelCheckpoint
+
+    saver = ModelCheckpoint(tmp_path / "saved", filename="{step}", every_n_train_steps=1, save_top_k=-1)
+    _, whole, _ = run(lightning, tmp_path, gossip=SHARE, epochs=2, callbacks=[saver])
+    for step in (5, 12, 17, 24):
+        _, rest, _ = run(lightning, tmp_path, gossip=SHARE, epochs=2, resume=tmp_path / f"saved/step={step}.ckpt")
+        assert (counters(rest), count(rest)) == (counters(whole[step:]), count(whole[step:]))
+
+
+def test_hugging_face_resumes_within_an_epoch_from_its_own_checkpoint(tmp_path):
+    _, whole, _ = run(hugging_face, tmp_path, gossip=SHARE, epochs=2, save_strategy="steps", save_steps=1)
+    for step in (5, 12, 17, 24):
+        _, rest, _ = run(hugging_face, tmp_path, gossip=SHARE, epochs=2, resume=str(tmp_path / f"checkpoint-{step}"))
+        assert (counters(rest), count(rest)) == (counters(whole[step:]), count(whole[step:]))
+
+
+def test_checkpoint_of_a_plain_trainer_resumes_with_its_epoch_and_says_so(tmp_path, capsys):
+    run(hugging_face, tmp_path, gossip=None, epochs=3, save_strategy="epoch")
+    _, rest, _ = run(hugging_face, tmp_path, gossip=SHARE, epochs=3, resume=str(tmp_path / "checkpoint-12"))
+    assert count(rest) == dict.fromkeys(range(NUM_SAMPLES), 2)
+    assert "holds no position of the swarm, so it begins with epoch 1" in capsys.readouterr().err
+
+
+def test_callback_that_reads_the_loader_takes_no_work_and_early_stopping_ends_the_training(tmp_path):
+    from lightning.pytorch.callbacks import EarlyStopping, LambdaCallback
+
+    reader = LambdaCallback(on_train_epoch_start=lambda trainer, _: list(trainer.train_dataloader))
+    stopper = EarlyStopping("val_loss", patience=2, min_delta=1e9)
+    _, steps, validated = run(lightning, tmp_path, gossip=SHARE, epochs=50, callbacks=[reader, stopper])
+    assert validated == [0, 1, 2]
+    assert count(steps) == dict.fromkeys(range(NUM_SAMPLES), 3)
+
+
+def test_hugging_face_groups_by_length(tmp_path):
+    data = [each | {"input_ids": [0] * (1 + index)} for index, each in enumerate(samples(960))]
+    options = {"train_sampling_strategy": "group_by_length", "eval_strategy": "no"}
+    _, steps, _ = run(hugging_face, tmp_path, gossip=SHARE, epochs=1, data=data, **options)
+    assert count(steps) == dict.fromkeys(range(960), 1)
+    spreads = [max(step["indices"][:4]) - min(step["indices"][:4]) for step in steps]
+    assert sum(spreads) / len(spreads) < 30, "of random batches it is 580"
+
+
+class Stream(torch.utils.data.IterableDataset):
+    def __iter__(self):
+        return iter(samples())
+
+
+@pytest.mark.parametrize(
+    ("options", "cause"),
+    [
+        ({"data": DataLoader(Stream(), 4)}, "a stream"),
+        ({"data": DataLoader(samples(), 4, sampler=WeightedRandomSampler([1] * 96, 96))}, "this WeightedRandomSampler"),
+        ({"data": DataLoader(samples(), batch_sampler=BatchSampler(range(96), 4, False))}, "a batch_sampler"),
+        ({"limit_train_batches": 5}, "limit_train_batches"),
+        ({"reload_dataloaders_every_n_epochs": 1}, "reload_dataloaders_every_n_epochs"),
+        ({"epochs": -1}, "an unlimited training"),
+    ],
+)
+def test_what_cannot_be_shared_is_refused_before_the_peer_joins(options, cause, tmp_path, capsys):
+    with pytest.raises(UserError, match=f"^share_work=True does not work with {cause}[^\n]*: "):
+        run(lightning, tmp_path, gossip=SHARE, **{"epochs": 1} | options)
+    assert "this is peer" not in capsys.readouterr().err
