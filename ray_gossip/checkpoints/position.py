@@ -208,11 +208,11 @@ class SavedPosition:
     def from_state_dict(cls, state: Mapping[str, Any]) -> SavedPosition | None:
         """Returns None for a state from before the first sample. Raises UserError if the state is damaged."""
         try:
-            if "position" not in state:
+            if "deck" in state and "position" not in state:
                 return _from_format_3(state)
-            if state["position"] == "":
+            if (text := state["position" if "position" in state else "offsets"]) == "":  # the latter of a sampler
                 return None
-            layout, first, done, reached, own_blocks, own_parts, remainders = _SAVED.validate_json(state["position"])
+            layout, first, done, reached, own_blocks, own_parts, remainders = _SAVED.validate_json(text)
             saved = cls(Position(layout), _unpack(*own_blocks, first), dict(own_parts), dict(remainders))
             for block, sample in [*reached, *own_parts, *remainders]:
                 if layout.block_of(sample) != block or abs(block - first) > _MAX_SAVED_BLOCKS:

@@ -42,6 +42,7 @@ _NO_MORE_EPOCHS = (
     "sampler.epochs(n) counts from the first epoch, so this second call has nothing left to do: give the total, or use "
     "peer.loader(dataset).epochs(n), which adds n epochs"
 )
+_RESUMES_WITH_EPOCH = "the sampler's state is of an earlier version and lacks its blocks, so epoch {} begins again"
 
 
 def sampler_layout(num_samples: int, *, seed: int, shuffle: bool) -> EpochLayout:
@@ -261,10 +262,12 @@ class PeerSampler(DistributedSampler[int]):
         seen = self.num_yielded if seen is None else seen
         if not self._can_rewind_to_position(seen):
             raise ValueError(f"state_dict(seen={seen}): expected {self._position}, the samples yielded, or a few less")
-        return self.share.state_dict(
+        state = self.share.state_dict(
             also_done=[(each.piece, each.sample_at(seen)) for each in self._unfinished if each.start < seen],
             untrained=[(each.piece, each.sample_at(seen)) for each in self._pieces if each.end > seen],
         )
+        # These keys are in the states of earlier versions too: torch.distributed.checkpoint refuses a missing one.
+        return {"first": 0, "offsets": state["position"]}
 
     def checkpoint_state(self) -> dict[str, Any]:
         """Returns `state_dict` after the samples that the loop has reported, if it does."""
@@ -277,7 +280,12 @@ class PeerSampler(DistributedSampler[int]):
         Raises:
             UserError: the state is damaged, or was saved with another data set or seed.
         """
-        self.share.load_state_dict(state)
+        if isinstance(state, Mapping) and state.keys() == {"first", "offsets"} and isinstance(state["offsets"], list):
+            # Of an earlier version's state, torch.distributed.checkpoint has loaded only the first open epoch.
+            self.share.start_at(state["first"] * self.share.layout.epoch_size)
+            self._warn_once(_RESUMES_WITH_EPOCH.format(state["first"]))
+        else:
+            self.share.load_state_dict(state)
         self._has_loaded_state = True
 
     @property

@@ -471,6 +471,18 @@ def test_sampler_loads_state_dict_of_earlier_version():
     assert [(epoch, sorted(sampler)) for epoch in sampler.epochs(3)] == [(2, [1, 3, 5, 6, 7, 9])]
 
 
+@pytest.mark.filterwarnings("ignore:.*single process")
+def test_sampler_loads_distributed_checkpoint_of_earlier_version(tmp_path):
+    import torch.distributed.checkpoint as dcp
+
+    layout = {"num_samples": 10, "founders": 2, "seed": 0, "shuffle": False}
+    earlier = {"deck": layout, "first": 2, "begun": {"2": "a880"}, "offsets": [[2, 6, 0]]}
+    dcp.save({"sampler": earlier}, checkpoint_id=tmp_path)
+    sampler = single_peer_sampler(10, shuffle=False)
+    dcp.load({"sampler": sampler}, checkpoint_id=tmp_path)
+    assert [(epoch, sorted(sampler)) for epoch in sampler.epochs(3)] == [(2, list(range(10)))]
+
+
 EARLIER_STATE = {"deck": {"num_samples": 10, "seed": 0, "shuffle": True}, "first": 0, "begun": {}, "offsets": []}
 DAMAGES = [{"deck": None}, {"begun": []}, {"begun": {"0": "xyz"}}, {"first": -5}]
 OFFSETS = [[[1]], [["a", 1, 2]], [[0, 4, 99]], [[0, 11, 0]], [[-1, 0, 0]]]
