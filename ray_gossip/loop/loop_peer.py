@@ -107,7 +107,7 @@ class LoopPeer:
         self._reported_step = self._reported_samples = 0
         self._reported_work: SampleCounts | None = None
         self._followers: list[ScheduleFollower] = []
-        self._num_work_loops = 0  # over a loader's `epochs` or `steps`, that are open
+        self._work_loops: list[PeerLoader] = []  # over a loader's `epochs` or `steps`, that are open
         self._num_peers = 1  # at its start
         self._late_join_step: int | None = None  # at which it joined a running swarm, until a scheduler is checked
         self.peer_index, self.multiaddrs = self.call_on_rank_zero(self._attach_engine)
@@ -328,10 +328,10 @@ class LoopPeer:
             UserError: the scheduler does not count steps, or its length is unknown.
         """
         self._late_join_step = None
-        follower = ScheduleFollower(
+        follower: ScheduleFollower = ScheduleFollower(
             scheduler,
             total_steps,
-            progress=lambda: self.swarm_progress,
+            progress=lambda: self._schedule_progress(follower.total_steps),
             local_step=lambda: self.local_step,
             warn=self.notify,
         )
@@ -608,15 +608,20 @@ class LoopPeer:
             ),
         )
 
+    def _schedule_progress(self, total_steps: float) -> float | None:
+        """A schedule with a step for each epoch follows the loop's passes, so each batch has the rate of its epoch."""
+        in_epochs = self._work_loops[0].progress_in_epochs(total_steps) if self._work_loops else None
+        return self.swarm_progress if in_epochs is None else in_epochs
+
     @contextlib.contextmanager
-    def _follow_work(self) -> Iterator[None]:
+    def _follow_work(self, loader: PeerLoader) -> Iterator[None]:
         """Ends the schedules with the outermost loop over a loader's work."""
-        self._num_work_loops += 1
+        self._work_loops.append(loader)
         try:
             yield
         finally:
-            self._num_work_loops -= 1
-            for follower in self._followers if not self._num_work_loops else ():
+            self._work_loops.remove(loader)
+            for follower in self._followers if not self._work_loops else ():
                 follower.has_ended = True
 
     def _place_among_live_peers(self) -> tuple[int, int]:

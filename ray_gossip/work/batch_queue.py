@@ -69,12 +69,16 @@ class BatchQueue:
         self._pass_stop = 0  # a place on the line
         self._is_handed_out = False  # this pass has no more samples for now
         self._is_pass_over = True
+        self._has_loaded_state = False
 
-    def begin(self, num_samples: int, *, num_done: int = 0) -> None:
+    def begin(self, num_samples: int, *, num_done: int = 0) -> int:
         """Asks for this much work after that of earlier calls. What the loop has left of those is skipped.
 
         Args:
             num_done: the first samples of this work, on which an earlier run has trained.
+
+        Returns:
+            The place on the line at which the work starts.
         """
         start = 0 if self.share.span is None else self.share.span.stop
         self._skip_until(start)
@@ -82,7 +86,11 @@ class BatchQueue:
         self.share.is_in_use = True
         if num_done:
             self.share.start_at(start + min(num_done, num_samples))
+        if self._has_loaded_state:  # or it would borrow, and leave its own part of the epoch for a later pass
+            self._has_loaded_state = False
+            self.share.wait_for_swarm_position()
         self._pass_stop = start
+        return start
 
     def begin_single_pass(self) -> None:
         """Makes all the work one pass, whose batches run on from epoch to epoch."""
@@ -145,6 +153,7 @@ class BatchQueue:
 
     def load_state_dict(self, state: Mapping[str, Any]) -> None:
         self.share.load_state_dict(state)
+        self._has_loaded_state = True
 
     @property
     def _stop(self) -> int:

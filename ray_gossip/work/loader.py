@@ -106,7 +106,7 @@ class PeerLoader(_Loader):
         num_peers: int,
         ranks: RankGroup,
         call: Callable[[str, Callable[[Any], Any]], Any],
-        while_working: Callable[[], AbstractContextManager[None]] = nullcontext,
+        while_working: Callable[[PeerLoader], AbstractContextManager[Any]] = nullcontext,
     ) -> None:
         super().__init__("peer.loader", dataset, batch_size, device, options)
         check_amount("peer.loader(accumulate={})", accumulate, is_whole=True, minimum=1)
@@ -127,6 +127,8 @@ class PeerLoader(_Loader):
         self._while_working = while_working
         self._pass_state = "none"  # or open, or over
         self._num_iterations = 0
+        self._epochs = range(0)  # of a call of `epochs` that asks for whole ones
+        self._epoch = 0
 
     def join_work(self, work: PeerWork, *, seed: int, shuffle: bool, sort_key: Callable[[int], Any] | None) -> None:
         """Creates the queue, in rank 0. Internal."""
@@ -172,6 +174,12 @@ class PeerLoader(_Loader):
         check_amount("steps(start={})", start, is_whole=True)
         return self._iterate_steps(int(num_steps), int(start))
 
+    def progress_in_epochs(self, num_epochs: float) -> float | None:
+        """Returns the share of its passes that the loop has finished, if it runs this many epochs. Internal."""
+        if num_epochs != len(self._epochs):
+            return None
+        return (self._epoch - self._epochs.start + (self._pass_state == "over")) / num_epochs
+
     def state_dict(self) -> dict[str, Any]:
         """Returns the swarm's position as of the latest local step. The other ranks than 0 return an empty position."""
         return dict(NO_POSITION) if self.queue is None else self.queue.state_dict()
@@ -201,7 +209,7 @@ class PeerLoader(_Loader):
         )
 
     def _iterate_epochs(self, num_epochs: float, start: float, max_steps: int | None) -> Iterator[int]:
-        def begin(queue: BatchQueue) -> None:
+        def begin(queue: BatchQueue) -> tuple[int, int]:
             epoch_size = queue.share.layout.epoch_size
 
             def to_samples(epochs: float) -> int:
@@ -212,11 +220,14 @@ class PeerLoader(_Loader):
             num_samples = to_samples(num_epochs)
             if max_steps is not None:
                 num_samples = min(num_samples, int(max_steps) * self._swarm_step_size(queue))
-            queue.begin(num_samples, num_done=to_samples(start))
+            first = queue.begin(num_samples, num_done=to_samples(start))
+            is_whole = first % epoch_size == num_samples % epoch_size == 0
+            return first // epoch_size, (first + num_samples * is_whole) // epoch_size
 
-        with self._work("epochs", begin):
+        self._epochs = range(*self._call("epochs", begin))
+        with self._work():
             while (epoch := self._call("next epoch", BatchQueue.next_epoch)) is not None:
-                self._pass_state = "open"
+                self._epoch, self._pass_state = epoch, "open"
                 yield epoch
 
     def _iterate_steps(self, num_steps: int, start: int) -> Iterator[Any]:
@@ -225,7 +236,8 @@ class PeerLoader(_Loader):
             queue.begin(num_steps * step_size, num_done=start * step_size)
             queue.begin_single_pass()
 
-        with self._work("steps", begin):
+        self._call("steps", begin)
+        with self._work():
             yield from self._iterate_pass()
             self._call("next epoch", BatchQueue.next_epoch)
 
@@ -234,14 +246,13 @@ class PeerLoader(_Loader):
         return queue.share.layout.step_size or self._step_size * self._num_peers
 
     @contextmanager
-    def _work(self, name: str, begin: Callable[[BatchQueue], None]) -> Iterator[None]:
+    def _work(self) -> Iterator[None]:
         """Its end calls no other rank, because it also comes when a loop is left early."""
-        self._call(name, begin)
         try:
-            with self._while_working():
+            with self._while_working(self):
                 yield
         finally:
-            self._pass_state = "none"
+            self._epochs, self._pass_state = range(0), "none"
             if self.queue is not None:
                 self.queue.share.is_in_use = False
 

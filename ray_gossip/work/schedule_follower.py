@@ -71,7 +71,7 @@ class ScheduleFollower:
             )
         self.scheduler = scheduler
         self.optimizer = unwrap_optimizer(scheduler.optimizer)
-        self._total_steps = total_steps
+        self.total_steps = total_steps
         self._progress = progress
         self._local_step = local_step
         self._warn = warn
@@ -93,7 +93,7 @@ class ScheduleFollower:
             self._restore_rates()
             self._warn(_FOLLOWS_CALLS)
         self._num_calls += 1
-        self._step_to_swarm_progress(max_steps=math.ceil(self._total_steps))
+        self._step_to_swarm_progress(max_steps=math.ceil(self.total_steps))
 
     def get_last_lr(self) -> list[Any]:
         return self.scheduler.get_last_lr()
@@ -122,15 +122,15 @@ class ScheduleFollower:
             self.is_replaced = True
             self._warn(_HAS_ENDED)
         if self._first_step and self._progress() is not None:
-            if self._first_step > self._wanted_step() + 1 + _MAX_SETBACK * self._total_steps:
+            if self._first_step > self._wanted_step() + 1 + _MAX_SETBACK * self.total_steps:
                 self._warn(_LACKS_POSITION)
             self._first_step = 0
         # Beyond that, the rate of some schedules is 0 or negative.
-        self._step_to_swarm_progress(max_steps=math.ceil(self._total_steps) - 1)
+        self._step_to_swarm_progress(max_steps=math.ceil(self.total_steps) - 1)
 
     def _wanted_step(self) -> int:
         if (progress := self._progress()) is not None:
-            return int(progress * self._total_steps + _ROUNDING)
+            return int(progress * self.total_steps + _ROUNDING)
         if self._follows_calls:
             return self._first_step + self._num_calls
         return self._local_step() + max(0, self._first_step - self._first_local_step)

@@ -103,8 +103,11 @@ def train_and_validate(script, step_s):
         time.sleep(0.05)
     loader = script.peer.loader(range(600), batch_size=6)
     validation = script.peer.eval_loader(range(200), batch_size=10)
-    for _ in loader.epochs(4):
+    script.peer.follow_progress(lr_scheduler.ExponentialLR(script.optimizer, 0.5), total_steps=4)
+    for epoch in loader.epochs(4):
+        script.rates.clear()
         script.train_on(loader, step_s)
+        assert set(script.rates) <= {0.1 * 0.5**epoch}
     shares = [sample for batch in validation for sample in batch.tolist()]
     return script.seen, shares, script.warnings()
 

@@ -107,6 +107,28 @@ def test_nothing_of_discarded_change_returns_after_rewind_at_different_times(gos
         assert loops.call_all(Loop.distance_from, 0.0) == [0.0] * 3
 
 
+def rewind_at_progress(loop, step_s):
+    """Returns the distance from the rewound weights, its samples, and what it has printed."""
+    seen = []
+    with contextlib.redirect_stderr(io.StringIO()) as written:
+        for batch in loop.peer.loader(range(300)).steps(150):
+            if loop.peer.generation < 1 and loop.peer.swarm_progress >= 0.3:
+                loop.load(0.0)
+                loop.peer.start_generation(1)
+            loop.train(1, 0.0 if loop.peer.generation else -1.0, step_s)
+            seen += batch.tolist()
+    return loop.distance_from(0.0), seen, written.getvalue()
+
+
+def test_loop_over_loader_rewinds_at_share_of_work_without_warning(tmp_path):
+    with founders(tmp_path, {}, {}) as loops:
+        results = loops.call_with_per_peer_argument(rewind_at_progress, [0.02, 0.06])
+    distances, seen, printed = zip(*results, strict=True)
+    assert distances == (0.0, 0.0)
+    assert [line for text in printed for line in text.splitlines() if "is here" not in line] == []
+    assert sorted(seen[0] + seen[1]) == list(range(300))
+
+
 def saved_state(*, generation=0):
     loop = Loop()
     loop.join({})

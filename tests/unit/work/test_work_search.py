@@ -112,6 +112,21 @@ def test_no_run_ends_with_work_missing_and_repeats_are_bounded(seed, uses_loader
         position = position if position["position"] else None
 
 
+def test_peer_that_resumes_later_trains_on_its_part_of_an_epoch_in_that_epoch():
+    saving = World(1, 400).peers[0].make_queue(BATCH_SIZE)
+    saving.begin(1200, num_done=400)
+    world = World(2, 400, is_first_start=False)
+
+    def resume(peer):
+        peer.make_queue(BATCH_SIZE).load_state_dict(saving.state_dict())
+        peer.train_on_batches(num_samples=1200, step_s=0.02)
+
+    for peer, at in zip(world.peers, [0.0, 0.8], strict=True):
+        world.start(partial(resume, peer), at=at)
+    world.run()
+    assert world.count_seen() == world.every_sample_once(3) - world.every_sample_once(1)
+
+
 def test_swarm_that_stands_still_raises_error_that_names_missing_work():
     world = World(2, 100)
     waiting, holding = world.peers
