@@ -51,9 +51,7 @@ def prepare_trainer(trainer: Trainer, *, share_work: bool = False, **options: An
     if share_work:
         callback.trainer_peer = TrainerPeer(options, how_to_shard=None)
         callbacks.append(_WorkSharingCallback(trainer, callback.trainer_peer))
-    elif (
-        trainer.train_dataset is not None
-    ):  # no callback could do this: the Trainer fixes max_steps before it calls any
+    elif trainer.train_dataset is not None:  # no callback could do this: the Trainer fixes max_steps before any runs
         trainer.train_dataset = shard_of(trainer.train_dataset)
     folder = peer_folder_name()
     of_all = Path(trainer.args.output_dir)
