@@ -246,10 +246,11 @@ class _WorkSharingCallback(*_lightning_classes("callbacks", "Callback")):  # typ
         modules = _lightning_classes("core", "LightningModule")
         if not any(type(pl_module).lr_scheduler_step is each.lr_scheduler_step for each in modules):
             refuse_sharing("lr_scheduler_step")
+        if self._max_steps >= 0 and len(trainer.optimizers) > 1:  # it counts the steps of all, in any ratio
+            refuse_sharing("max_steps and several optimizers", "set max_epochs instead")
         self._trainer_peer.restore_and_save(_stateful_parts(trainer))
         _set_global_step(trainer, max(self._global_step, peer.local_step * len(trainer.optimizers)))
-        # Lightning counts the steps of all optimizers.
-        max_steps = None if self._max_steps < 0 else -(-self._max_steps // len(trainer.optimizers))
+        max_steps = None if self._max_steps < 0 else self._max_steps
         num_epochs = None if trainer.max_epochs is None or trainer.max_epochs < 0 else trainer.max_epochs
         self.loader.begin(peer, num_epochs=num_epochs, max_steps=max_steps, **self._own_checkpoint)
         self._frequencies = [(config, config.frequency) for config in configs if not config.reduce_on_plateau]
@@ -281,7 +282,9 @@ class _WorkSharingCallback(*_lightning_classes("callbacks", "Callback")):  # typ
         if (batch_idx + 1) % trainer.accumulate_grad_batches == 0:
             self._trainer_peer.checkpoint()
             self.loader.look_ahead()
-            trainer.fit_loop.epoch_loop.batch_progress.is_last_batch = self.loader.next_epoch != self.loader.epoch
+            if self.loader.next_epoch != self.loader.epoch:
+                trainer.fit_loop.epoch_loop.batch_progress.is_last_batch = True
+                trainer.fit_loop.max_batches = batch_idx + 1  # for the progress bar
             trainer.should_stop |= self.loader.next_epoch is None
 
     def on_train_end(self, trainer: Trainer, pl_module: LightningModule) -> None:

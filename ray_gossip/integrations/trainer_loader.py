@@ -26,7 +26,7 @@ from ray_gossip.work.streams import is_instance_of
 
 # The other arguments of a DataLoader choose the samples, or their order.
 _OPTIONS = (
-    *("batch_size", "drop_last", "collate_fn", "pin_memory", "timeout", "generator"),
+    *("batch_size", "collate_fn", "pin_memory", "timeout", "generator"),
     *("num_workers", "worker_init_fn", "multiprocessing_context", "prefetch_factor", "persistent_workers"),
 )
 _NO_BATCH = object()
@@ -60,8 +60,11 @@ class TrainerLoader:
         check_not_a_shard("share_work=True", original.dataset)
         self._original = original
         self._accumulate = accumulate
-        num_steps = len(original.dataset) / ((original.batch_size or 1) * accumulate)
-        self.steps_per_epoch = math.ceil((int(num_steps) if original.drop_last else num_steps) / num_processes)
+        num_batches = len(original.dataset) / (original.batch_size or 1)
+        num_batches = int(num_batches) if original.drop_last else math.ceil(num_batches)
+        # The trainers take a step on an incomplete accumulation too, so the loader fills that up.
+        self._order["drop_last"] = original.drop_last and num_batches % accumulate == 0
+        self.steps_per_epoch = math.ceil(num_batches / accumulate / num_processes)
         self.epoch = -1
         self.next_epoch: int | None = None
         self._batch: Any = _NO_BATCH

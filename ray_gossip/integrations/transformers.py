@@ -232,7 +232,7 @@ class _WorkSharingCallback(TrainerCallback):
             device=args.device,
         )
         if not is_plateau:
-            loader.follow_progress(trainer.lr_scheduler, total_steps=state.max_steps)
+            loader.follow_progress(trainer.lr_scheduler, total_steps=max(1, state.max_steps))
             trainer.lr_scheduler = _FollowedScheduler(trainer.lr_scheduler)
 
     def on_epoch_begin(

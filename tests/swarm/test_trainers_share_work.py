@@ -53,6 +53,13 @@ def test_one_peer_trains_as_the_plain_trainer_does(train, options, tmp_path, cap
     assert len(ours) == 2, "its address and its secret"
 
 
+@pytest.mark.parametrize(("size", "epochs", "num_steps"), [(22, 2, 6), (18, 2, 4), (6, 2, 2), (16, 0, 0)])
+def test_drop_last_keeps_the_step_of_an_incomplete_accumulation(size, epochs, num_steps, tmp_path):
+    options = {"epochs": epochs, "data": samples(size), "dataloader_drop_last": True}
+    counts = [len(run(hugging_face, tmp_path, gossip=gossip, **options)[1]) for gossip in (None, SHARE)]
+    assert counts == [num_steps] * 2
+
+
 def test_lightning_resumes_within_an_epoch_from_its_own_checkpoint(tmp_path):
     from lightning.pytorch.callbacks import ModelCheckpoint
 
