@@ -32,6 +32,13 @@ class PartialMean(NamedTuple):
     generation: Generation = BUILT_GENERATION  # of the models in it
 
 
+class Slot(NamedTuple):
+    """A member's place in the group schedules; see `protocol/slots.py`."""
+
+    position: Count
+    num_slots: Count
+
+
 class Member(NamedTuple):
     """The record of one peer. Only that peer changes it, except that any member can declare it dead."""
 
@@ -51,6 +58,7 @@ class Member(NamedTuple):
     mean: PartialMean | None = None  # set once it has begun the final average
     is_overdue: bool = False  # it has waited `swarm.final_s` for members that still train
     generation: Generation = BUILT_GENERATION  # of its weights
+    slot: Slot | None = None  # None: its peer index, among as many slots as there are initial peers
 
     @property
     def name(self) -> str:

@@ -175,7 +175,9 @@ class Membership:
             known: the members that this peer's previous network process knew.
         """
         for member in known:
-            if member.peer_id not in self._records and member.peer_id != self.own.peer_id:
+            if member.peer_id == self.own.peer_id:
+                fields["slot"] = member.slot
+            elif member.peer_id not in self._records:
                 self._store(member)
         self.has_joined = True
         self.update(**fields)

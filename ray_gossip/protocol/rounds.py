@@ -27,10 +27,10 @@ from ray_gossip.mixing.schedule import (
     padded_grid_size,
 )
 from ray_gossip.protocol.group_formation import Group, GroupFormation, short_id
-from ray_gossip.protocol.members import Member
-from ray_gossip.protocol.membership import Membership
+from ray_gossip.protocol.members import Member, Slot
+from ray_gossip.protocol.membership import DEAD_S, Membership
 from ray_gossip.protocol.messages import Encoding, Proposal, Stage
-from ray_gossip.protocol.slots import assign_slots
+from ray_gossip.protocol.slots import assign_slots, claimed_slot
 
 _MAX_SKIPS = 3  # how often a late peer may skip to a later round
 _MAX_NAMED = 16  # finished members that the causes of a round name
@@ -96,6 +96,7 @@ class Rounds:
         self._formation: GroupFormation | None = None  # of the latest stage; it answers late peers
         self._early_proposals: dict[str, Proposal] = {}  # the latest proposal of each peer that is at a later stage
         self._slots: tuple[tuple[Member, ...], int, list[Member | None], int] | None = None  # a cache
+        self._resized_at = -math.inf  # when the number of slots last changed
 
     def begin(self, round: Round) -> None:
         """Begins a round. A peer that is several rounds behind skips to the swarm's."""
@@ -260,9 +261,12 @@ class Rounds:
         slots, own_slot = self._slots_of_round(round)
         if gossip.schedule == "hivemind" and not is_exact:
             return [], 0
+        is_single_group = len(slots) - slots.count(None) <= gossip.group_size
+        if not is_single_group:
+            self._claim_slot(Slot(own_slot, len(slots)))
         turns = [(gossip.schedule, round // gossip.fragments)]
         # Empty slots would make a grid inexact, cut a ring into pieces, and split a swarm that fits into one group.
-        if is_exact or is_slow_mixing(gossip.schedule) or len(slots) <= 2 * gossip.group_size:
+        if is_exact or is_slow_mixing(gossip.schedule) or is_single_group:
             own_slot = sum(member is not None for member in slots[:own_slot])
             slots = [member for member in slots if member is not None]
         if is_exact:
@@ -289,8 +293,16 @@ class Rounds:
             members = [member for member in training if member.from_round <= round] if own.is_training else [own]
             slots = assign_slots(members, num_initial_peers=self._num_initial_peers)
             next_entry = min((member.from_round for member in training if member.from_round > round), default=2**63)
+            if self._slots is not None and len(slots) != len(self._slots[2]):
+                self._resized_at = self._membership.clock()
             self._slots = (training, next_entry, slots, slots.index(own))
         return self._slots[2:]
+
+    def _claim_slot(self, slot: Slot) -> None:
+        """Records this peer's slot once a wave of deaths is over, or the swarm would keep a size from its middle."""
+        is_new = slot != claimed_slot(self._membership.own, num_initial_peers=self._num_initial_peers)
+        if is_new and self._membership.clock() >= self._resized_at + DEAD_S:
+            self._membership.update(slot=slot)
 
 
 def _error_for_excuse(excuse: Cause) -> RoundAborted:

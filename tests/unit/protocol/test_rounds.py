@@ -2,6 +2,7 @@
 
 import itertools
 import os
+import random
 
 import pytest
 from hypothesis import HealthCheck, given, settings
@@ -9,6 +10,8 @@ from hypothesis import strategies as st
 
 from benchmarks.support.simulation import Links, SimulatedPeer
 from ray_gossip.events.causes import Code
+from ray_gossip.protocol.members import Slot
+from ray_gossip.protocol.membership import Membership
 from tests.unit.protocol.swarms import named, rounds_since, start
 
 SEARCH = settings(
@@ -83,6 +86,39 @@ def test_lost_peer_disturbs_only_its_own_group(schedule):
         return {(each.round, each.group) for peer in peers for each in peer.rounds if 0 <= each.round < 8}
 
     assert groups(13) == {(round, tuple(index for index in group if index != 13)) for round, group in groups(None)}
+
+
+def lasting_groups(simulation):
+    """Lets the swarm settle, and returns each peer's groups on the axes of the grid."""
+    simulation.run(32.0)
+    return {peer.index: {frozenset(each.group) for each in peer.rounds[-3:]} for peer in simulation.living}
+
+
+@pytest.mark.parametrize(
+    ("num_peers", "num_left", "group_size"), [(64, 48, 8), (40, 24, 4), (24, 24, 16)], ids=["8 x 6", "3 axes", "6 x 4"]
+)
+def test_death_regroups_only_groups_of_dead_peer_also_after_scale_down(num_peers, num_left, group_size):
+    simulation, peers = start(num_peers, group_size=group_size, compression="2bit")
+    rng = random.Random(0)
+    for peer in rng.sample(peers, num_peers - num_left):
+        peer.die()
+    before = lasting_groups(simulation)
+    for dead in rng.sample(simulation.living, 2):
+        dead.die()
+        after = lasting_groups(simulation)
+        assert after == {index: {group - {dead.index} for group in before[index]} for index in after}
+        before = after
+
+
+def test_new_network_process_keeps_slot_of_its_predecessor():
+    simulation, peers = start(16, group_size=4)
+    for peer in peers[:4]:
+        peer.die()
+    simulation.run(40.0)
+    old = peers[-1].membership
+    new = Membership(old.own._replace(slot=None), clock=old.clock, rng=simulation.rng)
+    new.join(known=old.view.members)
+    assert new.own.slot == old.own.slot == Slot(3, 12)
 
 
 @pytest.mark.parametrize(("compression", "groups_last"), [("2bit", True), ("none", False)])
