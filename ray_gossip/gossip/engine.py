@@ -438,9 +438,11 @@ class GossipEngine:
     @contextlib.contextmanager
     def _time_round_work(self) -> Iterator[None]:
         device = self.snapshot.live_state.device
+        self.network.signals.record_activity(for_s=2 * self.pace.usual_work_s)
         self._work_stopwatch.start(device)
         yield
         self._work_stopwatch.stop(device)
+        self.network.signals.record_activity()
 
     def _record_round_work(self) -> None:
         """Passes on the time of the rounds that the device has finished. Each has a lap to begin, and one to end."""

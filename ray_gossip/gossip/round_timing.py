@@ -117,9 +117,7 @@ class RoundTimer:
         """Chooses the interval of `gossip.steps=auto` after a round. It grows while rounds find nobody."""
         if self._work_s and self.usual_step_s > 0.0:
             wanted = auto_interval(
-                step_s=self.usual_step_s,
-                work_s=statistics.median_low([0.0, *self._work_s]),  # the first round also sets everything up
-                core_wait_s=statistics.median(self._core_wait_s),
+                step_s=self.usual_step_s, work_s=self.usual_work_s, core_wait_s=statistics.median(self._core_wait_s)
             )
             wanted = wanted if has_averaged else max(wanted, _IDLE_INTERVAL)
             self.auto_interval = min(wanted, 2 * self.auto_interval)  # the first rounds are the slowest
@@ -128,6 +126,11 @@ class RoundTimer:
     def usual_step_s(self) -> float:
         """The median duration of recent local steps, or 0 before the first one."""
         return statistics.median(self._step_s) if self._step_s else 0.0
+
+    @property
+    def usual_work_s(self) -> float:
+        """The median time that the device has worked on recent rounds, or 0 before the second one."""
+        return statistics.median_low([0.0, *self._work_s])  # the first round also sets everything up
 
     @property
     def interval_s(self) -> float:

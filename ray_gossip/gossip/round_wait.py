@@ -120,6 +120,7 @@ class RoundWaitPolicy:
             if self._has_late_groupmates:
                 break
             wait([result], timeout=min(_POLL_S, deadline - now))
+            self._network.signals.record_activity()
             self._network.restart_if_dead_or_hung()
         return time.monotonic() - started
 

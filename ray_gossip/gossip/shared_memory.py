@@ -24,7 +24,7 @@ _MAX_GAP_S = 5.0  # the gap between two checks counts as at most this much silen
 
 
 class _SignalIndex(IntEnum):
-    STEPPED_NS = 0  # time of the last local step on CLOCK_MONOTONIC, which all processes share
+    ACTIVE_NS = 0  # until when the trainer was in a local step or a round, on CLOCK_MONOTONIC, which processes share
     USUAL_STEP_NS = 1  # the usual duration of a local step
     CALLED = 2  # the latest round to which a groupmate has called this peer
     IS_REDUCING = 3  # 1 during an all-reduce, else 0
@@ -69,14 +69,18 @@ class SharedSignals:
     def initialize(self) -> None:
         """Initializes the signals. The training process calls this before it shares them."""
         self._values[_SignalIndex.CALLED] = self._values[_SignalIndex.BEGUN] = -1
-        self._values[_SignalIndex.STEPPED_NS] = self._values[_SignalIndex.TICKED_NS] = time.monotonic_ns()
+        self._values[_SignalIndex.ACTIVE_NS] = self._values[_SignalIndex.TICKED_NS] = time.monotonic_ns()
 
     # ---- used by the training process -----------------------------------------------------------------------------
 
     def record_step(self, usual_step_s: float) -> None:
         """Records that a local step has finished."""
-        self._values[_SignalIndex.STEPPED_NS] = time.monotonic_ns()
+        self.record_activity()
         self._values[_SignalIndex.USUAL_STEP_NS] = int(usual_step_s * 1e9)
+
+    def record_activity(self, *, for_s: float = 0.0) -> None:
+        """Records that the trainer attends to a round, now and for at most `for_s`. That does not make it busy."""
+        self._values[_SignalIndex.ACTIVE_NS] = time.monotonic_ns() + int(for_s * 1e9)
 
     def record_round_start(self, round: int) -> None:
         """Records that a round begins. The network process gets the command only after the state is copied."""
@@ -118,8 +122,8 @@ class SharedSignals:
 
     @property
     def trainer_busy_duration_s(self) -> float:
-        """The seconds since the last local step if the trainer is busy, for example with evaluation. Otherwise 0."""
-        silent_s = (time.monotonic_ns() - int(self._values[_SignalIndex.STEPPED_NS])) / 1e9
+        """The seconds since its last activity if the trainer is busy, for example with evaluation. Otherwise 0."""
+        silent_s = (time.monotonic_ns() - int(self._values[_SignalIndex.ACTIVE_NS])) / 1e9
         return silent_s if silent_s > max(_BUSY_S, _BUSY_STEPS * self.usual_step_s) else 0.0
 
     @property

@@ -5,7 +5,7 @@ from __future__ import annotations
 import gc
 import threading
 import time
-from concurrent.futures import Future
+from concurrent.futures import Future, ThreadPoolExecutor, wait
 from dataclasses import replace
 from pathlib import Path
 from typing import Any
@@ -196,6 +196,46 @@ def test_local_steps_wait_for_allreduce_unless_peer_is_leaving(is_leaving):
     took_s = time.monotonic() - started
     assert took_s < 30.0 if is_leaving else took_s >= 1.0
     assert network.num_checks > 2, "a network process that dies during the wait is restarted"
+
+
+def busy_durations_during(call, signals):
+    """Returns what the network process reads while a call runs in the training thread, and just after it."""
+    durations = []
+    with ThreadPoolExecutor(1) as training_thread:
+        running = training_thread.submit(call)
+        while not wait([running], timeout=0.01).done:
+            durations.append(signals.trainer_busy_duration_s)
+    running.result()
+    return {*durations, signals.trainer_busy_duration_s}
+
+
+def test_peer_that_waits_for_its_mean_is_not_busy():
+    network = EndlessAllReduce()
+    engine = engine_on(network)
+    engine._wait_policy.record_round(averaged_in(1.25))  # the wait is twice as long, and a peer is busy after 2 s
+    engine.after_step(1)
+    assert busy_durations_during(lambda: engine.after_step(2), network.signals) == {0.0}
+
+
+class SlowState(VectorState):
+    read_s = 0.0
+
+    def read_state(self, out):
+        time.sleep(self.read_s)
+        super().read_state(out)
+
+
+def test_peer_is_busy_only_after_its_work_on_a_round(monkeypatch):
+    monkeypatch.setattr("ray_gossip.gossip.shared_memory._BUSY_S", 0.3)
+    network, state = Rounds((0, 1)), SlowState(torch.zeros(4))
+    engine = engine_on(network)
+    engine.attach(state)
+    state.read_s = 0.6
+    for _ in range(2):
+        engine.pace.record_round_work(state.read_s)
+    assert busy_durations_during(lambda: engine.after_step(1), network.signals) == {0.0}
+    time.sleep(0.4)
+    assert network.signals.trainer_busy_duration_s >= 0.4
 
 
 # The client of the network process.
