@@ -398,7 +398,8 @@ class GossipEngine:
         with self._time_round_work():
             self.exchange.end_round(result)
         self._record_round_work()
-        self.pace.update_auto_interval(has_averaged=result.outcome == "averaged")
+        if self.gossip.has_auto_interval:
+            self._agree_on_interval(has_averaged=result.outcome == "averaged")
         if result.is_diverged:
             self._divergence_guard.restore_from_peer(
                 f"at local step {pending.local_step} its parameters are not finite"
@@ -449,6 +450,13 @@ class GossipEngine:
         self._work_laps_s += self._work_stopwatch.take_laps()
         while len(self._work_laps_s) >= 2:
             self.pace.record_round_work(self._work_laps_s.pop(0) + self._work_laps_s.pop(0))
+
+    def _agree_on_interval(self, *, has_averaged: bool) -> None:
+        """Chooses this peer's interval, and tells the others if their calls come too often for its work on rounds."""
+        own_s, swarm_s = self.network.min_interval_s, self.network.view.min_interval_s
+        self.pace.update_auto_interval(has_averaged=has_averaged, min_interval_s=swarm_s)
+        if (requested_s := self.pace.min_interval_to_request(own_s=own_s, swarm_s=swarm_s)) != own_s:
+            self.network.update_record(min_interval_s=requested_s)  # a new network process gets it too
 
     def _update_roster(self, result: RoundResult) -> None:
         """Accepts a change of members once two rounds in a row show it, because one view may be incomplete.

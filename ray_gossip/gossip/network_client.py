@@ -149,6 +149,11 @@ class NetworkClient:
         """The generation of this peer's weights, as its record states it."""
         return self._own_member.generation
 
+    @property
+    def min_interval_s(self) -> float:
+        """The time between two rounds for which this peer's record asks."""
+        return self._own_member.min_interval_s
+
     def open(self, shape: StateShape, *, node: str = "", data: str = "") -> None:
         """Prepares the averaging of states of this shape.
 

@@ -2,14 +2,20 @@
 
 from __future__ import annotations
 
+import math
 import statistics
 import time
 from collections import deque
 
 from ray_gossip.config import GossipConfig
 from ray_gossip.events.causes import Causes, Code, cause_codes
+from ray_gossip.protocol.members import MAX_MIN_INTERVAL_S
 
 WORK_BUDGET = 0.25  # the time that quantizing and applying rounds may take, relative to that of local steps
+_MAX_WORK_SHARE = (
+    0.3  # of its time, that others' calls may cost a peer; above the budget, so that equals ask for nothing
+)
+_TOLERANCE = 1.2  # the factor by which a peer's need changes before it tells the whole swarm
 _SHORT_STEP_S = 0.008  # a round costs some milliseconds of CPU time however little it sends
 _IDLE_INTERVAL = 16  # local steps
 _RECENT_ROUNDS = 16
@@ -113,14 +119,25 @@ class RoundTimer:
         """Records how long the device has worked on a round."""
         self._work_s.append(work_s)
 
-    def update_auto_interval(self, *, has_averaged: bool) -> None:
-        """Chooses the interval of `gossip.steps=auto` after a round. It grows while rounds find nobody."""
+    def update_auto_interval(self, *, has_averaged: bool, min_interval_s: float = 0.0) -> None:
+        """Chooses the interval of `gossip.steps=auto` after a round. It grows while rounds find nobody.
+
+        Args:
+            min_interval_s: the swarm's. This peer's rounds call all members, so it spaces them as the slowest needs.
+        """
         if self._work_s and self.usual_step_s > 0.0:
             wanted = auto_interval(
                 step_s=self.usual_step_s, work_s=self.usual_work_s, core_wait_s=statistics.median(self._core_wait_s)
             )
+            wanted = max(wanted, math.ceil((min_interval_s - self.usual_work_s) / self.usual_step_s))
             wanted = wanted if has_averaged else max(wanted, _IDLE_INTERVAL)
             self.auto_interval = min(wanted, 2 * self.auto_interval)  # the first rounds are the slowest
+
+    def min_interval_to_request(self, *, own_s: float, swarm_s: float) -> float:
+        """Returns the `min_interval_s` for this peer's record, given the present one and the swarm's."""
+        needed_s = min(MAX_MIN_INTERVAL_S, self.usual_work_s / _MAX_WORK_SHARE)
+        granted_s = max(own_s, swarm_s, self.usual_step_s + self.usual_work_s)  # it begins one round a step at most
+        return own_s if own_s / _TOLERANCE <= needed_s <= granted_s * _TOLERANCE else needed_s
 
     @property
     def usual_step_s(self) -> float:

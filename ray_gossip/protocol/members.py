@@ -13,6 +13,7 @@ from pydantic import Field
 MAX_PEER_INDEX = 10**7  # more peers than any swarm has in its lifetime
 MAX_ADDRESSES = 16  # of one peer
 MAX_INTERVAL_MULTIPLIER = 8  # the most by which consensus control lengthens an interval
+MAX_MIN_INTERVAL_S = 600.0  # the most that one member can ask the swarm to leave between two rounds
 # Peers average only within a *generation* of the weights. From 1 on, the loop numbers them: `start_generation`.
 BUILT_GENERATION = -1  # the swarm began with the weights that its scripts had built
 LOADED_GENERATION = 0  # it began with saved weights, which replace the built ones
@@ -59,6 +60,7 @@ class Member(NamedTuple):
     is_overdue: bool = False  # it has waited `swarm.final_s` for members that still train
     generation: Generation = BUILT_GENERATION  # of its weights
     slot: Slot | None = None  # None: its peer index, among as many slots as there are initial peers
+    min_interval_s: Annotated[float, Field(ge=0, le=MAX_MIN_INTERVAL_S)] = 0.0  # that its work on rounds requires
 
     @property
     def name(self) -> str:
@@ -96,6 +98,11 @@ class MembershipView:
     def training(self) -> tuple[Member, ...]:
         """The members that have neither left nor finished their local steps."""
         return tuple(member for member in self.present if not member.is_done)
+
+    @cached_property
+    def min_interval_s(self) -> float:
+        """The time between two rounds that all training members can afford, for `gossip.steps=auto`."""
+        return max((member.min_interval_s for member in self.training), default=0.0)
 
     @cached_property
     def has_loaded_weights(self) -> bool:

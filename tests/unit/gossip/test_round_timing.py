@@ -102,6 +102,47 @@ def test_cpu_contention_lengthens_interval_for_short_steps(running_s, interval):
     assert interval_after(10, work_s=0.0, step_s=0.04, core_wait_s=0.04 - running_s) == interval
 
 
+def timer_with(*, step_s, work_s):
+    pace = RoundTimer(GossipConfig(), position=0.0)
+    pace.record_step_duration(step_s)
+    for _ in range(3):
+        pace.record_round_work(work_s)
+    return pace
+
+
+@pytest.mark.parametrize(
+    ("work_s", "own_s", "swarm_s", "requested_s"),
+    [
+        pytest.param(0.04, 0.0, 0.0, 0.0, id="can afford a round at each step"),
+        pytest.param(0.6, 0.0, 0.0, 2.0, id="slow"),
+        pytest.param(0.6, 0.0, 3.0, 0.0, id="another is slower"),
+        pytest.param(0.66, 2.0, 0.0, 2.0, id="a little slower, before its view shows the request"),
+        pytest.param(0.54, 2.0, 2.0, 2.0, id="a little faster"),
+        pytest.param(0.003, 2.0, 2.0, 0.01, id="fast again"),
+        pytest.param(300.0, 0.0, 0.0, 600.0, id="the most that a record holds"),
+    ],
+)
+def test_peer_requests_interval_in_which_rounds_take_three_tenths_of_its_time(work_s, own_s, swarm_s, requested_s):
+    pace = timer_with(step_s=0.1, work_s=work_s)
+    assert pace.min_interval_to_request(own_s=own_s, swarm_s=swarm_s) == pytest.approx(requested_s)
+
+
+@pytest.mark.parametrize("work_s", [0.01, 0.05, 0.06, 0.1, 0.25, 3.0])
+def test_request_of_an_equal_peer_does_not_lengthen_interval(work_s):
+    pace = timer_with(step_s=0.1, work_s=work_s)
+    for _ in range(10):
+        pace.update_auto_interval(has_averaged=True, min_interval_s=pace.min_interval_to_request(own_s=0, swarm_s=0))
+    assert pace.auto_interval == interval_after(10, work_s=work_s, step_s=0.1)
+
+
+def test_automatic_interval_follows_request_of_another_peer():
+    pace, intervals = timer_with(step_s=0.1, work_s=0.01), []
+    for min_interval_s in (2.0, 2.0, 2.0, 2.0, 2.0, 0.0):
+        pace.update_auto_interval(has_averaged=True, min_interval_s=min_interval_s)
+        intervals.append(pace.auto_interval)
+    assert intervals == [4, 8, 16, 20, 20, 1]
+
+
 def test_automatic_interval_grows_while_rounds_do_not_average():
     intervals = [interval_after(count, work_s=0.0, step_s=0.1, has_averaged=False) for count in (1, 2, 10)]
     assert intervals == [4, 8, 16]
