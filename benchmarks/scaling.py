@@ -5,7 +5,8 @@ four steps. After the measurement, five peers of the largest swarm are killed at
 final average, which is compared with the mean of their models in float64.
 
 Targets: the CPU time of a peer's network process, DHT and daemon grows by at most 1.5 times. 0.95 of the rounds that
-are due average. All peers take their first step within 15 s. The final average is within 1e-6 of the mean.
+are due average. All peers take their first step within 15 s. The kills cost the others at most 0.1 of their rounds in
+the next 32 s. The final average is within 1e-6 of the mean.
 
     python benchmarks/scaling.py                       8 and 48 peers: about 6 minutes on two cores, and 12 GB
     python benchmarks/scaling.py --peers 4 12 --seconds 20 --kills 2
@@ -31,6 +32,7 @@ from support.report import conclude, make_parser, print_table
 STEP_S, INTERVAL_STEPS, GROUP_SIZE = 1.0, 4, 4
 WARM_UP_S, AFTER_KILL_S, WAIT_S = 16.0, 32.0, 240.0
 MAX_GROWTH, MIN_AVERAGED, MAX_START_SPREAD_S, MAX_ERROR = 1.5, 0.95, 15.0, 1e-6
+MAX_LOST_AFTER_KILL = 0.1
 
 
 class Swarm:
@@ -146,6 +148,8 @@ def main() -> int:
             failures.append(f"{each['averaged']:.3f} of the rounds of {number} peers averaged")
         if each["start_spread_s"] > MAX_START_SPREAD_S:
             failures.append(f"{number} peers began {each['start_spread_s']:.0f} s apart")
+        if (num_lost := each["lost_after_kill"]) > MAX_LOST_AFTER_KILL * each["rounds_after_kill"]:
+            failures.append(f"{num_lost:.0f} of {each['rounds_after_kill']:.0f} rounds were lost after the kills")
         if (each["final_missing"], each["final_models"]) != (0, 1) or each["final_error"] > MAX_ERROR:
             failures.append(f"{number} peers did not end with their mean")
     return conclude({"peers": found, "growth": growth}, failures)

@@ -26,6 +26,7 @@ Result = TypeVar("Result")
 
 GONE = (P2PDaemonError, P2PHandlerError, ConnectionError)
 ANSWER_S = 5.0  # a live peer answers a non-blocking call within this time, even on busy cores
+_REFUSAL_S = 0.25  # a machine that refuses a connection does so within one round trip
 _MAX_DIALED = 10_000
 _MAX_CPU_WAIT_S = 0.5
 
@@ -77,6 +78,11 @@ class Messenger:
         if isinstance(packet.message, Note):
             self._on_note(sender, packet.message.payload)
         self.advance()
+
+    def on_connection_lost(self, peer_id: str) -> None:
+        """Handles the end of a direct connection. The peer may have died, so the next call dials it anew."""
+        self._dialed.discard(peer_id)
+        self._protocol.on_connection_lost(peer_id)
 
     def advance(self) -> None:
         """Lets the protocol do what is due, sends its packets, and wakes those that wait for it."""
@@ -132,15 +138,19 @@ class Messenger:
     async def dial(self, peer_id: str, addresses: Sequence[str] = ()) -> bool:
         """Connects the daemons, at these addresses or those of the peer's record. Returns whether that succeeded.
 
-        Without addresses the daemon would search the whole swarm for the peer.
+        Without addresses, or if they refuse, the daemon would search the whole swarm for the peer. After a death,
+        many peers would do that each second.
         """
         record = self._protocol.membership.record_of(peer_id)
         addresses = addresses or (record.addresses if record is not None else ())
         if peer_id in self._dialed or not addresses:
             return True
         try:
-            connecting = self._p2p._client.connect(PeerID.from_base58(peer_id), [*map(Multiaddr, addresses)])
-            await asyncio.wait_for(connecting, ANSWER_S)
+            target, multiaddrs = PeerID.from_base58(peer_id), [*map(Multiaddr, addresses)]
+            # A peer behind a firewall may have connected to this one.
+            if await _do_all_refuse(addresses) and all(each.peer_id != target for each in await self._p2p.list_peers()):
+                return False
+            await asyncio.wait_for(self._p2p._client.connect(target, multiaddrs), ANSWER_S)
         except (*GONE, OSError, asyncio.TimeoutError, ValueError, LookupError):  # the last two: an invalid address
             return False
         if len(self._dialed) == _MAX_DIALED:
@@ -167,3 +177,19 @@ class Messenger:
         self._dialed.discard(peer_id)
         self._protocol.on_unreachable(peer_id)
         self.advance()
+
+
+async def _do_all_refuse(addresses: Sequence[str]) -> bool:
+    """Returns whether each of these multiaddrs refuses a TCP connection, as when its process has ended."""
+    for address in addresses:
+        match address.split("/"):
+            case ["", "ip4" | "ip6", host, "tcp", port]:
+                try:
+                    _, writer = await asyncio.wait_for(asyncio.open_connection(host, int(port)), _REFUSAL_S)
+                    writer.close()
+                except ConnectionRefusedError:
+                    continue
+                except (OSError, asyncio.TimeoutError):
+                    pass  # the daemon may find a way
+        return False
+    return True

@@ -416,7 +416,7 @@ class NetworkServer:
             ports=config.swarm.port_range,
             threads=threads,
             on_packet=lambda sender, packet: self._messenger.receive(sender, packet),
-            on_lost=self._protocol.on_connection_lost,
+            on_lost=lambda peer_id: self._messenger.on_connection_lost(peer_id),
         )
         self._messenger: Messenger = Messenger(
             self._protocol,
