@@ -243,14 +243,16 @@ class VectorPeer(GossipPeer):
             self.run_round()
         take_peak_mb(device)
         reports = [self.run_round() for _ in range(SETTLING_ROUNDS)]
-        references = [] if exchange.quantizer is None else exchange.quantizer.references.values()
+        references = [each.values for each in self.engine.quantizer.chooser.references.values()]
         return {
             "averaged": averaged_share(reports),
             "error": float((self.state.values.cpu() - mean).norm() / mean.norm()),
             "quantize_s": statistics.median(quantize_s[MOVING_ROUNDS:]),
             "apply_s": statistics.median(apply_s[MOVING_ROUNDS:]),
             "extra_mb": max(0.0, take_peak_mb(device) - mean.nbytes / 1e6),
-            "references": [hashlib.sha256(each.values.cpu().numpy()).hexdigest() for each in references],
+            "references": [
+                hashlib.sha256(each.cpu().numpy().data).hexdigest() for each in references if each is not None
+            ],
             "notices": [notice.text for notice in self.engine.notices],
         }
 

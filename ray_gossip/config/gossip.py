@@ -14,6 +14,7 @@ _PER_PEER = Meaning(changeable=True)  # may differ between peers: it affects nei
 _DEFAULT_STEPS = 20
 _MIN_BYTES_PER_S = 250e3  # a slow home connection
 _BITS = {"none": 32, "fp16": 16, "int8": 8, "8bit": 8, "4bit": 4, "2bit": 2}  # for each parameter
+MAX_FRAGMENTS = 1000
 MIN_ROBUST_GROUP = 3  # the smallest group in which a majority can outvote one peer
 _MIN_GROUP_SIZE_BY_RULE = {
     "none": 1,
@@ -61,10 +62,10 @@ class GossipConfig(Section):
     Give their names or those of their modules, in which * matches any text."""
     compression: Literal["auto", "none", "8bit", "4bit", "2bit", "fp16", "int8"] = "auto"
     """Compresses parameters only. auto: with steps=auto, as many bits as a round can send within one local step, and
-    fragments below two bits; otherwise none. 8bit, 4bit, 2bit: the difference from the group's previous mean. fp16:
-    half the bytes, for values up to 65504. int8: a quarter, also in random groups and with `outer`; it sends the
-    difference from the start or the last exact round, so set exact_every."""
-    fragments: Annotated[int, Field(ge=1, le=1000)] = 1
+    fragments below two bits; otherwise none. 8bit, 4bit, 2bit: the difference from the group's previous mean. fp16,
+    int8: 16 or 8 bits, also in random groups and with `robust`; they send the difference from the start or the last
+    exact round, so set exact_every for int8."""
+    fragments: Annotated[int, Field(ge=1, le=MAX_FRAGMENTS)] = 1
     """Each round averages 1/n of the state, and the swarm mixes n times more slowly. Use it when rounds take longer
     than the interval. Exact and final rounds send everything."""
     warmup_rounds: Count = 0
@@ -98,34 +99,50 @@ class GossipConfig(Section):
 
     @property
     def is_quantized(self) -> bool:
-        """Whether the training process quantizes the parameters for a round: 8bit, 4bit, 2bit, and usually auto."""
+        """Whether rounds keep a budget of bits by quantizing updates: 8bit, 4bit, 2bit, and usually auto."""
         return not self.auto_compression_obstacle if self.compression == "auto" else self.compression.endswith("bit")
+
+    @property
+    def is_compressed(self) -> bool:
+        """Whether a round may send fewer than 32 bits for each parameter."""
+        return self.is_quantized or self.bits < 32
+
+    @property
+    def has_moving_references(self) -> bool:
+        """Whether a lasting group sends the differences from its previous mean.
+
+        With `robust` it does not, because one peer could give its groupmates different references for good.
+        """
+        return self.is_quantized and self.robust == "none"
+
+    def needs_common_reference(self, num_axes: int) -> bool:
+        """Returns whether peers keep the parameters of the start or the last exact round, for groups that change.
+
+        Args:
+            num_axes: the groups whose references move. A swarm with another schedule than these two may outgrow them.
+        """
+        groups_may_change = not num_axes or self.schedule not in ("grid", "all")
+        return self.is_compressed and groups_may_change and self.group_size > 1
 
     @property
     def auto_compression_obstacle(self) -> str:
         """The setting because of which compression=auto does not compress, such as `gossip.robust=clip`, or ""."""
         is_in_the_way = {
+            "outer": self.outer != "none",
+            "robust": self.robust != "none",
+            "schedule": self.schedule == "hivemind",
             "seconds": self.seconds is not None,
             "steps": self.steps != "auto",
             "fragments": self.fragments > 1,
             "average_momentum": self.average_momentum,
         }
-        keys = [*self._keys_without_quantization(), *(key for key, is_set in is_in_the_way.items() if is_set)]
+        keys = [key for key, is_set in is_in_the_way.items() if is_set]
         return f"gossip.{keys[0]}={str(getattr(self, keys[0])).lower()}" if keys and self.compression == "auto" else ""
 
     @property
     def bits(self) -> int:
         """The bits for each parameter in a round. With compression=auto, the most that it may choose."""
         return _BITS.get(self.compression, 32)
-
-    def _keys_without_quantization(self) -> list[str]:
-        """Returns the keys whose values rule out reference parameters that move with every round."""
-        is_in_the_way = {
-            "outer": self.outer != "none",  # it needs the whole mean
-            "robust": self.robust != "none",  # one peer could give its groupmates different references for good
-            "schedule": self.schedule == "hivemind",  # its groups are not in the same round
-        }
-        return [key for key, is_set in is_in_the_way.items() if is_set]
 
     @property
     def interval_steps_or_default(self) -> int:
@@ -182,10 +199,10 @@ class GossipConfig(Section):
                 f"fragments={self.fragments} needs groupmates that are in the same round, which schedule=hivemind does "
                 "not ensure; leave one of them out"
             )
-        if self.is_quantized and (keys := self._keys_without_quantization()):
+        if self.is_quantized and self.schedule == "hivemind":  # it would send fragments
             raise ValueError(
-                f"compression={self.compression} does not work with {keys[0]}={getattr(self, keys[0])}; set "
-                f"compression=int8, or leave {keys[0]} out"
+                f"compression={self.compression} does not work with schedule=hivemind; set compression=int8, or leave "
+                "schedule out"
             )
         if self.robust != "none" and self.weight_by_samples:
             raise ValueError(f"weight_by_samples has no effect with robust={self.robust}; leave one of them out")

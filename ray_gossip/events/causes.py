@@ -54,7 +54,7 @@ class Code(str, Enum):
     # The parameters cannot be averaged.
     NOT_FINITE = CodeInfo("not finite", "its parameters are not finite", _DIVERGED, is_lasting=True)
     MEAN_NOT_FINITE = CodeInfo("the group's mean is not finite", advice=_DIVERGED, is_lasting=True)
-    OUT_OF_RANGE = CodeInfo(
+    OUT_OF_RANGE = CodeInfo(  # only in the records of earlier versions
         "its parameters are beyond the range of gossip.compression,",
         "its parameters are beyond the range of gossip.compression, {}",
         "set gossip.compression=none, or lower optimizer.lr",

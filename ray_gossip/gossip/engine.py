@@ -10,6 +10,8 @@ from collections.abc import Iterator, Sequence
 from concurrent.futures import Future, wait
 from dataclasses import dataclass, replace
 
+from torch import Tensor
+
 from ray_gossip.config import Config
 from ray_gossip.errors import SwarmError
 from ray_gossip.events.causes import Cause, Code
@@ -20,11 +22,14 @@ from ray_gossip.gossip.identity import PeerIdentity
 from ray_gossip.gossip.interfaces import FinalResult, TrainingState
 from ray_gossip.gossip.joining import DivergenceGuard, SwarmJoiner
 from ray_gossip.gossip.network_client import TIMEOUTS, CallInterruptedError, NetworkClient
+from ray_gossip.gossip.quantization import BlockLayout
+from ray_gossip.gossip.quantizer import Quantizer
 from ray_gossip.gossip.round_result import RoundResult
 from ray_gossip.gossip.round_timing import RoundTimer, round_timer_at_step
 from ray_gossip.gossip.round_wait import RoundWaitPolicy, clock_s_excluding_cpu_waits, core_wait_s
 from ray_gossip.gossip.snapshot import Snapshot
 from ray_gossip.protocol.members import LOADED_GENERATION, MembershipView, Roster
+from ray_gossip.system.tensor_memory import concatenate_on_cpu
 from ray_gossip.training.device import DeviceStopwatch
 from ray_gossip.training.weight_loads import WeightLoads
 
@@ -66,9 +71,11 @@ class GossipEngine:
         self.peer_index = identity.peer_index
         self.network = network
         self.pace = RoundTimer(config.gossip, position=0.0)
+        layout = BlockLayout(network.shape.size, network.shape.num_parameters, config.gossip.fragments)
+        self.quantizer = Quantizer(config.gossip, layout)
         self.snapshot = Snapshot(
             network.snapshot,
-            averaging_state=lambda: network.averaging_state,
+            averaging_state=self.quantizer.averaging_state,
             usual_step_s=lambda: self.pace.usual_step_s,
         )
         network.set_state_provider(self.snapshot.copy_for_transfer)
@@ -80,7 +87,7 @@ class GossipEngine:
         self._external_records: Future[list[Record]] | None = None
         self._pending_round: _PendingRound | None = None
         self._last_round_step: int | None = None  # local step of the latest round
-        self.exchange = StateExchange(config, network, self.snapshot)
+        self.exchange = StateExchange(config, network, self.snapshot, self.quantizer)
         self._step_stopwatch = DeviceStopwatch()
         self._core_wait_before_step_s = 0.0
         self._work_stopwatch = DeviceStopwatch()
@@ -91,7 +98,9 @@ class GossipEngine:
         self.weight_loads: WeightLoads | None = None
         self.first_step = 0
         self._has_stepped = self._was_loaded_for_last_step = self._has_warned_of_load = False
-        self._joiner = SwarmJoiner(network, self.snapshot, swarm=config.swarm, peer_index=self.peer_index, data=data)
+        self._joiner = SwarmJoiner(
+            network, self.snapshot, self.quantizer, swarm=config.swarm, peer_index=self.peer_index, data=data
+        )
         self.has_swarm_already_started = self._joiner.has_swarm_already_started
         self._divergence_guard = DivergenceGuard(
             self._replace_diverged_model, max_restores=config.train.max_restores, notices=self.notices
@@ -106,6 +115,10 @@ class GossipEngine:
     def generation(self) -> int:
         """The number that the loop has last given to the weights, or 0."""
         return max(LOADED_GENERATION, self.network.generation)
+
+    def copy_averaging_state(self) -> Tensor:
+        """Returns the vector that `Quantizer.load_averaging_state` takes, in host memory."""
+        return concatenate_on_cpu(self.quantizer.averaging_state())
 
     def attach(self, state: TrainingState) -> None:
         """Sets the state to average. Call it after the model is on its device."""
@@ -122,6 +135,8 @@ class GossipEngine:
         self.first_step = self._joiner.start_swarm(
             num_initial_peers=num_initial_peers, local_step=local_step, has_swarm_model=has_swarm_model
         )
+        began_as = [member.began_as for member in self.network.view.present]
+        self.exchange.start(is_shared=len(began_as) > 1 and len({*began_as}) == 1)
         self._start_round_timer(round_timer_at_step(self.gossip, self.first_step))
         return self.network.view
 
@@ -147,7 +162,7 @@ class GossipEngine:
             SwarmError: no peer answered or shared its model within `swarm.start_s`.
         """
         joined = self._joiner.join_running_swarm(own_step=own_step)
-        self.exchange.drop_references()
+        self.exchange.start()
         self._is_external = True
         pace = RoundTimer(self.gossip, position=self._timer_position(joined.local_step), round=joined.from_round)
         self._start_round_timer(pace)
@@ -225,7 +240,7 @@ class GossipEngine:
             )
         final = self._run_final_average(local_step)
         if final.has_mean:
-            self.snapshot.live_state.write_state(self.network.delta)
+            self.snapshot.live_state.write_state(self.network.mean)
         return replace(final, reports=reports)
 
     def _run_final_average(self, local_step: int) -> FinalResult:
@@ -303,17 +318,19 @@ class GossipEngine:
     def _restart_averaging(self, local_step: int) -> list[RoundReport]:
         """Drops all that stems from the weights which the loop has replaced, including the round in flight."""
         reports = [] if self._pending_round is None else [self._complete_round(local_step, discards=True)]
-        self.exchange.drop_references()
+        self.quantizer.reset()
         self.snapshot.capture(local_step)
-        self._joiner.restart_mixer(is_initial_peer=True)
+        self.exchange.start()
         is_guest = self._swarm_settings.has_driver and self.peer_index >= self._swarm_settings.num_peers
         if not (self._has_stepped or self._is_external or is_guest):  # a later peer's checkpoint may be old
             self._joiner.set_generation(self.generation)
         return reports
 
     def _replace_diverged_model(self) -> str:
-        self.exchange.drop_references()
-        return self._joiner.restore_from_peer()
+        donor = self._joiner.restore_from_peer()
+        self.quantizer.reset(keeps_common_reference=True)
+        self.exchange.start()
+        return donor
 
     def _start_round_timer(self, pace: RoundTimer) -> None:
         """Starts counting intervals, once this peer has joined."""
@@ -389,11 +406,9 @@ class GossipEngine:
         except CallInterruptedError as died:
             result = RoundResult.from_interruption(pending.round, str(died))
             self.network.signals.set_in_allreduce(is_running=False)  # it may have died in an all-reduce
-        # Not earlier: Ctrl-C in a notebook ends the wait, but the round still reads the snapshot.
+        # Not earlier: Ctrl-C in a notebook ends the wait, but the round still reads its message.
         self._pending_round = None
         if discards:
-            if result.outcome == "averaged":
-                self.network.mark_round_applied(result)  # the network process goes on in that half of the memory
             result = replace(result, outcome="failed", causes=(Cause(Code.WEIGHTS_REPLACED),), is_diverged=False)
         with self._time_round_work():
             self.exchange.end_round(result)

@@ -13,6 +13,7 @@ from ray_gossip.config import SwarmConfig
 from ray_gossip.errors import ConfigError, DivergedError, SwarmError
 from ray_gossip.events.records import Notice, NoticeCode
 from ray_gossip.gossip.network_client import CallInterruptedError, NetworkClient
+from ray_gossip.gossip.quantizer import Quantizer
 from ray_gossip.gossip.snapshot import Snapshot, StateTransfer
 from ray_gossip.protocol.members import BUILT_GENERATION, Member, MembershipView, SwarmProgress
 from ray_gossip.training.optimizer_state import reset_optimizer_state
@@ -46,10 +47,18 @@ class SwarmJoiner:
     """
 
     def __init__(
-        self, network: NetworkClient, snapshot: Snapshot, *, swarm: SwarmConfig, peer_index: int, data: str
+        self,
+        network: NetworkClient,
+        snapshot: Snapshot,
+        quantizer: Quantizer,
+        *,
+        swarm: SwarmConfig,
+        peer_index: int,
+        data: str,
     ) -> None:
         self._network = network
         self._snapshot = snapshot
+        self._quantizer = quantizer
         self._swarm = swarm
         self._peer_index = peer_index
         self._data_digest = data
@@ -69,7 +78,7 @@ class SwarmJoiner:
         self._snapshot.capture(local_step)
         self._call_with_retry(self._network.enable_model_downloads)
         began_as = self._snapshot.live_state.digest()
-        self._call_with_retry(lambda: self._network.join(from_round=0, is_initial_peer=True, began_as=began_as))
+        self._call_with_retry(lambda: self._network.join(from_round=0, began_as=began_as))
         while self._num_missing_peers(num_initial_peers) and time.monotonic() < deadline:
             self._network.restart_if_dead_or_hung()
             self._network.signals.record_step(0.0)  # not busy: a peer that has seen everybody may call this one
@@ -94,11 +103,6 @@ class SwarmJoiner:
             self._snapshot.generation = generation
             self._call_with_retry(lambda: self._network.update_record(generation=generation))
 
-    def restart_mixer(self, *, is_initial_peer: bool, averaging_state_index: int | None = None) -> None:
-        """See `NetworkServer.restart_mixer`."""
-        arguments = {"is_initial_peer": is_initial_peer, "averaging_state_index": averaging_state_index}
-        self._call_with_retry(lambda: self._network.call("restart_mixer", **arguments))
-
     def _num_missing_peers(self, num_initial_peers: int) -> int:
         """Returns how many initial peers may still come."""
         known = {member.peer_index for member in self._network.view.members} | self._network.lost_initial_peers
@@ -110,10 +114,8 @@ class SwarmJoiner:
             donor = max(self._network.view.present, key=lambda member: member.generation, default=None)
             if donor is None or donor.generation == BUILT_GENERATION:
                 break
-            answer = self._try_download_model(donor=donor.peer_id, with_averaging_state=True)
+            answer = self._try_download_model(donor=donor.peer_id)
             if isinstance(answer, int):
-                index = 0 if self._network.has_loaded_averaging_state else None  # no round has changed the half yet
-                self.restart_mixer(is_initial_peer=False, averaging_state_index=index)
                 self._add_notice(
                     f"this peer has no saved state, so it continues from that of {donor.name} at local step {answer}"
                 )
@@ -126,7 +128,6 @@ class SwarmJoiner:
         while (first := _first_initial_peer(self._network.view)).began_as != began_as:
             answer = self._try_download_model(donor=first.peer_id)
             if isinstance(answer, int):
-                self.restart_mixer(is_initial_peer=True)
                 self._warn_of_different_initial_model(first.name)
                 return
             self._pause_or_raise_timeout(deadline, answer)
@@ -168,7 +169,7 @@ class SwarmJoiner:
         self._call_with_retry(self._network.enable_model_downloads)
         from_round = self._read_progress().latest_round + _ROUNDS_AHEAD
         self._network.signals.record_step(0.0)  # the others may call it at once
-        self._call_with_retry(lambda: self._network.join(from_round, is_initial_peer=False))
+        self._call_with_retry(lambda: self._network.join(from_round))
         self._has_joined = True
         return JoinResult(local_step=local_step, from_round=from_round)
 
@@ -196,8 +197,9 @@ class SwarmJoiner:
             others: list[Member] = self._call_with_retry(lambda: self._network.call("rank_donors"))
             why = "there is no other peer"
             for member in others:
-                if isinstance(answer := self._try_download_model(donor=member.peer_id), int):
-                    self.restart_mixer(is_initial_peer=False)
+                if isinstance(
+                    answer := self._try_download_model(donor=member.peer_id, with_averaging_state=False), int
+                ):
                     if self._snapshot.live_state.optimizer is None:
                         self._add_notice(_NO_OPTIMIZER)
                     return member.name
@@ -231,14 +233,12 @@ class SwarmJoiner:
     def _download_from_any_peer(self, deadline: float) -> int:
         """Downloads the model of any peer, and returns its local step."""
         digest = self._snapshot.unaveraged_digest()  # computed once, because it takes seconds for a large model
-        while not isinstance(
-            answer := self._try_download_model(unaveraged_digest=digest, with_averaging_state=True), int
-        ):
+        while not isinstance(answer := self._try_download_model(unaveraged_digest=digest), int):
             self._pause_or_raise_timeout(deadline, answer)
         return answer
 
     def _try_download_model(
-        self, *, donor: str = "", unaveraged_digest: str = "", with_averaging_state: bool = False
+        self, *, donor: str = "", unaveraged_digest: str = "", with_averaging_state: bool = True
     ) -> int | str:
         """Loads the model of `donor`, or of any peer. Returns its local step, or the reason for the failure."""
         unaveraged_digest = unaveraged_digest or self._snapshot.unaveraged_digest()
@@ -248,9 +248,7 @@ class SwarmJoiner:
         if isinstance(state_transfer, str):
             return state_transfer
         if with_averaging_state:
-            # Drop what it kept before an absence, even if the donor sends nothing.
-            self._network.has_loaded_averaging_state = False
-            self._network.load_averaging_state(state_transfer.averaging_state)
+            self._quantizer.load_averaging_state(state_transfer.averaging_state)
         if self._has_joined and self._snapshot.live_state.optimizer is not None:
             reset_optimizer_state(self._snapshot.live_state.optimizer)  # the donor may send no state to replace it
         for warning in self._snapshot.load_transferred_model(state_transfer):

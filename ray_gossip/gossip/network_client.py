@@ -45,8 +45,7 @@ from ray_gossip.gossip.ipc import (
     load_from_memfd,
     save_to_memfd,
 )
-from ray_gossip.gossip.round_result import RoundResult
-from ray_gossip.gossip.shared_memory import SharedBuffers, SharedSignals, SilenceTimer, averaging_state_size
+from ray_gossip.gossip.shared_memory import SharedBuffers, SharedSignals, SilenceTimer
 from ray_gossip.gossip.snapshot import StateTransfer
 from ray_gossip.protocol.members import Member, MembershipView
 from ray_gossip.system import usage
@@ -89,11 +88,10 @@ class NetworkClient:
     """
 
     # Shared with the network process, from `open` on.
-    snapshot: Tensor  # float32 [size], the state before a round
-    delta: Tensor  # float32 [size], the change that a round computes
-    message: Tensor  # uint8, the memory of the snapshot
-    answer: Tensor  # uint8, the memory of the delta
-    averaging_state: Tensor  # float32, the reference parameters and outer momentum of the current model
+    message: Tensor  # uint8, what a round sends
+    answer: Tensor  # uint8, what it receives
+    snapshot: Tensor  # float32 [size], a copy of the state in the memory of the message
+    mean: Tensor  # float32 [size], the result of the final average in the memory of the answer
     signals: SharedSignals
 
     def __init__(
@@ -107,7 +105,6 @@ class NetworkClient:
     ) -> None:
         self.notices: list[Notice] = []  # for the user; the caller removes those that it has shown
         self.first_round = -1  # set in a resumed run, else -1
-        self.has_loaded_averaging_state = False  # if so, averaging continues from `averaging_state`
         self.lost_initial_peers: frozenset[int] = frozenset()  # indices of initial peers that will not come
         self.is_leaving = False  # if set, local steps wait for no round, unless `gossip.overlap` is off
         self.view = MembershipView()  # the network process keeps it current
@@ -130,7 +127,6 @@ class NetworkClient:
         self._copy_for_transfer: Callable[[], StateTransfer] | None = None
         self._has_joined = False
         self._shares_state = False
-        self._averaging_state_index = 0
 
         self._process, self.identity = self._start_first_process(place, shared)
 
@@ -158,14 +154,11 @@ class NetworkClient:
         """
         self.shape = shape
         self._heartbeat = SilenceTimer()
-        self._memory = memory = SharedBuffers(
-            shape.size, averaging_state_size=averaging_state_size(self._config.gossip, shape.num_parameters)
-        )
+        self._memory = memory = SharedBuffers(shape.size)
         self.snapshot = memory.snapshot
-        self.delta = memory.delta
+        self.mean = memory.mean
         self.message = memory.message
         self.answer = memory.answer
-        self.averaging_state = memory.averaging_states[0]
         self.signals = SharedSignals(memory.signals)
         self.signals.initialize()
         _, index, incarnation = self.identity.slot
@@ -180,16 +173,6 @@ class NetworkClient:
     def set_state_provider(self, copy_for_transfer: Callable[[], StateTransfer]) -> None:
         """Sets the function that copies this peer's model for a joining peer. It runs in a separate thread."""
         self._copy_for_transfer = self._process.copy_for_transfer = copy_for_transfer
-
-    def load_averaging_state(self, saved: Tensor) -> None:
-        """Loads saved reference parameters and outer momentum, if they fit the config. Call it before `join`."""
-        if saved.shape == self.averaging_state.shape:
-            self.averaging_state.copy_(saved)
-            self.has_loaded_averaging_state = True
-
-    def mark_round_applied(self, result: RoundResult) -> None:
-        """Records that the delta of this round was added to the model."""
-        self.averaging_state = self._memory.averaging_states[result.averaging_state_index]
 
     def shutdown(self) -> None:
         """Ends the network process and its children, by force if they take too long."""
@@ -238,17 +221,10 @@ class NetworkClient:
 
     # These commands change what the next process must know, so the client records them.
 
-    def join(self, from_round: int, *, is_initial_peer: bool, began_as: str = "") -> Future[None]:
+    def join(self, from_round: int, *, began_as: str = "") -> Future[None]:
         self._own_member = self._own_member._replace(from_round=from_round, began_as=began_as)
         self._has_joined = True
-        index = self._averaging_state_index if self.has_loaded_averaging_state else None
-        return self.call(
-            "join",
-            is_initial_peer=is_initial_peer,
-            averaging_state_index=index,
-            from_round=from_round,
-            began_as=began_as,
-        )
+        return self.call("join", from_round=from_round, began_as=began_as)
 
     def record_progress(self, local_step: int, *, is_done: bool = False) -> Future[None]:
         self._own_member = self._own_member._replace(is_done=is_done)
@@ -257,15 +233,6 @@ class NetworkClient:
     def update_record(self, **fields: Any) -> Future[None]:
         self._own_member = self._own_member._replace(**fields)
         return self.call("update_record", **fields)
-
-    def gossip_round(self, round: int, **arguments: Any) -> Future[RoundResult]:
-        def record(done: Future[RoundResult]) -> None:
-            if done.exception() is None:
-                self._averaging_state_index = done.result().averaging_state_index
-
-        future = self.call("gossip_round", round=round, **arguments)
-        future.add_done_callback(record)
-        return future
 
     def final_average(self, *, local_step: int, wait_s: float) -> Future[FinalResult]:
         self._own_member = self._own_member._replace(is_done=True)
@@ -382,10 +349,7 @@ class NetworkClient:
             if self._shares_state:
                 process.call_and_wait("enable_model_downloads", within_s=within_s)
             if self._has_joined:
-                index = self._averaging_state_index
-                process.call_and_wait(
-                    "join", within_s=within_s, is_initial_peer=False, averaging_state_index=index, known=known
-                )
+                process.call_and_wait("join", within_s=within_s, known=known)
         except Exception:
             process.kill()
             raise

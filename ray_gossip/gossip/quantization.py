@@ -1,7 +1,7 @@
-"""The format of a quantized round, which the training process and the network process share.
+"""The format of a round, which the training process and the network process share.
 
-The parameters are cut into blocks of 64 values, and the blocks are dealt out to up to 32 *stripes*. A fragment is a
-range of stripes, so it touches every layer. Members own rows of blocks, so they own the same ones in every fragment.
+The parameters are cut into blocks of 64 values, and the blocks are dealt out to *stripes*. A fragment is a range of
+stripes, so it touches every layer. Members own rows of blocks, so they own the same ones in every fragment.
 
 A quantized block holds one code for each value, and a scale in bfloat16. The codes stand for evenly spaced levels
 around zero. The product of a level and a scale is exact in float32, so all devices decode the same bits.
@@ -11,6 +11,7 @@ from __future__ import annotations
 
 import itertools
 import math
+import zlib
 from collections.abc import Iterator
 from typing import NamedTuple
 
@@ -18,16 +19,20 @@ import numpy as np
 import torch
 from torch import Tensor
 
+from ray_gossip.config.gossip import MAX_FRAGMENTS
 from ray_gossip.mixing import SKETCH_SIZE
-from ray_gossip.protocol.messages import MAX_STRIPES, Encoding
+from ray_gossip.mixing.bit_budget import MAX_STRIPES
+from ray_gossip.protocol.messages import Encoding
 
 BLOCK = 64  # values that share a scale
-MAX_EXTRA_VALUES = MAX_STRIPES * BLOCK + SKETCH_SIZE + 1  # by which a message can exceed the state in float32
+MAX_EXTRA_VALUES = MAX_FRAGMENTS * BLOCK + SKETCH_SIZE + 1  # by which a message can exceed the state in float32
 
 _SCALE_BYTES = 2
 _MIN_ROWS = 64  # so that padding adds little, and each member has rows
 _MAX_SKETCHED_BLOCKS = 1024
+_LARGE = 1e15  # the squares of a sample of such values still have a sum in float32
 _HEADROOM = 1.005  # the scale may be rounded down by 0.4 %, and must not clip even then
+_INTEGERS = {8: torch.int8, 16: torch.int16}
 _LEVELS_OF_BYTE = ((np.arange(256)[:, None] >> np.arange(0, 8, 2) & 3) - 1.5).astype(np.float32).view("V16").ravel()
 
 
@@ -39,16 +44,22 @@ def block_bytes(bits: int) -> int:
 def quantize(values: Tensor, bits: int, *, out: Tensor) -> None:
     """Writes float32 [..., BLOCK] to uint8 [..., block_bytes(bits)].
 
-    With four bits or more, the levels span the block. Two bits clip large values. Their thresholds are one root mean
-    square apart, which suits normal values, and their scale is fitted by least squares. So the result is never longer
-    than the block, which keeps rounds stable if a loop resets values, as pruning does.
+    With four bits or more, the levels span the block. From eight on, zero is one of them, so values that do not train
+    stay as they are. Two bits clip large values. Their thresholds are one root mean square apart, which suits normal
+    values, and their scale is fitted by least squares. So the result is never longer than the block, which keeps rounds
+    stable if a loop resets values, as pruning does.
     """
     if bits == 32:
         out.view(torch.float32).copy_(values)
         return
     half, tiny = 2 ** (bits - 1), torch.finfo(torch.float32).tiny
-    if bits == 2:
-        spacing = torch.linalg.vector_norm(values, dim=-1, keepdim=True).div_(math.sqrt(BLOCK))
+    if bits >= 8:
+        spacing = values.abs().amax(dim=-1, keepdim=True).mul_(_HEADROOM / (half - 1)).bfloat16()
+        out[..., -_SCALE_BYTES:].view(torch.bfloat16).copy_(spacing)
+        out[..., :-_SCALE_BYTES].view(_INTEGERS[bits]).copy_(values.div(spacing.float().clamp_(min=tiny)).round_())
+        return
+    if bits == 2:  # the norm of huge values is infinite
+        spacing = torch.linalg.vector_norm(values, dim=-1, keepdim=True).div_(math.sqrt(BLOCK)).clamp_(max=2.0**61)
     else:
         spacing = values.abs().amax(dim=-1, keepdim=True).mul_(_HEADROOM / half).bfloat16().float()
     levels = values.div(spacing.clamp(min=tiny)).add_(half).clamp_(0, 2 * half - 1)
@@ -58,37 +69,47 @@ def quantize(values: Tensor, bits: int, *, out: Tensor) -> None:
         squared_length = torch.linalg.vector_norm(levels, dim=-1, keepdim=True).square_()
         spacing = levels.mul_(values).sum(dim=-1, keepdim=True).div_(squared_length)
     out[..., -_SCALE_BYTES:].view(torch.bfloat16).copy_(spacing)
-    if bits < 8:  # neighbouring bytes form a word, whose codes move into its lowest byte
-        codes = codes.byte().view(torch.int16 if bits == 4 else torch.int32)
-        codes |= codes >> (8 - bits)
-        if bits == 2:
-            codes |= codes >> 12
-    out[..., :-_SCALE_BYTES].view(torch.int16 if bits == 16 else torch.uint8).copy_(codes)
+    # Neighbouring bytes form a word, whose codes move into its lowest byte.
+    codes = codes.byte().view(torch.int16 if bits == 4 else torch.int32)
+    codes |= codes >> (8 - bits)
+    if bits == 2:
+        codes |= codes >> 12
+    out[..., :-_SCALE_BYTES].copy_(codes)
 
 
 def dequantize(blocks: Tensor, bits: int) -> Tensor:
-    """Returns a new tensor with the values of the result of `quantize`."""
+    """Returns the values of the result of `quantize`. With 32 bits they are a view of it."""
     if bits == 32:
-        return blocks.view(torch.float32).clone()
+        return blocks.view(torch.float32)
     codes = blocks[..., :-_SCALE_BYTES]
     if bits == 2 and blocks.is_cpu:  # one look-up for each byte is faster than five passes
         return torch.from_numpy(_LEVELS_OF_BYTE.take(codes.numpy(), mode="wrap").view(np.float32)).mul_(_scales(blocks))
-    if bits == 16:
-        codes = codes.view(torch.int16).int().bitwise_and_(0xFFFF)
-    elif bits == 4:
+    if bits >= 8:
+        return codes.view(_INTEGERS[bits]).float().mul_(_scales(blocks))
+    if bits == 4:
         codes = codes.short()
         codes = codes.bitwise_or_(codes << 4).bitwise_and_(0x0F0F).view(torch.uint8)
-    elif bits == 2:
+    else:
         codes = codes.int()
         codes |= codes << 12
         codes = codes.bitwise_or_(codes << 6).bitwise_and_(0x03030303).view(torch.uint8)
     return codes.float().sub_(2 ** (bits - 1) - 0.5).mul_(_scales(blocks))
 
 
+def decode_change(answer: Tensor, agreed: Encoding, sent: Tensor, sent_bits: int, *, out: Tensor) -> Tensor:
+    """Writes the way to the group's mean to `out`, from the values of an answer and the blocks that were sent."""
+    return out.copy_(answer) if agreed.is_relative else torch.sub(answer, dequantize(sent, sent_bits), out=out)
+
+
+def compute_reference_id(parameters: Tensor) -> int:
+    """Returns a number that is equal for equal bits of float32 [size] in host memory."""
+    return zlib.crc32(parameters.numpy().data)
+
+
 def has_finite_values(blocks: Tensor, bits: int) -> bool:
     """Returns whether quantized blocks in host memory decode to finite values."""
     numbers = blocks.view(torch.float32) if bits == 32 else _scales(blocks)
-    return bool(numbers.sum().isfinite())  # `isfinite` of all would allocate a byte for each
+    return not numbers.numel() or all(map(math.isfinite, numbers.aminmax()))  # `isfinite` would allocate a copy
 
 
 def _scales(blocks: Tensor) -> Tensor:
@@ -98,9 +119,9 @@ def _scales(blocks: Tensor) -> Tensor:
 class Message(NamedTuple):
     """Views into the bytes that the two processes exchange. The answer uses only the last two."""
 
-    norm: Tensor  # float32 [1], of the parameters
+    norm: Tensor  # float32 [1], of the parameters; not a number unless the whole state is finite
     sketch: Tensor  # float32 [SKETCH_SIZE], of the parameters
-    others: Tensor  # float32: the rest of the state, such as running statistics, or in the answer its change
+    others: Tensor  # float32: the rest of the state, such as running statistics
     blocks: Tensor  # uint8 [rows, stripes of the fragment, block_bytes]
 
 
@@ -109,13 +130,14 @@ class BlockLayout:
 
     Args:
         size: elements of the state, of which the first `num_parameters` are quantized.
+        num_fragments: the value of `gossip.fragments`. It divides the number of stripes.
     """
 
-    def __init__(self, size: int, num_parameters: int) -> None:
+    def __init__(self, size: int, num_parameters: int, num_fragments: int = 1) -> None:
         self.size = size
         self.num_parameters = num_parameters
         num_blocks = max(1, math.ceil(num_parameters / BLOCK))
-        self.num_stripes = min(MAX_STRIPES, max(1, num_blocks // _MIN_ROWS))
+        self.num_stripes = num_fragments * max(1, min(MAX_STRIPES, num_blocks // _MIN_ROWS) // num_fragments)
         self.num_rows = math.ceil(num_blocks / self.num_stripes)
         self.shape = (self.num_rows, self.num_stripes, BLOCK)
         self.padded_size = math.prod(self.shape)
@@ -167,11 +189,15 @@ class BlockSketch:
         strides = itertools.count(math.ceil(num_blocks / _MAX_SKETCHED_BLOCKS))
         self.stride = next(each for each in strides if math.gcd(each, layout.num_stripes) == 1)  # meets every stripe
         self.num_sampled = math.ceil(num_blocks / self.stride)
-        self.scale = math.sqrt(num_blocks / self.num_sampled)  # from a norm of the sample to that of the model
-        signs = np.where(np.random.PCG64(0).random_raw((self.num_sampled, BLOCK)) & 1, self.scale, -self.scale)
+        scale = math.sqrt(num_blocks / self.num_sampled)  # from a norm of the sample to that of the model
+        signs = np.where(np.random.PCG64(0).random_raw((self.num_sampled, BLOCK)) & 1, scale, -scale)
         self._weights = torch.from_numpy(signs.astype(np.float32)).to(device)
 
-    def __call__(self, sample: Tensor) -> Tensor:
-        """Returns the sketch [SKETCH_SIZE] of the sampled blocks, [num_sampled, BLOCK]."""
-        signed = (sample * self._weights).view(-1)
-        return torch.nn.functional.pad(signed, (0, -len(signed) % SKETCH_SIZE)).view(-1, SKETCH_SIZE).sum(dim=0)
+    def sample(self, blocks: Tensor) -> Tensor:
+        return blocks.view(-1, BLOCK)[:: self.stride]
+
+    def __call__(self, sample: Tensor) -> tuple[Tensor, Tensor]:
+        """Returns the model's norm and its sketch [SKETCH_SIZE], from the sampled blocks, [num_sampled, BLOCK]."""
+        signed = (sample * self._weights).clamp_(-_LARGE, _LARGE).view(-1)
+        padded = torch.nn.functional.pad(signed, (0, -len(signed) % SKETCH_SIZE))
+        return torch.linalg.vector_norm(signed), padded.view(-1, SKETCH_SIZE).sum(dim=0)

@@ -1,109 +1,129 @@
-"""A peer's side of quantized rounds: it sends rounded differences from reference parameters that move with each round.
+"""A peer's side of a round: it sends its rounded difference from reference parameters, and applies the group's mean.
 
-    q_i = round(x_i - r)       r: the group's reference, bit for bit the same in all its members
-    m   = round(mean(q) + e)   e: what this rounding has left over so far (`hive/quantized_mean.py`)
-    r  += m;  x_i += m - q_i
+    q_i = round(x_i - r)       r: the reference, bit for bit the same in all members; 0 if they send float32
+    x_i += alpha (mean(q) - q_i)
 
-What rounding leaves out stays in `x_i - r`, and is sent later. A round that fails changes nothing. Without a reference,
-r is 0 and a round sends 16 or 32 bits; its mean can become the reference. On a grid, each axis has its own.
+The changes of a group sum to zero, and what rounding leaves out stays in `x_i - r` and is sent later. A round that
+fails changes nothing. `encoding_choice.py` says which r a round uses, and `hive/quantized_mean.py` computes the mean.
 """
 
 from __future__ import annotations
 
-from dataclasses import dataclass
+from collections.abc import Iterator
 
 import torch
 from torch import Tensor
 
 from ray_gossip.config import GossipConfig
-from ray_gossip.events.causes import Code, cause_codes
+from ray_gossip.gossip.encoding_choice import COMMON, EncodingChooser, Reference
 from ray_gossip.gossip.interfaces import TrainingState
-from ray_gossip.gossip.quantization import BLOCK, BlockLayout, BlockSketch, dequantize, quantize, split_rows
+from ray_gossip.gossip.quantization import (
+    BlockLayout,
+    BlockSketch,
+    compute_reference_id,
+    decode_change,
+    dequantize,
+    quantize,
+    split_rows,
+)
 from ray_gossip.gossip.round_result import RoundResult
-from ray_gossip.mixing.bit_budget import MIN_BITS_WITHOUT_REFERENCE, BitBudget, choose_bits
-from ray_gossip.protocol.messages import NO_REFERENCE, Encoding
+from ray_gossip.mixing.outer_momentum import outer_step
+from ray_gossip.protocol.messages import Encoding
+from ray_gossip.training.device import CPU
 
-_GOLDEN_RATIO = (5**0.5 - 1) / 2  # its multiples spread the fragments evenly, whatever their sizes
-_MIN_BYTES = 4096  # sending less saves no time
 _CPU_CHUNK, _DEVICE_CHUNK = 2**17, 2**24  # values at a time: a core's cache holds them, or a kernel is worth its launch
 
 
-@dataclass
-class Reference:
-    """The latest mean of a group."""
-
-    id: int  # equal only for equal values
-    values: Tensor  # float32, in the shape of the layout
-
-
 class Quantizer:
-    """Encodes the state for a round, and applies the group's mean. It never waits for `device`.
+    """Encodes the state for a round, and applies the result. Neither waits for the device.
 
-    Attributes:
-        references: by the axis of the grid.
+    Its *averaging state* is what checkpoints and joining peers get: outer momentum and the common reference.
     """
 
-    def __init__(self, gossip: GossipConfig, layout: BlockLayout, device: torch.device) -> None:
+    def __init__(self, gossip: GossipConfig, layout: BlockLayout) -> None:
         self._gossip = gossip
-        self._layout = layout
-        self._device = device
-        self._chunk = _CPU_CHUNK if device.type == "cpu" else _DEVICE_CHUNK
-        self._sketch = BlockSketch(layout, device)
-        self._host_buffer: Tensor | None = None
-        self._budget = BitBudget()
-        self._num_axes = 1  # 0: groups do not last
-        self._group_budgets: dict[int, float] = {}  # by axis: what its group has agreed on for its next round
-        self.references: dict[int, Reference] = {}
+        self.layout = layout
+        self.chooser = EncodingChooser(gossip, num_stripes=layout.num_stripes, num_parameters=layout.num_parameters)
+        self._outer: list[Tensor] = []  # the anchor and the velocity of `mixing.OuterMomentum`
         # Of the round in flight:
-        self._axis = 0
-        self._encoding = Encoding(32, NO_REFERENCE, 0, 1, 0.0)
-        self._sent_blocks: Tensor | None = None
+        self._sent: Tensor | None = None
+        self._to_anchor: Tensor | None = None  # the anchor minus the parameters
+        self.move_to(CPU)
 
-    def choose_encoding(self, round: int, *, within_s: float) -> Encoding:
-        """Returns the format of a round.
+    @property
+    def host_bytes(self) -> int:
+        """The host memory that its references and outer momentum take."""
+        arrays = [*self._outer, *(each.values for each in self.chooser.references.values())]
+        return sum(each.nbytes for each in arrays if each is not None and each.is_cpu)
+
+    @torch.inference_mode(False)  # or rounds outside that mode could not change its tensors
+    def move_to(self, device: torch.device) -> None:
+        """Sets the device of the arithmetic. It waits for the copies."""
+        self._device = device
+        self._sketch = BlockSketch(self.layout, device)
+        self._host_buffer: Tensor | None = None
+        self._outer = [each.to(device) for each in self._outer]
+        for reference in self.chooser.references.values():
+            reference.values = None if reference.values is None else reference.values.to(device)
+
+    def start(self, state: Tensor, *, num_axes: int, is_shared: bool = False) -> None:
+        """Starts from `state`, float32 [size] in host memory, whatever the averaging state lacks.
 
         Args:
-            within_s: how long an all-reduce may take with `gossip.compression=auto`.
+            is_shared: all peers begin with this state, so lasting groups need not build their references.
         """
-        gossip, num_stripes = self._gossip, self._layout.num_stripes
-        groups_last = self._num_axes > 0
-        turn = round if gossip.fragments > 1 else round // max(1, self._num_axes)
-        self._axis = self._axis_of_round(round)
-        if gossip.compression == "auto":
-            wanted = self._budget.bits(within_s, turn=turn, has_reference=groups_last)
-            if self._layout.num_stripes == 1:  # else it must be able to probe
-                wanted = max(wanted, min(32.0, 8 * _MIN_BYTES / max(1, self._layout.num_parameters)))
-        else:
-            wanted = gossip.bits / gossip.fragments
-        reference = self.references.get(self._axis)
-        bits, share = choose_bits(self._group_budgets.get(self._axis, wanted), has_reference=reference is not None)
-        if reference is None and groups_last:
-            share = 1.0  # the mean may become the reference
-        elif reference is not None and gossip.compression != "auto":
-            bits, share = gossip.bits, 1 / gossip.fragments
-        count = max(1, int(share * num_stripes + 0.5))
-        first = 0 if count == num_stripes else int(turn * _GOLDEN_RATIO % 1 * num_stripes)
-        self._encoding = Encoding(bits, NO_REFERENCE if reference is None else reference.id, first, count, wanted)
-        return self._encoding
+        chooser, parameters = self.chooser, state[: self.layout.num_parameters]
+        chooser.num_axes = num_axes
+        if self._gossip.outer != "none" and not self._outer:
+            self._outer = [self._to_blocks(parameters), self._new_blocks()]
+        for axis in [*[COMMON] * chooser.needs_common_reference, *range(num_axes if is_shared else 0)]:
+            if axis not in chooser.references:
+                chooser.references[axis] = Reference(compute_reference_id(parameters), self._to_blocks(parameters))
+
+    def reset(self, *, keeps_common_reference: bool = False) -> None:
+        """Drops what stems from a model that was replaced. Call `start` before the next round."""
+        common = self.chooser.references.get(COMMON)
+        self.chooser.references = {COMMON: common} if common is not None and keeps_common_reference else {}
+        self._outer = []
+
+    def averaging_state(self) -> list[Tensor]:
+        """Returns views that form a vector: whether the last array is a reference, then arrays [num_parameters]."""
+        common = self.chooser.references.get(COMMON)
+        arrays = [*self._outer, *([] if common is None or common.values is None else [common.values])]
+        flag = torch.full((1,), float(common is not None), dtype=torch.float32, device=CPU)
+        return [flag, *(each.view(-1)[: self.layout.num_parameters] for each in arrays)] if arrays else []
+
+    def load_averaging_state(self, saved: Tensor) -> None:
+        """Continues from the parts of a saved vector that fit the config. Call `start` before the next round."""
+        self.reset(keeps_common_reference=True)
+        if len(saved) <= 1 or (len(saved) - 1) % self.layout.num_parameters:
+            return
+        arrays = torch.split(saved[1:], self.layout.num_parameters)
+        if len(arrays) >= 2 and self._gossip.outer != "none":
+            self._outer = [*map(self._to_blocks, arrays[:2])]
+        if saved[0] and self._gossip.is_compressed:
+            self.chooser.references[COMMON] = Reference(compute_reference_id(arrays[-1]), self._to_blocks(arrays[-1]))
 
     def encode(self, state: TrainingState, out: Tensor) -> None:
-        """Writes the message for the result of `choose_encoding` to `out`, uint8. Keep it unchanged meanwhile."""
-        layout, encoding = self._layout, self._encoding
+        """Writes the message of the encoding that `chooser` has chosen to `out`, uint8. Keep it unchanged meanwhile."""
+        layout, encoding, reference = self.layout, self.chooser.encoding, self.chooser.reference
         message = layout.message(out, encoding)
         vector = self._state_buffer()
         state.read_state(vector[: layout.size])
+        zero_if_finite = torch.stack(vector[: layout.size].aminmax()).mul_(0).sum()
         message.others.copy_(vector[layout.num_parameters : layout.size])
         vector[layout.num_parameters :].zero_()
         blocks = vector[: layout.padded_size].view(layout.shape)
-        message.norm.copy_(torch.linalg.vector_norm(blocks))
-        message.sketch.copy_(self._sketch(blocks.view(-1, BLOCK)[:: self._sketch.stride]))
-        reference = self.references.get(self._axis)
-        for stripes, positions in layout.stripe_ranges(encoding):
-            for rows in split_rows(range(layout.num_rows), encoding, max_values=self._chunk):
-                values = blocks[rows, stripes]
-                difference = values if reference is None else values.sub_(reference.values[rows, stripes])
-                quantize(difference, encoding.bits, out=message.blocks[rows, positions])
-        self._sent_blocks = message.blocks
+        norm, sketch = self._sketch(self._sketch.sample(blocks))
+        message.norm.copy_(norm + zero_if_finite)
+        message.sketch.copy_(sketch)
+        self._to_anchor = self._outer[0] - blocks if self._outer else None
+        for rows, stripes, positions in self._chunks(encoding):
+            values = blocks[rows, stripes]
+            if reference is not None and reference.values is not None:
+                values.sub_(reference.values[rows, stripes])
+            quantize(values, encoding.bits, out=message.blocks[rows, positions])
+        self._sent = out
 
     def end_round(self, result: RoundResult, state: TrainingState, answer: Tensor | None) -> None:
         """Applies a round's result, and remembers what its group has agreed on.
@@ -111,58 +131,69 @@ class Quantizer:
         Args:
             answer: uint8, the message with the mean. None unless the round has averaged.
         """
-        self._num_axes = self._num_axes if result.num_axes is None else result.num_axes
-        axis, agreed = self._axis_of_round(result.round), result.encoding
-        if agreed is not None:
-            self._group_budgets[axis] = agreed.bit_budget
-        if Code.NEW_REFERENCE in cause_codes(result.causes):
-            self.references.pop(axis, None)
-        if agreed is not None and answer is not None:
-            reference = self.references.pop(self._axis, None)  # of another axis, if the grid has changed
-            is_whole = agreed.num_stripes == self._layout.num_stripes
-            if agreed.bit_budget >= MIN_BITS_WITHOUT_REFERENCE or not self._num_axes:
-                reference = None
-            elif reference is None and is_whole:
-                reference = Reference(NO_REFERENCE, self._empty(self._layout.shape).zero_())
-            self._apply_mean(state, answer, agreed, reference)
-            if reference is not None:
-                self.references[axis] = Reference(agreed.reference_id, reference.values)
-            sent_bits = agreed.bits * agreed.num_stripes / self._layout.num_stripes
-            self._budget.record(bits=sent_bits, seconds=result.allreduce_s, is_smallest=agreed.num_stripes == 1)
-        self.references = {axis: each for axis, each in self.references.items() if axis < self._num_axes}
-        self._sent_blocks = None
+        reference = self.chooser.end_round(result)
+        if result.encoding is not None and answer is not None:
+            self._apply_mean(state, answer, result.encoding, reference, self._gossip.is_exact_round(result.round))
+        self._sent = self._to_anchor = None
 
-    def _apply_mean(self, state: TrainingState, answer: Tensor, agreed: Encoding, reference: Reference | None) -> None:
-        assert self._sent_blocks is not None
-        layout = self._layout
-        message = layout.message(answer, agreed)
-        sent = layout.select_fragment(self._sent_blocks, agreed)
+    def _apply_mean(
+        self, state: TrainingState, answer: Tensor, agreed: Encoding, reference: Reference | None, is_exact: bool
+    ) -> None:
+        assert self._sent is not None
+        layout, own_bits = self.layout, self.chooser.encoding.bits
+        received, sent = layout.message(answer, agreed), layout.message(self._sent, self.chooser.encoding)
+        sent_blocks = layout.select_fragment(sent.blocks, agreed)
         delta = self._state_buffer()
         if agreed.num_stripes < layout.num_stripes:
             delta.zero_()
         blocks = delta[: layout.padded_size].view(layout.shape)
-        for stripes, positions in layout.stripe_ranges(agreed):
-            for rows in split_rows(range(layout.num_rows), agreed, max_values=self._chunk):
-                mean = dequantize(message.blocks[rows, positions], agreed.bits)
-                if reference is not None:
-                    reference.values[rows, stripes].add_(mean)
-                blocks[rows, stripes].copy_(mean.sub_(dequantize(sent[rows, positions], self._encoding.bits)))
-        delta[layout.num_parameters : layout.size].copy_(message.others)
-        if self._gossip.alpha != 1.0:
+        if reference is not None and reference.values is None:
+            reference.values = self._new_blocks()
+        for rows, stripes, positions in self._chunks(agreed):
+            mean, change = dequantize(received.blocks[rows, positions], agreed.bits), blocks[rows, stripes]
+            if reference is not None and reference.values is not None:
+                reference.values[rows, stripes].add_(mean)
+            decode_change(mean, agreed, sent_blocks[rows, positions], own_bits, out=change)
+            if self._to_anchor is not None:
+                self._take_outer_step(change, self._to_anchor[rows, stripes], (rows, stripes), is_exact=is_exact)
+        torch.sub(received.others, sent.others, out=delta[layout.num_parameters : layout.size])
+        if self._gossip.alpha != 1.0 and not is_exact:
             delta.mul_(self._gossip.alpha)
         state.add_to_state(delta[: layout.size])
 
-    def _axis_of_round(self, round: int) -> int:
-        return round // self._gossip.fragments % max(1, self._num_axes)
+    def _take_outer_step(self, change: Tensor, to_anchor: Tensor, at: tuple[slice, slice], *, is_exact: bool) -> None:
+        """Turns the way to the group's mean into the way to the new anchor, in place. An exact mean is that anchor."""
+        gossip, (anchor, velocity) = self._gossip, (each[at] for each in self._outer)
+        step = to_anchor - change
+        if not is_exact:
+            is_nesterov = gossip.outer == "nesterov"
+            step = outer_step(step, velocity, lr=gossip.outer_lr, momentum=gossip.outer_momentum, nesterov=is_nesterov)
+            torch.sub(to_anchor, step, out=change)
+        anchor.sub_(step)
 
+    def _chunks(self, encoding: Encoding) -> Iterator[tuple[slice, slice, slice]]:
+        """Yields rows and stripes of a fragment, and the positions of these stripes in its message."""
+        max_values = _CPU_CHUNK if self._device.type == "cpu" else _DEVICE_CHUNK
+        for stripes, positions in self.layout.stripe_ranges(encoding):
+            for rows in split_rows(range(self.layout.num_rows), encoding, max_values=max_values):
+                yield rows, stripes, positions
+
+    @torch.inference_mode(False)
     def _state_buffer(self) -> Tensor:
         """Returns room for the padded state. On an accelerator, activations can use that memory between two rounds."""
         vector = self._host_buffer
         if vector is None:
-            vector = self._empty((max(self._layout.size, self._layout.padded_size),))
+            size = max(self.layout.size, self.layout.padded_size)
+            vector = torch.empty(size, dtype=torch.float32, device=self._device)
             self._host_buffer = vector if vector.is_cpu else None  # fresh pages cost more than the arithmetic
         return vector
 
-    @torch.inference_mode(False)  # or rounds outside that mode could not change it
-    def _empty(self, shape: tuple[int, ...]) -> Tensor:
-        return torch.empty(shape, dtype=torch.float32, device=self._device)
+    @torch.inference_mode(False)
+    def _new_blocks(self) -> Tensor:
+        """Returns negative zeros, because only they leave the bits of whatever is added, and ids depend on bits."""
+        return torch.full(self.layout.shape, -0.0, dtype=torch.float32, device=self._device)
+
+    def _to_blocks(self, parameters: Tensor) -> Tensor:
+        blocks = self._new_blocks()
+        blocks.view(-1)[: len(parameters)].copy_(parameters)
+        return blocks

@@ -12,7 +12,7 @@ from ray_gossip.protocol.messages import Encoding
 
 @dataclass(frozen=True, kw_only=True)
 class RoundResult:
-    """The result of a round. The delta is in shared memory."""
+    """The result of a round. The answer is in shared memory."""
 
     round: int  # later than the round that was begun if this peer had to catch up
     outcome: Outcome
@@ -29,10 +29,9 @@ class RoundResult:
     is_isolated: bool = False  # the peer has lost sight of all other members, of which there were several
     is_diverged: bool = False  # this peer's parameters were not finite before the round
     indirect_peers: tuple[int, ...] = ()  # members that this peer reaches only through a libp2p stream
-    encoding: Encoding | None = None  # of the mean of a quantized round whose group has formed
-    fragment_share: float | None = None  # of the parameters, if such a round has averaged
+    encoding: Encoding | None = None  # of the mean, if the group has formed
+    fragment_share: float | None = None  # of the parameters, if a quantized round has averaged
     num_axes: int | None = None  # see `num_lasting_groups`; None if this round does not tell
-    averaging_state_index: int = 0  # the half of `SharedBuffers.averaging_states` that this round makes current
 
     @classmethod
     def from_interruption(cls, round: int, why: str) -> RoundResult:
@@ -65,7 +64,7 @@ class RoundResult:
             bytes_sent=self.bytes_sent,
             indirect_peers=self.indirect_peers,
             interval_steps=interval_steps,
-            bits=self.encoding.bits if self.encoding and self.outcome == "averaged" else None,
+            bits=self.encoding.bits if self.encoding and self.fragment_share and self.outcome == "averaged" else None,
             fragment_share=self.fragment_share,
             moved=self.delta_norm,
             sketch_before=self.sketch_before,

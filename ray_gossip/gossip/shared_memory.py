@@ -1,4 +1,4 @@
-"""The memory that a training process shares with its network process: snapshot, delta, signals, averaging state."""
+"""The memory that a training process shares with its network process: a message, its answer, and signals."""
 
 from __future__ import annotations
 
@@ -13,7 +13,6 @@ import torch
 from numpy.typing import NDArray
 from torch import Tensor
 
-from ray_gossip.config import GossipConfig
 from ray_gossip.gossip.quantization import MAX_EXTRA_VALUES
 from ray_gossip.system.linux import create_memfd
 from ray_gossip.system.usage import check_memory
@@ -131,27 +130,20 @@ class SharedSignals:
 _NUM_SIGNALS = 64  # int64 numbers
 
 
-def averaging_state_size(gossip: GossipConfig, num_parameters: int) -> int:
-    """Returns the size of the state that averaging keeps between rounds: reference parameters and outer momentum."""
-    arrays = (gossip.compression == "int8") + 2 * (gossip.outer != "none")
-    return 1 + arrays * num_parameters if arrays else 0
-
-
 class SharedBuffers:
     """The shared memory. The training process creates it, and the network process maps the same file.
 
     Args:
-        size: elements of the snapshot, and of the delta.
-        averaging_state_size: elements of the averaging state.
+        size: elements of the state.
         file: the descriptor of existing memory. None creates new memory filled with zeros.
 
     Raises:
         ResourceError: the machine has too little free memory.
     """
 
-    def __init__(self, size: int, *, averaging_state_size: int, file: int | None = None) -> None:
+    def __init__(self, size: int, *, file: int | None = None) -> None:
         message_bytes = 4 * (size + MAX_EXTRA_VALUES)
-        num_bytes = 8 * _NUM_SIGNALS + 2 * message_bytes + 2 * 4 * averaging_state_size
+        num_bytes = 8 * _NUM_SIGNALS + 2 * message_bytes
         self.file = create_memfd("ray_gossip") if file is None else file
         weakref.finalize(self, os.close, self.file)  # an open descriptor keeps the memory alive, like the mapping
         if file is None:
@@ -159,11 +151,8 @@ class SharedBuffers:
             check_memory(2 * num_bytes, what=f"averaging {4 * size / 1e6:,.0f} MB")
             os.ftruncate(self.file, num_bytes)
         whole = torch.frombuffer(mmap.mmap(self.file, num_bytes), dtype=torch.uint8)  # keeps the mapping alive
-        sizes = [8 * _NUM_SIGNALS, message_bytes, message_bytes, 4 * averaging_state_size, 4 * averaging_state_size]
-        signals, self.message, self.answer, *kept = torch.split(whole, sizes)
+        signals, self.message, self.answer = torch.split(whole, [8 * _NUM_SIGNALS, message_bytes, message_bytes])
         self.signals: NDArray[np.int64] = signals.numpy().view(np.int64)
-        # The message of a quantized round and its answer, uint8, take the place of these two.
+        # Outside of rounds, the two hold a copy of the state and the result of the final average.
         self.snapshot: Tensor = self.message.view(torch.float32)[:size]
-        self.delta: Tensor = self.answer.view(torch.float32)[:size]
-        # Two copies, for before and after a round, because the network process may die at any moment.
-        self.averaging_states: list[Tensor] = [each.view(torch.float32) for each in kept]
+        self.mean: Tensor = self.answer.view(torch.float32)[:size]

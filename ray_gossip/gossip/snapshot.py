@@ -1,4 +1,4 @@
-"""Copies of a peer's model, taken between two local steps for rounds and for joining peers."""
+"""Copies of a peer's model, taken between two local steps for joining peers and the final average."""
 
 from __future__ import annotations
 
@@ -17,7 +17,14 @@ from ray_gossip.errors import SwarmError, to_masked_printable_line
 from ray_gossip.gossip.interfaces import TrainingState
 from ray_gossip.protocol.members import BUILT_GENERATION
 from ray_gossip.system import usage
-from ray_gossip.system.tensor_memory import cpu_copy, is_finite, is_plain, iter_tensor_bytes, split_sparse_tensors
+from ray_gossip.system.tensor_memory import (
+    concatenate_on_cpu,
+    cpu_copy,
+    is_finite,
+    is_plain,
+    iter_tensor_bytes,
+    split_sparse_tensors,
+)
 from ray_gossip.training.optimizer_state import (
     NotTransferable,
     export_optimizer_state,
@@ -129,16 +136,16 @@ _STEP_WAIT_S = 2.0  # a joining peer waits this long for the donor's current ste
 
 
 class Snapshot:
-    """A copy of the averaged part of the model, taken when a round begins.
+    """A copy of the averaged part of the model, which is valid until a round begins.
 
     Args:
         values: float32 [size], in the memory that is shared with the network process.
-        averaging_state: returns the averaging state that belongs to the current model.
+        averaging_state: returns the parts of the averaging state; see `Quantizer`.
         usual_step_s: returns the usual duration of a local step.
     """
 
     def __init__(
-        self, values: torch.Tensor, *, averaging_state: Callable[[], torch.Tensor], usual_step_s: Callable[[], float]
+        self, values: torch.Tensor, *, averaging_state: Callable[[], list[Tensor]], usual_step_s: Callable[[], float]
     ) -> None:
         self.values = values
         self.generation = BUILT_GENERATION  # of the weights; set it after the snapshot holds them
@@ -167,7 +174,7 @@ class Snapshot:
         self.capture(local_step=0)
 
     def capture(self, local_step: int) -> None:
-        """Copies the live state into the snapshot, which serves rounds, and joining peers while training is paused."""
+        """Copies the live state into the snapshot, which serves joining peers while training is paused."""
         with self._model_requests.lock:
             self.live_state.read_state(self.values)
             self._local_step = self._live_step = local_step
@@ -273,13 +280,14 @@ class Snapshot:
     def _copy_live_state(self, local_step: int) -> StateTransfer:
         budget = _MemoryBudget(self.values)
         current = self._get_averaging_state()
+        has_room = budget.reserve(sum(each.nbytes for each in current))
         fresh = torch.empty_like(self.values)
         self.live_state.read_state(fresh)
         return StateTransfer(
             local_step=local_step,
             state=fresh,
             unaveraged_tensors=self._copy_unaveraged_tensors(budget),
-            averaging_state=current.clone() if budget.reserve(current.nbytes) else torch.empty(0, device="cpu"),
+            averaging_state=concatenate_on_cpu(current if has_room else []),
             optimizer_state=self._optimizer_state(budget),
             generation=self.generation,
         )

@@ -13,24 +13,17 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
-import functools
 import itertools
 import time
 from collections import Counter
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from concurrent.futures import Executor
-from dataclasses import dataclass
 from threading import Event, Lock
-from typing import Any, NamedTuple, Protocol, cast
-
-import numpy as np
-import torch
-from numpy.typing import NDArray
+from typing import cast
 
 from ray_gossip.events.causes import MAX_DETAIL_CHARS, Cause, Code
-from ray_gossip.gossip.robust_mean import robust_mean
 from ray_gossip.hive.channel import Channel, MessageKind
-from ray_gossip.hive.compression import Codec
+from ray_gossip.hive.quantized_mean import Block
 from ray_gossip.protocol.messages import (
     AbortMessage,
     AllReduceHeader,
@@ -39,18 +32,8 @@ from ray_gossip.protocol.messages import (
     to_wire,
 )
 
-_BLOCK = 2**16  # elements: a core's cache holds a few such blocks
 _POLL_S = 0.25  # how often to check for progress
 _VERDICT_S = 0.5  # to exchange verdicts after this peer has given up
-
-Array = NDArray[np.float32]
-
-
-class Segment(NamedTuple):
-    """A contiguous part of a state that is encoded with one codec."""
-
-    values: Array
-    codec: Codec
 
 
 class _BadPartError(Exception):
@@ -62,95 +45,6 @@ class _MemberAborted(Exception):
 
     def __init__(self, verdict: AbortMessage) -> None:
         self.verdict = verdict
-
-
-class Block(Protocol):
-    """The values that one message carries. One member, their owner, averages them.
-
-    The methods that take a payload raise ValueError if it is invalid.
-    """
-
-    size: int  # values
-    num_bytes: int  # of this peer's part
-
-    def encode_part(self) -> Any:
-        """Returns this peer's values for the owner, as a contiguous buffer."""
-
-    def store_mean(self, payload: bytes) -> None:
-        """Stores the mean that the owner has sent."""
-
-    def add_part(self, member: str, payload: bytes, weights: Mapping[str, float]) -> None:
-        """Adds a member's values. This and the following methods run in the owner."""
-
-    def finish_mean(self, weights: Mapping[str, float]) -> list[str]:
-        """Computes the mean after the last part. Returns the members that are far from the others."""
-
-    def encode_mean(self, member: str) -> Any:
-        """Returns the mean for a member, as a contiguous buffer."""
-
-    def store_own_mean(self) -> None:
-        """Stores the mean, after all members were sent it."""
-
-
-@dataclass
-class _FloatBlock:
-    """A `Block` of a segment. The arguments of `AllReduce` explain its fields."""
-
-    values: Array
-    difference: Array  # in the owner, it holds the mean until every member has it
-    codec: Codec
-    own: str
-    robust: str
-    subtracts_state: bool
-
-    def __post_init__(self) -> None:
-        self.size = len(self.values)
-        self.num_bytes = self.size * self.codec.bytes_per_value
-        self._parts: dict[str, Array] = {}  # by member; kept only if their sum is not enough
-        self._has_sum = False
-
-    def encode_part(self) -> Any:
-        return self.codec.encode(self.values)
-
-    def store_mean(self, payload: bytes) -> None:
-        subtracts = self.subtracts_state and self.codec.is_lossless  # a compressed answer is a difference already
-        np.subtract(self._decode(payload), self.values if subtracts else np.float32(0), out=self.difference)
-
-    def add_part(self, member: str, payload: bytes, weights: Mapping[str, float]) -> None:
-        part = self._decode(payload)
-        if self.robust != "none" or not self.codec.is_lossless:
-            self._parts[member] = part
-        total = self.difference if self._has_sum else _weighted(self.values, weights[self.own])
-        np.add(total, _weighted(part, weights[member]), out=self.difference)
-        self._has_sum = True
-
-    def finish_mean(self, weights: Mapping[str, float]) -> list[str]:
-        if self.robust == "none":
-            self.difference /= np.float32(sum(weights.values()))
-            return []
-        members = sorted(weights)
-        parts = [self._parts.get(member, self.values) for member in members]
-        found = robust_mean(self.robust, torch.from_numpy(np.stack(parts)))
-        self.difference[:] = found.values.numpy()
-        return [members[row] for row in found.outliers]
-
-    def encode_mean(self, member: str) -> Any:
-        """A compressed mean is sent relative to the member's part, so that its error is relative to the change."""
-        return self.codec.encode(self.difference if self.codec.is_lossless else self.difference - self._parts[member])
-
-    def store_own_mean(self) -> None:
-        if self.subtracts_state:
-            self.difference -= self.values
-
-    def _decode(self, payload: bytes) -> Array:
-        values = self.codec.decode(payload)
-        if len(values) != self.size:
-            raise ValueError(f"{len(values)} values instead of {self.size}")
-        return values
-
-
-def _weighted(part: Array, weight: float) -> Array:
-    return part if weight == 1.0 else part * np.float32(weight)
 
 
 class _BlockReduction:
@@ -167,7 +61,7 @@ class _BlockReduction:
         self.missing = set(others)
         self.outliers: list[str] = []  # members that are far from the others
         self.is_ready = Event()  # set when the mean is complete or the round is void
-        self.is_done = False  # all members have the mean, and it is stored
+        self.is_done = False  # all members were sent the mean
         self._num_unanswered = len(others)
         self._lock = Lock()
 
@@ -175,7 +69,7 @@ class _BlockReduction:
         """Adds a member's part."""
         with self._lock:
             with _reraise_as_bad_part():
-                self.block.add_part(member, payload, self._weights)
+                self.block.add_part(member, payload)
             self.missing.discard(member)
             if not self.missing:
                 self.outliers = self.block.finish_mean(self._weights)
@@ -185,9 +79,7 @@ class _BlockReduction:
         """Records that a member was sent the mean."""
         with self._lock:
             self._num_unanswered -= 1
-            if not self._num_unanswered:
-                self.block.store_own_mean()
-                self.is_done = True
+            self.is_done = not self._num_unanswered
 
 
 @contextlib.contextmanager
@@ -202,17 +94,12 @@ class AllReduce:
     """One all-reduce, seen from one peer.
 
     Args:
-        members: peer ids in the order of their slices, which is the same on all members.
         own: this peer's id.
         channels: by peer id. A member without a channel counts as lost.
-        segments: this peer's state.
-        difference: float32 of the state's size; receives the group's mean minus the state. Valid only if the all-reduce
-            is complete.
-        extra_blocks: further blocks by their owner, which store their means themselves.
+        blocks: this peer's state, by the member that averages them. Their answers are valid only if the all-reduce is
+            complete.
         weight: of this peer in the mean.
         equal_weights: reject members whose weight differs from this peer's.
-        robust: the value of `gossip.robust`.
-        subtracts_state: if False, `difference` receives the mean itself, whose bits are the same in all members.
         on_packet: gets the packets that a member has sent ahead of its header, in another thread.
     """
 
@@ -220,32 +107,23 @@ class AllReduce:
         self,
         *,
         group_id: bytes,
-        members: Sequence[str],
         own: str,
         channels: Mapping[str, Channel],
-        segments: Sequence[Segment],
-        difference: Array,
-        extra_blocks: Mapping[str, Sequence[Block]] | None = None,
+        blocks: Mapping[str, Sequence[Block]],
         weight: float = 1.0,
         equal_weights: bool = False,
-        robust: str = "none",
-        subtracts_state: bool = True,
         on_packet: Callable[[str, bytes], None] = lambda member, packet: None,
     ) -> None:
         self._on_packet = on_packet
         self._group_id = group_id
-        self._members = members
         self._own = own
         self._channels = channels
         self._weights = {own: weight}
         self._equal_weights = equal_weights
-        new_block = functools.partial(_FloatBlock, own=own, robust=robust, subtracts_state=subtracts_state)
-        self._blocks = _split_into_blocks(members, segments, difference, new_block)
-        for member, blocks in (extra_blocks or {}).items():
-            self._blocks[member] += blocks
-        self._reductions = [_BlockReduction(block, {*members} - {own}, self._weights) for block in self._blocks[own]]
-        self._size = sum(block.size for blocks in self._blocks.values() for block in blocks)
-        self.num_bytes = sum(block.num_bytes for blocks in self._blocks.values() for block in blocks)  # of its state
+        self._blocks = blocks
+        self._reductions = [_BlockReduction(block, {*blocks} - {own}, self._weights) for block in blocks[own]]
+        self._size = sum(block.size for owned in blocks.values() for block in owned)
+        self.num_bytes = sum(block.part.nbytes for owned in blocks.values() for block in owned)  # of its state
         self._served: set[str] = set()  # members to which everything was sent
         self._num_received = Counter[str]()  # averaged elements received, by sender
         self._has_ended = Event()  # complete or void
@@ -294,7 +172,7 @@ class AllReduce:
         reported = {
             message.blamed: message.cause
             for message in trusted.values()
-            if message.cause and message.blamed in self._members
+            if message.cause and message.blamed in self._blocks
         }
         others = {member: why for member, why in reported.items() if member != self._own}
         if others or seen:
@@ -311,7 +189,7 @@ class AllReduce:
             silent_s: give up after this long without progress.
             longest_s: give up after this long in total.
         """
-        for member in {*self._members} - {self._own} - self._channels.keys():
+        for member in {*self._blocks} - {self._own} - self._channels.keys():
             self._fail_because_of_member(member, Cause(Code.LOST))
         loop, began = asyncio.get_running_loop(), time.monotonic()
         works = [
@@ -406,12 +284,12 @@ class AllReduce:
         for block in self._blocks[member]:
             if self._failed_at:
                 break
-            channel.send(MessageKind.PART, block.encode_part())
+            channel.send(MessageKind.PART, block.part)
         for reduction in self._reductions:
             reduction.is_ready.wait()
             if self._failed_at:
                 break
-            channel.send(MessageKind.MEAN, reduction.block.encode_mean(member))
+            channel.send(MessageKind.MEAN, reduction.block.take_answer(member))
             reduction.mark_mean_sent()
         else:
             self._served.add(member)
@@ -467,28 +345,6 @@ class AllReduce:
         if (message.group_id, message.size) != (self._group_id, self._size) or not is_allowed:
             raise _BadPartError
         self._weights[member] = message.weight
-
-
-def _split_into_blocks(
-    members: Sequence[str],
-    segments: Sequence[Segment],
-    difference: Array,
-    new_block: Callable[[Array, Array, Codec], Block],
-) -> dict[str, list[Block]]:
-    """Returns the blocks of each member's slice. No block spans two segments."""
-    blocks: dict[str, list[Block]] = {member: [] for member in members}
-    size, start = len(difference), 0
-    for values, codec in segments:
-        for index, member in enumerate(members):
-            first = max(start, size * index // len(members))
-            last = min(start + len(values), size * (index + 1) // len(members))
-            # Each message has a fixed cost, so a short remainder goes with the block before it.
-            begins = range(first, last - _BLOCK // 2, _BLOCK) or range(first, last)[:1]
-            for begin, end in itertools.pairwise([*begins, last]):
-                own = values[begin - start : end - start]
-                blocks[member].append(new_block(own, difference[begin:end], codec))
-        start += len(values)
-    return blocks
 
 
 def _receive_message(channel: Channel) -> tuple[MessageKind, bytes]:

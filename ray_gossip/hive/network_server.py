@@ -52,9 +52,10 @@ from ray_gossip.gossip.ipc import (
     save_to_memfd,
 )
 from ray_gossip.gossip.network_client import TIMEOUTS
+from ray_gossip.gossip.quantization import BlockLayout
 from ray_gossip.gossip.round_result import RoundResult
 from ray_gossip.gossip.secret_file import share_secret_with_local_peers
-from ray_gossip.gossip.shared_memory import SharedBuffers, SharedSignals, averaging_state_size
+from ray_gossip.gossip.shared_memory import SharedBuffers, SharedSignals
 from ray_gossip.gossip.snapshot import StateTransfer
 from ray_gossip.hive import install_fork_hooks, silence_hivemind_logs, start_dht, stop_dht
 from ray_gossip.hive.auth import take_auth_refusal_messages
@@ -70,7 +71,6 @@ from ray_gossip.hive.discovery import Discovery
 from ray_gossip.hive.health import wait_for_hung_process
 from ray_gossip.hive.hivemind_matchmaking import WINDOW_S, find_group_with_hivemind
 from ray_gossip.hive.messenger import ANSWER_S, GONE, Messenger
-from ray_gossip.hive.mixer import Mixer
 from ray_gossip.hive.peer_indices import claim_index
 from ray_gossip.hive.rounds import RoundRunner
 from ray_gossip.hive.rpc_endpoints import GossipAverager
@@ -147,7 +147,6 @@ class NetworkServer:
         self._sent_view = MembershipView()
         self._view_timer: asyncio.TimerHandle | None = None
         self._has_reported_refusal = False
-        self._averaging_state_index = 0  # the half of `SharedBuffers.averaging_states` that is current
 
     def run(self) -> None:
         """Handles messages until the command `end`."""
@@ -214,12 +213,8 @@ class NetworkServer:
 
     def open(self, memory_file: int, *, shape: StateShape, own: Member) -> None:
         """Maps the shared memory, starts the event loop, and begins to answer other peers."""
-        gossip = self._config.gossip
         self._shape = shape
-        self._mixer = Mixer(gossip, num_parameters=shape.num_parameters)
-        self._memory = SharedBuffers(
-            shape.size, averaging_state_size=averaging_state_size(gossip, shape.num_parameters), file=memory_file
-        )
+        self._memory = SharedBuffers(shape.size, file=memory_file)
         self._signals = SharedSignals(self._memory.signals)
         self._protocol = PeerProtocol(
             # By the clock, so that it is above the version of this peer's previous network process.
@@ -247,43 +242,26 @@ class NetworkServer:
     # ---- commands in the event loop -------------------------------------------------------------------------------
 
     async def gossip_round(self, round: int, **arguments: Any) -> RoundResult:
-        """Runs one round on the snapshot; see `RoundRunner.run`."""
-        result = await self._rounds.run(round, **arguments)
-        if result.outcome == "averaged":
-            self._averaging_state_index = 1 - self._averaging_state_index
-            self._mixer.save_averaging_state(self._memory.averaging_states[self._averaging_state_index])
-        return replace(result, averaging_state_index=self._averaging_state_index)
+        """Runs one round on the message; see `RoundRunner.run`."""
+        return await self._rounds.run(round, **arguments)
 
     async def final_average(self, local_step: int, wait_s: float) -> FinalResult:
         """Averages the snapshot with all members, and leaves the swarm; see `RoundRunner.run_final_average`."""
         return await self._rounds.run_final_average(local_step=local_step, wait_s=wait_s)
 
-    async def join(
-        self, *, is_initial_peer: bool, averaging_state_index: int | None, known: tuple[Member, ...] = (), **fields: Any
-    ) -> None:
-        """Makes this peer a member. The snapshot must hold the parameters that it starts with.
+    async def join(self, *, known: tuple[Member, ...] = (), **fields: Any) -> None:
+        """Makes this peer a member.
 
         Args:
-            averaging_state_index: the half of the averaging states to continue from, if any.
             known: the members that the previous network process knew.
             fields: of this peer's record.
         """
-        self._start_mixer(is_initial_peer=is_initial_peer, averaging_state_index=averaging_state_index)
         is_new = not self._membership.has_joined
         self._membership.join(known=known, **fields)
         if not self._membership.sample_of_others(1):
             await self._discovery.find_members()
         if is_new:
             self._start_task(self._discovery.run())
-
-    async def restart_mixer(self, is_initial_peer: bool, averaging_state_index: int | None = None) -> None:
-        """Restarts outer momentum from the snapshot, which now holds other weights.
-
-        Args:
-            is_initial_peer: the whole swarm starts from this model, so it also serves as reference parameters.
-            averaging_state_index: see `join`.
-        """
-        self._start_mixer(is_initial_peer=is_initial_peer, averaging_state_index=averaging_state_index)
 
     async def read_progress(self) -> SwarmProgress:
         """Returns the swarm's progress. A peer that is no member yet asks for that and for the members first."""
@@ -446,14 +424,13 @@ class NetworkServer:
         self._rounds = RoundRunner(
             gossip,
             memory=self._memory,
-            num_parameters=self._shape.num_parameters,
+            layout=BlockLayout(self._shape.size, self._shape.num_parameters, gossip.fragments),
             protocol=self._protocol,
             messenger=self._messenger,
             connections=connections,
-            mixer=self._mixer,
             absence=AbsenceDetector(self._settings),
             threads=threads,
-            match=partial(find_group_with_hivemind, matchmaking, mixer=self._mixer, window_s=window_s),
+            match=partial(find_group_with_hivemind, matchmaking, window_s=window_s),
         )
         self._averager = GossipAverager(
             messenger=self._messenger,
@@ -501,13 +478,6 @@ class NetworkServer:
             self._wire.send(reply, file=file)
         if file is not None:
             os.close(file)
-
-    def _start_mixer(self, *, is_initial_peer: bool, averaging_state_index: int | None = None) -> None:
-        self._mixer.start(self._memory.snapshot, is_initial_peer=is_initial_peer and averaging_state_index is None)
-        if averaging_state_index is not None:
-            self._averaging_state_index = averaging_state_index
-            self._mixer.load_averaging_state(self._memory.averaging_states[averaging_state_index])
-        self._mixer.save_averaging_state(self._memory.averaging_states[self._averaging_state_index])
 
     def _rpc_stub_for_peer(self, peer_id: str) -> Any:
         """Returns the RPC stub of another peer."""

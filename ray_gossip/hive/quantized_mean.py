@@ -1,191 +1,241 @@
-"""The network process's side of quantized rounds: it averages quantized blocks, and quantizes their mean again.
+"""The network process's side of a round: it averages quantized blocks, and quantizes the answer.
 
-`gossip/quantizer.py` describes the method. This process decodes only its own rows and the sample of the sketch.
+A lasting group gets `round(mean(q) + e)`, where the *residual* e is what this rounding has left over so far. In any
+other group, member i gets `round(mean(q) - q_i)`. Either way, the error is relative to the change that the answer
+causes. This process decodes only its own rows and the sample of the sketch.
 """
 
 from __future__ import annotations
 
-import hashlib
-from collections.abc import Mapping
-from typing import Any
+import itertools
+from collections.abc import Mapping, Sequence
+from typing import Any, NamedTuple
 
 import numpy as np
 import torch
 from numpy.typing import NDArray
 from torch import Tensor
 
+from ray_gossip.config import GossipConfig
 from ray_gossip.gossip.quantization import (
     BLOCK,
     BlockLayout,
     BlockSketch,
     block_bytes,
+    compute_reference_id,
+    decode_change,
     dequantize,
     has_finite_values,
     quantize,
     split_rows,
 )
-from ray_gossip.gossip.shared_memory import SharedBuffers
-from ray_gossip.hive.allreduce import Block
-from ray_gossip.mixing.bit_budget import MIN_BITS_WITHOUT_REFERENCE
+from ray_gossip.gossip.robust_mean import robust_mean
 from ray_gossip.protocol.group_formation import Group
 from ray_gossip.protocol.messages import NO_REFERENCE, Encoding
 
 _CHUNK = 2**17  # values at a time, 512 KB in float32: a core's cache holds them
 _BITS_PER_MESSAGE = 2**21  # 256 KB and the scales: each message has a fixed cost, and a channel takes 1 MB
+_FLOATS_PER_MESSAGE = 2**16
 
 
-def agree_on_encoding(group: Group, layout: BlockLayout) -> tuple[Encoding, bool]:
-    """Returns the format of a group's mean, and whether the messages of all its members fit together.
+class MeanRule(NamedTuple):
+    """How the blocks of an all-reduce are averaged. The defaults are for float32."""
 
-    The mean has the fewest bits and the smallest fragment of any member. Its reference id is that of the next round.
+    own: str  # this peer's id
+    robust: str  # the value of `gossip.robust`
+    part_bits: Mapping[str, int] = {}  # by member
+    bits: int = 32  # of the answer
+    is_relative: bool = False  # see `Encoding`
+    stripe_ranges: Sequence[tuple[slice, slice]] = ()  # see `BlockLayout`
+
+
+class Block:
+    """The values that one message carries. One member, their owner, averages them.
+
+    The methods that take a payload raise ValueError if it has the wrong size.
+
+    Args:
+        part, answer: uint8 [rows, stripes, block_bytes], or [values, 4].
+        residual: float32 [rows, all stripes, BLOCK], in the owner.
     """
-    encodings = [*group.encodings.values()]
-    smallest = min(encodings, key=lambda each: each.num_stripes)
-    fits = len(encodings) == len(group.members) and all(
-        each.reference_id == smallest.reference_id
-        and each.first_stripe < layout.num_stripes >= each.num_stripes
-        and each.first_stripe == (0 if each.num_stripes == layout.num_stripes else smallest.first_stripe)
-        for each in encodings
-    )
-    history = hashlib.blake2b(f"{smallest.reference_id} {group.id.hex()}".encode(), digest_size=7).digest()
-    agreed = smallest._replace(
-        bits=min(each.bits for each in encodings),
-        reference_id=int.from_bytes(history, "big"),
-        bit_budget=min(each.bit_budget for each in encodings),
-    )
-    return agreed, fits
+
+    def __init__(self, rule: MeanRule, part: NDArray[np.uint8], answer: NDArray[np.uint8], residual: Tensor | None):
+        self._rule = rule
+        self.part = part
+        self._answer = answer
+        self._residual = residual
+        self._parts = {rule.own: part}
+        self._relative_answers: dict[str, NDArray[np.uint8]] = {}  # by member, until they are sent
+        self.size = len(part) * (1 if part.ndim == 2 else part.shape[1] * BLOCK)  # values
+
+    def store_mean(self, payload: bytes) -> None:
+        """Stores the answer that the owner has sent."""
+        self._answer[:] = np.frombuffer(payload, np.uint8).reshape(self._answer.shape)
+
+    def add_part(self, member: str, payload: bytes) -> None:
+        """Stores a member's values. This and the following methods run in the owner."""
+        num_bytes = 4 if self.part.ndim == 2 else block_bytes(self._rule.part_bits[member])
+        self._parts[member] = np.frombuffer(payload, np.uint8).reshape(*self.part.shape[:-1], num_bytes)
+
+    def finish_mean(self, weights: Mapping[str, float]) -> list[str]:
+        """Computes the answers after the last part. Returns the members that are far from the others."""
+        rule, members = self._rule, sorted(self._parts, key=lambda member: (weights[member], member))
+        if rule.is_relative:
+            self._relative_answers = {each: np.empty_like(self._answer) for each in members if each != rule.own}
+        outliers: list[str] = []
+        num_rows = len(self.part) if rule.robust != "none" else max(1, _CHUNK * len(self.part) // self.size)
+        for rows in (slice(begin, begin + num_rows) for begin in range(0, len(self.part), num_rows)):
+            parts = {member: self._decode(member, rows) for member in members}
+            if rule.robust == "none":
+                mean = _weighted_mean(parts, weights, np.float64 if rule.bits == 32 else np.float32)
+            else:
+                found = robust_mean(rule.robust, torch.from_numpy(np.stack([*parts.values()])).flatten(1))
+                mean, outliers = found.values.view(parts[rule.own].shape), [members[row] for row in found.outliers]
+            if rule.is_relative:
+                self._answer_each_member(mean, parts, weights, rows)
+            else:
+                self._answer_all_members(mean, rows)
+        self._parts.clear()
+        return outliers
+
+    def take_answer(self, member: str) -> Any:
+        """Returns the answer for a member, as a contiguous buffer."""
+        return self._relative_answers.pop(member, self._answer)
+
+    def _decode(self, member: str, rows: slice) -> NDArray[np.float32]:
+        part, bits = self._parts[member][rows], self._rule.part_bits.get(member, 32)
+        return part.view(np.float32) if bits == 32 else dequantize(torch.from_numpy(part.copy()), bits).numpy()
+
+    def _answer_all_members(self, mean: Tensor, rows: slice) -> None:
+        rule, answer = self._rule, torch.from_numpy(self._answer[rows])
+        if self._residual is None:
+            quantize(mean, rule.bits, out=answer)
+            return
+        for stripes, positions in rule.stripe_ranges:
+            mean[:, positions] += self._residual[rows, stripes]
+        quantize(mean, rule.bits, out=answer)
+        rounded = dequantize(answer, rule.bits)
+        for stripes, positions in rule.stripe_ranges:
+            torch.sub(mean[:, positions], rounded[:, positions], out=self._residual[rows, stripes])
+
+    def _answer_each_member(
+        self, mean: Tensor, parts: Mapping[str, NDArray[np.float32]], weights: Mapping[str, float], rows: slice
+    ) -> None:
+        """Passes each rounding error on to the next member, or a change that only one member has would be lost."""
+        carry: Any = np.float32(0)
+        for member, part in parts.items():
+            answer = torch.from_numpy(self._relative_answers.get(member, self._answer)[rows])
+            change = torch.from_numpy(mean.numpy() - part + carry / np.float32(weights[member] or 1))
+            quantize(change, self._rule.bits, out=answer)
+            if self._rule.robust == "none":  # the error of an outlier's answer is as large as that outlier
+                carry = change.sub_(dequantize(answer, self._rule.bits)).mul_(weights[member]).numpy()
+
+
+def _weighted_mean(parts: Mapping[str, NDArray[np.float32]], weights: Mapping[str, float], dtype: Any) -> Tensor:
+    """A sum in float64 leaves equal values as they are, and gives the same bits in whatever order they come."""
+    total = np.zeros_like(next(iter(parts.values())), dtype)
+    for member, part in parts.items():
+        total += part if weights[member] == 1.0 else np.multiply(part, weights[member], dtype=dtype)
+    total /= sum(weights.values())
+    return torch.from_numpy(total.astype(np.float32, copy=False))
+
+
+def split_floats(rule: MeanRule, members: Sequence[str], values: Tensor, *, out: Tensor) -> dict[str, list[Block]]:
+    """Returns the blocks of each member's slice of float32 [size]. Their means go to `out`."""
+    part, answer = (each.numpy().view(np.uint8).reshape(-1, 4) for each in (values, out))
+    blocks: dict[str, list[Block]] = {}
+    for member, own in _slices(members, len(values)).items():
+        # Each message has a fixed cost, so a short remainder goes with the block before it.
+        begins = range(own.start, own.stop - _FLOATS_PER_MESSAGE // 2, _FLOATS_PER_MESSAGE) or own[:1]
+        cuts = itertools.starmap(slice, itertools.pairwise([*begins, own.stop]))
+        blocks[member] = [Block(rule, part[cut], answer[cut], None) for cut in cuts]
+    return blocks
+
+
+def _slices(members: Sequence[str], size: int) -> dict[str, range]:
+    cuts = [size * index // len(members) for index in range(len(members) + 1)]
+    return dict(zip(members, itertools.starmap(range, itertools.pairwise(cuts)), strict=True))
 
 
 class QuantizedAverager:
-    """Creates the mean of each round, and keeps what the rounding of this peer's rows has left over.
+    """Turns this peer's messages into the blocks of all-reduces, and keeps the residuals of its rows.
 
-    These residuals are a fraction of one step's update. They are dropped when a round fails or the group changes.
+    These are a fraction of one step's update. They are dropped when a round fails or the group changes.
+
+    Args:
+        answer: uint8, the memory that receives the answers.
     """
 
-    def __init__(self, layout: BlockLayout, memory: SharedBuffers) -> None:
+    def __init__(self, gossip: GossipConfig, layout: BlockLayout, answer: Tensor) -> None:
+        self._gossip = gossip
         self.layout = layout
-        self.memory = memory
-        self.sketch = BlockSketch(layout, torch.device("cpu"))
+        self._answer = answer
+        self._sketch = BlockSketch(layout, torch.device("cpu"))
         self._residuals: dict[tuple[int, frozenset[str]], Tensor] = {}  # by reference id and members, oldest first
+        self._residual: Tensor | None = None  # of the round in flight: float32 [own rows, stripes, BLOCK]
 
-    def decode_norm_and_sketch(self, encoding: Encoding) -> tuple[float, NDArray[np.float64]]:
-        """Returns the norm and the sketch of this peer's parameters. They are finite only if the whole state is."""
-        message = self.layout.message(self.memory.message, encoding)
-        norm, sketch = float(message.norm), message.sketch.numpy().astype(np.float64)
-        is_finite = np.isfinite(norm) and np.isfinite(message.others.numpy()).all()
-        return norm, sketch if is_finite else np.full_like(sketch, np.nan)
+    def split(self, sent: Tensor, group: Group, own: str, agreed: Encoding, *, round: int) -> dict[str, list[Block]]:
+        """Returns the blocks of the message `sent`, uint8, by the member that averages them."""
+        gossip, layout = self._gossip, self.layout
+        message, answer = layout.message(sent, group.encodings[own]), layout.message(self._answer, agreed)
+        num_fragments = 1 if gossip.is_exact_round(round) else gossip.fragments
+        begin, end = (len(message.others) * (round % num_fragments + step) // num_fragments for step in (0, 1))
+        if num_fragments > 1:
+            answer.others.copy_(message.others)
+        rule = MeanRule(own, gossip.robust)
+        blocks = split_floats(rule, group.members, message.others[begin:end], out=answer.others[begin:end])
 
-    def begin(self, group: Group, own: str, agreed: Encoding) -> QuantizedMean:
-        residual = self._residuals.pop((group.encodings[own].reference_id, frozenset(group.members)), None)
-        return QuantizedMean(self, group, own, agreed, residual)
+        part_bits = {member: encoding.bits for member, encoding in group.encodings.items()}
+        rule = MeanRule(own, gossip.robust, part_bits, agreed.bits, agreed.is_relative, [*layout.stripe_ranges(agreed)])
+        # In a lasting group, each member keeps the rows of its residual.
+        slices = _slices(sorted(group.members) if agreed.is_lasting else group.members, layout.num_rows)
+        self._residual = self._residuals.pop((group.encodings[own].reference_id, frozenset(group.members)), None)
+        if self._residual is None and agreed.is_lasting and agreed.bits < 32:
+            self._residual = torch.zeros(len(slices[own]), layout.num_stripes, BLOCK)
+        parts, answers = layout.select_fragment(message.blocks, agreed).contiguous().numpy(), answer.blocks.numpy()
+        max_values = _BITS_PER_MESSAGE // min(16, max(part_bits.values()))
+        for member, owned in slices.items():
+            for rows in split_rows(owned, agreed, max_values=max_values):
+                residual = self._residual if member == own and agreed.is_lasting else None
+                if residual is not None:
+                    residual = residual[rows.start - owned.start : rows.stop - owned.start]
+                blocks[member].append(Block(rule, parts[rows], answers[rows], residual))
+        return blocks
 
-    def keep_residual(self, mean: QuantizedMean, *, num_axes: int) -> None:
+    def keep_residual(self, group: Group, agreed: Encoding, *, num_axes: int) -> None:
         """Keeps the residual of a complete round for the next one of its group."""
-        if mean.residual is not None and mean.agreed.bit_budget < MIN_BITS_WITHOUT_REFERENCE:
-            self._residuals[mean.agreed.reference_id, frozenset(mean.members)] = mean.residual
-        while len(self._residuals) > num_axes:
+        if self._residual is not None and agreed.is_lasting and agreed.bit_budget < 32:
+            self._residuals[agreed.reference_id, frozenset(group.members)] = self._residual
+        while agreed.is_lasting and len(self._residuals) > num_axes:
             del self._residuals[next(iter(self._residuals))]
 
+    def name_common_reference(self, encoding: Encoding, agreed: Encoding) -> Encoding:
+        """Gives the mean of the whole swarm a reference id, if the answer holds all its parameters themselves."""
+        layout = self.layout
+        if agreed.is_lasting or encoding.reference_id != NO_REFERENCE or agreed.num_stripes < layout.num_stripes:
+            return agreed
+        mean = layout.message(self._answer, agreed).blocks.view(-1).view(torch.float32)
+        return agreed._replace(reference_id=compute_reference_id(mean[: layout.num_parameters]))
 
-class QuantizedMean:
-    """The blocks of one all-reduce. They read this peer's message, and write the answer.
+    def is_answer_finite(self, agreed: Encoding) -> bool:
+        answer = self.layout.message(self._answer, agreed)
+        return has_finite_values(answer.blocks, agreed.bits) and has_finite_values(answer.others, 32)
 
-    Attributes:
-        blocks: by the member that averages them.
-        residual: float32 [own rows, stripes, BLOCK]. None without a reference, because 16 bits leave next to nothing.
-    """
+    def measure_change(self, sent: Tensor, encoding: Encoding, agreed: Encoding) -> tuple[float, NDArray[np.float64]]:
+        """Returns the norm and the sketch of the way to the group's mean, estimated from the sketch's sample."""
+        layout = self.layout
+        rows, stripes = np.divmod(np.arange(self._sketch.num_sampled) * self._sketch.stride, layout.num_stripes)
+        (chosen,) = np.nonzero((stripes - agreed.first_stripe) % layout.num_stripes < agreed.num_stripes)
 
-    def __init__(self, averager: QuantizedAverager, group: Group, own: str, agreed: Encoding, residual: Tensor | None):
-        self.layout = layout = averager.layout
-        self.members = sorted(group.members)  # so that each keeps the rows of its residual
-        self.bits = {member: encoding.bits for member, encoding in group.encodings.items()}
-        self.own = own
-        self.agreed = agreed
-        self._sketch = averager.sketch
-        self.message = layout.message(averager.memory.message, group.encodings[own])
-        self.answer = layout.message(averager.memory.answer, agreed)
-        self.sent = layout.select_fragment(self.message.blocks, agreed).contiguous()
-        cuts = [layout.num_rows * index // len(self.members) for index in range(len(self.members) + 1)]
-        rows = {member: range(cuts[index], cuts[index + 1]) for index, member in enumerate(self.members)}
-        self.first_row = rows[own].start
-        if residual is None and group.encodings[own].reference_id != NO_REFERENCE:
-            residual = torch.zeros(len(rows[own]), layout.num_stripes, BLOCK)
-        self.residual = residual
-        max_values = _BITS_PER_MESSAGE // min(16, max(self.bits.values()))
-        self.blocks: dict[str, list[Block]] = {
-            member: [_QuantizedBlock(self, each) for each in split_rows(rows[member], agreed, max_values=max_values)]
-            for member in self.members
-        }
+        def sample(memory: Tensor, encoding: Encoding) -> Tensor:
+            positions = (stripes[chosen] - encoding.first_stripe) % layout.num_stripes
+            return torch.from_numpy(layout.message(memory, encoding).blocks.numpy()[rows[chosen], positions])
 
-    @property
-    def is_finite(self) -> bool:
-        """Whether the answer of a complete all-reduce is."""
-        others = self.answer.others.numpy()
-        return has_finite_values(self.answer.blocks, self.agreed.bits) and bool(np.isfinite(others).all())
-
-    def measure_change(self) -> tuple[float, NDArray[np.float64]]:
-        """Returns the norm and the sketch of the mean minus this peer's message, estimated from the sketch's sample."""
-        rows, stripes = np.divmod(np.arange(self._sketch.num_sampled) * self._sketch.stride, self.layout.num_stripes)
-        positions = (stripes - self.agreed.first_stripe) % self.layout.num_stripes
-        (sent,) = np.nonzero(positions < self.agreed.num_stripes)
         change = torch.zeros(len(rows), BLOCK)
-        if len(sent):
-            mean, own = (each.numpy()[rows[sent], positions[sent]] for each in (self.answer.blocks, self.sent))
-            difference = dequantize(torch.from_numpy(mean), self.agreed.bits)
-            change.numpy()[sent] = difference.sub_(dequantize(torch.from_numpy(own), self.bits[self.own])).numpy()
-        norm = float(torch.linalg.vector_norm(change)) * self._sketch.scale
-        return norm, self._sketch(change).numpy().astype(np.float64)
-
-
-class _QuantizedBlock:
-    """A `Block` of the all-reduce: the rows of a fragment that one message carries."""
-
-    def __init__(self, mean: QuantizedMean, rows: slice) -> None:
-        self._mean = mean
-        self._rows = rows
-        self._shape = (rows.stop - rows.start, mean.agreed.num_stripes)
-        self._own = mean.sent.numpy()[rows]
-        self._answer = mean.answer.blocks.numpy()[rows]
-        self._parts: dict[str, Tensor] = {}
-        self.size = self._shape[0] * self._shape[1] * BLOCK
-        self.num_bytes = self._own.nbytes
-
-    def encode_part(self) -> Any:
-        return self._own
-
-    def store_mean(self, payload: bytes) -> None:
-        self._answer[:] = np.frombuffer(payload, np.uint8).reshape(self._answer.shape)
-
-    def add_part(self, member: str, payload: bytes, weights: Mapping[str, float]) -> None:
-        part = np.frombuffer(payload, np.uint8).reshape(*self._shape, block_bytes(self._mean.bits[member]))
-        self._parts[member] = torch.from_numpy(part.copy())
-
-    def finish_mean(self, weights: Mapping[str, float]) -> list[str]:
-        self._parts[self._mean.own] = torch.from_numpy(self._own)
-        for rows in split_rows(range(self._shape[0]), self._mean.agreed, max_values=_CHUNK):
-            self._average(rows, weights)
-        self._parts.clear()
-        return []
-
-    def _average(self, rows: slice, weights: Mapping[str, float]) -> None:
-        mean, agreed, total_weight = self._mean, self._mean.agreed, sum(weights.values())
-        total = None
-        for member, part in self._parts.items():
-            values, share = dequantize(part[rows], mean.bits[member]), weights[member] / total_weight
-            total = values.mul_(share) if total is None else total.add_(values, alpha=share)
-        assert total is not None
-        answer = torch.from_numpy(self._answer[rows])
-        if mean.residual is None:
-            quantize(total, agreed.bits, out=answer)
-            return
-        residual = mean.residual[self._rows.start - mean.first_row :][rows]
-        quantize(total.add_(mean.layout.select_fragment(residual, agreed)), agreed.bits, out=answer)
-        rounded = dequantize(answer, agreed.bits)
-        for stripes, positions in mean.layout.stripe_ranges(agreed):
-            torch.sub(total[:, positions], rounded[:, positions], out=residual[:, stripes])
-
-    def encode_mean(self, member: str) -> Any:
-        return self._answer
-
-    def store_own_mean(self) -> None:
-        """Does nothing, because the mean is already in the answer."""
+        if len(chosen):
+            mean = dequantize(sample(self._answer, agreed), agreed.bits)
+            change.numpy()[chosen] = decode_change(
+                mean, agreed, sample(sent, encoding), encoding.bits, out=mean
+            ).numpy()
+        norm, sketch = self._sketch(change)
+        return float(norm), sketch.numpy().astype(np.float64)

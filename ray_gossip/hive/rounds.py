@@ -2,12 +2,14 @@
 
 from __future__ import annotations
 
+import asyncio
+import functools
 import time
 from collections import deque
 from collections.abc import Awaitable, Callable, Mapping, Sequence
 from concurrent.futures import Executor
 from dataclasses import dataclass, field
-from typing import Any
+from typing import TypeVar
 
 import numpy as np
 import torch
@@ -19,15 +21,15 @@ from ray_gossip.errors import SwarmError
 from ray_gossip.events.causes import Cause, Causes, Code, attach_peer_indices_to_causes, cause_codes
 from ray_gossip.events.records import Outcome
 from ray_gossip.gossip.absence_detection import AbsenceDetector
+from ray_gossip.gossip.encoding_choice import agree_on_encoding
 from ray_gossip.gossip.interfaces import FinalResult
-from ray_gossip.gossip.quantization import BlockLayout
+from ray_gossip.gossip.quantization import BlockLayout, has_finite_values
 from ray_gossip.gossip.round_result import RoundResult
 from ray_gossip.gossip.shared_memory import SharedBuffers, SharedSignals
-from ray_gossip.hive.allreduce import AllReduce, Block
+from ray_gossip.hive.allreduce import AllReduce
 from ray_gossip.hive.connections import CONNECT_S, ConnectionPool
 from ray_gossip.hive.messenger import ANSWER_S, Messenger
-from ray_gossip.hive.mixer import Mixer
-from ray_gossip.hive.quantized_mean import QuantizedAverager, agree_on_encoding
+from ray_gossip.hive.quantized_mean import Block, MeanRule, QuantizedAverager, split_floats
 from ray_gossip.mixing import Sketch
 from ray_gossip.protocol.consensus_control import parameter_summary
 from ray_gossip.protocol.final_average import OUTCOMES_WITH_MEAN, FinalAverage, Step
@@ -42,6 +44,9 @@ _MIN_DEADLINE_S = 5.0  # a machine may stall for a second or two
 _DEADLINE_FACTOR = 4.0  # times the slowest recent all-reduce
 _MIN_SAMPLES = 3  # all-reduces needed to learn a deadline
 _RECENT_SAMPLES = 16
+_SMALL_STATE = 2**21  # elements, whose arithmetic takes milliseconds
+
+_Result = TypeVar("_Result")
 
 
 @dataclass
@@ -61,8 +66,7 @@ class RoundRunner:
     """Runs this peer's averaging rounds, one at a time, and its final average.
 
     Args:
-        num_parameters: the leading elements of the state that are parameters.
-        match: hivemind's own matchmaking, for `gossip.schedule=hivemind`. It gets this peer's generation.
+        match: hivemind's own matchmaking, for `gossip.schedule=hivemind`. It gets this peer's generation and encoding.
     """
 
     def __init__(
@@ -70,62 +74,55 @@ class RoundRunner:
         gossip: GossipConfig,
         *,
         memory: SharedBuffers,
-        num_parameters: int,
+        layout: BlockLayout,
         protocol: PeerProtocol,
         messenger: Messenger,
         connections: ConnectionPool,
-        mixer: Mixer,
         absence: AbsenceDetector,
         threads: Executor,
-        match: Callable[[int], Awaitable[Group]],
+        match: Callable[[int, Encoding], Awaitable[Group]],
     ) -> None:
         self._gossip = gossip
-        self._num_parameters = num_parameters
-        self._snapshot = memory.snapshot
-        self._delta = memory.delta
+        self._layout = layout
+        self._memory = memory
         self._signals = SharedSignals(memory.signals)
         self._protocol = protocol
         self._membership = protocol.membership
         self._messenger = messenger
         self._connections = connections
-        self._mixer = mixer
         self._absence = absence
-        self._averager = GroupAverager(connections, protocol.membership, mixer=mixer, gossip=gossip, threads=threads)
+        self._averager = GroupAverager(
+            connections, protocol.membership, gossip=gossip, size=layout.size, threads=threads
+        )
         self._find_group_with_hivemind = match
-        self._num_fragments = min(gossip.fragments, len(self._snapshot))
-        self._sketch = Sketch(num_parameters)
-        self._quantized = QuantizedAverager(BlockLayout(len(self._snapshot), num_parameters), memory)
+        self._quantized = QuantizedAverager(gossip, layout, memory.answer)
 
     async def run(
         self,
         number: int,
         *,
+        encoding: Encoding,
         local_step: int,
         wait_s: float,
         weight: float = 1.0,
         interval_s: float = 0.0,
-        encoding: Encoding | None = None,
     ) -> RoundResult:
-        """Runs one round on the snapshot. If the outcome is `averaged`, the delta holds what to add to the model.
+        """Runs one round on the message in shared memory. If the outcome is `averaged`, the answer is there too.
 
         Args:
             wait_s, interval_s: see `Round`.
-            encoding: of a quantized round, whose message and answer take the place of snapshot and delta.
         """
         membership, control = self._membership, self._protocol.consensus_control
         self._raise_if_replaced()
         sent_before = self._averager.bytes_sent
-        if encoding is None:
-            norm, before = self._summarize_snapshot()
-        else:
-            norm, before = self._quantized.decode_norm_and_sketch(encoding)
-        after = before
+        message = self._layout.message(self._memory.message, encoding)
+        norm = float(message.norm)
+        after = before = message.sketch.numpy().astype(np.float64) + 0 * norm  # finite only if the whole state is
         is_finite = bool(np.isfinite(before).all())
         round = Round(
             number=number,
             wait_s=wait_s,
             interval_s=interval_s,
-            reference_id=self._mixer.reference_id,
             encoding=encoding,
             excuse=lambda number: self._reason_to_skip_round(number, is_finite=is_finite),
         )
@@ -137,8 +134,7 @@ class RoundRunner:
         measured = _Measurements({membership.own.peer_index})
         outcome: Outcome = "averaged"
         try:
-            average = self._run_allreduce_stages if encoding is None else self._run_quantized_allreduce
-            after = before + await average(round, weight, measured)
+            after = before + await self._average(round, encoding, weight, measured)
             self._absence.reset(round.number, membership)
         except RoundAborted as ended:
             outcome = ended.outcome
@@ -170,13 +166,15 @@ class RoundRunner:
         )
 
     async def run_final_average(self, *, local_step: int, wait_s: float) -> FinalResult:
-        """Averages the snapshot with all members. If the result `has_mean`, the delta holds the mean itself."""
+        """Averages the snapshot with all members. If the result `has_mean`, shared memory holds the mean."""
         self._raise_if_replaced()
         sent_before = self._averager.bytes_sent
         self._membership.record_progress(local_step=local_step)
-        transfer_s = self._gossip.allreduce_timeout_s(2 * self._snapshot.nbytes)
+        snapshot, compute = self._memory.snapshot, self._averager.compute
+        is_finite = await compute(lambda: has_finite_values(snapshot, 32))
+        transfer_s = self._gossip.allreduce_timeout_s(2 * snapshot.nbytes)
         final = self._protocol.begin_final_average(wait_s=wait_s, transfer_s=transfer_s)
-        if not np.isfinite(self._sketch_parameters(self._snapshot)).all():
+        if not is_finite:
             final.give_up(Cause(Code.NOT_SENT), Cause(Code.NOT_FINITE))
         outliers: list[Cause] = []
         self._connections.set_expecting_allreduce(True)
@@ -187,39 +185,50 @@ class RoundRunner:
         assert final.result is not None
         outcome, causes, had_others = final.result
         has_mean = outcome in OUTCOMES_WITH_MEAN
+        # Running statistics are left out because their scale is arbitrary, and momentum because it stays noisy.
+        parameters = (self._memory.mean if has_mean else snapshot)[: self._layout.num_parameters].numpy()
+        sketch = await compute(lambda: Sketch(len(parameters))(parameters))
         return FinalResult(
             outcome=outcome,
             causes=(*causes, *outliers),
             agreed=has_mean or (outcome == "alone" and not had_others),
             vanished_peers=tuple(member.name for member in self._membership.vanished),
             bytes_sent=self._averager.bytes_sent - sent_before,
-            sketch=tuple(self._sketch_parameters(self._delta if has_mean else self._snapshot).tolist()),
+            sketch=tuple(sketch.tolist()),
         )
 
     async def _run_final_step(self, final: FinalAverage, step: Step) -> Causes:
-        """Runs one all-reduce of the final average, and keeps its mean in the delta. Returns the outliers."""
-        own = self._membership.own
+        """Runs one all-reduce of the final average, and keeps its mean in shared memory. Returns the outliers."""
+        own, mean, compute = self._membership.own, self._memory.mean, self._averager.compute
         holds_mean = own.mean is not None and own.mean.level > 0
-        out = torch.empty_like(self._delta) if holds_mean else self._delta  # a step that fails must change nothing
+        # A step that fails must change nothing.
+        values, out = (
+            (mean, self._spare.view(torch.float32)[: len(mean)]) if holds_mean else (self._memory.snapshot, mean)
+        )
+        is_robust = len(step.members) >= MIN_ROBUST_GROUP and len({*step.weights}) == 1  # it takes no weights
+        rule = MeanRule(own.peer_id, self._gossip.robust if is_robust else "none")
         try:
             outliers = await self._averager.allreduce(
                 step.group,
-                self._delta if holds_mean else self._snapshot,
-                out=out,
+                lambda: split_floats(rule, step.group.members, values, out=out),
                 weight=float(step.weight_of(own.peer_id)),
                 exact=True,
                 is_final=True,
-                is_robust=len(step.members) >= MIN_ROBUST_GROUP and len({*step.weights}) == 1,  # it takes no weights
             )
-            if not np.isfinite(self._sketch_parameters(out)).all():
+            if not await compute(lambda: has_finite_values(out, 32)):
                 raise RoundAborted("failed", Cause(Code.MEAN_NOT_FINITE))
         except RoundAborted as failed:
             final.end_step(failed.causes)
             return ()
         if holds_mean:
-            self._delta.copy_(out)
+            await compute(lambda: mean.copy_(out))
         final.end_step()
         return outliers
+
+    @functools.cached_property
+    def _spare(self) -> torch.Tensor:
+        """Room for a second answer. It is kept, because freeing gigabytes would block the event loop."""
+        return torch.empty_like(self._memory.answer)
 
     def _raise_if_replaced(self) -> None:
         if self._membership.is_replaced:
@@ -231,85 +240,79 @@ class RoundRunner:
             return Cause(Code.WAS_AWAY)
         if self._membership.own.generation == BUILT_GENERATION and self._membership.view.has_loaded_weights:
             return Cause(Code.NOT_LOADED)
-        if not is_finite:
-            return Cause(Code.NOT_FINITE)
-        return None if self._gossip.is_exact_round(round) else self._mixer.fp16_overflow_cause(self._snapshot)
+        return None if is_finite else Cause(Code.NOT_FINITE)
 
-    async def _run_quantized_allreduce(
-        self, round: Round, weight: float, measured: _Measurements
+    async def _average(
+        self, round: Round, encoding: Encoding, weight: float, measured: _Measurements
     ) -> NDArray[np.float64]:
         """Writes the answer to this peer's message, and returns a sketch of the change. Raises RoundAborted."""
-        group = await self._form_group(round, measured)
-        agreed, fits = agree_on_encoding(group, self._quantized.layout)
+        gossip, memory = self._gossip, self._memory
+        group, agreed = await self._run_stage(round, memory.message, weight, measured)
+        is_exact = gossip.is_exact_round(round.number)  # only now, because the peer may have skipped to a later round
+        is_swarm_mean = len(group.members) == len(self._membership.view.training)
+        if is_exact:
+            is_swarm_mean = await self._run_later_stages(round, measured)
+        if is_swarm_mean and gossip.is_compressed:
+            agreed = await self._averager.compute(lambda: self._quantized.name_common_reference(encoding, agreed))
         measured.encoding = agreed
-        if not fits:
-            raise RoundAborted("alone", Cause(Code.NEW_REFERENCE))
-        mean = self._quantized.begin(group, self._membership.own.peer_id, agreed)
-        await self._run_allreduce(
-            group, mean.message.others, measured, out=mean.answer.others, weight=weight, extra_blocks=mean.blocks
-        )
-        if not mean.is_finite:
-            raise RoundAborted("failed", Cause(Code.MEAN_NOT_FINITE))
-        self._quantized.keep_residual(mean, num_axes=round.num_axes or 0)
-        norm, change = mean.measure_change()
-        measured.moved = self._gossip.alpha * norm
-        measured.fragment_share = agreed.num_stripes / mean.layout.num_stripes
-        return self._gossip.alpha * change
-
-    async def _run_allreduce_stages(self, round: Round, weight: float, measured: _Measurements) -> NDArray[np.float64]:
-        """Runs the stages of a round, writes the change of the state into the delta, and returns a sketch of it.
-
-        If a later stage of an exact round fails, the change is that of the completed stages.
-
-        Raises:
-            RoundAborted: no stage was completed.
-        """
-        group = await self._form_group(round, measured)  # first, because the peer may skip to a later round
-        is_exact = self._gossip.is_exact_round(round.number)
-        begin, end = (0, len(self._snapshot)) if is_exact else self._fragment_bounds(round.number)
-        own = self._snapshot[begin:end]
-        total = self._delta[begin:end]
-        if self._num_fragments > 1:
-            self._delta[:begin] = self._delta[end:] = 0.0
-        # Exact rounds are unweighted: later stages would need the weights of whole groups.
-        await self._run_allreduce(
-            group, own, measured, out=total, weight=1.0 if is_exact else weight, exact=is_exact, begin=begin
-        )
-        is_complete = await self._run_later_stages(round, measured)
-        self._mixer.convert_difference_to_update(
-            own, total, alpha=1.0 if is_exact else self._gossip.alpha, plain=is_exact, begin=begin
-        )
-        change = self._sketch_parameters(self._delta)
-        if not np.isfinite(change).all():
-            raise RoundAborted("failed", Cause(Code.MEAN_NOT_FINITE))
-        if is_exact and self._mixer.uses_reference_parameters:
-            if is_complete:
-                self._mixer.set_reference_parameters(own + total)
-            else:
-                self._mixer.restart_outer_momentum(own + total)
-        measured.moved = float(torch.linalg.vector_norm(self._delta))
-        return change
+        if gossip.is_quantized and not is_exact:
+            measured.fragment_share = agreed.num_stripes / self._layout.num_stripes
+        self._quantized.keep_residual(group, agreed, num_axes=round.num_axes or 0)
+        alpha = 1.0 if is_exact else gossip.alpha
+        norm, change = self._quantized.measure_change(memory.message, encoding, agreed)
+        measured.moved = alpha * norm
+        return alpha * change
 
     async def _run_later_stages(self, round: Round, measured: _Measurements) -> bool:
-        """Adds the further stages of an exact round to the delta. Returns whether all have completed."""
+        """Averages the answer in the further stages of an exact round. Returns whether all have completed."""
+        answer, compute = self._memory.answer, self._averager.compute
         for position in range(1, len(round.stages)):
-            if not np.isfinite(self._delta.numpy()).all():
-                raise RoundAborted("failed", Cause(Code.MEAN_NOT_FINITE))
             earlier_group = set(measured.group)
-            out = torch.empty_like(self._delta)
+            await compute(lambda: self._spare.copy_(answer))
             self._protocol.rounds.begin_next_stage()
             try:
-                group = await self._form_group(round, measured)
-                await self._run_allreduce(group, self._snapshot + self._delta, measured, out=out, exact=True)
-                if not np.isfinite(out.numpy()).all():
-                    raise RoundAborted("failed", Cause(Code.MEAN_NOT_FINITE))
+                await self._run_stage(round, self._spare, 1.0, measured)
             except RoundAborted as ended:
                 # The groupmates of the completed stages keep them. Taking them back here would move the swarm's mean.
+                await compute(lambda: answer.copy_(self._spare))
                 measured.causes[:0] = [Cause(Code.NOT_EXACT, f"{position} of {len(round.stages)}"), *ended.causes]
                 measured.group = earlier_group
                 return False
-            self._delta += out
         return True
+
+    async def _run_stage(
+        self, round: Round, sent: torch.Tensor, weight: float, measured: _Measurements
+    ) -> tuple[Group, Encoding]:
+        """Averages the message `sent` with the group of the current stage. Raises RoundAborted."""
+        rounds, own = self._protocol.rounds, self._membership.own.peer_id
+        group = await self._form_group(round, measured)
+        if self._gossip.robust != "none" and len(group.members) < MIN_ROBUST_GROUP:
+            raise RoundAborted("alone", Cause(Code.TOO_FEW, str(len(group.members))), *rounds.absent)
+        agreed, fits = agree_on_encoding(group, self._layout.num_stripes)
+        measured.encoding = agreed
+        if not fits:
+            raise RoundAborted("alone", Cause(Code.NEW_REFERENCE))
+        measured.group |= {*self._averager.peer_indices(group).values()}
+        measured.causes += rounds.absent
+        is_exact = self._gossip.is_exact_round(round.number)
+        started = time.monotonic()
+        self._signals.set_in_allreduce(is_running=True)
+        try:
+            measured.causes += await self._averager.allreduce(
+                group,
+                lambda: self._quantized.split(sent, group, own, agreed, round=round.number),
+                weight=1.0 if is_exact else weight,  # later stages would need the weights of whole groups
+                exact=is_exact,
+            )
+        except RoundAborted:
+            if causes := [Cause(Code.GAVE_UP, peer_index=member.peer_index) for member in rounds.withdrawn]:
+                raise RoundAborted("failed", *dict.fromkeys(causes)) from None
+            raise
+        finally:
+            measured.allreduce_s += time.monotonic() - started
+        if not await self._averager.compute(lambda: self._quantized.is_answer_finite(agreed)):
+            raise RoundAborted("failed", Cause(Code.MEAN_NOT_FINITE))
+        return group, agreed
 
     async def _form_group(self, round: Round, measured: _Measurements) -> Group:
         """Waits for the group of the current stage. Raises RoundAborted."""
@@ -320,67 +323,18 @@ class RoundRunner:
                 assert group is not None
                 return group
             self._messenger.advance()  # calls the others to this round
-            return await self._find_group_with_hivemind(self._membership.own.generation)
+            assert round.encoding is not None
+            return await self._find_group_with_hivemind(self._membership.own.generation, round.encoding)
         finally:
             measured.matchmaking_s += time.monotonic() - started
-
-    async def _run_allreduce(
-        self,
-        group: Group,
-        state: torch.Tensor,
-        measured: _Measurements,
-        *,
-        out: torch.Tensor,
-        exact: bool = False,
-        weight: float = 1.0,
-        **arguments: Any,
-    ) -> None:
-        """Runs `GroupAverager.allreduce`, and measures it. Raises RoundAborted."""
-        rounds = self._protocol.rounds
-        if self._gossip.robust != "none" and len(group.members) < MIN_ROBUST_GROUP:
-            raise RoundAborted("alone", Cause(Code.TOO_FEW, str(len(group.members))), *rounds.absent)
-        measured.group |= {*self._averager.peer_indices(group).values()}
-        measured.causes += rounds.absent
-        started = time.monotonic()
-        self._signals.set_in_allreduce(is_running=True)
-        try:
-            measured.causes += await self._averager.allreduce(
-                group, state, out=out, weight=weight, exact=exact, **arguments
-            )
-        except RoundAborted:
-            if causes := [Cause(Code.GAVE_UP, peer_index=member.peer_index) for member in rounds.withdrawn]:
-                raise RoundAborted("failed", *dict.fromkeys(causes)) from None
-            raise
-        finally:
-            measured.allreduce_s += time.monotonic() - started
-
-    def _summarize_snapshot(self) -> tuple[float, NDArray[np.float64]]:
-        """Returns the norm of the parameters, if consensus control needs it, and their sketch."""
-        parameters = self._snapshot[: self._num_parameters]
-        norm = float(torch.linalg.vector_norm(parameters)) if self._protocol.consensus_control else 0.0
-        return norm, self._sketch_parameters(self._snapshot)
-
-    def _sketch_parameters(self, state: torch.Tensor) -> NDArray[np.float64]:
-        """Returns a sketch of the parameters, which is finite only if the whole state is.
-
-        Running statistics are left out because their scale is arbitrary, and momentum because it stays noisy even when
-        peers agree.
-        """
-        values = state.numpy()  # numpy's calls cost a fraction of torch's, which matters for small models
-        found = self._sketch(values[: self._num_parameters])
-        return found if np.isfinite(values[self._num_parameters :]).all() else np.full_like(found, np.nan)
-
-    def _fragment_bounds(self, round: int) -> tuple[int, int]:
-        """Returns where the fragment of this round begins and ends."""
-        size, at = len(self._snapshot), round % self._num_fragments
-        return at * size // self._num_fragments, (at + 1) * size // self._num_fragments
 
 
 class GroupAverager:
     """Runs the all-reduce of a group that has formed, and turns its failures into causes.
 
     Args:
-        gossip: provides `robust`, `weight_by_samples` and the time limits.
+        gossip: provides `weight_by_samples` and the time limits.
+        size: elements of the state.
         threads: for the all-reduce, two for each groupmate.
     """
 
@@ -389,13 +343,13 @@ class GroupAverager:
         connections: ConnectionPool,
         membership: Membership,
         *,
-        mixer: Mixer,
         gossip: GossipConfig,
+        size: int,
         threads: Executor,
     ) -> None:
+        self._is_small = size <= _SMALL_STATE
         self._connections = connections
         self._membership = membership
-        self._mixer = mixer
         self._threads = threads
         self._gossip = gossip
         self._deadline = AdaptiveTimeout(gossip.allreduce_s)
@@ -406,33 +360,29 @@ class GroupAverager:
         records = map(self._membership.record_of, group.members)
         return {record.peer_id: record.peer_index for record in records if record is not None}
 
+    async def compute(self, work: Callable[[], _Result]) -> _Result:
+        """Runs work that grows with the model. A peer whose event loop is blocked for 10 s is declared dead."""
+        return work() if self._is_small else await asyncio.get_running_loop().run_in_executor(self._threads, work)
+
     async def allreduce(
         self,
         group: Group,
-        state: torch.Tensor,
+        split: Callable[[], Mapping[str, Sequence[Block]]],
         *,
-        out: torch.Tensor,
         weight: float,
         exact: bool,
-        begin: int = 0,
-        extra_blocks: Mapping[str, Sequence[Block]] | None = None,
         is_final: bool = False,
-        is_robust: bool = True,
     ) -> Causes:
-        """Writes the group's mean minus `state` into `out`. Returns a cause for each outlier in the group.
+        """Averages the blocks that `split` returns. Returns a cause for each outlier in the group.
 
         Args:
-            state: [size], or the fragment of it that starts at `begin`.
-            exact: disables compression.
-            extra_blocks: see `AllReduce`.
-            is_final: writes the mean itself, and allows any weights. It waits as long as `gossip.allreduce_s` allows,
-                since a failure starts all connections anew, and failure detection ends the wait for a dead member.
-            is_robust: applies `gossip.robust`.
+            exact: the whole state travels uncompressed.
+            is_final: allows any weights. It waits as long as `gossip.allreduce_s` allows, since a failure
+                starts all connections anew, and failure detection ends the wait for a dead member.
 
         Raises:
             RoundAborted: the all-reduce did not complete.
         """
-        segments = self._mixer.segments_to_send(state, exact=exact, reference_ids=group.reference_ids, begin=begin)
         started, members = time.monotonic(), group.members
         own = self._membership.own.peer_id
         indices = self.peer_indices(group)
@@ -441,19 +391,16 @@ class GroupAverager:
             group.id,
             within_s=max(CONNECT_S, self._gossip.allreduce_s) if is_final else CONNECT_S,
         )
-        allreduce = AllReduce(
-            group_id=group.id,
-            members=members,
-            own=own,
-            channels=channels,
-            segments=segments,
-            difference=out.numpy(),
-            extra_blocks=extra_blocks,
-            weight=weight,
-            equal_weights=not is_final and (exact or not self._gossip.weight_by_samples),
-            robust=self._gossip.robust if is_robust else "none",
-            subtracts_state=not is_final,
-            on_packet=self._connections.deliver_packet_soon,
+        allreduce = await self.compute(
+            lambda: AllReduce(
+                group_id=group.id,
+                own=own,
+                channels=channels,
+                blocks=split(),
+                weight=weight,
+                equal_weights=not is_final and (exact or not self._gossip.weight_by_samples),
+                on_packet=self._connections.deliver_packet_soon,
+            )
         )
         num_bytes = allreduce.num_bytes
         try:

@@ -115,7 +115,7 @@ class BuiltinLoop:
             optimizer=self._optimizer,
             ranks=session.ranks,
         )
-        self._saved = self._restore_state()
+        self._saved = self._restore_state(client)
         session.peer = self._peer = LoopPeer(trainer, client, self._saved, session=session)
         self._peer.local_step = trainer.local_step
         session.earlier_samples = trainer.samples
@@ -144,13 +144,13 @@ class BuiltinLoop:
 
     def snapshot(self) -> bytes:
         """Returns the state from which other peers can start. Waits for the current step, or for the final round."""
-        assert self._session.network is not None
+        assert self._peer.swarm_client is not None
+        engine = self._peer.swarm_client.gossip_engine
         with self._step_lock.hold():
-            network = self._session.network
             return serialize_snapshot(
                 self.trainer,
-                kept=network.averaging_state.clone(),
-                round=network.last_started_round,
+                kept=engine.copy_averaging_state(),
+                round=engine.network.last_started_round,
                 samplers=next(iter(self._saved.positions), [])
                 if self._queue is None
                 else [self._queue.share.state_dict()],
@@ -438,7 +438,7 @@ class BuiltinLoop:
                 state |= copy_state_to_cpu(self.trainer.checkpoint_entries(), check=check_memory_for_copy)
         return state | {"dealt_to": list(self._sharded_among)}
 
-    def _restore_state(self) -> LoopCheckpointState:
+    def _restore_state(self, client: SwarmClient | None) -> LoopCheckpointState:
         """Loads the snapshot or the checkpoint, if there is one, and seeds the random number generators."""
         session, trainer = self._session, self.trainer
         resumed, incarnation, rank = session.resume_source, session.identity.slot.incarnation, session.ranks.rank
@@ -456,8 +456,8 @@ class BuiltinLoop:
         checkpoint_step = resumed.checkpoint_step if resumed is not None else 0
         seed_random_generators(self._config.seed, session.peer_index, incarnation, checkpoint_step, rank=rank)
         is_of_this_swarm = resumed is not None or incarnation
-        if is_of_this_swarm and session.network is not None:
-            saved.restore_averaging_state(session.network)
+        if is_of_this_swarm and client is not None:
+            saved.restore_averaging_state(client.gossip_engine)
         saved.check_memory = check_memory_for_copy
         return saved
 

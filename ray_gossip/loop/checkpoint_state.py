@@ -13,7 +13,7 @@ from torch.utils._python_dispatch import TorchDispatchMode
 
 from ray_gossip.checkpoints.writer import ResumeSource, load_peer_file
 from ray_gossip.errors import ResourceError, UserError, error_message_as_one_line
-from ray_gossip.gossip.network_client import NetworkClient
+from ray_gossip.gossip.engine import GossipEngine
 from ray_gossip.system.tensor_memory import copy_state_to_cpu
 from ray_gossip.training.checkpoint_state import random_states, set_random_states
 from ray_gossip.training.named_tensors import strip_wrapper_prefix
@@ -111,10 +111,10 @@ class LoopCheckpointState:
                 f"model or optimizer: {error_message_as_one_line(error)}"
             ) from error
 
-    def restore_averaging_state(self, network: NetworkClient) -> None:
+    def restore_averaging_state(self, engine: GossipEngine) -> None:
         if self.averaging_state is not None:
-            network.load_averaging_state(self.averaging_state)
-            network.first_round = self.round + 1
+            engine.quantizer.load_averaging_state(self.averaging_state)
+            engine.network.first_round = self.round + 1
 
     def restore_rng_and_hook_optimizer(self) -> None:
         """Restores the random number generators. The optimizer's state moves to the model's device at its next step."""

@@ -233,7 +233,7 @@ def start_swarm(engine: GossipEngine, saved: LoopCheckpointState, *, num_initial
         text = f"the other peers started without it, so it continues from their model at local step {local_step}"
         engine.notices.append(Notice.create(text))
         return local_step
-    saved.restore_averaging_state(engine.network)
+    saved.restore_averaging_state(engine)
     if saved.local_step:
         engine.declare_saved_weights(saved.generation)
     engine.join(

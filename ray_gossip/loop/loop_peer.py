@@ -444,7 +444,7 @@ class LoopPeer:
             local_step=self.local_step,
             samples=self._total_samples,
             positions=self.swarm_client.work.state_dicts(),
-            averaging_state=network.averaging_state,
+            averaging_state=self.swarm_client.gossip_engine.copy_averaging_state(),
             averaged=self.averaged.averaged_names(),
             on_optimizer_error=on_optimizer_error,
         ) | {"round": network.last_started_round, "generation": self.generation}

@@ -9,7 +9,7 @@ import statistics
 from collections import deque
 
 BIT_WIDTHS = (32, 16, 8, 4, 2)
-MIN_BITS_WITHOUT_REFERENCE = 16  # fewer are too coarse for the parameters themselves
+MAX_STRIPES = 32  # the smallest fragment that a budget chooses is one stripe
 STEP_SHARE = 0.9  # of a local step, for the all-reduce; the rest is for forming the group
 
 _RECENT_ROUNDS = 9
@@ -17,14 +17,23 @@ _NUM_PROBES = 3
 _PROBE_EVERY = 32  # rounds
 
 
-def choose_bits(budget: float, *, has_reference: bool) -> tuple[int, float]:
+def min_bits(*, is_lasting: bool, has_reference: bool) -> int:
+    """Returns the fewest bits whose rounding errors stay below an update.
+
+    A lasting group sends the latest updates, any other the sum of all since the common reference. Without a reference
+    it sends the weights themselves, and a large one would drown the others of its block.
+    """
+    if not has_reference:
+        return 32
+    return 2 if is_lasting else 16
+
+
+def choose_bits(budget: float, *, fewest: int) -> tuple[int, float]:
     """Returns the bits for each parameter that is sent, and the share of the parameters that is sent.
 
     Args:
         budget: the bits that fit, for each parameter of the model.
-        has_reference: the group keeps reference parameters, from which its members send differences.
     """
-    fewest = BIT_WIDTHS[-1] if has_reference else MIN_BITS_WITHOUT_REFERENCE
     bits = max((width for width in BIT_WIDTHS if fewest <= width <= budget), default=fewest)
     return bits, min(1.0, budget / bits)
 
@@ -47,13 +56,13 @@ class BitBudget:
         if is_smallest:
             self._probes_s.append(seconds)
 
-    def bits(self, within_s: float, *, turn: int, has_reference: bool) -> float:
+    def bits(self, within_s: float, *, turn: int, fewest: int) -> float:
         """Returns the budget. It is 0 for a probe.
 
         Args:
             turn: counts the rounds of the group, so that all its members probe in the same ones.
+            fewest: bits for each parameter, below which the group sends fragments.
         """
-        fewest, _ = choose_bits(0.0, has_reference=has_reference)
         if not self._recent:
             return fewest
         budget = statistics.median(bits * STEP_SHARE * within_s / seconds for bits, seconds in self._recent)

@@ -2,10 +2,20 @@
 
 from __future__ import annotations
 
-from typing import Any
+from typing import Any, TypeVar
 
 import numpy as np
 from numpy.typing import NDArray
+
+_Array = TypeVar("_Array", bound=Any)  # of numpy or torch
+
+
+def outer_step(gradient: _Array, velocity: _Array, *, lr: float, momentum: float, nesterov: bool) -> _Array:
+    """Updates `velocity` in place, and returns what to subtract from the anchor."""
+    velocity *= momentum
+    velocity += gradient
+    step: _Array = lr * (gradient + momentum * velocity if nesterov else velocity)
+    return step
 
 
 class OuterMomentum:
@@ -47,9 +57,5 @@ class OuterMomentum:
         piece = slice(begin, begin + len(mean))
         anchor = self._anchor[piece]
         velocity = self._velocity[piece]
-        gradient = anchor - mean
-        velocity *= self._momentum
-        velocity += gradient
-        direction = gradient + self._momentum * velocity if self._nesterov else velocity
-        anchor -= self._lr * direction
+        anchor -= outer_step(anchor - mean, velocity, lr=self._lr, momentum=self._momentum, nesterov=self._nesterov)
         return anchor.copy()

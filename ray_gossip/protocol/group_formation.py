@@ -33,8 +33,7 @@ class Group(NamedTuple):
 
     id: bytes
     members: tuple[str, ...]  # peer ids, in the order of their slices
-    reference_ids: frozenset[int] = frozenset()
-    encodings: Mapping[str, Encoding] = {}  # by peer id, in a quantized round
+    encodings: Mapping[str, Encoding] = {}  # by peer id; none in the final average
 
 
 class GroupFormation:
@@ -55,7 +54,6 @@ class GroupFormation:
         *,
         min_size: int,
         deadline: float,
-        reference_id: int = 0,
         encoding: Encoding | None = None,
         excuse: Cause | None = None,
     ) -> None:
@@ -65,7 +63,6 @@ class GroupFormation:
         self.min_size = min(min_size, len(scheduled))
         self._deadline = deadline
         self._is_overdue = False  # the first deadline has passed
-        self._reference_id = reference_id
         self._encoding = encoding
         self._began_at = membership.clock()
         self._repeat_at = self._began_at + _FIRST_REPEAT_S + membership.latency_s
@@ -99,9 +96,7 @@ class GroupFormation:
 
     def proposal(self, *, wants_answer: bool = False) -> Proposal:
         members = tuple(map(short_id, (self._own.peer_id, *self._remaining)))
-        return Proposal(
-            self.stage, members, self.absent, self._reference_id, wants_answer, self._encoding, self._own.generation
-        )
+        return Proposal(self.stage, members, self.absent, wants_answer, self._encoding, self._own.generation)
 
     def includes(self, peer_id: str) -> bool:
         return peer_id in self._remaining
@@ -226,9 +221,8 @@ class GroupFormation:
         group_id = hashlib.blake2b(f"{self.stage} {members}".encode(), digest_size=16).digest()
         random.Random(group_id).shuffle(members)  # the part that a peer reduces changes from round to round
         proposals = {self._own.peer_id: self.proposal()} | {each: self._proposals[each] for each in self._remaining}
-        reference_ids = frozenset(each.reference_id for each in proposals.values())
         encodings = {peer_id: each.encoding for peer_id, each in proposals.items() if each.encoding is not None}
-        self.group = Group(group_id, tuple(members), reference_ids, encodings)
+        self.group = Group(group_id, tuple(members), encodings)
         self.has_ended = True
 
 

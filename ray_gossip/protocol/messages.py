@@ -12,6 +12,7 @@ from typing import Annotated, Any, NamedTuple, TypeVar, get_args
 import msgpack
 from pydantic import AfterValidator, Field, TypeAdapter, ValidationError
 
+from ray_gossip.config.gossip import MAX_FRAGMENTS
 from ray_gossip.events.causes import Cause
 from ray_gossip.mixing.bit_budget import BIT_WIDTHS
 from ray_gossip.protocol.members import BUILT_GENERATION, Count, Generation, Member, PeerId, SwarmProgress
@@ -19,7 +20,6 @@ from ray_gossip.protocol.members import BUILT_GENERATION, Count, Generation, Mem
 MAX_RECORDS = 2000  # in one message; libp2p's daemon takes 2 MB
 NUM_BUCKETS = 128  # into which a repair divides the members
 MAX_NOTE_BYTES = 48 * 1024
-MAX_STRIPES = 32  # see `gossip/quantization.py`
 NO_REFERENCE = -1
 SUMMARY_SKETCH_SIZE = 32  # estimates a distance with a standard deviation of at most 13 %
 _SUMMARY_BYTES = 4 * (1 + SUMMARY_SKETCH_SIZE)
@@ -76,13 +76,19 @@ def _check_bit_width(bits: int) -> int:
 
 
 class Encoding(NamedTuple):
-    """How a member has quantized its parameters for a round."""
+    """How a member has encoded its parameters for a round."""
 
     bits: Annotated[int, AfterValidator(_check_bit_width)]
     reference_id: int  # of the parameters from which it sends the difference, or NO_REFERENCE
-    first_stripe: Annotated[int, Field(ge=0, lt=MAX_STRIPES)]  # of its fragment; 0 if that is everything
-    num_stripes: Annotated[int, Field(ge=1, le=MAX_STRIPES)]
+    first_stripe: Annotated[int, Field(ge=0, lt=MAX_FRAGMENTS)]  # of its fragment; 0 if that is everything
+    num_stripes: Annotated[int, Field(ge=1, le=MAX_FRAGMENTS)]
     bit_budget: Annotated[float, Field(ge=0, le=32)]  # for each parameter, that it wants for the group's next round
+    is_lasting: bool  # the group will meet again, and its mean moves the reference
+
+    @property
+    def is_relative(self) -> bool:
+        """Whether each member gets the mean minus its own part. Only a lasting group can use a rounded mean."""
+        return self.bits < 32 and not self.is_lasting
 
 
 class Proposal(NamedTuple):
@@ -91,7 +97,6 @@ class Proposal(NamedTuple):
     stage: Stage
     members: Annotated[tuple[int, ...], Field(max_length=_MAX_GROUP_SIZE)] = ()  # hashes of their peer ids
     absent: Annotated[tuple[Cause, ...], Field(max_length=_MAX_GROUP_SIZE)] = ()  # why others are not among them
-    reference_id: int = 0  # of `gossip.compression=int8`
     wants_answer: bool = False
     encoding: Encoding | None = None
     generation: Generation = BUILT_GENERATION  # the sender's record may not have arrived yet

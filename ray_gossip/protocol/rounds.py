@@ -52,8 +52,7 @@ class Round:
     number: int  # grows if the peer has to catch up
     wait_s: float  # for groupmates that are late
     interval_s: float = 0.0  # until this peer's next round is due
-    reference_id: int = 0
-    encoding: Encoding | None = None  # of a quantized round
+    encoding: Encoding | None = None
     # Returns why this peer cannot take part in a round.
     excuse: Callable[[int], Cause | None] = lambda round: None
 
@@ -100,7 +99,7 @@ class Rounds:
     def begin(self, round: Round) -> None:
         """Begins a round. A peer that is several rounds behind skips to the swarm's."""
         latest = self._membership.progress.latest_round
-        is_behind = latest > round.number + 1 and not self._gossip.is_quantized
+        is_behind = latest > round.number + 1 and self._fits_any_round
         round.number = max(latest if is_behind else round.number, self._membership.own.from_round)
         self._round = round
         self._begin_first_stage(round)
@@ -129,6 +128,12 @@ class Rounds:
     def withdrawn(self) -> Sequence[Member]:
         """The members that left the group of the current stage after it had formed."""
         return self._formation.withdrawn if self._formation is not None else ()
+
+    @property
+    def _fits_any_round(self) -> bool:
+        """Whether all rounds have the same encoding, so that the message of one can serve another."""
+        gossip = self._gossip
+        return not gossip.is_quantized and gossip.fragments == 1 and (gossip.bits == 32 or not gossip.exact_every)
 
     # ---- events ---------------------------------------------------------------------------------------------------
 
@@ -211,7 +216,6 @@ class Rounds:
             # An incomplete stage would weigh its members more than those of other groups: the mean would move.
             min_size=len(scheduled) if self._gossip.is_exact_round(round.number) else self._gossip.min_group_size,
             deadline=max(self._membership.clock(), round.calls_at) + round.wait_s,
-            reference_id=round.reference_id,
             encoding=round.encoding,
             excuse=excuse,
         )
@@ -230,13 +234,13 @@ class Rounds:
         """Ends a round without a group, or waits in the swarm's next round if this peer came too late.
 
         There it calls the others only after a whole interval. Otherwise a peer that is always late would make them run
-        rounds back to back. Without overlap it does not wait, but trains on until it is called. So it does if rounds
-        are quantized, because its message fits only the round for which it was made.
+        rounds back to back. Without overlap it does not wait, but trains on until it is called. So it does if its
+        message fits only the round for which it was made.
         """
         later = formation.later_round if round.position == 0 else None
         if later is None:
             round.aborted = RoundAborted("alone", Cause(Code.NO_GROUP, str(formation.min_size)), *formation.absent)
-        elif round.num_skips == _MAX_SKIPS or not self._gossip.overlap or self._gossip.is_quantized:
+        elif round.num_skips == _MAX_SKIPS or not self._gossip.overlap or not self._fits_any_round:
             round.aborted = RoundAborted("alone", Cause(Code.CAME_LATE, str(later)))
         else:
             round.num_skips += 1

@@ -105,6 +105,14 @@ def cpu_copy(tensor: Tensor) -> Tensor:
     return copy if copy.shape == tensor.shape else copy.expand(tensor.shape)
 
 
+def concatenate_on_cpu(parts: Sequence[Tensor]) -> Tensor:
+    """Returns the vectors `parts`, float32 on any device, as one. It makes no second copy of them."""
+    whole = torch.empty(sum(map(len, parts)), dtype=torch.float32, device="cpu")
+    for target, part in zip(whole.split_with_sizes([*map(len, parts)]), parts, strict=True):
+        target.copy_(part)
+    return whole
+
+
 def is_plain(tensor: Tensor) -> bool:
     """Returns whether a tensor is a dense array of numbers, which its dtype, shape and bytes describe."""
     is_wrapper = type(tensor).__torch_dispatch__ is not Tensor.__torch_dispatch__

@@ -159,7 +159,7 @@ def test_averaged_model_beats_mean_peer_accuracy_on_skewed_shards(ray: str, tmp_
 
 @pytest.mark.slow
 def test_round_timeout_warning_appears_in_terminal_files_and_tensorboard(ray: str, tmp_path: Path) -> None:
-    """Every round times out, because encoding to int8 takes longer than 1 ms."""
+    """Every round times out, because averaging in int8 takes longer than 1 ms."""
     words = ("swarm.num_peers=2", "train.local_steps=200", "gossip.steps=5", "gossip.allreduce_s=0.001")
     run = train(tmp_path / "run", *words, "model.name=resnet20", "gossip.compression=int8", address=ray)
     (warning,) = (each for each in run.summary["troubles"] if each["kind"] == "rounds")

@@ -15,7 +15,7 @@ import torch
 import ray_gossip.hive.rounds
 from benchmarks.support.real_peers import GossipPeer
 from ray_gossip.config import Config
-from ray_gossip.hive import allreduce
+from ray_gossip.hive import quantized_mean
 from ray_gossip.hive.allreduce import AllReduce
 from ray_gossip.hive.channel import Channel, MessageKind
 from ray_gossip.protocol.messages import AllReduceHeader, from_wire, to_wire
@@ -147,11 +147,11 @@ def _install(plan: FaultPlan, peer_pid: int) -> None:
             await super().run(*arguments, **options)
             plan.totals += torch.tensor([1, self.bytes_sent])
 
-    class FaultyBlock(allreduce._FloatBlock):
-        def _decode(self, payload: bytes) -> Any:
+    class FaultyBlock(quantized_mean.Block):
+        def add_part(self, member: str, payload: bytes) -> None:
             if plan.fault == Fault.DECODER_RAISES:
                 raise TypeError("only 0-dimensional arrays can be converted to Python scalars")
-            return super()._decode(payload)
+            super().add_part(member, payload)
 
     ray_gossip.hive.rounds.AllReduce = FaultyAllReduce  # type: ignore[attr-defined,misc]
-    allreduce._FloatBlock = FaultyBlock  # type: ignore[misc]
+    quantized_mean.Block = FaultyBlock  # type: ignore[misc]

@@ -83,8 +83,8 @@ def test_restored_peer_drops_reference_parameters_that_are_far_from_its_new_mode
 
 def restored_and_kept(peer: GossipPeer) -> tuple[torch.Tensor, torch.Tensor, torch.Tensor]:
     """Restores the peer. Returns its model, and the averaging state before and after."""
-    before = peer.engine.network.averaging_state.clone()
-    return restored_by_loss(peer), before, peer.engine.network.averaging_state.clone()
+    before = peer.engine.copy_averaging_state()
+    return restored_by_loss(peer), before, peer.engine.copy_averaging_state()
 
 
 @pytest.mark.slow

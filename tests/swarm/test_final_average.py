@@ -115,7 +115,7 @@ def average_in_pairs(folder: Path, peer_index: int, *, dies_in: int = 0) -> None
     numbers = itertools.count(1)
 
     def create_allreduce(**options: Any) -> AllReduce:
-        (folder / f"group-of-{len(options['members'])}").touch()
+        (folder / f"group-of-{len(options['blocks'])}").touch()
         if peer_index == 0 and next(numbers) == dies_in:
             kill_own_peer()
         return AllReduce(**options)

@@ -181,16 +181,15 @@ def test_outer_momentum_preserves_swarm_mean_after_incomplete_exact_round() -> N
 
 
 @pytest.mark.slow
-def test_int8_falls_back_to_fp16_until_exact_round_completes() -> None:
+def test_int8_has_no_common_reference_until_exact_round_completes() -> None:
     with swarm_of(4, "gossip.exact_every=2", "gossip.compression=int8") as peers:
         int8_bytes = run_round(peers)[0].bytes_sent
         set_values(peers, VALUES)
         peers[0].call(BreakingPeer.break_in, 2)
         run_round(peers)
-        assert min(report.bytes_sent for report in run_round(peers)) > 1.5 * int8_bytes
-        assert get_values(peers) == pytest.approx([200, 400, 200, 400])
+        assert all(cause_codes(report.causes) == {Code.NEW_REFERENCE} for report in run_round(peers))
         run_round(peers)
-        assert max(report.bytes_sent for report in run_round(peers)) < 1.2 * int8_bytes
+        assert all(0 < report.bytes_sent < 1.2 * int8_bytes for report in run_round(peers))
         assert get_values(peers) == pytest.approx([300] * 4)
 
 

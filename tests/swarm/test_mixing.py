@@ -11,6 +11,7 @@ from numpy.typing import NDArray
 
 from benchmarks.support.real_peers import GossipPeer, RemotePeerGroup, start_swarm
 from ray_gossip.events.records import RoundReport
+from ray_gossip.gossip.quantization import BLOCK
 from ray_gossip.mixing import average_round, squared_spread
 from ray_gossip.mixing.schedule import groups_for_round
 from tests.swarm.swarms import blocking
@@ -100,13 +101,12 @@ def test_three_fragments_are_averaged_in_turn_with_same_total_traffic() -> None:
                 before = torch.stack(peers.call_all(GossipPeer.get_values))
                 reports: list[RoundReport] = peers.call_all(GossipPeer.run_round)
                 after = torch.stack(peers.call_all(GossipPeer.get_values))
-                begin, end = piece * SIZE // 3, (piece + 1) * SIZE // 3
-                moved = (after != before).any(dim=0).nonzero().squeeze()
-                assert (begin, end - 1) == (int(moved.min()), int(moved.max())), f"turn {turn}, piece {piece}"
+                stripe = torch.arange(SIZE) // BLOCK % 3 == piece
+                assert torch.equal((after != before).any(dim=0), stripe), f"turn {turn}, piece {piece}"
                 met = groups_for_round("grid", round=turn, num_members=4, group_size=2, seed=3)
                 torch.testing.assert_close(
-                    after[:, begin:end],
-                    torch.from_numpy(average_round(before.numpy(), met, 1.0))[:, begin:end],
+                    after[:, stripe],
+                    torch.from_numpy(average_round(before.numpy(), met, 1.0))[:, stripe],
                     atol=2e-6,
                     rtol=0,
                 )

@@ -16,6 +16,14 @@ from tests.swarm.swarms import blocking, fill, finish, kill, network_pid, wait_u
 SIZE, UPDATE = 40_000, 1e-3
 
 
+class FilledPeer(GossipPeer):
+    """All such peers start from the same random values."""
+
+    def __init__(self, *arguments):
+        super().__init__(*arguments)
+        fill(self, 0)
+
+
 def train(peer, num_steps, step_s=0.0):
     """Takes random local steps, and returns the reports of the rounds."""
     reports = []
@@ -37,7 +45,7 @@ def train_until_round(peer, round):
 
 def references(peer):
     """Returns a digest of the reference parameters of each axis."""
-    found = peer.engine.exchange.quantizer.references
+    found = peer.engine.quantizer.chooser.references
     return {axis: hashlib.sha256(each.values.numpy()).hexdigest() for axis, each in found.items()}
 
 
@@ -53,11 +61,10 @@ def join_late(peer):
 
 def test_two_bit_rounds_on_a_grid_send_a_fourteenth_and_keep_the_peers_together():
     settings = blocking(4, "gossip.compression=2bit", "gossip.group_size=2", "gossip.exact_every=9")
-    with start_swarm(settings, SIZE) as peers:
-        peers.call_all(fill, 0)
+    with start_swarm(settings, SIZE, build=FilledPeer) as peers:
         for reports in peers.call_all(train, 20):
             assert {report.outcome for report in reports} == {"averaged"}
-            assert [report.bits for report in reports[:11]] == [16, 16, 2, 2, 2, 2, 2, 2, None, 2, 2]
+            assert [report.bits for report in reports[:11]] == [2, 2, 2, 2, 2, 2, 2, 2, None, 2, 2]
             assert 4 * SIZE / 14.3 < reports[-1].bytes_sent < 4 * SIZE / 13.5
             assert reports[-1].moved == pytest.approx(UPDATE * SIZE**0.5, rel=0.3)
         assert spread(peers) < 0.8
@@ -95,7 +102,7 @@ def test_joining_peer_gets_the_current_model_of_a_paused_peer():
 @pytest.mark.slow
 def test_references_and_final_models_are_equal_after_a_thousand_rounds_with_faults():
     settings = config.load(overrides=["swarm.num_peers=4", "gossip.compression=2bit"])
-    with start_swarm(settings, SIZE) as first:
+    with start_swarm(settings, SIZE, build=FilledPeer) as first:
         peers, reports = first, []
 
         def run_until(round, fault=lambda: None):
@@ -113,7 +120,6 @@ def test_references_and_final_models_are_equal_after_a_thousand_rounds_with_faul
             time.sleep(2.0)
             os.kill(pid, signal.SIGCONT)
 
-        peers.call_all(fill, 0)
         network = peers[1].call(network_pid)
         run_until(300, lambda: os.kill(network, signal.SIGKILL))
         run_until(450, lambda: pause(first[2].process.pid))

@@ -118,8 +118,7 @@ class VectorPeer(GossipPeer):
             with torch.inference_mode(index < len(changes) / 2):  # what it keeps must be writable outside that mode
                 reports.append(self.run_round())
         assert torch.sim.counts["races"] == 0
-        quantizer = self.engine.exchange.quantizer
-        references = [each.values.cpu() for each in quantizer.references.values()] if quantizer else []
+        references = [each.values.cpu() for each in self.engine.quantizer.chooser.references.values()]
         return reports, self.state.values.cpu(), references, [notice.text for notice in self.engine.notices]
 
     def train(self, wait_every):

@@ -76,9 +76,7 @@ def whole_state(model):
 
 
 def snapshot_of(state):
-    snapshot = Snapshot(
-        torch.empty(state.averaged.size), averaging_state=lambda: torch.empty(0), usual_step_s=lambda: 0.0
-    )
+    snapshot = Snapshot(torch.empty(state.averaged.size), averaging_state=list, usual_step_s=lambda: 0.0)
     snapshot.attach(state)
     return snapshot
 

@@ -11,8 +11,7 @@ from ray_gossip.errors import ConfigError, DataError
 from ray_gossip.gossip.round_memory import count_references, host_memory_bytes
 from ray_gossip.gossip.round_timing import auto_interval
 from ray_gossip.mixing import Forecast, OuterMomentum, forecast
-from ray_gossip.mixing.bit_budget import STEP_SHARE, choose_bits
-from ray_gossip.protocol.messages import MAX_STRIPES
+from ray_gossip.mixing.bit_budget import MAX_STRIPES, STEP_SHARE, choose_bits, min_bits
 
 # Input shape and number of classes, so that a plan does not need the data set's files.
 PUBLISHED = {"cifar10": ((3, 32, 32), 10), "tiny_imagenet": ((3, 64, 64), 200)}
@@ -91,18 +90,19 @@ def _interval_steps(gossip: GossipConfig, round_s: float, conditions: Conditions
 
 
 def _choose_compression(
-    gossip: GossipConfig, conditions: Conditions, *, whole_bytes: float, has_reference: bool
+    gossip: GossipConfig, conditions: Conditions, *, whole_bytes: float, is_lasting: bool
 ) -> tuple[int, float]:
     """Returns the bits and the fragment share on which rounds settle, if one of 32 bits sends `whole_bytes`."""
-    if not gossip.is_quantized or (gossip.compression != "auto" and has_reference):
+    if not gossip.is_quantized or (gossip.compression != "auto" and is_lasting):
         return gossip.bits, 1 / gossip.fragments
+    fewest = min_bits(is_lasting=is_lasting, has_reference=True)
     if gossip.compression != "auto":
-        return choose_bits(gossip.bits / gossip.fragments, has_reference=False)
+        return choose_bits(gossip.bits / gossip.fragments, fewest=fewest)
     bit_s = _transfer_s(whole_bytes / 32, conditions)  # of one bit for each parameter
     target_s = conditions.step_s * max(1, _interval_steps(gossip, 0.0, conditions) / 2)
     left_s = STEP_SHARE * target_s - MIN_ROUND_S
     budget = left_s / bit_s
-    bits, _ = choose_bits(budget if budget >= 32 else budget - _SCALE_BITS, has_reference=has_reference)
+    bits, _ = choose_bits(budget if budget >= 32 else budget - _SCALE_BITS, fewest=fewest)
     share = max(left_s, MIN_ROUND_S) / bit_s / _bits_with_scale(bits)  # a smaller fragment would hardly be faster
     return bits, min(1.0, max(1 / MAX_STRIPES, share))
 
@@ -138,11 +138,11 @@ def predict(
     resized = gossip.model_copy(update={"group_size": group_size})
     num_references = count_references(resized, conditions.num_peers)
     bits, share = compression or _choose_compression(
-        gossip, conditions, whole_bytes=whole_bytes, has_reference=num_references > 0
+        gossip, conditions, whole_bytes=whole_bytes, is_lasting=num_references > 0
     )
     if (num_fragments := round(1 / share)) != gossip.fragments:
         mixing = forecast_mixing(fragments=num_fragments)
-    sent_bits = _bits_with_scale(bits) if gossip.is_quantized else bits
+    sent_bits = _bits_with_scale(bits)
     if gossip.average_momentum:  # momentum is half of the state, and is not compressed
         sent_bits = (sent_bits + 32) / 2
     sent_bytes = whole_bytes * share * sent_bits / 32

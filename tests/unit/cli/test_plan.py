@@ -102,7 +102,7 @@ def test_non_iid_data_increases_forecast_consensus_distance(schedule):
     assert 0 < found.part_sent < 2 / 3
 
 
-@pytest.mark.parametrize(("compression", "sent"), [("none", 2.0), ("fp16", 1.5), ("int8", 1.25)])
+@pytest.mark.parametrize(("compression", "sent"), [("none", 2.0), ("fp16", 1 + 16.25 / 32), ("int8", 1 + 8.25 / 32)])
 def test_planned_traffic_counts_momentum_as_uncompressed(compression, sent, capsys):
     words = ("gossip.group_size=2", "gossip.average_momentum=true", f"gossip.compression={compression}")
     assert planned(capsys, *words)["yours"]["sent_bytes"] == sent * 4 * 23_946
@@ -239,7 +239,7 @@ def test_plan_explains_what_auto_compression_costs(words, starts, capsys):
 
 @pytest.mark.parametrize(
     ("words", "bytes_per_parameter"),
-    [((), 24), (("gossip.group_size=2",), 32), (("gossip.compression=none",), 16), (("gossip.compression=int8",), 32)],
+    [((), 24), (("gossip.group_size=2",), 32), (("gossip.compression=none",), 20), (("gossip.compression=int8",), 24)],
 )
 def test_plan_gives_host_memory_of_peer(capsys, words, bytes_per_parameter):
     """Eight peers in pairs keep a reference for each of three axes."""

@@ -27,9 +27,7 @@ class Peer:
         self.model = model or nn.Embedding(6, 4)
         self.optimizer = make_optimizer and make_optimizer(self.model.parameters())
         averaged = ModelState(self.model)
-        self.snapshot = Snapshot(
-            torch.empty(averaged.size), averaging_state=lambda: torch.empty(0), usual_step_s=lambda: 30.0
-        )
+        self.snapshot = Snapshot(torch.empty(averaged.size), averaging_state=list, usual_step_s=lambda: 30.0)
         self.snapshot.attach(LoopState(self.model, averaged, self.optimizer))
 
     def train(self):
@@ -251,7 +249,7 @@ def test_joining_peer_warns_and_continues_after_malformed_optimizer_state(damage
 
 def test_missing_optimizer_state_is_reported_only_once():
     own = Peer(Adam)
-    answers = [[member("B", 1)], own.download(Peer(None)), "done"]
+    answers = [[member("B", 1)], own.download(Peer(None))]
     network = ScriptedNetwork(*answers, *answers)
     joining = entry(network, own.snapshot)
     joining.restore_from_peer()

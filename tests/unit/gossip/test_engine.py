@@ -158,7 +158,7 @@ def final_result(outcome, *causes):
 def test_final_average_begins_again_after_network_process_dies():
     network = Finishing(DIED, DIED, final_result("averaged"))
     engine = engine_on(network)
-    network.delta[:] = 3.0
+    network.mean[:] = 3.0
     final = engine.run_final_round(7)
     assert (final.outcome, final.agreed) == ("averaged", True)
     assert engine.snapshot.live_state.values.tolist() == [3.0] * 4
@@ -168,7 +168,7 @@ def test_peer_does_not_claim_consensus_if_others_vanish_while_network_process_re
     """The new process cannot know that other peers were present."""
     network = Finishing(DIED, final_result("alone", Cause(Code.NO_OTHERS)))
     engine = engine_on(network)
-    network.delta[:] = 3.0
+    network.mean[:] = 3.0
     final = engine.run_final_round(7)
     assert (final.outcome, final.agreed) == ("alone", False)
     assert engine.snapshot.live_state.values.tolist() == [0.0] * 4
@@ -199,15 +199,6 @@ def test_local_steps_wait_for_allreduce_unless_peer_is_leaving(is_leaving):
 
 
 # The client of the network process.
-
-
-def test_averaging_state_stays_unchanged_until_result_of_finished_round_is_applied():
-    """A checkpoint between the end of a round and its application must get the earlier state."""
-    network = FakeNetwork(2, compression="int8")
-    network._memory.averaging_states[1][:] = 1.0  # as the network process does at the end of a round
-    assert network.averaging_state.tolist() == [0.0, 0.0, 0.0]
-    network.mark_round_applied(replace(RoundResult.from_interruption(0, ""), averaging_state_index=1))
-    assert network.averaging_state.tolist() == [1.0, 1.0, 1.0]
 
 
 def num_files():

@@ -6,10 +6,12 @@ from types import SimpleNamespace
 import pytest
 import torch
 
-from ray_gossip.config import SwarmConfig
+from ray_gossip.config import GossipConfig, SwarmConfig
 from ray_gossip.errors import ConfigError, SwarmError
 from ray_gossip.gossip.joining import SwarmJoiner
 from ray_gossip.gossip.network_client import CallInterruptedError
+from ray_gossip.gossip.quantization import BlockLayout
+from ray_gossip.gossip.quantizer import Quantizer
 from ray_gossip.gossip.snapshot import Snapshot, StateTransfer
 from ray_gossip.loop.checkpoint_state import LoopCheckpointState
 from ray_gossip.loop.join_swarm import start_swarm
@@ -42,7 +44,10 @@ class ScriptedNetwork(FakeNetwork):
 
 
 def entry(network, snapshot=None, *, peer_index=0, data=""):
-    return SwarmJoiner(network, snapshot, swarm=SwarmConfig(start_s=START_S), peer_index=peer_index, data=data)
+    quantizer = Quantizer(GossipConfig(), BlockLayout(4, 4))
+    return SwarmJoiner(
+        network, snapshot, quantizer, swarm=SwarmConfig(start_s=START_S), peer_index=peer_index, data=data
+    )
 
 
 def test_command_is_retried_after_network_process_dies():
@@ -139,9 +144,7 @@ def test_peer_restored_from_donor_discards_own_optimizer_state(gives_memory):
         remembered["exp_avg"].fill_(1e30)
     memory = export_optimizer_state(donor.optimizer) if gives_memory else {}
     given = StateTransfer(local_step=1, state=state_of(donor), optimizer_state=memory, unaveraged_tensors=None)
-    snapshot = Snapshot(
-        torch.empty(sick.averaged.size), averaging_state=lambda: torch.empty(0), usual_step_s=lambda: 0.0
-    )
+    snapshot = Snapshot(torch.empty(sick.averaged.size), averaging_state=list, usual_step_s=lambda: 0.0)
     snapshot.attach(sick)
     assert entry(ScriptedNetwork([member("B", 1)], given, "done"), snapshot).restore_from_peer() == "peer-01"
     assert torch.equal(state_of(sick), state_of(donor))

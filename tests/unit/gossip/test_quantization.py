@@ -3,6 +3,7 @@
 import pytest
 import torch
 
+from ray_gossip.config.gossip import MAX_FRAGMENTS
 from ray_gossip.gossip.quantization import (
     BLOCK,
     MAX_EXTRA_VALUES,
@@ -50,6 +51,20 @@ def test_block_of_zeros_stays_zero(bits):
     assert not dequantize(quantized(torch.zeros(2, BLOCK), bits), bits).any()
 
 
+@pytest.mark.parametrize("bits", [8, 16])
+def test_zeros_among_other_values_stay_zero(bits):
+    """Examples are unused rows of an embedding, and values that torch's `orthogonal` reads as integers."""
+    values = normal(3, BLOCK)
+    values[:, ::3] = 0.0
+    assert not dequantize(quantized(values, bits), bits)[:, ::3].any()
+
+
+@pytest.mark.parametrize("bits", BIT_WIDTHS)
+def test_values_whose_squares_overflow_are_quantized(bits):
+    values = 1e30 * normal(3, BLOCK)
+    assert (dequantize(quantized(values, bits), bits) - values).double().norm() < 0.7 * values.double().norm()
+
+
 @pytest.mark.parametrize("value", [torch.nan, torch.inf])
 @pytest.mark.parametrize("bits", BIT_WIDTHS)
 def test_non_finite_value_is_detected_in_quantized_block(bits, value):
@@ -69,9 +84,11 @@ def test_repeatedly_quantized_residual_converges_for_single_outlier():
 
 @pytest.mark.parametrize("num_parameters", [1, 64, 65, 8191, 108_000, 131_073, 25_000_001])
 def test_largest_message_fits_into_the_shared_memory(num_parameters):
-    layout = BlockLayout(num_parameters + 10, num_parameters)
+    layout, fragmented = (BlockLayout(num_parameters + 10, num_parameters, each) for each in (1, MAX_FRAGMENTS))
     assert num_parameters <= layout.padded_size <= max(1.02 * num_parameters, num_parameters + BLOCK)
-    assert layout.message_bytes(Encoding(32, 0, 0, layout.num_stripes, 0.0)) <= 4 * (layout.size + MAX_EXTRA_VALUES)
+    for each in (layout, fragmented):
+        whole = Encoding(32, 0, 0, each.num_stripes, 0.0, is_lasting=False)
+        assert each.message_bytes(whole) <= 4 * (each.size + MAX_EXTRA_VALUES)
 
 
 @pytest.mark.parametrize("num_parameters", [100, 60_000, 3_000_000])
@@ -79,4 +96,6 @@ def test_sketch_estimates_the_norm(num_parameters):
     layout = BlockLayout(num_parameters, num_parameters)
     sketch, blocks = BlockSketch(layout, torch.device("cpu")), normal(layout.padded_size // BLOCK, BLOCK)
     blocks *= torch.linspace(0, 1, len(blocks) + 1)[1:, None]  # layers differ in scale
-    assert float(sketch(blocks[:: sketch.stride]).norm()) == pytest.approx(float(blocks.norm()), rel=0.15)
+    norm, values = sketch(sketch.sample(blocks))
+    assert float(norm) == pytest.approx(float(blocks.norm()), rel=0.02)
+    assert float(values.norm()) == pytest.approx(float(blocks.norm()), rel=0.15)

@@ -8,13 +8,14 @@ from concurrent.futures import ThreadPoolExecutor
 
 import numpy as np
 import pytest
+import torch
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from ray_gossip.events.causes import Cause, Code
-from ray_gossip.hive.allreduce import AllReduce, Segment
+from ray_gossip.hive.allreduce import AllReduce
 from ray_gossip.hive.channel import Channel, MessageKind
-from ray_gossip.hive.compression import CODECS
+from ray_gossip.hive.quantized_mean import MeanRule, split_floats
 from ray_gossip.hive.rounds import AdaptiveTimeout
 from ray_gossip.protocol.messages import AbortMessage, AllReduceHeader, to_wire
 
@@ -36,25 +37,22 @@ def connect(names):
 
 
 @contextlib.contextmanager
-def group(states, *, codecs=("none",), cuts=(), weights=None, **options):
-    """Yields an `AllReduce` for each state, by member."""
+def group(states, *, weights=None, robust="none"):
+    """Yields an `AllReduce` for each state, by member. Each has the attribute `mean`."""
     names = tuple(states)
     channels = connect(names)
-    yield {
-        name: AllReduce(
+    allreduces = {}
+    for name, state in states.items():
+        mean = torch.full(state.shape, torch.nan)
+        allreduces[name] = AllReduce(
             group_id=b"group",
-            members=names,
             own=name,
             channels=channels[name],
-            segments=[
-                Segment(values, CODECS[codec]) for values, codec in zip(np.split(state, cuts), codecs, strict=True)
-            ],
-            difference=np.full_like(state, np.nan),
+            blocks=split_floats(MeanRule(name, robust), names, torch.from_numpy(state), out=mean),
             weight=1.0 if weights is None else weights[name],
-            **options,
         )
-        for name, state in states.items()
-    }
+        allreduces[name].mean = mean.numpy()
+    yield allreduces
     for channel in (channel for of_one in channels.values() for channel in of_one.values()):
         channel.close()
 
@@ -76,35 +74,27 @@ def random_states(num_members, size, seed=0):
 @given(
     num_members=st.integers(2, 5),
     size=st.integers(1, 200_000),
-    cut=st.floats(0, 1),
-    codecs=st.tuples(st.sampled_from(["none", "fp16", "int8"]), st.just("none")),
     weights=st.lists(st.floats(0.01, 100), min_size=5, max_size=5),
 )
-def test_every_member_gets_weighted_mean(num_members, size, cut, codecs, weights):
+def test_every_member_gets_weighted_mean(num_members, size, weights):
     states = random_states(num_members, size)
     weights = dict(zip(states, weights, strict=False))
     expected = sum(weights[name] * states[name].astype(float) for name in states) / sum(weights.values())
-    with group(states, cuts=(int(cut * size),), codecs=codecs, weights=weights) as members:
+    with group(states, weights=weights) as members:
         run(members.values())
-        for name, allreduce in members.items():
+        for allreduce in members.values():
             assert allreduce.is_complete
             assert allreduce.received_share == 1.0
             assert allreduce.failures == {}
-            found = states[name] + np.concatenate([block.difference for block in in_order(allreduce)])
-            np.testing.assert_allclose(found, expected, atol={"none": 1e-5, "fp16": 1e-2, "int8": 0.5}[codecs[0]])
-
-
-def in_order(allreduce):
-    """Returns the blocks of the state."""
-    return [block for blocks in allreduce._blocks.values() for block in blocks]
+            np.testing.assert_allclose(allreduce.mean, expected, atol=1e-6)
 
 
 @pytest.mark.parametrize("weights", [(1.0, 16.0, 3.0), (0.0, 1.0, 0.0)], ids=["mean", "copy"])
-def test_members_that_request_mean_itself_get_same_bits(weights):
+def test_members_get_same_bits(weights):
     states = random_states(3, SIZE)
-    with group(states, weights=dict(zip(states, weights, strict=True)), subtracts_state=False) as members:
+    with group(states, weights=dict(zip(states, weights, strict=True))) as members:
         run(members.values())
-    means = [np.concatenate([block.difference for block in in_order(each)]) for each in members.values()]
+    means = [each.mean for each in members.values()]
     assert len({mean.tobytes() for mean in means}) == 1
     expected = np.average([*states.values()], axis=0, weights=weights)
     np.testing.assert_allclose(means[0], expected, atol=1e-6 if all(weights) else 0.0, rtol=0.0)
@@ -123,10 +113,9 @@ def test_robust_averaging_reports_outlier_and_limits_its_effect(rule):
     states["peer-3"] += 1e6
     with group(states, robust=rule) as members:
         run(members.values())
-        for name, allreduce in members.items():
+        for allreduce in members.values():
             assert allreduce.outliers == ["peer-3"]
-            mean = states[name][:1000] + in_order(allreduce)[0].difference[:1000]
-            assert np.abs(mean).max() < 10
+            assert np.abs(allreduce.mean).max() < 10
 
 
 # The test plays the faulty member `SECOND` by writing to its channels.

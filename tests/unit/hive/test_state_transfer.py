@@ -299,7 +299,7 @@ def model():
 
 def snapshot_of(own):
     averaged, kept = ModelState(own), torch.empty(0)
-    snapshot = Snapshot(torch.empty(averaged.size), averaging_state=lambda: kept, usual_step_s=lambda: 30.0)
+    snapshot = Snapshot(torch.empty(averaged.size), averaging_state=lambda: [kept], usual_step_s=lambda: 30.0)
     snapshot.attach(LoopState(own, averaged))
     return snapshot
 

@@ -8,12 +8,12 @@ import pytest
 from ray_gossip.mixing.bit_budget import BitBudget, choose_bits
 
 
-def sent_bits(seconds_for, *, has_reference=True, num_rounds=300, budget=None):
+def sent_bits(seconds_for, *, fewest=2, num_rounds=300, budget=None):
     """Returns the usual bits for each parameter of the model, in the last 100 rounds, with steps of one second."""
     budget, noise, sent = budget or BitBudget(), random.Random(0), []
     for turn in range(num_rounds):
-        wanted = budget.bits(1.0, turn=turn, has_reference=has_reference)
-        bits, share = choose_bits(wanted, has_reference=has_reference)
+        wanted = budget.bits(1.0, turn=turn, fewest=fewest)
+        bits, share = choose_bits(wanted, fewest=fewest)
         stripes = max(1, round(32 * share))
         sent.append(bits * stripes / 32)
         budget.record(bits=sent[-1], seconds=seconds_for(sent[-1]) * noise.uniform(0.9, 1.1), is_smallest=stripes == 1)
@@ -36,9 +36,9 @@ def test_fragments_on_a_slow_link_with_latency_take_about_twice_the_latency():
     assert sent_bits(lambda sent: 3.0 + 6.0 * sent) == pytest.approx(0.65, rel=0.2)
 
 
-def test_groups_without_reference_send_fragments_of_sixteen_bits():
-    assert sent_bits(lambda sent: sent / 2, has_reference=False) == pytest.approx(1.8, rel=0.2)
-    assert choose_bits(2.0, has_reference=False) == (16, 0.125)
+def test_changing_groups_send_fragments_of_sixteen_bits():
+    assert sent_bits(lambda sent: sent / 2, fewest=16) == pytest.approx(1.8, rel=0.2)
+    assert choose_bits(2.0, fewest=16) == (16, 0.125)
 
 
 def test_budget_recovers_within_few_rounds_after_link_recovers():

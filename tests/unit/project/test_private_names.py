@@ -23,7 +23,7 @@ class Use(NamedTuple):
     noticed_by: str  # the files or folders below tests/ that fail when the names change
 
 
-HIVEMIND_TESTS = "swarm unit/hive/test_mixer.py unit/hive/test_patches.py"
+HIVEMIND_TESTS = "swarm unit/hive/test_patches.py"
 MODEL_TESTS = "unit/training/test_model_state.py unit/training/test_modes.py"
 SCHEDULER_TESTS = "unit/tuning/test_tuning.py job/test_population.py"
 USES = [

@@ -30,6 +30,7 @@ from ray_gossip.protocol.messages import (
     AllReduceHeader,
     ConnectReply,
     ConnectRequest,
+    Encoding,
     FinalProposal,
     MalformedMessageError,
     Message,
@@ -56,7 +57,7 @@ MEMBER = Member(
     "B", 3, 1, 2**41, "left", ("/ip4/127.0.0.1/tcp/9",), "node", "4.abc", "initial", "data", 7, 4, True,
     PartialMean(1, 16, 2**55), True,
 )  # fmt: skip
-PROPOSAL = Proposal(Stage(7, 1), (1, 2**32 - 1), (Cause(Code.BUSY, "5", 2),), 2**55, True)
+PROPOSAL = Proposal(Stage(7, 1), (1, 2**32 - 1), (Cause(Code.BUSY, "5", 2),), True, Encoding(2, 2**55, 3, 4, 0.5, True))
 OF_PACKETS = [
     Records((MEMBER, Member("C", 0)), True),
     SyncRequest(bytes(4 * NUM_BUCKETS), MEMBER),
@@ -164,7 +165,7 @@ def test_packet_with_invalid_header_is_rejected(fields):
         PROPOSAL._replace(absent=(Cause(Code.OTHER, "x" * 5000),)),
         PROPOSAL._replace(absent=(("no such code", "", None),)),
         PROPOSAL._replace(stage=(7, -1)),
-        PROPOSAL._replace(reference_id=2**63),
+        PROPOSAL._replace(encoding=PROPOSAL.encoding._replace(reference_id=2**63)),
         FinalProposal("5"),
         ParameterSummary(7, b"short"),
         Note(bytes(MAX_NOTE_BYTES + 1)),

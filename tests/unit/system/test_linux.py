@@ -35,9 +35,9 @@ def sleeping():
 
 
 def test_memory_is_shared_through_non_inheritable_file_descriptor():
-    memory = SharedBuffers(4, averaging_state_size=0)
+    memory = SharedBuffers(4)
     memory.snapshot.fill_(3.0)
-    assert SharedBuffers(4, averaging_state_size=0, file=os.dup(memory.file)).snapshot.tolist() == [3.0] * 4
+    assert SharedBuffers(4, file=os.dup(memory.file)).snapshot.tolist() == [3.0] * 4
     assert not os.get_inheritable(create_memfd("a name"))
 
 

@@ -73,7 +73,7 @@ def test_available_memory_respects_container_limit(tmp_path, monkeypatch):
     with pytest.raises(ResourceError, match=r"0\.2 GB"):
         check_memory(151_000_000, what="it")
     with pytest.raises(ResourceError, match="80 MB"):
-        SharedBuffers(20_000_000, averaging_state_size=0)
+        SharedBuffers(20_000_000)
 
 
 def test_available_memory_respects_nested_cgroup_limit(tmp_path, monkeypatch):

@@ -1,0 +1,162 @@
+"""Chooses the encoding of each round: its reference parameters, its bits and its fragment.
+
+It touches no tensor, so the simulated swarm runs it too. docs/protocol.md gives the rules and their reasons.
+"""
+
+from __future__ import annotations
+
+import hashlib
+from dataclasses import dataclass
+from typing import TYPE_CHECKING
+
+from ray_gossip.config import GossipConfig
+from ray_gossip.events.causes import Code, cause_codes
+from ray_gossip.gossip.round_result import RoundResult
+from ray_gossip.mixing.bit_budget import BitBudget, choose_bits, min_bits
+from ray_gossip.protocol.group_formation import Group
+from ray_gossip.protocol.messages import NO_REFERENCE, Encoding
+
+if TYPE_CHECKING:
+    from torch import Tensor
+
+COMMON = -1  # stands for an axis: the reference on which the whole swarm once agreed
+
+_GOLDEN_RATIO = (5**0.5 - 1) / 2  # its multiples spread the fragments evenly, whatever their sizes
+_MIN_BYTES = 4096  # sending less saves no time
+
+
+@dataclass
+class Reference:
+    """The parameters from which the members of a group send their differences."""
+
+    id: int  # equal only for equal values
+    values: Tensor | None = None  # float32, in the shape of the layout; None while all are 0
+    num_missing: int = 0  # stripes that hold no mean yet
+    next_stripe: int = 0  # the first of them
+
+
+class EncodingChooser:
+    """Keeps what one peer's groups have agreed on, and chooses the encodings that follow from it.
+
+    Attributes:
+        num_axes: the lasting groups in which this peer meets in turn. 0: its groups keep changing.
+        references: by the axis of the grid, or COMMON.
+        encoding, reference: of the round in flight.
+    """
+
+    def __init__(self, gossip: GossipConfig, *, num_stripes: int, num_parameters: int) -> None:
+        self._gossip = gossip
+        self._num_stripes = num_stripes
+        self._num_parameters = num_parameters
+        self._budget = BitBudget()
+        self._group_budgets: dict[int, float] = {}  # by axis: what its group has agreed on for its next round
+        self._axis = COMMON
+        self._exact_encoding = Encoding(32, NO_REFERENCE, 0, num_stripes, 32.0, is_lasting=False)
+        self.num_axes = 0
+        self.references: dict[int, Reference] = {}
+        self.encoding = self._exact_encoding
+        self.reference: Reference | None = None
+
+    @property
+    def needs_common_reference(self) -> bool:
+        return self._gossip.needs_common_reference(self.num_axes)
+
+    def choose(self, round: int, *, within_s: float) -> Encoding:
+        """Returns the encoding of a round.
+
+        Args:
+            within_s: how long an all-reduce may take with `gossip.compression=auto`.
+        """
+        self._axis = self._axis_of_round(round)
+        is_exact = self._gossip.is_exact_round(round)
+        self.reference = None if is_exact else self.references.get(self._axis)
+        self.encoding = self._exact_encoding if is_exact else self._choose_within_budget(round, within_s)
+        return self.encoding
+
+    def end_round(self, result: RoundResult) -> Reference | None:
+        """Records the result of the round in flight. Returns the reference to which its mean must be added, if any."""
+        if result.num_axes is not None and self._gossip.has_moving_references:
+            self.num_axes = result.num_axes
+        axis, agreed, moved = self._axis_of_round(result.round), result.encoding, None
+        if agreed is not None:
+            if not self._gossip.is_exact_round(result.round):
+                self._record_budget(axis, agreed, result)
+            # A member that has not heard yet that the groups change must not cost the others their common reference.
+            if Code.NEW_REFERENCE in cause_codes(result.causes) and agreed.is_lasting == (axis != COMMON):
+                self.references.pop(axis, None)
+            elif result.outcome == "averaged" and agreed.is_lasting:
+                self.references.pop(self._axis, None)  # of another axis, if the grid has changed
+                if agreed.bit_budget < 32 and axis != COMMON:  # float32 needs none, and its memory is free
+                    moved = self.references[axis] = self._advance_reference(agreed)
+            elif result.outcome == "averaged" and agreed.reference_id != NO_REFERENCE and self.needs_common_reference:
+                moved = self.references[COMMON] = Reference(agreed.reference_id)
+        self.references = {axis: each for axis, each in self.references.items() if axis < self.num_axes}
+        self.reference = None
+        return moved
+
+    def _choose_within_budget(self, round: int, within_s: float) -> Encoding:
+        gossip, num_stripes, reference = self._gossip, self._num_stripes, self.reference
+        turn = round if gossip.fragments > 1 else round // max(1, self.num_axes)
+        is_auto = gossip.is_quantized and gossip.compression == "auto"
+        is_lasting = self._axis != COMMON
+        is_ready = reference is not None and not reference.num_missing
+        fewest = min_bits(is_lasting=is_lasting, has_reference=is_lasting or is_ready)
+        budget = wanted = gossip.bits / gossip.fragments
+        if is_auto:
+            wanted = self._budget.bits(within_s, turn=turn, fewest=fewest)
+            if num_stripes == 1:  # else it must be able to probe
+                wanted = max(wanted, min(32.0, 8 * _MIN_BYTES / max(1, self._num_parameters)))
+            budget = self._group_budgets.get(self._axis, wanted)
+        if not gossip.is_quantized:
+            bits, share = gossip.bits if is_ready else 32, 1 / gossip.fragments
+        else:
+            bits, share = choose_bits(budget, fewest=max(fewest, 2 if is_auto else gossip.bits) if is_ready else 32)
+        count = max(1, int(share * num_stripes + 0.5))
+        # With a fixed width all members have the same count, so the fragments can follow each other without a gap.
+        first = int(turn * _GOLDEN_RATIO % 1 * num_stripes) if is_auto else turn * count % num_stripes
+        if reference is not None and reference.num_missing:
+            first, count = reference.next_stripe, min(count, reference.num_missing)
+        reference_id = NO_REFERENCE if reference is None else reference.id
+        return Encoding(bits, reference_id, 0 if count == num_stripes else first, count, wanted, is_lasting)
+
+    def _record_budget(self, axis: int, agreed: Encoding, result: RoundResult) -> None:
+        self._group_budgets[axis] = agreed.bit_budget
+        if result.outcome == "averaged":
+            is_smallest = agreed.num_stripes == 1 and not (agreed.is_lasting and agreed.bits == 32)
+            bits = agreed.bits * agreed.num_stripes / self._num_stripes
+            self._budget.record(bits=bits, seconds=result.allreduce_s, is_smallest=is_smallest)
+
+    def _advance_reference(self, agreed: Encoding) -> Reference:
+        reference = self.reference or Reference(NO_REFERENCE, num_missing=self._num_stripes)
+        reference.id = agreed.reference_id
+        reference.num_missing = max(0, reference.num_missing - agreed.num_stripes)
+        reference.next_stripe = (agreed.first_stripe + agreed.num_stripes) % self._num_stripes
+        return reference
+
+    def _axis_of_round(self, round: int) -> int:
+        return round // self._gossip.fragments % self.num_axes if self.num_axes else COMMON
+
+
+def agree_on_encoding(group: Group, num_stripes: int) -> tuple[Encoding, bool]:
+    """Returns the encoding of a group's mean, and whether the messages of all its members fit together.
+
+    The mean has the fewest bits and the smallest fragment of any member. Its reference id is that of the reference
+    which the mean makes, if any.
+    """
+    encodings = [*group.encodings.values()]
+    smallest = min(encodings, key=lambda each: each.num_stripes)
+    fits = len(encodings) == len(group.members) and all(
+        (each.reference_id, each.is_lasting) == (smallest.reference_id, smallest.is_lasting)
+        and each.first_stripe < num_stripes >= each.num_stripes
+        and each.first_stripe == (0 if each.num_stripes == num_stripes else smallest.first_stripe)
+        for each in encodings
+    )
+    is_lasting = any(each.is_lasting for each in encodings)
+    history = hashlib.blake2b(f"{smallest.reference_id} {group.id.hex()}".encode(), digest_size=7).digest()
+    agreed = smallest._replace(
+        bits=min(each.bits for each in encodings),
+        reference_id=int.from_bytes(history, "big") if is_lasting else NO_REFERENCE,
+        bit_budget=min(each.bit_budget for each in encodings),
+        is_lasting=is_lasting,
+    )
+    return agreed, fits
