@@ -9,8 +9,8 @@ The vector holds, in this order:
 The user can name *extra tensors*, such as an EMA, a codebook or layers that are unfrozen later. A parameter among them
 is treated as if it were trainable, and a buffer as a statistic, so a peer that joins after unfreezing fits in.
 
-A bfloat16 parameter rounds the mean once. Keeping the remainder changed nothing measurable, because the optimizer's
-small updates are lost first.
+A bfloat16 parameter has a *remainder* in float32: what rounding has left out of the deltas so far. The vector includes
+it. Without it, an update that only a few members of a group have would round to nothing in their mean.
 
 Tied tensors count once. All other tensors are *the rest*: frozen parameters, masks, position tables, counters, the
 vectors of spectral norm, integers and non-persistent buffers. A joining peer copies the rest; rounds do not touch it,
@@ -31,6 +31,7 @@ import torch
 from torch import Tensor, nn
 from torch.nn.parameter import is_lazy
 from torch.optim import Optimizer
+from torch.utils.weak import WeakTensorKeyDictionary
 
 from ray_gossip.config.error_text import suggest_names
 from ray_gossip.errors import UserError
@@ -109,6 +110,7 @@ class ModelState:
         self.num_parameters = sum(part.shape.numel() for part in self._specs if part.kind == "parameter")
         self._checked_identities: list[Any] = []  # the identities of the model's tensors at the last check
         self._tensors: list[Tensor] = []  # the tensors of the vector at the last check
+        self._remainders: Any = WeakTensorKeyDictionary()  # by this rank's part of a parameter
         self.current_tensors()  # validates the model
 
     @property
@@ -134,11 +136,21 @@ class ModelState:
         tensors = self.current_tensors()
         for indices, span in self._chunks:
             device = tensors[indices.start].device
-            pieces = [tensor.reshape(-1).to(device, torch.float32) for tensor in tensors[indices]]
+            pieces = [self.read_tensor(tensor).reshape(-1).to(device) for tensor in tensors[indices]]
             if device == out.device:
                 torch.cat(pieces, out=out[span])
             else:
                 out[span].copy_(torch.cat(pieces) if pieces[1:] else pieces[0])  # one transfer
+
+    @torch.no_grad()
+    def read_tensor(self, tensor: Tensor) -> Tensor:
+        """Returns the values of one of the state's tensors, or of this rank's part of it, in float32."""
+        remainder = None if tensor.dtype == torch.float32 else self._remainders.get(tensor)
+        return tensor.float() if remainder is None else remainder.to(tensor.device) + tensor
+
+    def drop_remainders(self) -> None:
+        """Call it when the parameters are replaced."""
+        self._remainders.clear()
 
     def add_flat_delta(self, delta: Tensor) -> None:
         """Adds `delta`, [size] float32, to the state."""
@@ -154,8 +166,18 @@ class ModelState:
         tensors = self.current_tensors()
         variances = [tensor for part, tensor in zip(self._specs, tensors, strict=True) if part.is_variance]
         before = [tensor.clone() for tensor in variances]
+        parameters = (tensor for part, tensor in zip(self._specs, tensors, strict=True) if part.kind == "parameter")
+        narrow = {id(local_tensor(tensor)) for tensor in parameters if tensor.element_size() < 4}
         for own, pieces in groups:
-            torch._foreach_add_(own, pieces)
+            if not narrow:
+                torch._foreach_add_(own, pieces)
+                continue
+            for tensor, piece in zip(own, pieces, strict=True):
+                if id(tensor) in narrow:
+                    total = self.read_tensor(tensor).add_(piece)
+                    self._remainders[tensor] = total.sub_(tensor.copy_(total))
+                else:
+                    tensor.add_(piece)
         for tensor, old in zip(variances, before, strict=True):
             tensor.copy_(torch.where(tensor < 0, old, tensor))
 
@@ -163,6 +185,7 @@ class ModelState:
     def write_flat_state(self, flat: Tensor) -> None:
         """Overwrites the state with `flat`, [size] float32."""
         tensors = self.current_tensors()
+        self.drop_remainders()
         for own, pieces in self._copy_chunks_to_device(flat, tensors):
             torch._foreach_copy_(own, pieces)
 

@@ -126,7 +126,7 @@ class ShardedState(LoopState):
     def _read(self, flat: Tensor | None) -> None:
         with self.optimizer_eval_mode():
             for tensor, whole in self._pair_tensors_with_views(flat):
-                self._gather(tensor, whole)
+                self._gather(tensor, self.averaged.read_tensor(local_tensor(tensor)), whole)
 
     def _add(self, flat: Tensor | None) -> None:
         with self.optimizer_eval_mode():
@@ -139,12 +139,14 @@ class ShardedState(LoopState):
 
     @torch.no_grad()
     def _write(self, flat: Tensor | None) -> None:
+        self.averaged.drop_remainders()
         with self.optimizer_eval_mode():
             for tensor, whole in self._pair_tensors_with_views(flat):
                 local_tensor(tensor).copy_(self._scatter(tensor, whole, torch.float32))
 
     def _read_tensor(self, whole: Tensor | None, index: int) -> None:
-        self._gather(self._sharded_tensors()[index], whole)
+        tensor = self._sharded_tensors()[index]
+        self._gather(tensor, local_tensor(tensor), whole)
 
     @torch.no_grad()
     def _write_frozen(self, whole: Tensor | None, name: str) -> None:
@@ -168,16 +170,16 @@ class ShardedState(LoopState):
             part = self._scatter(parameter, wholes.get((index, name)), dtype)
             states[parameter][name] = _to_dtensor(part, like=parameter)
 
-    def _gather(self, tensor: Tensor, whole: Tensor | None) -> None:
-        """Copies the parts of all ranks into rank 0's `whole`."""
-        own = local_tensor(tensor).detach()
+    def _gather(self, tensor: Tensor, own: Tensor, whole: Tensor | None) -> None:
+        """Copies the parts of all ranks into rank 0's `whole`. `own` holds the values of this rank's."""
+        own = own.detach()
         if whole is None:
             if self.ranks.rank < _num_shards(tensor):
                 self.ranks.send(own, to=0)
             return
         for rank in range(_num_shards(tensor)):
             part = _part_of_rank(whole, rank, like=tensor)
-            part.copy_(self.ranks.receive(part.shape, tensor.dtype, source=rank) if rank else own)
+            part.copy_(self.ranks.receive(part.shape, own.dtype, source=rank) if rank else own)
 
     def _scatter(self, tensor: Tensor, whole: Tensor | None, dtype: torch.dtype) -> Tensor:
         """Returns this rank's part of rank 0's `whole`, on the device of `tensor`."""

@@ -32,6 +32,7 @@ class WeightLoads:
         else:
             trained = [each for group in optimizer.param_groups for each in group["params"]]
         watched = {id(parameter) for parameter in trained if parameter.requires_grad}
+        self._averaged = averaged
         self._before: dict[int, Tensor] = {}  # by parameter: a summary of it before the first load
         self._changed = set[int]()
         self._hooks: list[_LoadHook] = []
@@ -43,6 +44,8 @@ class WeightLoads:
     def take_change(self) -> bool:
         """Returns whether loading has changed the weights since the last call. A swap that was undone has not."""
         has_changed = bool(self._changed)
+        if has_changed:
+            self._averaged.drop_remainders()
         self._before.clear()
         self._changed.clear()
         return has_changed

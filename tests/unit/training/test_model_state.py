@@ -37,7 +37,19 @@ def test_bfloat16_models_hold_same_rounded_mean_after_round():
     mean = torch.stack([vector(state) for state in states]).mean(dim=0)
     for state in states:
         state.add_flat_delta(mean - vector(state))
-        assert (vector(state) == mean.bfloat16()).float().mean() > 0.99  # the others lie exactly between two values
+        stored = nn.utils.parameters_to_vector(state.model.parameters())
+        assert (stored == mean.bfloat16()).float().mean() > 0.99  # the others lie exactly between two values
+        torch.testing.assert_close(vector(state), mean, rtol=0, atol=1e-7)
+
+
+def test_bfloat16_parameter_sums_changes_below_its_resolution_until_it_is_replaced():
+    state = ModelState(nn.ParameterList([torch.ones(3, dtype=torch.bfloat16)]))
+    for _ in range(17):
+        state.add_flat_delta(torch.full((3,), 2**-10))
+    assert state.model[0].tolist() == [1 + 2**-6] * 3
+    assert vector(state).tolist() == [1 + 17 * 2**-10] * 3
+    state.write_flat_state(torch.zeros(3))
+    assert not vector(state).any()
 
 
 def test_stale_update_never_makes_running_variance_negative():
