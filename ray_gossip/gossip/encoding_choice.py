@@ -6,6 +6,7 @@ It touches no tensor, so the simulated swarm runs it too. docs/protocol.md gives
 from __future__ import annotations
 
 import hashlib
+from collections import defaultdict
 from dataclasses import dataclass
 from typing import TYPE_CHECKING
 
@@ -48,7 +49,7 @@ class EncodingChooser:
         self._gossip = gossip
         self._num_stripes = num_stripes
         self._num_parameters = num_parameters
-        self._budget = BitBudget()
+        self._budgets = defaultdict[int, BitBudget](BitBudget)  # by axis, or one slow link would slow the whole grid
         self._group_budgets: dict[int, float] = {}  # by axis: what its group has agreed on for its next round
         self._axis = COMMON
         self._exact_encoding = Encoding(32, NO_REFERENCE, 0, num_stripes, 32.0, is_lasting=False)
@@ -103,7 +104,7 @@ class EncodingChooser:
         fewest = min_bits(is_lasting=is_lasting, has_reference=is_lasting or is_ready)
         budget = wanted = gossip.bits / gossip.fragments
         if is_auto:
-            wanted = self._budget.bits(within_s, turn=turn, fewest=fewest)
+            wanted = self._budgets[self._axis].bits(within_s, turn=turn, fewest=fewest)
             if num_stripes == 1:  # else it must be able to probe
                 wanted = max(wanted, min(32.0, 8 * _MIN_BYTES / max(1, self._num_parameters)))
             budget = self._group_budgets.get(self._axis, wanted)
@@ -124,7 +125,7 @@ class EncodingChooser:
         if result.outcome == "averaged":
             is_smallest = agreed.num_stripes == 1 and not (agreed.is_lasting and agreed.bits == 32)
             bits = agreed.bits * agreed.num_stripes / self._num_stripes
-            self._budget.record(bits=bits, seconds=result.allreduce_s, is_smallest=is_smallest)
+            self._budgets[axis].record(bits=bits, seconds=result.allreduce_s, is_smallest=is_smallest)
 
     def _advance_reference(self, agreed: Encoding) -> Reference:
         reference = self.reference or Reference(NO_REFERENCE, num_missing=self._num_stripes)

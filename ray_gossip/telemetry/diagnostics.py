@@ -417,6 +417,21 @@ class DriftDetector(Detector):
         return f"lower {', '.join(keys)}" + (f", or raise gossip.alpha={gossip.alpha:g}" if gossip.alpha < 1 else "")
 
 
+class MeanShiftDetector(Detector):
+    """Rounds move the swarm's mean by a sizeable share of what training does, although they should keep it."""
+
+    kind = "mean_shift"
+    MAX_SHARE = 0.25
+
+    def observe(self, record: Record) -> None:
+        if self.gossip.weight_by_samples or self.gossip.robust != "none":  # these move the plain mean on purpose
+            return
+        if isinstance(record, SwarmRound) and record.mean_shift is not None and record.mean_shift > self.MAX_SHARE:
+            fix = "set gossip.compression=none, and report this" if self.gossip.is_compressed else "report this"
+            text = f"rounds have moved the swarm's mean by {record.mean_shift:.0%} of what training did"
+            self.warn(f"{text}, so progress may be lost; {fix} as a bug", first_round=record.round)
+
+
 # ---- training --------------------------------------------------------------------------------------------------------
 
 
@@ -667,6 +682,7 @@ DETECTORS: tuple[type[Detector], ...] = (
     LateRoundsDetector,
     StalledStepsDetector,
     DriftDetector,
+    MeanShiftDetector,
     DifferentInitialModelDetector,
     DivergedPeerDetector,
     LowMemoryDetector,

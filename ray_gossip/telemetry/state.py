@@ -35,6 +35,7 @@ from ray_gossip.events.records import (
     SampleCounts,
 )
 from ray_gossip.mixing import spread_of_sketches
+from ray_gossip.telemetry.mean_shift import MeanShift
 from ray_gossip.telemetry.symptom_tally import RoundTotals
 
 
@@ -48,6 +49,7 @@ class SwarmRound(Record):
     consensus_distance_before: float  # over those peers' snapshots
     consensus_distance: float  # over those peers' parameters after the round
     contraction: float | None  # (after / before)^2, the factor of the squared spread; None when there was no spread
+    mean_shift: float | None = None  # see `MeanShift.add_round`
 
 
 def consensus_distance_from_sketches(sketches: Sequence[Sequence[float]]) -> float:
@@ -290,6 +292,7 @@ class SwarmState:
         self.first_share = None
         self._first_record_at = math.inf
         self._last_record_at = -math.inf
+        self._mean_shift = MeanShift()
         self._open_rounds: dict[int, dict[int, RoundReport]] = {}  # round -> peer_index -> report
         self._matching_peers: dict[str, list[int]] = {}  # see `any_peer_matches`
 
@@ -525,7 +528,9 @@ class SwarmState:
         while self._open_rounds and not self._should_wait_for_round(number := min(self._open_rounds)):
             reports = [report for report in self._open_rounds.pop(number).values() if report.sketch_before]
             if self._are_representative(reports):
-                self.last_round = summarize_round(reports, wall_time=wall_time)
+                summary = summarize_round(reports, wall_time=wall_time)
+                shift = self._mean_shift.add_round(reports, distance=summary.consensus_distance_before)
+                self.last_round = replace(summary, mean_shift=shift)
                 complete.append(self.last_round)
         return complete
 
