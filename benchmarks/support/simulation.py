@@ -1,7 +1,8 @@
 """Runs the real state machines of `ray_gossip.protocol` on a simulated network and clock, for tests and benchmarks.
 
-The network delays, reorders and loses packets, and can be partitioned. Peers die, freeze, stall and join. Only the
-training loop, the all-reduce and the DHT's list of seeds are imitated. The same seed gives the same run.
+The network delays, reorders and loses packets, and can be partitioned. Peers die, freeze, stall and join. They
+choose their encodings as real peers do, and an all-reduce takes as long as its bytes need on the slowest member's link.
+Only the training loop, the all-reduce and the DHT's list of seeds are imitated. The same seed gives the same run.
 """
 
 from __future__ import annotations
@@ -16,15 +17,20 @@ from typing import NamedTuple
 
 from ray_gossip.config import Config
 from ray_gossip.events.causes import Cause, Causes, Code
+from ray_gossip.events.records import Outcome
+from ray_gossip.gossip.encoding_choice import COMMON, EncodingChooser, Reference, agree_on_encoding
+from ray_gossip.gossip.quantization import BlockLayout
+from ray_gossip.gossip.round_memory import count_references
+from ray_gossip.gossip.round_result import RoundResult
 from ray_gossip.gossip.round_timing import RoundTimer
 from ray_gossip.protocol.final_average import OUTCOMES_WITH_MEAN, FinalAverage, FinalOutcome
 from ray_gossip.protocol.group_formation import Group
 from ray_gossip.protocol.members import Member
-from ray_gossip.protocol.messages import Packet, packet_from_wire, packet_to_wire
+from ray_gossip.protocol.messages import Encoding, Packet, packet_from_wire, packet_to_wire
 from ray_gossip.protocol.peer import PeerProtocol
 from ray_gossip.protocol.rounds import Round, RoundAborted
 
-ALLREDUCE_S = 0.05
+ALLREDUCE_S = 0.05  # however little it sends
 ALLREDUCE_TIMEOUT_S = 5.0
 OVERHEAD_BYTES = 73  # of each packet: TCP, IP and the channel's header and tag
 _BUSY_S = 2.0
@@ -37,6 +43,7 @@ class Links:
     """The quality of the network."""
 
     delay_s: tuple[float, float] = (0.001, 0.02)  # of each packet, drawn uniformly
+    bytes_per_s: Callable[[int], float] = lambda index: math.inf  # of a peer's link in an all-reduce
     loss: float = 0.0  # share of the packets
     broken_allreduces: float = 0.0  # share in which a connection breaks, so that only some members get the mean
     parses: bool = False  # packets pass the real parser, which takes ten times as long
@@ -52,9 +59,12 @@ class Model(NamedTuple):
 class EndedRound(NamedTuple):
     at_s: float
     round: int
-    outcome: str
+    outcome: Outcome
     group: tuple[int, ...]  # peer indices
     causes: Causes
+    encoding: Encoding | None = None  # of the mean, if the group has formed
+    allreduce_s: float = 0.0
+    budget_s: float = 0.0  # how long the peer wanted an all-reduce to take
 
 
 class _AllReduce(NamedTuple):
@@ -64,13 +74,17 @@ class _AllReduce(NamedTuple):
     model: Model
     weight: float
     on_end: Callable[[Model | None], None]
+    num_bytes: int = 0  # of its message
 
 
 class Simulation:
     """A swarm, its network and its clock."""
 
-    def __init__(self, config: Config, *, seed: int = 0, links: Links | None = None) -> None:
+    def __init__(
+        self, config: Config, *, seed: int = 0, links: Links | None = None, num_parameters: int = 11_173_962
+    ) -> None:
         self.config = config
+        self.layout = BlockLayout(num_parameters, num_parameters, config.gossip.fragments)
         self.links = links or Links()
         self.rng = random.Random(seed)
         self.now = 0.0
@@ -140,8 +154,10 @@ class Simulation:
     def join_allreduce(self, peer: SimulatedPeer, part: _AllReduce) -> None:
         """Completes an all-reduce when its last member begins it. One that never completes times out."""
         peer.allreduce = part
-        peer.after(ALLREDUCE_TIMEOUT_S, lambda: peer.end_allreduce(part, None))
         members = [self.peers[peer_id] for peer_id in part.group.members]
+        sent_bytes = 2 * part.num_bytes * (len(members) - 1) / len(members)
+        transfer_s = sent_bytes / min(self.links.bytes_per_s(member.index) for member in members)
+        peer.after(transfer_s + ALLREDUCE_TIMEOUT_S, lambda: peer.end_allreduce(part, None))
         parts = [each.allreduce for each in members if each.allreduce and each.allreduce.group.id == part.group.id]
         if len(parts) < len(members) or not all(each.is_running and self.is_linked(each, peer) for each in members):
             return
@@ -150,7 +166,7 @@ class Simulation:
         is_broken = self.rng.random() < self.links.broken_allreduces
         for member, own in zip(members, parts, strict=True):
             result = None if is_broken and self.rng.random() < 0.5 else mean
-            member.end_allreduce_after(ALLREDUCE_S + self.rng.uniform(*self.links.delay_s), own, result)
+            member.end_allreduce_after(transfer_s + ALLREDUCE_S + self.rng.uniform(*self.links.delay_s), own, result)
 
 
 class SimulatedPeer:
@@ -182,6 +198,8 @@ class SimulatedPeer:
         self._timer_at = math.inf
         self.local_step = 0
         self._stepped_at = 0.0
+        layout = simulation.layout
+        self._chooser = EncodingChooser(self._gossip, num_stripes=layout.num_stripes, num_parameters=layout.size)
         self._round: Round | None = None
         self._result: EndedRound | None = None  # of the round in flight
         self.allreduce: _AllReduce | None = None
@@ -330,21 +348,38 @@ class SimulatedPeer:
 
     def _advance_round(self) -> None:
         def on_end(mean: Model | None) -> None:
-            self._end_round("failed" if mean is None else "averaged", group, self.protocol.rounds.absent)
+            outcome: Outcome = "failed" if mean is None else "averaged"
+            self._end_round(outcome, group, self.protocol.rounds.absent, agreed, simulation.now - began_at)
 
+        simulation, began_at = self._simulation, self._simulation.now
         try:
             group = self.protocol.rounds.group()
         except RoundAborted as aborted:
             self._end_round(aborted.outcome, None, aborted.causes)
             return
-        if group is not None:
-            self._simulation.join_allreduce(self, _AllReduce(group, self.model, 1.0, on_end))
+        if group is None:
+            return
+        agreed, fits = agree_on_encoding(group, simulation.layout.num_stripes)
+        if fits:
+            num_bytes = simulation.layout.message_bytes(agreed)
+            simulation.join_allreduce(self, _AllReduce(group, self.model, 1.0, on_end, num_bytes))
+        else:
+            self._end_round("alone", None, (Cause(Code.NEW_REFERENCE),), agreed)
 
-    def _end_round(self, outcome: str, group: Group | None, causes: Causes) -> None:
+    def _end_round(
+        self,
+        outcome: Outcome,
+        group: Group | None,
+        causes: Causes,
+        agreed: Encoding | None = None,
+        allreduce_s: float = 0.0,
+    ) -> None:
         assert self._round is not None
         self.protocol.rounds.end()
         indices = sorted(self._simulation.peers[peer_id].index for peer_id in group.members) if group else [self.index]
-        self._result = EndedRound(self._simulation.now, self._round.number, outcome, tuple(indices), causes)
+        self._result = EndedRound(
+            self._simulation.now, self._round.number, outcome, tuple(indices), causes, agreed, allreduce_s
+        )
         if not self._gossip.overlap:
             self._apply_round()
             self._begin_step()
@@ -383,6 +418,14 @@ class SimulatedPeer:
     def _begin_training(self) -> None:
         self.is_training = True
         self._stepped_at = self._simulation.now
+        chooser = self._chooser
+        chooser.num_axes = count_references(self._gossip, len(self.membership.view.present))
+        # Initial peers start from the same weights, and a joining peer gets only the common reference.
+        axes = [
+            *[COMMON] * chooser.needs_common_reference,
+            *range(chooser.num_axes if self.membership.own.began_as else 0),
+        ]
+        chooser.references = {axis: Reference(0) for axis in axes}
         self._pace = RoundTimer(self._gossip, position=self._position, round=self.membership.own.from_round)
         self._begin_step()
 
@@ -402,7 +445,11 @@ class SimulatedPeer:
             self._apply_round()
         if self._round is None and (pace.is_due(self._position) or called >= pace.next_round):
             number = pace.begin_round(self._position, called=called)
-            self._round = Round(number=number, wait_s=pace.groupmate_wait_s, interval_s=pace.interval_s)
+            self._budget_s = pace.allreduce_target_s
+            encoding = self._chooser.choose(number, within_s=self._budget_s)
+            self._round = Round(
+                number=number, wait_s=pace.groupmate_wait_s, interval_s=pace.interval_s, encoding=encoding
+            )
             self.protocol.rounds.begin(self._round)
         if self._gossip.overlap or self._round is None:
             self._begin_step()
@@ -410,7 +457,20 @@ class SimulatedPeer:
     def _apply_round(self) -> None:
         assert self._round is not None
         assert self._result is not None
-        self.rounds.append(self._result)
+        ended = self._result._replace(budget_s=self._budget_s)
+        self.rounds.append(ended)
+        self._chooser.end_round(
+            RoundResult(
+                round=ended.round,
+                outcome=ended.outcome,
+                causes=ended.causes,
+                allreduce_s=ended.allreduce_s,
+                encoding=ended.encoding,
+                num_axes=self._round.num_axes,
+            )
+        )
+        self._pace.record_round_work(0.0)
+        self._pace.update_auto_interval(has_averaged=ended.outcome == "averaged")
         self._pace.end_round(
             self._round.number,
             interval_multiplier=1,

@@ -62,11 +62,11 @@ def test_every_peer_raises_with_cause_when_all_peers_diverge(swarm: RemotePeerGr
 
 
 @pytest.mark.slow
-def test_restore_after_non_finite_loss_loads_donor_snapshot(swarm: RemotePeerGroup) -> None:
+def test_restore_after_non_finite_loss_loads_model_of_paused_donor(swarm: RemotePeerGroup) -> None:
     swarm.call_with_per_peer_argument(GossipPeer.set_values, [values_of(0, SIZE), values_of(1, SIZE)])
     assert [ended.report.outcome for ended in swarm.call_all(gossip)] == ["averaged", "averaged"]
     swarm[1].call(GossipPeer.set_values, values_of(2, SIZE))
-    assert torch.equal(swarm[1].call(restored_by_loss), values_of(0, SIZE)), "the donor's last snapshot"
+    assert torch.equal(swarm[1].call(restored_by_loss), swarm[0].call(GossipPeer.get_values))
 
 
 @pytest.mark.slow

@@ -140,14 +140,14 @@ def test_first_stage_result_is_kept_when_second_stage_matchmaking_fails(exact_sw
 
 
 @pytest.mark.slow
-def test_first_stage_overflow_does_not_spread_to_second_stage(exact_swarm: RemotePeerGroup) -> None:
+def test_values_whose_sum_exceeds_float32_are_averaged(exact_swarm: RemotePeerGroup) -> None:
     states = [torch.full((SIZE,), value) for value in VALUES]
-    states[0][0] = states[2][0] = 2e38  # their sum exceeds float32
+    states[0][0] = states[2][0] = 2e38
     exact_swarm.call_with_per_peer_argument(GossipPeer.set_values, states)
     reports = run_round(exact_swarm)
-    assert [num_stages(report, total=2) for report in reports] == [0, 1, 0, 1]
-    assert cause_codes(reports[0].causes) == {Code.MEAN_NOT_FINITE}
-    assert get_values(RemotePeerGroup(exact_swarm[1::2])) == [500, 500]
+    assert [num_stages(report, total=2) for report in reports] == [2] * 4
+    for values in exact_swarm.call_all(GossipPeer.get_values):
+        assert values[:2].tolist() == pytest.approx([1e38, 300])
 
 
 @pytest.mark.slow

@@ -224,7 +224,7 @@ class Loop:
     def train(self):
         reports = []
         deadline = time.monotonic() + RUN_S
-        while self.peer.rounds["averaged"] < 10:
+        while self.peer.rounds["averaged"] < 26:  # 16 of them build the reference
             assert time.monotonic() < deadline
             self.optimizer.zero_grad()
             self.model(self.inputs).square().mean().backward()
