@@ -140,14 +140,14 @@ def test_first_stage_result_is_kept_when_second_stage_matchmaking_fails(exact_sw
 
 
 @pytest.mark.slow
-def test_first_stage_overflow_does_not_spread_to_second_stage(exact_swarm: RemotePeerGroup) -> None:
+def test_values_whose_sum_exceeds_float32_are_averaged(exact_swarm: RemotePeerGroup) -> None:
     states = [torch.full((SIZE,), value) for value in VALUES]
-    states[0][0] = states[2][0] = 2e38  # their sum exceeds float32
+    states[0][0] = states[2][0] = 2e38
     exact_swarm.call_with_per_peer_argument(GossipPeer.set_values, states)
     reports = run_round(exact_swarm)
-    assert [num_stages(report, total=2) for report in reports] == [0, 1, 0, 1]
-    assert cause_codes(reports[0].causes) == {Code.MEAN_NOT_FINITE}
-    assert get_values(RemotePeerGroup(exact_swarm[1::2])) == [500, 500]
+    assert [num_stages(report, total=2) for report in reports] == [2] * 4
+    for values in exact_swarm.call_all(GossipPeer.get_values):
+        assert values[:2].tolist() == pytest.approx([1e38, 300])
 
 
 @pytest.mark.slow
@@ -181,16 +181,15 @@ def test_outer_momentum_preserves_swarm_mean_after_incomplete_exact_round() -> N
 
 
 @pytest.mark.slow
-def test_int8_falls_back_to_fp16_until_exact_round_completes() -> None:
+def test_int8_has_no_common_reference_until_exact_round_completes() -> None:
     with swarm_of(4, "gossip.exact_every=2", "gossip.compression=int8") as peers:
         int8_bytes = run_round(peers)[0].bytes_sent
         set_values(peers, VALUES)
         peers[0].call(BreakingPeer.break_in, 2)
         run_round(peers)
-        assert min(report.bytes_sent for report in run_round(peers)) > 1.5 * int8_bytes
-        assert get_values(peers) == pytest.approx([200, 400, 200, 400])
+        assert all(cause_codes(report.causes) == {Code.NEW_REFERENCE} for report in run_round(peers))
         run_round(peers)
-        assert max(report.bytes_sent for report in run_round(peers)) < 1.2 * int8_bytes
+        assert all(0 < report.bytes_sent < 1.2 * int8_bytes for report in run_round(peers))
         assert get_values(peers) == pytest.approx([300] * 4)
 
 
