@@ -107,14 +107,17 @@ class EncodingChooser:
             wanted = self._budgets[self._axis].bits(within_s, turn=turn, fewest=fewest)
             if num_stripes == 1:  # else it must be able to probe
                 wanted = max(wanted, min(32.0, 8 * _MIN_BYTES / max(1, self._num_parameters)))
-            budget = self._group_budgets.get(self._axis, wanted)
+            # The group's budget is a round old. A probe waits for it, so that it takes one round and not two.
+            budget = min(self._group_budgets.get(self._axis, wanted), wanted or 32.0)
         if not gossip.is_quantized:
             bits, share = gossip.bits if is_ready else 32, 1 / gossip.fragments
         else:
             bits, share = choose_bits(budget, fewest=max(fewest, 2 if is_auto else gossip.bits) if is_ready else 32)
-        count = max(1, int(share * num_stripes + 0.5))
-        # With a fixed width all members have the same count, so the fragments can follow each other without a gap.
-        first = int(turn * _GOLDEN_RATIO % 1 * num_stripes) if is_auto else turn * count % num_stripes
+        count = max(1, int(share * num_stripes + 1e-6))
+        # Fragments that follow each other leave no gap, but their size must be fixed, and their groups must stay for a
+        # whole pass. Otherwise a stripe could meet the same groups of a ring each time, and never mix.
+        is_spread = is_auto or (gossip.is_quantized and not is_lasting)
+        first = int(turn * _GOLDEN_RATIO % 1 * num_stripes) if is_spread else turn * count % num_stripes
         if reference is not None and reference.num_missing:
             first, count = reference.next_stripe, min(count, reference.num_missing)
         reference_id = NO_REFERENCE if reference is None else reference.id

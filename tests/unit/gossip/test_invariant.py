@@ -9,6 +9,7 @@ from tests.unit.gossip.local_swarm import LocalSwarm
 
 SIZE = 8192  # two stripes
 NUM_STEPS = 24
+DRIFT = 0.3  # the part of an update that all peers and steps have in common, relative to its noise
 # Each gives the options of a swarm. With `uncompressed_steps`, auto settles on 32, 16, 8, 4 and 2 bits.
 WIDTHS = [
     *({"uncompressed_steps": steps} for steps in (0.1, 1.5, 3.0, 6.0, 12.0)),
@@ -50,8 +51,7 @@ def by_block(values):
     alpha=st.sampled_from([1.0, 0.5]),
     dtype=st.sampled_from([torch.float32, torch.bfloat16]),
     exponents=st.tuples(st.integers(-8, 30), st.integers(-8, 30)),
-    # At 1e-7, float32 itself rounds a tenth of the progress: its parameters have no remainder.
-    update=st.sampled_from([1e-6, 1e-5, 1e-4, 1e-3, 1e-2]),  # relative to each weight
+    update=st.sampled_from([1e-7, 1e-6, 1e-5, 1e-4, 1e-3, 1e-2]),  # relative to each weight
     mask=st.sampled_from([None, -1e9, -1e30]),
     is_shared=st.booleans(),
 )
@@ -59,6 +59,7 @@ def by_block(values):
 @example(**USUAL | {"schedule": "random", "shape": (6, 3)}).via("the same in changing groups")
 @example(**USUAL | {"width": {"uncompressed_steps": 0.1}, "dtype": torch.bfloat16, "update": 2e-3}).via("bfloat16")
 @example(**USUAL | {"width": {"compression": "4bit"}, "mask": -1e9, "update": 1e-3, "is_shared": False}).via("a mask")
+@example(**USUAL | {"width": {"compression": "4bit"}, "schedule": "ring", "shape": (4, 2)}).via("fragments on a ring")
 def test_mean_moves_by_mean_of_updates_and_noise_is_bounded_by_their_size(
     width, shape, schedule, alpha, dtype, exponents, update, mask, is_shared
 ):
@@ -75,7 +76,7 @@ def test_mean_moves_by_mean_of_updates_and_noise_is_bounded_by_their_size(
     for _ in range(NUM_STEPS):
         for peer in swarm.peers:
             before = peer.weights.double()
-            peer.weights += (update * weights * trains * (torch.randn(SIZE, generator=noise) + 0.3 * downhill)).float()
+            peer.weights += (update * weights * trains * (torch.randn(SIZE, generator=noise) + DRIFT * downhill)).float()
             step = peer.weights.double() - before  # as the dtype has rounded it
             progress += step / num_peers
             squares += step.square() / num_peers
@@ -84,14 +85,17 @@ def test_mean_moves_by_mean_of_updates_and_noise_is_bounded_by_their_size(
 
     one_update = by_block((squares / NUM_STEPS).sqrt())
     scale = one_update.repeat_interleave(64).clamp(min=1e-300)  # gives each block the same say
-    # Further rounds deliver what was held back. Two bits send only an eighth of a block's single large value.
+    # Further rounds deliver what was held back: two bits send only an eighth of a block's single large value, and a
+    # ring mixes slowly.
     for _ in range(20):
         for _ in range(8):
             swarm.run_round()
         moved = swarm.values - start
         kept = float((moved.mean(dim=0) / scale) @ (progress / scale) / (progress / scale).square().sum())
-        if kept > 0.99:
+        have_mixed = (by_block(moved - progress) <= 4 * one_update + storage).all()
+        if kept > 0.99 and have_mixed:
             break
-    assert kept == pytest.approx(1.0, abs=0.05)
+    last_bit = 2**-23 / (NUM_STEPS * DRIFT * update)  # of a float32 weight, as a share of its progress
+    assert kept == pytest.approx(1.0, abs=0.05 + last_bit)
     assert (by_block(moved.mean(dim=0) - progress) <= 2 * one_update + storage).all()
-    assert (by_block(moved - progress) <= 4 * one_update + storage).all()
+    assert have_mixed
