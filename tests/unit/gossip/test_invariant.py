@@ -76,7 +76,9 @@ def test_mean_moves_by_mean_of_updates_and_noise_is_bounded_by_their_size(
     for _ in range(NUM_STEPS):
         for peer in swarm.peers:
             before = peer.weights.double()
-            peer.weights += (update * weights * trains * (torch.randn(SIZE, generator=noise) + DRIFT * downhill)).float()
+            peer.weights += (
+                update * weights * trains * (torch.randn(SIZE, generator=noise) + DRIFT * downhill)
+            ).float()
             step = peer.weights.double() - before  # as the dtype has rounded it
             progress += step / num_peers
             squares += step.square() / num_peers

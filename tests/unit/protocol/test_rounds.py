@@ -90,7 +90,7 @@ def test_lost_peer_disturbs_only_its_own_group(schedule):
 
 def lasting_groups(simulation):
     """Lets the swarm settle, and returns each peer's groups on the axes of the grid."""
-    simulation.run(32.0)
+    simulation.run(48.0)  # after new groups, each axis loses a round to its reference
     return {peer.index: {frozenset(each.group) for each in peer.rounds[-3:]} for peer in simulation.living}
 
 
