@@ -2,16 +2,14 @@
 
 from __future__ import annotations
 
-import importlib
-import sys
 from collections.abc import Mapping
-from importlib.util import find_spec
 from typing import TYPE_CHECKING, Any
 
 import torch
 
 from ray_gossip.errors import UserError
-from ray_gossip.integrations.trainer_loader import TrainerLoader, refuse_sharing
+from ray_gossip.integrations.lightning_classes import lightning_classes
+from ray_gossip.integrations.lightning_sharing import WorkSharingCallback
 from ray_gossip.integrations.trainer_peer import (
     TrainerPeer,
     check_data_parallel,
@@ -28,19 +26,8 @@ if TYPE_CHECKING:
 
 __all__ = ["GossipCallback", "shard_of"]
 
-# Lightning is published under two names, each with its own copy of every class. A script may use either.
-_PACKAGES = [name for name in ("lightning.pytorch", "pytorch_lightning") if find_spec(name.partition(".")[0])]
-if not _PACKAGES:
-    raise ModuleNotFoundError("ray_gossip.integrations.lightning needs Lightning: pip install lightning")
 
-
-def _lightning_classes(module: str, *names: str) -> tuple[Any, ...]:
-    """Returns these classes of a module of Lightning, from each package that has them."""
-    modules = [importlib.import_module(f"{package}.{module}") for package in _PACKAGES]
-    return tuple(getattr(each, name) for each in modules for name in names if hasattr(each, name))
-
-
-class GossipCallback(*_lightning_classes("callbacks", "Callback")):  # type: ignore[misc]
+class GossipCallback(*lightning_classes("callbacks", "Callback")):  # type: ignore[misc]
     """Joins the swarm when training begins, and runs the final round when it ends.
 
     It counts optimizer steps, so accumulated batches are one step, and a step that a gradient scaler skips is none.
@@ -62,7 +49,7 @@ class GossipCallback(*_lightning_classes("callbacks", "Callback")):  # type: ign
         self._trainer_peer = TrainerPeer(
             options, how_to_shard=None if share_work else "GossipCallback(share_work=True)"
         )
-        self._sharing_callback = _WorkSharingCallback(self._trainer_peer) if share_work else None
+        self._sharing_callback = WorkSharingCallback(self._trainer_peer) if share_work else None
         self._logger = _PeerLogger(self._trainer_peer)
         self._num_steps = 0  # with several optimizers: in this batch
         self._step_hook: Any = None
@@ -75,9 +62,9 @@ class GossipCallback(*_lightning_classes("callbacks", "Callback")):  # type: ign
             return
         fix = 'use Trainer(strategy="ddp"), or ModelParallelStrategy with fully_shard'
         for name, strategy in (("DeepSpeed", "DeepSpeedStrategy"), ("FSDP1", "FSDPStrategy")):
-            if isinstance(trainer.strategy, _lightning_classes("strategies", strategy)):
+            if isinstance(trainer.strategy, lightning_classes("strategies", strategy)):
                 raise UserError(f"this trainer uses {name}, which a peer cannot: {fix}")
-        supported = _lightning_classes("strategies", "DDPStrategy", "ModelParallelStrategy")
+        supported = lightning_classes("strategies", "DDPStrategy", "ModelParallelStrategy")
         check_data_parallel(trainer.world_size, is_supported=isinstance(trainer.strategy, supported), fix=fix)
         self._has_begun = False
         self._order_after_weight_averaging_callbacks(trainer)
@@ -136,7 +123,7 @@ class GossipCallback(*_lightning_classes("callbacks", "Callback")):  # type: ign
         """Runs the final round. `WeightAveraging` has copied its weights into the model by now."""
         self._leave_swarm(trainer, agree=True)
         for callback in trainer.callbacks:
-            if isinstance(callback, _lightning_classes("callbacks", "WeightAveraging")):
+            if isinstance(callback, lightning_classes("callbacks", "WeightAveraging")):
                 # It validates and saves its own copy.
                 callback._average_model.module.load_state_dict(pl_module.state_dict())
 
@@ -158,7 +145,7 @@ class GossipCallback(*_lightning_classes("callbacks", "Callback")):  # type: ign
 
     def _order_after_weight_averaging_callbacks(self, trainer: Trainer) -> None:
         """Moves EMA and SWA ahead of this callback, or they would replace the final average by this peer's weights."""
-        averaging = _lightning_classes("callbacks", "WeightAveraging", "StochasticWeightAveraging")
+        averaging = lightning_classes("callbacks", "WeightAveraging", "StochasticWeightAveraging")
         index = trainer.callbacks.index(self)
         rest = sorted(trainer.callbacks[index:], key=lambda callback: not isinstance(callback, averaging))
         trainer.callbacks = trainer.callbacks[:index] + rest  # a new list: the trainer is iterating over the old one
@@ -183,163 +170,14 @@ class GossipCallback(*_lightning_classes("callbacks", "Callback")):  # type: ign
         trainer.loggers = [logger for logger in trainer.loggers if logger is not self._logger]
 
 
-class _WorkSharingCallback(*_lightning_classes("callbacks", "Callback")):  # type: ignore[misc]
-    """Runs the trainer's epochs on a `TrainerLoader`, and saves and restores the trainer with the run's checkpoints.
-
-    It comes right after `GossipCallback`. The trainer keeps the lengths of an equal share, from which scripts compute
-    their schedules. Each is raised only when a fast peer reaches it.
-    """
-
-    def __init__(self, trainer_peer: TrainerPeer) -> None:
-        self._trainer_peer = trainer_peer
-        self._loader: TrainerLoader | None = None
-        self._frequencies: list[tuple[Any, int]] = []  # of the schedulers that follow the swarm
-
-    @property
-    def loader(self) -> TrainerLoader:
-        assert self._loader is not None
-        return self._loader
-
-    def prepare(self, trainer: Trainer, pl_module: LightningModule) -> None:
-        """Refuses what needs a fixed number of batches or every epoch, and replaces the loader."""
-        for callback in trainer.callbacks:
-            if isinstance(callback, _lightning_classes("callbacks", "BaseFinetuning", "StochasticWeightAveraging")):
-                refuse_sharing(type(callback).__name__)
-        is_limited = trainer.limit_train_batches != 1 or isinstance(trainer.limit_train_batches, int)
-        if is_limited and not trainer.fast_dev_run:
-            refuse_sharing("limit_train_batches or overfit_batches", "set max_steps, or pass a Subset")
-        if trainer.reload_dataloaders_every_n_epochs:
-            refuse_sharing("reload_dataloaders_every_n_epochs")
-        if trainer.max_epochs == trainer.max_steps == -1:
-            refuse_sharing("an unlimited training", "set max_epochs or max_steps")
-        self._max_steps = trainer.max_steps
-        position = None if self._loader is None or not trainer.current_epoch else self._loader.position()
-        self._own_checkpoint = {"position": position, "start": trainer.current_epoch}  # a second `fit` goes on
-        self._global_step = trainer.global_step
-        source = trainer.fit_loop._data_source
-
-        def build_loader() -> TrainerLoader:
-            self._loader = TrainerLoader(
-                type(source).dataloader(source),
-                accumulate=trainer.accumulate_grad_batches,
-                num_processes=self._trainer_peer.num_initial_peers * trainer.world_size,
-            )
-            return self._loader
-
-        source.dataloader = build_loader
-
-    def on_save_checkpoint(self, trainer: Trainer, pl_module: LightningModule, checkpoint: dict[str, Any]) -> None:
-        if self._loader is not None and (position := self._loader.position()):
-            checkpoint["ray_gossip"] = position
-
-    def on_load_checkpoint(self, trainer: Trainer, pl_module: LightningModule, checkpoint: dict[str, Any]) -> None:
-        """Takes the counters of the trainer's loops out of its checkpoint: they are those of one peer."""
-        if trainer.state.fn == "fit" and (loops := checkpoint.pop("loops", None)) is not None:
-            num_epochs = loops["fit_loop"]["epoch_progress"]["current"]["processed"]
-            self._own_checkpoint = {"position": checkpoint.get("ray_gossip"), "start": num_epochs}
-            self._global_step = checkpoint["global_step"]
-
-    def on_train_start(self, trainer: Trainer, pl_module: LightningModule) -> None:
-        peer, configs = self._trainer_peer.joined_peer, trainer.lr_scheduler_configs
-        if configs and not pl_module.automatic_optimization:
-            refuse_sharing("schedulers that the module steps by itself")
-        modules = _lightning_classes("core", "LightningModule")
-        if not any(type(pl_module).lr_scheduler_step is each.lr_scheduler_step for each in modules):
-            refuse_sharing("lr_scheduler_step")
-        if self._max_steps >= 0 and len(trainer.optimizers) > 1:  # it counts the steps of all, in any ratio
-            refuse_sharing("max_steps and several optimizers", "set max_epochs instead")
-        self._trainer_peer.restore_and_save(_stateful_parts(trainer))
-        _set_global_step(trainer, max(self._global_step, peer.local_step * len(trainer.optimizers)))
-        max_steps = None if self._max_steps < 0 else self._max_steps
-        num_epochs = None if trainer.max_epochs is None or trainer.max_epochs < 0 else trainer.max_epochs
-        self.loader.begin(peer, num_epochs=num_epochs, max_steps=max_steps, **self._own_checkpoint)
-        self._frequencies = [(config, config.frequency) for config in configs if not config.reduce_on_plateau]
-        for config, frequency in self._frequencies:
-            per_epoch = self.loader.steps_per_epoch if config.interval == "step" else 1
-            total_steps = round(self.loader.total_epochs * per_epoch / frequency, 6)
-            self.loader.follow_progress(config.scheduler, total_steps=total_steps)
-            config.frequency = sys.maxsize
-        if isinstance(trainer.val_check_interval, float) and trainer.val_check_interval == 1:
-            trainer.val_check_batch = float("inf")  # after the last batch, whichever that is
-        trainer.fit_loop._combined_loader._flattened = [self.loader.batches()]
-        iter(trainer.fit_loop._data_fetcher)
-        self._prepare_next_batch(trainer, batch_idx=0)
-        _set_epoch(trainer, self.loader.next_epoch or 0)
-
-    def on_train_epoch_start(self, trainer: Trainer, pl_module: LightningModule) -> None:
-        if (epoch := self.loader.begin_epoch()) is None:
-            raise StopIteration  # Lightning's loop over the epochs ends with it
-        _set_epoch(trainer, epoch)
-        trainer.fit_loop.max_batches = len(self.loader)
-
-    def on_train_batch_start(self, trainer: Trainer, pl_module: LightningModule, batch: Any, batch_idx: int) -> None:
-        self._prepare_next_batch(trainer, batch_idx=batch_idx + 1)
-
-    def on_train_batch_end(
-        self, trainer: Trainer, pl_module: LightningModule, outputs: Any, batch: Any, batch_idx: int
-    ) -> None:
-        self._prepare_next_batch(trainer, batch_idx=batch_idx + 1)
-        if (batch_idx + 1) % trainer.accumulate_grad_batches == 0:
-            self._trainer_peer.checkpoint()
-            self.loader.look_ahead()
-            if self.loader.next_epoch != self.loader.epoch:
-                trainer.fit_loop.epoch_loop.batch_progress.is_last_batch = True
-                trainer.fit_loop.max_batches = batch_idx + 1  # for the progress bar
-            trainer.should_stop |= self.loader.next_epoch is None
-
-    def on_train_end(self, trainer: Trainer, pl_module: LightningModule) -> None:
-        self.loader.end()
-        trainer.fit_loop.epoch_loop.max_steps = self._max_steps
-        for config, frequency in self._frequencies:
-            config.frequency = frequency
-
-    def _prepare_next_batch(self, trainer: Trainer, *, batch_idx: int) -> None:
-        """Keeps Lightning from ending the epoch or the training before this batch."""
-        fit_loop = trainer.fit_loop
-        fit_loop.max_batches = max(fit_loop.max_batches, batch_idx + 1)
-        fit_loop._data_fetcher.done = fit_loop.epoch_loop.batch_progress.is_last_batch = False
-        if self._max_steps >= 0:
-            fit_loop.epoch_loop.max_steps = max(self._max_steps, trainer.global_step + 1)
-
-
-def _stateful_parts(trainer: Trainer) -> dict[str, Any]:
-    """Returns what a run's checkpoint holds of a trainer, besides the module and a single optimizer."""
-    # A checkpoint callback knows the files of its folder, and a resumed run has a new folder.
-    callbacks = [callback for callback in trainer.callbacks if callback not in trainer.checkpoint_callbacks]
-    parts = {callback.state_key: callback for callback in callbacks} | {"precision": trainer.precision_plugin}
-    for callback in callbacks:
-        if isinstance(callback, _lightning_classes("callbacks", "WeightAveraging")):
-            parts[f"{callback.state_key} model"] = callback._average_model
-    for index, optimizer in enumerate(trainer.optimizers if len(trainer.optimizers) > 1 else ()):
-        parts[f"optimizer {index}"] = optimizer
-    for index, config in enumerate(trainer.lr_scheduler_configs):
-        if config.reduce_on_plateau:
-            parts[f"scheduler {index}"] = config.scheduler
-    return parts if trainer.datamodule is None else parts | {"datamodule": trainer.datamodule}
-
-
-def _set_global_step(trainer: Trainer, step: int) -> None:
-    loop = trainer.fit_loop.epoch_loop
-    loop.automatic_optimization.optim_progress.optimizer.step.total.completed = step
-    loop.manual_optimization.optim_step_progress.total.completed = step
-    loop._batches_that_stepped = step // len(trainer.optimizers)  # the step of the loggers
-
-
-def _set_epoch(trainer: Trainer, epoch: int) -> None:
-    num_skipped, progress = epoch - trainer.current_epoch, trainer.fit_loop.epoch_progress
-    for counts in (progress.current, progress.total):
-        for name in ("ready", "started", "processed", "completed"):
-            setattr(counts, name, getattr(counts, name) + num_skipped)
-
-
 def _finetuned_tensor_names(trainer: Trainer, pl_module: LightningModule) -> list[str]:
     """Returns the names of the parameters and running statistics that a fine-tuning callback may unfreeze."""
     callbacks = [
-        each for each in trainer.callbacks if isinstance(each, _lightning_classes("callbacks", "BaseFinetuning"))
+        each for each in trainer.callbacks if isinstance(each, lightning_classes("callbacks", "BaseFinetuning"))
     ]
     if not callbacks:
         return []
-    is_backbone_only = all(type(each) in _lightning_classes("callbacks", "BackboneFinetuning") for each in callbacks)
+    is_backbone_only = all(type(each) in lightning_classes("callbacks", "BackboneFinetuning") for each in callbacks)
     unfrozen = pl_module.backbone if is_backbone_only else pl_module  # a subclass may unfreeze anything
     modules = set(unfrozen.modules())
     return [
@@ -368,17 +206,17 @@ def _redirect_output_to_folder(trainer: Trainer, folder: str) -> None:
     All peers of a machine would pick the same next version number, and delete each other's checkpoints.
     """
     for logger in trainer.loggers:
-        has_versions = isinstance(logger, _lightning_classes("loggers", "TensorBoardLogger", "CSVLogger"))
+        has_versions = isinstance(logger, lightning_classes("loggers", "TensorBoardLogger", "CSVLogger"))
         if has_versions and not isinstance(logger.version, str):
             logger._version = folder
             logger._experiment = None
     for callback in trainer.checkpoint_callbacks:
         has_own_folder = getattr(callback, "dirpath", None) or not trainer.loggers  # else it uses the logger's
-        if isinstance(callback, _lightning_classes("callbacks", "ModelCheckpoint")) and has_own_folder:
+        if isinstance(callback, lightning_classes("callbacks", "ModelCheckpoint")) and has_own_folder:
             callback.dirpath = f"{callback.dirpath or f'{trainer.default_root_dir}/checkpoints'}/{folder}"
 
 
-class _PeerLogger(*_lightning_classes("loggers.logger", "DummyLogger")):  # type: ignore[misc]
+class _PeerLogger(*lightning_classes("loggers.logger", "DummyLogger")):  # type: ignore[misc]
     """Receives what the module logs. As a DummyLogger, it accepts any call that a script makes to all its loggers."""
 
     name = "ray_gossip"

@@ -2,12 +2,14 @@
 
 from __future__ import annotations
 
+import inspect
 from collections.abc import Mapping, Sequence
 from typing import Any
 
 from torch import Tensor, distributed, nn
 from torch.optim import Optimizer
 
+from ray_gossip.config.error_text import suggest_names
 from ray_gossip.errors import UserError
 from ray_gossip.loop import LoopPeer, join
 from ray_gossip.loop.session import current_session
@@ -57,6 +59,9 @@ class TrainerPeer:
     """
 
     def __init__(self, options: Mapping[str, Any], *, how_to_shard: str | None) -> None:
+        known = [name for name in inspect.signature(join).parameters if name not in ("model", "optimizer")]
+        for name in options.keys() - known:
+            raise UserError(f"the option {name} is unknown; {suggest_names(name, [*known, 'share_work'])}")
         self._options = dict(options)
         self._how_to_shard = how_to_shard
         self.peer: LoopPeer | None = None

@@ -396,3 +396,8 @@ def test_misspelled_extra_tensor_name_raises_in_lightning_and_hugging_face(tmp_p
         hugging_face_trainer(tmp_path, extra_tensors=["lien"]).train()
     with use_session(session_of(0, 1)), pytest.raises(UserError, match="the model has no tensor or module 'lyer'"):
         fit(tmp_path, extra_tensors=["lyer"])
+
+
+def test_misspelled_option_is_refused_at_the_call() -> None:
+    with pytest.raises(UserError, match="the option sharework is unknown; did you mean share_work"):
+        TrainerPeer({"sharework": True}, how_to_shard=None)

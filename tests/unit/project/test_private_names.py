@@ -49,6 +49,10 @@ USES = [
     # Lightning 2.6
     Use("TensorBoardLogger, CSVLogger", "_version _experiment", "unit/loop/test_integrations.py"),
     Use("WeightAveraging", "_average_model", "swarm/test_lightning.py"),
+    Use("fit_loop", "_data_source _data_fetcher _combined_loader _flattened", "swarm/test_trainers_share_work.py"),
+    Use("epoch_loop", "_batches_that_stepped", "swarm/test_trainers_share_work.py"),
+    # transformers 5.20
+    Use("Trainer", "_globalstep_last_logged _initial_global_step", "swarm/test_trainers_share_work.py"),
     # Ray 2.60
     Use("ray: Config, AuthenticationTokenLoader, GcsClient", "_raylet", "job"),
     Use("ray.experimental.internal_kv", "_internal_kv_get", "job"),
