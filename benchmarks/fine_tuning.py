@@ -73,7 +73,7 @@ def prepare(text: str, num_samples: int) -> tuple[nn.Module, list[tuple[Tensor, 
 
     model = AutoModelForCausalLM.from_pretrained(MODEL).eval().requires_grad_(False)
     tokens = torch.tensor(AutoTokenizer.from_pretrained(MODEL)(text, verbose=False).input_ids)
-    vocabulary = tokens.unique()
+    vocabulary = torch.unique(tokens)
     torch.manual_seed(0)
     samples, whole = [], copy.deepcopy(model.transformer)  # hidden states leave hooks, which cannot be pickled
     for part, count in zip(tokens.tensor_split([len(tokens) * 9 // 10]), (num_samples, NUM_TEST_SAMPLES), strict=True):
@@ -126,7 +126,7 @@ def train_loop(config: dict[str, Any]) -> None:
     peer = ray_gossip.join(model, optimizer=optimizer)
     for index in range(peer.peer_index, len(inputs), NUM_PEERS):  # fixed shares, so that all runs train alike
         optimizer.zero_grad()
-        compute_loss(model, inputs[index, None].to(dtype), targets[index, None]).backward()
+        compute_loss(model, inputs[index, None].to(dtype), targets[index, None]).backward()  # type: ignore[no-untyped-call]
         optimizer.step()
 
 

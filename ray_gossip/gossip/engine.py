@@ -74,7 +74,7 @@ class GossipEngine:
         layout = BlockLayout(network.shape.size, network.shape.num_parameters, config.gossip.fragments)
         self.quantizer = Quantizer(config.gossip, layout)
         self.snapshot = Snapshot(
-            network.snapshot,
+            network.memory.snapshot,
             averaging_state=self.quantizer.averaging_state,
             usual_step_s=lambda: self.pace.usual_step_s,
         )
@@ -161,12 +161,11 @@ class GossipEngine:
         Raises:
             SwarmError: no peer answered or shared its model within `swarm.start_s`.
         """
-        joined = self._joiner.join_running_swarm(own_step=own_step)
+        local_step, from_round = self._joiner.join_running_swarm(own_step=own_step)
         self.exchange.start()
         self._is_external = True
-        pace = RoundTimer(self.gossip, position=self._timer_position(joined.local_step), round=joined.from_round)
-        self._start_round_timer(pace)
-        return joined.local_step
+        self._start_round_timer(RoundTimer(self.gossip, position=self._timer_position(local_step), round=from_round))
+        return local_step
 
     def join_and_load_model(self, *, num_initial_peers: int) -> int:
         """Joins a swarm that is running or about to start, and loads its model in both cases.
@@ -240,7 +239,7 @@ class GossipEngine:
             )
         final = self._run_final_average(local_step)
         if final.has_mean:
-            self.snapshot.live_state.write_state(self.network.mean)
+            self.snapshot.live_state.write_state(self.network.memory.mean)
         return replace(final, reports=reports)
 
     def _run_final_average(self, local_step: int) -> FinalResult:
@@ -328,7 +327,6 @@ class GossipEngine:
 
     def _replace_diverged_model(self) -> str:
         donor = self._joiner.restore_from_peer()
-        self.quantizer.reset(keeps_common_reference=True)
         self.exchange.start()
         return donor
 

@@ -39,7 +39,7 @@ class StateExchange:
     def __init__(self, config: Config, network: NetworkClient, snapshot: Snapshot, quantizer: Quantizer) -> None:
         self._gossip = config.gossip
         self._num_peers = config.swarm.num_peers
-        self._network = network
+        self._network, self._memory = network, network.memory
         self._snapshot = snapshot
         self._quantizer = quantizer
         self._device: torch.device | None = None  # of the model at the latest round
@@ -74,7 +74,7 @@ class StateExchange:
         answer = None
         if result.outcome == "averaged":
             num_bytes = self._answer_bytes(result)
-            answer = self._network.answer[:num_bytes] if self._link is None else self._link.copy_to_device(num_bytes)
+            answer = self._memory.answer[:num_bytes] if self._link is None else self._link.copy_to_device(num_bytes)
         self._quantizer.end_round(result, self._snapshot.live_state, answer)
 
     def _send(self, **arguments: Any) -> Future[RoundResult]:
@@ -91,10 +91,10 @@ class StateExchange:
             try:
                 set_current_device(link.device)  # a new thread has GPU 0, on which CUDA could create a context
                 wait_for_copy()
-                _copy_bytes(link.pinned, self._network.message, num_bytes)
+                _copy_bytes(link.pinned, self._memory.message, num_bytes)
                 result = send().result()
                 if result.outcome == "averaged":
-                    _copy_bytes(self._network.answer, link.pinned, self._answer_bytes(result))
+                    _copy_bytes(self._memory.answer, link.pinned, self._answer_bytes(result))
                 future.set_result(result)
             except Exception as error:  # the training thread raises it
                 future.set_exception(error)
@@ -104,7 +104,7 @@ class StateExchange:
 
     def _message_buffer(self, num_bytes: int) -> Tensor:
         if self._link is None:
-            return self._network.message[:num_bytes]
+            return self._memory.message[:num_bytes]
         return torch.empty(num_bytes, dtype=torch.uint8, device=self._link.device)
 
     def _answer_bytes(self, result: RoundResult) -> int:
@@ -118,12 +118,12 @@ class StateExchange:
         """Runs at a round and not before, because only a local step shows how much device memory training needs."""
         self._device = device
         self._link = None
-        gossip, state_bytes = self._gossip, self._network.snapshot.nbytes
+        gossip, state_bytes = self._gossip, self._memory.snapshot.nbytes
         num_peers = self._count_peers()
         if device.type != "cpu" and not self._snapshot.live_state.is_sharded:
             reserve_bytes = device_memory_bytes(gossip, state_bytes, num_peers=num_peers)
             try:
-                self._link = HostLink(device, len(self._network.message), reserve_bytes=reserve_bytes)
+                self._link = HostLink(device, len(self._memory.message), reserve_bytes=reserve_bytes)
             except HostLinkError as error:
                 text = f"its rounds compute on the CPU and pause the local steps, because {error}"
                 self._network.notices.append(Notice.create(text))

@@ -6,7 +6,6 @@ import math
 import time
 from collections.abc import Callable
 from concurrent.futures import Future
-from dataclasses import dataclass
 from typing import Any
 
 from ray_gossip.config import SwarmConfig
@@ -29,14 +28,6 @@ _NO_OPTIMIZER = (
     "the optimizer of this loop may still hold diverged state: call join(model, optimizer=optimizer) so that it is "
     "reset too"
 )
-
-
-@dataclass(frozen=True, kw_only=True)
-class JoinResult:
-    """The point at which a joining peer enters the swarm."""
-
-    local_step: int  # of the swarm
-    from_round: int  # the first round in which the peer takes part
 
 
 class SwarmJoiner:
@@ -144,8 +135,8 @@ class SwarmJoiner:
         text = f"this peer began with another model than {first}, and has taken over that one's: {fix}"
         self._add_notice(text, code="began_apart")
 
-    def join_running_swarm(self, *, own_step: int | None = None) -> JoinResult:
-        """Joins a running swarm: downloads a peer's model and takes part from a future round on.
+    def join_running_swarm(self, *, own_step: int | None = None) -> tuple[int, int]:
+        """Downloads a peer's model and joins. Returns the swarm's local step, and the first round of this peer.
 
         Args:
             own_step: the local step of the swarm's model that this peer already holds. None: download one.
@@ -171,7 +162,7 @@ class SwarmJoiner:
         self._network.signals.record_step(0.0)  # the others may call it at once
         self._call_with_retry(lambda: self._network.join(from_round))
         self._has_joined = True
-        return JoinResult(local_step=local_step, from_round=from_round)
+        return local_step, from_round
 
     def has_swarm_already_started(self) -> bool:
         """Returns whether the others have started without this initial peer."""
@@ -197,9 +188,7 @@ class SwarmJoiner:
             others: list[Member] = self._call_with_retry(lambda: self._network.call("rank_donors"))
             why = "there is no other peer"
             for member in others:
-                if isinstance(
-                    answer := self._try_download_model(donor=member.peer_id, with_averaging_state=False), int
-                ):
+                if isinstance(answer := self._try_download_model(donor=member.peer_id), int):
                     if self._snapshot.live_state.optimizer is None:
                         self._add_notice(_NO_OPTIMIZER)
                     return member.name
@@ -237,9 +226,7 @@ class SwarmJoiner:
             self._pause_or_raise_timeout(deadline, answer)
         return answer
 
-    def _try_download_model(
-        self, *, donor: str = "", unaveraged_digest: str = "", with_averaging_state: bool = True
-    ) -> int | str:
+    def _try_download_model(self, *, donor: str = "", unaveraged_digest: str = "") -> int | str:
         """Loads the model of `donor`, or of any peer. Returns its local step, or the reason for the failure."""
         unaveraged_digest = unaveraged_digest or self._snapshot.unaveraged_digest()
         state_transfer: StateTransfer | str = self._call_with_retry(
@@ -247,8 +234,7 @@ class SwarmJoiner:
         )
         if isinstance(state_transfer, str):
             return state_transfer
-        if with_averaging_state:
-            self._quantizer.load_averaging_state(state_transfer.averaging_state)
+        self._quantizer.load_averaging_state(state_transfer.averaging_state)
         if self._has_joined and self._snapshot.live_state.optimizer is not None:
             reset_optimizer_state(self._snapshot.live_state.optimizer)  # the donor may send no state to replace it
         for warning in self._snapshot.load_transferred_model(state_transfer):

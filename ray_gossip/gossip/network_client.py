@@ -25,8 +25,6 @@ from dataclasses import replace
 from pathlib import Path
 from typing import Any, TypeVar
 
-from torch import Tensor
-
 from ray_gossip.config import Config
 from ray_gossip.errors import SwarmError
 from ray_gossip.events.records import Notice
@@ -86,13 +84,6 @@ class NetworkClient:
         ConfigError: the config does not fit the swarm.
         SwarmError: the peer cannot listen, or finds no swarm.
     """
-
-    # Shared with the network process, from `open` on.
-    message: Tensor  # uint8, what a round sends
-    answer: Tensor  # uint8, what it receives
-    snapshot: Tensor  # float32 [size], a copy of the state in the memory of the message
-    mean: Tensor  # float32 [size], the result of the final average in the memory of the answer
-    signals: SharedSignals
 
     def __init__(
         self,
@@ -159,12 +150,8 @@ class NetworkClient:
         """
         self.shape = shape
         self._heartbeat = SilenceTimer()
-        self._memory = memory = SharedBuffers(shape.size)
-        self.snapshot = memory.snapshot
-        self.mean = memory.mean
-        self.message = memory.message
-        self.answer = memory.answer
-        self.signals = SharedSignals(memory.signals)
+        self.memory = SharedBuffers(shape.size)
+        self.signals = SharedSignals(self.memory.signals)
         self.signals.initialize()
         _, index, incarnation = self.identity.slot
         layout = f"{shape.size}.{shape.layout}"
@@ -377,7 +364,7 @@ class NetworkClient:
 
     def _send_open_command(self, process: NetworkProcess) -> None:
         within_s = 2 * self._config.swarm.start_s
-        process.call_and_wait("open", within_s=within_s, file=self._memory.file, shape=self.shape, own=self._own_member)
+        process.call_and_wait("open", within_s=within_s, file=self.memory.file, shape=self.shape, own=self._own_member)
 
     def _addresses_to_dial(self) -> Sequence[str]:
         """Returns the multiaddrs of some members, because the initial peers may be gone by now."""

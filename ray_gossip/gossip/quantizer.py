@@ -80,11 +80,9 @@ class Quantizer:
             if axis not in chooser.references:
                 chooser.references[axis] = Reference(compute_reference_id(parameters), self._to_blocks(parameters))
 
-    def reset(self, *, keeps_common_reference: bool = False) -> None:
+    def reset(self) -> None:
         """Drops what stems from a model that was replaced. Call `start` before the next round."""
-        common = self.chooser.references.get(COMMON)
-        self.chooser.references = {COMMON: common} if common is not None and keeps_common_reference else {}
-        self._outer = []
+        self.chooser.references, self._outer = {}, []
 
     def averaging_state(self) -> list[Tensor]:
         """Returns views that form a vector: whether the last array is a reference, then arrays [num_parameters]."""
@@ -95,7 +93,8 @@ class Quantizer:
 
     def load_averaging_state(self, saved: Tensor) -> None:
         """Continues from the parts of a saved vector that fit the config. Call `start` before the next round."""
-        self.reset(keeps_common_reference=True)
+        common = self.chooser.references.get(COMMON)
+        self.chooser.references, self._outer = {} if common is None else {COMMON: common}, []
         if len(saved) <= 1 or (len(saved) - 1) % self.layout.num_parameters:
             return
         arrays = torch.split(saved[1:], self.layout.num_parameters)

@@ -10,13 +10,13 @@ from ray_gossip.events.records import Outcome, RoundReport
 from ray_gossip.protocol.messages import Encoding
 
 
-@dataclass(frozen=True, kw_only=True)
+@dataclass(kw_only=True)
 class RoundResult:
-    """The result of a round. The answer is in shared memory."""
+    """The result of a round, which is filled in while the round runs. The answer is in shared memory."""
 
     round: int  # later than the round that was begun if this peer had to catch up
     outcome: Outcome
-    causes: Causes
+    causes: Causes = ()  # includes groupmates without which the round went on
     group: tuple[int, ...] = ()  # peer indices
     matchmaking_s: float = 0.0
     allreduce_s: float = 0.0

@@ -198,7 +198,7 @@ class HivemindEngine:
         self.run_id = identity.swarm_settings.run_id
         self.notices = gossip_engine.notices
         self.wait_for_driver_peers = gossip_engine.wait_for_driver_peers
-        self._averaged_bytes = 4 * gossip_engine.network.snapshot.numel()
+        self._averaged_bytes = 4 * gossip_engine.network.memory.snapshot.numel()
         self._peer_indices: dict[str, int] = {}  # peer id -> peer index
         self._rounds = 0
         self._optimizer: _InstrumentedOptimizer | None = None

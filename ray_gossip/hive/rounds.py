@@ -8,7 +8,6 @@ import time
 from collections import deque
 from collections.abc import Awaitable, Callable, Mapping, Sequence
 from concurrent.futures import Executor
-from dataclasses import dataclass, field
 from typing import TypeVar
 
 import numpy as np
@@ -19,7 +18,6 @@ from ray_gossip.config import GossipConfig
 from ray_gossip.config.gossip import MIN_ROBUST_GROUP
 from ray_gossip.errors import SwarmError
 from ray_gossip.events.causes import Cause, Causes, Code, attach_peer_indices_to_causes, cause_codes
-from ray_gossip.events.records import Outcome
 from ray_gossip.gossip.absence_detection import AbsenceDetector
 from ray_gossip.gossip.encoding_choice import agree_on_encoding
 from ray_gossip.gossip.interfaces import FinalResult
@@ -47,19 +45,6 @@ _RECENT_SAMPLES = 16
 _SMALL_STATE = 2**21  # elements, whose arithmetic takes milliseconds
 
 _Result = TypeVar("_Result")
-
-
-@dataclass
-class _Measurements:
-    """What the report of a round says."""
-
-    group: set[int]  # peer indices
-    causes: list[Cause] = field(default_factory=list)  # includes groupmates without which the round went on
-    matchmaking_s: float = 0.0
-    allreduce_s: float = 0.0
-    moved: float = 0.0  # the norm of the change
-    encoding: Encoding | None = None  # of the mean
-    fragment_share: float | None = None
 
 
 class RoundRunner:
@@ -131,39 +116,24 @@ class RoundRunner:
         self._protocol.rounds.begin(round)
         if control is not None:
             control.begin_round(round.number, parameter_summary(norm, before))
-        measured = _Measurements({membership.own.peer_index})
-        outcome: Outcome = "averaged"
+        result = RoundResult(round=number, outcome="averaged", group=(membership.own.peer_index,))
         try:
-            after = before + await self._average(round, encoding, weight, measured)
+            after = before + await self._average(round, encoding, weight, result)
             self._absence.reset(round.number, membership)
         except RoundAborted as ended:
-            outcome = ended.outcome
-            measured.causes[:0] = ended.causes
+            result.outcome, result.causes = ended.outcome, (*ended.causes, *result.causes)
         finally:
             self._protocol.rounds.end()
             self._signals.set_in_allreduce(is_running=False)
             self._connections.set_expecting_allreduce(False)
         indirect = map(membership.record_of, self._connections.indirect_peers)
-        return RoundResult(
-            round=round.number,
-            outcome=outcome,
-            causes=tuple(measured.causes),
-            group=tuple(sorted(measured.group)),
-            matchmaking_s=measured.matchmaking_s,
-            allreduce_s=measured.allreduce_s,
-            bytes_sent=self._averager.bytes_sent - sent_before,
-            delta_norm=measured.moved,
-            sketch_before=tuple(before.tolist()),
-            sketch_after=tuple(after.tolist()),
-            interval_multiplier=1 if control is None else control.end_round(),
-            is_early=round.is_early,
-            is_isolated=membership.is_isolated,
-            is_diverged=not is_finite,
-            indirect_peers=tuple(sorted(each.peer_index for each in indirect if each and each.status == "alive")),
-            encoding=measured.encoding,
-            fragment_share=measured.fragment_share,
-            num_axes=round.num_axes,
-        )
+        result.indirect_peers = tuple(sorted(each.peer_index for each in indirect if each and each.status == "alive"))
+        result.round, result.is_early, result.num_axes = round.number, round.is_early, round.num_axes
+        result.sketch_before, result.sketch_after = tuple(before.tolist()), tuple(after.tolist())
+        result.bytes_sent = self._averager.bytes_sent - sent_before
+        result.interval_multiplier = 1 if control is None else control.end_round()
+        result.is_isolated, result.is_diverged = membership.is_isolated, not is_finite
+        return result
 
     async def run_final_average(self, *, local_step: int, wait_s: float) -> FinalResult:
         """Averages the snapshot with all members. If the result `has_mean`, shared memory holds the mean."""
@@ -243,62 +213,62 @@ class RoundRunner:
         return None if is_finite else Cause(Code.NOT_FINITE)
 
     async def _average(
-        self, round: Round, encoding: Encoding, weight: float, measured: _Measurements
+        self, round: Round, encoding: Encoding, weight: float, result: RoundResult
     ) -> NDArray[np.float64]:
         """Writes the answer to this peer's message, and returns a sketch of the change. Raises RoundAborted."""
         gossip, memory = self._gossip, self._memory
-        group, agreed = await self._run_stage(round, memory.message, weight, measured)
+        group, agreed = await self._run_stage(round, memory.message, weight, result)
         is_exact = gossip.is_exact_round(round.number)  # only now, because the peer may have skipped to a later round
         is_swarm_mean = len(group.members) == len(self._membership.view.training)
         if is_exact:
-            is_swarm_mean = await self._run_later_stages(round, measured)
+            is_swarm_mean = await self._run_later_stages(round, result)
         if is_swarm_mean and gossip.is_compressed:
             agreed = await self._averager.compute(lambda: self._quantized.name_common_reference(encoding, agreed))
-        measured.encoding = agreed
+        result.encoding = agreed
         if gossip.is_quantized and not is_exact:
-            measured.fragment_share = agreed.num_stripes / self._layout.num_stripes
+            result.fragment_share = agreed.num_stripes / self._layout.num_stripes
         self._quantized.keep_residual(group, agreed, num_axes=round.num_axes or 0)
         alpha = 1.0 if is_exact else gossip.alpha
         norm, change = self._quantized.measure_change(memory.message, encoding, agreed)
-        measured.moved = alpha * norm
+        result.delta_norm = alpha * norm
         return alpha * change
 
-    async def _run_later_stages(self, round: Round, measured: _Measurements) -> bool:
+    async def _run_later_stages(self, round: Round, result: RoundResult) -> bool:
         """Averages the answer in the further stages of an exact round. Returns whether all have completed."""
         answer, compute = self._memory.answer, self._averager.compute
         for position in range(1, len(round.stages)):
-            earlier_group = set(measured.group)
+            earlier_group = result.group
             await compute(lambda: self._spare.copy_(answer))
             self._protocol.rounds.begin_next_stage()
             try:
-                await self._run_stage(round, self._spare, 1.0, measured)
+                await self._run_stage(round, self._spare, 1.0, result)
             except RoundAborted as ended:
                 # The groupmates of the completed stages keep them. Taking them back here would move the swarm's mean.
                 await compute(lambda: answer.copy_(self._spare))
-                measured.causes[:0] = [Cause(Code.NOT_EXACT, f"{position} of {len(round.stages)}"), *ended.causes]
-                measured.group = earlier_group
+                not_exact = Cause(Code.NOT_EXACT, f"{position} of {len(round.stages)}")
+                result.causes, result.group = (not_exact, *ended.causes, *result.causes), earlier_group
                 return False
         return True
 
     async def _run_stage(
-        self, round: Round, sent: torch.Tensor, weight: float, measured: _Measurements
+        self, round: Round, sent: torch.Tensor, weight: float, result: RoundResult
     ) -> tuple[Group, Encoding]:
         """Averages the message `sent` with the group of the current stage. Raises RoundAborted."""
         rounds, own = self._protocol.rounds, self._membership.own.peer_id
-        group = await self._form_group(round, measured)
+        group = await self._form_group(round, result)
         if self._gossip.robust != "none" and len(group.members) < MIN_ROBUST_GROUP:
             raise RoundAborted("alone", Cause(Code.TOO_FEW, str(len(group.members))), *rounds.absent)
         agreed, fits = agree_on_encoding(group, self._layout.num_stripes)
-        measured.encoding = agreed
+        result.encoding = agreed
         if not fits:
             raise RoundAborted("alone", Cause(Code.NEW_REFERENCE))
-        measured.group |= {*self._averager.peer_indices(group).values()}
-        measured.causes += rounds.absent
+        result.group = tuple(sorted({*result.group, *self._averager.peer_indices(group).values()}))
+        result.causes += rounds.absent
         is_exact = self._gossip.is_exact_round(round.number)
         started = time.monotonic()
         self._signals.set_in_allreduce(is_running=True)
         try:
-            measured.causes += await self._averager.allreduce(
+            result.causes += await self._averager.allreduce(
                 group,
                 lambda: self._quantized.split(sent, group, own, agreed, round=round.number),
                 weight=1.0 if is_exact else weight,  # later stages would need the weights of whole groups
@@ -309,12 +279,12 @@ class RoundRunner:
                 raise RoundAborted("failed", *dict.fromkeys(causes)) from None
             raise
         finally:
-            measured.allreduce_s += time.monotonic() - started
+            result.allreduce_s += time.monotonic() - started
         if not await self._averager.compute(lambda: self._quantized.is_answer_finite(agreed)):
             raise RoundAborted("failed", Cause(Code.MEAN_NOT_FINITE))
         return group, agreed
 
-    async def _form_group(self, round: Round, measured: _Measurements) -> Group:
+    async def _form_group(self, round: Round, result: RoundResult) -> Group:
         """Waits for the group of the current stage. Raises RoundAborted."""
         started = time.monotonic()
         try:
@@ -326,7 +296,7 @@ class RoundRunner:
             assert round.encoding is not None
             return await self._find_group_with_hivemind(self._membership.own.generation, round.encoding)
         finally:
-            measured.matchmaking_s += time.monotonic() - started
+            result.matchmaking_s += time.monotonic() - started
 
 
 class GroupAverager:

@@ -158,7 +158,7 @@ def final_result(outcome, *causes):
 def test_final_average_begins_again_after_network_process_dies():
     network = Finishing(DIED, DIED, final_result("averaged"))
     engine = engine_on(network)
-    network.mean[:] = 3.0
+    network.memory.mean[:] = 3.0
     final = engine.run_final_round(7)
     assert (final.outcome, final.agreed) == ("averaged", True)
     assert engine.snapshot.live_state.values.tolist() == [3.0] * 4
@@ -168,7 +168,7 @@ def test_peer_does_not_claim_consensus_if_others_vanish_while_network_process_re
     """The new process cannot know that other peers were present."""
     network = Finishing(DIED, final_result("alone", Cause(Code.NO_OTHERS)))
     engine = engine_on(network)
-    network.mean[:] = 3.0
+    network.memory.mean[:] = 3.0
     final = engine.run_final_round(7)
     assert (final.outcome, final.agreed) == ("alone", False)
     assert engine.snapshot.live_state.values.tolist() == [0.0] * 4

@@ -126,12 +126,14 @@ def join_with_own_model(*, own_step, before, after):
 def test_peer_joining_with_own_model_resumes_at_latest_step(swarm_step, resumes_at):
     """The swarm's step is 0 until a member begins a round."""
     progress = SwarmProgress(max_local_step=swarm_step)
-    assert join_with_own_model(own_step=70, before=progress, after=progress).local_step == resumes_at
+    local_step, _ = join_with_own_model(own_step=70, before=progress, after=progress)
+    assert local_step == resumes_at
 
 
 def test_joining_peer_takes_part_two_rounds_after_it_is_ready(monkeypatch):
     monkeypatch.setattr(time, "sleep", lambda _: pytest.fail("it waits"))
-    assert join_with_own_model(own_step=0, before=SwarmProgress(25), after=SwarmProgress(39)).from_round == 41
+    _, from_round = join_with_own_model(own_step=0, before=SwarmProgress(25), after=SwarmProgress(39))
+    assert from_round == 41
 
 
 @pytest.mark.parametrize("gives_memory", [True, False])
