@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import gc
 import os
 import signal
 import socket
@@ -25,6 +26,7 @@ def patch_network_processes(change: Callable[[], None]) -> None:
         pid = os.fork()
         if pid == 0:
             ours.close()
+            gc.freeze()  # as in the fork server, or the first full collection pauses all threads for half a second
             change()
             network_server.serve(MessageSocket(theirs))
         theirs.close()
