@@ -40,7 +40,7 @@ def read_swarm_settings(dht: hivemind.DHT, *, within_s: float) -> SwarmSettings:
             raise SwarmError(f"no swarm of ray_gossip was found behind this address within {within_s:g} s")
         time.sleep(_POLL_S)
     if (swarm_settings := _parse_swarm_settings(record.value)) is None:
-        raise SwarmError("the swarm behind this address speaks another version of ray_gossip")
+        raise SwarmError("the swarm behind this address speaks another version of ray_gossip: install that version")
     return swarm_settings
 
 

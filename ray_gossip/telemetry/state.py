@@ -101,7 +101,7 @@ News = PeerStarted | PeerLost | PeerLeft | Fault | Notice
 Status = Literal["starting", "training", "final", "finished", "stopped", "left", "lost"]
 
 _ROUNDING = 1e-5  # of a sketch, relative to its norm; peers with the same mean differ by 2e-8 at most
-_NUM_RECENT_ROUNDS = 9  # their median ignores the single round of 16 bits that follows a join
+_NUM_RECENT_ROUNDS = 9  # their median ignores a single probe, or a round that builds a reference
 _SAME_STOP_S = 30.0  # peers whose last steps lie this close have stopped for the same reason
 _MAX_EVENTS = 10_000  # that wait to be shown
 # These limit the memory for sketches if a peer stops reporting rounds.
