@@ -11,6 +11,8 @@ of a local step without communication, which is measured first. The conditions a
     pairs       as slow, with eight peers in groups of two, each with half the batch
     replaced    as slow; one peer is killed after a quarter of the steps, and a new one joins
 
+The method `rescaled` is ray_gossip with `gossip.rescale`, whose steps each wait for a round of four bits.
+
 A method tries its settings with the first seed in the first condition that it runs, and keeps the one with the lowest
 loss. DDP and DiLoCo wait for every round, so their loss does not depend on the link. It is measured once, without a
 limit and without sleeping, and their time and traffic are extrapolated from a short run on each link.
@@ -48,6 +50,8 @@ from support.methods.catalogue import (
     DILOCO,
     LOSS_ONLY,
     OURS,
+    RESCALED,
+    RESCALED_SETTINGS,
     SYNCHRONOUS,
     Condition,
     Method,
@@ -81,6 +85,7 @@ def main() -> int:
     parser.add_argument("--batch_size", type=int, default=16, help="of each of four peers")
     parser.add_argument("--step_s", type=float, default=0.03, help="seconds that a step sleeps, as if on a GPU")
     parser.add_argument("--lr", type=float, nargs="+", help="to try; default: 0.006 for text, 0.05 for images")
+    parser.add_argument("--weight_decay", type=float, default=Task.weight_decay, help="for text")
     parser.add_argument(
         "--diloco",
         type=_parse_diloco_setting,
@@ -125,6 +130,7 @@ class Comparison:
             steps=options.steps,
             step_s=options.step_s,
             lr=self._lrs[0],
+            weight_decay=options.weight_decay,
             batch_size=options.batch_size,
             text=str(options.text.resolve()) if options.text else "",
             data=options.data,
@@ -172,6 +178,8 @@ class Comparison:
         if any(all(row[field] == value for field, value in key.items()) for row in self.results["rows"]):
             return
         task = replace(self._task_in(condition), seed=seed, lr=setting["lr"])
+        if name == RESCALED:
+            task = replace(task, gossip=task.gossip | RESCALED_SETTINGS)
         if name == DILOCO:
             task = replace(task, interval=setting["interval"], outer=(setting["outer_lr"], setting["momentum"]))
         is_timing = name in SYNCHRONOUS and condition != LOSS_ONLY
@@ -192,7 +200,7 @@ class Comparison:
         self.results["rows"].append(key | figures)
         self._options.out.write_text(json.dumps(self.results, indent=1) + "\n")
         shown = ", ".join(
-            f"{field} {figures[field]:.4g}" for field in ("loss", "seconds", "step_s") if field in figures
+            f"{field} {figures[field]:.4g}" for field in ("loss", "norm", "seconds", "step_s") if field in figures
         )
         print(f"{title}: {shown} {figures.get('rounds', '')} ({time.monotonic() - began:.0f} s)", flush=True)
 
@@ -204,7 +212,7 @@ class Comparison:
             self._task,
             world=condition.peers,
             batch_size=self._task.batch_size * self._task.world // condition.peers,
-            group_size=condition.group_size,
+            gossip={"group_size": condition.group_size} if condition.group_size else {},
             replaces_a_peer=condition.replaces_a_peer,
         )
 
@@ -239,6 +247,7 @@ def _load(options: argparse.Namespace, num_parameters: int) -> Results:
         "data": options.data,
         "model": "" if options.text else options.model,
         **{key: getattr(options, key) for key in ("steps", "batch_size", "step_s")},
+        **({} if options.weight_decay == Task.weight_decay else {"weight_decay": options.weight_decay}),
     }
     results: Results = {
         "date": datetime.date.today().isoformat(),

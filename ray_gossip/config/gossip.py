@@ -48,6 +48,9 @@ class GossipConfig(Section):
     matchmaking, for comparison; small groups mix poorly."""
     cross_every: Positive = 4
     """With schedule=local, every n-th round averages across nodes."""
+    rescale: bool = False
+    """Gives the mean of Adam's or Muon's updates the length that they have under DDP. It needs one group whose steps
+    wait for a quantized round each, as with steps=1, overlap=false and compression=4bit."""
     weight_by_samples: bool = False
     """Weight each peer by its samples since its last round, which favours fast peers. Use it with `seconds`. Exact
     rounds ignore it."""
@@ -208,4 +211,8 @@ class GossipConfig(Section):
             raise ValueError(f"weight_by_samples has no effect with robust={self.robust}; leave one of them out")
         if self.outer != "none" and self.alpha != 1.0:
             raise ValueError(f"alpha={self.alpha:g} has no effect with outer={self.outer}; leave one of them out")
+        if self.rescale and (self.alpha, self.robust, self.outer, self.fragments) != (1.0, "none", "none", 1):
+            raise ValueError("rescale does not work with alpha, robust, outer or fragments; leave them or it out")
+        if self.rescale and not self.is_quantized:
+            raise ValueError("rescale needs quantized rounds; set compression=4bit, or leave rescale out")
         return self

@@ -62,7 +62,7 @@ class EncodingChooser:
     def needs_common_reference(self) -> bool:
         return self._gossip.needs_common_reference(self.num_axes)
 
-    def choose(self, round: int, *, within_s: float) -> Encoding:
+    def choose(self, round: int, *, within_s: float, is_single_update: bool = False) -> Encoding:
         """Returns the encoding of a round.
 
         Args:
@@ -72,6 +72,8 @@ class EncodingChooser:
         is_exact = self._gossip.is_exact_round(round)
         self.reference = None if is_exact else self.references.get(self._axis)
         self.encoding = self._exact_encoding if is_exact else self._choose_within_budget(round, within_s)
+        is_whole = self.reference is not None and self.encoding.num_stripes == self._num_stripes
+        self.encoding = self.encoding._replace(is_rescaled=is_single_update and is_whole and self.num_axes == 1)
         return self.encoding
 
     def end_round(self, result: RoundResult) -> Reference | None:
@@ -87,7 +89,7 @@ class EncodingChooser:
                 self.references.pop(axis, None)
             elif result.outcome == "averaged" and agreed.is_lasting:
                 self.references.pop(self._axis, None)  # of another axis, if the grid has changed
-                if agreed.bit_budget < 32 and axis != COMMON:  # float32 needs none, and its memory is free
+                if axis != COMMON and (agreed.bit_budget < 32 or self._gossip.rescale):  # else its memory is free
                     moved = self.references[axis] = self._advance_reference(agreed)
             elif result.outcome == "averaged" and agreed.reference_id != NO_REFERENCE and self.needs_common_reference:
                 moved = self.references[COMMON] = Reference(agreed.reference_id)
@@ -162,5 +164,6 @@ def agree_on_encoding(group: Group, num_stripes: int) -> tuple[Encoding, bool]:
         reference_id=int.from_bytes(history, "big") if is_lasting else NO_REFERENCE,
         bit_budget=min(each.bit_budget for each in encodings),
         is_lasting=is_lasting,
+        is_rescaled=all(each.is_rescaled for each in encodings),
     )
     return agreed, fits

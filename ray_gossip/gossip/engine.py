@@ -31,6 +31,7 @@ from ray_gossip.gossip.snapshot import Snapshot
 from ray_gossip.protocol.members import LOADED_GENERATION, MembershipView, Roster
 from ray_gossip.system.tensor_memory import concatenate_on_cpu
 from ray_gossip.training.device import DeviceStopwatch
+from ray_gossip.training.optimizer_update import UpdateTracker
 from ray_gossip.training.weight_loads import WeightLoads
 
 _LEAVE_S = 3.0  # to announce a departure
@@ -93,6 +94,7 @@ class GossipEngine:
         self._work_stopwatch = DeviceStopwatch()
         self._work_laps_s: list[float] = []
         self._wait_policy = RoundWaitPolicy(network, is_device_behind=self._step_stopwatch.is_behind)
+        self._updates = UpdateTracker(self.notices) if config.gossip.rescale else None
         self._snapshot_samples = 0
         self._has_waited_for_peers = False
         self.weight_loads: WeightLoads | None = None
@@ -385,6 +387,7 @@ class GossipEngine:
                 round,
                 local_step=local_step,
                 within_s=self.pace.allreduce_target_s,
+                update=self._updates and self._updates.single_update(local_step, self.snapshot.live_state),
                 weight=float(max(1, samples - self._snapshot_samples)) if self.gossip.weight_by_samples else 1.0,
                 wait_s=self.pace.groupmate_wait_s,
                 interval_s=self.pace.interval_s,
@@ -429,13 +432,16 @@ class GossipEngine:
             causes=result.causes,
         )
         self._update_roster(result)
-        return result.to_report(
+        report = result.to_report(
             peer_index=self.peer_index,
             began_at=pending.local_step,
             ended_at=local_step,
             interval_steps=pending.interval_steps,
             blocked_s=pending.blocked_s + clock_s_excluding_cpu_waits() - started,
         )
+        if self._updates is not None:
+            self._updates.record_round(report, num_axes=self.quantizer.chooser.num_axes)
+        return report
 
     def _start_timing_step(self) -> None:
         device = self.snapshot.live_state.device

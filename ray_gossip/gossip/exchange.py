@@ -25,6 +25,7 @@ from ray_gossip.gossip.quantizer import Quantizer
 from ray_gossip.gossip.round_memory import count_references, device_memory_bytes, quantizer_memory_bytes
 from ray_gossip.gossip.round_result import RoundResult
 from ray_gossip.gossip.snapshot import Snapshot
+from ray_gossip.mixing.rescaling import OptimizerUpdate
 from ray_gossip.system.usage import check_memory
 from ray_gossip.training.device import CPU, HostLink, HostLinkError, set_current_device
 
@@ -51,7 +52,9 @@ class StateExchange:
         num_axes = count_references(self._gossip, self._count_peers())
         self._quantizer.start(self._snapshot.values, num_axes=num_axes, is_shared=is_shared)
 
-    def begin_round(self, round: int, *, within_s: float, **arguments: Any) -> Future[RoundResult]:
+    def begin_round(
+        self, round: int, *, within_s: float, update: OptimizerUpdate | None, **arguments: Any
+    ) -> Future[RoundResult]:
         """Starts a round on the current state. The future fails with CallInterruptedError if the process dies.
 
         Args:
@@ -63,10 +66,10 @@ class StateExchange:
             self._prepare_for_device(state.device)
         self.sent_at_s = math.inf
         self._snapshot.invalidate()
-        encoding = quantizer.chooser.choose(round, within_s=within_s)
+        encoding = quantizer.chooser.choose(round, within_s=within_s, is_single_update=update is not None)
         message = self._message_buffer(quantizer.layout.message_bytes(encoding))
-        quantizer.encode(state, message)
-        send = functools.partial(self._send, round=round, encoding=encoding, **arguments)
+        quantizer.encode(state, message, update)
+        send = functools.partial(self._send, round=round, encoding=encoding, update=update, **arguments)
         return send() if self._link is None else self._send_from_device(self._link, message, send)
 
     def end_round(self, result: RoundResult) -> None:

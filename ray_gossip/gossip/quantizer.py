@@ -28,6 +28,7 @@ from ray_gossip.gossip.quantization import (
 )
 from ray_gossip.gossip.round_result import RoundResult
 from ray_gossip.mixing.outer_momentum import outer_step
+from ray_gossip.mixing.rescaling import OptimizerUpdate
 from ray_gossip.protocol.messages import Encoding
 from ray_gossip.training.device import CPU
 
@@ -103,7 +104,7 @@ class Quantizer:
         if saved[0] and self._gossip.is_compressed:
             self.chooser.references[COMMON] = Reference(compute_reference_id(arrays[-1]), self._to_blocks(arrays[-1]))
 
-    def encode(self, state: TrainingState, out: Tensor) -> None:
+    def encode(self, state: TrainingState, out: Tensor, update: OptimizerUpdate | None = None) -> None:
         """Writes the message of the encoding that `chooser` has chosen to `out`, uint8. Keep it unchanged meanwhile."""
         layout, encoding, reference = self.layout, self.chooser.encoding, self.chooser.reference
         message = layout.message(out, encoding)
@@ -117,6 +118,11 @@ class Quantizer:
         message.norm.copy_(norm + zero_if_finite)
         message.sketch.copy_(sketch)
         self._to_anchor = self._outer[0] - blocks if self._outer else None
+        if update is not None and encoding.is_rescaled:  # rescaling must not enlarge weight decay
+            assert reference is not None
+            tensors = zip(update.split(blocks), update.split(reference.values), update.decay_factors, strict=True)
+            for values, before, factor in (each for each in tensors if each[2] != 1):
+                values.add_(before, alpha=1 - factor)
         for rows, stripes, positions in self._chunks(encoding):
             values = blocks[rows, stripes]
             if reference is not None and reference.values is not None:
@@ -131,6 +137,8 @@ class Quantizer:
             answer: uint8, the message with the mean. None unless the round has averaged.
         """
         reference = self.chooser.end_round(result)
+        if reference is not None and result.update is not None and result.rescale_factor:  # the group's weight decay
+            torch._foreach_mul_(result.update.split(reference.values), [*result.update.decay_factors])
         if result.encoding is not None and answer is not None:
             self._apply_mean(state, answer, result.encoding, reference, self._gossip.is_exact_round(result.round))
         self._sent = self._to_anchor = None

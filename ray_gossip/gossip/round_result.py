@@ -7,6 +7,7 @@ from dataclasses import dataclass
 
 from ray_gossip.events.causes import MAX_DETAIL_CHARS, Cause, Causes, Code, describe_causes
 from ray_gossip.events.records import Outcome, RoundReport
+from ray_gossip.mixing.rescaling import OptimizerUpdate
 from ray_gossip.protocol.messages import Encoding
 
 
@@ -31,6 +32,8 @@ class RoundResult:
     indirect_peers: tuple[int, ...] = ()  # members that this peer reaches only through a libp2p stream
     encoding: Encoding | None = None  # of the mean, if the group has formed
     fragment_share: float | None = None  # of the parameters, if a quantized round has averaged
+    update: OptimizerUpdate | None = None  # after a rescaled mean, with the weight decay of the group
+    rescale_factor: float | None = None  # None for a plain mean
     num_axes: int | None = None  # see `num_lasting_groups`; None if this round does not tell
 
     @classmethod
@@ -66,6 +69,7 @@ class RoundResult:
             interval_steps=interval_steps,
             bits=self.encoding.bits if self.encoding and self.fragment_share and self.outcome == "averaged" else None,
             fragment_share=self.fragment_share,
+            rescale_factor=self.rescale_factor,
             moved=self.delta_norm,
             sketch_before=self.sketch_before,
             sketch_after=self.sketch_after,

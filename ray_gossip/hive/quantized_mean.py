@@ -30,6 +30,7 @@ from ray_gossip.gossip.quantization import (
     split_rows,
 )
 from ray_gossip.gossip.robust_mean import robust_mean
+from ray_gossip.mixing.rescaling import OptimizerUpdate, rescale_factors
 from ray_gossip.protocol.group_formation import Group
 from ray_gossip.protocol.messages import NO_REFERENCE, Encoding
 
@@ -65,6 +66,7 @@ class Block:
         self._answer = answer
         self._residual = residual
         self._parts = {rule.own: part}
+        self.factors: NDArray[np.float32] | None = None  # [rows, stripes], to rescale: the limits, then the factors
         self._relative_answers: dict[str, NDArray[np.uint8]] = {}  # by member, until they are sent
         self.size = len(part) * (1 if part.ndim == 2 else part.shape[1] * BLOCK)  # values
 
@@ -91,6 +93,11 @@ class Block:
             else:
                 found = robust_mean(rule.robust, torch.from_numpy(np.stack([*parts.values()])).flatten(1))
                 mean, outliers = found.values.view(parts[rule.own].shape), [members[row] for row in found.outliers]
+            if self.factors is not None:
+                factors = np.minimum(
+                    self.factors[rows], rescale_factors(mean.numpy(), parts, weights), out=self.factors[rows]
+                )
+                mean *= torch.from_numpy(factors[..., None])
             if rule.is_relative:
                 self._answer_each_member(mean, parts, weights, rows)
             else:
@@ -174,7 +181,16 @@ class QuantizedAverager:
         self._residuals: dict[tuple[int, frozenset[str]], Tensor] = {}  # by reference id and members, oldest first
         self._residual: Tensor | None = None  # of the round in flight: float32 [own rows, stripes, BLOCK]
 
-    def split(self, sent: Tensor, group: Group, own: str, agreed: Encoding, *, round: int) -> dict[str, list[Block]]:
+    def split(
+        self,
+        sent: Tensor,
+        group: Group,
+        own: str,
+        agreed: Encoding,
+        *,
+        round: int,
+        update: OptimizerUpdate | None = None,
+    ) -> dict[str, list[Block]]:
         """Returns the blocks of the message `sent`, uint8, by the member that averages them."""
         gossip, layout = self._gossip, self.layout
         message, answer = layout.message(sent, group.encodings[own]), layout.message(self._answer, agreed)
@@ -200,7 +216,26 @@ class QuantizedAverager:
                 if residual is not None:
                     residual = residual[rows.start - owned.start : rows.stop - owned.start]
                 blocks[member].append(Block(rule, parts[rows], answers[rows], residual))
+        if update is not None and agreed.is_rescaled:
+            self._add_rescaling(blocks, own, slices[own], update)
         return blocks
+
+    def _add_rescaling(self, blocks: dict[str, list[Block]], own: str, rows: range, update: OptimizerUpdate) -> None:
+        """Makes this peer rescale the mean of its rows, and the group average its factors of weight decay."""
+        num_stripes = self.layout.num_stripes
+        is_normalized = update.normalized_blocks(range(rows.start * num_stripes, rows.stop * num_stripes), BLOCK)
+        self._factors = limits = np.where(is_normalized, np.float32("inf"), np.float32(1)).reshape(-1, num_stripes)
+        for block in (each for each in blocks[own] if each.part.ndim == 3):
+            block.factors, limits = np.split(limits, [len(block.part)])
+        sent = torch.tensor(update.decay_factors, dtype=torch.float32)
+        self._decay_factors = torch.empty_like(sent)
+        for member, more in split_floats(MeanRule(own, "none"), sorted(blocks), sent, out=self._decay_factors).items():
+            blocks[member] += more
+
+    def describe_rescaling(self, update: OptimizerUpdate) -> tuple[OptimizerUpdate, float]:
+        """Returns the update with the group's weight decay, and the mean factor of this peer's rows."""
+        mean_factor = float(self._factors.mean()) if self._factors.size else 1.0
+        return update._replace(decay_factors=self._decay_factors.clamp(0, 1).nan_to_num(1).tolist()), mean_factor
 
     def keep_residual(self, group: Group, agreed: Encoding, *, num_axes: int) -> None:
         """Keeps the residual of a complete round for the next one of its group."""

@@ -29,6 +29,7 @@ from ray_gossip.hive.connections import CONNECT_S, ConnectionPool
 from ray_gossip.hive.messenger import ANSWER_S, Messenger
 from ray_gossip.hive.quantized_mean import Block, MeanRule, QuantizedAverager, split_floats
 from ray_gossip.mixing import Sketch
+from ray_gossip.mixing.rescaling import OptimizerUpdate
 from ray_gossip.protocol.consensus_control import parameter_summary
 from ray_gossip.protocol.final_average import OUTCOMES_WITH_MEAN, FinalAverage, Step
 from ray_gossip.protocol.group_formation import Group
@@ -91,6 +92,7 @@ class RoundRunner:
         wait_s: float,
         weight: float = 1.0,
         interval_s: float = 0.0,
+        update: OptimizerUpdate | None = None,
     ) -> RoundResult:
         """Runs one round on the message in shared memory. If the outcome is `averaged`, the answer is there too.
 
@@ -116,7 +118,7 @@ class RoundRunner:
         self._protocol.rounds.begin(round)
         if control is not None:
             control.begin_round(round.number, parameter_summary(norm, before))
-        result = RoundResult(round=number, outcome="averaged", group=(membership.own.peer_index,))
+        result = RoundResult(round=number, outcome="averaged", group=(membership.own.peer_index,), update=update)
         try:
             after = before + await self._average(round, encoding, weight, result)
             self._absence.reset(round.number, membership)
@@ -227,6 +229,8 @@ class RoundRunner:
         result.encoding = agreed
         if gossip.is_quantized and not is_exact:
             result.fragment_share = agreed.num_stripes / self._layout.num_stripes
+        if result.update is not None and agreed.is_rescaled:
+            result.update, result.rescale_factor = self._quantized.describe_rescaling(result.update)
         self._quantized.keep_residual(group, agreed, num_axes=round.num_axes or 0)
         alpha = 1.0 if is_exact else gossip.alpha
         norm, change = self._quantized.measure_change(memory.message, encoding, agreed)
@@ -270,7 +274,7 @@ class RoundRunner:
         try:
             result.causes += await self._averager.allreduce(
                 group,
-                lambda: self._quantized.split(sent, group, own, agreed, round=round.number),
+                lambda: self._quantized.split(sent, group, own, agreed, round=round.number, update=result.update),
                 weight=1.0 if is_exact else weight,  # later stages would need the weights of whole groups
                 exact=is_exact,
             )

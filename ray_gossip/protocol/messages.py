@@ -84,6 +84,7 @@ class Encoding(NamedTuple):
     num_stripes: Annotated[int, Field(ge=1, le=MAX_FRAGMENTS)]
     bit_budget: Annotated[float, Field(ge=0, le=32)]  # for each parameter, that it wants for the group's next round
     is_lasting: bool  # the group will meet again, and its mean moves the reference
+    is_rescaled: bool = False  # it sends one update without its weight decay; see `mixing/rescaling.py`
 
     @property
     def is_relative(self) -> bool:

@@ -319,6 +319,7 @@ def _peer_scalars_by_tag(record: _Measure | RoundReport | Usage) -> dict[str, fl
         "round/interval_steps": record.interval_steps,
         "round/bits": record.bits,
         "round/fragment_share": record.fragment_share,
+        "round/rescale_factor": record.rescale_factor,
     }
     return {
         **{tag: value for tag, value in known.items() if value is not None},

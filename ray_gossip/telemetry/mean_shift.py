@@ -30,9 +30,9 @@ class MeanShift:
             distance: the consensus distance before this round.
         """
         round, peers = reports[0].round, frozenset(report.peer_index for report in reports)
-        # A split round does move the mean, and the changes of a part of a group do not sum to zero.
+        # A split or rescaled round does move the mean, and the changes of a part of a group do not sum to zero.
         is_whole = all(each.outcome in ("averaged", "alone") and peers.issuperset(each.group) for each in reports)
-        if not is_whole or not np.isfinite(distance):
+        if not is_whole or not np.isfinite(distance) or any(each.rescale_factor for each in reports):
             self._last = None
             return None
         before = np.mean([report.sketch_before for report in reports], axis=0)

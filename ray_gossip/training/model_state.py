@@ -252,6 +252,11 @@ class ModelState:
             self._checked_identities = present
         return self._tensors
 
+    def current_parameters(self) -> list[Tensor]:
+        """Returns the leading tensors of the vector, which hold its `num_parameters`."""
+        tensors = zip(self._specs, self.current_tensors(), strict=True)
+        return [tensor for part, tensor in tensors if part.kind == "parameter"]
+
     def _look_up_tensors(self) -> list[Tensor]:
         named = {found.name: found.tensor for found in iter_named_tensors(self.model)}
         tensors = []

@@ -6,6 +6,8 @@ from dataclasses import dataclass
 from pathlib import Path
 
 OURS, EARLIER, DDP, DILOCO, LOCAL_SGD = "ray_gossip", "earlier", "DDP", "DiLoCo", "LocalSGD"
+RESCALED = "rescaled"  # ray_gossip with these settings:
+RESCALED_SETTINGS = {"rescale": True, "steps": 1, "overlap": False, "compression": "4bit"}
 # Every process waits for every round, so the loss depends neither on the link nor on the time of a step.
 SYNCHRONOUS = (DDP, DILOCO)
 LOSS_ONLY = "loss only"  # in place of a condition: a synchronous method without a limit and without sleeping
@@ -29,7 +31,7 @@ def find_method(name: str, *, extras: Path | None = None, earlier: Path | None =
                 f"{name} needs torchft in --extras FOLDER: see benchmarks/support/methods/requirements.txt"
             )
         return Method("torchft_local", extras.resolve())
-    return Method("gossip" if name == OURS else "ddp")
+    return Method("gossip" if name in (OURS, RESCALED) else "ddp")
 
 
 @dataclass(frozen=True)

@@ -23,13 +23,19 @@ def main() -> None:
         task.wait_for("killed")
     peer = ray_gossip.join(
         training.model,
-        config={"gossip": {} if task.group_size is None else {"group_size": task.group_size}},
+        config={"gossip": task.gossip},
+        optimizer=training.optimizer if task.gossip.get("rescale") else None,
         founders=1 if task.is_joining else task.world,
         initial_peers=json.loads(task.wait_for("address")) if task.rank else [],  # from rank 0's output
         host_maddrs=[f"/ip4/{task.ip_address}/tcp/0"],
     )
     training.step = peer.local_step
-    reports = [report for _ in training.steps() for report in peer.step()]
+    if task.gossip.get("rescale"):  # it needs the optimizer, whose steps return no reports
+        reports: list[RoundReport] = []
+        peer.swarm_client.forward_reports = reports.extend  # type: ignore[union-attr, method-assign, assignment]
+        list(training.steps())
+    else:
+        reports = [report for _ in training.steps() for report in peer.step()]
     final = peer.leave()
     training.finish(package=str(Path(ray_gossip.__file__).parent), final=final, rounds=describe_rounds(reports))
 

@@ -185,7 +185,9 @@ def _evaluate(processes: Processes, task: Task, ranks: Sequence[int]) -> dict[st
                 "loss": workload.evaluate(processes.load_mean(list(reached), mark), every=CURVE_EVERY).loss,
             }
         )
-    return {**workload.evaluate(processes.load_mean(ranks, task.marks))._asdict(), "curve": curve}
+    score = workload.evaluate(processes.load_mean(ranks, task.marks))
+    norm = torch.nn.utils.parameters_to_vector(workload.network.parameters()).norm().item()
+    return {**score._asdict(), "norm": norm, "curve": curve}
 
 
 def _describe_rounds(method: Method, last_lines: Sequence[Line]) -> dict[str, Any]:

@@ -11,12 +11,12 @@ import statistics
 from collections.abc import Iterable, Sequence
 from typing import Any, NamedTuple
 
-from support.methods.catalogue import CONDITIONS, DDP, DILOCO, EARLIER, LOSS_ONLY, OURS, SYNCHRONOUS
+from support.methods.catalogue import CONDITIONS, DDP, DILOCO, EARLIER, LOSS_ONLY, OURS, RESCALED, SYNCHRONOUS
 
 Row = dict[str, Any]
 Results = dict[str, Any]  # the contents of a JSON file
 
-METHODS = (OURS, EARLIER, DDP, DILOCO)
+METHODS = (OURS, RESCALED, EARLIER, DDP, DILOCO)
 ROUND_COLUMNS = {
     "bits": "bits",
     "fragment_share": "fragment",

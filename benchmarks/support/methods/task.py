@@ -8,7 +8,7 @@ import os
 import signal
 import time
 from collections.abc import Iterator
-from dataclasses import asdict, dataclass
+from dataclasses import asdict, dataclass, field
 from pathlib import Path
 from typing import Any
 
@@ -42,7 +42,8 @@ class Task:
     marks: int = 1  # the number of evenly spaced snapshots, which are evaluated later
     slowness: float = 1.0  # how many times longer the last rank sleeps
     replaces_a_peer: bool = False  # KILLED_RANK kills itself, and then rank `world` joins
-    group_size: int | None = None  # of ray_gossip; None: its default
+    weight_decay: float = 0.1  # for a text
+    gossip: dict[str, Any] = field(default_factory=dict)  # the settings of ray_gossip that are not its defaults
     interval: int = 1  # local steps between two rounds of torchft
     outer: tuple[float, float] | None = None  # learning rate and momentum of DiLoCo; None: LocalSGD
     rank: int = 0

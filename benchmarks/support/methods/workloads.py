@@ -71,6 +71,7 @@ class Text(Workload):
         train, test = gpt.split((occurs.cumsum(0) - 1)[tokens])
         torch.manual_seed(task.seed)
         self.network = gpt.GPT((LENGTH,), int(occurs.sum()))
+        self._weight_decay = task.weight_decay
         self._sequences = train.unfold(0, LENGTH + 1, 1)
         # The swarm's batch of a step does not depend on the number of processes that share it.
         generator = torch.Generator().manual_seed(task.seed)
@@ -81,7 +82,9 @@ class Text(Workload):
         self.test_labels = test_sequences[:, 1:]
 
     def build_optimizer(self, lr: float) -> torch.optim.Optimizer:
-        return torch.optim.AdamW(self.network.parameters(), lr, betas=(0.9, 0.95), weight_decay=0.1, fused=True)
+        return torch.optim.AdamW(
+            self.network.parameters(), lr, betas=(0.9, 0.95), weight_decay=self._weight_decay, fused=True
+        )
 
     def batch(self, step: int) -> tuple[Tensor, Tensor]:
         sequences = self._sequences[self._starts[step]]

@@ -36,6 +36,7 @@ class LocalPeer:
         if saved is not None:
             self.quantizer.load_averaging_state(saved)
         self.quantizer.start(self.read(), num_axes=count_references(gossip, num_peers), is_shared=is_shared)
+        self.update = None  # for the next round to rescale
         self.restart_network_process()
 
     @property
@@ -96,6 +97,9 @@ class LocalSwarm:
         for group, result in zip(groups, results, strict=True):
             for index, peer in ((index, self.peers[index]) for index in group):
                 own = replace(result, outcome="failed") if index in failing and not result.causes else result
+                if own.outcome == "averaged" and own.encoding.is_rescaled:
+                    update, factor = peer.averager.describe_rescaling(peer.update)
+                    own = replace(own, update=update, rescale_factor=factor)
                 peer.quantizer.end_round(own, peer.state, peer.answer if own.outcome == "averaged" else None)
         self.round += 1
         return results
@@ -103,14 +107,16 @@ class LocalSwarm:
     def _average(self, indices, failing, weights):
         peers, encodings = {str(index): self.peers[index] for index in indices}, {}
         for name, peer in peers.items():
-            encodings[name] = peer.quantizer.chooser.choose(self.round, within_s=1.0)
-            peer.quantizer.encode(peer.state, peer.message)
+            encodings[name] = peer.quantizer.chooser.choose(
+                self.round, within_s=1.0, is_single_update=bool(peer.update)
+            )
+            peer.quantizer.encode(peer.state, peer.message, peer.update)
         group = Group(f"{self.round} {indices}".encode(), tuple(peers), encodings)
         num_stripes, num_axes = self.peers[0].layout.num_stripes, count_references(self.gossip, len(self.peers))
         agreed, fits = agree_on_encoding(group, num_stripes)
         if fits:
             blocks = {
-                name: peer.averager.split(peer.message, group, name, agreed, round=self.round)
+                name: peer.averager.split(peer.message, group, name, agreed, round=self.round, update=peer.update)
                 for name, peer in peers.items()
             }
             all_reduce(blocks, {name: weights[int(name)] if weights else 1.0 for name in peers})
