@@ -7,7 +7,7 @@ import json
 import os
 import time
 from collections.abc import Iterator, Mapping, Sequence
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from pathlib import Path
 from typing import Any
 
@@ -105,6 +105,7 @@ class ResumePoint:
     manifest: Manifest | None = None
     place: str | None = None
     log_dir: Path | None = None  # the folder with the records of the run so far, if there are any
+    earlier_config: Path | None = None  # a copy of the run's config so far, if this start changes that
     notices: list[str] = field(default_factory=list)
 
     def peer_resume_sources(self, num_peers: int) -> list[dict[str, Any]]:
@@ -265,7 +266,7 @@ def prepare_starting_point(
         if source is not None and (shared is None or (trial_path is None and shared.belongs_to_same_run_dir(source))):
             check_no_earlier_checkpoints(source, terms)
     if resume and (run_dir / "config.yaml").exists() and describe_config_changes(config, run_dir):
-        keep_earlier_config(run_dir)
+        start = replace(start, earlier_config=keep_earlier_config(run_dir))
     if shared is None:
         return source, start
     place = shared.claim_folder(run_id, resume=start.manifest is not None)

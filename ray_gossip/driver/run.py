@@ -177,6 +177,7 @@ class Run:
             )
         with self._log.open_atomic("model.pt") as file:
             if (source := self._supervisor.write_model(file, on_wait=self._report_driver_alive)) is None:
+                self._undo_untried_config()
                 if self._supervisor.user_error is not None and self.state.first_step_time is None:
                     raise self._supervisor.user_error
                 causes = [peer.lost.cause.splitlines() for peer in self.state.peers.values() if peer.lost]
@@ -213,6 +214,12 @@ class Run:
             raise
         finally:
             self.summary = self._log.write_summary()
+
+    def _undo_untried_config(self) -> None:
+        """Restores the earlier config if a resumed run has taken no step, so that no later one inherits a mistake."""
+        earlier = self._resume_point.earlier_config
+        if earlier is not None and self.state.first_step_time is None and not self._num_restarts:
+            earlier.replace(self.run_dir / "config.yaml")
 
     def _new_supervisor(self, resume_point: ResumePoint, *, snapshot: bytes | None = None) -> Supervisor:
         return Supervisor(

@@ -64,14 +64,16 @@ def archive_earlier_attempt(run_dir: Path, *, with_checkpoints: bool = False) ->
     _remove_empty_parents(run_dir, earlier)
 
 
-def keep_earlier_config(run_dir: Path) -> None:
-    """Copies the run's `config.yaml` to a new file: `config-1.yaml`, `config-2.yaml`, ... Raises OSError."""
+def keep_earlier_config(run_dir: Path) -> Path:
+    """Copies the run's `config.yaml` to a new file, and returns it: `config-1.yaml`, ... Raises OSError."""
     content = (run_dir / "config.yaml").read_bytes()
     with contextlib.suppress(ConfigError):  # a damaged file is kept as it is
         tree = parse_config_text(content, called="config.yaml")
         content = write_yaml(mask_secrets(tree)).encode()  # earlier versions saved the secrets
     files = (run_dir / f"config-{number}.yaml" for number in count(1))
-    write_atomically(next(file for file in files if not file.exists()), content)
+    copy = next(file for file in files if not file.exists())
+    write_atomically(copy, content)
+    return copy
 
 
 def _find_files_of_run(run_dir: Path, patterns: Iterable[str]) -> list[Path]:

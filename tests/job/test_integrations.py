@@ -122,7 +122,8 @@ def test_trainer_shares_its_work_and_resumes_from_the_checkpoint_of_the_run(
     assert len(steps(0)) - len(before) > 2 * len(steps(1)) > 0
     resumed = steps()[len(before) :]
     assert (resumed[0]["epoch"], resumed[0]["step"]) == (1, before[-1]["step"] + 1)
-    for number, step in enumerate(steps()):
-        assert step["lr"] == pytest.approx(PEAK_LR * (1 - number / len(steps())), abs=0.03 * PEAK_LR)
+    share_per_s = len(resumed) / (resumed[-1]["at"] - resumed[0]["at"]) / len(steps())
+    for number, step in enumerate(steps()):  # with uneven peers, the progress is off by up to a second of work
+        assert step["lr"] == pytest.approx(PEAK_LR * (1 - number / len(steps())), abs=share_per_s * PEAK_LR)
     assert run.summary["final_outcome"] == ["averaged"] * 2
     assert (run.summary["samples_asked"], run.summary["samples_skipped"]) == (size * num_epochs, 0)
