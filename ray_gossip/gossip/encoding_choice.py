@@ -97,7 +97,8 @@ class EncodingChooser:
 
     def _choose_within_budget(self, round: int, within_s: float) -> Encoding:
         gossip, num_stripes, reference = self._gossip, self._num_stripes, self.reference
-        turn = round if gossip.fragments > 1 else round // max(1, self.num_axes)
+        num_exact = round // gossip.exact_every if gossip.exact_every else 0  # they must not take one fragment's turns
+        turn = round - num_exact if gossip.fragments > 1 else round // max(1, self.num_axes)
         is_auto = gossip.is_quantized and gossip.compression == "auto"
         is_lasting = self._axis != COMMON
         is_ready = reference is not None and not reference.num_missing
@@ -115,8 +116,8 @@ class EncodingChooser:
             bits, share = choose_bits(budget, fewest=max(fewest, 2 if is_auto else gossip.bits) if is_ready else 32)
         count = max(1, int(share * num_stripes + 1e-6))
         # Fragments that follow each other leave no gap, but their size must be fixed, and their groups must stay for a
-        # whole pass. Otherwise a stripe could meet the same groups of a ring each time, and never mix.
-        is_spread = is_auto or (gossip.is_quantized and not is_lasting)
+        # whole pass. Otherwise a stripe could always meet the same groups of a ring, or a lost round, and never mix.
+        is_spread = is_auto or (gossip.is_quantized and (not is_lasting or reference is None))
         first = int(turn * _GOLDEN_RATIO % 1 * num_stripes) if is_spread else turn * count % num_stripes
         if reference is not None and reference.num_missing:
             first, count = reference.next_stripe, min(count, reference.num_missing)

@@ -15,6 +15,7 @@ from ray_gossip.loop import LoopPeer, join
 from ray_gossip.loop.session import current_session
 
 PREFIX = "gossip/"  # of the metrics for a trainer's own loggers
+_OPTIONS = [name for name in inspect.signature(join).parameters if name not in ("model", "optimizer")]
 
 
 def check_data_parallel(num_processes: int, *, is_supported: bool, fix: str) -> None:
@@ -59,9 +60,8 @@ class TrainerPeer:
     """
 
     def __init__(self, options: Mapping[str, Any], *, how_to_shard: str | None) -> None:
-        known = [name for name in inspect.signature(join).parameters if name not in ("model", "optimizer")]
-        for name in options.keys() - known:
-            raise UserError(f"the option {name} is unknown; {suggest_names(name, [*known, 'share_work'])}")
+        for name in options.keys() - _OPTIONS:
+            raise UserError(f"the option {name} is unknown; {suggest_names(name, [*_OPTIONS, 'share_work'])}")
         self._options = dict(options)
         self._how_to_shard = how_to_shard
         self.peer: LoopPeer | None = None

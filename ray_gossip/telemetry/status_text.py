@@ -291,7 +291,7 @@ def print_summary(summary: Mapping[str, Any], run_dir: Path, *, stream: TextIO) 
     lines = _result_lines(summary)
     if summary.get("samples_asked"):  # earlier versions stored none
         counts = "{samples_trained:,} trained on, of {samples_asked:,} asked for"
-        counts += "; {samples_repeated:,} repeated, {samples_skipped:,} skipped"
+        counts += "; {samples_repeated:,} repeated, {samples_skipped:,} " + ("skipped" if summary["model"] else "left")
         lines.append(("samples", counts.format_map(summary)))
     lines.append(("rounds", rounds))
     lines += [("warning", each["text"] + ("; resolved" if each["is_over"] else "")) for each in summary["troubles"]]

@@ -146,7 +146,11 @@ class ModelState:
     def read_tensor(self, tensor: Tensor) -> Tensor:
         """Returns the values of one of the state's tensors, or of this rank's part of it, in float32."""
         remainder = None if tensor.dtype == torch.float32 else self._remainders.get(tensor)
-        return tensor.float() if remainder is None else remainder.to(tensor.device) + tensor
+        if remainder is None:
+            return tensor.float()
+        # One that exceeds the weight's last bit is left from a value that the loop has replaced, as pruning does.
+        remainder = remainder.to(tensor.device)
+        return remainder.where(remainder.abs() <= tensor.abs() * torch.finfo(tensor.dtype).eps, 0).add_(tensor)
 
     def drop_remainders(self) -> None:
         """Call it when the parameters are replaced."""

@@ -377,3 +377,30 @@ def test_references_are_equal_after_a_thousand_rounds_with_faults(num_peers, gro
     swarm.assert_references_are_equal_within_groups()
     assert 0.95 < outcomes.count("averaged") / len(outcomes) < 1.0
     assert swarm.error_of_mean < 2.5, "the mean has moved by 16 local steps"
+
+
+def test_bfloat16_weights_that_all_peers_prune_stay_zero():
+    swarm = LocalSwarm(3, torch.ones(256, dtype=torch.bfloat16), compression="none")
+    swarm.peers[0].weights += 2**-7
+    swarm.run_round()
+    for peer in swarm.peers:
+        peer.weights.zero_()
+    swarm.run_round()
+    assert not swarm.values.any()
+
+
+def test_exact_rounds_leave_each_fragment_its_outer_steps():
+    swarm = LocalSwarm(2, torch.zeros(2**14), outer="nesterov", outer_momentum=0.9, fragments=4, exact_every=4)
+    for _ in range(80):
+        for peer in swarm.peers:
+            peer.weights += 1
+        swarm.run_round()
+    assert swarm.values.max() < 1.1 * swarm.values.min()
+
+
+def test_every_stripe_mixes_although_member_fails_at_regular_times():
+    swarm = LocalSwarm(3, torch.zeros(2**16), compression="2bit", is_shared=False)
+    swarm.peers[0].weights += 1
+    for round in range(160):
+        swarm.run_round(failing=[1] if round % 8 == 7 else [])
+    assert (swarm.values[0] - swarm.values[2]).abs().max() < 0.5
