@@ -35,6 +35,8 @@ def random_world(seed):
 
     def train(peer):
         step_s = 10 * num_peers * batch_size / num_samples * drawn.choice([0.7, 1, 1, 3, 10])
+        # Until it has timed a step, a loop keeps its blocks for 10 s. Then it counts as stuck.
+        peer.num_doubtful_samples = 2 * batch_size if 1.2 * step_s > 10 else 0
         peer.train(num_epochs=NUM_EPOCHS, step_s=step_s, batch_size=batch_size)
 
     for peer in world.peers:
@@ -51,7 +53,9 @@ def test_each_epoch_covers_every_sample_once_despite_membership_changes(seed):
     for index in range(num_peers, num_peers + world.random.randint(0, 3)):
         world.start(lambda index=index: train(world.join(index)), at=world.random.uniform(0, 60))
     world.run()
-    assert world.count_seen() == world.every_sample_once(NUM_EPOCHS)
+    seen, wanted = world.count_seen(), world.every_sample_once(NUM_EPOCHS)
+    assert set(seen - wanted) <= {each[1:] for peer in world.peers for each in peer.seen[: peer.num_doubtful_samples]}
+    assert not wanted - seen
 
 
 @pytest.mark.parametrize("seed", SEEDS)
