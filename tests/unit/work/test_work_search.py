@@ -61,7 +61,7 @@ class Attempt:
         if kind == "leave":
             peer.should_leave = True
             return
-        is_heard = any(other.answers for other in self.world.peers if other is not peer)
+        is_heard = any(other.answers and other.seen for other in self.world.peers if other is not peer)
         self.disturbed_at.append((peer, self.world.now, self.world.now - NEWS_S if is_heard else 0.0))
         if kind == "kill":
             peer.kill()
@@ -83,6 +83,8 @@ class Attempt:
         for peer, at, unheard_since in self.disturbed_at:
             woke_at = next((when for when, _, _ in peer.seen if when > at), math.inf)
             total += BATCH_SIZE + sum(unheard_since < when <= woke_at + NEWS_S for when, _, _ in peer.seen)
+            if not unheard_since:  # no peer is left to tell a joining one what the others have done
+                total += sum(when <= at for other in self.world.peers if other is not peer for when, _, _ in other.seen)
         return total
 
 
