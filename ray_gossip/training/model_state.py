@@ -145,7 +145,7 @@ class ModelState:
     @torch.no_grad()
     def read_tensor(self, tensor: Tensor) -> Tensor:
         """Returns the values of one of the state's tensors, or of this rank's part of it, in float32."""
-        remainder = None if tensor.dtype == torch.float32 else self._remainders.get(tensor)
+        remainder: Tensor | None = None if tensor.dtype == torch.float32 else self._remainders.get(tensor)
         if remainder is None:
             return tensor.float()
         # One that exceeds the weight's last bit is left from a value that the loop has replaced, as pruning does.
