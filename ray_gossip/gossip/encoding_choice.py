@@ -106,7 +106,7 @@ class EncodingChooser:
         budget = wanted = gossip.bits / gossip.fragments
         if is_auto:
             wanted = self._budgets[self._axis].bits(within_s, turn=turn, fewest=fewest)
-            if num_stripes == 1:  # else it must be able to probe
+            if num_stripes == 1:  # a larger model must be able to probe with one stripe
                 wanted = max(wanted, min(32.0, 8 * _MIN_BYTES / max(1, self._num_parameters)))
             # The group's budget is a round old. A probe waits for it, so that it takes one round and not two.
             budget = min(self._group_budgets.get(self._axis, wanted), wanted or 32.0)
@@ -114,7 +114,7 @@ class EncodingChooser:
             bits, share = gossip.bits if is_ready else 32, 1 / gossip.fragments
         else:
             bits, share = choose_bits(budget, fewest=max(fewest, 2 if is_auto else gossip.bits) if is_ready else 32)
-        count = max(1, int(share * num_stripes + 1e-6))
+        count = max(1, int(share * num_stripes + 1e-6))  # rounded down, to stay within the budget
         # Fragments that follow each other leave no gap, but their size must be fixed, and their groups must stay for a
         # whole pass. Otherwise a stripe could always meet the same groups of a ring, or a lost round, and never mix.
         is_spread = is_auto or (gossip.is_quantized and (not is_lasting or reference is None))
