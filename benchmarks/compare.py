@@ -5,22 +5,28 @@ GPT with `--text`, otherwise an image model. Each process has its own network na
 link and counts the traffic; that needs root. The speed of a link follows from the size of the model and from the time
 of a local step without communication, which is measured first. The conditions are:
 
-    fast        four peers, no limit
-    slow        an uncompressed round takes 16 local steps
-    slower      it takes 64
-    pairs       as slow, with eight peers in groups of two, each with half the batch
-    replaced    as slow; one peer is killed after a quarter of the steps, and a new one joins
+    fast                            four peers, no limit
+    medium, narrow, slow, slower    an uncompressed round takes 2, 6, 16 or 64 local steps
+    pairs                           as slow, with eight peers in groups of two
+    eight, sixteen                  more peers share the same batch, without a limit
+    grid                            sixteen peers in groups of four
+    straggler                       as fast; the steps of one peer take six times as long
+    replaced                        as fast; one peer is killed after a quarter of the steps, and a new one joins
 
-The method `rescaled` is ray_gossip with `gossip.rescale`, whose steps each wait for a round of four bits.
+The method `plain mean` is ray_gossip without `gossip.rescale` and `gossip.average_second_moments`.
 
 A method tries its settings with the first seed in the first condition that it runs, and keeps the one with the lowest
-loss. DDP and DiLoCo wait for every round, so their loss does not depend on the link. It is measured once, without a
-limit and without sleeping, and their time and traffic are extrapolated from a short run on each link.
+loss. It tries further learning rates until the best lies inside their range, unless `--lr` gives only one. DDP and
+DiLoCo wait for every round, so their loss does not depend on the link. It is measured once, without a limit and without
+sleeping, and their time and traffic are extrapolated from a short run on each link. With `--shorter`, DDP also trains
+for fewer steps, from which follow the samples and the seconds that each method needs for the same loss.
 
 Runs that `--out` already holds are skipped, so several commands can fill one file. For torchft's `--extras`, see
 `support/methods/requirements.txt`.
 
-    python benchmarks/compare.py --text input.txt --lr 0.003 0.006 0.012 --seeds 3 --conditions slow
+    python benchmarks/compare.py --text input.txt --seeds 3 --conditions fast slow --shorter
+    python benchmarks/compare.py --text input.txt --width 128 --layers 5 --conditions fast medium --out larger.json
+    python benchmarks/compare.py --text input.txt --skewed --lr 0.003 --conditions fast --out skewed.json
     python benchmarks/compare.py --text input.txt --only ray_gossip earlier --earlier FOLDER --conditions slow pairs
     python benchmarks/compare.py --data module:function --steps 390 --batch_size 32 --step_s 0 --out images.json
 """
@@ -50,15 +56,16 @@ from support.methods.catalogue import (
     DILOCO,
     LOSS_ONLY,
     OURS,
-    RESCALED,
-    RESCALED_SETTINGS,
+    PLAIN,
+    PLAIN_SETTINGS,
+    SHORTER,
     SYNCHRONOUS,
     Condition,
     Method,
     find_method,
 )
 from support.methods.run import Failed, perform
-from support.methods.tables import METHODS, Results, best_setting, results_table, settings_table
+from support.methods.tables import METHODS, Results, best_setting, results_table, search_rows, settings_table
 from support.methods.task import Task
 from support.methods.workloads import build_workload
 from support.report import conclude, make_parser, print_table
@@ -69,6 +76,9 @@ VERSIONS = ("ray_gossip", "torch", "torchft")
 CURVE_MARKS = 16
 TIMING_MARKS = 4
 TIMING_STEPS = 30  # two marks of a timing run are at least as far apart as this many local steps take
+
+LR_RATIO, MAX_RATES = 1.5, 8  # between the learning rates that a search adds
+RECIPE = ("optimizer", "weight_decay", "beta2", "width", "layers", "lora", "skewed")  # fields of `Task`
 
 Setting = dict[str, Any]
 
@@ -84,8 +94,15 @@ def main() -> int:
     parser.add_argument("--steps", type=int, default=800, help="local steps of a peer")
     parser.add_argument("--batch_size", type=int, default=16, help="of each of four peers")
     parser.add_argument("--step_s", type=float, default=0.03, help="seconds that a step sleeps, as if on a GPU")
-    parser.add_argument("--lr", type=float, nargs="+", help="to try; default: 0.006 for text, 0.05 for images")
-    parser.add_argument("--weight_decay", type=float, default=Task.weight_decay, help="for text")
+    parser.add_argument("--lr", type=float, nargs="+", help="to try; default: from 0.003 for text, 0.05 for images")
+    parser.add_argument("--shorter", action="store_true", help="also run DDP with 75 and 50 %% of the steps")
+    parser.add_argument("--optimizer", choices=["sgd", "adamw", "muon"], default="", help="default: adamw for text")
+    parser.add_argument("--weight_decay", type=float, default=Task.weight_decay, help="of AdamW and Muon")
+    parser.add_argument("--beta2", type=float, default=Task.beta2, help="of AdamW")
+    parser.add_argument("--width", type=int, default=Task.width, help="of the GPT")
+    parser.add_argument("--layers", type=int, default=Task.layers, help="of the GPT")
+    parser.add_argument("--lora", default="", help="a GPT-2 of the Hugging Face hub, whose adapters learn the text")
+    parser.add_argument("--skewed", action="store_true", help="an alphabet for each peer, or images sorted by label")
     parser.add_argument(
         "--diloco",
         type=_parse_diloco_setting,
@@ -124,22 +141,24 @@ class Comparison:
         self._methods = {
             name: find_method(name, extras=options.extras, earlier=options.earlier) for name in options.only
         }
-        self._lrs = options.lr or [0.006 if options.text else 0.05]
+        self._lrs = options.lr or [0.003 if options.text else 0.05]
         self._task = Task(
             world=Condition().peers,
             steps=options.steps,
             step_s=options.step_s,
             lr=self._lrs[0],
-            weight_decay=options.weight_decay,
             batch_size=options.batch_size,
             text=str(options.text.resolve()) if options.text else "",
             data=options.data,
             model=options.model,
+            **{key: getattr(options, key) for key in RECIPE},
         )
-        num_parameters = sum(each.numel() for each in build_workload(self._task).network.parameters())
+        num_parameters = sum(
+            each.numel() for each in build_workload(self._task).network.parameters() if each.requires_grad
+        )
         self._no_namespaces = why_not(Link(mbit_per_s=1.0))
-        if self._no_namespaces and options.conditions != ["fast"]:
-            raise UserError(f"{self._no_namespaces}: only --conditions fast can run")
+        if self._no_namespaces and any(CONDITIONS[each].round_steps for each in options.conditions):
+            raise UserError(f"{self._no_namespaces}: only conditions without a limit can run")
         if DILOCO in options.only and any(options.steps % each["interval"] for each in options.diloco):
             raise UserError("DiLoCo must end with a round: give --steps that every interval of --diloco divides")
         self.results = _load(options, num_parameters)
@@ -158,6 +177,8 @@ class Comparison:
                     self._run_once(name, condition, seed, setting)
             for condition in conditions if name in SYNCHRONOUS else ():
                 self._run_once(name, condition, 0, setting)
+            for condition in SHORTER if name == DDP and self._options.shorter else ():
+                self._run_once(name, condition, 0, setting)
 
     def _choose_setting(self, name: str, condition: str) -> Setting | None:
         """Tries DiLoCo's outer steps with the middle learning rate, and then all learning rates."""
@@ -171,6 +192,12 @@ class Comparison:
             return None
         for lr in self._lrs if self._options.lr or chosen is None else ():
             self._run_once(name, condition, 0, {**(chosen or {}), "lr": lr})
+        for _ in range(MAX_RATES if len(self._options.lr or ()) != 1 else 0):
+            best, tried = best_setting(rows, name), [row["setting"]["lr"] for row in search_rows(rows, name)]
+            if best is None or min(tried) < best["lr"] < max(tried):
+                break
+            lr = best["lr"] * (LR_RATIO if best["lr"] == max(tried) else 1 / LR_RATIO)
+            self._run_once(name, condition, 0, best | {"lr": float(f"{lr:.2g}")})
         return best_setting(rows, name)
 
     def _run_once(self, name: str, condition: str, seed: int, setting: Setting) -> None:
@@ -178,11 +205,11 @@ class Comparison:
         if any(all(row[field] == value for field, value in key.items()) for row in self.results["rows"]):
             return
         task = replace(self._task_in(condition), seed=seed, lr=setting["lr"])
-        if name == RESCALED:
-            task = replace(task, gossip=task.gossip | RESCALED_SETTINGS)
+        if name == PLAIN:
+            task = replace(task, gossip=task.gossip | PLAIN_SETTINGS)
         if name == DILOCO:
             task = replace(task, interval=setting["interval"], outer=(setting["outer_lr"], setting["momentum"]))
-        is_timing = name in SYNCHRONOUS and condition != LOSS_ONLY
+        is_timing = name in SYNCHRONOUS and condition in CONDITIONS
         if is_timing:
             num_rounds = math.ceil(TIMING_STEPS / (task.interval + CONDITIONS[condition].round_steps))
             task = replace(task, steps=TIMING_MARKS * num_rounds * task.interval, marks=TIMING_MARKS)
@@ -205,8 +232,8 @@ class Comparison:
         print(f"{title}: {shown} {figures.get('rounds', '')} ({time.monotonic() - began:.0f} s)", flush=True)
 
     def _task_in(self, name: str) -> Task:
-        if name == LOSS_ONLY:
-            return replace(self._task, step_s=0.0)
+        if name not in CONDITIONS:
+            return replace(self._task, step_s=0.0, steps=round(self._task.steps * SHORTER.get(name, 1)))
         condition = CONDITIONS[name]
         return replace(
             self._task,
@@ -214,11 +241,12 @@ class Comparison:
             batch_size=self._task.batch_size * self._task.world // condition.peers,
             gossip={"group_size": condition.group_size} if condition.group_size else {},
             replaces_a_peer=condition.replaces_a_peer,
+            stall=condition.stall,
         )
 
     def _link(self, name: str) -> Link | None:
         """Returns a condition's link. The output file keeps it, so that all methods get the same."""
-        if name == LOSS_ONLY or self._no_namespaces:
+        if name not in CONDITIONS or self._no_namespaces:
             return None
         condition = CONDITIONS[name]
         if not condition.round_steps:
@@ -247,7 +275,7 @@ def _load(options: argparse.Namespace, num_parameters: int) -> Results:
         "data": options.data,
         "model": "" if options.text else options.model,
         **{key: getattr(options, key) for key in ("steps", "batch_size", "step_s")},
-        **({} if options.weight_decay == Task.weight_decay else {"weight_decay": options.weight_decay}),
+        **{key: getattr(options, key) for key in RECIPE if getattr(options, key) != getattr(Task, key)},
     }
     results: Results = {
         "date": datetime.date.today().isoformat(),

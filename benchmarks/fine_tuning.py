@@ -1,11 +1,11 @@
-"""Checks that a fine-tuning with small updates keeps its progress at each width that compression=auto can choose.
+"""Checks that a fine-tuning with small updates keeps its progress at each width of quantized rounds.
 
 Three peers train the last block of distilbert/distilgpt2 (7 million parameters) on a text, with Adam at 5e-6. The
-outputs of the blocks before it are computed once, and the head predicts only the tokens of that text. A run with a
-width has the default settings, but its budget is fixed, as on a link that fits just those bits. The loss is that of the
-final model on the last tenth of the text. The model comes from the Hugging Face hub.
+outputs of the blocks before it are computed once, and the head predicts only the tokens of that text. Rounds
+take the plain mean, as those without compression do. The loss is that of the final model on the last tenth of the text.
+The model comes from the Hugging Face hub.
 
-    python benchmarks/fine_tuning.py input.txt                  about 20 minutes on two cores
+    python benchmarks/fine_tuning.py input.txt                  about 15 minutes on two cores
     python benchmarks/fine_tuning.py input.txt --dtypes bfloat16 --bits 2
 """
 
@@ -26,11 +26,11 @@ from support.report import conclude, make_parser, print_table
 from torch import Tensor, nn
 
 import ray_gossip
-from ray_gossip.mixing.bit_budget import BIT_WIDTHS, BitBudget
 
 MODEL = "distilbert/distilgpt2"
 NUM_PEERS, LR, NUM_TOKENS, NUM_TEST_SAMPLES = 3, 5e-6, 64, 32
 MIN_SHARE = 0.95
+BIT_WIDTHS = (8, 4, 2)
 
 
 def main() -> int:
@@ -101,9 +101,10 @@ def evaluate(model: nn.Module, state: dict[str, Tensor], test: tuple[Tensor, Ten
 def run(folder: Path, dtype: str, bits: int | None) -> tuple[dict[str, Tensor], dict[int, int], bool]:
     """Returns the final model, the rounds of the first peer by their bits, and whether the mean has moved."""
     run_dir = folder / f"{dtype}-{bits}"
-    arguments = json.dumps({"task": str(folder / "task.pt"), "dtype": dtype, "bits": bits})
+    arguments = json.dumps({"task": str(folder / "task.pt"), "dtype": dtype})
     words = ["train.loop=fine_tuning:train_loop", f"train.loop_args={arguments}", f"swarm.num_peers={NUM_PEERS}"]
-    words += [f"gossip.compression={'auto' if bits else 'none'}", "--run-dir", str(run_dir)]
+    words += ["gossip.rescale=false", "gossip.average_second_moments=false"]
+    words += [f"gossip.compression={f'{bits}bit' if bits else 'none'}", "--run-dir", str(run_dir)]
     environment = {**ProcessTag().environment(), "OMP_NUM_THREADS": "1"}
     ended = subprocess.run(
         [*RAY_GOSSIP, "train", *words], cwd=folder, env=environment, capture_output=True, text=True, check=False
@@ -118,8 +119,6 @@ def run(folder: Path, dtype: str, bits: int | None) -> tuple[dict[str, Tensor], 
 
 
 def train_loop(config: dict[str, Any]) -> None:
-    if config["bits"]:
-        BitBudget.bits = lambda *_, **__: config["bits"]  # type: ignore[method-assign]
     model, (inputs, targets) = torch.load(config["task"], weights_only=False)
     dtype = getattr(torch, config["dtype"])
     optimizer = torch.optim.Adam(model.to(dtype).transformer.h.parameters(), lr=LR)

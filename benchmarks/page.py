@@ -1,7 +1,7 @@
 """Writes `docs/benchmarks/README.md` and its plot from the results of `compare.py` in that folder.
 
-It reads `language-model.json` and `cifar10.json`. `tests/unit/project/test_benchmark_page.py` fails if the page is out
-of date.
+Each file that `SECTIONS` names gets a section, and those in `recipes/` share a table.
+`tests/unit/project/test_benchmark_page.py` fails if the page is out of date.
 
     python benchmarks/page.py
 """
@@ -9,8 +9,9 @@ of date.
 from __future__ import annotations
 
 import json
-from collections.abc import Iterator
+from collections.abc import Iterator, Mapping, Sequence
 from pathlib import Path
+from typing import Any
 
 from support.methods import plots
 from support.methods.catalogue import EARLIER
@@ -29,38 +30,55 @@ counts their traffic. [Evidence](../evidence.md) has the other measurements.
 | condition | meaning |
 | --- | --- |
 | fast | four peers, no limit |
-| slow, slower | an uncompressed round takes 16 or 64 local steps |
-| pairs | as slow, with eight peers in groups of two, each with half the batch |
-| replaced | as slow; one peer is killed after a quarter of the steps, and a new one joins |
+| medium, narrow, slow, slower | an uncompressed round takes 2, 6, 16 or 64 local steps |
+| eight, sixteen | more peers share the same batch, without a limit |
+| grid | sixteen peers in groups of four |
+| straggler | as fast; the steps of one peer take six times as long, so the swarm sees fewer samples |
+| replaced | as fast; one peer is killed after a quarter of the steps, and a new one joins |
 
 | column | meaning |
 | --- | --- |
 | loss, accuracy | of the final model on data that it was not trained on; mean ± standard deviation over the seeds |
+| norm | of its parameters |
 | seconds, MB | from the first step to the final model; sent by all peers |
-| steps/s | of one peer, without the final average |
+| % above DDP | the loss, against DDP's with the same seeds and number of samples |
+| DDP's samples | the share of these samples with which DDP reaches the same loss |
+| s to DDP's loss | the seconds that the method needs for DDP's final loss |
 | bits, fragment, interval, staleness | medians over the rounds: bits for each parameter, the share of the parameters \
 that is sent, steps between two rounds, and steps until the mean is applied |
 | averaged | the share of the rounds that averaged |
+| on time, rescaled | the shares of the steps that waited for a round, and whose round rescaled its mean |
 
 DDP and DiLoCo wait for every round, so their loss does not depend on the link. It was measured once, without a limit.
-They appear among the results once a shorter run has timed them on a link. Seconds and MB are extrapolated from it."""
+They appear among the results once a shorter run has timed them on a link. Seconds and MB are extrapolated from it.
+Comparisons with DDP at other numbers of samples follow from its runs with 100, 75 and 50 % of the steps, linearly in
+their logarithm. The method *plain mean* is ray_gossip without `gossip.rescale` and `gossip.average_second_moments`."""
 SECTIONS = {  # by the name of the JSON file: title, description, and the options that name the data
     PLOTTED: (
         "Language model",
         "The GPT of `configs/gpt.py` learns 1.1 MB of Shakespeare's plays with AdamW. A sample has 32 characters.",
         "--text FILE",
     ),
+    "larger-model": ("Larger language model", "The same, with more and wider layers.", "--text FILE"),
     "cifar10": (
         "CIFAR-10",
         "A built-in model learns a JPEG copy of CIFAR-10 with SGD.",
         "--data MODULE:FUNCTION --model {model}",
     ),
 }
+RECIPE_COLUMNS = ("condition", "method", "seeds", "loss", "accuracy", "norm", "MB", "% above DDP", "rescaled")
+RECIPES = """## Other recipes
+
+These runs learn CIFAR-10 where they have an accuracy, and otherwise the text. All methods have the same learning
+rate. With `--skewed`, each peer reads the text in its own permutation of the alphabet, or gets images that are
+sorted by label."""
 
 
 def page(folder: Path) -> str:
     """Returns the text of the page, with a section for each file that exists."""
     blocks = [block for name, results in _read_results(folder).items() for block in _section(name, results)]
+    if recipes := [_read(path) for path in sorted(folder.glob("recipes/*.json"))]:
+        blocks += [RECIPES, _markdown(_recipes_table(recipes))]
     return "\n\n".join([HEAD, *blocks]) + "\n"
 
 
@@ -71,12 +89,33 @@ def write(folder: Path) -> None:
 
 
 def _read_results(folder: Path) -> dict[str, Results]:
-    """Returns the contents of the files, without the runs of earlier versions."""
-    paths = {name: folder / f"{name}.json" for name in SECTIONS}
-    found = {name: json.loads(path.read_text()) for name, path in paths.items() if path.exists()}
-    for results in found.values():
-        results["rows"] = [row for row in results["rows"] if row["method"] != EARLIER]
-    return found
+    return {name: _read(path) for name in SECTIONS if (path := folder / f"{name}.json").exists()}
+
+
+def _read(path: Path) -> Results:
+    """Returns the contents of a file, without the runs of earlier versions."""
+    results: Results = json.loads(path.read_text())
+    return results | {"rows": [row for row in results["rows"] if row["method"] != EARLIER]}
+
+
+def _options(settings: Mapping[str, Any]) -> str:
+    """Returns the options of `compare.py`, without those that name the data."""
+    words = (
+        f"--{key}" if value is True else f"--{key} {value:{'' if isinstance(value, str) else 'g'}}"
+        for key, value in settings.items()
+        if key not in ("text", "data", "model")
+    )
+    return " ".join(words)
+
+
+def _recipes_table(recipes: Sequence[Results]) -> Table:
+    lines = []
+    for results in recipes:
+        table, lr = results_table(results), results["rows"][0]["setting"]["lr"]
+        options = f"`{_options(results['settings'] | {'lr': lr})}`"
+        for index, cells in enumerate(dict(zip(table.header, row, strict=True)) for row in table.rows):
+            lines.append(["" if index else options, *(cells.get(column, "-") for column in RECIPE_COLUMNS)])
+    return Table(["options", *RECIPE_COLUMNS], lines)
 
 
 def _section(name: str, results: Results) -> Iterator[str]:
@@ -89,11 +128,11 @@ def _section(name: str, results: Results) -> Iterator[str]:
     yield _markdown(results_table(results))
     yield "Each method has the setting with the lowest loss among these:"
     yield _markdown(settings_table(results))
-    options = " ".join(f"--{key} {settings[key]:g}" for key in ("steps", "batch_size", "step_s"))
     versions = ", ".join(f"{package} {version}" for package, version in results["versions"].items())
     yield (
-        f"Measured with `python benchmarks/compare.py {data_options.format(**settings)} {options}`;\n"
-        f"`--only`, `--conditions`, `--seeds` and `--lr` select the rows.\n{results['machine']}; {versions}."
+        f"Measured with `python benchmarks/compare.py {data_options.format(**settings)} {_options(settings)}`;\n"
+        f"`--only`, `--conditions`, `--seeds`, `--lr` and `--shorter` select the rows.\n"
+        f"{results['machine']}; {versions}."
     )
 
 

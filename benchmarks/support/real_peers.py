@@ -25,6 +25,7 @@ from ray_gossip.gossip.identity import ListenOptions, PeerSlot, SwarmSettings, n
 from ray_gossip.gossip.interfaces import StateShape
 from ray_gossip.gossip.network_client import NetworkClient
 from ray_gossip.gossip.secret_file import read_secret
+from ray_gossip.training.optimizer_steps import OptimizerSteps
 
 START_S = 60.0
 CALL_S = 60.0
@@ -49,6 +50,8 @@ class VectorState:
     def __init__(self, values: torch.Tensor) -> None:
         self.values = values
         self.optimizer: Any = None
+        self.optimizer_steps = OptimizerSteps()
+        self.parameters = [values]
         self.samples = 0
         self.device = values.device
         self.is_sharded = False
@@ -60,6 +63,12 @@ class VectorState:
 
     def add_to_state(self, delta: torch.Tensor) -> None:
         self.values += delta.to(self.device)
+
+    def read_second_moments(self, begin: int, out: torch.Tensor) -> None:
+        out.zero_()
+
+    def update_second_moments(self, begin: int, mean: torch.Tensor, sent: torch.Tensor) -> None:
+        """It has no optimizer."""
 
     def write_state(self, flat: torch.Tensor) -> None:
         self.values.copy_(flat)

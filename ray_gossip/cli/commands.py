@@ -86,7 +86,7 @@ def handle_tune(options: Namespace, stop: GracefulStop) -> int:
     sweep = sweeps.load_saved_sweep(place) if resume else None
     if sweep is None or options.config:
         requested = sweeps.load(file, overrides)
-        requested = requested if sweep is None else requested.with_compression_of(sweep)
+        requested = requested if sweep is None else requested.with_earlier_defaults_of(sweep)
         if sweep is not None and requested.dump() != sweep.dump():  # the stored one is masked
             raise ConfigError(
                 f"--resume continues {place}/sweep.yaml, but this is another sweep: give its config, or none"
@@ -141,6 +141,7 @@ def handle_plan(options: Namespace, _: GracefulStop) -> int:
             lifetime_s=3600 * (options.mtbf or MTBF_HOURS),
             state_bytes=4 * options.parameters if options.parameters else plans.averaged_state_bytes(config),
             peers_per_node=options.peers_per_node,
+            has_adam=plans.assumes_adam(config),
         )
         result = plans.print_plan(config, conditions, plot=options.plot, stream=stream)
     if options.json:

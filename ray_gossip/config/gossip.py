@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Mapping
 from typing import Annotated, Any, ClassVar, Literal
 
 from pydantic import Field, ValidationError, ValidatorFunctionWrapHandler, field_validator, model_validator
@@ -14,6 +15,8 @@ _PER_PEER = Meaning(changeable=True)  # may differ between peers: it affects nei
 _DEFAULT_STEPS = 20
 _MIN_BYTES_PER_S = 250e3  # a slow home connection
 _BITS = {"none": 32, "fp16": 16, "int8": 8, "8bit": 8, "4bit": 4, "2bit": 2}  # for each parameter
+# Runs that were stored before these keys existed continue with these values: their learning rate suits the plain mean.
+PLAIN_MEAN = {"rescale": False, "average_second_moments": False}
 MAX_FRAGMENTS = 1000
 MIN_ROBUST_GROUP = 3  # the smallest group in which a majority can outvote one peer
 _MIN_GROUP_SIZE_BY_RULE = {
@@ -37,8 +40,9 @@ class GossipConfig(Section):
     """The fraction of the way that a peer moves to its group's mean. Lower it only for lossy compression or to keep
     peers apart."""
     steps: Annotated[Positive | Literal["auto"] | None, _OPTION] = "auto"
-    """Local steps between rounds (H). Fewer learn more from the same samples; more send fewer bytes. auto: a round
-    begins when the previous one has ended, usually at every step; 20 with `outer`."""
+    """Local steps between rounds (H). Fewer learn more from the same samples; more send fewer bytes. auto: every
+    step waits for a round if that reaches a loss sooner, or else a round begins when the previous one has ended; 20
+    with `outer`."""
     seconds: Annotated[Seconds | None, _OPTION] = None
     """Seconds between rounds, instead of `steps`, if the network is the limit. With either key, fast peers do not wait
     for slow ones."""
@@ -48,9 +52,12 @@ class GossipConfig(Section):
     matchmaking, for comparison; small groups mix poorly."""
     cross_every: Positive = 4
     """With schedule=local, every n-th round averages across nodes."""
-    rescale: bool = False
-    """Gives the mean of Adam's or Muon's updates the length that they have under DDP. It needs one group whose steps
-    wait for a quantized round each, as with steps=1, overlap=false and compression=4bit."""
+    rescale: Annotated[bool, _PER_PEER] = True
+    """Gives the mean of Adam's or Muon's updates the length that they have under DDP, so that DDP's learning rate fits.
+    It acts in quantized rounds for which every step waits, and never on SGD or an unknown optimizer."""
+    average_second_moments: Annotated[bool | None, _PER_PEER] = None
+    """Quantized rounds also average Adam's second moments, which adds a fifth to their bytes. Peers with different data
+    need that. Unset: only in rounds for which steps wait; set true for such peers on a slow link."""
     weight_by_samples: bool = False
     """Weight each peer by its samples since its last round, which favours fast peers. Use it with `seconds`. Exact
     rounds ignore it."""
@@ -64,10 +71,10 @@ class GossipConfig(Section):
     """Tensors to average although they do not train at the start: an EMA, a codebook, layers that are unfrozen later.
     Give their names or those of their modules, in which * matches any text."""
     compression: Literal["auto", "none", "8bit", "4bit", "2bit", "fp16", "int8"] = "auto"
-    """Compresses parameters only. auto: with steps=auto, as many bits as a round can send within one local step, and
-    fragments below two bits; otherwise none. 8bit, 4bit, 2bit: the difference from the group's previous mean. fp16,
-    int8: 16 or 8 bits, also in random groups and with `robust`; they send the difference from the start or the last
-    exact round, so set exact_every for int8."""
+    """Compresses parameters only. auto: four bits, or two or fragments on a slow link; none with a number for `steps`,
+    or with seconds, outer, robust, fragments or average_momentum. 8bit, 4bit, 2bit: the difference from the group's
+    previous mean. fp16, int8: 16 or 8 bits, also in random groups and with `robust`; they send the difference from the
+    start or the last exact round, so set exact_every for int8."""
     fragments: Annotated[int, Field(ge=1, le=MAX_FRAGMENTS)] = 1
     """Each round averages 1/n of the state, and the swarm mixes n times more slowly. Use it when rounds take longer
     than the interval. Exact and final rounds send everything."""
@@ -95,6 +102,9 @@ class GossipConfig(Section):
     allreduce_s: Annotated[Seconds, _PER_PEER] = 60.0
     """Deadline in seconds for an all-reduce, or 4 s per MB sent if that is longer. One that stalls fails sooner."""
 
+    def __setstate__(self, state: dict[Any, Any]) -> None:
+        super().__setstate__({**state, "__dict__": PLAIN_MEAN | state["__dict__"]})
+
     @property
     def has_auto_interval(self) -> bool:
         """Whether peers choose the interval themselves."""
@@ -118,6 +128,25 @@ class GossipConfig(Section):
         """
         return self.is_quantized and self.robust == "none"
 
+    @property
+    def rescale_obstacle(self) -> str:
+        """The setting because of which no round can rescale its mean, such as `gossip.alpha=0.5`, or ""."""
+        is_in_the_way = {
+            "rescale": not self.rescale,
+            "outer": self.outer != "none",
+            "robust": self.robust != "none",
+            "seconds": self.seconds is not None,
+            "steps": not self.may_wait_at_every_step,
+            "fragments": self.fragments > 1,
+            "alpha": self.alpha != 1,
+            "compression": not self.is_quantized and self.compression != "auto",
+        }
+        return self._first_setting(is_in_the_way) or self.auto_compression_obstacle
+
+    @property
+    def may_wait_at_every_step(self) -> bool:
+        return self.has_auto_interval or (self.steps == 1 and not self.overlap and self.outer == "none")
+
     def needs_common_reference(self, num_axes: int) -> bool:
         """Returns whether peers keep the parameters of the start or the last exact round, for groups that change.
 
@@ -139,8 +168,10 @@ class GossipConfig(Section):
             "fragments": self.fragments > 1,
             "average_momentum": self.average_momentum,
         }
-        keys = [key for key, is_set in is_in_the_way.items() if is_set]
-        return f"gossip.{keys[0]}={str(getattr(self, keys[0])).lower()}" if keys and self.compression == "auto" else ""
+        return self._first_setting(is_in_the_way) if self.compression == "auto" else ""
+
+    def _first_setting(self, is_chosen: Mapping[str, bool]) -> str:
+        return next((f"gossip.{key}={str(getattr(self, key)).lower()}" for key in is_chosen if is_chosen[key]), "")
 
     @property
     def bits(self) -> int:
@@ -211,8 +242,4 @@ class GossipConfig(Section):
             raise ValueError(f"weight_by_samples has no effect with robust={self.robust}; leave one of them out")
         if self.outer != "none" and self.alpha != 1.0:
             raise ValueError(f"alpha={self.alpha:g} has no effect with outer={self.outer}; leave one of them out")
-        if self.rescale and (self.alpha, self.robust, self.outer, self.fragments) != (1.0, "none", "none", 1):
-            raise ValueError("rescale does not work with alpha, robust, outer or fragments; leave them or it out")
-        if self.rescale and not self.is_quantized:
-            raise ValueError("rescale needs quantized rounds; set compression=4bit, or leave rescale out")
         return self

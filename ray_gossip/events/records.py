@@ -150,6 +150,8 @@ class RoundReport(Record):
     moved: float | None = None  # L2 norm of the change to this peer's parameters; None if not measured
     sketch_before: tuple[float, ...] = ()  # projection of the snapshot (mixing.Sketch); empty when not taken
     sketch_after: tuple[float, ...] = ()  # projection of the parameters after the round
+    # Projection of what this peer's rescaling has added to the group's sum; empty on a grid, and for a plain mean.
+    sketch_rescaling: tuple[float, ...] = ()
 
 
 NUM_DETAILED_PEERS = 64  # the peers with lower indices have curves of their own, and count who averaged with whom

@@ -6,24 +6,32 @@ It touches no tensor, so the simulated swarm runs it too. docs/protocol.md gives
 from __future__ import annotations
 
 import hashlib
+import math
 from collections import defaultdict
 from dataclasses import dataclass
 from typing import TYPE_CHECKING
 
+import numpy as np
+
 from ray_gossip.config import GossipConfig
 from ray_gossip.events.causes import Code, cause_codes
+from ray_gossip.gossip.quantization import MOMENT_PARTS
 from ray_gossip.gossip.round_result import RoundResult
-from ray_gossip.mixing.bit_budget import BitBudget, choose_bits, min_bits
+from ray_gossip.mixing.bit_budget import ENOUGH_BITS, BitBudget, choose_bits, min_bits
+from ray_gossip.mixing.rescaling import OptimizerUpdate
 from ray_gossip.protocol.group_formation import Group
-from ray_gossip.protocol.messages import NO_REFERENCE, Encoding
+from ray_gossip.protocol.members import Pace
+from ray_gossip.protocol.messages import NO_REFERENCE, OWN_REFERENCE, Encoding
 
 if TYPE_CHECKING:
     from torch import Tensor
 
 COMMON = -1  # stands for an axis: the reference on which the whole swarm once agreed
+_ALL_AXES = -2  # the same for rounds that span the grid: this peer's own parameters after the previous one
 
 _GOLDEN_RATIO = (5**0.5 - 1) / 2  # its multiples spread the fragments evenly, whatever their sizes
 _MIN_BYTES = 4096  # sending less saves no time
+_MIXING_EVERY = 31  # rounds that span the grid; a prime, so that the axes take turns
 
 
 @dataclass
@@ -62,26 +70,58 @@ class EncodingChooser:
     def needs_common_reference(self) -> bool:
         return self._gossip.needs_common_reference(self.num_axes)
 
-    def choose(self, round: int, *, within_s: float, is_single_update: bool = False) -> Encoding:
+    def choose(
+        self,
+        round: int,
+        *,
+        within_s: float,
+        pace: Pace = Pace(),  # noqa: B008
+        update: OptimizerUpdate | None = None,
+        has_second_moments: bool = False,
+        step_s: float = 0.0,
+    ) -> Encoding:
         """Returns the encoding of a round.
 
         Args:
-            within_s: how long an all-reduce may take with `gossip.compression=auto`.
+            within_s: how long an all-reduce may take with `gossip.compression=auto`, if no step waits for it.
+            update: what the only step since the previous round has done, if its mean should be rescaled.
+            step_s: of this peer's steps, by which groupmates know whether they are slow.
         """
-        self._axis = self._axis_of_round(round)
-        is_exact = self._gossip.is_exact_round(round)
-        self.reference = None if is_exact else self.references.get(self._axis)
-        self.encoding = self._exact_encoding if is_exact else self._choose_within_budget(round, within_s)
-        is_whole = self.reference is not None and self.encoding.num_stripes == self._num_stripes
-        self.encoding = self.encoding._replace(is_rescaled=is_single_update and is_whole and self.num_axes == 1)
-        return self.encoding
+        gossip = self._gossip
+        spans_grid = pace.is_rescaled and self.num_axes > 1
+        self._axis = _ALL_AXES if spans_grid else self._axis_of_round(round)
+        if spans_grid:  # they would grow stale
+            self.references = {_ALL_AXES: self.references.get(_ALL_AXES) or Reference(OWN_REFERENCE)}
+        else:
+            self.references.pop(_ALL_AXES, None)
+        # Rounds that span the grid average only updates, so now and then one must average the parameters themselves.
+        if gossip.is_exact_round(round) or (spans_grid and round % _MIXING_EVERY == 0):
+            self.reference, self.encoding = None, self._exact_encoding
+            return self.encoding
+        self.reference = reference = self.references.get(self._axis)
+        encoding = self._choose_within_budget(round, within_s, waiting_bits=pace.bits)
+        is_whole = reference is not None and not reference.num_missing and encoding.num_stripes == self._num_stripes
+        if is_whole and pace.bits and (spans_grid or self.num_axes == 1):
+            if update is not None:
+                encoding = encoding._replace(decay_factors=np.array(update.decay_factors, np.float32).tobytes())
+            if not spans_grid and gossip.overlap and not gossip.exact_every and gossip.alpha == 1:
+                encoding = encoding._replace(step_s=step_s)
+        wants_moments = bool(pace.bits) if gossip.average_second_moments is None else gossip.average_second_moments
+        if has_second_moments and wants_moments and gossip.is_quantized:
+            turn = round if spans_grid else round // max(1, self.num_axes)
+            encoding = encoding._replace(second_moments=self._choose_second_moments(turn, encoding))
+        self.encoding = encoding
+        return encoding
 
     def end_round(self, result: RoundResult) -> Reference | None:
         """Records the result of the round in flight. Returns the reference to which its mean must be added, if any."""
         if result.num_axes is not None and self._gossip.has_moving_references:
             self.num_axes = result.num_axes
         axis, agreed, moved = self._axis_of_round(result.round), result.encoding, None
-        if agreed is not None:
+        if self._axis == _ALL_AXES:
+            if result.outcome == "averaged":
+                moved = self.references[_ALL_AXES] = self.reference or Reference(OWN_REFERENCE)
+        elif agreed is not None:
             if not self._gossip.is_exact_round(result.round):
                 self._record_budget(axis, agreed, result)
             # A member that has not heard yet that the groups change must not cost the others their common reference.
@@ -89,7 +129,7 @@ class EncodingChooser:
                 self.references.pop(axis, None)
             elif result.outcome == "averaged" and agreed.is_lasting:
                 self.references.pop(self._axis, None)  # of another axis, if the grid has changed
-                if axis != COMMON and (agreed.bit_budget < 32 or self._gossip.rescale):  # else its memory is free
+                if axis != COMMON:
                     moved = self.references[axis] = self._advance_reference(agreed)
             elif result.outcome == "averaged" and agreed.reference_id != NO_REFERENCE and self.needs_common_reference:
                 moved = self.references[COMMON] = Reference(agreed.reference_id)
@@ -97,7 +137,7 @@ class EncodingChooser:
         self.reference = None
         return moved
 
-    def _choose_within_budget(self, round: int, within_s: float) -> Encoding:
+    def _choose_within_budget(self, round: int, within_s: float, *, waiting_bits: int) -> Encoding:
         gossip, num_stripes, reference = self._gossip, self._num_stripes, self.reference
         num_exact = round // gossip.exact_every if gossip.exact_every else 0  # they must not take one fragment's turns
         turn = round - num_exact if gossip.fragments > 1 else round // max(1, self.num_axes)
@@ -107,11 +147,16 @@ class EncodingChooser:
         fewest = min_bits(is_lasting=is_lasting, has_reference=is_lasting or is_ready)
         budget = wanted = gossip.bits / gossip.fragments
         if is_auto:
+            free = min(32.0, 8 * _MIN_BYTES / max(1, self._num_parameters))
             wanted = self._budgets[self._axis].bits(within_s, turn=turn, fewest=fewest)
             if num_stripes == 1:  # a larger model must be able to probe with one stripe
-                wanted = max(wanted, min(32.0, 8 * _MIN_BYTES / max(1, self._num_parameters)))
+                wanted = max(wanted, free)
             # The group's budget is a round old. A probe waits for it, so that it takes one round and not two.
             budget = min(self._group_budgets.get(self._axis, wanted), wanted or 32.0)
+            if is_ready:  # otherwise all that the link can carry builds the reference
+                budget = max(waiting_bits or min(budget, ENOUGH_BITS), min(budget, max(free, fewest)))
+            if waiting_bits:
+                wanted, budget = max(wanted, waiting_bits), max(budget, waiting_bits, fewest)
         if not gossip.is_quantized:
             bits, share = gossip.bits if is_ready else 32, 1 / gossip.fragments
         else:
@@ -125,6 +170,13 @@ class EncodingChooser:
             first, count = reference.next_stripe, min(count, reference.num_missing)
         reference_id = NO_REFERENCE if reference is None else reference.id
         return Encoding(bits, reference_id, 0 if count == num_stripes else first, count, wanted, is_lasting)
+
+    def _choose_second_moments(self, turn: int, encoding: Encoding) -> tuple[int, int]:
+        """Returns a range that adds about a fifth to the round. Members with nearly equal budgets get the same."""
+        bits = min(ENOUGH_BITS, encoding.bits * encoding.num_stripes / self._num_stripes)
+        num_parts = MOMENT_PARTS * 2 ** round(math.log2(ENOUGH_BITS / bits))
+        begin, end = (self._num_parameters * (turn % num_parts + step) // num_parts for step in (0, 1))
+        return begin, end
 
     def _record_budget(self, axis: int, agreed: Encoding, result: RoundResult) -> None:
         self._group_budgets[axis] = agreed.bit_budget
@@ -150,7 +202,8 @@ def agree_on_encoding(group: Group, num_stripes: int) -> tuple[Encoding, bool]:
     The mean has the fewest bits and the smallest fragment of any member. Its reference id is that of the reference
     which the mean makes, if any.
     """
-    encodings = [*group.encodings.values()]
+    encodings = [group.encodings[member] for member in sorted(group.encodings)]
+    senders = [each for each in encodings if not each.is_listening]
     smallest = min(encodings, key=lambda each: each.num_stripes)
     fits = len(encodings) == len(group.members) and all(
         (each.reference_id, each.is_lasting) == (smallest.reference_id, smallest.is_lasting)
@@ -160,11 +213,26 @@ def agree_on_encoding(group: Group, num_stripes: int) -> tuple[Encoding, bool]:
     )
     is_lasting = any(each.is_lasting for each in encodings)
     history = hashlib.blake2b(f"{smallest.reference_id} {group.id.hex()}".encode(), digest_size=7).digest()
-    agreed = smallest._replace(
+    reference_id = int.from_bytes(history, "big") if is_lasting else NO_REFERENCE
+    agreed = Encoding(
         bits=min(each.bits for each in encodings),
-        reference_id=int.from_bytes(history, "big") if is_lasting else NO_REFERENCE,
+        reference_id=OWN_REFERENCE if smallest.spans_grid else reference_id,
+        first_stripe=smallest.first_stripe,
+        num_stripes=smallest.num_stripes,
         bit_budget=min(each.bit_budget for each in encodings),
         is_lasting=is_lasting,
-        is_rescaled=all(each.is_rescaled for each in encodings),
+        decay_factors=_mean_decay_factors(encodings),
+        second_moments=smallest.second_moments if len({each.second_moments for each in encodings}) == 1 else (0, 0),
+        step_s=min((each.step_s for each in senders), default=0.0),
     )
-    return agreed, fits
+    return agreed, fits and bool(senders)
+
+
+def _mean_decay_factors(encodings: list[Encoding]) -> bytes:
+    """Returns none unless all members want the rescaled mean. One that listens has taken no step, and so no decay."""
+    if len({len(each.decay_factors) for each in encodings}) > 1 or len(encodings[0].decay_factors) % 4:
+        return b""
+    factors = np.array([np.frombuffer(each.decay_factors, np.float32) for each in encodings], np.float64)
+    factors[[each.is_listening for each in encodings]] = 1
+    mean: bytes = np.nan_to_num(factors, nan=1).clip(0, 1).mean(axis=0).astype(np.float32).tobytes()
+    return mean

@@ -24,6 +24,7 @@ from ray_gossip.gossip.joining import DivergenceGuard, SwarmJoiner
 from ray_gossip.gossip.network_client import TIMEOUTS, CallInterruptedError, NetworkClient
 from ray_gossip.gossip.quantization import BlockLayout
 from ray_gossip.gossip.quantizer import Quantizer
+from ray_gossip.gossip.round_options import RoundOptions
 from ray_gossip.gossip.round_result import RoundResult
 from ray_gossip.gossip.round_timing import RoundTimer, round_timer_at_step
 from ray_gossip.gossip.round_wait import RoundWaitPolicy, clock_s_excluding_cpu_waits, core_wait_s
@@ -31,7 +32,6 @@ from ray_gossip.gossip.snapshot import Snapshot
 from ray_gossip.protocol.members import LOADED_GENERATION, MembershipView, Roster
 from ray_gossip.system.tensor_memory import concatenate_on_cpu
 from ray_gossip.training.device import DeviceStopwatch
-from ray_gossip.training.optimizer_update import UpdateTracker
 from ray_gossip.training.weight_loads import WeightLoads
 
 _LEAVE_S = 3.0  # to announce a departure
@@ -51,6 +51,7 @@ class _PendingRound:
     result: Future[RoundResult]
     interval_steps: int | None  # local steps since the previous round
     blocked_s: float  # how long this round has blocked local steps
+    waited_s: float = 0.0  # the part of that in which the step has waited for its own round
 
 
 class GossipEngine:
@@ -94,7 +95,7 @@ class GossipEngine:
         self._work_stopwatch = DeviceStopwatch()
         self._work_laps_s: list[float] = []
         self._wait_policy = RoundWaitPolicy(network, is_device_behind=self._step_stopwatch.is_behind)
-        self._updates = UpdateTracker(self.notices) if config.gossip.rescale else None
+        self._options = RoundOptions(config.gossip, network, self.quantizer.chooser)
         self._snapshot_samples = 0
         self._has_waited_for_peers = False
         self.weight_loads: WeightLoads | None = None
@@ -187,7 +188,7 @@ class GossipEngine:
     def after_step(self, local_step: int) -> list[RoundReport]:
         """Advances averaging after a local step. Returns reports of the rounds that have ended, usually none."""
         self._stop_timing_step()
-        self.network.signals.record_step(self.pace.usual_step_s)
+        self.network.signals.record_step(self.pace.usual_step_s, core_wait_s=self.pace.usual_core_wait_s)
         self.network.restart_if_dead_or_hung()
         reports = self._handle_load_before_step(local_step)
         self.snapshot.serve_model_requests(local_step)
@@ -197,6 +198,7 @@ class GossipEngine:
             self._pending_round = self._begin_round(local_step)
             if self._wait_for_round(self._pending_round, local_step):
                 reports.append(self._complete_round(local_step))
+        self.snapshot.live_state.optimizer_steps.end_local_step()
         self._start_timing_step()
         return reports
 
@@ -259,11 +261,17 @@ class GossipEngine:
         """Waits for the round in flight and returns its report, or nothing if there is no round or it times out."""
         if self._take_load():  # such as the best weights, after the last step
             return self._restart_averaging(local_step)
-        if self._pending_round is None or (
-            within_s < math.inf and not wait([self._pending_round.result], timeout=within_s).done
-        ):
-            return []
-        return [self._complete_round(local_step)]
+        reports = []
+        if self._pending_round is not None:
+            if within_s < math.inf and not wait([self._pending_round.result], timeout=within_s).done:
+                return []
+            reports.append(self._complete_round(local_step))
+        reference = self.quantizer.chooser.references.get(0)
+        if reference is not None and self.network.signals.last_listened_round >= self.pace.next_round:
+            missed = self.network.call("take_missed_means", reference_id=reference.id)
+            with contextlib.suppress(CallInterruptedError, *TIMEOUTS):  # the peer is then as far behind as a busy one
+                self.exchange.apply_missed_means(missed.result(timeout=min(within_s, _LEAVE_S)))
+        return reports
 
     def restore_from_peer(self, local_step: int, why: str) -> list[RoundReport]:
         """Replaces this peer's diverged model by another peer's. Raises DivergedError if that is not possible."""
@@ -348,6 +356,7 @@ class GossipEngine:
         """Returns whether a round is due, or a groupmate has called this peer to one."""
         if self.gossip.group_size == 1:
             return False
+        self.pace.is_waiting = self.pace.interval_multiplier == 1 and self.network.view.pace.bits > 0
         return (
             self.pace.is_due(self._timer_position(local_step))
             or self.network.signals.latest_round_started_by_groupmate >= self.pace.next_round
@@ -356,18 +365,20 @@ class GossipEngine:
     def _wait_for_round(self, pending: _PendingRound, local_step: int) -> bool:
         """Waits for the round in flight as long as the policy says. Returns whether it has ended."""
         policy, result = self._wait_policy, pending.result
+        staleness, step_s = local_step - pending.local_step, self.pace.usual_step_s
+        if self.pace.is_waiting and not staleness:
+            pending.waited_s = policy.wait_for_own_round(result, step_s=step_s)
+            pending.blocked_s += pending.waited_s
+            return result.done() or not self.gossip.overlap
         if not self.gossip.overlap:
             return True
         if self.gossip.has_auto_interval:
             policy.hold_host(result)
-            if self.pace.interval_before_round(self.pace.next_round) == 1:  # otherwise one more step hardly matters
-                pending.blocked_s += policy.wait_if_cheap(
-                    result,
-                    staleness=local_step - pending.local_step,
-                    step_s=self.pace.usual_step_s,
-                    is_cpu=self.snapshot.live_state.device.type == "cpu",
-                )
-        elif local_step == pending.local_step:
+            # With a longer interval, one more step hardly matters.
+            if staleness == 1 and self.pace.interval_before_round(self.pace.next_round) == 1:
+                is_cpu = self.snapshot.live_state.device.type == "cpu"
+                pending.blocked_s += policy.wait_if_cheap(result, step_s=step_s, is_cpu=is_cpu)
+        elif not staleness:
             return False
         elif self.pace.is_due(self._timer_position(local_step)):
             pending.blocked_s += policy.wait_for_allreduce(
@@ -376,7 +387,8 @@ class GossipEngine:
         return result.done()
 
     def _begin_round(self, local_step: int) -> _PendingRound:
-        self.pace.next_round = max(self.pace.next_round, self.network.first_round)
+        listened = self.network.signals.last_listened_round
+        self.pace.next_round = max(self.pace.next_round, self.network.first_round, listened + 1)
         called = self.network.signals.latest_round_started_by_groupmate
         round = self.pace.begin_round(self._timer_position(local_step), called=called)
         self.network.signals.record_round_start(round)  # before the copy, or the others would consider this peer busy
@@ -384,10 +396,9 @@ class GossipEngine:
         samples = self.snapshot.live_state.samples
         with self._time_round_work():
             future = self.exchange.begin_round(
-                round,
+                *self._options.choose(round, local_step, self.snapshot.live_state, self.pace),
+                round=round,
                 local_step=local_step,
-                within_s=self.pace.allreduce_target_s,
-                update=self._updates and self._updates.single_update(local_step, self.snapshot.live_state),
                 weight=float(max(1, samples - self._snapshot_samples)) if self.gossip.weight_by_samples else 1.0,
                 wait_s=self.pace.groupmate_wait_s,
                 interval_s=self.pace.interval_s,
@@ -410,7 +421,8 @@ class GossipEngine:
         # Not earlier: Ctrl-C in a notebook ends the wait, but the round still reads its message.
         self._pending_round = None
         if discards:
-            result = replace(result, outcome="failed", causes=(Cause(Code.WEIGHTS_REPLACED),), is_diverged=False)
+            causes = (Cause(Code.WEIGHTS_REPLACED),)
+            result = replace(result, outcome="failed", causes=causes, is_diverged=False, missed=())
         with self._time_round_work():
             self.exchange.end_round(result)
         self._record_round_work()
@@ -439,8 +451,7 @@ class GossipEngine:
             interval_steps=pending.interval_steps,
             blocked_s=pending.blocked_s + clock_s_excluding_cpu_waits() - started,
         )
-        if self._updates is not None:
-            self._updates.record_round(report, num_axes=self.quantizer.chooser.num_axes)
+        self._options.record_round(result, report, self.snapshot.live_state, self.pace, waited_s=pending.waited_s)
         return report
 
     def _start_timing_step(self) -> None:

@@ -10,7 +10,7 @@ import functools
 import math
 import threading
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from concurrent.futures import Future
 from typing import Any
 
@@ -23,9 +23,10 @@ from ray_gossip.events.records import Notice
 from ray_gossip.gossip.network_client import NetworkClient
 from ray_gossip.gossip.quantizer import Quantizer
 from ray_gossip.gossip.round_memory import count_references, device_memory_bytes, quantizer_memory_bytes
-from ray_gossip.gossip.round_result import RoundResult
+from ray_gossip.gossip.round_result import MissedMean, RoundResult
 from ray_gossip.gossip.snapshot import Snapshot
 from ray_gossip.mixing.rescaling import OptimizerUpdate
+from ray_gossip.protocol.messages import Encoding
 from ray_gossip.system.usage import check_memory
 from ray_gossip.training.device import CPU, HostLink, HostLinkError, set_current_device
 
@@ -52,13 +53,11 @@ class StateExchange:
         num_axes = count_references(self._gossip, self._count_peers())
         self._quantizer.start(self._snapshot.values, num_axes=num_axes, is_shared=is_shared)
 
-    def begin_round(
-        self, round: int, *, within_s: float, update: OptimizerUpdate | None, **arguments: Any
-    ) -> Future[RoundResult]:
+    def begin_round(self, encoding: Encoding, update: OptimizerUpdate | None, **arguments: Any) -> Future[RoundResult]:
         """Starts a round on the current state. The future fails with CallInterruptedError if the process dies.
 
         Args:
-            within_s: how long an all-reduce may take with `gossip.compression=auto`.
+            encoding: the latest choice of the quantizer's `chooser`.
             arguments: of `RoundRunner.run`.
         """
         state, quantizer = self._snapshot.live_state, self._quantizer
@@ -66,19 +65,25 @@ class StateExchange:
             self._prepare_for_device(state.device)
         self.sent_at_s = math.inf
         self._snapshot.invalidate()
-        encoding = quantizer.chooser.choose(round, within_s=within_s, is_single_update=update is not None)
         message = self._message_buffer(quantizer.layout.message_bytes(encoding))
         quantizer.encode(state, message, update)
-        send = functools.partial(self._send, round=round, encoding=encoding, update=update, **arguments)
+        send = functools.partial(self._send, encoding=encoding, update=update, **arguments)
         return send() if self._link is None else self._send_from_device(self._link, message, send)
 
     def end_round(self, result: RoundResult) -> None:
         """Changes the state if the round has averaged."""
+        self.apply_missed_means(result.missed)
         answer = None
         if result.outcome == "averaged":
             num_bytes = self._answer_bytes(result)
             answer = self._memory.answer[:num_bytes] if self._link is None else self._link.copy_to_device(num_bytes)
         self._quantizer.end_round(result, self._snapshot.live_state, answer)
+
+    def apply_missed_means(self, missed: Sequence[MissedMean]) -> None:
+        if missed:
+            memory, layout = self._memory.missed_answers, self._quantizer.layout
+            means = ((each.encoding, memory[each.offset :][: layout.message_bytes(each.encoding)]) for each in missed)
+            self._quantizer.apply_missed_means(self._snapshot.live_state, means)
 
     def _send(self, **arguments: Any) -> Future[RoundResult]:
         self.sent_at_s = time.monotonic()

@@ -13,6 +13,7 @@ from ray_gossip.events.causes import Causes, describe_causes
 from ray_gossip.events.records import Notice, Outcome, Record, RoundReport
 from ray_gossip.protocol.final_average import OUTCOMES_WITH_MEAN
 from ray_gossip.training.model_state import ModelState
+from ray_gossip.training.optimizer_steps import OptimizerSteps
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -33,10 +34,15 @@ class TrainingState(Protocol):
     """A model, split into the averaged part (a flat float32 vector [size]) and the rest."""
 
     optimizer: Any  # None if the engine has no access to it
+    optimizer_steps: OptimizerSteps
 
     @property
     def samples(self) -> int:
         """The number of samples trained on so far."""
+
+    @property
+    def parameters(self) -> list[torch.Tensor]:
+        """The tensors that the vector begins with, and that optimizers may train."""
 
     @property
     def device(self) -> torch.device:
@@ -54,6 +60,12 @@ class TrainingState(Protocol):
 
     def add_to_state(self, delta: torch.Tensor) -> None:
         """Adds `delta`, float32 [size], in place. It waits for the device unless `delta` is on the device."""
+
+    def read_second_moments(self, begin: int, out: torch.Tensor) -> None:
+        """Copies Adam's second moments of a range of the vector, without their bias. They are 0 where it has none."""
+
+    def update_second_moments(self, begin: int, mean: torch.Tensor, sent: torch.Tensor) -> None:
+        """Moves these second moments from what `read_second_moments` has returned to the mean of a group."""
 
     def write_state(self, flat: torch.Tensor) -> None:
         """Replaces the state by `flat`, float32 [size] in host memory."""

@@ -137,6 +137,10 @@ class NetworkClient:
         return self._own_member.generation
 
     @property
+    def node(self) -> str:
+        return self._own_member.node
+
+    @property
     def min_interval_s(self) -> float:
         """The time between two rounds for which this peer's record asks."""
         return self._own_member.min_interval_s

@@ -25,7 +25,7 @@ from ray_gossip.mixing.bit_budget import MAX_STRIPES
 from ray_gossip.protocol.messages import Encoding
 
 BLOCK = 64  # values that share a scale
-MAX_EXTRA_VALUES = MAX_FRAGMENTS * BLOCK + SKETCH_SIZE + 1  # by which a message can exceed the state in float32
+MOMENT_PARTS = 20  # a round carries at most one such part of the second moments
 
 _SCALE_BYTES = 2
 _MIN_ROWS = 64  # so that padding adds little, and each member has rows
@@ -39,6 +39,11 @@ _LEVELS_OF_BYTE = ((np.arange(256)[:, None] >> np.arange(0, 8, 2) & 3) - 1.5).as
 def block_bytes(bits: int) -> int:
     """Returns the size of a quantized block. With 32 bits it holds the values themselves."""
     return BLOCK * bits // 8 + (_SCALE_BYTES if bits < 32 else 0)
+
+
+def max_message_bytes(size: int) -> int:
+    """Returns the room for any message of a state with this many elements."""
+    return 4 * (size + MAX_FRAGMENTS * BLOCK + SKETCH_SIZE + 1 + size // (2 * MOMENT_PARTS) + 1)
 
 
 def quantize(values: Tensor, bits: int, *, out: Tensor) -> None:
@@ -117,12 +122,13 @@ def _scales(blocks: Tensor) -> Tensor:
 
 
 class Message(NamedTuple):
-    """Views into the bytes that the two processes exchange. The answer uses only the last two."""
+    """Views into the bytes that the two processes exchange. The answer uses only the last three."""
 
     norm: Tensor  # float32 [1], of the parameters; not a number unless the whole state is finite
     sketch: Tensor  # float32 [SKETCH_SIZE], of the parameters
     others: Tensor  # float32: the rest of the state, such as running statistics
     blocks: Tensor  # uint8 [rows, stripes of the fragment, block_bytes]
+    second_moments: Tensor  # bfloat16, which has the range of float32
 
 
 class BlockLayout:
@@ -144,14 +150,16 @@ class BlockLayout:
 
     def message_bytes(self, encoding: Encoding) -> int:
         num_floats = 1 + SKETCH_SIZE + self.size - self.num_parameters
-        return 4 * num_floats + self.num_rows * encoding.num_stripes * block_bytes(encoding.bits)
+        num_moments = len(range(*encoding.second_moments))
+        return 4 * num_floats + self.num_rows * encoding.num_stripes * block_bytes(encoding.bits) + 2 * num_moments
 
     def message(self, memory: Tensor, encoding: Encoding) -> Message:
         """Returns the message at the beginning of `memory`, uint8."""
         sizes = [1, SKETCH_SIZE, self.size - self.num_parameters]
         norm, sketch, others = memory[: 4 * sum(sizes)].view(torch.float32).split_with_sizes(sizes)
-        blocks = memory[4 * sum(sizes) : self.message_bytes(encoding)]
-        return Message(norm, sketch, others, blocks.view(self.num_rows, encoding.num_stripes, -1))
+        end = 4 * sum(sizes) + self.num_rows * encoding.num_stripes * block_bytes(encoding.bits)
+        blocks = memory[4 * sum(sizes) : end].view(self.num_rows, encoding.num_stripes, -1)
+        return Message(norm, sketch, others, blocks, memory[end : self.message_bytes(encoding)].view(torch.bfloat16))
 
     def stripe_ranges(self, encoding: Encoding) -> Iterator[tuple[slice, slice]]:
         """Yields the stripes of a fragment, and their positions in its message. It may wrap around the last stripe."""

@@ -9,9 +9,12 @@ fails changes nothing. `encoding_choice.py` says which r a round uses, and `hive
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+from collections import defaultdict
+from collections.abc import Iterator, Sequence
 
+import numpy as np
 import torch
+from numpy.typing import NDArray
 from torch import Tensor
 
 from ray_gossip.config import GossipConfig
@@ -49,6 +52,7 @@ class Quantizer:
         # Of the round in flight:
         self._sent: Tensor | None = None
         self._to_anchor: Tensor | None = None  # the anchor minus the parameters
+        self._tensor_sizes: Sequence[int] = ()  # of the parameters, once a round was rescaled
         self.move_to(CPU)
 
     @property
@@ -118,11 +122,14 @@ class Quantizer:
         message.norm.copy_(norm + zero_if_finite)
         message.sketch.copy_(sketch)
         self._to_anchor = self._outer[0] - blocks if self._outer else None
+        if encoding.spans_grid and reference is not None and reference.values is None:
+            reference.values = self._new_blocks().copy_(blocks)
         if update is not None and encoding.is_rescaled:  # rescaling must not enlarge weight decay
             assert reference is not None
-            tensors = zip(update.split(blocks), update.split(reference.values), update.decay_factors, strict=True)
-            for values, before, factor in (each for each in tensors if each[2] != 1):
-                values.add_(before, alpha=1 - factor)
+            self._tensor_sizes = update.sizes
+            self._add_multiples(blocks, reference, 1 - _decay_factors(encoding))
+        if len(message.second_moments):
+            state.read_second_moments(encoding.second_moments[0], message.second_moments)
         for rows, stripes, positions in self._chunks(encoding):
             values = blocks[rows, stripes]
             if reference is not None and reference.values is not None:
@@ -137,18 +144,32 @@ class Quantizer:
             answer: uint8, the message with the mean. None unless the round has averaged.
         """
         reference = self.chooser.end_round(result)
-        if reference is not None and result.update is not None and result.rescale_factor:  # the group's weight decay
-            torch._foreach_mul_(result.update.split(reference.values), [*result.update.decay_factors])
         if result.encoding is not None and answer is not None:
             self._apply_mean(state, answer, result.encoding, reference, self._gossip.is_exact_round(result.round))
         self._sent = self._to_anchor = None
+
+    def apply_missed_means(self, state: TrainingState, means: Iterator[tuple[Encoding, Tensor]]) -> None:
+        """Applies the answers of the rounds in which this peer has listened: it moves as the reference does."""
+        layout, reference = self.layout, self.chooser.references[0]
+        assert reference.values is not None
+        delta = self._state_buffer().zero_()
+        blocks = delta[: layout.padded_size].view(layout.shape).sub_(reference.values)
+        for agreed, answer in means:
+            reference.id = agreed.reference_id
+            self._decay(reference, agreed)
+            received = layout.message(answer.to(self._device), agreed)
+            for rows, stripes, positions in self._chunks(agreed):
+                reference.values[rows, stripes].add_(dequantize(received.blocks[rows, positions], agreed.bits))
+        blocks.add_(reference.values)
+        delta[layout.num_parameters :].zero_()
+        state.add_to_state(delta[: layout.size])
 
     def _apply_mean(
         self, state: TrainingState, answer: Tensor, agreed: Encoding, reference: Reference | None, is_exact: bool
     ) -> None:
         assert self._sent is not None
-        layout, own_bits = self.layout, self.chooser.encoding.bits
-        received, sent = layout.message(answer, agreed), layout.message(self._sent, self.chooser.encoding)
+        layout, own = self.layout, self.chooser.encoding
+        received, sent = layout.message(answer, agreed), layout.message(self._sent, own)
         sent_blocks = layout.select_fragment(sent.blocks, agreed)
         delta = self._state_buffer()
         if agreed.num_stripes < layout.num_stripes:
@@ -156,17 +177,44 @@ class Quantizer:
         blocks = delta[: layout.padded_size].view(layout.shape)
         if reference is not None and reference.values is None:
             reference.values = self._new_blocks()
+        self._decay(reference, agreed)
         for rows, stripes, positions in self._chunks(agreed):
             mean, change = dequantize(received.blocks[rows, positions], agreed.bits), blocks[rows, stripes]
             if reference is not None and reference.values is not None:
                 reference.values[rows, stripes].add_(mean)
-            decode_change(mean, agreed, sent_blocks[rows, positions], own_bits, out=change)
+            decode_change(mean, agreed, sent_blocks[rows, positions], own.bits, out=change)
             if self._to_anchor is not None:
                 self._take_outer_step(change, self._to_anchor[rows, stripes], (rows, stripes), is_exact=is_exact)
+        if reference is not None and agreed.is_rescaled:  # the group's weight decay replaces this peer's
+            self._add_multiples(blocks, reference, _decay_factors(agreed) - _decay_factors(own))
+        if len(received.second_moments):
+            state.update_second_moments(agreed.second_moments[0], received.second_moments, sent.second_moments)
         torch.sub(received.others, sent.others, out=delta[layout.num_parameters : layout.size])
         if self._gossip.alpha != 1.0 and not is_exact:
             delta.mul_(self._gossip.alpha)
         state.add_to_state(delta[: layout.size])
+
+    def _decay(self, reference: Reference | None, agreed: Encoding) -> None:
+        """Multiplies, because a fused multiply-add would round differently on different devices."""
+        if reference is not None and reference.values is not None and agreed.is_rescaled:
+            for factor, spans in self._spans_by_value(_decay_factors(agreed), skipped=1).items():
+                torch._foreach_mul_([reference.values.view(-1)[span] for span in spans], factor)
+
+    def _add_multiples(self, blocks: Tensor, reference: Reference, multiples: NDArray[np.float32]) -> None:
+        """Adds to each tensor a multiple of its reference."""
+        assert reference.values is not None
+        for multiple, spans in self._spans_by_value(multiples, skipped=0).items():
+            targets, sources = ([each.view(-1)[span] for span in spans] for each in (blocks, reference.values))
+            torch._foreach_add_(targets, sources, alpha=multiple)
+
+    def _spans_by_value(self, values: NDArray[np.float32], *, skipped: float) -> dict[float, list[slice]]:
+        """Returns the ranges of the parameters for each of the tensors' values, of which there are usually few."""
+        spans, end = defaultdict[float, list[slice]](list), 0
+        for value, size in zip(values.tolist(), self._tensor_sizes, strict=True):
+            begin = spans[value].pop().start if spans[value] and spans[value][-1].stop == end else end
+            end += size
+            spans[value].append(slice(begin, end))
+        return {value: each for value, each in spans.items() if value != skipped}
 
     def _take_outer_step(self, change: Tensor, to_anchor: Tensor, at: tuple[slice, slice], *, is_exact: bool) -> None:
         """Turns the way to the group's mean into the way to the new anchor, in place. An exact mean is that anchor."""
@@ -204,3 +252,7 @@ class Quantizer:
         blocks = self._new_blocks()
         blocks.view(-1)[: len(parameters)].copy_(parameters)
         return blocks
+
+
+def _decay_factors(encoding: Encoding) -> NDArray[np.float32]:
+    return np.frombuffer(encoding.decay_factors, np.float32)

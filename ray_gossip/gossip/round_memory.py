@@ -21,7 +21,7 @@ def quantizer_memory_bytes(gossip: GossipConfig, state_bytes: float, *, num_peer
 
 def device_memory_bytes(gossip: GossipConfig, state_bytes: float, *, num_peers: int) -> int:
     """Returns the most that rounds need on an accelerator for a state of this size in float32."""
-    num_messages = 1 if count_references(gossip, num_peers) and not gossip.rescale else 2  # 16 bits beside a reference
+    num_messages = 1 if count_references(gossip, num_peers) else 2  # four bits each way, or a new reference
     return quantizer_memory_bytes(gossip, state_bytes, num_peers=num_peers) + int(num_messages * state_bytes)
 
 

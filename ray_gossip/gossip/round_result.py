@@ -4,11 +4,19 @@ from __future__ import annotations
 
 import time
 from dataclasses import dataclass
+from typing import NamedTuple
 
 from ray_gossip.events.causes import MAX_DETAIL_CHARS, Cause, Causes, Code, describe_causes
 from ray_gossip.events.records import Outcome, RoundReport
-from ray_gossip.mixing.rescaling import OptimizerUpdate
 from ray_gossip.protocol.messages import Encoding
+
+
+class MissedMean(NamedTuple):
+    """A round in which the network process has listened."""
+
+    encoding: Encoding
+    offset: int  # of its answer in `SharedBuffers.missed_answers`
+    bytes_sent: int
 
 
 @dataclass(kw_only=True)
@@ -25,6 +33,7 @@ class RoundResult:
     delta_norm: float = 0.0
     sketch_before: tuple[float, ...] = ()
     sketch_after: tuple[float, ...] = ()
+    sketch_rescaling: tuple[float, ...] = ()
     interval_multiplier: int = 1  # set by consensus control; it applies to the next interval
     is_early: bool = False  # the peer skipped ahead to this round and was scheduled alone in it
     is_isolated: bool = False  # the peer has lost sight of all other members, of which there were several
@@ -32,7 +41,8 @@ class RoundResult:
     indirect_peers: tuple[int, ...] = ()  # members that this peer reaches only through a libp2p stream
     encoding: Encoding | None = None  # of the mean, if the group has formed
     fragment_share: float | None = None  # of the parameters, if a quantized round has averaged
-    update: OptimizerUpdate | None = None  # after a rescaled mean, with the weight decay of the group
+    missed: tuple[MissedMean, ...] = ()  # since the previous round; they come first, whatever the outcome
+    cpu_s: float = 0.0  # of the network process, since the previous round
     rescale_factor: float | None = None  # None for a plain mean
     num_axes: int | None = None  # see `num_lasting_groups`; None if this round does not tell
 
@@ -73,4 +83,5 @@ class RoundResult:
             moved=self.delta_norm,
             sketch_before=self.sketch_before,
             sketch_after=self.sketch_after,
+            sketch_rescaling=self.sketch_rescaling,
         )

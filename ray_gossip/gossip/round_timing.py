@@ -9,34 +9,15 @@ from collections import deque
 
 from ray_gossip.config import GossipConfig
 from ray_gossip.events.causes import Causes, Code, cause_codes
+from ray_gossip.mixing.pace import auto_interval
 from ray_gossip.protocol.members import MAX_MIN_INTERVAL_S
 
-WORK_BUDGET = 0.25  # the time that quantizing and applying rounds may take, relative to that of local steps
-_MAX_WORK_SHARE = (
-    0.3  # of its time, that others' calls may cost a peer; above the budget, so that equals ask for nothing
-)
+_MAX_WORK_SHARE = 0.3  # of its time, that others' calls may cost a peer; above WORK_BUDGET, so equals ask for nothing
 _TOLERANCE = 1.2  # the factor by which a peer's need changes before it tells the whole swarm
-_SHORT_STEP_S = 0.008  # a round costs some milliseconds of CPU time however little it sends
 _IDLE_INTERVAL = 16  # local steps
 _RECENT_ROUNDS = 16
-
-
-def auto_interval(*, step_s: float, work_s: float, core_wait_s: float = 0.0) -> int:
-    """Returns the local steps between two rounds for `gossip.steps=auto`: one, unless steps are too short for that.
-
-    Args:
-        work_s: how long the device works on a round.
-        core_wait_s: the part of a step that it waits for a core. More rounds would only lengthen that.
-    """
-    running_s = max(step_s - core_wait_s, 1e-5)
-    # If cores are scarce, the CPU time of the network process is also lost to training, which doubles a round's cost.
-    crowding = min(2.0, max(1.0, step_s / running_s))
-    shortness = crowding * _SHORT_STEP_S / running_s  # the shorter the step, the more that cost counts
-    return max(1, round(max(work_s / WORK_BUDGET / step_s, shortness * min(6.0, shortness))))
-
-
 MIN_WAIT_S = 1.0  # an RPC can take this long on busy cores, however short the interval is
-_QUANTIZED_WAIT_STEPS = 64  # a member that is left out costs its group the reference parameters
+QUANTIZED_WAIT_STEPS = 64  # a member that is left out costs its group the reference parameters
 _MAX_LAG = 8  # rounds; a peer whose groupmates wait for it is behind by at most the number of the grid's axes
 _SYNCHRONOUS_S = 5.0  # without overlap, the wait for a missing groupmate is this plus one local step
 _RECENT_STEPS = 16  # recent local steps over which the median duration is taken
@@ -59,6 +40,7 @@ class RoundTimer:
         self._step_s: deque[float] = deque(maxlen=_RECENT_STEPS)
         self._core_wait_s: deque[float] = deque(maxlen=_RECENT_STEPS)
         self._work_s: deque[float] = deque(maxlen=_RECENT_ROUNDS)
+        self.is_waiting = False  # every step waits for a round
         self.auto_interval = 2  # the first round checks the device's memory, which is fullest from the second step on
 
     @property
@@ -76,7 +58,8 @@ class RoundTimer:
         share = min(1.0, (round + 1) / (gossip.warmup_rounds + 1))
         if gossip.seconds is not None:
             return self.interval_multiplier * gossip.seconds * share
-        steps = self.auto_interval if gossip.has_auto_interval else gossip.interval_steps_or_default
+        auto_steps = 1 if self.is_waiting else self.auto_interval
+        steps = auto_steps if gossip.has_auto_interval else gossip.interval_steps_or_default
         return self.interval_multiplier * max(1, int(steps * share + 0.5))  # `round` would round halves to even
 
     def is_due(self, position: float) -> bool:
@@ -127,7 +110,7 @@ class RoundTimer:
         """
         if self._work_s and self.usual_step_s > 0.0:
             wanted = auto_interval(
-                step_s=self.usual_step_s, work_s=self.usual_work_s, core_wait_s=statistics.median(self._core_wait_s)
+                step_s=self.usual_step_s, work_s=self.usual_work_s, core_wait_s=self.usual_core_wait_s
             )
             wanted = max(wanted, math.ceil((min_interval_s - self.usual_work_s) / self.usual_step_s))
             wanted = wanted if has_averaged else max(wanted, _IDLE_INTERVAL)
@@ -143,6 +126,12 @@ class RoundTimer:
     def usual_step_s(self) -> float:
         """The median duration of recent local steps, or 0 before the first one."""
         return statistics.median(self._step_s) if self._step_s else 0.0
+
+    @property
+    def usual_core_wait_s(self) -> float:
+        """The part of `usual_step_s` in which a step waits for a core."""
+        running_s = [step_s - wait_s for step_s, wait_s in zip(self._step_s, self._core_wait_s, strict=True)]
+        return self.usual_step_s - statistics.median(running_s) if running_s else 0.0
 
     @property
     def usual_work_s(self) -> float:
@@ -169,7 +158,7 @@ class RoundTimer:
         """
         if not self._gossip.overlap:
             return self._gossip.matchmaking_s or _SYNCHRONOUS_S + self.usual_step_s
-        quantized_s = _QUANTIZED_WAIT_STEPS * self.usual_step_s if self._gossip.is_quantized else 0.0
+        quantized_s = QUANTIZED_WAIT_STEPS * self.usual_step_s if self._gossip.is_quantized else 0.0
         return min(self._gossip.matchmaking_s or float("inf"), max(MIN_WAIT_S, self.interval_s, quantized_s))
 
 

@@ -1,7 +1,7 @@
-"""Decides whether local steps wait for the round in flight.
+"""Makes local steps wait for the round in flight.
 
-Applying the mean one step late halves the largest learning rate at which peers stay together, and each further step
-costs more. So with `gossip.steps=auto` a peer waits for the mean at once, or else after the next step, as long as that
+`mixing/pace.py` decides whether each step waits for its own round. If not, the mean comes at least one step late, and
+each further step costs more accuracy. So with `gossip.steps=auto` a peer waits after the next step, as long as that
 costs at most a tenth of its time. Such waits also keep groupmates in step. With a fixed interval it waits when the next
 round is due, so that the interval holds on a slow network.
 """
@@ -13,33 +13,24 @@ import time
 from collections import deque
 from collections.abc import Callable
 from concurrent.futures import Future, wait
-from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
 
 from ray_gossip.gossip.network_client import NetworkClient
 from ray_gossip.gossip.round_result import RoundResult
 
-WAIT_BUDGET = 0.1  # share of its time that a peer may lose by waiting, with `gossip.steps=auto`
+WAIT_BUDGET = 0.1  # share of its time that a peer may lose by waiting for late means, with `gossip.steps=auto`
 _MAX_CREDIT = 2.0  # local steps that it may lose beyond that share
 _MIN_PAUSE, _MAX_PAUSE = 16, 1024  # rounds without a wait that has proved too costly
-_WAIT_PER_ALLREDUCE = 4.0  # a peer that waits at once also waits for its slowest groupmate, and for both processes
 _SATURATED = 0.25  # a thread that waits for a core for this share of its time is on a saturated machine
 _SMOOTHING = 0.1  # the weight of the latest round in that share
 
 _ALLREDUCE_WAIT_FACTOR = 2.0  # times the usual all-reduce, because one may hang
 _FIRST_ALLREDUCE_WAIT_S = 5.0  # until the first all-reduce has finished
+_MAX_WAIT_S, _MAX_WAIT_FACTOR = 1.5, 4.0  # for a step's own round: these seconds, or times a usual step and round
 _LATE_AFTER_S = 0.05  # a groupmate that has not arrived by then counts as late
 _POLL_S, _DEVICE_POLL_S = 0.5, 0.0005
 _SCHEDULED = Path("/proc/thread-self/schedstat")  # nanoseconds spent on a core, and waiting for one
-
-
-@dataclass
-class _Trial:
-    """When a peer may wait at one staleness, in rounds."""
-
-    resumes_at: int = 0
-    pause: int = _MIN_PAUSE
 
 
 class RoundWaitPolicy:
@@ -57,7 +48,7 @@ class RoundWaitPolicy:
         self._allreduce_s = deque[float](maxlen=16)
         self._num_rounds = 0
         self._credit = _MAX_CREDIT
-        self._trials = (_Trial(), _Trial())  # by staleness
+        self._resumes_at, self._pause = 0, _MIN_PAUSE  # in rounds, of the waits for late means
         self._has_late_groupmates = False  # in the round in flight
         self._core_wait_share = 0.0
         self._sampled_at = time.monotonic(), core_wait_s()
@@ -78,30 +69,40 @@ class RoundWaitPolicy:
         """Keeps the host at most one step ahead of the device: it can queue a mean only behind the queued steps."""
         self._wait_while(result, lambda: self._is_device_behind(1))
 
-    def wait_if_cheap(self, result: Future[Any], *, staleness: int, step_s: float, is_cpu: bool) -> float:
-        """Waits for at most one local step, for `gossip.steps=auto`.
+    def wait_for_own_round(self, result: Future[Any], *, step_s: float) -> float:
+        """Waits for the round that has just begun, unless it takes far longer than usual."""
+        self._wait_while(result, lambda: self._is_device_behind(0))
+        usual_s = step_s + sum(statistics.median(each or [0.0]) for each in (self._matchmaking_s, self._allreduce_s))
+        started = time.monotonic()
+        deadline = started + max(_MAX_WAIT_S, _MAX_WAIT_FACTOR * usual_s)
+        while not result.done() and not self._network.is_leaving and (now := time.monotonic()) < deadline:
+            self._network.signals.record_activity(for_s=_POLL_S)
+            wait([result], timeout=min(_POLL_S, deadline - now))
+        self._network.signals.record_activity()
+        return time.monotonic() - started
+
+    def wait_if_cheap(self, result: Future[Any], *, step_s: float, is_cpu: bool) -> float:
+        """Waits at most one local step for a round that began one step ago, for `gossip.steps=auto`.
 
         Args:
-            staleness: local steps since the round began.
             is_cpu: local steps run on the CPU. If threads outnumber its cores, other peers use the time.
         """
-        if result.done():
+        if result.done() or not self._allreduce_s or self._num_rounds < self._resumes_at:
+            return 0.0
+        has_slower_groupmate = statistics.median(self._matchmaking_s) >= 1.25 * step_s
+        if has_slower_groupmate or statistics.median(self._allreduce_s) >= 1.5 * step_s:
             return 0.0
         price = max(0.0, 1.0 - self._core_wait_share / _SATURATED) if is_cpu else 1.0
-        earliest = self._earliest_staleness(step_s, price=price)
-        if not earliest <= staleness < len(self._trials):
-            return 0.0
         self._wait_while(result, lambda: self._is_device_behind(0))
         started = time.monotonic()
         wait([result], timeout=step_s)
         lost_s = price * min(step_s, time.monotonic() - started)
         self._credit -= lost_s / step_s
         if self._credit < 0.0:
-            trial = self._trials[earliest]
-            if self._num_rounds - trial.resumes_at > 8 * _MIN_PAUSE:  # it has worked for long, so this was bad luck
-                trial.pause = _MIN_PAUSE
-            trial.resumes_at = self._num_rounds + trial.pause
-            trial.pause = min(_MAX_PAUSE, 2 * trial.pause)
+            if self._num_rounds - self._resumes_at > 8 * _MIN_PAUSE:  # it has worked for long, so this was bad luck
+                self._pause = _MIN_PAUSE
+            self._resumes_at = self._num_rounds + self._pause
+            self._pause = min(_MAX_PAUSE, 2 * self._pause)
             self._credit = _MAX_CREDIT
         return lost_s
 
@@ -123,20 +124,6 @@ class RoundWaitPolicy:
             self._network.signals.record_activity()
             self._network.restart_if_dead_or_hung()
         return time.monotonic() - started
-
-    def _earliest_staleness(self, step_s: float, *, price: float) -> int:
-        """Returns the lowest staleness that is worth a try: 0, 1, or 2 for none.
-
-        Args:
-            price: the share of a wait that is lost to training.
-        """
-        if self._allreduce_s and statistics.median(self._matchmaking_s) < 1.25 * step_s:  # no groupmate is slower
-            allreduce_steps = statistics.median(self._allreduce_s) / step_s
-            earliest = 0 if price * _WAIT_PER_ALLREDUCE * allreduce_steps <= WAIT_BUDGET else 1
-            for staleness, trial in enumerate(self._trials[earliest:], start=earliest):
-                if allreduce_steps < staleness + 0.5 and self._num_rounds >= trial.resumes_at:
-                    return staleness
-        return len(self._trials)
 
     def _wait_while(self, result: Future[Any], condition: Callable[[], bool]) -> None:
         while not result.done() and condition():

@@ -13,7 +13,7 @@ import torch
 from numpy.typing import NDArray
 from torch import Tensor
 
-from ray_gossip.gossip.quantization import MAX_EXTRA_VALUES
+from ray_gossip.gossip.quantization import max_message_bytes
 from ray_gossip.system.linux import create_memfd
 from ray_gossip.system.usage import check_memory
 
@@ -29,6 +29,8 @@ class _SignalIndex(IntEnum):
     IS_REDUCING = 3  # 1 during an all-reduce, else 0
     TICKED_NS = 4  # time of the last heartbeat of the network process
     BEGUN = 5  # the latest round that the trainer has begun
+    RUNNING_STEP_NS = 6  # USUAL_STEP_NS without the waits for a core
+    LISTENED = 7  # the latest round in which this peer has listened
 
 
 class SilenceTimer:
@@ -67,15 +69,16 @@ class SharedSignals:
 
     def initialize(self) -> None:
         """Initializes the signals. The training process calls this before it shares them."""
-        self._values[_SignalIndex.CALLED] = self._values[_SignalIndex.BEGUN] = -1
+        self._values[[_SignalIndex.CALLED, _SignalIndex.BEGUN, _SignalIndex.LISTENED]] = -1
         self._values[_SignalIndex.ACTIVE_NS] = self._values[_SignalIndex.TICKED_NS] = time.monotonic_ns()
 
     # ---- used by the training process -----------------------------------------------------------------------------
 
-    def record_step(self, usual_step_s: float) -> None:
+    def record_step(self, usual_step_s: float, *, core_wait_s: float = 0.0) -> None:
         """Records that a local step has finished."""
         self.record_activity()
         self._values[_SignalIndex.USUAL_STEP_NS] = int(usual_step_s * 1e9)
+        self._values[_SignalIndex.RUNNING_STEP_NS] = int((usual_step_s - core_wait_s) * 1e9)
 
     def record_activity(self, *, for_s: float = 0.0) -> None:
         """Records that the trainer attends to a round, now and for at most `for_s`. That does not make it busy."""
@@ -89,6 +92,11 @@ class SharedSignals:
     def latest_round_started_by_groupmate(self) -> int:
         """The latest round to which this peer was called, or -1."""
         return int(self._values[_SignalIndex.CALLED])
+
+    @property
+    def last_listened_round(self) -> int:
+        """The latest round in which the network process has taken part without the trainer, or -1."""
+        return int(self._values[_SignalIndex.LISTENED])
 
     @property
     def is_in_allreduce(self) -> bool:
@@ -110,6 +118,9 @@ class SharedSignals:
         """Records that a groupmate has begun this round."""
         self._values[_SignalIndex.CALLED] = max(round, self.latest_round_started_by_groupmate)
 
+    def record_listening(self, round: int) -> None:
+        self._values[_SignalIndex.LISTENED] = round
+
     def set_in_allreduce(self, is_running: bool) -> None:
         """Records the beginning or the end of an all-reduce."""
         self._values[_SignalIndex.IS_REDUCING] = int(is_running)
@@ -120,10 +131,20 @@ class SharedSignals:
         return int(self._values[_SignalIndex.BEGUN])
 
     @property
+    def trainer_pause_s(self) -> float:
+        """The seconds since the trainer has finished a step or attended to a round."""
+        return (time.monotonic_ns() - int(self._values[_SignalIndex.ACTIVE_NS])) / 1e9
+
+    @property
     def trainer_busy_duration_s(self) -> float:
-        """The seconds since its last activity if the trainer is busy, for example with evaluation. Otherwise 0."""
-        silent_s = (time.monotonic_ns() - int(self._values[_SignalIndex.ACTIVE_NS])) / 1e9
-        return silent_s if silent_s > max(_BUSY_S, _BUSY_STEPS * self.usual_step_s) else 0.0
+        """The same if the trainer is busy, for example with evaluation. Otherwise 0."""
+        pause_s = self.trainer_pause_s
+        return pause_s if pause_s > max(_BUSY_S, _BUSY_STEPS * self.usual_step_s) else 0.0
+
+    @property
+    def running_step_s(self) -> float:
+        """The usual duration of a local step, without its waits for a core."""
+        return int(self._values[_SignalIndex.RUNNING_STEP_NS]) / 1e9
 
     @property
     def usual_step_s(self) -> float:
@@ -132,6 +153,7 @@ class SharedSignals:
 
 
 _NUM_SIGNALS = 64  # int64 numbers
+_MIN_MISSED_BYTES = 2**26  # for the answers of a peer that listens; otherwise twice the state, or a dozen rounds
 
 
 class SharedBuffers:
@@ -146,16 +168,16 @@ class SharedBuffers:
     """
 
     def __init__(self, size: int, *, file: int | None = None) -> None:
-        message_bytes = 4 * (size + MAX_EXTRA_VALUES)
-        num_bytes = 8 * _NUM_SIGNALS + 2 * message_bytes
+        message_bytes = max_message_bytes(size)
+        sizes = [8 * _NUM_SIGNALS, message_bytes, message_bytes, max(_MIN_MISSED_BYTES, 8 * size)]
         self.file = create_memfd("ray_gossip") if file is None else file
         weakref.finalize(self, os.close, self.file)  # an open descriptor keeps the memory alive, like the mapping
         if file is None:
-            # the network process needs as much again
-            check_memory(2 * num_bytes, what=f"averaging {4 * size / 1e6:,.0f} MB")
-            os.ftruncate(self.file, num_bytes)
-        whole = torch.frombuffer(mmap.mmap(self.file, num_bytes), dtype=torch.uint8)  # keeps the mapping alive
-        signals, self.message, self.answer = torch.split(whole, [8 * _NUM_SIGNALS, message_bytes, message_bytes])
+            # The network process needs as much again. The last part takes memory only as far as it is used.
+            check_memory(2 * sum(sizes[:-1]), what=f"averaging {4 * size / 1e6:,.0f} MB")
+            os.ftruncate(self.file, sum(sizes))
+        whole = torch.frombuffer(mmap.mmap(self.file, sum(sizes)), dtype=torch.uint8)  # keeps the mapping alive
+        signals, self.message, self.answer, self.missed_answers = torch.split(whole, sizes)
         self.signals: NDArray[np.int64] = signals.numpy().view(np.int64)
         # Outside of rounds, the two hold a copy of the state and the result of the final average.
         self.snapshot: Tensor = self.message.view(torch.float32)[:size]

@@ -16,7 +16,7 @@ import contextlib
 import itertools
 import time
 from collections import Counter
-from collections.abc import Callable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence, Set
 from concurrent.futures import Executor
 from threading import Event, Lock
 from typing import cast
@@ -52,18 +52,21 @@ class _BlockReduction:
 
     Args:
         others: the other members.
+        listeners: those that send no part.
         weights: by member. A member's weight is known before its first part arrives.
     """
 
-    def __init__(self, block: Block, others: set[str], weights: Mapping[str, float]) -> None:
+    def __init__(self, block: Block, others: set[str], listeners: Set[str], weights: Mapping[str, float]) -> None:
         self.block = block
         self._weights = weights
-        self.missing = set(others)
+        self.missing = others - listeners
         self.outliers: list[str] = []  # members that are far from the others
         self.is_ready = Event()  # set when the mean is complete or the round is void
         self.is_done = False  # all members were sent the mean
         self._num_unanswered = len(others)
         self._lock = Lock()
+        if listeners:
+            self._finish_if_complete()
 
     def add(self, member: str, payload: bytes) -> None:
         """Adds a member's part."""
@@ -71,9 +74,12 @@ class _BlockReduction:
             with _reraise_as_bad_part():
                 self.block.add_part(member, payload)
             self.missing.discard(member)
-            if not self.missing:
-                self.outliers = self.block.finish_mean(self._weights)
-                self.is_ready.set()
+            self._finish_if_complete()
+
+    def _finish_if_complete(self) -> None:
+        if not self.missing:
+            self.outliers = self.block.finish_mean(self._weights)
+            self.is_ready.set()
 
     def mark_mean_sent(self) -> None:
         """Records that a member was sent the mean."""
@@ -98,6 +104,7 @@ class AllReduce:
         channels: by peer id. A member without a channel counts as lost.
         blocks: this peer's state, by the member that averages them. Their answers are valid only if the all-reduce is
             complete.
+        listeners: the members that send no parts. They still average their slices.
         weight: of this peer in the mean.
         equal_weights: reject members whose weight differs from this peer's.
         on_packet: gets the packets that a member has sent ahead of its header, in another thread.
@@ -110,6 +117,7 @@ class AllReduce:
         own: str,
         channels: Mapping[str, Channel],
         blocks: Mapping[str, Sequence[Block]],
+        listeners: Set[str] = frozenset(),
         weight: float = 1.0,
         equal_weights: bool = False,
         on_packet: Callable[[str, bytes], None] = lambda member, packet: None,
@@ -121,7 +129,10 @@ class AllReduce:
         self._weights = {own: weight}
         self._equal_weights = equal_weights
         self._blocks = blocks
-        self._reductions = [_BlockReduction(block, {*blocks} - {own}, self._weights) for block in blocks[own]]
+        self._listeners = listeners
+        self._reductions = [
+            _BlockReduction(block, {*blocks} - {own}, listeners, self._weights) for block in blocks[own]
+        ]
         self._size = sum(block.size for owned in blocks.values() for block in owned)
         self.num_bytes = sum(block.part.nbytes for owned in blocks.values() for block in owned)  # of its state
         self._served: set[str] = set()  # members to which everything was sent
@@ -281,7 +292,7 @@ class AllReduce:
     def _send_to_member(self, member: str, channel: Channel) -> None:
         header = AllReduceHeader(self._group_id, self._size, self._weights[self._own], channel.will_switch)
         channel.send(MessageKind.BEGIN, to_wire(header))
-        for block in self._blocks[member]:
+        for block in () if self._own in self._listeners else self._blocks[member]:
             if self._failed_at:
                 break
             channel.send(MessageKind.PART, block.part)
@@ -317,7 +328,7 @@ class AllReduce:
         header = self._read_header(member, channel)
         self._accept_header(member, header)
         channel.will_switch &= header.will_switch
-        for reduction in self._reductions:
+        for reduction in () if member in self._listeners else self._reductions:
             reduction.add(member, _receive_payload(channel, MessageKind.PART))
         for block in self._blocks[member]:
             payload = _receive_payload(channel, MessageKind.MEAN)

@@ -53,7 +53,7 @@ from ray_gossip.gossip.ipc import (
 )
 from ray_gossip.gossip.network_client import TIMEOUTS
 from ray_gossip.gossip.quantization import BlockLayout
-from ray_gossip.gossip.round_result import RoundResult
+from ray_gossip.gossip.round_result import MissedMean, RoundResult
 from ray_gossip.gossip.secret_file import share_secret_with_local_peers
 from ray_gossip.gossip.shared_memory import SharedBuffers, SharedSignals
 from ray_gossip.gossip.snapshot import StateTransfer
@@ -245,6 +245,10 @@ class NetworkServer:
         """Runs one round on the message; see `RoundRunner.run`."""
         return await self._rounds.run(round, **arguments)
 
+    async def take_missed_means(self, reference_id: int) -> tuple[MissedMean, ...]:
+        """See `RoundRunner.take_missed_means`."""
+        return await self._rounds.take_missed_means(reference_id)
+
     async def final_average(self, local_step: int, wait_s: float) -> FinalResult:
         """Averages the snapshot with all members, and leaves the swarm; see `RoundRunner.run_final_average`."""
         return await self._rounds.run_final_average(local_step=local_step, wait_s=wait_s)
@@ -367,6 +371,7 @@ class NetworkServer:
             return
         started.set_result(None)
         self._start_task(self._heartbeat_loop())
+        self._start_task(self._rounds.listen())
         self._start_task(self._exit_if_child_hangs())
         await self._ended.wait()
         for task in self._tasks:
@@ -485,7 +490,8 @@ class NetworkServer:
 
     def _busy_s(self, round: int) -> float:
         has_begun = round <= self._signals.last_started_round  # the trainer is copying its state
-        return self._signals.trainer_busy_duration_s if self._config.gossip.overlap and not has_begun else 0.0
+        may_refuse = self._config.gossip.overlap and not has_begun and not self._rounds.listener.is_able
+        return self._signals.trainer_busy_duration_s if may_refuse else 0.0
 
     def _on_protocol_change(self) -> None:
         """Passes the swarm's latest round on to the training process, and soon its members."""

@@ -37,6 +37,7 @@ from ray_gossip.protocol.messages import NO_REFERENCE, Encoding
 _CHUNK = 2**17  # values at a time, 512 KB in float32: a core's cache holds them
 _BITS_PER_MESSAGE = 2**21  # 256 KB and the scales: each message has a fixed cost, and a channel takes 1 MB
 _FLOATS_PER_MESSAGE = 2**16
+_BFLOAT16_INFINITY = 0x7F80  # the bits of NaN and of negative numbers are larger
 
 
 class MeanRule(NamedTuple):
@@ -48,6 +49,15 @@ class MeanRule(NamedTuple):
     bits: int = 32  # of the answer
     is_relative: bool = False  # see `Encoding`
     stripe_ranges: Sequence[tuple[slice, slice]] = ()  # see `BlockLayout`
+    listeners: frozenset[str] = frozenset()  # their updates count as zero, and their other values do not count
+
+
+class RoundChange(NamedTuple):
+    """The way from a peer's parameters to its group's mean."""
+
+    norm: float
+    sketch: NDArray[np.float64]
+    rescaling: NDArray[np.float32] | None  # a sketch of what this peer's factors have added to that mean
 
 
 class Block:
@@ -56,7 +66,7 @@ class Block:
     The methods that take a payload raise ValueError if it has the wrong size.
 
     Args:
-        part, answer: uint8 [rows, stripes, block_bytes], or [values, 4].
+        part, answer: uint8 [rows, stripes, block_bytes], or [values, 4] for float32, or [values, 2] for bfloat16.
         residual: float32 [rows, all stripes, BLOCK], in the owner.
     """
 
@@ -65,7 +75,7 @@ class Block:
         self.part = part
         self._answer = answer
         self._residual = residual
-        self._parts = {rule.own: part}
+        self._parts = {} if rule.own in rule.listeners else {rule.own: part}
         self.factors: NDArray[np.float32] | None = None  # [rows, stripes], to rescale: the limits, then the factors
         self._relative_answers: dict[str, NDArray[np.uint8]] = {}  # by member, until they are sent
         self.size = len(part) * (1 if part.ndim == 2 else part.shape[1] * BLOCK)  # values
@@ -76,7 +86,7 @@ class Block:
 
     def add_part(self, member: str, payload: bytes) -> None:
         """Stores a member's values. This and the following methods run in the owner."""
-        num_bytes = 4 if self.part.ndim == 2 else block_bytes(self._rule.part_bits[member])
+        num_bytes = self.part.shape[1] if self.part.ndim == 2 else block_bytes(self._rule.part_bits[member])
         self._parts[member] = np.frombuffer(payload, np.uint8).reshape(*self.part.shape[:-1], num_bytes)
 
     def finish_mean(self, weights: Mapping[str, float]) -> list[str]:
@@ -84,6 +94,9 @@ class Block:
         rule, members = self._rule, sorted(self._parts, key=lambda member: (weights[member], member))
         if rule.is_relative:
             self._relative_answers = {each: np.empty_like(self._answer) for each in members if each != rule.own}
+        weights = {member: weights[member] for member in members}
+        if self.part.ndim == 3:
+            weights |= dict.fromkeys(sorted(rule.listeners), sum(weights.values()) / len(members))
         outliers: list[str] = []
         num_rows = len(self.part) if rule.robust != "none" else max(1, _CHUNK * len(self.part) // self.size)
         for rows in (slice(begin, begin + num_rows) for begin in range(0, len(self.part), num_rows)):
@@ -111,10 +124,15 @@ class Block:
 
     def _decode(self, member: str, rows: slice) -> NDArray[np.float32]:
         part, bits = self._parts[member][rows], self._rule.part_bits.get(member, 32)
+        if part.shape[1:] == (2,):
+            return (part.view(np.uint16).astype(np.uint32) << 16).view(np.float32)
         return part.view(np.float32) if bits == 32 else dequantize(torch.from_numpy(part.copy()), bits).numpy()
 
     def _answer_all_members(self, mean: Tensor, rows: slice) -> None:
         rule, answer = self._rule, torch.from_numpy(self._answer[rows])
+        if answer.shape[1:] == (2,):
+            answer.view(torch.bfloat16).copy_(mean)
+            return
         if self._residual is None:
             quantize(mean, rule.bits, out=answer)
             return
@@ -148,8 +166,10 @@ def _weighted_mean(parts: Mapping[str, NDArray[np.float32]], weights: Mapping[st
 
 
 def split_floats(rule: MeanRule, members: Sequence[str], values: Tensor, *, out: Tensor) -> dict[str, list[Block]]:
-    """Returns the blocks of each member's slice of float32 [size]. Their means go to `out`."""
-    part, answer = (each.numpy().view(np.uint8).reshape(-1, 4) for each in (values, out))
+    """Returns the blocks of each member's slice of float32 or bfloat16 [size]. Their means go to `out`."""
+    if not len(values):
+        return {member: [] for member in members}
+    part, answer = (each.view(torch.uint8).numpy().reshape(-1, each.itemsize) for each in (values, out))
     blocks: dict[str, list[Block]] = {}
     for member, own in _slices(members, len(values)).items():
         # Each message has a fixed cost, so a short remainder goes with the block before it.
@@ -169,40 +189,43 @@ class QuantizedAverager:
 
     These are a fraction of one step's update. They are dropped when a round fails or the group changes.
 
-    Args:
-        answer: uint8, the memory that receives the answers.
+    Attributes:
+        answer: uint8, the memory that receives the next answer.
+        update: the latest that the trainer has described. It says which blocks to rescale.
     """
 
     def __init__(self, gossip: GossipConfig, layout: BlockLayout, answer: Tensor) -> None:
         self._gossip = gossip
         self.layout = layout
-        self._answer = answer
+        self.answer = answer
+        self.update: OptimizerUpdate | None = None
+        self._factors = np.ones(
+            (0, layout.num_stripes), np.float32
+        )  # of the latest rescaled round: [own rows, stripes]
+        self._first_row = 0  # of these
         self._sketch = BlockSketch(layout, torch.device("cpu"))
         self._residuals: dict[tuple[int, frozenset[str]], Tensor] = {}  # by reference id and members, oldest first
         self._residual: Tensor | None = None  # of the round in flight: float32 [own rows, stripes, BLOCK]
 
-    def split(
-        self,
-        sent: Tensor,
-        group: Group,
-        own: str,
-        agreed: Encoding,
-        *,
-        round: int,
-        update: OptimizerUpdate | None = None,
-    ) -> dict[str, list[Block]]:
+    def split(self, sent: Tensor, group: Group, own: str, agreed: Encoding, *, round: int) -> dict[str, list[Block]]:
         """Returns the blocks of the message `sent`, uint8, by the member that averages them."""
         gossip, layout = self._gossip, self.layout
-        message, answer = layout.message(sent, group.encodings[own]), layout.message(self._answer, agreed)
+        message, answer = layout.message(sent, group.encodings[own]), layout.message(self.answer, agreed)
         num_fragments = 1 if gossip.is_exact_round(round) else gossip.fragments
         begin, end = (len(message.others) * (round % num_fragments + step) // num_fragments for step in (0, 1))
         if num_fragments > 1:
             answer.others.copy_(message.others)
-        rule = MeanRule(own, gossip.robust)
+        rule = MeanRule(own, gossip.robust, listeners=group.listeners)
         blocks = split_floats(rule, group.members, message.others[begin:end], out=answer.others[begin:end])
+        moments = message.second_moments[: len(answer.second_moments)]
+        for member, more in split_floats(rule, group.members, moments, out=answer.second_moments).items():
+            blocks[member] += more
 
         part_bits = {member: encoding.bits for member, encoding in group.encodings.items()}
-        rule = MeanRule(own, gossip.robust, part_bits, agreed.bits, agreed.is_relative, [*layout.stripe_ranges(agreed)])
+        ranges = [*layout.stripe_ranges(agreed)]
+        rule = rule._replace(
+            part_bits=part_bits, bits=agreed.bits, is_relative=agreed.is_relative, stripe_ranges=ranges
+        )
         # In a lasting group, each member keeps the rows of its residual.
         slices = _slices(sorted(group.members) if agreed.is_lasting else group.members, layout.num_rows)
         self._residual = self._residuals.pop((group.encodings[own].reference_id, frozenset(group.members)), None)
@@ -216,30 +239,27 @@ class QuantizedAverager:
                 if residual is not None:
                     residual = residual[rows.start - owned.start : rows.stop - owned.start]
                 blocks[member].append(Block(rule, parts[rows], answers[rows], residual))
-        if update is not None and agreed.is_rescaled:
-            self._add_rescaling(blocks, own, slices[own], update)
+        if self.update is not None and agreed.is_rescaled:
+            self._add_rescaling([each for each in blocks[own] if each.part.ndim == 3], slices[own], self.update)
         return blocks
 
-    def _add_rescaling(self, blocks: dict[str, list[Block]], own: str, rows: range, update: OptimizerUpdate) -> None:
-        """Makes this peer rescale the mean of its rows, and the group average its factors of weight decay."""
+    def _add_rescaling(self, blocks: Sequence[Block], rows: range, update: OptimizerUpdate) -> None:
+        """Makes this peer rescale the mean of its rows."""
         num_stripes = self.layout.num_stripes
         is_normalized = update.normalized_blocks(range(rows.start * num_stripes, rows.stop * num_stripes), BLOCK)
         self._factors = limits = np.where(is_normalized, np.float32("inf"), np.float32(1)).reshape(-1, num_stripes)
-        for block in (each for each in blocks[own] if each.part.ndim == 3):
+        self._first_row = rows.start
+        for block in blocks:
             block.factors, limits = np.split(limits, [len(block.part)])
-        sent = torch.tensor(update.decay_factors, dtype=torch.float32)
-        self._decay_factors = torch.empty_like(sent)
-        for member, more in split_floats(MeanRule(own, "none"), sorted(blocks), sent, out=self._decay_factors).items():
-            blocks[member] += more
 
-    def describe_rescaling(self, update: OptimizerUpdate) -> tuple[OptimizerUpdate, float]:
-        """Returns the update with the group's weight decay, and the mean factor of this peer's rows."""
-        mean_factor = float(self._factors.mean()) if self._factors.size else 1.0
-        return update._replace(decay_factors=self._decay_factors.clamp(0, 1).nan_to_num(1).tolist()), mean_factor
+    @property
+    def rescale_factor(self) -> float:
+        """The mean factor of this peer's rows in the latest rescaled all-reduce."""
+        return float(self._factors.mean()) if self._factors.size else 1.0
 
     def keep_residual(self, group: Group, agreed: Encoding, *, num_axes: int) -> None:
         """Keeps the residual of a complete round for the next one of its group."""
-        if self._residual is not None and agreed.is_lasting and agreed.bit_budget < 32:
+        if self._residual is not None and agreed.is_lasting:
             self._residuals[agreed.reference_id, frozenset(group.members)] = self._residual
         while agreed.is_lasting and len(self._residuals) > num_axes:
             del self._residuals[next(iter(self._residuals))]
@@ -249,15 +269,17 @@ class QuantizedAverager:
         layout = self.layout
         if agreed.is_lasting or encoding.reference_id != NO_REFERENCE or agreed.num_stripes < layout.num_stripes:
             return agreed
-        mean = layout.message(self._answer, agreed).blocks.view(-1).view(torch.float32)
+        mean = layout.message(self.answer, agreed).blocks.view(-1).view(torch.float32)
         return agreed._replace(reference_id=compute_reference_id(mean[: layout.num_parameters]))
 
     def is_answer_finite(self, agreed: Encoding) -> bool:
-        answer = self.layout.message(self._answer, agreed)
+        answer = self.layout.message(self.answer, agreed)
+        if (answer.second_moments.view(torch.int16).numpy().view(np.uint16) >= _BFLOAT16_INFINITY).any():
+            return False
         return has_finite_values(answer.blocks, agreed.bits) and has_finite_values(answer.others, 32)
 
-    def measure_change(self, sent: Tensor, encoding: Encoding, agreed: Encoding) -> tuple[float, NDArray[np.float64]]:
-        """Returns the norm and the sketch of the way to the group's mean, estimated from the sketch's sample."""
+    def measure_change(self, sent: Tensor, encoding: Encoding, agreed: Encoding) -> RoundChange:
+        """Estimates the way to the group's mean from the sketch's sample."""
         layout = self.layout
         rows, stripes = np.divmod(np.arange(self._sketch.num_sampled) * self._sketch.stride, layout.num_stripes)
         (chosen,) = np.nonzero((stripes - agreed.first_stripe) % layout.num_stripes < agreed.num_stripes)
@@ -266,11 +288,15 @@ class QuantizedAverager:
             positions = (stripes[chosen] - encoding.first_stripe) % layout.num_stripes
             return torch.from_numpy(layout.message(memory, encoding).blocks.numpy()[rows[chosen], positions])
 
-        change = torch.zeros(len(rows), BLOCK)
+        change, rescaling = torch.zeros(len(rows), BLOCK), None
         if len(chosen):
-            mean = dequantize(sample(self._answer, agreed), agreed.bits)
+            mean = dequantize(sample(self.answer, agreed), agreed.bits)
+            if agreed.is_rescaled and not agreed.spans_grid:  # it sends all stripes
+                factors = np.ones((layout.num_rows, layout.num_stripes), np.float32)
+                factors[self._first_row :][: len(self._factors)] = self._factors
+                rescaling = self._sketch(mean * torch.from_numpy(1 - 1 / factors[rows, stripes, None]))[1].numpy()
             change.numpy()[chosen] = decode_change(
                 mean, agreed, sample(sent, encoding), encoding.bits, out=mean
             ).numpy()
         norm, sketch = self._sketch(change)
-        return float(norm), sketch.numpy().astype(np.float64)
+        return RoundChange(float(norm), sketch.numpy().astype(np.float64), rescaling)

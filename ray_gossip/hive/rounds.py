@@ -3,12 +3,13 @@
 from __future__ import annotations
 
 import asyncio
+import contextlib
 import functools
 import time
 from collections import deque
 from collections.abc import Awaitable, Callable, Mapping, Sequence
 from concurrent.futures import Executor
-from typing import TypeVar
+from typing import NoReturn, TypeVar
 
 import numpy as np
 import torch
@@ -22,10 +23,12 @@ from ray_gossip.gossip.absence_detection import AbsenceDetector
 from ray_gossip.gossip.encoding_choice import agree_on_encoding
 from ray_gossip.gossip.interfaces import FinalResult
 from ray_gossip.gossip.quantization import BlockLayout, has_finite_values
-from ray_gossip.gossip.round_result import RoundResult
+from ray_gossip.gossip.round_result import MissedMean, RoundResult
+from ray_gossip.gossip.round_timing import MIN_WAIT_S, QUANTIZED_WAIT_STEPS
 from ray_gossip.gossip.shared_memory import SharedBuffers, SharedSignals
 from ray_gossip.hive.allreduce import AllReduce
 from ray_gossip.hive.connections import CONNECT_S, ConnectionPool
+from ray_gossip.hive.listening import Listener
 from ray_gossip.hive.messenger import ANSWER_S, Messenger
 from ray_gossip.hive.quantized_mean import Block, MeanRule, QuantizedAverager, split_floats
 from ray_gossip.mixing import Sketch
@@ -35,7 +38,7 @@ from ray_gossip.protocol.final_average import OUTCOMES_WITH_MEAN, FinalAverage, 
 from ray_gossip.protocol.group_formation import Group
 from ray_gossip.protocol.members import BUILT_GENERATION
 from ray_gossip.protocol.membership import Membership
-from ray_gossip.protocol.messages import Encoding
+from ray_gossip.protocol.messages import Encoding, Proposal
 from ray_gossip.protocol.peer import PeerProtocol
 from ray_gossip.protocol.rounds import Round, RoundAborted
 
@@ -82,6 +85,25 @@ class RoundRunner:
         )
         self._find_group_with_hivemind = match
         self._quantized = QuantizedAverager(gossip, layout, memory.answer)
+        self.listener = Listener(layout, memory.missed_answers, self._signals)
+        self._listening = asyncio.Lock()
+        self._is_trainer_here = False  # it waits for its own round to begin
+        self._cpu_s = time.process_time()
+
+    async def listen(self) -> NoReturn:
+        """Takes part in rounds for a trainer that is slow, for as long as this process runs."""
+        while True:
+            call = await self._messenger.wait_for(self._call_to_listen)
+            assert call is not None
+            async with self._listening:
+                await self._listen_to_round(call)
+
+    async def take_missed_means(self, reference_id: int) -> tuple[MissedMean, ...]:
+        """Returns what the trainer has missed since it got this reference. The peer then listens no more."""
+        self._is_trainer_here = True
+        async with self._listening:
+            self._is_trainer_here = False
+            return tuple(self.listener.take_missed(reference_id))
 
     async def run(
         self,
@@ -101,7 +123,13 @@ class RoundRunner:
         """
         membership, control = self._membership, self._protocol.consensus_control
         self._raise_if_replaced()
-        sent_before = self._averager.bytes_sent
+        if missed := await self.take_missed_means(encoding.reference_id):
+            # They move the parameters and the reference alike, so the message stays valid.
+            encoding = encoding._replace(reference_id=missed[-1].encoding.reference_id)
+        if encoding.is_lasting:
+            number = max(number, self._signals.last_listened_round + 1)
+        self._quantized.answer, self._quantized.update = self._memory.answer, update or self._quantized.update
+        sent_before = self._averager.bytes_sent - sum(each.bytes_sent for each in missed)
         message = self._layout.message(self._memory.message, encoding)
         norm = float(message.norm)
         after = before = message.sketch.numpy().astype(np.float64) + 0 * norm  # finite only if the whole state is
@@ -118,16 +146,14 @@ class RoundRunner:
         self._protocol.rounds.begin(round)
         if control is not None:
             control.begin_round(round.number, parameter_summary(norm, before))
-        result = RoundResult(round=number, outcome="averaged", group=(membership.own.peer_index,), update=update)
+        result = RoundResult(round=number, outcome="averaged", group=(membership.own.peer_index,), missed=missed)
         try:
             after = before + await self._average(round, encoding, weight, result)
             self._absence.reset(round.number, membership)
         except RoundAborted as ended:
             result.outcome, result.causes = ended.outcome, (*ended.causes, *result.causes)
         finally:
-            self._protocol.rounds.end()
-            self._signals.set_in_allreduce(is_running=False)
-            self._connections.set_expecting_allreduce(False)
+            self._end_round()
         indirect = map(membership.record_of, self._connections.indirect_peers)
         result.indirect_peers = tuple(sorted(each.peer_index for each in indirect if each and each.status == "alive"))
         result.round, result.is_early, result.num_axes = round.number, round.is_early, round.num_axes
@@ -135,6 +161,9 @@ class RoundRunner:
         result.bytes_sent = self._averager.bytes_sent - sent_before
         result.interval_multiplier = 1 if control is None else control.end_round()
         result.is_isolated, result.is_diverged = membership.is_isolated, not is_finite
+        result.cpu_s, self._cpu_s = time.process_time() - self._cpu_s, time.process_time()
+        self.listener.record_own_round(result.encoding if result.outcome == "averaged" else None)
+        self._messenger.advance()  # a groupmate may have begun the next round
         return result
 
     async def run_final_average(self, *, local_step: int, wait_s: float) -> FinalResult:
@@ -168,6 +197,35 @@ class RoundRunner:
             bytes_sent=self._averager.bytes_sent - sent_before,
             sketch=tuple(sketch.tolist()),
         )
+
+    def _call_to_listen(self) -> Proposal | None:
+        if self._is_trainer_here or not self._membership.own.is_training:
+            return None
+        return self.listener.choose_call(self._protocol.rounds.calls)
+
+    async def _listen_to_round(self, call: Proposal) -> None:
+        """A round that does not average leaves nothing to do: the trainer's next one finds out what has changed."""
+        assert call.encoding is not None
+        wait_s = max(MIN_WAIT_S, QUANTIZED_WAIT_STEPS * call.encoding.step_s)
+        round = Round(
+            number=call.stage.round, wait_s=wait_s, encoding=call.encoding._replace(step_s=0, is_listening=True)
+        )
+        sent_before = self._averager.bytes_sent
+        self._quantized.answer = answer = self.listener.free_memory
+        self._signals.record_listening(round.number)
+        self._connections.set_expecting_allreduce(True)
+        self._protocol.rounds.begin(round)
+        try:
+            with contextlib.suppress(RoundAborted):
+                _, agreed = await self._run_stage(round, answer, 1.0, RoundResult(round=round.number, outcome="alone"))
+                self.listener.record_missed_round(agreed, bytes_sent=self._averager.bytes_sent - sent_before)
+        finally:
+            self._end_round()
+
+    def _end_round(self) -> None:
+        self._protocol.rounds.end()
+        self._signals.set_in_allreduce(is_running=False)
+        self._connections.set_expecting_allreduce(False)
 
     async def _run_final_step(self, final: FinalAverage, step: Step) -> Causes:
         """Runs one all-reduce of the final average, and keeps its mean in shared memory. Returns the outliers."""
@@ -219,9 +277,12 @@ class RoundRunner:
     ) -> NDArray[np.float64]:
         """Writes the answer to this peer's message, and returns a sketch of the change. Raises RoundAborted."""
         gossip, memory = self._gossip, self._memory
-        group, agreed = await self._run_stage(round, memory.message, weight, result)
+        if round.spans_grid:
+            agreed, is_swarm_mean = await self._run_all_axes(round, weight, result), False
+        else:
+            group, agreed = await self._run_stage(round, memory.message, weight, result)
+            is_swarm_mean = len(group.members) == len(self._membership.view.training)
         is_exact = gossip.is_exact_round(round.number)  # only now, because the peer may have skipped to a later round
-        is_swarm_mean = len(group.members) == len(self._membership.view.training)
         if is_exact:
             is_swarm_mean = await self._run_later_stages(round, result)
         if is_swarm_mean and gossip.is_compressed:
@@ -229,13 +290,37 @@ class RoundRunner:
         result.encoding = agreed
         if gossip.is_quantized and not is_exact:
             result.fragment_share = agreed.num_stripes / self._layout.num_stripes
-        if result.update is not None and agreed.is_rescaled:
-            result.update, result.rescale_factor = self._quantized.describe_rescaling(result.update)
-        self._quantized.keep_residual(group, agreed, num_axes=round.num_axes or 0)
         alpha = 1.0 if is_exact else gossip.alpha
-        norm, change = self._quantized.measure_change(memory.message, encoding, agreed)
-        result.delta_norm = alpha * norm
-        return alpha * change
+        change = self._quantized.measure_change(memory.message, encoding, agreed)
+        if change.rescaling is not None:
+            result.sketch_rescaling = tuple((len(result.group) * change.rescaling).tolist())
+        result.delta_norm = alpha * change.norm
+        return alpha * change.sketch
+
+    async def _run_all_axes(self, round: Round, weight: float, result: RoundResult) -> Encoding:
+        """Averages along each axis what the previous one has left, and passes over those that fail.
+
+        Raises:
+            RoundAborted: all have failed.
+        """
+        answer, compute = self._memory.answer, self._averager.compute
+        sent, agreed, failures = self._memory.message, None, list[RoundAborted]()
+        for position in range(max(1, len(round.stages))):
+            if position:
+                self._protocol.rounds.begin_next_stage()
+            try:
+                _, agreed = await self._run_stage(round, sent, 1.0 if agreed else weight, result)
+            except RoundAborted as ended:
+                failures.append(ended)
+                continue
+            round.encoding, num_bytes = agreed, self._layout.message_bytes(agreed)
+            sent = await compute(functools.partial(self._spare[:num_bytes].copy_, answer[:num_bytes]))
+        if agreed is None:
+            raise failures[0]
+        if failures:  # the last may have written a part of its answer
+            await compute(lambda: answer[: len(sent)].copy_(sent))
+            result.causes += tuple(cause for each in failures for cause in each.causes)
+        return agreed
 
     async def _run_later_stages(self, round: Round, result: RoundResult) -> bool:
         """Averages the answer in the further stages of an exact round. Returns whether all have completed."""
@@ -274,7 +359,7 @@ class RoundRunner:
         try:
             result.causes += await self._averager.allreduce(
                 group,
-                lambda: self._quantized.split(sent, group, own, agreed, round=round.number, update=result.update),
+                lambda: self._quantized.split(sent, group, own, agreed, round=round.number),
                 weight=1.0 if is_exact else weight,  # later stages would need the weights of whole groups
                 exact=is_exact,
             )
@@ -286,6 +371,9 @@ class RoundRunner:
             result.allreduce_s += time.monotonic() - started
         if not await self._averager.compute(lambda: self._quantized.is_answer_finite(agreed)):
             raise RoundAborted("failed", Cause(Code.MEAN_NOT_FINITE))
+        self._quantized.keep_residual(group, agreed, num_axes=round.num_axes or 0)
+        if agreed.is_rescaled:
+            result.rescale_factor = (result.rescale_factor or 1.0) * self._quantized.rescale_factor
         return group, agreed
 
     async def _form_group(self, round: Round, result: RoundResult) -> Group:
@@ -371,6 +459,7 @@ class GroupAverager:
                 own=own,
                 channels=channels,
                 blocks=split(),
+                listeners=group.listeners,
                 weight=weight,
                 equal_weights=not is_final and (exact or not self._gossip.weight_by_samples),
                 on_packet=self._connections.deliver_packet_soon,

@@ -17,7 +17,8 @@ from torch.nn.parallel import DistributedDataParallel
 from torch.optim import Optimizer
 
 from ray_gossip import models
-from ray_gossip.config import Config, to_config
+from ray_gossip.config import Config, replace_values, to_config
+from ray_gossip.config.gossip import PLAIN_MEAN
 from ray_gossip.errors import UserError
 from ray_gossip.events.records import Notice
 from ray_gossip.gossip.auth_tokens import OPEN, Secret
@@ -31,6 +32,7 @@ from ray_gossip.loop.invitations import Invitations
 from ray_gossip.loop.loop_peer import LoopPeer
 from ray_gossip.loop.session import Session, StopRequested, current_session
 from ray_gossip.loop.stderr_reporter import print_notice
+from ray_gossip.loop.step_observers import observe_other_optimizers
 from ray_gossip.loop.swarm_client import SwarmClient
 from ray_gossip.loop.uncounted_steps import trainable_parameter_ids, warn_of_uncounted_steps
 from ray_gossip.system.addresses import check_identity_file, check_multiaddr
@@ -170,6 +172,9 @@ def join_without_driver(
         if resumed is None
         else LoopCheckpointState.from_state_dict(model, optimizer, resumed, rank=ranks.rank)
     )
+    if resumed is not None and not resumed.get("rescale") and "rescale" not in settings.gossip.model_fields_set:
+        unset = PLAIN_MEAN.keys() - settings.gossip.model_fields_set
+        settings = replace_values(settings, {f"gossip.{key}": PLAIN_MEAN[key] for key in unset})
     state = _build_loop_state(averaged, optimizer, ranks, settings)
     client, greeting = None, list[str]()
     if state.ranks.rank == 0:
@@ -252,6 +257,7 @@ def _enter_swarm_and_start_peer(
 ) -> None:
     for name in ("step", "saw", "report", "checkpoint"):  # a compiled training step may call them
         setattr(peer, name, torch.compiler.disable(getattr(peer, name)))  # not as decorators: it imports the compiler
+    observe_other_optimizers(peer, optimizer, LoopPeer.record_optimizer_step)
     local_step = peer.call_on_rank_zero(enter)
     if peer.swarm_client is None:
         peer.begin_at(local_step)

@@ -439,16 +439,16 @@ class LoopPeer:
         self, own: Mapping[str, Any], *, on_optimizer_error: Callable[[str], None] | None
     ) -> dict[str, Any]:
         assert self.swarm_client is not None
-        network = self.swarm_client.network
+        network, engine = self.swarm_client.network, self.swarm_client.gossip_engine
         return self._checkpoint_state.state_dict(
             own,
             local_step=self.local_step,
             samples=self._total_samples,
             positions=self.swarm_client.work.state_dicts(),
-            averaging_state=self.swarm_client.gossip_engine.copy_averaging_state(),
+            averaging_state=engine.copy_averaging_state(),
             averaged=self.averaged.averaged_names(),
             on_optimizer_error=on_optimizer_error,
-        ) | {"round": network.last_started_round, "generation": self.generation}
+        ) | {"round": network.last_started_round, "generation": self.generation, "rescale": engine.gossip.rescale}
 
     @property
     def generation(self) -> int:
@@ -644,7 +644,12 @@ class LoopPeer:
         if self._empty_steps.is_empty(optimizer):
             return
         if not getattr(optimizer, "found_inf", None):  # a fused optimizer skips the step by itself after an overflow
+            self.record_optimizer_step(optimizer)
             self._advance_step()
+
+    def record_optimizer_step(self, optimizer: Optimizer) -> None:
+        """Internal."""
+        self._state.optimizer_steps.record(optimizer)
 
     def _advance_step(self) -> list[RoundReport]:
         if os.getpid() != self._pid:

@@ -6,7 +6,6 @@ import math
 import time
 from collections import Counter
 from collections.abc import Sequence
-from dataclasses import replace
 from typing import Any, NamedTuple
 
 from ray_gossip.config import Config
@@ -18,6 +17,7 @@ from ray_gossip.gossip.network_client import NetworkClient
 from ray_gossip.loop.session import Session
 from ray_gossip.loop.stderr_reporter import StderrReporter
 from ray_gossip.telemetry import format_peers
+from ray_gossip.telemetry.state import without_sketches
 from ray_gossip.training.drift import DriftCheck
 from ray_gossip.training.model_state import ModelState
 from ray_gossip.work.peer_work import PeerWork
@@ -156,7 +156,7 @@ class SwarmClient:
         self.warn_of_drift(only_if_due=True)
         self._compare_stream_orders()
         # The sketches are for the driver: a loop that keeps its reports would keep 16 KB of each.
-        return local_step, [replace(report, sketch_before=(), sketch_after=()) for report in reports]
+        return local_step, [*map(without_sketches, reports)]
 
     def restore_from_peer(self, local_step: int, why: str) -> None:
         """Takes over the model of another peer, because this one has diverged. Raises DivergedError."""

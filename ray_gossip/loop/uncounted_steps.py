@@ -2,18 +2,15 @@
 
 from __future__ import annotations
 
-import functools
 import threading
 from collections.abc import Callable
-from typing import Any
-from weakref import WeakKeyDictionary, ref
 
 import torch
 from torch.optim import Optimizer
-from torch.optim.optimizer import register_optimizer_step_post_hook
 
 from ray_gossip.loop.loop_peer import LoopPeer
 from ray_gossip.loop.stderr_reporter import NO_STEPS
+from ray_gossip.loop.step_observers import observe_other_optimizers
 
 _WARN_AFTER_STEPS = 200  # steps in a row
 OTHER_OPTIMIZER_WARNING = (
@@ -28,17 +25,16 @@ def trainable_parameter_ids(model: torch.nn.Module) -> set[int]:
 
 
 class _UncountedStepDetector:
-    """Counts the steps of other optimizers on one peer's model. Keeps neither the peer nor its optimizer alive."""
+    """Counts the steps of other optimizers on one peer's model. It does not keep the peer alive."""
 
-    def __init__(self, peer: LoopPeer, optimizer: Optimizer, warn: Callable[[str], None]) -> None:
-        self._joined_optimizer = ref(optimizer)
+    def __init__(self, peer: LoopPeer, warn: Callable[[str], None]) -> None:
         self._warn = warn
         self._trainable_parameter_ids = trainable_parameter_ids(peer.model)
         self._local_step = self._num_steps = 0
         self._has_warned = False
 
     def on_optimizer_step(self, peer: LoopPeer, optimizer: Optimizer) -> None:
-        if peer.local_step != self._local_step or optimizer is self._joined_optimizer():
+        if peer.local_step != self._local_step:
             self._local_step = peer.local_step
             self._num_steps = 0
         elif any(
@@ -50,9 +46,6 @@ class _UncountedStepDetector:
             if self._num_steps == _WARN_AFTER_STEPS and not self._has_warned:
                 self._has_warned = True
                 self._warn(OTHER_OPTIMIZER_WARNING)
-
-
-_detectors: WeakKeyDictionary[LoopPeer, _UncountedStepDetector] = WeakKeyDictionary()
 
 
 def warn_of_uncounted_steps(peer: LoopPeer, optimizer: Optimizer | None, warn: Callable[[str], None]) -> None:
@@ -68,19 +61,4 @@ def warn_of_uncounted_steps(peer: LoopPeer, optimizer: Optimizer | None, warn: C
 
     threading.Thread(target=wait_for_first_step, name="first step", daemon=True).start()
     if optimizer is not None:
-        _register_global_optimizer_hook()
-        _detectors[peer] = _UncountedStepDetector(peer, optimizer, warn)
-
-
-@functools.cache
-def _register_global_optimizer_hook() -> None:
-    """The hook stays for the life of the process: torch fails if one is removed while it calls them."""
-    register_optimizer_step_post_hook(torch.compiler.disable(_on_any_optimizer_step))
-
-
-def _on_any_optimizer_step(optimizer: Optimizer, *_: Any) -> None:
-    for peer, detector in list(_detectors.items()):
-        if peer.has_left:
-            _detectors.pop(peer, None)
-        else:
-            detector.on_optimizer_step(peer, optimizer)
+        observe_other_optimizers(peer, optimizer, _UncountedStepDetector(peer, warn).on_optimizer_step)

@@ -1,6 +1,6 @@
-"""Chooses how many bits a quantized round sends, so that its all-reduce takes about one local step.
+"""Chooses how many bits a late round sends, so that its all-reduce takes at most about one local step.
 
-Two bits at every step learn what 32 bits do, whereas a mean that arrives several steps late costs much accuracy.
+Fewer bits cost little accuracy, whereas a mean that arrives several steps late costs much.
 """
 
 from __future__ import annotations
@@ -9,6 +9,7 @@ import statistics
 from collections import deque
 
 BIT_WIDTHS = (32, 16, 8, 4, 2)
+ENOUGH_BITS = 4  # for each value of an update: more learn no faster
 MAX_STRIPES = 32  # the smallest fragment that a budget chooses is one stripe
 STEP_SHARE = 0.9  # of a local step, for the all-reduce; the rest is for forming the group
 

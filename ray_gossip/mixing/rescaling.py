@@ -11,10 +11,12 @@ References:
 from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
-from typing import Any, NamedTuple
+from typing import NamedTuple
 
 import numpy as np
 from numpy.typing import NDArray
+
+NORMALIZING_OPTIMIZERS = ("Adam", "AdamW", "Adamax", "NAdam", "RAdam", "RMSprop", "Muon")  # of torch.optim
 
 
 class OptimizerUpdate(NamedTuple):
@@ -23,10 +25,6 @@ class OptimizerUpdate(NamedTuple):
     sizes: Sequence[int]  # of the tensors
     decay_factors: Sequence[float]  # by which decoupled weight decay has multiplied each
     is_normalized: Sequence[bool]  # its step has a size that does not depend on that of the gradient
-
-    def split(self, parameters: Any) -> list[Any]:
-        """Returns a view for each tensor, from a contiguous torch tensor that begins with them."""
-        return [*parameters.view(-1)[: sum(self.sizes)].split(self.sizes)]
 
     def normalized_blocks(self, blocks: range, block_size: int) -> NDArray[np.bool_]:
         """Returns for each of these blocks whether all its values are normalized."""
@@ -41,9 +39,13 @@ class OptimizerUpdate(NamedTuple):
 def rescale_factors(
     mean: NDArray[np.float32], updates: Mapping[str, NDArray[np.float32]], weights: Mapping[str, float]
 ) -> NDArray[np.float32]:
-    """Returns the factor for each block of the mean, [..., block]: from 1 to the square root of the group's size."""
+    """Returns the factor for each block of the mean, [..., block]: from 1 to the square root of the group's size.
+
+    Args:
+        weights: of all members. One without an update counts as zero.
+    """
     with np.errstate(all="ignore"):  # 0 / 0 where nothing trains, and squares beyond float32
         squares = sum(weights[member] * np.einsum("...i,...i", each, each) for member, each in updates.items())
         ratios = squares / (sum(weights.values()) * np.einsum("...i,...i", mean, mean))
-    factors: NDArray[np.float32] = np.sqrt(np.nan_to_num(ratios, nan=1.0).clip(1, len(updates)), dtype=np.float32)
+    factors: NDArray[np.float32] = np.sqrt(np.nan_to_num(ratios, nan=1.0).clip(1, len(weights)), dtype=np.float32)
     return factors

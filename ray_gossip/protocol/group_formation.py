@@ -35,6 +35,10 @@ class Group(NamedTuple):
     members: tuple[str, ...]  # peer ids, in the order of their slices
     encodings: Mapping[str, Encoding] = {}  # by peer id; none in the final average
 
+    @property
+    def listeners(self) -> frozenset[str]:
+        return frozenset(member for member, encoding in self.encodings.items() if encoding.is_listening)
+
 
 class GroupFormation:
     """One peer's part in forming the group of one stage.

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import operator
+from collections import Counter
 from collections.abc import Iterable
 from dataclasses import dataclass
 from functools import cached_property
@@ -40,6 +41,13 @@ class Slot(NamedTuple):
     num_slots: Count
 
 
+class Pace(NamedTuple):
+    """Whether local steps wait for the mean. Each member votes, and all follow the median."""
+
+    bits: Literal[0, 2, 4] = 0  # of the round for which each step waits, unless the config fixes them; 0: none waits
+    is_rescaled: bool = False  # such rounds rescale their mean
+
+
 class Member(NamedTuple):
     """The record of one peer. Only that peer changes it, except that any member can declare it dead."""
 
@@ -61,6 +69,7 @@ class Member(NamedTuple):
     generation: Generation = BUILT_GENERATION  # of its weights
     slot: Slot | None = None  # None: its peer index, among as many slots as there are initial peers
     min_interval_s: Annotated[float, Field(ge=0, le=MAX_MIN_INTERVAL_S)] = 0.0  # that its work on rounds requires
+    pace: Pace = Pace()  # its vote
 
     @property
     def name(self) -> str:
@@ -103,6 +112,15 @@ class MembershipView:
     def min_interval_s(self) -> float:
         """The time between two rounds that all training members can afford, for `gossip.steps=auto`."""
         return max((member.min_interval_s for member in self.training), default=0.0)
+
+    @cached_property
+    def num_training_by_node(self) -> Counter[str]:
+        return Counter(member.node for member in self.training)
+
+    @cached_property
+    def pace(self) -> Pace:
+        votes = sorted(member.pace for member in self.training)
+        return votes[len(votes) // 2] if len(votes) > 1 else Pace()
 
     @cached_property
     def has_loaded_weights(self) -> bool:

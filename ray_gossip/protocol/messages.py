@@ -20,7 +20,7 @@ from ray_gossip.protocol.members import BUILT_GENERATION, Count, Generation, Mem
 MAX_RECORDS = 2000  # in one message; libp2p's daemon takes 2 MB
 NUM_BUCKETS = 128  # into which a repair divides the members
 MAX_NOTE_BYTES = 48 * 1024
-NO_REFERENCE = -1
+NO_REFERENCE, OWN_REFERENCE = -1, -2  # in place of an id; with the second, each member has its own
 SUMMARY_SKETCH_SIZE = 32  # estimates a distance with a standard deviation of at most 13 %
 _SUMMARY_BYTES = 4 * (1 + SUMMARY_SKETCH_SIZE)
 _MAX_LIST_BYTES = 2**22
@@ -84,7 +84,21 @@ class Encoding(NamedTuple):
     num_stripes: Annotated[int, Field(ge=1, le=MAX_FRAGMENTS)]
     bit_budget: Annotated[float, Field(ge=0, le=32)]  # for each parameter, that it wants for the group's next round
     is_lasting: bool  # the group will meet again, and its mean moves the reference
-    is_rescaled: bool = False  # it sends one update without its weight decay; see `mixing/rescaling.py`
+    # float32 for each tensor, if it sends one update without its weight decay: the factors of that decay
+    decay_factors: bytes = b""
+    second_moments: tuple[Count, Count] = (0, 0)  # the range of the parameters whose second moments it sends
+    step_s: Annotated[float, Field(ge=0, allow_inf_nan=False)] = 0.0  # of its steps, if slower members should listen
+    is_listening: bool = False  # it sends nothing; see `hive/listening.py`
+
+    @property
+    def is_rescaled(self) -> bool:
+        """Whether the mean gets the length of the members' updates; see `mixing/rescaling.py`."""
+        return bool(self.decay_factors)
+
+    @property
+    def spans_grid(self) -> bool:
+        """Whether the round averages along all axes of the grid, one after the other."""
+        return self.reference_id == OWN_REFERENCE
 
     @property
     def is_relative(self) -> bool:

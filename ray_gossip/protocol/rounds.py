@@ -12,7 +12,7 @@ from __future__ import annotations
 
 import functools
 import math
-from collections.abc import Callable, Hashable, Sequence
+from collections.abc import Callable, Hashable, Iterator, Sequence
 from dataclasses import dataclass
 
 from ray_gossip.config import GossipConfig
@@ -64,6 +64,10 @@ class Round:
     aborted: RoundAborted | None = None
 
     @property
+    def spans_grid(self) -> bool:
+        return self.encoding is not None and self.encoding.spans_grid
+
+    @property
     def is_early(self) -> bool:
         """Whether this peer has skipped ahead to a round in which it is scheduled alone."""
         return self.num_skips > 0 and [len(group) for group in self.stages] == [1]
@@ -108,6 +112,7 @@ class Rounds:
     def begin_next_stage(self) -> None:
         assert self._round is not None
         self._round.position += 1
+        self._round.aborted = None
         self._begin_stage(self._round)
 
     def end(self) -> None:
@@ -119,6 +124,12 @@ class Rounds:
         if self._round.aborted is not None:
             raise self._round.aborted
         return self._formation.group if self._formation is not None else None
+
+    @property
+    def calls(self) -> Iterator[Proposal]:
+        """The proposals of those that wait for this peer in a round that it has not begun."""
+        own = short_id(self._membership.own.peer_id)
+        return (each for each in self._early_proposals.values() if own in each.members)
 
     @property
     def absent(self) -> Causes:
@@ -197,7 +208,7 @@ class Rounds:
         if membership.own.left:  # it left just as this round began
             round.aborted = RoundAborted("alone", Cause(Code.HAS_LEFT, peer_index=membership.own.peer_index))
             return
-        round.stages, round.num_axes = self._scheduled_groups(round.number)
+        round.stages, round.num_axes = self._scheduled_groups(round.number, spans_grid=round.spans_grid)
         membership.announces_rounds = not round.stages or len(round.stages[0]) < len(membership.view.training)
         if round.stages:
             self._begin_stage(round)
@@ -258,7 +269,7 @@ class Rounds:
 
     # ---- the schedule ---------------------------------------------------------------------------------------------
 
-    def _scheduled_groups(self, round: int) -> tuple[list[list[Member]], int | None]:
+    def _scheduled_groups(self, round: int, *, spans_grid: bool) -> tuple[list[list[Member]], int | None]:
         """Returns this peer's group for each stage of a round, and `Round.num_axes`."""
         gossip = self._gossip
         is_exact = gossip.is_exact_round(round)
@@ -280,7 +291,9 @@ class Rounds:
         elif gossip.is_quantized and gossip.schedule == "grid":
             slots = [*slots, *[None] * (padded_grid_size(len(slots), gossip.group_size) - len(slots))]
         num_axes = None if is_exact else num_lasting_groups(gossip.schedule, len(slots), gossip.group_size)
-        if num_axes:  # lasting groups repeat, so they come from the cache
+        if num_axes and spans_grid:
+            turns = [(gossip.schedule, axis) for axis in range(num_axes)]
+        elif num_axes:  # lasting groups repeat, so they come from the cache
             turns = [(schedule, turn % num_axes) for schedule, turn in turns]
         nodes = tuple(member and member.node for member in slots) if gossip.schedule == "local" else None
         groups = [

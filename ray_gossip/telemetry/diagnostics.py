@@ -414,7 +414,10 @@ class DriftDetector(Detector):
         gossip = self.gossip
         keys = ["gossip.outer_lr or gossip.outer_momentum"] if gossip.outer != "none" else []
         keys += ["optimizer.lr"] if gossip.has_auto_interval else ["optimizer.lr", _interval_config_key(gossip)]
-        return f"lower {', '.join(keys)}" + (f", or raise gossip.alpha={gossip.alpha:g}" if gossip.alpha < 1 else "")
+        fix = f"lower {', '.join(keys)}" + (f", or raise gossip.alpha={gossip.alpha:g}" if gossip.alpha < 1 else "")
+        if gossip.is_quantized and not gossip.average_second_moments:
+            fix += "; with Adam and different data for each peer, set gossip.average_second_moments=true"
+        return fix
 
 
 class MeanShiftDetector(Detector):

@@ -15,7 +15,8 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import IO, Any
 
-from ray_gossip.config import Config, load
+from ray_gossip.config import Config, load, replace_values
+from ray_gossip.config.gossip import PLAIN_MEAN
 from ray_gossip.errors import ConfigError
 from ray_gossip.events import causes
 from ray_gossip.events.records import KINDS, Notice, PeerStarted, Record, validate_dataclass
@@ -139,7 +140,9 @@ def read_run_config(run_dir: Path) -> Config:
     if not file.is_file():
         raise ConfigError(f"{file.parent} holds no readable run: there is no config.yaml in it")
     try:
-        return load(file)
+        config = load(file)
+        missing = PLAIN_MEAN.keys() - config.gossip.model_fields_set  # a run stores all keys that its version has
+        return replace_values(config, {f"gossip.{key}": PLAIN_MEAN[key] for key in missing})
     except ConfigError as error:
         raise ConfigError(f"{file} cannot be read by this version: {error}") from None
 

@@ -76,7 +76,7 @@ def summarize_round(reports: Sequence[RoundReport], *, wall_time: float) -> Swar
 
 def without_sketches(report: RoundReport) -> RoundReport:
     """Returns a report that is cheap to keep: sketches take 16 KB."""
-    return replace(report, sketch_before=(), sketch_after=()) if report.sketch_before else report
+    return replace(report, sketch_before=(), sketch_after=(), sketch_rescaling=()) if report.sketch_before else report
 
 
 def group_by_final_model(ends: Iterable[PeerFinished]) -> list[list[PeerFinished]]:

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import contextlib
-from collections.abc import Mapping
+from collections.abc import Iterator, Mapping
 from typing import Any, NamedTuple
 
 import torch
@@ -20,6 +20,7 @@ from ray_gossip.training.optimizer_state import (
     load_flattened_state,
     reset_optimizer_state,
 )
+from ray_gossip.training.optimizer_steps import OptimizerSteps
 from ray_gossip.training.ranks import RankGroup
 
 
@@ -28,6 +29,7 @@ class _Changed(NamedTuple):
 
     rest: bool = False
     optimizer: bool = False
+    second_moments: tuple[int, ...] = ()  # the positions of their parameters
 
 
 class _Outline(NamedTuple):
@@ -58,6 +60,8 @@ class LoopState:
         self.ranks = ranks or RankGroup()
         self.optimizer: Any = optimizer  # engine=hivemind replaces it by a wrapper
         self._own_optimizer = optimizer
+        self.optimizer_steps = OptimizerSteps()  # the creator makes optimizers report to it
+        self._changed_moments: list[int] = []  # until the other ranks have them
         self._num_counted = 0
         self._has_taken_rest = False  # until the other ranks have it
         self.ranks.on_notification = self._broadcast_averaged_tensors
@@ -79,6 +83,10 @@ class LoopState:
         return next(self.model.parameters()).device
 
     @property
+    def parameters(self) -> list[Tensor]:
+        return self.averaged.current_parameters()
+
+    @property
     def is_sharded(self) -> bool:
         return False
 
@@ -92,7 +100,53 @@ class LoopState:
     def add_to_state(self, delta: Tensor) -> None:
         with self.optimizer_eval_mode():
             self.averaged.add_flat_delta(delta)
-        self._broadcast_change_to_ranks(_Changed())
+        self._broadcast_change_to_ranks(_Changed(second_moments=tuple(self._changed_moments)))
+        self._changed_moments.clear()
+
+    @torch.no_grad()
+    def read_second_moments(self, begin: int, out: Tensor) -> None:
+        out.zero_()
+        for position, moment, correction, own, span in self._overlapping_moments(begin, len(out)):
+            out[span].copy_(self._read_second_moment(position, moment).reshape(-1)[own] / correction)
+
+    @torch.no_grad()
+    def update_second_moments(self, begin: int, mean: Tensor, sent: Tensor) -> None:
+        """The other ranks get them with the next `add_to_state`."""
+        for position, moment, correction, own, span in self._overlapping_moments(begin, len(mean)):
+            whole = self._read_second_moment(position, moment).contiguous()
+            values = whole.view(-1)[own]
+            target, before = (each[span].to(values.device).float() for each in (mean, sent))
+            # Adding keeps what rounding and later steps have left out, but alone it could end below zero.
+            change = (target - before).mul_(correction)
+            values.copy_(torch.maximum(change.add_(values), target.mul_(correction / 2)))
+            self._write_second_moment(position, moment, whole)
+
+    def _overlapping_moments(self, begin: int, size: int) -> Iterator[tuple[int, Tensor, Tensor, slice, slice]]:
+        """Yields a parameter's position, its moment and bias correction, and the overlap in it and in the range."""
+        parameters, offset, overlaps = self.parameters, 0, {}
+        for position, parameter in enumerate(parameters):
+            first, end = max(begin, offset), min(begin + size, offset + parameter.numel())
+            if first < end:
+                overlaps[position] = slice(first - offset, end - offset), slice(first - begin, end - begin)
+            offset += parameter.numel()
+        moments = self.optimizer_steps.second_moments([parameters[position] for position in overlaps])
+        for (position, overlap), found in zip(overlaps.items(), moments, strict=True):
+            if found is not None:
+                yield position, found[0], found[1].cpu() if self.is_sharded else found[1], *overlap
+
+    def _read_second_moment(self, position: int, moment: Tensor) -> Tensor:
+        return moment
+
+    def _write_second_moment(self, position: int, moment: Tensor, whole: Tensor) -> None:
+        if whole is not moment:
+            moment.copy_(whole)
+        self._changed_moments.append(position)
+
+    def _second_moment_of(self, position: int) -> Tensor:
+        """Returns a stand-in if this rank has none, because it must take part in the same transfers as rank 0."""
+        parameter = self.parameters[position]
+        (found,) = self.optimizer_steps.second_moments([parameter])
+        return torch.zeros_like(parameter) if found is None else found[0]
 
     def write_state(self, flat: Tensor) -> None:
         with self.optimizer_eval_mode():
@@ -141,7 +195,8 @@ class LoopState:
             self._broadcast_unaveraged_tensors(source)
         if changed.optimizer:
             self._broadcast_optimizer_state(source)
-        self.ranks.broadcast(self.averaged.current_tensors(), source=source)
+        moments = map(self._second_moment_of, changed.second_moments)
+        self.ranks.broadcast([*self.averaged.current_tensors(), *moments], source=source)
 
     def _broadcast_unaveraged_tensors(self, source: int) -> None:
         """Receives each tensor in place, unless it has another shape here, as a cache or a sparse tensor may."""

@@ -106,6 +106,14 @@ class ShardedState(LoopState):
             "and optimizer state that is sharded like them"
         )
 
+    def _read_second_moment(self, position: int, moment: Tensor) -> Tensor:
+        whole = torch.empty(moment.shape, dtype=moment.dtype, device="cpu")
+        self._run_in_all_ranks(self._gather_second_moment, whole, position)
+        return whole
+
+    def _write_second_moment(self, position: int, moment: Tensor, whole: Tensor) -> None:
+        self._run_in_all_ranks(self._scatter_second_moment, whole, position)
+
     def _check_memory_and_copy_frozen(self, averaging_bytes: int) -> None:
         copies = [*self.model.parameters(), *self._frozen.values()]  # a final model or a checkpoint, and the frozen
         needed = averaging_bytes + sum(tensor.numel() * tensor.element_size() for tensor in copies)
@@ -147,6 +155,15 @@ class ShardedState(LoopState):
     def _read_tensor(self, whole: Tensor | None, index: int) -> None:
         tensor = self._sharded_tensors()[index]
         self._gather(tensor, local_tensor(tensor), whole)
+
+    def _gather_second_moment(self, whole: Tensor | None, position: int) -> None:
+        moment = self._second_moment_of(position)
+        self._gather(moment, local_tensor(moment), whole)
+
+    @torch.no_grad()
+    def _scatter_second_moment(self, whole: Tensor | None, position: int) -> None:
+        moment = self._second_moment_of(position)
+        local_tensor(moment).copy_(self._scatter(moment, whole, moment.dtype))
 
     @torch.no_grad()
     def _write_frozen(self, whole: Tensor | None, name: str) -> None:

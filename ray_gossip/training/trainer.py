@@ -95,6 +95,7 @@ class Trainer(LoopState):
         own_optimizer, self.notices = optimizer or build_optimizer(config.optimizer, model)
         averaged = build_model_state(config, model, own_optimizer)  # before the move, which may untie tensors
         super().__init__(unwrap_model(model).to(device), averaged, own_optimizer, ranks)
+        own_optimizer.register_step_post_hook(self.optimizer_steps.record)
         if not model.training:
             self.notices.append(
                 "the model is in evaluation mode and stays there: dropout is off, statistics stand still; "

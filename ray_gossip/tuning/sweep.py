@@ -16,6 +16,7 @@ from typing import Any
 
 from ray_gossip import config as configs
 from ray_gossip.config import Config, SwarmConfig, flags_by_key
+from ray_gossip.config.gossip import PLAIN_MEAN
 from ray_gossip.config.loading import EXCLUSIVE_KEYS
 from ray_gossip.errors import ConfigError
 from ray_gossip.system import storage
@@ -319,11 +320,15 @@ class Sweep:
         space = {key: distribution.to_dict() for key, distribution in masked.space.items()}
         return configs.write_yaml({**masked.settings.model_dump(mode="json"), "space": space})
 
-    def with_compression_of(self, saved: Sweep) -> Sweep:
-        """Returns the sweep with gossip.compression=none, the earlier default, if `saved` has that and it is unset."""
-        if "compression" in self.base.gossip.model_fields_set or saved.base.gossip.compression != "none":
-            return self
-        update = {"gossip": self.base.gossip.model_copy(update={"compression": "none"})}
+    def with_earlier_defaults_of(self, saved: Sweep) -> Sweep:
+        """Returns the sweep with the defaults of earlier versions, for the unset keys in which `saved` has them."""
+        gossip = self.base.gossip
+        kept = {
+            key: value
+            for key, value in ({"compression": "none"} | PLAIN_MEAN).items()
+            if key not in gossip.model_fields_set and getattr(saved.base.gossip, key) == value
+        }
+        update = {"gossip": gossip.model_copy(update=kept)}
         return Sweep(self.settings.model_copy(update=update), self.base.model_copy(update=update), self.space)
 
     def _mark_as_non_baseline(self, point: Point) -> Point:
@@ -398,7 +403,10 @@ def load_saved_sweep(place: str | None) -> Sweep:
         content = storage.read(place, SWEEP_FILE)
     except OSError:
         raise ConfigError(f"--resume: --run-dir {place} holds no sweep ({SWEEP_FILE}); omit --resume") from None
-    return _parse_sweep(configs.parse_config_text(content, called=f"{place}/{SWEEP_FILE}"))
+    tree = configs.parse_config_text(content, called=f"{place}/{SWEEP_FILE}")
+    if isinstance(tree.get("gossip"), dict):  # a sweep stores all keys that its version has
+        tree["gossip"] = PLAIN_MEAN | tree["gossip"]
+    return _parse_sweep(tree)
 
 
 def is_sweep_file_known_missing(place: str) -> bool:

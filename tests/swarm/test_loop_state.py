@@ -103,3 +103,10 @@ def test_join_rejects_resumed_state_from_different_model() -> None:
     _, _, state = train(until=1)
     with pytest.raises(UserError, match=r"join\(resumed=\.\.\.\) was saved from a different model or optimizer: Error"):
         ray_gossip.join(nn.Linear(2, 2), resumed=state)
+
+
+def test_state_of_earlier_version_resumes_with_plain_mean() -> None:
+    *_, state = train(until=3)
+    assert train(until=4, resumed=state)[2]["rescale"]
+    del state["rescale"]
+    assert not train(until=4, resumed=state)[2]["rescale"]

@@ -11,7 +11,7 @@ import torch
 from benchmarks.support.real_peers import START_S, GossipPeer, RemotePeer, RemotePeerGroup, start_swarm
 from ray_gossip import config
 from ray_gossip.events.causes import Code, cause_codes
-from tests.swarm.swarms import blocking, fill, finish, kill, network_pid, wait_until, without
+from tests.swarm.swarms import blocking, fill, finish, kill, network_pid, without
 
 SIZE, UPDATE = 40_000, 1e-3
 
@@ -71,20 +71,6 @@ def test_two_bit_rounds_on_a_grid_send_a_fourteenth_and_keep_the_peers_together(
         found = peers.call_all(references)
         assert found[0][0] == found[2][0] != found[1][0] == found[3][0]
         assert found[0][1] == found[1][1] != found[2][1] == found[3][1]
-
-
-def test_defaults_average_at_every_step_in_full_precision_on_a_fast_link():
-    with start_swarm(config.load(overrides=["swarm.num_peers=2"]), SIZE) as peers:
-        found = [[], []]
-
-        def has_settled():  # on a busy machine, the first rounds are slow
-            for reports, new in zip(found, peers.call_all(train, 4, 0.3), strict=True):
-                reports += new
-            latest = {(each.interval_steps, each.bits, each.fragment_share) for each in found[0][-3:]}
-            return latest == {(1, 32, 1.0)} and peers.call_all(references) == [{}, {}]
-
-        wait_until(has_settled, 120.0)
-        assert {report.outcome for reports in found for report in reports} == {"averaged"}
 
 
 @pytest.mark.slow

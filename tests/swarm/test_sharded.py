@@ -148,17 +148,20 @@ def pretend_machines(sizes):
     return DeviceMesh.from_group(groups[index], "cpu")
 
 
-def train_in_lockstep(model, compression):
+def train_in_lockstep(model, compression, *, interval=INTERVAL, num_steps=STEPS):
     optimizer = adam(model)
-    gossip = {"steps": INTERVAL, "overlap": False, "compression": compression}
+    gossip = {"steps": interval, "overlap": False, "compression": compression}
     wrapped, peer = ray_gossip.join_torchrun(model, config={"gossip": gossip})
-    losses = []
-    for step in range(STEPS):
+    losses, reports = [], []
+    for step in range(num_steps):
         losses.append(train_step(wrapped, optimizer, seed=100 * distributed.get_rank() + step))
         distributed.barrier()  # else a faster peer would call the others to a round at an earlier step
-        peer.step()
+        reports += peer.step()
     outcome = peer.leave()
+    moments = [each["exp_avg_sq"] for each in optimizer.state.values()]
     return {
+        "second moments": torch.cat([getattr(each, "full_tensor", each.clone)().flatten() for each in moments]),
+        "rescaled": sum(bool(report.rescale_factor) for report in reports),
         "losses": losses,
         "rounds": peer.rounds["averaged"],
         "outcome": outcome,
@@ -239,6 +242,8 @@ def four_ranks():
     mesh = pretend_machines([2, 2])
     results["ddp"] = train_in_lockstep(Net(seed=0), "none")
     results["fsdp"] = train_in_lockstep(shard(Net(seed=0), mesh), "none")
+    for name, model in {"rescaled ddp": Net(seed=0), "rescaled fsdp": shard(Net(seed=0), mesh)}.items():
+        results[name] = train_in_lockstep(model, "8bit", interval=1, num_steps=2 * STEPS)
     results["lone save"] = save_in_rank_zero_only(mesh)
     os.environ.update(LOCAL_WORLD_SIZE="4", LOCAL_RANK=os.environ["RANK"])
     results["resume"] = resume_with_other_ranks(mesh)
@@ -292,6 +297,17 @@ def test_loss_of_sharded_peers_follows_that_of_ddp_peers(job):
         assert rank["fsdp"]["losses"] == pytest.approx(rank["ddp"]["losses"], abs=1e-5)
         torch.testing.assert_close(rank["fsdp"]["model"], ranks[0]["fsdp"]["model"], rtol=0, atol=0)
     assert "not averaged" not in errors
+
+
+@pytest.mark.parametrize("kind", ["rescaled ddp", "rescaled fsdp"])
+def test_all_ranks_of_all_peers_get_common_second_moments_in_rescaled_rounds(ranks, kind):
+    moments = [rank[kind]["second moments"] for rank in ranks]
+    assert ranks[0][kind]["rescaled"] == 2 * STEPS - 1
+    assert torch.equal(moments[0], moments[1])
+    assert torch.equal(moments[2], moments[3])
+    apart = ranks[0]["ddp"]["second moments"] / ranks[2]["ddp"]["second moments"]
+    assert (moments[0] / moments[2]).log().abs().median() < 0.5 * apart.log().abs().median()
+    assert ranks[0][kind]["losses"] == pytest.approx(ranks[0]["rescaled ddp"]["losses"], abs=0.01)
 
 
 def test_state_of_two_ranks_resumes_in_three_and_in_a_plain_model(ranks):

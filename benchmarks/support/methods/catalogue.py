@@ -6,11 +6,12 @@ from dataclasses import dataclass
 from pathlib import Path
 
 OURS, EARLIER, DDP, DILOCO, LOCAL_SGD = "ray_gossip", "earlier", "DDP", "DiLoCo", "LocalSGD"
-RESCALED = "rescaled"  # ray_gossip with these settings:
-RESCALED_SETTINGS = {"rescale": True, "steps": 1, "overlap": False, "compression": "4bit"}
+PLAIN = "plain mean"  # ray_gossip with these settings:
+PLAIN_SETTINGS = {"rescale": False, "average_second_moments": False}
 # Every process waits for every round, so the loss depends neither on the link nor on the time of a step.
 SYNCHRONOUS = (DDP, DILOCO)
 LOSS_ONLY = "loss only"  # in place of a condition: a synchronous method without a limit and without sleeping
+SHORTER = {f"{share:.0%} of the steps": share for share in (0.75, 0.5)}  # the same for DDP, with a shorter schedule
 
 
 @dataclass(frozen=True)
@@ -31,7 +32,7 @@ def find_method(name: str, *, extras: Path | None = None, earlier: Path | None =
                 f"{name} needs torchft in --extras FOLDER: see benchmarks/support/methods/requirements.txt"
             )
         return Method("torchft_local", extras.resolve())
-    return Method("gossip" if name in (OURS, RESCALED) else "ddp")
+    return Method("gossip" if name in (OURS, PLAIN) else "ddp")
 
 
 @dataclass(frozen=True)
@@ -40,15 +41,22 @@ class Condition:
     peers: int = 4
     group_size: int | None = None
     replaces_a_peer: bool = False
+    stall: float = 1.0  # see `Task`
 
     def applies_to(self, method: str) -> bool:
-        return method not in SYNCHRONOUS or (self.group_size is None and not self.replaces_a_peer)
+        return method not in SYNCHRONOUS or (self.group_size is None and not self.replaces_a_peer and self.stall == 1)
 
 
 CONDITIONS = {
     "fast": Condition(),
+    "medium": Condition(round_steps=2),
+    "narrow": Condition(round_steps=6),
     "slow": Condition(round_steps=16),
     "slower": Condition(round_steps=64),
     "pairs": Condition(round_steps=16, peers=8, group_size=2),
-    "replaced": Condition(round_steps=16, replaces_a_peer=True),
+    "eight": Condition(peers=8),
+    "sixteen": Condition(peers=16),
+    "grid": Condition(peers=16, group_size=4),
+    "straggler": Condition(stall=6),
+    "replaced": Condition(replaces_a_peer=True),
 }

@@ -24,24 +24,19 @@ def main() -> None:
     peer = ray_gossip.join(
         training.model,
         config={"gossip": task.gossip},
-        optimizer=training.optimizer if task.gossip.get("rescale") else None,
         founders=1 if task.is_joining else task.world,
         initial_peers=json.loads(task.wait_for("address")) if task.rank else [],  # from rank 0's output
         host_maddrs=[f"/ip4/{task.ip_address}/tcp/0"],
     )
     training.step = peer.local_step
-    if task.gossip.get("rescale"):  # it needs the optimizer, whose steps return no reports
-        reports: list[RoundReport] = []
-        peer.swarm_client.forward_reports = reports.extend  # type: ignore[union-attr, method-assign, assignment]
-        list(training.steps())
-    else:
-        reports = [report for _ in training.steps() for report in peer.step()]
+    reports = [report for _ in training.steps() for report in peer.step()]
     final = peer.leave()
-    training.finish(package=str(Path(ray_gossip.__file__).parent), final=final, rounds=describe_rounds(reports))
+    rounds = describe_rounds(reports, max(1, training.num_steps))
+    training.finish(package=str(Path(ray_gossip.__file__).parent), final=final, rounds=rounds)
 
 
-def describe_rounds(reports: Sequence[RoundReport]) -> dict[str, Any]:
-    """Returns the share of the rounds that averaged, and the medians of these."""
+def describe_rounds(reports: Sequence[RoundReport], num_steps: int) -> dict[str, Any]:
+    """Returns the medians of the rounds that averaged, their share, and the shares of the steps with certain rounds."""
     averaged = [report for report in reports if report.outcome == "averaged"]
     values: dict[str, list[float]] = {
         "bits": [getattr(report, "bits", None) or 32 for report in averaged],  # earlier versions lack both fields
@@ -50,7 +45,11 @@ def describe_rounds(reports: Sequence[RoundReport]) -> dict[str, Any]:
         "staleness": [report.staleness_steps for report in averaged],
     }
     medians = {name: statistics.median_low(each) if each else None for name, each in values.items()}
-    return {**medians, "averaged": len(averaged) / max(1, len(reports))}
+    return medians | {
+        "averaged": len(averaged) / max(1, len(reports)),
+        "on_time": sum(not report.staleness_steps for report in averaged) / num_steps,
+        "rescaled": sum(bool(getattr(report, "rescale_factor", None)) for report in averaged) / num_steps,
+    }
 
 
 if __name__ == "__main__":

@@ -35,7 +35,7 @@ def draw(results: Results, path: Path) -> None:
                 markevery=[-1],
                 label=f"{label}, time extrapolated" if method in SYNCHRONOUS else label,
             )
-    axes.set_xscale("log")  # DDP takes 17 times as long
+    axes.set_xscale("log")  # DDP takes ten times as long
     axes.xaxis.set_major_locator(LogLocator(subs=(1, 2, 5)))
     axes.xaxis.set_major_formatter("{x:g}")
     axes.xaxis.set_minor_formatter(NullFormatter())

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import contextlib
 import json
+import math
 import os
 import re
 import secrets
@@ -186,7 +187,7 @@ def _evaluate(processes: Processes, task: Task, ranks: Sequence[int]) -> dict[st
             }
         )
     score = workload.evaluate(processes.load_mean(ranks, task.marks))
-    norm = torch.nn.utils.parameters_to_vector(workload.network.parameters()).norm().item()
+    norm = math.hypot(*(each.norm().item() for each in workload.network.parameters() if each.requires_grad))
     return {**score._asdict(), "norm": norm, "curve": curve}
 
 

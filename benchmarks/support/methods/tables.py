@@ -6,23 +6,27 @@ condition a short run that gives the time and the traffic of a step.
 
 from __future__ import annotations
 
+import bisect
+import itertools
 import math
 import statistics
 from collections.abc import Iterable, Sequence
 from typing import Any, NamedTuple
 
-from support.methods.catalogue import CONDITIONS, DDP, DILOCO, EARLIER, LOSS_ONLY, OURS, RESCALED, SYNCHRONOUS
+from support.methods.catalogue import CONDITIONS, DDP, DILOCO, EARLIER, LOSS_ONLY, OURS, PLAIN, SHORTER, SYNCHRONOUS
 
 Row = dict[str, Any]
 Results = dict[str, Any]  # the contents of a JSON file
 
-METHODS = (OURS, RESCALED, EARLIER, DDP, DILOCO)
+METHODS = (OURS, PLAIN, EARLIER, DDP, DILOCO)
 ROUND_COLUMNS = {
     "bits": "bits",
     "fragment_share": "fragment",
     "interval": "interval",
     "staleness": "staleness",
     "averaged": "averaged",
+    "on_time": "on time",
+    "rescaled": "rescaled",
 }
 
 
@@ -57,7 +61,6 @@ def best_runs(results: Results, method: str, condition: str) -> list[Row]:
     timing = {
         "timed_steps": runs[0]["timed_steps"],
         "seconds": steps * step_s,
-        "steps_per_s": 1 / step_s,
         "megabytes": None if step_megabytes is None else steps * step_megabytes,
     }
     return [
@@ -67,10 +70,56 @@ def best_runs(results: Results, method: str, condition: str) -> list[Row]:
     ]
 
 
+class Baseline:
+    """DDP's loss as a function of its samples: linear in their logarithm, between runs with whole schedules."""
+
+    def __init__(self, results: Results, seed: int) -> None:
+        setting = best_setting(results["rows"], DDP)
+        runs = {
+            (row["condition"], row["seed"]): row
+            for row in results["rows"]
+            if row["method"] == DDP and row["setting"] == setting
+        }
+        self.run = runs.get((LOSS_ONLY, seed))
+        first = [runs[name, 0] for name in (LOSS_ONLY, *SHORTER) if (name, 0) in runs]
+        # The shorter runs have only the first seed, so each seed gets their distance from the whole run.
+        offset = self.run["loss"] - first[0]["loss"] if self.run else 0.0
+        self._losses = [row["loss"] + offset for row in first]
+        self._log_samples = [math.log(row["samples"]) for row in first]
+
+    def loss_at(self, samples: int) -> float | None:
+        if self.run is None or samples == self.run["samples"]:
+            return self.run and self.run["loss"]
+        return _interpolate(-math.log(samples), [-each for each in self._log_samples], self._losses)
+
+    def samples_for(self, loss: float) -> float | None:
+        log_samples = _interpolate(loss, self._losses, self._log_samples) if self.run else None
+        return None if log_samples is None else math.exp(log_samples)
+
+
+def _interpolate(x: float, xs: Sequence[float], ys: Sequence[float]) -> float | None:
+    """Extends the first and the last segment. Returns None unless `xs` rise."""
+    if len(xs) < 2 or not all(a < b for a, b in itertools.pairwise(xs)) or not math.isfinite(x):
+        return None
+    end = min(max(1, bisect.bisect(xs, x)), len(xs) - 1)
+    return ys[end - 1] + (ys[end] - ys[end - 1]) * (x - xs[end - 1]) / (xs[end] - xs[end - 1])
+
+
+def _against_ddp(results: Results, run: Row) -> tuple[float | None, float | None, float | None]:
+    """Returns a run's loss above DDP's in percent, DDP's share of its samples, and its time to DDP's loss."""
+    baseline = Baseline(results, run["seed"])
+    loss, samples = baseline.loss_at(run["samples"]), baseline.samples_for(run["loss"])
+    return (
+        loss and 100 * (run["loss"] / loss - 1),
+        samples and samples / run["samples"],
+        samples and baseline.run and run["seconds"] * baseline.run["samples"] / samples,
+    )
+
+
 def results_table(results: Results) -> Table:
     """Returns a line for each condition and method, with means over the seeds. Empty columns are left out."""
-    header = ["condition", "Mbit/s", "method", "seeds", "loss", "accuracy", "seconds", "steps/s", "MB", "samples"]
-    header += [*ROUND_COLUMNS.values(), "note"]
+    header = ["condition", "Mbit/s", "method", "seeds", "loss", "accuracy", "norm", "seconds", "MB", "samples"]
+    header += ["% above DDP", "DDP's samples", "s to DDP's loss", *ROUND_COLUMNS.values(), "note"]
     lines = []
     for condition in CONDITIONS:
         for method in METHODS:
@@ -85,8 +134,9 @@ def results_table(results: Results) -> Table:
                     str(len(runs)),
                     _format_score([run["loss"] for run in runs]),
                     "-" if results["settings"]["text"] else _format_score([run["accuracy"] for run in runs]),
-                    *(_format_mean(run[key] for run in runs) for key in ("seconds", "steps_per_s", "megabytes")),
+                    *(_format_mean(run.get(key) for run in runs) for key in ("norm", "seconds", "megabytes")),
                     f"{min(run['samples'] for run in runs):,}",
+                    *map(_format_mean, zip(*(_against_ddp(results, run) for run in runs), strict=True)),
                     *(_format_mean(each.get(key) for each in rounds) for key in ROUND_COLUMNS),
                     _note(runs),
                 ]

@@ -42,7 +42,14 @@ class Task:
     marks: int = 1  # the number of evenly spaced snapshots, which are evaluated later
     slowness: float = 1.0  # how many times longer the last rank sleeps
     replaces_a_peer: bool = False  # KILLED_RANK kills itself, and then rank `world` joins
-    weight_decay: float = 0.1  # for a text
+    stall: float = 1.0  # how many times longer the last rank's steps are. It then keeps to the first one's schedule
+    optimizer: str = ""  # sgd, adamw or muon; empty: AdamW for a text, and SGD for images
+    weight_decay: float = 0.1  # of AdamW and Muon
+    beta2: float = 0.95
+    width: int = 64  # of the GPT
+    layers: int = 2
+    lora: str = ""  # a model of the Hugging Face hub, whose adapters train in place of the GPT
+    skewed: bool = False  # each process reads the text in its own alphabet, or gets images sorted by label
     gossip: dict[str, Any] = field(default_factory=dict)  # the settings of ray_gossip that are not its defaults
     interval: int = 1  # local steps between two rounds of torchft
     outer: tuple[float, float] | None = None  # learning rate and momentum of DiLoCo; None: LocalSGD
@@ -100,6 +107,7 @@ class Training:
     Attributes:
         model: the network, with a forward pass that sleeps. A method may replace it with a wrapper.
         step: the local steps so far. A joining process sets it to the swarm's.
+        num_steps: those that this process has taken itself.
     """
 
     def __init__(self, task: Task) -> None:
@@ -107,8 +115,8 @@ class Training:
         self._workload = build_workload(task)
         slowness = task.slowness if task.rank == task.world - 1 else 1.0
         self.model: nn.Module = Paced(self._workload.network, task.step_s * slowness)
-        self.optimizer = self._workload.build_optimizer(task.lr)
-        self.step = 0
+        self.optimizer, *self._further_optimizers = self._workload.build_optimizers(task)
+        self.step = self.num_steps = 0
         self._samples = 0
         self._mark_at_step = {math.ceil(task.steps * (mark + 1) / task.marks): mark for mark in range(task.marks)}
 
@@ -116,7 +124,10 @@ class Training:
         """Takes the remaining local steps, and yields after each."""
         self.begin()
         while self.step < self.task.steps:
+            began = time.monotonic()
             self.take_step(self.step + 1)
+            if self.task.stall > 1:  # the first step also imports parts of torch
+                self._stall(time.monotonic() - began if self.num_steps > 1 else 0.0)
             yield
             if self.step in self._mark_at_step:
                 self._save(self._mark_at_step[self.step])
@@ -125,6 +136,13 @@ class Training:
                 self._log()
                 self.task.publish("killed")
                 os.kill(os.getpid(), signal.SIGKILL)
+
+    def _stall(self, step_s: float) -> None:
+        if self.task.rank == 0:
+            self.task.publish("step", str(self.step))
+        elif self.task.rank == self.task.world - 1:
+            time.sleep((self.task.stall - 1) * step_s)
+            self.step = max(self.step, int(self.task.wait_for("step")))
 
     def begin(self) -> None:
         """Starts the clock, together with the other initial processes."""
@@ -136,15 +154,18 @@ class Training:
         """Trains on one batch, with the learning rate that the schedule has at `scheduled_step`."""
         learns = not self.task.is_joining or self.step >= LEARNS_FROM * self.task.steps
         lr = self.task.lr * self._workload.lr_factor(scheduled_step, self.task.steps) if learns else 0.0
-        for group in self.optimizer.param_groups:
+        optimizers = [self.optimizer, *self._further_optimizers]
+        for group in (group for optimizer in optimizers for group in optimizer.param_groups):
             group["lr"] = lr
         inputs, labels = self._workload.batch(self.step)
-        self.optimizer.zero_grad()
+        self.model.zero_grad()
         loss_of(self.model(inputs), labels).backward()  # type: ignore[no-untyped-call]
         if self._workload.max_gradient_norm is not None:
             nn.utils.clip_grad_norm_(self.model.parameters(), self._workload.max_gradient_norm, foreach=True)
-        self.optimizer.step()
+        for optimizer in optimizers:
+            optimizer.step()
         self.step += 1
+        self.num_steps += 1
         self._samples += self.task.batch_size if learns else 0
 
     def finish(self, **details: Any) -> None:
@@ -152,7 +173,7 @@ class Training:
         self._save(self.task.marks, **details)
 
     def _save(self, mark: int, **details: Any) -> None:
-        torch.save(self._workload.network.state_dict(), Path(self.task.folder) / f"state-{self.task.rank}-{mark}.pt")
+        torch.save(self._workload.state(), Path(self.task.folder) / f"state-{self.task.rank}-{mark}.pt")
         self._log(mark, **details)
 
     def _log(self, mark: int | None = None, **details: Any) -> None:

@@ -1,11 +1,11 @@
-"""What the methods train: the GPT of `configs/gpt.py` on a text, or a built-in model on images."""
+"""What the methods train: the GPT of `configs/gpt.py` or a LoRA on a text, or a built-in model on images."""
 
 from __future__ import annotations
 
 import math
 import sys
 from pathlib import Path
-from typing import TYPE_CHECKING, NamedTuple
+from typing import TYPE_CHECKING, Any, NamedTuple
 
 import torch
 from torch import Tensor, nn
@@ -38,8 +38,24 @@ class Workload:
     warmup_steps = 1
     max_gradient_norm: float | None = None
 
-    def build_optimizer(self, lr: float) -> torch.optim.Optimizer:
-        raise NotImplementedError
+    def build_optimizers(self, task: Task) -> list[torch.optim.Optimizer]:
+        trained = {name: each for name, each in self.network.named_parameters() if each.requires_grad}
+        kind = task.optimizer or ("adamw" if task.text else "sgd")
+        if kind == "sgd":
+            return [torch.optim.SGD(trained.values(), lr=task.lr, momentum=0.9, weight_decay=5e-4)]
+        names = [name for name, each in trained.items() if kind == "muon" and "blocks." in name and each.dim() == 2]
+        matrices, decay = [trained.pop(name) for name in names], task.weight_decay
+        adamw = torch.optim.AdamW(trained.values(), task.lr, betas=(0.9, task.beta2), weight_decay=decay, fused=True)
+        if not matrices:
+            return [adamw]
+        return [adamw, torch.optim.Muon(matrices, task.lr, weight_decay=decay, adjust_lr_fn="match_rms_adamw")]
+
+    def state(self) -> State:
+        """Returns what training changes."""
+        frozen = {
+            name for name, each in self.network.named_parameters(remove_duplicate=False) if not each.requires_grad
+        }
+        return {name: each for name, each in self.network.state_dict().items() if name not in frozen}
 
     def batch(self, step: int) -> tuple[Tensor, Tensor]:
         """Returns the inputs and labels of this process for a local step, counted from 0."""
@@ -52,7 +68,7 @@ class Workload:
     @torch.no_grad()
     def evaluate(self, state: State, *, every: int = 1) -> Score:
         """Returns the score of these parameters on every n-th test sample."""
-        self.network.load_state_dict(state)
+        self.network.load_state_dict(self.network.state_dict() | state)
         self.network.eval()
         logits = torch.cat([self.network(inputs) for inputs in torch.split(self.test_inputs[::every], 100)])
         labels = self.test_labels[::every]
@@ -60,42 +76,81 @@ class Workload:
 
 
 class Text(Workload):
-    """Random sequences of a text, with one token for each byte that occurs in it, and AdamW."""
+    """Random sequences of a text, with one token for each byte that occurs in it."""
 
     warmup_steps = 40
     max_gradient_norm = 1.0
 
     def __init__(self, task: Task) -> None:
-        tokens = gpt.read_tokens(Path(task.text), length=LENGTH)
-        occurs = torch.bincount(tokens) > 0
-        train, test = gpt.split((occurs.cumsum(0) - 1)[tokens])
         torch.manual_seed(task.seed)
-        self.network = gpt.GPT((LENGTH,), int(occurs.sum()))
-        self._weight_decay = task.weight_decay
-        self._sequences = train.unfold(0, LENGTH + 1, 1)
+        vocabulary, tokens = torch.unique(self._read_tokens(task), return_inverse=True)
+        train, test = gpt.split(tokens)
+        self.network = self._build_network(task, vocabulary)
+        alphabets = [torch.randperm(len(vocabulary)) for _ in range(task.world * task.skewed)]
+        self._sequences = (alphabets[task.shard][train] if alphabets else train).unfold(0, LENGTH + 1, 1)
         # The swarm's batch of a step does not depend on the number of processes that share it.
         generator = torch.Generator().manual_seed(task.seed)
         starts = torch.randint(len(train) - LENGTH - 1, (task.steps, task.world, task.batch_size), generator=generator)
         self._starts = starts[:, task.shard]
-        test_sequences = test[:-1].unfold(0, LENGTH + 1, 2 * LENGTH)
+        test_sequences = test[:-1].unfold(0, LENGTH + 1, (8 if task.lora else 2) * LENGTH)
+        test_sequences = torch.cat([each[test_sequences] for each in alphabets] or [test_sequences])
         self.test_inputs = test_sequences[:, :-1]
         self.test_labels = test_sequences[:, 1:]
-
-    def build_optimizer(self, lr: float) -> torch.optim.Optimizer:
-        return torch.optim.AdamW(
-            self.network.parameters(), lr, betas=(0.9, 0.95), weight_decay=self._weight_decay, fused=True
-        )
 
     def batch(self, step: int) -> tuple[Tensor, Tensor]:
         sequences = self._sequences[self._starts[step]]
         return sequences[:, :-1], sequences[:, 1:]
 
+    def _read_tokens(self, task: Task) -> Tensor:
+        tokens: Tensor = gpt.read_tokens(Path(task.text), length=LENGTH)
+        return tokens
+
+    def _build_network(self, task: Task, vocabulary: Tensor) -> nn.Module:
+        network: nn.Module = gpt.GPT((LENGTH,), len(vocabulary), task.width, task.layers)
+        return network
+
+
+class LoRA(Text):
+    """Adapters of rank 8 for the attention of a pretrained GPT-2, which keeps only the tokens of the text."""
+
+    warmup_steps = 10
+
+    def _read_tokens(self, task: Task) -> Tensor:
+        from transformers import AutoTokenizer
+
+        text = Path(task.text).read_text(encoding="utf-8")
+        return torch.tensor(AutoTokenizer.from_pretrained(task.lora)(text, verbose=False).input_ids)
+
+    def _build_network(self, task: Task, vocabulary: Tensor) -> nn.Module:
+        from transformers import AutoModel
+
+        return _AdaptedModel(
+            AutoModel.from_pretrained(task.lora, attn_pdrop=0, embd_pdrop=0, resid_pdrop=0), vocabulary
+        )
+
+
+class _AdaptedModel(nn.Module):
+    def __init__(self, body: Any, vocabulary: Tensor) -> None:
+        super().__init__()
+        body.wte = nn.Embedding.from_pretrained(body.wte.weight[vocabulary])  # type: ignore[no-untyped-call]
+        self.body, self.adapters = body.requires_grad_(False), nn.ModuleList()
+        for block in body.h:
+            num_inputs, num_outputs = block.attn.c_attn.weight.shape
+            down, up = nn.Linear(num_inputs, 8, bias=False), nn.Linear(8, num_outputs, bias=False)
+            nn.init.zeros_(up.weight)
+            self.adapters.append(adapter := nn.Sequential(down, up))
+            block.attn.c_attn.register_forward_hook(lambda _, inputs, output, add=adapter: output + add(inputs[0]))
+
+    def forward(self, tokens: Tensor) -> Tensor:
+        return nn.functional.linear(self.body(tokens, use_cache=False).last_hidden_state, self.body.wte.weight)
+
 
 class Images(Workload):
-    """The digits, or the augmented images of a `data.factory`, and SGD with momentum."""
+    """The digits, or the augmented images of a `data.factory`."""
 
     def __init__(self, task: Task) -> None:
         source = {"factory": task.data, "augment": "standard"} if task.data else {"name": "digits"}
+        source["shards"] = "label_sorted" if task.skewed else "iid"
         config = parse(
             {"seed": task.seed, "data": {**source, "batch_size": task.batch_size}, "model": {"name": task.model}}
         )
@@ -106,15 +161,12 @@ class Images(Workload):
         self.test_inputs = data.Normaliser(dataset.scale, device=CPU)(dataset.test_inputs)
         self.test_labels = dataset.test_labels
 
-    def build_optimizer(self, lr: float) -> torch.optim.Optimizer:
-        return torch.optim.SGD(self.network.parameters(), lr=lr, momentum=0.9, weight_decay=5e-4)
-
     def batch(self, step: int) -> tuple[Tensor, Tensor]:
         return next(self._batches)
 
 
 def build_workload(task: Task) -> Workload:
-    return Text(task) if task.text else Images(task)
+    return (LoRA if task.lora else Text if task.text else Images)(task)
 
 
 def loss_of(logits: Tensor, labels: Tensor) -> Tensor:

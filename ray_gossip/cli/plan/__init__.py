@@ -5,12 +5,13 @@ measurement.py     the same quantities, measured in a run
 report.py       the table, the advice and the plot
 """
 
-from ray_gossip.cli.plan.prediction import Conditions, Prediction, averaged_state_bytes, predict
+from ray_gossip.cli.plan.prediction import Conditions, Prediction, assumes_adam, averaged_state_bytes, predict
 from ray_gossip.cli.plan.report import check_can_predict, compare_run_with_plan, print_plan
 
 __all__ = [
     "Conditions",
     "Prediction",
+    "assumes_adam",
     "averaged_state_bytes",
     "check_can_predict",
     "compare_run_with_plan",

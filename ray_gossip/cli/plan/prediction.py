@@ -3,15 +3,17 @@
 from __future__ import annotations
 
 import math
+from collections.abc import Sequence
 from dataclasses import dataclass
 from functools import partial
 
 from ray_gossip.config import Config, GossipConfig
 from ray_gossip.errors import ConfigError, DataError
 from ray_gossip.gossip.round_memory import count_references, host_memory_bytes
-from ray_gossip.gossip.round_timing import auto_interval
 from ray_gossip.mixing import Forecast, OuterMomentum, forecast
-from ray_gossip.mixing.bit_budget import MAX_STRIPES, STEP_SHARE, choose_bits, min_bits
+from ray_gossip.mixing.bit_budget import ENOUGH_BITS, MAX_STRIPES, STEP_SHARE, choose_bits, min_bits
+from ray_gossip.mixing.pace import WAITING_BITS, auto_interval, choose_waiting_bits
+from ray_gossip.mixing.rescaling import NORMALIZING_OPTIMIZERS
 
 # Input shape and number of classes, so that a plan does not need the data set's files.
 PUBLISHED = {"cifar10": ((3, 32, 32), 10), "tiny_imagenet": ((3, 64, 64), 200)}
@@ -19,6 +21,7 @@ PUBLISHED = {"cifar10": ((3, 32, 32), 10), "tiny_imagenet": ((3, 64, 64), 200)}
 MIN_ROUND_S = 0.01  # a round with a tiny model: `benchmarks/wire.py`
 SENT_BYTE_S = 2.5e-9  # CPU time per byte sent: `benchmarks/wire.py`
 _SCALE_BITS = 16 / 64  # for each parameter of a quantized block
+_MOMENT_SHARE = 0.2  # that Adam's second moments add to a round of four bits or fewer
 _REPLACEMENT_S = 6.0  # until the replacement of a lost peer trains: `benchmarks/chaos.py`
 
 
@@ -46,6 +49,11 @@ def averaged_state_bytes(config: Config) -> int:
     return 4 * build_model_state(config, model, build_optimizer(config.optimizer, model)[0]).size
 
 
+def assumes_adam(config: Config) -> bool:
+    """Returns whether rounds can rescale the optimizer's updates. One that the user's code builds counts as Adam."""
+    return config.train.loop is not None or config.optimizer.name in (None, *NORMALIZING_OPTIMIZERS)
+
+
 @dataclass(frozen=True, kw_only=True)
 class Conditions:
     """The properties of the cluster and the model that a config does not contain."""
@@ -56,6 +64,7 @@ class Conditions:
     lifetime_s: float  # mean time until a peer is lost
     state_bytes: float  # size of the averaged state in float32
     peers_per_node: int = 8  # for the schedule `local`
+    has_adam: bool = False  # or another optimizer whose updates rounds rescale
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -67,6 +76,7 @@ class Prediction:
     mixing: Forecast
     bits: int  # for each parameter that is sent
     fragment_share: float  # of the parameters that a round sends, 0..1
+    is_waiting: bool  # every step waits for its round
     num_references: int  # that a peer can keep, one for each group in which it meets again and again
     sent_bytes: float  # by a peer in a round
     round_s: float  # once a group has met
@@ -102,13 +112,47 @@ def _choose_compression(
     target_s = conditions.step_s * max(1, _interval_steps(gossip, 0.0, conditions) / 2)
     left_s = STEP_SHARE * target_s - MIN_ROUND_S
     budget = left_s / bit_s
-    bits, _ = choose_bits(budget if budget >= 32 else budget - _SCALE_BITS, fewest=fewest)
+    bits, _ = choose_bits(min(ENOUGH_BITS, budget - _SCALE_BITS), fewest=fewest)
     share = max(left_s, MIN_ROUND_S) / bit_s / _bits_with_scale(bits)  # a smaller fragment would hardly be faster
     return bits, min(1.0, max(1 / MAX_STRIPES, share))
 
 
 def _bits_with_scale(bits: int) -> float:
     return min(32, bits + _SCALE_BITS)
+
+
+def _sent_bits(gossip: GossipConfig, bits: int, conditions: Conditions, *, is_waiting: bool) -> float:
+    """Returns all that an all-reduce sends for each parameter of its fragment."""
+    if gossip.average_momentum:  # momentum is half of the state, and is not compressed
+        return (_bits_with_scale(bits) + 32) / 2
+    wants_moments = is_waiting if gossip.average_second_moments is None else gossip.average_second_moments
+    has_moments = wants_moments and conditions.has_adam and gossip.is_quantized
+    return _bits_with_scale(bits) + has_moments * _MOMENT_SHARE * min(bits, ENOUGH_BITS)
+
+
+def _choose_waiting(gossip: GossipConfig, conditions: Conditions, *, whole_bytes: float) -> tuple[int, int]:
+    """Returns the bits of a round for which every step waits, or 0, and the number of its all-reduces."""
+    num_axes = count_references(gossip, conditions.num_peers)
+    is_rescaled = conditions.has_adam and not gossip.rescale_obstacle and num_axes > 0
+    num_stages = num_axes if is_rescaled else 1
+    widths: Sequence[int] = [gossip.bits]
+    if gossip.is_quantized and gossip.compression == "auto":
+        widths = WAITING_BITS if num_axes else [min_bits(is_lasting=False, has_reference=True)]
+    if not gossip.has_auto_interval:
+        return (gossip.bits, num_stages) if gossip.may_wait_at_every_step else (0, 1)
+    num_bytes = {bits: whole_bytes * _sent_bits(gossip, bits, conditions, is_waiting=True) / 32 for bits in widths}
+    bits = choose_waiting_bits(
+        {
+            bits: num_stages * (MIN_ROUND_S + _transfer_s(num_bytes[bits] / gossip.fragments, conditions))
+            for bits in widths
+        },
+        step_s=conditions.step_s,
+        work_s=0.0,
+        interval=auto_interval(step_s=conditions.step_s, work_s=0.0),
+        num_peers=conditions.num_peers,
+        is_rescaled=is_rescaled,
+    )
+    return bits, num_stages if bits else 1
 
 
 def predict(
@@ -140,15 +184,19 @@ def predict(
     bits, share = compression or _choose_compression(
         gossip, conditions, whole_bytes=whole_bytes, is_lasting=num_references > 0
     )
+    waiting_bits, num_stages = _choose_waiting(resized, conditions, whole_bytes=whole_bytes)
+    if waiting_bits and compression is None and gossip.compression == "auto":
+        bits, share = waiting_bits, 1 / gossip.fragments
     if (num_fragments := round(1 / share)) != gossip.fragments:
         mixing = forecast_mixing(fragments=num_fragments)
-    sent_bits = _bits_with_scale(bits)
-    if gossip.average_momentum:  # momentum is half of the state, and is not compressed
-        sent_bits = (sent_bits + 32) / 2
-    sent_bytes = whole_bytes * share * sent_bits / 32
-    round_s = MIN_ROUND_S + _transfer_s(sent_bytes, conditions)
+    sent_bytes = (
+        num_stages * whole_bytes * share * _sent_bits(gossip, bits, conditions, is_waiting=waiting_bits > 0) / 32
+    )
+    round_s = num_stages * MIN_ROUND_S + _transfer_s(sent_bytes, conditions)
     between_s = gossip.seconds or _interval_steps(gossip, round_s, conditions) * conditions.step_s
     blocked_s = max(0.0, round_s - between_s) if gossip.overlap else round_s  # local steps wait for a late round
+    if waiting_bits:
+        between_s, blocked_s = conditions.step_s, round_s
     interval_s = between_s + blocked_s
     if gossip.seconds and not gossip.overlap:  # the interval includes the round
         interval_s = max(gossip.seconds, round_s + conditions.step_s)
@@ -160,6 +208,7 @@ def predict(
         mixing=mixing,
         bits=bits,
         fragment_share=share,
+        is_waiting=waiting_bits > 0,
         num_references=num_references,
         sent_bytes=sent_bytes,
         round_s=round_s,

@@ -10,7 +10,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any, TextIO
 
 from ray_gossip.cli.plan.measurement import measure_run
-from ray_gossip.cli.plan.prediction import MIN_ROUND_S, SENT_BYTE_S, Conditions, Prediction, predict
+from ray_gossip.cli.plan.prediction import MIN_ROUND_S, SENT_BYTE_S, Conditions, Prediction, assumes_adam, predict
 from ray_gossip.config import Config, GossipConfig, unused_setting_notices
 from ray_gossip.driver.preflight import check_gossip_settings
 from ray_gossip.errors import ConfigError, to_masked_printable_line
@@ -83,7 +83,8 @@ def compare_run_with_plan(run_dir: Path, *, bytes_per_s: float, peers_per_node: 
     actual = measure_run(run_dir, bytes_per_s=bytes_per_s, peers_per_node=peers_per_node)
     check_can_predict(config, actual.there.num_peers)
     group_size = _largest_group_size(config, actual.there)
-    planned = predict(config.gossip, group_size, actual.there, compression=actual.compression)
+    conditions = dataclasses.replace(actual.there, has_adam=assumes_adam(config))
+    planned = predict(config.gossip, group_size, conditions, compression=actual.compression)
     # The cost of a lost peer depends on the duration of rounds, which varies by machine, so it uses the measured one.
     hit = min(1.0, actual.round_s / actual.interval_s)  # probability that a peer is lost during a round
     lost = planned.mixing.num_groupmates * actual.num_lost * hit
@@ -173,7 +174,7 @@ def _note_lines(gossip: GossipConfig, yours: Prediction, conditions: Conditions)
 
 def _compression_warning_lines(gossip: GossipConfig, yours: Prediction, conditions: Conditions) -> Iterator[str]:
     num_steps = _seconds_to_steps(yours.round_s, conditions)
-    is_late = gossip.has_auto_interval and num_steps > 1 and yours.round_s > 2 * MIN_ROUND_S
+    is_late = gossip.has_auto_interval and not yours.is_waiting and num_steps > 1 and yours.round_s > 2 * MIN_ROUND_S
     if is_late and (fix := fewer_bytes_advice(gossip)):
         yield f"the mean arrives {num_steps:,} local steps late, which costs accuracy: {fix}"
     if not gossip.is_quantized:
@@ -206,7 +207,8 @@ def _print_predictions(yours: Prediction, others: Sequence[Prediction], conditio
     stream.write(
         f"{conditions.num_peers:,} peers that average {_format_rounded_number(conditions.state_bytes / 1e6)} "
         "MB; assuming that a local step takes "
-        f"{_format_rounded_number(1000 * conditions.step_s)} ms, a link carries {bandwidth} Mbit/s, {lifetime}\n\n"
+        f"{_format_rounded_number(1000 * conditions.step_s)} ms, a link carries {bandwidth} Mbit/s, {lifetime}"
+        f", and the optimizer is {'' if conditions.has_adam else 'not '}Adam or its kin\n\n"
     )
     columns = sorted([yours, *others], key=lambda each: each.group_size)
     rows = {
@@ -221,6 +223,7 @@ def _print_predictions(yours: Prediction, others: Sequence[Prediction], conditio
         "seconds per round": [f"{each.round_s:,.2f}" for each in columns],
         "seconds between rounds": [f"{each.interval_s:,.2f}" for each in columns],
         "local steps between rounds": [f"{each.steps_between:,.0f}" for each in columns],
+        "each step waits for a round": ["yes" if each.is_waiting else "no" for each in columns],
         "relative throughput": [f"{each.steps_kept:.3f}" for each in columns],
         "rounds lost per lost peer": [f"{each.rounds_lost:.2f}" for each in columns],
         "GB of host memory per peer": [_format_rounded_number(each.host_bytes / 1e9) for each in columns],

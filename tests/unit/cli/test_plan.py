@@ -200,8 +200,7 @@ def test_plan_names_settings_without_effect(capsys):
 @pytest.mark.parametrize(
     ("gossip", "fitting_bits", "bits", "share", "steps"),
     [
-        ({}, 33, 32, 1, 1),
-        ({}, 31, 16, 1, 1),
+        ({}, 33, 4, 1, 1),  # more learn no faster
         ({}, 4.3, 4, 1, 1),
         ({}, 4.2, 2, 1, 1),  # the scales do not fit
         ({}, 2.25 / 4, 2, 1 / 4, 1),
@@ -221,6 +220,18 @@ def test_plan_chooses_most_bits_that_fit_into_a_step(gossip, fitting_bits, bits,
     assert found.sent_bytes == pytest.approx(1e6 * share * (4 if bits == 32 else bits / 8 + 2 / 64))
     if found.schedule == "grid":
         assert found.mixing.rounds_to_agree == round(2 / share)
+
+
+@pytest.mark.parametrize(
+    ("megabits", "has_adam", "is_waiting"), [(400, False, True), (40, False, False), (40, True, True), (4, True, False)]
+)
+def test_plan_lets_steps_wait_where_running_peers_would(megabits, has_adam, is_waiting):
+    conditions = Conditions(
+        num_peers=4, step_s=1.0, bytes_per_s=megabits * 1e6 / 8, lifetime_s=math.inf, state_bytes=4e6, has_adam=has_adam
+    )
+    found = predict(GossipConfig(), 4, conditions)
+    assert found.is_waiting == is_waiting
+    assert not is_waiting or found.interval_s == pytest.approx(1.0 + found.round_s)
 
 
 @pytest.mark.parametrize(

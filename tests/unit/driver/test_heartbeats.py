@@ -65,9 +65,12 @@ def test_peer_copying_model_for_round_is_not_reported_busy(monkeypatch: pytest.M
     signals.record_round_start(7)
     later = time.monotonic_ns() + 10**10
     monkeypatch.setattr(time, "monotonic_ns", lambda: later)
-    server: Any = SimpleNamespace(_signals=signals, _config=Config())
+    listener = SimpleNamespace(is_able=False)
+    server: Any = SimpleNamespace(_signals=signals, _config=Config(), _rounds=SimpleNamespace(listener=listener))
     assert NetworkServer._busy_s(server, 7) == 0.0
     assert NetworkServer._busy_s(server, 8) == pytest.approx(10.0, abs=1.0)
+    listener.is_able = True
+    assert NetworkServer._busy_s(server, 8) == 0.0, "it listens instead"
 
 
 @pytest.mark.parametrize(("failures", "silent"), [({0}, None), (range(1000), "libp2p daemon")])

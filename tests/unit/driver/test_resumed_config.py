@@ -11,6 +11,7 @@ from ray_gossip.api import launch
 from ray_gossip.checkpoints.manifest import save_manifest
 from ray_gossip.checkpoints.position import BlockSet, EpochLayout, Position, SavedPosition
 from ray_gossip.config import dump, load
+from ray_gossip.config.gossip import PLAIN_MEAN
 from ray_gossip.driver.resume import (
     config_for_resume,
     describe_config_changes,
@@ -100,3 +101,15 @@ def test_finished_run_is_extended_by_more_shared_steps(tmp_path):
     assert summary_if_finished(load(None, ["train.steps=101"]), tmp_path) is None
     with pytest.raises(ConfigError, match=r"set train\.steps above 100"):
         summary_if_finished(load(None, ["train.steps=99"]), tmp_path)
+
+
+@pytest.mark.parametrize(
+    ("overrides", "rescales"), [([], False), (["train.eval_every=3"], False), (["gossip.rescale=true"], True)]
+)
+def test_run_that_began_with_plain_mean_resumes_with_it(tmp_path, overrides, rescales):
+    save_run(tmp_path)
+    assert config_for_resume(tmp_path, None, overrides)[0].gossip.rescale
+    lines = (file := tmp_path / "config.yaml").read_text().splitlines(keepends=True)
+    file.write_text("".join(line for line in lines if line.split(":")[0].strip() not in PLAIN_MEAN))
+    gossip = config_for_resume(tmp_path, None, overrides)[0].gossip
+    assert (gossip.rescale, gossip.average_second_moments) == (rescales, False)

@@ -8,13 +8,14 @@ from torch import nn
 from ray_gossip.config import GossipConfig
 from ray_gossip.events.causes import Cause, Code
 from ray_gossip.gossip.encoding_choice import agree_on_encoding
-from ray_gossip.gossip.quantization import MAX_EXTRA_VALUES, BlockLayout
+from ray_gossip.gossip.quantization import BlockLayout, max_message_bytes
 from ray_gossip.gossip.quantizer import Quantizer
 from ray_gossip.gossip.round_memory import count_references
 from ray_gossip.gossip.round_result import RoundResult
 from ray_gossip.hive.quantized_mean import QuantizedAverager
 from ray_gossip.mixing.schedule import groups_for_round, padded_grid_size
 from ray_gossip.protocol.group_formation import Group
+from ray_gossip.protocol.members import Pace
 from ray_gossip.training.loop_state import LoopState
 from ray_gossip.training.model_state import ModelState
 
@@ -31,12 +32,11 @@ class LocalPeer:
         self.state = LoopState(model, ModelState(model, extra_tensors=["statistics"]))
         self.gossip = gossip
         self.layout = BlockLayout(len(weights) + NUM_STATISTICS, len(weights), gossip.fragments)
-        self.message, self.answer = torch.zeros(2, 4 * (self.layout.size + MAX_EXTRA_VALUES), dtype=torch.uint8)
+        self.message, self.answer = torch.zeros(2, max_message_bytes(self.layout.size), dtype=torch.uint8)
         self.quantizer = Quantizer(gossip, self.layout)
         if saved is not None:
             self.quantizer.load_averaging_state(saved)
         self.quantizer.start(self.read(), num_axes=count_references(gossip, num_peers), is_shared=is_shared)
-        self.update = None  # for the next round to rescale
         self.restart_network_process()
 
     @property
@@ -59,8 +59,9 @@ class LocalSwarm:
         is_shared: they know that they start alike. Otherwise they build their references, as in a resumed run.
     """
 
-    def __init__(self, num_peers, weights, *, uncompressed_steps=0.0, is_shared=True, **gossip):
+    def __init__(self, num_peers, weights, *, uncompressed_steps=0.0, is_shared=True, pace=None, **gossip):
         self.gossip = GossipConfig(**gossip)
+        self.pace = pace or Pace()
         self.uncompressed_steps = uncompressed_steps
         self.peers = [
             LocalPeer(self.gossip, weights, num_peers=num_peers, is_shared=is_shared) for _ in range(num_peers)
@@ -97,9 +98,6 @@ class LocalSwarm:
         for group, result in zip(groups, results, strict=True):
             for index, peer in ((index, self.peers[index]) for index in group):
                 own = replace(result, outcome="failed") if index in failing and not result.causes else result
-                if own.outcome == "averaged" and own.encoding.is_rescaled:
-                    update, factor = peer.averager.describe_rescaling(peer.update)
-                    own = replace(own, update=update, rescale_factor=factor)
                 peer.quantizer.end_round(own, peer.state, peer.answer if own.outcome == "averaged" else None)
         self.round += 1
         return results
@@ -107,16 +105,19 @@ class LocalSwarm:
     def _average(self, indices, failing, weights):
         peers, encodings = {str(index): self.peers[index] for index in indices}, {}
         for name, peer in peers.items():
+            steps = peer.state.optimizer_steps
+            update = steps.describe_update(peer.state.parameters) if self.pace.is_rescaled else None
             encodings[name] = peer.quantizer.chooser.choose(
-                self.round, within_s=1.0, is_single_update=bool(peer.update)
+                self.round, within_s=1.0, pace=self.pace, update=update, has_second_moments=steps.has_second_moments
             )
-            peer.quantizer.encode(peer.state, peer.message, peer.update)
+            peer.quantizer.encode(peer.state, peer.message, update)
+            peer.averager.update = update
         group = Group(f"{self.round} {indices}".encode(), tuple(peers), encodings)
         num_stripes, num_axes = self.peers[0].layout.num_stripes, count_references(self.gossip, len(self.peers))
         agreed, fits = agree_on_encoding(group, num_stripes)
         if fits:
             blocks = {
-                name: peer.averager.split(peer.message, group, name, agreed, round=self.round, update=peer.update)
+                name: peer.averager.split(peer.message, group, name, agreed, round=self.round)
                 for name, peer in peers.items()
             }
             all_reduce(blocks, {name: weights[int(name)] if weights else 1.0 for name in peers})

@@ -24,7 +24,7 @@ from ray_gossip.gossip.identity import ListenOptions, PeerIdentity, PeerSlot, Sw
 from ray_gossip.gossip.interfaces import FinalResult
 from ray_gossip.gossip.network_client import CallInterruptedError
 from ray_gossip.gossip.round_result import RoundResult
-from ray_gossip.protocol.members import MembershipView
+from ray_gossip.protocol.members import MembershipView, Pace
 from tests.unit.fake_network import FakeNetwork, answered, averaged_in
 from tests.unit.members import member
 
@@ -85,15 +85,12 @@ class Slow(Rounds):
         return later
 
 
-@pytest.mark.parametrize(("interval", "num_ended"), [(1, 1), (2, 0)])
-def test_local_step_waits_for_averaging_only_if_interval_is_one(
-    interval: int, num_ended: int, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    monkeypatch.setattr("ray_gossip.gossip.round_timing.RoundTimer.usual_step_s", 60.0)  # so that waiting is cheap
-    engine = engine_on(Slow((0, 1)), "gossip.steps=auto")
-    engine.pace.auto_interval = interval
-    engine._wait_policy.record_round(averaged_in(0.2))
-    assert len(engine.after_step(interval)) == num_ended
+@pytest.mark.parametrize(("votes", "num_ended"), [((4, 4), 1), ((0, 0), 0)])
+def test_local_step_waits_for_its_round_only_if_swarm_has_voted_for_that(votes, num_ended):
+    engine = engine_on(network := Slow((0, 1)), "gossip.steps=auto")
+    members = zip(network.view.members, votes, strict=True)
+    network.view = MembershipView(tuple(each._replace(pace=Pace(bits)) for each, bits in members))
+    assert len(engine.after_step(2)) == num_ended
 
 
 def test_local_steps_do_not_block_after_network_process_dies_in_allreduce() -> None:

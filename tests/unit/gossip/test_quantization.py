@@ -6,12 +6,13 @@ import torch
 from ray_gossip.config.gossip import MAX_FRAGMENTS
 from ray_gossip.gossip.quantization import (
     BLOCK,
-    MAX_EXTRA_VALUES,
+    MOMENT_PARTS,
     BlockLayout,
     BlockSketch,
     block_bytes,
     dequantize,
     has_finite_values,
+    max_message_bytes,
     quantize,
 )
 from ray_gossip.mixing.bit_budget import BIT_WIDTHS
@@ -87,8 +88,8 @@ def test_largest_message_fits_into_the_shared_memory(num_parameters):
     layout, fragmented = (BlockLayout(num_parameters + 10, num_parameters, each) for each in (1, MAX_FRAGMENTS))
     assert num_parameters <= layout.padded_size <= max(1.02 * num_parameters, num_parameters + BLOCK)
     for each in (layout, fragmented):
-        whole = Encoding(32, 0, 0, each.num_stripes, 0.0, is_lasting=False)
-        assert each.message_bytes(whole) <= 4 * (each.size + MAX_EXTRA_VALUES)
+        whole = Encoding(32, 0, 0, each.num_stripes, 0.0, False, second_moments=(0, -(-num_parameters // MOMENT_PARTS)))
+        assert each.message_bytes(whole) <= max_message_bytes(each.size)
 
 
 @pytest.mark.parametrize("num_parameters", [100, 60_000, 3_000_000])

@@ -1,33 +1,30 @@
-"""The rescaled mean, on the real arithmetic of rounds and with real optimizers."""
-
-from dataclasses import replace
+"""The rescaled mean and common second moments, on the real arithmetic of rounds and with real optimizers."""
 
 import pytest
 import torch
 
 from ray_gossip.config import parse
-from ray_gossip.errors import ConfigError
 from ray_gossip.mixing.rescaling import OptimizerUpdate
-from ray_gossip.training.optimizer_update import UpdateTracker, describe_update
+from ray_gossip.protocol.members import Pace
+from ray_gossip.training.optimizer_steps import OptimizerSteps
 from tests.unit.gossip.local_swarm import LocalSwarm
-from tests.unit.telemetry_records import report
 
 SIZE, LR = 8192, 0.01
 WIDTHS = [{"compression": "4bit"}, {"compression": "2bit"}, {"uncompressed_steps": 0.1}]
 
 
-def train(gradient, num_steps=40, *, weight_decay=0.0, kind=torch.optim.AdamW, failing=(), **options):
-    """Returns the start, and the swarm after four peers have trained on `gradient(noise)`."""
+def train(gradient, num_steps=40, *, weight_decay=0.0, kind=torch.optim.AdamW, failing=(), scales=(1,) * 4, **options):
+    """Returns the start, and the swarm after four peers have trained on `gradient(noise)`, each times its scale."""
     noise = torch.Generator().manual_seed(0)
     start = torch.randn(SIZE, generator=noise)
-    swarm = LocalSwarm(4, start, **{"rescale": True} | options)
-    optimizers = [kind(peer.state.model.parameters(), LR, weight_decay=weight_decay) for peer in swarm.peers]
+    swarm = LocalSwarm(4, start, pace=Pace(4, options.get("rescale", True)), **options)
+    for peer in swarm.peers:
+        peer.state.optimizer = kind(peer.state.parameters, LR, weight_decay=weight_decay)
+        peer.state.optimizer.register_step_post_hook(peer.state.optimizer_steps.record)
     for step in range(num_steps):
-        for peer, optimizer in zip(swarm.peers, optimizers, strict=True):
-            (parameter,) = parameters = peer.state.averaged.current_parameters()
-            parameter.grad = gradient(noise)
-            optimizer.step()
-            peer.update = describe_update(parameters, optimizer) if swarm.gossip.rescale else None
+        for peer, scale in zip(swarm.peers, scales, strict=True):
+            peer.state.parameters[0].grad = gradient(noise) * scale
+            peer.state.optimizer.step()
         swarm.run_round(failing=[0] if step in failing else [])
     return start, swarm
 
@@ -90,33 +87,60 @@ def test_block_that_holds_any_value_of_other_optimizer_is_not_normalized():
     assert update.normalized_blocks(range(2, 5), 64).tolist() == [False, True, True]
 
 
+def stepped(optimizer):
+    steps = OptimizerSteps()
+    optimizer.register_step_post_hook(steps.record)
+    optimizer.step()
+    return steps
+
+
 def test_only_decoupled_decay_of_parameter_with_gradient_counts():
     parameters = [torch.ones(2, requires_grad=True) for _ in range(3)]
     parameters[0].grad = torch.ones(2)
-    update = describe_update(parameters, torch.optim.AdamW(parameters[:2], 0.5, weight_decay=0.5))
+    optimizer = torch.optim.AdamW(parameters[:2], 0.5, weight_decay=0.5)
+    update = stepped(optimizer).describe_update(parameters)
     assert (update.decay_factors, update.is_normalized) == ([0.75, 1, 1], [True, True, False])
-    assert describe_update(parameters, torch.optim.Adam(parameters, 0.5, weight_decay=0.5)).decay_factors == [1, 1, 1]
+    coupled = torch.optim.Adam(parameters, 0.5, weight_decay=0.5)
+    assert stepped(coupled).describe_update(parameters).decay_factors == [1, 1, 1]
 
 
-@pytest.mark.parametrize(
-    ("changes", "advice"),
-    [({}, None), ({"staleness_steps": 1}, "overlap=false"), ({"fragment_share": 0.5}, "they send fragments")],
-    ids=str,
-)
-def test_only_step_after_whole_mean_on_time_is_rescaled_and_run_says_if_that_is_rare(changes, advice):
-    (peer,) = LocalSwarm(1, torch.ones(4)).peers
-    peer.state.optimizer = torch.optim.Adam(peer.state.model.parameters())
-    tracker = UpdateTracker(notices := [])
-    for step in range(1, 300):
-        update = tracker.single_update(step, peer.state)
-        assert (update is not None) == (step > 1 and not advice)
-        fields = {"local_step": step, "staleness_steps": 0, "fragment_share": 1.0, "rescale_factor": update and 2.0}
-        tracker.record_round(replace(report(0, step), **fields | changes), num_axes=1)
-    assert tracker.single_update(301, peer.state) is None
-    assert [advice in each.text for each in notices] == ([True] if advice else [])
+def test_update_is_that_of_the_step_whatever_the_loop_does_before_the_round():
+    parameter = torch.ones(2, requires_grad=True)
+    parameter.grad = torch.ones(2)
+    steps = stepped(optimizer := torch.optim.AdamW([parameter], 0.5, weight_decay=0.5))
+    optimizer.zero_grad()
+    optimizer.param_groups[0]["lr"] = 0.1
+    assert steps.describe_update([parameter]).decay_factors == [0.75]
+    steps.end_local_step()
+    assert steps.describe_update([parameter]) is None
 
 
-@pytest.mark.parametrize("gossip", [{"alpha": 0.5}, {"steps": 4}, {"compression": "int8"}], ids=str)
-def test_settings_that_cannot_rescale_are_refused(gossip):
-    with pytest.raises(ConfigError, match="rescale"):
-        parse({"gossip": {"rescale": True, **gossip}})
+def second_moments(swarm):
+    return torch.stack([peer.state.optimizer.state[peer.state.parameters[0]]["exp_avg_sq"] for peer in swarm.peers])
+
+
+@pytest.mark.parametrize(("is_on", "ratio"), [(None, (1, 2)), (False, (500, 2000))])
+def test_peers_with_gradients_of_different_sizes_get_common_second_moments(is_on, ratio):
+    _, swarm = train(noisy_and_clear, 100, scales=(1, 1, 1, 32), average_second_moments=is_on)
+    first, *_, last = second_moments(swarm).mean(dim=1)
+    assert ratio[0] < last / first < ratio[1]
+
+
+def test_second_moments_of_any_magnitude_keep_their_sum_and_stay_positive():
+    magnitudes = torch.logspace(-15, 15, SIZE)
+
+    def gradient(noise):
+        return magnitudes * (1 + torch.rand(SIZE, generator=noise))
+
+    common, own = (
+        second_moments(train(gradient, 60, scales=(1, 1e-3, 1, 10), average_second_moments=is_on)[1]).double()
+        for is_on in (True, False)
+    )
+    assert (common > 0).all()
+    assert ((common.sum(dim=0) / own.sum(dim=0) - 1).abs() < 0.02).all()
+
+
+@pytest.mark.parametrize("setting", [{"alpha": 0.5}, {"steps": 4}, {"compression": "int8"}, {"fragments": 2}], ids=str)
+def test_setting_that_cannot_rescale_is_named(setting):
+    ((key, value),) = setting.items()
+    assert parse({"gossip": setting}).gossip.rescale_obstacle == f"gossip.{key}={value}"

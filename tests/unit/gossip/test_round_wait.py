@@ -1,4 +1,4 @@
-"""When local steps wait for a round with `gossip.steps=auto`. The clock is simulated."""
+"""When local steps wait for a late mean with `gossip.steps=auto`. The clock is simulated."""
 
 from concurrent.futures import Future
 from types import SimpleNamespace
@@ -33,15 +33,15 @@ def train(monkeypatch):
             allreduce_s = STEP_S * (20 if round % stalls_every == 0 else allreduce_steps)
             clock.ends_at, staleness = clock.now + allreduce_s + matchmaking_steps * STEP_S, 0
             while True:
-                policy.wait_if_cheap(result, staleness=staleness, step_s=STEP_S, is_cpu=is_cpu)
+                if staleness == 1:
+                    policy.wait_if_cheap(result, step_s=STEP_S, is_cpu=is_cpu)
                 if result.done():
                     break
                 clock.now += STEP_S
                 staleness += 1
-            clock.now += 0.0 if staleness else STEP_S
             policy.record_round(averaged_in(allreduce_s, matchmaking_steps * STEP_S))
             stalenesses.append(staleness)
-        num_steps = sum(max(1, each) for each in stalenesses)
+        num_steps = sum(stalenesses)
         return sorted(stalenesses)[900], num_steps * STEP_S / clock.now
 
     return run
@@ -49,7 +49,7 @@ def train(monkeypatch):
 
 @pytest.mark.parametrize(
     ("allreduce_steps", "staleness", "speed"),
-    [(0.02, 0, 0.98), (0.05, 1, 0.999), (0.9, 1, 0.999), (1.08, 1, 0.92), (1.3, 2, 0.98), (4.5, 5, 0.999)],
+    [(0.05, 1, 0.999), (0.9, 1, 0.999), (1.08, 1, 0.92), (1.3, 2, 0.98), (4.5, 5, 0.999)],
 )
 def test_peer_waits_for_the_mean_only_while_that_costs_at_most_a_tenth(train, allreduce_steps, staleness, speed):
     found = train(allreduce_steps)
@@ -65,6 +65,6 @@ def test_rare_long_rounds_do_not_end_the_waiting(train):
     assert train(1.05, stalls_every=50)[0] == 1
 
 
-@pytest.mark.parametrize(("is_cpu", "staleness"), [(True, 0), (False, 1)])
+@pytest.mark.parametrize(("is_cpu", "staleness"), [(True, 1), (False, 2)])
 def test_waiting_is_free_on_saturated_cores_unless_a_gpu_idles(train, is_cpu, staleness):
-    assert train(0.3, is_saturated=True, is_cpu=is_cpu)[0] == staleness
+    assert train(1.3, is_saturated=True, is_cpu=is_cpu)[0] == staleness

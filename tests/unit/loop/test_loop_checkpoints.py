@@ -266,7 +266,9 @@ def test_step_skipped_by_grad_scaler_is_not_counted_even_with_fused_optimizer() 
         parameter, counted = nn.Parameter(torch.ones(2)), list[int]()
         optimizer = torch.optim.SGD([parameter], lr=0.1, fused=is_fused)
         peer: Any = SimpleNamespace(
-            _empty_steps=EmptyStepFilter(None), _advance_step=lambda counted=counted: counted.append(1)
+            record_optimizer_step=lambda _: None,
+            _empty_steps=EmptyStepFilter(None),
+            _advance_step=lambda counted=counted: counted.append(1),
         )
         optimizer.register_step_post_hook(partial(LoopPeer._on_optimizer_step, peer))
         scaler = torch.amp.GradScaler("cpu")

@@ -47,6 +47,7 @@ def written_page(tmp_path: Path) -> str:
         _row("earlier", "slow", lr=0.006, loss=2.345),
         _row("DDP", "loss only", lr=0.003, loss=1.9),
         _row("DDP", "loss only", lr=0.006, loss=1.95),
+        _row("DDP", "50% of the steps", lr=0.003, loss=2.0) | {"samples": 25600},
         {"method": "DDP", "condition": "slow", "seed": 0, "setting": {"lr": 0.003}, **timing},
     ]
     results = {
@@ -63,13 +64,15 @@ def written_page(tmp_path: Path) -> str:
 
 
 def test_page_shows_mean_over_seeds_at_best_learning_rate(written_page: str) -> None:
-    assert "| slow | 8 | ray_gossip | 2 | 2.010 ± 0.014 | 30 | 25 | 100 | 51,200 | 2 | 0.25 | 1 | 1 |" in written_page
+    assert (
+        "| slow | 8 | ray_gossip | 2 | 2.010 ± 0.014 | 30 | 100 | 51,200 | 5.26 | 0.5 | 60 | 2 | 0.25 |" in written_page
+    )
     assert "| ray_gossip | lr=0.003 | 2.200 |  |\n| ray_gossip | lr=0.006 | 2.000 | yes |" in written_page
 
 
 def test_page_labels_extrapolated_time_and_traffic(written_page: str) -> None:
     (line,) = (line for line in written_page.splitlines() if line.startswith("| slow | 8 | DDP"))
-    assert "| 1.900 | 400 | 2 | 1600 |" in line
+    assert "| 1.900 | 400 | 1600 |" in line
     assert line.endswith("| timed for 6 steps |")
 
 

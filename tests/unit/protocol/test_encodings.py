@@ -20,10 +20,10 @@ def sent_bits(ended):
 
 
 def test_each_group_sends_what_its_slowest_link_allows():
-    simulation, peers = start(16, steps="auto", group_size=4, links=links(lambda index: 7 if index == 0 else 0.2))
+    simulation, peers = start(16, steps="auto", group_size=4, links=links(lambda index: 12 if index == 0 else 0.2))
     simulation.run(60)
-    assert {sent_bits(each) for each in rounds_since(peers[0], 40)} == {4}
-    assert {sent_bits(each) for each in rounds_since(peers[5], 40)} == {32}
+    assert {sent_bits(each) for each in rounds_since(peers[0], 40)} == {2}
+    assert {sent_bits(each) for each in rounds_since(peers[5], 40)} == {4}
 
 
 def test_very_slow_link_builds_references_in_fragments_and_keeps_averaging():

@@ -6,6 +6,7 @@ import pytest
 import torch
 
 from ray_gossip.hive import quantized_mean
+from ray_gossip.protocol.members import Pace
 from tests.unit.gossip.local_swarm import LocalSwarm
 from tests.unit.telemetry.test_diagnostics import Watched
 from tests.unit.telemetry_records import report
@@ -19,17 +20,23 @@ def train(swarm, num_rounds, *, disagreement=0.0):
     pulls = torch.randn(len(swarm.peers), SIZE, generator=noise)
     for round in range(num_rounds):
         for peer, pull in zip(swarm.peers, pulls - pulls.mean(dim=0), strict=True):
-            peer.weights += 1e-6 * (torch.randn(SIZE, generator=noise) + 0.1 + disagreement * pull)
+            change = torch.randn(SIZE, generator=noise) + 0.1 + disagreement * pull
+            if peer.state.optimizer is None:
+                peer.weights += 1e-6 * change
+            else:
+                peer.state.parameters[0].grad = change
+                peer.state.optimizer.step()
         reports = []
         for group, result in zip(swarm.groups(round), swarm.run_round(), strict=True):
             for index, peer in ((index, swarm.peers[index]) for index in group):
                 encoding = peer.quantizer.chooser.encoding
                 before = peer.layout.message(peer.message, encoding).sketch.double().numpy()
-                after = before + peer.averager.measure_change(peer.message, encoding, result.encoding)[1]
-                sketches = {"before": tuple(before.tolist()), "after": tuple(after.tolist())}
-                reports.append(
-                    replace(report(index, round, **sketches), group=tuple(group), fragment_share=result.fragment_share)
-                )
+                _, change, rescaling = peer.averager.measure_change(peer.message, encoding, result.encoding)
+                sketches = {"before": tuple(before.tolist()), "after": tuple((before + change).tolist())}
+                fields = {"group": tuple(group), "fragment_share": result.fragment_share}
+                if rescaling is not None:
+                    fields |= {"rescale_factor": peer.averager.rescale_factor, "sketch_rescaling": (*4 * rescaling,)}
+                reports.append(replace(report(index, round, **sketches), **fields))
         yield reports
 
 
@@ -59,6 +66,20 @@ def test_rounds_that_keep_the_mean_give_no_warning(options, disagreement):
     state, warnings = watch(train(make_swarm(**options), 80, disagreement=disagreement))
     assert state.last_round.mean_shift is not None
     assert warnings == []
+
+
+@pytest.mark.parametrize("is_faulty", [False, True])
+def test_rescaled_rounds_give_warning_only_if_they_move_the_mean_by_more_than_their_factors(is_faulty, monkeypatch):
+    swarm = make_swarm(compression="4bit", pace=Pace(4, True), average_second_moments=False)
+    for peer in swarm.peers:
+        peer.state.optimizer = torch.optim.AdamW(peer.state.parameters, 1e-4)
+        peer.state.optimizer.register_step_post_hook(peer.state.optimizer_steps.record)
+    if is_faulty:
+        exact = quantized_mean._weighted_mean
+        monkeypatch.setattr(quantized_mean, "_weighted_mean", lambda *args: exact(*args).mul(-1))
+    state, warnings = watch(train(swarm, 80))
+    assert state.last_round.mean_shift is not None
+    assert len(warnings) == is_faulty
 
 
 def round_means_coarsely(monkeypatch):

@@ -4,6 +4,7 @@ import pytest
 
 from ray_gossip import cli
 from ray_gossip.api import launch
+from ray_gossip.config.gossip import PLAIN_MEAN
 from ray_gossip.tuning import sweep as sweeps
 
 SPACE = "space.optimizer.lr.grid=[0.1, 0.2]"
@@ -21,3 +22,16 @@ def test_sweep_that_began_without_compression_resumes_without_it(more, code, com
     monkeypatch.setattr(launch, "tune", tune)
     assert cli.main(["tune", SPACE, *more, "--run-dir", str(tmp_path), "--resume"]) == code
     assert resumed == compression
+
+
+@pytest.mark.parametrize("command", [[], [SPACE]])
+@pytest.mark.parametrize("is_earlier", [True, False])
+def test_sweep_that_began_with_plain_mean_resumes_with_it(command, is_earlier, tmp_path, monkeypatch):
+    lines = sweeps.load(None, [SPACE]).dump().splitlines(keepends=True)
+    stored = [line for line in lines if not is_earlier or line.split(":")[0].strip() not in PLAIN_MEAN]
+    (tmp_path / "sweep.yaml").write_text("".join(stored))
+    resumed = []
+    monkeypatch.setattr(launch, "tune", lambda sweep, **_: resumed.append(sweep) or {"best": {}})
+    assert cli.main(["tune", *command, "--run-dir", str(tmp_path), "--resume"]) == 0
+    gossip = resumed[0].config({"optimizer.lr": 0.1}).gossip
+    assert (gossip.rescale, gossip.average_second_moments) == ((False, False) if is_earlier else (True, None))

@@ -1,0 +1,151 @@
+"""Follows the swarm's `Pace` in one peer: what each round may do, this peer's vote, and what the user is told."""
+
+from __future__ import annotations
+
+import os
+import time
+from collections import Counter
+
+from ray_gossip.config import GossipConfig
+from ray_gossip.events.records import Notice, RoundReport
+from ray_gossip.gossip.encoding_choice import EncodingChooser
+from ray_gossip.gossip.interfaces import TrainingState
+from ray_gossip.gossip.network_client import NetworkClient
+from ray_gossip.gossip.pace_vote import PaceVoter, RoundCost
+from ray_gossip.gossip.round_result import RoundResult
+from ray_gossip.gossip.round_timing import RoundTimer
+from ray_gossip.mixing.bit_budget import min_bits
+from ray_gossip.mixing.pace import WAITING_BITS
+from ray_gossip.mixing.rescaling import NORMALIZING_OPTIMIZERS, OptimizerUpdate
+from ray_gossip.protocol.members import Pace
+from ray_gossip.protocol.messages import Encoding
+from ray_gossip.training.optimizer_steps import is_known_optimizer
+
+_OBSERVED_ROUNDS = 64  # of which most must agree before the user is told
+_RESCALED = (
+    "rounds rescale the mean of the updates (gossip.rescale), so the learning rate that suits DDP suits this run"
+)
+_PLAIN = "most rounds use the plain mean, which learns less from each sample than DDP does: "
+
+
+class RoundOptions:
+    """Chooses the encoding of each round from the pace and the optimizer's latest step."""
+
+    def __init__(self, gossip: GossipConfig, network: NetworkClient, chooser: EncodingChooser) -> None:
+        self._gossip = gossip
+        self._network = network
+        self._chooser = chooser
+        self._voter = PaceVoter()
+        self._vote = self._pace = Pace()  # this peer's, and the swarm's in the round in flight
+        self._is_normalized = False  # an optimizer has normalized updates
+        self._averaged_at: int | None = None  # the local step whose round has delivered a whole mean at once
+        self._cpu_sample = time.process_time(), 0  # and the local step
+        self._recent_texts = Counter[str]()
+        self._told = {""}
+
+    def choose(
+        self, round: int, local_step: int, state: TrainingState, timer: RoundTimer
+    ) -> tuple[Encoding, OptimizerUpdate | None]:
+        """Returns the encoding of a round that begins, and what the latest step has done if it is known."""
+        self._pace = pace = self._network.view.pace if timer.is_waiting else Pace()
+        parameters = state.parameters
+        # The learning rate may be a tensor on the device, which only a peer that waits anyway can afford to read.
+        update = state.optimizer_steps.describe_update(parameters) if pace.is_rescaled else None
+        self._is_normalized = state.optimizer_steps.normalizes(parameters)
+        # The mean of several updates gains nothing from rescaling, and may overshoot.
+        is_single = self._averaged_at == local_step - 1 or self._chooser.num_axes > 1
+        encoding = self._chooser.choose(
+            round,
+            within_s=timer.allreduce_target_s,
+            pace=pace,
+            update=update if is_single and not self._gossip.rescale_obstacle else None,
+            has_second_moments=self._is_normalized and state.optimizer_steps.has_second_moments,
+            step_s=timer.usual_step_s - timer.usual_core_wait_s,
+        )
+        return encoding, update
+
+    def record_round(
+        self, result: RoundResult, report: RoundReport, state: TrainingState, timer: RoundTimer, *, waited_s: float
+    ) -> None:
+        """Records a round that has ended.
+
+        Args:
+            waited_s: how long the step that began it has waited for it.
+        """
+        is_whole_and_on_time = report.fragment_share == 1 and not report.staleness_steps
+        self._averaged_at = report.local_step if report.outcome == "averaged" and is_whole_and_on_time else None
+        (before_s, step), self._cpu_sample = self._cpu_sample, (time.process_time(), report.local_step)
+        if report.outcome != "averaged" or result.encoding is None:
+            return
+        can_rescale = self._is_normalized and not self._gossip.rescale_obstacle and self._chooser.num_axes > 0
+        is_probe = result.encoding.num_stripes == 1 and (result.fragment_share or 1) < 1  # it measures only latency
+        if self._gossip.has_auto_interval and timer.usual_step_s > 0 and not is_probe:
+            cpu_s = (self._cpu_sample[0] - before_s) / max(1, report.local_step - step) + result.cpu_s
+            machine_s = cpu_s * self._peers_per_core() if state.device.type == "cpu" else 0.0
+            wait_s = waited_s if self._pace.bits else self._wait_s_per_bit(result, result.encoding, can_rescale)
+            cost = RoundCost(
+                self._pace.bits, wait_s, timer.usual_step_s, timer.usual_core_wait_s, timer.usual_work_s, machine_s
+            )
+            self._voter.record_round(
+                cost,
+                widths=WAITING_BITS if self._fixed_bits is None else WAITING_BITS[:1],
+                num_peers=len(self._network.view.training),
+                is_rescaled=can_rescale,
+            )
+        bits = self._voter.bits if self._gossip.has_auto_interval else WAITING_BITS[0]
+        vote = Pace(bits, can_rescale) if bits and self._gossip.may_wait_at_every_step else Pace()  # type: ignore[arg-type]
+        if vote != self._vote:
+            self._vote = vote
+            self._network.update_record(pace=vote)
+        self._tell_user(report, state)
+
+    @property
+    def _fixed_bits(self) -> int | None:
+        """The bits of a round for which steps wait, unless the pace chooses them."""
+        if self._gossip.compression != "auto" or not self._gossip.is_quantized:
+            return self._gossip.bits
+        return None if self._chooser.num_axes else min_bits(is_lasting=False, has_reference=True)
+
+    def _wait_s_per_bit(self, result: RoundResult, agreed: Encoding, spans_grid: bool) -> float:
+        """Returns how long a step would wait for each of the `Pace.bits`, by the all-reduce of a late round."""
+        sent_bits = agreed.bits * (result.fragment_share or 1 / self._gossip.fragments)
+        num_stages = self._chooser.num_axes if spans_grid else 1
+        if self._fixed_bits is None:  # a model of few parameters sends more, in the same time
+            return num_stages * result.allreduce_s / min(sent_bits, WAITING_BITS[0])
+        return num_stages * result.allreduce_s * self._fixed_bits / self._gossip.fragments / sent_bits / WAITING_BITS[0]
+
+    def _peers_per_core(self) -> float:
+        return self._network.view.num_training_by_node[self._network.node] / len(os.sched_getaffinity(0))
+
+    def _tell_user(self, report: RoundReport, state: TrainingState) -> None:
+        """The first peer says what most rounds do, once for each case."""
+        self._recent_texts[_RESCALED if report.rescale_factor else _PLAIN] += 1
+        if self._recent_texts.total() < _OBSERVED_ROUNDS:
+            return
+        ((text, _),) = self._recent_texts.most_common(1)
+        self._recent_texts.clear()
+        text = self._why_plain(state) if text == _PLAIN else text
+        training = self._network.view.training
+        if text not in self._told and training and training[0].peer_index == report.peer_index:
+            self._told.add(text)
+            self._network.notices.append(Notice.create(text))
+
+    def _why_plain(self, state: TrainingState) -> str:
+        """Returns nothing if the user has chosen the plain mean, or if it suits the optimizer."""
+        gossip = self._gossip
+        if not gossip.rescale or not gossip.may_wait_at_every_step:
+            return ""
+        if not self._is_normalized:
+            optimizers = state.optimizer_steps.optimizers_of(state.parameters)
+            unknown = [type(each).__name__ for each in optimizers if not is_known_optimizer(each)]
+            known = ", ".join(NORMALIZING_OPTIMIZERS)
+            text = "use the plain mean and average no second moments: gossip.rescale knows only torch's"
+            return f"with {unknown[0]}, rounds {text} {known}" if unknown else ""
+        if gossip.rescale_obstacle:
+            return f"{_PLAIN}gossip.rescale does not work with {gossip.rescale_obstacle}"
+        if not self._chooser.num_axes:
+            return f"{_PLAIN}the groups keep changing; set gossip.schedule=grid or all"
+        fix = "a larger batch or gradient accumulation makes waiting cheaper"
+        if gossip.average_second_moments is None:
+            fix += "; if the peers' data differ, set gossip.average_second_moments=true"
+        return f"{_PLAIN}a round takes too long for steps to wait for it; {fix}"

@@ -1,0 +1,82 @@
+"""Keeps the means of the rounds in which a peer *listens*: its trainer is still in a step, so it sends no update.
+
+The others then need not wait for it. The trainer applies these means with its next round, in their order, so that its
+reference parameters stay equal to the group's.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+
+from torch import Tensor
+
+from ray_gossip.gossip.quantization import BlockLayout
+from ray_gossip.gossip.round_result import MissedMean
+from ray_gossip.gossip.shared_memory import SharedSignals
+from ray_gossip.protocol.messages import Encoding, Proposal
+
+_SLOWER, _SLOWER_S = 1.33, 0.005  # a peer is slow if its steps take this many times the caller's, plus these seconds
+_OVERDUE_STEPS, _OVERDUE_S = 4, 0.2  # any peer listens after a pause of both
+
+
+class Listener:
+    """Decides when this peer listens, and holds what its trainer has missed.
+
+    Args:
+        memory: uint8, for the answers. When it is full, the peer no longer listens.
+    """
+
+    def __init__(self, layout: BlockLayout, memory: Tensor, signals: SharedSignals) -> None:
+        self._layout = layout
+        self._memory = memory
+        self._signals = signals
+        self._latest: Encoding | None = None  # of the group's latest mean, if this peer may listen to the next
+        self._trainer_reference_id = 0
+        self._missed: list[MissedMean] = []
+
+    @property
+    def is_able(self) -> bool:
+        """Whether this peer would listen to a round like the latest."""
+        return self._latest is not None and self._has_room(self._latest)
+
+    @property
+    def free_memory(self) -> Tensor:
+        """Where the next answer goes."""
+        return self._memory[self._used_bytes :]
+
+    def choose_call(self, calls: Iterable[Proposal]) -> Proposal | None:
+        """Returns one of the groupmates' proposals for a round in which this peer should listen, if any."""
+        signals = self._signals
+        for call in calls if self._latest is not None else ():
+            assert self._latest is not None
+            encoding = call.encoding
+            if encoding is None or not encoding.step_s or encoding.reference_id != self._latest.reference_id:
+                continue
+            is_slow = signals.running_step_s > _SLOWER * encoding.step_s + _SLOWER_S
+            is_overdue = signals.trainer_pause_s > max(_OVERDUE_S, _OVERDUE_STEPS * signals.usual_step_s)
+            if (is_slow or is_overdue) and self._has_room(encoding):
+                return call
+        return None
+
+    def record_own_round(self, agreed: Encoding | None) -> None:
+        """Records a round of the trainer, with the encoding of its mean if it has averaged."""
+        self._latest = agreed if agreed is not None and agreed.step_s else None
+        self._trainer_reference_id = 0 if agreed is None else agreed.reference_id
+
+    def record_missed_round(self, agreed: Encoding, *, bytes_sent: int) -> None:
+        """Records a round whose answer was written to `free_memory`."""
+        self._missed.append(MissedMean(agreed, self._used_bytes, bytes_sent))
+        self._latest = agreed
+
+    def take_missed(self, reference_id: int) -> list[MissedMean]:
+        """Returns the means that follow from the trainer's reference, and stops listening until its next round."""
+        missed, self._missed, self._latest = self._missed, [], None
+        return missed if reference_id == self._trainer_reference_id else []
+
+    @property
+    def _used_bytes(self) -> int:
+        end = self._missed[-1].offset + self._layout.message_bytes(self._missed[-1].encoding) if self._missed else 0
+        return end + -end % 8  # a message begins with float32
+
+    def _has_room(self, encoding: Encoding) -> bool:
+        return self._used_bytes + self._layout.message_bytes(encoding) <= len(self._memory)

@@ -1,0 +1,51 @@
+"""The rule of `gossip.steps=auto`: how often peers average, and whether their steps wait for the mean.
+
+Running peers and `ray-gossip plan` both use it. docs/protocol.md gives the measurements behind its constants.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+
+WORK_BUDGET = 0.25  # the time that quantizing and applying rounds may take, relative to that of local steps
+WAITING_BITS = (4, 2)  # the widths of a round for which steps wait
+
+_SHORT_STEP_S = 0.008  # a round costs some milliseconds of CPU time however little it sends
+# The samples that a swarm needs for a given loss, relative to waiting for four bits. With late means, that is
+# num_peers ** _PEERS_EXPONENT * (steps that a round takes) ** _DELAY_EXPONENT.
+_TWO_BIT_SAMPLES = 1.12
+_PEERS_EXPONENT, _PLAIN_PEERS_EXPONENT = 0.25, 0.07  # if waiting lets rounds rescale their mean, and if not
+_DELAY_EXPONENT = 0.15
+_MAX_PEERS = 64  # nothing was measured beyond
+
+
+def auto_interval(*, step_s: float, work_s: float, core_wait_s: float = 0.0) -> int:
+    """Returns the local steps between two rounds whose means come late: one, unless steps are too short for that.
+
+    Args:
+        work_s: how long the device works on a round.
+        core_wait_s: the part of a step that it waits for a core. More rounds would only lengthen that.
+    """
+    running_s = max(step_s - core_wait_s, 1e-5)
+    # If cores are scarce, the CPU time of the network process is also lost to training, which doubles a round's cost.
+    crowding = min(2.0, max(1.0, step_s / running_s))
+    shortness = crowding * _SHORT_STEP_S / running_s  # the shorter the step, the more that cost counts
+    return max(1, round(max(work_s / WORK_BUDGET / step_s, shortness * min(6.0, shortness))))
+
+
+def choose_waiting_bits(
+    wait_s: Mapping[int, float], *, step_s: float, work_s: float, interval: int, num_peers: int, is_rescaled: bool
+) -> int:
+    """Returns the bits of a round for which every step should wait, or 0 if late means reach a given loss sooner.
+
+    Args:
+        wait_s: by bits, the training time that waiting for a round costs.
+        work_s: the training time that a round costs in any case.
+        interval: see `auto_interval`.
+        is_rescaled: rounds for which steps wait would rescale their mean.
+    """
+    delay = max(interval, min(wait_s.values()) / step_s)
+    samples = min(num_peers, _MAX_PEERS) ** (_PEERS_EXPONENT if is_rescaled else _PLAIN_PEERS_EXPONENT)
+    seconds = {bits: (step_s + work_s + each) * (_TWO_BIT_SAMPLES if bits == 2 else 1) for bits, each in wait_s.items()}
+    seconds[0] = (step_s + work_s / interval) * samples * delay**_DELAY_EXPONENT
+    return min(seconds, key=seconds.__getitem__)

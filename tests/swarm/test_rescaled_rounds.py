@@ -1,0 +1,104 @@
+"""Real peers with AdamW: they choose to wait for their rounds, which rescale the mean, also on a grid."""
+
+import time
+
+import pytest
+import torch
+from torch import nn
+
+from benchmarks.support.real_peers import GossipPeer, start_swarm
+from ray_gossip import config
+from ray_gossip.training.loop_state import LoopState
+from ray_gossip.training.model_state import ModelState
+from tests.swarm.swarms import blocking, notices, values_of, wait_until
+from tests.swarm.test_quantized_rounds import references
+
+SIZE, LR = 40_000, 0.01
+STEP_S = 0.25  # a round is short beside it even on a busy machine
+HAS_GRADIENT = torch.arange(SIZE) // 16 % 2 == 0  # rows that share each block with rows that only decay
+
+
+class AdamPeer(GossipPeer):
+    def __init__(self, *arguments):
+        super().__init__(*arguments)
+        model = nn.ParameterList([values_of(0, SIZE)])
+        self.weights, self.optimizer = model[0], torch.optim.AdamW(model.parameters(), LR, weight_decay=1.0)
+        self.state = LoopState(model, ModelState(model))
+        self.optimizer.register_step_post_hook(self.state.optimizer_steps.record)
+        self.engine.attach(self.state)
+        self.noise = torch.Generator().manual_seed(1 + self.engine.peer_index)
+
+    def get_values(self):
+        return self.weights.detach().clone()
+
+    def train(self, num_steps, step_s=0.0):
+        reports = []
+        for _ in range(num_steps):
+            time.sleep(step_s)
+            self.weights.grad = noisy_gradient(self.noise)
+            self.optimizer.step()
+            self.step += 1
+            reports += self.engine.after_step(self.step)
+        return reports
+
+    def train_until(self, end_s):
+        """The last peer is five times slower."""
+        reports, is_slow = [], self.engine.peer_index == self.engine.swarm.num_peers - 1
+        while time.monotonic() < end_s:
+            reports += self.train(1, STEP_S * (5 if is_slow else 1))
+        return reports
+
+    def finish_round(self):
+        self.engine.finish_round(self.step)
+
+
+def noisy_gradient(noise):
+    return (torch.randn(SIZE, generator=noise) + 0.05) * HAS_GRADIENT
+
+
+def train_as_ddp(num_steps, *, num_peers):
+    weights, noise = values_of(0, SIZE).requires_grad_(), torch.Generator().manual_seed(0)
+    optimizer = torch.optim.AdamW([weights], LR, weight_decay=1.0)
+    for _ in range(num_steps):
+        weights.grad = sum(noisy_gradient(noise) for _ in range(num_peers)) / num_peers
+        optimizer.step()
+    return weights.detach()
+
+
+def kept_share(values):
+    """Returns what weight decay has left of the rows without a gradient."""
+    start = values_of(0, SIZE)[~HAS_GRADIENT]
+    return float(values[~HAS_GRADIENT] @ start / start.square().sum())
+
+
+@pytest.mark.parametrize("group_size", [4, 2])
+def test_swarm_moves_and_decays_as_ddp_does_in_one_group_and_on_a_grid(group_size):
+    settings = blocking(4, "gossip.compression=4bit", f"gossip.group_size={group_size}")
+    with start_swarm(settings, SIZE, build=AdamPeer) as peers:
+        reports, *_ = peers.call_all(AdamPeer.train, 70)
+        values = torch.stack(peers.call_all(AdamPeer.get_values))
+        told = peers.call_all(notices)
+    ddp, decayed = train_as_ddp(70, num_peers=4), values_of(0, SIZE) * (1 - LR) ** 70
+    assert (values - decayed).mean() / (ddp - decayed).mean() == pytest.approx(1, abs=0.15), "the plain mean gives 0.5"
+    assert kept_share(values[0]) == pytest.approx((1 - LR) ** 70, rel=0.005)
+    assert values.std(dim=0).mean() < LR / 2
+    assert reports[-1].group == ((0, 1, 2, 3) if group_size == 4 else (0, 1, 2))
+    assert 1.6 < reports[-1].rescale_factor <= 2
+    assert [sum("rounds rescale the mean" in text for text in each) for each in told] == [1, 0, 0, 0]
+
+
+def test_defaults_wait_for_four_bits_on_a_fast_link_and_a_slow_peer_listens():
+    with start_swarm(config.load(overrides=["swarm.num_peers=3"]), SIZE, build=AdamPeer) as peers:
+
+        def has_settled():  # on a busy machine, the first rounds are slow
+            fast, _, slow = peers.call_all(AdamPeer.train_until, time.monotonic() + 20 * STEP_S)
+            on_time = [each for each in fast if (each.interval_steps, each.staleness_steps, each.bits) == (1, 0, 4)]
+            whole = [each for each in on_time if each.rescale_factor and each.group == (0, 1, 2)]
+            return len(whole) >= max(12, 0.8 * len(fast), 2.5 * len(slow))
+
+        wait_until(has_settled, 120.0)
+        peers.call_all(AdamPeer.finish_round)
+        assert len({each[0] for each in peers.call_all(references)}) == 1
+        first, _, slow = peers.call_all(AdamPeer.get_values)
+    assert (first - slow).abs().mean() < 2 * LR
+    assert kept_share(slow) == pytest.approx(kept_share(first), rel=0.02)
