@@ -145,8 +145,8 @@ class Position:
             return stop
         last = layout.block_of(stop - 1)
         num_ahead = self.done.size - self.done.without_below(last).size
-        partial = [block for block in self.reached if block < last]
-        in_parts = sum(min(stop, self.next_sample(block)) - layout.block_start(block) for block in [*partial, last])
+        in_parts = min(stop, self.next_sample(last)) - layout.block_start(last)
+        in_parts += sum(sample - layout.block_start(block) for block, sample in self.reached.items() if block < last)
         count = layout.block_start(self.first) + num_ahead * layout.epoch_size // layout.blocks_per_epoch + in_parts
         return min(count, stop - 1)
 

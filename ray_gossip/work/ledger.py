@@ -10,6 +10,7 @@ from functools import lru_cache, reduce
 from itertools import pairwise
 
 import numpy as np
+from numpy.typing import NDArray
 
 from ray_gossip.checkpoints.position import BlockSet, Position
 
@@ -21,8 +22,8 @@ _LEASE_STEPS = 4  # a loop keeps its blocks for the time of this many of its lon
 
 
 @lru_cache(maxsize=4)
-def blocks_by_owner(members: tuple[int, ...], num_initial_peers: int) -> dict[int, int]:
-    """Returns a bit for each block of a period that a peer index owns. Few blocks change hands when members do.
+def block_owners(members: tuple[int, ...], num_initial_peers: int) -> NDArray[np.int64]:
+    """Returns the peer index that owns each block of a period. Few blocks change hands when members do.
 
     The initial peers own blocks in turn. A block of a missing one goes to the member with the highest random draw for
     it (rendezvous hashing: Thaler and Ravishankar, Using name-based mappings to increase hit rates, 1998). A later peer
@@ -36,6 +37,13 @@ def blocks_by_owner(members: tuple[int, ...], num_initial_peers: int) -> dict[in
     for index, draw in zip(present, draws[:, 1], strict=True):
         if index >= num_initial_peers:
             owners = np.where(draw < 1 / (index + 1), index, owners)
+    return owners
+
+
+@lru_cache(maxsize=4)
+def blocks_by_owner(members: tuple[int, ...], num_initial_peers: int) -> dict[int, int]:
+    """Returns a bit for each block of a period that a peer index owns."""
+    owners = block_owners(members, num_initial_peers)
     flags = {index: np.packbits(owners == index, bitorder="little") for index in members}
     return {index: int.from_bytes(each.tobytes(), "little") for index, each in flags.items()}
 

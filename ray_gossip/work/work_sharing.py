@@ -17,7 +17,7 @@ import copy
 import math
 import random
 import threading
-from collections import deque
+from collections import Counter, deque
 from collections.abc import Callable, Sequence
 from functools import reduce
 from itertools import islice
@@ -25,6 +25,7 @@ from operator import or_
 from typing import Annotated, Any, NamedTuple
 
 import msgpack
+import numpy as np
 from pydantic import Field, TypeAdapter
 
 from ray_gossip.checkpoints.position import BlockSet, Count, EpochLayout, Position, SavedPosition
@@ -37,6 +38,7 @@ from ray_gossip.work.ledger import (
     Ledger,
     Loan,
     Piece,
+    block_owners,
     blocks_by_owner,
     select_blocks,
     union,
@@ -123,6 +125,8 @@ class WorkSharing:
         self._view: MembershipView | None = None
         self._others: dict[str, Member] = {}  # by peer id
         self._owned: dict[str, int] = {}  # by the peer id of each owner: its pattern of blocks
+        self._owner_ids: dict[int, str] = {}  # by peer index
+        self._block_owners = np.empty(0, np.int64)  # the peer index for each block of a period
         self._freezes: list[tuple[float, int]] = []  # until when, and a pattern of blocks
         self._neighbours: list[str] = []  # the peers that this one informs
         self._peers_to_inform: list[str] = []  # those that have not had their turn
@@ -373,7 +377,7 @@ class WorkSharing:
             self._excluded |= excluded
             self._update_owners()
         window = BlockSet.between(note.first, note.first + WINDOW)
-        reached = [(block, sample) for block, sample in note.reached if window.has(block)]
+        reached = [(block, sample) for block, sample in note.reached if 0 <= block - note.first < WINDOW]
         self._add_done(ledger, note.first, window & BlockSet.from_bytes(*note.done), reached)
         ledger.estimate = max(ledger.num_done, (ledger.estimate + note.estimate) / 2)
 
@@ -514,10 +518,11 @@ class WorkSharing:
         while bits:
             pattern |= bits & (2**OWNER_PERIOD - 1)
             bits >>= OWNER_PERIOD
-        if not pattern & ~self._owned.get(self._own.peer_id, 0):
+        if not (pattern := pattern & ~self._owned.get(self._own.peer_id, 0)):
             return {}
-        counts = ((peer_id, (pattern & owned).bit_count()) for peer_id, owned in self._owned.items())
-        return {peer_id: count for peer_id, count in counts if count and peer_id != self._own.peer_id}
+        flags = np.unpackbits(np.frombuffer(pattern.to_bytes(OWNER_PERIOD // 8, "little"), np.uint8), bitorder="little")
+        counts = Counter(self._block_owners[flags.view(bool)].tolist())
+        return {self._owner_ids[index]: counts[index] for index in sorted(counts)}
 
     # Notes
 
@@ -621,7 +626,9 @@ class WorkSharing:
     def _update_owners(self) -> None:
         members = sorted([self._own, *self._others.values()], key=lambda member: member.peer_index)
         owners = [member for member in members if member.peer_id not in self._excluded] or members
-        owned = blocks_by_owner(tuple(member.peer_index for member in owners), self._num_initial_peers)
+        self._owner_ids = {member.peer_index: member.peer_id for member in owners}
+        self._block_owners = block_owners(tuple(self._owner_ids), self._num_initial_peers)
+        owned = blocks_by_owner(tuple(self._owner_ids), self._num_initial_peers)
         owned_before = self._owned.get(self._own.peer_id, 0)
         self._owned = {member.peer_id: owned[member.peer_index] for member in owners}
         self._freeze(self._owned.get(self._own.peer_id, 0) & ~owned_before)
