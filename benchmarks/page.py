@@ -126,7 +126,7 @@ def _section(name: str, results: Results) -> Iterator[str]:
     if name == PLOTTED:
         yield f"![Validation loss over time on the slow link]({PLOTTED}.svg)"
     yield _markdown(results_table(results))
-    yield "Each method has the setting with the lowest loss among these:"
+    yield "These settings were tried. Each method has the one with its lowest loss:"
     yield _markdown(settings_table(results))
     versions = ", ".join(f"{package} {version}" for package, version in results["versions"].items())
     yield (
