@@ -40,6 +40,7 @@ import json
 import math
 import os
 import platform
+import re
 import signal
 import statistics
 import sys
@@ -213,7 +214,7 @@ class Comparison:
         if is_timing:
             num_rounds = math.ceil(TIMING_STEPS / (task.interval + CONDITIONS[condition].round_steps))
             task = replace(task, steps=TIMING_MARKS * num_rounds * task.interval, marks=TIMING_MARKS)
-        elif task.text and seed == 0 and condition in ("slow", LOSS_ONLY):
+        elif task.text and not task.lora and seed == 0 and condition in ("slow", LOSS_ONLY):
             task = replace(task, marks=CURVE_MARKS)
         link = self._link(condition)
         title = f"{name}, {condition}, seed {seed}, {setting}"
@@ -268,6 +269,11 @@ class Comparison:
         return known[str(task.world)]
 
 
+def _processor_name() -> str:
+    found = re.search(r"^model name\s*: (.+)$", Path("/proc/cpuinfo").read_text(), re.MULTILINE)
+    return found[1] if found else platform.machine()
+
+
 def _load(options: argparse.Namespace, num_parameters: int) -> Results:
     """Returns the contents of the output file, or those of a new one."""
     settings = {
@@ -279,7 +285,7 @@ def _load(options: argparse.Namespace, num_parameters: int) -> Results:
     }
     results: Results = {
         "date": datetime.date.today().isoformat(),
-        "machine": f"{os.cpu_count()} cores, {platform.machine()}, Python {platform.python_version()}",
+        "machine": f"{os.cpu_count()} cores, {_processor_name()}, Python {platform.python_version()}",
         "versions": {},
         "settings": settings,
         "parameters": num_parameters,

@@ -63,6 +63,11 @@ class Task:
         return self.rank == self.world
 
     @property
+    def is_offline(self) -> bool:
+        """A network namespace reaches no model hub. The program that starts the processes has filled the cache."""
+        return bool(self.interface)
+
+    @property
     def shard(self) -> int:
         return KILLED_RANK if self.is_joining else self.rank
 

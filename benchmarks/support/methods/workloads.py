@@ -119,14 +119,15 @@ class LoRA(Text):
         from transformers import AutoTokenizer
 
         text = Path(task.text).read_text(encoding="utf-8")
-        return torch.tensor(AutoTokenizer.from_pretrained(task.lora)(text, verbose=False).input_ids)
+        tokenizer = AutoTokenizer.from_pretrained(task.lora, local_files_only=task.is_offline)
+        return torch.tensor(tokenizer(text, verbose=False).input_ids)
 
     def _build_network(self, task: Task, vocabulary: Tensor) -> nn.Module:
         from transformers import AutoModel
 
-        return _AdaptedModel(
-            AutoModel.from_pretrained(task.lora, attn_pdrop=0, embd_pdrop=0, resid_pdrop=0), vocabulary
-        )
+        no_dropout = dict.fromkeys(("attn_pdrop", "embd_pdrop", "resid_pdrop"), 0)
+        body = AutoModel.from_pretrained(task.lora, local_files_only=task.is_offline, **no_dropout)
+        return _AdaptedModel(body, vocabulary)
 
 
 class _AdaptedModel(nn.Module):
