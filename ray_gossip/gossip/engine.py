@@ -21,6 +21,7 @@ from ray_gossip.gossip.external_records import pack_record
 from ray_gossip.gossip.identity import PeerIdentity
 from ray_gossip.gossip.interfaces import FinalResult, TrainingState
 from ray_gossip.gossip.joining import DivergenceGuard, SwarmJoiner
+from ray_gossip.gossip.mean_notices import MeanNotices
 from ray_gossip.gossip.network_client import TIMEOUTS, CallInterruptedError, NetworkClient
 from ray_gossip.gossip.quantization import BlockLayout
 from ray_gossip.gossip.quantizer import Quantizer
@@ -96,6 +97,7 @@ class GossipEngine:
         self._work_laps_s: list[float] = []
         self._wait_policy = RoundWaitPolicy(network, is_device_behind=self._step_stopwatch.is_behind)
         self._options = RoundOptions(config.gossip, network, self.quantizer.chooser)
+        self._mean_notices = MeanNotices(config.gossip, network, self.quantizer.chooser)
         self._snapshot_samples = 0
         self._has_waited_for_peers = False
         self.weight_loads: WeightLoads | None = None
@@ -452,6 +454,7 @@ class GossipEngine:
             blocked_s=pending.blocked_s + clock_s_excluding_cpu_waits() - started,
         )
         self._options.record_round(result, report, self.snapshot.live_state, self.pace, waited_s=pending.waited_s)
+        self._mean_notices.record_round(report, self.snapshot.live_state)
         return report
 
     def _start_timing_step(self) -> None:

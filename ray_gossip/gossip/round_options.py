@@ -1,13 +1,12 @@
-"""Follows the swarm's `Pace` in one peer: what each round may do, this peer's vote, and what the user is told."""
+"""Follows the swarm's `Pace` in one peer: what each round may do, and this peer's vote on it."""
 
 from __future__ import annotations
 
 import os
 import time
-from collections import Counter
 
 from ray_gossip.config import GossipConfig
-from ray_gossip.events.records import Notice, RoundReport
+from ray_gossip.events.records import RoundReport
 from ray_gossip.gossip.encoding_choice import EncodingChooser
 from ray_gossip.gossip.interfaces import TrainingState
 from ray_gossip.gossip.network_client import NetworkClient
@@ -16,16 +15,9 @@ from ray_gossip.gossip.round_result import RoundResult
 from ray_gossip.gossip.round_timing import RoundTimer
 from ray_gossip.mixing.bit_budget import min_bits
 from ray_gossip.mixing.pace import WAITING_BITS
-from ray_gossip.mixing.rescaling import NORMALIZING_OPTIMIZERS, OptimizerUpdate
+from ray_gossip.mixing.rescaling import OptimizerUpdate
 from ray_gossip.protocol.members import Pace
 from ray_gossip.protocol.messages import Encoding
-from ray_gossip.training.optimizer_steps import is_known_optimizer
-
-_OBSERVED_ROUNDS = 64  # of which most must agree before the user is told
-_RESCALED = (
-    "rounds rescale the mean of the updates (gossip.rescale), so the learning rate that suits DDP suits this run"
-)
-_PLAIN = "most rounds use the plain mean, which learns less from each sample than DDP does: "
 
 
 class RoundOptions:
@@ -40,8 +32,6 @@ class RoundOptions:
         self._is_normalized = False  # an optimizer has normalized updates
         self._averaged_at: int | None = None  # the local step whose round has delivered a whole mean at once
         self._cpu_sample = time.process_time(), 0  # and the local step
-        self._recent_texts = Counter[str]()
-        self._told = {""}
 
     def choose(
         self, round: int, local_step: int, state: TrainingState, timer: RoundTimer
@@ -97,7 +87,6 @@ class RoundOptions:
         if vote != self._vote:
             self._vote = vote
             self._network.update_record(pace=vote)
-        self._tell_user(report, state)
 
     @property
     def _fixed_bits(self) -> int | None:
@@ -116,36 +105,3 @@ class RoundOptions:
 
     def _peers_per_core(self) -> float:
         return self._network.view.num_training_by_node[self._network.node] / len(os.sched_getaffinity(0))
-
-    def _tell_user(self, report: RoundReport, state: TrainingState) -> None:
-        """The first peer says what most rounds do, once for each case."""
-        self._recent_texts[_RESCALED if report.rescale_factor else _PLAIN] += 1
-        if self._recent_texts.total() < _OBSERVED_ROUNDS:
-            return
-        ((text, _),) = self._recent_texts.most_common(1)
-        self._recent_texts.clear()
-        text = self._why_plain(state) if text == _PLAIN else text
-        training = self._network.view.training
-        if text not in self._told and training and training[0].peer_index == report.peer_index:
-            self._told.add(text)
-            self._network.notices.append(Notice.create(text))
-
-    def _why_plain(self, state: TrainingState) -> str:
-        """Returns nothing if the user has chosen the plain mean, or if it suits the optimizer."""
-        gossip = self._gossip
-        if not gossip.rescale or not gossip.may_wait_at_every_step:
-            return ""
-        if not self._is_normalized:
-            optimizers = state.optimizer_steps.optimizers_of(state.parameters)
-            unknown = [type(each).__name__ for each in optimizers if not is_known_optimizer(each)]
-            known = ", ".join(NORMALIZING_OPTIMIZERS)
-            text = "use the plain mean and average no second moments: gossip.rescale knows only torch's"
-            return f"with {unknown[0]}, rounds {text} {known}" if unknown else ""
-        if gossip.rescale_obstacle:
-            return f"{_PLAIN}gossip.rescale does not work with {gossip.rescale_obstacle}"
-        if not self._chooser.num_axes:
-            return f"{_PLAIN}the groups keep changing; set gossip.schedule=grid or all"
-        fix = "a larger batch or gradient accumulation makes waiting cheaper"
-        if gossip.average_second_moments is None:
-            fix += "; if the peers' data differ, set gossip.average_second_moments=true"
-        return f"{_PLAIN}a round takes too long for steps to wait for it; {fix}"

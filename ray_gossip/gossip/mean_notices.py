@@ -1,0 +1,64 @@
+"""Tells the user whether rounds rescale their mean, and if they do not, why."""
+
+from __future__ import annotations
+
+from collections import Counter
+
+from ray_gossip.config import GossipConfig
+from ray_gossip.events.records import Notice, RoundReport
+from ray_gossip.gossip.encoding_choice import EncodingChooser
+from ray_gossip.gossip.interfaces import TrainingState
+from ray_gossip.gossip.network_client import NetworkClient
+from ray_gossip.mixing.rescaling import NORMALIZING_OPTIMIZERS
+from ray_gossip.training.optimizer_steps import is_known_optimizer
+
+_OBSERVED_ROUNDS = 64  # of which most must agree before the user is told
+_RESCALED = (
+    "rounds rescale the mean of the updates (gossip.rescale), so the learning rate that suits DDP suits this run"
+)
+_PLAIN = "most rounds use the plain mean, which learns less from each sample than DDP does: "
+
+
+class MeanNotices:
+    """Makes the first peer say what most rounds do, once for each case."""
+
+    def __init__(self, gossip: GossipConfig, network: NetworkClient, chooser: EncodingChooser) -> None:
+        self._gossip = gossip
+        self._network = network
+        self._chooser = chooser
+        self._recent_texts = Counter[str]()
+        self._told = {""}
+
+    def record_round(self, report: RoundReport, state: TrainingState) -> None:
+        if report.outcome != "averaged":
+            return
+        self._recent_texts[_RESCALED if report.rescale_factor else _PLAIN] += 1
+        if self._recent_texts.total() < _OBSERVED_ROUNDS:
+            return
+        ((text, _),) = self._recent_texts.most_common(1)
+        self._recent_texts.clear()
+        text = self._why_plain(state) if text == _PLAIN else text
+        training = self._network.view.training
+        if text not in self._told and training and training[0].peer_index == report.peer_index:
+            self._told.add(text)
+            self._network.notices.append(Notice.create(text))
+
+    def _why_plain(self, state: TrainingState) -> str:
+        """Returns nothing if the user has chosen the plain mean, or if it suits the optimizer."""
+        gossip = self._gossip
+        if not gossip.rescale or not gossip.may_wait_at_every_step:
+            return ""
+        if not state.optimizer_steps.normalizes(state.parameters):
+            optimizers = state.optimizer_steps.optimizers_of(state.parameters)
+            unknown = [type(each).__name__ for each in optimizers if not is_known_optimizer(each)]
+            known = ", ".join(NORMALIZING_OPTIMIZERS)
+            text = "use the plain mean and average no second moments: gossip.rescale knows only torch's"
+            return f"with {unknown[0]}, rounds {text} {known}" if unknown else ""
+        if gossip.rescale_obstacle:
+            return f"{_PLAIN}gossip.rescale does not work with {gossip.rescale_obstacle}"
+        if not self._chooser.num_axes:
+            return f"{_PLAIN}the groups keep changing; set gossip.schedule=grid or all"
+        fix = "a larger batch or gradient accumulation makes waiting cheaper"
+        if gossip.average_second_moments is None:
+            fix += "; if the peers' data differ, set gossip.average_second_moments=true"
+        return f"{_PLAIN}a round takes too long for steps to wait for it; {fix}"
