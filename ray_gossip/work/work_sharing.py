@@ -508,7 +508,9 @@ class WorkSharing:
                 counts.pop(peer_id, None)
             if ledger.last_lender in counts:
                 return ledger.last_lender
-            if _BORROWERS_PER_OWNER * len(counts) <= self._random.random() * len(self._others):
+            # The owner of the most blocks is drawn most often, so it limits how many peers may ask at all.
+            num_borrowers = _BORROWERS_PER_OWNER * sum(counts.values()) / max(counts.values(), default=1)
+            if num_borrowers <= self._random.random() * len(self._others):
                 return None
             return self._random.choices(list(counts), list(counts.values()))[0]
 
