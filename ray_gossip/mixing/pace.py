@@ -14,8 +14,8 @@ _SHORT_STEP_S = 0.008  # a round costs some milliseconds of CPU time however lit
 # The samples that a swarm needs for a given loss, relative to waiting for four bits. With late means, that is
 # num_peers ** _PEERS_EXPONENT * (steps that a round takes) ** _DELAY_EXPONENT.
 _TWO_BIT_SAMPLES = 1.12
-_PEERS_EXPONENT, _PLAIN_PEERS_EXPONENT = 0.25, 0.07  # if waiting lets rounds rescale their mean, and if not
-_DELAY_EXPONENT = 0.15
+_PEERS_EXPONENT, _PLAIN_PEERS_EXPONENT = 0.2, 0.07  # if waiting lets rounds rescale their mean, and if not
+_DELAY_EXPONENT = 0.1
 _MAX_PEERS = 64  # nothing was measured beyond
 
 
