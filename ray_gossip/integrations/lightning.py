@@ -19,6 +19,7 @@ from ray_gossip.integrations.trainer_peer import (
 from ray_gossip.loop import shard_of
 from ray_gossip.loop.session import note_sign_of_life
 from ray_gossip.training.named_tensors import NamedTensor, iter_named_tensors
+from ray_gossip.training.overflows import OverflowFilter
 from ray_gossip.training.sharded_state import reshard
 
 if TYPE_CHECKING:
@@ -53,6 +54,7 @@ class GossipCallback(*lightning_classes("callbacks", "Callback")):  # type: igno
         self._logger = _PeerLogger(self._trainer_peer)
         self._num_steps = 0  # with several optimizers: in this batch
         self._step_hook: Any = None
+        self._overflows = OverflowFilter()
         self._has_begun = False  # the current training
 
     def setup(self, trainer: Trainer, pl_module: LightningModule, stage: str) -> None:
@@ -158,7 +160,7 @@ class GossipCallback(*lightning_classes("callbacks", "Callback")):  # type: igno
         self._trainer_peer.leave_swarm(agree=agree)
 
     def _on_optimizer_step(self, optimizer: Any, *_: Any) -> None:
-        if not getattr(optimizer, "found_inf", None):  # a fused optimizer skips the step by itself after an overflow
+        if not self._overflows.is_skipped(optimizer):
             self._num_steps += 1
 
     def _attach_logger(self, trainer: Trainer) -> None:

@@ -31,6 +31,7 @@ from ray_gossip.training.device import is_capturing_graph, standalone_device
 from ray_gossip.training.drift import DriftCheck
 from ray_gossip.training.evaluation import training_batch_norm_layers
 from ray_gossip.training.loop_state import LoopState
+from ray_gossip.training.overflows import OverflowFilter
 from ray_gossip.training.weight_loads import EmptyStepFilter
 from ray_gossip.work.accelerate_loaders import exempt_from_accelerate
 from ray_gossip.work.loader import EvalLoader, PeerLoader, check_dataset
@@ -118,6 +119,7 @@ class LoopPeer:
         self._pending_reports: list[RoundReport] = []  # rounds that ended with a `Join` block, for the next `step`
         self._has_warned_of_uneven_inputs = self._has_warned_of_optimizer = False
         self._empty_steps = EmptyStepFilter(self._ranks if state.is_sharded else None)
+        self._overflows = OverflowFilter()
         self._step_hook = None
         if optimizer is not None:  # torch.compile(optimizer.step) would trace through the hook, and all of the engine
             self._step_hook = optimizer.register_step_post_hook(torch.compiler.disable(self._on_optimizer_step))
@@ -641,9 +643,7 @@ class LoopPeer:
         self.call_on_rank_zero(lambda _: None)
 
     def _on_optimizer_step(self, optimizer: Optimizer, *_: Any) -> None:
-        if self._empty_steps.is_empty(optimizer):
-            return
-        if not getattr(optimizer, "found_inf", None):  # a fused optimizer skips the step by itself after an overflow
+        if not self._empty_steps.is_empty(optimizer) and not self._overflows.is_skipped(optimizer):
             self.record_optimizer_step(optimizer)
             self._advance_step()
 

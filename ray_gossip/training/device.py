@@ -5,6 +5,7 @@ It asks torch for the accelerator's module, so CUDA, ROCm, XPU and backends outs
 
 from __future__ import annotations
 
+import contextlib
 import math
 import os
 import time
@@ -212,7 +213,7 @@ class HostLink:
     def start_copy_to_host(self, source: Tensor) -> Callable[[], None]:
         """Queues a copy of uint8 [size] to `pinned`, after the queued work. Returns a function that waits for it."""
         self._stream.wait_stream(self._module.current_stream(self.device))
-        with self._module.stream(self._stream):
+        with self._on_side_stream():
             self.pinned[: len(source)].copy_(source, non_blocking=True)
         source.record_stream(self._stream)  # or the allocator could reuse it before the copy has run
         copied = self._module.Event(**({"blocking": True} if self.device.type == "cuda" else {}))  # it does not spin
@@ -222,13 +223,19 @@ class HostLink:
 
     def copy_to_device(self, num_bytes: int) -> Tensor:
         """Queues a copy of the beginning of `pinned`, and returns it. Work that is queued later waits for it."""
-        with self._module.stream(self._stream):
+        with self._on_side_stream():
             target = torch.empty(num_bytes, dtype=torch.uint8, device=self.device)
             target.copy_(self.pinned[:num_bytes], non_blocking=True)
         current = self._module.current_stream(self.device)
         current.wait_stream(self._stream)
         target.record_stream(current)
         return target
+
+    @contextlib.contextmanager
+    def _on_side_stream(self) -> Iterator[None]:
+        """Leaving a stream selects the device that was current before, on which CUDA would create a context."""
+        with self._module.device(self.device), self._module.stream(self._stream):
+            yield
 
     def _compare_with_blocking_copies(self) -> None:
         """Compares a copy in each direction with a blocking one."""

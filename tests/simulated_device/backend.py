@@ -65,6 +65,15 @@ class DeviceModule(types.ModuleType):
     def set_device(self, device):
         thread_state.device_index = device if isinstance(device, int) else torch.device(device).index or 0
 
+    @contextlib.contextmanager
+    def device(self, device):
+        before = self.current_device()
+        self.set_device(device)
+        try:
+            yield
+        finally:
+            self.set_device(before)
+
     def current_stream(self, device=None):
         return thread_state.stream
 

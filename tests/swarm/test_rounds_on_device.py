@@ -4,6 +4,7 @@ import functools
 import math
 import statistics
 import time
+from types import SimpleNamespace
 
 import pytest
 import torch
@@ -16,6 +17,7 @@ from ray_gossip.events.records import Notice, Progress, RoundReport
 from ray_gossip.training.device import HostCopy, HostLink
 from ray_gossip.training.drift import DriftCheck
 from ray_gossip.training.model_state import ModelState
+from ray_gossip.training.overflows import OverflowFilter
 from tests import simulated_device
 from tests.swarm.test_simulated_device import keep_fork_server, make_trainer
 from tests.swarm.workers import RUN_S, only, run, start_workers
@@ -86,7 +88,14 @@ def check_progress_covers_only_finished_steps():
     assert trainer.take_progress()[:-1] == expected[1]
 
 
+def check_overflows_are_read_one_step_late():
+    overflows, flags = OverflowFilter(), [1, 1, 0, 0, 1, 0, 0]
+    optimizers = (SimpleNamespace(found_inf=torch.full((), float(flag), device="sim")) for flag in flags)
+    assert [overflows.is_skipped(each) for each in optimizers] == [0, *flags[:-1]]
+
+
 COPY_CHECKS = [
+    check_overflows_are_read_one_step_late,
     check_link_copies_to_host_after_queued_work,
     check_link_copies_to_device_before_later_work,
     check_host_copy_arrives_after_queued_work,

@@ -136,7 +136,7 @@ def exchange_with_plain_model(mesh):
     return pairs
 
 
-def pretend_machines(sizes):
+def pretend_machines(sizes, device_type="cpu"):
     """Sets the variables that one torchrun on each of several machines would. Returns this machine's mesh."""
     rank = distributed.get_rank()
     machines = [each.tolist() for each in torch.arange(sum(sizes)).split(sizes)]
@@ -145,7 +145,7 @@ def pretend_machines(sizes):
     variables = {"GROUP_RANK": index, "GROUP_WORLD_SIZE": len(sizes), "LOCAL_WORLD_SIZE": sizes[index]}
     variables["LOCAL_RANK"] = machines[index].index(rank)
     os.environ.update({name: str(value) for name, value in variables.items()})
-    return DeviceMesh.from_group(groups[index], "cpu")
+    return DeviceMesh.from_group(groups[index], device_type)
 
 
 def train_in_lockstep(model, compression, *, interval=INTERVAL, num_steps=STEPS):

@@ -25,6 +25,7 @@ from ray_gossip.loop.session import Session, StopRequested
 from ray_gossip.system import usage
 from ray_gossip.training.model_state import ModelState
 from ray_gossip.training.named_tensors import unwrap_model
+from ray_gossip.training.overflows import OverflowFilter
 from ray_gossip.training.weight_loads import EmptyStepFilter
 
 ROUND_TRIP: dict[str, Any] = {
@@ -268,6 +269,7 @@ def test_step_skipped_by_grad_scaler_is_not_counted_even_with_fused_optimizer() 
         peer: Any = SimpleNamespace(
             record_optimizer_step=lambda _: None,
             _empty_steps=EmptyStepFilter(None),
+            _overflows=OverflowFilter(),
             _advance_step=lambda counted=counted: counted.append(1),
         )
         optimizer.register_step_post_hook(partial(LoopPeer._on_optimizer_step, peer))

@@ -1,0 +1,86 @@
+"""A stand-in for the CUDA runtime, on which torch's real CUDA host code runs without a GPU.
+
+A process that is started with `environment()` has four devices of 80 GB, and so have its children. Their kernels do
+nothing and finish at once, and the host reads zeros from them. So it shows errors of dispatch, waits, copies, contexts,
+the peak of torch's allocator, and what the host spends on a model of any size. It shows no values and no races, for
+which there is `tests/simulated_device`. It lacks cuDNN, Triton, kernels that torch compiles at run time, and graphs.
+"""
+
+import ctypes
+import hashlib
+import os
+import shutil
+import subprocess
+import sysconfig
+import tempfile
+from pathlib import Path
+from typing import NamedTuple
+
+import torch
+
+_SOURCE = Path(__file__).with_name("runtime.cpp")
+_ROOT = Path(__file__).parents[2]
+_HEADERS = Path(sysconfig.get_path("purelib"), "nvidia", "cu13", "include")
+_DRIVER = "libcuda.so.1"  # torch also opens the driver by this name
+_MISSING_HEADER = """// The wheels lack crt/host_defines.h.
+#define __host__
+#define __device__
+#define __device_builtin__
+#define __align__(bytes) __attribute__((aligned(bytes)))
+#define __builtin_align__ __align__
+"""
+
+
+class Counts(NamedTuple):
+    """What a process has done so far. Waits without new work between them count as one."""
+
+    kernels: int
+    collectives: int
+    waits: int  # of the main thread, including blocking copies
+    background_waits: int
+    bytes_to_host: int
+    bytes_to_device: int
+    pinned_bytes: int  # at present
+    context_bits: int
+
+    @property
+    def contexts(self):
+        """The indices of the devices on which the process has a context."""
+        return [index for index in range(self.context_bits.bit_length()) if self.context_bits >> index & 1]
+
+    def since(self, earlier):
+        return Counts(*(now - before for now, before in zip(self[:-2], earlier, strict=False)), *self[-2:])
+
+
+def read_counts():
+    """Call it in a process that has the stand-in."""
+    values = (ctypes.c_long * len(Counts._fields))()
+    ctypes.CDLL(_DRIVER).read_counts(values)
+    return Counts(*values)
+
+
+def why_not():
+    """Returns why this machine cannot run the stand-in, or an empty string."""
+    if not (torch.version.cuda or "").startswith("13.") or not (_HEADERS / "driver_types.h").exists():
+        return "it needs torch's build for CUDA 13, with the headers of its wheels"
+    return "" if shutil.which("c++") else "it needs a C++ compiler"
+
+
+def environment():
+    """Returns the environment variables of a process that has the stand-in, which it compiles if necessary."""
+    path = [str(_ROOT), *filter(None, [os.environ.get("PYTHONPATH")])]
+    return os.environ | {"LD_PRELOAD": str(_compile()), "PYTHONPATH": os.pathsep.join(path), "OMP_NUM_THREADS": "1"}
+
+
+def _compile():
+    digest = hashlib.sha256(_SOURCE.read_bytes() + torch.__version__.encode()).hexdigest()[:12]
+    library = _ROOT / "build" / "cuda_runtime" / f"{digest}.so"
+    if not library.exists():
+        library.parent.mkdir(parents=True, exist_ok=True)
+        with tempfile.TemporaryDirectory(dir=library.parent) as folder:  # several workers of pytest may compile at once
+            Path(folder, "crt").mkdir()
+            Path(folder, "crt", "host_defines.h").write_text(_MISSING_HEADER)
+            options = ["-std=c++17", "-O1", "-shared", "-fPIC", f"-Wl,-soname,{_DRIVER}", f"-I{_HEADERS}", "-I."]
+            subprocess.run(["c++", *options, _SOURCE, "-o", _DRIVER, "-ldl"], cwd=folder, check=True)
+            Path(folder, _DRIVER).rename(library)
+    return library

@@ -1,0 +1,143 @@
+"""Real peers on torch's CUDA host code. Each `check_` function runs in a process that has the stand-in runtime."""
+
+import time
+
+import pytest
+import torch
+from torch import distributed, nn
+
+import ray_gossip
+from benchmarks.support.real_peers import START_S, RemotePeer, RemotePeerGroup
+from ray_gossip import config
+from ray_gossip.events.records import Notice, PeerFinished, PeerStarted, RoundReport
+from tests import cuda_runtime, simulated_device
+from tests.swarm.test_sharded import fsdp, pretend_machines
+from tests.swarm.test_simulated_device import keep_fork_server
+from tests.swarm.workers import RUN_S, only, run, start_workers
+from tests.torchrun import run_ranks
+
+pytestmark = pytest.mark.skipif(bool(cuda_runtime.why_not()), reason=cuda_runtime.why_not())
+
+
+@pytest.fixture(scope="module")
+def on_cuda():
+    with simulated_device.process(environment=cuda_runtime.environment) as call:
+        call(keep_fork_server)
+        yield call
+
+
+def make_model(width=1024, num_layers=1):
+    layers = [nn.Sequential(nn.Linear(width, width), nn.LayerNorm(width), nn.ReLU()) for _ in range(num_layers)]
+    return nn.Sequential(nn.Flatten(), nn.Linear(64, width), *layers, nn.Linear(width, 10))
+
+
+class Loop:
+    """A loop in mixed precision on the last device. With a scaler, the optimizer's steps trigger the rounds."""
+
+    def __init__(self, initial_peers, gossip, is_scaled):
+        self.model = make_model().to("cuda:3")
+        self.inputs = torch.zeros(8, 64, device="cuda:3")
+        self.optimizer = torch.optim.AdamW(self.model.parameters(), fused=True)
+        self.scaler = torch.amp.GradScaler("cuda", enabled=is_scaled)
+        joined = self.optimizer if is_scaled else None
+        self.peer = ray_gossip.join(
+            self.model, optimizer=joined, initial_peers=initial_peers, config={"gossip": gossip}
+        )
+
+    def multiaddrs(self):
+        return list(self.peer.multiaddrs)
+
+    def train(self, num_rounds):
+        """Returns the counts of the next rounds that average."""
+        before, goal = cuda_runtime.read_counts(), self.peer.rounds["averaged"] + num_rounds
+        deadline = time.monotonic() + RUN_S
+        while self.peer.rounds["averaged"] < goal:
+            assert time.monotonic() < deadline
+            self.optimizer.zero_grad()
+            with torch.autocast("cuda", torch.float16):
+                loss = self.model(self.inputs).square().mean()
+            with torch.cuda.device(3):  # only here, because torch's optimizers touch the current device
+                self.scaler.scale(loss).backward()
+                self.scaler.step(self.optimizer)
+                self.scaler.update()
+            if not self.scaler.is_enabled():
+                self.peer.step()
+        return cuda_runtime.read_counts().since(before)
+
+    def train_and_leave(self, num_rounds):
+        self.train(20)  # these build the reference
+        counts = self.train(num_rounds)
+        return counts, self.peer.leave(), cuda_runtime.read_counts().contexts
+
+
+def check_own_loop(is_scaled):
+    gossip, num_rounds = {"compression": "4bit", "steps": 2}, 10
+    peers = [RemotePeer(Loop, [], gossip, is_scaled)]
+    try:
+        peers[0].receive(START_S)
+        addresses = peers[0].call(Loop.multiaddrs)
+        peers[0].send(Loop.train_and_leave, num_rounds)
+        peers.append(RemotePeer(Loop, addresses, gossip, is_scaled))
+        peers[1].receive(START_S)
+        peers[1].send(Loop.train_and_leave, num_rounds)
+        found = [peer.receive(RUN_S) for peer in peers]
+    finally:
+        RemotePeerGroup(peers).__exit__(None, None, None)
+    size = sum(each.numel() for each in make_model().parameters())
+    for counts, outcome, contexts in found:
+        assert (counts.waits, outcome, contexts) == (0, "averaged", [3]), found
+        assert 8 * counts.bytes_to_device / num_rounds / size == pytest.approx(4.25, rel=0.05)
+
+
+@pytest.mark.parametrize("is_scaled", [pytest.param(False, marks=pytest.mark.slow), True])
+def test_own_loop_averages_without_waits_and_touches_only_its_device(on_cuda, is_scaled):
+    on_cuda(check_own_loop, is_scaled)
+
+
+def read_counts(_):
+    return cuda_runtime.read_counts()
+
+
+def check_builtin_loop(overrides):
+    overrides = [f"model.factory={__name__}:make_model", "swarm.num_peers=2", "train.local_steps=40", *overrides]
+    blocking = ["gossip.steps=2", "gossip.overlap=false"]  # steps on the stand-in are far shorter than a round
+    with start_workers(config.load(overrides=["swarm.gpus_per_peer=1", *blocking, *overrides])) as peers:
+        records, _ = peers.call_all(run)
+        counts = peers[0].call(read_counts)
+    assert only(PeerStarted, records)[0].device.startswith("cuda:0")
+    assert sum(report.outcome == "averaged" for report in only(RoundReport, records)) >= 5
+    assert only(PeerFinished, records)[0].final_outcome == "averaged"
+    assert not [notice for notice in only(Notice, records) if "on the CPU" in notice.text]
+    assert counts.contexts == [0]
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("overrides", [[], ["train.precision=bf16"], ["train.precision=fp16"]])
+def test_builtin_loop_trains_and_averages_on_cuda(on_cuda, overrides):
+    on_cuda(check_builtin_loop, overrides)
+
+
+def train_two_sharded_peers():
+    distributed.init_process_group("nccl")
+    torch.cuda.set_device(distributed.get_rank())
+    model = fsdp.fully_shard(make_model().cuda(), mesh=pretend_machines([2, 2], device_type="cuda"))
+    optimizer = torch.optim.AdamW(model.parameters())
+    gossip = {"steps": 2, "overlap": False, "compression": "4bit"}
+    model, peer = ray_gossip.join_torchrun(model, config={"gossip": gossip})
+    for _ in range(8):
+        optimizer.zero_grad()
+        model(torch.zeros(8, 64, device="cuda")).square().mean().backward()
+        optimizer.step()
+        peer.step()
+    outcome = peer.leave()
+    distributed.destroy_process_group()
+    return peer.rounds["averaged"], outcome, cuda_runtime.read_counts()
+
+
+@pytest.mark.slow
+def test_sharded_peers_average_and_each_rank_touches_only_its_device():
+    ranks, _ = run_ranks(train_two_sharded_peers, 4, environment=cuda_runtime.environment())
+    for rank, (num_rounds, outcome, counts) in enumerate(ranks):
+        assert num_rounds >= 3
+        assert (outcome, counts.contexts) == ("averaged", [rank])
+        assert counts.collectives >= 16
