@@ -6,9 +6,9 @@
 #       swarm.start_s=1200 checkpoint.place=s3://BUCKET/runs/a data.download=true --run-dir /home/ray/runs/a --resume
 #   ray down jobs/cluster/ray-up.yaml
 #
-# Change the image (see Dockerfile), the region, the instance types, the number of workers and their role. Ray's default
-# machine image may have a driver that is too old for torch: check with `nvidia-smi`; CUDA 13 needs 580. If so, add an
-# `ImageId` next to InstanceType, such as AWS's current Deep Learning Base image in your region.
+# Change the image (see Dockerfile), the region, the instance types, the number of workers and their role. Replace AMI by
+# a machine image of your region with Docker and NVIDIA's driver 580 or newer, which CUDA 13 needs, such as AWS's current
+# Deep Learning Base image. Ray's default has Ubuntu 18.04.
 cluster_name: ray-gossip
 provider:
   type: aws
@@ -30,6 +30,7 @@ available_node_types:
     resources: { CPU: 0 } # runs the driver, but no peers
     node_config:
       InstanceType: m5.large
+      ImageId: &image AMI
       BlockDeviceMappings: &disk
         - { DeviceName: /dev/sda1, Ebs: { VolumeSize: 150, VolumeType: gp3 } }
   gpu:
@@ -38,6 +39,7 @@ available_node_types:
     resources: { CPU: 4, GPU: 1 }
     node_config:
       InstanceType: g5.xlarge
+      ImageId: *image
       InstanceMarketOptions: { MarketType: spot } # reclaimed instances are replaced
       # Ray gives only the head a role. For checkpoints in a bucket, the workers need one with write access:
       # IamInstanceProfile: { Arn: "arn:aws:iam::ACCOUNT:instance-profile/NAME" }
