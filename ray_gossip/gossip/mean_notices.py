@@ -13,10 +13,11 @@ from ray_gossip.mixing.rescaling import NORMALIZING_OPTIMIZERS
 from ray_gossip.training.optimizer_steps import is_known_optimizer
 
 _OBSERVED_ROUNDS = 64  # of which most must agree before the user is told
+_OBSERVED_STEPS = 256  # in which fewer rounds suffice, or a run with rare rounds would be told last
 _RESCALED = (
     "rounds rescale the mean of the updates (gossip.rescale), so the learning rate that suits DDP suits this run"
 )
-_PLAIN = "most rounds use the plain mean, which learns less from each sample than DDP does: "
+_PLAIN = "most rounds do not rescale their mean (gossip.rescale), so the swarm needs more samples than DDP: "
 
 
 class MeanNotices:
@@ -27,21 +28,30 @@ class MeanNotices:
         self._network = network
         self._chooser = chooser
         self._recent_texts = Counter[str]()
+        self._num_steps = 0  # of these rounds
         self._told = {""}
 
     def record_round(self, report: RoundReport, state: TrainingState) -> None:
         if report.outcome != "averaged":
             return
         self._recent_texts[_RESCALED if report.rescale_factor else _PLAIN] += 1
-        if self._recent_texts.total() < _OBSERVED_ROUNDS:
+        self._num_steps += report.interval_steps or 0
+        if self._recent_texts.total() < _OBSERVED_ROUNDS and self._num_steps < _OBSERVED_STEPS:
             return
         ((text, _),) = self._recent_texts.most_common(1)
         self._recent_texts.clear()
-        text = self._why_plain(state) if text == _PLAIN else text
+        self._num_steps = 0
+        text = self._why_plain(state) if text == _PLAIN else text + self._why_own_moments(state)
         training = self._network.view.training
         if text not in self._told and training and training[0].peer_index == report.peer_index:
             self._told.add(text)
             self._network.notices.append(Notice.create(text))
+
+    def _why_own_moments(self, state: TrainingState) -> str:
+        optimizer = state.optimizer_steps.find_unreadable_optimizer(state.parameters)
+        if optimizer is None or self._gossip.average_second_moments is False:
+            return ""
+        return f"; they do not average the second moments of {type(optimizer).__name__}, whose state is not like Adam's"
 
     def _why_plain(self, state: TrainingState) -> str:
         """Returns nothing if the user has chosen the plain mean, or if it suits the optimizer."""
@@ -55,9 +65,12 @@ class MeanNotices:
             text = "use the plain mean and average no second moments: gossip.rescale knows only torch's"
             return f"with {unknown[0]}, rounds {text} {known}" if unknown else ""
         if gossip.rescale_obstacle:
-            return f"{_PLAIN}gossip.rescale does not work with {gossip.rescale_obstacle}"
+            return f"{_PLAIN}that does not work with {gossip.rescale_obstacle}"
         if not self._chooser.num_axes:
             return f"{_PLAIN}the groups keep changing; set gossip.schedule=grid or all"
+        for member in self._network.view.training:
+            if member.pace.bits and not member.pace.is_rescaled:
+                return f"{_PLAIN}{member.name} has another gossip.rescale or optimizer; give all peers the same"
         fix = "a larger batch or gradient accumulation makes waiting cheaper"
         if gossip.average_second_moments is None:
             fix += "; if the peers' data differ, set gossip.average_second_moments=true"

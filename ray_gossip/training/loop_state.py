@@ -108,6 +108,7 @@ class LoopState:
         out.zero_()
         for position, moment, correction, own, span in self._overlapping_moments(begin, len(out)):
             out[span].copy_(self._read_second_moment(position, moment).reshape(-1)[own] / correction)
+        out.nan_to_num_(posinf=0.0)  # Adam trains on after a square has overflowed, but the round would fail
 
     @torch.no_grad()
     def update_second_moments(self, begin: int, mean: Tensor, sent: Tensor) -> None:

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import functools
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from typing import Any, NamedTuple
 from weakref import WeakKeyDictionary
 
@@ -88,10 +88,19 @@ class OptimizerSteps:
         """Yields for each parameter the second moment of Adam or its kin, and the divisor that removes its bias."""
         for parameter, found in zip(parameters, self._latest_steps(parameters), strict=True):
             state = {} if found is None or found[1].beta2 is None else found[0].state.get(parameter, {})
-            if found is None or not isinstance(state.get("exp_avg_sq"), Tensor):
+            if found is None or not _has_moment_like_adam(state, parameter):
                 yield None
             else:  # a fused optimizer creates its state also in a step that it skips
                 yield state["exp_avg_sq"], 1 - found[1].beta2 ** torch.as_tensor(state["step"]).clamp(min=1)
+
+    def find_unreadable_optimizer(self, parameters: Sequence[Tensor]) -> Optimizer | None:
+        """Returns one of Adam's kin that keeps its second moments in another form, as a subclass may."""
+        for parameter, found in zip(parameters, self._latest_steps(parameters), strict=True):
+            if found is not None and found[1].beta2 is not None:
+                state = found[0].state.get(parameter)
+                if state and not _has_moment_like_adam(state, parameter):
+                    return found[0]
+        return None
 
     def _latest_steps(self, parameters: Sequence[Tensor]) -> Iterator[tuple[Optimizer, _GroupStep] | None]:
         by_id = {
@@ -106,6 +115,12 @@ class OptimizerSteps:
 def is_known_optimizer(optimizer: Optimizer) -> bool:
     """Returns whether it is known which mean suits this optimizer's updates."""
     return _is_one_of(optimizer, (*NORMALIZING_OPTIMIZERS, "SGD", "ASGD"))
+
+
+def _has_moment_like_adam(state: Mapping[str, Any], parameter: Tensor) -> bool:
+    moment = state.get("exp_avg_sq")
+    is_like_parameter = isinstance(moment, Tensor) and moment.shape == parameter.shape and moment.is_floating_point()
+    return is_like_parameter and "step" in state
 
 
 def _is_one_of(optimizer: Optimizer, names: tuple[str, ...]) -> bool:

@@ -140,6 +140,37 @@ def test_second_moments_of_any_magnitude_keep_their_sum_and_stay_positive():
     assert ((common.sum(dim=0) / own.sum(dim=0) - 1).abs() < 0.02).all()
 
 
+def test_second_moment_that_has_overflowed_costs_no_round_and_stays_in_its_peer():
+    spikes = iter([1e22])
+    _, swarm = train(lambda noise: torch.randn(SIZE, generator=noise) * next(spikes, 1))
+    assert second_moments(swarm).isfinite().all(dim=1).tolist() == [False, True, True, True]
+
+
+class OtherAdam(torch.optim.AdamW):
+    def step(self):
+        (parameter,) = self.param_groups[0]["params"]
+        self.state[parameter] = self.make_state(parameter)
+        parameter.data.sub_(LR * parameter.grad.sign())
+
+
+@pytest.mark.parametrize(
+    "make_state",
+    [
+        lambda parameter: {"exp_avg_sq": parameter.grad.square()},
+        lambda parameter: {"exp_avg_sq": parameter.grad.square().mean(), "step": 1},
+        lambda parameter: {"exp_avg_sq": torch.ones_like(parameter, dtype=torch.uint8), "step": 1},
+    ],
+    ids=["without step", "one for the tensor", "8 bits"],
+)
+def test_subclass_with_another_state_keeps_its_second_moments(make_state, monkeypatch):
+    monkeypatch.setattr(OtherAdam, "make_state", staticmethod(make_state), raising=False)
+    _, swarm = train(noisy_and_clear, 5, kind=OtherAdam)
+    state = swarm.peers[0].state
+    (parameter,) = state.parameters
+    assert torch.equal(state.optimizer.state[parameter]["exp_avg_sq"], make_state(parameter)["exp_avg_sq"])
+    assert state.optimizer_steps.find_unreadable_optimizer(state.parameters) is state.optimizer
+
+
 @pytest.mark.parametrize("setting", [{"alpha": 0.5}, {"steps": 4}, {"compression": "int8"}, {"fragments": 2}], ids=str)
 def test_setting_that_cannot_rescale_is_named(setting):
     ((key, value),) = setting.items()

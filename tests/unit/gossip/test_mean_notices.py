@@ -1,0 +1,47 @@
+from types import SimpleNamespace
+
+import pytest
+import torch
+
+from ray_gossip.config import GossipConfig
+from ray_gossip.gossip.mean_notices import MeanNotices
+from ray_gossip.protocol.members import Member, Pace
+from ray_gossip.training.optimizer_steps import OptimizerSteps
+
+
+def notices_after(num_rounds, *, interval, factor=None, optimizer=torch.optim.AdamW, groupmate=Pace()):  # noqa: B008
+    state = SimpleNamespace(parameters=[torch.ones(2, requires_grad=True)], optimizer_steps=OptimizerSteps())
+    state.parameters[0].sum().backward()
+    optimizer = optimizer(state.parameters, lr=0.1)
+    optimizer.step()
+    state.optimizer_steps.record(optimizer)
+    members = [Member(peer_id="a", peer_index=0), Member(peer_id="b", peer_index=1, pace=groupmate)]
+    network = SimpleNamespace(view=SimpleNamespace(training=members), notices=[])
+    notices = MeanNotices(GossipConfig(), network, SimpleNamespace(num_axes=1))
+    report = SimpleNamespace(outcome="averaged", rescale_factor=factor, interval_steps=interval, peer_index=0)
+    for _ in range(num_rounds):
+        notices.record_round(report, state)
+    return [notice.text for notice in network.notices]
+
+
+@pytest.mark.parametrize(("num_rounds", "interval"), [(64, 1), (13, 20)])
+def test_plain_mean_is_named_once_also_if_rounds_are_rare(num_rounds, interval):
+    assert not notices_after(num_rounds - 1, interval=interval)
+    (text,) = notices_after(num_rounds, interval=interval)
+    assert "do not rescale their mean" in text
+    assert notices_after(3 * num_rounds, interval=interval) == [text]
+
+
+def test_plain_mean_of_sgd_needs_no_notice():
+    assert not notices_after(64, interval=1, optimizer=torch.optim.SGD)
+
+
+def test_groupmate_that_waits_but_does_not_rescale_is_named():
+    (text,) = notices_after(64, interval=1, groupmate=Pace(4, is_rescaled=False))
+    assert "peer-01 has another gossip.rescale" in text
+
+
+@pytest.mark.parametrize(("optimizer", "is_named"), [(torch.optim.AdamW, False), (torch.optim.Adamax, True)])
+def test_optimizer_whose_second_moments_are_not_averaged_is_named(optimizer, is_named):
+    (text,) = notices_after(128, interval=1, factor=1.5, optimizer=optimizer)
+    assert (f"second moments of {optimizer.__name__}" in text) == is_named
