@@ -56,10 +56,17 @@ their logarithm. The method *plain mean* is ray_gossip without `gossip.rescale` 
 SECTIONS = {  # by the name of the JSON file: title, description, and the options that name the data
     PLOTTED: (
         "Language model",
-        "The GPT of `configs/gpt.py` learns 1.1 MB of Shakespeare's plays with AdamW. A sample has 32 characters.",
+        "The GPT of `configs/gpt.py` learns 1.1 MB of Shakespeare's plays with AdamW. A sample has 32 characters.\n"
+        "The first seed chooses the rate, which is unlucky for DiLoCo: with 0.003, its mean of three seeds is 2.077.",
         "--text FILE",
     ),
-    "larger-model": ("Larger language model", "The same, with more and wider layers.", "--text FILE"),
+    "larger-model": (
+        "Larger language model",
+        "The same, with more and wider layers. The machine's speed drifted by a quarter between these runs, which\n"
+        "favours ray_gossip on the fast link. In consecutive runs at a rate of 0.003, it needed 1.26 times DDP's\n"
+        "seconds to DDP's loss there, and 0.56 times on the medium link.",
+        "--text FILE",
+    ),
     "cifar10": (
         "CIFAR-10",
         "A built-in model learns a JPEG copy of CIFAR-10 with SGD.",
@@ -71,7 +78,7 @@ RECIPES = """## Other recipes
 
 These runs learn CIFAR-10 where they have an accuracy, and otherwise the text. All methods have the same learning
 rate. With `--skewed`, each peer reads the text in its own permutation of the alphabet, or gets images that are
-sorted by label."""
+sorted by label. With `--lora`, adapters of rank 8 train in the attention of that pretrained model."""
 
 
 def page(folder: Path) -> str:
