@@ -2,6 +2,7 @@
 
 import time
 
+import numpy as np
 import pytest
 import torch
 from torch import nn
@@ -15,7 +16,9 @@ from tests.swarm.test_quantized_rounds import references
 
 SIZE, LR = 40_000, 0.01
 STEP_S = 0.25  # a round is short beside it even on a busy machine
-HAS_GRADIENT = torch.arange(SIZE) // 16 % 2 == 0  # rows that share each block with rows that only decay
+# Rows that share each block with rows that only decay. The server that forks peers imports this file, where torch's
+# arithmetic would start OpenMP, on which its forks then hang.
+HAS_GRADIENT = torch.from_numpy(np.arange(SIZE) // 16 % 2 == 0)
 
 
 class AdamPeer(GossipPeer):
