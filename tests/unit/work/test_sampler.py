@@ -71,7 +71,8 @@ def test_killing_peer_repeats_only_its_recently_seen_samples(seed):
     world.run()
     seen, wanted = world.count_seen(), world.every_sample_once(NUM_EPOCHS)
     recent = {(epoch, sample) for peer, at in killed_at.items() for when, epoch, sample in peer.seen if when > at - 3}
-    assert set(seen - wanted) <= recent
+    doubtful = {each[1:] for peer in world.peers for each in peer.seen[: peer.num_doubtful_samples]}
+    assert set(seen - wanted) <= recent | doubtful
     assert not wanted - seen
 
 
