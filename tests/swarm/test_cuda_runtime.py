@@ -26,9 +26,9 @@ def on_cuda():
         yield call
 
 
-def make_model(width=1024, num_layers=1):
-    layers = [nn.Sequential(nn.Linear(width, width), nn.LayerNorm(width), nn.ReLU()) for _ in range(num_layers)]
-    return nn.Sequential(nn.Flatten(), nn.Linear(64, width), *layers, nn.Linear(width, 10))
+def make_model():
+    hidden = nn.Sequential(nn.Linear(1024, 1024), nn.LayerNorm(1024), nn.ReLU())
+    return nn.Sequential(nn.Flatten(), nn.Linear(64, 1024), hidden, nn.Linear(1024, 10))
 
 
 class Loop:
