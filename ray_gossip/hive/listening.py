@@ -23,12 +23,15 @@ class Listener:
     """Decides when this peer listens, and holds what its trainer has missed.
 
     Args:
-        memory: uint8, for the answers. When it is full, the peer no longer listens.
+        memory: uint8, for the answers. Its halves take turns, because the trainer reads the answers that it has taken
+            only when its round has ended, and may be slow in that. When a half is full, the peer no longer listens.
     """
 
     def __init__(self, layout: BlockLayout, memory: Tensor, signals: SharedSignals) -> None:
         self._layout = layout
+        half = len(memory) // 16 * 8
         self._memory = memory
+        self._half, self._other_half = range(half), range(half, 2 * half)
         self._signals = signals
         self._latest: Encoding | None = None  # of the group's latest mean, if this peer may listen to the next
         self._trainer_reference_id = 0
@@ -42,7 +45,7 @@ class Listener:
     @property
     def free_memory(self) -> Tensor:
         """Where the next answer goes."""
-        return self._memory[self._used_bytes :]
+        return self._memory[self._free_offset :]
 
     def choose_call(self, calls: Iterable[Proposal]) -> Proposal | None:
         """Returns one of the groupmates' proposals for a round in which this peer should listen, if any."""
@@ -65,18 +68,22 @@ class Listener:
 
     def record_missed_round(self, agreed: Encoding, *, bytes_sent: int) -> None:
         """Records a round whose answer was written to `free_memory`."""
-        self._missed.append(MissedMean(agreed, self._used_bytes, bytes_sent))
+        self._missed.append(MissedMean(agreed, self._free_offset, bytes_sent))
         self._latest = agreed
 
     def take_missed(self, reference_id: int) -> list[MissedMean]:
         """Returns the means that follow from the trainer's reference, and stops listening until its next round."""
         missed, self._missed, self._latest = self._missed, [], None
+        if missed:
+            self._half, self._other_half = self._other_half, self._half
         return missed if reference_id == self._trainer_reference_id else []
 
     @property
-    def _used_bytes(self) -> int:
-        end = self._missed[-1].offset + self._layout.message_bytes(self._missed[-1].encoding) if self._missed else 0
+    def _free_offset(self) -> int:
+        if not self._missed:
+            return self._half.start
+        end = self._missed[-1].offset + self._layout.message_bytes(self._missed[-1].encoding)
         return end + -end % 8  # a message begins with float32
 
     def _has_room(self, encoding: Encoding) -> bool:
-        return self._used_bytes + self._layout.message_bytes(encoding) <= len(self._memory)
+        return self._free_offset + self._layout.message_bytes(encoding) <= self._half.stop
