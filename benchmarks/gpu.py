@@ -6,8 +6,10 @@
                 for the GPU that torch reports
     trainer     images per second of `training.Trainer`, compared with a plain PyTorch loop on one fixed batch
     state       the time of the blocking copies to which rounds fall back, and images per second of augmented batches
+    costs       what `ray-gossip plan` measures on this GPU
 
-Checks: the means are right, the references are equal, no round falls back to the CPU, and no step waits for the GPU.
+Checks: the means are right, the references are equal, shared memory is pinned, neither quantizing nor the mean of a
+slice falls back to the CPU, and no step waits for the GPU.
 Targets: without augmentation, the trainer reaches 0.95 of the plain loop's speed. Peers keep 0.85 of their speed with
 the default settings, and 0.97 with a round every 2 s.
 
@@ -23,7 +25,7 @@ import sys
 import time
 import warnings
 from collections.abc import Callable, Sequence
-from dataclasses import dataclass
+from dataclasses import asdict, dataclass
 from typing import Any
 
 import torch
@@ -33,7 +35,8 @@ from support.report import conclude, make_parser, print_table
 from support.training import build_model
 
 from ray_gossip import data
-from ray_gossip.config import Config, parse
+from ray_gossip.cli.plan.costs import measure_costs
+from ray_gossip.config import Config, GossipConfig, parse
 from ray_gossip.events.records import RoundReport
 from ray_gossip.training.device import CPU, describe_device, standalone_device
 from ray_gossip.training.trainer import Trainer
@@ -44,7 +47,7 @@ MIN_TRAINER_SPEED = 0.95
 MIN_PEER_SPEED = {"default": 0.85, "timed": 0.97}
 MOVING_ROUNDS, SETTLING_ROUNDS = 6, 10  # the latter send what rounding has left out
 MAX_ERROR = 0.01  # of the mean, relative to its norm
-FALLBACK = "compute on the CPU"  # in a notice
+FALLBACKS = ("compute on the CPU", "averages its slice on the CPU", "cannot pin")  # in notices
 
 
 @dataclass(frozen=True)
@@ -63,7 +66,7 @@ class Size:
 
 
 FULL = Size("resnet18", 50_000, 512, "bf16", 100, 20.0, 2.0, 25_000_000, compiles=True)
-TINY = Size("cnn", 64, 4, "fp32", 3, 4.0, 0.5, 20_000, compiles=False)
+TINY = Size("cnn", 64, 4, "fp32", 3, 4.0, 0.5, 600_000, compiles=False)
 
 
 @dataclass(frozen=True)
@@ -200,10 +203,9 @@ def copies(size: Size, device: torch.device) -> dict[str, float]:
     """Times the copies of the state between device and host, and the creation of batches."""
     trainer = trainer_of(config_of(size, augment="standard"), dataset_of(size), device)
     out = torch.empty(trainer.averaged.size)
-    difference = torch.zeros(trainer.averaged.size)
     calls: dict[str, Callable[[], object]] = {
         "out": lambda: trainer.read_state(out),
-        "in": lambda: trainer.add_to_state(difference),
+        "in": lambda: trainer.write_state(out),
         "batch": lambda: next(trainer.batches),
     }
     for call in calls.values():
@@ -212,13 +214,13 @@ def copies(size: Size, device: torch.device) -> dict[str, float]:
     megabytes = 4 * trainer.averaged.size / 1e6
     print_table(
         f"the state, {megabytes:.1f} MB, and batches with crop, flip and normalisation",
-        ["s to copy out", "s to add a difference", "images/s"],
+        ["s to copy out", "s to copy in", "images/s"],
         [[seconds["out"], seconds["in"], size.batch_size / seconds["batch"]]],
     )
     return {
         "state_mb": megabytes,
         "read_s": seconds["out"],
-        "add_s": seconds["in"],
+        "write_s": seconds["in"],
         "batches_per_s": 1 / seconds["batch"],
     }
 
@@ -284,7 +286,7 @@ def mixed_pair(size: Size, device: torch.device, failures: list[str]) -> dict[st
             failures.append(f"{compression}: the references on {device} and on the CPU differ")
         if own["averaged"] < 1.0 or not all(each["error"] < MAX_ERROR for each in (own, of_cpu)):
             failures.append(f"{compression}: {own['averaged']:.0%} averaged, with an error of {own['error']:.2g}")
-        failures += [f"{compression}: {text}" for text in own.pop("notices") if FALLBACK in text]
+        failures += [f"{compression}: {text}" for text in own.pop("notices") if any(each in text for each in FALLBACKS)]
         found[compression] = own
     print_table(
         f"a peer on {device} with one on the CPU, {4 * size.vector_size / 1e6:g} MB; the times include the copies",
@@ -354,7 +356,7 @@ def sharing(size: Size, device: torch.device, failures: list[str]) -> dict[str, 
             failures.append(f"{name}: steps waited for the device at {', '.join(sorted(set(waits)))}")
         if gossip["group_size"] > 1 and not found[name]["averaged"]:
             failures.append(f"{name}: no round was averaged")
-        failures += [f"{name}: {text}" for text in peers[0].notices if FALLBACK in text]
+        failures += [f"{name}: {text}" for text in peers[0].notices if any(each in text for each in FALLBACKS)]
     print_table(
         f"two peers on one device, {size.seconds:g} s each; timed: an uncompressed round every {size.round_s:g} s",
         ["", "steps/s", "relative", "averaged", "interval", "staleness", "bits", "fragment", "waits", "device MB"],
@@ -377,6 +379,18 @@ def _median(reports: Sequence[RoundReport], key: str) -> float:
     return float(statistics.median([value for each in reports if (value := getattr(each, key)) is not None] or [0]))
 
 
+def costs_for_plan() -> dict[str, float]:
+    costs = {
+        name: each for name, each in asdict(measure_costs(GossipConfig(), has_gpu=True)).items() if name != "source"
+    }
+    print_table(
+        "ns for each parameter at four bits, and for each byte",
+        ["scan", "quantize and apply", "mean", "AES and TCP"],
+        [[1e9 * each for each in costs.values()]],
+    )
+    return costs
+
+
 def main() -> int:
     parser = make_parser(__doc__)
     parser.add_argument("--tiny", action="store_true", help="use sizes for a CPU, without the targets")
@@ -396,6 +410,7 @@ def main() -> int:
         "mixed_pair": mixed,
         "peers": shared,
         "images_per_s": rates,
+        "costs": {} if options.tiny else costs_for_plan(),
         **copies(size, device),
     }
     return conclude(figures, failures if options.tiny else failures + _missed_targets(rates, shared))

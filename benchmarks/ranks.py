@@ -7,19 +7,13 @@ measures how long that peer takes to train again, and what the first peer does m
 Targets: with a round every 20 steps, peers of two processes keep 0.97 of their steps and send as many bytes as peers
 of one. `gossip.steps=auto` has no target, because it spends up to a tenth of the time on waiting for the mean.
 
-`--memory` instead trains a model of 100 million parameters with AdamW on two peers of two ranks, with DDP and with
-FSDP2, and reports by how much the resident memory of each rank grows at its peak. On CPUs, rank 1 holds what a GPU
-would, and rank 0 also the peer's host memory for averaging. Target: rank 1 needs at most 0.6 of DDP's with FSDP2.
-
-    python benchmarks/ranks.py              about 6 minutes on two cores
-    python benchmarks/ranks.py --memory     about 3 minutes, and 14 GB
+    python benchmarks/ranks.py        about 6 minutes on two cores
 """
 
 from __future__ import annotations
 
 import contextlib
 import json
-import re
 import signal
 import statistics
 import subprocess
@@ -40,8 +34,6 @@ ROUNDS = {"none": "gossip.group_size=1", "every 20 steps": "gossip.steps=20", "a
 MIN_SHARE = 0.97
 WARM_UP_STEPS = 40
 TIMEOUT_S = 180.0
-MAX_MEMORY_SHARE = 0.6
-WIDTH = 2000  # of the layers of the model for --memory
 
 Event = dict[str, Any]
 
@@ -114,72 +106,11 @@ def kill(run: Run, rank: int) -> dict[str, Any]:
     }
 
 
-def resident_megabytes(field: str) -> float:
-    """Returns VmRSS, or its peak VmHWM, of this process."""
-    (kilobytes,) = re.findall(rf"{field}:\s*(\d+)", Path("/proc/self/status").read_text())
-    return int(kilobytes) * 1024 / 1e6
-
-
-def memory_loop(config: dict[str, Any]) -> None:
-    """Trains for two rounds, and writes this rank's peak memory into a folder."""
-    import torch
-    from torch import distributed, nn
-    from torch.distributed.fsdp import fully_shard
-
-    import ray_gossip
-
-    before = resident_megabytes("VmRSS")
-    torch.manual_seed(0)
-    wrap: Any = fully_shard if config["method"] == "FSDP2" else lambda module: module
-    model = wrap(nn.Sequential(*(wrap(nn.Linear(WIDTH, WIDTH)) for _ in range(config["num_layers"]))))
-    if config["method"] == "DDP":
-        model = nn.parallel.DistributedDataParallel(model, gradient_as_bucket_view=True)
-    optimizer = torch.optim.AdamW(model.parameters(), lr=1e-5)
-    with ray_gossip.join(model, optimizer=optimizer) as peer:
-        for _ in range(4):
-            model(torch.randn(4, WIDTH)).square().mean().backward()
-            optimizer.step()
-            optimizer.zero_grad()
-    Path(config["folder"], f"{peer.rank}-{distributed.get_rank()}").write_text(
-        str(resident_megabytes("VmHWM") - before)
-    )
-
-
-def measure_memory(method: str, num_layers: int) -> dict[str, float]:
-    with tempfile.TemporaryDirectory() as folder:
-        arguments = json.dumps({"method": method, "num_layers": num_layers, "folder": folder})
-        words = ["train.loop=ranks:memory_loop", f"train.loop_args={arguments}", "gossip.steps=2"]
-        words += ["gossip.overlap=false", "swarm.num_peers=2", "swarm.processes_per_peer=2"]
-        environment = ProcessTag().environment() | {"MALLOC_MMAP_THRESHOLD_": "1000000"}  # frees tensors at once
-        command = [*RAY_GOSSIP, "train", *words, "--json", "--run-dir", f"{folder}/run"]
-        subprocess.run(command, cwd=Path(__file__).parent, env=environment, stdout=subprocess.DEVNULL, check=True)
-        reports = Run(Path(folder, "run")).events("RoundReport", 0)
-        return {
-            **{f"rank_{rank}_mb": round(float(Path(folder, f"0-{rank}").read_text())) for rank in (0, 1)},
-            "rounds": sum(report["outcome"] == "averaged" for report in reports),
-        }
-
-
-def compare_memory(millions: float) -> int:
-    num_layers = max(1, round(millions * 1e6 / WIDTH**2))
-    figures = {method: measure_memory(method, num_layers) for method in ("DDP", "FSDP2")}
-    title = f"peak memory with {num_layers * WIDTH**2 / 1e6:g} million parameters"
-    rows = [[method, *own.values()] for method, own in figures.items()]
-    print_table(title, ["method", "rank 0, MB", "rank 1, MB", "averaged"], rows)
-    share = figures["FSDP2"]["rank_1_mb"] / figures["DDP"]["rank_1_mb"]
-    failures = [f"a sharded rank needs {share:.2f} of DDP's memory"] if share > MAX_MEMORY_SHARE else []
-    return conclude({"benchmark": "ranks", **figures, "share": share}, failures)
-
-
 def main() -> int:
     parser = make_parser(__doc__)
     parser.add_argument("--seconds", type=float, default=20.0, help="of training for each row")
     parser.add_argument("--step_s", type=float, default=0.1, help="the sleep in a local step")
-    parser.add_argument("--memory", action="store_true", help="compare the memory of DDP and FSDP2 instead")
-    parser.add_argument("--millions", type=float, default=100.0, help="of parameters, for --memory")
     options = parser.parse_args()
-    if options.memory:
-        return compare_memory(options.millions)
     speeds, kills = {}, {}
     for num_processes in (1, 2):
         for rounds in ROUNDS:

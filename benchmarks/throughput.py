@@ -2,7 +2,8 @@
 
 The speed of a shared machine drifts by more than the two methods differ. The same four processes therefore train
 ResNet-20 in short alternating phases: without communication, with DDP over gloo, and as a swarm with default settings.
-Each turn of three phases gives one ratio. The second table shows where the CPU time of a local step goes.
+Each turn of three phases gives one ratio. The first and last steps of a phase are not timed: peers are a few rounds
+apart, so some wait there for those that have stopped. The second table shows where the CPU time of a step goes.
 
 Target: 0.98 of DDP's samples per second.
 
@@ -38,9 +39,9 @@ from ray_gossip.config import Config, load
 
 METHODS = ("no communication", "DDP", "ours")
 IN_SHAPE, NUM_CLASSES, BATCH_SIZE = (3, 32, 32), 10, 32
-WARM_UP_STEPS = 20
+WARM_UP_STEPS, LEADING_STEPS, TRAILING_STEPS = 20, 2, 4
 MIN_RATIO = 0.98
-PARTS = ("training process", "network process", "DHT", "libp2p", "idle")
+PARTS = ("training process", "network process", "DHT", "libp2p")
 
 
 class Worker:
@@ -67,22 +68,24 @@ class Worker:
         )
         self._models["DDP"] = DistributedDataParallel(self._models["DDP"])
 
-    def train(self, method: str, num_steps: int) -> int:
-        """Trains on random images. Returns the number of rounds in which this peer averaged."""
-        model, optimizer, before = self._models[method], self._optimizers[method], self._peer.rounds["averaged"]
-        for _ in range(num_steps):
+    def train(self, method: str, num_steps: int) -> tuple[float, int]:
+        """Trains on random images. Returns the seconds of the timed steps, and the rounds that averaged in them."""
+        model, optimizer, marks = self._models[method], self._optimizers[method], []
+        for _ in range(LEADING_STEPS + num_steps + TRAILING_STEPS):
+            marks.append((time.monotonic(), self._peer.rounds["averaged"]))
             inputs, labels = torch.randn(BATCH_SIZE, *IN_SHAPE), torch.randint(NUM_CLASSES, [BATCH_SIZE])
             optimizer.zero_grad()
             nn.functional.cross_entropy(model(inputs), labels).backward()  # type: ignore[no-untyped-call]
             optimizer.step()
             if method == "ours":
                 self._peer.step()
-        return self._peer.rounds["averaged"] - before
+        (began_s, before), (ended_s, after) = marks[LEADING_STEPS], marks[LEADING_STEPS + num_steps]
+        return ended_s - began_s, after - before
 
 
 def cpu_s(processes: Sequence[tuple[str, psutil.Process]]) -> dict[str, float]:
     """Returns the CPU seconds so far, by part."""
-    found = dict.fromkeys(PARTS, 0.0) | {"idle": psutil.cpu_times().idle}
+    found = dict.fromkeys(PARTS, 0.0)
     for part, process in processes:
         found[part] += cpu_seconds([process])
     return found
@@ -118,7 +121,7 @@ def main() -> int:
     parser.add_argument("overrides", nargs="*", metavar="KEY=VALUE", help="settings of the swarm")
     parser.add_argument("--peers", type=int, default=4)
     parser.add_argument("--turns", type=int, default=10)
-    parser.add_argument("--steps", type=int, default=12, help="local steps of a phase")
+    parser.add_argument("--steps", type=int, default=12, help="timed steps of a phase")
     options = parser.parse_args()
     config = load(None, ["model.name=resnet20", *options.overrides])
     seconds: dict[str, list[float]] = {method: [] for method in METHODS}
@@ -127,17 +130,19 @@ def main() -> int:
     with tempfile.TemporaryDirectory() as folder, contextlib.ExitStack() as stack:
         workers = start_workers(config, options.peers, f"{folder}/store", stack)
         for method in METHODS:
-            call_all(workers, Worker.train, method, WARM_UP_STEPS if method == "ours" else 2)
+            call_all(workers, Worker.train, method, WARM_UP_STEPS if method == "ours" else 0)
         processes = [each for worker in workers for each in parts_of(worker.process.pid or 0)]
         for turn in range(options.turns):
             for method in METHODS[:: 1 if turn % 2 else -1]:
-                before, started = cpu_s(processes), time.monotonic()
-                num_rounds += sum(call_all(workers, Worker.train, method, options.steps))
-                seconds[method].append(time.monotonic() - started)
+                before = cpu_s(processes)
+                own_s, rounds = zip(*call_all(workers, Worker.train, method, options.steps), strict=True)
+                num_rounds += sum(rounds)
+                seconds[method].append(statistics.harmonic_mean(own_s))
                 spent[method].update(cpu_s(processes))
                 spent[method].subtract(before)
 
     num_steps = options.peers * options.steps * options.turns
+    all_steps = options.peers * (LEADING_STEPS + options.steps + TRAILING_STEPS) * options.turns
     rates = {method: num_steps * BATCH_SIZE / sum(seconds[method]) for method in METHODS}
     ratios = [ddp / ours for ddp, ours in zip(seconds["DDP"], seconds["ours"], strict=True)]
     ratio, error = statistics.fmean(ratios), statistics.stdev(ratios) / len(ratios) ** 0.5
@@ -149,7 +154,7 @@ def main() -> int:
     print_table(
         "CPU ms per local step",
         ["", *PARTS],
-        [[method, *(1e3 * spent[method][part] / num_steps for part in PARTS)] for method in METHODS],
+        [[method, *(1e3 * spent[method][part] / all_steps for part in PARTS)] for method in METHODS],
     )
     print(
         f"\nours reaches {ratio:.3f} ± {error:.3f} of DDP's samples per second (mean and standard error of the turns)"

@@ -1,339 +1,148 @@
-"""Compares the all-reduce of a round with gloo and with raw TCP, on the loopback interface.
+"""Compares blocking rounds of real peers on CPUs with gloo's all-reduce of float32, in the same processes.
 
-    ours        a blocking round of real peers, from when the group is complete until the last part has arrived
-    gloo        torch.distributed.all_reduce
-    TCP         each process only sends the bytes that an all-reduce needs: 2 (M - 1) / M of the model in a group of M
-    memory      one copy of the model
+    all-reduce   of a round: from when the group is complete until the last mean has arrived
+    whole        with quantizing and applying, which a peer with a GPU leaves to its device
 
-The table gives the seconds of the slowest process and the CPU seconds of all processes. For small models, a second
-table gives the cost of a whole round, including matchmaking.
+The table gives the median seconds of the slowest peer, and a peer's mean CPU seconds in all its processes. A second
+table gives the cost of a tiny round.
 
-Targets: at most 3 times gloo's time; a round of 0.1 MB takes at most 10 ms, and 5 ms of CPU time per peer.
+Targets: an all-reduce of 4 bits takes less time than gloo's, and fills 0.8 of a limited link. A tiny round costs a peer
+3 ms of CPU time.
 
-    python benchmarks/wire.py                        45 MB in a group of 4, 100 and 400 MB in a pair; 0.1 and 1 MB
-    python benchmarks/wire.py --sizes 45:4 --rounds 3
-    python benchmarks/wire.py --compression fp16     only ours is compressed
-
-Two other measurements replace all that:
-
-    python benchmarks/wire.py --two-bits     25 million parameters in a group of 4. Target: a two-bit round takes the
-                                             network process at most a quarter of an uncompressed round's CPU time
-    python benchmarks/wire.py --auto         what the default settings choose for a pair with 11 million parameters,
-                                             whose steps sleep for 20 ms
+    python benchmarks/wire.py                        25 million parameters, four peers; the limited link needs root
+    python benchmarks/wire.py --links 0 --compression 2bit none
+    python benchmarks/wire.py --baseline FOLDER      also with the version of the package that is in this folder
 """
 
 from __future__ import annotations
 
-import socket
 import statistics
 import sys
-import tempfile
-import threading
 import time
-from collections.abc import Callable, Sequence
-from dataclasses import asdict, dataclass
-from datetime import timedelta
+from collections.abc import Callable
 from pathlib import Path
 from typing import Any
 
+import psutil
 import torch
-from support.peers import call_all
-from support.processes import cpu_seconds
-from support.real_peers import GossipPeer, RemotePeer, peer_processes, start_swarm
+from support.machines import run_machines
+from support.processes import cpu_seconds, network_processes
 from support.report import conclude, make_parser, print_table
+from torch import distributed, nn
 
-from ray_gossip.config import Config, parse
-from ray_gossip.events.records import RoundReport
+import ray_gossip
 
-WAIT_S, CHUNK = 600.0, 2**20
-MAX_TIMES_GLOO = 3.0
-SHORT_MB, SHORT_ROUNDS = (0.1, 1.0), 300
-MAX_SHORT_S, MAX_SHORT_CPU_S = 0.010, 0.005  # targets for a round of 0.1 MB in a pair
-SHARE = {"none": 1.0, "fp16": 16.25 / 32, "int8": 8.25 / 32}  # share of the uncompressed bytes
-MAX_TWO_BIT_CPU_SHARE = 0.25
-WARM_UP_ROUNDS = 3  # the first quantized ones send 16 bits
-AUTO_STEP_S = 0.02
+MIN_LINK_SHARE, MAX_TINY_CPU_S = 0.8, 0.003
+TINY_SIZE, TINY_ROUNDS = 25_000, 500
+WARM_UP_ROUNDS = 3
 
 
-class GlooPeer:
-    """One rank of a gloo process group."""
-
-    def __init__(self, rank: int, world: int, store: str, size: int) -> None:
-        torch.set_num_threads(1)
-        torch.distributed.init_process_group(
-            "gloo",
-            store=torch.distributed.FileStore(store, world),  # type: ignore[attr-defined]
-            rank=rank,
-            world_size=world,
-            timeout=timedelta(seconds=WAIT_S),
-        )
-        self._values = torch.randn(size)
-
-    def reduce(self) -> float:
-        """Averages the vector. Returns the seconds that it took."""
-        started = time.monotonic()
-        torch.distributed.all_reduce(self._values)
-        self._values /= torch.distributed.get_world_size()
-        return time.monotonic() - started
+def join(size: int, compression: str) -> tuple[nn.Parameter, ray_gossip.LoopPeer]:
+    distributed.init_process_group("gloo")
+    model = nn.ParameterList([torch.zeros(size)])
+    group_size = distributed.get_world_size()
+    gossip = {"group_size": group_size, "steps": 1, "overlap": False, "compression": compression, "allreduce_s": 600}
+    return model[0], ray_gossip.join_torchrun(model, peer_per="process", config={"gossip": gossip})[1]
 
 
-class TcpPeer:
-    """A member of a TCP ring, which sends to its successor and receives from its predecessor."""
-
-    def __init__(self, path: str, rank: int, world: int, num_bytes: int) -> None:
-        self._folder, self._rank, self._world = Path(path), rank, world
-        self._bytes = bytearray(num_bytes)
-        listening = socket.create_server(("127.0.0.1", 0))
-        (self._folder / f"port-{rank}.fresh").write_text(str(listening.getsockname()[1]))
-        (self._folder / f"port-{rank}.fresh").rename(self._folder / f"port-{rank}")
-        self._listening = listening
-
-    def connect(self) -> None:
-        port = int((self._folder / f"port-{(self._rank + 1) % self._world}").read_text())
-        self._to = socket.create_connection(("127.0.0.1", port))
-        self._from, _ = self._listening.accept()
-
-    def reduce(self) -> float:
-        started, left = time.monotonic(), len(self._bytes)
-        sending = threading.Thread(target=self._to.sendall, args=[self._bytes])
-        sending.start()
-        buffer = memoryview(bytearray(CHUNK))
-        while left:
-            left -= self._from.recv_into(buffer[: min(CHUNK, left)])
-        sending.join()
-        return time.monotonic() - started
-
-
-def reduce_ours(peer: GossipPeer) -> float:
-    torch.set_num_threads(1)  # as under Ray, and as for gloo here
-    report = peer.run_round()
+def run_round(peer: ray_gossip.LoopPeer) -> Any:
+    (report,) = peer.step()
     if report.outcome != "averaged":
         raise RuntimeError(f"{report.outcome}: {report.cause}")
-    return report.allreduce_s
+    return report
 
 
-def run_rounds(peer: GossipPeer, number: int) -> list[float]:
-    """Runs blocking rounds. Returns the seconds of each, as the training process sees them."""
-    seconds = []
-    for _ in range(number):
-        started = time.monotonic()
-        reduce_ours(peer)
-        seconds.append(time.monotonic() - started)
-    return seconds
+def measure_rounds(size: int, compression: str, num_rounds: int) -> list[dict[str, float]]:
+    """Runs in each peer. Returns the figures of each round, and of the all-reduce of gloo that follows it."""
+    weights, peer = join(size, compression)
+    processes, update = [psutil.Process(), *network_processes()], torch.randn(size)
+
+    def timed(call: Callable[[], Any]) -> tuple[Any, float, float]:
+        distributed.barrier()
+        cpu_s, started = cpu_seconds(processes), time.monotonic()
+        return call(), time.monotonic() - started, cpu_seconds(processes) - cpu_s
+
+    found = []
+    for _ in range(WARM_UP_ROUNDS + num_rounds):
+        weights.data.add_(update)
+        report, whole_s, cpu_s = timed(lambda: run_round(peer))
+        values = update.clone()
+        _, gloo_s, gloo_cpu_s = timed(lambda: distributed.all_reduce(values))  # noqa: B023
+        own = {
+            "allreduce_s": report.allreduce_s,
+            "whole_s": whole_s,
+            "cpu_s": cpu_s,
+            "sent_mb": report.bytes_sent / 1e6,
+        }
+        found.append(own | {"gloo_s": gloo_s, "gloo_cpu_s": gloo_cpu_s})
+    peer.leave(agree=False)
+    return found[WARM_UP_ROUNDS:]
 
 
-@dataclass(frozen=True)
-class Cost:
-    """The median cost of an all-reduce."""
-
-    seconds: float
-    cpu_s: float
-    daemons_s: float  # the part of `cpu_s` that the libp2p daemons used
-
-
-def measure(peers: Sequence[RemotePeer], once: Callable[[Any], float], rounds: int) -> Cost:
-    """Measures `rounds` all-reduces after one for warm-up."""
-    found: list[tuple[float, float, float]] = []
-    for _ in range(1 + rounds):
-        before = _cpu_s(peers)
-        seconds = max(call_all(peers, once, wait_s=WAIT_S))
-        after = _cpu_s(peers)
-        found.append((seconds, after["all"] - before["all"], after["p2pd"] - before["p2pd"]))
-    return Cost(*(statistics.median(each) for each in zip(*found[1:], strict=True)))
+def measure_tiny_rounds() -> dict[str, float]:
+    """Runs in each peer. Returns the mean cost of a round."""
+    weights, peer = join(TINY_SIZE, "auto")
+    update, processes = torch.randn(TINY_SIZE), network_processes()
+    for num_rounds in (50, TINY_ROUNDS):
+        own_s, network_s, started = time.process_time(), cpu_seconds(processes), time.monotonic()
+        for _ in range(num_rounds):
+            weights.data.add_(update)
+            run_round(peer)
+    own_s, network_s = time.process_time() - own_s, cpu_seconds(processes) - network_s
+    found = {"s": time.monotonic() - started, "cpu_s": own_s + network_s, "network_cpu_s": network_s}
+    peer.leave(agree=False)
+    return {name: seconds / TINY_ROUNDS for name, seconds in found.items()}
 
 
-def _cpu_s(peers: Sequence[RemotePeer]) -> dict[str, float]:
-    """Returns the CPU seconds so far of all the peers' processes, of their libp2p daemons, and of those that train."""
-    pids = [peer.process.pid or 0 for peer in peers]
-    processes = [process for pid in pids for process in peer_processes(pid)]
-    return {
-        "all": cpu_seconds(processes),
-        "p2pd": cpu_seconds(each for each in processes if each.name() == "p2pd"),
-        "training": cpu_seconds(each for each in processes if each.pid in pids),
+def summarize(peers: list[list[dict[str, float]]], mbit_per_s: float) -> dict[str, float]:
+    def over_peers(name: str) -> Callable[[Any], float]:
+        return statistics.fmean if "cpu" in name or name == "sent_mb" else max
+
+    found = {
+        name: statistics.median(over_peers(name)([own[name] for own in round]) for round in zip(*peers, strict=True))
+        for name in peers[0][0]
     }
-
-
-def blocking_config(world: int, compression: str) -> Config:
-    gossip = {"group_size": world, "steps": 1, "overlap": False, "compression": compression, "allreduce_s": WAIT_S}
-    return parse({"swarm": {"num_peers": world}, "gossip": gossip})
-
-
-def ours(size: int, world: int, rounds: int, compression: str) -> Cost:
-    with start_swarm(blocking_config(world, compression), size) as peers:
-        return measure(peers, reduce_ours, rounds)
-
-
-def move_at_random(peer: GossipPeer) -> None:
-    torch.set_num_threads(1)
-    generator = torch.Generator().manual_seed(1000 * peer.step + peer.engine.peer_index)
-    peer.state.values += torch.randn(len(peer.state.values), generator=generator)
-
-
-def round_cost(size: int, compression: str, rounds: int) -> dict[str, float]:
-    """Returns the mean cost of a round for one peer in a group of four."""
-    costs = []
-    with start_swarm(blocking_config(4, compression), size) as peers:
-        for index in range(WARM_UP_ROUNDS + rounds):
-            call_all(peers, move_at_random, wait_s=WAIT_S)
-            before = _cpu_s(peers)
-            reports: list[RoundReport] = call_all(peers, GossipPeer.run_round, wait_s=WAIT_S)
-            used = {name: (seconds - before[name]) / len(peers) for name, seconds in _cpu_s(peers).items()}
-            if index < WARM_UP_ROUNDS:
-                continue
-            if any(each.outcome != "averaged" or each.bits not in (None, 2) for each in reports):
-                raise RuntimeError(f"round {index}: {[(each.outcome, each.cause, each.bits) for each in reports]}")
-            costs.append(
-                {
-                    "network_cpu_s": used["all"] - used["training"],
-                    "training_cpu_s": used["training"],
-                    "allreduce_s": max(each.allreduce_s for each in reports),
-                    "sent_mb": statistics.fmean(each.bytes_sent for each in reports) / 1e6,
-                }
-            )
-    return {name: statistics.fmean(cost[name] for cost in costs) for name in costs[0]}
-
-
-def compare_two_bits(size: int, rounds: int) -> int:
-    found = {compression: round_cost(size, compression, rounds) for compression in ("none", "2bit")}
-    print_table(
-        f"a round of {size:,} parameters in a group of 4, for each peer",
-        ["", "CPU s, network", "CPU s, training", "all-reduce s", "MB sent"],
-        [[compression, *cost.values()] for compression, cost in found.items()],
-    )
-    share = found["2bit"]["network_cpu_s"] / found["none"]["network_cpu_s"]
-    failure = f"a two-bit round takes {share:.2f} of an uncompressed one's CPU time in the network process"
-    return conclude({**found, "cpu_share": share}, [failure] if share > MAX_TWO_BIT_CPU_SHARE else [])
-
-
-def sleep_and_average(peer: GossipPeer, seconds: float) -> tuple[float, list[RoundReport]]:
-    """Takes steps that sleep. Returns their number per second, and the reports of the rounds."""
-    first_step, started = peer.step, time.monotonic()
-    reports: list[RoundReport] = []
-    while time.monotonic() - started < seconds:
-        time.sleep(AUTO_STEP_S)
-        peer.step += 1
-        reports += peer.engine.after_step(peer.step)
-    return (peer.step - first_step) / (time.monotonic() - started), reports
-
-
-def show_auto(size: int, seconds: float) -> int:
-    with start_swarm(parse({"swarm": {"num_peers": 2}}), size) as peers:
-        call_all(peers, move_at_random, wait_s=WAIT_S)
-        call_all(peers, sleep_and_average, seconds / 2, wait_s=WAIT_S)  # until the choices have settled
-        found = call_all(peers, sleep_and_average, seconds, wait_s=WAIT_S)
-    reports = [report for _, own in found for report in own if report.outcome == "averaged"]
-    if not reports:
-        return conclude({}, ["no round was averaged"])
-    columns = {
-        name: [getattr(report, name) or 0 for report in reports]
-        for name in ("interval_steps", "staleness_steps", "bits", "fragment_share", "allreduce_s", "blocked_s")
-    }
-    speed = AUTO_STEP_S * statistics.fmean(steps_per_s for steps_per_s, _ in found)
-    print_table(
-        f"{len(reports) // 2} rounds of {size:,} parameters, at {speed:.2f} of the speed of steps that only sleep",
-        ["", "least", "median", "most"],
-        [[name, min(values), statistics.median(values), max(values)] for name, values in columns.items()],
-    )
-    return conclude({**{name: statistics.median(values) for name, values in columns.items()}, "speed": speed}, [])
-
-
-def short(megabytes: float) -> tuple[float, float]:
-    """Returns the median seconds of a whole round in a pair, and its mean CPU seconds per peer."""
-    config: Config = parse({"swarm": {"num_peers": 2}, "gossip": {"group_size": 2, "steps": 1, "overlap": False}})
-    with start_swarm(config, int(megabytes * 1e6 / 4)) as peers:
-        call_all(peers, run_rounds, 10, wait_s=WAIT_S)
-        before = _cpu_s(peers)["all"]
-        seconds = call_all(peers, run_rounds, SHORT_ROUNDS, wait_s=WAIT_S)
-        cpu_s = (_cpu_s(peers)["all"] - before) / (len(peers) * SHORT_ROUNDS)
-    return statistics.median(seconds[0]), cpu_s
-
-
-def gloo(size: int, world: int, rounds: int) -> Cost:
-    with tempfile.TemporaryDirectory() as folder:
-        return _start_and_measure(
-            [(GlooPeer, (rank, world, f"{folder}/store", size)) for rank in range(world)], GlooPeer.reduce, rounds
-        )
-
-
-def tcp(size: int, world: int, rounds: int) -> Cost:
-    with tempfile.TemporaryDirectory() as folder:
-        num_bytes = 4 * size * 2 * (world - 1) // world
-        builds = [(TcpPeer, (folder, rank, world, num_bytes)) for rank in range(world)]
-        return _start_and_measure(builds, TcpPeer.reduce, rounds, first=TcpPeer.connect)
-
-
-def _start_and_measure(
-    builds: Sequence[tuple[Callable[..., Any], tuple[Any, ...]]],
-    once: Callable[[Any], float],
-    rounds: int,
-    *,
-    first: Callable[[Any], None] | None = None,
-) -> Cost:
-    peers: list[RemotePeer] = []
-    try:
-        for build, arguments in builds:
-            peers.append(RemotePeer(build, *arguments))
-        for peer in peers:
-            peer.receive(WAIT_S)
-        if first is not None:
-            call_all(peers, first, wait_s=WAIT_S)
-        return measure(peers, once, rounds)
-    finally:
-        for peer in peers:
-            peer.close()
-
-
-def memory(size: int) -> float:
-    values, out = torch.randn(size), torch.empty(size)
-    out.copy_(values)
-    started = time.monotonic()
-    out.copy_(values)
-    return time.monotonic() - started
+    return found | {"link_share": 8 * found["sent_mb"] / found["allreduce_s"] / mbit_per_s if mbit_per_s else 0.0}
 
 
 def main() -> int:
     parser = make_parser(__doc__)
-    parser.add_argument("--sizes", nargs="+", default=["45:4", "100:2", "400:2"], help="megabytes:peers")
+    parser.add_argument("--millions", type=float, default=25.0, help="of parameters")
+    parser.add_argument("--peers", type=int, default=4)
     parser.add_argument("--rounds", type=int, default=5)
-    parser.add_argument("--compression", default="none", choices=list(SHARE))
-    parser.add_argument("--two-bits", type=float, nargs="?", const=25.0, metavar="MILLIONS", help="of parameters")
-    parser.add_argument("--auto", type=float, nargs="?", const=11.0, metavar="MILLIONS", help="of parameters")
-    parser.add_argument("--seconds", type=float, default=40.0, help="for which --auto measures")
+    parser.add_argument("--compression", nargs="+", default=["4bit"])
+    parser.add_argument("--links", type=float, nargs="*", default=[0, 1000], help="Mbit/s; 0 means no limit")
+    parser.add_argument("--baseline", type=Path, metavar="FOLDER")
     options = parser.parse_args()
-    if options.two_bits:
-        return compare_two_bits(int(1e6 * options.two_bits), options.rounds)
-    if options.auto:
-        return show_auto(int(1e6 * options.auto), options.seconds)
-    rows, figures, failures = [], [], []
-    for megabytes, world in (tuple(map(int, each.split(":"))) for each in options.sizes):
-        size = megabytes * 1_000_000 // 4
-        found = {
-            "ours": ours(size, world, options.rounds, options.compression),
-            "gloo": gloo(size, world, options.rounds),
-            "TCP": tcp(size, world, options.rounds),
-        }
-        times = found["ours"].seconds / found["gloo"].seconds
-        sent = megabytes * 1e6 * 2 * (world - 1)  # by all peers
-        for name, cost in found.items():
-            carried = sent * (SHARE[options.compression] if name == "ours" else 1.0)
-            cells = [cost.seconds, cost.cpu_s, cost.daemons_s, 1e9 * cost.cpu_s / carried]
-            rows.append([f"{megabytes} MB, {world} peers", name, *cells])
-        rows.append([f"{megabytes} MB", "memory", copied := memory(size), copied, 0.0, 1e3 * copied / megabytes])
-        of_each = {name: asdict(cost) for name, cost in found.items()}
-        figures.append({"megabytes": megabytes, "peers": world, "times_gloo": times, **of_each})
-        if times > MAX_TIMES_GLOO:
-            failures.append(f"{megabytes} MB among {world} peers take {times:.1f} times as long as with gloo")
-    short_rounds = {megabytes: short(megabytes) for megabytes in SHORT_MB}
+    versions = {"ours": None} | ({"baseline": options.baseline} if options.baseline else {})
+    rows, tiny, failures = [], {}, []
+    for version, package in versions.items():
+        for mbit_per_s in options.links:
+            for compression in options.compression:
+                sizes = {"size": int(1e6 * options.millions), "compression": compression, "num_rounds": options.rounds}
+                peers = run_machines(measure_rounds, options.peers, mbit_per_s=mbit_per_s, package=package, **sizes)
+                found = summarize(peers, mbit_per_s)
+                rows.append({"version": version, "mbit_per_s": mbit_per_s, "compression": compression, **found})
+                if version == "ours" and compression == "4bit":
+                    if found["allreduce_s"] >= found["gloo_s"]:
+                        failures.append(f"at {mbit_per_s:g} Mbit/s, an all-reduce takes longer than gloo's")
+                    if mbit_per_s and found["link_share"] < MIN_LINK_SHARE:
+                        failures.append(f"an all-reduce fills {found['link_share']:.2f} of {mbit_per_s:g} Mbit/s")
+        peers = run_machines(measure_tiny_rounds, 2, package=package)
+        tiny[version] = {name: statistics.fmean(own[name] for own in peers) for name in peers[0]}
     print_table(
-        "a whole round in a pair",
-        ["MB", "ms", "CPU ms per peer"],
-        [[megabytes, 1e3 * seconds, 1e3 * cpu_s] for megabytes, (seconds, cpu_s) in short_rounds.items()],
+        f"a round of {options.millions:g} million parameters in a group of {options.peers}",
+        ["", "Mbit/s", "", "all-reduce s", "whole s", "CPU s", "MB sent", "gloo s", "its CPU s", "of the link"],
+        [[*row.values()] for row in rows],
     )
-    took_s, cpu_s = short_rounds[SHORT_MB[0]]
-    if took_s > MAX_SHORT_S or cpu_s > MAX_SHORT_CPU_S:
-        failures.append(f"a round of {SHORT_MB[0]} MB takes {took_s:.3f} s, and {cpu_s:.3f} s of CPU time")
-    print_table("an all-reduce", ["", "", "s", "CPU s", "in daemons", "CPU ns per byte sent"], rows)
-    return conclude({"compression": options.compression, "sizes": figures, "short": short_rounds}, failures)
+    print_table(
+        f"a whole round of {TINY_SIZE:,} parameters in a pair",
+        ["", "ms", "CPU ms per peer", "in its network process"],
+        [[version, *(1e3 * each for each in found.values())] for version, found in tiny.items()],
+    )
+    if tiny["ours"]["cpu_s"] > MAX_TINY_CPU_S:
+        failures.append(f"a tiny round costs a peer {1e3 * tiny['ours']['cpu_s']:.1f} ms")
+    return conclude({"rounds": rows, "tiny": tiny}, failures)
 
 
 if __name__ == "__main__":

@@ -18,7 +18,8 @@ from typing import Literal
 from support import delay
 
 _WITH_HOSTNAME = "import os, socket, sys; socket.sethostname(sys.argv[1]); os.execvp(sys.argv[2], sys.argv[2:])"
-_BURST = "16kbit"
+_BURST, _FAST_BURST = "16kbit", "1mbit"  # the kernel cuts what exceeds it into packets, which costs CPU time
+_FAST_MBIT_PER_S = 500
 _QUEUE = "100ms"  # a packet that waits longer for a slow link is dropped, as in a router
 
 
@@ -131,7 +132,8 @@ class Links:
 
     def _limit_rate(self, namespace: str, interface: str) -> None:
         if self._link.mbit_per_s is not None:
-            rate = ["rate", f"{self._link.mbit_per_s:g}mbit", "burst", _BURST, "latency", _QUEUE]
+            burst = _FAST_BURST if self._link.mbit_per_s >= _FAST_MBIT_PER_S else _BURST
+            rate = ["rate", f"{self._link.mbit_per_s:g}mbit", "burst", burst, "latency", _QUEUE]
             _run("ip", "netns", "exec", namespace, "tc", "qdisc", "add", "dev", interface, "root", "tbf", *rate)
 
     def _remove(self) -> None:

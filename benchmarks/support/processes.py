@@ -42,13 +42,21 @@ class ProcessTag:
         return [f"{process.pid} {process.name()}" for process in found if process.is_running()]
 
 
+def network_processes() -> list[psutil.Process]:
+    """Returns the network process of the peer that has joined in this process, then its DHT process and daemon."""
+    from ray_gossip.gossip.identity import network_process_name
+
+    named = [each for each in psutil.process_iter(["name"]) if each.info["name"] == network_process_name(os.getpid())]
+    first = min(named, key=psutil.Process.create_time, default=None)
+    return [] if first is None else [first, *first.children(recursive=True)]
+
+
 def cpu_seconds(processes: Iterable[psutil.Process]) -> float:
     """Returns the CPU time used so far by those of the processes that are alive."""
     total = 0.0
     for process in processes:
-        with contextlib.suppress(psutil.NoSuchProcess):
-            times = process.cpu_times()
-            total += times.user + times.system
+        with contextlib.suppress(OSError):
+            total += time.clock_gettime(~process.pid << 3 | 2)  # Linux's clock of a process; psutil's counts in 10 ms
     return total
 
 

@@ -10,7 +10,7 @@ import atexit
 import contextlib
 import multiprocessing
 import traceback
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from multiprocessing.connection import Connection
 from types import TracebackType
 from typing import Any, Literal
@@ -61,13 +61,14 @@ class VectorState:
 
     read_paused_state = read_state
 
-    def add_to_state(self, delta: torch.Tensor) -> None:
-        self.values += delta.to(self.device)
+    @contextlib.contextmanager
+    def flat_views(self, *, write: bool = False) -> Iterator[list[torch.Tensor]]:
+        yield [self.values]
 
-    def read_second_moments(self, begin: int, out: torch.Tensor) -> None:
+    def read_second_moments(self, span: range, out: torch.Tensor) -> None:
         out.zero_()
 
-    def update_second_moments(self, begin: int, mean: torch.Tensor, sent: torch.Tensor) -> None:
+    def update_second_moments(self, span: range, mean: torch.Tensor, sent: torch.Tensor) -> None:
         """It has no optimizer."""
 
     def write_state(self, flat: torch.Tensor) -> None:

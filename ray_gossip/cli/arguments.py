@@ -209,8 +209,9 @@ def _add_plan_command(subparsers: _Subparsers) -> None:
         "plan",
         commands.handle_plan,
         help="predict the effect of the gossip settings, for up to a million peers",
-        description="Predict how close the peers stay to each other, what a round costs and what a lost peer costs, "
-        "for this config's group size and others. Starts nothing. With --run, compare a run with its prediction.",
+        description="Predict how close the peers stay to each other, what a round and a lost peer cost, and whether "
+        "DDP would be faster, for this config's group size and others. Starts no peer. With --run, compare a run with "
+        "its prediction.",
         epilog="example: ray-gossip plan configs/cifar10.yaml --peers 64 --step-ms 80 --bandwidth 10000",
     )
     parser.add_argument("--peers", type=_parse_count, metavar="N", help="number of peers (default: swarm.num_peers)")
@@ -224,6 +225,7 @@ def _add_plan_command(subparsers: _Subparsers) -> None:
         parser.add_argument(option, type=_parse_positive_number, metavar=unit, help=f"{text} (default: {default:g})")
     text = "peers on each node, for gossip.schedule=local (default: 8)"
     parser.add_argument("--peers-per-node", type=_parse_count, default=8, metavar="N", help=text)
+    parser.add_argument("--sharded", action="store_true", help="the model is sharded among the ranks of each peer")
     parser.add_argument("--plot", type=Path, metavar="FILE", help="save a plot as .png or .svg")
     text = "compare this run, or the latest run in this folder, with its prediction"
     parser.add_argument("--run", type=_parse_folder, metavar="RUN_DIR", help=text)

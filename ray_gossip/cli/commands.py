@@ -128,7 +128,11 @@ def handle_plan(options: Namespace, _: GracefulStop) -> int:
         if options.config:
             raise ConfigError(f"--run {options.run} has its own config: omit {options.config[0]}")
         result = plans.compare_run_with_plan(
-            latest_run_dir(options.run), bytes_per_s=bytes_per_s, peers_per_node=options.peers_per_node, stream=stream
+            latest_run_dir(options.run),
+            bytes_per_s=bytes_per_s,
+            peers_per_node=options.peers_per_node,
+            is_sharded=options.sharded,
+            stream=stream,
         )
     else:
         config = _load_config(options.config, needs_secrets=False)
@@ -141,8 +145,8 @@ def handle_plan(options: Namespace, _: GracefulStop) -> int:
             lifetime_s=3600 * (options.mtbf or MTBF_HOURS),
             state_bytes=4 * options.parameters if options.parameters else plans.averaged_state_bytes(config),
             peers_per_node=options.peers_per_node,
-            has_adam=plans.assumes_adam(config),
         )
+        conditions = plans.describe_peer(config, conditions, is_sharded=options.sharded)
         result = plans.print_plan(config, conditions, plot=options.plot, stream=stream)
     if options.json:
         print(dump_json(result), file=failsafe_stream(sys.stdout), flush=True)

@@ -32,7 +32,7 @@ from ray_gossip.telemetry import RUN_FILES, has_untrained_run
 _P = ParamSpec("_P")
 
 _MAX_ALLREDUCE_PEERS = 16  # up to this many peers, one group of all works well
-_MIN_ROUND_S = 0.02  # two peers on one machine need 0.014 s for 1 MB: see `benchmarks/wire.py`
+_MIN_ROUND_S = 0.02  # two peers on one machine need 0.01 s for a tiny model: see `benchmarks/wire.py`
 _GOOD_GROUP_SIZE = 8  # enough for a swarm of any size: see `ray-gossip plan`
 _SCHEDULE_ROUNDS = 8  # enough to see each kind of group that a schedule forms
 

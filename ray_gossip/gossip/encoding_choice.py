@@ -230,7 +230,8 @@ def agree_on_encoding(group: Group, num_stripes: int) -> tuple[Encoding, bool]:
 
 def _mean_decay_factors(encodings: list[Encoding]) -> bytes:
     """Returns none unless all members want the rescaled mean. One that listens has taken no step, and so no decay."""
-    if len({len(each.decay_factors) for each in encodings}) > 1 or len(encodings[0].decay_factors) % 4:
+    lengths = {len(each.decay_factors) for each in encodings}
+    if len(lengths) > 1 or 0 in lengths or lengths.pop() % 4:
         return b""
     factors = np.array([np.frombuffer(each.decay_factors, np.float32) for each in encodings], np.float64)
     factors[[each.is_listening for each in encodings]] = 1

@@ -78,7 +78,7 @@ class GossipEngine:
         self.quantizer = Quantizer(config.gossip, layout)
         self.snapshot = Snapshot(
             network.memory.snapshot,
-            averaging_state=self.quantizer.averaging_state,
+            averaging_state=lambda: self.exchange.averaging_state(),
             usual_step_s=lambda: self.pace.usual_step_s,
         )
         network.set_state_provider(self.snapshot.copy_for_transfer)
@@ -104,7 +104,7 @@ class GossipEngine:
         self.first_step = 0
         self._has_stepped = self._was_loaded_for_last_step = self._has_warned_of_load = False
         self._joiner = SwarmJoiner(
-            network, self.snapshot, self.quantizer, swarm=config.swarm, peer_index=self.peer_index, data=data
+            network, self.snapshot, self.exchange, swarm=config.swarm, peer_index=self.peer_index, data=data
         )
         self.has_swarm_already_started = self._joiner.has_swarm_already_started
         self._divergence_guard = DivergenceGuard(
@@ -122,11 +122,12 @@ class GossipEngine:
         return max(LOADED_GENERATION, self.network.generation)
 
     def copy_averaging_state(self) -> Tensor:
-        """Returns the vector that `Quantizer.load_averaging_state` takes, in host memory."""
-        return concatenate_on_cpu(self.quantizer.averaging_state())
+        """Returns the vector that `StateExchange.load_averaging_state` takes, in host memory."""
+        return concatenate_on_cpu(self.exchange.averaging_state())
 
     def attach(self, state: TrainingState) -> None:
         """Sets the state to average. Call it after the model is on its device."""
+        self.exchange.attach(state)
         self.snapshot.attach(state)
 
     def join(self, *, num_initial_peers: int, local_step: int = 0, has_swarm_model: bool = False) -> MembershipView:
@@ -304,11 +305,10 @@ class GossipEngine:
 
     def shutdown(self) -> None:
         """Announces the departure and ends the network process."""
-        if self.weight_loads is not None:
-            self.weight_loads.close()
         with contextlib.suppress(*TIMEOUTS, SwarmError):  # if it has died, the others find that out
             self.network.call("leave").result(timeout=_LEAVE_S)
         self.network.shutdown()
+        self.exchange.close()
 
     def _take_load(self) -> bool:
         return self.weight_loads is not None and self.weight_loads.take_change()
@@ -329,7 +329,7 @@ class GossipEngine:
     def _restart_averaging(self, local_step: int) -> list[RoundReport]:
         """Drops all that stems from the weights which the loop has replaced, including the round in flight."""
         reports = [] if self._pending_round is None else [self._complete_round(local_step, discards=True)]
-        self.quantizer.reset()
+        self.exchange.reset()
         self.snapshot.capture(local_step)
         self.exchange.start()
         is_guest = self._swarm_settings.has_driver and self.peer_index >= self._swarm_settings.num_peers
@@ -398,8 +398,8 @@ class GossipEngine:
         samples = self.snapshot.live_state.samples
         with self._time_round_work():
             future = self.exchange.begin_round(
-                *self._options.choose(round, local_step, self.snapshot.live_state, self.pace),
-                round=round,
+                round,
+                *self._options.choose(local_step, self.snapshot.live_state, self.pace),
                 local_step=local_step,
                 weight=float(max(1, samples - self._snapshot_samples)) if self.gossip.weight_by_samples else 1.0,
                 wait_s=self.pace.groupmate_wait_s,

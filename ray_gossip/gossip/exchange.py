@@ -1,7 +1,7 @@
 """Passes a peer's state to its network process for a round, and applies the result.
 
-On an accelerator the training thread only queues work. Another thread waits for the copy to the host, starts the round,
-and stages its result in pinned memory.
+On an accelerator the training thread only queues work. Another thread waits for the message to reach shared memory, and
+starts the round. The ranks of a sharded peer all map that memory, and each reads and writes its own rows in it.
 """
 
 from __future__ import annotations
@@ -10,31 +10,36 @@ import functools
 import math
 import threading
 import time
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from concurrent.futures import Future
 from typing import Any
 
-import numpy as np
 import torch
 from torch import Tensor
 
 from ray_gossip.config import Config
 from ray_gossip.events.records import Notice
+from ray_gossip.gossip.device_mean import DeviceMeanServer, MeanRequest
+from ray_gossip.gossip.interfaces import TrainingState
 from ray_gossip.gossip.network_client import NetworkClient
 from ray_gossip.gossip.quantizer import Quantizer
-from ray_gossip.gossip.round_memory import count_references, device_memory_bytes, quantizer_memory_bytes
+from ray_gossip.gossip.rank_exchange import RankExchange
+from ray_gossip.gossip.round_memory import count_references, quantizer_memory_bytes
 from ray_gossip.gossip.round_result import MissedMean, RoundResult
 from ray_gossip.gossip.snapshot import Snapshot
 from ray_gossip.mixing.rescaling import OptimizerUpdate
-from ray_gossip.protocol.messages import Encoding
-from ray_gossip.system.usage import check_memory
-from ray_gossip.training.device import CPU, HostLink, HostLinkError, set_current_device
+from ray_gossip.system.usage import check_memory, check_memory_for_copy
+from ray_gossip.training.host_link import DeviceLink
+from ray_gossip.training.sharded_state import ShardedState
+
+_CLOSE_S = 2.0
 
 
 class StateExchange:
-    """Carries the tensors of one round at a time.
+    """Carries the tensors of one round at a time. It lives in rank 0.
 
     Attributes:
+        rank: does the work of this rank, once a state is attached.
         sent_at_s: when the network process got the round in flight, on the monotonic clock. Infinite until then.
     """
 
@@ -44,80 +49,115 @@ class StateExchange:
         self._network, self._memory = network, network.memory
         self._snapshot = snapshot
         self._quantizer = quantizer
+        self._sharded: ShardedState | None = None
         self._device: torch.device | None = None  # of the model at the latest round
-        self._link: HostLink | None = None  # None: the arithmetic runs on the host
+        self._mean_server: DeviceMeanServer | None = None
+        self._round_thread: threading.Thread | None = None
+        self._has_warned_of_copies = False
         self.sent_at_s = math.inf
+        network.on_mean_request = self._on_mean_request
+
+    def attach(self, state: TrainingState) -> None:
+        if isinstance(state, ShardedState):
+            self._sharded = state
+            state.run_in_other_ranks(RankExchange.create_in_other_rank, self._gossip, self._quantizer.layout)
+            state.ranks.share_file(self._memory.file)
+        self.rank = RankExchange(self._gossip, state, self._quantizer, self._memory)
+
+    def close(self) -> None:
+        """Ends its threads, since Python aborts if it exits while one is in torch. A hung device may hold them."""
+        threads = [self._round_thread]
+        if self._mean_server is not None:
+            self._mean_server.submit(None)
+            threads.append(self._mean_server.thread)
+        self._mean_server = None
+        for thread in filter(None, threads):
+            thread.join(_CLOSE_S)
 
     def start(self, *, is_shared: bool = False) -> None:
         """Starts averaging from the snapshot; see `Quantizer.start`."""
-        num_axes = count_references(self._gossip, self._count_peers())
-        self._quantizer.start(self._snapshot.values, num_axes=num_axes, is_shared=is_shared)
+        self._in_all_ranks(RankExchange.start, count_references(self._gossip, self._count_peers()), is_shared)
 
-    def begin_round(self, encoding: Encoding, update: OptimizerUpdate | None, **arguments: Any) -> Future[RoundResult]:
+    def reset(self) -> None:
+        """See `Quantizer.reset`."""
+        self._in_all_ranks(RankExchange.reset)
+
+    def averaging_state(self) -> list[Tensor]:
+        """Returns the parts of the whole vector that `load_averaging_state` takes.
+
+        Raises:
+            ResourceError: there is no memory to gather that of a sharded peer, and to copy it.
+        """
+        own = self._quantizer.averaging_state()
+        if self._sharded is None or not own:
+            return own
+        check_memory_for_copy(2 * len(own[1:]) * 4 * self._quantizer.layout.num_parameters)
+        return [own[0], self._in_all_ranks(RankExchange.gather_averaging_state)]
+
+    def load_averaging_state(self, saved: Tensor) -> None:
+        """See `Quantizer.load_averaging_state`. A sharded state must be attached first."""
+        if self._sharded is None:
+            self._quantizer.load_averaging_state(saved)
+        else:
+            self._in_all_ranks(RankExchange.load_averaging_state, len(saved), saved=saved)
+
+    def begin_round(
+        self, round: int, options: Mapping[str, Any], update: OptimizerUpdate | None, **arguments: Any
+    ) -> Future[RoundResult]:
         """Starts a round on the current state. The future fails with CallInterruptedError if the process dies.
 
         Args:
-            encoding: the latest choice of the quantizer's `chooser`.
+            options: of `EncodingChooser.choose`.
             arguments: of `RoundRunner.run`.
         """
-        state, quantizer = self._snapshot.live_state, self._quantizer
-        if state.device != self._device:
-            self._prepare_for_device(state.device)
+        if (device := self._snapshot.live_state.device) != self._device:
+            self._prepare_for_device(device)
         self.sent_at_s = math.inf
         self._snapshot.invalidate()
-        message = self._message_buffer(quantizer.layout.message_bytes(encoding))
-        quantizer.encode(state, message, update)
-        send = functools.partial(self._send, encoding=encoding, update=update, **arguments)
-        return send() if self._link is None else self._send_from_device(self._link, message, send)
+        self._in_all_ranks(RankExchange.encode, round, options, update)
+        link, encoding = self.rank.link, self._quantizer.chooser.encoding
+        send = functools.partial(self._send, round=round, encoding=encoding, update=update, **arguments)
+        if not link.is_pinned and not self._has_warned_of_copies:
+            self._has_warned_of_copies = True
+            self._notify(f"its steps wait for the copies of each round, because {device} cannot pin shared memory")
+        return self._send_after(link.mark_queued_work(), send) if isinstance(link, DeviceLink) else send()
 
     def end_round(self, result: RoundResult) -> None:
         """Changes the state if the round has averaged."""
-        self.apply_missed_means(result.missed)
-        answer = None
-        if result.outcome == "averaged":
-            num_bytes = self._answer_bytes(result)
-            answer = self._memory.answer[:num_bytes] if self._link is None else self._link.copy_to_device(num_bytes)
-        self._quantizer.end_round(result, self._snapshot.live_state, answer)
+        self._in_all_ranks(RankExchange.end_round, result)
 
     def apply_missed_means(self, missed: Sequence[MissedMean]) -> None:
-        if missed:
-            memory, layout = self._memory.missed_answers, self._quantizer.layout
-            means = ((each.encoding, memory[each.offset :][: layout.message_bytes(each.encoding)]) for each in missed)
-            self._quantizer.apply_missed_means(self._snapshot.live_state, means)
+        self._in_all_ranks(RankExchange.apply_missed_means, missed)
+
+    def _in_all_ranks(self, method: Callable[..., Any], *arguments: Any, **of_rank_zero: Any) -> Any:
+        if self._sharded is not None:
+            self._sharded.run_in_other_ranks(RankExchange.call_in_other_rank, method, *arguments)
+        return method(self.rank, *arguments, **of_rank_zero)
 
     def _send(self, **arguments: Any) -> Future[RoundResult]:
         self.sent_at_s = time.monotonic()
-        return self._network.call("gossip_round", **arguments)
+        return self._network.call("gossip_round", has_device=self._mean_server is not None, **arguments)
 
-    def _send_from_device(
-        self, link: HostLink, message: Tensor, send: Callable[[], Future[RoundResult]]
-    ) -> Future[RoundResult]:
-        future, num_bytes = Future[RoundResult](), len(message)
-        wait_for_copy = link.start_copy_to_host(message)
+    def _send_after(self, wait: Callable[[], None], send: Callable[[], Future[RoundResult]]) -> Future[RoundResult]:
+        future = Future[RoundResult]()
 
         def run() -> None:
             try:
-                set_current_device(link.device)  # a new thread has GPU 0, on which CUDA could create a context
-                wait_for_copy()
-                _copy_bytes(link.pinned, self._memory.message, num_bytes)
-                result = send().result()
-                if result.outcome == "averaged":
-                    _copy_bytes(self._memory.answer, link.pinned, self._answer_bytes(result))
-                future.set_result(result)
+                wait()
+                future.set_result(send().result())
             except Exception as error:  # the training thread raises it
                 future.set_exception(error)
 
-        threading.Thread(target=run, name="round", daemon=True).start()
+        self._round_thread = threading.Thread(target=run, name="round", daemon=True)
+        self._round_thread.start()
         return future
 
-    def _message_buffer(self, num_bytes: int) -> Tensor:
-        if self._link is None:
-            return self._memory.message[:num_bytes]
-        return torch.empty(num_bytes, dtype=torch.uint8, device=self._link.device)
+    def _on_mean_request(self, request: MeanRequest) -> None:
+        if (server := self._mean_server) is not None:
+            server.submit(request)
 
-    def _answer_bytes(self, result: RoundResult) -> int:
-        assert result.encoding is not None
-        return self._quantizer.layout.message_bytes(result.encoding)
+    def _notify(self, text: str) -> None:
+        self._network.notices.append(Notice.create(text))
 
     def _count_peers(self) -> int:
         return max(self._num_peers, len(self._network.view.present))
@@ -125,21 +165,19 @@ class StateExchange:
     def _prepare_for_device(self, device: torch.device) -> None:
         """Runs at a round and not before, because only a local step shows how much device memory training needs."""
         self._device = device
-        self._link = None
-        gossip, state_bytes = self._gossip, self._memory.snapshot.nbytes
-        num_peers = self._count_peers()
-        if device.type != "cpu" and not self._snapshot.live_state.is_sharded:
-            reserve_bytes = device_memory_bytes(gossip, state_bytes, num_peers=num_peers)
-            try:
-                self._link = HostLink(device, len(self._memory.message), reserve_bytes=reserve_bytes)
-            except HostLinkError as error:
-                text = f"its rounds compute on the CPU and pause the local steps, because {error}"
-                self._network.notices.append(Notice.create(text))
-        if self._link is None:
-            num_bytes = quantizer_memory_bytes(gossip, state_bytes, num_peers=num_peers) - self._quantizer.host_bytes
-            check_memory(num_bytes, what=f"quantizing {state_bytes / 1e6:,.0f} MB")
-        self._quantizer.move_to(CPU if self._link is None else device)
-
-
-def _copy_bytes(source: Tensor, target: Tensor, num_bytes: int) -> None:
-    np.copyto(target[:num_bytes].numpy(), source[:num_bytes].numpy())  # torch would start a pool for each new thread
+        self.close()
+        gossip, state_bytes, num_peers = self._gossip, self._memory.snapshot.nbytes, self._count_peers()
+        if why := self._in_all_ranks(RankExchange.prepare_for_device, num_peers):
+            self._notify(f"its rounds compute on the CPU and pause the local steps, because {why}")
+        if isinstance(link := self.rank.link, DeviceLink):
+            self._mean_server = DeviceMeanServer(
+                link,
+                self.rank.memory,
+                reply=lambda number, result: self._network.call("finish_mean", number=number, result=result),
+                on_refusal=lambda why: self._notify(
+                    f"it averages its slice on the CPU, which is slower, because {why}"
+                ),
+            )
+        else:
+            num_bytes = quantizer_memory_bytes(gossip, 4 * self._quantizer.shard.size, num_peers=num_peers)
+            check_memory(num_bytes - self._quantizer.host_bytes, what=f"quantizing {state_bytes / 1e6:,.0f} MB")

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import threading
 from collections.abc import Iterator, Mapping, Sequence
+from contextlib import AbstractContextManager
 from dataclasses import dataclass
 from typing import Any, Protocol
 
@@ -50,7 +51,7 @@ class TrainingState(Protocol):
 
     @property
     def is_sharded(self) -> bool:
-        """Whether this rank holds only a part of the state. The vectors below must be in host memory then."""
+        """Whether this rank holds only a part of the state."""
 
     def read_state(self, out: torch.Tensor) -> None:
         """Copies the state into `out`, float32 [size]. It waits for the device unless `out` is on the device."""
@@ -58,13 +59,23 @@ class TrainingState(Protocol):
     def read_paused_state(self, out: torch.Tensor) -> None:
         """Is like `read_state`, but changes neither the model nor the optimizer. Safe in any thread unless sharded."""
 
-    def add_to_state(self, delta: torch.Tensor) -> None:
-        """Adds `delta`, float32 [size], in place. It waits for the device unless `delta` is on the device."""
+    def flat_views(self, *, write: bool = False) -> AbstractContextManager[list[torch.Tensor]]:
+        """Yields float32 vectors that form the state, or this rank's `Shard` of it. It does not wait for the device.
 
-    def read_second_moments(self, begin: int, out: torch.Tensor) -> None:
-        """Copies Adam's second moments of a range of the vector, without their bias. They are 0 where it has none."""
+        Args:
+            write: changes to them are changes to the state.
+        """
 
-    def update_second_moments(self, begin: int, mean: torch.Tensor, sent: torch.Tensor) -> None:
+    def read_second_moments(self, span: range, out: torch.Tensor) -> None:
+        """Copies Adam's second moments of a range of the state, without their bias. They are 0 where it has none.
+
+        Call this and the next method inside `flat_views`.
+
+        Args:
+            out: for the part of the range that is in this rank's `Shard`.
+        """
+
+    def update_second_moments(self, span: range, mean: torch.Tensor, sent: torch.Tensor) -> None:
         """Moves these second moments from what `read_second_moments` has returned to the mean of a group."""
 
     def write_state(self, flat: torch.Tensor) -> None:

@@ -11,8 +11,8 @@ from typing import Any
 from ray_gossip.config import SwarmConfig
 from ray_gossip.errors import ConfigError, DivergedError, SwarmError
 from ray_gossip.events.records import Notice, NoticeCode
+from ray_gossip.gossip.exchange import StateExchange
 from ray_gossip.gossip.network_client import CallInterruptedError, NetworkClient
-from ray_gossip.gossip.quantizer import Quantizer
 from ray_gossip.gossip.snapshot import Snapshot, StateTransfer
 from ray_gossip.protocol.members import BUILT_GENERATION, Member, MembershipView, SwarmProgress
 from ray_gossip.training.optimizer_state import reset_optimizer_state
@@ -41,7 +41,7 @@ class SwarmJoiner:
         self,
         network: NetworkClient,
         snapshot: Snapshot,
-        quantizer: Quantizer,
+        exchange: StateExchange,
         *,
         swarm: SwarmConfig,
         peer_index: int,
@@ -49,7 +49,7 @@ class SwarmJoiner:
     ) -> None:
         self._network = network
         self._snapshot = snapshot
-        self._quantizer = quantizer
+        self._exchange = exchange
         self._swarm = swarm
         self._peer_index = peer_index
         self._data_digest = data
@@ -234,7 +234,7 @@ class SwarmJoiner:
         )
         if isinstance(state_transfer, str):
             return state_transfer
-        self._quantizer.load_averaging_state(state_transfer.averaging_state)
+        self._exchange.load_averaging_state(state_transfer.averaging_state)
         if self._has_joined and self._snapshot.live_state.optimizer is not None:
             reset_optimizer_state(self._snapshot.live_state.optimizer)  # the donor may send no state to replace it
         for warning in self._snapshot.load_transferred_model(state_transfer):

@@ -28,6 +28,7 @@ from typing import Any, TypeVar
 from ray_gossip.config import Config
 from ray_gossip.errors import SwarmError
 from ray_gossip.events.records import Notice
+from ray_gossip.gossip.device_mean import MeanRequest
 from ray_gossip.gossip.fork_server import FolderCleanup, fork_server_address
 from ray_gossip.gossip.identity import ListenOptions, PeerIdentity, PeerSlot
 from ray_gossip.gossip.interfaces import FinalResult, StateShape
@@ -52,7 +53,7 @@ from ray_gossip.system.forking.launcher import send_signal, start_server, wait_u
 from ray_gossip.system.linux import create_memfd, open_process_exit_fd
 
 Result = TypeVar("Result")
-_Event = ReceivedNote | MembershipView | Notice  # what the network process sends unasked
+_Event = ReceivedNote | MembershipView | Notice | MeanRequest  # what the network process sends unasked
 TIMEOUTS = (FutureTimeoutError, TimeoutError)  # two classes before Python 3.11
 
 _HUNG_S = 15.0  # without a heartbeat
@@ -101,6 +102,7 @@ class NetworkClient:
         self.view = MembershipView()  # the network process keeps it current
         # Gets the peer id of the sender and the payload, in a thread that must not block.
         self.on_note: Callable[[str, bytes], None] = lambda sender, payload: None
+        self.on_mean_request: Callable[[MeanRequest], None] = lambda request: None  # in the same thread
 
         self._config = config
         self._listen = listen.with_absolute_path()
@@ -214,6 +216,8 @@ class NetworkClient:
                 self.view = event
             case Notice():
                 self.notices.append(event)
+            case MeanRequest():
+                self.on_mean_request(event)
 
     # These commands change what the next process must know, so the client records them.
 
@@ -448,7 +452,7 @@ class NetworkProcess:
                         self._resolve_future(reply, file)
                     case ModelRequest(number), _:
                         threading.Thread(target=self._send_model, args=[number], daemon=True).start()
-                    case (ReceivedNote() | MembershipView() | Notice()) as event, _:
+                    case (ReceivedNote() | MembershipView() | Notice() | MeanRequest()) as event, _:
                         self._on_event(event)
                     case ExitMessage() as message, _:
                         why = message.why

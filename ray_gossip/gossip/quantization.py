@@ -13,10 +13,11 @@ import itertools
 import math
 import zlib
 from collections.abc import Iterator
-from typing import NamedTuple
+from typing import Any, NamedTuple
 
 import numpy as np
 import torch
+from numpy.typing import NDArray
 from torch import Tensor
 
 from ray_gossip.config.gossip import MAX_FRAGMENTS
@@ -29,9 +30,11 @@ MOMENT_PARTS = 20  # a round carries at most one such part of the second moments
 
 _SCALE_BYTES = 2
 _MIN_ROWS = 64  # so that padding adds little, and each member has rows
+_MAX_CACHED_MESSAGES = 16
 _MAX_SKETCHED_BLOCKS = 1024
 _LARGE = 1e15  # the squares of a sample of such values still have a sum in float32
 _HEADROOM = 1.005  # the scale may be rounded down by 0.4 %, and must not clip even then
+_BFLOAT16_INFINITY = 0x7F80  # the bits of NaN and of negative numbers are larger
 _INTEGERS = {8: torch.int8, 16: torch.int16}
 _LEVELS_OF_BYTE = ((np.arange(256)[:, None] >> np.arange(0, 8, 2) & 3) - 1.5).astype(np.float32).view("V16").ravel()
 
@@ -39,6 +42,11 @@ _LEVELS_OF_BYTE = ((np.arange(256)[:, None] >> np.arange(0, 8, 2) & 3) - 1.5).as
 def block_bytes(bits: int) -> int:
     """Returns the size of a quantized block. With 32 bits it holds the values themselves."""
     return BLOCK * bits // 8 + (_SCALE_BYTES if bits < 32 else 0)
+
+
+def values_at_a_time(device: torch.device) -> int:
+    """Returns how many values to work on at once: the cache holds them, and each operation is worth its call."""
+    return 2**18 if device.type == "cpu" else 2**25
 
 
 def max_message_bytes(size: int) -> int:
@@ -101,9 +109,9 @@ def dequantize(blocks: Tensor, bits: int) -> Tensor:
     return codes.float().sub_(2 ** (bits - 1) - 0.5).mul_(_scales(blocks))
 
 
-def decode_change(answer: Tensor, agreed: Encoding, sent: Tensor, sent_bits: int, *, out: Tensor) -> Tensor:
-    """Writes the way to the group's mean to `out`, from the values of an answer and the blocks that were sent."""
-    return out.copy_(answer) if agreed.is_relative else torch.sub(answer, dequantize(sent, sent_bits), out=out)
+def decode_change(answer: Tensor, agreed: Encoding, sent: Tensor, sent_bits: int) -> Tensor:
+    """Returns the way to the group's mean, from the values of an answer and the blocks that were sent."""
+    return answer if agreed.is_relative else answer - dequantize(sent, sent_bits)
 
 
 def compute_reference_id(parameters: Tensor) -> int:
@@ -111,10 +119,14 @@ def compute_reference_id(parameters: Tensor) -> int:
     return zlib.crc32(parameters.numpy().data)
 
 
-def has_finite_values(blocks: Tensor, bits: int) -> bool:
-    """Returns whether quantized blocks in host memory decode to finite values."""
-    numbers = blocks.view(torch.float32) if bits == 32 else _scales(blocks)
-    return not numbers.numel() or all(map(math.isfinite, numbers.aminmax()))  # `isfinite` would allocate a copy
+def has_finite_values(encoded: NDArray[np.uint8]) -> bool:
+    """Returns whether these bytes decode to finite values: [..., block_bytes], or [..., 2] for second moments."""
+    if encoded.shape[-1] == 2:
+        return bool(encoded.view(np.uint16).max() < _BFLOAT16_INFINITY)
+    if encoded.shape[-1] % 4:
+        return bool((encoded.view(np.uint16)[..., -1] & 0x7FFF).max() < _BFLOAT16_INFINITY)
+    values = encoded.view(np.float32)
+    return math.isfinite(values.min()) and math.isfinite(values.max())  # `isfinite` would allocate a copy
 
 
 def _scales(blocks: Tensor) -> Tensor:
@@ -124,8 +136,7 @@ def _scales(blocks: Tensor) -> Tensor:
 class Message(NamedTuple):
     """Views into the bytes that the two processes exchange. The answer uses only the last three."""
 
-    norm: Tensor  # float32 [1], of the parameters; not a number unless the whole state is finite
-    sketch: Tensor  # float32 [SKETCH_SIZE], of the parameters
+    summary: Tensor  # float32: the parameters' norm, which is not a number unless the state is finite, and their sketch
     others: Tensor  # float32: the rest of the state, such as running statistics
     blocks: Tensor  # uint8 [rows, stripes of the fragment, block_bytes]
     second_moments: Tensor  # bfloat16, which has the range of float32
@@ -145,8 +156,11 @@ class BlockLayout:
         num_blocks = max(1, math.ceil(num_parameters / BLOCK))
         self.num_stripes = num_fragments * max(1, min(MAX_STRIPES, num_blocks // _MIN_ROWS) // num_fragments)
         self.num_rows = math.ceil(num_blocks / self.num_stripes)
-        self.shape = (self.num_rows, self.num_stripes, BLOCK)
-        self.padded_size = math.prod(self.shape)
+        self.row_size = self.num_stripes * BLOCK
+        self._messages: dict[tuple[int, ...], Message] = {}  # a round asks for the same views many times
+
+    def __getstate__(self) -> dict[str, Any]:
+        return vars(self) | {"_messages": {}}  # other ranks get the layout, but not the memory
 
     def message_bytes(self, encoding: Encoding) -> int:
         num_floats = 1 + SKETCH_SIZE + self.size - self.num_parameters
@@ -155,11 +169,20 @@ class BlockLayout:
 
     def message(self, memory: Tensor, encoding: Encoding) -> Message:
         """Returns the message at the beginning of `memory`, uint8."""
-        sizes = [1, SKETCH_SIZE, self.size - self.num_parameters]
-        norm, sketch, others = memory[: 4 * sum(sizes)].view(torch.float32).split_with_sizes(sizes)
+        key = memory.data_ptr(), encoding.bits, encoding.num_stripes, len(range(*encoding.second_moments))
+        if (message := self._messages.get(key)) is None:
+            if len(self._messages) >= _MAX_CACHED_MESSAGES:
+                self._messages.clear()
+            message = self._messages[key] = self._split(memory, encoding)
+        return message
+
+    @torch.inference_mode(False)  # or rounds outside that mode could not write to the views
+    def _split(self, memory: Tensor, encoding: Encoding) -> Message:
+        sizes = [1 + SKETCH_SIZE, self.size - self.num_parameters]
+        summary, others = memory[: 4 * sum(sizes)].view(torch.float32).split_with_sizes(sizes)
         end = 4 * sum(sizes) + self.num_rows * encoding.num_stripes * block_bytes(encoding.bits)
         blocks = memory[4 * sum(sizes) : end].view(self.num_rows, encoding.num_stripes, -1)
-        return Message(norm, sketch, others, blocks, memory[end : self.message_bytes(encoding)].view(torch.bfloat16))
+        return Message(summary, others, blocks, memory[end : self.message_bytes(encoding)].view(torch.bfloat16))
 
     def stripe_ranges(self, encoding: Encoding) -> Iterator[tuple[slice, slice]]:
         """Yields the stripes of a fragment, and their positions in its message. It may wrap around the last stripe."""
@@ -171,16 +194,12 @@ class BlockLayout:
 
     def select_fragment(self, blocks: Tensor, encoding: Encoding) -> Tensor:
         """Returns a fragment of [rows, stripes, ...], which holds all stripes or a fragment that begins with it."""
+        if blocks.shape[1] == encoding.num_stripes:
+            return blocks
         if blocks.shape[1] < self.num_stripes:
             return blocks[:, : encoding.num_stripes]
         parts = [blocks[:, stripes] for stripes, _ in self.stripe_ranges(encoding)]
         return torch.cat(parts, dim=1) if parts[1:] else parts[0]
-
-
-def split_rows(rows: range, encoding: Encoding, *, max_values: int) -> list[slice]:
-    """Returns ranges of rows in which a fragment has at most `max_values` values."""
-    begins = rows[:: max(1, max_values // (encoding.num_stripes * BLOCK))]
-    return [slice(begin, end) for begin, end in itertools.pairwise([*begins, rows.stop])]
 
 
 class BlockSketch:
@@ -201,11 +220,8 @@ class BlockSketch:
         signs = np.where(np.random.PCG64(0).random_raw((self.num_sampled, BLOCK)) & 1, scale, -scale)
         self._weights = torch.from_numpy(signs.astype(np.float32)).to(device)
 
-    def sample(self, blocks: Tensor) -> Tensor:
-        return blocks.view(-1, BLOCK)[:: self.stride]
-
     def __call__(self, sample: Tensor) -> tuple[Tensor, Tensor]:
         """Returns the model's norm and its sketch [SKETCH_SIZE], from the sampled blocks, [num_sampled, BLOCK]."""
         signed = (sample * self._weights).clamp_(-_LARGE, _LARGE).view(-1)
-        padded = torch.nn.functional.pad(signed, (0, -len(signed) % SKETCH_SIZE))
+        padded = torch.constant_pad_nd(signed, (0, -signed.numel() % SKETCH_SIZE))
         return torch.linalg.vector_norm(signed), padded.view(-1, SKETCH_SIZE).sum(dim=0)

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import os
 import time
+from typing import Any
 
 from ray_gossip.config import GossipConfig
 from ray_gossip.events.records import RoundReport
@@ -34,9 +35,9 @@ class RoundOptions:
         self._cpu_sample = time.process_time(), 0  # and the local step
 
     def choose(
-        self, round: int, local_step: int, state: TrainingState, timer: RoundTimer
-    ) -> tuple[Encoding, OptimizerUpdate | None]:
-        """Returns the encoding of a round that begins, and what the latest step has done if it is known."""
+        self, local_step: int, state: TrainingState, timer: RoundTimer
+    ) -> tuple[dict[str, Any], OptimizerUpdate | None]:
+        """Returns the options of `EncodingChooser.choose` for a round, and what the latest step has done if known."""
         self._pace = pace = self._network.view.pace if timer.is_waiting else Pace()
         parameters = state.parameters
         # The learning rate may be a tensor on the device, which only a peer that waits anyway can afford to read.
@@ -44,15 +45,14 @@ class RoundOptions:
         self._is_normalized = state.optimizer_steps.normalizes(parameters)
         # The mean of several updates gains nothing from rescaling, and may overshoot.
         is_single = self._averaged_at == local_step - 1 or self._chooser.num_axes > 1
-        encoding = self._chooser.choose(
-            round,
-            within_s=timer.allreduce_target_s,
-            pace=pace,
-            update=update if is_single and not self._gossip.rescale_obstacle else None,
-            has_second_moments=self._is_normalized and state.optimizer_steps.has_second_moments,
-            step_s=timer.usual_step_s - timer.usual_core_wait_s,
-        )
-        return encoding, update
+        options = {
+            "within_s": timer.allreduce_target_s,
+            "pace": pace,
+            "update": update if is_single and not self._gossip.rescale_obstacle else None,
+            "has_second_moments": self._is_normalized and state.optimizer_steps.has_second_moments,
+            "step_s": timer.usual_step_s - timer.usual_core_wait_s,
+        }
+        return options, update
 
     def record_round(
         self, result: RoundResult, report: RoundReport, state: TrainingState, timer: RoundTimer, *, waited_s: float

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import mmap
 import os
 import time
 import weakref
@@ -15,6 +14,7 @@ from torch import Tensor
 
 from ray_gossip.gossip.quantization import max_message_bytes
 from ray_gossip.system.linux import create_memfd
+from ray_gossip.system.tensor_memory import map_file
 from ray_gossip.system.usage import check_memory
 
 _BUSY_S = 2.0  # a trainer is busy if it has taken no step for this long, and for _BUSY_STEPS usual steps
@@ -153,7 +153,9 @@ class SharedSignals:
 
 
 _NUM_SIGNALS = 64  # int64 numbers
-_MIN_MISSED_BYTES = 2**26  # for the answers of a peer that listens; otherwise twice the state, or a dozen rounds
+_MIN_MISSED_BYTES = 2**26  # for the answers of a peer that listens; otherwise three times the state
+INBOX_BYTES, _NUM_INBOXES = 2**24, 4  # each holds the parts of one block of an all-reduce
+_TRIAL_BYTES = 2**20
 
 
 class SharedBuffers:
@@ -163,21 +165,31 @@ class SharedBuffers:
         size: elements of the state.
         file: the descriptor of existing memory. None creates new memory filled with zeros.
 
+    Attributes:
+        inboxes, outbox: for the parts of the blocks that this peer averages, and their means from its device.
+        trial: for the check of a device's copies.
+
     Raises:
         ResourceError: the machine has too little free memory.
     """
 
+    @torch.inference_mode(False)  # or rounds outside that mode could not write to it
     def __init__(self, size: int, *, file: int | None = None) -> None:
         message_bytes = max_message_bytes(size)
-        sizes = [8 * _NUM_SIGNALS, message_bytes, message_bytes, max(_MIN_MISSED_BYTES, 8 * size)]
+        missed_bytes = max(_MIN_MISSED_BYTES, 12 * size)
+        sizes = [8 * _NUM_SIGNALS, _TRIAL_BYTES, 2 * INBOX_BYTES, _NUM_INBOXES * INBOX_BYTES]
+        sizes += [message_bytes, message_bytes, missed_bytes]
+        self.size = size
         self.file = create_memfd("ray_gossip") if file is None else file
         weakref.finalize(self, os.close, self.file)  # an open descriptor keeps the memory alive, like the mapping
         if file is None:
-            # The network process needs as much again. The last part takes memory only as far as it is used.
-            check_memory(2 * sum(sizes[:-1]), what=f"averaging {4 * size / 1e6:,.0f} MB")
+            # The network process needs room for a second answer. Each part takes memory only as far as it is used.
+            check_memory(3 * message_bytes, what=f"averaging {4 * size / 1e6:,.0f} MB")
             os.ftruncate(self.file, sum(sizes))
-        whole = torch.frombuffer(mmap.mmap(self.file, sum(sizes)), dtype=torch.uint8)  # keeps the mapping alive
-        signals, self.message, self.answer, self.missed_answers = torch.split(whole, sizes)
+        self.whole = map_file(self.file)
+        parts = self.whole.split_with_sizes(sizes)
+        signals, self.trial, self.outbox, inboxes, self.message, self.answer, self.missed_answers = parts
+        self.inboxes = inboxes.chunk(_NUM_INBOXES)
         self.signals: NDArray[np.int64] = signals.numpy().view(np.int64)
         # Outside of rounds, the two hold a copy of the state and the result of the final average.
         self.snapshot: Tensor = self.message.view(torch.float32)[:size]

@@ -13,7 +13,7 @@ from dataclasses import dataclass, field, replace
 import torch
 from torch import Tensor
 
-from ray_gossip.errors import SwarmError, to_masked_printable_line
+from ray_gossip.errors import ResourceError, SwarmError, to_masked_printable_line
 from ray_gossip.gossip.interfaces import TrainingState
 from ray_gossip.protocol.members import BUILT_GENERATION
 from ray_gossip.system import usage
@@ -279,7 +279,10 @@ class Snapshot:
 
     def _copy_live_state(self, local_step: int) -> StateTransfer:
         budget = _MemoryBudget(self.values)
-        current = self._get_averaging_state()
+        try:
+            current = self._get_averaging_state()
+        except ResourceError:  # the model is worth sending without it
+            current = []
         has_room = budget.reserve(sum(each.nbytes for each in current))
         fresh = torch.empty_like(self.values)
         self.live_state.read_state(fresh)

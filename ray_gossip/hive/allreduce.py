@@ -2,7 +2,7 @@
 
 The state is cut into one slice per member. Each member sends every other member that member's slice, averages its own
 slice, and sends the mean back, block by block. Sending and receiving block, so each channel has two threads, and the
-event loop stays free to answer other peers.
+event loop stays free to answer other peers. Further threads have large blocks averaged meanwhile.
 
 A member that misses anything gives up and tells the others which member caused it. Those that still miss a part give up
 too, so nobody waits for a timeout. There is no commit step: a member that has already sent and received everything
@@ -13,16 +13,21 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import functools
 import itertools
+import os
 import time
 from collections import Counter
-from collections.abc import Callable, Iterator, Mapping, Sequence, Set
+from collections.abc import Callable, Mapping, Sequence, Set
 from concurrent.futures import Executor
 from threading import Event, Lock
 from typing import cast
 
+import numpy as np
+from numpy.typing import NDArray
+
 from ray_gossip.events.causes import MAX_DETAIL_CHARS, Cause, Code
-from ray_gossip.hive.channel import Channel, MessageKind
+from ray_gossip.hive.channel import MAX_MESSAGE_BYTES, Channel, MessageKind
 from ray_gossip.hive.quantized_mean import Block
 from ray_gossip.protocol.messages import (
     AbortMessage,
@@ -33,6 +38,7 @@ from ray_gossip.protocol.messages import (
 )
 
 _POLL_S = 0.25  # how often to check for progress
+_MAX_MEAN_THREADS = 4
 _VERDICT_S = 0.5  # to exchange verdicts after this peer has given up
 
 
@@ -61,39 +67,45 @@ class _BlockReduction:
         self._weights = weights
         self.missing = others - listeners
         self.outliers: list[str] = []  # members that are far from the others
+        self.predecessor: _BlockReduction | None = None  # whose inbox this block takes over
+        self.has_parts = Event()  # set when all have arrived or the round is void
         self.is_ready = Event()  # set when the mean is complete or the round is void
         self.is_done = False  # all members were sent the mean
         self._num_unanswered = len(others)
         self._lock = Lock()
-        if listeners:
-            self._finish_if_complete()
+        self._finish_if_complete()
 
-    def add(self, member: str, payload: bytes) -> None:
-        """Adds a member's part."""
+    @property
+    def has_room(self) -> bool:
+        return self.predecessor is None or self.predecessor.is_ready.is_set()
+
+    def receive_part(self, member: str, channel: Channel) -> None:
+        if self.predecessor is not None:
+            self.predecessor.is_ready.wait()
         with self._lock:
-            with _reraise_as_bad_part():
-                self.block.add_part(member, payload)
+            part = self.block.reserve_part(member)
+        _receive_values(channel, MessageKind.PART, part)
+        with self._lock:
             self.missing.discard(member)
             self._finish_if_complete()
 
     def _finish_if_complete(self) -> None:
-        if not self.missing:
-            self.outliers = self.block.finish_mean(self._weights)
-            self.is_ready.set()
+        if self.missing:
+            return
+        if self.block.is_large:
+            self.has_parts.set()
+        else:
+            self.finish_mean()
+
+    def finish_mean(self) -> None:
+        self.outliers = self.block.finish_mean(self._weights)
+        self.is_ready.set()
 
     def mark_mean_sent(self) -> None:
         """Records that a member was sent the mean."""
         with self._lock:
             self._num_unanswered -= 1
             self.is_done = not self._num_unanswered
-
-
-@contextlib.contextmanager
-def _reraise_as_bad_part() -> Iterator[None]:
-    try:
-        yield
-    except ValueError:
-        raise _BadPartError from None
 
 
 class AllReduce:
@@ -104,6 +116,7 @@ class AllReduce:
         channels: by peer id. A member without a channel counts as lost.
         blocks: this peer's state, by the member that averages them. Their answers are valid only if the all-reduce is
             complete.
+        inboxes: memory for the parts of large blocks, which take turns in it. So a member is at most that far ahead.
         listeners: the members that send no parts. They still average their slices.
         weight: of this peer in the mean.
         equal_weights: reject members whose weight differs from this peer's.
@@ -117,6 +130,7 @@ class AllReduce:
         own: str,
         channels: Mapping[str, Channel],
         blocks: Mapping[str, Sequence[Block]],
+        inboxes: Sequence[NDArray[np.uint8]] = (),
         listeners: Set[str] = frozenset(),
         weight: float = 1.0,
         equal_weights: bool = False,
@@ -133,6 +147,10 @@ class AllReduce:
         self._reductions = [
             _BlockReduction(block, {*blocks} - {own}, listeners, self._weights) for block in blocks[own]
         ]
+        self._large = [reduction for reduction in self._reductions if reduction.block.is_large]
+        for index, reduction in enumerate(self._large if inboxes else ()):
+            reduction.block.inbox = inboxes[index % len(inboxes)]
+            reduction.predecessor = self._large[index - len(inboxes)] if index >= len(inboxes) else None
         self._size = sum(block.size for owned in blocks.values() for block in owned)
         self.num_bytes = sum(block.part.nbytes for owned in blocks.values() for block in owned)  # of its state
         self._served: set[str] = set()  # members to which everything was sent
@@ -150,6 +168,11 @@ class AllReduce:
     def is_complete(self) -> bool:
         """Whether every part of every member is in the mean, and this peer has it."""
         return self._num_averaged_elements() == self._size
+
+    @property
+    def is_finite(self) -> bool:
+        """Whether the mean of a complete all-reduce is."""
+        return all(block.is_finite for owned in self._blocks.values() for block in owned)
 
     @property
     def received_share(self) -> float:
@@ -196,7 +219,7 @@ class AllReduce:
         """Runs the all-reduce to its end. `is_complete` then says whether it succeeded.
 
         Args:
-            threads: must be able to run two threads per channel at once.
+            threads: must be able to run two threads per channel at once, and four more.
             silent_s: give up after this long without progress.
             longest_s: give up after this long in total.
         """
@@ -204,25 +227,29 @@ class AllReduce:
             self._fail_because_of_member(member, Cause(Code.LOST))
         loop, began = asyncio.get_running_loop(), time.monotonic()
         works = [
-            (work, *to) for to in self._channels.items() for work in (self._send_to_member, self._receive_from_member)
+            functools.partial(self._run_catching_failures, work, *to)
+            for to in self._channels.items()
+            for work in (self._send_to_member, self._receive_from_member)
         ]
+        num_threads = min(len(self._large), _MAX_MEAN_THREADS, len(os.sched_getaffinity(0)))
+        works += [functools.partial(self._average, self._large[first::num_threads]) for first in range(num_threads)]
         left = itertools.count(len(works) - 1, -1)
         ended = loop.create_future()
 
-        def run(work: Callable[[str, Channel], None], member: str, channel: Channel) -> None:
-            self._run_catching_failures(work, member, channel)
+        def run(work: Callable[[], None]) -> None:
+            work()
             if next(left) == 0:  # only the last thread wakes the event loop
                 loop.call_soon_threadsafe(ended.set_result, None)
 
         for work in works:
-            threads.submit(run, *work)
+            threads.submit(run, work)
         num_moved, moved_at = -1, began
         try:
             while works and not ended.done():
                 left_s = min(moved_at + silent_s, began + longest_s) - time.monotonic()
                 await asyncio.wait([ended], timeout=_POLL_S if self._failed_at else min(_POLL_S, max(0.0, left_s)))
                 now, before = time.monotonic(), num_moved
-                num_moved = sum(channel.num_messages for channel in self._channels.values())
+                num_moved = sum(channel.bytes_sent + channel.bytes_received for channel in self._channels.values())
                 moved_at = now if num_moved > before else moved_at
                 if self._failed_at:
                     if now > self._failed_at + _VERDICT_S:
@@ -242,8 +269,10 @@ class AllReduce:
 
     def _mark_failed(self) -> None:
         self._failed_at = self._failed_at or time.monotonic()
-        for event in (self._has_ended, *(reduction.is_ready for reduction in self._reductions)):
-            event.set()
+        self._has_ended.set()
+        for reduction in self._reductions:
+            reduction.has_parts.set()
+            reduction.is_ready.set()
 
     def _end_if_complete(self) -> None:
         if self.is_complete:
@@ -258,7 +287,7 @@ class AllReduce:
     def _fail_on_timeout(self) -> None:
         """Blames members whose parts are missing, or else those whose means are, or else those that do not read."""
         expected = {member: sum(block.size for block in blocks) for member, blocks in self._blocks.items()}
-        missing = {member for reduction in self._reductions for member in reduction.missing}
+        missing = {member for reduction in self._reductions if reduction.has_room for member in reduction.missing}
         unanswered = {member for member in self._channels if self._num_received[member] < expected[member]}
         for member in missing or unanswered or {*self._channels} - self._served:
             self._fail_because_of_member(member, Cause(Code.NO_ANSWER))
@@ -273,7 +302,21 @@ class AllReduce:
             return AbortMessage("", None)
         return AbortMessage(*next(iter(found.items()), ("", None)))
 
-    # ---- in threads: two for each channel -------------------------------------------------------------------------
+    # ---- in threads -----------------------------------------------------------------------------------------------
+
+    def _average(self, reductions: Sequence[_BlockReduction]) -> None:
+        try:
+            for reduction in reductions:
+                reduction.has_parts.wait()
+                if not self._failed_at:
+                    reduction.finish_mean()
+        except Exception as error:
+            self._fail_because_of_error(error)
+
+    def _fail_because_of_error(self, error: Exception) -> None:
+        """The others must learn that this peer cannot continue."""
+        detail = f"{type(error).__name__}: {error}"[:MAX_DETAIL_CHARS]
+        self._fail_because_of_member(self._own, Cause(Code.DECODING_FAILED, detail))
 
     def _run_catching_failures(self, work: Callable[[str, Channel], None], member: str, channel: Channel) -> None:
         try:
@@ -284,10 +327,8 @@ class AllReduce:
             self._fail_because_of_member(member, Cause(Code.BAD_PART))
         except _MemberAborted:
             raise
-        except Exception as error:  # the others must learn that this peer cannot continue
-            self._fail_because_of_member(
-                self._own, Cause(Code.DECODING_FAILED, f"{type(error).__name__}: {error}"[:MAX_DETAIL_CHARS])
-            )
+        except Exception as error:
+            self._fail_because_of_error(error)
 
     def _send_to_member(self, member: str, channel: Channel) -> None:
         header = AllReduceHeader(self._group_id, self._size, self._weights[self._own], channel.will_switch)
@@ -329,11 +370,10 @@ class AllReduce:
         self._accept_header(member, header)
         channel.will_switch &= header.will_switch
         for reduction in () if member in self._listeners else self._reductions:
-            reduction.add(member, _receive_payload(channel, MessageKind.PART))
+            reduction.receive_part(member, channel)
         for block in self._blocks[member]:
-            payload = _receive_payload(channel, MessageKind.MEAN)
-            with _reraise_as_bad_part():
-                block.store_mean(payload)
+            _receive_values(channel, MessageKind.MEAN, block.answer)
+            block.check_answer()
             self._num_received[member] += block.size
 
     def _read_header(self, member: str, channel: Channel) -> AllReduceHeader:
@@ -344,11 +384,11 @@ class AllReduce:
             return cast(AllReduceHeader, begun)
         kind, payload = _receive_message(channel)
         while kind == MessageKind.PACKET:
-            self._on_packet(member, payload)
+            self._on_packet(member, bytes(payload))
             kind, payload = _receive_message(channel)
         with contextlib.suppress(MalformedMessageError):
             if kind == MessageKind.BEGIN:
-                return from_wire(AllReduceHeader, payload)
+                return from_wire(AllReduceHeader, bytes(payload))
         raise _BadPartError
 
     def _accept_header(self, member: str, message: AllReduceHeader) -> None:
@@ -358,20 +398,22 @@ class AllReduce:
         self._weights[member] = message.weight
 
 
-def _receive_message(channel: Channel) -> tuple[MessageKind, bytes]:
+def _receive_message(channel: Channel, into: memoryview | None = None) -> tuple[MessageKind, bytes | memoryview]:
     """Returns the next message. Raises _MemberAborted if it is a verdict."""
-    kind, payload = channel.receive()
+    kind, payload = channel.receive(into)
     if kind == MessageKind.VOID:
         verdict = AbortMessage("", None)
         with contextlib.suppress(MalformedMessageError):
-            verdict = from_wire(AbortMessage, payload)
+            verdict = from_wire(AbortMessage, bytes(payload))
         raise _MemberAborted(verdict)
     return kind, payload
 
 
-def _receive_payload(channel: Channel, wanted: MessageKind) -> bytes:
-    """Returns the payload of the next message. Raises _BadPartError if it is of another kind, or _MemberAborted."""
-    kind, payload = _receive_message(channel)
-    if kind != wanted:
-        raise _BadPartError
-    return payload
+def _receive_values(channel: Channel, wanted: MessageKind, out: NDArray[np.uint8]) -> None:
+    """Fills `out`. Raises _BadPartError if a message has another kind or length, or _MemberAborted."""
+    memory = out.data.cast("B")
+    for begin in range(0, len(memory), MAX_MESSAGE_BYTES):
+        into = memory[begin : begin + MAX_MESSAGE_BYTES]
+        kind, payload = _receive_message(channel, into)
+        if kind != wanted or payload is not into:
+            raise _BadPartError

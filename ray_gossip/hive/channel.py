@@ -2,15 +2,19 @@
 
 Each message is encrypted and authenticated with AES-GCM. The key serves one connection; the two peers exchange it over
 libp2p, which has authenticated both. A nonce is the direction and the number of the message, so none is used twice, and
-a message that is changed, repeated or left out ends the channel.
+a message that is changed, repeated or left out ends the channel. The cipher reads from and writes to the caller's
+memory, without holding the GIL, so the threads of an all-reduce use several cores.
 """
 
 from __future__ import annotations
 
 import contextlib
+import os
 import socket
 import struct
+import threading
 import time
+from collections.abc import Callable
 from enum import IntEnum
 from typing import Any
 
@@ -18,10 +22,25 @@ from cryptography.exceptions import InvalidTag
 from cryptography.hazmat.primitives.ciphers.aead import AESGCM
 
 KEY_BYTES = 16
-MAX_MESSAGE_BYTES = 2**20  # per message
+MAX_MESSAGE_BYTES = 2**21  # each message has a fixed cost
 _HEAD = struct.Struct("!BI")  # kind, number of encrypted bytes that follow
 _TAG_BYTES = 16  # the authentication tag that encryption adds
+_PROGRESS = struct.pack("ll", 1, 0)  # a second: then a blocked call returns what it has moved of a long message
 _KEEPALIVE_S = 30  # routers drop idle connections
+
+
+class _Scratch(threading.local):
+    """A thread's memory for encrypted bytes. It stays in the cache, and fresh memory would cost page faults."""
+
+    memory = memoryview(b"")
+
+    def take(self, num_bytes: int) -> memoryview:
+        if len(self.memory) < num_bytes:
+            self.memory = memoryview(bytearray(num_bytes))
+        return self.memory[:num_bytes]
+
+
+_scratch = _Scratch()
 
 
 class MessageKind(IntEnum):
@@ -33,6 +52,9 @@ class MessageKind(IntEnum):
     MEAN = 3  # the mean of a block
     VOID = 4  # the sender gives up the all-reduce, and says why
     PACKET = 5  # of the protocol, between two all-reduces
+
+
+_VALUES = (MessageKind.PART, MessageKind.MEAN)
 
 
 class Channel:
@@ -48,21 +70,17 @@ class Channel:
         self._cipher = AESGCM(key)
         self._directions = bytes([is_dialer]), bytes([not is_dialer])
         self._num_sent = self._num_received = 0  # messages
-        self.bytes_sent = 0
+        self.bytes_sent = self.bytes_received = 0
         self.pending_header: Any = None  # the header of an all-reduce that the other end has begun before this end
-        self._incoming = memoryview(b"")  # reused, because page faults in fresh memory cost more than the copy
         self.is_direct = connection.family != socket.AF_UNIX  # a libp2p stream is a socket to the local daemon
         self.successor: Channel | None = None  # a direct channel that is to replace this stream
         self.will_switch = False  # to the successor, after the current all-reduce
+        for option in (socket.SO_RCVTIMEO, socket.SO_SNDTIMEO):
+            connection.setsockopt(socket.SOL_SOCKET, option, _PROGRESS)
         if self.is_direct:
             connection.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
             connection.setsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE, 1)
             connection.setsockopt(socket.IPPROTO_TCP, socket.TCP_KEEPIDLE, _KEEPALIVE_S)
-
-    @property
-    def num_messages(self) -> int:
-        """The number of messages so far, in both directions."""
-        return self._num_sent + self._num_received
 
     @property
     def is_closed(self) -> bool:
@@ -83,37 +101,48 @@ class Channel:
         return self._socket.fileno()
 
     def send(self, kind: MessageKind, payload: Any = b"") -> None:
-        """Sends any contiguous buffer. Blocks while the other end does not read.
+        """Sends any contiguous buffer, in several messages if it is long. Blocks while the other end does not read.
 
         Raises:
             OSError: the connection is lost.
         """
         payload = memoryview(payload).cast("B")
-        head = _HEAD.pack(kind, payload.nbytes + _TAG_BYTES)
-        encrypted = self._cipher.encrypt(self._directions[0] + self._num_sent.to_bytes(11, "big"), payload, head)
-        self._num_sent += 1
-        self._write(head, encrypted)
-        self.bytes_sent += len(head) + len(encrypted)
+        for begin in range(0, len(payload) or 1, MAX_MESSAGE_BYTES):
+            plain = payload[begin : begin + MAX_MESSAGE_BYTES]
+            message = _scratch.take(_HEAD.size + len(plain) + _TAG_BYTES)
+            message[: _HEAD.size] = head = _HEAD.pack(kind, len(plain) + _TAG_BYTES)
+            nonce = self._directions[0] + self._num_sent.to_bytes(11, "big")
+            self._cipher.encrypt_into(nonce, plain, head, message[_HEAD.size :])
+            self._num_sent += 1
+            while message:
+                count = self._transfer(self._socket.send, message, 0)
+                self.bytes_sent += count
+                message = message[count:]
 
-    def receive(self) -> tuple[MessageKind, bytes]:
+    def receive(self, into: memoryview | None = None) -> tuple[MessageKind, bytes | memoryview]:
         """Returns the next message.
 
+        Args:
+            into: takes a part or a mean that has exactly its length, and is then the payload.
+
         Raises:
-            OSError: the connection is lost, or a message fails authentication.
+            OSError: the connection is lost, or a message fails authentication. `into` may have changed.
         """
         head = bytearray(_HEAD.size)
         self._read_exactly(memoryview(head))
         number, num_bytes = _HEAD.unpack(head)
         if not _TAG_BYTES <= num_bytes <= MAX_MESSAGE_BYTES + _TAG_BYTES:
             raise ConnectionError(f"a message of {num_bytes:,} bytes exceeds the limit of {MAX_MESSAGE_BYTES:,}")
-        if len(self._incoming) < num_bytes:
-            self._incoming = memoryview(bytearray(num_bytes))
-        encrypted = self._incoming[:num_bytes]
+        encrypted = _scratch.take(num_bytes)
         self._read_exactly(encrypted)
         nonce = self._directions[1] + self._num_received.to_bytes(11, "big")
         try:
-            payload = self._cipher.decrypt(nonce, encrypted, head)
             kind = MessageKind(number)
+            if into is not None and len(into) == num_bytes - _TAG_BYTES and kind in _VALUES:
+                self._cipher.decrypt_into(nonce, encrypted, head, into)
+                payload: bytes | memoryview = into
+            else:
+                payload = self._cipher.decrypt(nonce, encrypted, head)
         except (InvalidTag, ValueError):
             raise ConnectionError("a message failed authentication") from None
         self._num_received += 1
@@ -155,18 +184,21 @@ class Channel:
         if self.successor is not None:
             self.successor.close()
 
-    def _write(self, head: bytes, encrypted: bytes) -> None:
-        """Writes both with one system call, so that the other end wakes once."""
-        count = self._socket.sendmsg([head, encrypted])
-        if count < len(head) + len(encrypted):
-            self._socket.sendall((head + encrypted)[count:])
-
     def _read_exactly(self, missing: memoryview) -> None:
         while missing:
-            count = self._socket.recv_into(missing, len(missing), socket.MSG_WAITALL)
+            count = self._transfer(self._socket.recv_into, missing, len(missing), socket.MSG_WAITALL)
             if not count:
                 raise ConnectionError("the other end has closed the connection")
+            self.bytes_received += count
             missing = missing[count:]
+
+    def _transfer(self, call: Callable[..., int], *arguments: Any) -> int:
+        while True:
+            try:
+                return call(*arguments)
+            except BlockingIOError:  # a second without progress, unless the event loop watches this channel
+                if not os.get_blocking(self.fileno()):
+                    raise
 
 
 def dial(address: str, port: int, key: bytes, within_s: float) -> Channel:

@@ -381,7 +381,7 @@ def _poll_packet(channel: Channel) -> bytes | None:
         raise ConnectionError("unexpected message between two rounds")
     if kind is None or not channel.has_complete_message(_MAX_MESSAGE_BYTES):
         return None
-    _, payload = channel.receive()
+    payload = bytes(channel.receive()[1])
     if kind == MessageKind.PACKET:
         return payload
     channel.pending_header = from_wire(AllReduceHeader, payload)

@@ -36,6 +36,7 @@ from ray_gossip.config import Config
 from ray_gossip.errors import SwarmError, to_masked_printable_line
 from ray_gossip.events.records import Notice, Record
 from ray_gossip.gossip.absence_detection import AbsenceDetector
+from ray_gossip.gossip.device_mean import DeviceMeanClient, MeanRequest
 from ray_gossip.gossip.external_records import ExternalRecordBuffer, pack_record_batch
 from ray_gossip.gossip.identity import ListenOptions, PeerIdentity, PeerSlot
 from ray_gossip.gossip.interfaces import FinalResult, StateShape
@@ -56,6 +57,7 @@ from ray_gossip.gossip.quantization import BlockLayout
 from ray_gossip.gossip.round_result import MissedMean, RoundResult
 from ray_gossip.gossip.secret_file import share_secret_with_local_peers
 from ray_gossip.gossip.shared_memory import SharedBuffers, SharedSignals
+from ray_gossip.gossip.slice_mean import MeanResult
 from ray_gossip.gossip.snapshot import StateTransfer
 from ray_gossip.hive import install_fork_hooks, silence_hivemind_logs, start_dht, stop_dht
 from ray_gossip.hive.auth import take_auth_refusal_messages
@@ -79,7 +81,7 @@ from ray_gossip.hive.swarm_settings import read_swarm_settings
 from ray_gossip.protocol.members import MAX_ADDRESSES, Member, MembershipView, SwarmProgress
 from ray_gossip.protocol.messages import Note
 from ray_gossip.protocol.peer import PeerProtocol
-from ray_gossip.system.linux import open_process_exit_fd
+from ray_gossip.system.linux import keep_freed_memory, open_process_exit_fd
 
 SILENT_S = 15.0  # a DHT process or daemon that is silent this long is hung
 _TICK_S = 1.0  # between two heartbeats
@@ -110,6 +112,7 @@ def serve(wire: MessageSocket, *, folder: str | None = None) -> None:
     sys.excepthook = _ignore_lost_connections
     set_os_scheduler_to_sched_batch()
     torch.set_num_threads(1)  # more would spin on the cores that training needs
+    keep_freed_memory()
     reset_inherited_locks()
     install_fork_hooks()
     silence_hivemind_logs()
@@ -216,6 +219,7 @@ class NetworkServer:
         self._shape = shape
         self._memory = SharedBuffers(shape.size, file=memory_file)
         self._signals = SharedSignals(self._memory.signals)
+        self._device_mean = DeviceMeanClient(self._memory, self._send_event)
         self._protocol = PeerProtocol(
             # By the clock, so that it is above the version of this peer's previous network process.
             own._replace(addresses=self._addresses, version=time.time_ns() // 10**6),
@@ -231,6 +235,10 @@ class NetworkServer:
         threading.Thread(target=self._run_loop, args=[started], name="event loop", daemon=True).start()
         started.result(self._config.swarm.start_s)
 
+    def finish_mean(self, number: int, result: MeanResult | None) -> None:
+        """See `DeviceMeanClient.on_reply`."""
+        self._device_mean.on_reply(number, result)
+
     def end(self) -> None:
         """Cancels the round in flight, stops answering other peers, and leaves the DHT."""
         if self._averager is not None:
@@ -241,8 +249,9 @@ class NetworkServer:
 
     # ---- commands in the event loop -------------------------------------------------------------------------------
 
-    async def gossip_round(self, round: int, **arguments: Any) -> RoundResult:
-        """Runs one round on the message; see `RoundRunner.run`."""
+    async def gossip_round(self, round: int, *, has_device: bool = False, **arguments: Any) -> RoundResult:
+        """Runs one round on the message; see `RoundRunner.run`. With `has_device`, the client computes the means."""
+        self._device_mean.is_offered = has_device
         return await self._rounds.run(round, **arguments)
 
     async def take_missed_means(self, reference_id: int) -> tuple[MissedMean, ...]:
@@ -435,6 +444,7 @@ class NetworkServer:
             connections=connections,
             absence=AbsenceDetector(self._settings),
             threads=threads,
+            device_mean=self._device_mean,
             match=partial(find_group_with_hivemind, matchmaking, window_s=window_s),
         )
         self._averager = GossipAverager(
@@ -505,7 +515,7 @@ class NetworkServer:
             self._sent_view = self._membership.view
             self._send_event(MembershipView(self._sent_view.members))  # without its caches
 
-    def _send_event(self, event: ReceivedNote | MembershipView | Notice) -> None:
+    def _send_event(self, event: ReceivedNote | MembershipView | Notice | MeanRequest) -> None:
         with contextlib.suppress(OSError):  # the client is gone, and this process is about to end
             self._wire.send(event)
 

@@ -20,6 +20,7 @@ from ray_gossip.config.gossip import MIN_ROBUST_GROUP
 from ray_gossip.errors import SwarmError
 from ray_gossip.events.causes import Cause, Causes, Code, attach_peer_indices_to_causes, cause_codes
 from ray_gossip.gossip.absence_detection import AbsenceDetector
+from ray_gossip.gossip.device_mean import DeviceMeanClient
 from ray_gossip.gossip.encoding_choice import agree_on_encoding
 from ray_gossip.gossip.interfaces import FinalResult
 from ray_gossip.gossip.quantization import BlockLayout, has_finite_values
@@ -69,6 +70,7 @@ class RoundRunner:
         connections: ConnectionPool,
         absence: AbsenceDetector,
         threads: Executor,
+        device_mean: DeviceMeanClient,
         match: Callable[[int, Encoding], Awaitable[Group]],
     ) -> None:
         self._gossip = gossip
@@ -81,10 +83,10 @@ class RoundRunner:
         self._connections = connections
         self._absence = absence
         self._averager = GroupAverager(
-            connections, protocol.membership, gossip=gossip, size=layout.size, threads=threads
+            connections, protocol.membership, gossip=gossip, size=layout.size, threads=threads, inboxes=memory.inboxes
         )
         self._find_group_with_hivemind = match
-        self._quantized = QuantizedAverager(gossip, layout, memory.answer)
+        self._quantized = QuantizedAverager(gossip, layout, memory.answer, device_mean)
         self.listener = Listener(layout, memory.missed_answers, self._signals)
         self._listening = asyncio.Lock()
         self._is_trainer_here = False  # it waits for its own round to begin
@@ -130,9 +132,9 @@ class RoundRunner:
             number = max(number, self._signals.last_listened_round + 1)
         self._quantized.answer, self._quantized.update = self._memory.answer, update or self._quantized.update
         sent_before = self._averager.bytes_sent - sum(each.bytes_sent for each in missed)
-        message = self._layout.message(self._memory.message, encoding)
-        norm = float(message.norm)
-        after = before = message.sketch.numpy().astype(np.float64) + 0 * norm  # finite only if the whole state is
+        summary = self._layout.message(self._memory.message, encoding).summary.numpy().astype(np.float64)
+        norm = float(summary[0])
+        after = before = summary[1:] + 0 * norm  # finite only if the whole state is
         is_finite = bool(np.isfinite(before).all())
         round = Round(
             number=number,
@@ -172,7 +174,7 @@ class RoundRunner:
         sent_before = self._averager.bytes_sent
         self._membership.record_progress(local_step=local_step)
         snapshot, compute = self._memory.snapshot, self._averager.compute
-        is_finite = await compute(lambda: has_finite_values(snapshot, 32))
+        is_finite = await compute(lambda: has_finite_values(snapshot[:, None].view(torch.uint8).numpy()))
         transfer_s = self._gossip.allreduce_timeout_s(2 * snapshot.nbytes)
         final = self._protocol.begin_final_average(wait_s=wait_s, transfer_s=transfer_s)
         if not is_finite:
@@ -245,8 +247,6 @@ class RoundRunner:
                 exact=True,
                 is_final=True,
             )
-            if not await compute(lambda: has_finite_values(out, 32)):
-                raise RoundAborted("failed", Cause(Code.MEAN_NOT_FINITE))
         except RoundAborted as failed:
             final.end_step(failed.causes)
             return ()
@@ -369,8 +369,6 @@ class RoundRunner:
             raise
         finally:
             result.allreduce_s += time.monotonic() - started
-        if not await self._averager.compute(lambda: self._quantized.is_answer_finite(agreed)):
-            raise RoundAborted("failed", Cause(Code.MEAN_NOT_FINITE))
         self._quantized.keep_residual(group, agreed, num_axes=round.num_axes or 0)
         if agreed.is_rescaled:
             result.rescale_factor = (result.rescale_factor or 1.0) * self._quantized.rescale_factor
@@ -397,7 +395,7 @@ class GroupAverager:
     Args:
         gossip: provides `weight_by_samples` and the time limits.
         size: elements of the state.
-        threads: for the all-reduce, two for each groupmate.
+        threads, inboxes: see `AllReduce`.
     """
 
     def __init__(
@@ -408,7 +406,9 @@ class GroupAverager:
         gossip: GossipConfig,
         size: int,
         threads: Executor,
+        inboxes: Sequence[torch.Tensor],
     ) -> None:
+        self._inboxes = [each.numpy() for each in inboxes]
         self._is_small = size <= _SMALL_STATE
         self._connections = connections
         self._membership = membership
@@ -443,7 +443,7 @@ class GroupAverager:
                 starts all connections anew, and failure detection ends the wait for a dead member.
 
         Raises:
-            RoundAborted: the all-reduce did not complete.
+            RoundAborted: the all-reduce did not complete, or its mean is not finite.
         """
         started, members = time.monotonic(), group.members
         own = self._membership.own.peer_id
@@ -459,6 +459,7 @@ class GroupAverager:
                 own=own,
                 channels=channels,
                 blocks=split(),
+                inboxes=self._inboxes,
                 listeners=group.listeners,
                 weight=weight,
                 equal_weights=not is_final and (exact or not self._gossip.weight_by_samples),
@@ -482,7 +483,10 @@ class GroupAverager:
         took_s = time.monotonic() - started
         if allreduce.is_complete:
             self._deadline.record(took_s, num_bytes)
-            return attach_peer_indices_to_causes(dict.fromkeys(allreduce.outliers, Cause(Code.FAR_OUT)), indices)
+            outliers = attach_peer_indices_to_causes(dict.fromkeys(allreduce.outliers, Cause(Code.FAR_OUT)), indices)
+            if not allreduce.is_finite:
+                raise RoundAborted("failed", Cause(Code.MEAN_NOT_FINITE), *outliers)
+            return outliers
         causes = attach_peer_indices_to_causes(allreduce.failures, indices)
         if Code.NO_ANSWER in cause_codes(causes):
             self._deadline.reset()

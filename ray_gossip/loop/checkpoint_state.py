@@ -113,7 +113,7 @@ class LoopCheckpointState:
 
     def restore_averaging_state(self, engine: GossipEngine) -> None:
         if self.averaging_state is not None:
-            engine.quantizer.load_averaging_state(self.averaging_state)
+            engine.exchange.load_averaging_state(self.averaging_state)
             engine.network.first_round = self.round + 1
 
     def restore_rng_and_hook_optimizer(self) -> None:

@@ -43,7 +43,6 @@ from ray_gossip.training.model_state import ModelState
 from ray_gossip.training.named_tensors import unwrap_model, unwrap_optimizer
 from ray_gossip.training.ranks import RankGroup
 from ray_gossip.training.sharded_state import ShardedState, is_sharded, reshard, select_process_group
-from ray_gossip.training.weight_loads import WeightLoads
 
 _SHARED_KEYS = ("engine", "seed", "gossip.")  # the data, the model and the number of steps are each loop's own
 _MULTI_MACHINE_PEER_WARNING = (
@@ -259,10 +258,10 @@ def _enter_swarm_and_start_peer(
         setattr(peer, name, torch.compiler.disable(getattr(peer, name)))  # not as decorators: it imports the compiler
     observe_other_optimizers(peer, optimizer, LoopPeer.record_optimizer_step)
     local_step = peer.call_on_rank_zero(enter)
+    peer.watch_weight_loads()
     if peer.swarm_client is None:
         peer.begin_at(local_step)
         return
-    peer.swarm_client.gossip_engine.weight_loads = WeightLoads(peer.averaged, optimizer)
     slot = peer.swarm_client.network.identity.slot
     num_peers = max(slot.swarm_settings.num_peers, founders)
     is_first_start = slot.peer_index < num_peers and not slot.incarnation and not local_step and peer.resumed is None
@@ -495,5 +494,6 @@ def _build_model_state(model: nn.Module, extra_tensors: Sequence[str], config: C
 def _build_loop_state(averaged: ModelState, optimizer: Optimizer | None, ranks: RankGroup, config: Config) -> LoopState:
     if not is_sharded(averaged.model):
         return LoopState(averaged.model, averaged, optimizer, ranks)
-    num_bytes = host_memory_bytes(config.gossip, 4 * averaged.size, num_peers=config.swarm.num_peers)
+    is_cpu = next(averaged.model.parameters()).is_cpu
+    num_bytes = host_memory_bytes(config.gossip, 4 * averaged.size, num_peers=config.swarm.num_peers, is_cpu=is_cpu)
     return ShardedState(averaged.model, averaged, optimizer, ranks, averaging_bytes=num_bytes)

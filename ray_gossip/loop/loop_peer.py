@@ -32,7 +32,8 @@ from ray_gossip.training.drift import DriftCheck
 from ray_gossip.training.evaluation import training_batch_norm_layers
 from ray_gossip.training.loop_state import LoopState
 from ray_gossip.training.overflows import OverflowFilter
-from ray_gossip.training.weight_loads import EmptyStepFilter
+from ray_gossip.training.sharded_state import ShardedState
+from ray_gossip.training.weight_loads import EmptyStepFilter, WeightLoads
 from ray_gossip.work.accelerate_loaders import exempt_from_accelerate
 from ray_gossip.work.loader import EvalLoader, PeerLoader, check_dataset
 from ray_gossip.work.rank_shards import RankSampler
@@ -120,6 +121,7 @@ class LoopPeer:
         self._has_warned_of_uneven_inputs = self._has_warned_of_optimizer = False
         self._empty_steps = EmptyStepFilter(self._ranks if state.is_sharded else None)
         self._overflows = OverflowFilter()
+        self._weight_loads: WeightLoads | None = None
         self._step_hook = None
         if optimizer is not None:  # torch.compile(optimizer.step) would trace through the hook, and all of the engine
             self._step_hook = optimizer.register_step_post_hook(torch.compiler.disable(self._on_optimizer_step))
@@ -186,6 +188,14 @@ class LoopPeer:
             work = {"saved": self._checkpoint_state.positions, "on_wait": self._serve_while_waiting} | work
             self.swarm_client.start_sharing(is_first_start=is_first_start, **work)
         self._checkpoint_state.restore_rng_and_hook_optimizer()
+
+    def watch_weight_loads(self) -> None:
+        """Makes the engine notice from now on when the loop loads weights. Internal."""
+        sharded = self._state if isinstance(self._state, ShardedState) else None
+        if self.swarm_client is not None or sharded is not None:
+            self._weight_loads = WeightLoads(self.averaged, self._optimizer, sharded)
+        if self.swarm_client is not None:
+            self.swarm_client.gossip_engine.weight_loads = self._weight_loads
 
     def step(self, *, samples: int | None = None) -> list[RoundReport]:
         """Counts a local step. Call it once after each batch, even if several optimizers step.
@@ -525,6 +535,8 @@ class LoopPeer:
                 self.swarm_client.warn_of_drift()
         finally:
             self._ranks.disconnect()
+            if self._weight_loads is not None:
+                self._weight_loads.close()
             if self.swarm_client is not None:
                 self.swarm_client.shutdown()
         if agree and self._session is not None and self.swarm_client is not None and not self._state.is_sharded:

@@ -45,7 +45,21 @@ def choose_waiting_bits(
         is_rescaled: rounds for which steps wait would rescale their mean.
     """
     delay = max(interval, min(wait_s.values()) / step_s)
-    samples = min(num_peers, _MAX_PEERS) ** (_PEERS_EXPONENT if is_rescaled else _PLAIN_PEERS_EXPONENT)
-    seconds = {bits: (step_s + work_s + each) * (_TWO_BIT_SAMPLES if bits == 2 else 1) for bits, each in wait_s.items()}
-    seconds[0] = (step_s + work_s / interval) * samples * delay**_DELAY_EXPONENT
+    seconds = {bits: (step_s + work_s + each) * samples_if_waiting(bits) for bits, each in wait_s.items()}
+    seconds[0] = (step_s + work_s / interval) * samples_if_late(delay, num_peers=num_peers, is_rescaled=is_rescaled)
     return min(seconds, key=seconds.__getitem__)
+
+
+def samples_if_waiting(bits: int) -> float:
+    """Returns the samples that reach a given loss if every step waits for its round, relative to four bits."""
+    return _TWO_BIT_SAMPLES if bits == 2 else 1.0
+
+
+def samples_if_late(delay: float, *, num_peers: int, is_rescaled: bool) -> float:
+    """Returns the same if it takes `delay` steps to average all parameters.
+
+    Args:
+        is_rescaled: the rounds with which it is compared rescale their mean.
+    """
+    exponent = _PEERS_EXPONENT if is_rescaled else _PLAIN_PEERS_EXPONENT
+    return float(min(num_peers, _MAX_PEERS) ** exponent * delay**_DELAY_EXPONENT)

@@ -18,6 +18,7 @@ _CLOSE_ON_EXEC = 1  # MFD_CLOEXEC
 _PIDFD_OPEN = 434  # the same syscall number on every architecture
 _PR_SET_PDEATHSIG = 1  # linux/prctl.h
 _POLL_S = 0.2
+_M_TRIM_THRESHOLD, _M_MMAP_THRESHOLD = -1, -3
 
 
 def machine_id() -> str:
@@ -71,6 +72,13 @@ def open_process_exit_fd(pid: int) -> int:
 def request_signal_on_parent_death(number: int) -> None:
     """Makes the kernel send this signal to this process when the thread that started it ends, even by SIGKILL."""
     _c_library().prctl(_PR_SET_PDEATHSIG, number)
+
+
+def keep_freed_memory() -> None:
+    """Makes malloc reuse buffers of some megabytes. It would return each to the kernel, and pay for its pages again."""
+    if mallopt := getattr(_c_library(), "mallopt", None):  # only glibc has it
+        mallopt(_M_MMAP_THRESHOLD, 2**23)
+        mallopt(_M_TRIM_THRESHOLD, 2**25)
 
 
 def _process_start_time(pid: int) -> str | None:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import contextlib
+import mmap
 from collections import Counter
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from itertools import zip_longest
@@ -103,6 +104,11 @@ def cpu_copy(tensor: Tensor) -> Tensor:
     """Returns a copy on the CPU. An expanded tensor stays expanded, and takes no more memory than before."""
     copy = narrow_expanded_dims(tensor.detach().as_subclass(Tensor)).to("cpu", copy=True)
     return copy if copy.shape == tensor.shape else copy.expand(tensor.shape)
+
+
+def map_file(file: int) -> Tensor:
+    """Returns the bytes of an open file, uint8, which other processes may change too. The tensor keeps it mapped."""
+    return torch.frombuffer(mmap.mmap(file, 0), dtype=torch.uint8)
 
 
 def concatenate_on_cpu(parts: Sequence[Tensor]) -> Tensor:

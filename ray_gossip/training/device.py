@@ -1,16 +1,15 @@
-"""The only module that talks to an accelerator: it picks a peer's device, copies beside its work, and times it.
+"""Picks a peer's device, reads from it late, and times it. Only this module and `host_link.py` talk to an accelerator.
 
 It asks torch for the accelerator's module, so CUDA, ROCm, XPU and backends outside of torch are all the same to it.
 """
 
 from __future__ import annotations
 
-import contextlib
 import math
 import os
 import time
 from collections import deque
-from collections.abc import Callable, Iterator, Mapping, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from typing import Any
 
 import torch
@@ -157,8 +156,6 @@ def choose_memory_format(config: Config, dataset: Dataset, device: torch.device)
 
 
 _LOAD = 2**26  # elements, 256 MB
-_TRIAL_BYTES = 2**22
-_MEMORY_MARGIN = 1.5  # the allocator cannot use all gaps
 
 
 def tensor_buckets_for_transfer(sizes: Sequence[int]) -> Iterator[tuple[slice, slice]]:
@@ -173,79 +170,6 @@ def tensor_buckets_for_transfer(sizes: Sequence[int]) -> Iterator[tuple[slice, s
             first, begin = index, end
         end += size
     yield slice(first, len(sizes)), slice(begin, end)
-
-
-class HostLinkError(Exception):
-    """A device cannot hold the tensors of a round, or its copies cannot run beside its computation."""
-
-
-class HostLink:
-    """Copies bytes between an accelerator and pinned host memory on a side stream, without waiting for either.
-
-    Copies in both directions share the stream and the memory, so each must follow the previous one's use of it.
-
-    Args:
-        reserve_bytes: the device memory that the caller needs, beyond the most that torch has needed so far.
-
-    Raises:
-        HostLinkError: memory is short, or a trial copy arrives changed.
-    """
-
-    def __init__(self, device: torch.device, num_bytes: int, *, reserve_bytes: int) -> None:
-        self.device = device
-        self._module = module = torch.get_device_module(device)
-        try:
-            free_bytes = module.mem_get_info(device)[0] + module.memory_reserved(device)
-            spare_bytes = free_bytes - module.max_memory_allocated(device)
-            if spare_bytes < _MEMORY_MARGIN * reserve_bytes:
-                raise HostLinkError(
-                    f"they need {_MEMORY_MARGIN * reserve_bytes / 1e6:,.0f} MB on {device}, where training leaves "
-                    f"{spare_bytes / 1e6:,.0f} MB"
-                )
-            self._stream = module.Stream(device)
-            with torch.inference_mode(False):  # or rounds outside that mode could not write to it
-                self.pinned = torch.empty(num_bytes, dtype=torch.uint8, device=CPU).pin_memory()
-            self._compare_with_blocking_copies()
-        except (AttributeError, RuntimeError) as error:  # an accelerator that lacks one of these calls, or memory
-            cause = str(error).partition("\n")[0] or type(error).__name__
-            raise HostLinkError(f"{device} cannot copy beside its work: {cause}") from None
-
-    def start_copy_to_host(self, source: Tensor) -> Callable[[], None]:
-        """Queues a copy of uint8 [size] to `pinned`, after the queued work. Returns a function that waits for it."""
-        self._stream.wait_stream(self._module.current_stream(self.device))
-        with self._on_side_stream():
-            self.pinned[: len(source)].copy_(source, non_blocking=True)
-        source.record_stream(self._stream)  # or the allocator could reuse it before the copy has run
-        copied = self._module.Event(**({"blocking": True} if self.device.type == "cuda" else {}))  # it does not spin
-        copied.record(self._stream)
-        wait: Callable[[], None] = copied.synchronize
-        return wait
-
-    def copy_to_device(self, num_bytes: int) -> Tensor:
-        """Queues a copy of the beginning of `pinned`, and returns it. Work that is queued later waits for it."""
-        with self._on_side_stream():
-            target = torch.empty(num_bytes, dtype=torch.uint8, device=self.device)
-            target.copy_(self.pinned[:num_bytes], non_blocking=True)
-        current = self._module.current_stream(self.device)
-        current.wait_stream(self._stream)
-        target.record_stream(current)
-        return target
-
-    @contextlib.contextmanager
-    def _on_side_stream(self) -> Iterator[None]:
-        """Leaving a stream selects the device that was current before, on which CUDA would create a context."""
-        with self._module.device(self.device), self._module.stream(self._stream):
-            yield
-
-    def _compare_with_blocking_copies(self) -> None:
-        """Compares a copy in each direction with a blocking one."""
-        num_bytes = min(len(self.pinned), _TRIAL_BYTES)
-        source = torch.arange(num_bytes, dtype=torch.int32, device=self.device).remainder_(251).byte()
-        self.start_copy_to_host(source)()
-        arrived = self.pinned[:num_bytes].clone()
-        returned = self.copy_to_device(num_bytes).cpu()
-        if not torch.equal(arrived, source.cpu()) or not torch.equal(arrived, returned):
-            raise HostLinkError(f"a copy on a side stream of {self.device} differed from a blocking one")
 
 
 class _TimeMark:

@@ -10,7 +10,7 @@ import torch
 from torch import Tensor, nn
 from torch.optim import Optimizer
 
-from ray_gossip.system.tensor_memory import cpu_copy, is_plain, join_sparse_tensors, split_sparse_tensors
+from ray_gossip.system.tensor_memory import cpu_copy, is_plain, join_sparse_tensors, local_tensor, split_sparse_tensors
 from ray_gossip.training.eval_mode import optimizer_eval_mode
 from ray_gossip.training.model_state import ModelState
 from ray_gossip.training.named_tensors import iter_named_tensors
@@ -22,6 +22,14 @@ from ray_gossip.training.optimizer_state import (
 )
 from ray_gossip.training.optimizer_steps import OptimizerSteps
 from ray_gossip.training.ranks import RankGroup
+
+
+class Piece(NamedTuple):
+    """Consecutive values of one of the state's tensors."""
+
+    tensor_index: int
+    begin: int  # in the whole vector
+    values: Tensor
 
 
 class _Changed(NamedTuple):
@@ -97,51 +105,68 @@ class LoopState:
     def read_paused_state(self, out: Tensor) -> None:
         self.averaged.read_flat_state(out)
 
-    def add_to_state(self, delta: Tensor) -> None:
-        with self.optimizer_eval_mode():
-            self.averaged.add_flat_delta(delta)
-        self._broadcast_change_to_ranks(_Changed(second_moments=tuple(self._changed_moments)))
+    @contextlib.contextmanager
+    def flat_views(self, *, write: bool = False) -> Iterator[list[Tensor]]:
+        with (
+            self.optimizer_eval_mode(),
+            self.averaged.float_tensors(write=write) as tensors,
+            self._own_pieces(dict(enumerate(tensors)), write=write) as pieces,
+        ):
+            yield [piece.values for piece in pieces]
+        if write and not self.is_sharded:
+            self._broadcast_change_to_ranks(_Changed(second_moments=tuple(self._changed_moments)))
         self._changed_moments.clear()
 
-    @torch.no_grad()
-    def read_second_moments(self, begin: int, out: Tensor) -> None:
+    def read_second_moments(self, span: range, out: Tensor) -> None:
         out.zero_()
-        for position, moment, correction, own, span in self._overlapping_moments(begin, len(out)):
-            out[span].copy_(self._read_second_moment(position, moment).reshape(-1)[own] / correction)
+        with self._second_moments(span, write=False) as found:
+            for values, correction, part in found:
+                out[part].copy_(values / correction)
         out.nan_to_num_(posinf=0.0)  # Adam trains on after a square has overflowed, but the round would fail
 
-    @torch.no_grad()
-    def update_second_moments(self, begin: int, mean: Tensor, sent: Tensor) -> None:
-        """The other ranks get them with the next `add_to_state`."""
-        for position, moment, correction, own, span in self._overlapping_moments(begin, len(mean)):
-            whole = self._read_second_moment(position, moment).contiguous()
-            values = whole.view(-1)[own]
-            target, before = (each[span].to(values.device).float() for each in (mean, sent))
-            # Adding keeps what rounding and later steps have left out, but alone it could end below zero.
-            change = (target - before).mul_(correction)
-            values.copy_(torch.maximum(change.add_(values), target.mul_(correction / 2)))
-            self._write_second_moment(position, moment, whole)
+    def update_second_moments(self, span: range, mean: Tensor, sent: Tensor) -> None:
+        with self._second_moments(span, write=True) as found:
+            for values, correction, part in found:
+                target, before = (each[part].to(values.device).float() for each in (mean, sent))
+                # Adding keeps what rounding and later steps have left out, but alone it could end below zero.
+                change = (target - before).mul_(correction)
+                torch.maximum(change.add_(values), target.mul_(correction / 2), out=values)
 
-    def _overlapping_moments(self, begin: int, size: int) -> Iterator[tuple[int, Tensor, Tensor, slice, slice]]:
-        """Yields a parameter's position, its moment and bias correction, and the overlap in it and in the range."""
-        parameters, offset, overlaps = self.parameters, 0, {}
-        for position, parameter in enumerate(parameters):
-            first, end = max(begin, offset), min(begin + size, offset + parameter.numel())
-            if first < end:
-                overlaps[position] = slice(first - offset, end - offset), slice(first - begin, end - begin)
-            offset += parameter.numel()
-        moments = self.optimizer_steps.second_moments([parameters[position] for position in overlaps])
-        for (position, overlap), found in zip(overlaps.items(), moments, strict=True):
-            if found is not None:
-                yield position, found[0], found[1].cpu() if self.is_sharded else found[1], *overlap
+    @contextlib.contextmanager
+    def _second_moments(self, span: range, *, write: bool) -> Iterator[list[tuple[Tensor, Tensor, slice]]]:
+        """Yields this rank's pieces of a range: their moments, bias correction, and place in its part of the range."""
+        parameters, moments, corrections = self.averaged.checked_tensors, {}, {}
+        indices = [index for index, _, _ in self.averaged.positions.overlaps(span.start, span.stop)]
+        found = self.optimizer_steps.second_moments([parameters[index] for index in indices])
+        for index, each in zip(indices, found, strict=True):
+            if each is not None:
+                moments[index], corrections[index] = local_tensor(each[0]), each[1]
+            elif self.is_sharded:  # all ranks must pass on the same pieces
+                moments[index] = torch.zeros_like(local_tensor(parameters[index]))
+        with torch.no_grad():
+            tensors = {index: moment.float().contiguous() for index, moment in moments.items()}
+            with self._own_pieces(tensors, write=write) as pieces:
+                clipped, offset = [], self._count_own_before(span.start)
+                for index, begin, values in pieces:
+                    values = values[max(0, span.start - begin) : max(0, span.stop - begin)]
+                    first = self._count_own_before(max(begin, span.start)) - offset
+                    if len(values) and index in corrections:
+                        clipped.append((values, corrections[index], slice(first, first + len(values))))
+                yield clipped
+            for index, moment in moments.items() if write else ():
+                self._changed_moments.append(index)
+                if tensors[index] is not moment:
+                    moment.copy_(tensors[index])
 
-    def _read_second_moment(self, position: int, moment: Tensor) -> Tensor:
-        return moment
+    def _own_pieces(
+        self, tensors: Mapping[int, Tensor], *, write: bool
+    ) -> contextlib.AbstractContextManager[list[Piece]]:
+        """Yields what this rank quantizes of contiguous tensors, which are like those of the state at these indices."""
+        begins = self.averaged.positions.begins
+        return contextlib.nullcontext([Piece(index, begins[index], each.view(-1)) for index, each in tensors.items()])
 
-    def _write_second_moment(self, position: int, moment: Tensor, whole: Tensor) -> None:
-        if whole is not moment:
-            moment.copy_(whole)
-        self._changed_moments.append(position)
+    def _count_own_before(self, position: int) -> int:
+        return position
 
     def _second_moment_of(self, position: int) -> Tensor:
         """Returns a stand-in if this rank has none, because it must take part in the same transfers as rank 0."""

@@ -22,8 +22,9 @@ trainable later is a UserError, unless it is an extra tensor.
 
 from __future__ import annotations
 
+import contextlib
 import hashlib
-from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from fnmatch import fnmatchcase
 from typing import Any, NamedTuple
 
@@ -47,6 +48,7 @@ from ray_gossip.system.tensor_memory import (
 )
 from ray_gossip.training.device import tensor_buckets_for_transfer
 from ray_gossip.training.named_tensors import NamedTensor, iter_named_tensors, to_state_dict_key, unwrap_model
+from ray_gossip.training.shard import Concatenation
 
 HOW_TO_ADD = "name it or its module in join(extra_tensors=[...]) or in gossip.extra_tensors"
 
@@ -105,11 +107,12 @@ class ModelState:
             raise UserError("there are no parameters to train")
         self._specs = [*parts.values(), *self._momentum_specs()]
         self._sizes = [part.shape.numel() for part in self._specs]
-        self.size = sum(self._sizes)
+        self.positions = Concatenation(self._sizes)
+        self.size = self.positions.size
         self._chunks = [*tensor_buckets_for_transfer(self._sizes)]
         self.num_parameters = sum(part.shape.numel() for part in self._specs if part.kind == "parameter")
         self._checked_identities: list[Any] = []  # the identities of the model's tensors at the last check
-        self._tensors: list[Tensor] = []  # the tensors of the vector at the last check
+        self.checked_tensors: list[Tensor] = []  # the latest result of `current_tensors`
         self._remainders: Any = WeakTensorKeyDictionary()  # by this rank's part of a parameter
         self.current_tensors()  # validates the model
 
@@ -156,34 +159,34 @@ class ModelState:
         """Call it when the parameters are replaced."""
         self._remainders.clear()
 
-    def add_flat_delta(self, delta: Tensor) -> None:
-        """Adds `delta`, [size] float32, to the state."""
-        self.add_pieces(self._copy_chunks_to_device(delta, self.current_tensors()))
+    @contextlib.contextmanager
+    def float_tensors(self, *, write: bool = False) -> Iterator[list[Tensor]]:
+        """Yields the state's tensors, or this rank's parts of them, as contiguous float32. Most are not copies.
 
-    @torch.no_grad()
-    def add_pieces(self, groups: Iterable[tuple[list[Tensor], list[Tensor]]]) -> None:
-        """Adds to each group of the state's tensors its pieces of a delta.
-
-        A running variance that would become negative keeps its value, because the layer would return NaN. That happens
-        when the variance has dropped during the local steps of the round.
+        Args:
+            write: changes to them are changes to the state. A running variance that would become negative keeps its
+                value, because the layer would return NaN. That happens when it has dropped during a round.
         """
-        tensors = self.current_tensors()
-        variances = [tensor for part, tensor in zip(self._specs, tensors, strict=True) if part.is_variance]
-        before = [tensor.clone() for tensor in variances]
-        parameters = (tensor for part, tensor in zip(self._specs, tensors, strict=True) if part.kind == "parameter")
-        narrow = {id(local_tensor(tensor)) for tensor in parameters if tensor.element_size() < 4}
-        for own, pieces in groups:
-            if not narrow:
-                torch._foreach_add_(own, pieces)
-                continue
-            for tensor, piece in zip(own, pieces, strict=True):
-                if id(tensor) in narrow:
-                    total = self.read_tensor(tensor).add_(piece)
-                    self._remainders[tensor] = total.sub_(tensor.copy_(total))
+        tensors = [*map(local_tensor, self.current_tensors())]
+        with torch.no_grad():
+            values = [
+                each if each.dtype == torch.float32 and each.is_contiguous() else self.read_tensor(each).contiguous()
+                for each in tensors
+            ]
+            variances = [each for part, each in zip(self._specs, values, strict=True) if write and part.is_variance]
+            before = [each.clone() for each in variances]
+            yield values
+            for variance, old in zip(variances, before, strict=True):
+                variance.copy_(torch.where(variance < 0, old, variance))
+            for part, tensor, new in zip(self._specs, tensors, values, strict=True):
+                if not write or new is tensor:
+                    continue
+                if tensor.element_size() > 4:  # it keeps the digits that float32 lacks
+                    tensor.add_(new.sub_(tensor.float()))
+                elif tensor.element_size() < 4 and part.kind == "parameter":
+                    self._remainders[tensor] = new.sub_(tensor.copy_(new))
                 else:
-                    tensor.add_(piece)
-        for tensor, old in zip(variances, before, strict=True):
-            tensor.copy_(torch.where(tensor < 0, old, tensor))
+                    tensor.copy_(new)
 
     @torch.no_grad()
     def write_flat_state(self, flat: Tensor) -> None:
@@ -249,12 +252,12 @@ class ModelState:
 
     def current_tensors(self) -> list[Tensor]:
         """Returns the current tensors of the vector. Raises UserError if the model has changed since the start."""
-        present = list(_tensor_identities(self.model))
+        present = _tensor_identities(self.model)
         # The full check takes longer than a small round.
         if present != self._checked_identities or self._optimizer is not None:
-            self._tensors = self._look_up_tensors()
+            self.checked_tensors = self._look_up_tensors()
             self._checked_identities = present
-        return self._tensors
+        return self.checked_tensors
 
     def current_parameters(self) -> list[Tensor]:
         """Returns the leading tensors of the vector, which hold its `num_parameters`."""
@@ -371,13 +374,19 @@ def check_same_shape_and_dtype(name: str, own: Tensor, given: Tensor | None) -> 
         raise UserError(f"{name} is {list(own.shape)} {own.dtype} here and {there} in the swarm: use the same model")
 
 
-def _tensor_identities(model: nn.Module) -> Iterator[Any]:
-    """Yields values that change when a tensor is replaced, frozen or unfrozen, or a module changes its mode."""
-    for module in model.modules():
+def _tensor_identities(model: nn.Module) -> list[Any]:
+    """Returns values that change when a tensor is replaced, frozen or unfrozen, or a module changes its mode."""
+    modules, seen, found = [model], {model}, []
+    for module in modules:  # `model.modules()` also builds their names, which takes longer than the rest
         for tensor in (*module._parameters.values(), *module._buffers.values()):
             if tensor is not None and not is_lazy(tensor):
                 address = tensor.data_ptr() if tensor.layout is torch.strided else 0
-                yield id(tensor), address, tensor.shape, tensor.requires_grad, module.training
+                found.append((id(tensor), address, tensor.shape, tensor.requires_grad, module.training))
+        for child in module._modules.values():
+            if child is not None and child not in seen:
+                seen.add(child)
+                modules.append(child)
+    return found
 
 
 def _matches_pattern(pattern: str, name: str) -> bool:

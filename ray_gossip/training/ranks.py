@@ -4,14 +4,17 @@ from __future__ import annotations
 
 import contextlib
 import datetime
+import os
 from collections.abc import Callable, Iterator, Sequence
-from typing import Any, Literal, TypeVar
+from pathlib import Path
+from typing import Any, Literal, TypeVar, cast
 
 import torch
 from torch import Tensor, distributed
 
 from ray_gossip.errors import RayGossipError, SwarmError, UserError, to_masked_printable_line
-from ray_gossip.system.tensor_memory import narrow_expanded_dims, split_into_pieces
+from ray_gossip.system.linux import create_memfd
+from ray_gossip.system.tensor_memory import map_file, narrow_expanded_dims, split_into_pieces
 
 _Target = TypeVar("_Target")
 _Result = TypeVar("_Result")
@@ -176,6 +179,44 @@ class RankGroup:
         share = value / self.size
         distributed.all_reduce(share, group=self.group)
         return share
+
+    def all_reduce_sum(self, values: Tensor) -> Tensor:
+        """Sums a tensor over the ranks, in place, and returns it. On a GPU it only queues work."""
+        if self.size > 1:
+            distributed.all_reduce(values, group=self._message_group if values.is_cpu else self.group)
+        return values
+
+    def wait_for_all(self) -> None:
+        self.all_reduce_sum(torch.zeros(1, device="cpu"))
+
+    def share_file(self, file: int | None) -> int:
+        """Returns a descriptor of the open file that rank 0 passes. The other ranks pass None, and own the result.
+
+        Raises:
+            UserError: a rank cannot see the files of rank 0.
+        """
+        if self.size == 1 and file is not None:
+            return file
+        own = None if file is None else (f"/proc/{os.getpid()}/fd/{file}", os.fstat(file))
+        path, status = cast(tuple[str, os.stat_result], self.broadcast_value_from_rank(0, own))
+        with contextlib.suppress(OSError):
+            if file is None and os.path.samestat(Path(path).stat(), status):
+                file = os.open(path, os.O_RDWR)
+        if self.all_reduce_sum(torch.tensor([float(file is None)], device="cpu")) or file is None:
+            raise UserError("the ranks of a sharded peer cannot share memory: run them as one user, in one container")
+        return file
+
+    def share_vector(self, size: int) -> Tensor:
+        """Returns float32 [size] in memory that all ranks share."""
+        file = None
+        if self.rank == 0:
+            file = create_memfd("ray_gossip ranks")
+            os.ftruncate(file, 4 * max(1, size))
+        file = self.share_file(file)
+        try:
+            return map_file(file).view(torch.float32)[:size]
+        finally:
+            os.close(file)
 
     def disconnect(self) -> None:
         """Stops sending to the other ranks, because they may no longer listen. Not a collective call."""

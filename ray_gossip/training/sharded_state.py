@@ -1,15 +1,18 @@
-"""A model under FSDP2's `fully_shard`, which the rest of the package sees as a whole model in rank 0's host memory.
+"""A model under FSDP2's `fully_shard`.
 
-Each rank sends and receives its own part of one tensor at a time, over gloo. So no device holds more than its shards,
-and rounds, state transfers and checkpoints do not depend on the number of ranks.
+In a round, each rank quantizes its own shard (`shard_pieces.py`). For all else, the rest of the package sees a whole
+model in rank 0's host memory: each rank sends and receives its own part of one tensor at a time, over gloo. So no
+device holds more than its shards, and rounds, state transfers and checkpoints do not depend on the number of ranks.
 
-All methods but `unaveraged_tensors` need the other ranks: call them in rank 0, inside `RankGroup.call_on_rank_zero`.
+All ranks call the methods for rounds. The others, but for `unaveraged_tensors`, are for rank 0, inside
+`RankGroup.call_on_rank_zero`.
 """
 
 from __future__ import annotations
 
 import functools
 from collections.abc import Callable, Iterator, Mapping
+from contextlib import AbstractContextManager
 from typing import Any, cast
 
 import torch
@@ -19,10 +22,12 @@ from torch.optim import Optimizer
 from ray_gossip.errors import ResourceError, UserError
 from ray_gossip.system import usage
 from ray_gossip.system.tensor_memory import have_same_bytes, is_dtensor, local_tensor
-from ray_gossip.training.loop_state import LoopState
+from ray_gossip.training.loop_state import LoopState, Piece
 from ray_gossip.training.model_state import ModelState, check_same_shape_and_dtype
 from ray_gossip.training.named_tensors import to_state_dict_key
 from ray_gossip.training.ranks import RankGroup
+from ray_gossip.training.shard import Shard
+from ray_gossip.training.shard_pieces import ShardPieces, count_shards, indices_of_shard
 
 
 class ShardedState(LoopState):
@@ -30,6 +35,9 @@ class ShardedState(LoopState):
 
     Args:
         averaging_bytes: the host memory that rounds will take.
+
+    Attributes:
+        rank_exchange, weight_loads: the objects of the other ranks that rank 0 calls through `run_in_other_ranks`.
 
     Raises:
         ResourceError: the machine has too little memory for that and for a copy of the model.
@@ -49,6 +57,8 @@ class ShardedState(LoopState):
         self._rest = averaged.unaveraged_tensors_by_name()
         self._frozen = {name: own for name, own in self._rest.items() if is_dtensor(own)}
         self._frozen_copies: dict[str, Tensor] = {}  # whole, for the thread that serves joining peers
+        self.rank_exchange: Any = None
+        self.weight_loads: Any = None
         ranks.before_call = functools.partial(reshard, model)
         ranks.on_notification = lambda call: getattr(self, call[0])(None, *call[1:])
         ranks.call_on_rank_zero(averaging_bytes if ranks.rank == 0 else None, self._check_memory_and_copy_frozen)
@@ -61,9 +71,16 @@ class ShardedState(LoopState):
         self.averaged.current_tensors()  # raises now, while the other ranks can still be told
         self._run_in_all_ranks(self._read, out)
 
-    def add_to_state(self, delta: Tensor) -> None:
+    def run_in_other_ranks(self, function: Callable[..., None], *arguments: Any) -> None:
+        """Makes them call `function(state, *arguments)`, which are pickled."""
         self.averaged.current_tensors()
-        self._run_in_all_ranks(self._add, delta)
+        self.ranks.notify_other_ranks((self._call.__name__, function, *arguments))
+
+    def split_into_shards(self, row_size: int) -> Shard:
+        """Returns this rank's rows of the parameters. Call it before `flat_views`."""
+        self._pieces = ShardPieces(self.averaged, self.ranks, row_size)
+        self._shard = Shard(self._pieces.own_ranges, is_first=self.ranks.rank == 0, sum_over_ranks=self._sum_over_ranks)
+        return self._shard
 
     def write_state(self, flat: Tensor) -> None:
         """Also gives the other ranks what a state transfer has loaded into this one."""
@@ -106,20 +123,21 @@ class ShardedState(LoopState):
             "and optimizer state that is sharded like them"
         )
 
-    def _read_second_moment(self, position: int, moment: Tensor) -> Tensor:
-        whole = torch.empty(moment.shape, dtype=moment.dtype, device="cpu")
-        self._run_in_all_ranks(self._gather_second_moment, whole, position)
-        return whole
+    def _own_pieces(self, tensors: Mapping[int, Tensor], *, write: bool) -> AbstractContextManager[list[Piece]]:
+        return self._pieces.collect(tensors, write=write)
 
-    def _write_second_moment(self, position: int, moment: Tensor, whole: Tensor) -> None:
-        self._run_in_all_ranks(self._scatter_second_moment, whole, position)
+    def _count_own_before(self, position: int) -> int:
+        return self._shard.count_before(position)
+
+    def _sum_over_ranks(self, values: Tensor) -> Tensor:
+        return self.ranks.all_reduce_sum(values.to(self.device)).to(values.device)
 
     def _check_memory_and_copy_frozen(self, averaging_bytes: int) -> None:
         copies = [*self.model.parameters(), *self._frozen.values()]  # a final model or a checkpoint, and the frozen
         needed = averaging_bytes + sum(tensor.numel() * tensor.element_size() for tensor in copies)
         if needed > (free := usage.free_and_total_memory()[0]):
             raise ResourceError(
-                f"rank 0 averages the whole sharded model, which takes {needed / 1e9:.1f} GB of this machine's memory, "
+                f"rank 0 gathers the whole sharded model, which takes {needed / 1e9:.1f} GB of this machine's memory, "
                 f"and {free / 1e9:.1f} GB are left: train fewer parameters, or take a machine with more memory"
             )
         self._frozen_copies = {name: self.copy_to_host(own) for name, own in self._frozen.items()}
@@ -131,19 +149,13 @@ class ShardedState(LoopState):
 
     # In all ranks
 
+    def _call(self, _: None, function: Callable[..., None], *arguments: Any) -> None:
+        function(self, *arguments)
+
     def _read(self, flat: Tensor | None) -> None:
         with self.optimizer_eval_mode():
             for tensor, whole in self._pair_tensors_with_views(flat):
                 self._gather(tensor, self.averaged.read_tensor(local_tensor(tensor)), whole)
-
-    def _add(self, flat: Tensor | None) -> None:
-        with self.optimizer_eval_mode():
-            self.averaged.add_pieces(
-                ([local_tensor(tensor)], [self._scatter(tensor, whole, torch.float32)])
-                for tensor, whole in self._pair_tensors_with_views(flat)
-            )
-        if self.ranks.is_connected:  # the delta fits only rank 0's values of what each rank updates by itself
-            self.ranks.broadcast([tensor for tensor in self.averaged.current_tensors() if not is_dtensor(tensor)])
 
     @torch.no_grad()
     def _write(self, flat: Tensor | None) -> None:
@@ -155,15 +167,6 @@ class ShardedState(LoopState):
     def _read_tensor(self, whole: Tensor | None, index: int) -> None:
         tensor = self._sharded_tensors()[index]
         self._gather(tensor, local_tensor(tensor), whole)
-
-    def _gather_second_moment(self, whole: Tensor | None, position: int) -> None:
-        moment = self._second_moment_of(position)
-        self._gather(moment, local_tensor(moment), whole)
-
-    @torch.no_grad()
-    def _scatter_second_moment(self, whole: Tensor | None, position: int) -> None:
-        moment = self._second_moment_of(position)
-        local_tensor(moment).copy_(self._scatter(moment, whole, moment.dtype))
 
     @torch.no_grad()
     def _write_frozen(self, whole: Tensor | None, name: str) -> None:
@@ -191,10 +194,10 @@ class ShardedState(LoopState):
         """Copies the parts of all ranks into rank 0's `whole`. `own` holds the values of this rank's."""
         own = own.detach()
         if whole is None:
-            if self.ranks.rank < _num_shards(tensor):
+            if self.ranks.rank < count_shards(tensor):
                 self.ranks.send(own, to=0)
             return
-        for rank in range(_num_shards(tensor)):
+        for rank in range(count_shards(tensor)):
             part = _part_of_rank(whole, rank, like=tensor)
             part.copy_(self.ranks.receive(part.shape, own.dtype, source=rank) if rank else own)
 
@@ -288,19 +291,13 @@ def _fsdp_modules(model: nn.Module) -> list[Any]:
     return [module for module in model.modules() if "FSDPModule" in (kind.__name__ for kind in type(module).__mro__)]
 
 
-def _num_shards(tensor: Any) -> int:
-    """With HSDP, the further ranks hold replicas of these shards."""
-    return int(tensor.device_mesh.shape[-1]) if is_dtensor(tensor) else 1
-
-
 def _part_of_rank(whole: Tensor, rank: int, *, like: Any) -> Tensor:
     """Returns the view of `whole` that a rank holds of `like`. The last ranks may hold less, or nothing."""
     if not is_dtensor(like):
         return whole
     dim = like.placements[-1].dim
-    length = -(-whole.shape[dim] // _num_shards(like))
-    begin = min(rank % _num_shards(like) * length, whole.shape[dim])
-    return whole.narrow(dim, begin, min(length, whole.shape[dim] - begin))
+    held = indices_of_shard(whole.shape[dim], rank % count_shards(like), count_shards(like))
+    return whole.narrow(dim, held.start, len(held))
 
 
 def _is_sharded_like(tensor: Any, like: Any) -> bool:

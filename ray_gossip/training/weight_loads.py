@@ -13,6 +13,7 @@ from ray_gossip.system.tensor_memory import is_plain, local_tensor
 from ray_gossip.training.drift import summarize_tensor
 from ray_gossip.training.model_state import ModelState
 from ray_gossip.training.ranks import RankGroup
+from ray_gossip.training.sharded_state import ShardedState
 
 _MAX_CHECKED_STEPS = 8  # in a row at rate 0; saving or loading takes one or two
 
@@ -24,9 +25,13 @@ class WeightLoads:
 
     Args:
         optimizer: its parameters are watched. None: the trainable ones, except for extra tensors.
+        sharded: the state of a sharded model. Then each rank watches its shards, and rank 0 asks the others.
     """
 
-    def __init__(self, averaged: ModelState, optimizer: Optimizer | None) -> None:
+    def __init__(self, averaged: ModelState, optimizer: Optimizer | None, sharded: ShardedState | None = None) -> None:
+        self._sharded = sharded
+        if sharded is not None:
+            sharded.weight_loads = self
         if optimizer is None:
             trained = [each for name, each in averaged.model.named_parameters() if not averaged.is_extra_tensor(name)]
         else:
@@ -44,6 +49,10 @@ class WeightLoads:
     def take_change(self) -> bool:
         """Returns whether loading has changed the weights since the last call. A swap that was undone has not."""
         has_changed = bool(self._changed)
+        if (state := self._sharded) is not None and (self._before or state.ranks.rank > 0):
+            if state.ranks.rank == 0:
+                state.run_in_other_ranks(_take_change_in_other_rank)
+            has_changed = bool(state.ranks.all_reduce_sum(torch.tensor([float(has_changed)], device="cpu")))
         if has_changed:
             self._averaged.drop_remainders()
         self._before.clear()
@@ -55,6 +64,8 @@ class WeightLoads:
         own, given = local_tensor(parameter).detach(), local_tensor(loaded).detach()
         if id(parameter) not in self._before:
             self._before[id(parameter)] = summarize_tensor(own).to("cpu", copy=True)
+        if not own.numel():  # the last ranks may hold nothing of a parameter
+            return
         # torch.distributed.checkpoint reads into the parameter itself, so its earlier values are unknown.
         is_comparable = is_plain(own) and is_plain(given) and given.data_ptr() != own.data_ptr()
         if is_comparable and torch.equal(summarize_tensor(given.to(own.dtype)).cpu(), self._before[id(parameter)]):
@@ -67,6 +78,10 @@ class WeightLoads:
         for hook in self._hooks:
             hook.module._load_state_dict_pre_hooks.pop(id(hook), None)
         self._hooks = []
+
+
+def _take_change_in_other_rank(state: ShardedState) -> None:
+    state.weight_loads.take_change()
 
 
 class _LoadHook:

@@ -40,39 +40,40 @@ class Counts(NamedTuple):
     background_waits: int
     bytes_to_host: int
     bytes_to_device: int
+    copy_ns: int  # of processor time, to write the zeros of copies to the host; a GPU would need none
     pinned_bytes: int  # at present
     context_bits: int
 
     @property
-    def contexts(self):
+    def contexts(self) -> list[int]:
         """The indices of the devices on which the process has a context."""
         return [index for index in range(self.context_bits.bit_length()) if self.context_bits >> index & 1]
 
-    def since(self, earlier):
-        return Counts(*(now - before for now, before in zip(self[:-2], earlier, strict=False)), *self[-2:])
+    def since(self, earlier: "Counts") -> "Counts":
+        return Counts._make([*(now - before for now, before in zip(self[:-2], earlier, strict=False)), *self[-2:]])
 
 
-def read_counts():
+def read_counts() -> Counts:
     """Call it in a process that has the stand-in."""
     values = (ctypes.c_long * len(Counts._fields))()
     ctypes.CDLL(_DRIVER).read_counts(values)
     return Counts(*values)
 
 
-def why_not():
+def why_not() -> str:
     """Returns why this machine cannot run the stand-in, or an empty string."""
     if not (torch.version.cuda or "").startswith("13.") or not (_HEADERS / "driver_types.h").exists():
         return "it needs torch's build for CUDA 13, with the headers of its wheels"
     return "" if shutil.which("c++") else "it needs a C++ compiler"
 
 
-def environment():
+def environment() -> dict[str, str]:
     """Returns the environment variables of a process that has the stand-in, which it compiles if necessary."""
     path = [str(_ROOT), *filter(None, [os.environ.get("PYTHONPATH")])]
     return os.environ | {"LD_PRELOAD": str(_compile()), "PYTHONPATH": os.pathsep.join(path), "OMP_NUM_THREADS": "1"}
 
 
-def _compile():
+def _compile() -> Path:
     digest = hashlib.sha256(_SOURCE.read_bytes() + torch.__version__.encode()).hexdigest()[:12]
     library = _ROOT / "build" / "cuda_runtime" / f"{digest}.so"
     if not library.exists():

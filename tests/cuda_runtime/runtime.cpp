@@ -22,7 +22,9 @@ constexpr size_t kDeviceBytes = size_t{80} << 30;
 constexpr int kMultiprocessors = 108, kMajor = 8, kSharedBytes = 48 << 10;  // of an A100
 
 // In the order of `Counts` in __init__.py.
-enum Count { kKernels, kCollectives, kWaits, kBackgroundWaits, kBytesToHost, kBytesToDevice, kPinned, kContexts, kEnd };
+enum Count {
+  kKernels, kCollectives, kWaits, kBackgroundWaits, kBytesToHost, kBytesToDevice, kCopyNs, kPinned, kContexts, kEnd
+};
 std::atomic<long> counts[kEnd];
 
 struct Allocation {
@@ -53,6 +55,12 @@ int wait_for_device() {
   if (!is_drained) ++counts[gettid() == getpid() ? kWaits : kBackgroundWaits];
   is_drained = true;
   return use_device();
+}
+
+long thread_ns() {
+  timespec now;
+  clock_gettime(CLOCK_THREAD_CPUTIME_ID, &now);
+  return now.tv_sec * 1'000'000'000 + now.tv_nsec;
 }
 
 bool look_up(const void* address, Allocation& found) {
@@ -187,6 +195,22 @@ int cudaMalloc(void** address, size_t size) { return allocate(address, size, cur
 int cudaHostAlloc(void** address, size_t size) { return allocate(address, size, kHost); }
 int cudaFree(void* address) { return release(address); }
 int cudaFreeHost(void* address) { return release(address); }
+
+int cudaHostRegister(void* address, size_t size) {
+  if (Allocation found; look_up(address, found)) return cudaErrorHostMemoryAlreadyRegistered;
+  madvise(address, size, MADV_POPULATE_WRITE);  // pinned pages are resident
+  counts[kPinned] += size;
+  std::lock_guard lock(allocations_mutex);
+  allocations[static_cast<char*>(address)] = {size, kHost};
+  return use_device();
+}
+
+int cudaHostUnregister(void* address) {
+  std::lock_guard lock(allocations_mutex);
+  counts[kPinned] -= allocations.extract(static_cast<char*>(address)).mapped().size;
+  return use_device();
+}
+
 ENQUEUES(kKernels, cudaMemset)
 ENQUEUES(kKernels, cudaMemsetAsync)
 ENQUEUES(kKernels, cudaMemcpyPeerAsync)
@@ -215,7 +239,9 @@ int cudaMemcpyAsync(void* target, const void* source, size_t size) {
     memmove(target, source, size);
     return use_device();
   }
+  long began = thread_ns();
   memset(target, 0, size);
+  counts[kCopyNs] += thread_ns() - began;
   enqueue(kBytesToHost, size);
   return is_known ? cudaSuccess : wait_for_device();  // a copy to pageable memory blocks
 }

@@ -3,8 +3,9 @@
 Its tensors hold real values. As with CUDA, an operation raises if it mixes them with tensors of the CPU. Its collective
 backend `simccl` refuses tensors of the CPU and waits for all ranks at shutdown, as NCCL does. `torch.sim` is its device
 module, and `torch.sim.counts` counts transfers and waits. It has two devices, whose tensors all report index 0.
-Its streams run late, so that a missing wait fails a test: see `streams.py`. Only `Tensor.pin_memory` pins memory; DDP
-with `find_unused_parameters` needs more. A backward pass always runs on the default stream.
+Its streams run late, so that a missing wait fails a test: see `streams.py`. Only `Tensor.pin_memory` and
+`cudaHostRegister` pin memory; DDP with `find_unused_parameters` needs more. A backward pass always runs on the
+default stream.
 
 torch cannot unload a device, so the process of pytest never has it. Every process that is started with `environment()`
 loads it with torch, as a plugin; so do its children, such as the other ranks of a peer. `call` runs a function in one.

@@ -17,6 +17,7 @@ aten = torch.ops.aten
 _VIEWS = {aten.as_strided.default, aten.view.default, aten._reshape_alias.default, aten.unfold.default}
 _INDEXING = {aten.index.Tensor, aten.index.Tensor_out, aten._index_put_impl_.default}  # CUDA takes indices of the CPU
 _READ_BY_HOST = {torch.Tag.data_dependent_output, torch.Tag.dynamic_output_shape}
+_registered = {}  # the bytes of pinned memory, by its address
 _libraries = []  # torch removes the kernels of a library that is garbage collected
 
 
@@ -24,12 +25,14 @@ class DeviceModule(types.ModuleType):
     """`torch.sim`: the part of `torch.cuda` that every accelerator has.
 
     Attributes:
-        counts: `bytes_to_device`, `bytes_to_host`, `transfers`, `side_copies_to_host`, `collectives`, `races`, and the
+        counts: `bytes_to_device`, `bytes_to_host`, `transfers`, `side_bytes_to_host`, `collectives`, `races`, and the
             waits for the device, which include blocking copies: `waits` of the threads that have used the default
             stream, and `background_waits` of the others.
         has_bfloat16, is_capturing, memory_bytes: tests set these to imitate an old GPU, the capture of a graph, or a
             small GPU.
         has_faulty_streams: a test sets this so that copies on other streams than the default one do nothing.
+        can_register_memory: a test clears this so that existing memory cannot be pinned.
+        checks_sources: a test clears this if the host may change pinned memory that a copy still reads.
     """
 
     Event = streams.Event
@@ -43,6 +46,8 @@ class DeviceModule(types.ModuleType):
         self.is_capturing = False
         self.memory_bytes = 2**34
         self.has_faulty_streams = False
+        self.can_register_memory = True
+        self.checks_sources = True
         self.sync_debug_mode = "default"
 
     def is_available(self):
@@ -85,6 +90,20 @@ class DeviceModule(types.ModuleType):
             yield
         finally:
             thread_state.stream = before
+
+    def cudart(self):
+        return self
+
+    def cudaHostRegister(self, address, num_bytes, flags):
+        """Returns 0 for success."""
+        if not self.can_register_memory:
+            return 1
+        assert not any(address < begin + size and begin < address + num_bytes for begin, size in _registered.items())
+        _registered[address] = num_bytes
+        return 0
+
+    def cudaHostUnregister(self, address):
+        del _registered[address]
 
     def sleep(self, seconds):
         """Keeps the current stream busy, as `torch.cuda._sleep` does. The host runs up to three such calls ahead."""
@@ -156,7 +175,7 @@ def register():
     for operator in (aten.convolution.default, aten.convolution_backward.default):  # their defaults pick a backend
         kernels.impl(operator, functools.partial(_dispatch, operator), "PrivateUse1")
     torch.Tensor.pin_memory = _pin_memory  # a backend in Python has no allocator for pinned memory
-    torch.Tensor.is_pinned = lambda tensor: hasattr(tensor.untyped_storage(), "is_page_locked")
+    torch.Tensor.is_pinned = _is_pinned
     torch.Tensor.record_stream = lambda tensor, stream: Allocation.of(tensor).recorded_streams.add(stream)
 
 
@@ -168,6 +187,15 @@ def _pin_memory(tensor):
     return pinned
 
 
+def _is_pinned(tensor):
+    first, end = tensor.data_ptr(), tensor.data_ptr() + tensor.nbytes
+    for begin, size in [*_registered.items()]:
+        if begin < end and first < begin + size:
+            assert begin <= first < end <= begin + size, "CUDA refuses a copy that is pinned only in part"
+            return True
+    return hasattr(tensor.untyped_storage(), "is_page_locked")
+
+
 def _copy(target, source, non_blocking=False):
     streams.queue_operator("copy_", reads=filter(is_on_device, [source]), writes=filter(is_on_device, [target]))
     to, values = (host_view(tensor) if is_on_device(tensor) else tensor.detach() for tensor in (target, source))
@@ -177,9 +205,11 @@ def _copy(target, source, non_blocking=False):
     is_to_host = is_on_device(source)
     streams.counts["transfers"] += 1
     streams.counts["bytes_to_host" if is_to_host else "bytes_to_device"] += source.nbytes
-    streams.counts["side_copies_to_host"] += is_to_host and thread_state.stream is not streams.DEFAULT_STREAM
+    streams.counts["side_bytes_to_host"] += source.nbytes * (
+        is_to_host and thread_state.stream is not streams.DEFAULT_STREAM
+    )
     on_host, on_device = (to, values) if is_to_host else (values, to)
-    if not (non_blocking and on_host.is_pinned() and on_host.is_contiguous()):  # CUDA goes through pageable memory
+    if not (on_host.is_pinned() and non_blocking and on_host.is_contiguous()):  # CUDA goes through pageable memory
         thread_state.stream.synchronize()
         to.copy_(values)
     elif not torch.sim.has_faulty_streams or thread_state.stream is streams.DEFAULT_STREAM:

@@ -6,6 +6,7 @@ from torch._C._distributed_c10d import _create_work_from_future
 from torch.utils._pytree import tree_map
 
 from tests.simulated_device.memory import host_view, is_on_device
+from tests.simulated_device.streams import finish_queued_copies
 
 BACKEND = "simccl"
 
@@ -50,6 +51,7 @@ def _views(tensors):
             raise RuntimeError("No backend type associated with device type cpu")
         return host_view(tensor)
 
+    finish_queued_copies()
     return tree_map(view, tensors)
 
 

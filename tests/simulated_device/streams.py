@@ -205,6 +205,12 @@ def copy_late(pinned, device_values, *, is_to_host):
         _late_copies.append((stream, stream.clock[stream], pinned, values, is_to_host))
 
 
+def finish_queued_copies():
+    """A collective follows the earlier work of its stream, so other ranks may rely on that work afterwards."""
+    with _lock:
+        _finish_copies(thread_state.stream.clock)
+
+
 @torch.inference_mode()  # the pinned tensor may have been created in that mode
 def _finish_copies(clock):
     ended = [copy for copy in _late_copies if copy[1] <= clock[copy[0]]]
@@ -212,7 +218,9 @@ def _finish_copies(clock):
     for _, _, pinned, values, is_to_host in ended:
         if is_to_host:
             pinned.copy_(values)
-        elif not pinned.view(-1).view(torch.uint8).equal(values.view(-1).view(torch.uint8)):
+        elif torch.sim.checks_sources and not pinned.view(-1).view(torch.uint8).equal(
+            values.view(-1).view(torch.uint8)
+        ):
             _raise_race("the host has changed pinned memory that a copy may still have read: a wait is missing")
 
 

@@ -148,10 +148,10 @@ def _install(plan: FaultPlan, peer_pid: int) -> None:
             plan.totals += torch.tensor([1, self.bytes_sent])
 
     class FaultyBlock(quantized_mean.Block):
-        def add_part(self, member: str, payload: bytes) -> None:
+        def finish_mean(self, weights: Any) -> list[str]:
             if plan.fault == Fault.DECODER_RAISES:
                 raise TypeError("only 0-dimensional arrays can be converted to Python scalars")
-            super().add_part(member, payload)
+            return super().finish_mean(weights)
 
     ray_gossip.hive.rounds.AllReduce = FaultyAllReduce  # type: ignore[attr-defined,misc]
     quantized_mean.Block = FaultyBlock  # type: ignore[misc]

@@ -13,6 +13,7 @@ from numpy.typing import NDArray
 from benchmarks.support.real_peers import GossipPeer, start_swarm
 from ray_gossip.events.records import RoundReport
 from ray_gossip.mixing import consensus_distance
+from tests.flat_state import add_delta
 from tests.swarm.swarms import blocking
 
 pytestmark = pytest.mark.slow
@@ -32,7 +33,7 @@ def train(peer: GossipPeer) -> Trained:
     for step in range(1, NUM_STEPS + 1):
         time.sleep(STEP_S)
         rate = 0.01 if step <= EARLY else 0.0005
-        peer.state.add_to_state(rate * (own + torch.randn(SIZE, generator=generator)))
+        add_delta(peer.state, rate * (own + torch.randn(SIZE, generator=generator)))
         states.append(peer.get_values())
         reports += peer.engine.after_step(step)
     return reports, torch.stack(states).numpy()

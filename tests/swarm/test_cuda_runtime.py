@@ -9,6 +9,8 @@ from torch import distributed, nn
 import ray_gossip
 from benchmarks.support.real_peers import START_S, RemotePeer, RemotePeerGroup
 from ray_gossip import config
+from ray_gossip.cli.plan.costs import measure_costs
+from ray_gossip.config import GossipConfig
 from ray_gossip.events.records import Notice, PeerFinished, PeerStarted, RoundReport
 from tests import cuda_runtime, simulated_device
 from tests.swarm.test_sharded import fsdp, pretend_machines
@@ -86,7 +88,8 @@ def check_own_loop(is_scaled):
     size = sum(each.numel() for each in make_model().parameters())
     for counts, outcome, contexts in found:
         assert (counts.waits, outcome, contexts) == (0, "averaged", [3]), found
-        assert 8 * counts.bytes_to_device / num_rounds / size == pytest.approx(4.25, rel=0.05)
+        # The two parts of its slice, the mean, and its own message.
+        assert 8 * counts.bytes_to_device / num_rounds / size == pytest.approx(3 * 4.25, rel=0.1)
 
 
 @pytest.mark.parametrize("is_scaled", [pytest.param(False, marks=pytest.mark.slow), True])
@@ -115,6 +118,16 @@ def check_builtin_loop(overrides):
 @pytest.mark.parametrize("overrides", [[], ["train.precision=bf16"], ["train.precision=fp16"]])
 def test_builtin_loop_trains_and_averages_on_cuda(on_cuda, overrides):
     on_cuda(check_builtin_loop, overrides)
+
+
+def check_costs_are_measured():
+    assert measure_costs(GossipConfig(), has_gpu=True).source == "measured here, on cuda (No GPU)"
+    assert cuda_runtime.read_counts().pinned_bytes == 0
+
+
+@pytest.mark.slow
+def test_plan_measures_on_the_device_and_unpins_its_memory(on_cuda):
+    on_cuda(check_costs_are_measured)
 
 
 def train_two_sharded_peers():

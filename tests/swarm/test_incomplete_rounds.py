@@ -53,8 +53,8 @@ class LosesMean:
         if kind == MessageKind.MEAN:
             self._barrier.wait()
 
-    def receive(self) -> tuple[MessageKind, bytes]:
-        kind, payload = self._channel.receive()
+    def receive(self, into: Any = None) -> tuple[MessageKind, Any]:
+        kind, payload = self._channel.receive(into)
         if kind == MessageKind.MEAN:
             self._barrier.wait()
             self._channel.abort()

@@ -11,9 +11,9 @@ STEP_S, WORK_S = 0.05, 0.2
 class SlowState(VectorState):
     """Takes `WORK_S` to apply a round, as a large model does on the CPU."""
 
-    def add_to_state(self, delta):
-        time.sleep(WORK_S)
-        super().add_to_state(delta)
+    def flat_views(self, *, write=False):
+        time.sleep(WORK_S * write)
+        return super().flat_views(write=write)
 
 
 def slow_down(peer):

@@ -12,6 +12,7 @@ from ray_gossip.training.model_state import ModelState
 from ray_gossip.training.optimizer_state import export_optimizer_state, reset_optimizer_state
 from ray_gossip.training.ranks import RankGroup
 from tests import simulated_device
+from tests.flat_state import add_delta
 from tests.torchrun import run_ranks
 
 pytestmark = pytest.mark.slow
@@ -96,7 +97,7 @@ def take_over_in_every_rank():
     for moved_rank in range(ranks.size):
         if ranks.rank == moved_rank:
             model.cpu()
-        ranks.call_on_rank_zero(snapshot, lambda _: state.add_to_state(torch.ones(of_donor.size)))
+        ranks.call_on_rank_zero(snapshot, lambda _: add_delta(state, torch.ones(of_donor.size)))
     found["on_cpu"] = model.full.detach() - donor.full.detach().cpu()
     distributed.destroy_process_group()
     return found

@@ -14,15 +14,16 @@ import ray_gossip
 from benchmarks.support.real_peers import START_S, GossipPeer, RemotePeer, RemotePeerGroup, start_swarm
 from ray_gossip import config
 from ray_gossip.events.records import Notice, Progress, RoundReport
-from ray_gossip.training.device import HostCopy, HostLink
+from ray_gossip.training.device import HostCopy
 from ray_gossip.training.drift import DriftCheck
+from ray_gossip.training.host_link import DeviceLink
 from ray_gossip.training.model_state import ModelState
 from ray_gossip.training.overflows import OverflowFilter
 from tests import simulated_device
 from tests.swarm.test_simulated_device import keep_fork_server, make_trainer
 from tests.swarm.workers import RUN_S, only, run, start_workers
 
-SIZE = 10_000
+SIZE = 600_000  # so that the device averages its slice
 STEP_S = 0.02  # of the device
 SLOW_STEP_S = 0.3  # a round fits into it even on a busy machine
 
@@ -35,22 +36,24 @@ def on_device():
 
 
 def make_link():
-    return HostLink(torch.device("sim", 0), 4, reserve_bytes=0)
+    """Returns a link, and two tensors of its memory that each reach over two pinned pieces."""
+    memory = torch.zeros(3 * 2**23, dtype=torch.uint8)
+    link = DeviceLink(torch.device("sim", 0), memory, trial=memory[:64], lasting_bytes=0)
+    return link, [memory[piece * 2**23 - 1 :][:2] for piece in (1, 2)]
 
 
 def check_link_copies_to_host_after_queued_work():
-    link = make_link()
-    wait = link.start_copy_to_host(torch.full((4,), 7, dtype=torch.uint8, device="sim"))
-    torch.zeros(4, dtype=torch.uint8, device="sim")  # the allocator must not reuse the source for this
-    wait()
-    assert link.pinned.tolist() == [7] * 4
+    link, targets = make_link()
+    link.to_host(torch.arange(1, 5, device="sim").byte(), targets)
+    assert torch.cat(targets).tolist() == [0] * 4
+    link.mark_queued_work()()
+    assert torch.cat(targets).tolist() == [1, 2, 3, 4]
 
 
 def check_link_copies_to_device_before_later_work():
-    link = make_link()
-    link.pinned.fill_(7)
-    totals = [link.copy_to_device(4).sum() for _ in range(2)]  # the second must not reuse the memory of the first
-    assert [total.item() for total in totals] == [28, 28]
+    link, sources = make_link()
+    sources[1].fill_(7)
+    assert link.to_device(sources).cpu().tolist() == [0, 0, 7, 7]
 
 
 def check_host_copy_arrives_after_queued_work():
@@ -128,7 +131,12 @@ class VectorPeer(GossipPeer):
                 reports.append(self.run_round())
         assert torch.sim.counts["races"] == 0
         references = [each.values.cpu() for each in self.engine.quantizer.chooser.references.values()]
-        return reports, self.state.values.cpu(), references, [notice.text for notice in self.engine.notices]
+        notices = [notice.text for notice in self.engine.notices]
+        return reports, self.state.values.cpu(), references, notices, torch.sim.counts["side_bytes_to_host"]
+
+    def hang_device(self, seconds):
+        torch.sim.checks_sources = False  # the late task reads the parts of later rounds, and its result is dropped
+        self.engine.exchange.rank.link._stream.sleep(seconds)
 
     def train(self, wait_every):
         """Returns the step time that the engine has measured, and the reports of the second half of the steps."""
@@ -147,24 +155,26 @@ def pair_config(**gossip):
 
 
 def check_device_and_cpu_average(compression, attributes, notice):
-    changes = torch.randn(2, 16, SIZE, generator=torch.Generator().manual_seed(0))
+    size = 4 * SIZE if compression == "none" else SIZE  # its slice has four blocks
+    changes = torch.randn(2, 16, size, generator=torch.Generator().manual_seed(0))
     changes[:, 6:] = 0.0  # later rounds send what rounding has left out
     options = pair_config(steps=1, overlap=False, compression=compression)
-    with start_swarm(options, SIZE, build=functools.partial(VectorPeer, **attributes)) as peers:
+    with start_swarm(options, size, build=functools.partial(VectorPeer, **attributes)) as peers:
         found = peers.call_with_per_peer_argument(VectorPeer.move_and_average, changes)
+    own_means = found[0][-1] - 2**20  # without the check of the copies
+    assert (own_means > 8 * SIZE / 2 / 4) == (notice in (None, "cannot pin")), own_means
     mean = changes.sum(dim=1).mean(dim=0)
-    for reports, values, _, _ in found:
+    for reports, values, *_ in found:
         assert {report.outcome for report in reports} == {"averaged"}
         assert {report.bits for report in reports[3:]} == {2 if compression == "2bit" else None}
         assert (values - mean).norm() < 0.01 * mean.norm()
-    (_, _, references, notices), (_, _, cpu_references, _) = found
+    (_, _, references, notices, _), (_, _, cpu_references, *_) = found
     assert len(references) == (compression == "2bit")
     torch.testing.assert_close(references, cpu_references, rtol=0, atol=0)
     assert [notice in text for text in notices] == ([True] if notice else []), notices
 
 
-@pytest.mark.slow
-@pytest.mark.parametrize("compression", ["2bit", "none"])
+@pytest.mark.parametrize("compression", ["2bit", pytest.param("none", marks=pytest.mark.slow)])
 def test_peer_on_device_averages_with_peer_on_cpu(on_device, compression):
     on_device(check_device_and_cpu_average, compression, {}, None)
 
@@ -179,9 +189,39 @@ def test_rounds_fall_back_to_cpu_if_side_stream_copies_wrongly(on_device):
     on_device(check_device_and_cpu_average, "2bit", {"has_faulty_streams": True}, "differed from a blocking one")
 
 
+@pytest.mark.slow
+def test_only_the_mean_falls_back_to_cpu_if_device_has_no_room_for_it(on_device):
+    on_device(check_device_and_cpu_average, "2bit", {"memory_bytes": 48 * SIZE}, "averages its slice on the CPU")
+
+
+@pytest.mark.slow
+def test_rounds_stay_on_device_that_cannot_pin_shared_memory(on_device):
+    on_device(check_device_and_cpu_average, "2bit", {"can_register_memory": False}, "cannot pin")
+
+
+def check_hung_device_holds_up_nobody():
+    changes, hung_s = torch.randn(2, 3, SIZE, generator=torch.Generator().manual_seed(0)), 6.0
+    with start_swarm(pair_config(steps=1, overlap=False, compression="4bit"), SIZE, build=VectorPeer) as peers:
+        peers.call_with_per_peer_argument(VectorPeer.move_and_average, changes)
+        peers[0].call(VectorPeer.hang_device, hung_s)
+        ends_at = time.monotonic() + hung_s
+        during = peers.call_with_per_peer_argument(VectorPeer.move_and_average, changes)
+        time.sleep(max(0.0, ends_at + 1 - time.monotonic()))
+        after = peers.call_with_per_peer_argument(VectorPeer.move_and_average, changes)
+    assert [report.outcome for each in (during, after) for report in each[1][0]] == ["averaged"] * 6
+    assert sum(report.allreduce_s for report in during[1][0]) < hung_s / 2
+    assert after[0][-1] - during[0][-1] > 3 * SIZE / 2 / 2  # the device is used again
+    torch.testing.assert_close(after[0][2], after[1][2], rtol=0, atol=0)
+
+
+@pytest.mark.slow
+def test_network_process_averages_its_slice_while_the_device_hangs(on_device):
+    on_device(check_hung_device_holds_up_nobody)
+
+
 def choices_of_auto(wait_every):
     """Returns the step time, and the median interval and bits of the peer on the device."""
-    with start_swarm(pair_config(), SIZE, build=VectorPeer) as peers:
+    with start_swarm(pair_config(), 10_000, build=VectorPeer) as peers:
         (step_s, reports), _ = peers.call_all(VectorPeer.train, wait_every)
     averaged = [report for report in reports if report.outcome == "averaged"]
     interval = statistics.median_low(report.interval_steps for report in averaged)
@@ -248,8 +288,12 @@ def assert_no_waits(name, counts_by_step, reports):
     first, *_, last = (report for report in reports if report.bits == 2)
     first_step = first.local_step + first.staleness_steps
     counts = counts_by_step[min(last.local_step, len(counts_by_step) - 1)] - counts_by_step[first_step]
-    num_rounds = counts["side_copies_to_host"]
-    share = counts["bytes_to_host"] / num_rounds / sum(parameter.nbytes for parameter in make_model().parameters())
+    num_rounds = sum(first_step < report.local_step <= last.local_step for report in reports)
+    share = (
+        (counts["bytes_to_host"] - counts["side_bytes_to_host"])
+        / num_rounds
+        / sum(parameter.nbytes for parameter in make_model().parameters())
+    )
     print(f"{name}: {last.local_step - first_step} steps, {dict(counts)}, 1/{1 / share:.1f} to the host in a round")
     assert num_rounds >= 3, reports
     assert counts["waits"] == counts["races"] == 0, counts

@@ -12,6 +12,7 @@ from torch.distributed.device_mesh import DeviceMesh
 
 import ray_gossip
 from ray_gossip.errors import RayGossipError
+from ray_gossip.gossip.quantizer import Quantizer
 from ray_gossip.gossip.snapshot import Snapshot
 from ray_gossip.loop import loop_peer
 from ray_gossip.system import usage
@@ -21,6 +22,7 @@ from ray_gossip.training.optimizer_state import reset_optimizer_state
 from ray_gossip.training.ranks import RankGroup
 from ray_gossip.training.sharded_state import ShardedState
 from tests import simulated_device
+from tests.flat_state import add_delta
 from tests.torchrun import run_ranks
 
 fsdp = pytest.importorskip("torch.distributed.fsdp")
@@ -127,8 +129,16 @@ def exchange_with_plain_model(mesh):
         model.head.set_reshard_after_forward(False)
         model(inputs)  # leaves whole parameters behind
         model.norm.running_mean.add_(state.ranks.rank)  # as after different batches
-        in_rank_zero(lambda state: state.add_to_state(delta))
-        donor.add_to_state(delta)
+        in_rank_zero(lambda _: None)
+        ranges = state.split_into_shards(row_size=8).ranges
+        ranges = [*ranges, *[range(state.averaged.num_parameters, state.averaged.size)] * (state.ranks.rank == 0)]
+        indices = torch.tensor([index for each in ranges for index in each], dtype=torch.int64)
+        donor.read_state(expected := torch.empty_like(delta))
+        with state.flat_views() as views:
+            pairs["read"] = torch.cat([delta[:0], *views]), expected[indices]
+        pairs["indices"] = indices.tolist(), len(delta)
+        add_delta(state, delta[indices])
+        add_delta(donor, delta)
         pairs["forward after delta"] = model(inputs), donor.model(inputs)
 
     in_rank_zero(lambda state: (reset_optimizer_state(optimizer), state.write_state(delta)))
@@ -235,11 +245,25 @@ def save_in_rank_zero_only(mesh):
     return line
 
 
+def load_into_last_shard(mesh):
+    """Returns the steps at which this rank has restarted its averaging, for a load without a change and one with."""
+    model, resets = shard(Net(0), mesh), []
+    with ray_gossip.join(model) as peer, pytest.MonkeyPatch.context() as patch:
+        patch.setattr(Quantizer, "reset", lambda _: resets.append(peer.local_step))
+        for change in (0.0, 1.0):
+            saved = {name: each.clone() for name, each in model.state_dict().items()}
+            saved["body.3.weight"].to_local().add_(change * mesh.get_local_rank())
+            model.load_state_dict(saved)
+            peer.step()
+    return resets
+
+
 def four_ranks():
     distributed.init_process_group("gloo")
     results = {name: exchange_with_plain_model(mesh) for name, mesh in MESHES.items()}
     results["refusals"] = refusals()
     mesh = pretend_machines([2, 2])
+    results["load"] = load_into_last_shard(mesh)
     results["ddp"] = train_in_lockstep(Net(seed=0), "none")
     results["fsdp"] = train_in_lockstep(shard(Net(seed=0), mesh), "none")
     for name, model in {"rescaled ddp": Net(seed=0), "rescaled fsdp": shard(Net(seed=0), mesh)}.items():
@@ -277,6 +301,16 @@ def test_sharded_donor_sends_what_a_plain_one_does(ranks, mesh):
     torch.testing.assert_close(*ranks[0][mesh]["sent optimizer"])
     ours, plain = ranks[0][mesh]["digest"]
     assert ours == plain
+
+
+@pytest.mark.parametrize("mesh", MESHES)
+def test_ranks_quantize_each_value_once_in_whole_rows(ranks, mesh):
+    found = [each[mesh]["indices"] for each in ranks]
+    assert sorted(index for indices, _ in found for index in indices) == [*range(found[0][1])]
+    for indices, _ in found[1:]:
+        assert all(index % 8 == 0 or index - 1 in indices for index in indices)
+    for each in ranks:
+        torch.testing.assert_close(*each[mesh]["read"])
 
 
 @pytest.mark.parametrize("mesh", MESHES)
@@ -318,6 +352,10 @@ def test_state_of_two_ranks_resumes_in_three_and_in_a_plain_model(ranks):
         torch.testing.assert_close(model, expected)
 
 
+def test_load_that_changes_only_another_rank_restarts_averaging_in_all(ranks):
+    assert [each["load"] for each in ranks] == [[2]] * 4
+
+
 def test_saved_model_keeps_weights_tied(ranks):
     model = torch.load(io.BytesIO(ranks[0]["resume"]["file"]), weights_only=True)["model"]
     assert model["body.0.weight"].data_ptr() == model["body.2.weight"].data_ptr()
@@ -337,7 +375,7 @@ def test_saving_in_rank_zero_only_raises_instead_of_hanging(ranks):
         ("meta device", "body.0.weight is on the meta device"),
         ("other ranks", "but this peer has the ranks [0, 1, 2, 3]"),
         ("several machines", "sharded over several machines"),
-        ("memory", "rank 0 averages the whole sharded model"),
+        ("memory", "rank 0 gathers the whole sharded model"),
     ],
 )
 def test_unsupported_sharding_is_refused_in_one_line_in_every_rank(ranks, case, words):
@@ -370,7 +408,7 @@ def test_sharded_and_plain_peers_end_with_one_model():
 
 def rounds_on_simulated_device():
     """Two peers of two ranks. The gradients are given, because the device lacks FSDP2's collectives."""
-    distributed.init_process_group("gloo")
+    distributed.init_process_group("simccl")
     rank = distributed.get_rank()
     pretend_machines([2, 2])
     mesh = DeviceMesh("sim", [[0, 1], [2, 3]], mesh_dim_names=("peer", "shard"))["shard"]
@@ -380,10 +418,9 @@ def rounds_on_simulated_device():
     _, peer = ray_gossip.join_torchrun(model, config={"gossip": {"steps": 1, "overlap": False}}, optimizer=optimizer)
     for parameter in model.parameters():
         parameter.grad = torch.full_like(parameter, rank // 2)
-    optimizer.step()
-    torch.sim.reset_peak_memory_stats()
-    for _ in range(3):
+    for _ in range(4):
         optimizer.step()
+    torch.sim.reset_peak_memory_stats()
     saved = peer.state_dict()
     outcome = peer.leave()
     extra_bytes = torch.sim.max_memory_allocated() - torch.sim.memory_allocated()
@@ -391,7 +428,7 @@ def rounds_on_simulated_device():
 
 
 @pytest.mark.slow
-def test_rounds_and_checkpoints_take_little_memory_on_simulated_gpu():
+def test_sharded_peers_average_on_simulated_gpu_and_gather_one_tensor_at_a_time():
     ranks, _ = run_ranks(rounds_on_simulated_device, 4, environment=simulated_device.environment())
     for outcome, num_rounds, extra_bytes, *_ in ranks:
         assert outcome == "averaged"

@@ -15,11 +15,13 @@ from ray_gossip import config, data, models
 from ray_gossip.checkpoints.writer import ResumeSource
 from ray_gossip.errors import ConfigError, UserError
 from ray_gossip.events.records import Evaluation, PeerFinished, PeerStarted, RoundReport, Saved
+from ray_gossip.gossip import quantizer
 from ray_gossip.host.worker import Worker
 from ray_gossip.training.drift import DriftCheck
 from ray_gossip.training.model_state import ModelState
 from ray_gossip.training.trainer import Trainer
 from tests import simulated_device
+from tests.flat_state import add_delta
 from tests.fork_server import kept_fork_server
 from tests.swarm.workers import RUN_S, only, run, start_workers
 
@@ -38,14 +40,9 @@ def on_device():
 
 
 def plant_fault(_):
-    """Leaves the result of each round on the CPU, in this process."""
-    upload_chunks = ModelState._copy_chunks_to_device
-
-    def leave_on_cpu(*arguments):
-        for tensors, pieces in upload_chunks(*arguments):
-            yield tensors, [piece.cpu() for piece in pieces]
-
-    ModelState._copy_chunks_to_device = leave_on_cpu
+    """Makes each round read the parameters to the CPU, in this process."""
+    read = quantizer._Vector.read
+    quantizer._Vector.read = lambda *arguments, **options: read(*arguments, **options).cpu()
 
 
 def make_classifier():
@@ -226,7 +223,7 @@ def check_round_takes_one_transfer_each_way():
     vector = torch.empty(state.size)
     torch.sim.counts.clear()
     state.read_flat_state(vector)
-    state.add_flat_delta(vector)
+    add_delta(state, vector)
     counts = torch.sim.counts
     assert counts["transfers"] == 2
     assert counts["bytes_to_host"] == counts["bytes_to_device"] == 4 * state.size

@@ -10,15 +10,14 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any, TextIO
 
 from ray_gossip.cli.plan.measurement import measure_run
-from ray_gossip.cli.plan.prediction import MIN_ROUND_S, SENT_BYTE_S, Conditions, Prediction, assumes_adam, predict
+from ray_gossip.cli.plan.prediction import MIN_ROUND_S, Conditions, Prediction, describe_peer, predict
 from ray_gossip.config import Config, GossipConfig, unused_setting_notices
 from ray_gossip.driver.preflight import check_gossip_settings
 from ray_gossip.errors import ConfigError, to_masked_printable_line
-from ray_gossip.gossip.round_memory import device_memory_bytes
 from ray_gossip.mixing import MOST_SIMULATED, schedule
 from ray_gossip.system.storage import write_atomically
 from ray_gossip.telemetry import read_run_config
-from ray_gossip.telemetry.diagnostics import fewer_bytes_advice, format_bytes
+from ray_gossip.telemetry.diagnostics import fewer_bytes_advice
 from ray_gossip.telemetry.status_text import format_compression
 from ray_gossip.text import format_count
 
@@ -29,7 +28,9 @@ _GROUP_SIZES = (2, 4, 8, 16)  # shown next to the configured one
 _MAX_PEERS = 10_000  # the config's limit
 _MAX_FRAGMENTS = 1000  # the config's limit
 _NEGLIGIBLE_S = 0.1  # a shorter round needs no advice
-_NEGLIGIBLE_BYTES = 100e6  # of a GPU's memory
+_MAX_UNSHARDED_BYTES = 16e9  # with gradients and Adam's state, that nearly fills 80 GB
+_MAX_MEASURED_DELAY = 20  # steps
+_NEGLIGIBLE_SLOWDOWN = 1.05
 _IGNORED_KEYS = ("exact_every", "consensus_target", "warmup_rounds", "robust", "weight_by_samples")
 
 
@@ -73,7 +74,9 @@ def print_plan(config: Config, conditions: Conditions, *, plot: Path | None, str
     }
 
 
-def compare_run_with_plan(run_dir: Path, *, bytes_per_s: float, peers_per_node: int, stream: TextIO) -> dict[str, Any]:
+def compare_run_with_plan(
+    run_dir: Path, *, bytes_per_s: float, peers_per_node: int, stream: TextIO, is_sharded: bool = False
+) -> dict[str, Any]:
     """Prints a run's measurements next to their predictions, and returns both.
 
     Raises:
@@ -83,7 +86,7 @@ def compare_run_with_plan(run_dir: Path, *, bytes_per_s: float, peers_per_node: 
     actual = measure_run(run_dir, bytes_per_s=bytes_per_s, peers_per_node=peers_per_node)
     check_can_predict(config, actual.there.num_peers)
     group_size = _largest_group_size(config, actual.there)
-    conditions = dataclasses.replace(actual.there, has_adam=assumes_adam(config))
+    conditions = describe_peer(config, actual.there, is_sharded=is_sharded)
     planned = predict(config.gossip, group_size, conditions, compression=actual.compression)
     # The cost of a lost peer depends on the duration of rounds, which varies by machine, so it uses the measured one.
     hit = min(1.0, actual.round_s / actual.interval_s)  # probability that a peer is lost during a round
@@ -162,11 +165,22 @@ def _warning_lines(config: Config, yours: Prediction, conditions: Conditions) ->
 
 
 def _note_lines(gossip: GossipConfig, yours: Prediction, conditions: Conditions) -> Iterator[str]:
-    num_bytes = device_memory_bytes(gossip, conditions.state_bytes, num_peers=conditions.num_peers)
-    if gossip.is_quantized and num_bytes >= _NEGLIGIBLE_BYTES:
-        yield f"quantized rounds need up to {format_bytes(num_bytes)} of each peer's GPU memory"
-    if yours.sent_bytes * SENT_BYTE_S > max(yours.sent_bytes / conditions.bytes_per_s, _NEGLIGIBLE_S):
-        yield "rounds are limited by the CPU, not by the link: 2.5 ns per byte, as measured on two cores"
+    if conditions.has_gpu and conditions.num_shards == 1 and conditions.state_bytes > _MAX_UNSHARDED_BYTES:
+        yield "a model of this size hardly trains on one GPU: add --sharded if the GPUs of a peer share it"
+    if yours.steps_between / yours.fragment_share > _MAX_MEASURED_DELAY:
+        yield (
+            f"all parameters are averaged only every {yours.steps_between / yours.fragment_share:,.0f} steps, which is "
+            "beyond what was measured: the swarm may need far more samples than shown"
+        )
+    if not yours.is_link_bound and yours.round_s > _NEGLIGIBLE_S:
+        fix = ": raise swarm.cpus_per_peer" if conditions.num_cores < 2 * yours.mixing.num_groupmates else ""
+        yield f"the peers' processors limit the rounds, and not the link{fix}"
+    if yours.time_to_loss > _NEGLIGIBLE_SLOWDOWN:
+        advice = "DDP would serve you better" if gossip.has_auto_interval else "try gossip.steps=auto, or DDP"
+        yield (
+            f"{advice}: this swarm needs about {yours.time_to_loss:.2g} times DDP's time for the same loss, unless "
+            "peers fail or differ in speed"
+        )
     skipped = [f"gossip.{key}" for key in _IGNORED_KEYS if getattr(gossip, key) not in (0, None, False, "none")]
     if skipped:
         yield f"this prediction ignores: {', '.join(skipped)}"
@@ -208,7 +222,8 @@ def _print_predictions(yours: Prediction, others: Sequence[Prediction], conditio
         f"{conditions.num_peers:,} peers that average {_format_rounded_number(conditions.state_bytes / 1e6)} "
         "MB; assuming that a local step takes "
         f"{_format_rounded_number(1000 * conditions.step_s)} ms, a link carries {bandwidth} Mbit/s, {lifetime}"
-        f", and the optimizer is {'' if conditions.has_adam else 'not '}Adam or its kin\n\n"
+        f", and the optimizer is {'' if conditions.has_adam else 'not '}of Adam's kind (optimizer.name).\n"
+        f"A peer has {_describe_processors(conditions)}. The costs of a round were {conditions.costs.source}.\n\n"
     )
     columns = sorted([yours, *others], key=lambda each: each.group_size)
     rows = {
@@ -219,15 +234,22 @@ def _print_predictions(yours: Prediction, others: Sequence[Prediction], conditio
         "distance, in local steps": [_format_distance(each) for each in columns],
         "bits for each parameter": [str(each.bits) for each in columns],
         "parameters sent per round": [f"{each.fragment_share:.0%}" for each in columns],
+        "all-reduces per round": [str(each.num_stages) for each in columns],
         "MB sent per round": [_format_rounded_number(each.sent_bytes / 1e6) for each in columns],
+        "seconds to encode and apply": [f"{each.work_s:,.2f}" for each in columns],
         "seconds per round": [f"{each.round_s:,.2f}" for each in columns],
         "seconds between rounds": [f"{each.interval_s:,.2f}" for each in columns],
         "local steps between rounds": [f"{each.steps_between:,.0f}" for each in columns],
         "each step waits for a round": ["yes" if each.is_waiting else "no" for each in columns],
         "relative throughput": [f"{each.steps_kept:.3f}" for each in columns],
+        "DDP's relative throughput": [f"{each.ddp_steps_kept:.3f}" for each in columns],
+        "samples to a loss, DDP = 1": [f"{each.samples_to_loss:.2f}" for each in columns],
+        "time to a loss, DDP = 1": [f"{each.time_to_loss:.2f}" for each in columns],
         "rounds lost per lost peer": [f"{each.rounds_lost:.2f}" for each in columns],
         "GB of host memory per peer": [_format_rounded_number(each.host_bytes / 1e9) for each in columns],
     }
+    if conditions.has_gpu:
+        rows["GB of its first GPU's memory"] = [_format_rounded_number(each.gpu_bytes / 1e9) for each in columns]
     _write_table(rows, stream)
     stream.write(
         "\nConsensus: without local steps, the distance between the peers has fallen to 1 %.\n"
@@ -235,12 +257,24 @@ def _print_predictions(yours: Prediction, others: Sequence[Prediction], conditio
         "so it matters which of them have different data.\n"
         "Distance: before a round, in lengths of a local step. Similar data give the lower number.\n"
         "MB sent: by each peer, which receives as much. In a group of M, it sends 2 (M - 1) / M times the size of the\n"
-        "parameters of that round, at the bits shown: once to the groupmates that average them, and once as the mean.\n"
-        "Throughput: relative to a swarm that neither averages nor loses peers.\n"
-        "Host memory: for averaging, in a sharded peer or on CPUs. A peer whose GPU holds the model needs less.\n"
-        f"A sharded peer also needs {_format_rounded_number(conditions.state_bytes / 1e9)} GB for a copy of the model, "
-        "and twice the size of any frozen parameters.\n"
+        "parameters in each all-reduce, at the bits shown. Scales add a quarter bit, and Adam's moments a fifth.\n"
+        "Throughput: relative to a swarm that neither averages nor loses peers. DDP sends float32 at the link's full\n"
+        "rate during the backward pass, and loses no peer.\n"
+        "Samples: late or coarse rounds need more, as fitted to a small GPT. The time follows from both.\n"
+        "Memory: the most that averaging needs beside training.\n"
     )
+    if conditions.num_shards > 1:
+        stream.write("On the host, it includes a copy of the model, but neither frozen parameters nor checkpoints.\n")
+
+
+def _describe_processors(conditions: Conditions) -> str:
+    gpus = (
+        f"{conditions.num_shards} GPUs that share the model"
+        if conditions.num_shards > 1
+        else "the whole model on each GPU"
+    )
+    cores = f"{conditions.num_cores:g} core{'s' * (conditions.num_cores > 1)} (swarm.cpus_per_peer)"
+    return f"{cores} and {gpus if conditions.has_gpu else 'no GPU'} (swarm.gpus_per_peer)"
 
 
 def _write_table(rows: Mapping[str, Sequence[str]], stream: TextIO) -> None:

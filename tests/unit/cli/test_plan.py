@@ -10,6 +10,7 @@ import pytest
 
 from ray_gossip import cli
 from ray_gossip.cli.plan import Conditions, predict, prediction
+from ray_gossip.cli.plan.costs import Costs, measure_costs
 from ray_gossip.cli.plan.measurement import count_lost_rounds, measure_run
 from ray_gossip.config import GossipConfig
 from ray_gossip.mixing import (
@@ -29,9 +30,10 @@ OWN_MODEL = ("--parameters", "1e6")
 
 @pytest.fixture(scope="module", autouse=True)
 def cache_forecasts():
-    """Most plans here simulate the same swarms, with the same seed."""
+    """Most plans here simulate the same swarms, with the same seed. They must not depend on this machine's speed."""
     with pytest.MonkeyPatch.context() as patch:
         patch.setattr(prediction, "forecast", cache(forecast))
+        patch.setattr(prediction, "measure_costs", lambda gossip, has_gpu: Costs())
         yield
 
 
@@ -117,7 +119,7 @@ def test_plan_suggests_config_changes_for_slow_links(capsys):
     assert found["yours"]["steps_kept"] == pytest.approx(2 / found["yours"]["round_s"], rel=0.01)
     assert "set gossip.steps=auto, or set gossip.steps=97" in found["advice"][0]
     uncompressed = planned(capsys, *slow_link, "gossip.compression=none")
-    assert uncompressed["advice"] == [
+    assert uncompressed["advice"][:1] == [
         "the mean arrives 49 local steps late, which costs accuracy: set gossip.compression=auto"
     ]
     chosen = uncompressed["yours"]
@@ -132,6 +134,7 @@ def test_plan_suggests_config_changes_for_slow_links(capsys):
     [
         (["gossip.schedule=hivemind"], "gossip.schedule=grid"),
         (["--peers", "1"], "--peers"),
+        (["--sharded", *OWN_MODEL], "swarm.gpus_per_peer"),
         (["train.loop=train:main"], "--parameters"),
         (["--plot", "/not/there.png", *OWN_MODEL], "/not/there.png"),
         (["--plot", "plan.tiff7", *OWN_MODEL], "plan.tiff7"),
@@ -237,10 +240,10 @@ def test_plan_lets_steps_wait_where_running_peers_would(megabits, has_adam, is_w
 @pytest.mark.parametrize(
     ("words", "starts"),
     [
-        (["--bandwidth", "1000"], []),
+        (["--bandwidth", "1000"], ["DDP would serve you better"]),
         (["--bandwidth", "7"], ["a local step has time for 2 bits for each of 25% of the parameters"]),
-        (["--bandwidth", "7", "gossip.schedule=random"], ["groups that change in every round cannot send fewer"]),
-        (["--parameters", "1e8", "--step-ms", "9000"], ["quantized rounds need up to 1.6 GB"]),
+        (["--bandwidth", "7", "gossip.schedule=random"], ["groups that change in every round", "all parameters are"]),
+        (["--parameters", "7e9", "--step-ms", "9e5", "swarm.gpus_per_peer=8"], ["a model of this size"]),
     ],
 )
 def test_plan_explains_what_auto_compression_costs(words, starts, capsys):
@@ -250,12 +253,41 @@ def test_plan_explains_what_auto_compression_costs(words, starts, capsys):
 
 @pytest.mark.parametrize(
     ("words", "bytes_per_parameter"),
-    [((), 24), (("gossip.group_size=2",), 32), (("gossip.compression=none",), 20), (("gossip.compression=int8",), 24)],
+    [((), 16.5), (("gossip.group_size=2",), 30), (("gossip.compression=none",), 12), (("swarm.gpus_per_peer=1",), 12)],
 )
 def test_plan_gives_host_memory_of_peer(capsys, words, bytes_per_parameter):
     """Eight peers in pairs keep a reference for each of three axes."""
     plan = planned(capsys, *words, *OWN_MODEL, "--peers", "8")
     assert plan["yours"]["host_bytes"] == bytes_per_parameter * 1e6
+
+
+@pytest.mark.parametrize("compression", ["auto", "2bit", "none", "fp16", "int8"])
+def test_costs_are_measured_for_every_width(compression):
+    costs = measure_costs(GossipConfig(compression=compression), has_gpu=False)
+    assert costs.source.startswith("measured here")
+    for seconds in (costs.scan_s + costs.send_s, costs.mean_s, costs.byte_s):
+        assert 1e-11 < seconds < 1e-6
+
+
+def large_model(**changes):
+    costs = Costs(scan_s=2e-11, send_s=18e-11, mean_s=7e-11, byte_s=1e-9)
+    conditions = Conditions(num_peers=4, step_s=5.0, bytes_per_s=100e9 / 8, lifetime_s=math.inf, state_bytes=28e9)
+    conditions = replace(conditions, has_adam=True, has_gpu=True, num_cores=8, num_shards=8, costs=costs)
+    return predict(GossipConfig(), 4, replace(conditions, **changes))
+
+
+def test_plan_counts_the_work_of_each_rank_and_of_the_cores():
+    found = large_model()
+    assert found.work_s == pytest.approx(7e9 / 8 * 2e-10)
+    assert found.is_waiting
+    assert not found.is_link_bound
+    assert found.round_s == pytest.approx(0.01 + found.sent_bytes * 1e-9 / 6)  # two threads for each groupmate
+    assert found.steps_kept == pytest.approx(5.0 / (5.0 + found.work_s + found.round_s))
+    assert large_model(num_shards=1).work_s == pytest.approx(8 * found.work_s)
+
+
+def test_plan_prefers_ddp_only_on_a_link_that_hides_its_all_reduce():
+    assert large_model(bytes_per_s=400e9 / 8).time_to_loss > 1 > 0.25 > large_model(bytes_per_s=10e9 / 8).time_to_loss
 
 
 def test_plan_ends_with_labelled_warnings_after_its_notes(capsys):
@@ -267,9 +299,12 @@ def test_plan_ends_with_labelled_warnings_after_its_notes(capsys):
 
 
 def test_plan_explains_traffic_and_memory_of_sharded_peer(capsys):
-    assert cli.main(["plan", *OWN_MODEL, "--peers", "4", "gossip.compression=none"]) == 0
+    assert (
+        cli.main(["plan", *OWN_MODEL, "--peers", "4", "gossip.compression=none", "--sharded", "swarm.gpus_per_peer=2"])
+        == 0
+    )
     out = capsys.readouterr().out
     (row,) = (line for line in out.splitlines() if line.startswith("MB sent per round"))
     assert [float(cell) for cell in row.split()[-2:]] == [4 * 2 * (size - 1) / size for size in (2, 4)]
     assert "MB sent: by each peer, which receives as much. In a group of M, it sends 2 (M - 1) / M times" in out
-    assert "A sharded peer also needs 0.004 GB for a copy of the model" in out
+    assert [line.split()[-1] for line in out.splitlines() if line.startswith("GB of")] == ["0.016", "0.02"]

@@ -122,7 +122,7 @@ class LocalSwarm:
             }
             all_reduce(blocks, {name: weights[int(name)] if weights else 1.0 for name in peers})
             for name, peer in peers.items():
-                assert peer.averager.is_answer_finite(agreed)
+                assert all(block.is_finite for block in blocks[name][name])
                 if len(peers) == len(self.peers):
                     agreed = peer.averager.name_common_reference(encodings[name], agreed)
                 if int(name) not in failing:
@@ -145,7 +145,7 @@ def all_reduce(blocks, weights):
         others = {name: each[owner] for name, each in blocks.items() if name != owner}
         for position, block in enumerate(blocks[owner][owner]):
             for name, parts in others.items():
-                block.add_part(name, parts[position].part.tobytes())
+                block.reserve_part(name)[:] = parts[position].part
             block.finish_mean(weights)
             for name, parts in others.items():
-                parts[position].store_mean(block.take_answer(name).tobytes())
+                parts[position].answer[:] = block.take_answer(name)

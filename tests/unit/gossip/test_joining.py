@@ -6,12 +6,10 @@ from types import SimpleNamespace
 import pytest
 import torch
 
-from ray_gossip.config import GossipConfig, SwarmConfig
+from ray_gossip.config import SwarmConfig
 from ray_gossip.errors import ConfigError, SwarmError
 from ray_gossip.gossip.joining import SwarmJoiner
 from ray_gossip.gossip.network_client import CallInterruptedError
-from ray_gossip.gossip.quantization import BlockLayout
-from ray_gossip.gossip.quantizer import Quantizer
 from ray_gossip.gossip.snapshot import Snapshot, StateTransfer
 from ray_gossip.loop.checkpoint_state import LoopCheckpointState
 from ray_gossip.loop.join_swarm import start_swarm
@@ -44,9 +42,9 @@ class ScriptedNetwork(FakeNetwork):
 
 
 def entry(network, snapshot=None, *, peer_index=0, data=""):
-    quantizer = Quantizer(GossipConfig(), BlockLayout(4, 4))
+    exchange = SimpleNamespace(load_averaging_state=lambda saved: None)
     return SwarmJoiner(
-        network, snapshot, quantizer, swarm=SwarmConfig(start_s=START_S), peer_index=peer_index, data=data
+        network, snapshot, exchange, swarm=SwarmConfig(start_s=START_S), peer_index=peer_index, data=data
     )
 
 

@@ -70,9 +70,9 @@ def test_values_whose_squares_overflow_are_quantized(bits):
 @pytest.mark.parametrize("bits", BIT_WIDTHS)
 def test_non_finite_value_is_detected_in_quantized_block(bits, value):
     values = normal(3, BLOCK)
-    assert has_finite_values(quantized(values, bits), bits)
+    assert has_finite_values(quantized(values, bits).numpy())
     values[1, 7] = value
-    assert not has_finite_values(quantized(values, bits), bits)
+    assert not has_finite_values(quantized(values, bits).numpy())
 
 
 def test_repeatedly_quantized_residual_converges_for_single_outlier():
@@ -86,7 +86,7 @@ def test_repeatedly_quantized_residual_converges_for_single_outlier():
 @pytest.mark.parametrize("num_parameters", [1, 64, 65, 8191, 108_000, 131_073, 25_000_001])
 def test_largest_message_fits_into_the_shared_memory(num_parameters):
     layout, fragmented = (BlockLayout(num_parameters + 10, num_parameters, each) for each in (1, MAX_FRAGMENTS))
-    assert num_parameters <= layout.padded_size <= max(1.02 * num_parameters, num_parameters + BLOCK)
+    assert num_parameters <= layout.num_rows * layout.row_size <= max(1.02 * num_parameters, num_parameters + BLOCK)
     for each in (layout, fragmented):
         whole = Encoding(32, 0, 0, each.num_stripes, 0.0, False, second_moments=(0, -(-num_parameters // MOMENT_PARTS)))
         assert each.message_bytes(whole) <= max_message_bytes(each.size)
@@ -95,8 +95,8 @@ def test_largest_message_fits_into_the_shared_memory(num_parameters):
 @pytest.mark.parametrize("num_parameters", [100, 60_000, 3_000_000])
 def test_sketch_estimates_the_norm(num_parameters):
     layout = BlockLayout(num_parameters, num_parameters)
-    sketch, blocks = BlockSketch(layout, torch.device("cpu")), normal(layout.padded_size // BLOCK, BLOCK)
+    sketch, blocks = BlockSketch(layout, torch.device("cpu")), normal(layout.num_rows * layout.num_stripes, BLOCK)
     blocks *= torch.linspace(0, 1, len(blocks) + 1)[1:, None]  # layers differ in scale
-    norm, values = sketch(sketch.sample(blocks))
+    norm, values = sketch(blocks[:: sketch.stride])
     assert float(norm) == pytest.approx(float(blocks.norm()), rel=0.02)
     assert float(values.norm()) == pytest.approx(float(blocks.norm()), rel=0.15)

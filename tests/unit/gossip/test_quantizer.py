@@ -128,9 +128,9 @@ def test_reported_sketch_and_norm_match_the_applied_update(compression):
     (result,) = swarm.run_round()
     encoding = peer.quantizer.chooser.encoding
     norm, change, _ = peer.averager.measure_change(peer.message, encoding, result.encoding)
-    sketch_before = peer.layout.message(peer.message, encoding).sketch.clone()
+    sketch_before = peer.layout.message(peer.message, encoding).summary[1:].clone()
     peer.quantizer.encode(peer.state, peer.message)
-    moved = (peer.layout.message(peer.message, encoding).sketch - sketch_before).numpy()
+    moved = (peer.layout.message(peer.message, encoding).summary[1:] - sketch_before).numpy()
     assert norm == pytest.approx(float((swarm.values[0] - before).norm()), rel=0.01)
     assert abs(moved - change).max() < 0.3 * abs(change).max()
 
@@ -142,7 +142,7 @@ def test_norm_in_message_is_finite_exactly_if_state_is(tensor, value):
     getattr(peer, tensor)[3:6] = value
     peer.quantizer.encode(peer.state, peer.message)
     message = peer.layout.message(peer.message, peer.quantizer.chooser.encoding)
-    assert bool(message.norm.isfinite() & message.sketch.isfinite().all()) == bool(np.isfinite(value))
+    assert bool(message.summary.isfinite().all()) == bool(np.isfinite(value))
 
 
 @pytest.mark.parametrize("compression", ["none", "fp16", "int8", "2bit"])

@@ -83,8 +83,7 @@ def test_members_keep_equal_references_through_lost_round():
 
 def test_block_that_holds_any_value_of_other_optimizer_is_not_normalized():
     update = OptimizerUpdate([100, 60, 96], [1.0] * 3, [True, False, True])
-    assert update.normalized_blocks(range(4), 64).tolist() == [True, False, False, True]
-    assert update.normalized_blocks(range(2, 5), 64).tolist() == [False, True, True]
+    assert update.plain_blocks(64) == [range(1, 3)]
 
 
 def stepped(optimizer):

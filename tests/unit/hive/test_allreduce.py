@@ -13,6 +13,7 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from ray_gossip.events.causes import Cause, Code
+from ray_gossip.gossip.shared_memory import INBOX_BYTES
 from ray_gossip.hive.allreduce import AllReduce
 from ray_gossip.hive.channel import Channel, MessageKind
 from ray_gossip.hive.quantized_mean import MeanRule, split_floats
@@ -37,7 +38,7 @@ def connect(names):
 
 
 @contextlib.contextmanager
-def group(states, *, weights=None, robust="none"):
+def group(states, *, weights=None, robust="none", num_inboxes=0):
     """Yields an `AllReduce` for each state, by member. Each has the attribute `mean`."""
     names = tuple(states)
     channels = connect(names)
@@ -49,6 +50,7 @@ def group(states, *, weights=None, robust="none"):
             own=name,
             channels=channels[name],
             blocks=split_floats(MeanRule(name, robust), names, torch.from_numpy(state), out=mean),
+            inboxes=[np.zeros(INBOX_BYTES, np.uint8) for _ in range(num_inboxes)],
             weight=1.0 if weights is None else weights[name],
         )
         allreduces[name].mean = mean.numpy()
@@ -100,6 +102,33 @@ def test_members_get_same_bits(weights):
     np.testing.assert_allclose(means[0], expected, atol=1e-6 if all(weights) else 0.0, rtol=0.0)
 
 
+LARGE_SIZE = 7_000_000  # four large blocks for each of three members, each of two messages
+
+
+def test_large_blocks_take_turns_in_an_inbox():
+    states = random_states(3, LARGE_SIZE)
+    with group(states, num_inboxes=1) as members:
+        run(members.values())
+    for allreduce in members.values():
+        np.testing.assert_allclose(allreduce.mean, np.mean([*states.values()], axis=0), atol=1e-6)
+
+
+def test_member_that_waits_for_an_inbox_is_not_blamed_for_a_silent_one():
+    with group(random_states(3, LARGE_SIZE), num_inboxes=1) as members:
+        del members["peer-2"]
+        run(members.values(), silent_s=1.0)
+        assert [each.failures for each in members.values()] == [{"peer-2": Cause(Code.NO_ANSWER)}] * 2
+
+
+@pytest.mark.parametrize("position", [0, SIZE - 1])
+def test_every_member_notices_a_mean_that_is_not_finite(position):
+    states = random_states(3, SIZE)
+    states["peer-1"][position] = np.inf
+    with group(states) as members:
+        run(members.values())
+        assert [(each.is_complete, each.is_finite) for each in members.values()] == [(True, False)] * 3
+
+
 def test_bytes_sent_match_closed_form():
     with group(random_states(4, SIZE)) as members:
         run(members.values())
@@ -129,7 +158,7 @@ def verdict(blamed, code):
     return MessageKind.VOID, to_wire(AbortMessage(blamed, Cause(code)))
 
 
-BLOCK, ONE_NUMBER, CLOSE = np.zeros(2**16, np.float32), np.zeros(1, np.float32), None
+BLOCK, ONE_NUMBER, CLOSE = np.zeros(SIZE // 3, np.float32), np.zeros(1, np.float32), None
 FAULTS = {
     "dies at once": ([CLOSE], Code.LOST),
     "dies after a part": ([header(), (MessageKind.PART, BLOCK), CLOSE], Code.LOST),

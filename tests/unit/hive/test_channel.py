@@ -3,6 +3,8 @@
 import contextlib
 import socket
 import threading
+import time
+from concurrent.futures import ThreadPoolExecutor
 
 import numpy as np
 import pytest
@@ -56,6 +58,24 @@ def test_tampered_message_raises_connection_error(tamper):
             receiver.receive()
         with pytest.raises(ConnectionError):
             receiver.receive()
+
+
+def test_long_message_counts_as_progress_while_it_arrives():
+    here, wire = socket.socketpair()
+    with contextlib.closing(Channel(here, KEY, is_dialer=True)) as sender, wire:
+        sender.send(MessageKind.PART, bytes(range(200)))
+        message = wire.recv(MAX_MESSAGE_BYTES)
+    (far, there), into = socket.socketpair(), memoryview(bytearray(200))
+    with contextlib.closing(Channel(there, KEY, is_dialer=False)) as receiver, far, ThreadPoolExecutor(1) as thread:
+        receiving = thread.submit(receiver.receive, into)
+        far.sendall(message[:100])
+        deadline = time.monotonic() + WITHIN_S
+        while receiver.bytes_received < 100 and time.monotonic() < deadline:
+            time.sleep(0.05)
+        num_bytes = receiver.bytes_received
+        far.sendall(message[100:])
+        assert receiving.result(WITHIN_S)[1] is into
+    assert (num_bytes, bytes(into)) == (100, bytes(range(200)))
 
 
 def test_abort_wakes_blocked_receiver(ends):

@@ -30,7 +30,7 @@ def train(swarm, num_rounds, *, disagreement=0.0):
         for group, result in zip(swarm.groups(round), swarm.run_round(), strict=True):
             for index, peer in ((index, swarm.peers[index]) for index in group):
                 encoding = peer.quantizer.chooser.encoding
-                before = peer.layout.message(peer.message, encoding).sketch.double().numpy()
+                before = peer.layout.message(peer.message, encoding).summary[1:].double().numpy()
                 _, change, rescaling = peer.averager.measure_change(peer.message, encoding, result.encoding)
                 sketches = {"before": tuple(before.tolist()), "after": tuple((before + change).tolist())}
                 fields = {"group": tuple(group), "fragment_share": result.fragment_share}

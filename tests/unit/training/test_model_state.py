@@ -13,6 +13,7 @@ from torch.nn.utils import parametrizations, spectral_norm
 from ray_gossip.errors import UserError
 from ray_gossip.system.tensor_memory import tensor_to_bytes
 from ray_gossip.training.model_state import ModelState
+from tests.flat_state import add_delta
 
 
 def vector(state):
@@ -27,7 +28,7 @@ def test_state_tracks_tensors_replaced_by_device_move():
     before = vector(state)
     model._apply(lambda tensor: tensor.detach() + 1)  # as model.cuda() does
     assert vector(state).equal(before + 1)
-    state.add_flat_delta(torch.ones(state.size))
+    add_delta(state, torch.ones(state.size))
     assert vector(state).equal(before + 1 + 1)
     assert all(parameter.requires_grad for parameter in model.parameters())
 
@@ -36,7 +37,7 @@ def test_bfloat16_models_hold_same_rounded_mean_after_round():
     states = [ModelState(nn.Linear(30, 30).bfloat16()) for _ in range(3)]
     mean = torch.stack([vector(state) for state in states]).mean(dim=0)
     for state in states:
-        state.add_flat_delta(mean - vector(state))
+        add_delta(state, mean - vector(state))
         stored = nn.utils.parameters_to_vector(state.model.parameters())
         assert (stored == mean.bfloat16()).float().mean() > 0.99  # the others lie exactly between two values
         torch.testing.assert_close(vector(state), mean, rtol=0, atol=1e-7)
@@ -45,7 +46,7 @@ def test_bfloat16_models_hold_same_rounded_mean_after_round():
 def test_bfloat16_parameter_sums_changes_below_its_resolution_until_it_is_replaced():
     state = ModelState(nn.ParameterList([torch.ones(3, dtype=torch.bfloat16)]))
     for _ in range(17):
-        state.add_flat_delta(torch.full((3,), 2**-10))
+        add_delta(state, torch.full((3,), 2**-10))
     assert state.model[0].tolist() == [1 + 2**-6] * 3
     assert vector(state).tolist() == [1 + 17 * 2**-10] * 3
     state.write_flat_state(torch.zeros(3))
@@ -62,10 +63,10 @@ def test_stale_update_never_makes_running_variance_negative():
     for _ in range(50):
         model(0.1 * torch.randn(64, 2))
     settled = norm.running_var.clone()
-    state.add_flat_delta((snapshot + 2 * others) / 3 - snapshot)
+    add_delta(state, (snapshot + 2 * others) / 3 - snapshot)
     assert norm.running_var.equal(settled)
     assert model.eval()(torch.randn(4, 2)).isfinite().all()
-    state.add_flat_delta(torch.full((state.size,), 0.5))
+    add_delta(state, torch.full((state.size,), 0.5))
     assert norm.running_var.equal(settled + 0.5)
 
 
@@ -153,7 +154,7 @@ def test_model_changed_after_joining_is_rejected_and_left_unmodified(message):
     state = ModelState(model)
     CHANGES[message](model)
     before = {key: value.clone() for key, value in model.state_dict().items()}
-    for act in (state.read_flat_state, state.add_flat_delta, state.write_flat_state):
+    for act in (state.read_flat_state, lambda delta: add_delta(state, delta), state.write_flat_state):
         with pytest.raises(UserError) as error:
             act(torch.ones(state.size))
         assert message in str(error.value)
@@ -166,7 +167,7 @@ def test_tensors_frozen_after_joining_are_still_averaged():
     before = vector(state)
     model[0].requires_grad_(False)
     model.eval()
-    state.add_flat_delta(torch.ones(state.size))
+    add_delta(state, torch.ones(state.size))
     assert vector(state).equal(before + 1)
 
 
@@ -249,7 +250,7 @@ def test_chunked_device_transfer_gives_same_state(most, monkeypatch):
     monkeypatch.setattr("ray_gossip.training.device._LOAD", most)
     state, delta = ModelState(model), torch.randn(len(whole))
     assert vector(state).equal(whole)
-    state.add_flat_delta(delta)
+    add_delta(state, delta)
     assert vector(state).equal(whole + delta)
     state.write_flat_state(whole)
     assert vector(state).equal(whole)
@@ -389,7 +390,7 @@ def average(states):
     snapshots = [vector(state) for state in states]
     mean = torch.stack(snapshots).mean(0)
     for state, snapshot in zip(states, snapshots, strict=True):
-        state.add_flat_delta(mean - snapshot)
+        add_delta(state, mean - snapshot)
     return mean
 
 
@@ -431,7 +432,7 @@ def test_reading_flat_state_reflects_earlier_write_and_added_delta(recipe, seed)
     written, added = torch.randn(2, state.size, generator=torch.Generator().manual_seed(seed))
     state.write_flat_state(written)
     assert vector(state).equal(written)
-    state.add_flat_delta(added)
+    add_delta(state, added)
     is_variance = torch.cat(
         [torch.full((part.num_bytes // 4,), part.name.endswith("running_var")) for part in state.describe_tensors()]
     )
@@ -451,7 +452,7 @@ def test_momentum_is_averaged_for_every_trainable_parameter(recipe):
     before = vector(state)
     assert (before[plain.size :] == 1).all()
     assert state.size == plain.size + sum(parameter.numel() for parameter in trained)
-    state.add_flat_delta(torch.ones(state.size))
+    add_delta(state, torch.ones(state.size))
     assert vector(state).equal(before + 1)
     assert all((optimizer.state[parameter]["momentum_buffer"] == 2).all() for parameter in trained)
 

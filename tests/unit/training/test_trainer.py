@@ -20,6 +20,7 @@ from ray_gossip.training.checkpoint_state import parse_snapshot, serialize_snaps
 from ray_gossip.training.device import choose_memory_format
 from ray_gossip.training.optimizer import lr_factor
 from ray_gossip.training.trainer import Trainer
+from tests.flat_state import add_delta
 from tests.unit.trainers import (
     CPU,
     DIGITS,
@@ -145,10 +146,10 @@ def test_write_state_and_read_state_round_trip() -> None:
         assert named[part.name].equal(piece.view(part.shape))
 
 
-def test_add_to_state_adds_delta_to_every_element() -> None:
+def test_delta_is_added_to_every_element() -> None:
     trainer = make_trainer(model=with_batch_norm())
     before, delta = state_of(trainer), torch.rand(trainer.averaged.size)  # upwards: no variance falls below zero
-    trainer.add_to_state(delta)
+    add_delta(trainer, delta)
     assert state_of(trainer).equal(before + delta)
     assert all(parameter.requires_grad for parameter in trainer.model.parameters())
 
@@ -310,7 +311,7 @@ def test_flat_state_order_is_independent_of_channels_last_format() -> None:
     written = torch.randn(plain.averaged.size)
     for trainer in (plain, last):
         trainer.write_state(written)
-        trainer.add_to_state(torch.ones_like(written))
+        add_delta(trainer, torch.ones_like(written))
     assert not last.model[2].weight.is_contiguous()  # type: ignore[index]
     assert state_of(last).equal(state_of(plain))
     assert all(map(torch.equal, last.model.parameters(), plain.model.parameters()))
@@ -427,7 +428,7 @@ def test_schedule_free_mean_weights_are_used_for_evaluation_averaging_and_saving
     assert trainer.evaluate().loss == pytest.approx(expected, rel=1e-4)
 
     delta = torch.randn(len(mean), generator=torch.Generator().manual_seed(0))
-    trainer.add_to_state(delta)
+    add_delta(trainer, delta)
     torch.testing.assert_close(state_of(trainer), mean + delta)
 
     resumed = made()
