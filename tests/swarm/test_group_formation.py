@@ -33,10 +33,22 @@ SIZE = 10_000
 TOLERANCE = 1e-5
 
 
+def start_four_peers() -> RemotePeerGroup:
+    config = blocking(4, "gossip.group_size=4", "gossip.min_group_size=3", f"gossip.matchmaking_s={MATCHMAKING_S}")
+    return start_swarm(config, SIZE)
+
+
 @pytest.fixture(scope="module")
 def started() -> Iterator[RemotePeerGroup]:
-    config = blocking(4, "gossip.group_size=4", "gossip.min_group_size=3", f"gossip.matchmaking_s={MATCHMAKING_S}")
-    with start_swarm(config, SIZE) as peers:
+    with start_four_peers() as peers:
+        yield peers
+
+
+@pytest.fixture
+def new_swarm() -> Iterator[RemotePeerGroup]:
+    """The late answers of a peer that was suspended count as latency, which delays the next suspicion."""
+    with start_four_peers() as peers:
+        assert_average(peers, [0, 1, 2, 3])
         yield peers
 
 
@@ -116,9 +128,9 @@ def test_peer_with_non_finite_parameters_sends_nothing_to_group(swarm: RemotePee
 
 
 @pytest.mark.parametrize("is_whole", [False, True])
-def test_group_averages_without_suspended_peer_after_short_delay(swarm: RemotePeerGroup, is_whole: bool) -> None:
+def test_group_averages_without_suspended_peer_after_short_delay(new_swarm: RemotePeerGroup, is_whole: bool) -> None:
     """Either only its network process is suspended, or its DHT process and libp2p daemon too."""
-    victim = 1
+    swarm, victim = new_swarm, 1
     pids = [swarm[victim].call(network_pid)]
     if is_whole:
         pids = [process.pid for process in network_processes(swarm[victim])]

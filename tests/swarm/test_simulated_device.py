@@ -21,7 +21,6 @@ from ray_gossip.training.drift import DriftCheck
 from ray_gossip.training.model_state import ModelState
 from ray_gossip.training.trainer import Trainer
 from tests import simulated_device
-from tests.flat_state import add_delta
 from tests.fork_server import kept_fork_server
 from tests.swarm.workers import RUN_S, only, run, start_workers
 
@@ -218,12 +217,12 @@ def check_steps_do_not_wait():
     assert torch.sim.counts["bytes_to_host"] == 10 * 4  # the losses
 
 
-def check_round_takes_one_transfer_each_way():
+def check_snapshot_takes_one_transfer_each_way():
     state = make_trainer().averaged
     vector = torch.empty(state.size)
     torch.sim.counts.clear()
     state.read_flat_state(vector)
-    add_delta(state, vector)
+    state.write_flat_state(vector)
     counts = torch.sim.counts
     assert counts["transfers"] == 2
     assert counts["bytes_to_host"] == counts["bytes_to_device"] == 4 * state.size
@@ -270,7 +269,7 @@ def check_step_in_graph_capture_is_rejected():
     "check",
     [
         check_steps_do_not_wait,
-        check_round_takes_one_transfer_each_way,
+        check_snapshot_takes_one_transfer_each_way,
         check_mixed_dtypes_are_written,
         check_drift_check_leaves_frozen_weights_on_device,
         check_bfloat16_is_rejected_without_support,
