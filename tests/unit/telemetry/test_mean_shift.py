@@ -5,7 +5,7 @@ from dataclasses import replace
 import pytest
 import torch
 
-from ray_gossip.hive import quantized_mean
+from ray_gossip.gossip import slice_mean
 from ray_gossip.protocol.members import Pace
 from tests.unit.gossip.local_swarm import LocalSwarm
 from tests.unit.telemetry.test_diagnostics import Watched
@@ -75,8 +75,8 @@ def test_rescaled_rounds_give_warning_only_if_they_move_the_mean_by_more_than_th
         peer.state.optimizer = torch.optim.AdamW(peer.state.parameters, 1e-4)
         peer.state.optimizer.register_step_post_hook(peer.state.optimizer_steps.record)
     if is_faulty:
-        exact = quantized_mean._weighted_mean
-        monkeypatch.setattr(quantized_mean, "_weighted_mean", lambda *args: exact(*args).mul(-1))
+        exact = slice_mean._weighted_mean
+        monkeypatch.setattr(slice_mean, "_weighted_mean", lambda *args: exact(*args).mul(-1))
     state, warnings = watch(train(swarm, 80))
     assert state.last_round.mean_shift is not None
     assert len(warnings) == is_faulty
@@ -84,8 +84,8 @@ def test_rescaled_rounds_give_warning_only_if_they_move_the_mean_by_more_than_th
 
 def round_means_coarsely(monkeypatch):
     """Makes owners round each mean to 16 bits of the weights, which erases small updates."""
-    exact = quantized_mean._weighted_mean
-    monkeypatch.setattr(quantized_mean, "_weighted_mean", lambda *args: exact(*args).mul(2**14).round().div(2**14))
+    exact = slice_mean._weighted_mean
+    monkeypatch.setattr(slice_mean, "_weighted_mean", lambda *args: exact(*args).mul(2**14).round().div(2**14))
 
 
 def test_rounds_that_erase_small_updates_give_warning(monkeypatch):
