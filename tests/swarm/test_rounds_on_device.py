@@ -179,24 +179,18 @@ def test_peer_on_device_averages_with_peer_on_cpu(on_device, compression):
     on_device(check_device_and_cpu_average, compression, {}, None)
 
 
-@pytest.mark.slow
-def test_rounds_fall_back_to_cpu_if_device_memory_is_short(on_device):
-    on_device(check_device_and_cpu_average, "2bit", {"memory_bytes": 8 * SIZE}, "where training leaves")
+FALLBACKS = {
+    "no room for references": ({"memory_bytes": 8 * SIZE}, "where training leaves"),
+    "no room for the mean": ({"memory_bytes": 48 * SIZE}, "averages its slice on the CPU"),
+    "faulty copies": ({"has_faulty_streams": True}, "differed from a blocking one"),
+    "no pinned memory": ({"can_register_memory": False}, "cannot pin"),
+}
 
 
 @pytest.mark.slow
-def test_rounds_fall_back_to_cpu_if_side_stream_copies_wrongly(on_device):
-    on_device(check_device_and_cpu_average, "2bit", {"has_faulty_streams": True}, "differed from a blocking one")
-
-
-@pytest.mark.slow
-def test_only_the_mean_falls_back_to_cpu_if_device_has_no_room_for_it(on_device):
-    on_device(check_device_and_cpu_average, "2bit", {"memory_bytes": 48 * SIZE}, "averages its slice on the CPU")
-
-
-@pytest.mark.slow
-def test_rounds_stay_on_device_that_cannot_pin_shared_memory(on_device):
-    on_device(check_device_and_cpu_average, "2bit", {"can_register_memory": False}, "cannot pin")
+@pytest.mark.parametrize(("attributes", "notice"), FALLBACKS.values(), ids=FALLBACKS)
+def test_rounds_fall_back_and_say_why(on_device, attributes, notice):
+    on_device(check_device_and_cpu_average, "2bit", attributes, notice)
 
 
 def check_hung_device_holds_up_nobody():
