@@ -57,7 +57,7 @@ def test_terminal_shows_no_ray_or_hivemind_logs(quickstart: Run) -> None:
     assert len(quickstart.stdout.splitlines()) == 1
     timed, summary = (
         re.compile(r" *\d+\.\d s  "),
-        re.compile(r"(accuracy|samples|rounds|sent|distance|size|speed|files|curves|model) +"),
+        re.compile(r"(accuracy|samples|rounds|sent|distance|size|speed|slow|files|curves|model) +"),
     )
     strange = [
         line for line in quickstart.stderr.splitlines() if line and not (timed.match(line) or summary.match(line))
@@ -65,14 +65,26 @@ def test_terminal_shows_no_ray_or_hivemind_logs(quickstart: Run) -> None:
     assert strange == []
 
 
-def test_plan_command_predicts_traffic_and_convergence_rate_of_real_run(quickstart: Run) -> None:
-    result = json.loads(finish("plan", "--run", str(quickstart.run_dir), "--json").stdout.splitlines()[-1])
-    planned, measured = result["planned"], result["measured"]
+def compare_with_plan(run: Run) -> tuple[dict, dict]:
+    result = json.loads(finish("plan", "--run", str(run.run_dir), "--json").stdout.splitlines()[-1])
+    return result["planned"], result["measured"]
+
+
+def test_plan_command_predicts_traffic_of_real_run(quickstart: Run) -> None:
+    planned, measured = compare_with_plan(quickstart)
     assert measured["sent_bytes"] == pytest.approx(planned["sent_bytes"], rel=0.05)
+    # Rounding adds spread, by as much as the bits that the machine's load allows, so the plan is only a lower bound.
+    assert planned["mixing"]["contraction"][0] < measured["contraction"] + 3 * measured["contraction_error"]
+    assert measured["rounds_lost"] == measured["rounds_alone"] == 0
+
+
+@pytest.mark.slow
+def test_plan_command_predicts_convergence_rate_of_uncompressed_run(ray: str, tmp_path: Path) -> None:
+    run = train(tmp_path / "run", "configs/quickstart.yaml", "gossip.compression=none", address=ray)
+    planned, measured = compare_with_plan(run)
     least, most = planned["mixing"]["contraction"]
     assert least < measured["contraction"] + 3 * measured["contraction_error"]
     assert most > measured["contraction"] - 3 * measured["contraction_error"]
-    assert measured["rounds_lost"] == measured["rounds_alone"] == 0
 
 
 def test_finished_run_leaves_no_process(quickstart: Run) -> None:

@@ -48,9 +48,12 @@ def measure_run(run_dir: Path, *, bytes_per_s: float, peers_per_node: int) -> Ru
     averaged = [report for report in reports if report.outcome == "averaged"]
     chosen = [(report.bits, report.fragment_share or 1.0) for report in averaged if report.bits]
     compression = median_low(chosen) if chosen else None
+    # Rounds with fewer bits or a fragment leave much more of the spread.
+    unusual = {report.round for report in averaged if compression not in (None, (report.bits, report.fragment_share))}
     averaged = [report for report in averaged if compression in (None, (report.bits, report.fragment_share))]
     num_peers = max((each.num_peers for each in rounds), default=0)
     complete = [each for each in rounds if each.num_peers == num_peers and each.consensus_distance_before > 0]
+    complete = [each for each in complete if each.round not in unusual] or complete
     contractions = [each.contraction or 0.0 for each in complete]
     intervals = [interval for own in _group_reports_by_peer(reports) for interval in _round_intervals(own)]
     started = [each.averaged_bytes for each in records if isinstance(each, PeerStarted)]

@@ -108,6 +108,7 @@ def compare_run_with_plan(
     _write_table({"": ("planned", "measured"), **rows}, stream)
     if actual.compression is not None:
         stream.write(f"Both are for the run's usual round, with {format_compression(*actual.compression)}.\n")
+        stream.write("Rounding adds to the spread, which the plan leaves out: little with four bits, much with two.\n")
     return {"planned": dataclasses.asdict(planned), "measured": dataclasses.asdict(actual)}
 
 
