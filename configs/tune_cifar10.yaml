@@ -1,9 +1,9 @@
 # ray-gossip data prepare configs/tune_cifar10.yaml data.download=true   # once on each node: 170 MB
 # ray-gossip tune configs/tune_cifar10.yaml --run-dir /shared/sweeps/cifar10
 #
-# Sixteen gossip settings and three baselines train a ResNet-18 on CIFAR-10. Each trial has four peers with one GPU
-# each, so eight GPUs run two trials at once. Trials are ranked by accuracy, and the Pareto front shows how much
-# accuracy it costs to send fewer bytes.
+# Sixteen settings, DDP and peers that never average train a ResNet-18 on CIFAR-10. Each trial has four peers with one
+# GPU each, so eight GPUs run two trials at once. The leaders, the default and the baselines get three seeds: up to 31
+# trials in all. The report gives each setting's gap to DDP, and what it costs to send fewer bytes.
 #
 # One GPU: swarm.gpus_per_peer=0.25. No GPU: see cifar10.yaml.
 swarm:
@@ -27,14 +27,13 @@ train:
   eval_every: 250
   precision: bf16
 space:
+  optimizer.lr: {choice: [0.05, 0.1, 0.2]}
+  gossip.steps: {choice: [auto, 1, 20]}  # auto against a fixed interval
+  gossip.overlap: {choice: [true, false]}  # false: steps wait for the mean
+  gossip.compression: {choice: [auto, 4bit, 2bit]}
   gossip.group_size: {choice: [2, 4]}
-  gossip.min_group_size: {choice: [2, 3]}
-  gossip.schedule: {choice: [grid, random, ring]}
-  gossip.steps: {choice: [5, 10, 20, 50, 100]}
-  gossip.alpha: {uniform: [0.5, 1.0]}
-  gossip.compression: {choice: [none, fp16]}
 tune:
   num_samples: 16
   grace_steps: 500
   objectives: [merged_accuracy, bytes_sent]
-  baselines: [all, no_averaging, one_peer]
+  baselines: [ddp, no_averaging]

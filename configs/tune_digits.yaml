@@ -1,25 +1,23 @@
 # ray-gossip tune configs/tune_digits.yaml
 #
-# Ten gossip settings and two baselines train on handwritten digits, with three peers each and no GPU. Two cores run two
-# trials at once. ASHA stops the worse half at 50, 100, 200 and 400 steps.
-# The sweep writes report.json, three plots, and best.yaml for `ray-gossip train`. TensorBoard shows it under HParams.
+# Nine settings and DDP train on handwritten digits, with three peers each and no GPU. ASHA stops poor settings early.
+# Then the three leaders, the default and DDP run with two more seeds, and a verdict says whether the best is better.
 swarm:
   num_peers: 3
   cpus_per_peer: 0.33
-gossip:
-  group_size: 2
+optimizer:
+  name: AdamW
+  lr: 0.01
 train:
-  epochs: 40
+  epochs: 20
   eval_every: 50
 space:
-  gossip.group_size: {choice: [2, 3]}
-  gossip.min_group_size: {choice: [2, 3]}
-  gossip.steps: {randint: [5, 60]}
-  gossip.alpha: {uniform: [0.5, 1.0]}
-  gossip.schedule: {choice: [grid, random, ring]}
-  optimizer.lr: {loguniform: [0.005, 0.2]}
+  optimizer.lr: {choice: [0.003, 0.01, 0.02]}
+  gossip.steps: {choice: [auto, 1, 20]}  # auto against a fixed interval
+  gossip.overlap: {choice: [true, false]}  # false: steps wait for the mean
+  gossip.compression: {choice: [auto, 4bit, 2bit]}
+  gossip.group_size: {choice: [2, 16]}  # pairs, or one group
 tune:
-  num_samples: 10
-  grace_steps: 50
-  reduction: 2
-  baselines: [all, no_averaging]
+  num_samples: 9
+  objectives: [merged_loss, bytes_sent]
+  baselines: [ddp]

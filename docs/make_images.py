@@ -1,6 +1,8 @@
-"""Runs the demo and saves its live table and its TensorBoard page in docs/images: python docs/make_images.py
+"""Runs the demo with a slow peer, and saves its live table and TensorBoard's first screen in docs/images.
 
-Needs Chromium on PATH. The run stays in build/images.
+    python docs/make_images.py [FOLDER_OF_A_SWEEP]
+
+With a sweep, it saves only the first screen of that. Needs Chromium on PATH. The run stays in build/images.
 """
 
 from __future__ import annotations
@@ -14,8 +16,8 @@ import shutil
 import subprocess
 import sys
 import tempfile
+import time
 from pathlib import Path
-from urllib.parse import quote
 
 from rich.console import Console
 from rich.text import Text
@@ -26,14 +28,23 @@ ROOT = Path(__file__).resolve().parents[1]
 IMAGES = ROOT / "docs" / "images"
 RUN_DIR = Path("build/images/digits")  # relative, because TensorBoard shows it
 COLUMNS = 80
-TAGS = "^(eval/accuracy|eval/loss|train/loss)$"
+SLOW_PEER = ("train.epochs=150", "faults.plan=[{kind: slow, peer: 3, at_s: 3, for_s: 600}]")
 REPAINT = re.compile(r"\r\x1b\[2K(?:\x1b\[1A\x1b\[2K)*")  # rich erases the previous frame line by line
 
 
 def run_demo() -> str:
     """Trains on a pseudo-terminal, and returns everything that the run wrote to it."""
     shutil.rmtree(RUN_DIR, ignore_errors=True)
-    command = [sys.executable, "-m", "ray_gossip", "train", "configs/quickstart.yaml", "--run-dir", str(RUN_DIR)]
+    command = [
+        sys.executable,
+        "-m",
+        "ray_gossip",
+        "train",
+        "configs/quickstart.yaml",
+        *SLOW_PEER,
+        "--run-dir",
+        str(RUN_DIR),
+    ]
     environment = os.environ | {"TERM": "xterm-256color", "COLUMNS": str(COLUMNS), "LINES": "40"}
     reader, terminal = pty.openpty()
     process = subprocess.Popen(command, env=environment, stdin=terminal, stdout=terminal, stderr=terminal)
@@ -57,35 +68,39 @@ def save_table(output: str) -> None:
     (IMAGES / "table.svg").write_text(re.sub(r"@font-face \{.*?\}", "", svg, flags=re.DOTALL))  # no remote fonts
 
 
-def save_tensorboard(chromium: str) -> None:
-    """Saves a screenshot of the curves of all peers."""
+def save_tensorboard(chromium: str, logdir: Path, image: Path) -> None:
+    """Saves a screenshot of the page on which TensorBoard opens."""
     messages = io.StringIO()
-    with serve_tensorboard(RUN_DIR, messages), tempfile.TemporaryDirectory() as profile:
+    with serve_tensorboard(logdir, messages), tempfile.TemporaryDirectory() as profile:
         url = messages.getvalue().split()[-1]
         options = [
             "--headless",
             "--disable-gpu",
+            "--disable-3d-apis",  # WebGL draws the curves in a worker, for which the screenshot does not wait
             "--disable-background-networking",
             "--disable-component-update",
             "--host-resolver-rules=MAP * ~NOTFOUND, EXCLUDE localhost",
             "--hide-scrollbars",
-            "--window-size=1440,830",
+            "--window-size=1920,1080",
             "--virtual-time-budget=20000",  # milliseconds for the charts to load
             f"--user-data-dir={profile}",
-            f"--screenshot={IMAGES / 'tensorboard.png'}",
+            f"--screenshot={image}",
             *(["--no-sandbox"] if os.geteuid() == 0 else []),  # Chromium's sandbox refuses to run as root
         ]
-        page = f"{url}#scalars&tagFilter={quote(TAGS)}&_smoothingWeight=0"
-        subprocess.run([chromium, *options, page], check=True, capture_output=True, timeout=120)
+        time.sleep(5)  # the server reads the files
+        subprocess.run([chromium, *options, url], check=True, capture_output=True, timeout=120)
 
 
 def main() -> None:
     chromium = shutil.which("chromium") or shutil.which("chromium-browser") or shutil.which("google-chrome")
     if chromium is None:
         sys.exit("Chromium is not on PATH: install it, on Debian with `apt install chromium`")
+    if sys.argv[1:]:
+        save_tensorboard(chromium, Path(sys.argv[1]), IMAGES / "sweep.png")
+        return
     os.chdir(ROOT)
     save_table(run_demo())
-    save_tensorboard(chromium)
+    save_tensorboard(chromium, RUN_DIR, IMAGES / "tensorboard.png")
 
 
 if __name__ == "__main__":

@@ -111,7 +111,7 @@ _PASSWORD = re.compile(  # a password may hold / and @; Path collapses //; digit
 _PASSWORD_AFTER_EMAIL = re.compile(r"(://[^\s/:@]*@[^\s/:@]*:)([^\s/]*(?=@))?(@?)")
 _BEARER = re.compile(r"(?<=Bearer )[\w.~+/=-]{16,}")
 _TOKEN_AS_USER = re.compile(r"(https?://)([^\s/:@?]*)(@?)")
-_NAME = re.compile(r"""(?<![\w.-])([\w.-]+)(?:=|["']: ?(?=["']))""")
+_NAME = re.compile(r"""(?<![\w.-])(?:(--[\w.-]+) (?=[^\s-])|([\w.-]+)(?:=|["']: ?(?=["'])))""")
 _VALUE = re.compile(r"""'([^']+)|"([^"]+)|([^\s&'"]*[^\s&'",;:)}])""")
 
 
@@ -133,7 +133,7 @@ def is_secret_value(name: str, value: object) -> bool:
 
 
 def mask_secret_patterns(text: str, *, on_secret: Callable[[str], object] = lambda _: None) -> str:
-    """Masks the passwords of URIs, and the values in `token=...` and `'token': '...'`, also in the query of a URI."""
+    """Masks the passwords of URIs, and the values in `token=...`, `--token ...` and `'token': '...'`."""
 
     def mask_uri_user_info(match: re.Match[str]) -> str:
         before, secret, at_sign = match.groups()
@@ -152,11 +152,11 @@ def mask_secret_patterns(text: str, *, on_secret: Callable[[str], object] = lamb
     copied = 0
     position = 0
     while name := _NAME.search(text, position):
-        position = name.end()
-        is_parameter = text.endswith(("?", "&"), 0, name.start()) and name[1].lower() in _SECRET_PARAMETERS
-        if (is_parameter or is_secret_name(name[1])) and (value := _VALUE.match(text, position)):
+        position, key = name.end(), name[1] or name[2]
+        is_parameter = text.endswith(("?", "&"), 0, name.start()) and key.lower() in _SECRET_PARAMETERS
+        if (is_parameter or is_secret_name(key)) and (value := _VALUE.match(text, position)):
             start, position = value.span(value.lastindex or 0)
-            if is_secret_value(name[1], text[start:position]):
+            if is_secret_value(key, text[start:position]):
                 on_secret(text[start:position])
                 parts += [text[copied:start], MASK]
                 copied = position

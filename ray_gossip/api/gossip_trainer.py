@@ -120,7 +120,7 @@ class GossipTrainer:
         reject_unsupported_arguments(of_torch_trainer)
         remember_secrets(train_loop_config)  # it is not part of the config if it holds more than plain data
         if run_dir is not None and is_uri(run_dir):
-            raise ConfigError(f"run_dir={run_dir} is a URI, which only a sweep writes to; name a folder")
+            raise ConfigError(f"run_dir={run_dir} is a URI, which only the command line takes; name a folder")
         named = run_dir_from_run_config(run_config)
         self._run_dir = named if run_dir is None else Path(run_dir).expanduser()
         self._notices: list[str] = []

@@ -24,9 +24,10 @@ from ray_gossip.driver.resume import (
     prepare_starting_point,
     summary_if_finished,
 )
-from ray_gossip.errors import ConfigError
+from ray_gossip.errors import ConfigError, mask_secrets_for_printing
 from ray_gossip.system.folders import lock_run_dir
 from ray_gossip.system.interrupts import reraise_swallowed_keyboard_interrupt
+from ray_gossip.system.mirror import location
 from ray_gossip.system.storage import is_uri
 from ray_gossip.telemetry import Summary
 from ray_gossip.telemetry.console import ProgressView, open_progress_view
@@ -85,8 +86,9 @@ def train(
     """
     started_at, run_id = time.time(), new_run_id()
     run_dir = run_dir or Path("runs") / run_id
+    shown = mask_secrets_for_printing(location(run_dir))
     if resume and (summary := summary_if_finished(config, run_dir, terms)) is not None:
-        stream.write(f"the run in {run_dir} has finished: there is nothing to resume\n")
+        stream.write(f"the run in {shown} has finished: there is nothing to resume\n")
         print_summary(summary, run_dir, stream=stream)
         return summary
     check_no_masked_secrets(config)
@@ -94,7 +96,7 @@ def train(
     raise_first_fatal_finding(preflight.check_run_dir(run_dir, resume=resume, terms=terms))
     raise_first_fatal_finding(preflight.check_configs([config], address=address, factories=factories))
     if resume and (run_dir / "events.jsonl").exists():
-        stream.write(f"resuming the run in {run_dir}: checking its latest checkpoint\n")
+        stream.write(f"resuming the run in {shown}: checking its latest checkpoint\n")
         stream.write("".join(f"{line}\n" for line in describe_config_changes(config, run_dir)))
         stream.flush()
     from ray_gossip.driver.cluster import connect_or_start_ray
@@ -205,6 +207,10 @@ def tune(sweep: Sweep, *, address: str | None, place: str | None, resume: bool, 
     for objective in sweep.settings.tune.objectives:
         if (usual := objective_with_usual_direction(objective)) != objective:
             notices.append(f"tune.objectives={objective}: did you mean {usual}?")
+    if is_uri(place) and mask_secrets_for_printing(place) != place:
+        notices.append(
+            "Ray Tune saves the password of --run-dir in the sweep's files: give it in the environment instead"
+        )
     configs = sweep.configs_to_validate(points)
     if not resume:  # the config of a sweep that has begun cannot be corrected
         for config in configs:

@@ -61,6 +61,7 @@ def parse_arguments(arguments: Sequence[str] | None) -> argparse.Namespace:
         _add_peer_command,
         _add_setup_commands,
         _add_inspection_commands,
+        _add_result_commands,
     ):
         add(subparsers)
     # Config arguments may come before and after options, which argparse does not support.
@@ -138,6 +139,11 @@ def _add_json_option(parser: argparse.ArgumentParser, content: str) -> None:
     parser.add_argument("--json", action="store_true", help=f"print {content} as the last line of standard output")
 
 
+def _add_address_option(parser: argparse.ArgumentParser) -> None:
+    text = "address of the cluster's dashboard (default: RAY_API_SERVER_ADDRESS, else http://127.0.0.1:8265)"
+    parser.add_argument("--address", metavar="URL", help=text)
+
+
 def _add_train_commands(subparsers: _Subparsers) -> None:
     train = _add_command(
         subparsers,
@@ -157,7 +163,8 @@ def _add_train_commands(subparsers: _Subparsers) -> None:
         epilog="example: ray-gossip chaos configs/quickstart.yaml --rate 125 --minutes 5",
     )
     for parser in (train, chaos):
-        parser.add_argument("--run-dir", type=_parse_folder, help="new folder for the results (default: runs/<run id>)")
+        text = "new folder or URI for the results (default: runs/<run id>)"
+        parser.add_argument("--run-dir", type=_parse_folder_or_uri, help=text)
         text = "resume the run in --run-dir from its latest checkpoint, or start it if there is none"
         parser.add_argument("--resume", action="store_true", help=text)
         _add_json_option(parser, "summary.json")
@@ -244,12 +251,14 @@ def _add_submit_command(subparsers: _Subparsers) -> None:
         "--run-dir /shared/runs/a --address http://HEAD:8265",
     )
     parser.add_argument(
-        "--run-dir", type=_parse_folder_or_uri, required=True, help="absolute path for the results on the cluster"
+        "--run-dir",
+        type=_parse_folder_or_uri,
+        required=True,
+        help="URI or absolute path on the cluster, for the results",
     )
     text = "resume the run or sweep in --run-dir, or start it if there is none"
     parser.add_argument("--resume", action="store_true", help=text)
-    text = "address of the cluster's dashboard (default: RAY_API_SERVER_ADDRESS, else http://127.0.0.1:8265)"
-    parser.add_argument("--address", metavar="URL", help=text)
+    _add_address_option(parser)
     parser.add_argument("--job-id", metavar="ID", help="name of the job (default: chosen by Ray)")
     parser.add_argument("--no-wait", action="store_true", help="return as soon as the job is submitted")
 
@@ -327,8 +336,8 @@ def _add_inspection_commands(subparsers: _Subparsers) -> None:
         "status",
         commands.handle_status,
         config_help=None,
-        help="show the status of a run",
-        description="Show the status table of a running or finished run, read from its folder.",
+        help="show the status of a run, or the ranking of a sweep",
+        description="Show the status table of a running or finished run, or the ranking and verdict of a sweep.",
         epilog=_STATUS_EXIT_CODES,
     )
     why = _add_command(
@@ -352,10 +361,13 @@ def _add_inspection_commands(subparsers: _Subparsers) -> None:
         epilog="exit codes: 0 the latest is valid, 2 no run found, 3 no checkpoint, or the latest is damaged",
     )
     for parser in (status, why, checkpoints):
-        text = "folder of a run, or of several runs to use the latest (default: runs)"
+        job = "" if parser is checkpoints else "; or the id of a Ray job"
+        text = f"folder or URI of a run, or a folder of several runs to use the latest{job} (default: runs)"
         parser.add_argument(
-            "run_dir", nargs="?", type=_parse_folder, default=Path("runs"), metavar="RUN_DIR", help=text
+            "run_dir", nargs="?", type=_parse_folder_or_uri, default="runs", metavar="RUN_DIR", help=text
         )
+    for parser in (status, why):
+        _add_address_option(parser)
     status.add_argument("--watch", action="store_true", help="refresh every second until the run ends")
     status.add_argument("--json", action="store_true", help="print one JSON object instead of the table")
     why.add_argument("--peer", type=int, metavar="N", help="show only this peer")
@@ -364,6 +376,38 @@ def _add_inspection_commands(subparsers: _Subparsers) -> None:
     checkpoints.add_argument("--export", type=Path, metavar="FILE", help=text)
     text = "the checkpoint to export (default: the latest valid one)"
     checkpoints.add_argument("--checkpoint", type=int, metavar="N", help=text)
+
+
+def _add_result_commands(subparsers: _Subparsers) -> None:
+    fetch = _add_command(
+        subparsers,
+        "fetch",
+        commands.handle_fetch,
+        config_help=None,
+        help="download the model and the curves of a run or a sweep",
+        description="Download all files of a run or a sweep from its URI, except the checkpoints. A second call "
+        "downloads what has changed.",
+        epilog="example: ray-gossip fetch s3://bucket/runs/a",
+    )
+    fetch.add_argument("run_dir", type=_parse_folder_or_uri, metavar="URI", help="its --run-dir, or the id of its job")
+    fetch.add_argument("--to", type=_parse_folder, metavar="FOLDER", help="where to put them (default: runs/<name>)")
+    _add_address_option(fetch)
+    sample = _add_command(
+        subparsers,
+        "sample",
+        commands.handle_sample,
+        config_help=None,
+        help="continue a prompt with a trained GPT",
+        description="Continue a prompt with the model of a run with model.name=gpt and data.name=text.",
+        epilog='example: ray-gossip sample runs/gpt --prompt "The "',
+    )
+    sample.add_argument("model", type=_parse_folder, metavar="RUN_DIR", help="the folder of the run, or its model.pt")
+    sample.add_argument("--prompt", default="", help="the text to continue")
+    text = "length of the continuation (default: 500)"
+    sample.add_argument("--num-bytes", "--num_bytes", type=_parse_count, default=500, metavar="N", help=text)
+    text = "lower is more predictable, and 0 takes the likeliest byte (default: 0.8)"
+    sample.add_argument("--temperature", type=_parse_non_negative_number, default=0.8, metavar="T", help=text)
+    sample.add_argument("--seed", type=int, metavar="N", help="repeats a sample (default: random)")
 
 
 # Option types
@@ -377,7 +421,7 @@ def _parse_folder_or_uri(text: str) -> str:
 
 def _parse_folder(text: str) -> Path:
     if is_uri(_parse_folder_or_uri(text)):
-        raise argparse.ArgumentTypeError(f"{text} is a URI, which only a sweep writes to; name a folder")
+        raise argparse.ArgumentTypeError(f"{text} is a URI, which this option does not take; name a folder")
     return Path(text)
 
 

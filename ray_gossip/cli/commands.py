@@ -6,25 +6,35 @@ modules only after its config has loaded, so that help and errors appear immedia
 
 from __future__ import annotations
 
+import contextlib
 import importlib.resources
 import json
 import os
 import shlex
 import sys
 from argparse import Namespace
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from functools import partial
 from pathlib import Path
 from typing import Any, TextIO
 
 from ray_gossip import config as configs
+from ray_gossip.cli.config_arguments import (
+    extend_module_path,
+    load_config,
+    load_resumed_config,
+    resolve_config_arguments,
+    split_config_arguments,
+)
 from ray_gossip.config import Config
 from ray_gossip.config.section import UNLIMITED
-from ray_gossip.errors import ConfigError
+from ray_gossip.errors import ConfigError, to_masked_printable_line
 from ray_gossip.system.environment import RAY, TUNE, set_default_env_vars
 from ray_gossip.system.interrupts import GracefulStop
+from ray_gossip.system.mirror import Mirror, fetch
 from ray_gossip.system.screen import failsafe_stream
-from ray_gossip.system.storage import is_uri, path_outlives_ray_job, write_atomically
+from ray_gossip.system.storage import basename, is_uri, path_outlives_ray_job, write_atomically
+from ray_gossip.system.text_files import list_files, list_paths
 from ray_gossip.text import format_count, shell_command
 
 FAULTS_PER_HOUR = 125.0  # the default of `chaos`, and the rate at which fault injection was benchmarked
@@ -32,30 +42,62 @@ STEP_MS, MBIT_PER_S, MTBF_HOURS = 100.0, 1000.0, 100.0  # the defaults of `plan`
 PEER_OPTION_KEYS = [key for key, meaning in configs.flags_by_key(Config).items() if meaning.option]
 
 _MAX_FAULTS_PER_PEER_HOUR = 3600
+_UPLOAD_S = 40.0  # at a stop, for the files of a run whose folder is a URI
 _TEMPLATES = ("config.yaml", "train.py")
 
 
 def handle_train(options: Namespace, stop: GracefulStop) -> int:
-    return _run_training(_load_run_config(options), options, stop)
+    if options.resume and options.run_dir is not None and not options.config:
+        from ray_gossip.tuning.sweep import holds_sweep
+
+        if holds_sweep(options.run_dir):  # `submit` cannot look into a folder on the cluster
+            return handle_tune(options, stop)
+    with _writable_run_dir(options) as run_dir:
+        return _run_training(*_load_run_config(options, run_dir), run_dir, options, stop)
 
 
 def handle_chaos(options: Namespace, stop: GracefulStop) -> int:
-    config = _load_run_config(options, show_notices=False)
-    overrides = [] if config.train.loop else ["train.epochs=null", f"train.local_steps={UNLIMITED}"]
-    if options.rate is not None or not config.faults.is_enabled:
-        rate = FAULTS_PER_HOUR if options.rate is None else options.rate
-        max_rate = _MAX_FAULTS_PER_PEER_HOUR * config.swarm.num_peers
-        if rate > max_rate:
-            raise ConfigError(f"--rate {rate:g} is above {max_rate:g}, one fault per second and peer; lower it")
-        overrides.append(f"faults.per_peer_hour={rate / config.swarm.num_peers}")
-    return _run_training(_load_run_config(options, overrides), options, stop, duration_s=60 * options.minutes)
+    with _writable_run_dir(options) as run_dir:
+        config, _ = _load_run_config(options, run_dir)
+        overrides = [] if config.train.loop else ["train.epochs=null", f"train.local_steps={UNLIMITED}"]
+        if options.rate is not None or not config.faults.is_enabled:
+            rate = FAULTS_PER_HOUR if options.rate is None else options.rate
+            max_rate = _MAX_FAULTS_PER_PEER_HOUR * config.swarm.num_peers
+            if rate > max_rate:
+                raise ConfigError(f"--rate {rate:g} is above {max_rate:g}, one fault per second and peer; lower it")
+            overrides.append(f"faults.per_peer_hour={rate / config.swarm.num_peers}")
+        config, notices = _load_run_config(options, run_dir, overrides)
+        return _run_training(config, notices, run_dir, options, stop, duration_s=60 * options.minutes)
 
 
-def _run_training(config: Config, options: Namespace, stop: GracefulStop, *, duration_s: float | None = None) -> int:
-    if options.resume and options.run_dir is None:
+@contextlib.contextmanager
+def _writable_run_dir(options: Namespace) -> Iterator[Path | None]:
+    """Yields the folder of --run-dir. For a URI it is a copy, which is uploaded while the context lasts."""
+    place: str | None = options.run_dir
+    if place is None or not is_uri(place):
+        yield None if place is None else Path(place)
+        return
+    if not options.resume:
+        load_config(options.config)  # a mistake is reported before anything is written
+    with Mirror(place) as mirror, mirror.writing():
+        yield mirror.folder
+
+
+def _run_training(
+    config: Config,
+    notices: Sequence[str],
+    run_dir: Path | None,
+    options: Namespace,
+    stop: GracefulStop,
+    *,
+    duration_s: float | None = None,
+) -> int:
+    if options.resume and run_dir is None:
         raise ConfigError("--resume needs --run-dir: name the folder of the run to resume or start")
     _check_run_dir_outlives_ray_job(options.run_dir)
-    stop.exit_timeout_s = config.swarm.stop_s + 4.0  # Ray itself takes 1 to 2 s
+    for notice in notices:
+        print(notice, file=_progress_stream(options), flush=True)
+    stop.exit_timeout_s = _stop_s(config, options.run_dir) + 4.0  # Ray itself takes 1 to 2 s
     set_default_env_vars(RAY)
     from ray_gossip.api import launch
     from ray_gossip.telemetry.tensorboard_server import serve_tensorboard
@@ -64,7 +106,7 @@ def _run_training(config: Config, options: Namespace, stop: GracefulStop, *, dur
     summary = launch.train(
         config,
         address=_ray_address(),
-        run_dir=options.run_dir,
+        run_dir=run_dir,
         resume=options.resume,
         duration_s=duration_s,
         stream=stream,
@@ -77,12 +119,11 @@ def _run_training(config: Config, options: Namespace, stop: GracefulStop, *, dur
 def handle_tune(options: Namespace, stop: GracefulStop) -> int:
     from ray_gossip.tuning import sweep as sweeps
 
-    file, overrides = split_config_arguments(options.config)
-    _extend_module_path(file)
+    file, overrides = resolve_config_arguments(options.config)
     place: str | None = options.run_dir
     _check_run_dir_outlives_ray_job(place)
     # A job that is retried repeats its command, so --resume with a config also starts a sweep.
-    resume = options.resume and not (options.config and place is not None and sweeps.is_sweep_file_known_missing(place))
+    resume = options.resume and not (options.config and place is not None and sweeps.holds_sweep(place) is False)
     sweep = sweeps.load_saved_sweep(place) if resume else None
     if sweep is None or options.config:
         requested = sweeps.load(file, overrides)
@@ -92,6 +133,7 @@ def handle_tune(options: Namespace, stop: GracefulStop) -> int:
                 f"--resume continues {place}/sweep.yaml, but this is another sweep: give its config, or none"
             )
         sweep = requested
+    extend_module_path(sweep.base.module_path)
     stop.exit_timeout_s = 30.0  # Tune gives its trials 15 s of these
     set_default_env_vars(RAY | TUNE)
     from ray_gossip.api import launch
@@ -102,7 +144,7 @@ def handle_tune(options: Namespace, stop: GracefulStop) -> int:
 
 
 def handle_doctor(options: Namespace, stop: GracefulStop) -> int:
-    config = _load_config(options.config)
+    config = load_config(options.config)
     stop.exit_timeout_s = 10.0
     set_default_env_vars(RAY)
     from ray_gossip.cli.doctor import diagnose
@@ -135,7 +177,7 @@ def handle_plan(options: Namespace, _: GracefulStop) -> int:
             stream=stream,
         )
     else:
-        config = _load_config(options.config, needs_secrets=False)
+        config = load_config(options.config, needs_secrets=False)
         num_peers = options.peers or config.swarm.num_peers
         plans.check_can_predict(config, num_peers)
         conditions = plans.Conditions(
@@ -154,43 +196,73 @@ def handle_plan(options: Namespace, _: GracefulStop) -> int:
 
 
 def handle_submit(options: Namespace, _: GracefulStop) -> int:
+    if not (is_uri(options.run_dir) or Path(options.run_dir).is_absolute()):
+        raise ConfigError(f"--run-dir {options.run_dir} is not absolute: name a folder on the cluster, or a URI")
+    stream = failsafe_stream(sys.stdout)
+    name, given = split_config_arguments(options.config)
+    file, config = None, Config()
+    if name is not None and Path(name).is_absolute() and not Path(name).exists():
+        stream.write(f"{to_masked_printable_line(name)} is not on this machine, so the job reads it on the cluster\n")
+        is_sweep = Path(name).name == "sweep.yaml"
+    else:
+        file, config, is_sweep = _check_submitted_config(options)
+    from ray_gossip.cli import submission
+
+    return submission.submit(
+        "tune" if is_sweep else "train",
+        [*([name] if name is not None and file is None else []), *given, *(["--resume"] if options.resume else [])],
+        run_dir=options.run_dir,
+        config_file=file,
+        needed_files=_files_to_upload(config),
+        address=options.address,
+        job_id=options.job_id,
+        wait=not options.no_wait,
+        stream=stream,
+        stop_s=_stop_s(config, options.run_dir),
+    )
+
+
+def _check_submitted_config(options: Namespace) -> tuple[Path | None, Config, bool]:
+    """Runs the checks that need no cluster. Returns the config's file, the config, and whether it is a sweep."""
     from ray_gossip.tuning import sweep as sweeps
 
-    if not (is_uri(options.run_dir) or Path(options.run_dir).is_absolute()):
-        raise ConfigError(f"--run-dir {options.run_dir} is not absolute: name a folder on the cluster")
-    file, overrides = split_config_arguments(options.config)
-    if file is not None and (file.is_absolute() or ".." in file.parts):
-        raise ConfigError(f"{file} is not in this folder, which is all that the job gets: copy it, or change folders")
-    if file is not None and file.parts[:1] == ("runs",):
-        raise ConfigError(f"{file}: the job gets this folder without runs/: copy the config to another place")
-    is_sweep = not {"space", "tune"}.isdisjoint(configs.load_unvalidated_tree(file, overrides))
-    _extend_module_path(file)
-    if is_sweep:
+    file, overrides = resolve_config_arguments(options.config)
+    tree = configs.load_unvalidated_tree(file, overrides)
+    if options.resume and file is None and "space" not in tree and "tune" not in tree:
+        with contextlib.suppress(ConfigError):  # the overrides may be valid only with the saved config
+            return None, configs.load(None, overrides), False
+        return None, Config(), False
+    if is_sweep := not {"space", "tune"}.isdisjoint(tree):
         sweep = sweeps.load(file, overrides)
         sweep.check_no_masked_secrets()
         config = sweep.base
     else:
-        config = _load_config(options.config)
+        config = configs.load(file, overrides)
+        configs.check_no_masked_secrets(config)
+    if file is not None and config.module_path == str(file.parent.resolve()):
+        raise ConfigError(f"{file} names modules in its folder, but the job gets only the current one: change folders")
     from ray_gossip.driver import preflight
 
-    preflight.raise_first_fatal_finding(preflight.check_user_source(config))  # the job runs the other checks
-    from ray_gossip.cli import submission
+    preflight.raise_first_fatal_finding(preflight.check_user_source(config))
+    preflight.raise_first_fatal_finding(preflight.check_text(config, is_on_cluster=True))
+    return file, config, is_sweep
 
-    arguments = ["tune" if is_sweep else "train", *options.config, "--run-dir", options.run_dir]
-    return submission.submit(
-        [*arguments, *(["--resume"] if options.resume else [])],
-        address=options.address or os.environ.get("RAY_API_SERVER_ADDRESS"),
-        job_id=options.job_id,
-        wait=not options.no_wait,
-        stream=failsafe_stream(sys.stdout),
-        stop_s=config.swarm.stop_s,
-    )
+
+def _files_to_upload(config: Config) -> list[Path]:
+    """Returns the texts that the config names by a relative path."""
+    paths = list_paths(config.data.args.get("path")) if config.data.name == "text" else []
+    return [file for path in paths if not path.is_absolute() for file in list_files(path)]
+
+
+def _stop_s(config: Config, place: str | None) -> float:
+    """Returns the time that a graceful stop may take."""
+    return config.swarm.stop_s + (_UPLOAD_S if place is not None and is_uri(place) else 0.0)
 
 
 def handle_peer(options: Namespace, stop: GracefulStop) -> int:
     values = {key: getattr(options, key.replace(".", "_")) for key in PEER_OPTION_KEYS}
     arguments = [*options.config, *(f"{key}={value}" for key, value in values.items() if value is not None)]
-    config = _load_config(arguments)
+    config = load_config(arguments)
     stop.exit_timeout_s = config.swarm.stop_s + 4.0
     from ray_gossip.cli import standalone
 
@@ -212,7 +284,7 @@ def handle_peer(options: Namespace, stop: GracefulStop) -> int:
 
 
 def handle_data_prepare(options: Namespace, _: GracefulStop) -> int:
-    config = _load_config(options.config)
+    config = load_config(options.config)
     from rich.console import Console
     from rich.progress import Progress
 
@@ -221,6 +293,8 @@ def handle_data_prepare(options: Namespace, _: GracefulStop) -> int:
     with Progress(console=Console(stderr=True), transient=True, disable=not sys.stderr.isatty()) as bar:
         task = bar.add_task("decoding", total=None)
         dataset = data.load(config.data, on_progress=lambda done, total: bar.update(task, completed=done, total=total))
+    for notice in dataset.notices:
+        print(to_masked_printable_line(notice), file=failsafe_stream(sys.stdout))
     if dataset.has_images:
         channels, height, width = dataset.in_shape
         kind = "images"
@@ -262,86 +336,98 @@ def handle_keys(options: Namespace, _: GracefulStop) -> int:
 
 def handle_status(options: Namespace, _: GracefulStop) -> int:
     from ray_gossip.cli import status
-    from ray_gossip.telemetry import dump_json, replay_run
 
-    run_dir = status.latest_run_dir(options.run_dir)
-    if options.json:
-        run = replay_run(run_dir)
-        print(dump_json(status.status_as_json(run)), file=failsafe_stream(sys.stdout))
-        return status.status_exit_code(run)
-    return status.show_status(run_dir, failsafe_stream(sys.stdout), watch=options.watch)
+    stream = failsafe_stream(sys.stdout)
+    place, is_on_cluster = _find_results(options)
+    if is_on_cluster:
+        if options.watch:
+            raise ConfigError(f"--watch cannot read {place} on the cluster: omit it, or use ray job logs --follow")
+        return _run_on_cluster(["status", place, *(["--json"] if options.json else [])], options)
+    if (sweep := status.latest_sweep(place)) is not None:
+        return status.show_sweep(sweep, stream, as_json=options.json, watch=options.watch)
+    with status.open_run(place) as (run_dir, refresh):
+        if options.json:
+            return status.show_status_as_json(run_dir, stream)
+        return status.show_status(run_dir, stream, watch=options.watch, refresh=refresh)
 
 
 def handle_why(options: Namespace, _: GracefulStop) -> int:
     from ray_gossip.cli import status
 
-    run_dir = status.latest_run_dir(options.run_dir)
-    return status.explain_rounds(run_dir, failsafe_stream(sys.stdout), peer=options.peer, round=options.round)
+    place, is_on_cluster = _find_results(options)
+    if is_on_cluster:
+        given = [f"--{name}={value}" for name in ("peer", "round") if (value := getattr(options, name)) is not None]
+        return _run_on_cluster(["why", place, *given], options)
+    with status.open_run(place) as (run_dir, _refresh):
+        return status.explain_rounds(run_dir, failsafe_stream(sys.stdout), peer=options.peer, round=options.round)
 
 
 def handle_checkpoints(options: Namespace, _: GracefulStop) -> int:
     from ray_gossip.cli import status
 
-    run_dir = status.latest_run_dir(options.run_dir)
-    if options.export is not None:
-        return status.export_checkpoint(
-            run_dir, options.export, step=options.checkpoint, stream=failsafe_stream(sys.stdout)
-        )
-    return status.show_checkpoints(run_dir, failsafe_stream(sys.stdout))
+    stream = failsafe_stream(sys.stdout)
+    with status.open_run(options.run_dir) as (run_dir, _refresh):
+        if options.export is not None:
+            return status.export_checkpoint(run_dir, options.export, step=options.checkpoint, stream=stream)
+        return status.show_checkpoints(run_dir, stream)
 
 
-def split_config_arguments(arguments: Sequence[str]) -> tuple[Path | None, list[str]]:
-    """Splits arguments into the config file and overrides. A file with = in its name is written ./a=b.yaml."""
-    files = [argument for argument in arguments if "=" not in argument or "/" in argument.partition("=")[0]]
-    if len(files) > 1:
-        raise ConfigError(f"{files[0]} and {files[1]}: name one config file; overrides are written key=value")
-    return (Path(files[0]) if files else None), [argument for argument in arguments if argument not in files]
+def handle_fetch(options: Namespace, _: GracefulStop) -> int:
+    from ray_gossip.telemetry.status_text import file_lines, format_labelled_lines
+
+    place, _is_on_cluster = _find_results(options)
+    if not is_uri(place):
+        raise ConfigError(f"{place} is a folder, and fetch downloads from a URI: copy it, as with scp -r")
+    folder: Path = options.to or Path("runs") / basename(place)
+    names = fetch(place, folder)
+    lines = [("fetched", f"{format_count(len(names), 'file')} to {folder}")]
+    lines += file_lines(str(folder), has_model="model.pt" in names)[1:]
+    if "events.jsonl" in names and "model.pt" not in names:
+        export = shell_command(["ray-gossip", "checkpoints", place, "--export", "model.pt"])
+        lines.append(("model", f"none, because the run has not finished; {export} saves that of a checkpoint"))
+    failsafe_stream(sys.stdout).write(format_labelled_lines(lines))
+    return 0
 
 
-def _load_config(arguments: Sequence[str], *, needs_secrets: bool = True) -> Config:
-    file, overrides = split_config_arguments(arguments)
-    _extend_module_path(file)
-    config = configs.load(file, overrides)
-    if needs_secrets:
-        configs.check_no_masked_secrets(config)
-    return config
+def handle_sample(options: Namespace, _: GracefulStop) -> int:
+    import torch
+
+    from ray_gossip.models import gpt
+
+    torch.set_num_threads(1)  # more only wait for each other on so little work
+    if options.seed is None:
+        torch.seed()
+    else:
+        torch.manual_seed(options.seed % 2**64)
+    model = gpt.load_model(options.model / "model.pt" if options.model.is_dir() else options.model)
+    text = gpt.sample(model, options.prompt, num_bytes=options.num_bytes, temperature=options.temperature)
+    print(text, file=failsafe_stream(sys.stdout))
+    return 0
 
 
-def _load_run_config(options: Namespace, more: Sequence[str] = (), *, show_notices: bool = True) -> Config:
-    """Returns the config of `train` or `chaos`, with more overrides. With --resume, it starts from the saved one."""
-    if not options.resume or options.run_dir is None:
-        return _load_config([*options.config, *more])
-    from ray_gossip.driver.resume import config_for_resume
+def _find_results(options: Namespace) -> tuple[str, bool]:
+    """Returns the folder or URI that a folder, a URI or a job's id stands for, and whether only the cluster sees it."""
+    name: str = options.run_dir
+    if is_uri(name) or "/" in name or name == "runs" or os.path.lexists(name):
+        return name, options.address is not None and not is_uri(name)
+    from ray_gossip.cli import submission
 
-    file, overrides = split_config_arguments([*options.config, *more])
-    _extend_module_path(file)
-    config, notices = config_for_resume(options.run_dir, file, overrides)
-    functions = {
-        "train.loop": config.train.loop,
-        "model.factory": config.model.factory,
-        "data.factory": config.data.factory,
-    }
-    for key, name in functions.items():
-        if name is not None and (name.startswith("__main__:") or "<" in name):  # <lambda>, <locals>
-            raise ConfigError(
-                f"{key}={name} was passed by a script, and cannot be imported: run that script with resume=True, or "
-                f"set {key}=package.module:function"
-            )
-    for notice in notices if show_notices else ():
-        print(notice, file=_progress_stream(options), flush=True)
-    return config
+    place, line = submission.find_job(name, address=options.address)
+    print(line, file=failsafe_stream(sys.stderr), flush=True)
+    return place, not is_uri(place)
 
 
-def _extend_module_path(file: Path | None) -> None:
-    """Looks for the user's modules first in the current folder, as `python -m` does, and last next to the config."""
-    try:
-        cwd = str(Path.cwd())
-    except FileNotFoundError:
-        raise ConfigError("the current folder no longer exists: change to another") from None
-    if "" not in sys.path and cwd not in sys.path:
-        sys.path.insert(0, cwd)
-    if file is not None and (config_dir := str(file.absolute().parent)) not in sys.path:
-        sys.path.append(config_dir)
+def _run_on_cluster(arguments: Sequence[str], options: Namespace) -> int:
+    from ray_gossip.cli import submission
+
+    return submission.run_on_cluster(arguments, address=options.address, stream=failsafe_stream(sys.stdout))
+
+
+def _load_run_config(options: Namespace, run_dir: Path | None, more: Sequence[str] = ()) -> tuple[Config, list[str]]:
+    """Returns the config of `train` or `chaos` with more overrides, and notices. --resume starts from the saved one."""
+    if not options.resume or run_dir is None:
+        return load_config([*options.config, *more]), []
+    return load_resumed_config(run_dir, [*options.config, *more])
 
 
 def _check_run_dir_outlives_ray_job(place: str | Path | None) -> None:

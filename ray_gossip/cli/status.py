@@ -1,4 +1,4 @@
-"""`ray-gossip status`, `why` and `checkpoints`, which inspect a run by reading its folder.
+"""`ray-gossip status`, `why` and `checkpoints`, which inspect a run or a sweep by reading its folder or URI.
 
 Exit codes: 0 if the run is healthy; 2 if there is no readable run; 3 if it has an active warning or a lost peer, or
 ended without a model; 4 if its driver stopped writing before the run ended.
@@ -9,7 +9,7 @@ from __future__ import annotations
 import contextlib
 import re
 import time
-from collections.abc import Iterator, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from pathlib import Path
 from typing import Any, TextIO
 
@@ -21,15 +21,15 @@ from rich.text import Text
 from ray_gossip.checkpoints.manifest import (
     describe_checkpoint_damage,
     latest_committed_step,
-    list_checkpoint_folder_steps,
     list_manifests,
 )
 from ray_gossip.driver.resume import checkpoint_place
-from ray_gossip.errors import MASK, ConfigError, UserError, to_masked_printable_line
+from ray_gossip.errors import MASK, ConfigError, UserError, mask_secrets_for_printing, to_masked_printable_line
 from ray_gossip.events.causes import Cause, Code, describe_causes, has_expected_cause
 from ray_gossip.events.records import PeerLost, RoundReport, RoundSummary, RunResumed
-from ray_gossip.system.storage import is_uri
-from ray_gossip.telemetry import ReplayedRun, Replayer, SwarmState, read_run_config, replay_run
+from ray_gossip.system.mirror import Mirror, location
+from ray_gossip.system.storage import is_uri, join_path
+from ray_gossip.telemetry import ReplayedRun, Replayer, SwarmState, dump_json, read_run_config, replay_run
 from ray_gossip.telemetry.console import open_console, peer_table, warning_lines
 from ray_gossip.telemetry.diagnostics import advice_for_failed_rounds
 from ray_gossip.telemetry.replay import read_records_backwards
@@ -41,11 +41,14 @@ from ray_gossip.telemetry.status_text import (
     indirect_connection_lines,
 )
 from ray_gossip.text import format_count, shell_command
+from ray_gossip.tuning.sweep import LIVE_REPORT_FILE, REPORT_FILE, holds_sweep
 
 HEALTHY = 0
 UNHEALTHY = 3
 ABANDONED = 4
 _REFRESH_S = 1.0  # how often a watched run is read
+_SWEEP_SILENT_S = 300.0  # without a new report, after which the driver of a sweep counts as gone
+_READ_FILES = ("events.jsonl", "config.yaml", "summary.json", "state.json", "checkpoints.json")
 _MAX_PEERS = 16  # in the table of who averaged with whom
 _MAX_LOST = 16  # peers that get a line each
 _MAX_READ_ROUNDS = 2000  # the latest ones, from which `why` takes its advice
@@ -67,11 +70,44 @@ def latest_run_dir(folder: Path) -> Path:
     return runs[-1].parent
 
 
-def show_status(run_dir: Path, stream: TextIO, *, watch: bool = False) -> int:
+def latest_sweep(place: str) -> str | None:
+    """Returns `place` if it holds a sweep, or the sweep below it if that was written after all runs there."""
+    if holds_sweep(place):
+        return place
+    if is_uri(place) or Path(place, "events.jsonl").is_file():
+        return None
+    files = [file for name in ("events.jsonl", LIVE_REPORT_FILE, REPORT_FILE) for file in Path(place).glob(f"*/{name}")]
+    latest = max(files, key=lambda file: file.stat().st_mtime, default=None)
+    return str(latest.parent) if latest is not None and holds_sweep(str(latest.parent)) else None
+
+
+@contextlib.contextmanager
+def open_run(place: str) -> Iterator[tuple[Path, Callable[[], None]]]:
+    """Yields the folder of a run, which for a URI is a copy, and a function that waits for its next state."""
+    if not is_uri(place):
+        yield latest_run_dir(Path(place)), _wait
+        return
+    with Mirror(place, _READ_FILES.__contains__) as mirror:
+
+        def refresh() -> None:
+            time.sleep(5 * _REFRESH_S)
+            mirror.download()
+
+        mirror.download()
+        if holds_sweep(place):
+            raise ConfigError(f"{place} holds a sweep: name a trial, such as {join_path(place, 'trial-001')}")
+        yield latest_run_dir(mirror.folder), refresh
+
+
+def _wait() -> None:
+    time.sleep(_REFRESH_S)
+
+
+def show_status(run_dir: Path, stream: TextIO, *, watch: bool = False, refresh: Callable[[], None] = _wait) -> int:
     """Prints the table and the status of a run, and returns the exit code.
 
     Args:
-        watch: refresh until the run has ended.
+        watch: call `refresh` and read again, until the run has ended.
     """
     replayer = Replayer(run_dir)
     run, console = replayer.read(), open_console(stream)
@@ -81,10 +117,37 @@ def show_status(run_dir: Path, stream: TextIO, *, watch: bool = False) -> int:
         return status_exit_code(run)
     with Live(Group(*_render_status(run)), console=console, auto_refresh=False) as live:
         while run.summary is None and not run.is_abandoned:
-            time.sleep(_REFRESH_S)
+            refresh()
             run = replayer.read()
             live.update(Group(*_render_status(run)), refresh=True)
     return status_exit_code(run)
+
+
+def show_status_as_json(run_dir: Path, stream: TextIO) -> int:
+    run = replay_run(run_dir)
+    print(dump_json(status_as_json(run)), file=stream)
+    return status_exit_code(run)
+
+
+def show_sweep(place: str, stream: TextIO, *, as_json: bool, watch: bool) -> int:
+    """Prints the ranking of a sweep, with `watch` whenever a trial has ended, and returns the exit code."""
+    from ray_gossip.tuning.report import print_report, read_report
+
+    shown = None
+    while True:
+        report = read_report(place)
+        is_live = "updated_at" in report
+        is_abandoned = is_live and time.time() - report["updated_at"] > _SWEEP_SILENT_S
+        if as_json:
+            print(dump_json(report), file=stream)
+        elif shown != (shown := (report["trials"], is_live)):
+            print_report(report, stream=stream)
+        if is_abandoned and not as_json:
+            stream.write("the sweep's driver has crashed or was suspended: continue it with --resume\n")
+        if is_abandoned or as_json or not (watch and is_live):
+            has_problem = report["trials"]["failed"] or (not is_live and report["ranking"] and report["best"] is None)
+            return ABANDONED if is_abandoned else UNHEALTHY if has_problem else HEALTHY
+        time.sleep(5 * _REFRESH_S)
 
 
 def show_checkpoints(run_dir: Path, stream: TextIO) -> int:
@@ -110,7 +173,7 @@ def show_checkpoints(run_dir: Path, stream: TextIO) -> int:
         )
         stream.flush()
     if not manifests:
-        notices = notices or [f"{run_dir} has no checkpoint"]
+        notices = notices or [f"{location(run_dir)} has no checkpoint"]
     stream.write("".join(f"{to_masked_printable_line(notice)}\n" for notice in notices))
     is_valid = bool(manifests) and not problems[0] and manifests[0].mark >= (latest or 0)
     return HEALTHY if is_valid else UNHEALTHY
@@ -179,7 +242,7 @@ def status_as_json(run: ReplayedRun) -> dict[str, Any]:
     state = run.state
     bits, fragment_share = state.compression()
     return {
-        "run_dir": str(run.run_dir),
+        "run_dir": mask_secrets_for_printing(location(run.run_dir)),
         "stands": _describe_status(run),
         "is_well": status_exit_code(run) == HEALTHY,
         "silent_s": run.silent_s,
@@ -192,6 +255,7 @@ def status_as_json(run: ReplayedRun) -> dict[str, Any]:
         "fragment_share": fragment_share,
         "troubles": [warning.text for warning in state.active_warnings()],
         "lost": {str(lost.peer_index): lost.cause for lost in _lost_peers(state)},
+        "slow_peers": state.slow_peer_lines(),
         "indirect_connections": state.indirect_connections(),
         "peers": [
             {
@@ -235,7 +299,7 @@ def explain_rounds(run_dir: Path, stream: TextIO, *, peer: int | None, round: in
     for warning in state.warnings.values():
         suffix = "; resolved" if warning.is_over else ""
         lines.append(f"warning: {warning.text}{suffix}")
-    lines += _lost_peer_lines(state)
+    lines += [*state.slow_peer_lines(), *_lost_peer_lines(state)]
     lines += indirect_connection_lines(state.indirect_connections())
     lines += _unreadable_events_warning(run)
     if run.is_abandoned or (run.summary is not None and run.summary["model"] is None):
@@ -295,7 +359,7 @@ def _advice_lines(unaveraged: Sequence[RoundReport], run: ReplayedRun) -> list[s
     to_fix = [report for report in unaveraged if not has_expected_cause(report.causes)]
     if to_fix:
         return [f"most common avoidable cause: {advice_for_failed_rounds(to_fix, run.config.gossip)}"]
-    if unaveraged and not run.state.active_warnings():
+    if unaveraged and not run.state.active_warnings() and not run.state.slow_peer_lines():
         return ["nothing to fix: peers were scheduled alone, or their groupmates had finished or left"]
     return []
 
@@ -310,7 +374,7 @@ def _render_status(run: ReplayedRun) -> Sequence[Table | Text]:
         *map(Text, indirect_connection_lines(state.indirect_connections())),
         *lost,
         *warning_lines(state),
-        Text(to_masked_printable_line(f"{run.run_dir}: {_describe_status(run)}")),
+        Text(to_masked_printable_line(f"{location(run.run_dir)}: {_describe_status(run)}")),
     ]
 
 
@@ -332,8 +396,8 @@ def _describe_status(run: ReplayedRun) -> str:
         how = "has ended without a model: it was interrupted, or failed"
     is_remote = is_uri(run.config.checkpoint.place or "")  # it may be slow, or need a secret that is not saved
     place = None if is_remote else checkpoint_place(run.config, run.run_dir)
-    can_resume = place is not None and list_checkpoint_folder_steps(place)
-    return f"{how}; continue it with --resume" if can_resume else how
+    step = None if place is None else latest_committed_step(place)
+    return how if step is None else f"{how}; checkpoint {step} is saved: continue it with --resume"
 
 
 def _describe_round(report: RoundReport, resumptions: Sequence[RunResumed]) -> str:

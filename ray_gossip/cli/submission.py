@@ -1,18 +1,22 @@
-"""`ray-gossip submit`: submits a run or a sweep as a Ray job, which continues if this machine disconnects."""
+"""Talks to the dashboard of a Ray cluster: submits a run or a sweep as a job, follows it, and finds its results."""
 
 from __future__ import annotations
 
 import asyncio
 import contextlib
 import inspect
+import io
+import itertools
 import logging
 import math
 import os
+import re
 import shlex
 import sys
+import tempfile
 import threading
 import time
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from concurrent.futures import Future
 from functools import partial
 from pathlib import Path
@@ -26,11 +30,23 @@ from ray.exceptions import RayError
 from ray.job_submission import JobStatus, JobSubmissionClient
 
 import ray_gossip
+from ray_gossip.cli.config_arguments import SUBMITTED
 from ray_gossip.config import mask_secrets_in_cli_argument
-from ray_gossip.errors import SwarmError, UserError, first_line, mask_secrets_for_printing, to_masked_printable_line
-from ray_gossip.text import format_count
+from ray_gossip.errors import (
+    SwarmError,
+    UserError,
+    first_line,
+    last_traceback_line,
+    mask_secrets_for_printing,
+    to_masked_printable_line,
+)
+from ray_gossip.system.storage import is_uri, write_atomically
+from ray_gossip.text import format_count, shell_command
 
 _DEFAULT_DASHBOARD = "http://127.0.0.1:8265"
+_DASHBOARD_HINT = "that this is the address of a running dashboard, such as http://HEAD:8265"
+_PACKAGE = Path(ray_gossip.__file__).parent
+_RAY_LOG_LINE = re.compile(r"^(Running entrypoint for job .*|.* -- Runtime env is setting up\.)\n", re.MULTILINE)
 _MAX_UPLOAD_BYTES = 100 * 1024**2  # the dashboard's limit for a request, although Ray's messages say 512 MiB
 _ZIP_ENTRY_BYTES = 76  # per file, plus its name twice and its content, which Ray does not compress
 _ANSWER_S = 30.0  # the deadline of a request to the dashboard
@@ -49,22 +65,28 @@ Result = TypeVar("Result")
 
 
 def submit(
+    command: str,
     arguments: Sequence[str],
     *,
+    run_dir: str,
     address: str | None,
     job_id: str | None,
     wait: bool,
     stream: TextIO,
+    config_file: Path | None = None,
+    needed_files: Sequence[Path] = (),
     stop_s: float = 0.0,
     answer_s: float = _ANSWER_S,
 ) -> int:
-    """Uploads the current folder and ray_gossip, and runs `ray-gossip` with these arguments on the head node.
+    """Uploads the current folder and ray_gossip, and runs a command of `ray-gossip` on the head node.
 
     Args:
-        address: the cluster's dashboard. Default: the one on this machine.
+        address: the cluster's dashboard. Default: RAY_API_SERVER_ADDRESS, or else the one on this machine.
         job_id: if None, Ray chooses one.
         wait: copy the job's output to `stream` until it ends. Ctrl-C stops that, but not the job.
-        stop_s: the run's `swarm.stop_s`. When the job is stopped, Ray waits longer than this before killing it.
+        config_file: is uploaded separately if the folder's upload lacks it.
+        needed_files: that upload must have them.
+        stop_s: the time that a graceful stop may take. Ray waits longer than this before it kills the job.
         answer_s: the deadline of each request. The upload gets more time, according to its size.
 
     Returns:
@@ -73,51 +95,48 @@ def submit(
     Raises:
         UserError: the cluster cannot be reached, does not answer or rejects the job, or the folder is too large.
     """
-    address = address or _DEFAULT_DASHBOARD
-    # Ray prefers these variables to the address that it is given. Older versions read only RAY_ADDRESS.
-    os.environ["RAY_API_SERVER_ADDRESS"] = os.environ["RAY_ADDRESS"] = address
-    for module in (dashboard_sdk, sdk):  # their messages repeat ours
-        module.logger.setLevel(logging.ERROR)
-    packaging.default_logger.setLevel(logging.WARNING)  # it logs every .gitignore
-    entrypoint = shlex.join(["python", "-m", "ray_gossip", *arguments])
-    client = None
-    try:
-        upload_s = _measure_upload_and_check_limit(Path.cwd()) / _MIN_UPLOAD_BYTES_PER_S
-        client = _call_with_timeout(answer_s, partial(JobSubmissionClient, address))
-        submit_job = partial(
-            client.submit_job,
-            entrypoint=entrypoint,
-            submission_id=job_id,
-            runtime_env=_runtime_env(stop_s),
-            metadata={"job": "ray_gossip"},
-        )
-        job_id = str(_call_with_timeout(2 * answer_s + upload_s, submit_job))  # it also uploads ray_gossip
-    except TimeoutError as error:
-        if client is None:
-            fix = "check that this is the address of a running dashboard, such as http://HEAD:8265"
-        else:
-            fix = "the job may still start, so look at `ray job list` before you submit it again"
-        raise UserError(f"cannot submit to {address}: {error}; {fix}") from None
-    except RayError as error:
-        reason = first_line(error).split(". ")[0].rstrip(".")
-        if type(error).__name__ == "AuthenticationError":  # older versions lack the class
+    address = _select_dashboard(address)
+    problem = f"cannot submit to {address}"
+    with _reraise_as_user_error(problem, address):
+        sizes = _measure_upload_and_check_limit(Path.cwd())
+        if missing := [file for file in needed_files if os.path.normpath(file) not in sizes]:
             raise UserError(
-                f"the cluster at {address} requires a token: {reason}; set RAY_AUTH_MODE=token and RAY_AUTH_TOKEN"
-            ) from None
-        raise UserError(
-            f"cannot submit to {address}: {reason}; give the address of its dashboard, such as http://HEAD:8265"
-        ) from None
-    except (OSError, RuntimeError, ValueError) as error:
-        raise UserError(f"cannot submit to {address}: {to_masked_printable_line(str(error))}") from error
-    shown = shlex.quote(mask_secrets_for_printing(address))
-    job = shlex.quote(job_id)
-    ray = f"RAY_ADDRESS={shown} RAY_API_SERVER_ADDRESS={shown} ray"  # both would override --address
-    hints = f"to follow it: {ray} job logs --follow {job}; to stop it: {ray} job stop {job}"
+                f"the job would lack {missing[0]}, because the upload leaves out other folders, runs/ and all in "
+                ".gitignore: move it, or give its absolute path on the cluster"
+            )
+        client = _call_with_timeout(answer_s, partial(JobSubmissionClient, address))
+    place, shown = mask_secrets_for_printing(run_dir), mask_secrets_for_printing(address)
+    how = shell_command(["ray-gossip", "fetch", place]) if is_uri(run_dir) else "copy that folder from the cluster"
+    stream.write(f"the results will be in {to_masked_printable_line(place)}; to download them: {how}\n")
+    stream.flush()
+    with tempfile.TemporaryDirectory() as folder:
+        environment = _runtime_env(stop_s)
+        if config_file is not None:
+            if (name := os.path.relpath(config_file)) not in sizes:
+                name = f"{SUBMITTED}/{config_file.name}"
+                write_atomically(Path(folder, name), config_file.read_bytes())
+                environment["py_modules"] = [*environment.get("py_modules", ()), str(Path(folder, SUBMITTED))]
+            arguments = [name if "/" in name or "=" not in name else f"./{name}", *arguments]
+        arguments = [command, *arguments, "--run-dir", run_dir]
+        entrypoint = _entrypoint(arguments)
+        job = {"entrypoint": entrypoint, "submission_id": job_id, "runtime_env": environment}
+        late = "the job may still start, so look at `ray job list` before you submit it again"
+        with _reraise_as_user_error(problem, address, late=late):
+            timeout_s = 2 * answer_s + sum(sizes.values()) / _MIN_UPLOAD_BYTES_PER_S  # it also uploads ray_gossip
+            job_id = str(
+                _call_with_timeout(timeout_s, partial(client.submit_job, **job, metadata={"job": "ray_gossip"}))
+            )
+    ray = f"RAY_ADDRESS={shlex.quote(shown)} RAY_API_SERVER_ADDRESS={shlex.quote(shown)} ray"  # both override --address
+    hints = (
+        f"to look at it: {shell_command(['ray-gossip', 'status', job_id, '--address', shown])}; "
+        f"to follow it: {ray} job logs --follow {shlex.quote(job_id)}; "
+        f"to stop it so that it can be resumed: {ray} job stop {shlex.quote(job_id)}"
+    )
     stream.write(f"submitted; {hints}\n")
     stream.flush()
     if not wait:
         return 0
-    masked_entrypoint = shlex.join(["python", "-m", "ray_gossip", *map(mask_secrets_in_cli_argument, arguments)])
+    masked_entrypoint = _entrypoint([*map(mask_secrets_in_cli_argument, arguments)])
 
     def mask(text: str) -> str:
         # Ray repeats the command in the job's log.
@@ -128,6 +147,73 @@ def submit(
     except KeyboardInterrupt:
         stream.write(f"\nthe job continues; {hints}\n")
         return 130
+
+
+def find_job(job_id: str, *, address: str | None) -> tuple[str, str]:
+    """Returns the --run-dir of a job, and a line about its state. Raises UserError."""
+    address = _select_dashboard(address)
+    with _reraise_as_user_error(f"{job_id} is no folder here, and no job that {address} can show", address):
+        job = _call_with_timeout(_ANSWER_S, lambda: JobSubmissionClient(address).get_job_info(job_id))
+        words = [*shlex.split(job.entrypoint), ""]
+    places = [after for word, after in itertools.pairwise(words) if word == "--run-dir"]
+    places += [word.partition("=")[2] for word in words if word.startswith("--run-dir=")]
+    if not places:
+        raise UserError(f"the command of job {job_id} has no --run-dir: name the folder of its run instead")
+    logs = f"; {shell_command(['ray', 'job', 'logs', job_id])} says why" if job.status == JobStatus.FAILED else ""
+    return places[-1], to_masked_printable_line(f"job {job_id}: {job.status.value.lower()}{logs}")
+
+
+def run_on_cluster(arguments: Sequence[str], *, address: str | None, stream: TextIO) -> int:
+    """Runs a short command of `ray-gossip` on the head node, copies its output, and returns its exit code."""
+    address = _select_dashboard(address)
+    environment = {"py_modules": [str(_PACKAGE)], "excludes": ["__pycache__"], "env_vars": {"COLUMNS": "120"}}
+    with _reraise_as_user_error(f"cannot run {arguments[0]} on {address}", address):
+        client = _call_with_timeout(_ANSWER_S, partial(JobSubmissionClient, address))
+        submit_job = partial(client.submit_job, entrypoint=_entrypoint(arguments), runtime_env=environment)
+        job_id = _call_with_timeout(2 * _ANSWER_S, submit_job)
+        code = follow_job(client, job_id, log := io.StringIO(), retry_s=0.2, give_up_s=_ANSWER_S)
+        _call_with_timeout(_ANSWER_S, partial(client.delete_job, job_id))
+    stream.write(_RAY_LOG_LINE.sub("", log.getvalue()))
+    return code
+
+
+def _entrypoint(arguments: Sequence[str]) -> str:
+    return shlex.join(["python", "-m", "ray_gossip", *arguments])
+
+
+def _select_dashboard(address: str | None) -> str:
+    """Returns the dashboard's address, and makes Ray's client use it quietly."""
+    address = address or os.environ.get("RAY_API_SERVER_ADDRESS") or _DEFAULT_DASHBOARD
+    # Ray prefers these variables to the address that it is given. Older versions read only RAY_ADDRESS.
+    os.environ["RAY_API_SERVER_ADDRESS"] = os.environ["RAY_ADDRESS"] = address
+    for module in (dashboard_sdk, sdk):  # their messages repeat ours
+        module.logger.setLevel(logging.ERROR)
+    packaging.default_logger.setLevel(logging.WARNING)  # it logs every .gitignore
+    return address
+
+
+@contextlib.contextmanager
+def _reraise_as_user_error(problem: str, address: str, *, late: str = f"check {_DASHBOARD_HINT}") -> Iterator[None]:
+    """Turns the errors of Ray's client into one line.
+
+    Args:
+        late: the fix if the dashboard does not answer.
+    """
+    try:
+        yield
+    except TimeoutError as error:
+        raise UserError(f"{problem}: {error}; {late}") from None
+    except RayError as error:
+        reason = first_line(error).split(". ")[0].rstrip(".")
+        if type(error).__name__ == "AuthenticationError":  # older versions lack the class
+            raise UserError(
+                f"the cluster at {address} requires a token: {reason}; set RAY_AUTH_MODE=token and RAY_AUTH_TOKEN"
+            ) from None
+        raise UserError(f"{problem}: {reason}; check {_DASHBOARD_HINT}") from None
+    except (OSError, RuntimeError, ValueError) as error:
+        if taken := re.search(r"Job with submission_id (.*) already exists", str(error)):
+            raise UserError(f"the cluster already has a job {taken[1]}: give another --job-id, or none") from None
+        raise UserError(f"{problem}: {last_traceback_line(error)}") from error
 
 
 def follow_job(
@@ -183,6 +269,9 @@ def follow_job(
         time.sleep(retry_s)
     if job.status == JobStatus.SUCCEEDED:
         return 0
+    if job.status == JobStatus.STOPPED:
+        stream.write("the job was stopped: submit it again with --resume to continue from its latest checkpoint\n")
+        return 130
     code: int | None = job.driver_exit_code
     if code is None:  # the job never started, or Ray does not know its exit code
         stream.write(f"{to_masked_printable_line(job.message or str(job.status))}\n")
@@ -212,14 +301,13 @@ def _runtime_env(stop_s: float) -> dict[str, Any]:
     stop_wait_s = max(_MIN_STOP_WAIT_S, math.ceil(stop_s) + 10)  # Ray itself needs a few seconds
     variables = {**ENVIRONMENT["env_vars"], "RAY_JOB_STOP_WAIT_TIME_S": str(stop_wait_s)}
     environment = {**ENVIRONMENT, "env_vars": variables, "working_dir": "."}
-    package = Path(ray_gossip.__file__).parent
-    if package.parent != Path.cwd():
-        environment["py_modules"] = [str(package)]
+    if _PACKAGE.parent != Path.cwd():
+        environment["py_modules"] = [str(_PACKAGE)]
     return environment
 
 
-def _measure_upload_and_check_limit(folder: Path) -> int:
-    """Returns the size of Ray's archive of this folder. Raises UserError if the dashboard would not accept it."""
+def _measure_upload_and_check_limit(folder: Path) -> dict[str, int]:
+    """Returns the size of each file in Ray's archive of this folder. Raises UserError if that is too large."""
     sizes = dict[str, int]()
 
     def add(path: Path) -> None:
@@ -239,4 +327,4 @@ def _measure_upload_and_check_limit(folder: Path) -> int:
             f"{_MAX_UPLOAD_BYTES / 1e6:,.1f} MB: list in .gitignore what the job does not need"
             f"{'; largest: ' if largest else ''}{largest}"
         )
-    return num_bytes
+    return sizes

@@ -5,7 +5,7 @@ from __future__ import annotations
 from pathlib import Path
 from typing import Annotated, Any, Literal
 
-from pydantic import Field, field_validator, model_validator
+from pydantic import Field, field_serializer, field_validator, model_validator
 
 from ray_gossip.config.error_text import masked_repr
 from ray_gossip.config.section import (
@@ -13,11 +13,12 @@ from ray_gossip.config.section import (
     Meaning,
     Seconds,
     Section,
+    check_args,
     check_factory,
-    reject_args_without_factory,
     unset_name_if_factory,
 )
 from ray_gossip.system.folders import is_valid_path
+from ray_gossip.system.storage import is_ray_job
 
 _SHARED = Meaning(shared=True)
 _CHANGEABLE = Meaning(changeable=True)
@@ -35,14 +36,15 @@ _FOLDERS = {"cifar10": "cifar-10-batches-py", "tiny_imagenet": "tiny-imagenet-20
 class DataConfig(Section):
     """The data set, its batches, and how it is sharded."""
 
-    name: Annotated[Literal["digits", "cifar10", "tiny_imagenet"] | None, _SHARED] = "digits"
+    name: Annotated[Literal["digits", "cifar10", "tiny_imagenet", "text"] | None, _SHARED] = "digits"
     """A built-in data set. digits: 1,797 images of 8x8, no download. cifar10: 60,000 of 32x32. tiny_imagenet: 110,000
-    of 64x64 in 200 classes."""
+    of 64x64 in 200 classes. text: the bytes of your own text files."""
     factory: Annotated[str | None, _SHARED] = None
     """Your own data set, instead of `name`: package.module:function, from the current folder or PYTHONPATH of every
     node. It takes `args`, and `root` if set, and returns the same ray_gossip.data.Dataset on every peer."""
     args: Annotated[Args, _SHARED] = Field(default_factory=dict)
-    """Keyword arguments of `factory`."""
+    """Keyword arguments of `factory`. For name=text: path (a file, a folder, a pattern with *, or a list of these),
+    length (32 bytes in a sample), and encoding (of files that are not Unicode; unset: it is guessed)."""
     root: Annotated[Path | None, Meaning(option=True)] = None
     """The folder that holds cifar-10-batches-py or tiny-imagenet-200 on every node. ~ is each node's home."""
     download: bool = False
@@ -81,8 +83,8 @@ class DataConfig(Section):
 
     @property
     def num_train(self) -> int | None:
-        """The number of training samples of a built-in data set; None for a factory."""
-        return None if self.name is None else _SIZES[self.name][0]
+        """The number of training samples of a built-in data set; None for a factory and a text."""
+        return _SIZES[self.name][0] if self.name in _SIZES else None
 
     @property
     def has_augmentation(self) -> bool:
@@ -123,6 +125,12 @@ class DataConfig(Section):
             raise ValueError(f"there is no home folder {folder.parts[0]} here; give the full path") from None
         return folder
 
+    @field_serializer("root", "cache", when_used="json-unless-none")
+    def _keep_folder_of_job_relative(self, folder: Path) -> str:
+        """A saved config must not point into a job's working directory, which Ray deletes."""
+        is_uploaded = is_ray_job() and folder.is_relative_to(Path.cwd())
+        return str(folder.relative_to(Path.cwd()) if is_uploaded else folder)
+
     @model_validator(mode="before")
     @classmethod
     def _unset_default_name_if_factory_set(cls, values: Any) -> Any:
@@ -131,11 +139,11 @@ class DataConfig(Section):
     @model_validator(mode="after")
     def _check_consistent(self) -> DataConfig:
         check_factory(self.name, self.factory)
-        reject_args_without_factory(self.factory, self.args)
+        check_args(self.name, self.factory, self.args)
         if self.is_downloadable and self.root is None:
             raise ValueError(f"name={self.name} is read from disk: set data.root to the folder that holds it")
         if (self.shards == "by_size") != bool(self.shard_sizes):
             raise ValueError("shards=by_size and shard_sizes=[...] need each other; set both, or neither")
-        if self.name is not None:
+        if self.name in _SIZES:
             self._check_augmentation_fits_images(*_SIZES[self.name])
         return self

@@ -23,6 +23,7 @@ from yaml.reader import Reader
 from ray_gossip.config.error_text import describe_invalid_key, describe_validation_error, dotted_keys, masked_repr
 from ray_gossip.config.masking import mask_secrets
 from ray_gossip.config.schema import Config, parse
+from ray_gossip.config.section import BUILT_IN_ARGS
 from ray_gossip.errors import MASK, ConfigError, is_secret_name, mask_secrets_for_printing
 
 # (section, key, alternative): overriding the key removes its alternative.
@@ -85,7 +86,7 @@ def _sibling_keys_conflicting_with_override(key: str, value: Any) -> list[str]:
     if value is None:
         return []
     names = [other for section, one, other in EXCLUSIVE_KEYS if key == f"{section}.{one}"]
-    if key in ("data.name", "model.name"):
+    if key in ("data.name", "model.name") and value not in (*BUILT_IN_ARGS,):
         names.append("args")  # they were for the factory
     if key == "data.shards" and value != "by_size":
         names.append("shard_sizes")
@@ -331,6 +332,7 @@ _Dumper.add_representer(str, _Dumper.represent_str)
 
 Tree = dict[str, Any]
 _SWEEP_SECTIONS = {"space", "tune"}
+_KEYS_OF_ANY_LOOP = ("loop_args", "report_s", "max_restores")  # of the `train` section
 
 
 def load(path: Path | None = None, overrides: Sequence[str] = ()) -> Config:
@@ -393,8 +395,17 @@ def to_config(source: Config | Mapping[str, Any] | Path | str | None) -> Config:
 
 
 def dump(config: Config) -> str:
-    """Returns the resolved config as YAML, from which `load` restores the same config, but with its secrets masked."""
-    return write_yaml(mask_secrets(config.model_dump(mode="json")))
+    """Returns the resolved config as YAML, from which `load` restores the same config, but with its secrets masked.
+
+    For a user's loop, it leaves out the defaults of the built-in loop, which would describe a run that never was.
+    """
+    tree = config.model_dump(mode="json")
+    if config.train.loop is not None:
+        changed = config.model_dump(mode="json", exclude_defaults=True)
+        train = {key: value for key, value in tree["train"].items() if key in (*changed["train"], *_KEYS_OF_ANY_LOOP)}
+        unused = {name for name in ("data", "model", "optimizer") if name not in changed}
+        tree = {name: section for name, section in tree.items() if name not in unused} | {"train": train}
+    return write_yaml(mask_secrets(tree))
 
 
 def mask_secrets_in_cli_argument(argument: str) -> str:

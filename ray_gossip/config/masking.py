@@ -90,8 +90,11 @@ def _map_leaves(
         secret_name = name
     if isinstance(value, Mapping):
         prefix = f"{key}." if key else ""
+        label = value.get("name")  # as in {name: HF_TOKEN, value: ...}
+        names = {"value": label} if isinstance(label, str) and is_secret_name(label) else {}
         return {
-            name: _map_leaves(each, function, f"{prefix}{name}", secret_name, depth + 1) for name, each in value.items()
+            name: _map_leaves(each, function, f"{prefix}{name}", names.get(name, secret_name), depth + 1)
+            for name, each in value.items()
         }
     if isinstance(value, (list, tuple)):
         items = [

@@ -32,6 +32,9 @@ class Config(Section):
     seed: Annotated[int, Meaning(shared=True)] = Field(0, ge=0, le=2**32 - 1)
     """Seeds the model, the shards, the batches, the schedule, and each peer's random numbers in training, such as
     dropout."""
+    module_path: str | None = Field(None, min_length=1)
+    """A folder in which your modules are looked up, after the current one. Unset: the folder of the config file. A run
+    saves it, so that its config.yaml still finds them."""
     swarm: SwarmConfig = SwarmConfig()
     gossip: GossipConfig = GossipConfig()
     data: DataConfig = DataConfig()

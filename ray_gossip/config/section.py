@@ -13,6 +13,7 @@ from pydantic import BaseModel, BeforeValidator, ConfigDict, Field, ValidationIn
 from ray_gossip.config.error_text import masked_repr, walk_keys
 
 _MAX_DEPTH = 32  # of nested `args`
+BUILT_IN_ARGS = {"gpt": ("width", "num_layers"), "text": ("path", "length", "encoding")}
 
 
 @dataclass(frozen=True)
@@ -101,10 +102,14 @@ def check_function_path(path: str, *, called: str = "") -> None:
         raise ValueError(f"{called}{path} should be package.module:function")
 
 
-def reject_args_without_factory(factory: str | None, args: Mapping[str, Any]) -> None:
-    """Raises ValueError if there are arguments but no factory."""
-    if args and factory is None:
+def check_args(name: str | None, factory: str | None, args: Mapping[str, Any]) -> None:
+    """Raises ValueError for arguments that a built-in model or data set does not take."""
+    known = BUILT_IN_ARGS.get(name or "")
+    if args and factory is None and known is None:
         raise ValueError(f"args={masked_repr(args)} are for a factory; set factory, or leave them out")
+    for key in args if known else ():
+        if key not in (known or ()):
+            raise ValueError(f"name={name} takes no args.{key}; it takes {', '.join(known or ())}")
 
 
 def _to_plain_data(value: Any, *, key: str = "", depth: int = 0) -> Any:

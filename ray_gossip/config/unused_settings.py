@@ -29,8 +29,8 @@ _UNSUPPORTED_BY_HIVEMIND = [
 def unused_setting_notices(config: Config) -> list[str]:
     """Returns a notice for each setting that has no effect, or does not fit the length of the run."""
     notices = [*_unused_data_setting_notices(config.data), *_short_run_notices(config), *compression_notices(config)]
-    if config.model.name in ("cnn", "mlp") and config.model.norm != "batch":
-        notices.append(f"model.norm={config.model.norm} is skipped: model.name={config.model.name} has no norm layers")
+    if config.model.name in ("cnn", "mlp", "gpt") and config.model.norm != "batch":
+        notices.append(f"model.norm={config.model.norm} is skipped: it is for the resnets, not {config.model.name}")
     if config.model.factory is not None and config.model.norm != "batch":
         notices.append(f"model.norm={config.model.norm} is skipped: model.factory takes model.args")
     if config.train.loop is not None and config.model.weights is not None:
@@ -80,6 +80,7 @@ def _short_run_notices(config: Config) -> Iterator[str]:
 def _unused_data_setting_notices(data: DataConfig) -> list[str]:
     augments = data.has_augmentation
     origin = f"name={data.name} is shipped with a package" if data.name else "data.factory takes data.args"
+    origin = "name=text takes data.args.path" if data.name == "text" else origin
     used = {
         "root": (data.is_downloadable or data.factory is not None, origin),
         "download": (data.is_downloadable, origin),

@@ -5,7 +5,7 @@ It runs in the training process.
 There is no DataLoader: a peer keeps its shard on its device as one tensor, and a batch is a few operations on it.
 
     dataset.py        `Dataset`: labelled samples in tensors
-    digits.py  cifar10.py  tiny_imagenet.py      the built-in data sets
+    digits.py  cifar10.py  tiny_imagenet.py  text.py     the built-in data sets
     node_cache.py     downloads and decodes a data set once per node
     shards.py         splits the training samples among peers
     augment.py        crops, flips, masks and normalises whole batches

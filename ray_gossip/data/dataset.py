@@ -57,6 +57,7 @@ class Dataset:
     test_labels: Tensor  # [num_test, *label_shape], with the same dtype
     num_classes: int | None = None  # for next-token labels, the vocabulary size; None for regression
     scale: Scale | None = None  # normalises uint8 images; if None, the model gets the inputs as they are
+    notices: tuple[str, ...] = ()  # what was assumed while reading the samples; the run prints them
 
     def __post_init__(self) -> None:
         tables = [inputs for inputs in (self.train_inputs, self.test_inputs) if hasattr(inputs, "columns")]

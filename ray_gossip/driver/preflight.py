@@ -27,6 +27,7 @@ from ray_gossip.errors import ConfigError, DataError, UserError, to_masked_print
 from ray_gossip.mixing import schedule
 from ray_gossip.system import storage
 from ray_gossip.system.folders import check_writable
+from ray_gossip.system.text_files import list_paths, read_text
 from ray_gossip.telemetry import RUN_FILES, has_untrained_run
 
 _P = ParamSpec("_P")
@@ -168,6 +169,8 @@ def check_configs(
             yield from run_check_and_yield_findings("here", check_swarm_fits, swarm, [machine])
         for config in configs:
             yield from _check_input_files(config)
+    for config in {each.data.model_dump_json(include={"name", "args"}): each for each in configs}.values():
+        yield from check_text(config, is_on_cluster=address is not None)
     for config in configs:
         yield from check_user_source(config, factories)
     yield from run_check_and_yield_findings(
@@ -195,6 +198,7 @@ def _needs_bfloat16(config: Config) -> bool:
 def check_standalone_peer(config: Config, run_dir: Path) -> Iterator[Finding]:
     """Checks a peer that runs in this process. Its last check imports torch and the user's modules here."""
     yield from check_run_dir(run_dir, can_resume=False)
+    yield from check_text(config)
     yield from check_user_source(config)
     yield from run_check_and_yield_findings("here", check_optimizer_name, config.optimizer.name)
     yield from run_check_and_yield_findings("here", check_user_code_in_process, config)
@@ -203,7 +207,16 @@ def check_standalone_peer(config: Config, run_dir: Path) -> Iterator[Finding]:
 def check_node_has_files_and_modules(config: Config) -> Iterator[Finding]:
     """Checks that the machine on which it is called has the files and modules that a peer needs."""
     yield from _check_input_files(config)
+    yield from check_text(config)
     yield from run_check_and_yield_findings("here", check_user_code_in_subprocess, [config], import_modules=True)
+
+
+def check_text(config: Config, *, is_on_cluster: bool = False) -> Iterator[Finding]:
+    """Checks the files of `data.name=text`. The nodes of a cluster may have absolute paths that this machine lacks."""
+    if config.data.name == "text" and config.train.loop is None:
+        paths = list_paths(config.data.args.get("path"))
+        if not is_on_cluster or all(path.exists() or not path.is_absolute() for path in paths):
+            yield from run_check_and_yield_findings("here", read_text, **config.data.args)
 
 
 def check_user_source(config: Config, factories: Factories = NAMED) -> Iterator[Finding]:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import contextlib
 import json
+import math
 import os
 import time
 from collections.abc import Iterator, Mapping, Sequence
@@ -29,13 +30,17 @@ from ray_gossip.config import (
     replace_values,
     to_config,
 )
+from ray_gossip.config.factory import GPT_NAMES
 from ray_gossip.config.loading import load, load_onto
 from ray_gossip.config.section import UNLIMITED
 from ray_gossip.config.train import LENGTH_KEYS
 from ray_gossip.errors import ConfigError, mask_secrets_for_printing
 from ray_gossip.events.records import Notice, Record, RunResumed
+from ray_gossip.system.mirror import location
+from ray_gossip.system.storage import is_ray_job, is_uri, join_path
 from ray_gossip.telemetry import Summary, archive_earlier_attempt, read_run_config, remove_untrained_run
 from ray_gossip.telemetry.earlier_runs import has_untrained_run, keep_earlier_config
+from ray_gossip.telemetry.summary import result_paths
 from ray_gossip.text import format_count, shell_command
 
 CHECKPOINTS = "checkpoints"  # subfolder of the run, unless checkpoint.place is set
@@ -49,8 +54,10 @@ class OptionNames:
     run_dir: str
 
     def resume_instructions(self, run_dir: Path) -> str:
+        if self == COMMAND_LINE and is_ray_job():
+            return f"run {shell_command(['ray-gossip', 'submit', self.run_dir, location(run_dir), self.resume])}"
         if self == COMMAND_LINE:
-            return f"give the same command with {shell_command([self.run_dir, str(run_dir), self.resume])}"
+            return f"give the same command with {shell_command([self.run_dir, location(run_dir), self.resume])}"
         return f"give GossipTrainer {self.run_dir}={str(run_dir)!r} and {self.resume}"
 
 
@@ -64,6 +71,7 @@ def shared_checkpoint_place(
     """Returns the run's view of `checkpoint.place`, or None if it saves nothing there."""
     if not _is_checkpointing_enabled(config) or config.checkpoint.place is None:
         return None
+    identity = identity or (uri.partition("?")[0].rstrip("/") if is_uri(uri := location(run_dir)) else None)
     return SharedCheckpointRoot(config.checkpoint.place, run_dir, identity=identity)
 
 
@@ -71,7 +79,7 @@ def checkpoint_root(config: Config, run_dir: Path) -> str | None:
     """Returns the folder or URI below which a run saves checkpoints, or None if it saves none. Reads nothing."""
     if (shared := shared_checkpoint_place(config, run_dir)) is not None:
         return shared.root
-    return str(run_dir.absolute() / CHECKPOINTS) if _is_checkpointing_enabled(config) else None
+    return join_path(location(run_dir.absolute()), CHECKPOINTS) if _is_checkpointing_enabled(config) else None
 
 
 def checkpoint_place(config: Config, run_dir: Path) -> str | None:
@@ -133,11 +141,15 @@ class ResumePoint:
             yield RunResumed(peer_index=-1, wall_time=time.time(), local_step=at, num_peers=num_peers)
 
     def last_tensorboard_steps(self) -> dict[str, int]:
-        """Returns, for each TensorBoard folder, the last local step whose points are kept."""
+        """Returns, for each TensorBoard folder, the last step whose points are kept."""
         if self.manifest is None:
             return {}
         files = self.manifest.peers
         mean = round(sum(file.local_step for file in files) / len(files))
+        if self.manifest.positions and (saved := SavedPosition.from_state_dict(self.manifest.positions[0])):
+            step_size = saved.swarm.layout.step_size  # with shared work, all curves count swarm steps
+            step = math.ceil(self.manifest.samples / step_size) if step_size else mean
+            return dict.fromkeys(["swarm", *(f"peer-{index:02d}" for index in range(self.manifest.num_peers))], step)
         return {"swarm": mean, **{f"peer-{file.peer_index:02d}": file.local_step for file in files}}
 
     def notices_as_records(self) -> Iterator[Notice]:
@@ -164,6 +176,9 @@ def config_for_resume(
     if saved is None:
         return to_config(source) if isinstance(source, Mapping) else load(source, overrides), []
     config = load_onto(saved, source, overrides)
+    for section, name in (("model", "gpt"), ("data", "text")):  # a checkpoint names the model as its run did
+        if getattr(config, section).name == name and (factory := getattr(saved, section).factory) in GPT_NAMES:
+            config = replace_values(config, {f"{section}.factory": factory})
     key = saved.train.length_key
     length = getattr(saved.train, key)
     is_overridden = any(name in LENGTH_KEYS for name in load_unvalidated_tree(None, overrides).get("train") or ())
@@ -229,7 +244,7 @@ def summary_if_finished(config: Config, run_dir: Path, terms: OptionNames = COMM
                 f"new run from its model, name a new {terms.run_dir} and {how}"
             )
         return None
-    summary |= {"run_dir": str(run_dir), "model": str(run_dir / "model.pt")}  # the folder may have been moved
+    summary |= result_paths(run_dir, has_model=True)  # the folder may have been moved
     return summary
 
 

@@ -34,6 +34,7 @@ from ray_gossip.config.factory import (
     bind_loop_arguments,
     check_positional_arguments,
     import_callable,
+    resolve_name,
     signature_or_none,
 )
 from ray_gossip.errors import ConfigError, UserError
@@ -42,14 +43,14 @@ from ray_gossip.text import did_you_mean_suffix
 _SignatureCheck = Callable[[str, str, inspect.Signature], object]  # called with key, name and signature
 
 _KNOWN_OPTIMIZERS = ("SGD", "Adam", "AdamW")  # need no check unless they have arguments
-_SEARCH_PATH = "looked in the folder of the command, next to the config, on PYTHONPATH and in the installed packages"
+_SEARCH_PATH = "looked in the current folder, next to the config, in module_path, on PYTHONPATH and in site-packages"
 _PROGRAM = f"import json, sys; sys.path[:] = json.loads(sys.argv.pop()); from {__name__} import main; main()"
 
 
 def check_functions_in_source(config: Config, factories: Factories = NAMED) -> None:
     """Checks that each named function exists and accepts its arguments, as far as its source code shows."""
     for key, name, check_signature in _functions_named_in_config(config, factories):
-        module_name, _, path = name.partition(":")
+        module_name, _, path = resolve_name(name).partition(":")
         label = f"{key}={name}"
         module = _find_module(label, module_name)
         if module is None:

@@ -93,6 +93,7 @@ class Progress(Record):
     samples_per_s: float
     share_done: float | None = None  # of the swarm's work, 0..1; None if each peer has its own amount
     work: SampleCounts | None = None  # None if `share_done` is
+    swarm_step: int | None = None  # the work that the swarm has done, in swarm steps; None if `share_done` is
 
 
 @dataclass(frozen=True, kw_only=True)

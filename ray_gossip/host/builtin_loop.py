@@ -90,6 +90,7 @@ class BuiltinLoop:
         # Skewed shards stand for data that cannot move, so there the peers share only the amount of work.
         self._shares_samples = config.train.local_steps is None and config.data.shards == "iid"
         self._queue: BatchQueue | None = None  # if the peers share their work, in rank 0
+        self._num_swarm_steps = 0.0  # in that work
         self._spike_detector = LossSpikeDetector(config.train.loss_spike)
 
     def set_up_for_session(self, session: Session) -> None:
@@ -182,6 +183,8 @@ class BuiltinLoop:
             on_wait=self._serve_while_waiting,
         )
         trainer.take_progress()  # keeps the wait for the others out of the first rate
+        for notice in self._dataset.notices if not session.is_supervised or session.peer_index == 0 else ():
+            session.notify(notice)
         if config.swarm.gpus_per_peer > 0 and trainer.device.type == "cpu":
             reserved = f"swarm.gpus_per_peer={config.swarm.gpus_per_peer:g} is reserved"
             session.notify(f"{reserved}, but torch finds no GPU here: it trains on the CPU")
@@ -213,6 +216,7 @@ class BuiltinLoop:
         else:
             num_samples = config.train.num_samples(num_train)
             num_steps = num_samples / layout.step_size
+        self._num_swarm_steps = num_steps
         began_with_local_steps = bool(self._saved.positions) and not any(self._saved.positions)
         queue.begin(num_samples, num_done=resumed.swarm_samples if resumed and began_with_local_steps else 0)
         queue.begin_single_pass()
@@ -360,6 +364,7 @@ class BuiltinLoop:
             wall_time=time.time(),
             share_done=share_done,
             work=self._peer.sample_counts,
+            swarm_step=None if share_done is None else math.ceil(share_done * self._num_swarm_steps - _ROUNDING),
             **trainer.take_progress()._asdict(),
         )
         why = self._spike_detector.describe_divergence(progress.loss) if progress.loss is not None else ""

@@ -166,6 +166,12 @@ class LoopPeer:
         """The shared work, for a driver. Internal."""
         return self.swarm_client.work.counts if self.has_begun and self.swarm_client is not None else None
 
+    @property
+    def swarm_step(self) -> int | None:
+        """That work in swarm steps. Internal."""
+        client = self.swarm_client
+        return client.work.swarm_step(self._num_peers) if self.has_begun and client is not None else None
+
     def begin_at(self, local_step: int, *, num_peers: int = 1, is_first_start: bool = False, **work: Any) -> None:
         """Starts counting at this local step. `join` calls it when the peer has entered the swarm.
 
@@ -567,6 +573,7 @@ class LoopPeer:
                 samples_per_s=samples_per_s,
                 share_done=self.swarm_progress,
                 work=work,
+                swarm_step=self.swarm_step,
             )
         ]
 

@@ -71,6 +71,9 @@ class JoinedPeer(Protocol):
     @property
     def sample_counts(self) -> SampleCounts | None: ...
 
+    @property
+    def swarm_step(self) -> int | None: ...
+
     def leave(self, *, agree: bool = True) -> object: ...
 
 
@@ -207,8 +210,9 @@ class Session:
         self.queue_records(*self.take_progress())
         latest = self.latest_progress
         if latest is not None and latest.share_done != 1 and self.is_work_done:  # others have taken the last steps
-            work = self.peer.sample_counts if self.peer is not None else None
-            self.queue_records(replace(latest, wall_time=time.time(), loss=None, share_done=1.0, work=work))
+            assert self.peer is not None
+            done = replace(latest, share_done=1.0, work=self.peer.sample_counts, swarm_step=self.peer.swarm_step)
+            self.queue_records(replace(done, wall_time=time.time(), loss=None))
 
     @property
     def is_work_done(self) -> bool:

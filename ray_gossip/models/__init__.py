@@ -1,4 +1,4 @@
-"""Builds the model: a built-in image model, or the result of the user's factory.
+"""Builds the model: a built-in one, or the result of the user's factory.
 
 It runs in the training process.
 """
@@ -17,6 +17,7 @@ from torch.nn.parameter import is_lazy
 from ray_gossip.config import ModelConfig
 from ray_gossip.config.factory import Factory, call_factory, import_callable
 from ray_gossip.errors import ConfigError, UserError
+from ray_gossip.models.gpt import GPT
 from ray_gossip.training.eval_mode import eval_mode
 from ray_gossip.training.model_state import ModelState
 from ray_gossip.training.named_tensors import strip_wrapper_prefix, unwrap_model
@@ -73,10 +74,12 @@ def build(
 
 def _build_builtin_model(config: ModelConfig, *, in_shape: tuple[int, ...], num_outputs: int) -> nn.Module:
     """Builds the built-in model that `model.name` names."""
+    if config.name == "gpt":
+        return GPT(in_shape, num_outputs, **config.args)
     if len(in_shape) != 3:
         raise ConfigError(
             f"model.name={config.name} is for images [channels, height, width], but samples are {list(in_shape)}: "
-            "set model.factory"
+            "set model.factory, or model.name=gpt for tokens"
         )
     if in_shape[2] <= 4 < in_shape[0]:
         raise ConfigError(

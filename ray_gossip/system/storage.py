@@ -11,16 +11,24 @@ import os
 import re
 import secrets
 import shutil
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
-from typing import IO, Any
+from typing import IO, Any, NamedTuple
 
 from ray_gossip.errors import ConfigError, first_line
 
 _OBJECT_STORES = ("s3", "gcs", "abfs")  # pyarrow's type names
 _CHUNK_BYTES = 1 << 20
+_MAX_MOVED_BYTES = 4 * 10**9  # an object store moves at most 5 GB
 _SCHEME = re.compile(r"[A-Za-z][A-Za-z0-9+.-]+:/")  # one slash, because Path collapses the two
+
+
+class FileVersion(NamedTuple):
+    """Changes whenever a file does."""
+
+    num_bytes: int
+    mtime_ns: int
 
 
 def write_atomically(path: Path, content: bytes) -> None:
@@ -54,22 +62,25 @@ def is_uri(place: str | Path) -> bool:
     return _SCHEME.match(str(place)) is not None
 
 
+def is_ray_job() -> bool:
+    return "RAY_JOB_CONFIG_JSON_ENV_VAR" in os.environ
+
+
 def path_outlives_ray_job(place: str | Path | None) -> bool:
     """Returns False for a relative or unset path inside a Ray job, whose working directory is deleted at its end."""
-    is_job = "RAY_JOB_CONFIG_JSON_ENV_VAR" in os.environ
-    return not is_job or (bool(place) and (is_uri(str(place)) or Path(str(place)).is_absolute()))
+    return not is_ray_job() or (bool(place) and (is_uri(str(place)) or Path(str(place)).is_absolute()))
 
 
-def check_uri(uri: str) -> None:
+def check_uri(uri: str, option: str = "--run-dir ") -> None:
     """Raises ConfigError unless pyarrow supports the URI. Does not check that anything exists there."""
     try:
         _, path = _filesystem_and_path(uri)
     except OSError as error:
         raise ConfigError(
-            f"--run-dir {uri} is not a usable URI: {first_line(error)}; name a folder, or s3://bucket/name"
+            f"{option}{uri} is not a usable URI: {first_line(error)}; name a folder, or s3://bucket/name"
         ) from None
     if not path.strip("/"):
-        raise ConfigError(f"--run-dir {uri} names no bucket or folder: write it as s3://bucket/name")
+        raise ConfigError(f"{option}{uri} names no bucket or folder: write it as s3://bucket/name")
 
 
 def basename(place: str) -> str:
@@ -209,17 +220,35 @@ def remove(place: str, name: str) -> None:
             Path(place, name).unlink()
 
 
+def list_files(uri: str) -> dict[str, FileVersion]:
+    """Returns all files below a URI by their relative paths, or none if it does not exist. Raises OSError."""
+    from pyarrow import fs
+
+    filesystem, path = _filesystem_and_path(uri)
+    entries = filesystem.get_file_info(fs.FileSelector(path, allow_not_found=True, recursive=True))
+    files = {info.path[len(path) + 1 :]: FileVersion(info.size, info.mtime_ns or 0) for info in entries if info.is_file}
+    return {name: version for name, version in files.items() if {"", ".."}.isdisjoint(name.split("/"))}
+
+
 def upload(folder: Path, place: str) -> None:
     """Copies all files below `folder` to `place`. Raises OSError."""
+    copy_files(str(folder), place, (str(path.relative_to(folder)) for path in folder.rglob("*") if path.is_file()))
 
-    def copy(file: Path) -> None:
-        below = file.relative_to(folder).parent
-        target = join_path(place, str(below)) if below.name else place
-        with file.open("rb") as source, open_atomic(target, file.name) as destination:
-            shutil.copyfileobj(source, destination, _CHUNK_BYTES)
+
+def copy_files(source: str, target: str, names: Iterable[str]) -> None:
+    """Copies the files with these relative paths from one place to another, each atomically. Raises OSError."""
+
+    def copy(name: str) -> None:
+        below, _, base = name.rpartition("/")
+        with open_for_reading(source, name) as file:
+            if is_uri(target) and file.seek(0, os.SEEK_END) > _MAX_MOVED_BYTES:
+                remove(target, name)  # so that it is written directly
+            file.seek(0)
+            with open_atomic(join_path(target, below) if below else target, base) as destination:
+                shutil.copyfileobj(file, destination, _CHUNK_BYTES)
 
     with ThreadPoolExecutor() as pool:
-        [*pool.map(copy, (path for path in folder.rglob("*") if path.is_file()))]
+        [*pool.map(copy, names)]
 
 
 def _split_off_uri_query(place: str) -> tuple[str, str]:

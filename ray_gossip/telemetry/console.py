@@ -230,10 +230,10 @@ class LiveView:
 
 
 def warning_lines(state: SwarmState) -> list[Text]:
-    """Returns a line for each active warning."""
-    return [
-        Text(to_masked_printable_line(f"warning: {each.text}"), style="bold red") for each in state.active_warnings()
-    ]
+    """Returns a line for each slow peer and each active warning."""
+    lines = [(line, "yellow") for line in state.slow_peer_lines()]
+    lines += [(f"warning: {each.text}", "bold red") for each in state.active_warnings()]
+    return [Text(to_masked_printable_line(line), style=style) for line, style in lines]
 
 
 def peer_table(state: SwarmState) -> Table:
@@ -244,7 +244,8 @@ def peer_table(state: SwarmState) -> Table:
     grid = Table(box=None, pad_edge=False, padding=(0, 1, 0, 0), expand=False)
     shown_measures = metric_columns_to_show(state)
     step = "step" if state.final_step is None else f"step/{state.final_step}"
-    metrics = [Text(shorten(measure.name, _NAME_WIDTH)) for measure in shown_measures]
+    names = [shorten(measure.name, _NAME_WIDTH) if state.is_user_loop else measure.name for measure in shown_measures]
+    metrics = [Text(name if state.is_user_loop else name.replace(" ", "\n")) for name in names]
     headers: list[str | Text] = ["peer", "state", "device", step, *metrics, "samples/s"]
     for name in headers:
         grid.add_column(name, justify="left" if name in ("state", "device") else "right", no_wrap=True)

@@ -31,10 +31,25 @@ from ray_gossip.events.records import (
     Usage,
 )
 from ray_gossip.telemetry.state import PeerState, SwarmRound, SwarmState
+from ray_gossip.telemetry.summary import main_metric_names
 
 BANDS = "bands"  # a separate tag group for minima and maxima, to keep them out of the main curves
 _REPORTED = "reported"  # the tag group for those of a loop's metrics whose names could be the tags of other curves
-_OWN_GROUPS = (f"{BANDS}/", f"{_REPORTED}/", "round/", "swarm/", "usage/")
+# TensorBoard sorts groups and curves by name, and opens the first two groups. These repeat the curves that matter most.
+PEERS, ROUNDS = "1 peers", "2 rounds"
+_PEER_OVERVIEW = {
+    "eval/accuracy": f"{PEERS}/test accuracy",
+    "eval/loss": f"{PEERS}/test loss",
+    "train/loss": f"{PEERS}/train loss",
+    "round/bits": f"{ROUNDS}/sent bits per parameter",
+    "round/staleness_steps": f"{ROUNDS}/staleness in steps",
+}
+_SWARM_OVERVIEW = {
+    "swarm/consensus_distance_before": f"{ROUNDS}/consensus distance",
+    "swarm/trouble": f"{ROUNDS}/active warnings",
+}
+_MAX_ALERTS = 3  # curves that name a slow or lost peer; more would push the others off the screen
+_OWN_GROUPS = (f"{PEERS}/", f"{ROUNDS}/", f"{BANDS}/", f"{_REPORTED}/", "round/", "swarm/", "usage/")
 _OWN_TAGS = ("train/lr", "train/samples_per_s", "config", "summary")
 
 
@@ -175,24 +190,91 @@ class CurveBuilder:
         self._plotted_at: dict[int, float] = {}  # by peer: the Unix time of its last plotted round
         self._last_step: dict[str, int] = defaultdict(int)
         self._num_warnings = 0
+        self._last_peer_step: dict[tuple[int, type], int] = {}  # by peer and kind of record
+        self._alerts: dict[str, bool] = {}  # by tag: whether it names a lost peer
+        self._plotted_rounds = (sum(state.rounds.values()), state.rounds["averaged"])  # at the swarm's last point
+        self._were_rescaled: list[bool] = []  # the reported rounds since then
 
     def points_for_record(self, record: Record) -> Iterator[ScalarPoints]:
         has_curves = record.peer_index < NUM_DETAILED_PEERS or len(self._state.peers) == 1
+        if isinstance(record, RoundReport) and record.outcome == "averaged":
+            self._were_rescaled.append(record.rescale_factor is not None)
         if has_curves and isinstance(record, (_Measure, RoundReport, Usage)) and self._should_plot_record(record):
-            yield ScalarPoints(f"peer-{record.peer_index:02d}", _peer_scalars_by_tag(record), record.local_step)
+            copies = {} if isinstance(record, Reported) else _PEER_OVERVIEW
+            values = _with_overview(_peer_scalars_by_tag(record), copies) | self._peer_overview(record)
+            yield ScalarPoints(f"peer-{record.peer_index:02d}", values, self._peer_step(record))
+        elif isinstance(record, PeerLost):
+            tag = f"{PEERS}/peer-{record.peer_index:02d} died (live peers)"
+            if self._add_alert(tag, is_loss=True):
+                yield ScalarPoints("swarm", {tag: len(self._state.live_peers()) + 1}, self._last_step["train"] - 1)
         values, step = self._swarm_scalars_and_step(record)
+        if "swarm/peers" in values:
+            values |= {tag: values["swarm/peers"] for tag, is_loss in self._alerts.items() if is_loss}
         if values:
-            yield ScalarPoints("swarm", values, step)
+            yield ScalarPoints("swarm", _with_overview(values, _SWARM_OVERVIEW), step)
+
+    def _peer_step(self, record: _Measure | RoundReport | Usage) -> int:
+        """Keeps estimated swarm steps in order, because TensorBoard drops the points that a curve goes back over."""
+        step, key = self._state.step_of(record), (record.peer_index, type(record))
+        if self._state.peers[record.peer_index].progress is None or self._state.swarm_step is None:
+            return step
+        self._last_peer_step[key] = (
+            step if isinstance(record, Evaluation) else max(step, self._last_peer_step.get(key, 0))
+        )
+        return self._last_peer_step[key]
+
+    def _peer_overview(self, record: Record) -> dict[str, float]:
+        """Returns the points of the overview that are no copy of another curve."""
+        peer = self._state.peers[record.peer_index]
+        if isinstance(record, Reported):
+            shown = record.metrics.keys() & main_metric_names(peer.reported)
+            return {f"{PEERS}/reported {name}": record.metrics[name] for name in shown}
+        if not isinstance(record, Progress):
+            return {}
+        values = {}
+        before = self._latest["train"].get(record.peer_index)
+        if record.samples:
+            values[f"{PEERS}/samples per second"] = record.samples_per_s
+        elif before is not None and record.wall_time > before.wall_time and record is not peer.first_progress:
+            num_steps = record.local_step - before.local_step  # a user's loop may not count its samples
+            values[f"{PEERS}/steps per second"] = num_steps / (record.wall_time - before.wall_time)
+        tag = f"{PEERS}/peer-{record.peer_index:02d} is slow (factor)"
+        if peer.slowdown is not None and self._add_alert(tag, is_loss=False):
+            values[tag] = peer.slowdown
+        return values
+
+    def _add_alert(self, tag: str, *, is_loss: bool) -> bool:
+        """Returns whether the overview has room for this curve."""
+        if len(self._alerts) < _MAX_ALERTS:
+            self._alerts.setdefault(tag, is_loss)
+        return tag in self._alerts
+
+    def _round_shares_by_tag(self) -> dict[str, float]:
+        """Returns the shares of the rounds since the swarm's last point that averaged, and that were rescaled."""
+        rounds, (num_before, averaged_before) = self._state.rounds, self._plotted_rounds
+        self._plotted_rounds = (sum(rounds.values()), rounds["averaged"])
+        values = {}
+        if num_rounds := self._plotted_rounds[0] - num_before:
+            values[f"{ROUNDS}/averaged share"] = (rounds["averaged"] - averaged_before) / num_rounds
+        if self._were_rescaled:
+            values[f"{ROUNDS}/rescaled share"] = sum(self._were_rescaled) / len(self._were_rescaled)
+            self._were_rescaled.clear()
+        return values
+
+    def _live_peer_steps(self) -> list[int]:
+        step = self._state.swarm_step
+        return [peer.local_step for peer in self._state.live_peers()] if step is None else [step]
 
     def _swarm_scalars_and_step(self, record: Record) -> tuple[dict[str, float], int]:
         match record:
             case PeerStarted() | PeerLost() | PeerLeft():
-                live = self._state.live_peers()
-                return {"swarm/peers": len(live)}, self._advance_plot_step("train", [peer.local_step for peer in live])
+                # A resumed run knows its swarm step only from its first report.
+                steps = self._live_peer_steps() if self._state.first_step_time or not self._state.swarm_step else None
+                if steps is not None:
+                    return {"swarm/peers": len(self._state.live_peers())}, self._advance_plot_step("train", steps)
             case Fault():
-                live = self._state.live_peers()
-                count = len(self._state.faults)
-                return {"swarm/faults": count}, self._advance_plot_step("train", [peer.local_step for peer in live])
+                step = self._advance_plot_step("train", self._live_peer_steps())
+                return {"swarm/faults": len(self._state.faults)}, step
             case RoundReport() | Notice() if len(self._state.active_warnings()) != self._num_warnings:
                 # immediately, because there may be no further report
                 return self._update_warning_count(), self._advance_plot_step("train", [])
@@ -202,11 +284,10 @@ class CurveBuilder:
                 values = _aggregate_over_peers(latest) | (
                     self._swarm_totals_by_tag() if latest and kind == "train" else {}
                 )
-                return values, self._advance_plot_step(kind, [each.local_step for each in latest])
+                return values, self._advance_plot_step(kind, [*map(self._state.step_of, latest)])
             case PeerFinished() if not self._state.any_peer_matches("unfinished", self._is_unfinished_initial_peer):
-                return self._final_scalars_by_tag(), self._advance_plot_step(
-                    "train", [max(peer.local_step for peer in self._state.peers.values())]
-                )
+                step = self._state.swarm_step or max(peer.local_step for peer in self._state.peers.values())
+                return self._final_scalars_by_tag(), self._advance_plot_step("train", [step])
             case SwarmRound() if self._should_plot_record(record):
                 values = {
                     "swarm/consensus_distance_before": record.consensus_distance_before,
@@ -214,7 +295,7 @@ class CurveBuilder:
                 }
                 if record.contraction is not None:
                     values["swarm/contraction"] = record.contraction
-                return values, self._advance_plot_step("rounds", [record.local_step])
+                return values, self._advance_plot_step("rounds", [record.swarm_step or record.local_step])
         return {}, 0
 
     def _should_plot_record(self, record: Record) -> bool:
@@ -280,6 +361,7 @@ class CurveBuilder:
             "swarm/peers": len(state.live_peers()),
             "swarm/sent_mb": state.bytes_sent / 1e6,
             **self._update_warning_count(),
+            **self._round_shares_by_tag(),
             **{f"swarm/rounds_{outcome}": count for outcome, count in state.rounds.items()},
         }
 
@@ -287,6 +369,10 @@ class CurveBuilder:
         mean = sum(steps) // len(steps) if steps else 0  # rounding up would plot the last step twice
         self._last_step[kind] = max(self._last_step[kind], mean)
         return self._last_step[kind]
+
+
+def _with_overview(values: dict[str, float], overview: Mapping[str, str]) -> dict[str, float]:
+    return values | {copy: values[tag] for tag, copy in overview.items() if tag in values}
 
 
 def _curve_group_of_record(record: _Measure) -> str:

@@ -5,6 +5,7 @@ from __future__ import annotations
 import itertools
 import os
 import socket
+import struct
 import time
 from pathlib import Path
 from typing import Any
@@ -13,6 +14,16 @@ from ray_gossip.system.storage import AppendOnlyFile
 
 _NUMBERS = itertools.count()  # numbers the event files, because TensorBoard reads them in the order of their names
 _FILE_VERSION = "brain.Event:2"
+
+
+def image_value(tag: str, png: bytes) -> Any:
+    """Returns a PNG as a `Summary.Value`."""
+    from tensorboard.compat.proto.summary_pb2 import Summary
+
+    width, height = struct.unpack(">II", png[16:24])  # from the PNG header
+    return Summary.Value(
+        tag=tag, image=Summary.Image(height=height, width=width, colorspace=4, encoded_image_string=png)
+    )
 
 
 class EventFile:

@@ -9,6 +9,7 @@ from ray_gossip.config import Config
 from ray_gossip.events.records import Notice, PeerFinished, PeerLost, Record
 from ray_gossip.telemetry.diagnostics import Diagnostics
 from ray_gossip.telemetry.recovery import RecoveryTracker
+from ray_gossip.telemetry.slow_peers import SlowPeerTracker
 from ray_gossip.telemetry.state import SwarmState
 
 
@@ -26,6 +27,7 @@ class Observer:
         self.state = SwarmState(peers=indices, total_steps=total_steps, is_user_loop=config.train.loop is not None)
         self._recovery = RecoveryTracker() if config.faults.is_enabled else None
         self._diagnostics = Diagnostics(self.state, config.gossip)
+        self._slow_peers = SlowPeerTracker(self.state)
 
     def observe(self, record: Record) -> list[Record]:
         """Folds a record into the state. Returns the records to write: itself, completed rounds and new warnings."""
@@ -39,6 +41,7 @@ class Observer:
         return [
             *records,
             *self._apply_notices(notice for each in records for notice in self._diagnostics.observe(each)),
+            *self._apply_notices(self._slow_peers.observe(record)),
         ]
 
     @property

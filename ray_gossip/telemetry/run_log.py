@@ -8,7 +8,6 @@ import json
 import logging
 import math
 import os
-import struct
 import time
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from contextlib import ExitStack, contextmanager
@@ -26,7 +25,7 @@ from ray_gossip.telemetry.curves import (
     custom_scalars_layout,
     summary_text_panel,
 )
-from ray_gossip.telemetry.event_file import EventFile
+from ray_gossip.telemetry.event_file import EventFile, image_value
 from ray_gossip.telemetry.observer import Observer
 from ray_gossip.telemetry.saved_state import STATE_FILE, save_state
 from ray_gossip.telemetry.summary import Summary, summarize
@@ -303,12 +302,8 @@ class RunLog:
                 self._add_image("swarm/classes_of_peers", plot_class_counts(counts), step=0)
 
     def _add_image(self, tag: str, png: bytes, *, step: int) -> None:
-        from tensorboard.compat.proto.summary_pb2 import Summary
-
-        width, height = struct.unpack(">II", png[16:24])  # from the PNG header
-        image = Summary.Image(height=height, width=width, colorspace=4, encoded_image_string=png)
         with self._tolerate_full_disk():
-            self._add_values("swarm", Summary.Value(tag=tag, image=image), step=step, wall_time=time.time())
+            self._add_values("swarm", image_value(tag, png), step=step, wall_time=time.time())
 
     def _add_values(self, run: str, *values: Any, step: int, wall_time: float) -> None:
         if run not in self._event_files:

@@ -33,6 +33,7 @@ from ray_gossip.events.records import (
     RoundSummary,
     RunResumed,
     SampleCounts,
+    Usage,
 )
 from ray_gossip.mixing import spread_of_sketches
 from ray_gossip.telemetry.mean_shift import MeanShift
@@ -50,6 +51,7 @@ class SwarmRound(Record):
     consensus_distance: float  # over those peers' parameters after the round
     contraction: float | None  # (after / before)^2, the factor of the squared spread; None when there was no spread
     mean_shift: float | None = None  # see `MeanShift.add_round`
+    swarm_step: int | None = None  # at the snapshots, if the peers share their work
 
 
 def consensus_distance_from_sketches(sketches: Sequence[Sequence[float]]) -> float:
@@ -103,6 +105,7 @@ Status = Literal["starting", "training", "final", "finished", "stopped", "left",
 _ROUNDING = 1e-5  # of a sketch, relative to its norm; peers with the same mean differ by 2e-8 at most
 _NUM_RECENT_ROUNDS = 9  # their median ignores a single probe, or a round that builds a reference
 _SAME_STOP_S = 30.0  # peers whose last steps lie this close have stopped for the same reason
+_MAX_SLOW_PEERS = 8  # that get a line each
 _MAX_EVENTS = 10_000  # that wait to be shown
 # These limit the memory for sketches if a peer stops reporting rounds.
 _MAX_OPEN_ROUNDS = 64
@@ -153,7 +156,9 @@ class PeerState:
     run_has_ended: bool = False
     bytes_sent: int = 0  # since it started
     num_measured: int = 0  # how often its loop has reported or its own parameters were evaluated
-    measured_step: int = 0  # the local step of the latest such measurement
+    measured_step: int = 0  # of the latest such measurement; a swarm step if the peers share their work
+    slowdown: float | None = None  # for a slow peer: how many times as long as the others' its steps take
+    is_waited_for: bool = False  # the others spend most of their time waiting for this slow peer
     reported: dict[str, float] = field(default_factory=dict)  # the latest value of each metric of its loop
 
     @property
@@ -170,8 +175,8 @@ class PeerState:
             return "final"
         return "training" if self.progress else "starting"
 
-    def count_measurement(self, record: Evaluation | Reported) -> None:
-        self.measured_step = record.local_step
+    def count_measurement(self, step: int) -> None:
+        self.measured_step = step
         self.num_measured += 1
 
     @property
@@ -262,6 +267,7 @@ class SwarmState:
     faults: list[Fault]
     first_step_time: float | None  # the Unix time of the first local step of an initial peer
     share_done: float | None  # of the swarm's work; None if each peer has its own amount
+    swarm_step: int | None  # the latest that a peer has reported; None if each peer has its own amount of work
     work: SampleCounts | None  # `trained` and `skipped` are sums over all processes of the run
     first_share: Progress | None  # the first record with a share, since the run was last resumed
     _first_record_at: float  # of initial peers, since the run was last resumed
@@ -288,6 +294,7 @@ class SwarmState:
         self.num_events = 0  # including those that `events` has dropped
         self.first_step_time = None
         self.share_done = None
+        self.swarm_step = None
         self.work = None
         self.first_share = None
         self._first_record_at = math.inf
@@ -308,6 +315,18 @@ class SwarmState:
         if first is None or share is None or (gained := share - (first.share_done or 0.0)) <= 0:
             return None
         return (1 - share) / gained * (self._last_record_at - first.wall_time)
+
+    def step_of(self, record: Progress | Evaluation | Reported | RoundReport | Usage) -> int:
+        """Returns the place of a record on the x-axis: the swarm step if the peers share their work, else its own."""
+        peer = self.peers[record.peer_index]
+        first, latest = peer.first_progress, peer.progress
+        if self.swarm_step is None or isinstance(record, Evaluation):  # the built-in loop evaluates by swarm steps
+            return record.local_step
+        if first is None or latest is None or latest.swarm_step is None:
+            return self.swarm_step
+        num_steps = latest.local_step - first.local_step
+        pace = (latest.swarm_step - first.swarm_step) / num_steps if first.swarm_step and num_steps > 0 else 1.0
+        return max(0, latest.swarm_step + round(pace * (record.local_step - latest.local_step)))
 
     def apply_record(self, record: Record) -> list[SwarmRound]:
         """Updates the state with a record, and returns the rounds that it completes."""
@@ -347,6 +366,8 @@ class SwarmState:
                     peer.last_step_at = record.wall_time
                 if record.work is not None:
                     self._count_work(record.work, peer)
+                if record.swarm_step is not None and (record.peer_index in self.initial_peers or len(self.peers) == 1):
+                    self.swarm_step = record.swarm_step
                 peer.progress = record
                 peer.first_progress = peer.first_progress or record
                 if record.share_done is not None and record.peer_index in self.initial_peers:
@@ -356,12 +377,12 @@ class SwarmState:
                     self.first_step_time = min(record.wall_time, self.first_step_time or record.wall_time)
             case Evaluation(model="peer"):
                 peer.evaluation = record
-                peer.count_measurement(record)
+                peer.count_measurement(record.local_step)
             case Evaluation(model="merged"):
                 peer.merged_evaluation = record
             case Reported():
                 peer.reported |= record.metrics
-                peer.count_measurement(record)
+                peer.count_measurement(max(self.step_of(record), peer.measured_step))
             case RoundReport():
                 peer.last_round_report = without_sketches(record)
                 peer.round = record.round
@@ -476,6 +497,30 @@ class SwarmState:
     def active_warnings(self) -> list[RunWarning]:
         return [warning for warning in self.warnings.values() if not warning.is_over]
 
+    def slow_peer_lines(self) -> list[str]:
+        """Returns a line for each of the slowest peers."""
+        slow = sorted((peer for peer in self.live_peers() if peer.slowdown), key=lambda peer: -(peer.slowdown or 0))
+        more = [f"{len(slow) - _MAX_SLOW_PEERS} more peers are slow"] if len(slow) > _MAX_SLOW_PEERS + 1 else []
+        return [*map(self.describe_slow_peer, slow[:_MAX_SLOW_PEERS] if more else slow), *more]
+
+    def describe_slow_peer(self, peer: PeerState) -> str:
+        """Returns the peer, its machine and what it costs."""
+        assert peer.slowdown is not None
+        assert peer.started is not None
+        if peer.is_waited_for:
+            cost = "the others wait for it most of the time; remove it, or keep the defaults of gossip.*"
+        elif self.share_done is not None:
+            lost = (1 - 1 / peer.slowdown) / max(1, len(self.live_peers()))
+            cost = f"the others do its work, which costs the swarm {100 * lost:.2g}% of its speed"
+        else:
+            fix = "peer.loader" if self.is_user_loop else "train.epochs or train.steps"
+            cost = f"the run lasts as long as this peer needs; with {fix}, the others would do its work"
+        interval = median_low(each.interval_steps or 1 for each in self.peers.values())
+        if peer.interval_steps == 1 and interval >= peer.slowdown / 2 and interval > 1:
+            cost += f"; rounds keep its pace, so the others average only every {interval} steps, and learn less"
+        who = f"peer {peer.peer_index} on {peer.started.node}"
+        return f"{who} is slow: its steps take {peer.slowdown:.1f} times as long as the others'; {cost}"
+
     def indirect_connections(self) -> list[list[int]]:
         """Returns the sorted pairs of peers that had no direct connection as of their latest rounds."""
         reports = [peer.last_round_report for peer in self.peers.values() if peer.last_round_report and not peer.lost]
@@ -530,7 +575,8 @@ class SwarmState:
             if self._are_representative(reports):
                 summary = summarize_round(reports, wall_time=wall_time)
                 shift = self._mean_shift.add_round(reports, distance=summary.consensus_distance_before)
-                self.last_round = replace(summary, mean_shift=shift)
+                step = None if self.swarm_step is None else median_low(map(self.step_of, reports))
+                self.last_round = replace(summary, mean_shift=shift, swarm_step=step)
                 complete.append(self.last_round)
         return complete
 

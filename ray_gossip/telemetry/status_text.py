@@ -14,13 +14,15 @@ from rich.cells import cell_len
 from ray_gossip.errors import to_masked_printable_line
 from ray_gossip.events.causes import WHAT_ALONE_MEANS
 from ray_gossip.events.records import Fault, Notice, PeerLeft, PeerLost, PeerStarted
+from ray_gossip.system.mirror import location
+from ray_gossip.system.storage import is_uri
 from ray_gossip.telemetry import News, PeerState, SwarmState, format_peers
+from ray_gossip.telemetry.summary import main_metric_names
 from ray_gossip.text import format_count, shell_command
 
 LINE_WIDTH = 120  # of a status line, in columns
 _MAX_TIME_LEFT_S = 1e7  # a longer run is meant to be stopped by the user or by a timer
-_MAX_COLUMNS = 2  # metrics in a status line or a table row
-_NAME_WIDTHS = (32, 20, 10)  # a status line shortens the names of metrics to the first width that fits
+_METRIC_SIZES = ((3, 32), (2, 32), (2, 20), (2, 10), (1, 10))  # a status line takes the first number and width that fit
 _MAX_PAIRS = 8  # named in a line; the rest are counted
 _MAX_REPORTED = 20  # reported metrics in the summary
 _FAULTS = {
@@ -100,8 +102,9 @@ def format_status_line(state: SwarmState, *, width: int = LINE_WIDTH) -> str:
     """Returns the step, the metrics, the speed and the time left, and further details as far as `width` allows."""
     if all(peer.progress is None for peer in state.peers.values()):
         return _startup_status_line(state)
-    for name_width in _NAME_WIDTHS:
-        parts = _progress_status_parts(state, name_width=name_width)
+    warnings = [format_count(len(active), "warning")] if (active := state.active_warnings()) else []
+    for num_metrics, name_width in _METRIC_SIZES:
+        parts = [*_progress_status_parts(state, num_metrics=num_metrics, name_width=name_width), *warnings]
         if _display_width("; ".join(parts)) <= width:
             break
     for detail in _optional_status_parts(state):
@@ -122,17 +125,18 @@ def _startup_status_line(state: SwarmState) -> str:
     return "waiting for the first step"
 
 
-def _progress_status_parts(state: SwarmState, *, name_width: int) -> list[str]:
+def _progress_status_parts(state: SwarmState, *, num_metrics: int, name_width: int) -> list[str]:
     live = state.live_peers()
     # A peer that is still starting would hold the step at 0.
     stepped = [peer for peer in live if peer.progress]
     step = min(peer.local_step for peer in stepped) if stepped else max(p.local_step for p in state.peers.values())
+    step = step if state.swarm_step is None else state.swarm_step
     parts = [f"step {step}" if state.final_step is None else f"step {step} of {state.final_step}"]
     if state.share_done is not None:
         parts.insert(0, f"{int(100 * state.share_done)}% done")
     if phase := describe_non_training_phase(state):
         parts.append(phase)
-    for measure in metric_columns_to_show(state):
+    for measure in metric_columns_to_show(state)[:num_metrics]:
         if (value := mean_ignoring_none([measure.get_value(peer) for peer in live])) is not None:
             parts.append(f"{shorten(measure.name, name_width)} {format_metric(value)}")
     if speed := sum(peer.samples_per_s for peer in live):
@@ -147,8 +151,6 @@ def _progress_status_parts(state: SwarmState, *, name_width: int) -> list[str]:
 def _optional_status_parts(state: SwarmState) -> list[str]:
     """Returns the optional parts of a status line, the most important first."""
     details = []
-    if warnings := state.active_warnings():
-        details.append(format_count(len(warnings), "warning"))
     if len(state.live_peers()) < len(state.peers):
         details.append(f"{len(state.live_peers())} of {format_count(len(state.peers), 'peer')}")
     if num_rounds := sum(state.rounds.values()):
@@ -205,20 +207,21 @@ class MetricColumn(NamedTuple):
 
 
 def metric_columns_to_show(state: SwarmState) -> Sequence[MetricColumn]:
-    """Returns the metrics to show: training loss, and accuracy or else test loss.
+    """Returns the metrics to show: training loss, test loss, and test accuracy if the task has one.
 
     For a user's loop, returns a loss and an accuracy if it reports them, and else its first metrics.
     """
     peers = [peer for _, peer in sorted(state.peers.items())]
     if state.is_user_loop:
-        names = dict.fromkeys(name for peer in peers for name in peer.reported)
-        preferred = [name for word in ("loss", "acc") for name in [n for n in names if word in n.lower()][:1]]
-        shown = [*dict.fromkeys([*preferred, *names])][:_MAX_COLUMNS]
+        shown = main_metric_names(dict.fromkeys(name for peer in peers for name in peer.reported))
         return [MetricColumn(name, partial(_reported_metric, name)) for name in shown]
-    loss = MetricColumn("loss", lambda peer: peer.loss)
+    losses = [
+        MetricColumn("train loss", lambda peer: peer.loss),
+        MetricColumn("test loss", lambda peer: peer.evaluation.loss if peer.evaluation else None),
+    ]
     if any(peer.evaluation and peer.evaluation.accuracy is None for peer in peers):
-        return [loss, MetricColumn("test loss", lambda peer: peer.evaluation.loss if peer.evaluation else None)]
-    return [loss, MetricColumn("accuracy", lambda peer: peer.accuracy)]
+        return losses
+    return [*losses, MetricColumn("test accuracy", lambda peer: peer.accuracy)]
 
 
 def _reported_metric(name: str, peer: PeerState) -> float | None:
@@ -307,18 +310,31 @@ def print_summary(summary: Mapping[str, Any], run_dir: Path, *, stream: TextIO) 
     start_s = summary["time_to_first_step_s"]
     start = "" if start_s is None else f", {start_s:.1f} s of them before the first step"
     speed = f"{format_rate(summary['samples_per_s'])} samples/s, " if summary["samples_per_s"] else ""
-    all_runs = run_dir.parent if run_dir.parent.name == "runs" else run_dir
     lines += [
         ("speed", f"{speed}{summary['bytes_sent'] / 1e6:,.1f} MB sent, {summary['wall_s']:.1f} s in total{start}"),
         *(("lost", text) for text in _lost_peer_lines(summary["peers_lost"])),
         *(("faults", text) for text in _fault_recovery_lines(summary.get("recovery"))),
-        ("files", f"{run_dir}: summary.json, events.jsonl, config.yaml"),
-        ("curves", shell_command(["tensorboard", "--logdir", str(all_runs)])),
+        *(("slow", text) for text in summary.get("slow_peers", ())),
+        *file_lines(location(run_dir), has_model=bool(summary["model"])),
     ]
-    if summary["model"]:
-        lines.append(("model", f"torch.load({json.dumps(summary['model'], ensure_ascii=False)}, weights_only=True)"))
-    stream.write("\n" + "".join(f"{name:<9} {to_masked_printable_line(text)}\n" for name, text in lines))
+    stream.write("\n" + format_labelled_lines(lines))
     stream.flush()
+
+
+def format_labelled_lines(lines: Sequence[tuple[str, str]]) -> str:
+    return "".join(f"{name:<9} {to_masked_printable_line(text)}\n" for name, text in lines)
+
+
+def file_lines(place: str, *, has_model: bool) -> list[tuple[str, str]]:
+    """Returns the label and text of lines that say where the files of a run are, and how to open them."""
+    lines = [("files", f"{place}: summary.json, events.jsonl, config.yaml")]
+    if is_uri(place):
+        return [*lines, ("download", shell_command(["ray-gossip", "fetch", place]))]
+    run_dir = Path(place)
+    all_runs = run_dir.parent if run_dir.parent.name == "runs" else run_dir
+    model = f"torch.load({json.dumps(str(run_dir / 'model.pt'), ensure_ascii=False)}, weights_only=True)"
+    lines.append(("curves", shell_command(["tensorboard", "--logdir", str(all_runs)])))
+    return [*lines, ("model", model)] if has_model else lines
 
 
 def _result_lines(summary: Mapping[str, Any]) -> list[tuple[str, str]]:
@@ -337,7 +353,7 @@ def _result_lines(summary: Mapping[str, Any]) -> list[tuple[str, str]]:
         if own:
             parts.append(f"peers {min(own):.3f} to {max(own):.3f}")
         if parts:
-            return [(name, ", ".join(parts))]
+            return [(name, f"{', '.join(parts)}, on the test split")]
     return []
 
 

@@ -4,10 +4,13 @@ from __future__ import annotations
 
 import dataclasses
 import math
-from collections.abc import Iterable, Mapping
+from collections.abc import Collection, Iterable, Mapping
 from pathlib import Path
 from typing import Any
 
+from ray_gossip.errors import mask_secrets_for_printing
+from ray_gossip.system.mirror import location
+from ray_gossip.system.storage import is_uri, join_path
 from ray_gossip.telemetry.state import SwarmState
 
 Summary = dict[str, Any]
@@ -72,9 +75,17 @@ def summarize(
         "peers_lost": [dataclasses.asdict(loss) for loss in state.losses],
         "peers_joined": sum(peer.peer_index not in state.initial_peers for peer in peers),
         "recovery": recovery,
-        "run_dir": str(run_dir),
-        "model": str(model) if model else None,
+        "slow_peers": state.slow_peer_lines(),
+        **result_paths(run_dir, has_model=model is not None),
     }
+
+
+def result_paths(run_dir: Path, *, has_model: bool) -> dict[str, str | None]:
+    """Returns the keys of a summary that say where the run's files are."""
+    if is_uri(place := location(run_dir)):
+        place = mask_secrets_for_printing(place)
+        return {"run_dir": place, "model": join_path(place, "model.pt") if has_model else None}
+    return {"run_dir": place, "model": str(run_dir / "model.pt") if has_model else None}
 
 
 def mean_metrics(measures: Iterable[Mapping[str, float]]) -> dict[str, float]:
@@ -84,6 +95,12 @@ def mean_metrics(measures: Iterable[Mapping[str, float]]) -> dict[str, float]:
         for name, value in measure.items():
             by_name.setdefault(name, []).append(value)
     return {name: sum(values) / len(values) for name, values in by_name.items()}
+
+
+def main_metric_names(names: Collection[str]) -> list[str]:
+    """Returns two of a loop's metrics: a loss and an accuracy if there are such names, and else the first."""
+    preferred = [name for word in ("loss", "acc") for name in [each for each in names if word in each.lower()][:1]]
+    return [*dict.fromkeys([*preferred, *names])][:2]
 
 
 def _sample_counts(state: SwarmState, samples_per_step: int) -> dict[str, int | None]:

@@ -6,7 +6,7 @@
 | `peer_accuracy`, `peer_loss` | of the peers' own models in that evaluation, mean over the live peers |
 | `train_loss` | mean over the live peers |
 | `merged_accuracy`, `merged_loss` | of the averaged model, at the end |
-| `bytes_sent` | by all peers so far |
+| `bytes_sent` | by all peers so far; calculated for the baseline `ddp` |
 | `train_s` | seconds since the first local step of any peer |
 | `seconds_to_target`, `bytes_to_target` | the cost until the accuracy reached `tune.target_accuracy` |
 | `consensus_distance` | after the latest complete round before the final round |
@@ -19,8 +19,8 @@
 Metrics that a user's loop reports keep their names and are averaged over the live peers. A built-in metric with the
 same name wins unless it is nan. Names that Tune reserves, such as `done`, get the prefix `reported/`.
 
-With `train.epochs`, `local_step` counts the swarm's work in steps of the sweep's own config, so that trials with other
-batch sizes or numbers of peers are compared after equally many samples.
+With shared work, or a scheduler that stops trials, `local_step` counts the swarm's work in steps of the sweep's own
+config, so that trials with other batch sizes or numbers of peers are compared after equally many samples.
 
 A trial that continues from a checkpoint includes the cost of reaching it, even if another trial saved it.
 """
@@ -32,6 +32,7 @@ from collections.abc import Iterable, Sequence
 
 from ray_gossip.config.error_text import suggest_names
 from ray_gossip.errors import ConfigError
+from ray_gossip.events.records import Evaluation, Record
 from ray_gossip.telemetry import PeerState, Summary, SwarmState, mean_metrics
 from ray_gossip.tuning.settings import (
     ACCURACY_OBJECTIVES,
@@ -87,6 +88,7 @@ class Scores:
     Args:
         before: the metrics of the checkpoint that the trial continues from, if any.
         objectives: the objectives of the sweep.
+        num_ddp_ranks: if the trial is the baseline `ddp`, the number of peers whose all-reduce it stands for.
     """
 
     def __init__(
@@ -96,7 +98,10 @@ class Scores:
         target_accuracy: float | None,
         before: Metrics | None = None,
         objectives: Sequence[Objective] = (),
+        num_ddp_ranks: int = 1,
     ) -> None:
+        self._num_ddp_ranks = num_ddp_ranks
+        self._evaluations: dict[int, dict[int, Evaluation]] = {}  # by step and peer
         self._state = state
         self._target = target_accuracy
         self._before = before or {}
@@ -104,6 +109,13 @@ class Scores:
         self._reported = [objective for objective in objectives if is_user_metric(objective)]
         # train_s and bytes_sent at the target
         self._reached = tuple(self._before.get(key, math.nan) for key in ("seconds_to_target", "bytes_to_target"))
+
+    def observe(self, record: Record | None) -> None:
+        """Keeps the evaluations of fast peers until the others have reached their step."""
+        if isinstance(record, Evaluation) and record.model == "peer":
+            self._evaluations.setdefault(record.local_step, {})[record.peer_index] = record
+            reached = self.latest_step_evaluated_by_all()
+            self._evaluations = {step: each for step, each in self._evaluations.items() if step >= reached}
 
     def latest_step_evaluated_by_all(self) -> int:
         """Returns the local step up to which every live peer has been evaluated or has reported, or 0."""
@@ -130,7 +142,8 @@ class Scores:
         state = self._state
         before = self._before
         peers = self._state.live_peers()
-        evaluated = [peer.evaluation for peer in peers if peer.evaluation]
+        evaluated = [*self._evaluations.get(self.latest_step_evaluated_by_all(), {}).values()]
+        evaluated = evaluated or [peer.evaluation for peer in peers if peer.evaluation]
         if self._accuracy_objectives and any(each.accuracy is None for each in evaluated):
             raise ConfigError(
                 f"tune.objectives={self._accuracy_objectives[0]} needs an accuracy, but this task has none; set "
@@ -141,7 +154,7 @@ class Scores:
         merged = summary["merged_accuracy"] if summary else None
         distance = state.last_round.consensus_distance if state.last_round else math.nan
         train_s = before.get("train_s", 0.0) + _elapsed_training_s(state, peers)
-        bytes_sent = before.get("bytes_sent", 0) + state.bytes_sent
+        bytes_sent = before.get("bytes_sent", 0) + state.bytes_sent + self._ddp_bytes(peers)
         best = max((each for each in (accuracy, merged) if each is not None and math.isfinite(each)), default=0.0)
         if self._target is not None and best >= self._target and math.isnan(self._reached[0]):
             self._reached = (train_s, float(bytes_sent))
@@ -173,6 +186,12 @@ class Scores:
             for name, value in reported.items()
         }
         return built_in | {name: value for name, value in known.items() if math.isnan(built_in.get(name, math.nan))}
+
+    def _ddp_bytes(self, peers: Sequence[PeerState]) -> int:
+        """Returns what all ranks of DDP would have sent in ring all-reduces of float32 gradients."""
+        tensors = [(peer, tensor) for peer in peers if peer.started for tensor in peer.started.averaged]
+        sent = sum(peer.local_step * tensor.num_bytes for peer, tensor in tensors if tensor.kind == "parameter")
+        return 2 * (self._num_ddp_ranks - 1) * sent
 
     def _check_objectives_reported(self, reported: Metrics) -> None:
         for objective in self._reported:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import math
+import textwrap
 import warnings
 from collections.abc import Sequence
 from importlib.util import find_spec
@@ -11,17 +12,19 @@ from typing import TYPE_CHECKING, Any, NamedTuple
 
 from ray_gossip.errors import to_masked_printable_line
 from ray_gossip.telemetry.run_log import figure_to_png
+from ray_gossip.telemetry.status_text import shorten
 from ray_gossip.tuning.metrics import comparable_objective_value
-from ray_gossip.tuning.outcome import Outcome
+from ray_gossip.tuning.outcome import Outcome, Setting
 from ray_gossip.tuning.settings import COST_OBJECTIVES, is_maximized, is_user_metric, objective_metric_name
 from ray_gossip.tuning.space import Choice, Distribution, Range
-from ray_gossip.tuning.sweep import PLOT_FILES, Sweep
+from ray_gossip.tuning.sweep import PLOT_FILES, RANKING_PLOT, Sweep, is_spared
 
 if TYPE_CHECKING:
     from matplotlib.axes import Axes
     from matplotlib.figure import Figure
 
 _MIN_TRIALS = 6  # with fewer trials, importances are noise
+_MAX_NAMED = 10  # settings in a legend, or in the plot of the ranking
 
 
 def hyperparameter_importance(sweep: Sweep, outcomes: Sequence[Outcome]) -> dict[str, float]:
@@ -31,7 +34,7 @@ def hyperparameter_importance(sweep: Sweep, outcomes: Sequence[Outcome]) -> dict
     """
     objective = sweep.settings.tune.objectives[0]
     ends = ("finished",) if objective in COST_OBJECTIVES else ("finished", "stopped_early")
-    varied = [outcome for outcome in outcomes if outcome.end in ends and not outcome.baseline]
+    varied = [outcome for outcome in outcomes if outcome.end in ends and not is_spared(outcome.point)]
     scored = [(outcome.point, comparable_objective_value(objective, outcome.metrics)) for outcome in varied]
     scored = [(point, value) for point, value in scored if math.isfinite(value)]
     if len(scored) < _MIN_TRIALS or len({value for _, value in scored}) < 2 or find_spec("optuna") is None:
@@ -69,24 +72,77 @@ _AXES = {"bytes_sent": ("megabytes sent by all peers", 1e6), "train_s": ("second
 
 
 def draw_plots(
-    sweep: Sweep, outcomes: Sequence[Outcome], *, best: Outcome | None, front: Sequence[Outcome]
+    sweep: Sweep, settings: Sequence[Setting], *, front: Sequence[str] = (), verdict: Sequence[str] = ()
 ) -> dict[str, bytes]:
-    """Returns the plots that have data, as PNGs by file name."""
-    shown = [outcome for outcome in outcomes if outcome.metrics]
+    """Returns the plots that have data, as PNGs by file name.
+
+    Args:
+        settings: ranked.
+        front: the trials that stand for the settings on the Pareto front.
+    """
+    shown = [each for each in settings if each.mean.metrics]
     if not shown:
         return {}
     import matplotlib
 
     measure = _quality_metric(sweep)
-    varied = [outcome for outcome in shown if outcome.baseline is None]
+    varied = [trial for each in shown for trial in each.trials if trial.metrics and not is_spared(trial.point)]
     with matplotlib.rc_context({"text.parse_math": False, "text.usetex": False}):  # users' names may contain $
         pictures = {
-            PLOT_FILES[0]: _plot_quality_vs_cost("bytes_sent", measure, shown, best=best, front=front),
-            PLOT_FILES[1]: _plot_quality_vs_cost("train_s", measure, shown, best=best, front=front),
+            PLOT_FILES[0]: _plot_quality_vs_cost("bytes_sent", measure, shown, front=front),
+            PLOT_FILES[1]: _plot_quality_vs_cost("train_s", measure, shown, front=front),
         }
         if varied and sweep.space:
             pictures[PLOT_FILES[2]] = _plot_parallel_coordinates(sweep, varied)
-        return {name: figure_to_png(figure) for name, figure in pictures.items()}
+        if shown[0].baseline != "ddp" and shown[0].values(sweep.settings.tune.objectives[0]):
+            pictures[RANKING_PLOT] = _plot_ranking(sweep, shown, verdict)
+        return {name: _render(figure) for name, figure in pictures.items()}
+
+
+def _plot_ranking(sweep: Sweep, settings: Sequence[Setting], verdict: Sequence[str]) -> Figure:
+    """Plots the seeds and the mean of the leading settings and the default, and DDP's mean as a line."""
+    from matplotlib.figure import Figure
+
+    objective = sweep.settings.tune.objectives[0]
+    finished = [each for each in settings if each.values(objective)]
+    rows = [each for rank, each in enumerate(finished) if rank < _MAX_NAMED or each.is_default]
+    rows = [each for each in rows if each.baseline != "ddp"]
+    figure = Figure(figsize=(9.0, 1.5 + 0.5 * len(rows)), dpi=110, layout="constrained")
+    axes = figure.subplots()
+    for height, setting in enumerate(rows):
+        values = [*setting.values(objective).values()]
+        colour = "tab:green" if not height else "0.35"
+        axes.plot(values, [height] * len(values), "|", color=colour, markersize=9)
+        axes.plot(sum(values) / len(values), height, "o", color=colour)
+        place: dict[str, Any] = {"transform": axes.get_yaxis_transform(), "fontsize": 9, "color": colour}
+        axes.text(0.01, height - 0.25, f"{height + 1}. {shorten(setting.label, 120)}", **place)
+    if finished[-1].baseline == "ddp":
+        axes.axvline(finished[-1].mean.metrics[objective_metric_name(objective)], linestyle="--", label="DDP")
+        axes.legend(fontsize=8, loc="lower right")
+    axes.set_ylim(len(rows) - 0.5, -0.7)
+    axes.set_yticks([])
+    direction = "higher" if is_maximized(objective) else "lower"
+    axes.set_xlabel(f"{objective_metric_name(objective)}: seeds and mean; {direction} is better", fontsize=9)
+    axes.set_title(textwrap.fill(shorten("".join(verdict[:1]), 300), 110), fontsize=10)
+    return figure
+
+
+def draw_verdict(best: Setting, verdict: Sequence[str]) -> bytes:
+    """Returns the best setting and the verdict as a PNG of the size of a card, since those show no text."""
+    from matplotlib.figure import Figure
+
+    figure = Figure(figsize=(3.8, 2.2), dpi=100)
+    style: dict[str, Any] = {"parse_math": False, "usetex": False, "va": "top"}
+    figure.text(0.01, 0.98, textwrap.fill(f"Best: {shorten(best.label, 110)}", 34), size=12, weight="bold", **style)
+    first = "".join(verdict[:1]).replace("the default" if best.is_default else best.label, "It", 1)
+    figure.text(0.01, 0.5, textwrap.fill(shorten(first, 220), 44), size=11, **style)
+    return _render(figure)
+
+
+def _render(figure: Figure) -> bytes:
+    with warnings.catch_warnings():
+        warnings.filterwarnings("ignore", "Glyph .* missing")  # a box stands in for a character of a swept value
+        return figure_to_png(figure)
 
 
 class _Measure(NamedTuple):
@@ -107,9 +163,9 @@ def _quality_metric(sweep: Sweep) -> _Measure:
 
 
 def _plot_quality_vs_cost(
-    metric: str, measure: _Measure, outcomes: Sequence[Outcome], *, best: Outcome | None, front: Sequence[Outcome]
+    metric: str, measure: _Measure, settings: Sequence[Setting], *, front: Sequence[str]
 ) -> Figure:
-    """Plots each trial's quality over a cost: a line for the mean of its peers, and a dot for the averaged model."""
+    """Plots each setting's quality over a cost: a line for the peers of one seed, and a dot for the averaged models."""
     from matplotlib import colormaps
     from matplotlib.figure import Figure
 
@@ -117,44 +173,39 @@ def _plot_quality_vs_cost(
     axes = figure.subplots()
     label, unit = _AXES[metric]
     colours = (colormaps["tab10"](index % 10) for index in count())
-    for outcome in sorted(outcomes, key=lambda each: each is best):  # the best one on top
+    for rank, setting in enumerate(settings):
+        outcome = setting.mean
+        merged = outcome.metrics.get(measure.merged, math.nan) if measure.merged is not None else math.nan
+        if setting.baseline == "ddp" and math.isfinite(merged):
+            axes.axhline(merged, color="0.4", linestyle="-.", linewidth=1.0, label="DDP's result")
         points = [(each[metric] / unit, each.get(measure.peers, math.nan)) for each in outcome.history]
         points = [point for point in points if all(map(math.isfinite, point))]
-        if not points:
+        if not points or math.isnan(outcome.metrics[metric]):
             continue
         stopped = outcome.end != "finished"
         style: dict[str, Any] = {"color": "0.75", "linewidth": 1.0} if stopped else {"color": next(colours)}
-        style |= {"linestyle": "--"} if outcome.baseline else {}
-        style |= {"color": "black", "linewidth": 2.2} if outcome is best else {}
-        axes.plot(*zip(*points, strict=True), label=_legend_label(outcome, best=best, front=front), **style)
-        merged = outcome.metrics[measure.merged] if measure.merged is not None else math.nan
+        style |= {"linestyle": "--"} if setting.baseline else {}
+        style |= {} if rank else {"color": "black", "linewidth": 2.2, "zorder": 3}
+        is_named = not rank or (not stopped and (rank < _MAX_NAMED or setting.baseline or setting.is_default))
+        name = shorten(setting.label, 80) + ("" if rank else " (best)")
+        axes.plot(*zip(*points, strict=True), label=name if is_named else None, **style)
         if math.isfinite(merged):
-            axes.plot(points[-1][0], merged, marker="*" if outcome in front else "o", color=style["color"])
-            axes.plot([points[-1][0]] * 2, [points[-1][1], merged], linestyle=":", linewidth=1.0, color=style["color"])
+            spread = setting.standard_deviation(measure.merged or "")
+            marker = "*" if outcome.name in front else "o"
+            axes.errorbar(outcome.metrics[metric] / unit, merged, spread, marker=marker, color=style["color"])
         elif stopped:
             axes.plot(*points[-1], marker="x", color="0.5")
     axes.set_xlabel(label)
     axes.set_ylabel(measure.label)
-    dots = "Dots: the averaged model. " if measure.merged is not None else ""
+    dots = "Dots: the averaged model, over the seeds. " if measure.merged is not None else ""
     axes.set_title(f"Lines: mean of the peers' own models. {dots}Crosses: stopped early", fontsize=10)
     if measure.label.endswith("accuracy"):
         axes.set_ylim(top=1.01)
     axes.set_xlim(left=0.0)
     axes.grid(alpha=0.3)
     if axes.get_legend_handles_labels()[0]:
-        axes.legend(fontsize=8, loc="lower right")
+        axes.legend(fontsize=8, loc="best")
     return figure
-
-
-def _legend_label(outcome: Outcome, *, best: Outcome | None, front: Sequence[Outcome]) -> str | None:
-    if outcome.end != "finished" and outcome is not best:
-        return None
-    notes = [f"baseline {outcome.baseline}"] if outcome.baseline else []
-    if outcome is best:
-        notes.append("best")
-    if outcome in front:
-        notes.append("Pareto")
-    return outcome.name + (f" ({', '.join(notes)})" if notes else "")
 
 
 def _plot_parallel_coordinates(sweep: Sweep, outcomes: Sequence[Outcome]) -> Figure:

@@ -1,10 +1,10 @@
-"""Logs the progress of a sweep: a line for each trial that starts or ends, and a periodic status line."""
+"""Shows the progress of a sweep: a line for each trial that starts or ends, a status line, and the report so far."""
 
 from __future__ import annotations
 
+import contextlib
 import logging
 import math
-import re
 import time
 from collections.abc import Mapping, Sequence
 from pathlib import Path
@@ -13,11 +13,16 @@ from typing import Any
 from ray.tune import Callback
 from ray.tune.experiment import Trial
 
-from ray_gossip.errors import to_masked_printable_line
+from ray_gossip.system import storage
+from ray_gossip.telemetry import dump_json
 from ray_gossip.telemetry.status_text import LINE_WIDTH, shorten
 from ray_gossip.text import format_count
-from ray_gossip.tuning.metrics import user_metric_names
+from ray_gossip.tuning.metrics import displayed_metric_names, user_metric_names
+from ray_gossip.tuning.outcome import format_point
+from ray_gossip.tuning.report import build_report
+from ray_gossip.tuning.results import build_outcome, trial_failure_cause
 from ray_gossip.tuning.settings import Objective, is_user_metric, objective_metric_name
+from ray_gossip.tuning.sweep import LIVE_REPORT_FILE, Sweep
 
 LOG = logging.getLogger("ray_gossip.sweep")  # Tune pickles its callbacks, so they cannot hold a stream
 
@@ -29,6 +34,7 @@ class Progress(Callback):
 
     def __init__(self, objectives: Sequence[Objective]) -> None:
         self._told_at = time.monotonic()
+        self._built_in = ("loss", "accuracy") if objectives[0] == "merged_loss" else ("accuracy", "loss")
         self._reported = [objective_metric_name(objective) for objective in objectives if is_user_metric(objective)]
 
     def on_trial_start(self, iteration: int, trials: list[Trial], trial: Trial, **info: Any) -> None:
@@ -71,13 +77,13 @@ class Progress(Callback):
         return f"at step {result['local_step']}, {self._describe_quality(result, 'peer')}"
 
     def _describe_quality(self, result: Mapping[str, Any], whose: str) -> str:
-        """Formats the reported objective, or else the accuracy, or else the loss."""
+        """Formats the reported objective, or else the accuracy or the loss."""
         if missing := [name for name in self._reported if name not in result]:
             others = ", ".join(user_metric_names(result))
             return f"{missing[0]} not reported so far" + (f", only {others}" if others else "")
         prefix = "averaged model's " if whose == "merged" else ""
         names = {name: name for name in self._reported} | {
-            f"{prefix}{name}": f"{whose}_{name}" for name in ("accuracy", "loss")
+            f"{prefix}test {name}": f"{whose}_{name}" for name in self._built_in
         }
         for name, key in names.items():
             value = result.get(key, math.nan)
@@ -98,21 +104,21 @@ def format_sweep_status(num_ended: int, running: Sequence[str]) -> str:
     return shorten(line, LINE_WIDTH)
 
 
-def format_point(point: Mapping[str, Any]) -> str:
-    """Returns a point of the space as one line."""
-    return (
-        to_masked_printable_line(", ".join(f"{key}={format_value(value)}" for key, value in point.items()))
-        or "the base config"
-    )
+class LiveReport(Callback):
+    """Keeps the report of a running sweep up to date, for `ray-gossip status`."""
 
+    def __init__(self, sweep: Sweep, place: str) -> None:
+        self._sweep = sweep
+        self._place = place
+        self._due_at = -math.inf
 
-def trial_failure_cause(trial: Trial) -> str:
-    """Returns why a trial failed: the last exception in the traceback that Tune stored."""
-    files = [Path(trial.local_path) / "error.txt"] if trial.local_path else []
-    texts = [file.read_text() for file in files if file.is_file()] or [trial.get_error() or ""]
-    lines = [line.strip() for line in texts[-1].splitlines() if re.match(r"[\w.]+(Error|Exception|Exit)\b", line)]
-    return to_masked_printable_line(re.sub(r"^[\w.]*\.(?=\w+(: |$))", "", lines[-1])) if lines else "its process died"
-
-
-def format_value(value: Any) -> str:
-    return f"{value:.4g}" if isinstance(value, float) else str(value)
+    def on_step_end(self, iteration: int, trials: list[Trial], **info: Any) -> None:
+        if (now := time.monotonic()) < self._due_at:
+            return
+        names = displayed_metric_names(self._sweep.settings.tune.objectives)
+        results = [[trial.last_result] if "local_step" in trial.last_result else [] for trial in trials]
+        outcomes = [build_outcome(trial, last, names) for trial, last in zip(trials, results, strict=True)]
+        report = build_report(self._sweep, outcomes, place=self._place) | {"updated_at": time.time()}
+        with contextlib.suppress(OSError):  # the sweep goes on, and `status` shows the age of the last one
+            storage.write(self._place, LIVE_REPORT_FILE, dump_json(report).encode(errors="backslashreplace"))
+        self._due_at = now + max(_STATUS_S, 20 * (time.monotonic() - now))

@@ -1,8 +1,12 @@
-"""Writes and prints the results of a sweep: a table, plots, `best.yaml` and `report.json`."""
+"""Builds, writes and prints the results of a sweep: its ranking and verdict, plots, `best.yaml` and `report.json`."""
 
 from __future__ import annotations
 
+import contextlib
 import json
+import math
+import time
+from collections.abc import Sequence
 from dataclasses import replace
 from pathlib import Path
 from typing import Any, TextIO
@@ -12,62 +16,97 @@ from rich.table import Table
 from rich.text import Text
 
 from ray_gossip import config as configs
-from ray_gossip.errors import mask_secrets_for_printing, to_masked_printable_line
+from ray_gossip.errors import ConfigError, first_line, mask_secrets_for_printing, to_masked_printable_line
 from ray_gossip.system import storage
 from ray_gossip.system.storage import write_atomically
 from ray_gossip.telemetry import dump_json
+from ray_gossip.telemetry.event_file import EventFile, image_value
+from ray_gossip.telemetry.status_text import format_labelled_lines
 from ray_gossip.text import shell_command
-from ray_gossip.tuning.outcome import ENDS, Outcome, pareto_front, rank_trials, read_outcomes
-from ray_gossip.tuning.plots import draw_plots, hyperparameter_importance
-from ray_gossip.tuning.progress import format_point, format_value
-from ray_gossip.tuning.settings import OBJECTIVES, is_user_metric, objective_metric_name
-from ray_gossip.tuning.sweep import PLOT_FILES, Sweep
+from ray_gossip.tuning.outcome import ENDS, Outcome, Setting, format_point, pareto_front, rank_settings
+from ray_gossip.tuning.plots import draw_plots, draw_verdict, hyperparameter_importance
+from ray_gossip.tuning.settings import OBJECTIVES, is_maximized, objective_metric_name
+from ray_gossip.tuning.space import list_to_tuple
+from ray_gossip.tuning.sweep import (
+    LIVE_REPORT_FILE,
+    PLOT_FILES,
+    RANKING_PLOT,
+    REPORT_FILE,
+    Sweep,
+    load_saved_sweep,
+)
+from ray_gossip.tuning.verdict import compare, verdict
 
 Report = dict[str, Any]
 
+OVERVIEW = "0 sweep"  # the group of tags that TensorBoard shows first
 _HEADINGS = {  # of the built-in metrics
     **{name: name.replace("_", " ") for name in OBJECTIVES},
     **{"bytes_sent": "MB sent", "bytes_to_target": "MB to target", "train_s": "seconds"},
 }
 
 
-def write_report(sweep: Sweep, *, place: str, folder: Path) -> Report:
-    """Reads the trials' results from `place`, writes the report into `folder`, and returns it."""
+def build_report(sweep: Sweep, outcomes: Sequence[Outcome], *, place: str) -> Report:
+    """Returns the ranking and the verdict for a sweep whose secrets are masked."""
     objectives = sweep.settings.tune.objectives
+    settings = rank_settings(sweep, outcomes)
+    best = _best_setting(settings)
+    swarms = [each.mean for each in settings if each.baseline != "ddp"]
+    ranking = [trial for each in settings for trial in sorted(each.trials, key=lambda one: one.name != each.mean.name)]
+    return {
+        "run_dir": mask_secrets_for_printing(place),
+        "objectives": objectives,
+        "trials": {end: sum(outcome.end == end for outcome in outcomes) for end in ENDS},
+        "verdict": verdict(sweep, settings),
+        "best": next((_outcome_as_json(each) for each in ranking if best and each.name == best.mean.name), None),
+        "pareto": [each.name for each in pareto_front(swarms, objectives)] if len(objectives) > 1 else [],
+        "importance": {},
+        "gap_metric": objective_metric_name(sweep.settings.scheduler_objective),
+        "settings": [_setting_as_json(sweep, each, settings) for each in settings],
+        "ranking": [_outcome_as_json(each) for each in ranking],
+    }
+
+
+def write_report(sweep: Sweep, outcomes: Sequence[Outcome], *, place: str, folder: Path) -> Report:
+    """Writes the report of the sweep in `place` into `folder`, and returns it."""
     # Sweeps of earlier versions have stored their points with the secrets.
-    outcomes = [
-        replace(each, point=sweep.mask_secrets_in_point(each.point)) for each in read_outcomes(place, objectives)
-    ]
+    outcomes = [replace(each, point=sweep.mask_secrets_in_point(each.point)) for each in outcomes]
     sweep = sweep.with_masked_secrets()
-    ranked = rank_trials(outcomes, objectives[0])
-    best = next((each for each in ranked if each.has_trained_without_failing), None)
-    front = pareto_front(outcomes, objectives) if len(objectives) > 1 else []
-    text = dump_json(
-        {
-            "run_dir": mask_secrets_for_printing(place),
-            "objectives": objectives,
-            "trials": {end: sum(outcome.end == end for outcome in outcomes) for end in ENDS},
-            "best": _outcome_as_json(best) if best else None,
-            "pareto": [outcome.name for outcome in front],
-            "importance": hyperparameter_importance(sweep, outcomes),
-            "ranking": [_outcome_as_json(outcome) for outcome in ranked],
-        },
-        indent=2,
-    )
-    write_atomically(folder / "report.json", f"{text}\n".encode(errors="backslashreplace"))
-    if best is not None:
-        write_atomically(folder / "best.yaml", _best_config_yaml(sweep, best).encode())
-    for name, png in draw_plots(sweep, outcomes, best=best, front=front).items():
-        write_atomically(folder / name, png)
+    importance = hyperparameter_importance(sweep, outcomes)
+    text = dump_json(build_report(sweep, outcomes, place=place) | {"importance": importance}, indent=2)
+    write_atomically(folder / REPORT_FILE, f"{text}\n".encode(errors="backslashreplace"))
     report: Report = json.loads(text)
+    settings = rank_settings(sweep, outcomes)
+    if (best := _best_setting(settings)) is not None:
+        write_atomically(folder / "best.yaml", _best_config_yaml(sweep, best).encode())
+        with contextlib.closing(EventFile(folder)) as file:
+            card = image_value(f"{OVERVIEW}/best setting", draw_verdict(best, report["verdict"]))
+            file.add(card, step=len(outcomes), wall_time=time.time())
+    for name, png in draw_plots(sweep, settings, front=report["pareto"], verdict=report["verdict"]).items():
+        write_atomically(folder / name, png)
     return report
 
 
-def _best_config_yaml(sweep: Sweep, best: Outcome) -> str:
+def read_report(place: str) -> Report:
+    """Returns the report of a sweep that runs or has ended. Raises ConfigError if it cannot be read."""
+    try:
+        names = [name for name in (LIVE_REPORT_FILE, REPORT_FILE) if storage.exists(place, name)]
+        report: Report = json.loads(storage.read(place, names[0])) if names else {"ranking": []}
+        if "settings" not in report:  # it has just begun, or an earlier version has ranked only its trials
+            report |= build_report(load_saved_sweep(place), [*map(_outcome_from_json, report["ranking"])], place=place)
+    except (OSError, ValueError, KeyError, TypeError) as error:
+        raise ConfigError(f"the report in {place} cannot be read: {first_line(error)}") from None
+    return {**json.loads(dump_json(report)), "run_dir": mask_secrets_for_printing(place)}  # it may have been moved
+
+
+def _best_setting(settings: Sequence[Setting]) -> Setting | None:
+    return next((each for each in settings if each.baseline != "ddp" and each.mean.has_trained_without_failing), None)
+
+
+def _best_config_yaml(sweep: Sweep, best: Setting) -> str:
     heading = (
-        f"# ray-gossip train best.yaml (from {to_masked_printable_line(str(Path.cwd()))} "
-        "if this config names your own modules)\n#\n"
-        f"# {best.name} of the sweep: {format_point(best.point)}\n"
+        "# The best setting of a sweep. Train or submit it from the folder in which the sweep was started.\n#\n"
+        f"# {format_point(best.point)}\n"
     )
     return heading + configs.dump(sweep.config(best.point))
 
@@ -81,47 +120,49 @@ def print_report(report: Report, *, stream: TextIO) -> None:
     legend = "; * best" if report["best"] is not None else ""
     if report["pareto"]:
         legend += "; + on the Pareto front"
-    lines = [("trials", f"{counts or 'none'}{legend}")]
+    lines = [*(("verdict", line) for line in report["verdict"]), ("trials", f"{counts or 'none'}{legend}")]
+    if any(each["baseline"] == "ddp" for each in report["settings"]):
+        note = "DDP has the config's own values; its bytes are calculated, and its seconds are unknown"
+        lines.append(("DDP", f"the gap is a setting's {report['gap_metric']} minus DDP's; {note}"))
     if report["importance"]:
-        shares = ", ".join(
-            f"{to_masked_printable_line(key)} {share:.0%}" for key, share in report["importance"].items()
-        )
+        shares = ", ".join(f"{key} {share:.0%}" for key, share in report["importance"].items())
         lines.append(("impact", f"{shares} of the variance of {report['objectives'][0]}"))
     lines += [("failed", f"{each['trial']}: {each['cause']}") for each in report["ranking"] if each["cause"]]
     folder = report["run_dir"]
-    if report["best"] is not None:
-        best = storage.join_path(folder, "best.yaml")
-        is_local = not storage.is_uri(folder)
-        lines.append(
-            ("best", shell_command(["ray-gossip", "train", best]) if is_local else f"{best} (download it first)")
-        )
-    lines += [
-        ("files", f"{folder}: report.json, {', '.join(PLOT_FILES)}"),
-        ("curves", shell_command(["tensorboard", "--logdir", folder])),
-    ]
-    stream.write("\n" + "".join(f"{name:<9} {text}\n" for name, text in lines))
+    if "updated_at" in report:
+        lines.append(("running", f"last update {max(0.0, time.time() - report['updated_at']):.0f} s ago"))
+    else:
+        best = shell_command(["ray-gossip", "train", storage.join_path(folder, "best.yaml")])
+        lines += [] if report["best"] is None else [("best", best)]
+        lines.append(("files", f"{folder}: {', '.join((REPORT_FILE, RANKING_PLOT, *PLOT_FILES))}"))
+    if storage.is_uri(folder):
+        lines.append(("download", shell_command(["ray-gossip", "fetch", folder])))
+    else:
+        lines.append(("curves", shell_command(["tensorboard", "--logdir", folder])))
+    stream.write("\n" + format_labelled_lines(lines))
     stream.flush()
 
 
 def _ranking_table(report: Report) -> Table:
-    keys = list(dict.fromkeys(key for each in report["ranking"] for key in each["values"]))
-    own = [] if any(map(is_user_metric, report["objectives"])) else ["peer_accuracy"]
-    columns = list(dict.fromkeys([*map(objective_metric_name, report["objectives"]), *own, "bytes_sent", "train_s"]))
+    columns = list(dict.fromkeys([*map(objective_metric_name, report["objectives"]), "bytes_sent", "train_s"]))
+    has_ddp = any(each["baseline"] == "ddp" for each in report["settings"])
+    headings = [_HEADINGS.get(name, name) for name in columns]
     table = Table(box=None, pad_edge=False)
-    for name in ("trial", "end", *(key.removeprefix("gossip.") for key in keys)):
-        table.add_column(_plain_text_cell(name), overflow="fold")
-    for name in (*columns, "step"):
-        table.add_column(_plain_text_cell(_HEADINGS.get(name, name)), justify="right", overflow="fold")
-    for each in report["ranking"]:
-        is_best = report["best"] is not None and each["trial"] == report["best"]["trial"]
-        best_mark = "*" if is_best else ""
-        pareto_mark = "+" if each["trial"] in report["pareto"] else ""
+    for name in ("trial", "setting", "seeds", headings[0], *["gap to DDP"] * has_ddp, *headings[1:]):
+        table.add_column(_plain_text_cell(name), justify="left" if len(table.columns) < 3 else "right", overflow="fold")
+    for each in report["settings"]:
+        name = each["trials"][0]
+        is_best = report["best"] is not None and name == report["best"]["trial"]
+        first, *others = (_format_metric(column, each["mean"].get(column)) for column in columns)
+        spread = "" if each["std"] is None else f" ± {_format_metric(columns[0], each['std'], digits=2)}"
+        gap = "-" if each["gap_to_ddp"] is None else f"{each['gap_to_ddp']:+.3g}"
         table.add_row(
-            each["trial"] + best_mark + pareto_mark,
-            _format_end_state(each),
-            *(_plain_text_cell(_format_cell(each["values"].get(key))) for key in keys),
-            *(_format_metric(name, each["metrics"].get(name)) for name in columns),
-            _format_metric("local_step", each["metrics"].get("local_step")),
+            name + "*" * is_best + "+" * (name in report["pareto"]),
+            _plain_text_cell(each["label"]),
+            _format_seeds(each),
+            first + spread,
+            *[gap] * has_ddp,
+            *others,
             style="bold" if is_best else "red" if each["end"] == "failed" else None,
         )
     return table
@@ -132,20 +173,37 @@ def _plain_text_cell(text: str) -> Text:
     return Text(to_masked_printable_line(text))
 
 
-def _format_end_state(each: dict[str, Any]) -> str:
-    """Returns how a trial ended. Lost peers are noted, because they lower both the cost and the samples seen."""
-    lost = each["metrics"].get("lost_peers")
-    return each["end"].replace("_", " ") + (f", lost peers: {lost:.0f}" if lost else "")
+def _format_seeds(each: dict[str, Any]) -> str:
+    """Returns the number of finished seeds, or else how the trial ended. It notes lost peers, which lower the cost."""
+    step, lost = each["mean"].get("local_step"), each["mean"].get("lost_peers")
+    end = each["end"].replace("_", " ") + (f" at step {step:.0f}" if step else "")
+    return (str(len(each["seeds"])) if each["end"] == "finished" else end) + (
+        f", lost peers: {lost:.2g}" if lost else ""
+    )
 
 
-def _format_metric(name: str, value: float | None) -> str:
-    if value is not None and name in ("bytes_sent", "bytes_to_target"):
-        return f"{value / 1e6:.1f}"
-    return f"{value:.0f}" if value is not None and name == "local_step" else _format_cell(value)
+def _format_metric(name: str, value: float | None, *, digits: int = 4) -> str:
+    if value is None:
+        return "-"
+    return f"{value / 1e6:.1f}" if name in ("bytes_sent", "bytes_to_target") else f"{value:.{digits}g}"
 
 
-def _format_cell(value: Any) -> str:
-    return "-" if value is None else format_value(value)
+def _setting_as_json(sweep: Sweep, setting: Setting, settings: Sequence[Setting]) -> dict[str, Any]:
+    objective, quality = sweep.settings.tune.objectives[0], sweep.settings.scheduler_objective
+    ddp = settings[-1] if settings[-1].baseline == "ddp" and setting is not settings[-1] else None
+    found = None if ddp is None else compare(setting, ddp, [setting, ddp], quality)
+    return {
+        "label": setting.label,
+        "values": setting.point,
+        "baseline": setting.baseline,
+        "is_default": setting.is_default,
+        "end": setting.mean.end,
+        "trials": sorted((each.name for each in setting.trials), key=lambda name: (name != setting.mean.name, name)),
+        "seeds": sorted(seed for seed, each in setting.by_seed.items() if each.end == "finished"),
+        "mean": setting.mean.metrics,
+        "std": setting.standard_deviation(objective),
+        "gap_to_ddp": None if found is None else found.gain * (1 if is_maximized(quality) else -1),
+    }
 
 
 def _outcome_as_json(outcome: Outcome) -> dict[str, Any]:
@@ -158,3 +216,9 @@ def _outcome_as_json(outcome: Outcome) -> dict[str, Any]:
         "num_failures": outcome.num_failures,
         "cause": outcome.cause,
     }
+
+
+def _outcome_from_json(stored: dict[str, Any]) -> Outcome:
+    point = {key: list_to_tuple(value) for key, value in stored["values"].items()}
+    metrics = {name: math.nan if value is None else value for name, value in stored["metrics"].items()}
+    return Outcome(stored["trial"], point, stored["end"], metrics, [], stored["cause"], stored["num_failures"])

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import math
 import pickle
+from dataclasses import replace
 from pathlib import Path
 from types import SimpleNamespace
 from typing import Any
@@ -21,16 +22,17 @@ from ray.tune.search import Searcher
 
 from ray_gossip.errors import ConfigError
 from ray_gossip.tuning import earlier
-from ray_gossip.tuning.metrics import HOPELESS, comparable_objective_value
+from ray_gossip.tuning.metrics import HOPELESS, comparable_objective_value, displayed_metric_names
+from ray_gossip.tuning.outcome import End, Outcome, repeat_points
 from ray_gossip.tuning.settings import Objective, is_maximized, is_user_metric, objective_metric_name
 from ray_gossip.tuning.space import Choice, Distribution
-from ray_gossip.tuning.sweep import BASELINE, NO_BASELINE, Point, Sweep
+from ray_gossip.tuning.sweep import BASELINE, NO_BASELINE, REPEAT, Point, Sweep, is_spared
 
 _MAX_ATTEMPTS = 100  # the search ends after this many invalid suggestions in a row
 
 
 class Points(Searcher):
-    """Suggests a list of points in order, and then those of an adaptive searcher, if there is one."""
+    """Suggests a list of points in order, then those of an adaptive searcher, and at last repeats with other seeds."""
 
     def __init__(self, sweep: Sweep, points: list[Point], *, learning: Searcher | None = None) -> None:
         super().__init__()
@@ -39,12 +41,27 @@ class Points(Searcher):
         self._learning = learning
         self._suggested: dict[str, str] = {}  # trial id -> the id under which the adaptive searcher knows it
         self._hopeless = set[str]()  # trials that fail because of their values, not because of the cluster
+        self._outcomes: dict[str, Outcome] = {}  # by trial id
+
+    def __setstate__(self, state: dict[str, Any]) -> None:
+        self.__dict__ = {"_outcomes": {}} | state  # earlier versions pickled none
 
     def suggest(self, trial_id: str) -> Any:
-        if self._left:
-            return self._left.pop(0)
-        if self._learning is None:
+        point = self._left.pop(0) if self._left else self._suggest_adaptively(trial_id)
+        outcomes = [*self._outcomes.values()]
+        if point is None and self._sweep.seeds and not any(REPEAT in each.point for each in outcomes):
+            if any(each.end == "unfinished" for each in outcomes):
+                return None  # the leaders are not known yet, and Tune asks again
+            self._left = repeat_points(self._sweep, outcomes)
+            point = self._left.pop(0) if self._left else None
+        if point is None:
             return Searcher.FINISHED
+        self._outcomes[trial_id] = Outcome(f"{len(outcomes):09}", point, "unfinished", {}, [], "", 0)
+        return point
+
+    def _suggest_adaptively(self, trial_id: str) -> Point | None:
+        if self._learning is None or len(self._suggested) >= self._sweep.settings.tune.num_samples:
+            return None
         for attempt in range(_MAX_ATTEMPTS):
             name = f"{trial_id}-{attempt}"
             point = self._learning.suggest(name)
@@ -56,9 +73,15 @@ class Points(Searcher):
             else:
                 self._suggested[trial_id] = name
                 return {**point, **({BASELINE: NO_BASELINE} if self._sweep.settings.tune.baselines else {})}
-        return Searcher.FINISHED
+        self._learning = None
+        return None
 
     def on_trial_complete(self, trial_id: str, result: dict[str, Any] | None = None, error: bool = False) -> None:
+        if trial_id in self._outcomes:
+            names = displayed_metric_names(self._sweep.settings.tune.objectives)
+            metrics = {name: value for name, value in (result or {}).items() if name in names}
+            end: End = "failed" if error else "finished" if metrics.get("finished") else "stopped_early"
+            self._outcomes[trial_id] = replace(self._outcomes[trial_id], end=end, metrics=metrics)
         if self._learning is not None and trial_id in self._suggested:
             if error and trial_id in self._hopeless:  # report the worst value, as above
                 result, error = {}, False
@@ -80,11 +103,12 @@ class Points(Searcher):
         return True
 
     def save(self, checkpoint_path: str) -> None:
-        Path(checkpoint_path).write_bytes(pickle.dumps((self._left, self._suggested, self._learning)))
+        Path(checkpoint_path).write_bytes(pickle.dumps((self._left, self._suggested, self._learning, self._outcomes)))
 
     def restore(self, checkpoint_path: str) -> None:
         saved = Path(checkpoint_path).read_bytes()  # written by this sweep's own driver
-        self._left, self._suggested, self._learning = pickle.loads(saved)  # noqa: S301
+        self._left, self._suggested, self._learning, *more = pickle.loads(saved)  # noqa: S301
+        self._outcomes = more[0] if more else {}
 
 
 def build_searcher(sweep: Sweep, points: list[Point]) -> Searcher:
@@ -134,9 +158,9 @@ def build_scheduler(sweep: Sweep, *, max_steps: int, num_at_once: int, place: st
 
 
 class _Sparing:
-    """A scheduler mixin that passes on only comparable results, and none of the baselines.
+    """A scheduler mixin that passes on only comparable results, and none of the baselines and repeats.
 
-    Baselines are never stopped, so they would crowd all other trials out of ASHA's last rung. Until there is an
+    These are never stopped, so they would crowd all other trials out of ASHA's last rung. Until there is an
     averaged model, the mean of the peers stands in for its metric.
     """
 
@@ -146,12 +170,12 @@ class _Sparing:
         metric: Objective = self._metric  # type: ignore[attr-defined]
         # A metric that has not been reported yet is no reason to stop a loop.
         is_pending = is_user_metric(metric) and objective_metric_name(metric) not in result
-        if _is_baseline(trial) or not result["local_step"] or is_pending:
+        if is_spared(trial.config) or not result["local_step"] or is_pending:
             return TrialScheduler.CONTINUE
         return super().on_trial_result(controller, trial, self._with_bounded_objective(result))  # type: ignore[misc]
 
     def on_trial_complete(self, controller: Any, trial: Trial, result: dict[str, Any]) -> None:
-        if _is_baseline(trial):
+        if is_spared(trial.config):
             super().on_trial_remove(controller, trial)  # type: ignore[misc]
         else:
             super().on_trial_complete(controller, trial, self._with_bounded_objective(result))  # type: ignore[misc]
@@ -248,10 +272,6 @@ class _Population(_Sparing, PopulationBasedTraining):
 
 def _pbt_mutations(distribution: Distribution) -> Any:
     return list(distribution.values) if isinstance(distribution, Choice) else _to_tune_domain(distribution)
-
-
-def _is_baseline(trial: Trial) -> bool:
-    return bool(trial.config.get(BASELINE, NO_BASELINE) != NO_BASELINE)
 
 
 def _to_tune_domain(distribution: Distribution) -> Any:

@@ -5,7 +5,6 @@ from __future__ import annotations
 import contextlib
 import json
 import logging
-import shlex
 import signal
 import sys
 import tempfile
@@ -30,18 +29,24 @@ from ray_gossip.driver.resources import num_swarms_that_fit
 from ray_gossip.errors import ConfigError, mask_secrets_for_printing, to_masked_printable_line
 from ray_gossip.system import storage
 from ray_gossip.system.folders import lock_run_dir
-from ray_gossip.text import format_count
+from ray_gossip.text import format_count, shell_command
 from ray_gossip.tuning.earlier import EarlierResults
 from ray_gossip.tuning.hparams import HParamsLogger, write_hparams_columns
-from ray_gossip.tuning.progress import LOG, Progress
+from ray_gossip.tuning.outcome import NUM_LEADERS
+from ray_gossip.tuning.progress import LOG, LiveReport, Progress
 from ray_gossip.tuning.progress_csv import ProgressCsv
 from ray_gossip.tuning.report import Report, print_report, write_report
+from ray_gossip.tuning.results import read_outcomes
 from ray_gossip.tuning.search import build_scheduler, build_searcher
 from ray_gossip.tuning.spent import Spent
-from ray_gossip.tuning.sweep import SWEEP_FILE, Point, Sweep
+from ray_gossip.tuning.sweep import LIVE_REPORT_FILE, SWEEP_FILE, Point, Sweep
 from ray_gossip.tuning.trial import SwarmTrial, resources
 
 _NUM_CHECKPOINTS = 4  # per trial
+_WORK_KEYS = (  # besides `train.local_steps`, these change the samples of a trial
+    *("train.epochs", "train.steps", "train.accumulate", "data.batch_size"),
+    *("swarm.num_peers", "swarm.processes_per_peer", "swarm.gpus_per_peer"),
+)
 
 
 def run_sweep(
@@ -85,21 +90,24 @@ def run_sweep(
             tuner = _restore_tuner(trainable, masked, points, place)
         else:
             storage.write(place, SWEEP_FILE, sweep.dump().encode())
-            write_hparams_columns(folder, masked, points)
+            write_hparams_columns(folder, masked)
             tuner = _build_tuner(trainable, masked, points, place)
         for notice in notices:
             LOG.info(notice)
+        if sweep.seeds:
+            seeds = ", ".join(map(str, sweep.seeds))
+            LOG.info("at the end, the leaders, the default and any baselines run with the seeds %s (tune.seeds)", seeds)
+        command = ["ray-gossip", "status"] if storage.is_uri(place) else ["tensorboard", "--logdir"]
         LOG.info(
-            "%s; tensorboard --logdir %s",
-            _describe_capacity(sweep, points),
-            shlex.quote(mask_secrets_for_printing(place)),
+            "%s; %s", _describe_capacity(sweep, points), shell_command([*command, mask_secrets_for_printing(place)])
         )
         interrupt = _GracefulInterrupt()
         with interrupt, warnings.catch_warnings():
             # advice for scheduler=pbt: it does not apply, because starting the swarm dominates
             warnings.filterwarnings("ignore", message="Consider boosting PBT performance")
             tuner.fit()
-        report = write_report(sweep, place=place, folder=folder)
+        report = write_report(sweep, read_outcomes(place, sweep.settings.tune.objectives), place=place, folder=folder)
+    storage.remove(place, LIVE_REPORT_FILE)
     print_report(report, stream=stream)
     interrupt.reraise_signal()
     return report
@@ -140,7 +148,7 @@ def _build_tuner(trainable: Any, sweep: Sweep, points: list[Point], place: str) 
         tune_config=tune.TuneConfig(
             search_alg=build_searcher(sweep, points),
             scheduler=_build_sweep_scheduler(sweep, points, place),
-            num_samples=len(points) + num_suggested,
+            num_samples=len(points) + num_suggested + _max_repeats(sweep),  # the searcher may end sooner
             max_concurrent_trials=settings.max_concurrent,
             time_budget_s=settings.time_budget_s,
             trial_name_creator=_name,
@@ -180,6 +188,7 @@ def _build_callbacks(sweep: Sweep, place: str) -> list[tune.Callback]:
     return [
         Progress(sweep.settings.tune.objectives),
         *([] if storage.is_uri(place) else [Spent(place)]),
+        LiveReport(sweep, place),
         EarlierResults(place),
         HParamsLogger(sweep),
         JsonLoggerCallback(),
@@ -193,6 +202,10 @@ def _build_trainable(sweep: Sweep, place: str) -> Any:
         tune.with_parameters(SwarmTrial, sweep=sweep, place=place, modules=modules),
         lambda point: resources(sweep.config(point)),
     )
+
+
+def _max_repeats(sweep: Sweep) -> int:
+    return (NUM_LEADERS + 1 + len(sweep.settings.tune.baselines)) * len(sweep.seeds)
 
 
 def _describe_capacity(sweep: Sweep, points: list[Point]) -> str:
@@ -227,7 +240,7 @@ def _name(trial: Trial) -> str:
 
 
 def _max_local_steps(sweep: Sweep) -> int:
-    varies_work = not sweep.space.keys().isdisjoint(("train.epochs", "train.steps"))
+    varies_work = not sweep.space.keys().isdisjoint(_WORK_KEYS)
     if sweep.base.train.loop is not None or sweep.base.train.local_steps is None or varies_work:
         return UNLIMITED  # the length of a user's loop is unknown, and that of an epoch may be
     varied = sweep.space.get("train.local_steps")

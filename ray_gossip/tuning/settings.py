@@ -21,7 +21,7 @@ OBJECTIVES: tuple[Objective, ...] = (
     "train_s",
     "peer_accuracy",
 )
-Baseline = Literal["all", "no_averaging", "hivemind", "one_peer"]
+Baseline = Literal["ddp", "all", "no_averaging", "hivemind", "one_peer"]
 
 ACCURACY_OBJECTIVES = frozenset[Objective](("merged_accuracy", "peer_accuracy", "seconds_to_target", "bytes_to_target"))
 EVALUATION_OBJECTIVES = ACCURACY_OBJECTIVES | {"merged_loss"}
@@ -34,6 +34,8 @@ RESERVED_BY_TUNE = frozenset(  # the keys of a result that Tune reserves
         *("training_iteration", "trial_id"),
     )
 )
+WITHOUT_REPEATS = {"seeds": 1}  # a sweep that was stored before this key existed continues with this value
+STOPPING = ("asha", "median")  # the values of tune.scheduler that stop trials
 UNDECIDED = ("none", "auto")  # the values of tune.scheduler that do not stop trials, or not yet
 
 
@@ -94,9 +96,14 @@ class TuneConfig(Section):
     target_accuracy: float | None = Field(None, gt=0, le=1)
     """The target of seconds_to_target and bytes_to_target, in (0, 1]."""
     baselines: tuple[Baseline, ...] = ()
-    """Extra trials with the config's own values, which are never stopped early. all: one group of all peers, i.e. local
-    SGD with an all-reduce. no_averaging: peers train alone until the end. hivemind: engine=hivemind. one_peer: a single
-    peer on all data."""
+    """Extra trials with the config's own values, which are never stopped early. ddp: one peer that accumulates the
+    batches of all, and so computes DDP's updates; its bytes are calculated, and its seconds are not DDP's. all: one
+    group of all peers. no_averaging: peers train alone until the end. hivemind: engine=hivemind. one_peer: a single
+    peer with its own batch, on all data."""
+    seeds: int = Field(3, ge=1, le=100)
+    """The three leading settings, the config's own and the baselines end up with this many seeds each, so that the
+    report can tell a gain from noise. A `grid` of `seed` in the space replaces these seeds. 1, and scheduler=pbt:
+    nothing is repeated."""
     max_concurrent: Positive | None = None
     """Maximum number of trials that run at once; unset: as many as fit into the cluster."""
     time_budget_s: float | None = Field(None, ge=0.001, le=1e8)
@@ -104,6 +111,9 @@ class TuneConfig(Section):
     max_failures: Count = 1
     """How often a trial restarts after its driver died or raised an error. Lost peers fail a trial only if none is
     left."""
+
+    def __setstate__(self, state: dict[Any, Any]) -> None:
+        super().__setstate__({**state, "__dict__": WITHOUT_REPEATS | state["__dict__"]})
 
     @field_validator("objectives", "baselines", mode="before")
     @classmethod
@@ -200,6 +210,11 @@ class SweepConfig(Config):
             raise ValueError(
                 f"tune.objectives={affected[0]} needs the built-in evaluation, which train.loop replaces; name a "
                 "metric that the loop reports, such as tune.objectives=max:accuracy"
+            )
+        if "ddp" in self.tune.baselines:
+            raise ValueError(
+                "tune.baselines=ddp enlarges the batch of the built-in loop, and cannot do that in a train.loop; leave "
+                "it out, and compare with swarm.num_peers=1 and a larger batch in train.loop_args"
             )
         if scheduler == "pbt":
             raise ValueError("tune.scheduler=pbt cannot copy the state of a train.loop; use asha, median or none")

@@ -7,7 +7,7 @@ import itertools
 import json
 import math
 import random
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, replace
 from functools import cached_property
 from importlib.util import find_spec
@@ -22,7 +22,7 @@ from ray_gossip.errors import ConfigError
 from ray_gossip.system import storage
 from ray_gossip.text import format_count
 from ray_gossip.tuning import space as spaces
-from ray_gossip.tuning.settings import UNDECIDED, Baseline, SweepConfig
+from ray_gossip.tuning.settings import UNDECIDED, WITHOUT_REPEATS, Baseline, SweepConfig
 from ray_gossip.tuning.space import MAX_POINTS, Choice, Range, Space, list_to_tuple
 
 
@@ -103,14 +103,18 @@ def _check_num_points(sweep: Sweep) -> None:
             raise ConfigError(f"space: its swarm keys have {math.prod(sizes):,} combinations; sweep fewer of them")
 
 
-Point = dict[str, Any]  # a value for each key of the space, and optionally for BASELINE
+Point = dict[str, Any]  # a value for each key of the space, and optionally for `seed`, BASELINE and REPEAT
 
 BASELINE = "baseline"  # not a config key: it holds the name of a point's baseline, or NO_BASELINE
 NO_BASELINE = "none"
+DEFAULT = "default"  # the baseline of the config's own values, which a sweep adds when it repeats its leaders
+REPEAT = "repeat"  # not a config key either: it is true in a point that repeats a setting with another seed
 
 SWEEP_FILE = "sweep.yaml"  # the sweep's config, in its folder; `--resume` reads it
 PLOT_FILES = ("bytes.png", "seconds.png", "parallel.png")
-REPORT_FILES = ("report.json", "best.yaml", *PLOT_FILES)  # written at the end
+REPORT_FILE, RANKING_PLOT = "report.json", "ranking.png"
+REPORT_FILES = (REPORT_FILE, "best.yaml", RANKING_PLOT, *PLOT_FILES)  # written at the end
+LIVE_REPORT_FILE = "report-so-far.json"  # exists while the sweep runs
 
 _BASELINES: Mapping[Baseline, Point] = {
     "all": {"gossip.schedule": "all"},
@@ -139,7 +143,7 @@ class Sweep:
 
     def config(self, point: Mapping[str, Any]) -> Config:
         """Returns the config at a point, which may be masked. Raises ConfigError if its values are invalid together."""
-        values = {key: value for key, value in point.items() if key != BASELINE}
+        values = {key: value for key, value in point.items() if key not in (BASELINE, REPEAT)}
         for key, real, masked in self._real_and_masked_secrets:
             if key in point and list_to_tuple(point[key]) == masked:
                 values[key] = real
@@ -184,10 +188,48 @@ class Sweep:
 
     def baseline_points(self) -> list[Point]:
         """Returns a point for each baseline: the base config's values of the swept keys, plus the baseline's own."""
-        return [
-            self._point_from_base_config() | _BASELINES[name] | {BASELINE: name}
-            for name in self.settings.tune.baselines
+        own = {**_BASELINES, "ddp": self._ddp_values()}
+        points = [
+            self._point_from_base_config() | own[name] | {BASELINE: name} for name in self.settings.tune.baselines
         ]
+        return [point | {"seed": self.seeds[0]} if "seed" in self.space and self.seeds else point for point in points]
+
+    def _ddp_values(self) -> Point:
+        """Returns the keys with which one peer takes the steps of DDP on all peers."""
+        base = self.base
+        values: Point = {"swarm.num_peers": 1, "train.accumulate": base.train.accumulate * base.swarm.num_peers}
+        values |= {} if base.swarm.min_peers is None else {"swarm.min_peers": 1}
+        return values | ({"faults.plan": (), "faults.per_peer_hour": 0} if base.faults.is_enabled else {})
+
+    def default_point(self) -> Point | None:
+        """Returns the config's own values, or None if they may not run: see `key_without_default`."""
+        return None if self.key_without_default() else self._point_from_base_config() | {BASELINE: DEFAULT}
+
+    def key_without_default(self) -> str | None:
+        """Returns a swept entry of `args` that the config lacks, or a key of `swarm` whose own value may not fit."""
+        point = self._point_from_base_config()
+        for key, each in self.space.items():
+            if key not in point or (
+                key.startswith("swarm.") and list_to_tuple(point[key]) not in each.values_to_validate()
+            ):
+                return key
+        return None
+
+    @property
+    def seeds(self) -> tuple[int, ...]:
+        """The seeds with which the leaders, the default and the baselines run. Empty if nothing is repeated."""
+        tune, swept = self.settings.tune, self.space.get("seed")
+        if tune.seeds == 1 or tune.scheduler == "pbt":
+            return ()
+        if swept is None:
+            return tuple((self.base.seed + index) % 2**32 for index in range(tune.seeds))
+        return swept.values if isinstance(swept, Choice) and self.is_grid(swept) else ()
+
+    def values_at(self, point: Point, keys: Iterable[str]) -> Point:
+        """Returns the values of these keys at a point, also of those that it does not set."""
+        tree = self.base.model_dump(mode="json")
+        values = {key: point[key] if key in point else _get_dotted_key(tree, key) for key in keys}
+        return {key: value for key, value in values.items() if value is not _UNSET}
 
     def _point_from_base_config(self) -> Point:
         tree = self.base.model_dump(mode="json")
@@ -328,8 +370,12 @@ class Sweep:
             for key, value in ({"compression": "none"} | PLAIN_MEAN).items()
             if key not in gossip.model_fields_set and getattr(saved.base.gossip, key) == value
         }
-        update = {"gossip": gossip.model_copy(update=kept)}
-        return Sweep(self.settings.model_copy(update=update), self.base.model_copy(update=update), self.space)
+        update: dict[str, Any] = {"gossip": gossip.model_copy(update=kept), "module_path": saved.base.module_path}
+        tune = self.settings.tune
+        if "seeds" not in tune.model_fields_set and saved.settings.tune.seeds == 1:
+            tune = tune.model_copy(update=WITHOUT_REPEATS)
+        settings = self.settings.model_copy(update=update | {"tune": tune})
+        return Sweep(settings, self.base.model_copy(update=update), self.space)
 
     def _mark_as_non_baseline(self, point: Point) -> Point:
         return point | ({BASELINE: NO_BASELINE} if self.settings.tune.baselines else {})
@@ -372,7 +418,9 @@ def _resolve_scheduler(sweep: Sweep) -> Sweep:
     def with_scheduler(name: str) -> Sweep:
         tree = sweep.settings.model_dump(mode="json")
         own = {"scheduler": name} | ({} if name == "asha" else dict.fromkeys(("grace_steps", "reduction")))
-        tune_tree = {key: value for key, value in (tree["tune"] | own).items() if value is not None}
+        tune_tree = {
+            key: value for key, value in (tune.model_dump(exclude_unset=True) | own).items() if value is not None
+        }
         return replace(sweep, settings=configs.parse_with_schema(SweepConfig, tree | {"tune": tune_tree}))
 
     if "seed" in sweep.space:  # a comparison across seeds needs all of them, not only those that started well
@@ -406,20 +454,27 @@ def load_saved_sweep(place: str | None) -> Sweep:
     tree = configs.parse_config_text(content, called=f"{place}/{SWEEP_FILE}")
     if isinstance(tree.get("gossip"), dict):  # a sweep stores all keys that its version has
         tree["gossip"] = PLAIN_MEAN | tree["gossip"]
+    if isinstance(tree.get("tune"), dict):
+        tree["tune"] = WITHOUT_REPEATS | tree["tune"]
     return _parse_sweep(tree)
 
 
-def is_sweep_file_known_missing(place: str) -> bool:
-    """Returns whether `place` certainly holds no sweep; an unreachable store may hold one. Raises ConfigError."""
+def holds_sweep(place: str) -> bool | None:
+    """Returns whether a sweep was started in `place`, or None if that cannot be read. Raises ConfigError."""
     if storage.is_uri(place):
         storage.check_uri(place)
     try:
         storage.read(place, SWEEP_FILE)
     except (FileNotFoundError, NotADirectoryError):
-        return True
-    except OSError:
         return False
-    return False
+    except OSError:
+        return None
+    return True
+
+
+def is_spared(point: Mapping[str, Any]) -> bool:
+    """Returns whether the trial of a point must run to its end, and takes no part in a scheduler's comparisons."""
+    return bool(point.get(BASELINE, NO_BASELINE) != NO_BASELINE or point.get(REPEAT))
 
 
 def _get_dotted_key(tree: Mapping[str, Any], key: str) -> Any:

@@ -31,7 +31,8 @@ from ray_gossip.system import storage
 from ray_gossip.telemetry import Summary, SwarmState, archive_earlier_attempt
 from ray_gossip.tuning import earlier
 from ray_gossip.tuning.metrics import HOPELESS, Metrics, Scores
-from ray_gossip.tuning.sweep import Sweep
+from ray_gossip.tuning.settings import STOPPING
+from ray_gossip.tuning.sweep import BASELINE, Sweep
 
 _MIN_INTERVAL_S, _MAX_INTERVAL_S = 2.0, 10.0  # the time between two results, for a new trial and for an old one
 _SNAPSHOT, _METRICS = "swarm.pt", "metrics.json"  # the files of a Tune checkpoint
@@ -65,9 +66,10 @@ class SwarmTrial(tune.Trainable):
         self._destination = storage.join_path(place, own_folder.name) if storage.is_uri(place) else None
         self._run_dir = own_folder if self._destination else Path(place) / own_folder.name
         own_config = _without_checkpoint_place(sweep.config(config))
-        self._config = scale_eval_interval(own_config, sweep.base)
-        self._step_size = own_config.train.eval_every / self._config.train.eval_every  # in steps of the sweep
         self._tune = sweep.settings.tune
+        self._config = scale_eval_interval(own_config, sweep.base, is_compared=self._tune.scheduler in STOPPING)
+        self._num_ddp_ranks = sweep.base.swarm.num_peers if config.get(BASELINE) == "ddp" else 1
+        self._step_size = own_config.train.eval_every / self._config.train.eval_every  # in steps of the sweep
         # With scheduler=pbt, Tune saves the trials. With a URI, peers on other nodes cannot see the local folder.
         self._peers_save = self._tune.scheduler != "pbt" and self._destination is None
 
@@ -96,10 +98,12 @@ class SwarmTrial(tune.Trainable):
     def _train_until_next_result(self) -> dict[str, Any]:
         run = self._run or self._start_run()
         report_by = time.monotonic() + _result_interval_s(time.monotonic() - self._began_at)
-        for _ in self._records:
+        last_step = (run.state.total_steps or math.inf) * self._step_size
+        for record in self._records:
+            self._scores.observe(record)
             step = self._latest_evaluated_step()
             # the last evaluation goes into the last result, so that no scheduler stops a finished trial
-            is_new = self._local_step < step < (run.state.total_steps or math.inf) and self._scores.share_done() != 1
+            is_new = self._local_step < step < last_step - 0.5 and self._scores.share_done() != 1
             if is_new:
                 self._local_step = step
             if is_new or time.monotonic() >= report_by:
@@ -153,6 +157,7 @@ class SwarmTrial(tune.Trainable):
             target_accuracy=self._tune.target_accuracy,
             before=self._metrics,
             objectives=self._tune.objectives,
+            num_ddp_ranks=self._num_ddp_ranks,
         )
         self._records = run.train_and_yield_records()
         return run
@@ -188,9 +193,12 @@ def _metrics_of_earlier_attempt(place: str, trial: str) -> Metrics:
     return {}
 
 
-def scale_eval_interval(config: Config, base: Config) -> Config:
-    """Returns the config of a trial with shared work that evaluates after as many samples as `base` would."""
-    if config.train.local_steps is not None or config.train.loop is not None:
+def scale_eval_interval(config: Config, base: Config, *, is_compared: bool = False) -> Config:
+    """Returns the config of a trial that evaluates after as many samples as `base` would.
+
+    With `train.local_steps`, it changes only a trial that a scheduler compares with others in order to stop it.
+    """
+    if (config.train.local_steps is not None and not is_compared) or config.train.loop is not None:
         return config
     eval_every = round(config.train.eval_every * base.samples_per_swarm_step / config.samples_per_swarm_step)
     return replace_values(config, {"train.eval_every": min(max(1, eval_every), UNLIMITED)})

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 from collections.abc import Callable, Mapping, Sequence
 from typing import Any, TypeVar
 
@@ -41,6 +42,7 @@ class PeerWork:
         self._saved = saved
         self._first_number = first_number
         self._on_end = on_end
+        self._num_steps = 0
         for states in saved:  # the other peers cannot wait until this loop creates its loaders
             for number, state in enumerate(states, start=first_number):
                 if (position := SavedPosition.from_state_dict(state)) is not None:
@@ -69,6 +71,17 @@ class PeerWork:
         found = [source.share.counts for source in self.sources if source.share.span is not None]
         return SampleCounts(*map(sum, zip(*found, strict=True))) if found else None
 
+    def swarm_step(self, num_peers: int) -> int | None:
+        """Returns the work that is done, in steps of `num_peers` initial peers. None if `counts` is."""
+        steps = []
+        for share in (source.share for source in self.sources):
+            if share.span is not None:
+                # A sampler does not know the size of a batch, so the steps so far show it.
+                step_size = share.layout.step_size or num_peers * round(share.counts.trained / max(1, self._num_steps))
+                if step_size:
+                    steps.append((share.span.start + (share.progress or 0.0) * len(share.span)) / step_size)
+        return math.ceil(round(sum(steps), 6)) if steps else None
+
     @property
     def num_yielded(self) -> int:
         return sum(source.num_yielded for source in self.sources)
@@ -79,6 +92,7 @@ class PeerWork:
         Args:
             is_reported: the loop says how many samples it has trained on.
         """
+        self._num_steps += 1
         samplers = [each for each in self.sources if isinstance(each, PeerSampler) and each.has_untrained_samples]
         for source in self.sources:
             if isinstance(source, BatchQueue):

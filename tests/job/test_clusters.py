@@ -62,7 +62,7 @@ def test_oversized_swarm_error_reports_needed_and_available_resources(
 
 def test_trials_that_each_need_all_gpus_run_sequentially(cluster: Cluster, tmp_path: Path) -> None:
     words = (*TWO_GPUS, "swarm.placement=STRICT_SPREAD", "train.local_steps=100", "train.eval_every=50")
-    sweep = ("space.gossip.steps.grid=[10, 20]", "tune.scheduler=none")
+    sweep = ("space.gossip.steps.grid=[10, 20]", "tune.scheduler=none", "tune.seeds=1")
     with Run(tmp_path / "sweep", *words, *sweep, command="tune", address=cluster.address) as run:
         for trial in ("trial-001", "trial-002"):
             run.wait_for("PeerStarted", count=2, trial=trial)

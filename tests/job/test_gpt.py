@@ -36,18 +36,18 @@ def test_gpt_learns_text_and_continues_prompt(ray: str, folder: Path) -> None:
     assert json.loads(done.stdout)["merged_loss"] < 0.2
 
     options = ["--prompt", "Zoë packs", "--temperature", "0", "--num_bytes", "72"]
-    sampled = finish_in(folder, [sys.executable, "configs/gpt.py", "runs/gpt", *options])
-    assert sampled.stdout == f"{SENTENCE * 2}\n", sampled
+    for command in ([*COMMAND, "sample"], [sys.executable, "configs/gpt.py"]):
+        sampled = finish_in(folder, [*command, "runs/gpt", *options])
+        assert sampled.stdout == f"{SENTENCE * 2}\n", sampled
 
 
-def test_missing_text_prints_one_line_error(ray: str, folder: Path) -> None:
-    done = train(folder, ray, "data.args.path=missing.txt")
-    assert done.returncode == 2, done
-    assert "Traceback" not in done.stderr
-    assert done.stderr.splitlines()[-1] == (
-        f"ray-gossip: data.factory=gpt:load_text: {folder / 'missing.txt'} cannot be read (No such file or directory): "
-        "give the path of a text file"
-    )
+def test_saved_config_trains_on_folder_and_names_guessed_encoding(ray: str, folder: Path) -> None:
+    (folder / "texts").mkdir()
+    (folder / "texts" / "a.txt").write_text(SENTENCE * 200, encoding="cp1252")
+    assert train(folder, ray, "data.args.path=texts", "train.local_steps=2").returncode == 0
+    done = finish_in(folder, [*COMMAND, "train", "runs/gpt/config.yaml"], environment={"RAY_ADDRESS": ray})
+    assert done.returncode == 0, done
+    assert done.stdout.count("reading texts/a.txt as cp1252, which is a guess") == 1
 
 
 def test_submit_uploads_gpt_and_text(folder: Path) -> None:

@@ -22,7 +22,7 @@ from tensorboard.backend.event_processing.event_accumulator import EventAccumula
 from tests.job.networks import PACED
 from tests.job.nodes import start_node
 from tests.job.processes import Process, family, wait_until_gone
-from tests.job.runs import COMMAND, ROOT
+from tests.job.runs import COMMAND, ROOT, finish_in
 from tests.job.waiting import allowed, wait_for
 
 pytestmark = pytest.mark.slow
@@ -34,7 +34,7 @@ JOB_S = 150.0
 class Head:
     """A private head node with token authentication."""
 
-    def __init__(self, folder: Path) -> None:
+    def __init__(self, folder: Path, **environment: str) -> None:
         gcs, dashboard, client, agent = free_ports(4)
         self.address, self.dashboard = f"127.0.0.1:{gcs}", f"http://127.0.0.1:{dashboard}"
         self.environment = {
@@ -44,6 +44,7 @@ class Head:
             "XDG_STATE_HOME": str(folder / "state"),
             "RAY_AUTH_MODE": "token",
             "RAY_AUTH_TOKEN": secrets.token_hex(32),
+            **environment,
         }
         options = {
             "port": gcs,
@@ -207,8 +208,13 @@ def test_sweep_shares_cluster_with_training_job_and_stops_gracefully(head: Head,
     (tmp_path / "mine").mkdir()
     (tmp_path / "mine" / "net.py").write_text(OWN_MODEL)
     own = ("model.factory=net:make", "swarm.num_peers=2", "train.local_steps=200", f"--run-dir={run}")
-    done = head.our_submit(*own, folder=tmp_path / "mine")
+    done = head.our_submit(*own, "--job-id=mine", folder=tmp_path / "mine")
     assert done.returncode == 0, done
+    command = [*COMMAND, "status", "mine", "--json", f"--address={head.dashboard}"]
+    status = finish_in(tmp_path / "mine", command, environment=head.environment)  # it runs on the cluster
+    assert (status.stderr, json.loads(status.stdout)["stands"]) == ("job mine: succeeded\n", "has ended"), status
+    again = head.our_submit(*own, "--job-id=mine", folder=tmp_path / "mine")
+    assert again.stderr == "ray-gossip: the cluster already has a job mine: give another --job-id, or none\n"
     assert "accuracy  averaged model 0.9" in done.stdout
     assert json.loads((run / "summary.json").read_text())["merged_accuracy"] > 0.9
     assert len([*head.secrets.glob("*.secret")]) == 1, "a finished run removes its secret"

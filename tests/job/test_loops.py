@@ -133,6 +133,7 @@ def test_sweep_ranks_custom_loop_trials_by_reported_metric(ray: str, folder: Pat
         "train.loop=loops.digits:train_loop",
         "train.loop_args.epochs=20",
         "space.train.loop_args.lr.grid=[1e-5, 0.1]",
+        "tune.seeds=1",
     ]
     swarm = ["swarm.num_peers=2", "gossip.group_size=2", "gossip.steps=20"]
     command = [

@@ -15,14 +15,17 @@ import signal
 import subprocess
 import sys
 import tempfile
+import urllib.request
 from collections.abc import Iterator, Mapping, Sequence
 from pathlib import Path
 
 import pytest
+import torch
 
 from ray_gossip.gossip.secret_file import TEXT
 from tests.job.runs import RUN_S, finish_in
 from tests.job.scripts import changed
+from tests.job.test_board import get
 from tests.job.test_jobs import Head
 from tests.job.waiting import allowed, wait_for
 from tests.pages import ROOT, commands, example, save_files
@@ -169,17 +172,82 @@ def test_documented_cluster_commands_succeed(folder: Path) -> None:
     with contextlib.ExitStack() as stack:
         head = Head(Path(stack.enter_context(tempfile.TemporaryDirectory(prefix="rg-", dir="/tmp"))))
         stack.callback(head.end)
-        submit, ray_job_submit, doctor = (
+        ray_job_submit, doctor = (
             command.line.replace("http://HEAD:8265", head.dashboard)
             .replace("RAY_ADDRESS=auto", f"RAY_ADDRESS={head.address}")
             .replace("/shared", str(folder))
             for command in commands()
-            if command.page == "docs/cluster.md" and not command.is_run
+            if command.page == "docs/cluster.md" and not command.is_run and not command.heading.startswith("Example")
         )
-        for line in (f"{doctor} {overrides}", submit, f"{ray_job_submit} {overrides} swarm.num_peers=2"):
+        for line in (f"{doctor} {overrides}", f"{ray_job_submit} {overrides} swarm.num_peers=2"):
             finish(line, folder, head.environment)
-    assert json.loads((folder / "runs" / "digits" / "summary.json").read_text())["merged_accuracy"] > 0.95
     assert json.loads((folder / "runs" / "cifar10" / "summary.json").read_text())["final_outcome"] == ["averaged"] * 2
+
+
+SMALL_SWEEP = """
+swarm: {num_peers: 2}
+model: {factory: "slow_net:build"}
+optimizer: {lr: 0.0001}
+train: {epochs: 3}
+space: {optimizer.lr: {grid: [0.05]}}
+tune: {seeds: 2}
+"""
+SLOW_NET = """
+import time, torch
+
+def build():
+    model = torch.nn.Sequential(torch.nn.Flatten(), torch.nn.Linear(64, 10))
+    model.register_forward_hook(lambda *_: time.sleep(0.015))
+    return model
+"""
+
+
+def test_cluster_example_goes_from_laptop_to_cluster_and_back(folder: Path) -> None:
+    """The cluster gets the reader's folder only as an upload, and the results exist only on an S3 server."""
+    from moto.server import ThreadedMotoServer
+
+    (folder / "configs" / "tune_digits.yaml").write_text(SMALL_SWEEP)
+    (folder / "configs" / "slow_net.py").write_text(SLOW_NET)
+    with contextlib.ExitStack() as stack:
+        (server := ThreadedMotoServer("127.0.0.1", port=0, verbose=False)).start()
+        stack.callback(server.stop)
+        endpoint = f"http://127.0.0.1:{server.get_host_and_port()[1]}"
+        urllib.request.urlopen(urllib.request.Request(f"{endpoint}/bucket", method="PUT"), timeout=60).close()
+        aws = {"AWS_ENDPOINT_URL": endpoint, "AWS_ACCESS_KEY_ID": "a", "AWS_SECRET_ACCESS_KEY": "b"}
+        head = Head(Path(stack.enter_context(tempfile.TemporaryDirectory(prefix="rg-", dir="/tmp"))), **aws)
+        stack.callback(head.end)
+        export, sweep, verdict, best, status, stop, resume, fetch, tensorboard = (
+            line.replace("http://HEAD:8265", head.dashboard).replace("BUCKET", "bucket")
+            for line in example("docs/cluster.md")
+        )
+
+        def output(line: str, code: int = 0) -> str:
+            done = finish_in(folder, [*_SHELL, f"{export}; {line}"], within_s=400, environment=head.environment)
+            print(f"$ {line}\n{done.stderr}{done.stdout}")
+            assert done.returncode == code, (line, done)
+            return done.stdout
+
+        assert output(sweep).startswith("the results will be in s3://bucket/sweep; ")
+        assert "lr=0.05 is better than the default" in output(verdict)
+        output(best)
+        wait_for(lambda: "% done" in head.job_log("best"), within_s=RUN_S, what=lambda: head.job_log("best"))
+        assert "s3://bucket/best: is running" in output(status)
+        output(stop)
+        assert "is saved: continue it with --resume" in output(status, UNHEALTHY)
+        assert "resuming from checkpoint" in output(resume)
+        output(fetch)
+        with start([*_SHELL, f"{tensorboard} --port 0"], folder, {}) as shell:
+            found = wait_for(
+                lambda: re.search(r"http://localhost:\d+/", shell.output()), within_s=RUN_S, what=shell.output
+            )
+            tags = f"{found[0]}data/plugin/scalars/tags"
+            wait_for(
+                lambda: "1 peers/test loss" in get(tags).get("best/peer-01", ()), within_s=RUN_S, what="the curves"
+            )
+    summary = json.loads((folder / "runs" / "best" / "summary.json").read_text())
+    assert (summary["model"], summary["samples_skipped"]) == ("s3://bucket/best/model.pt", 0)
+    assert summary["merged_accuracy"] > 0.9
+    assert torch.load(folder / "runs" / "best" / "model.pt", weights_only=True)["1.weight"].shape == (10, 64)
 
 
 def test_two_machine_example_averages_and_saves_both_models(folder: Path, monkeypatch: pytest.MonkeyPatch) -> None:

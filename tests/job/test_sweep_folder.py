@@ -50,7 +50,7 @@ def write_sweep(folder: Path) -> str:
         "train": {"loop": "sweep_loop:main", "loop_args": {"token": TOKEN, "stop": str(folder / "stop")}},
         "checkpoint": {"every_steps": 10},
         "space": {"train.loop_args.password": {"grid": ["hunter2-choice"]}},
-        "tune": {"objectives": "min:late[/s]"},
+        "tune": {"objectives": "min:late[/s]", "seeds": 1},
     }
     (folder / "config.yaml").write_text(json.dumps(sweep))
     return str(folder / "config.yaml")

@@ -44,6 +44,7 @@ def test_asha_compares_trials_with_different_batch_sizes_at_equal_work(ray: str,
         "train.epochs=8",
         "train.eval_every=25",
         "space.data.batch_size.choice=[8, 16]",
+        "tune.seeds=1",
     ]
     words += ["tune.searcher=grid", "tune.scheduler=asha", "tune.grace_steps=100", "train.report_s=0.05"]
     done = finish("tune", *words, "--run-dir", str(tmp_path / "sweep"), RAY_ADDRESS=ray)

@@ -37,6 +37,7 @@ SWEEP = (
     "tune.scheduler=asha",
     "tune.grace_steps=50",
     "tune.max_concurrent=1",
+    "tune.seeds=1",
 )
 
 
@@ -83,7 +84,7 @@ def test_sweep_reports_best_trial_and_writes_config_and_plots(sweep: Run) -> Non
     assert result["trials"] == {"finished": 1, "stopped_early": 1, "failed": 0, "unfinished": 0}
     best = config.load(sweep.run_dir / "best.yaml")
     assert (best.optimizer.lr, best.train.local_steps) == (0.05, 600)
-    for name in ("bytes.png", "seconds.png", "parallel.png"):
+    for name in ("ranking.png", "bytes.png", "seconds.png", "parallel.png"):
         assert (sweep.run_dir / name).read_bytes().startswith(b"\x89PNG")
 
 
@@ -142,6 +143,7 @@ def test_interrupted_sweep_resumes_unfinished_trial_from_checkpoint(ray: str, tm
         "checkpoint.every_steps=50",
         "space.gossip.steps.grid=[10, 20]",
         "tune.scheduler=none",
+        "tune.seeds=1",
         "tune.max_concurrent=1",
     )
     with Run(tmp_path / "sweep", *words, command="tune") as run:  # starts its own Ray
@@ -190,3 +192,20 @@ def test_run_dir_of_earlier_sweep_is_rejected(tmp_path: Path) -> None:
     assert (
         done.stderr == f"ray-gossip: --run-dir {tmp_path} already holds a sweep: add --resume, or name a new folder\n"
     )
+
+
+@pytest.mark.slow
+def test_verdict_names_averaging_as_better_than_none_on_skewed_shards(ray: str, tmp_path: Path) -> None:
+    words = ("swarm.num_peers=2", "data.shards=label_sorted", "train.local_steps=150", "tune.baselines=no_averaging")
+    with Run(tmp_path / "sweep", *words, command="tune", address=ray) as run:
+        run.wait_for("Evaluation", trial="trial-003")
+        assert "last update" in finish("status", str(run.run_dir)).stdout
+        run.press_ctrl_c()
+        assert run.finish().code == 130, run
+    with Run(run.run_dir, "--resume", address=ray) as again:  # `train` passes a sweep on to `tune`
+        assert again.finish(within_s=SWEEP_S).code == 0, again
+    (verdict,) = report(again)["verdict"]
+    assert verdict.startswith("the default is better than baseline no_averaging by "), report(again)["settings"]
+    assert [each["seeds"] for each in report(again)["settings"]] == [[0, 1, 2]] * 2
+    assert report(again)["trials"]["finished"] == 6
+    assert verdict in finish("status", str(run.run_dir)).stdout

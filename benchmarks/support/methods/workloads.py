@@ -1,9 +1,8 @@
-"""What the methods train: the GPT of `configs/gpt.py` or a LoRA on a text, or a built-in model on images."""
+"""What the methods train: the built-in GPT or a LoRA on a text, or a built-in model on images."""
 
 from __future__ import annotations
 
 import math
-import sys
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, NamedTuple
 
@@ -12,10 +11,10 @@ from torch import Tensor, nn
 
 from ray_gossip import data
 from ray_gossip.config import parse
+from ray_gossip.data.text import split, to_tokens
+from ray_gossip.models.gpt import GPT
+from ray_gossip.system.text_files import read_text
 from support.training import State, build_model
-
-sys.path.append(str(Path(__file__).parents[3] / "configs"))
-import gpt
 
 if TYPE_CHECKING:
     from support.methods.task import Task
@@ -84,7 +83,7 @@ class Text(Workload):
     def __init__(self, task: Task) -> None:
         torch.manual_seed(task.seed)
         vocabulary, tokens = torch.unique(self._read_tokens(task), return_inverse=True)
-        train, test = gpt.split(tokens)
+        train, test = split(tokens)
         self.network = self._build_network(task, vocabulary)
         alphabets = [torch.randperm(len(vocabulary)) for _ in range(task.world * task.skewed)]
         self._sequences = (alphabets[task.shard][train] if alphabets else train).unfold(0, LENGTH + 1, 1)
@@ -102,12 +101,10 @@ class Text(Workload):
         return sequences[:, :-1], sequences[:, 1:]
 
     def _read_tokens(self, task: Task) -> Tensor:
-        tokens: Tensor = gpt.read_tokens(Path(task.text), length=LENGTH)
-        return tokens
+        return to_tokens(read_text(task.text, length=LENGTH).encoded)
 
     def _build_network(self, task: Task, vocabulary: Tensor) -> nn.Module:
-        network: nn.Module = gpt.GPT((LENGTH,), len(vocabulary), task.width, task.layers)
-        return network
+        return GPT((LENGTH,), len(vocabulary), task.width, task.layers)
 
 
 class LoRA(Text):

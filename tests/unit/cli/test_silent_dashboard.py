@@ -77,7 +77,16 @@ def dashboard(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Dashb
 def test_unresponsive_dashboard_raises_one_line_error_on_submit(stage: str, fix: str, dashboard: Dashboard) -> None:
     dashboard.silent_at = stage
     with pytest.raises(UserError, match=rf"^cannot submit to {dashboard.address}: no answer within \d s; .*{fix}"):
-        submission.submit([], address=dashboard.address, job_id=None, wait=True, stream=io.StringIO(), answer_s=1.0)
+        submission.submit(
+            "train",
+            [],
+            run_dir="/a",
+            address=dashboard.address,
+            job_id=None,
+            wait=True,
+            stream=io.StringIO(),
+            answer_s=1.0,
+        )
     assert dashboard.was_silent.wait(60)
 
 
@@ -92,9 +101,11 @@ def test_follow_job_times_out_on_unresponsive_dashboard(dashboard: Dashboard) ->
 def test_printed_stop_command_quotes_arguments_and_masks_password(dashboard: Dashboard) -> None:
     stream = io.StringIO()
     address = dashboard.address.replace("//", "//me:abc@")
-    assert submission.submit([], address=address, job_id="my job", wait=False, stream=stream) == 0
+    assert (
+        submission.submit("train", [], run_dir="/a", address=address, job_id="my job", wait=False, stream=stream) == 0
+    )
     shown = dashboard.address.replace("//", "//me:***@")
-    assert shlex.split(stream.getvalue().partition("to stop it: ")[2]) == [
+    assert shlex.split(stream.getvalue().partition("can be resumed: ")[2]) == [
         f"RAY_ADDRESS={shown}",
         f"RAY_API_SERVER_ADDRESS={shown}",
         *("ray", "job", "stop", "my job"),

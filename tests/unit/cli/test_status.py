@@ -64,7 +64,7 @@ def run(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> Command:
 def test_status_and_why_commands_summarize_healthy_active_run(tmp_path: Path, run: Command) -> None:
     write(tmp_path, training(), ends=False)
     status, why = run("status"), run("why")
-    assert " ".join(status.splitlines()[3].split()) == "2 training cpu 20 1.000 - 100 #2 averaged 3"
+    assert " ".join(status.splitlines()[4].split()) == "2 training cpu 20 1.000 - - 100 #2 averaged 3"
     assert "rounds of all peers: 12 averaged; 12.0 MB sent\nconsensus distance " in status
     assert f"\n{tmp_path}: is running; last update " in status
     assert "direct connection" not in status
@@ -116,7 +116,7 @@ def test_status_command_shows_latest_of_several_runs(tmp_path: Path, run: Comman
 def test_status_and_why_commands_report_lost_peer(tmp_path: Path, run: Command) -> None:
     write(tmp_path, [*training(), lost(2), alone(3, 3, "peer-02 could not be reached")], ends=False)
     status, why = run("status", code=3), run("why", code=3)
-    assert status.splitlines()[3].split()[:2] == ["2", "lost"]
+    assert status.splitlines()[4].split()[:2] == ["2", "lost"]
     assert all("peer 2 is lost: its process died\n" in output for output in (status, why))
     assert "1 time: a peer could not be reached\n" in why
     assert "\nmost common avoidable cause: peer-02 could not be reached; " in why
@@ -204,7 +204,7 @@ def test_status_command_reports_interrupted_run_as_ended_without_model(tmp_path:
     write(tmp_path, training(), ends=True, is_saved=False)
     status = run("status", code=3)
     assert "has ended without a model" in status
-    assert [line.split()[1] for line in status.splitlines()[1:5]] == ["stopped"] * 4
+    assert [line.split()[1] for line in status.splitlines()[2:6]] == ["stopped"] * 4
 
 
 @pytest.mark.parametrize("command", ["status", "why"])

@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import io
 import os
+import sys
 from collections.abc import AsyncIterator
 from pathlib import Path
 from typing import Any
@@ -13,7 +14,9 @@ import pytest
 from ray.dashboard.utils import get_address_for_submission_client
 from ray.job_submission import JobDetails, JobStatus, JobType
 
+from ray_gossip import cli
 from ray_gossip.cli import submission
+from ray_gossip.cli.config_arguments import SUBMITTED
 from ray_gossip.errors import SwarmError, UserError
 
 SLEPT = -1
@@ -72,7 +75,9 @@ def test_explicit_address_overrides_environment_variables(monkeypatch: pytest.Mo
     monkeypatch.setenv("RAY_API_SERVER_ADDRESS", "http://another:8265")
     monkeypatch.setattr(submission, "JobSubmissionClient", refuse)
     with pytest.raises(UserError, match="cannot submit to http://head:8265: nobody listens"):
-        submission.submit([], address="http://head:8265", job_id=None, wait=True, stream=io.StringIO())
+        submission.submit(
+            "train", [], run_dir="/a", address="http://head:8265", job_id=None, wait=True, stream=io.StringIO()
+        )
     assert asked == ["http://head:8265"]
 
 
@@ -87,7 +92,7 @@ def test_oversized_working_directory_is_rejected_before_upload(tmp_path: Path, m
     with pytest.raises(
         UserError, match=r"has 105\.0 MB in 3 files .* takes 104\.9 MB: .*\.gitignore.* data/train\.bin \(70\.0 MB\)"
     ):
-        submission.submit([], address=None, job_id=None, wait=False, stream=io.StringIO())
+        submission.submit("train", [], run_dir="/a", address=None, job_id=None, wait=False, stream=io.StringIO())
 
 
 @pytest.mark.parametrize(("stop_s", "killed_s"), [(10.0, 60), (300.0, 310)])
@@ -105,7 +110,9 @@ def test_job_stop_timeout_exceeds_run_stop_timeout(
 
     monkeypatch.chdir(tmp_path)
     monkeypatch.setattr(submission, "JobSubmissionClient", AcceptingClient)
-    submission.submit([], address=None, job_id=None, wait=False, stream=io.StringIO(), stop_s=stop_s)
+    submission.submit(
+        "train", [], run_dir="/a", address=None, job_id=None, wait=False, stream=io.StringIO(), stop_s=stop_s
+    )
     assert submitted["runtime_env"]["env_vars"]["RAY_JOB_STOP_WAIT_TIME_S"] == str(killed_s)
 
 
@@ -124,6 +131,56 @@ def test_secrets_are_masked_in_job_log(tmp_path: Path, monkeypatch: pytest.Monke
         monkeypatch.setenv(name, "")  # restores what `submit` sets
     monkeypatch.setattr(submission, "JobSubmissionClient", lambda _: EchoingCluster())
     stream = io.StringIO()
-    arguments = ["train", "data.args={password: a b}", "--run-dir", "s3://key:abc@bucket"]
-    submission.submit(arguments, address=None, job_id=None, wait=True, stream=stream)
+    options = {"run_dir": "s3://key:abc@bucket", "address": None, "job_id": None, "wait": True, "stream": stream}
+    submission.submit("train", ["data.args={password: a b}"], **options)
+    assert stream.getvalue().startswith(
+        "the results will be in s3://key:***@bucket; to download them: ray-gossip fetch"
+    )
     assert stream.getvalue().endswith("""train 'data.args={"password": "***"}' --run-dir 's3://key:***@bucket'\n""")
+
+
+@pytest.fixture
+def submitted(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> dict[str, Any]:
+    """The job that a cluster has accepted, with the content of a config that was uploaded beside the folder."""
+    job = dict[str, Any]()
+
+    class AcceptingClient:
+        def __init__(self, _address: str) -> None: ...
+
+        def submit_job(self, **given: Any) -> str:
+            extra = [Path(each) for each in given["runtime_env"]["py_modules"] if each.endswith(SUBMITTED)]
+            job.update(given, uploaded=[file.read_text() for folder in extra for file in folder.iterdir()])
+            return "a-job"
+
+    (tmp_path / "laptop" / "runs").mkdir(parents=True)
+    monkeypatch.chdir(tmp_path / "laptop")
+    monkeypatch.setattr(sys, "path", [*sys.path])
+    for name in ("RAY_ADDRESS", "RAY_API_SERVER_ADDRESS"):
+        monkeypatch.setenv(name, "")  # restores what `submit` sets
+    monkeypatch.setattr(submission, "JobSubmissionClient", AcceptingClient)
+    return job
+
+
+@pytest.mark.parametrize("name", ["runs/best.yaml", "../best.yaml", "{}/best.yaml", "file://{}/best.yaml"])
+def test_config_outside_the_upload_is_uploaded_beside_it(name: str, submitted: dict[str, Any], tmp_path: Path) -> None:
+    for path in (tmp_path / "best.yaml", Path("runs/best.yaml")):
+        path.write_text("seed: 7")
+    assert cli.main(["submit", name.format(tmp_path), "--run-dir=/a", "--no-wait"]) == 0
+    assert submitted["entrypoint"] == f"python -m ray_gossip train {SUBMITTED}/best.yaml --run-dir /a"
+    assert submitted["uploaded"] == ["seed: 7"]
+
+
+def test_absolute_config_that_is_missing_here_is_read_on_the_cluster(submitted: dict[str, Any]) -> None:
+    assert cli.main(["submit", "/shared/sweep/best.yaml", "--run-dir=/a", "--no-wait"]) == 0
+    assert submitted["entrypoint"] == "python -m ray_gossip train /shared/sweep/best.yaml --run-dir /a"
+
+
+def test_job_that_would_lack_its_text_or_modules_is_refused(submitted: dict[str, Any], capsys: Any) -> None:
+    Path("runs/input.txt").write_text("text " * 100)
+    assert cli.main(["submit", "data.name=text", "data.args.path=runs/input.txt", "--run-dir=/a"]) == 2
+    assert "the job would lack runs/input.txt" in capsys.readouterr().err
+    Path("../outside.py").write_text("def build(): ...")
+    Path("../config.yaml").write_text("model: {factory: 'outside:build'}")
+    assert cli.main(["submit", "../config.yaml", "--run-dir=/a"]) == 2
+    assert "names modules in its folder" in capsys.readouterr().err
+    assert not submitted

@@ -1,11 +1,13 @@
 """Config files and overrides, their error messages, `ray-gossip keys` and `ray-gossip init`."""
 
 import re
+import sys
 from pathlib import Path
 
 import pytest
 
-from ray_gossip import cli, data
+from ray_gossip import cli, config, data
+from ray_gossip.cli.config_arguments import load_config
 from ray_gossip.cli.standalone import single_peer_config
 from ray_gossip.config import DataConfig, dump, flags_by_key, load, parse, unused_setting_notices
 from ray_gossip.config.key_reference import describe_keys
@@ -225,11 +227,31 @@ def test_keys_command_filters_by_prefix(capsys, monkeypatch):
     assert "did you mean gossip?" in capsys.readouterr().err
 
 
-def test_config_reference_page_matches_keys_command_output(monkeypatch):
-    """To update docs/keys.md, paste the output of `COLUMNS=100 ray-gossip keys` into its text block."""
-    monkeypatch.setenv("COLUMNS", "100")
-    text = (Path(__file__).parents[3] / "docs" / "keys.md").read_text()
-    assert text.partition("```text\n")[2].partition("\n```")[0] == describe_keys(SweepConfig)
+def test_saved_config_of_own_loop_leaves_out_defaults_of_built_in_loop():
+    given = config.load(None, ["train.loop=a:b", "train.report_s=2"])
+    tree = config.read_yaml(config.dump(given))
+    assert {"model", "data", "optimizer"}.isdisjoint(tree)
+    assert tree["train"] == {"loop": "a:b", "loop_args": {}, "report_s": 2, "max_restores": 3}
+    assert config.parse(tree) == given
+
+
+def test_saved_config_finds_modules_next_to_the_original(tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+    monkeypatch.setattr(sys, "path", [*sys.path])
+    (tmp_path / "mine").mkdir()
+    (tmp_path / "mine" / "own_net.py").touch()
+    (tmp_path / "mine" / "a.yaml").write_text("model: {factory: 'own_net:build'}")
+    (tmp_path / "saved.yaml").write_text(config.dump(load_config(["mine/a.yaml"])))
+    sys.path.remove(str(tmp_path / "mine"))
+    assert load_config(["saved.yaml"]).module_path == "mine"
+    assert str(tmp_path / "mine") in sys.path
+
+
+def test_saved_config_of_job_does_not_point_into_its_working_directory(tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+    monkeypatch.setenv("RAY_JOB_CONFIG_JSON_ENV_VAR", "{}")
+    tree = config.read_yaml(config.dump(config.load(None, ["data.name=cifar10", "data.root=data", "data.cache=/a"])))
+    assert (tree["data"]["root"], tree["data"]["cache"]) == ("data", "/a")
 
 
 def test_init_writes_config_and_training_loop_and_prints_next_command(tmp_path, monkeypatch, capsys):

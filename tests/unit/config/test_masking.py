@@ -251,6 +251,8 @@ def test_resumed_sweep_takes_secrets_from_command_line_overrides(
         {"url": "https://me@uni.invalid:Zq9xSECRETv8w7abcd@host/repo"},
         {"url": "postgresql://admin@server:Zq9xSECRETv8w7abcd@host/db"},
         {"url": "zip://a.csv::s3://key:Zq9xSECRETv8w7abcd@bucket/d.zip"},
+        {"env": [{"name": "HF_TOKEN", "value": "Zq9xSECRETv8w7abcd"}]},
+        {"command": "download --token Zq9xSECRETv8w7abcd --lr 1"},
         {"header": "Authorization: Bearer Zq9xSECRETv8w7abcd"},
         *({key: "Zq9xSECRETv8w7abcd"} for key in ("fs.s3a.secret.key", "hf_token_read", "api_key_prod", "KAGGLE_KEY")),
     ],
@@ -264,6 +266,7 @@ def test_secret_in_less_common_form_is_masked(args):
     [
         {"url": "zip://a.csv::hf://datasets/a/b@main/d.zip"},
         {"url": "ssh://git@host:org/repo@main"},
+        {"env": {"name": "HF_HOME", "value": "/data"}, "command": "run --eos-token end --use-token --secret_file a"},
         {"image": "docker://ubuntu:22.04@sha256:abc"},
         {"instance_token": "sks", "drop_token": 0.1, "api_key_file": "key.txt", "sort": {"key": "name"}},
     ],

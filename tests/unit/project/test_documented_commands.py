@@ -12,7 +12,7 @@ import pytest
 
 from ray_gossip import config
 from ray_gossip.cli.arguments import parse_arguments
-from ray_gossip.cli.commands import split_config_arguments
+from ray_gossip.cli.config_arguments import split_config_arguments
 from ray_gossip.tuning import sweep
 from tests.pages import PAGES, ROOT, Command, blocks, commands, save_files
 
@@ -48,6 +48,10 @@ def test_documented_command_is_valid(command: Command, folder: Path) -> None:
             assert Path(script).is_file()
         case ["ray-gossip", *arguments]:
             check(arguments)
+        case ["export", variable]:
+            assert variable.startswith("RAY_API_SERVER_ADDRESS=")
+        case ["ray", "job", "stop", *options]:
+            assert len(options) == 3
         case ["ray", "job", "submit", *options]:
             entrypoint = options[options.index("--") + 1 :]
             assert entrypoint[:2] == ["python", "jobs/train.py"]
@@ -59,11 +63,12 @@ def test_documented_command_is_valid(command: Command, folder: Path) -> None:
 def check(arguments: list[str]) -> None:
     """Parses the arguments of `ray-gossip` and loads their config. Both raise on a mistake."""
     options = parse_arguments(arguments)
-    file, overrides = split_config_arguments(options.config)
-    if options.command in TAKE_A_CONFIG:
-        config.load(file, overrides)
-    elif options.command == "tune" and not options.resume:
+    name, overrides = split_config_arguments(options.config)
+    file = None if name is None else Path(name.replace("s3://BUCKET", "runs"))
+    if options.command in ("tune", "submit") and "space" in config.load_unvalidated_tree(file, overrides):
         sweep.load(file, overrides)
+    elif options.command in TAKE_A_CONFIG:
+        config.load(file, overrides)
 
 
 def test_python_blocks_have_valid_syntax() -> None:

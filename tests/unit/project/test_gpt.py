@@ -1,4 +1,4 @@
-"""`configs/gpt.py`: the text that it reads, its model, and sampling."""
+"""The built-in GPT: the text that it reads, its model, and sampling; also under the names of `configs/gpt.py`."""
 
 from __future__ import annotations
 
@@ -10,7 +10,12 @@ from pathlib import Path
 import pytest
 import torch
 
+from ray_gossip import cli, config, data, models
+from ray_gossip.driver.resume import config_for_resume
+from ray_gossip.driver.user_code_checks import check_functions_in_source
 from ray_gossip.errors import ConfigError, DataError
+from ray_gossip.models.gpt import GPT
+from ray_gossip.system.text_files import read_text
 
 CONFIGS = Path(__file__).parents[3] / "configs"
 TEXT = "»Das ist groß«, sagte Zoë.\nÇa va?\n" * 20
@@ -19,7 +24,8 @@ TEXT = "»Das ist groß«, sagte Zoë.\nÇa va?\n" * 20
 @pytest.fixture
 def gpt(monkeypatch):
     monkeypatch.syspath_prepend(str(CONFIGS))
-    return importlib.import_module("gpt")
+    yield importlib.import_module("gpt")
+    del sys.modules["gpt"]
 
 
 def read(gpt, folder: Path, stored: bytes) -> str:
@@ -47,7 +53,7 @@ def test_utf_8_that_is_cut_in_a_character_stays_utf_8(gpt, tmp_path):
 @pytest.mark.parametrize(
     ("stored", "message"),
     [
-        (b"", "has 0 bytes of text: give a file with at least 340"),
+        (b"", "has 0 bytes of text: give at least 340"),
         (b"\xef\xbb\xbf", "has 0 bytes of text"),
         (b"a" * 339, "has 339 bytes of text"),
         (gzip.compress(TEXT.encode(), mtime=0), "is not plain text"),
@@ -59,7 +65,7 @@ def test_unusable_file_is_refused(gpt, tmp_path, stored, message):
         read(gpt, tmp_path, stored)
 
 
-@pytest.mark.parametrize(("name", "reason"), [("missing.txt", "No such file"), (".", "Is a directory")])
+@pytest.mark.parametrize(("name", "reason"), [("missing.txt", "No such file"), (".", "it holds no file")])
 def test_unreadable_path_is_refused(gpt, tmp_path, name, reason):
     with pytest.raises(DataError, match=rf"cannot be read \({reason}"):
         gpt.load_text(str(tmp_path / name))
@@ -85,9 +91,70 @@ def test_loaded_model_predicts_from_earlier_tokens_only(gpt, tmp_path):
     torch.testing.assert_close(gpt.load_model(tmp_path / "model.pt")(tokens[:, :5]), model(tokens)[:, :5])
 
 
-def test_sampling_without_model_prints_one_line_error(gpt, tmp_path, monkeypatch, capsys):
-    monkeypatch.setattr(sys, "argv", ["gpt.py", str(tmp_path)])
-    with pytest.raises(SystemExit, match="2"):
-        gpt.main()
+def test_sampling_without_model_prints_one_line_error(tmp_path, capsys):
+    assert cli.main(["sample", str(tmp_path)]) == 2
     (line,) = capsys.readouterr().err.splitlines()
     assert "model.pt cannot be loaded (No such file or directory)" in line
+
+
+RUSSIAN = "Все счастливые семьи похожи друг на друга,\nкаждая несчастливая семья несчастлива по-своему.\n" * 10
+JAPANESE = "吾輩は猫である。名前はまだ無い。\nどこで生れたかとんと見当がつかぬ。\n" * 10
+
+
+@pytest.mark.parametrize(("text", "encoding"), [(RUSSIAN, "cp1251"), (JAPANESE, "cp932"), (TEXT, "cp1252")])
+def test_guessed_encoding_is_right_and_is_named(tmp_path, text, encoding):
+    (file := tmp_path / "input.txt").write_bytes(text.encode(encoding))
+    encoded, (notice,) = read_text(file)
+    assert encoded.decode() == text
+    assert notice.startswith(f"reading {file} as {encoding}, which is a guess")
+    assert read_text(file, encoding=encoding) == (encoded, ())
+
+
+def test_folder_list_and_pattern_give_the_text_of_one_file(tmp_path):
+    (tmp_path / "[a]" / "more").mkdir(parents=True)
+    parts = {"1.txt": RUSSIAN.encode("cp1251"), "2.txt": b"", "more/3.txt": TEXT.strip().encode("utf-16")}
+    for name, stored in (parts | {"more/4.txt": b"end\r\n", ".DS_Store": b"\0"}).items():
+        (tmp_path / "[a]" / name).write_bytes(stored)
+    listed = [str(tmp_path / "[a]" / name) for name in (*parts, "more/4.txt")]
+    for path in (tmp_path / "[a]", listed, f"{tmp_path}/*/**/*.txt"):
+        encoded, notices = read_text(path, encoding="cp1251")
+        assert (encoded.decode(), notices) == (f"{RUSSIAN}{TEXT}end\n", (f"skipping {listed[1]}: empty",))
+
+
+@pytest.mark.parametrize(
+    ("words", "message"),
+    [
+        ([], "set data.args.path"),
+        (["data.args.path=[good.txt, gone.txt]"], "gone.txt cannot be read"),
+        (["data.args.path=."], "picture.png is not plain text"),
+        (["data.args.path=good.txt", "data.args.encoding=latin-99"], "latin-99 is unknown"),
+        (["data.args.path=good.txt", "data.args.encoding=ascii"], "good.txt is not in data.args.encoding=ascii"),
+        (["data.args.path=good.txt", "data.args.lenght=8"], "takes no args.lenght"),
+        (["data.args.path=huge/text"], "the limit is 2 GB"),
+    ],
+)
+def test_unusable_text_gets_one_line_before_anything_starts(words, message, tmp_path, monkeypatch, capsys):
+    monkeypatch.chdir(tmp_path)
+    monkeypatch.setattr(sys, "path", [*sys.path])
+    Path("good.txt").write_bytes(TEXT.encode("cp1252"))
+    Path("picture.png").write_bytes(b"\x89PNG\r\n\x1a\n\0\0\0\rIHDR")
+    if "huge" in str(words):
+        Path("huge").mkdir()
+        with Path("huge/text").open("wb") as file:
+            file.truncate(3 * 10**9)
+    assert cli.main(["train", str(CONFIGS / "gpt.yaml"), *words]) == 2
+    (line,) = capsys.readouterr().err.splitlines()
+    assert message in line
+    assert not Path("runs").exists()
+
+
+def test_saved_config_that_names_gpt_module_builds_and_resumes_without_it(tmp_path, monkeypatch):
+    monkeypatch.setattr(sys, "path", [each for each in sys.path if each != str(CONFIGS)])
+    (tmp_path / "input.txt").write_text(TEXT)
+    words = ["model.factory=gpt:GPT", "data.factory=gpt:load_text", f"data.args.path={tmp_path / 'input.txt'}"]
+    saved = config.load(CONFIGS / "gpt.yaml", words)
+    check_functions_in_source(saved)
+    assert isinstance(models.build(saved.model, **data.load(saved.data).shapes, seed=0), GPT)
+    (tmp_path / "config.yaml").write_text(config.dump(saved))
+    (tmp_path / "events.jsonl").touch()
+    assert config_for_resume(tmp_path, CONFIGS / "gpt.yaml")[0] == saved

@@ -147,5 +147,5 @@ def test_storage_reads_and_writes_at_uri_with_query_string(tmp_path):
 
 @pytest.mark.parametrize("run_dir", ["s3://bucket/run", Path("s3://bucket/run"), "file:///tmp/run"])
 def test_trainer_rejects_uri_as_run_dir(run_dir):
-    with pytest.raises(ConfigError, match=r"run_dir=.* is a URI, which only a sweep writes to; name a folder"):
+    with pytest.raises(ConfigError, match=r"run_dir=.* is a URI, which only the command line takes; name a folder"):
         GossipTrainer(run_dir=run_dir)

@@ -56,14 +56,15 @@ class TestTable:
     def test_table_shows_each_peer_with_last_round_and_group(self):
         state = training()
         fold(state, [lost(1)])
-        _, *peers = rows(state)
-        assert peers[2].split() == ["2", "training", "cpu", "20", "0.500", "0.875", "100", "#1", "averaged", "3"]
+        above, names, *peers = rows(state)
+        assert (above.split(), names.split()[4:7]) == (["train", "test", "test"], ["loss", "loss", "accuracy"])
+        assert " ".join(peers[2].split()) == "2 training cpu 20 0.500 0.500 0.875 100 #1 averaged 3"
         assert peers[1].split()[:2] == ["1", "lost"]
 
     def test_table_shows_test_loss_if_accuracy_is_missing(self):
         state = training()
         fold(state, (evaluation(peer, 20, None) for peer in range(4)))
-        assert "test loss" in rows(state)[0]
+        assert "accuracy" not in rows(state)[1]
         assert "test loss 0.500" in format_status_line(state)
 
     def test_table_fits_80_columns_with_longest_values(self):
@@ -140,7 +141,7 @@ class TestPlainView:
     def test_status_line_omits_total_steps_for_time_limited_run(self):
         state = SwarmState(peers=[0], total_steps=UNLIMITED)
         fold(state, [started(0), progress(0, 20)])
-        assert format_status_line(state).startswith("step 20; loss ")
+        assert format_status_line(state).startswith("step 20; train loss ")
         assert "step" in [column.header for column in peer_table(state).columns]
 
     def test_time_left_is_estimated_from_slowest_peer(self):
@@ -195,8 +196,7 @@ class TestStatusLine:
         fold(state, [evaluation(0, 20, 0.875), report(0, 1), lost(999)])
         state.warnings["stall"] = RunWarning(kind="stall", text="slow", first_round=1, count=1, is_over=False)
         assert self.line(state, after_s=100_000.0) == (
-            "100000.0 s  step 1000001 of 10000000; loss 3.00e+30; accuracy 0.875; 99,900 samples/s; 250 h 0 min left; "
-            "1 warning"
+            "100000.0 s  step 1000001 of 10000000; train loss 3.00e+30; 99,900 samples/s; 250 h 0 min left; 1 warning"
         )
 
     @pytest.mark.parametrize("prefix", ["validation/" * 8, "検証" * 40, "e\u0301" * 40])

@@ -253,7 +253,7 @@ def test_table_of_large_swarm_shows_peers_that_need_attention():
     slow, diverged = replace(progress(700, 11), samples_per_s=10.0), progress(900, 11, loss=math.nan)
     fold(state, [slow, diverged, lost(500), a_round(600, 1, Cause(Code.SILENT))])
     Console(file=(stream := io.StringIO()), width=80).print(peer_table(state))
-    _, *rows, caption = stream.getvalue().splitlines()
+    _, _, *rows, caption = stream.getvalue().splitlines()
     assert [row.split()[0] for row in rows[:6]] == ["500", "900", "600", "700", "999", "0"]
     assert caption.strip() == "1000 peers: 998 training, 1 lost, 1 starting"
 
@@ -263,7 +263,7 @@ def test_status_line_shows_share_of_swarms_work_and_time_left():
     shares = [(0, 1000.0, 0.1), (0, 1030.0, 0.4), (1, 1030.0, 0.39)]
     fold(state, [started(0), started(1)])
     fold(state, (replace(progress(peer, 7, wall_time=at), share_done=share) for peer, at, share in shares))
-    assert format_status_line(state) == "40% done; step 7; loss 1.000; 200 samples/s; 60 s left"
+    assert format_status_line(state) == "40% done; step 7; train loss 1.000; 200 samples/s; 60 s left"
 
 
 def test_summary_describes_model_that_most_peers_hold(tmp_path):

@@ -14,8 +14,8 @@ from tests.unit.telemetry_records import a_config, a_swarm, evaluation, finished
 @pytest.mark.parametrize(
     ("accuracy", "line"),
     [
-        (0.25, "accuracy  averaged model 0.2500 (loss 0.5000), peers 0.250 to 0.250"),
-        (None, "loss      averaged model 0.5000, peers 0.500 to 0.500"),
+        (0.25, "accuracy  averaged model 0.2500 (loss 0.5000), peers 0.250 to 0.250, on the test split"),
+        (None, "loss      averaged model 0.5000, peers 0.500 to 0.500, on the test split"),
     ],
 )
 def test_summary_shows_loss_with_and_without_accuracy(accuracy, line, tmp_path):

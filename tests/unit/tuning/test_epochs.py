@@ -40,10 +40,11 @@ def test_epochs_with_own_loop_are_reported_as_unused():
     assert "train.epochs is skipped" in notice
 
 
-def test_trials_evaluate_after_equally_many_samples():
-    base = config.load(overrides=["train.epochs=10", "train.eval_every=24"])
+@pytest.mark.parametrize(("length", "is_compared"), [("train.epochs=10", False), ("train.local_steps=100", True)])
+def test_trials_evaluate_after_equally_many_samples(length, is_compared):
+    base = config.load(overrides=[length, "train.eval_every=24"])
     for values in ({}, {"data.batch_size": 8}, {"swarm.num_peers": 6}, {"train.accumulate": 2}):
-        trial = scale_eval_interval(config.replace_values(base, values), base)
+        trial = scale_eval_interval(config.replace_values(base, values), base, is_compared=is_compared)
         assert trial.train.eval_every * trial.samples_per_swarm_step == 24 * base.samples_per_swarm_step
 
 

@@ -16,9 +16,10 @@ from ray_gossip.api import launch
 from ray_gossip.errors import ConfigError
 from ray_gossip.tuning import plots
 from ray_gossip.tuning import sweep as sweeps
+from ray_gossip.tuning.outcome import rank_settings
 from ray_gossip.tuning.progress import Progress
 from ray_gossip.tuning.progress_csv import ProgressCsv
-from ray_gossip.tuning.report import _best_config_yaml, _outcome_as_json, print_report
+from ray_gossip.tuning.report import _best_config_yaml, build_report, print_report
 from tests.unit.tuning.test_tuning import ATrial, an_outcome
 
 KEY = "train.loop_args.text"
@@ -75,12 +76,12 @@ def outcome_with(name, value):
 
 @pytest.mark.parametrize("text", ["loss[val]", "tokens[/s]", ":smile:", "bytes_per_token", "[bold]a_b"])
 def test_ranking_table_shows_names_and_values_verbatim(text):
-    best = _outcome_as_json(outcome_with(text, text))
-    report = {"run_dir": "/my runs/it's", "objectives": [f"min:{text}"], "trials": {"finished": 1}, "best": best}
-    print_report({**report, "pareto": [], "importance": {}, "ranking": [best]}, stream=(stream := io.StringIO()))
+    sweep = loop_sweep(f"space.{KEY}.grid={json.dumps([text, 'b'])}", objective=f"min:{text}")
+    report = build_report(sweep, [outcome_with(text, text)], place="/my runs/it's")
+    print_report(report, stream=(stream := io.StringIO()))
     heading, row, *others = stream.getvalue().strip().splitlines()
     assert heading.split()[3] == text
-    assert row.split()[2:4] == [text, "0.25"]
+    assert row.split()[1:4] == [f"text={text}", "1", "0.25"]
     assert ["best", "ray-gossip", "train", "/my runs/it's/best.yaml"] in [
         shlex.split(line) for line in others if line.startswith("best")
     ]
@@ -89,7 +90,7 @@ def test_ranking_table_shows_names_and_values_verbatim(text):
 def test_plots_do_not_parse_dollar_signs_as_math():
     text = r"$\nope_$"
     sweep = loop_sweep(f"space.{KEY}.grid={json.dumps([text, 'b'])}", objective=f"min:{text}")
-    assert set(plots.draw_plots(sweep, [outcome_with(text, text)], best=None, front=[])) == set(sweeps.PLOT_FILES)
+    assert set(plots.draw_plots(sweep, rank_settings(sweep, [outcome_with(text, text)]))) > set(sweeps.PLOT_FILES)
 
 
 @pytest.mark.parametrize(
@@ -97,7 +98,7 @@ def test_plots_do_not_parse_dollar_signs_as_math():
 )
 def test_swept_values_round_trip_through_best_and_sweep_yaml(value, tmp_path):
     sweep = loop_sweep(f"space.{KEY}.grid={json.dumps([value, 'b'])}")
-    (tmp_path / "best.yaml").write_text(_best_config_yaml(sweep, outcome_with("loss", value)))
+    (tmp_path / "best.yaml").write_text(_best_config_yaml(sweep, *rank_settings(sweep, [outcome_with("loss", value)])))
     (tmp_path / "sweep.yaml").write_text(sweep.dump())
     assert configs.load(tmp_path / "best.yaml") == configs.replace_values(sweep.base, {KEY: value})
     assert sweeps.load_saved_sweep(str(tmp_path)) == sweep

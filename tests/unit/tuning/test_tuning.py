@@ -10,7 +10,6 @@ from pathlib import Path
 from types import SimpleNamespace
 
 import pytest
-from pandas import DataFrame
 from ray import tune
 from ray.tune.execution.tune_controller import TuneController
 from tensorboard.backend.event_processing.plugin_event_multiplexer import EventMultiplexer
@@ -25,18 +24,19 @@ from ray_gossip.tuning import plots
 from ray_gossip.tuning import sweep as sweeps
 from ray_gossip.tuning.hparams import HParamsLogger, write_hparams_columns
 from ray_gossip.tuning.metrics import HOPELESS, Scores, comparable_objective_value
-from ray_gossip.tuning.outcome import Outcome, _build_outcome, pareto_front, rank_trials
+from ray_gossip.tuning.outcome import Outcome, pareto_front, rank_settings, rank_trials
 from ray_gossip.tuning.plots import hyperparameter_importance
+from ray_gossip.tuning.results import build_outcome
 from ray_gossip.tuning.search import build_scheduler, build_searcher
 from ray_gossip.tuning.session import check_saved_state
 from ray_gossip.tuning.spent import Spent
-from ray_gossip.tuning.sweep import PLOT_FILES
+from ray_gossip.tuning.sweep import PLOT_FILES, RANKING_PLOT
 from ray_gossip.tuning.trial import WithinTrial
 from tests.unit.telemetry_records import a_config, a_swarm, evaluation, fold, lost, progress, report, reported, started
 
 
 def a_sweep(*words):
-    return sweeps.load(None, ["train.eval_every=50", "train.local_steps=400", *words])
+    return sweeps.load(None, ["train.eval_every=50", "train.local_steps=400", "tune.seeds=1", *words])
 
 
 class ATrial:
@@ -90,6 +90,20 @@ class TestTrialMetrics:
         assert scores.latest_step_evaluated_by_all() == 50
         assert scores.compute_trial_metrics(local_step=50)["peer_accuracy"] == pytest.approx(0.6)
         assert scores.compute_trial_metrics(local_step=50)["lost_peers"] == 1
+
+    def test_trial_metrics_leave_out_later_evaluations_of_fast_peers(self):
+        state = a_swarm(2)
+        scores = Scores(state, target_accuracy=None)
+        for record in (evaluation(0, 50, 0.5), evaluation(0, 100, 0.9), evaluation(1, 50, 0.6)):
+            fold(state, [record])
+            scores.observe(record)
+        assert scores.compute_trial_metrics(local_step=50)["peer_accuracy"] == pytest.approx(0.55)
+
+    def test_ddp_baseline_counts_bytes_of_ring_all_reduces_of_gradients(self):
+        state = a_swarm(1)
+        fold(state, [progress(0, 10)])
+        metrics = Scores(state, target_accuracy=None, num_ddp_ranks=4).compute_trial_metrics(local_step=10)
+        assert metrics["bytes_sent"] == 10 * 4 * (2 * 3 / 4) * 19_600
 
     def test_time_and_bytes_spent_are_recorded_when_accuracy_first_reaches_target(self):
         state = a_swarm(1)
@@ -160,10 +174,10 @@ class TestRanking:
     def test_sweep_plots_are_drawn_from_partial_results(self):
         sweep = a_sweep("space.optimizer.lr.loguniform=[0.01, 0.2]")
         some = [an_outcome("best", "finished", 0.9), an_outcome("stopped", "stopped_early", 0.4, lr=0.02)]
-        assert set(plots.draw_plots(sweep, some, best=some[0], front=[])) == set(PLOT_FILES)
-        assert plots.draw_plots(sweep, [], best=None, front=[]) == {}
+        assert set(plots.draw_plots(sweep, rank_settings(sweep, some))) == {*PLOT_FILES, RANKING_PLOT}
+        assert plots.draw_plots(sweep, []) == {}
         begun = Outcome("begun", {"optimizer.lr": 0.1}, "unfinished", {"local_step": 0}, [], cause="", num_failures=0)
-        plots.draw_plots(sweep, [begun], best=None, front=[])  # without a warning
+        plots.draw_plots(sweep, rank_settings(sweep, [begun]))  # without a warning
 
 
 def a_trial(point):
@@ -177,11 +191,11 @@ class TestStoredTrials:
     @pytest.mark.parametrize("values", ["betas.grid=[[0.9, 0.98], [0.9, 0.999]]", "grid=[{eps: 1e-8}, {eps: 1e-7}]"])
     def test_importance_and_plots_handle_list_and_dict_valued_hyperparameters(self, values):
         sweep = a_sweep("optimizer.name=Adam", f"space.optimizer.args.{values}", "space.seed.grid=[1, 2, 3, 4]")
-        outcomes = [_build_outcome(a_trial(point), None, []) for point in sweep.sample_points()[0]]
+        outcomes = [build_outcome(a_trial(point), [], []) for point in sweep.sample_points()[0]]
         for number, outcome in enumerate(outcomes):
             outcome.metrics.update(an_outcome("", "finished", 0.5 + number / 20).metrics)
         assert hyperparameter_importance(sweep, outcomes).keys() == sweep.space.keys()
-        assert set(plots.draw_plots(sweep, outcomes, best=None, front=[])) == set(PLOT_FILES)
+        assert set(plots.draw_plots(sweep, rank_settings(sweep, outcomes))) > set(PLOT_FILES)
 
     def test_checkpoints_written_while_trial_stops_are_removed(self, tmp_path):
         spent, trial, folder = Spent(str(tmp_path)), "trial-001", tmp_path / "trial-001" / "checkpoints"
@@ -196,7 +210,7 @@ class TestStoredTrials:
 
 def test_tensorboard_hparams_are_written_when_baseline_has_no_value_for_swept_key(tmp_path):
     sweep = a_sweep("space.train.clip_norm.loguniform=[0.1, 10]", "tune.baselines=all")
-    write_hparams_columns(tmp_path, sweep, sweep.sample_points()[0])
+    write_hparams_columns(tmp_path, sweep)
     assert list(tmp_path.iterdir())
 
 
@@ -291,6 +305,7 @@ class TestSearcher:
             "space.gossip.min_group_size.choice=[2, 3, 4]",
             "tune.searcher=optuna",
             "tune.baselines=hivemind",
+            "tune.num_samples=13",
         )
         points = build_searcher(sweep, sweep.sample_points()[0])
         assert points.suggest("first")["baseline"] == "hivemind"
@@ -323,7 +338,8 @@ def test_concurrent_trial_count_is_limited_by_cluster_resources(peers, placement
 
 def test_hparams_logger_keeps_no_results_in_memory_and_survives_restart(tmp_path):
     logger = HParamsLogger(a_sweep("space.optimizer.lr.uniform=[0.01, 0.2]"))
-    trial = SimpleNamespace(trial_id="a", local_path=str(tmp_path / "trial-001"), config={"optimizer.lr": 0.1})
+    trial = ATrial("trial-001")
+    trial.local_path, trial.config = str(tmp_path / "trial-001"), {"optimizer.lr": 0.1}
     trial.init_local_path = Path(trial.local_path).mkdir
     logger.log_trial_start(trial)
     before = len(pickle.dumps(logger))
@@ -339,6 +355,21 @@ def test_hparams_logger_keeps_no_results_in_memory_and_survives_restart(tmp_path
     assert [event.step for event in board.Tensors("trial-001", "trial/peer_accuracy")] == [50, 100, 150, 200]
     session = board.PluginRunToTagToContent(metadata.PLUGIN_NAME)["trial-001"][metadata.SESSION_START_INFO_TAG]
     assert metadata.parse_session_start_info_plugin_data(session).hparams["optimizer.lr"].number_value == 0.2
+    assert [event.step for event in board.Tensors("curves/001 lr=0.1", "0 sweep/test accuracy")] == [50, 100, 150]
+
+
+def test_hparams_have_a_value_of_one_type_in_every_column(tmp_path):
+    logger = HParamsLogger(a_sweep("space.gossip.steps.grid=[auto, 20]", "tune.baselines=ddp", "tune.seeds=2"))
+    trial = ATrial("trial-002")
+    trial.local_path, trial.config = str(tmp_path / "trial-002"), {"gossip.steps": 20, "baseline": "none"}
+    trial.init_local_path = Path(trial.local_path).mkdir
+    logger.log_trial_start(trial)
+    board = EventMultiplexer().AddRunsFromDirectory(str(tmp_path))
+    board.Reload()
+    session = board.PluginRunToTagToContent(metadata.PLUGIN_NAME)["trial-002"][metadata.SESSION_START_INFO_TAG]
+    values = metadata.parse_session_start_info_plugin_data(session).hparams
+    assert {*values} == {"gossip.steps", "swarm.num_peers", "train.accumulate", "trial.baseline", "seed"}
+    assert (values["gossip.steps"].string_value, values["swarm.num_peers"].number_value) == ("20", 4)
 
 
 def test_trial_history_keeps_first_and_last_result_per_evaluation():
@@ -346,7 +377,7 @@ def test_trial_history_keeps_first_and_last_result_per_evaluation():
         {"local_step": 50 * (number // 100), "bytes_sent": number, "iterations_since_restore": 1 + number}
         for number in range(1000)
     ]
-    found = _build_outcome(a_trial({}), DataFrame(results), ["local_step", "bytes_sent"])
+    found = build_outcome(a_trial({}), results, ["local_step", "bytes_sent"])
     assert [each["bytes_sent"] for each in found.history[:5]] == [0, 99, 100, 199, 200]
     assert found.metrics == found.history[-1] == {"local_step": 450, "bytes_sent": 999}
 

@@ -1,0 +1,216 @@
+"""Local copies of a folder at a URI. Object stores cannot append, so a run writes to a copy that is uploaded.
+
+Checkpoints are never copied: peers write them to the URI themselves.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import json
+import os
+import re
+import shutil
+import socket
+import tempfile
+import threading
+import time
+from collections.abc import Callable, Iterator
+from pathlib import Path
+
+from ray_gossip.errors import ConfigError, RayGossipError, SwarmError, first_line, mask_secrets_for_printing
+from ray_gossip.system import storage
+from ray_gossip.system.storage import FileVersion
+
+_HEARTBEAT = ".driver"  # rewritten while a driver runs
+_HEARTBEAT_S = 5.0
+_MAX_UPLOAD_INTERVAL_S = 60.0  # the interval grows with the age of a run, because requests cost money
+_UPLOAD_BYTES_PER_S = 1e6  # on average, for a file that keeps changing: a large one is uploaded less often
+_LAST = "summary.json"  # it tells readers that the other files are complete
+_FETCHED = ".fetched.json"  # the origin of a fetched folder, and the versions of its files
+_RUN_FILES = re.compile(
+    r"(attempt-\d+/)?(events\.jsonl|config(-\d+)?\.yaml|(summary|state|checkpoints)\.json|model\.pt|(swarm|peer-\d+)/.*)"
+)
+_NOT_FETCHED = re.compile(r"(.*/)?(checkpoints/.*|checkpoint_\d+/.*|\..*)")
+
+_uris: dict[Path, str] = {}  # by the folder that holds the copy
+
+
+def location(folder: Path) -> str:
+    """Returns the URI of which a folder is a copy, or else the folder."""
+    return _uris.get(folder, str(folder))
+
+
+class Mirror:
+    """A temporary copy of some files at a URI. As a context manager, it makes errors name the URI, not the copy.
+
+    Args:
+        is_wanted: whether to download the file with this relative path.
+    """
+
+    def __init__(self, uri: str, is_wanted: Callable[[str], object] = _RUN_FILES.fullmatch) -> None:
+        self.uri = uri
+        self._is_wanted = is_wanted
+        self._downloaded: dict[str, FileVersion] = {}  # as the URI has them
+        self._uploaded: dict[str, tuple[FileVersion, float]] = {}  # as the folder has them, and when that was
+        self._is_kept = False
+
+    def __enter__(self) -> Mirror:
+        storage.check_uri(self.uri, "")
+        self.folder = Path(tempfile.mkdtemp(prefix="ray-gossip-"))
+        _uris[self.folder] = self.uri
+        return self
+
+    def __exit__(self, _: object, error: BaseException | None, __: object) -> None:
+        del _uris[self.folder]
+        if self._is_kept:
+            return
+        shutil.rmtree(self.folder, ignore_errors=True)
+        if isinstance(error, RayGossipError):
+            shown = mask_secrets_for_printing(self.uri.partition("?")[0].rstrip("/"))
+            error.args = tuple(str(each).replace(str(self.folder), shown) for each in error.args)
+
+    def download(self) -> None:
+        """Brings the copy up to date. Raises ConfigError."""
+        with _reraise_as_config_error(f"cannot read {self.uri}"):
+            listed = storage.list_files(self.uri)
+            wanted = {name: version for name, version in listed.items() if self._is_wanted(name)}
+            _update_copy(self.uri, self.folder, wanted, self._downloaded)
+        self._downloaded = wanted
+        if _HEARTBEAT in listed and "events.jsonl" in wanted:  # its age tells readers whether the driver is alive
+            os.utime(self.folder / "events.jsonl", ns=(listed[_HEARTBEAT].mtime_ns,) * 2)
+        self._uploaded = {name: (version, 0.0) for name, version in _local_files(self.folder).items()}
+
+    @contextlib.contextmanager
+    def writing(self) -> Iterator[None]:
+        """Downloads the files, and uploads all changes regularly and at the end.
+
+        Raises:
+            ConfigError: the URI is not writable, or another driver writes to it.
+            SwarmError: the last upload failed. The copy is kept then.
+        """
+        with _reraise_as_config_error(f"cannot write to --run-dir {self.uri}"):
+            self._check_no_other_driver()
+            self._send_heartbeat()
+        stopping = threading.Event()
+        threads = [
+            threading.Thread(target=_repeat, args=(action, longest_s, stopping), name="mirror", daemon=True)
+            for action, longest_s in ((self._send_heartbeat, _HEARTBEAT_S), (self._upload, _MAX_UPLOAD_INTERVAL_S))
+        ]
+        with contextlib.ExitStack() as stack:
+            stack.callback(storage.remove, self.uri, _HEARTBEAT)
+            threads[0].start()
+            stack.callback(threads[0].join)
+            stack.callback(stopping.set)
+            self.download()
+            threads[1].start()
+            stack.callback(self._upload_rest)
+            stack.callback(threads[1].join)
+            stack.callback(stopping.set)
+            yield
+
+    def _check_no_other_driver(self) -> None:
+        """Waits for a heartbeat to change, because a killed driver leaves it behind, and clocks may differ."""
+        with contextlib.suppress(FileNotFoundError):
+            first = storage.read(self.uri, _HEARTBEAT)
+            for _ in range(int(4 * _HEARTBEAT_S)):
+                time.sleep(1.0)
+                if storage.read(self.uri, _HEARTBEAT) != first:
+                    owner = first.decode(errors="replace").partition("\n")[0]
+                    raise ConfigError(
+                        f"--run-dir {self.uri} is in use by {owner}; stop that run, or name another folder"
+                    )
+
+    def _send_heartbeat(self) -> None:
+        storage.write(self.uri, _HEARTBEAT, f"process {os.getpid()} on {socket.gethostname()}\n{time.time()}".encode())
+
+    def _upload(self, *, is_last: bool = False) -> None:
+        files, now = _local_files(self.folder), time.monotonic()
+        changed = [name for name, version in files.items() if self._uploaded.get(name, [None])[0] != version]
+        due = [
+            name
+            for name in changed
+            if is_last
+            or name not in self._uploaded
+            or now - self._uploaded[name][1] > files[name].num_bytes / _UPLOAD_BYTES_PER_S
+        ]
+        storage.copy_files(str(self.folder), self.uri, [name for name in due if name != _LAST])
+        if is_last and _LAST in due:
+            storage.copy_files(str(self.folder), self.uri, [_LAST])
+        self._uploaded |= {name: (files[name], now) for name in due if name != _LAST}
+        for name in self._uploaded.keys() - files.keys():
+            storage.remove(self.uri, name)
+            del self._uploaded[name]
+
+    def _upload_rest(self) -> None:
+        self._is_kept = True  # also if a second interrupt ends the upload
+        try:
+            self._upload(is_last=True)
+        except OSError as error:
+            raise SwarmError(
+                f"cannot write to {self.uri}: {first_line(error)}; the run's files are in {self.folder} on "
+                f"{socket.gethostname()}"
+            ) from error
+        self._is_kept = False
+
+
+def fetch(uri: str, folder: Path) -> list[str]:
+    """Copies all files but the checkpoints into a new folder, or updates an earlier copy. Returns their relative paths.
+
+    Raises:
+        ConfigError: the URI cannot be read or is empty, or a file of the user's would be overwritten.
+    """
+    storage.check_uri(uri, "")
+    origin = mask_secrets_for_printing(uri.partition("?")[0].rstrip("/"))
+    with _reraise_as_config_error(f"cannot fetch {uri} to {folder}"):
+        wanted = {name: each for name, each in storage.list_files(uri).items() if not _NOT_FETCHED.fullmatch(name)}
+        if wanted.keys().isdisjoint(("events.jsonl", "sweep.yaml")):
+            raise ConfigError(f"{uri} holds no run and no sweep: name the --run-dir of one")
+        known: dict[str, FileVersion] = {}
+        with contextlib.suppress(FileNotFoundError, ValueError):
+            saved = json.loads((folder / _FETCHED).read_bytes()).get(origin, {})
+            known = {name: FileVersion(*version) for name, version in saved.items()}
+        present = _local_files(folder)
+        for name, version in present.items():
+            if (name in wanted or name in known) and version not in (known.get(name), wanted.get(name)):
+                raise ConfigError(
+                    f"{folder / name} is not from {uri}, or has been edited: name another folder with --to"
+                )
+        _update_copy(uri, folder, wanted, {name: present[name] for name in present.keys() & known.keys()})
+        copied = {name: version for name, version in _local_files(folder).items() if name in wanted}
+        storage.write_atomically(folder / _FETCHED, json.dumps({origin: copied}).encode())
+    return [*wanted]
+
+
+def _update_copy(uri: str, folder: Path, wanted: dict[str, FileVersion], known: dict[str, FileVersion]) -> None:
+    """Downloads the wanted files that have changed, with their times, and removes the known ones that are gone."""
+    changed = [name for name, version in wanted.items() if known.get(name) != version]
+    storage.copy_files(uri, str(folder), changed)
+    for name in changed:
+        os.utime(folder / name, ns=(wanted[name].mtime_ns,) * 2)
+    for name in known.keys() - wanted.keys():
+        (folder / name).unlink(missing_ok=True)
+
+
+def _local_files(folder: Path) -> dict[str, FileVersion]:
+    """Returns the files by their relative paths, without hidden ones, which include those that are being written."""
+    files = {}
+    for path in folder.rglob("[!.]*"):
+        with contextlib.suppress(FileNotFoundError):  # the run has just moved it
+            if path.is_file():
+                files[str(path.relative_to(folder))] = FileVersion((stat := path.stat()).st_size, stat.st_mtime_ns)
+    return files
+
+
+def _repeat(action: Callable[[], None], longest_s: float, stopping: threading.Event) -> None:
+    began_at = time.monotonic()
+    while not stopping.wait(min(longest_s, max(_HEARTBEAT_S, (time.monotonic() - began_at) / 20))):
+        with contextlib.suppress(OSError):  # an outage must not end the training; the last upload reports it
+            action()
+
+
+@contextlib.contextmanager
+def _reraise_as_config_error(problem: str) -> Iterator[None]:
+    try:
+        yield
+    except OSError as error:
+        raise ConfigError(f"{problem}: {first_line(error)}") from None

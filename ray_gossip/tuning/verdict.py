@@ -1,0 +1,106 @@
+"""Says whether the best setting of a sweep is better than the default and the baselines, or within the noise."""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Sequence
+from dataclasses import dataclass
+from statistics import fmean
+
+import numpy as np
+
+from ray_gossip.text import format_count
+from ray_gossip.tuning.outcome import Setting
+from ray_gossip.tuning.settings import Objective, is_maximized, objective_metric_name
+from ray_gossip.tuning.sweep import Sweep
+
+_SIGNIFICANCE = 0.05  # the chance that a sweep whose settings do not differ names a better one
+
+
+@dataclass(frozen=True)
+class Comparison:
+    """Two settings on the seeds that both have finished."""
+
+    gain: float  # of the first, in the direction of the objective
+    noise: float  # a gain up to this may be luck; infinite with one seed
+    num_seeds: int
+
+
+def compare(one: Setting, other: Setting, settings: Sequence[Setting], objective: Objective) -> Comparison | None:
+    """Compares two of a sweep's settings by a paired t-test. Returns None if they have no seed in common.
+
+    The best of many settings is partly the luckiest, so the level is divided by their number (Bonferroni). Two settings
+    with three seeds say little about the noise, so all repeated settings estimate it, unless this pair is noisier.
+    """
+    from scipy.special import stdtrit
+
+    seeds = sorted(one.values(objective).keys() & other.values(objective).keys())
+    if not seeds:
+        return None
+    pair = [one.values(objective), other.values(objective)]
+    gain = fmean(pair[0][seed] - pair[1][seed] for seed in seeds) * (1 if is_maximized(objective) else -1)
+    if len(seeds) == 1:
+        return Comparison(gain, math.inf, 1)
+    others = [each.values(objective) for each in settings if not (each.baseline or each is one or each is other)]
+    pooled = pair + [values for values in others if values.keys() >= {*seeds}]
+    variance = max(_residual_variance([[values[seed] for seed in seeds] for values in rows]) for rows in (pair, pooled))
+    threshold = stdtrit((len(pooled) - 1) * (len(seeds) - 1), 1 - _SIGNIFICANCE / 2 / (len(settings) - 1))
+    return Comparison(gain, float(threshold * math.sqrt(2 * variance / len(seeds))), len(seeds))
+
+
+def _residual_variance(rows: list[list[float]]) -> float:
+    """Returns the variance of a table, [settings, seeds], that neither the setting nor the seed explains."""
+    table = np.array(rows)
+    residuals = table - table.mean(axis=0) - table.mean(axis=1, keepdims=True) + table.mean()
+    return float(np.square(residuals).sum()) / ((table.shape[0] - 1) * (table.shape[1] - 1))
+
+
+def verdict(sweep: Sweep, settings: Sequence[Setting]) -> list[str]:
+    """Returns sentences about the first of the ranked settings: against the default or the next, and the baselines."""
+    objective = sweep.settings.tune.objectives[0]
+    if not settings or settings[0].baseline == "ddp" or not settings[0].values(objective):
+        return [f"no setting has finished with a value of {objective_metric_name(objective)}"]
+    best, *others = settings
+    lines = []
+    if any(trial.end == "unfinished" for each in settings for trial in each.trials):
+        lines.append("the sweep has not finished, so its ranking may change")
+    rival = next((each for each in others if each.is_default), None)
+    rival = rival or next((each for each in others if not each.baseline and each.values(objective)), None)
+    rivals = [each for each in others if each is rival]
+    rivals += [each for each in others if each.baseline and each is not rival]
+    # DDP has the config's own values, so only its gap to the default is the cost of gossip.
+    default = next((each for each in settings if each.is_default and each.values(objective)), best)
+    lines += [_describe(default if each.baseline == "ddp" else best, each, settings, objective) for each in rivals]
+    if not rivals:
+        lines.append(f"{_name(best)} is the only setting that has finished")
+    elif len(best.values(objective)) == 1 and not sweep.seeds and sweep.settings.tune.scheduler != "pbt":
+        fix = "write space.seed as a grid" if "seed" in sweep.space else "set tune.seeds=3"
+        lines.append(f"{fix} to repeat the leaders with other seeds")
+    if sweep.seeds and (key := sweep.key_without_default()) is not None:
+        lines.append(f"there is no default to compare with: set {key} in the config to one of its swept values")
+    return lines
+
+
+def _describe(best: Setting, other: Setting, settings: Sequence[Setting], objective: Objective) -> str:
+    one, two, metric = _name(best), _name(other), objective_metric_name(objective)
+    if (found := compare(best, other, settings, objective)) is None:
+        return f"{one} cannot be compared with {two}, which has no {metric} for its seeds"
+    gap = f"by {abs(found.gain):.3g} in {metric}"
+    position = f"{one} is {'ahead of' if found.gain > 0 else 'behind'} {two} {gap}"
+    position = position if found.gain else f"{one} equals {two} in {metric}"
+    noise = f"(±{found.noise:.2g} with {found.num_seeds} seeds)"
+    if found.num_seeds == 1:
+        text = f"{position}, but one seed cannot tell that from noise"
+    elif abs(found.gain) <= found.noise:
+        text = f"{position}, which is within the noise {noise}"
+    else:
+        text = f"{one} is {'better' if found.gain > 0 else 'worse'} than {two} {gap}, which is beyond the noise {noise}"
+    if num_failed := sum(trial.end == "failed" for trial in other.by_seed.values()):
+        text += f"; {two} has failed with {format_count(num_failed, 'seed')}"
+    if other.baseline == "ddp" and (sent := other.mean.metrics.get("bytes_sent")):
+        text += f"; it sends {100 * best.mean.metrics['bytes_sent'] / sent:.3g}% of DDP's bytes"
+    return text
+
+
+def _name(setting: Setting) -> str:
+    return {"default": "the default", "baseline ddp": "DDP"}.get(setting.label, setting.label)

@@ -1,0 +1,76 @@
+"""A run whose folder is a URI. `tests/job/test_pages.py` does the same on an S3 server."""
+
+import time
+
+import pytest
+
+from ray_gossip import cli
+from ray_gossip.errors import ConfigError, SwarmError
+from ray_gossip.system import mirror, storage
+from ray_gossip.system.mirror import Mirror, fetch
+from tests.unit.cli.test_status import the_end, training, write
+
+
+@pytest.fixture
+def uri(tmp_path, monkeypatch):
+    monkeypatch.setattr(mirror, "_HEARTBEAT_S", 0.25)
+    return f"file://{tmp_path}/stored"
+
+
+def wait_until(is_true):
+    deadline = time.monotonic() + 60
+    while not is_true():
+        assert time.monotonic() < deadline
+        time.sleep(0.05)
+
+
+def test_run_is_readable_at_its_uri_while_it_runs_and_after_it_has_resumed(uri, tmp_path, capsys):
+    with Mirror(uri) as first, first.writing():
+        write(first.folder, training(), ends=True, is_saved=False)
+    with Mirror(uri) as second, second.writing():
+        write(second.folder, training(), ends=False)
+        wait_until(lambda: not storage.exists(uri, "summary.json"))
+        assert cli.main(["status", uri]) == 0
+        assert f"\n{uri}: is running; " in capsys.readouterr().out
+        with pytest.raises(ConfigError, match="is in use by process "), Mirror(uri) as third, third.writing():
+            pass
+        write(second.folder, the_end(), ends=True)
+    assert not first.folder.exists()
+    assert cli.main(["fetch", uri, "--to", str(tmp_path / "here")]) == 0
+    assert (tmp_path / "here" / "model.pt").read_bytes() == b"model"
+    assert cli.main(["status", str(tmp_path / "here")]) == 0
+    assert "rounds of all peers: 24 averaged" in capsys.readouterr().out
+
+
+def test_heartbeat_of_killed_driver_does_not_lock_the_run(uri):
+    storage.write(uri, ".driver", b"process 1 on gone")
+    with Mirror(uri) as copy, copy.writing():
+        assert b"gone" not in storage.read(uri, ".driver")
+
+
+def test_files_are_kept_if_the_last_upload_fails(uri, tmp_path):
+    storage.write(uri, "swarm", b"a file in the way of a folder")
+    with pytest.raises(SwarmError, match="the run's files are in ") as error, Mirror(uri) as copy, copy.writing():
+        write(copy.folder, [*training(), *the_end()], ends=True)
+    assert str(copy.folder) in str(error.value)
+    assert not storage.exists(uri, "summary.json")
+    assert (copy.folder / "model.pt").exists()
+    storage.remove_folder(str(copy.folder))
+
+
+def test_fetch_updates_its_copy_but_overwrites_no_file_of_the_user(uri, tmp_path):
+    for name in ("sweep.yaml", "best.yaml", "report-so-far.json"):
+        storage.write(uri, name, b"first")
+    storage.write(f"{uri}/trial-001/checkpoints/1", "peer.pt", b"large")
+    here = tmp_path / "here"
+    assert len(fetch(uri, here)) == 3
+    storage.write(uri, "best.yaml", b"second")
+    storage.remove(uri, "report-so-far.json")
+    fetch(uri, here)
+    assert {path.name: path.read_bytes() for path in here.glob("[!.]*")} == {
+        "sweep.yaml": b"first",
+        "best.yaml": b"second",
+    }
+    (here / "best.yaml").write_text("edited")
+    with pytest.raises(ConfigError, match=r"best\.yaml is not from .* or has been edited"):
+        fetch(uri, here)

@@ -1,0 +1,128 @@
+"""Whole sweeps on made-up results: the real searcher repeats the leaders, and the report gives its verdict."""
+
+import json
+import pickle
+import random
+from dataclasses import replace
+
+import pytest
+
+from ray_gossip import cli, config
+from ray_gossip.errors import ConfigError
+from ray_gossip.tuning import sweep as sweeps
+from ray_gossip.tuning.outcome import Outcome
+from ray_gossip.tuning.report import build_report, write_report
+from ray_gossip.tuning.search import build_searcher
+
+RATES = "space.optimizer.lr.grid=[0.01, 0.02, 0.03, 0.04, 0.06, 0.07, 0.08, 0.09]"  # the default is 0.05
+
+
+def run_sweep(sweep, accuracy):
+    """Returns the outcomes, in which a config has `accuracy(config)`, or fails if that is None."""
+    searcher, outcomes = build_searcher(sweep, sweep.sample_points()[0]), []
+    while (point := searcher.suggest(name := f"trial-{len(outcomes) + 1:03d}")) != "FINISHED":
+        value = accuracy(sweep.config(point))
+        sent = 8e6 if point.get("baseline") == "ddp" else 1e6
+        metrics = {"merged_accuracy": value, "bytes_sent": sent, "train_s": 1.0, "local_step": 9, "finished": 1}
+        metrics = {} if value is None else metrics
+        searcher.on_trial_complete(name, metrics, error=value is None)
+        outcomes.append(Outcome(name, point, "finished" if metrics else "failed", metrics, [], "", 0))
+    return outcomes
+
+
+def report_of(words, accuracy):
+    sweep = sweeps.load(None, words)
+    return build_report(sweep, run_sweep(sweep, accuracy), place="sweep")
+
+
+def noisy(seed, gain=lambda _: 0.0):
+    """Returns an accuracy with the noise of a run, that of a seed, and the steps of a test split of 364 images."""
+    rng = random.Random(seed)
+    by_seed = [rng.gauss(0, 0.004) for _ in range(10)]
+    return lambda each: round(364 * (0.9 + gain(each) + by_seed[each.seed] + rng.gauss(0, 0.006))) / 364
+
+
+@pytest.mark.parametrize("space", [RATES, "space.optimizer.lr.grid=[0.1]"], ids=["nine settings", "two settings"])
+def test_settings_that_do_not_differ_are_within_the_noise(space):
+    verdicts = [report_of([space], noisy(seed))["verdict"] for seed in range(20)]
+    assert sum("within the noise" in line for (line,) in verdicts) >= 18, verdicts
+
+
+def test_clear_gain_is_named():
+    gain = lambda each: 0.05 * (each.optimizer.lr == 0.08)  # noqa: E731
+    verdicts = [report_of([RATES], noisy(seed, gain))["verdict"] for seed in range(20)]
+    assert sum(line.startswith("lr=0.08 is better than the default by ") for (line,) in verdicts) >= 18, verdicts
+
+
+def test_leaders_default_and_baselines_get_all_seeds_and_a_gap_to_ddp():
+    accuracy = lambda each: 0.5 + each.optimizer.lr + each.seed / 100 + 0.1 * (each.swarm.num_peers == 1)  # noqa: E731
+    report = report_of([RATES, "tune.baselines=ddp"], accuracy)
+    repeated = [each["label"] for each in report["settings"] if each["seeds"] == [0, 1, 2]]
+    assert repeated == ["lr=0.09", "lr=0.08", "lr=0.07", "default", "baseline ddp"]
+    assert report["best"] == report["ranking"][0]
+    assert (report["best"]["values"]["optimizer.lr"], report["trials"]["finished"]) == (0.09, 20)
+    assert [each["gap_to_ddp"] for each in report["settings"][:2]] == pytest.approx([-0.06, -0.07])
+    assert report["verdict"][1].startswith("the default is worse than DDP by 0.1 in merged_accuracy")
+    assert report["verdict"][1].endswith("it sends 12.5% of DDP's bytes")
+    assert json.dumps(report["settings"][-1]["mean"]["train_s"]) == "NaN"
+
+
+def test_setting_that_diverges_with_one_seed_does_not_win():
+    accuracy = lambda each: None if (each.optimizer.lr, each.seed) == (0.09, 2) else each.optimizer.lr  # noqa: E731
+    assert report_of([RATES], accuracy)["settings"][0]["label"] == "lr=0.08"
+
+
+def test_swept_seeds_are_ranked_by_their_mean_and_best_config_keeps_its_own(tmp_path, capsys):
+    sweep = sweeps.load(None, ["space.optimizer.lr.grid=[0.05, 0.1]", "space.seed.grid=[4, 5, 6]"])
+    results = {0.05: {4: 0.90, 5: 0.90, 6: 0.91}, 0.1: {4: 0.80, 5: 0.99, 6: 0.80}}
+    outcomes = run_sweep(sweep, lambda each: results[each.optimizer.lr][each.seed])
+    (tmp_path / "sweep.yaml").write_text(sweep.dump())
+    report = write_report(sweep, outcomes, place=str(tmp_path), folder=tmp_path)
+    assert len(outcomes) == 6
+    best = config.load(tmp_path / "best.yaml")
+    assert (best.optimizer.lr, best.seed) == (0.05, 0)
+    earlier = {key: value for key, value in report.items() if key not in ("settings", "verdict", "gap_metric")}
+    for stored in (report, earlier):
+        (tmp_path / "report.json").write_text(json.dumps(stored))
+        assert cli.main(["status", str(tmp_path)]) == 0
+        assert "the default is ahead of lr=0.1 by 0.04 in merged_accuracy, which is within" in capsys.readouterr().out
+
+
+def test_single_seed_gives_no_verdict():
+    first, second = report_of([RATES, "tune.seeds=1"], lambda each: each.optimizer.lr)["verdict"]
+    assert first == "lr=0.09 is ahead of lr=0.08 by 0.01 in merged_accuracy, but one seed cannot tell that from noise"
+    assert "tune.seeds=3" in second
+
+
+def test_default_is_not_run_if_its_swarm_is_not_swept():
+    report = report_of(["space.swarm.num_peers.grid=[1, 2]"], noisy(0))
+    assert [each["is_default"] for each in report["settings"]] == [False, False]
+    assert "set swarm.num_peers in the config" in report["verdict"][-1]
+
+
+def test_repeats_wait_for_running_trials_also_after_a_resume(tmp_path):
+    sweep = sweeps.load(None, ["space.optimizer.lr.grid=[0.1]", "tune.seeds=2"])
+    first = build_searcher(sweep, sweep.sample_points()[0])
+    assert (first.suggest("a"), first.suggest("b")) == ({"optimizer.lr": 0.1}, None)
+    first.save(str(tmp_path / "state"))
+    (second := build_searcher(sweep, [])).restore(str(tmp_path / "state"))
+    second.on_trial_complete("a", {"finished": 1, "merged_accuracy": 0.9})
+    repeats = [second.suggest(name) for name in "bcd"]
+    assert [(each["optimizer.lr"], each["seed"]) for each in repeats] == [(0.05, 0), (0.05, 1), (0.1, 1)]
+    assert all(map(sweeps.is_spared, repeats))
+    assert second.suggest("e") == "FINISHED"
+
+
+def test_sweep_of_earlier_version_continues_without_repeats(tmp_path):
+    sweep = sweeps.load(None, [RATES])
+    (tmp_path / "sweep.yaml").write_text(sweep.dump().replace("  seeds: 3\n", ""))
+    saved = sweeps.load_saved_sweep(str(tmp_path))
+    assert saved.seeds == ()
+    assert sweep.with_earlier_defaults_of(saved).dump() == saved.dump()
+    del sweep.settings.tune.__dict__["seeds"]
+    assert pickle.loads(pickle.dumps(replace(sweep))).seeds == ()
+
+
+def test_ddp_baseline_is_refused_for_own_loop():
+    with pytest.raises(ConfigError, match=r"baselines=ddp .* cannot do that in a train\.loop"):
+        sweeps.load(None, ["train.loop=a:b", "tune.objectives=min:loss", "tune.baselines=ddp"])
