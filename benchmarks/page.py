@@ -56,7 +56,7 @@ their logarithm. The method *plain mean* is ray_gossip without `gossip.rescale` 
 SECTIONS = {  # by the name of the JSON file: title, description, and the options that name the data
     PLOTTED: (
         "Language model",
-        "The GPT of `configs/gpt.py` learns 1.1 MB of Shakespeare's plays with AdamW. A sample has 32 characters.\n"
+        "The built-in GPT learns 1.1 MB of Shakespeare's plays with AdamW. A sample has 32 characters.\n"
         "The first seed chooses the rate, which is unlucky for DiLoCo: with 0.003, its mean of three seeds is 2.077.",
         "--text FILE",
     ),

@@ -5,6 +5,8 @@ from __future__ import annotations
 from typing import Any
 
 from ray_gossip import __version__
+from ray_gossip.config.key_reference import describe_keys
+from ray_gossip.tuning.settings import SweepConfig
 
 project, author, release = "ray_gossip", "the ray_gossip authors", __version__
 extensions = ["myst_parser"]
@@ -33,7 +35,9 @@ _CONTENTS = {
 
 
 def _add_contents(_: Any, page: str, source: list[str]) -> None:
-    """Appends the sidebar's table of contents to the README."""
+    """Appends the config keys to their page, and the sidebar's table of contents to the README."""
+    if page == "docs/keys":
+        source[0] += f"\n```text\n{describe_keys(SweepConfig)}\n```\n"
     if page == root_doc:
         for caption, pages in _CONTENTS.items():
             names = "\n".join(f"docs/{name}" for name in pages)

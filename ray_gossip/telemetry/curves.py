@@ -36,7 +36,7 @@ from ray_gossip.telemetry.summary import main_metric_names
 BANDS = "bands"  # a separate tag group for minima and maxima, to keep them out of the main curves
 _REPORTED = "reported"  # the tag group for those of a loop's metrics whose names could be the tags of other curves
 # TensorBoard sorts groups and curves by name, and opens the first two groups. These repeat the curves that matter most.
-PEERS, ROUNDS = "1 peers", "2 rounds"
+PEERS, ROUNDS = "1. peers", "2. rounds"
 _PEER_OVERVIEW = {
     "eval/accuracy": f"{PEERS}/test accuracy",
     "eval/loss": f"{PEERS}/test loss",

@@ -39,7 +39,7 @@ from ray_gossip.tuning.verdict import compare, verdict
 
 Report = dict[str, Any]
 
-OVERVIEW = "0 sweep"  # the group of tags that TensorBoard shows first
+OVERVIEW = "0. sweep"  # the group of tags that TensorBoard shows first
 _HEADINGS = {  # of the built-in metrics
     **{name: name.replace("_", " ") for name in OBJECTIVES},
     **{"bytes_sent": "MB sent", "bytes_to_target": "MB to target", "train_s": "seconds"},

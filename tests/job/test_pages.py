@@ -242,7 +242,7 @@ def test_cluster_example_goes_from_laptop_to_cluster_and_back(folder: Path) -> N
             )
             tags = f"{found[0]}data/plugin/scalars/tags"
             wait_for(
-                lambda: "1 peers/test loss" in get(tags).get("best/peer-01", ()), within_s=RUN_S, what="the curves"
+                lambda: "1. peers/test loss" in get(tags).get("best/peer-01", ()), within_s=RUN_S, what="the curves"
             )
     summary = json.loads((folder / "runs" / "best" / "summary.json").read_text())
     assert (summary["model"], summary["samples_skipped"]) == ("s3://bucket/best/model.pt", 0)

@@ -46,7 +46,7 @@ def test_slow_peer_is_named_in_log_status_why_and_tensorboard(tmp_path, capsys):
         assert f"\n{line}\n" in capsys.readouterr().out
     assert cli.main(["status", str(tmp_path), "--json"]) == 0
     assert json.loads(capsys.readouterr().out)["slow_peers"] == [line]
-    assert curve(log, "peer-03", "1 peers/peer-03 is slow (factor)")[-1] == (190, pytest.approx(6.0))
+    assert curve(log, "peer-03", "1. peers/peer-03 is slow (factor)")[-1] == (190, pytest.approx(6.0))
 
 
 def test_slow_peer_is_named_if_the_others_wait_for_it(tmp_path):
@@ -71,10 +71,10 @@ def test_curves_of_all_peers_count_swarm_steps(tmp_path):
     assert curve(log, "peer-03", "a") == [(200, 1.0)]
     first = sorted(accumulated(log, "peer-03").Tags()["scalars"])[1:5]
     assert first == [
-        f"1 peers/{name}" for name in ("reported my_loss", "reported val_acc", "samples per second", "train loss")
+        f"1. peers/{name}" for name in ("reported my_loss", "reported val_acc", "samples per second", "train loss")
     ]
 
 
 def test_lost_peer_is_named_in_tensorboard(tmp_path):
     log = write(tmp_path, [*training([8] * 4, seconds=5), lost(2)])
-    assert curve(log, "swarm", "1 peers/peer-02 died (live peers)") == [(39, 4), (40, 3)]
+    assert curve(log, "swarm", "1. peers/peer-02 died (live peers)") == [(39, 4), (40, 3)]

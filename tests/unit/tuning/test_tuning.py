@@ -355,7 +355,7 @@ def test_hparams_logger_keeps_no_results_in_memory_and_survives_restart(tmp_path
     assert [event.step for event in board.Tensors("trial-001", "trial/peer_accuracy")] == [50, 100, 150, 200]
     session = board.PluginRunToTagToContent(metadata.PLUGIN_NAME)["trial-001"][metadata.SESSION_START_INFO_TAG]
     assert metadata.parse_session_start_info_plugin_data(session).hparams["optimizer.lr"].number_value == 0.2
-    assert [event.step for event in board.Tensors("curves/001 lr=0.1", "0 sweep/test accuracy")] == [50, 100, 150]
+    assert [event.step for event in board.Tensors("curves/001 lr=0.1", "0. sweep/test accuracy")] == [50, 100, 150]
 
 
 def test_hparams_have_a_value_of_one_type_in_every_column(tmp_path):
