@@ -28,7 +28,7 @@ from ray_gossip.errors import ConfigError, mask_secrets_for_printing
 from ray_gossip.system.folders import lock_run_dir
 from ray_gossip.system.interrupts import reraise_swallowed_keyboard_interrupt
 from ray_gossip.system.mirror import location
-from ray_gossip.system.storage import is_uri
+from ray_gossip.system.storage import escape_uri, is_uri
 from ray_gossip.telemetry import Summary
 from ray_gossip.telemetry.console import ProgressView, open_progress_view
 from ray_gossip.telemetry.status_text import print_summary
@@ -200,8 +200,7 @@ def tune(sweep: Sweep, *, address: str | None, place: str | None, resume: bool, 
     raise_first_fatal_finding(
         preflight.check_sweep_dir(place, resume=resume, sweep_file=SWEEP_FILE, report_files=REPORT_FILES)
     )
-    if not is_uri(place):
-        place = str(Path(place).absolute())
+    place = escape_uri(place) if is_uri(place) else str(Path(place).absolute())  # Tune opens it by itself
     sweep.check_no_masked_secrets()
     points, notices = sweep.sample_points()
     for objective in sweep.settings.tune.objectives:

@@ -421,7 +421,9 @@ def _parse_folder_or_uri(text: str) -> str:
 
 def _parse_folder(text: str) -> Path:
     if is_uri(_parse_folder_or_uri(text)):
-        raise argparse.ArgumentTypeError(f"{text} is a URI, which this option does not take; name a folder")
+        raise argparse.ArgumentTypeError(
+            f"{text} is a URI, which this option does not take; name a folder, such as one from fetch"
+        )
     return Path(text)
 
 

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import codecs
 from pathlib import Path
 
 import torch
@@ -84,7 +85,8 @@ def sample(model: GPT, prompt: str, *, num_bytes: int = 500, temperature: float 
         )
     tokens = list(prompt.encode(errors="surrogateescape") or b"\n")
     for _ in range(num_bytes):
-        logits = model(torch.tensor([tokens[-len(model.positions) :]]))[0, -1]
+        logits = model(torch.tensor([tokens[-len(model.positions) :]]))[0, -1].double()
+        logits -= logits.max()  # a tiny temperature would overflow
         chosen = torch.multinomial((logits / temperature).softmax(0), 1) if temperature > 0 else logits.argmax()
         tokens.append(int(chosen))
-    return bytes(tokens).decode(errors="replace")
+    return codecs.getincrementaldecoder("utf-8")("replace").decode(bytes(tokens))  # without half a last character

@@ -55,7 +55,7 @@ class Mirror:
         self._is_kept = False
 
     def __enter__(self) -> Mirror:
-        storage.check_uri(self.uri, "")
+        storage.check_uri(self.uri)
         self.folder = Path(tempfile.mkdtemp(prefix="ray-gossip-"))
         _uris[self.folder] = self.uri
         return self
@@ -159,16 +159,18 @@ def fetch(uri: str, folder: Path) -> list[str]:
     Raises:
         ConfigError: the URI cannot be read or is empty, or a file of the user's would be overwritten.
     """
-    storage.check_uri(uri, "")
+    storage.check_uri(uri)
     origin = mask_secrets_for_printing(uri.partition("?")[0].rstrip("/"))
     with _reraise_as_config_error(f"cannot fetch {uri} to {folder}"):
         wanted = {name: each for name, each in storage.list_files(uri).items() if not _NOT_FETCHED.fullmatch(name)}
         if wanted.keys().isdisjoint(("events.jsonl", "sweep.yaml")):
             raise ConfigError(f"{uri} holds no run and no sweep: name the --run-dir of one")
-        known: dict[str, FileVersion] = {}
+        saved: dict[str, dict[str, list[int]]] = {origin: {}}
         with contextlib.suppress(FileNotFoundError, ValueError):
-            saved = json.loads((folder / _FETCHED).read_bytes()).get(origin, {})
-            known = {name: FileVersion(*version) for name, version in saved.items()}
+            saved = json.loads((folder / _FETCHED).read_bytes())
+        if origin not in saved:
+            raise ConfigError(f"{folder} is a copy of {', '.join(saved)}: name another folder with --to")
+        known = {name: FileVersion(*version) for name, version in saved[origin].items()}
         present = _local_files(folder)
         for name, version in present.items():
             if (name in wanted or name in known) and version not in (known.get(name), wanted.get(name)):

@@ -15,6 +15,7 @@ from collections.abc import Iterable, Iterator
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 from typing import IO, Any, NamedTuple
+from urllib.parse import quote, unquote
 
 from ray_gossip.errors import ConfigError, first_line
 
@@ -71,21 +72,27 @@ def path_outlives_ray_job(place: str | Path | None) -> bool:
     return not is_ray_job() or (bool(place) and (is_uri(str(place)) or Path(str(place)).is_absolute()))
 
 
-def check_uri(uri: str, option: str = "--run-dir ") -> None:
+def check_uri(uri: str) -> None:
     """Raises ConfigError unless pyarrow supports the URI. Does not check that anything exists there."""
     try:
         _, path = _filesystem_and_path(uri)
     except OSError as error:
         raise ConfigError(
-            f"{option}{uri} is not a usable URI: {first_line(error)}; name a folder, or s3://bucket/name"
+            f"{uri} is not a usable URI: {first_line(error)}; name a folder, or s3://bucket/name"
         ) from None
     if not path.strip("/"):
-        raise ConfigError(f"{option}{uri} names no bucket or folder: write it as s3://bucket/name")
+        raise ConfigError(f"{uri} names no bucket or folder: write it as s3://bucket/name")
 
 
 def basename(place: str) -> str:
-    """Returns the last path component, without a URI's query."""
-    return _split_off_uri_query(place)[0].rpartition("/")[2]
+    """Returns the last path component, without a URI's query and escapes."""
+    name = _split_off_uri_query(place)[0].rpartition("/")[2]
+    return unquote(name) if is_uri(place) else name
+
+
+def escape_uri(place: str) -> str:
+    """Escapes the characters that a URI cannot hold, such as spaces. Escapes that it has stay as they are."""
+    return quote(place, safe="%/:?#[]@!$&'()*+,;=", errors="surrogateescape") if is_uri(place) else place
 
 
 def dirname(place: str) -> str:
@@ -262,7 +269,7 @@ def _filesystem_and_path(uri: str) -> tuple[Any, str]:
     from pyarrow import fs
 
     try:
-        filesystem, path = fs.FileSystem.from_uri(uri)
+        filesystem, path = fs.FileSystem.from_uri(escape_uri(uri))
     except pyarrow.ArrowException as error:
         raise OSError(str(error)) from error
     return filesystem, path.rstrip("/")

@@ -22,6 +22,7 @@ _ENCODINGS = {  # by byte order mark; that of UTF-32 begins with that of UTF-16
 }
 _INVALID_BYTE = re.compile("[\udc80-\udcff]")  # as errors="surrogateescape" decodes it
 _OTHER_SCRIPT = re.compile(rb"[\x80-\xff]{3,}")  # accents in a Latin script come alone or in pairs
+_PLAIN_ASCII = re.compile(rb"[\t\n\r -~]{200}")
 _GUESS_BYTES = 200_000
 
 
@@ -49,10 +50,13 @@ def read_text(path: Any = None, *, length: int = 32, encoding: str | None = None
     encoded = bytearray()
     guessed: dict[str, list[Path]] = {}
     empty = []
+    damaged: dict[Path, int] = {}
     for file in list_files(path):
         text, guess = _read_file(file, encoding)
         if guess is not None:
             guessed.setdefault(guess, []).append(file)
+        if "\ufffd" in text:
+            damaged[file] = text.count("\ufffd")
         if not text:
             empty.append(file)
         elif encoded and not encoded.endswith(b"\n"):
@@ -64,7 +68,11 @@ def read_text(path: Any = None, *, length: int = 32, encoding: str | None = None
         f"reading {_name_files(files)} as {name}, which is a guess: if it is wrong, set data.args.encoding"
         for name, files in guessed.items()
     ]
-    return Text(encoded, (*notices, *([f"skipping {_name_files(empty)}: empty"] if empty else [])))
+    notices += [f"skipping {_name_files(empty)}: empty"] if empty else []
+    if damaged:
+        count = format_count(sum(damaged.values()), "unreadable character")
+        notices.append(f"{_name_files([*damaged])}: {count}, read as U+FFFD; does it mix encodings?")
+    return Text(encoded, tuple(notices))
 
 
 def list_paths(path: Any) -> list[Path]:
@@ -86,7 +94,8 @@ def list_files(path: Any) -> list[Path]:
         found = [file for file in found if file.is_file()]
         if not found:
             reason = "it holds no file" if each.is_dir() else "No such file or directory"
-            raise DataError(f"{each.absolute()} cannot be read ({reason}): give a text file, a folder or a list")
+            fix = "give a text file, a folder or a list" if isinstance(path, (str, list, Path)) else "put it in quotes"
+            raise DataError(f"{each.absolute()} cannot be read ({reason}): {fix}")
         files += found
     if (num_bytes := sum(file.stat().st_size for file in files)) > MAX_BYTES:
         raise DataError(
@@ -106,40 +115,48 @@ def _read_file(file: Path, encoding: str | None) -> tuple[str, str | None]:
         stored = file.read_bytes()
     except OSError as error:
         raise DataError(f"{file.absolute()} cannot be read ({error.strerror}): give the path of a text file") from None
-    text, guess = _decode_unicode(stored), None
-    if text is None and b"\0" not in stored:
-        stored = stored.removeprefix(codecs.BOM_UTF8)
-        if encoding is None:
-            guess = _guess_encoding(stored)
-        text = _decode_as(stored, encoding, file) if encoding else guess and stored.decode(guess, errors="replace")
+    guess, text = None, _decode_unicode(stored, is_sure=bool(encoding))
+    if text is None and encoding:
+        text = _decode_as(stored, encoding, file)
+    elif text is None and b"\0" not in stored and (guess := _guess_encoding(stored)):
+        text = stored.removeprefix(codecs.BOM_UTF8).decode(guess, errors="replace")
     if text is None or "\0" in text:
-        raise DataError(f"{file} is not plain text: unpack it, save it as UTF-8, or leave it out of data.args.path")
-    return text, guess
+        raise DataError(
+            f"{file} is not plain text in one known encoding: unpack it, save it as UTF-8, set data.args.encoding, or "
+            "leave it out of data.args.path"
+        )
+    return text.replace("\ufeff", ""), guess  # files that were joined have further marks
 
 
 def _decode_as(stored: bytes, encoding: str, file: Path) -> str:
     try:
         return stored.decode(str(encoding))
     except LookupError:
-        raise ConfigError(
-            f"data.args.encoding={encoding} is unknown: give a name such as cp1251 or shift_jis"
-        ) from None
+        fix = "give a name such as cp1251 or shift_jis"
+        raise ConfigError(f"data.args.encoding={encoding} is unknown: {fix}") from None
     except UnicodeError as error:
         raise DataError(f"{file} is not in data.args.encoding={encoding} ({error}): name its encoding") from None
 
 
-def _decode_unicode(stored: bytes) -> str | None:
-    """Decodes UTF-8, UTF-16 or UTF-32. Returns None for anything else."""
+def _decode_unicode(stored: bytes, *, is_sure: bool) -> str | None:
+    """Decodes UTF-8, UTF-16 or UTF-32, and returns None for anything else.
+
+    Args:
+        is_sure: accept only a byte order mark, or UTF-8 that is more than ASCII.
+    """
     for mark, encoding in _ENCODINGS.items():
         if stored.startswith(mark):
             return stored.decode(encoding, errors="replace")
-    even_zeros = stored[0::2].count(0)
-    odd_zeros = stored[1::2].count(0)
+    even_zeros, odd_zeros = stored[0::2].count(0), stored[1::2].count(0)
     if abs(even_zeros - odd_zeros) > len(stored) / 50:  # UTF-16 without a mark has a zero beside each ASCII character
+        if is_sure or _PLAIN_ASCII.search(stored):  # PowerShell's >> appends UTF-16 to any file
+            return None
         return stored.decode("utf-16-be" if even_zeros > odd_zeros else "utf-16-le", errors="replace")
     text, num_invalid = _INVALID_BYTE.subn("\ufffd", stored.decode("utf-8-sig", errors="surrogateescape"))
     num_not_ascii = len(text) - len(text.encode("ascii", errors="ignore"))
-    return text if 2 * num_invalid <= num_not_ascii else None  # a file that was cut in a character has a few faults
+    if 2 * num_invalid > num_not_ascii or (is_sure and not num_not_ascii):
+        return None
+    return text  # a file that was cut in a character has a few faults
 
 
 def _guess_encoding(stored: bytes) -> str | None:

@@ -46,7 +46,7 @@ def train_with_ddp() -> float:
 def test_baseline_has_the_loss_of_ddp(ray: str, tmp_path: Path) -> None:
     with Run(tmp_path / "sweep", *WORDS, "tune.baselines=ddp", "tune.seeds=1", command="tune", address=ray) as run:
         run.finish()
-    (baseline,) = json.loads((run.run_dir / "report.json").read_text())["settings"]
+    _, baseline = json.loads((run.run_dir / "report.json").read_text())["settings"]
     losses, _ = run_ranks(train_with_ddp, NUM_RANKS)
     print(f"baseline {baseline['mean']['merged_loss']:.7f}, DDP {losses[0]:.7f}")
     assert losses[0] < 0.5

@@ -72,10 +72,10 @@ def assert_has_no_secret(run: Run, folder: Path) -> None:
 def test_sweep_stored_at_uri_uploads_no_secrets(tmp_path: Path) -> None:
     config = write_sweep(tmp_path)
     (tmp_path / "stop").touch()
-    with Run(f"file://{tmp_path}/sweep", config, command="tune") as run:  # type: ignore[arg-type]
+    with Run(f"file://{tmp_path}/a%20swéep", config, command="tune") as run:  # type: ignore[arg-type]
         assert run.finish().code == 0, run
-    assert (tmp_path / "sweep" / "trial-001" / "events.jsonl").exists()
-    assert_has_no_secret(run, tmp_path / "sweep")
+    assert (tmp_path / "a swéep" / "trial-001" / "events.jsonl").exists()
+    assert_has_no_secret(run, tmp_path / "a swéep")
 
 
 def test_copied_sweep_resumes_without_leaking_secrets_or_modifying_original(tmp_path: Path) -> None:

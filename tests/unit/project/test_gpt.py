@@ -110,6 +110,25 @@ def test_guessed_encoding_is_right_and_is_named(tmp_path, text, encoding):
     assert read_text(file, encoding=encoding) == (encoded, ())
 
 
+@pytest.mark.parametrize("encoding", ["iso2022_jp", "utf-16-le", "utf-32-le"])
+def test_given_encoding_is_used_for_file_without_mark(tmp_path, encoding):
+    (file := tmp_path / "input.txt").write_bytes(JAPANESE.encode(encoding))
+    assert read_text(file, encoding=encoding) == (JAPANESE.encode(), ())
+
+
+def test_file_that_mixes_encodings_is_named(tmp_path):
+    (file := tmp_path / "input.txt").write_bytes(b"hello world\n" * 500 + TEXT.encode("utf-16-le"))
+    with pytest.raises(DataError, match="is not plain text in one known encoding"):
+        read_text(file)
+    file.write_bytes(RUSSIAN.encode() + "Noël".encode("cp1252"))
+    assert read_text(file).notices == (f"{file}: 1 unreadable character, read as U+FFFD; does it mix encodings?",)
+
+
+def test_tiny_temperature_takes_the_likeliest_bytes(gpt):
+    model = gpt.GPT((8,), 256)
+    assert gpt.sample(model, "a", num_bytes=9, temperature=1e-45) == gpt.sample(model, "a", num_bytes=9, temperature=0)
+
+
 def test_folder_list_and_pattern_give_the_text_of_one_file(tmp_path):
     (tmp_path / "[a]" / "more").mkdir(parents=True)
     parts = {"1.txt": RUSSIAN.encode("cp1251"), "2.txt": b"", "more/3.txt": TEXT.strip().encode("utf-16")}

@@ -14,7 +14,7 @@ from tests.unit.cli.test_status import the_end, training, write
 @pytest.fixture
 def uri(tmp_path, monkeypatch):
     monkeypatch.setattr(mirror, "_HEARTBEAT_S", 0.25)
-    return f"file://{tmp_path}/stored"
+    return f"file://{tmp_path}/mes données"
 
 
 def wait_until(is_true):
