@@ -1,15 +1,14 @@
 # ray-gossip tune configs/tune_digits.yaml
 #
-# Nine settings and DDP train on handwritten digits, with three peers each and no GPU. ASHA stops poor settings early.
+# Nine settings and DDP train on handwritten digits, with four peers each and no GPU. ASHA stops poor settings early.
 # Then the three leaders, the default and DDP run with two more seeds, and a verdict says whether the best is better.
 swarm:
-  num_peers: 3
-  cpus_per_peer: 0.33
+  num_peers: 4
 optimizer:
   name: AdamW
   lr: 0.01
 train:
-  epochs: 20
+  epochs: 27
   eval_every: 50
 space:
   optimizer.lr: {choice: [0.003, 0.01, 0.02]}

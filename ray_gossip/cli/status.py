@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import contextlib
 import re
+import sys
 import time
 from collections.abc import Callable, Iterator, Sequence
 from pathlib import Path
@@ -85,7 +86,10 @@ def latest_sweep(place: str) -> str | None:
 def open_run(place: str) -> Iterator[tuple[Path, Callable[[], None]]]:
     """Yields the folder of a run, which for a URI is a copy, and a function that waits for its next state."""
     if not is_uri(place):
-        yield latest_run_dir(Path(place)), _wait
+        run_dir = latest_run_dir(Path(place))
+        if holds_sweep(place):
+            print(to_masked_printable_line(f"{run_dir}, the latest trial of this sweep:"), file=sys.stderr)
+        yield run_dir, _wait
         return
     with Mirror(place, _READ_FILES.__contains__) as mirror:
 
@@ -255,6 +259,7 @@ def status_as_json(run: ReplayedRun) -> dict[str, Any]:
         "fragment_share": fragment_share,
         "troubles": [warning.text for warning in state.active_warnings()],
         "lost": {str(lost.peer_index): lost.cause for lost in _lost_peers(state)},
+        "plain_mean": "".join(state.plain_mean_lines()) or None,
         "slow_peers": state.slow_peer_lines(),
         "indirect_connections": state.indirect_connections(),
         "peers": [
@@ -299,7 +304,7 @@ def explain_rounds(run_dir: Path, stream: TextIO, *, peer: int | None, round: in
     for warning in state.warnings.values():
         suffix = "; resolved" if warning.is_over else ""
         lines.append(f"warning: {warning.text}{suffix}")
-    lines += [*state.slow_peer_lines(), *_lost_peer_lines(state)]
+    lines += [*state.plain_mean_lines(), *state.slow_peer_lines(), *_lost_peer_lines(state)]
     lines += indirect_connection_lines(state.indirect_connections())
     lines += _unreadable_events_warning(run)
     if run.is_abandoned or (run.summary is not None and run.summary["model"] is None):
@@ -359,7 +364,8 @@ def _advice_lines(unaveraged: Sequence[RoundReport], run: ReplayedRun) -> list[s
     to_fix = [report for report in unaveraged if not has_expected_cause(report.causes)]
     if to_fix:
         return [f"most common avoidable cause: {advice_for_failed_rounds(to_fix, run.config.gossip)}"]
-    if unaveraged and not run.state.active_warnings() and not run.state.slow_peer_lines():
+    state = run.state
+    if unaveraged and not (state.active_warnings() or state.slow_peer_lines() or state.plain_mean_lines()):
         return ["nothing to fix: peers were scheduled alone, or their groupmates had finished or left"]
     return []
 
@@ -374,6 +380,7 @@ def _render_status(run: ReplayedRun) -> Sequence[Table | Text]:
         *map(Text, indirect_connection_lines(state.indirect_connections())),
         *lost,
         *warning_lines(state),
+        *([Text("healthy: no warning, and no lost peer", style="green")] if status_exit_code(run) == HEALTHY else []),
         Text(to_masked_printable_line(f"{location(run.run_dir)}: {_describe_status(run)}")),
     ]
 
@@ -392,6 +399,8 @@ def _describe_status(run: ReplayedRun) -> str:
         how = f"has not ended; no sign of the driver for {run.silent_s:.0f} s: it crashed or was suspended"
     elif run.summary["model"]:
         return "has ended"
+    elif (run.run_dir / "params.json").exists():
+        return "has ended without a model: its sweep has stopped it, or it failed"
     else:
         how = "has ended without a model: it was interrupted, or failed"
     is_remote = is_uri(run.config.checkpoint.place or "")  # it may be slow, or need a secret that is not saved

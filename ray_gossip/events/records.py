@@ -25,6 +25,7 @@ NoticeCode = Literal[
     "restarted",  # a peer's network process is back
     "began_apart",  # a peer built a different model than the first peer, and loaded that peer's model
     "hung",  # a peer's loop shows no sign of life, and the config does not allow ending it
+    "plain_mean",  # most rounds do not rescale their mean, although the optimizer needs that
     "restored",  # a peer diverged, and loaded a neighbour's model
 ]
 Kind = Literal["parameter", "statistic", "momentum"]  # of an averaged tensor

@@ -45,7 +45,7 @@ class MeanNotices:
         training = self._network.view.training
         if text not in self._told and training and training[0].peer_index == report.peer_index:
             self._told.add(text)
-            self._network.notices.append(Notice.create(text))
+            self._network.notices.append(Notice.create(text, code="plain_mean" if text.startswith(_PLAIN) else None))
 
     def _why_own_moments(self, state: TrainingState) -> str:
         optimizer = state.optimizer_steps.find_unreadable_optimizer(state.parameters)

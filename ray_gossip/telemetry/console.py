@@ -230,8 +230,8 @@ class LiveView:
 
 
 def warning_lines(state: SwarmState) -> list[Text]:
-    """Returns a line for each slow peer and each active warning."""
-    lines = [(line, "yellow") for line in state.slow_peer_lines()]
+    """Returns a line for plain means, for each slow peer and for each active warning."""
+    lines = [(line, "yellow") for line in (*state.plain_mean_lines(), *state.slow_peer_lines())]
     lines += [(f"warning: {each.text}", "bold red") for each in state.active_warnings()]
     return [Text(to_masked_printable_line(line), style=style) for line, style in lines]
 

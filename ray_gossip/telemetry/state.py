@@ -256,6 +256,8 @@ class SwarmState:
     initial_peers: frozenset[int]
     rounds: dict[Outcome, int]  # peer-rounds: a group of M counts M times
     causes: Counter[str]  # by the name of the code, counted as `rounds` are
+    rescaled_rounds: Counter[str]  # "plain" and "rescaled": the averaged rounds that were reported in full
+    plain_mean_notice: str  # the latest
     round_totals: RoundTotals  # `diagnostics` writes them
     has_summaries: bool  # peers report only a sample of their rounds in full
     bytes_sent: int
@@ -280,6 +282,8 @@ class SwarmState:
         self.initial_peers = frozenset(self.peers)
         self.rounds = dict.fromkeys(OUTCOMES, 0)
         self.causes = Counter()
+        self.rescaled_rounds = Counter()
+        self.plain_mean_notice = ""
         self.round_totals = RoundTotals()
         self.has_summaries = False
         self.bytes_sent = 0
@@ -344,7 +348,9 @@ class SwarmState:
             self.num_events += 1
         if isinstance(record, Fault):
             self.faults.append(record)
-        elif not isinstance(record, Notice):
+        elif isinstance(record, Notice):
+            self.plain_mean_notice = record.text if record.code == "plain_mean" else self.plain_mean_notice
+        else:
             if record.peer_index not in self.peers:
                 self.peers[record.peer_index] = self._new_peer(record.peer_index)
             self._apply_peer_record(record, self.peers[record.peer_index])
@@ -391,6 +397,7 @@ class SwarmState:
                     peer.recent_compression = (*peer.recent_compression, latest)[-_NUM_RECENT_ROUNDS:]
                 self._count_rounds(record.outcome, record.causes, 1)
                 if record.outcome == "averaged":
+                    self.rescaled_rounds["plain" if record.rescale_factor is None else "rescaled"] += 1
                     peer.interval_steps = record.interval_steps
                     self._count_pairs(peer, ((mate, 1) for mate in peer.groupmates))
                 self._update_bytes_sent(peer, peer.bytes_sent + record.bytes_sent)
@@ -496,6 +503,11 @@ class SwarmState:
 
     def active_warnings(self) -> list[RunWarning]:
         return [warning for warning in self.warnings.values() if not warning.is_over]
+
+    def plain_mean_lines(self) -> list[str]:
+        """Returns why the run needs more samples than DDP, if most of its rounds so far have taken the plain mean."""
+        is_mostly_plain = self.rescaled_rounds["plain"] > self.rescaled_rounds["rescaled"]
+        return [self.plain_mean_notice] if self.plain_mean_notice and is_mostly_plain else []
 
     def slow_peer_lines(self) -> list[str]:
         """Returns a line for each of the slowest peers."""

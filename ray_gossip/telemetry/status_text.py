@@ -314,6 +314,7 @@ def print_summary(summary: Mapping[str, Any], run_dir: Path, *, stream: TextIO) 
         ("speed", f"{speed}{summary['bytes_sent'] / 1e6:,.1f} MB sent, {summary['wall_s']:.1f} s in total{start}"),
         *(("lost", text) for text in _lost_peer_lines(summary["peers_lost"])),
         *(("faults", text) for text in _fault_recovery_lines(summary.get("recovery"))),
+        *(("mean", text) for text in filter(None, [summary.get("plain_mean")])),
         *(("slow", text) for text in summary.get("slow_peers", ())),
         *file_lines(location(run_dir), has_model=bool(summary["model"])),
     ]

@@ -75,6 +75,7 @@ def summarize(
         "peers_lost": [dataclasses.asdict(loss) for loss in state.losses],
         "peers_joined": sum(peer.peer_index not in state.initial_peers for peer in peers),
         "recovery": recovery,
+        "plain_mean": "".join(state.plain_mean_lines()) or None,
         "slow_peers": state.slow_peer_lines(),
         **result_paths(run_dir, has_model=model is not None),
     }

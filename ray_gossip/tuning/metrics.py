@@ -11,7 +11,8 @@
 | `seconds_to_target`, `bytes_to_target` | the cost until the accuracy reached `tune.target_accuracy` |
 | `consensus_distance` | after the latest complete round before the final round |
 | `rounds_averaged`, `_partial`, `_alone`, `_failed` | rounds so far, counted once per peer |
-| `samples_per_s`, `live_peers` | current values |
+| `round_bits`, `round_fragment_share` | what the latest quantized rounds have sent |
+| `samples_per_s`, `live_peers`, `active_warnings` | current values |
 | `lost_peers` | peers that currently have no replacement |
 | `share_done` | the fraction of the work that is done; nan for a user's loop without shared work |
 | `finished` | 1 if the trial did all its local steps, else 0 |
@@ -62,6 +63,9 @@ METRICS = (
     "consensus_distance",
     "rounds_averaged",
     "rounds_failed",
+    "round_bits",
+    "round_fragment_share",
+    "active_warnings",
     "lost_peers",
     "local_step",
     "share_done",
@@ -162,6 +166,7 @@ class Scores:
         if summary is not None:
             self._check_objectives_reported(reported)
         rounds = {f"rounds_{outcome}": count for outcome, count in state.rounds.items()}
+        bits, fragment_share = state.compression()
         built_in = {
             "local_step": local_step,
             "peer_accuracy": accuracy,
@@ -175,6 +180,9 @@ class Scores:
             "bytes_to_target": self._reached[1],
             "consensus_distance": distance,
             **{name: before.get(name, 0) + count for name, count in rounds.items()},
+            "round_bits": _none_to_nan(bits),
+            "round_fragment_share": _none_to_nan(fragment_share),
+            "active_warnings": len(state.active_warnings()),
             "samples_per_s": sum(peer.samples_per_s for peer in peers),
             "live_peers": len(peers),
             "lost_peers": sum(peer.lost is not None for peer in state.peers.values()),

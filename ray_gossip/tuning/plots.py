@@ -201,6 +201,9 @@ def _plot_quality_vs_cost(
     axes.set_title(f"Lines: mean of the peers' own models. {dots}Crosses: stopped early", fontsize=10)
     if measure.label.endswith("accuracy"):
         axes.set_ylim(top=1.01)
+    costs = [cost / unit for each in settings if (cost := each.mean.metrics.get(metric, 0.0)) > 0]
+    if costs and max(costs) > 30 * min(costs):  # beside DDP's bytes, all others would be one line
+        axes.set_xscale("symlog", linthresh=min(costs))
     axes.set_xlim(left=0.0)
     axes.grid(alpha=0.3)
     if axes.get_legend_handles_labels()[0]:

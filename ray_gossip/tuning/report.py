@@ -23,12 +23,15 @@ from ray_gossip.telemetry import dump_json
 from ray_gossip.telemetry.event_file import EventFile, image_value
 from ray_gossip.telemetry.status_text import format_labelled_lines
 from ray_gossip.text import shell_command
-from ray_gossip.tuning.outcome import ENDS, Outcome, Setting, format_point, pareto_front, rank_settings
+from ray_gossip.tuning.outcome import ENDS, Outcome, Setting, format_point, format_setting, pareto_front, rank_settings
 from ray_gossip.tuning.plots import draw_plots, draw_verdict, hyperparameter_importance
 from ray_gossip.tuning.settings import OBJECTIVES, is_maximized, objective_metric_name
 from ray_gossip.tuning.space import list_to_tuple
 from ray_gossip.tuning.sweep import (
+    BASELINE,
+    DEFAULT,
     LIVE_REPORT_FILE,
+    NO_BASELINE,
     PLOT_FILES,
     RANKING_PLOT,
     REPORT_FILE,
@@ -113,16 +116,18 @@ def _best_config_yaml(sweep: Sweep, best: Setting) -> str:
 
 def print_report(report: Report, *, stream: TextIO) -> None:
     """Prints the results of a sweep, and where to find its files."""
-    console = Console(file=stream, width=None if stream.isatty() else 160)
+    console = Console(file=stream, width=None if stream.isatty() else 200)
     console.print()
     console.print(_ranking_table(report))
     counts = ", ".join(f"{count} {end.replace('_', ' ')}" for end, count in report["trials"].items() if count)
     legend = "; * best" if report["best"] is not None else ""
+    if any(each["std"] is not None for each in report["settings"]):
+        legend += "; ± standard deviation of the seeds"
     if report["pareto"]:
         legend += "; + on the Pareto front"
     lines = [*(("verdict", line) for line in report["verdict"]), ("trials", f"{counts or 'none'}{legend}")]
     if any(each["baseline"] == "ddp" for each in report["settings"]):
-        note = "DDP has the config's own values; its bytes are calculated, and its seconds are unknown"
+        note = "DDP has the default's learning rate; its bytes are calculated, and its seconds are unknown"
         lines.append(("DDP", f"the gap is a setting's {report['gap_metric']} minus DDP's; {note}"))
     if report["importance"]:
         shares = ", ".join(f"{key} {share:.0%}" for key, share in report["importance"].items())
@@ -148,7 +153,7 @@ def _ranking_table(report: Report) -> Table:
     has_ddp = any(each["baseline"] == "ddp" for each in report["settings"])
     headings = [_HEADINGS.get(name, name) for name in columns]
     table = Table(box=None, pad_edge=False)
-    for name in ("trial", "setting", "seeds", headings[0], *["gap to DDP"] * has_ddp, *headings[1:]):
+    for name in ("trial", "setting", "seeds", headings[0], *["gap to DDP"] * has_ddp, *headings[1:], "bits"):
         table.add_column(_plain_text_cell(name), justify="left" if len(table.columns) < 3 else "right", overflow="fold")
     for each in report["settings"]:
         name = each["trials"][0]
@@ -158,11 +163,12 @@ def _ranking_table(report: Report) -> Table:
         gap = "-" if each["gap_to_ddp"] is None else f"{each['gap_to_ddp']:+.3g}"
         table.add_row(
             name + "*" * is_best + "+" * (name in report["pareto"]),
-            _plain_text_cell(each["label"]),
+            _plain_text_cell(_format_label(each)),
             _format_seeds(each),
             first + spread,
             *[gap] * has_ddp,
             *others,
+            _format_bits(each["mean"]),
             style="bold" if is_best else "red" if each["end"] == "failed" else None,
         )
     return table
@@ -173,13 +179,24 @@ def _plain_text_cell(text: str) -> Text:
     return Text(to_masked_printable_line(text))
 
 
+def _format_label(each: dict[str, Any]) -> str:
+    """Returns a setting's label, and for the default its values."""
+    values = format_setting(each["values"] | {BASELINE: NO_BASELINE})
+    return f"{DEFAULT}: {values}" if each["label"] == DEFAULT != values else str(each["label"])
+
+
 def _format_seeds(each: dict[str, Any]) -> str:
-    """Returns the number of finished seeds, or else how the trial ended. It notes lost peers, which lower the cost."""
-    step, lost = each["mean"].get("local_step"), each["mean"].get("lost_peers")
-    end = each["end"].replace("_", " ") + (f" at step {step:.0f}" if step else "")
-    return (str(len(each["seeds"])) if each["end"] == "finished" else end) + (
-        f", lost peers: {lost:.2g}" if lost else ""
-    )
+    """Returns the number of finished seeds, or else how the trial ended, and what may have changed the result."""
+    mean = each["mean"]
+    end = each["end"].replace("_", " ") + (f" at step {step:.0f}" if (step := mean.get("local_step")) else "")
+    notes = [note for name, note in (("lost_peers", "lost peers"), ("active_warnings", "warnings")) if mean.get(name)]
+    return ", ".join([str(len(each["seeds"])) if each["end"] == "finished" else end, *notes])
+
+
+def _format_bits(mean: dict[str, Any]) -> str:
+    """Returns what the rounds have sent, which may differ from the setting."""
+    bits, share = mean.get("round_bits"), mean.get("round_fragment_share")
+    return "-" if bits is None else f"{bits:.2g}" + ("" if share == 1 else f" of {share:.0%}")
 
 
 def _format_metric(name: str, value: float | None, *, digits: int = 4) -> str:

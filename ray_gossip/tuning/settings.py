@@ -92,7 +92,7 @@ class TuneConfig(Section):
     models. seconds_to_target, bytes_to_target: the cost until the peers' mean accuracy, or finally the averaged
     model's, reaches `target_accuracy`. bytes_sent, train_s: total bytes and seconds of training. max:NAME, min:NAME:
     maximize or minimize the mean over the peers of a metric from train.metrics, or from peer.report in your own loop.
-    The first five are not available with train.loop."""
+    A train.loop has only bytes_sent, train_s, peer_accuracy, and its own metrics."""
     target_accuracy: float | None = Field(None, gt=0, le=1)
     """The target of seconds_to_target and bytes_to_target, in (0, 1]."""
     baselines: tuple[Baseline, ...] = ()

@@ -88,7 +88,7 @@ def _describe(best: Setting, other: Setting, settings: Sequence[Setting], object
     gap = f"by {abs(found.gain):.3g} in {metric}"
     position = f"{one} is {'ahead of' if found.gain > 0 else 'behind'} {two} {gap}"
     position = position if found.gain else f"{one} equals {two} in {metric}"
-    noise = f"(±{found.noise:.2g} with {found.num_seeds} seeds)"
+    noise = f"(with {found.num_seeds} seeds, luck explains up to {found.noise:.2g})"
     if found.num_seeds == 1:
         text = f"{position}, but one seed cannot tell that from noise"
     elif abs(found.gain) <= found.noise:

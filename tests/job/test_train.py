@@ -57,7 +57,7 @@ def test_terminal_shows_no_ray_or_hivemind_logs(quickstart: Run) -> None:
     assert len(quickstart.stdout.splitlines()) == 1
     timed, summary = (
         re.compile(r" *\d+\.\d s  "),
-        re.compile(r"(accuracy|samples|rounds|sent|distance|size|speed|slow|files|curves|model) +"),
+        re.compile(r"(accuracy|samples|rounds|sent|distance|size|speed|mean|slow|files|curves|model) +"),
     )
     strange = [
         line for line in quickstart.stderr.splitlines() if line and not (timed.match(line) or summary.match(line))

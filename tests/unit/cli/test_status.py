@@ -16,7 +16,7 @@ from ray_gossip import cli
 from ray_gossip.cli.status import status_as_json
 from ray_gossip.config import parse
 from ray_gossip.events.causes import Cause, Code, describe_causes
-from ray_gossip.events.records import Record, RoundReport, RunResumed
+from ray_gossip.events.records import Notice, Record, RoundReport, RunResumed
 from ray_gossip.telemetry import Observer, ReplayedRun, Replayer, RunLog, replay_run
 from tests.unit.telemetry_records import because, evaluation, finished, lost, progress, report, sketches, started
 
@@ -68,8 +68,16 @@ def test_status_and_why_commands_summarize_healthy_active_run(tmp_path: Path, ru
     assert "rounds of all peers: 12 averaged; 12.0 MB sent\nconsensus distance " in status
     assert f"\n{tmp_path}: is running; last update " in status
     assert "direct connection" not in status
+    assert "\nhealthy: " in status
     assert "all rounds have averaged" in why
     assert ["".join(line.split()) for line in why.splitlines()[-5:]] == ["0123", "0.3..", "13...", "2...3", "3..3."]
+
+
+def test_plain_means_are_named_until_most_rounds_are_rescaled(tmp_path: Path, run: Command) -> None:
+    write(tmp_path, [*training(), Notice.create("the reason", peer_index=0, code="plain_mean")], ends=False)
+    assert all("\nthe reason\n" in run(command) for command in ("status", "why"))
+    write(tmp_path, [replace(report(0, number), rescale_factor=1.5) for number in range(3, 16)], ends=False)
+    assert "the reason" not in run("status")
 
 
 def test_status_of_ended_run_shows_pace_and_final_average(tmp_path: Path, run: Command) -> None:
