@@ -177,6 +177,8 @@ class GossipTrainer:
         from ray_gossip.driver.cluster import connected_cluster_address
         from ray_gossip.driver.resume import PYTHON
 
+        if (folder := self.config.module_path) is not None and (folder := str(Path(folder).absolute())) not in sys.path:
+            sys.path.append(folder)
         trial = _current_trial(resume=self._resume)
         address = connected_cluster_address() or os.environ.get("RAY_ADDRESS")
         with contextlib.ExitStack() as stack:

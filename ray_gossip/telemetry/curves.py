@@ -216,11 +216,10 @@ class CurveBuilder:
     def _peer_step(self, record: _Measure | RoundReport | Usage) -> int:
         """Keeps estimated swarm steps in order, because TensorBoard drops the points that a curve goes back over."""
         step, key = self._state.step_of(record), (record.peer_index, type(record))
-        if self._state.peers[record.peer_index].progress is None or self._state.swarm_step is None:
+        progress = self._state.peers[record.peer_index].progress
+        if progress is None or progress.swarm_step is None or isinstance(record, Evaluation):
             return step
-        self._last_peer_step[key] = (
-            step if isinstance(record, Evaluation) else max(step, self._last_peer_step.get(key, 0))
-        )
+        self._last_peer_step[key] = max(step, self._last_peer_step.get(key, 0))
         return self._last_peer_step[key]
 
     def _peer_overview(self, record: Record) -> dict[str, float]:
@@ -268,10 +267,10 @@ class CurveBuilder:
     def _swarm_scalars_and_step(self, record: Record) -> tuple[dict[str, float], int]:
         match record:
             case PeerStarted() | PeerLost() | PeerLeft():
-                # A resumed run knows its swarm step only from its first report.
-                steps = self._live_peer_steps() if self._state.first_step_time or not self._state.swarm_step else None
-                if steps is not None:
-                    return {"swarm/peers": len(self._state.live_peers())}, self._advance_plot_step("train", steps)
+                # After a return to a checkpoint, only the first report tells the swarm step.
+                if self._state.share_done is not None or not self._state.swarm_step:
+                    step = self._advance_plot_step("train", self._live_peer_steps())
+                    return {"swarm/peers": len(self._state.live_peers())}, step
             case Fault():
                 step = self._advance_plot_step("train", self._live_peer_steps())
                 return {"swarm/faults": len(self._state.faults)}, step

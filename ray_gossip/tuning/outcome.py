@@ -180,6 +180,12 @@ def format_setting(point: Point) -> str:
     return _format_items(zip(shown, map(point.get, keys), strict=True)) or DEFAULT
 
 
+def label_with_values(label: str, point: Point) -> str:
+    """Returns the label of a setting, and for the default also its values."""
+    values = format_setting(point | {BASELINE: NO_BASELINE})
+    return f"{DEFAULT}: {values}" if label == DEFAULT != values else label
+
+
 def _format_items(items: Iterable[tuple[str, Any]]) -> str:
     return to_masked_printable_line(", ".join(f"{key}={format_value(value)}" for key, value in items))
 

@@ -14,7 +14,7 @@ from ray_gossip.errors import to_masked_printable_line
 from ray_gossip.telemetry.run_log import figure_to_png
 from ray_gossip.telemetry.status_text import shorten
 from ray_gossip.tuning.metrics import comparable_objective_value
-from ray_gossip.tuning.outcome import Outcome, Setting
+from ray_gossip.tuning.outcome import Outcome, Setting, label_with_values
 from ray_gossip.tuning.settings import COST_OBJECTIVES, is_maximized, is_user_metric, objective_metric_name
 from ray_gossip.tuning.space import Choice, Distribution, Range
 from ray_gossip.tuning.sweep import PLOT_FILES, RANKING_PLOT, Sweep, is_spared
@@ -133,7 +133,8 @@ def draw_verdict(best: Setting, verdict: Sequence[str]) -> bytes:
 
     figure = Figure(figsize=(3.8, 2.2), dpi=100)
     style: dict[str, Any] = {"parse_math": False, "usetex": False, "va": "top"}
-    figure.text(0.01, 0.98, textwrap.fill(f"Best: {shorten(best.label, 110)}", 34), size=12, weight="bold", **style)
+    label = shorten(label_with_values(best.label, best.point), 110)
+    figure.text(0.01, 0.98, textwrap.fill(f"Best is {label}", 34), size=12, weight="bold", **style)
     first = "".join(verdict[:1]).replace("the default" if best.is_default else best.label, "It", 1)
     figure.text(0.01, 0.5, textwrap.fill(shorten(first, 220), 44), size=11, **style)
     return _render(figure)

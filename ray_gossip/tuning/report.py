@@ -23,15 +23,20 @@ from ray_gossip.telemetry import dump_json
 from ray_gossip.telemetry.event_file import EventFile, image_value
 from ray_gossip.telemetry.status_text import format_labelled_lines
 from ray_gossip.text import shell_command
-from ray_gossip.tuning.outcome import ENDS, Outcome, Setting, format_point, format_setting, pareto_front, rank_settings
+from ray_gossip.tuning.outcome import (
+    ENDS,
+    Outcome,
+    Setting,
+    format_point,
+    label_with_values,
+    pareto_front,
+    rank_settings,
+)
 from ray_gossip.tuning.plots import draw_plots, draw_verdict, hyperparameter_importance
 from ray_gossip.tuning.settings import OBJECTIVES, is_maximized, objective_metric_name
 from ray_gossip.tuning.space import list_to_tuple
 from ray_gossip.tuning.sweep import (
-    BASELINE,
-    DEFAULT,
     LIVE_REPORT_FILE,
-    NO_BASELINE,
     PLOT_FILES,
     RANKING_PLOT,
     REPORT_FILE,
@@ -163,7 +168,7 @@ def _ranking_table(report: Report) -> Table:
         gap = "-" if each["gap_to_ddp"] is None else f"{each['gap_to_ddp']:+.3g}"
         table.add_row(
             name + "*" * is_best + "+" * (name in report["pareto"]),
-            _plain_text_cell(_format_label(each)),
+            _plain_text_cell(label_with_values(each["label"], each["values"])),
             _format_seeds(each),
             first + spread,
             *[gap] * has_ddp,
@@ -177,12 +182,6 @@ def _ranking_table(report: Report) -> Table:
 def _plain_text_cell(text: str) -> Text:
     """Returns a cell in which rich reads no markup."""
     return Text(to_masked_printable_line(text))
-
-
-def _format_label(each: dict[str, Any]) -> str:
-    """Returns a setting's label, and for the default its values."""
-    values = format_setting(each["values"] | {BASELINE: NO_BASELINE})
-    return f"{DEFAULT}: {values}" if each["label"] == DEFAULT != values else str(each["label"])
 
 
 def _format_seeds(each: dict[str, Any]) -> str:
