@@ -37,7 +37,7 @@ USES = [
     Use("torch", "_foreach_add_ _foreach_copy_", MODEL_TESTS),
     Use("torch", "_foreach_mul_", "unit/gossip/test_rescaling.py"),
     Use("torch.nn", "_BatchNorm _NormBase", MODEL_TESTS),
-    Use("Module", "_parameters _buffers _non_persistent_buffers_set", MODEL_TESTS),
+    Use("Module", "_parameters _buffers _modules _non_persistent_buffers_set", MODEL_TESTS),
     Use("Module", "_load_state_dict_pre_hooks", "unit/training/test_weight_loads.py"),
     Use("torch.utils.data", "_utils _worker_info", "unit/work/test_streams.py"),
     Use("LRScheduler, ChainedScheduler", "_initial_step _schedulers", "unit/work/test_schedule_follower.py"),
