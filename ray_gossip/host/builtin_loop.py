@@ -76,6 +76,7 @@ class BuiltinLoop:
         self._snapshot = snapshot
         self._has_snapshot = snapshot is not None
         self._dataset = dataset = data.load(config.data, factory=factories.data)
+        self._data_digest = dataset.digest()
         self._model = models.build(config.model, **dataset.shapes, seed=config.seed, factory=factories.model)
         is_new = role is not None and not role.incarnation and snapshot is None and resumed is None
         if is_new and config.model.weights is not None:
@@ -101,7 +102,7 @@ class BuiltinLoop:
         client = None
         if session.network is not None:
             client = SwarmClient(
-                config, session.network, self._averaged, session=session, node=session.node, data=dataset.digest()
+                config, session.network, self._averaged, session=session, node=session.node, data=self._data_digest
             )
         self._sharded_among = tuple(sorted({*range(session.identity.swarm_settings.num_peers), session.peer_index}))
         shard = self._shard_indices()
@@ -441,7 +442,7 @@ class BuiltinLoop:
             state = self._peer.checkpoint_state({})
             if WITHOUT_FILE not in state:
                 state |= copy_state_to_cpu(self.trainer.checkpoint_entries(), check=check_memory_for_copy)
-        return state | {"dealt_to": list(self._sharded_among)}
+        return state | {"dealt_to": list(self._sharded_among), "data_digest": self._data_digest}
 
     def _restore_state(self, client: SwarmClient | None) -> LoopCheckpointState:
         """Loads the snapshot or the checkpoint, if there is one, and seeds the random number generators."""
@@ -468,6 +469,8 @@ class BuiltinLoop:
 
     def _load_trainer(self, resumed: ResumeSource, state: Mapping[str, Any]) -> None:
         """If the same peers shard the data, the epoch goes on where it was."""
+        if state.get("data_digest", self._data_digest) != self._data_digest:  # earlier versions saved none
+            self.trainer.notices.append("the data has changed since the checkpoint: the run goes on with the new data")
         is_same_shard = resumed.is_same_shard and state["dealt_to"] == list(self._sharded_among)
         position = state["position"] if is_same_shard else 0
         self.trainer.load_state_dict({**state, "samples": resumed.samples, "position": position})

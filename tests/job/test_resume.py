@@ -103,6 +103,16 @@ def test_resumed_single_peer_matches_uninterrupted_run_bitwise(uninterrupted: Ru
     again = train(tmp_path / "run", *paced, "--resume", address=ray)
     assert json.loads(again.stdout)["run_id"] == run.summary["run_id"], "a finished run must not start again"
     assert checkpoints(ray, tmp_path / "run").returncode == 0
+    assert not any("the data has changed" in notice["text"] for notice in run.events("Notice"))
+
+
+def test_resume_warns_of_changed_text(ray: str, tmp_path: Path) -> None:
+    (text := tmp_path / "text.txt").write_text("to be or not to be\n" * 500)
+    short = ("swarm.num_peers=1", "train.local_steps=10", "checkpoint.every_steps=5")
+    train(tmp_path / "run", "model.name=gpt", "data.name=text", f"data.args.path={text}", *short, address=ray)
+    text.write_text("that is the question\n" * 200)
+    run = train(tmp_path / "run", "train.local_steps=20", "--resume", address=ray)
+    assert sum("the data has changed" in notice["text"] for notice in run.events("Notice")) == 1
 
 
 def test_resume_with_different_peer_count_counts_each_sample_once(ray: str, tmp_path: Path) -> None:
