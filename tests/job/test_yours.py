@@ -51,7 +51,9 @@ def test_custom_regression_with_metrics_trains_from_config(ray: str, tmp_path: P
     assert summary["merged_accuracy"] is None
     assert summary["rounds"]["averaged"] >= 2  # steps take a millisecond, so there are few rounds
     assert re.search(r"; test loss 0\.\d+; ", done.stdout)
-    assert re.search(r"\nloss +averaged model 0\.\d+, mae 0\.\d+, peers 0\.\d+ to 0\.\d+\n", done.stdout)
+    assert re.search(
+        r"\nloss +averaged model 0\.\d+, mae 0\.\d+, peers 0\.\d+ to 0\.\d+, on the test split\n", done.stdout
+    )
 
 
 @pytest.mark.slow
