@@ -34,7 +34,9 @@ class Recording(nn.Sequential):
         if self.training:
             rank = int(os.environ.get("RANK", "0"))
             name = f"{os.getppid() if rank else os.getpid()}-{rank}-{self._num_steps:05d}.pt"
-            torch.save(nn.utils.parameters_to_vector(self.parameters()).detach(), self._folder / name)
+            unfinished = self._folder / f".{name}"  # the tests read while peers train
+            torch.save(nn.utils.parameters_to_vector(self.parameters()).detach(), unfinished)
+            unfinished.rename(self._folder / name)
             self._num_steps += 1
             time.sleep(self._step_s)
         return super().forward(inputs)
