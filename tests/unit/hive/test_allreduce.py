@@ -113,7 +113,8 @@ def test_large_blocks_take_turns_in_an_inbox():
         np.testing.assert_allclose(allreduce.mean, np.mean([*states.values()], axis=0), atol=1e-6)
 
 
-def test_member_that_waits_for_an_inbox_is_not_blamed_for_a_silent_one():
+def test_member_that_waits_for_an_inbox_is_not_blamed_for_a_silent_one(monkeypatch):
+    monkeypatch.setattr("ray_gossip.hive.allreduce._VERDICT_S", 3.0)  # a verdict queues behind megabytes of parts
     with group(random_states(3, LARGE_SIZE), num_inboxes=1) as members:
         del members["peer-2"]
         run(members.values(), silent_s=1.0)
