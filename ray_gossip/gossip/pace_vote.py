@@ -24,6 +24,7 @@ class RoundCost(NamedTuple):
     core_wait_s: float  # a part of `step_s`
     work_s: float  # of the device
     machine_s: float  # how long the machine's cores need for a step and a round of all its peers; 0 with a GPU
+    slowest_work_s: float = 0.0  # at least, of the member whose device takes longest
 
     def lost_share(self, wait_s: float) -> float:
         """Returns the time that a wait adds, relative to the rest. Peers that share cores use each other's waits."""
@@ -97,4 +98,8 @@ class PaceVoter:
         # Steps and late rounds compete for the cores, which ends once steps wait.
         fastest_s, latest = min(each.wait_s for each in self._recent), self._recent[-1]
         latest = latest._replace(step_s=latest.step_s - latest.core_wait_s)
-        return {bits: max(self._measured.get(bits, measured), latest.lost_share(bits * fastest_s)) for bits in widths}
+        min_wait_s = latest.slowest_work_s - latest.work_s  # however fast the link is
+        return {
+            bits: max(self._measured.get(bits, measured), latest.lost_share(max(min_wait_s, bits * fastest_s)))
+            for bits in widths
+        }

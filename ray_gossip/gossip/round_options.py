@@ -13,7 +13,7 @@ from ray_gossip.gossip.interfaces import TrainingState
 from ray_gossip.gossip.network_client import NetworkClient
 from ray_gossip.gossip.pace_vote import PaceVoter, RoundCost
 from ray_gossip.gossip.round_result import RoundResult
-from ray_gossip.gossip.round_timing import RoundTimer
+from ray_gossip.gossip.round_timing import RoundTimer, min_work_s
 from ray_gossip.mixing.bit_budget import min_bits
 from ray_gossip.mixing.pace import WAITING_BITS
 from ray_gossip.mixing.rescaling import OptimizerUpdate
@@ -74,7 +74,13 @@ class RoundOptions:
             machine_s = cpu_s * self._peers_per_core() if state.device.type == "cpu" else 0.0
             wait_s = waited_s if self._pace.bits else self._wait_s_per_bit(result, result.encoding, can_rescale)
             cost = RoundCost(
-                self._pace.bits, wait_s, timer.usual_step_s, timer.usual_core_wait_s, timer.usual_work_s, machine_s
+                bits=self._pace.bits,
+                wait_s=wait_s,
+                step_s=timer.usual_step_s,
+                core_wait_s=timer.usual_core_wait_s,
+                work_s=timer.usual_work_s,
+                machine_s=machine_s,
+                slowest_work_s=min_work_s(self._network.view.min_interval_s),
             )
             self._voter.record_round(
                 cost,

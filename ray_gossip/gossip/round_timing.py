@@ -162,6 +162,11 @@ class RoundTimer:
         return min(self._gossip.matchmaking_s or float("inf"), max(MIN_WAIT_S, self.interval_s, quantized_s))
 
 
+def min_work_s(min_interval_s: float) -> float:
+    """Returns how long a member that requests this `min_interval_s` works on a round, at least."""
+    return min_interval_s * _MAX_WORK_SHARE / _TOLERANCE
+
+
 def round_timer_at_step(gossip: GossipConfig, local_step: int) -> RoundTimer:
     """Returns the pace of a swarm that starts at `local_step`, with all earlier rounds counted as done.
 

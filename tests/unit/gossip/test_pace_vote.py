@@ -10,7 +10,9 @@ from ray_gossip.mixing.pace import WAITING_BITS, choose_waiting_bits
 STEP_S, WORK_S = 0.1, 0.002
 
 
-def votes(bit_steps, *, groupmate_steps=0.0, num_peers=4, is_rescaled=True, machine_s=0.0, voter=None):
+def votes(
+    bit_steps, *, groupmate_steps=0.0, num_peers=4, is_rescaled=True, machine_s=0.0, slowest_work_s=0.0, voter=None
+):
     """Returns the votes after 2,000 rounds that follow them.
 
     Args:
@@ -20,7 +22,7 @@ def votes(bit_steps, *, groupmate_steps=0.0, num_peers=4, is_rescaled=True, mach
     voter, found = voter or PaceVoter(), []
     for _ in range(2000):
         wait_steps = voter.bits * bit_steps + groupmate_steps if voter.bits else bit_steps
-        cost = RoundCost(voter.bits, wait_steps * STEP_S, STEP_S, 0.0, WORK_S, machine_s)
+        cost = RoundCost(voter.bits, wait_steps * STEP_S, STEP_S, 0.0, WORK_S, machine_s, slowest_work_s)
         voter.record_round(cost, widths=WAITING_BITS, num_peers=num_peers, is_rescaled=is_rescaled)
         found.append(voter.bits)
     return found
@@ -46,6 +48,11 @@ def test_swarm_seldom_tries_again_what_has_proved_too_costly_but_finds_out_when_
     voter = PaceVoter()
     assert sum(map(bool, votes(0.01, groupmate_steps=3.0, voter=voter))) < 60
     assert votes(0.01, voter=voter)[-1] == 4
+
+
+@pytest.mark.parametrize(("slowest_work_s", "bits"), [(WORK_S, 4), (3 * STEP_S, 0)])
+def test_swarm_does_not_try_waiting_if_member_cannot_afford_round_at_every_step(slowest_work_s, bits):
+    assert set(votes(0.01, slowest_work_s=slowest_work_s)[1:]) == {bits}
 
 
 def test_faster_link_never_makes_steps_wait_for_fewer_bits():
