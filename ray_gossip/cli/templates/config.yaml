@@ -10,5 +10,4 @@ swarm:
   num_peers: 4             # one process each
   gpus_per_peer: 0         # set to 1 to give each peer a GPU
 gossip:
-  group_size: 2            # peers that average together; a peer's partners change from round to round
   steps: auto              # optimizer steps between two rounds; auto: as few as the network allows
