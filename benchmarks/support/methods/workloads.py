@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import importlib.util
 import math
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, NamedTuple
@@ -9,11 +10,9 @@ from typing import TYPE_CHECKING, Any, NamedTuple
 import torch
 from torch import Tensor, nn
 
+import ray_gossip
 from ray_gossip import data
 from ray_gossip.config import parse
-from ray_gossip.data.text import split, to_tokens
-from ray_gossip.models.gpt import GPT
-from ray_gossip.system.text_files import read_text
 from support.training import State, build_model
 
 if TYPE_CHECKING:
@@ -21,6 +20,20 @@ if TYPE_CHECKING:
 
 LENGTH = 32  # tokens in a sequence
 CPU = torch.device("cpu")
+
+
+def _import_gpt() -> Any:
+    """Returns `configs/gpt.py` of the checkout that runs, because earlier versions have no built-in GPT."""
+    files = (root / "configs" / "gpt.py" for root in (Path(ray_gossip.__file__).parents[1], Path(__file__).parents[3]))
+    spec = importlib.util.spec_from_file_location("gpt", next(file for file in files if file.is_file()))
+    assert spec is not None
+    assert spec.loader is not None
+    module = importlib.util.module_from_spec(spec)
+    spec.loader.exec_module(module)
+    return module
+
+
+gpt = _import_gpt()
 
 
 class Score(NamedTuple):
@@ -83,7 +96,7 @@ class Text(Workload):
     def __init__(self, task: Task) -> None:
         torch.manual_seed(task.seed)
         vocabulary, tokens = torch.unique(self._read_tokens(task), return_inverse=True)
-        train, test = split(tokens)
+        train, test = gpt.split(tokens)
         self.network = self._build_network(task, vocabulary)
         alphabets = [torch.randperm(len(vocabulary)) for _ in range(task.world * task.skewed)]
         self._sequences = (alphabets[task.shard][train] if alphabets else train).unfold(0, LENGTH + 1, 1)
@@ -101,10 +114,12 @@ class Text(Workload):
         return sequences[:, :-1], sequences[:, 1:]
 
     def _read_tokens(self, task: Task) -> Tensor:
-        return to_tokens(read_text(task.text, length=LENGTH).encoded)
+        tokens: Tensor = gpt.read_tokens(Path(task.text), length=LENGTH)
+        return tokens
 
     def _build_network(self, task: Task, vocabulary: Tensor) -> nn.Module:
-        return GPT((LENGTH,), len(vocabulary), task.width, task.layers)
+        network: nn.Module = gpt.GPT((LENGTH,), len(vocabulary), task.width, task.layers)
+        return network
 
 
 class LoRA(Text):
