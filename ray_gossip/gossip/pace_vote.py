@@ -24,7 +24,7 @@ class RoundCost(NamedTuple):
     core_wait_s: float  # a part of `step_s`
     work_s: float  # of the device
     machine_s: float  # how long the machine's cores need for a step and a round of all its peers; 0 with a GPU
-    slowest_work_s: float = 0.0  # at least, of the member whose device takes longest
+    slowest_work_s: float  # a lower bound on the `work_s` of the slowest member
 
     def lost_share(self, wait_s: float) -> float:
         """Returns the time that a wait adds, relative to the rest. Peers that share cores use each other's waits."""
