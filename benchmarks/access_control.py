@@ -39,7 +39,7 @@ from support.target_swarm import (
     train_during,
 )
 
-from ray_gossip.gossip.auth_tokens import TOKEN_BYTES, Secret, TokenAuthenticator
+from ray_gossip.access.auth_tokens import TOKEN_BYTES, Secret, TokenAuthenticator
 from ray_gossip.hive import silence_hivemind_logs
 from ray_gossip.hive.auth import TokenClient
 

@@ -245,7 +245,7 @@ class VectorPeer(GossipPeer):
             self.run_round()
         take_peak_mb(device)
         reports = [self.run_round() for _ in range(SETTLING_ROUNDS)]
-        references = [each.values for each in self.engine.quantizer.chooser.references.values()]
+        references = [each.values for each in self.engine.codec.planner.references.values()]
         return {
             "averaged": averaged_share(reports),
             "error": float((self.state.values.cpu() - mean).norm() / mean.norm()),

@@ -172,7 +172,7 @@ def measure_sharded(millions: float, device: str) -> dict[str, float]:
 
 def measure_memory(millions: float) -> dict[str, Any]:
     """Runs in each peer, whose steps allocate as much for activations as for the parameters."""
-    from ray_gossip.gossip.round_memory import mean_memory_bytes
+    from ray_gossip.codec.round_memory import mean_memory_bytes
 
     distributed.init_process_group("gloo")
     model = build_model(millions, "cuda")

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import contextlib
+import importlib
 import os
 import sys
 import time
@@ -11,6 +12,8 @@ from collections.abc import Iterable, Iterator
 from pathlib import Path
 
 import psutil
+
+import ray_gossip
 
 RAY_GOSSIP = (sys.executable, "-m", "ray_gossip.cli")
 _VARIABLE = "RAY_GOSSIP_BENCHMARK"
@@ -44,9 +47,9 @@ class ProcessTag:
 
 def network_processes() -> list[psutil.Process]:
     """Returns the network process of the peer that has joined in this process, then its DHT process and daemon."""
-    from ray_gossip.gossip.identity import network_process_name
-
-    named = [each for each in psutil.process_iter(["name"]) if each.info["name"] == network_process_name(os.getpid())]
+    folder = "access" if Path(ray_gossip.__file__).with_name("access").is_dir() else "gossip"  # in a baseline
+    name = importlib.import_module(f"ray_gossip.{folder}.identity").network_process_name(os.getpid())
+    named = [each for each in psutil.process_iter(["name"]) if each.info["name"] == name]
     first = min(named, key=psutil.Process.create_time, default=None)
     return [] if first is None else [first, *first.children(recursive=True)]
 

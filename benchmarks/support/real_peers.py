@@ -18,14 +18,14 @@ from typing import Any, Literal
 import psutil
 import torch
 
+from ray_gossip.access.identity import ListenOptions, PeerSlot, SwarmSettings, network_process_name
+from ray_gossip.access.secret_file import read_secret
 from ray_gossip.config import Config
 from ray_gossip.events.records import RoundReport
 from ray_gossip.gossip.engine import GossipEngine
-from ray_gossip.gossip.identity import ListenOptions, PeerSlot, SwarmSettings, network_process_name
-from ray_gossip.gossip.interfaces import StateShape
-from ray_gossip.gossip.network_client import NetworkClient
-from ray_gossip.gossip.secret_file import read_secret
+from ray_gossip.link.network_client import NetworkClient
 from ray_gossip.training.optimizer_steps import OptimizerSteps
+from ray_gossip.training.training_state import StateShape
 
 START_S = 60.0
 CALL_S = 60.0

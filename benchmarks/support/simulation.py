@@ -1,7 +1,7 @@
 """Runs the real state machines of `ray_gossip.protocol` on a simulated network and clock, for tests and benchmarks.
 
 The network delays, reorders and loses packets, and can be partitioned. Peers die, freeze, stall and join. They
-choose their encodings as real peers do, and an all-reduce takes as long as its bytes need on the slowest member's link.
+choose their plans as real peers do, and an all-reduce takes as long as its bytes need on the slowest member's link.
 Only the training loop, the all-reduce and the DHT's list of seeds are imitated. The same seed gives the same run.
 """
 
@@ -15,18 +15,18 @@ from collections.abc import Callable, Collection
 from dataclasses import dataclass
 from typing import NamedTuple
 
+from ray_gossip.codec.planning import COMMON, Reference, RoundConditions, RoundPlanner, agree_on_plan
+from ray_gossip.codec.quantization import BlockLayout
+from ray_gossip.codec.round_memory import count_references
+from ray_gossip.codec.round_result import RoundResult
 from ray_gossip.config import Config
 from ray_gossip.events.causes import Cause, Causes, Code
 from ray_gossip.events.records import Outcome
-from ray_gossip.gossip.encoding_choice import COMMON, EncodingChooser, Reference, agree_on_encoding
-from ray_gossip.gossip.quantization import BlockLayout
-from ray_gossip.gossip.round_memory import count_references
-from ray_gossip.gossip.round_result import RoundResult
 from ray_gossip.gossip.round_timing import RoundTimer
 from ray_gossip.protocol.final_average import OUTCOMES_WITH_MEAN, FinalAverage, FinalOutcome
 from ray_gossip.protocol.group_formation import Group
 from ray_gossip.protocol.members import Member
-from ray_gossip.protocol.messages import Encoding, Packet, packet_from_wire, packet_to_wire
+from ray_gossip.protocol.messages import Packet, RoundPlan, packet_from_wire, packet_to_wire
 from ray_gossip.protocol.peer import PeerProtocol
 from ray_gossip.protocol.rounds import Round, RoundAborted
 
@@ -62,7 +62,7 @@ class EndedRound(NamedTuple):
     outcome: Outcome
     group: tuple[int, ...]  # peer indices
     causes: Causes
-    encoding: Encoding | None = None  # of the mean, if the group has formed
+    plan: RoundPlan | None = None  # of the mean, if the group has formed
     allreduce_s: float = 0.0
     budget_s: float = 0.0  # how long the peer wanted an all-reduce to take
 
@@ -199,7 +199,7 @@ class SimulatedPeer:
         self.local_step = 0
         self._stepped_at = 0.0
         layout = simulation.layout
-        self._chooser = EncodingChooser(self._gossip, num_stripes=layout.num_stripes, num_parameters=layout.size)
+        self._planner = RoundPlanner(self._gossip, num_stripes=layout.num_stripes, num_parameters=layout.size)
         self._round: Round | None = None
         self._result: EndedRound | None = None  # of the round in flight
         self.allreduce: _AllReduce | None = None
@@ -359,7 +359,7 @@ class SimulatedPeer:
             return
         if group is None:
             return
-        agreed, fits = agree_on_encoding(group, simulation.layout.num_stripes)
+        agreed, fits = agree_on_plan(group, simulation.layout.num_stripes)
         if fits:
             num_bytes = simulation.layout.message_bytes(agreed)
             simulation.join_allreduce(self, _AllReduce(group, self.model, 1.0, on_end, num_bytes))
@@ -371,7 +371,7 @@ class SimulatedPeer:
         outcome: Outcome,
         group: Group | None,
         causes: Causes,
-        agreed: Encoding | None = None,
+        agreed: RoundPlan | None = None,
         allreduce_s: float = 0.0,
     ) -> None:
         assert self._round is not None
@@ -418,14 +418,14 @@ class SimulatedPeer:
     def _begin_training(self) -> None:
         self.is_training = True
         self._stepped_at = self._simulation.now
-        chooser = self._chooser
-        chooser.num_axes = count_references(self._gossip, len(self.membership.view.present))
+        planner = self._planner
+        planner.num_axes = count_references(self._gossip, len(self.membership.view.present))
         # Initial peers start from the same weights, and a joining peer gets only the common reference.
         axes = [
-            *[COMMON] * chooser.needs_common_reference,
-            *range(chooser.num_axes if self.membership.own.began_as else 0),
+            *[COMMON] * planner.needs_common_reference,
+            *range(planner.num_axes if self.membership.own.began_as else 0),
         ]
-        chooser.references = {axis: Reference(0) for axis in axes}
+        planner.references = {axis: Reference(0) for axis in axes}
         self._pace = RoundTimer(self._gossip, position=self._position, round=self.membership.own.from_round)
         self._begin_step()
 
@@ -446,10 +446,8 @@ class SimulatedPeer:
         if self._round is None and (pace.is_due(self._position) or called >= pace.next_round):
             number = pace.begin_round(self._position, called=called)
             self._budget_s = pace.allreduce_target_s
-            encoding = self._chooser.choose(number, within_s=self._budget_s)
-            self._round = Round(
-                number=number, wait_s=pace.groupmate_wait_s, interval_s=pace.interval_s, encoding=encoding
-            )
+            plan = self._planner.choose(number, RoundConditions(within_s=self._budget_s))
+            self._round = Round(number=number, wait_s=pace.groupmate_wait_s, interval_s=pace.interval_s, plan=plan)
             self.protocol.rounds.begin(self._round)
         if self._gossip.overlap or self._round is None:
             self._begin_step()
@@ -459,13 +457,13 @@ class SimulatedPeer:
         assert self._result is not None
         ended = self._result._replace(budget_s=self._budget_s)
         self.rounds.append(ended)
-        self._chooser.end_round(
+        self._planner.end_round(
             RoundResult(
                 round=ended.round,
                 outcome=ended.outcome,
                 causes=ended.causes,
                 allreduce_s=ended.allreduce_s,
-                encoding=ended.encoding,
+                plan=ended.plan,
                 num_axes=self._round.num_axes,
             )
         )

@@ -97,8 +97,8 @@ class PeerActor:
         try:
             apply_thread_count()
             pickled_factories = _unpack_user_code(pickled_user_code)
+            from ray_gossip.access.identity import InitialPeer, ListenOptions
             from ray_gossip.checkpoints.writer import ResumeSource
-            from ray_gossip.gossip.identity import InitialPeer, ListenOptions
             from ray_gossip.host.worker import Worker, WorkerSpec
 
             role = InitialPeer(**identity, has_driver=True)

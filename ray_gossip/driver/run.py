@@ -11,6 +11,8 @@ from pathlib import Path
 
 from ray.util.placement_group import PlacementGroup
 
+from ray_gossip.access.auth_tokens import OPEN, Secret
+from ray_gossip.access.secret_file import OPTION, delete_secret_file, store_secret
 from ray_gossip.checkpoints.coordinator import CheckpointCoordinator
 from ray_gossip.config import Config, keys_with_masked_secrets, masked_config, unused_setting_notices
 from ray_gossip.config.factory import NAMED, Factories
@@ -22,8 +24,6 @@ from ray_gossip.driver.resume import COMMAND_LINE, OptionNames, ResumePoint, lat
 from ray_gossip.driver.supervisor import Supervisor
 from ray_gossip.errors import SwarmError, to_masked_printable_line
 from ray_gossip.events.records import Notice, Progress, Record, RoundReport, RoundSummary, Usage
-from ray_gossip.gossip.auth_tokens import OPEN, Secret
-from ray_gossip.gossip.secret_file import OPTION, delete_secret_file, store_secret
 from ray_gossip.telemetry import Observer, RunLog, Summary, SwarmState, mean_metrics, restore_observer
 from ray_gossip.text import format_count, shell_command
 

@@ -22,6 +22,7 @@ from typing import IO, Any
 
 import ray
 
+from ray_gossip.access.auth_tokens import Secret
 from ray_gossip.config import Config
 from ray_gossip.config.factory import NAMED, Factories
 from ray_gossip.driver.actor import (
@@ -49,7 +50,6 @@ from ray_gossip.events.records import (
     RoundReport,
     RoundSummary,
 )
-from ray_gossip.gossip.auth_tokens import Secret
 from ray_gossip.telemetry.state import group_by_final_model
 
 STABLE_S = 60.0  # training for this long resets a peer's count of consecutive replacements

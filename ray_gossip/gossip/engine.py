@@ -12,27 +12,27 @@ from dataclasses import dataclass, replace
 
 from torch import Tensor
 
+from ray_gossip.access.identity import PeerIdentity
+from ray_gossip.codec.codec import Codec
+from ray_gossip.codec.quantization import BlockLayout
+from ray_gossip.codec.round_result import FinalResult, RoundResult
 from ray_gossip.config import Config
 from ray_gossip.errors import SwarmError
 from ray_gossip.events.causes import Cause, Code
 from ray_gossip.events.records import Notice, Record, RoundReport
 from ray_gossip.gossip.exchange import StateExchange
-from ray_gossip.gossip.external_records import pack_record
-from ray_gossip.gossip.identity import PeerIdentity
-from ray_gossip.gossip.interfaces import FinalResult, TrainingState
-from ray_gossip.gossip.joining import DivergenceGuard, SwarmJoiner
 from ray_gossip.gossip.mean_notices import MeanNotices
-from ray_gossip.gossip.network_client import TIMEOUTS, CallInterruptedError, NetworkClient
-from ray_gossip.gossip.quantization import BlockLayout
-from ray_gossip.gossip.quantizer import Quantizer
 from ray_gossip.gossip.round_options import RoundOptions
-from ray_gossip.gossip.round_result import RoundResult
 from ray_gossip.gossip.round_timing import RoundTimer, round_timer_at_step
 from ray_gossip.gossip.round_wait import RoundWaitPolicy, clock_s_excluding_cpu_waits, core_wait_s
-from ray_gossip.gossip.snapshot import Snapshot
+from ray_gossip.joining.joiner import DivergenceGuard, SwarmJoiner
+from ray_gossip.joining.snapshot import Snapshot
+from ray_gossip.link.external_records import pack_record
+from ray_gossip.link.network_client import TIMEOUTS, CallInterruptedError, NetworkClient
 from ray_gossip.protocol.members import LOADED_GENERATION, MembershipView, Roster
 from ray_gossip.system.tensor_memory import concatenate_on_cpu
 from ray_gossip.training.device import DeviceStopwatch
+from ray_gossip.training.training_state import TrainingState
 from ray_gossip.training.weight_loads import WeightLoads
 
 _LEAVE_S = 3.0  # to announce a departure
@@ -75,7 +75,7 @@ class GossipEngine:
         self.network = network
         self.pace = RoundTimer(config.gossip, position=0.0)
         layout = BlockLayout(network.shape.size, network.shape.num_parameters, config.gossip.fragments)
-        self.quantizer = Quantizer(config.gossip, layout)
+        self.codec = Codec(config.gossip, layout)
         self.snapshot = Snapshot(
             network.memory.snapshot,
             averaging_state=lambda: self.exchange.averaging_state(),
@@ -90,21 +90,26 @@ class GossipEngine:
         self._external_records: Future[list[Record]] | None = None
         self._pending_round: _PendingRound | None = None
         self._last_round_step: int | None = None  # local step of the latest round
-        self.exchange = StateExchange(config, network, self.snapshot, self.quantizer)
+        self.exchange = StateExchange(config, network, self.snapshot, self.codec)
         self._step_stopwatch = DeviceStopwatch()
         self._core_wait_before_step_s = 0.0
         self._work_stopwatch = DeviceStopwatch()
         self._work_laps_s: list[float] = []
         self._wait_policy = RoundWaitPolicy(network, is_device_behind=self._step_stopwatch.is_behind)
-        self._options = RoundOptions(config.gossip, network, self.quantizer.chooser)
-        self._mean_notices = MeanNotices(config.gossip, network, self.quantizer.chooser)
+        self._options = RoundOptions(config.gossip, network, self.codec.planner)
+        self._mean_notices = MeanNotices(config.gossip, network, self.codec.planner)
         self._snapshot_samples = 0
         self._has_waited_for_peers = False
         self.weight_loads: WeightLoads | None = None
         self.first_step = 0
         self._has_stepped = self._was_loaded_for_last_step = self._has_warned_of_load = False
         self._joiner = SwarmJoiner(
-            network, self.snapshot, self.exchange, swarm=config.swarm, peer_index=self.peer_index, data=data
+            network,
+            self.snapshot,
+            self.exchange.load_averaging_state,
+            swarm=config.swarm,
+            peer_index=self.peer_index,
+            data=data,
         )
         self.has_swarm_already_started = self._joiner.has_swarm_already_started
         self._divergence_guard = DivergenceGuard(
@@ -269,7 +274,7 @@ class GossipEngine:
             if within_s < math.inf and not wait([self._pending_round.result], timeout=within_s).done:
                 return []
             reports.append(self._complete_round(local_step))
-        reference = self.quantizer.chooser.references.get(0)
+        reference = self.codec.planner.references.get(0)
         if reference is not None and self.network.signals.last_listened_round >= self.pace.next_round:
             missed = self.network.call("take_missed_means", reference_id=reference.id)
             with contextlib.suppress(CallInterruptedError, *TIMEOUTS):  # the peer is then as far behind as a busy one

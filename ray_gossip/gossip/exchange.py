@@ -10,27 +10,27 @@ import functools
 import math
 import threading
 import time
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Sequence
 from concurrent.futures import Future
 from typing import Any
 
 import torch
 from torch import Tensor
 
+from ray_gossip.codec.codec import Codec
+from ray_gossip.codec.planning import RoundConditions
+from ray_gossip.codec.round_memory import codec_memory_bytes, count_references
+from ray_gossip.codec.round_result import MissedMean, RoundResult
 from ray_gossip.config import Config
 from ray_gossip.events.records import Notice
-from ray_gossip.gossip.device_mean import DeviceMeanServer, MeanRequest
-from ray_gossip.gossip.interfaces import TrainingState
-from ray_gossip.gossip.network_client import NetworkClient
-from ray_gossip.gossip.quantizer import Quantizer
 from ray_gossip.gossip.rank_exchange import RankExchange
-from ray_gossip.gossip.round_memory import count_references, quantizer_memory_bytes
-from ray_gossip.gossip.round_result import MissedMean, RoundResult
-from ray_gossip.gossip.snapshot import Snapshot
+from ray_gossip.joining.snapshot import Snapshot
+from ray_gossip.link.network_client import NetworkClient
 from ray_gossip.mixing.rescaling import OptimizerUpdate
 from ray_gossip.system.usage import check_memory, check_memory_for_copy
 from ray_gossip.training.host_link import DeviceLink
 from ray_gossip.training.sharded_state import ShardedState
+from ray_gossip.training.training_state import TrainingState
 
 _CLOSE_S = 2.0
 
@@ -43,43 +43,36 @@ class StateExchange:
         sent_at_s: when the network process got the round in flight, on the monotonic clock. Infinite until then.
     """
 
-    def __init__(self, config: Config, network: NetworkClient, snapshot: Snapshot, quantizer: Quantizer) -> None:
+    def __init__(self, config: Config, network: NetworkClient, snapshot: Snapshot, codec: Codec) -> None:
         self._gossip = config.gossip
         self._num_peers = config.swarm.num_peers
         self._network, self._memory = network, network.memory
         self._snapshot = snapshot
-        self._quantizer = quantizer
+        self._codec = codec
         self._sharded: ShardedState | None = None
         self._device: torch.device | None = None  # of the model at the latest round
-        self._mean_server: DeviceMeanServer | None = None
         self._round_thread: threading.Thread | None = None
         self._has_warned_of_copies = False
         self.sent_at_s = math.inf
-        network.on_mean_request = self._on_mean_request
 
     def attach(self, state: TrainingState) -> None:
         if isinstance(state, ShardedState):
             self._sharded = state
-            state.run_in_other_ranks(RankExchange.create_in_other_rank, self._gossip, self._quantizer.layout)
+            state.run_in_other_ranks(RankExchange.create_in_other_rank, self._gossip, self._codec.layout)
             state.ranks.share_file(self._memory.file)
-        self.rank = RankExchange(self._gossip, state, self._quantizer, self._memory)
+        self.rank = RankExchange(self._gossip, state, self._codec, self._memory)
 
     def close(self) -> None:
         """Ends its threads, since Python aborts if it exits while one is in torch. A hung device may hold them."""
-        threads = [self._round_thread]
-        if self._mean_server is not None:
-            self._mean_server.submit(None)
-            threads.append(self._mean_server.thread)
-        self._mean_server = None
-        for thread in filter(None, threads):
-            thread.join(_CLOSE_S)
+        if self._round_thread is not None:
+            self._round_thread.join(_CLOSE_S)
 
     def start(self, *, is_shared: bool = False) -> None:
-        """Starts averaging from the snapshot; see `Quantizer.start`."""
+        """Starts averaging from the snapshot; see `Codec.start`."""
         self._in_all_ranks(RankExchange.start, count_references(self._gossip, self._count_peers()), is_shared)
 
     def reset(self) -> None:
-        """See `Quantizer.reset`."""
+        """See `Codec.reset`."""
         self._in_all_ranks(RankExchange.reset)
 
     def averaging_state(self) -> list[Tensor]:
@@ -88,35 +81,35 @@ class StateExchange:
         Raises:
             ResourceError: there is no memory to gather that of a sharded peer, and to copy it.
         """
-        own = self._quantizer.averaging_state()
+        own = self._codec.averaging_state()
         if self._sharded is None or not own:
             return own
-        check_memory_for_copy(2 * len(own[1:]) * 4 * self._quantizer.layout.num_parameters)
+        check_memory_for_copy(2 * len(own[1:]) * 4 * self._codec.layout.num_parameters)
         return [own[0], self._in_all_ranks(RankExchange.gather_averaging_state)]
 
     def load_averaging_state(self, saved: Tensor) -> None:
-        """See `Quantizer.load_averaging_state`. A sharded state must be attached first."""
+        """See `Codec.load_averaging_state`. A sharded state must be attached first."""
         if self._sharded is None:
-            self._quantizer.load_averaging_state(saved)
+            self._codec.load_averaging_state(saved)
         else:
             self._in_all_ranks(RankExchange.load_averaging_state, len(saved), saved=saved)
 
     def begin_round(
-        self, round: int, options: Mapping[str, Any], update: OptimizerUpdate | None, **arguments: Any
+        self, round: int, options: RoundConditions, update: OptimizerUpdate | None, **arguments: Any
     ) -> Future[RoundResult]:
         """Starts a round on the current state. The future fails with CallInterruptedError if the process dies.
 
         Args:
-            options: of `EncodingChooser.choose`.
+            options: of `RoundPlanner.choose`.
             arguments: of `RoundRunner.run`.
         """
         if (device := self._snapshot.live_state.device) != self._device:
             self._prepare_for_device(device)
         self.sent_at_s = math.inf
         self._snapshot.invalidate()
-        self._in_all_ranks(RankExchange.encode, round, options, update)
-        link, encoding = self.rank.link, self._quantizer.chooser.encoding
-        send = functools.partial(self._send, round=round, encoding=encoding, update=update, **arguments)
+        self._in_all_ranks(RankExchange.encode, round, options)
+        link, plan = self.rank.link, self._codec.planner.plan
+        send = functools.partial(self._send, round=round, plan=plan, update=update, **arguments)
         if not link.is_pinned and not self._has_warned_of_copies:
             self._has_warned_of_copies = True
             self._notify(f"its steps wait for the copies of each round, because {device} cannot pin shared memory")
@@ -136,7 +129,7 @@ class StateExchange:
 
     def _send(self, **arguments: Any) -> Future[RoundResult]:
         self.sent_at_s = time.monotonic()
-        return self._network.call("gossip_round", has_device=self._mean_server is not None, **arguments)
+        return self._network.call("gossip_round", **arguments)
 
     def _send_after(self, wait: Callable[[], None], send: Callable[[], Future[RoundResult]]) -> Future[RoundResult]:
         future = Future[RoundResult]()
@@ -152,10 +145,6 @@ class StateExchange:
         self._round_thread.start()
         return future
 
-    def _on_mean_request(self, request: MeanRequest) -> None:
-        if (server := self._mean_server) is not None:
-            server.submit(request)
-
     def _notify(self, text: str) -> None:
         self._network.notices.append(Notice.create(text))
 
@@ -169,15 +158,6 @@ class StateExchange:
         gossip, state_bytes, num_peers = self._gossip, self._memory.snapshot.nbytes, self._count_peers()
         if why := self._in_all_ranks(RankExchange.prepare_for_device, num_peers):
             self._notify(f"its rounds compute on the CPU and pause the local steps, because {why}")
-        if isinstance(link := self.rank.link, DeviceLink):
-            self._mean_server = DeviceMeanServer(
-                link,
-                self.rank.memory,
-                reply=lambda number, result: self._network.call("finish_mean", number=number, result=result),
-                on_refusal=lambda why: self._notify(
-                    f"it averages its slice on the CPU, which is slower, because {why}"
-                ),
-            )
-        else:
-            num_bytes = quantizer_memory_bytes(gossip, 4 * self._quantizer.shard.size, num_peers=num_peers)
-            check_memory(num_bytes - self._quantizer.host_bytes, what=f"quantizing {state_bytes / 1e6:,.0f} MB")
+        if not isinstance(self.rank.link, DeviceLink):
+            num_bytes = codec_memory_bytes(gossip, 4 * self._codec.shard.size, num_peers=num_peers)
+            check_memory(num_bytes - self._codec.host_bytes, what=f"quantizing {state_bytes / 1e6:,.0f} MB")

@@ -4,13 +4,13 @@ from __future__ import annotations
 
 from collections import Counter
 
+from ray_gossip.codec.planning import RoundPlanner
 from ray_gossip.config import GossipConfig
 from ray_gossip.events.records import Notice, RoundReport
-from ray_gossip.gossip.encoding_choice import EncodingChooser
-from ray_gossip.gossip.interfaces import TrainingState
-from ray_gossip.gossip.network_client import NetworkClient
+from ray_gossip.link.network_client import NetworkClient
 from ray_gossip.mixing.rescaling import NORMALIZING_OPTIMIZERS
 from ray_gossip.training.optimizer_steps import is_known_optimizer
+from ray_gossip.training.training_state import TrainingState
 
 _OBSERVED_ROUNDS = 64  # of which most must agree before the user is told
 _OBSERVED_STEPS = 256  # in which fewer rounds suffice, or a run with rare rounds would be told last
@@ -23,10 +23,10 @@ _PLAIN = "most rounds do not rescale their mean (gossip.rescale), so the swarm n
 class MeanNotices:
     """Makes the first peer say what most rounds do, once for each case."""
 
-    def __init__(self, gossip: GossipConfig, network: NetworkClient, chooser: EncodingChooser) -> None:
+    def __init__(self, gossip: GossipConfig, network: NetworkClient, planner: RoundPlanner) -> None:
         self._gossip = gossip
         self._network = network
-        self._chooser = chooser
+        self._planner = planner
         self._recent_texts = Counter[str]()
         self._num_steps = 0  # of these rounds
         self._told = {""}
@@ -66,7 +66,7 @@ class MeanNotices:
             return f"with {unknown[0]}, rounds {text} {known}" if unknown else ""
         if gossip.rescale_obstacle:
             return f"{_PLAIN}that does not work with {gossip.rescale_obstacle}"
-        if not self._chooser.num_axes:
+        if not self._planner.num_axes:
             return f"{_PLAIN}the groups keep changing; set gossip.schedule=grid or all"
         for member in self._network.view.training:
             if member.pace.bits and not member.pace.is_rescaled:

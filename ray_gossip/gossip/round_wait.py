@@ -16,8 +16,8 @@ from concurrent.futures import Future, wait
 from pathlib import Path
 from typing import Any
 
-from ray_gossip.gossip.network_client import NetworkClient
-from ray_gossip.gossip.round_result import RoundResult
+from ray_gossip.codec.round_result import RoundResult
+from ray_gossip.link.network_client import NetworkClient
 
 WAIT_BUDGET = 0.1  # share of its time that a peer may lose by waiting for late means, with `gossip.steps=auto`
 _MAX_CREDIT = 2.0  # local steps that it may lose beyond that share

@@ -14,7 +14,7 @@ from typing import Any
 
 from hivemind.p2p import P2P, P2PHandlerError, PeerID
 
-from ray_gossip.gossip.auth_tokens import TOKEN_BYTES, VERSION, Refused, Secret, TokenAuthenticator
+from ray_gossip.access.auth_tokens import TOKEN_BYTES, VERSION, Refused, Secret, TokenAuthenticator
 
 _TOKEN_S = 10.0  # timeout for the token of a stream
 

@@ -31,8 +31,8 @@ from hivemind.dht.protocol import ValidationError
 from hivemind.p2p import P2P, P2PDaemonError
 from hivemind.utils import MAX_DHT_TIME_DISCREPANCY_SECONDS, MPFuture, get_dht_time
 
+from ray_gossip.access.identity import ListenOptions
 from ray_gossip.errors import SwarmError
-from ray_gossip.gossip.identity import ListenOptions
 from ray_gossip.hive.auth import require_tokens, take_auth_refusal_messages
 from ray_gossip.protocol.messages import MalformedMessageError, unpack_untrusted
 from ray_gossip.system.forking.launcher import socket_peer_credentials

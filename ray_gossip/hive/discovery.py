@@ -19,7 +19,7 @@ from hivemind.dht import DHTNode
 from hivemind.p2p import PeerID
 from hivemind.utils import get_dht_time
 
-from ray_gossip.gossip.identity import SwarmSettings
+from ray_gossip.access.identity import SwarmSettings
 from ray_gossip.hive.messenger import ANSWER_S, Messenger
 from ray_gossip.hive.peer_indices import RENEW_CLAIM_S, store_claim
 from ray_gossip.hive.swarm_settings import SETTINGS_TTL_S, store_swarm_settings

@@ -10,7 +10,7 @@ from typing import Any
 from hivemind import DHT
 from hivemind.p2p import P2P
 
-from ray_gossip.gossip.shared_memory import SilenceTimer
+from ray_gossip.link.shared_memory import SilenceTimer
 
 _EVERY_S = 5.0  # each check costs CPU time in three processes
 

@@ -8,14 +8,14 @@ from hivemind.utils import MPFuture, get_dht_time
 
 from ray_gossip.events.causes import Cause, Code
 from ray_gossip.protocol.group_formation import Group
-from ray_gossip.protocol.messages import Encoding, MalformedMessageError, from_wire, to_wire
+from ray_gossip.protocol.messages import MalformedMessageError, RoundPlan, from_wire, to_wire
 from ray_gossip.protocol.rounds import RoundAborted
 
 WINDOW_S = 5.0  # the default of `gossip.matchmaking_s`
 
 
 async def find_group_with_hivemind(
-    matchmaking: Matchmaking, generation: int, encoding: Encoding, *, window_s: float
+    matchmaking: Matchmaking, generation: int, plan: RoundPlan, *, window_s: float
 ) -> Group:
     """Finds a group for a round. Raises RoundAborted if there is none."""
     deadline = get_dht_time() + 2 * window_s
@@ -24,7 +24,7 @@ async def find_group_with_hivemind(
         deadline=deadline,
         allow_retries=False,
         weight=1.0,
-        data_for_gather=to_wire((encoding, generation)),
+        data_for_gather=to_wire((plan, generation)),
     )
     step.attach(MPFuture(), MPFuture())
     step.allow_allreduce()
@@ -33,9 +33,9 @@ async def find_group_with_hivemind(
         raise RoundAborted("alone", Cause(Code.NOBODY_FOUND, f"{2 * window_s:g}"))
     present = tuple(peer_id.to_base58() for peer_id in found.peer_ids)
     try:
-        encodings, generations = zip(*(from_wire(tuple[Encoding, int], each) for each in found.gathered), strict=True)
+        plans, generations = zip(*(from_wire(tuple[RoundPlan, int], each) for each in found.gathered), strict=True)
     except MalformedMessageError:
         raise RoundAborted("alone", Cause(Code.BAD_PART)) from None
     if {*generations} != {generation}:
         raise RoundAborted("alone", Cause(Code.OTHER_GENERATION))
-    return Group(found.group_id, present, dict(zip(present, encodings, strict=True)))
+    return Group(found.group_id, present, dict(zip(present, plans, strict=True)))

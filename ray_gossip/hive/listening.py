@@ -10,10 +10,10 @@ from collections.abc import Iterable
 
 from torch import Tensor
 
-from ray_gossip.gossip.quantization import BlockLayout
-from ray_gossip.gossip.round_result import MissedMean
-from ray_gossip.gossip.shared_memory import SharedSignals
-from ray_gossip.protocol.messages import Encoding, Proposal
+from ray_gossip.codec.quantization import BlockLayout
+from ray_gossip.codec.round_result import MissedMean
+from ray_gossip.link.shared_memory import SharedSignals
+from ray_gossip.protocol.messages import Proposal, RoundPlan
 
 _SLOWER, _SLOWER_S = 1.33, 0.005  # a peer is slow if its steps take this many times the caller's, plus these seconds
 _OVERDUE_STEPS, _OVERDUE_S = 4, 0.2  # any peer listens after a pause of both
@@ -33,7 +33,7 @@ class Listener:
         self._memory = memory
         self._half, self._other_half = range(half), range(half, 2 * half)
         self._signals = signals
-        self._latest: Encoding | None = None  # of the group's latest mean, if this peer may listen to the next
+        self._latest: RoundPlan | None = None  # of the group's latest mean, if this peer may listen to the next
         self._trainer_reference_id = 0
         self._missed: list[MissedMean] = []
 
@@ -52,21 +52,21 @@ class Listener:
         signals = self._signals
         for call in calls if self._latest is not None else ():
             assert self._latest is not None
-            encoding = call.encoding
-            if encoding is None or not encoding.step_s or encoding.reference_id != self._latest.reference_id:
+            plan = call.plan
+            if plan is None or not plan.step_s or plan.reference_id != self._latest.reference_id:
                 continue
-            is_slow = signals.running_step_s > _SLOWER * encoding.step_s + _SLOWER_S
+            is_slow = signals.running_step_s > _SLOWER * plan.step_s + _SLOWER_S
             is_overdue = signals.trainer_pause_s > max(_OVERDUE_S, _OVERDUE_STEPS * signals.usual_step_s)
-            if (is_slow or is_overdue) and self._has_room(encoding):
+            if (is_slow or is_overdue) and self._has_room(plan):
                 return call
         return None
 
-    def record_own_round(self, agreed: Encoding | None) -> None:
-        """Records a round of the trainer, with the encoding of its mean if it has averaged."""
+    def record_own_round(self, agreed: RoundPlan | None) -> None:
+        """Records a round of the trainer, with the plan of its mean if it has averaged."""
         self._latest = agreed if agreed is not None and agreed.step_s else None
         self._trainer_reference_id = 0 if agreed is None else agreed.reference_id
 
-    def record_missed_round(self, agreed: Encoding, *, bytes_sent: int) -> None:
+    def record_missed_round(self, agreed: RoundPlan, *, bytes_sent: int) -> None:
         """Records a round whose answer was written to `free_memory`."""
         self._missed.append(MissedMean(agreed, self._free_offset, bytes_sent))
         self._latest = agreed
@@ -82,8 +82,8 @@ class Listener:
     def _free_offset(self) -> int:
         if not self._missed:
             return self._half.start
-        end = self._missed[-1].offset + self._layout.message_bytes(self._missed[-1].encoding)
+        end = self._missed[-1].offset + self._layout.message_bytes(self._missed[-1].plan)
         return end + -end % 8  # a message begins with float32
 
-    def _has_room(self, encoding: Encoding) -> bool:
-        return self._free_offset + self._layout.message_bytes(encoding) <= self._half.stop
+    def _has_room(self, plan: RoundPlan) -> bool:
+        return self._free_offset + self._layout.message_bytes(plan) <= self._half.stop

@@ -32,34 +32,15 @@ from hivemind.p2p import P2PDaemonError, PeerID
 from hivemind.proto.averaging_pb2 import JoinRequest
 from hivemind.utils.asyncio import switch_to_uvloop
 
+from ray_gossip.access.identity import ListenOptions, PeerIdentity, PeerSlot
+from ray_gossip.access.secret_file import share_secret_with_local_peers
+from ray_gossip.codec.quantization import BlockLayout
+from ray_gossip.codec.round_result import FinalResult, MissedMean, RoundResult
 from ray_gossip.config import Config
 from ray_gossip.errors import SwarmError, to_masked_printable_line
 from ray_gossip.events.records import Notice, Record
-from ray_gossip.gossip.absence_detection import AbsenceDetector
-from ray_gossip.gossip.device_mean import DeviceMeanClient, MeanRequest
-from ray_gossip.gossip.external_records import ExternalRecordBuffer, pack_record_batch
-from ray_gossip.gossip.identity import ListenOptions, PeerIdentity, PeerSlot
-from ray_gossip.gossip.interfaces import FinalResult, StateShape
-from ray_gossip.gossip.ipc import (
-    ExitMessage,
-    MessageSocket,
-    ModelCopyStarted,
-    ModelReply,
-    ModelRequest,
-    ReceivedNote,
-    Reply,
-    Request,
-    load_from_memfd,
-    save_to_memfd,
-)
-from ray_gossip.gossip.network_client import TIMEOUTS
-from ray_gossip.gossip.quantization import BlockLayout
-from ray_gossip.gossip.round_result import MissedMean, RoundResult
-from ray_gossip.gossip.secret_file import share_secret_with_local_peers
-from ray_gossip.gossip.shared_memory import SharedBuffers, SharedSignals
-from ray_gossip.gossip.slice_mean import MeanResult
-from ray_gossip.gossip.snapshot import StateTransfer
 from ray_gossip.hive import install_fork_hooks, silence_hivemind_logs, start_dht, stop_dht
+from ray_gossip.hive.absence_detection import AbsenceDetector
 from ray_gossip.hive.auth import take_auth_refusal_messages
 from ray_gossip.hive.connections import ConnectionPool
 from ray_gossip.hive.dht import (
@@ -78,10 +59,27 @@ from ray_gossip.hive.rounds import RoundRunner
 from ray_gossip.hive.rpc_endpoints import GossipAverager
 from ray_gossip.hive.state_transfer import download_model
 from ray_gossip.hive.swarm_settings import read_swarm_settings
+from ray_gossip.link.external_records import ExternalRecordBuffer, pack_record_batch
+from ray_gossip.link.ipc import (
+    ExitMessage,
+    MessageSocket,
+    ModelCopyStarted,
+    ModelReply,
+    ModelRequest,
+    ReceivedNote,
+    Reply,
+    Request,
+    StateTransfer,
+    load_from_memfd,
+    save_to_memfd,
+)
+from ray_gossip.link.network_client import TIMEOUTS
+from ray_gossip.link.shared_memory import SharedBuffers, SharedSignals
 from ray_gossip.protocol.members import MAX_ADDRESSES, Member, MembershipView, SwarmProgress
 from ray_gossip.protocol.messages import Note
 from ray_gossip.protocol.peer import PeerProtocol
 from ray_gossip.system.linux import keep_freed_memory, open_process_exit_fd
+from ray_gossip.training.training_state import StateShape
 
 SILENT_S = 15.0  # a DHT process or daemon that is silent this long is hung
 _TICK_S = 1.0  # between two heartbeats
@@ -219,7 +217,6 @@ class NetworkServer:
         self._shape = shape
         self._memory = SharedBuffers(shape.size, file=memory_file)
         self._signals = SharedSignals(self._memory.signals)
-        self._device_mean = DeviceMeanClient(self._memory, self._send_event)
         self._protocol = PeerProtocol(
             # By the clock, so that it is above the version of this peer's previous network process.
             own._replace(addresses=self._addresses, version=time.time_ns() // 10**6),
@@ -235,10 +232,6 @@ class NetworkServer:
         threading.Thread(target=self._run_loop, args=[started], name="event loop", daemon=True).start()
         started.result(self._config.swarm.start_s)
 
-    def finish_mean(self, number: int, result: MeanResult | None) -> None:
-        """See `DeviceMeanClient.on_reply`."""
-        self._device_mean.on_reply(number, result)
-
     def end(self) -> None:
         """Cancels the round in flight, stops answering other peers, and leaves the DHT."""
         if self._averager is not None:
@@ -249,9 +242,8 @@ class NetworkServer:
 
     # ---- commands in the event loop -------------------------------------------------------------------------------
 
-    async def gossip_round(self, round: int, *, has_device: bool = False, **arguments: Any) -> RoundResult:
-        """Runs one round on the message; see `RoundRunner.run`. With `has_device`, the client computes the means."""
-        self._device_mean.is_offered = has_device
+    async def gossip_round(self, round: int, **arguments: Any) -> RoundResult:
+        """Runs one round on the message; see `RoundRunner.run`."""
         return await self._rounds.run(round, **arguments)
 
     async def take_missed_means(self, reference_id: int) -> tuple[MissedMean, ...]:
@@ -444,7 +436,6 @@ class NetworkServer:
             connections=connections,
             absence=AbsenceDetector(self._settings),
             threads=threads,
-            device_mean=self._device_mean,
             match=partial(find_group_with_hivemind, matchmaking, window_s=window_s),
         )
         self._averager = GossipAverager(
@@ -515,7 +506,7 @@ class NetworkServer:
             self._sent_view = self._membership.view
             self._send_event(MembershipView(self._sent_view.members))  # without its caches
 
-    def _send_event(self, event: ReceivedNote | MembershipView | Notice | MeanRequest) -> None:
+    def _send_event(self, event: ReceivedNote | MembershipView | Notice) -> None:
         with contextlib.suppress(OSError):  # the client is gone, and this process is about to end
             self._wire.send(event)
 

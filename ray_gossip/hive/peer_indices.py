@@ -18,8 +18,8 @@ from typing import Any
 import hivemind
 from hivemind.utils import MPFuture, get_dht_time
 
+from ray_gossip.access.identity import SwarmSettings
 from ray_gossip.errors import SwarmError
-from ray_gossip.gossip.identity import SwarmSettings
 from ray_gossip.hive.swarm_settings import get_dht_record
 from ray_gossip.protocol.members import MAX_PEER_INDEX
 

@@ -1,6 +1,6 @@
 """The network process's side of a round: it cuts a message into the blocks of an all-reduce, and has its own averaged.
 
-`gossip/slice_mean.py` has the arithmetic. Beyond that, this process decodes only the sample of the sketch.
+`codec/slice_mean.py` has the arithmetic. Beyond that, this process decodes only the sample of the sketch.
 """
 
 from __future__ import annotations
@@ -15,9 +15,7 @@ import torch
 from numpy.typing import NDArray
 from torch import Tensor
 
-from ray_gossip.config import GossipConfig
-from ray_gossip.gossip.device_mean import DeviceMeanClient
-from ray_gossip.gossip.quantization import (
+from ray_gossip.codec.quantization import (
     BLOCK,
     BlockLayout,
     BlockSketch,
@@ -27,11 +25,12 @@ from ray_gossip.gossip.quantization import (
     dequantize,
     has_finite_values,
 )
-from ray_gossip.gossip.shared_memory import INBOX_BYTES
-from ray_gossip.gossip.slice_mean import MeanResult, MeanTask, Residual, SliceAverager
+from ray_gossip.codec.slice_mean import MeanResult, MeanTask, Residual, SliceAverager
+from ray_gossip.config import GossipConfig
+from ray_gossip.link.shared_memory import INBOX_BYTES
 from ray_gossip.mixing.rescaling import OptimizerUpdate
 from ray_gossip.protocol.group_formation import Group
-from ray_gossip.protocol.messages import NO_REFERENCE, Encoding
+from ray_gossip.protocol.messages import NO_REFERENCE, RoundPlan
 from ray_gossip.training.device import CPU
 
 _MIN_BLOCK_BYTES = 2**18  # each block has a fixed cost
@@ -47,7 +46,6 @@ class MeanRule(NamedTuple):
     listeners: frozenset[str] = frozenset()  # their updates count as zero, and their other values do not count
     part_bits: Mapping[str, int] = {}  # by member
     host: SliceAverager = SliceAverager(CPU)
-    device: DeviceMeanClient | None = None
 
 
 class RoundChange(NamedTuple):
@@ -110,8 +108,7 @@ class Block:
         if task.is_relative:
             self._relative_answers = {each: np.empty_like(self.answer) for each in members if each != rule.own}
             answers = [self._relative_answers.get(member, self.answer) for member in members]
-        result = rule.device.average(task, parts, answers) if rule.device is not None and self.is_large else None
-        self.result = result or rule.host.average(task, *([*map(torch.from_numpy, each)] for each in (parts, answers)))
+        self.result = rule.host.average(task, *([*map(torch.from_numpy, each)] for each in (parts, answers)))
         self.check_answer()
         return [members[index] for index in self.result.outliers]
 
@@ -158,15 +155,12 @@ class QuantizedAverager:
         update: the latest that the trainer has described. It says which blocks to rescale.
     """
 
-    def __init__(
-        self, gossip: GossipConfig, layout: BlockLayout, answer: Tensor, device: DeviceMeanClient | None = None
-    ) -> None:
+    def __init__(self, gossip: GossipConfig, layout: BlockLayout, answer: Tensor) -> None:
         self._gossip = gossip
         self.layout = layout
         self.answer = answer
         self.update: OptimizerUpdate | None = None
         self._host = SliceAverager(CPU)
-        self._device = device
         self._sketch = BlockSketch(layout, CPU)
         self._sampled = np.divmod(np.arange(self._sketch.num_sampled) * self._sketch.stride, layout.num_stripes)
         self._residuals: dict[tuple[int, frozenset[str]], int] = {}  # keys, by reference id and members, oldest first
@@ -175,22 +169,21 @@ class QuantizedAverager:
         self._own_blocks: list[Block] = []
         self._first_sampled = 0  # the position in the sketch's sample of the first block in this peer's rows
 
-    def split(self, sent: Tensor, group: Group, own: str, agreed: Encoding, *, round: int) -> dict[str, list[Block]]:
+    def split(self, sent: Tensor, group: Group, own: str, agreed: RoundPlan, *, round: int) -> dict[str, list[Block]]:
         """Returns the blocks of the message `sent`, uint8, by the member that averages them."""
         gossip, layout, num_members = self._gossip, self.layout, len(group.members)
-        message, answer = layout.message(sent, group.encodings[own]), layout.message(self.answer, agreed)
+        message, answer = layout.message(sent, group.plans[own]), layout.message(self.answer, agreed)
         num_fragments = 1 if gossip.is_exact_round(round) else gossip.fragments
         begin, end = (len(message.others) * (round % num_fragments + step) // num_fragments for step in (0, 1))
         if num_fragments > 1:
             answer.others.copy_(message.others)
-        has_device = self._device is not None and self._device.is_offered and gossip.robust == "none"
-        rule = MeanRule(own, gossip.robust, group.listeners, {}, self._host, self._device if has_device else None)
+        rule = MeanRule(own, gossip.robust, group.listeners, {}, self._host)
         blocks = split_floats(rule, group.members, message.others[begin:end], out=answer.others[begin:end])
         moments = message.second_moments[: len(answer.second_moments)]
         for member, more in split_floats(rule, group.members, moments, out=answer.second_moments).items():
             blocks[member] += more
 
-        rule = rule._replace(part_bits={member: encoding.bits for member, encoding in group.encodings.items()})
+        rule = rule._replace(part_bits={member: plan.bits for member, plan in group.plans.items()})
         parts, answers = layout.select_fragment(message.blocks, agreed).contiguous().numpy(), answer.blocks.numpy()
         row_bytes = agreed.num_stripes * block_bytes(max(rule.part_bits.values()))
         # In a lasting group, each member keeps the rows of its residual.
@@ -205,10 +198,10 @@ class QuantizedAverager:
                     block.task = make_task(rows)
         return blocks
 
-    def _prepare_tasks(self, owned: slice, group: Group, own: str, agreed: Encoding) -> Callable[[slice], MeanTask]:
+    def _prepare_tasks(self, owned: slice, group: Group, own: str, agreed: RoundPlan) -> Callable[[slice], MeanTask]:
         """Returns a function that gives the task for some of the rows that this peer owns."""
         num_stripes, stride, residual = self.layout.num_stripes, self._sketch.stride, None
-        key = self._residuals.pop((group.encodings[own].reference_id, frozenset(group.members)), None)
+        key = self._residuals.pop((group.plans[own].reference_id, frozenset(group.members)), None)
         # By the clock, because the device keeps the residuals of this peer's previous network process.
         self._residual_key = (key or time.monotonic_ns()) if agreed.is_lasting and agreed.bits < 32 else None
         if self._residual_key is not None:
@@ -242,22 +235,22 @@ class QuantizedAverager:
     def _sampled_factors(self) -> list[float]:
         return [max(1.0, factor) for block in self._own_blocks for factor in block.result.factors]
 
-    def keep_residual(self, group: Group, agreed: Encoding, *, num_axes: int) -> None:
+    def keep_residual(self, group: Group, agreed: RoundPlan, *, num_axes: int) -> None:
         """Keeps the residual of a complete round for the next one of its group."""
         if self._residual_key is not None:
             self._residuals[agreed.reference_id, frozenset(group.members)] = self._residual_key
         while agreed.is_lasting and len(self._residuals) > num_axes:
             del self._residuals[next(iter(self._residuals))]
 
-    def name_common_reference(self, encoding: Encoding, agreed: Encoding) -> Encoding:
+    def name_common_reference(self, plan: RoundPlan, agreed: RoundPlan) -> RoundPlan:
         """Gives the mean of the whole swarm a reference id, if the answer holds all its parameters themselves."""
         layout = self.layout
-        if agreed.is_lasting or encoding.reference_id != NO_REFERENCE or agreed.num_stripes < layout.num_stripes:
+        if agreed.is_lasting or plan.reference_id != NO_REFERENCE or agreed.num_stripes < layout.num_stripes:
             return agreed
         mean = layout.message(self.answer, agreed).blocks.view(-1).view(torch.float32)
         return agreed._replace(reference_id=compute_reference_id(mean[: layout.num_parameters]))
 
-    def measure_change(self, sent: Tensor, encoding: Encoding, agreed: Encoding) -> RoundChange:
+    def measure_change(self, sent: Tensor, plan: RoundPlan, agreed: RoundPlan) -> RoundChange:
         """Estimates the way to the group's mean from the sketch's sample."""
         layout, (rows, stripes) = self.layout, self._sampled
         chosen: Any = slice(None)
@@ -265,9 +258,9 @@ class QuantizedAverager:
             chosen = (stripes - agreed.first_stripe) % layout.num_stripes < agreed.num_stripes
             rows, stripes = rows[chosen], stripes[chosen]
 
-        def sample(memory: Tensor, encoding: Encoding) -> Tensor:
-            positions = (stripes - encoding.first_stripe) % layout.num_stripes if encoding.first_stripe else stripes
-            return torch.from_numpy(layout.message(memory, encoding).blocks.numpy()[rows, positions])
+        def sample(memory: Tensor, plan: RoundPlan) -> Tensor:
+            positions = (stripes - plan.first_stripe) % layout.num_stripes if plan.first_stripe else stripes
+            return torch.from_numpy(layout.message(memory, plan).blocks.numpy()[rows, positions])
 
         change, rescaling = np.zeros((self._sketch.num_sampled, BLOCK), np.float32), None
         if len(rows):
@@ -276,6 +269,6 @@ class QuantizedAverager:
                 factors, own = np.ones((len(rows), 1), np.float32), self._sampled_factors()
                 factors[self._first_sampled :][: len(own), 0] = own
                 rescaling = self._sketch(mean * torch.from_numpy(1 - 1 / factors))[1].numpy()
-            change[chosen] = decode_change(mean, agreed, sample(sent, encoding), encoding.bits).numpy()
+            change[chosen] = decode_change(mean, agreed, sample(sent, plan), plan.bits).numpy()
         norm, sketch = self._sketch(torch.from_numpy(change))
         return RoundChange(float(norm), sketch.numpy().astype(np.float64), rescaling)

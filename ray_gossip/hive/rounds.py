@@ -15,23 +15,21 @@ import numpy as np
 import torch
 from numpy.typing import NDArray
 
+from ray_gossip.codec.planning import agree_on_plan
+from ray_gossip.codec.quantization import BlockLayout, has_finite_values
+from ray_gossip.codec.round_result import FinalResult, MissedMean, RoundResult
 from ray_gossip.config import GossipConfig
 from ray_gossip.config.gossip import MIN_ROBUST_GROUP
 from ray_gossip.errors import SwarmError
 from ray_gossip.events.causes import Cause, Causes, Code, attach_peer_indices_to_causes, cause_codes
-from ray_gossip.gossip.absence_detection import AbsenceDetector
-from ray_gossip.gossip.device_mean import DeviceMeanClient
-from ray_gossip.gossip.encoding_choice import agree_on_encoding
-from ray_gossip.gossip.interfaces import FinalResult
-from ray_gossip.gossip.quantization import BlockLayout, has_finite_values
-from ray_gossip.gossip.round_result import MissedMean, RoundResult
 from ray_gossip.gossip.round_timing import MIN_WAIT_S, QUANTIZED_WAIT_STEPS
-from ray_gossip.gossip.shared_memory import SharedBuffers, SharedSignals
+from ray_gossip.hive.absence_detection import AbsenceDetector
 from ray_gossip.hive.allreduce import AllReduce
 from ray_gossip.hive.connections import CONNECT_S, ConnectionPool
 from ray_gossip.hive.listening import Listener
 from ray_gossip.hive.messenger import ANSWER_S, Messenger
 from ray_gossip.hive.quantized_mean import Block, MeanRule, QuantizedAverager, split_floats
+from ray_gossip.link.shared_memory import SharedBuffers, SharedSignals
 from ray_gossip.mixing import Sketch
 from ray_gossip.mixing.rescaling import OptimizerUpdate
 from ray_gossip.protocol.consensus_control import parameter_summary
@@ -39,7 +37,7 @@ from ray_gossip.protocol.final_average import OUTCOMES_WITH_MEAN, FinalAverage, 
 from ray_gossip.protocol.group_formation import Group
 from ray_gossip.protocol.members import BUILT_GENERATION
 from ray_gossip.protocol.membership import Membership
-from ray_gossip.protocol.messages import Encoding, Proposal
+from ray_gossip.protocol.messages import Proposal, RoundPlan
 from ray_gossip.protocol.peer import PeerProtocol
 from ray_gossip.protocol.rounds import Round, RoundAborted
 
@@ -56,7 +54,7 @@ class RoundRunner:
     """Runs this peer's averaging rounds, one at a time, and its final average.
 
     Args:
-        match: hivemind's own matchmaking, for `gossip.schedule=hivemind`. It gets this peer's generation and encoding.
+        match: hivemind's own matchmaking, for `gossip.schedule=hivemind`. It gets this peer's generation and plan.
     """
 
     def __init__(
@@ -70,8 +68,7 @@ class RoundRunner:
         connections: ConnectionPool,
         absence: AbsenceDetector,
         threads: Executor,
-        device_mean: DeviceMeanClient,
-        match: Callable[[int, Encoding], Awaitable[Group]],
+        match: Callable[[int, RoundPlan], Awaitable[Group]],
     ) -> None:
         self._gossip = gossip
         self._layout = layout
@@ -86,7 +83,7 @@ class RoundRunner:
             connections, protocol.membership, gossip=gossip, size=layout.size, threads=threads, inboxes=memory.inboxes
         )
         self._find_group_with_hivemind = match
-        self._quantized = QuantizedAverager(gossip, layout, memory.answer, device_mean)
+        self._quantized = QuantizedAverager(gossip, layout, memory.answer)
         self.listener = Listener(layout, memory.missed_answers, self._signals)
         self._listening = asyncio.Lock()
         self._is_trainer_here = False  # it waits for its own round to begin
@@ -111,7 +108,7 @@ class RoundRunner:
         self,
         number: int,
         *,
-        encoding: Encoding,
+        plan: RoundPlan,
         local_step: int,
         wait_s: float,
         weight: float = 1.0,
@@ -125,14 +122,14 @@ class RoundRunner:
         """
         membership, control = self._membership, self._protocol.consensus_control
         self._raise_if_replaced()
-        if missed := await self.take_missed_means(encoding.reference_id):
+        if missed := await self.take_missed_means(plan.reference_id):
             # They move the parameters and the reference alike, so the message stays valid.
-            encoding = encoding._replace(reference_id=missed[-1].encoding.reference_id)
-        if encoding.is_lasting:
+            plan = plan._replace(reference_id=missed[-1].plan.reference_id)
+        if plan.is_lasting:
             number = max(number, self._signals.last_listened_round + 1)
         self._quantized.answer, self._quantized.update = self._memory.answer, update or self._quantized.update
         sent_before = self._averager.bytes_sent - sum(each.bytes_sent for each in missed)
-        summary = self._layout.message(self._memory.message, encoding).summary.numpy().astype(np.float64)
+        summary = self._layout.message(self._memory.message, plan).summary.numpy().astype(np.float64)
         norm = float(summary[0])
         after = before = summary[1:] + 0 * norm  # finite only if the whole state is
         is_finite = bool(np.isfinite(before).all())
@@ -140,7 +137,7 @@ class RoundRunner:
             number=number,
             wait_s=wait_s,
             interval_s=interval_s,
-            encoding=encoding,
+            plan=plan,
             excuse=lambda number: self._reason_to_skip_round(number, is_finite=is_finite),
         )
         membership.record_progress(local_step=local_step)
@@ -150,7 +147,7 @@ class RoundRunner:
             control.begin_round(round.number, parameter_summary(norm, before))
         result = RoundResult(round=number, outcome="averaged", group=(membership.own.peer_index,), missed=missed)
         try:
-            after = before + await self._average(round, encoding, weight, result)
+            after = before + await self._average(round, plan, weight, result)
             self._absence.reset(round.number, membership)
         except RoundAborted as ended:
             result.outcome, result.causes = ended.outcome, (*ended.causes, *result.causes)
@@ -164,7 +161,7 @@ class RoundRunner:
         result.interval_multiplier = 1 if control is None else control.end_round()
         result.is_isolated, result.is_diverged = membership.is_isolated, not is_finite
         result.cpu_s, self._cpu_s = time.process_time() - self._cpu_s, time.process_time()
-        self.listener.record_own_round(result.encoding if result.outcome == "averaged" else None)
+        self.listener.record_own_round(result.plan if result.outcome == "averaged" else None)
         self._messenger.advance()  # a groupmate may have begun the next round
         return result
 
@@ -207,11 +204,9 @@ class RoundRunner:
 
     async def _listen_to_round(self, call: Proposal) -> None:
         """A round that does not average leaves nothing to do: the trainer's next one finds out what has changed."""
-        assert call.encoding is not None
-        wait_s = max(MIN_WAIT_S, QUANTIZED_WAIT_STEPS * call.encoding.step_s)
-        round = Round(
-            number=call.stage.round, wait_s=wait_s, encoding=call.encoding._replace(step_s=0, is_listening=True)
-        )
+        assert call.plan is not None
+        wait_s = max(MIN_WAIT_S, QUANTIZED_WAIT_STEPS * call.plan.step_s)
+        round = Round(number=call.stage.round, wait_s=wait_s, plan=call.plan._replace(step_s=0, is_listening=True))
         sent_before = self._averager.bytes_sent
         self._quantized.answer = answer = self.listener.free_memory
         self._signals.record_listening(round.number)
@@ -272,9 +267,7 @@ class RoundRunner:
             return Cause(Code.NOT_LOADED)
         return None if is_finite else Cause(Code.NOT_FINITE)
 
-    async def _average(
-        self, round: Round, encoding: Encoding, weight: float, result: RoundResult
-    ) -> NDArray[np.float64]:
+    async def _average(self, round: Round, plan: RoundPlan, weight: float, result: RoundResult) -> NDArray[np.float64]:
         """Writes the answer to this peer's message, and returns a sketch of the change. Raises RoundAborted."""
         gossip, memory = self._gossip, self._memory
         if round.spans_grid:
@@ -286,18 +279,18 @@ class RoundRunner:
         if is_exact:
             is_swarm_mean = await self._run_later_stages(round, result)
         if is_swarm_mean and gossip.is_compressed:
-            agreed = await self._averager.compute(lambda: self._quantized.name_common_reference(encoding, agreed))
-        result.encoding = agreed
+            agreed = await self._averager.compute(lambda: self._quantized.name_common_reference(plan, agreed))
+        result.plan = agreed
         if gossip.is_quantized and not is_exact:
             result.fragment_share = agreed.num_stripes / self._layout.num_stripes
         alpha = 1.0 if is_exact else gossip.alpha
-        change = self._quantized.measure_change(memory.message, encoding, agreed)
+        change = self._quantized.measure_change(memory.message, plan, agreed)
         if change.rescaling is not None:
             result.sketch_rescaling = tuple((len(result.group) * change.rescaling).tolist())
         result.delta_norm = alpha * change.norm
         return alpha * change.sketch
 
-    async def _run_all_axes(self, round: Round, weight: float, result: RoundResult) -> Encoding:
+    async def _run_all_axes(self, round: Round, weight: float, result: RoundResult) -> RoundPlan:
         """Averages along each axis what the previous one has left, and passes over those that fail.
 
         Raises:
@@ -313,7 +306,7 @@ class RoundRunner:
             except RoundAborted as ended:
                 failures.append(ended)
                 continue
-            round.encoding, num_bytes = agreed, self._layout.message_bytes(agreed)
+            round.plan, num_bytes = agreed, self._layout.message_bytes(agreed)
             sent = await compute(functools.partial(self._spare[:num_bytes].copy_, answer[:num_bytes]))
         if agreed is None:
             raise failures[0]
@@ -341,14 +334,14 @@ class RoundRunner:
 
     async def _run_stage(
         self, round: Round, sent: torch.Tensor, weight: float, result: RoundResult
-    ) -> tuple[Group, Encoding]:
+    ) -> tuple[Group, RoundPlan]:
         """Averages the message `sent` with the group of the current stage. Raises RoundAborted."""
         rounds, own = self._protocol.rounds, self._membership.own.peer_id
         group = await self._form_group(round, result)
         if self._gossip.robust != "none" and len(group.members) < MIN_ROBUST_GROUP:
             raise RoundAborted("alone", Cause(Code.TOO_FEW, str(len(group.members))), *rounds.absent)
-        agreed, fits = agree_on_encoding(group, self._layout.num_stripes)
-        result.encoding = agreed
+        agreed, fits = agree_on_plan(group, self._layout.num_stripes)
+        result.plan = agreed
         if not fits:
             raise RoundAborted("alone", Cause(Code.NEW_REFERENCE))
         result.group = tuple(sorted({*result.group, *self._averager.peer_indices(group).values()}))
@@ -383,8 +376,8 @@ class RoundRunner:
                 assert group is not None
                 return group
             self._messenger.advance()  # calls the others to this round
-            assert round.encoding is not None
-            return await self._find_group_with_hivemind(self._membership.own.generation, round.encoding)
+            assert round.plan is not None
+            return await self._find_group_with_hivemind(self._membership.own.generation, round.plan)
         finally:
             result.matchmaking_s += time.monotonic() - started
 

@@ -10,11 +10,11 @@ from hivemind.averaging.matchmaking import Matchmaking
 from hivemind.p2p import P2PContext, ServicerBase
 from hivemind.proto.averaging_pb2 import NO_CODE, DownloadData, DownloadRequest, JoinRequest, MessageFromLeader
 
-from ray_gossip.gossip.external_records import ExternalRecordBuffer, unpack_record_batch
-from ray_gossip.gossip.snapshot import StateTransfer
 from ray_gossip.hive.connections import ConnectionPool
 from ray_gossip.hive.messenger import Messenger
 from ray_gossip.hive.state_transfer import stream_model
+from ray_gossip.link.external_records import ExternalRecordBuffer, unpack_record_batch
+from ray_gossip.link.ipc import StateTransfer
 
 
 class GossipAverager(ServicerBase):

@@ -26,8 +26,9 @@ from hivemind.proto import averaging_pb2, runtime_pb2
 from torch import Tensor
 
 from ray_gossip.errors import SwarmError
-from ray_gossip.gossip.snapshot import BadTransferError, StaleModelError, StateTransfer
 from ray_gossip.hive.messenger import GONE
+from ray_gossip.joining.snapshot import BadTransferError, StaleModelError
+from ray_gossip.link.ipc import StateTransfer
 from ray_gossip.protocol.messages import MalformedMessageError, TensorInfo, TransferHeader, from_wire, to_wire
 from ray_gossip.system import usage
 from ray_gossip.system.tensor_memory import tensor_to_bytes

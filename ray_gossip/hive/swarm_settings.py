@@ -12,8 +12,8 @@ from typing import Any
 import hivemind
 from hivemind.utils import ValueWithExpiration, get_dht_time
 
+from ray_gossip.access.identity import SwarmSettings
 from ray_gossip.errors import SwarmError
-from ray_gossip.gossip.identity import SwarmSettings
 
 SWARM_SETTINGS_KEY = "ray_gossip.swarm_settings"  # a DHT serves one swarm
 SETTINGS_TTL_S = 120.0

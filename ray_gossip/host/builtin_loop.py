@@ -14,12 +14,12 @@ import torch
 from torch import Tensor
 
 from ray_gossip import data, models
+from ray_gossip.access.identity import InitialPeer
 from ray_gossip.checkpoints.writer import WITHOUT_FILE, ResumeSource
 from ray_gossip.config import Config
 from ray_gossip.config.factory import Factories
 from ray_gossip.errors import ConfigError, DivergedError, OverflowsError, UserError
 from ray_gossip.events.records import Evaluating, Evaluation, Progress, Statistics
-from ray_gossip.gossip.identity import InitialPeer
 from ray_gossip.loop.checkpoint_state import LoopCheckpointState, saved_positions
 from ray_gossip.loop.loop_peer import LoopPeer
 from ray_gossip.loop.session import Session, StopRequested

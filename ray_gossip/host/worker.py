@@ -12,19 +12,19 @@ from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass, replace
 from typing import NoReturn
 
+from ray_gossip.access.identity import InitialPeer, ListenOptions
 from ray_gossip.checkpoints.writer import CheckpointSaver, ResumeSource
 from ray_gossip.config import Config
 from ray_gossip.config.factory import NAMED
 from ray_gossip.errors import SwarmError, to_masked_printable_line
 from ray_gossip.events.causes import Cause, Code, describe_causes
 from ray_gossip.events.records import Evaluating, Notice, PeerFinished, PeerLeft, PeerStarted, Record
-from ray_gossip.gossip.identity import InitialPeer, ListenOptions
-from ray_gossip.gossip.network_client import NetworkClient
 from ray_gossip.host.builtin_loop import BuiltinLoop
 from ray_gossip.host.followers import FollowerProcesses, follower_context
 from ray_gossip.host.round_sampling import RoundSampler
 from ray_gossip.host.user_loop import UserLoop
 from ray_gossip.host.watchdog import Watchdog, format_thread_stacks, hang_limit_s
+from ray_gossip.link.network_client import NetworkClient
 from ray_gossip.loop.loop_peer import LoopPeer
 from ray_gossip.loop.session import Session, StopRequested, use_session
 from ray_gossip.system.usage import UsageMeter

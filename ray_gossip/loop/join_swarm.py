@@ -17,16 +17,16 @@ from torch.nn.parallel import DistributedDataParallel
 from torch.optim import Optimizer
 
 from ray_gossip import models
+from ray_gossip.access.auth_tokens import OPEN, Secret
+from ray_gossip.access.identity import ListenOptions, PeerSlot, SwarmSettings
+from ray_gossip.access.secret_file import secret_for_swarm, store_secret
+from ray_gossip.codec.round_memory import host_memory_bytes
 from ray_gossip.config import Config, replace_values, to_config
 from ray_gossip.config.gossip import PLAIN_MEAN
 from ray_gossip.errors import UserError
 from ray_gossip.events.records import Notice
-from ray_gossip.gossip.auth_tokens import OPEN, Secret
 from ray_gossip.gossip.engine import GossipEngine
-from ray_gossip.gossip.identity import ListenOptions, PeerSlot, SwarmSettings
-from ray_gossip.gossip.network_client import NetworkClient
-from ray_gossip.gossip.round_memory import host_memory_bytes
-from ray_gossip.gossip.secret_file import secret_for_swarm, store_secret
+from ray_gossip.link.network_client import NetworkClient
 from ray_gossip.loop.checkpoint_state import LoopCheckpointState
 from ray_gossip.loop.invitations import Invitations
 from ray_gossip.loop.loop_peer import LoopPeer

@@ -19,9 +19,9 @@ from torch.optim import Optimizer
 from torch.optim.lr_scheduler import LRScheduler
 
 from ray_gossip.checkpoints.writer import WITHOUT_FILE
+from ray_gossip.codec.round_result import FinalResult
 from ray_gossip.errors import UserError
 from ray_gossip.events.records import Outcome, Progress, Record, RoundReport, SampleCounts
-from ray_gossip.gossip.interfaces import FinalResult
 from ray_gossip.loop.checkpoint_state import LoopCheckpointState
 from ray_gossip.loop.session import Session, check_not_a_shard, note_sign_of_life
 from ray_gossip.loop.stderr_reporter import NO_STEPS, exit_messages

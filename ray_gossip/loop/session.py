@@ -18,7 +18,9 @@ from typing import Any, Protocol
 import torch
 from torch import Tensor, nn
 
+from ray_gossip.access.identity import PeerIdentity
 from ray_gossip.checkpoints.writer import CheckpointSaver, ResumeSource
+from ray_gossip.codec.round_result import FinalResult
 from ray_gossip.config import Config
 from ray_gossip.errors import UserError, to_masked_printable_line
 from ray_gossip.events.records import (
@@ -31,9 +33,7 @@ from ray_gossip.events.records import (
     RoundReport,
     SampleCounts,
 )
-from ray_gossip.gossip.identity import PeerIdentity
-from ray_gossip.gossip.interfaces import FinalResult
-from ray_gossip.gossip.network_client import NetworkClient
+from ray_gossip.link.network_client import NetworkClient
 from ray_gossip.protocol.members import Roster
 from ray_gossip.system.linux import pid_namespace
 from ray_gossip.system.tensor_memory import copy_state_to_cpu

@@ -5,12 +5,12 @@ from __future__ import annotations
 import sys
 from collections.abc import Mapping, Sequence
 
+from ray_gossip.codec.round_result import FinalResult
 from ray_gossip.config import Config
 from ray_gossip.config.unused_settings import compression_notices
 from ray_gossip.errors import to_masked_printable_line
 from ray_gossip.events.causes import WHAT_ALONE_MEANS, Code, cause_codes
 from ray_gossip.events.records import OUTCOMES, Notice, Outcome, RoundReport
-from ray_gossip.gossip.interfaces import FinalResult
 from ray_gossip.protocol.members import Roster
 from ray_gossip.system.screen import failsafe_stream
 from ray_gossip.telemetry import Observer, format_peers

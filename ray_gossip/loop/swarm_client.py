@@ -8,18 +8,21 @@ from collections import Counter
 from collections.abc import Sequence
 from typing import Any, NamedTuple
 
+from ray_gossip.codec.round_result import FinalResult
 from ray_gossip.config import Config
-from ray_gossip.events.records import Outcome, PeerDone, RoundReport
-from ray_gossip.gossip.absence_detection import rejoin_if_absent
+from ray_gossip.errors import SwarmError
+from ray_gossip.events.causes import NEEDS_SWARM_MODEL, Code, cause_codes
+from ray_gossip.events.records import Notice, Outcome, PeerDone, RoundReport
 from ray_gossip.gossip.engine import GossipEngine
-from ray_gossip.gossip.interfaces import Engine, FinalResult, StateShape
-from ray_gossip.gossip.network_client import NetworkClient
+from ray_gossip.gossip.interfaces import Engine
+from ray_gossip.link.network_client import NetworkClient
 from ray_gossip.loop.session import Session
 from ray_gossip.loop.stderr_reporter import StderrReporter
 from ray_gossip.telemetry import format_peers
 from ray_gossip.telemetry.state import without_sketches
 from ray_gossip.training.drift import DriftCheck
 from ray_gossip.training.model_state import ModelState
+from ray_gossip.training.training_state import StateShape
 from ray_gossip.work.peer_work import PeerWork
 from ray_gossip.work.sharing_thread import SharingThread
 from ray_gossip.work.streams import NOTE_PREFIX, StreamOrders
@@ -64,7 +67,7 @@ class SwarmClient:
         self.gossip_engine = GossipEngine(config, network, network.identity, data=data)
         self.engine: Engine = self.gossip_engine
         if config.engine == "hivemind":
-            from ray_gossip.hive.hivemind_engine import HivemindEngine
+            from ray_gossip.hivemind_engine.engine import HivemindEngine
 
             self.engine = HivemindEngine(config, self.gossip_engine, network.identity)
         self._work: PeerWork | None = None  # once the peer has entered the swarm
@@ -227,3 +230,29 @@ class SwarmClient:
     def _report_progress(self, session: Session) -> None:
         session.report_progress()
         session.queue_records(*self.engine.take_external_records())
+
+
+def rejoin_if_absent(engine: Engine, local_step: int, reports: list[RoundReport]) -> int:
+    """Rejoins the swarm if a report says that this peer was absent, or lacks the saved weights of the others.
+
+    Args:
+        reports: of the rounds that have just ended. A round that ends during the call is appended.
+
+    Returns:
+        The local step to continue from.
+    """
+    codes = NEEDS_SWARM_MODEL & cause_codes(
+        cause for report in reports for cause in report.causes if cause.peer_index is None
+    )
+    if not codes:
+        return local_step
+    why = "was suspended for long" if Code.WAS_AWAY in codes else "has not loaded saved weights as others have"
+    reports += engine.finish_round(local_step, within_s=math.inf)
+    try:
+        reached = engine.join_running_swarm()
+    except SwarmError as error:
+        engine.notices.append(Notice.create(f"this peer {why}, and continues with its own model: {error}"))
+        return local_step
+    text = f"this peer {why}, and continues with the swarm's model at local step {reached}"
+    engine.notices.append(Notice.create(text))
+    return max(local_step, reached)

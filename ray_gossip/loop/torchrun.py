@@ -14,8 +14,8 @@ from torch.distributed import PrefixStore, Store, rendezvous  # type: ignore[att
 from torch.nn.parallel import DistributedDataParallel
 from torch.optim import Optimizer
 
+from ray_gossip.access.secret_file import FILE, TEXT
 from ray_gossip.errors import UserError, to_masked_printable_line
-from ray_gossip.gossip.secret_file import FILE, TEXT
 from ray_gossip.loop.invitations import Invitations
 from ray_gossip.loop.join_swarm import join_without_driver
 from ray_gossip.loop.loop_peer import LoopPeer

@@ -3,7 +3,7 @@
 Adam divides by the size of each peer's own noisy gradient. So the mean of M updates is shorter than the update of DDP:
 by up to sqrt(M) where noise dominates, and not at all where the peers agree. No learning rate suits both. So
 the owner of a slice multiplies each block of the mean by the root mean square of the members' lengths over the mean's
-own length (`gossip/slice_mean.py`).
+own length (`codec/slice_mean.py`).
 
 References:
     Maleki et al., Scaling Distributed Training with Adaptive Summation, https://arxiv.org/abs/2006.02924: a related

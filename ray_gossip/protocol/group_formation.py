@@ -18,7 +18,7 @@ from typing import NamedTuple
 from ray_gossip.events.causes import Cause, Causes, Code
 from ray_gossip.protocol.members import Member
 from ray_gossip.protocol.membership import Membership
-from ray_gossip.protocol.messages import Encoding, Proposal, Stage
+from ray_gossip.protocol.messages import Proposal, RoundPlan, Stage
 
 _FIRST_REPEAT_S = 0.25  # a proposal is repeated to missing members, which shows whether they are alive
 _MAX_REPEAT_S = 5.0
@@ -33,11 +33,11 @@ class Group(NamedTuple):
 
     id: bytes
     members: tuple[str, ...]  # peer ids, in the order of their slices
-    encodings: Mapping[str, Encoding] = {}  # by peer id; none in the final average
+    plans: Mapping[str, RoundPlan] = {}  # by peer id; none in the final average
 
     @property
     def listeners(self) -> frozenset[str]:
-        return frozenset(member for member, encoding in self.encodings.items() if encoding.is_listening)
+        return frozenset(member for member, plan in self.plans.items() if plan.is_listening)
 
 
 class GroupFormation:
@@ -58,7 +58,7 @@ class GroupFormation:
         *,
         min_size: int,
         deadline: float,
-        encoding: Encoding | None = None,
+        plan: RoundPlan | None = None,
         excuse: Cause | None = None,
     ) -> None:
         self._membership = membership
@@ -67,7 +67,7 @@ class GroupFormation:
         self.min_size = min(min_size, len(scheduled))
         self._deadline = deadline
         self._is_overdue = False  # the first deadline has passed
-        self._encoding = encoding
+        self._plan = plan
         self._began_at = membership.clock()
         self._repeat_at = self._began_at + _FIRST_REPEAT_S + membership.latency_s
         self._groupmates = {member.peer_id: member for member in scheduled if member.peer_id != self._own.peer_id}
@@ -100,7 +100,7 @@ class GroupFormation:
 
     def proposal(self, *, wants_answer: bool = False) -> Proposal:
         members = tuple(map(short_id, (self._own.peer_id, *self._remaining)))
-        return Proposal(self.stage, members, self.absent, wants_answer, self._encoding, self._own.generation)
+        return Proposal(self.stage, members, self.absent, wants_answer, self._plan, self._own.generation)
 
     def includes(self, peer_id: str) -> bool:
         return peer_id in self._remaining
@@ -225,8 +225,8 @@ class GroupFormation:
         group_id = hashlib.blake2b(f"{self.stage} {members}".encode(), digest_size=16).digest()
         random.Random(group_id).shuffle(members)  # the part that a peer reduces changes from round to round
         proposals = {self._own.peer_id: self.proposal()} | {each: self._proposals[each] for each in self._remaining}
-        encodings = {peer_id: each.encoding for peer_id, each in proposals.items() if each.encoding is not None}
-        self.group = Group(group_id, tuple(members), encodings)
+        plans = {peer_id: each.plan for peer_id, each in proposals.items() if each.plan is not None}
+        self.group = Group(group_id, tuple(members), plans)
         self.has_ended = True
 
 

@@ -75,7 +75,7 @@ def _check_bit_width(bits: int) -> int:
     return bits
 
 
-class Encoding(NamedTuple):
+class RoundPlan(NamedTuple):
     """How a member has encoded its parameters for a round."""
 
     bits: Annotated[int, AfterValidator(_check_bit_width)]
@@ -89,6 +89,7 @@ class Encoding(NamedTuple):
     second_moments: tuple[Count, Count] = (0, 0)  # the range of the parameters whose second moments it sends
     step_s: Annotated[float, Field(ge=0, allow_inf_nan=False)] = 0.0  # of its steps, if slower members should listen
     is_listening: bool = False  # it sends nothing; see `hive/listening.py`
+    is_sampled: bool = True  # its message holds the norm and a sketch of its parameters
 
     @property
     def is_rescaled(self) -> bool:
@@ -113,7 +114,7 @@ class Proposal(NamedTuple):
     members: Annotated[tuple[int, ...], Field(max_length=_MAX_GROUP_SIZE)] = ()  # hashes of their peer ids
     absent: Annotated[tuple[Cause, ...], Field(max_length=_MAX_GROUP_SIZE)] = ()  # why others are not among them
     wants_answer: bool = False
-    encoding: Encoding | None = None
+    plan: RoundPlan | None = None
     generation: Generation = BUILT_GENERATION  # the sender's record may not have arrived yet
 
 

@@ -29,7 +29,7 @@ from ray_gossip.mixing.schedule import (
 from ray_gossip.protocol.group_formation import Group, GroupFormation, short_id
 from ray_gossip.protocol.members import Member, Slot
 from ray_gossip.protocol.membership import DEAD_S, Membership
-from ray_gossip.protocol.messages import Encoding, Proposal, Stage
+from ray_gossip.protocol.messages import Proposal, RoundPlan, Stage
 from ray_gossip.protocol.slots import assign_slots, claimed_slot
 
 _MAX_SKIPS = 3  # how often a late peer may skip to a later round
@@ -52,7 +52,7 @@ class Round:
     number: int  # grows if the peer has to catch up
     wait_s: float  # for groupmates that are late
     interval_s: float = 0.0  # until this peer's next round is due
-    encoding: Encoding | None = None
+    plan: RoundPlan | None = None
     # Returns why this peer cannot take part in a round.
     excuse: Callable[[int], Cause | None] = lambda round: None
 
@@ -65,7 +65,7 @@ class Round:
 
     @property
     def spans_grid(self) -> bool:
-        return self.encoding is not None and self.encoding.spans_grid
+        return self.plan is not None and self.plan.spans_grid
 
     @property
     def is_early(self) -> bool:
@@ -143,7 +143,7 @@ class Rounds:
 
     @property
     def _fits_any_round(self) -> bool:
-        """Whether all rounds have the same encoding, so that the message of one can serve another."""
+        """Whether all rounds have the same plan, so that the message of one can serve another."""
         gossip = self._gossip
         return not gossip.is_quantized and gossip.fragments == 1 and (gossip.bits == 32 or not gossip.exact_every)
 
@@ -228,7 +228,7 @@ class Rounds:
             # An incomplete stage would weigh its members more than those of other groups: the mean would move.
             min_size=len(scheduled) if self._gossip.is_exact_round(round.number) else self._gossip.min_group_size,
             deadline=max(self._membership.clock(), round.calls_at) + round.wait_s,
-            encoding=round.encoding,
+            plan=round.plan,
             excuse=excuse,
         )
         for sender, proposal in self._early_proposals.items():

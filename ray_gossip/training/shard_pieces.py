@@ -25,7 +25,7 @@ class _Span(NamedTuple):
 
     tensor_index: int
     holder: int
-    quantizer: int
+    codec: int
     in_vector: range
     offset: int  # in the holder's part
 
@@ -42,17 +42,17 @@ class ShardPieces:
         self._ranks = ranks
         self._spans: list[_Span] = []  # that this rank quantizes, or that any rank passes on
         self.own_ranges: list[range] = []
-        quantizer = 0  # of the latest row
+        codec = 0  # of the latest row
         for index, holder, held in _held_ranges(averaged):
             is_parameter = held.start < averaged.num_parameters
             cut = -held.start % row_size if is_parameter else len(held)
-            for rank, part in ((quantizer if is_parameter else 0, held[:cut]), (holder, held[cut:])):
+            for rank, part in ((codec if is_parameter else 0, held[:cut]), (holder, held[cut:])):
                 if part and (rank == ranks.rank or rank != holder):
                     self._spans.append(_Span(index, holder, rank, part, part.start - held.start))
                 if part and rank == ranks.rank and is_parameter:
                     is_adjacent = self.own_ranges and self.own_ranges[-1].stop == part.start
                     self.own_ranges.append(range((self.own_ranges.pop() if is_adjacent else part).start, part.stop))
-                quantizer = rank if part else quantizer
+                codec = rank if part else codec
 
     @contextlib.contextmanager
     def collect(self, tensors: Mapping[int, Tensor], *, write: bool) -> Iterator[list[Piece]]:
@@ -71,9 +71,9 @@ class ShardPieces:
             for span in spans
             if span.holder == rank
         }
-        passed = [span for span in spans if span.holder != span.quantizer]
+        passed = [span for span in spans if span.holder != span.codec]
         received = self._pass_on(passed, held, like=likes[0])
-        own = {span: received[span] if span in received else held[span] for span in spans if span.quantizer == rank}
+        own = {span: received[span] if span in received else held[span] for span in spans if span.codec == rank}
         yield [Piece(span.tensor_index, span.in_vector.start, values) for span, values in own.items()]
         if not write:
             return

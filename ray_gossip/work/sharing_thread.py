@@ -7,7 +7,7 @@ import queue
 import threading
 import time
 
-from ray_gossip.gossip.network_client import NetworkClient
+from ray_gossip.link.network_client import NetworkClient
 from ray_gossip.protocol.members import Member
 from ray_gossip.work.work_sharing import TICK_S, WorkSharing
 

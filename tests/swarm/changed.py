@@ -13,9 +13,9 @@ from typing import Any
 
 from benchmarks.support.real_peers import GossipPeer
 from ray_gossip.config import Config
-from ray_gossip.gossip import network_client
-from ray_gossip.gossip.ipc import MessageSocket
 from ray_gossip.hive import network_server
+from ray_gossip.link import network_client
+from ray_gossip.link.ipc import MessageSocket
 
 
 def patch_network_processes(change: Callable[[], None]) -> None:

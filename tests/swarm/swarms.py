@@ -18,11 +18,11 @@ from hivemind.p2p import P2P
 
 from benchmarks.support.real_peers import GossipPeer, RemotePeer, RemotePeerGroup
 from ray_gossip import config
+from ray_gossip.access.auth_tokens import Secret, TokenAuthenticator
+from ray_gossip.access.identity import ListenOptions
+from ray_gossip.codec.round_result import FinalResult
 from ray_gossip.config import Config
 from ray_gossip.events.records import RoundReport
-from ray_gossip.gossip.auth_tokens import Secret, TokenAuthenticator
-from ray_gossip.gossip.identity import ListenOptions
-from ray_gossip.gossip.interfaces import FinalResult
 from ray_gossip.hive import install_fork_hooks, silence_hivemind_logs, start_dht
 from ray_gossip.hive.auth import TokenClient
 from ray_gossip.hive.dht import reset_inherited_locks

@@ -14,7 +14,7 @@ from typing import Any
 import pytest
 
 from benchmarks.support.real_peers import GossipPeer, RemotePeerGroup, start_swarm
-from ray_gossip.gossip.interfaces import FinalResult
+from ray_gossip.codec.round_result import FinalResult
 from ray_gossip.hive import rounds
 from ray_gossip.hive.allreduce import AllReduce
 from ray_gossip.hive.channel import Channel, MessageKind

@@ -19,10 +19,10 @@ from typing import Any
 import psutil
 import pytest
 
-from ray_gossip.gossip import fork_server
-from ray_gossip.gossip import network_client as client
-from ray_gossip.gossip.ipc import MessageSocket
 from ray_gossip.hive.network_server import NetworkServer
+from ray_gossip.link import fork_server
+from ray_gossip.link import network_client as client
+from ray_gossip.link.ipc import MessageSocket
 
 pytestmark = pytest.mark.slow
 

@@ -10,8 +10,8 @@ import torch
 from numpy.typing import NDArray
 
 from benchmarks.support.real_peers import GossipPeer, RemotePeerGroup, start_swarm
+from ray_gossip.codec.quantization import BLOCK
 from ray_gossip.events.records import RoundReport
-from ray_gossip.gossip.quantization import BLOCK
 from ray_gossip.mixing import average_round, squared_spread
 from ray_gossip.mixing.schedule import groups_for_round
 from tests.swarm.swarms import blocking

@@ -45,7 +45,7 @@ def train_until_round(peer, round):
 
 def references(peer):
     """Returns a digest of the reference parameters of each axis."""
-    found = peer.engine.quantizer.chooser.references
+    found = peer.engine.codec.planner.references
     return {axis: hashlib.sha256(each.values.numpy()).hexdigest() for axis, each in found.items()}
 
 

@@ -130,7 +130,7 @@ class VectorPeer(GossipPeer):
             with torch.inference_mode(index < len(changes) / 2):  # what it keeps must be writable outside that mode
                 reports.append(self.run_round())
         assert torch.sim.counts["races"] == 0
-        references = [each.values.cpu() for each in self.engine.quantizer.chooser.references.values()]
+        references = [each.values.cpu() for each in self.engine.codec.planner.references.values()]
         notices = [notice.text for notice in self.engine.notices]
         return reports, self.state.values.cpu(), references, notices, torch.sim.counts["side_bytes_to_host"]
 

@@ -11,9 +11,9 @@ from torch.distributed.algorithms._checkpoint.checkpoint_wrapper import checkpoi
 from torch.distributed.device_mesh import DeviceMesh
 
 import ray_gossip
+from ray_gossip.codec.codec import Codec
 from ray_gossip.errors import RayGossipError
-from ray_gossip.gossip.quantizer import Quantizer
-from ray_gossip.gossip.snapshot import Snapshot
+from ray_gossip.joining.snapshot import Snapshot
 from ray_gossip.loop import loop_peer
 from ray_gossip.system import usage
 from ray_gossip.training.loop_state import LoopState
@@ -249,7 +249,7 @@ def load_into_last_shard(mesh):
     """Returns the steps at which this rank has restarted its averaging, for a load without a change and one with."""
     model, resets = shard(Net(0), mesh), []
     with ray_gossip.join(model) as peer, pytest.MonkeyPatch.context() as patch:
-        patch.setattr(Quantizer, "reset", lambda _: resets.append(peer.local_step))
+        patch.setattr(Codec, "reset", lambda _: resets.append(peer.local_step))
         for change in (0.0, 1.0):
             saved = {name: each.clone() for name, each in model.state_dict().items()}
             saved["body.3.weight"].to_local().add_(change * mesh.get_local_rank())

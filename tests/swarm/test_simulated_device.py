@@ -13,9 +13,9 @@ import ray_gossip
 from benchmarks.support.real_peers import START_S, RemotePeer, RemotePeerGroup
 from ray_gossip import config, data, models
 from ray_gossip.checkpoints.writer import ResumeSource
+from ray_gossip.codec import codec
 from ray_gossip.errors import ConfigError, UserError
 from ray_gossip.events.records import Evaluation, PeerFinished, PeerStarted, RoundReport, Saved
-from ray_gossip.gossip import quantizer
 from ray_gossip.host.worker import Worker
 from ray_gossip.training.drift import DriftCheck
 from ray_gossip.training.model_state import ModelState
@@ -40,8 +40,8 @@ def on_device():
 
 def plant_fault(_):
     """Makes each round read the parameters to the CPU, in this process."""
-    read = quantizer._Vector.read
-    quantizer._Vector.read = lambda *arguments, **options: read(*arguments, **options).cpu()
+    read = codec._Vector.read
+    codec._Vector.read = lambda *arguments, **options: read(*arguments, **options).cpu()
 
 
 def make_classifier():

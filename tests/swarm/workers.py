@@ -3,7 +3,7 @@
 import torch
 
 from benchmarks.support.real_peers import RemotePeer, RemotePeerGroup
-from ray_gossip.gossip.identity import InitialPeer, ListenOptions
+from ray_gossip.access.identity import InitialPeer, ListenOptions
 from ray_gossip.host.worker import Worker, WorkerSpec
 
 RUN_S = 180.0  # several processes import torch on a busy machine

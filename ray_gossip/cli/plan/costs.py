@@ -64,11 +64,12 @@ def _measure_arithmetic(bits: int, num_fragments: int, device: torch.device) -> 
     """Returns the seconds for each parameter of a peer's own work, and of the mean of its slice in a group of four."""
     import torch
 
-    from ray_gossip.gossip.quantization import BLOCK, BlockLayout
-    from ray_gossip.gossip.quantizer import Quantizer
-    from ray_gossip.gossip.round_result import RoundResult
-    from ray_gossip.gossip.shared_memory import SharedBuffers
-    from ray_gossip.gossip.slice_mean import MeanTask, Residual, SliceAverager
+    from ray_gossip.codec.codec import Codec
+    from ray_gossip.codec.planning import RoundConditions
+    from ray_gossip.codec.quantization import BLOCK, BlockLayout
+    from ray_gossip.codec.round_result import RoundResult
+    from ray_gossip.codec.slice_mean import MeanTask, Residual, SliceAverager
+    from ray_gossip.link.shared_memory import SharedBuffers
     from ray_gossip.training.host_link import DeviceLink, HostLink
     from ray_gossip.training.loop_state import LoopState
     from ray_gossip.training.model_state import ModelState
@@ -79,20 +80,20 @@ def _measure_arithmetic(bits: int, num_fragments: int, device: torch.device) -> 
     model, memory = torch.nn.ParameterList([torch.rand(size, device=device)]), SharedBuffers(size)
     state, layout = LoopState(model, ModelState(model)), BlockLayout(size, size, num_fragments)
     link = HostLink() if device.type == "cpu" else DeviceLink(device, memory.whole, trial=memory.trial, lasting_bytes=0)
-    quantizer, averager = Quantizer(gossip, layout), SliceAverager(device)
-    quantizer.start(torch.zeros(size), num_axes=int(gossip.has_moving_references), is_shared=True)
-    quantizer.move_to(link)
+    codec, averager = Codec(gossip, layout), SliceAverager(device)
+    codec.start(torch.zeros(size), num_axes=int(gossip.has_moving_references), is_shared=True)
+    codec.move_to(link)
 
     def run_round() -> None:
-        result = RoundResult(round=0, outcome="averaged", encoding=quantizer.chooser.choose(0, within_s=1.0))
-        quantizer.encode(state, memory.message)
-        quantizer.end_round(result, state, memory.message)
+        result = RoundResult(round=0, outcome="averaged", plan=codec.planner.choose(0, RoundConditions(within_s=1.0)))
+        codec.encode(state, memory.message)
+        codec.end_round(result, state, memory.message)
 
     def average() -> None:
-        encoding = quantizer.chooser.encoding
-        parts = [link.to_device([each]) for each in layout.message(memory.message, encoding).blocks.chunk(4)]
+        plan = codec.planner.plan
+        parts = [link.to_device([each]) for each in layout.message(memory.message, plan).blocks.chunk(4)]
         residual = Residual(0, (len(parts[0]), layout.num_stripes, BLOCK), frozenset()) if bits < 32 else None
-        ranges, answer = [*layout.stripe_ranges(encoding)], torch.empty_like(parts[0])
+        ranges, answer = [*layout.stripe_ranges(plan)], torch.empty_like(parts[0])
         task = MeanTask("none", [1.0] * 4, [bits] * 4, bits, stripe_ranges=ranges, residual=residual)
         averager.average(task._replace(sampled=slice(1)) if bits < 32 else task, parts, [answer])
         link.to_host(answer, [memory.answer[: answer.nbytes].view(answer.shape)])

@@ -8,9 +8,9 @@ from dataclasses import dataclass, replace
 from functools import partial
 
 from ray_gossip.cli.plan.costs import Costs, measure_costs
+from ray_gossip.codec.round_memory import count_references, device_memory_bytes, host_memory_bytes
 from ray_gossip.config import Config, GossipConfig
 from ray_gossip.errors import ConfigError, DataError
-from ray_gossip.gossip.round_memory import count_references, device_memory_bytes, host_memory_bytes
 from ray_gossip.mixing import Forecast, OuterMomentum, forecast
 from ray_gossip.mixing.bit_budget import BIT_WIDTHS, ENOUGH_BITS, MAX_STRIPES, STEP_SHARE, choose_bits, min_bits
 from ray_gossip.mixing.pace import WAITING_BITS, auto_interval, choose_waiting_bits, samples_if_late, samples_if_waiting

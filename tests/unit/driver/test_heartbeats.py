@@ -14,9 +14,9 @@ import numpy as np
 import pytest
 
 from ray_gossip.config import Config
-from ray_gossip.gossip.shared_memory import SharedSignals, SilenceTimer
 from ray_gossip.hive import health
 from ray_gossip.hive.network_server import NetworkServer
+from ray_gossip.link.shared_memory import SharedSignals, SilenceTimer
 
 
 class Clock:

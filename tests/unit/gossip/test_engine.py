@@ -15,15 +15,14 @@ import torch
 
 from benchmarks.support.real_peers import VectorState
 from ray_gossip import config
+from ray_gossip.access.identity import ListenOptions, PeerIdentity, PeerSlot, SwarmSettings
+from ray_gossip.codec.round_result import FinalResult, RoundResult
 from ray_gossip.config import parse
 from ray_gossip.errors import SwarmError
 from ray_gossip.events.causes import Cause, Code
-from ray_gossip.gossip import network_client
 from ray_gossip.gossip.engine import GossipEngine
-from ray_gossip.gossip.identity import ListenOptions, PeerIdentity, PeerSlot, SwarmSettings
-from ray_gossip.gossip.interfaces import FinalResult
-from ray_gossip.gossip.network_client import CallInterruptedError
-from ray_gossip.gossip.round_result import RoundResult
+from ray_gossip.link import network_client
+from ray_gossip.link.network_client import CallInterruptedError
 from ray_gossip.protocol.members import MembershipView, Pace
 from tests.unit.fake_network import FakeNetwork, answered, averaged_in
 from tests.unit.members import member
@@ -223,7 +222,7 @@ class SlowState(VectorState):
 
 
 def test_peer_is_busy_only_after_its_work_on_a_round(monkeypatch):
-    monkeypatch.setattr("ray_gossip.gossip.shared_memory._BUSY_S", 0.3)
+    monkeypatch.setattr("ray_gossip.link.shared_memory._BUSY_S", 0.3)
     network, state = Rounds((0, 1)), SlowState(torch.zeros(4))
     engine = engine_on(network)
     engine.attach(state)

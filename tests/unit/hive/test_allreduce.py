@@ -13,11 +13,11 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from ray_gossip.events.causes import Cause, Code
-from ray_gossip.gossip.shared_memory import INBOX_BYTES
 from ray_gossip.hive.allreduce import AllReduce
 from ray_gossip.hive.channel import Channel, MessageKind
 from ray_gossip.hive.quantized_mean import MeanRule, split_floats
 from ray_gossip.hive.rounds import AdaptiveTimeout
+from ray_gossip.link.shared_memory import INBOX_BYTES
 from ray_gossip.protocol.messages import AbortMessage, AllReduceHeader, to_wire
 
 CAP_S, SOON_S = 60.0, 5.0

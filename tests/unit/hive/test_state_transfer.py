@@ -16,15 +16,10 @@ from hivemind.proto import averaging_pb2
 from torch import nn
 
 from ray_gossip.errors import SwarmError
-from ray_gossip.gossip.snapshot import (
-    BadTransferError,
-    ModelRequestQueue,
-    Snapshot,
-    StateTransfer,
-    unaveraged_tensors_digest,
-)
 from ray_gossip.hive import state_transfer as transfer
 from ray_gossip.hive.state_transfer import download_model, receive_model, stream_model
+from ray_gossip.joining.snapshot import BadTransferError, ModelRequestQueue, Snapshot, unaveraged_tensors_digest
+from ray_gossip.link.ipc import StateTransfer
 from ray_gossip.protocol.messages import TensorInfo, TransferHeader, to_wire
 from ray_gossip.system import usage
 from ray_gossip.system.tensor_memory import is_finite

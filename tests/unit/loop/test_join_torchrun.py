@@ -11,10 +11,10 @@ from torch import distributed, nn
 from torch.nn.parallel import DistributedDataParallel
 
 import ray_gossip
+from ray_gossip.access.auth_tokens import Secret
+from ray_gossip.access.identity import PeerIdentity, PeerSlot, SwarmSettings
 from ray_gossip.config import Config
 from ray_gossip.errors import SwarmError, UserError
-from ray_gossip.gossip.auth_tokens import Secret
-from ray_gossip.gossip.identity import PeerIdentity, PeerSlot, SwarmSettings
 from ray_gossip.loop.invitations import Invitations
 
 SETTINGS = SwarmSettings.from_config(Config(), run_id="run", has_driver=False)

@@ -22,9 +22,13 @@ system
 config
 mixing data checkpoints
 training
-models protocol
+models protocol access
+codec
+link
+joining
 gossip
 hive telemetry
+hivemind_engine
 work
 loop
 host integrations
@@ -36,7 +40,7 @@ __main__
 """
 
 HOMES = {
-    "hivemind": {"hive"},
+    "hivemind": {"hive", "hivemind_engine"},
     "ray": {"driver", "tuning", "cli"},
     "optuna": {"tuning"},
     "pyarrow": {"system"},

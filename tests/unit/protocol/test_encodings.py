@@ -1,4 +1,4 @@
-"""The choice of encodings in a simulated swarm whose links have rates."""
+"""The choice of plans in a simulated swarm whose links have rates."""
 
 import pytest
 
@@ -16,7 +16,7 @@ def links(uncompressed_steps):
 
 
 def sent_bits(ended):
-    return ended.encoding.bits * ended.encoding.num_stripes / MAX_STRIPES
+    return ended.plan.bits * ended.plan.num_stripes / MAX_STRIPES
 
 
 def test_each_group_sends_what_its_slowest_link_allows():
@@ -33,8 +33,8 @@ def test_very_slow_link_builds_references_in_fragments_and_keeps_averaging():
     simulation.run(600)
     averaged = [each for each in rounds_since(peers[6], 60) if each.outcome == "averaged"]
     assert len(averaged) > 600 / 8
-    assert {each.encoding.num_stripes for each in averaged if each.encoding.bits == 32} == {1}
-    assert averaged[-1].encoding.bits == 2
+    assert {each.plan.num_stripes for each in averaged if each.plan.bits == 32} == {1}
+    assert averaged[-1].plan.bits == 2
 
 
 def run_after_death(simulation, victim):

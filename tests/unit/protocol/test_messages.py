@@ -12,14 +12,14 @@ from hivemind.proto import averaging_pb2
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
+from ray_gossip.access.identity import SwarmSettings
 from ray_gossip.errors import SwarmError
 from ray_gossip.events.causes import Cause, Code
 from ray_gossip.events.records import KINDS, Notice, RoundReport
-from ray_gossip.gossip.external_records import ExternalRecordBuffer, pack_record, pack_record_batch, unpack_record_batch
-from ray_gossip.gossip.identity import SwarmSettings
-from ray_gossip.gossip.snapshot import BadTransferError
 from ray_gossip.hive import peer_indices, swarm_settings
 from ray_gossip.hive.state_transfer import receive_model
+from ray_gossip.joining.snapshot import BadTransferError
+from ray_gossip.link.external_records import ExternalRecordBuffer, pack_record, pack_record_batch, unpack_record_batch
 from ray_gossip.protocol.members import Member, PartialMean, SwarmProgress
 from ray_gossip.protocol.messages import (
     MAX_NOTE_BYTES,
@@ -30,7 +30,6 @@ from ray_gossip.protocol.messages import (
     AllReduceHeader,
     ConnectReply,
     ConnectRequest,
-    Encoding,
     FinalProposal,
     MalformedMessageError,
     Message,
@@ -40,6 +39,7 @@ from ray_gossip.protocol.messages import (
     Ping,
     Proposal,
     Records,
+    RoundPlan,
     Stage,
     SyncRequest,
     TensorInfo,
@@ -57,7 +57,9 @@ MEMBER = Member(
     "B", 3, 1, 2**41, "left", ("/ip4/127.0.0.1/tcp/9",), "node", "4.abc", "initial", "data", 7, 4, True,
     PartialMean(1, 16, 2**55), True,
 )  # fmt: skip
-PROPOSAL = Proposal(Stage(7, 1), (1, 2**32 - 1), (Cause(Code.BUSY, "5", 2),), True, Encoding(2, 2**55, 3, 4, 0.5, True))
+PROPOSAL = Proposal(
+    Stage(7, 1), (1, 2**32 - 1), (Cause(Code.BUSY, "5", 2),), True, RoundPlan(2, 2**55, 3, 4, 0.5, True)
+)
 OF_PACKETS = [
     Records((MEMBER, Member("C", 0)), True),
     SyncRequest(bytes(4 * NUM_BUCKETS), MEMBER),
@@ -165,7 +167,7 @@ def test_packet_with_invalid_header_is_rejected(fields):
         PROPOSAL._replace(absent=(Cause(Code.OTHER, "x" * 5000),)),
         PROPOSAL._replace(absent=(("no such code", "", None),)),
         PROPOSAL._replace(stage=(7, -1)),
-        PROPOSAL._replace(encoding=PROPOSAL.encoding._replace(reference_id=2**63)),
+        PROPOSAL._replace(plan=PROPOSAL.plan._replace(reference_id=2**63)),
         FinalProposal("5"),
         ParameterSummary(7, b"short"),
         Note(bytes(MAX_NOTE_BYTES + 1)),

@@ -5,9 +5,9 @@ from dataclasses import replace
 import pytest
 import torch
 
-from ray_gossip.gossip import slice_mean
+from ray_gossip.codec import slice_mean
 from ray_gossip.protocol.members import Pace
-from tests.unit.gossip.local_swarm import LocalSwarm
+from tests.unit.codec.local_swarm import LocalSwarm
 from tests.unit.telemetry.test_diagnostics import Watched
 from tests.unit.telemetry_records import report
 
@@ -29,9 +29,9 @@ def train(swarm, num_rounds, *, disagreement=0.0):
         reports = []
         for group, result in zip(swarm.groups(round), swarm.run_round(), strict=True):
             for index, peer in ((index, swarm.peers[index]) for index in group):
-                encoding = peer.quantizer.chooser.encoding
-                before = peer.layout.message(peer.message, encoding).summary[1:].double().numpy()
-                _, change, rescaling = peer.averager.measure_change(peer.message, encoding, result.encoding)
+                plan = peer.codec.planner.plan
+                before = peer.layout.message(peer.message, plan).summary[1:].double().numpy()
+                _, change, rescaling = peer.averager.measure_change(peer.message, plan, result.plan)
                 sketches = {"before": tuple(before.tolist()), "after": tuple((before + change).tolist())}
                 fields = {"group": tuple(group), "fragment_share": result.fragment_share}
                 if rescaling is not None:

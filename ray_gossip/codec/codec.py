@@ -1,0 +1,376 @@
+"""A peer's side of a round: it sends its rounded difference from reference parameters, and applies the group's mean.
+
+    q_i = round(x_i - r)       r: the reference, bit for bit the same in all members; 0 if they send float32
+    x_i += alpha (mean(q) - q_i)
+
+The changes of a group sum to zero, and what rounding leaves out stays in `x_i - r` and is sent later. A round that
+fails changes nothing. `planning.py` says which r a round uses, and `slice_mean.py` computes the mean.
+
+The arithmetic takes a few rows at a time, and messages stay in host memory. So a device holds little but references.
+"""
+
+from __future__ import annotations
+
+import functools
+import itertools
+from collections.abc import Sequence
+from typing import NamedTuple
+
+import numpy as np
+import torch
+from numpy.typing import NDArray
+from torch import Tensor
+
+from ray_gossip.codec.planning import COMMON, Reference, RoundPlanner
+from ray_gossip.codec.quantization import (
+    BLOCK,
+    BlockLayout,
+    BlockSketch,
+    Message,
+    compute_reference_id,
+    decode_change,
+    dequantize,
+    quantize,
+    values_at_a_time,
+)
+from ray_gossip.codec.round_result import RoundResult
+from ray_gossip.config import GossipConfig
+from ray_gossip.mixing.outer_momentum import outer_step
+from ray_gossip.mixing.rescaling import OptimizerUpdate
+from ray_gossip.protocol.messages import RoundPlan
+from ray_gossip.training.device import CPU
+from ray_gossip.training.host_link import HostLink
+from ray_gossip.training.shard import Concatenation, Shard
+from ray_gossip.training.training_state import TrainingState
+
+
+class _Chunk(NamedTuple):
+    """Rows that are processed together."""
+
+    rows: slice  # of this rank's own
+    values: range  # the same in its vector, without the padding of the last row
+    message_rows: Sequence[slice]
+    sampled: Tensor  # the indices of its blocks that are in the sketch's sample
+
+
+class _Vector:
+    """The views that `TrainingState.flat_views` yields, as one vector."""
+
+    def __init__(self, views: Sequence[Tensor]) -> None:
+        self._views = views
+        self._sizes = [each.numel() for each in views]
+        self._positions = Concatenation(self._sizes)
+
+    def read(self, span: range, device: torch.device, *, size: int = 0) -> Tensor:
+        """Returns a copy of a range, padded with zeros to `size`."""
+        parts = [each if each.device == device else each.to(device) for each in self._parts(span)]
+        return torch.cat([*parts, *([parts[0].new_zeros(size - len(span))] if size > len(span) else [])])
+
+    def add(self, span: range, delta: Tensor) -> None:
+        parts = self._parts(span)
+        pieces = delta.view(-1)[: len(span)].split_with_sizes([each.numel() for each in parts])
+        if {each.device for each in parts} != {delta.device}:
+            pieces = tuple(piece.to(part.device) for piece, part in zip(pieces, parts, strict=True))
+        torch._foreach_add_(parts, pieces)
+
+    def _parts(self, span: range) -> list[Tensor]:
+        return [
+            self._views[index] if own.stop - own.start == self._sizes[index] else self._views[index][own]
+            for index, own, _ in self._positions.overlaps(span.start, span.stop)
+        ]
+
+
+class _Factors:
+    """A number for each tensor of a vector. Neighbours usually have the same, and are then treated as one."""
+
+    def __init__(self, values: NDArray[np.float32], sizes: Sequence[int]) -> None:
+        runs = itertools.groupby(zip(values.tolist(), sizes, strict=True), key=lambda pair: pair[0])
+        merged = [(value, sum(size for _, size in run)) for value, run in runs]
+        self._values, self._positions = [value for value, _ in merged], Concatenation(size for _, size in merged)
+
+    def multiply(self, chunk: _Chunk, target: Tensor) -> None:
+        """Multiplies, because a fused multiply-add would round differently on different devices."""
+        for value, spans in self._spans(chunk, skipped=1).items():
+            torch._foreach_mul_([target.view(-1)[span] for span in spans], value)
+
+    def add_multiples(self, chunk: _Chunk, target: Tensor, source: Tensor) -> None:
+        for value, spans in self._spans(chunk, skipped=0).items():
+            targets, sources = ([each.view(-1)[span] for span in spans] for each in (target, source))
+            torch._foreach_add_(targets, sources, alpha=value)
+
+    def _spans(self, chunk: _Chunk, *, skipped: float) -> dict[float, list[slice]]:
+        spans: dict[float, list[slice]] = {}
+        for index, _, span in self._positions.overlaps(chunk.values.start, chunk.values.stop):
+            if self._values[index] != skipped:
+                spans.setdefault(self._values[index], []).append(span)
+        return spans
+
+
+class Codec:
+    """Encodes the state for a round, and applies the result. Neither waits for the device.
+
+    Its *averaging state* is what checkpoints and joining peers get: outer momentum and the common reference. Each rank
+    of a sharded peer has its own codec. They get the same calls, and work on different rows of the same messages.
+    """
+
+    def __init__(self, gossip: GossipConfig, layout: BlockLayout) -> None:
+        self._gossip = gossip
+        self.layout = layout
+        self.planner = RoundPlanner(gossip, num_stripes=layout.num_stripes, num_parameters=layout.num_parameters)
+        self._outer: list[Tensor] = []  # the anchor and the velocity of `mixing.OuterMomentum`
+        # Of the round in flight:
+        self._sent: Tensor | None = None
+        self._to_anchor: Tensor | None = None  # the anchor minus the parameters
+        self._tensor_sizes: Sequence[int] = ()  # in this rank's vector, once a round was rescaled
+        self.set_shard(Shard([range(layout.num_parameters)]))
+
+    @property
+    def host_bytes(self) -> int:
+        """The host memory that its references and outer momentum take."""
+        arrays = [*self._outer, *(each.values for each in self.planner.references.values())]
+        return sum(each.nbytes for each in arrays if each is not None and each.is_cpu)
+
+    def set_shard(self, shard: Shard) -> None:
+        """Limits it to these parameters, which are whole rows. Call it before it holds any."""
+        self.shard = shard
+        self._shape = (-(-shard.size // self.layout.row_size), self.layout.num_stripes, BLOCK)
+        self._others = range(shard.size, shard.size + shard.is_first * (self.layout.size - self.layout.num_parameters))
+        self.move_to(HostLink())
+
+    @torch.inference_mode(False)  # or rounds outside that mode could not change its tensors
+    def move_to(self, link: HostLink) -> None:
+        """Makes the link's device that of the arithmetic. It waits for the copies."""
+        self._link, self._device = link, link.device
+        self._sketch = BlockSketch(self.layout, link.device)
+        self._chunks, self._sample_positions = self._cut_into_chunks()
+        self._outer = [each.to(link.device) for each in self._outer]
+        for reference in self.planner.references.values():
+            reference.values = None if reference.values is None else reference.values.to(link.device)
+
+    def start(self, state: Tensor, *, num_axes: int, is_shared: bool = False) -> None:
+        """Starts from `state`, float32 [size] in host memory, whatever the averaging state lacks.
+
+        Args:
+            is_shared: all peers begin with this state, so lasting groups need not build their references.
+        """
+        planner, parameters = self.planner, state[: self.layout.num_parameters]
+        planner.num_axes = num_axes
+        if self._gossip.outer != "none" and not self._outer:
+            self._outer = [self._to_blocks(parameters), self._new_blocks()]
+        compute_id = functools.cache(lambda: compute_reference_id(parameters))
+        for axis in [*[COMMON] * planner.needs_common_reference, *range(num_axes if is_shared else 0)]:
+            if axis not in planner.references:
+                planner.references[axis] = Reference(compute_id(), self._to_blocks(parameters))
+
+    def reset(self) -> None:
+        """Drops what stems from a model that was replaced. Call `start` before the next round."""
+        self.planner.references, self._outer = {}, []
+
+    def averaging_state(self) -> list[Tensor]:
+        """Returns views that form a vector: whether the last array is a reference, then arrays [shard.size]."""
+        common = self.planner.references.get(COMMON)
+        arrays = [*self._outer, *([] if common is None or common.values is None else [common.values])]
+        flag = torch.full((1,), float(common is not None), dtype=torch.float32, device=CPU)
+        return [flag, *(each.view(-1)[: self.shard.size] for each in arrays)] if arrays else []
+
+    def load_averaging_state(self, saved: Tensor) -> None:
+        """Continues from the parts of a whole saved vector that fit the config. Call `start` before the next round."""
+        common = self.planner.references.get(COMMON)
+        self.planner.references, self._outer = {} if common is None else {COMMON: common}, []
+        if len(saved) <= 1 or (len(saved) - 1) % self.layout.num_parameters:
+            return
+        arrays = torch.split(saved[1:], self.layout.num_parameters)
+        if len(arrays) >= 2 and self._gossip.outer != "none":
+            self._outer = [*map(self._to_blocks, arrays[:2])]
+        if saved[0] and self._gossip.is_compressed:
+            self.planner.references[COMMON] = Reference(compute_reference_id(arrays[-1]), self._to_blocks(arrays[-1]))
+
+    def encode(self, state: TrainingState, out: Tensor, update: OptimizerUpdate | None = None) -> None:
+        """Writes the message of the plan that `planner` has chosen to `out`, uint8. Keep it unchanged meanwhile.
+
+        It is complete when the device has finished the work that is queued now.
+        """
+        layout, plan, reference, link = self.layout, self.planner.plan, self.planner.reference, self._link
+        message, extremes, samples = layout.message(out, plan), [torch.zeros((), device=self._device)], []
+        self._to_anchor = torch.empty_like(self._outer[0]) if self._outer else None
+        is_new = plan.spans_grid and reference is not None and reference.values is None
+        if reference is not None and is_new:
+            reference.values = self._new_blocks()
+        references, decay = None if reference is None else reference.values, None
+        if update is not None and plan.is_rescaled:  # rescaling must not enlarge weight decay
+            ends = map(self.shard.count_before, Concatenation(update.sizes).begins)
+            self._tensor_sizes = [end - begin for begin, end in itertools.pairwise(ends)]
+            decay = _Factors(1 - _decay_factors(plan), self._tensor_sizes)
+        with state.flat_views() as views:
+            vector = _Vector(views)
+            for chunk in self._chunks:
+                size = (chunk.rows.stop - chunk.rows.start) * layout.row_size
+                blocks = vector.read(chunk.values, self._device, size=size).view(-1, *self._shape[1:])
+                extremes += blocks.aminmax()
+                samples.append(blocks.view(-1, BLOCK).index_select(0, chunk.sampled))
+                if self._to_anchor is not None:
+                    torch.sub(self._outer[0][chunk.rows], blocks, out=self._to_anchor[chunk.rows])
+                if references is not None and is_new:
+                    references[chunk.rows].copy_(blocks)
+                if references is not None and decay is not None:
+                    decay.add_multiples(chunk, blocks, references[chunk.rows])
+                values = layout.select_fragment(blocks, plan)
+                if references is not None:
+                    values.sub_(layout.select_fragment(references[chunk.rows], plan))
+                encoded = values.new_empty((values.shape[0], *message.blocks.shape[1:]), dtype=torch.uint8)
+                quantize(values, plan.bits, out=encoded)
+                link.to_host(encoded, [message.blocks[rows] for rows in chunk.message_rows])
+            if self._others:
+                others = vector.read(self._others, self._device)
+                extremes += others.aminmax()
+                link.to_host(others, [message.others])
+            if span := range(*plan.second_moments):
+                targets = self._own_second_moments(message, span)
+                moments = torch.empty(sum(map(len, targets)), dtype=torch.bfloat16, device=self._device)
+                state.read_second_moments(span, moments)
+                link.to_host(moments, targets)
+        self._write_summary(message, samples, zero_if_finite=torch.stack(extremes).mul_(0).sum())
+        self._sent = out
+
+    def end_round(self, result: RoundResult, state: TrainingState, answer: Tensor | None) -> None:
+        """Applies a round's result, and remembers what its group has agreed on.
+
+        Args:
+            answer: uint8 in host memory, the message with the mean. None unless the round has averaged.
+        """
+        reference = self.planner.end_round(result)
+        if result.plan is not None and answer is not None:
+            self._apply_mean(state, answer, result.plan, reference, self._gossip.is_exact_round(result.round))
+        self._sent = self._to_anchor = None
+
+    def apply_missed_means(self, state: TrainingState, means: Sequence[tuple[RoundPlan, Tensor]]) -> None:
+        """Applies the answers of the rounds in which this peer has listened: it moves as the reference does."""
+        reference = self.planner.references[0]
+        assert reference.values is not None
+        reference.id = means[-1][0].reference_id
+        rounds = [(agreed, self.layout.message(answer, agreed), self._decay(agreed)) for agreed, answer in means]
+        with state.flat_views(write=True) as views:
+            vector = _Vector(views)
+            for chunk in self._chunks:
+                moved = reference.values[chunk.rows]
+                delta = -moved
+                for agreed, received, decay in rounds:
+                    self._move_reference(chunk, moved, self._read_mean(chunk, received, agreed), agreed, decay)
+                vector.add(chunk.values, delta.add_(moved))
+
+    def _apply_mean(
+        self, state: TrainingState, answer: Tensor, agreed: RoundPlan, reference: Reference | None, is_exact: bool
+    ) -> None:
+        assert self._sent is not None
+        layout, own, link = self.layout, self.planner.plan, self._link
+        received, sent = layout.message(answer, agreed), layout.message(self._sent, own)
+        alpha = 1.0 if is_exact else self._gossip.alpha
+        if reference is not None and reference.values is None:
+            reference.values = self._new_blocks()
+        references, decay, further_decay = None if reference is None else reference.values, self._decay(agreed), None
+        if agreed.is_rescaled:  # the group's weight decay replaces this peer's
+            further_decay = _Factors(_decay_factors(agreed) - _decay_factors(own), self._tensor_sizes)
+        with state.flat_views(write=True) as views:
+            if span := range(*agreed.second_moments):
+                moments = (link.to_device(self._own_second_moments(each, span)) for each in (received, sent))
+                state.update_second_moments(span, *moments)
+            vector = _Vector(views)
+            for chunk in self._chunks:
+                mean = self._read_mean(chunk, received, agreed)
+                if references is not None:
+                    self._move_reference(chunk, references[chunk.rows], mean, agreed, decay)
+                sent_blocks = link.to_device([sent.blocks[rows] for rows in chunk.message_rows])
+                delta = change = decode_change(mean, agreed, layout.select_fragment(sent_blocks, agreed), own.bits)
+                if agreed.num_stripes < layout.num_stripes:
+                    delta = change.new_zeros((len(change), *self._shape[1:]))
+                for stripes, positions in layout.stripe_ranges(agreed):
+                    if self._to_anchor is not None:
+                        self._take_outer_step(change[:, positions], (chunk.rows, stripes), is_exact=is_exact)
+                    if delta is not change:
+                        delta[:, stripes].copy_(change[:, positions])
+                if references is not None and further_decay is not None:
+                    further_decay.add_multiples(chunk, delta, references[chunk.rows])
+                vector.add(chunk.values, delta if alpha == 1 else delta.mul_(alpha))
+            if self._others:
+                vector.add(
+                    self._others, (link.to_device([received.others]) - link.to_device([sent.others])).mul_(alpha)
+                )
+
+    def _read_mean(self, chunk: _Chunk, received: Message, agreed: RoundPlan) -> Tensor:
+        return dequantize(self._link.to_device([received.blocks[rows] for rows in chunk.message_rows]), agreed.bits)
+
+    def _decay(self, agreed: RoundPlan) -> _Factors | None:
+        return _Factors(_decay_factors(agreed), self._tensor_sizes) if agreed.is_rescaled else None
+
+    def _move_reference(
+        self, chunk: _Chunk, blocks: Tensor, mean: Tensor, agreed: RoundPlan, decay: _Factors | None
+    ) -> None:
+        if decay is not None:
+            decay.multiply(chunk, blocks)
+        if agreed.num_stripes == self.layout.num_stripes:
+            blocks.add_(mean)
+            return
+        for stripes, positions in self.layout.stripe_ranges(agreed):
+            blocks[:, stripes].add_(mean[:, positions])
+
+    def _take_outer_step(self, change: Tensor, at: tuple[slice, slice], *, is_exact: bool) -> None:
+        """Turns the way to the group's mean into the way to the new anchor, in place. An exact mean is that anchor."""
+        assert self._to_anchor is not None
+        gossip, to_anchor, (anchor, velocity) = self._gossip, self._to_anchor[at], (each[at] for each in self._outer)
+        step = to_anchor - change
+        if not is_exact:
+            is_nesterov = gossip.outer == "nesterov"
+            step = outer_step(step, velocity, lr=gossip.outer_lr, momentum=gossip.outer_momentum, nesterov=is_nesterov)
+            torch.sub(to_anchor, step, out=change)
+        anchor.sub_(step)
+
+    def _own_second_moments(self, message: Message, span: range) -> list[Tensor]:
+        ranges = self.shard.locate(self.shard.count_before(span.start), self.shard.count_before(span.stop))
+        parts = [message.second_moments[each.start - span.start : each.stop - span.start] for each in ranges]
+        return parts or [message.second_moments[:0]]
+
+    def _write_summary(self, message: Message, samples: Sequence[Tensor], *, zero_if_finite: Tensor) -> None:
+        """Comes last, so that the first rank's copy of it follows the copies of all ranks."""
+        sample = torch.cat([*samples]) if samples else torch.zeros(0, BLOCK, device=self._device)
+        if sample.shape[0] < self._sketch.num_sampled:  # other ranks have the rest
+            sample = sample.new_zeros(self._sketch.num_sampled, BLOCK).index_copy_(0, self._sample_positions, sample)
+        norm, sketch = self._sketch(sample)
+        summary = self.shard.sum_over_ranks(torch.cat([norm.square_().add_(zero_if_finite)[None], sketch]))
+        if self.shard.is_first:
+            summary[:1].sqrt_()
+            self._link.to_host(summary, [message.summary])
+
+    def _cut_into_chunks(self) -> tuple[list[_Chunk], Tensor]:
+        """Returns the chunks, and the positions of their sampled blocks in the whole sample."""
+        row_size, num_stripes, stride = self.layout.row_size, self.layout.num_stripes, self._sketch.stride
+        chunks, positions = [], [np.zeros(0, np.int64)]
+        size = max(1, values_at_a_time(self._device) // row_size) * row_size
+        for begin in range(0, self.shard.size, size):
+            values = range(begin, min(self.shard.size, begin + size))
+            ranges = self.shard.locate(values.start, values.stop)
+            message_rows = [slice(each.start // row_size, -(-each.stop // row_size)) for each in ranges]
+            blocks = np.concatenate(
+                [np.arange(rows.start * num_stripes, rows.stop * num_stripes) for rows in message_rows]
+            )
+            (sampled,) = np.nonzero(blocks % stride == 0)
+            positions.append(blocks[sampled] // stride)
+            rows = slice(begin // row_size, -(-values.stop // row_size))
+            chunks.append(_Chunk(rows, values, message_rows, torch.from_numpy(sampled).to(self._device)))
+        return chunks, torch.from_numpy(np.concatenate(positions)).to(self._device)
+
+    @torch.inference_mode(False)
+    def _new_blocks(self) -> Tensor:
+        """Returns negative zeros, because only they leave the bits of whatever is added, and ids depend on bits."""
+        return torch.full(self._shape, -0.0, dtype=torch.float32, device=self._device)
+
+    def _to_blocks(self, parameters: Tensor) -> Tensor:
+        """Returns this rank's rows of all parameters."""
+        blocks, ranges = self._new_blocks(), self.shard.ranges
+        targets = blocks.view(-1)[: self.shard.size].split_with_sizes([*map(len, ranges)])
+        for target, span in zip(targets, ranges, strict=True):
+            target.copy_(parameters[span.start : span.stop])
+        return blocks
+
+
+def _decay_factors(plan: RoundPlan) -> NDArray[np.float32]:
+    return np.frombuffer(plan.decay_factors, np.float32)

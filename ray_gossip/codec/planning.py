@@ -1,0 +1,236 @@
+"""Chooses the plan of each round: its reference parameters, its bits and its fragment.
+
+It touches no tensor, so the simulated swarm runs it too. docs/protocol.md gives the rules and their reasons.
+"""
+
+from __future__ import annotations
+
+import hashlib
+import math
+from collections import defaultdict
+from dataclasses import dataclass
+from typing import TYPE_CHECKING, NamedTuple
+
+import numpy as np
+
+from ray_gossip.codec.quantization import MOMENT_PARTS
+from ray_gossip.codec.round_result import RoundResult
+from ray_gossip.config import GossipConfig
+from ray_gossip.events.causes import Code, cause_codes
+from ray_gossip.mixing.bit_budget import ENOUGH_BITS, BitBudget, choose_bits, min_bits
+from ray_gossip.mixing.rescaling import OptimizerUpdate
+from ray_gossip.protocol.group_formation import Group
+from ray_gossip.protocol.members import Pace
+from ray_gossip.protocol.messages import NO_REFERENCE, OWN_REFERENCE, RoundPlan
+
+if TYPE_CHECKING:
+    from torch import Tensor
+
+COMMON = -1  # stands for an axis: the reference on which the whole swarm once agreed
+_ALL_AXES = -2  # the same for rounds that span the grid: this peer's own parameters after the previous one
+
+_GOLDEN_RATIO = (5**0.5 - 1) / 2  # its multiples spread the fragments evenly, whatever their sizes
+_MIN_BYTES = 4096  # sending less saves no time
+_MIXING_EVERY = 31  # rounds that span the grid; a prime, so that the axes take turns
+
+
+@dataclass
+class Reference:
+    """The parameters from which the members of a group send their differences."""
+
+    id: int  # equal only for equal values
+    values: Tensor | None = None  # float32, in the shape of the layout; None while all are 0
+    num_missing: int = 0  # stripes that hold no mean yet
+    next_stripe: int = 0  # the first of them
+
+
+class RoundConditions(NamedTuple):
+    """What the training process knows when a round begins."""
+
+    within_s: float = 1.0  # how long an all-reduce may take with `gossip.compression=auto`, if no step waits for it
+    pace: Pace = Pace()
+    update: OptimizerUpdate | None = None  # what the only step since the previous round has done, to rescale its mean
+    has_second_moments: bool = False
+    step_s: float = 0.0  # of this peer's steps, by which groupmates know whether they are slow
+    is_sampled: bool = True  # somebody reads the sketches of this round
+
+
+class RoundPlanner:
+    """Keeps what one peer's groups have agreed on, and chooses the plans that follow from it.
+
+    Attributes:
+        num_axes: the lasting groups in which this peer meets in turn. 0: its groups keep changing.
+        references: by the axis of the grid, or COMMON.
+        plan, reference: of the round in flight.
+    """
+
+    def __init__(self, gossip: GossipConfig, *, num_stripes: int, num_parameters: int) -> None:
+        self._gossip = gossip
+        self._num_stripes = num_stripes
+        self._num_parameters = num_parameters
+        self._budgets = defaultdict[int, BitBudget](BitBudget)  # by axis, or one slow link would slow the whole grid
+        self._group_budgets: dict[int, float] = {}  # by axis: what its group has agreed on for its next round
+        self._axis = COMMON
+        self._exact_plan = RoundPlan(32, NO_REFERENCE, 0, num_stripes, 32.0, is_lasting=False)
+        self.num_axes = 0
+        self.references: dict[int, Reference] = {}
+        self.plan = self._exact_plan
+        self.reference: Reference | None = None
+
+    @property
+    def needs_common_reference(self) -> bool:
+        return self._gossip.needs_common_reference(self.num_axes)
+
+    def choose(self, round: int, conditions: RoundConditions) -> RoundPlan:
+        """Returns the plan of a round."""
+        within_s, pace, update, has_second_moments, step_s, is_sampled = conditions
+        gossip = self._gossip
+        spans_grid = pace.is_rescaled and self.num_axes > 1
+        self._axis = _ALL_AXES if spans_grid else self._axis_of_round(round)
+        if spans_grid:  # they would grow stale
+            self.references = {_ALL_AXES: self.references.get(_ALL_AXES) or Reference(OWN_REFERENCE)}
+        else:
+            self.references.pop(_ALL_AXES, None)
+        # Rounds that span the grid average only updates, so now and then one must average the parameters themselves.
+        if gossip.is_exact_round(round) or (spans_grid and round % _MIXING_EVERY == 0):
+            self.reference, self.plan = None, self._exact_plan
+            return self.plan
+        self.reference = reference = self.references.get(self._axis)
+        plan = self._choose_within_budget(round, within_s, waiting_bits=pace.bits)
+        is_whole = reference is not None and not reference.num_missing and plan.num_stripes == self._num_stripes
+        if is_whole and pace.bits and (spans_grid or self.num_axes == 1):
+            if update is not None:
+                plan = plan._replace(decay_factors=np.array(update.decay_factors, np.float32).tobytes())
+            if not spans_grid and gossip.overlap and not gossip.exact_every and gossip.alpha == 1:
+                plan = plan._replace(step_s=step_s)
+        wants_moments = bool(pace.bits) if gossip.average_second_moments is None else gossip.average_second_moments
+        if has_second_moments and wants_moments and gossip.is_quantized:
+            turn = round if spans_grid else round // max(1, self.num_axes)
+            plan = plan._replace(second_moments=self._choose_second_moments(turn, plan))
+        self.plan = plan._replace(is_sampled=is_sampled)
+        return self.plan
+
+    def end_round(self, result: RoundResult) -> Reference | None:
+        """Records the result of the round in flight. Returns the reference to which its mean must be added, if any."""
+        if result.num_axes is not None and self._gossip.has_moving_references:
+            self.num_axes = result.num_axes
+        axis, agreed, moved = self._axis_of_round(result.round), result.plan, None
+        if self._axis == _ALL_AXES:
+            if result.outcome == "averaged":
+                moved = self.references[_ALL_AXES] = self.reference or Reference(OWN_REFERENCE)
+        elif agreed is not None:
+            if not self._gossip.is_exact_round(result.round):
+                self._record_budget(axis, agreed, result)
+            # A member that has not heard yet that the groups change must not cost the others their common reference.
+            if Code.NEW_REFERENCE in cause_codes(result.causes) and agreed.is_lasting == (axis != COMMON):
+                self.references.pop(axis, None)
+            elif result.outcome == "averaged" and agreed.is_lasting:
+                self.references.pop(self._axis, None)  # of another axis, if the grid has changed
+                if axis != COMMON:
+                    moved = self.references[axis] = self._advance_reference(agreed)
+            elif result.outcome == "averaged" and agreed.reference_id != NO_REFERENCE and self.needs_common_reference:
+                moved = self.references[COMMON] = Reference(agreed.reference_id)
+        self.references = {axis: each for axis, each in self.references.items() if axis < self.num_axes}
+        self.reference = None
+        return moved
+
+    def _choose_within_budget(self, round: int, within_s: float, *, waiting_bits: int) -> RoundPlan:
+        gossip, num_stripes, reference = self._gossip, self._num_stripes, self.reference
+        num_exact = round // gossip.exact_every if gossip.exact_every else 0  # they must not take one fragment's turns
+        turn = round - num_exact if gossip.fragments > 1 else round // max(1, self.num_axes)
+        is_auto = gossip.is_quantized and gossip.compression == "auto"
+        is_lasting = self._axis != COMMON
+        is_ready = reference is not None and not reference.num_missing
+        fewest = min_bits(is_lasting=is_lasting, has_reference=is_lasting or is_ready)
+        budget = wanted = gossip.bits / gossip.fragments
+        if is_auto:
+            free = min(32.0, 8 * _MIN_BYTES / max(1, self._num_parameters))
+            wanted = self._budgets[self._axis].bits(within_s, turn=turn, fewest=fewest)
+            if num_stripes == 1:  # a larger model must be able to probe with one stripe
+                wanted = max(wanted, free)
+            # The group's budget is a round old. A probe waits for it, so that it takes one round and not two.
+            budget = min(self._group_budgets.get(self._axis, wanted), wanted or 32.0)
+            if is_ready:  # otherwise all that the link can carry builds the reference
+                budget = max(waiting_bits or min(budget, ENOUGH_BITS), min(budget, max(free, fewest)))
+            if waiting_bits:
+                wanted, budget = max(wanted, waiting_bits), max(budget, waiting_bits, fewest)
+        if not gossip.is_quantized:
+            bits, share = gossip.bits if is_ready else 32, 1 / gossip.fragments
+        else:
+            bits, share = choose_bits(budget, fewest=max(fewest, 2 if is_auto else gossip.bits) if is_ready else 32)
+        count = max(1, int(share * num_stripes + 1e-6))  # rounded down, to stay within the budget
+        # Fragments that follow each other leave no gap, but their size must be fixed, and their groups must stay for a
+        # whole pass. Otherwise a stripe could always meet the same groups of a ring, or a lost round, and never mix.
+        is_spread = is_auto or (gossip.is_quantized and (not is_lasting or reference is None))
+        first = int(turn * _GOLDEN_RATIO % 1 * num_stripes) if is_spread else turn * count % num_stripes
+        if reference is not None and reference.num_missing:
+            first, count = reference.next_stripe, min(count, reference.num_missing)
+        reference_id = NO_REFERENCE if reference is None else reference.id
+        return RoundPlan(bits, reference_id, 0 if count == num_stripes else first, count, wanted, is_lasting)
+
+    def _choose_second_moments(self, turn: int, plan: RoundPlan) -> tuple[int, int]:
+        """Returns a range that adds about a fifth to the round. Members with nearly equal budgets get the same."""
+        bits = min(ENOUGH_BITS, plan.bits * plan.num_stripes / self._num_stripes)
+        num_parts = MOMENT_PARTS * 2 ** round(math.log2(ENOUGH_BITS / bits))
+        begin, end = (self._num_parameters * (turn % num_parts + step) // num_parts for step in (0, 1))
+        return begin, end
+
+    def _record_budget(self, axis: int, agreed: RoundPlan, result: RoundResult) -> None:
+        self._group_budgets[axis] = agreed.bit_budget
+        if result.outcome == "averaged":
+            is_smallest = agreed.num_stripes == 1 and not (agreed.is_lasting and agreed.bits == 32)
+            bits = agreed.bits * agreed.num_stripes / self._num_stripes
+            self._budgets[axis].record(bits=bits, seconds=result.allreduce_s, is_smallest=is_smallest)
+
+    def _advance_reference(self, agreed: RoundPlan) -> Reference:
+        reference = self.reference or Reference(NO_REFERENCE, num_missing=self._num_stripes)
+        reference.id = agreed.reference_id
+        reference.num_missing = max(0, reference.num_missing - agreed.num_stripes)
+        reference.next_stripe = (agreed.first_stripe + agreed.num_stripes) % self._num_stripes
+        return reference
+
+    def _axis_of_round(self, round: int) -> int:
+        return round // self._gossip.fragments % self.num_axes if self.num_axes else COMMON
+
+
+def agree_on_plan(group: Group, num_stripes: int) -> tuple[RoundPlan, bool]:
+    """Returns the plan of a group's mean, and whether the messages of all its members fit together.
+
+    The mean has the fewest bits and the smallest fragment of any member. Its reference id is that of the reference
+    which the mean makes, if any.
+    """
+    plans = [group.plans[member] for member in sorted(group.plans)]
+    senders = [each for each in plans if not each.is_listening]
+    smallest = min(plans, key=lambda each: each.num_stripes)
+    fits = len(plans) == len(group.members) and all(
+        (each.reference_id, each.is_lasting) == (smallest.reference_id, smallest.is_lasting)
+        and each.first_stripe < num_stripes >= each.num_stripes
+        and each.first_stripe == (0 if each.num_stripes == num_stripes else smallest.first_stripe)
+        for each in plans
+    )
+    is_lasting = any(each.is_lasting for each in plans)
+    history = hashlib.blake2b(f"{smallest.reference_id} {group.id.hex()}".encode(), digest_size=7).digest()
+    reference_id = int.from_bytes(history, "big") if is_lasting else NO_REFERENCE
+    agreed = RoundPlan(
+        bits=min(each.bits for each in plans),
+        reference_id=OWN_REFERENCE if smallest.spans_grid else reference_id,
+        first_stripe=smallest.first_stripe,
+        num_stripes=smallest.num_stripes,
+        bit_budget=min(each.bit_budget for each in plans),
+        is_lasting=is_lasting,
+        decay_factors=_mean_decay_factors(plans),
+        second_moments=smallest.second_moments if len({each.second_moments for each in plans}) == 1 else (0, 0),
+        step_s=min((each.step_s for each in senders), default=0.0),
+    )
+    return agreed, fits and bool(senders)
+
+
+def _mean_decay_factors(plans: list[RoundPlan]) -> bytes:
+    """Returns none unless all members want the rescaled mean. One that listens has taken no step, and so no decay."""
+    lengths = {len(each.decay_factors) for each in plans}
+    if len(lengths) > 1 or 0 in lengths or lengths.pop() % 4:
+        return b""
+    factors = np.array([np.frombuffer(each.decay_factors, np.float32) for each in plans], np.float64)
+    factors[[each.is_listening for each in plans]] = 1
+    mean: bytes = np.nan_to_num(factors, nan=1).clip(0, 1).mean(axis=0).astype(np.float32).tobytes()
+    return mean

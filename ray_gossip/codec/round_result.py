@@ -1,0 +1,117 @@
+"""The result of a round, as the network process reports it to the training process."""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Sequence
+from dataclasses import dataclass
+from typing import NamedTuple
+
+from ray_gossip.events.causes import MAX_DETAIL_CHARS, Cause, Causes, Code, describe_causes
+from ray_gossip.events.records import Outcome, RoundReport
+from ray_gossip.protocol.final_average import OUTCOMES_WITH_MEAN
+from ray_gossip.protocol.messages import RoundPlan
+
+
+class MissedMean(NamedTuple):
+    """A round in which the network process has listened."""
+
+    plan: RoundPlan
+    offset: int  # of its answer in `SharedBuffers.missed_answers`
+    bytes_sent: int
+
+
+@dataclass(kw_only=True)
+class RoundResult:
+    """The result of a round, which is filled in while the round runs. The answer is in shared memory."""
+
+    round: int  # later than the round that was begun if this peer had to catch up
+    outcome: Outcome
+    causes: Causes = ()  # includes groupmates without which the round went on
+    group: tuple[int, ...] = ()  # peer indices
+    matchmaking_s: float = 0.0
+    allreduce_s: float = 0.0
+    bytes_sent: int = 0
+    delta_norm: float = 0.0
+    sketch_before: tuple[float, ...] = ()
+    sketch_after: tuple[float, ...] = ()
+    sketch_rescaling: tuple[float, ...] = ()
+    interval_multiplier: int = 1  # set by consensus control; it applies to the next interval
+    is_early: bool = False  # the peer skipped ahead to this round and was scheduled alone in it
+    is_isolated: bool = False  # the peer has lost sight of all other members, of which there were several
+    is_diverged: bool = False  # this peer's parameters were not finite before the round
+    indirect_peers: tuple[int, ...] = ()  # members that this peer reaches only through a libp2p stream
+    plan: RoundPlan | None = None  # of the mean, if the group has formed
+    fragment_share: float | None = None  # of the parameters, if a quantized round has averaged
+    missed: tuple[MissedMean, ...] = ()  # since the previous round; they come first, whatever the outcome
+    cpu_s: float = 0.0  # of the network process, since the previous round
+    rescale_factor: float | None = None  # None for a plain mean
+    num_axes: int | None = None  # see `num_lasting_groups`; None if this round does not tell
+
+    @classmethod
+    def from_interruption(cls, round: int, why: str) -> RoundResult:
+        """Returns the result of a round during which the network process died. It counts as failed."""
+        return cls(round=round, outcome="failed", causes=(Cause(Code.RESTARTS, why[:MAX_DETAIL_CHARS]),))
+
+    def to_report(
+        self, *, peer_index: int, began_at: int, ended_at: int, interval_steps: int | None, blocked_s: float
+    ) -> RoundReport:
+        """Returns the report of this round for the driver.
+
+        Args:
+            began_at, ended_at: the local steps at which the round began and ended.
+            interval_steps: local steps since the previous round began, or None for the first round.
+            blocked_s: how long the round blocked local steps.
+        """
+        return RoundReport(
+            peer_index=peer_index,
+            wall_time=time.time(),
+            round=self.round,
+            outcome=self.outcome,
+            cause=describe_causes(self.causes),
+            causes=self.causes,
+            group=self.group,
+            local_step=began_at,
+            staleness_steps=ended_at - began_at,
+            matchmaking_s=self.matchmaking_s,
+            allreduce_s=self.allreduce_s,
+            blocked_s=blocked_s,
+            bytes_sent=self.bytes_sent,
+            indirect_peers=self.indirect_peers,
+            interval_steps=interval_steps,
+            bits=self.plan.bits if self.plan and self.fragment_share and self.outcome == "averaged" else None,
+            fragment_share=self.fragment_share,
+            rescale_factor=self.rescale_factor,
+            moved=self.delta_norm,
+            sketch_before=self.sketch_before,
+            sketch_after=self.sketch_after,
+            sketch_rescaling=self.sketch_rescaling,
+        )
+
+
+@dataclass(frozen=True, kw_only=True)
+class FinalResult:
+    """The result of the final average, and the reports of rounds that were still in flight before it."""
+
+    reports: Sequence[RoundReport] = ()
+    outcome: Outcome
+    causes: Causes
+    agreed: bool  # all present peers now hold the same parameters
+    vanished_peers: tuple[str, ...]  # names of peers that vanished recently without leaving; the mean lacks them
+    bytes_sent: int
+    sketch: tuple[float, ...]
+
+    @property
+    def has_mean(self) -> bool:
+        """Whether the peer has applied a mean. It is `partial` if most of the swarm was lost in the final round."""
+        return self.outcome in OUTCOMES_WITH_MEAN
+
+    @property
+    def cause(self) -> str:
+        """`causes` as one line of text."""
+        return describe_causes(self.causes)
+
+    @property
+    def vanished_peers_warning(self) -> str:
+        """A sentence about the `vanished_peers` peers, which may be dead or about to return."""
+        return f"the final average lacks {', '.join(self.vanished_peers)}, which vanished shortly before it"

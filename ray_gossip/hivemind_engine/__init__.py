@@ -1,0 +1,1 @@
+"""`engine=hivemind`: hivemind's own optimizer averages the model, for comparison."""

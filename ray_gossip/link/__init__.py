@@ -1,0 +1,1 @@
+"""The boundary between a training process and its network process."""

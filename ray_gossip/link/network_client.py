@@ -1,0 +1,541 @@
+"""The client of a peer's network process: it starts the process, calls it, and replaces it when it dies or hangs.
+
+The commands are the public methods of `NetworkServer`. The client never forks the training process
+and imports no hivemind, so it works in any thread, after CUDA was used, and with every start method.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import itertools
+import math
+import os
+import random
+import signal
+import socket
+import sys
+import threading
+import time
+import weakref
+from collections import deque
+from collections.abc import Callable, Sequence
+from concurrent.futures import Future
+from concurrent.futures import TimeoutError as FutureTimeoutError
+from dataclasses import replace
+from pathlib import Path
+from typing import Any, TypeVar
+
+from ray_gossip.access.identity import ListenOptions, PeerIdentity, PeerSlot
+from ray_gossip.codec.round_result import FinalResult
+from ray_gossip.config import Config
+from ray_gossip.errors import SwarmError
+from ray_gossip.events.records import Notice
+from ray_gossip.link.fork_server import FolderCleanup, fork_server_address
+from ray_gossip.link.ipc import (
+    ExitMessage,
+    MessageSocket,
+    ModelCopyStarted,
+    ModelReply,
+    ModelRequest,
+    ReceivedNote,
+    Reply,
+    Request,
+    StateTransfer,
+    load_from_memfd,
+    save_to_memfd,
+)
+from ray_gossip.link.shared_memory import SharedBuffers, SharedSignals, SilenceTimer
+from ray_gossip.protocol.members import Member, MembershipView
+from ray_gossip.system import usage
+from ray_gossip.system.addresses import PortReserver
+from ray_gossip.system.forking.launcher import send_signal, start_server, wait_until_readable
+from ray_gossip.system.linux import create_memfd, open_process_exit_fd
+from ray_gossip.training.training_state import StateShape
+
+Result = TypeVar("Result")
+_Event = ReceivedNote | MembershipView | Notice  # what the network process sends unasked
+TIMEOUTS = (FutureTimeoutError, TimeoutError)  # two classes before Python 3.11
+
+_HUNG_S = 15.0  # without a heartbeat
+_ELEMENTS_PER_S = 1e8  # elements per second: arithmetic on a large state delays heartbeats
+_PAUSES_S = (0.0, 1.0, 2.0, 4.0, 8.0)  # before each attempt to start a process
+_FIRST_ATTEMPTS = 3
+_DIAL_OTHERS_S = 8.0  # timeout of a restart that dials the others, who may be unreachable
+_RESTART_S = 30.0  # timeout of a restart that starts alone
+_NOTIFY_S = 5.0  # a restart that takes longer is reported before it ends
+_MAX_RESTARTS, _RESTART_WINDOW_S = 10, 300.0  # more restarts in this time mean a fault that no restart fixes
+_MAX_DIALED = 16  # members that a restart dials
+_IMPORT_S = 60.0  # for the imports of the fork server, on busy cores
+_END_S = 5.0
+
+
+class CallInterruptedError(SwarmError):
+    """The network process died before it answered. Only this call is lost."""
+
+
+class NetworkClient:
+    """The network process of a peer, as seen from its training process. Creating it joins the DHT.
+
+    Args:
+        initial_peers: multiaddrs to dial. Empty to start a new swarm.
+        place: assigned by a driver, or chosen by the first peer. None: read the swarm settings and claim a free index.
+        shared: prefixes of the config keys that must equal the swarm's.
+
+    Raises:
+        ConfigError: the config does not fit the swarm.
+        SwarmError: the peer cannot listen, or finds no swarm.
+    """
+
+    def __init__(
+        self,
+        config: Config,
+        *,
+        listen: ListenOptions,
+        initial_peers: Sequence[str],
+        place: PeerSlot | None = None,
+        shared: tuple[str, ...] = ("",),
+    ) -> None:
+        self.notices: list[Notice] = []  # for the user; the caller removes those that it has shown
+        self.first_round = -1  # set in a resumed run, else -1
+        self.lost_initial_peers: frozenset[int] = frozenset()  # indices of initial peers that will not come
+        self.is_leaving = False  # if set, local steps wait for no round, unless `gossip.overlap` is off
+        self.view = MembershipView()  # the network process keeps it current
+        # Gets the peer id of the sender and the payload, in a thread that must not block.
+        self.on_note: Callable[[str, bytes], None] = lambda sender, payload: None
+
+        self._config = config
+        self._listen = listen.with_absolute_path()
+        self._ports = PortReserver(config.swarm.port_range)
+        self._key_file = create_memfd("ray_gossip identity")  # keeps the peer id through restarts
+        self._close_key_file = weakref.finalize(self, os.close, self._key_file)
+        self._lock = threading.Lock()  # guards `_process` and `_is_ending`
+        self._is_restarting = threading.Event()
+        self._is_ending = False
+        self._restarts: deque[float] = deque(maxlen=_MAX_RESTARTS)
+        self._fatal_error = ""  # the reason why restarts have stopped
+
+        # The state that a restarted process takes over.
+        self._initial_peers = tuple(initial_peers)
+        self._copy_for_transfer: Callable[[], StateTransfer] | None = None
+        self._has_joined = False
+        self._shares_state = False
+
+        self._process, self.identity = self._start_first_process(place, shared)
+
+    @property
+    def pid(self) -> int:
+        """The id of the current network process."""
+        return self._process.pid
+
+    @property
+    def last_started_round(self) -> int:
+        """The latest round that this peer has begun, including earlier parts of a resumed run; -1 if none."""
+        return max(self.signals.last_started_round, self.first_round - 1)
+
+    @property
+    def generation(self) -> int:
+        """The generation of this peer's weights, as its record states it."""
+        return self._own_member.generation
+
+    @property
+    def node(self) -> str:
+        return self._own_member.node
+
+    @property
+    def min_interval_s(self) -> float:
+        """The time between two rounds for which this peer's record asks."""
+        return self._own_member.min_interval_s
+
+    def open(self, shape: StateShape, *, node: str = "", data: str = "") -> None:
+        """Prepares the averaging of states of this shape.
+
+        Args:
+            node: peers with the same node share a machine.
+            data: a digest of this peer's copy of the swarm's data set. Empty if the peer brings its own data.
+        """
+        self.shape = shape
+        self._heartbeat = SilenceTimer()
+        self.memory = SharedBuffers(shape.size)
+        self.signals = SharedSignals(self.memory.signals)
+        self.signals.initialize()
+        _, index, incarnation = self.identity.slot
+        layout = f"{shape.size}.{shape.layout}"
+        self._own_member = Member(self.identity.peer_id, index, incarnation, node=node, layout=layout, data=data)
+        try:
+            self._send_open_command(self._process)
+        except CallInterruptedError as died:
+            self._restart(str(died))
+            self.restart_if_dead_or_hung()
+
+    def set_state_provider(self, copy_for_transfer: Callable[[], StateTransfer]) -> None:
+        """Sets the function that copies this peer's model for a joining peer. It runs in a separate thread."""
+        self._copy_for_transfer = self._process.copy_for_transfer = copy_for_transfer
+
+    def shutdown(self) -> None:
+        """Ends the network process and its children, by force if they take too long."""
+        with self._lock:
+            self._is_ending = True
+        self._process.shutdown()
+        self._ports.release()
+        if not self._is_restarting.is_set():  # otherwise the restart thread may still need the file
+            self._close_key_file()
+
+    # ---- calls ----------------------------------------------------------------------------------------------------
+
+    def call(self, command: str, **arguments: Any) -> Future[Any]:
+        """Calls a method of `NetworkServer`. The future fails with `CallInterruptedError` if the process dies first."""
+        if self._is_restarting.is_set():
+            return make_interrupted_future("the network process of this peer is restarting")
+        return self._process.call(command, **arguments)
+
+    def wait(self, future: Future[Result], *, within_s: float = math.inf) -> Result:
+        """Returns the result of a call, and watches the process meanwhile. The server bounds rounds and downloads.
+
+        Raises:
+            SwarmError: the call failed or took too long, or no process can be started any more.
+        """
+        deadline = time.monotonic() + within_s
+        while True:
+            try:
+                return future.result(timeout=1.0)
+            except TIMEOUTS:
+                self.restart_if_dead_or_hung()
+                if time.monotonic() > deadline:
+                    raise SwarmError(f"the network process of this peer has not answered for {within_s:g} s") from None
+
+    def send_note(self, peer_id: str, payload: bytes) -> None:
+        """Sends bytes to `on_note` of another peer. They may be lost or overtaken. Safe in any thread."""
+        self.call("send_note", peer_id=peer_id, payload=payload)
+
+    def _on_event(self, event: _Event) -> None:
+        match event:
+            case ReceivedNote(sender, payload):
+                self.on_note(sender, payload)
+            case MembershipView(members) if members:  # a new process knows nobody at first
+                self.view = event
+            case Notice():
+                self.notices.append(event)
+
+    # These commands change what the next process must know, so the client records them.
+
+    def join(self, from_round: int, *, began_as: str = "") -> Future[None]:
+        self._own_member = self._own_member._replace(from_round=from_round, began_as=began_as)
+        self._has_joined = True
+        return self.call("join", from_round=from_round, began_as=began_as)
+
+    def record_progress(self, local_step: int, *, is_done: bool = False) -> Future[None]:
+        self._own_member = self._own_member._replace(is_done=is_done)
+        return self.call("record_progress", local_step=local_step, is_done=is_done)
+
+    def update_record(self, **fields: Any) -> Future[None]:
+        self._own_member = self._own_member._replace(**fields)
+        return self.call("update_record", **fields)
+
+    def final_average(self, *, local_step: int, wait_s: float) -> Future[FinalResult]:
+        self._own_member = self._own_member._replace(is_done=True)
+        return self.call("final_average", local_step=local_step, wait_s=wait_s)
+
+    def enable_model_downloads(self) -> Future[None]:
+        self._shares_state = True
+        return self.call("enable_model_downloads")
+
+    # ---- start and restart ----------------------------------------------------------------------------------------
+
+    def restart_if_dead_or_hung(self) -> None:
+        """Restarts the process in the background if it is dead or hung. Cheap enough for every local step.
+
+        Raises:
+            SwarmError: restarts have failed, or were needed too often.
+        """
+        if self._fatal_error:
+            raise SwarmError(self._fatal_error)
+        if self._is_restarting.is_set() or self._is_ending:
+            return
+        hung_s = _HUNG_S + self.shape.size / _ELEMENTS_PER_S
+        if self._process.exit_reason:
+            self._begin_restart(self._process.exit_reason)
+        elif self._heartbeat.silence_s(self.signals.last_heartbeat_ns) > hung_s:
+            self._begin_restart(f"the network process of this peer has been hung for {hung_s:.0f} s")
+
+    def wait_for_restart(self, within_s: float) -> None:
+        """Waits for a restart to end, if one is needed."""
+        deadline = time.monotonic() + within_s
+        self.restart_if_dead_or_hung()
+        while self._is_restarting.is_set() and time.monotonic() < deadline:
+            time.sleep(0.05)
+
+    def _start_first_process(
+        self, place: PeerSlot | None, shared: tuple[str, ...]
+    ) -> tuple[NetworkProcess, PeerIdentity]:
+        """Starts the first process. Unlike a restart, this blocks, raises its error, and has no state to restore."""
+        start_s = self._config.swarm.start_s
+        deadline = time.monotonic() + start_s
+        for pause_s in _PAUSES_S[:_FIRST_ATTEMPTS]:
+            time.sleep(pause_s)
+            process = NetworkProcess(self._on_event)
+            try:
+                return process, self._join_dht(
+                    process, self._initial_peers, place=place, shared=shared, start_s=start_s
+                )
+            except SwarmError as error:  # also when the DHT process or the daemon dies
+                process.kill()
+                latest = error
+                if time.monotonic() > deadline:
+                    break
+            except BaseException:
+                process.shutdown()
+                raise
+        raise latest
+
+    def _begin_restart(self, why: str) -> None:
+        now = time.monotonic()
+        if len(self._restarts) == _MAX_RESTARTS and now - self._restarts[0] < _RESTART_WINDOW_S:
+            self._fatal_error = f"{why}, for the {_MAX_RESTARTS + 1}th time in {_RESTART_WINDOW_S:g} s"
+            raise SwarmError(self._fatal_error)
+        self._restarts.append(now)
+        self._is_restarting.set()
+        threading.Thread(target=self._restart, args=[why], name="network restart", daemon=True).start()
+
+    def _restart(self, why: str) -> None:
+        started = time.monotonic()
+        latest = why
+        has_notified = False
+        self._process.kill()
+        for attempt, pause_s in enumerate(_PAUSES_S):
+            if not has_notified and time.monotonic() - started > _NOTIFY_S:
+                has_notified = True
+                self.notices.append(Notice.create(f"{why}; it could not be restarted yet: {latest}"))
+            time.sleep(pause_s)
+            if self._is_ending:
+                return
+            # If the others are gone or restart too, later attempts start alone and dial the known members later.
+            # A peer that knows none would stay alone, so it tries its initial peers until the last attempt.
+            dials = attempt == 0 or (len(self.view.members) < 2 and pause_s != _PAUSES_S[-1])
+            try:
+                process, identity = self._start_replacement_process(self._addresses_to_dial() if dials else ())
+            except Exception as error:  # an exception in this thread would never reach the training thread
+                latest = str(error) or type(error).__name__
+                continue
+            with self._lock:
+                if self._is_ending:
+                    process.kill()
+                    return
+                self._process = process
+            self.identity = replace(self.identity, peer_id=identity.peer_id, multiaddrs=identity.multiaddrs)
+            self._heartbeat = SilenceTimer()
+            took_s = time.monotonic() - started
+            text = f"{why}; another one took its place after {took_s:.1f} s"
+            self.notices.append(Notice.create(text, code="restarted", took_s=took_s))
+            break
+        else:
+            self._fatal_error = f"{why}, and it could not be restarted" + (f": {latest}" if latest != why else "")
+        self._is_restarting.clear()
+
+    def _start_replacement_process(self, initial_peers: Sequence[str]) -> tuple[NetworkProcess, PeerIdentity]:
+        """Starts a process with the peer id, port and index of the previous one, and restores its state."""
+        known = self.view.members
+        process = NetworkProcess(self._on_event)
+        within_s = self._config.swarm.start_s
+        try:
+            process.copy_for_transfer = self._copy_for_transfer
+            self._listen = self._listen.with_port_from_multiaddrs(self.identity.multiaddrs)
+            start_s = _DIAL_OTHERS_S if initial_peers else _RESTART_S
+            identity = self._join_dht(process, initial_peers, place=self.identity.slot, shared=(), start_s=start_s)
+            self._own_member = self._own_member._replace(peer_id=identity.peer_id)
+            self._send_open_command(process)
+            if self._shares_state:
+                process.call_and_wait("enable_model_downloads", within_s=within_s)
+            if self._has_joined:
+                process.call_and_wait("join", within_s=within_s, known=known)
+        except Exception:
+            process.kill()
+            raise
+        return process, identity
+
+    def _join_dht(
+        self, process: NetworkProcess, initial_peers: Sequence[str], *, start_s: float, **arguments: Any
+    ) -> PeerIdentity:
+        identity: PeerIdentity = process.call_and_wait(
+            "join_dht",
+            within_s=4 * start_s,
+            file=self._key_file,
+            config=self._config,
+            listen=self._listen.with_port_in_range(self._ports),
+            initial_peers=initial_peers,
+            start_s=start_s,
+            **arguments,
+        )
+        return identity
+
+    def _send_open_command(self, process: NetworkProcess) -> None:
+        within_s = 2 * self._config.swarm.start_s
+        process.call_and_wait("open", within_s=within_s, file=self.memory.file, shape=self.shape, own=self._own_member)
+
+    def _addresses_to_dial(self) -> Sequence[str]:
+        """Returns the multiaddrs of some members, because the initial peers may be gone by now."""
+        others = [member for member in self.view.present if member.peer_id != self.identity.peer_id]
+        sample = random.sample(others, min(_MAX_DIALED, len(others)))
+        return [f"{address}/p2p/{each.peer_id}" for each in sample for address in each.addresses] or self._initial_peers
+
+
+def make_interrupted_future(why: str) -> Future[Any]:
+    """Returns a future that has failed with `CallInterruptedError`."""
+    future = Future[Any]()
+    future.set_exception(CallInterruptedError(why))
+    return future
+
+
+class NetworkProcess:
+    """The connection to one network process, from its start to its end."""
+
+    def __init__(self, on_event: Callable[[_Event], None] = lambda event: None) -> None:
+        self._on_event = on_event
+        self._request_ids = itertools.count()
+        self._futures = dict[int, Future[Any]]()
+        self._lock = threading.Lock()  # guards `_futures`, `exit_reason` and `_pidfd`
+        self._packing = threading.Lock()  # each request packs a copy of its own, and checks the memory for it
+        self.exit_reason = ""
+        self.copy_for_transfer: Callable[[], StateTransfer] | None = None
+        self._wire, self.pid, self._folder = _spawn_network_process()
+        self._pidfd: int | None = open_process_exit_fd(self.pid)
+        threading.Thread(target=self._receive_loop, name="network client", daemon=True).start()
+
+    def call(self, command: str, *, file: int | None = None, **arguments: Any) -> Future[Any]:
+        """Sends a command. `file` is a descriptor that becomes its first argument."""
+        number, future = next(self._request_ids), Future[Any]()
+        with self._lock:
+            if self.exit_reason:
+                return make_interrupted_future(self.exit_reason)
+            self._futures[number] = future
+        with contextlib.suppress(OSError):  # the receiving thread notices the closed socket
+            self._wire.send(Request(number, command, arguments), file=file)
+        return future
+
+    def call_and_wait(self, command: str, *, within_s: float, **arguments: Any) -> Any:
+        """Returns the result of a command. Raises SwarmError if it takes too long."""
+        try:
+            return self.call(command, **arguments).result(timeout=within_s)
+        except TIMEOUTS:
+            raise SwarmError(f"the network process of this peer has not answered for {within_s:g} s") from None
+
+    def shutdown(self) -> None:
+        """Asks the process to end, and kills what is left."""
+        with contextlib.suppress(*TIMEOUTS, CallInterruptedError):
+            self.call("end").result(timeout=_END_S)
+        self.kill()
+
+    def kill(self) -> None:
+        """Kills the process. The kernel then kills its children."""
+        self._wire.close()
+        with self._lock:
+            pidfd = self._pidfd
+            self._pidfd = None
+        if pidfd is not None:
+            with contextlib.suppress(ProcessLookupError):
+                send_signal(pidfd, signal.SIGKILL, pid=self.pid)
+            wait_until_readable(pidfd, within_s=_END_S)
+            os.close(pidfd)
+            if self._folder is not None:  # the fork server removes it too, but may be gone
+                leftovers = FolderCleanup()
+                leftovers.add(self._folder)
+                leftovers.remove_all_with_retries()
+
+    def _receive_loop(self) -> None:
+        why = "the network process of this peer died"
+        try:
+            while True:
+                match self._wire.receive():
+                    case Reply() as reply, file:
+                        self._resolve_future(reply, file)
+                    case ModelRequest(number), _:
+                        threading.Thread(target=self._send_model, args=[number], daemon=True).start()
+                    case (ReceivedNote() | MembershipView() | Notice()) as event, _:
+                        self._on_event(event)
+                    case ExitMessage() as message, _:
+                        why = message.why
+        except EOFError:
+            pass
+        finally:  # also after an unreadable message, or callers would wait forever
+            with self._lock:
+                self.exit_reason = why
+                left = self._futures
+                self._futures = {}
+            for future in left.values():
+                future.set_exception(CallInterruptedError(why))
+
+    def _resolve_future(self, reply: Reply, file: int | None) -> None:
+        with self._lock:
+            future = self._futures.pop(reply.number)
+        if reply.error is not None:
+            future.set_exception(reply.error)
+            return
+        try:
+            value = reply.value if file is None else load_from_memfd(file)
+        except Exception as error:  # the caller gets the error, and later replies must still arrive
+            future.set_exception(SwarmError(f"not enough memory for the downloaded model: {error}"))
+        else:
+            future.set_result(value)
+
+    def _send_model(self, number: int) -> None:
+        assert self.copy_for_transfer is not None
+        with contextlib.suppress(OSError):  # the process may end meanwhile
+            self._wire.send(ModelCopyStarted(number))
+            try:
+                file = self._save_model_to_memfd(self.copy_for_transfer())
+            except BaseException as error:  # includes a Ctrl-C that hits the training thread during the copy
+                self._wire.send(ModelReply(number, str(error) or type(error).__name__))
+                return  # the joining peer shows the reason, and asks another donor
+            try:
+                self._wire.send(ModelReply(number), file=file)
+            finally:
+                os.close(file)
+
+    def _save_model_to_memfd(self, state_transfer: StateTransfer) -> int:
+        with self._packing:
+            if state_transfer.num_bytes > usage.free_and_total_memory()[0]:
+                raise SwarmError("its machine has no memory left for a copy of its model")
+            return save_to_memfd(state_transfer)
+
+
+def _spawn_network_process() -> tuple[MessageSocket, int, str | None]:
+    """Has the fork server fork a network process. Returns the wire to it, its id, and its temporary folder."""
+    name = fork_server_address()
+    why = "its fork server kept exiting"
+    for _ in range(5):
+        connection = socket.socket(socket.AF_UNIX, socket.SOCK_STREAM)
+        try:
+            connection.connect(name)
+        except OSError:
+            connection.close()
+            if why := _start_fork_server(name):  # another attempt would fail in the same way
+                break
+            continue
+        wire = MessageSocket(connection)
+        if wire.remote_credentials[1] != os.getuid():
+            raise SwarmError("another user is listening on the socket of this user's fork server")
+        connection.settimeout(_IMPORT_S)
+        try:
+            wire.send(None, file=2 if connection.fileno() > 2 else None)  # standard error, unless that is closed
+            (pid, folder), _ = wire.receive()
+        except TimeoutError:  # the fork server hangs; its children survive the kill
+            os.kill(wire.remote_credentials[0], signal.SIGKILL)
+            wire.close()
+            continue
+        except (EOFError, OSError):  # it has just exited because it was idle
+            wire.close()
+            continue
+        connection.settimeout(None)
+        return wire, pid, folder
+    raise SwarmError(
+        f"the network process of this peer did not start: {why}; does `python -c 'import hivemind'` work there?"
+    )
+
+
+def _start_fork_server(name: str) -> str:
+    """Starts the fork server. Returns the reason for a failure, or an empty string."""
+    # A module beside the user's script may shadow one that the server needs, so that folder is left out.
+    users = {"", str(Path.cwd()), str(Path(sys.argv[0]).absolute().parent)}
+    path = [each for each in map(str, sys.path) if each not in users or Path(each, "hivemind/__init__.py").is_file()]
+    environment = {**os.environ, "PYTHONPATH": os.pathsep.join(path), "CUDA_VISIBLE_DEVICES": ""}
+    module = "ray_gossip.link.fork_server"
+    return start_server(module, name, python=sys.executable, within_s=_IMPORT_S, environment=environment, cwd="/")

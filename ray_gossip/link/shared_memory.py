@@ -1,0 +1,196 @@
+"""The memory that a training process shares with its network process: a message, its answer, and signals."""
+
+from __future__ import annotations
+
+import os
+import time
+import weakref
+from enum import IntEnum
+
+import numpy as np
+import torch
+from numpy.typing import NDArray
+from torch import Tensor
+
+from ray_gossip.codec.quantization import max_message_bytes
+from ray_gossip.system.linux import create_memfd
+from ray_gossip.system.tensor_memory import map_file
+from ray_gossip.system.usage import check_memory
+
+_BUSY_S = 2.0  # a trainer is busy if it has taken no step for this long, and for _BUSY_STEPS usual steps
+_BUSY_STEPS = 4
+_MAX_GAP_S = 5.0  # the gap between two checks counts as at most this much silence
+
+
+class _SignalIndex(IntEnum):
+    ACTIVE_NS = 0  # until when the trainer was in a local step or a round, on CLOCK_MONOTONIC, which processes share
+    USUAL_STEP_NS = 1  # the usual duration of a local step
+    CALLED = 2  # the latest round to which a groupmate has called this peer
+    IS_REDUCING = 3  # 1 during an all-reduce, else 0
+    TICKED_NS = 4  # time of the last heartbeat of the network process
+    BEGUN = 5  # the latest round that the trainer has begun
+    RUNNING_STEP_NS = 6  # USUAL_STEP_NS without the waits for a core
+    LISTENED = 7  # the latest round in which this peer has listened
+
+
+class SilenceTimer:
+    """Measures how long another process has been silent.
+
+    Time in which this process was suspended hardly counts, because the whole machine may have been suspended.
+    """
+
+    def __init__(self) -> None:
+        self._beat = -1
+        self._silent_s = 0.0
+        self._checked_at = time.monotonic()
+
+    def silence_s(self, beat: int) -> float:
+        """Returns the seconds since `beat` last changed.
+
+        Args:
+            beat: any number that changes with each heartbeat.
+        """
+        now = time.monotonic()
+        self._silent_s = 0.0 if beat != self._beat else self._silent_s + min(now - self._checked_at, _MAX_GAP_S)
+        self._beat = beat
+        self._checked_at = now
+        return self._silent_s
+
+
+class SharedSignals:
+    """Integers in shared memory. Only one of the two processes writes each of them.
+
+    Args:
+        values: int64, at least as many as there are signals.
+    """
+
+    def __init__(self, values: NDArray[np.int64]) -> None:
+        self._values = values  # read and written at every local step: as a tensor it would take longer
+
+    def initialize(self) -> None:
+        """Initializes the signals. The training process calls this before it shares them."""
+        self._values[[_SignalIndex.CALLED, _SignalIndex.BEGUN, _SignalIndex.LISTENED]] = -1
+        self._values[_SignalIndex.ACTIVE_NS] = self._values[_SignalIndex.TICKED_NS] = time.monotonic_ns()
+
+    # ---- used by the training process -----------------------------------------------------------------------------
+
+    def record_step(self, usual_step_s: float, *, core_wait_s: float = 0.0) -> None:
+        """Records that a local step has finished."""
+        self.record_activity()
+        self._values[_SignalIndex.USUAL_STEP_NS] = int(usual_step_s * 1e9)
+        self._values[_SignalIndex.RUNNING_STEP_NS] = int((usual_step_s - core_wait_s) * 1e9)
+
+    def record_activity(self, *, for_s: float = 0.0) -> None:
+        """Records that the trainer attends to a round, now and for at most `for_s`. That does not make it busy."""
+        self._values[_SignalIndex.ACTIVE_NS] = time.monotonic_ns() + int(for_s * 1e9)
+
+    def record_round_start(self, round: int) -> None:
+        """Records that a round begins. The network process gets the command only after the state is copied."""
+        self._values[_SignalIndex.BEGUN] = round
+
+    @property
+    def latest_round_started_by_groupmate(self) -> int:
+        """The latest round to which this peer was called, or -1."""
+        return int(self._values[_SignalIndex.CALLED])
+
+    @property
+    def last_listened_round(self) -> int:
+        """The latest round in which the network process has taken part without the trainer, or -1."""
+        return int(self._values[_SignalIndex.LISTENED])
+
+    @property
+    def is_in_allreduce(self) -> bool:
+        """Whether the round in flight is in its all-reduce."""
+        return bool(self._values[_SignalIndex.IS_REDUCING])
+
+    @property
+    def last_heartbeat_ns(self) -> int:
+        """The time of the last heartbeat of the network process, on CLOCK_MONOTONIC."""
+        return int(self._values[_SignalIndex.TICKED_NS])
+
+    # ---- used by the network process ------------------------------------------------------------------------------
+
+    def record_heartbeat(self) -> None:
+        """Records a heartbeat."""
+        self._values[_SignalIndex.TICKED_NS] = time.monotonic_ns()
+
+    def record_groupmate_round_start(self, round: int) -> None:
+        """Records that a groupmate has begun this round."""
+        self._values[_SignalIndex.CALLED] = max(round, self.latest_round_started_by_groupmate)
+
+    def record_listening(self, round: int) -> None:
+        self._values[_SignalIndex.LISTENED] = round
+
+    def set_in_allreduce(self, is_running: bool) -> None:
+        """Records the beginning or the end of an all-reduce."""
+        self._values[_SignalIndex.IS_REDUCING] = int(is_running)
+
+    @property
+    def last_started_round(self) -> int:
+        """The latest round that the trainer has begun, or -1."""
+        return int(self._values[_SignalIndex.BEGUN])
+
+    @property
+    def trainer_pause_s(self) -> float:
+        """The seconds since the trainer has finished a step or attended to a round."""
+        return (time.monotonic_ns() - int(self._values[_SignalIndex.ACTIVE_NS])) / 1e9
+
+    @property
+    def trainer_busy_duration_s(self) -> float:
+        """The same if the trainer is busy, for example with evaluation. Otherwise 0."""
+        pause_s = self.trainer_pause_s
+        return pause_s if pause_s > max(_BUSY_S, _BUSY_STEPS * self.usual_step_s) else 0.0
+
+    @property
+    def running_step_s(self) -> float:
+        """The usual duration of a local step, without its waits for a core."""
+        return int(self._values[_SignalIndex.RUNNING_STEP_NS]) / 1e9
+
+    @property
+    def usual_step_s(self) -> float:
+        """The usual duration of a local step."""
+        return int(self._values[_SignalIndex.USUAL_STEP_NS]) / 1e9
+
+
+_NUM_SIGNALS = 64  # int64 numbers
+_MIN_MISSED_BYTES = 2**26  # for the answers of a peer that listens; otherwise three times the state
+INBOX_BYTES, _NUM_INBOXES = 2**24, 4  # each holds the parts of one block of an all-reduce
+_TRIAL_BYTES = 2**20
+
+
+class SharedBuffers:
+    """The shared memory. The training process creates it, and the network process maps the same file.
+
+    Args:
+        size: elements of the state.
+        file: the descriptor of existing memory. None creates new memory filled with zeros.
+
+    Attributes:
+        inboxes, outbox: for the parts of the blocks that this peer averages, and their means from its device.
+        trial: for the check of a device's copies.
+
+    Raises:
+        ResourceError: the machine has too little free memory.
+    """
+
+    @torch.inference_mode(False)  # or rounds outside that mode could not write to it
+    def __init__(self, size: int, *, file: int | None = None) -> None:
+        message_bytes = max_message_bytes(size)
+        missed_bytes = max(_MIN_MISSED_BYTES, 12 * size)
+        sizes = [8 * _NUM_SIGNALS, _TRIAL_BYTES, 2 * INBOX_BYTES, _NUM_INBOXES * INBOX_BYTES]
+        sizes += [message_bytes, message_bytes, missed_bytes]
+        self.size = size
+        self.file = create_memfd("ray_gossip") if file is None else file
+        weakref.finalize(self, os.close, self.file)  # an open descriptor keeps the memory alive, like the mapping
+        if file is None:
+            # The network process needs room for a second answer. Each part takes memory only as far as it is used.
+            check_memory(3 * message_bytes, what=f"averaging {4 * size / 1e6:,.0f} MB")
+            os.ftruncate(self.file, sum(sizes))
+        self.whole = map_file(self.file)
+        parts = self.whole.split_with_sizes(sizes)
+        signals, self.trial, self.outbox, inboxes, self.message, self.answer, self.missed_answers = parts
+        self.inboxes = inboxes.chunk(_NUM_INBOXES)
+        self.signals: NDArray[np.int64] = signals.numpy().view(np.int64)
+        # Outside of rounds, the two hold a copy of the state and the result of the final average.
+        self.snapshot: Tensor = self.message.view(torch.float32)[:size]
+        self.mean: Tensor = self.answer.view(torch.float32)[:size]

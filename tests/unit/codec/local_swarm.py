@@ -1,0 +1,154 @@
+"""Peers in one process, which run the real arithmetic of both sides of a round without the network."""
+
+from dataclasses import replace
+
+import torch
+from torch import nn
+
+from ray_gossip.codec.codec import Codec
+from ray_gossip.codec.planning import RoundConditions, agree_on_plan
+from ray_gossip.codec.quantization import BlockLayout, max_message_bytes
+from ray_gossip.codec.round_memory import count_references
+from ray_gossip.codec.round_result import RoundResult
+from ray_gossip.config import GossipConfig
+from ray_gossip.events.causes import Cause, Code
+from ray_gossip.hive.quantized_mean import QuantizedAverager
+from ray_gossip.mixing.schedule import groups_for_round, padded_grid_size
+from ray_gossip.protocol.group_formation import Group
+from ray_gossip.protocol.members import Pace
+from ray_gossip.training.loop_state import LoopState
+from ray_gossip.training.model_state import ModelState
+
+NUM_STATISTICS = 10
+
+
+class LocalPeer:
+    """Its model has one parameter, `weights`, and the buffer `statistics`."""
+
+    def __init__(self, gossip, weights, *, num_peers, is_shared=False, saved=None):
+        model = nn.ParameterList([weights.clone()])
+        model.register_buffer("statistics", torch.ones(NUM_STATISTICS))
+        self.weights, self.statistics = model[0].data, model.statistics
+        self.state = LoopState(model, ModelState(model, extra_tensors=["statistics"]))
+        self.gossip = gossip
+        self.layout = BlockLayout(len(weights) + NUM_STATISTICS, len(weights), gossip.fragments)
+        self.message, self.answer = torch.zeros(2, max_message_bytes(self.layout.size), dtype=torch.uint8)
+        self.codec = Codec(gossip, self.layout)
+        if saved is not None:
+            self.codec.load_averaging_state(saved)
+        self.codec.start(self.read(), num_axes=count_references(gossip, num_peers), is_shared=is_shared)
+        self.restart_network_process()
+
+    @property
+    def references(self):
+        return self.codec.planner.references
+
+    def read(self):
+        values = torch.empty(self.layout.size)
+        self.state.read_state(values)
+        return values
+
+    def restart_network_process(self):
+        self.averager = QuantizedAverager(self.gossip, self.layout, self.answer)
+
+
+class LocalSwarm:
+    """Peers that start from `weights`. An all-reduce of 32 bits takes `uncompressed_steps`.
+
+    Args:
+        is_shared: they know that they start alike. Otherwise they build their references, as in a resumed run.
+    """
+
+    def __init__(self, num_peers, weights, *, uncompressed_steps=0.0, is_shared=True, pace=None, **gossip):
+        self.gossip = GossipConfig(**gossip)
+        self.pace = pace or Pace()
+        self.uncompressed_steps = uncompressed_steps
+        self.peers = [
+            LocalPeer(self.gossip, weights, num_peers=num_peers, is_shared=is_shared) for _ in range(num_peers)
+        ]
+        self.round = 0
+
+    @property
+    def values(self):
+        """The parameters as rounds see them, float64 [peers, size]."""
+        return torch.stack([peer.read()[:-NUM_STATISTICS] for peer in self.peers]).double()
+
+    def groups(self, round):
+        gossip, num_peers = self.gossip, len(self.peers)
+        is_padded = gossip.is_quantized and gossip.schedule == "grid"
+        groups = groups_for_round(
+            "all" if gossip.is_exact_round(round) else gossip.schedule,
+            round=round // gossip.fragments,
+            num_members=padded_grid_size(num_peers, gossip.group_size) if is_padded else num_peers,
+            group_size=gossip.group_size,
+        )
+        return [[index for index in group if index < num_peers] for group in groups]
+
+    def run_round(self, *, absent=(), failing=(), weights=None, meanwhile=lambda: None):
+        """Returns the result of each group.
+
+        Args:
+            failing: these peers send everything, but do not get the whole mean.
+            meanwhile: is called before the peers apply the results.
+        """
+        groups = [[each for each in group if each not in absent] for group in self.groups(self.round)]
+        groups = [group for group in groups if len(group) > 1]
+        results = [self._average(group, failing, weights) for group in groups]
+        meanwhile()
+        for group, result in zip(groups, results, strict=True):
+            for index, peer in ((index, self.peers[index]) for index in group):
+                own = replace(result, outcome="failed") if index in failing and not result.causes else result
+                peer.codec.end_round(own, peer.state, peer.answer if own.outcome == "averaged" else None)
+        self.round += 1
+        return results
+
+    def _average(self, indices, failing, weights):
+        peers, plans = {str(index): self.peers[index] for index in indices}, {}
+        for name, peer in peers.items():
+            steps = peer.state.optimizer_steps
+            update = steps.describe_update(peer.state.parameters) if self.pace.is_rescaled else None
+            plans[name] = peer.codec.planner.choose(
+                self.round,
+                RoundConditions(
+                    within_s=1.0, pace=self.pace, update=update, has_second_moments=steps.has_second_moments
+                ),
+            )
+            peer.codec.encode(peer.state, peer.message, update)
+            peer.averager.update = update
+        group = Group(f"{self.round} {indices}".encode(), tuple(peers), plans)
+        num_stripes, num_axes = self.peers[0].layout.num_stripes, count_references(self.gossip, len(self.peers))
+        agreed, fits = agree_on_plan(group, num_stripes)
+        if fits:
+            blocks = {
+                name: peer.averager.split(peer.message, group, name, agreed, round=self.round)
+                for name, peer in peers.items()
+            }
+            all_reduce(blocks, {name: weights[int(name)] if weights else 1.0 for name in peers})
+            for name, peer in peers.items():
+                assert all(block.is_finite for block in blocks[name][name])
+                if len(peers) == len(self.peers):
+                    agreed = peer.averager.name_common_reference(plans[name], agreed)
+                if int(name) not in failing:
+                    peer.averager.keep_residual(group, agreed, num_axes=num_axes)
+        share = agreed.num_stripes / num_stripes
+        return RoundResult(
+            round=self.round,
+            outcome="averaged" if fits else "alone",
+            causes=() if fits else (Cause(Code.NEW_REFERENCE),),
+            allreduce_s=self.uncompressed_steps * agreed.bits * share / 32,
+            plan=agreed,
+            fragment_share=share,
+            num_axes=num_axes,
+        )
+
+
+def all_reduce(blocks, weights):
+    """Averages `blocks[member][owner]`."""
+    for owner in blocks:
+        others = {name: each[owner] for name, each in blocks.items() if name != owner}
+        for position, block in enumerate(blocks[owner][owner]):
+            for name, parts in others.items():
+                block.reserve_part(name)[:] = parts[position].part
+            block.finish_mean(weights)
+            for name, parts in others.items():
+                parts[position].answer[:] = block.take_answer(name)

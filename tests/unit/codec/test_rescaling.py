@@ -1,0 +1,176 @@
+"""The rescaled mean and common second moments, on the real arithmetic of rounds and with real optimizers."""
+
+import pytest
+import torch
+
+from ray_gossip.config import parse
+from ray_gossip.mixing.rescaling import OptimizerUpdate
+from ray_gossip.protocol.members import Pace
+from ray_gossip.training.optimizer_steps import OptimizerSteps
+from tests.unit.codec.local_swarm import LocalSwarm
+
+SIZE, LR = 8192, 0.01
+WIDTHS = [{"compression": "4bit"}, {"compression": "2bit"}, {"uncompressed_steps": 0.1}]
+
+
+def train(gradient, num_steps=40, *, weight_decay=0.0, kind=torch.optim.AdamW, failing=(), scales=(1,) * 4, **options):
+    """Returns the start, and the swarm after four peers have trained on `gradient(noise)`, each times its scale."""
+    noise = torch.Generator().manual_seed(0)
+    start = torch.randn(SIZE, generator=noise)
+    swarm = LocalSwarm(4, start, pace=Pace(4, options.get("rescale", True)), **options)
+    for peer in swarm.peers:
+        peer.state.optimizer = kind(peer.state.parameters, LR, weight_decay=weight_decay)
+        peer.state.optimizer.register_step_post_hook(peer.state.optimizer_steps.record)
+    for step in range(num_steps):
+        for peer, scale in zip(swarm.peers, scales, strict=True):
+            peer.state.parameters[0].grad = gradient(noise) * scale
+            peer.state.optimizer.step()
+        swarm.run_round(failing=[0] if step in failing else [])
+    return start, swarm
+
+
+def train_alone(start, gradient, num_steps=40, *, weight_decay=0.0):
+    """Returns what DDP makes of four such gradients at each step."""
+    noise, parameter = torch.Generator().manual_seed(1), start.clone().requires_grad_()
+    optimizer = torch.optim.AdamW([parameter], LR, weight_decay=weight_decay)
+    for _ in range(num_steps):
+        parameter.grad = sum(gradient(noise) for _ in range(4)) / 4
+        optimizer.step()
+    return parameter.detach().double()
+
+
+def noisy_and_clear(noise):
+    """The first half is mostly noise, and the peers agree on the second."""
+    return torch.randn(SIZE, generator=noise) + torch.tensor([0.1, 30.0]).repeat_interleave(SIZE // 2)
+
+
+@pytest.mark.parametrize("width", WIDTHS, ids=str)
+def test_swarm_moves_as_far_as_ddp_both_where_noise_dominates_and_where_peers_agree(width):
+    start, swarm = train(noisy_and_clear, **width)
+    _, plain = train(noisy_and_clear, rescale=False, **width)
+    ddp, rescaled, unscaled = (
+        (each - start).view(2, -1).mean(dim=1)
+        for each in (train_alone(start, noisy_and_clear), swarm.values.mean(dim=0), plain.values.mean(dim=0))
+    )
+    assert (rescaled / ddp).tolist() == pytest.approx([1, 1], abs=0.15)
+    assert (unscaled / ddp).tolist() == pytest.approx([0.5, 1], abs=0.1)
+
+
+@pytest.mark.parametrize("width", WIDTHS, ids=str)
+def test_values_without_gradient_decay_as_in_one_process(width):
+    trains = torch.arange(SIZE) // 16 % 2 == 0  # rows that share each block with rows that train
+
+    def gradient(noise):
+        return torch.randn(SIZE, generator=noise) * trains
+
+    start, swarm = train(gradient, weight_decay=1.0, **width)
+    kept = swarm.values.mean(dim=0)[~trains] @ start[~trains].double() / start[~trains].square().sum()
+    assert float(kept) == pytest.approx((1 - LR) ** 40, rel=0.005)
+
+
+def test_sgd_gets_plain_mean():
+    _, swarm = train(noisy_and_clear, kind=torch.optim.SGD, compression="4bit")
+    _, plain = train(noisy_and_clear, kind=torch.optim.SGD, compression="4bit", rescale=False)
+    assert torch.equal(swarm.values, plain.values)
+
+
+def test_members_keep_equal_references_through_lost_round():
+    _, swarm = train(noisy_and_clear, weight_decay=0.1, failing=[5], compression="8bit")
+    first, *others = (peer.references[0] for peer in swarm.peers)
+    assert all(each.id == first.id and torch.equal(each.values, first.values) for each in others)
+    assert (swarm.values - swarm.values[0]).abs().max() < LR
+
+
+def test_block_that_holds_any_value_of_other_optimizer_is_not_normalized():
+    update = OptimizerUpdate([100, 60, 96], [1.0] * 3, [True, False, True])
+    assert update.plain_blocks(64) == [range(1, 3)]
+
+
+def stepped(optimizer):
+    steps = OptimizerSteps()
+    optimizer.register_step_post_hook(steps.record)
+    optimizer.step()
+    return steps
+
+
+def test_only_decoupled_decay_of_parameter_with_gradient_counts():
+    parameters = [torch.ones(2, requires_grad=True) for _ in range(3)]
+    parameters[0].grad = torch.ones(2)
+    optimizer = torch.optim.AdamW(parameters[:2], 0.5, weight_decay=0.5)
+    update = stepped(optimizer).describe_update(parameters)
+    assert (update.decay_factors, update.is_normalized) == ([0.75, 1, 1], [True, True, False])
+    coupled = torch.optim.Adam(parameters, 0.5, weight_decay=0.5)
+    assert stepped(coupled).describe_update(parameters).decay_factors == [1, 1, 1]
+
+
+def test_update_is_that_of_the_step_whatever_the_loop_does_before_the_round():
+    parameter = torch.ones(2, requires_grad=True)
+    parameter.grad = torch.ones(2)
+    steps = stepped(optimizer := torch.optim.AdamW([parameter], 0.5, weight_decay=0.5))
+    optimizer.zero_grad()
+    optimizer.param_groups[0]["lr"] = 0.1
+    assert steps.describe_update([parameter]).decay_factors == [0.75]
+    steps.end_local_step()
+    assert steps.describe_update([parameter]) is None
+
+
+def second_moments(swarm):
+    return torch.stack([peer.state.optimizer.state[peer.state.parameters[0]]["exp_avg_sq"] for peer in swarm.peers])
+
+
+@pytest.mark.parametrize(("is_on", "ratio"), [(None, (1, 2)), (False, (500, 2000))])
+def test_peers_with_gradients_of_different_sizes_get_common_second_moments(is_on, ratio):
+    _, swarm = train(noisy_and_clear, 100, scales=(1, 1, 1, 32), average_second_moments=is_on)
+    first, *_, last = second_moments(swarm).mean(dim=1)
+    assert ratio[0] < last / first < ratio[1]
+
+
+def test_second_moments_of_any_magnitude_keep_their_sum_and_stay_positive():
+    magnitudes = torch.logspace(-15, 15, SIZE)
+
+    def gradient(noise):
+        return magnitudes * (1 + torch.rand(SIZE, generator=noise))
+
+    common, own = (
+        second_moments(train(gradient, 60, scales=(1, 1e-3, 1, 10), average_second_moments=is_on)[1]).double()
+        for is_on in (True, False)
+    )
+    assert (common > 0).all()
+    assert ((common.sum(dim=0) / own.sum(dim=0) - 1).abs() < 0.02).all()
+
+
+def test_second_moment_that_has_overflowed_costs_no_round_and_stays_in_its_peer():
+    spikes = iter([1e22])
+    _, swarm = train(lambda noise: torch.randn(SIZE, generator=noise) * next(spikes, 1))
+    assert second_moments(swarm).isfinite().all(dim=1).tolist() == [False, True, True, True]
+
+
+class OtherAdam(torch.optim.AdamW):
+    def step(self):
+        (parameter,) = self.param_groups[0]["params"]
+        self.state[parameter] = self.make_state(parameter)
+        parameter.data.sub_(LR * parameter.grad.sign())
+
+
+@pytest.mark.parametrize(
+    "make_state",
+    [
+        lambda parameter: {"exp_avg_sq": parameter.grad.square()},
+        lambda parameter: {"exp_avg_sq": parameter.grad.square().mean(), "step": 1},
+        lambda parameter: {"exp_avg_sq": torch.ones_like(parameter, dtype=torch.uint8), "step": 1},
+    ],
+    ids=["without step", "one for the tensor", "8 bits"],
+)
+def test_subclass_with_another_state_keeps_its_second_moments(make_state, monkeypatch):
+    monkeypatch.setattr(OtherAdam, "make_state", staticmethod(make_state), raising=False)
+    _, swarm = train(noisy_and_clear, 5, kind=OtherAdam)
+    state = swarm.peers[0].state
+    (parameter,) = state.parameters
+    assert torch.equal(state.optimizer.state[parameter]["exp_avg_sq"], make_state(parameter)["exp_avg_sq"])
+    assert state.optimizer_steps.find_unreadable_optimizer(state.parameters) is state.optimizer
+
+
+@pytest.mark.parametrize("setting", [{"alpha": 0.5}, {"steps": 4}, {"compression": "int8"}, {"fragments": 2}], ids=str)
+def test_setting_that_cannot_rescale_is_named(setting):
+    ((key, value),) = setting.items()
+    assert parse({"gossip": setting}).gossip.rescale_obstacle == f"gossip.{key}={value}"
