@@ -2,31 +2,23 @@
 
 A lasting group gets `round(mean(q) + e)`, where the *residual* e is what this rounding has left over so far. In any
 other group, member i gets `round(mean(q) - q_i)`. Either way, the error is relative to the change that the answer
-causes. The same code runs in threads of the network process, and on the peer's accelerator (`device_mean.py`).
+causes.
 """
 
 from __future__ import annotations
 
 import math
-import threading
 from collections.abc import Sequence
 from typing import NamedTuple
 
 import numpy as np
 import torch
+from numpy.typing import NDArray
 from torch import Tensor
 
-from ray_gossip.codec.quantization import BLOCK, dequantize, quantize, values_at_a_time
+from ray_gossip.codec.quantization import BLOCK, block_bytes, dequantize, quantize, values_at_a_time
 from ray_gossip.codec.robust_mean import robust_mean
-
-
-class Residual(NamedTuple):
-    """Names the residual of a group, and the rows of it that a task uses."""
-
-    key: int
-    shape: tuple[int, int, int]  # the owner's rows, all stripes, BLOCK
-    kept_keys: frozenset[int]  # of this peer's other groups; all further residuals are dropped
-    first_row: int = 0
+from ray_gossip.training.device import CPU
 
 
 class MeanTask(NamedTuple):
@@ -39,84 +31,68 @@ class MeanTask(NamedTuple):
     is_relative: bool = False  # see `RoundPlan`
     num_listeners: int = 0  # further members, whose updates count as zero
     stripe_ranges: Sequence[tuple[slice, slice]] = ()  # see `BlockLayout`
-    residual: Residual | None = None
+    residual: NDArray[np.float32] | None = None  # [the task's rows, all stripes, BLOCK]; the task updates it
     # For the rescaled mean, in quantized blocks from the task's first one on:
     plain: Sequence[slice] = ()  # those that keep the plain mean
     sampled: slice | None = None  # those whose factors the result holds. None: nothing is rescaled
 
 
 class MeanResult(NamedTuple):
-    outliers: Sequence[int]  # the parts that are far from the others
-    factors: Sequence[float]
+    outliers: Sequence[int] = ()  # the parts that are far from the others
+    factors: NDArray[np.float32] = np.empty(0, np.float32)  # of the sampled blocks; each is at least 1
 
 
-class SliceAverager:
-    """Runs tasks on one device, and keeps their residuals there. Several threads may run the tasks of one round."""
+def average(task: MeanTask, parts: Sequence[memoryview], answers: Sequence[NDArray[np.uint8]]) -> MeanResult:
+    """Writes the answers. A plain mean is not finite if any part is not. Several threads may call it at once.
 
-    def __init__(self, device: torch.device) -> None:
-        self._device = device
-        self._residuals: dict[int, Tensor] = {}
-        self._lock = threading.Lock()
-
-    def count_residual_bytes(self, residual: Residual | None) -> int:
-        """Returns the memory of all residuals during a task with this one."""
-        if residual is None:
-            return 0
-        kept = (each.nbytes for key, each in self._residuals.items() if key in residual.kept_keys)
-        return 4 * math.prod(residual.shape) + sum(kept)
-
-    def average(self, task: MeanTask, parts: Sequence[Tensor], answers: Sequence[Tensor]) -> MeanResult:
-        """Writes the answers. It waits for the device only to read the factors.
-
-        Args:
-            parts: uint8 [rows, stripes, block_bytes], or [values, 4] for float32, or [values, 2] for bfloat16.
-            answers: of the same kind. One for each part if the task `is_relative`, and otherwise one for all.
-        """
-        residual = None if task.residual is None else self._look_up(task.residual)
-        factors = None if task.sampled is None else torch.empty(parts[0].shape[:2], device=self._device)
-        if factors is not None:  # the limits, until the factors replace them
-            factors.fill_(math.sqrt(len(parts) + task.num_listeners))
-            for span in task.plain:
-                factors.view(-1)[span].fill_(1.0)
-        length, row_size = parts[0].shape[0], len(parts) * (BLOCK * parts[0].shape[1] if parts[0].dim() == 3 else 1)
-        # Twice as many as usual, because most operations see only the mean.
-        num_rows = length if task.robust != "none" else max(1, 2 * values_at_a_time(self._device) // row_size)
-        outliers: Sequence[int] = ()
-        for begin in range(0, length, num_rows):
-            rows = slice(begin, min(length, begin + num_rows))
-            values = _decode([each[rows] for each in parts], task.part_bits)
-            if task.robust == "none":
-                mean = _weighted_mean(values, task, torch.float64 if task.bits == 32 else torch.float32)
-            else:
-                mean, outliers = robust_mean(task.robust, values.flatten(1))
-                mean = mean.view(values.shape[1:])
-            if factors is not None:
-                _rescale(mean, values, task, factors[rows])
-            if task.is_relative:
-                _answer_each_member(mean, values, task, [each[rows] for each in answers])
-            else:
-                _answer_all_members(mean, task, answers[0][rows], None if residual is None else residual[rows])
-        return MeanResult(outliers, () if factors is None else factors.view(-1)[task.sampled].tolist())
-
-    def _look_up(self, residual: Residual) -> Tensor:
-        with self._lock:
-            if residual.key not in self._residuals:
-                self._residuals = {key: each for key, each in self._residuals.items() if key in residual.kept_keys}
-                self._residuals[residual.key] = (
-                    torch.from_numpy(np.zeros(residual.shape, np.float32))  # it takes memory only where it is used
-                    if self._device.type == "cpu"
-                    else torch.zeros(residual.shape, device=self._device)
-                )
-            return self._residuals[residual.key][residual.first_row :]
+    Args:
+        parts: the members' bytes, with any content. They may be read-only and unaligned.
+        answers: contiguous [rows, stripes, block_bytes], or [values, 4] for float32, or [values, 2] for bfloat16. One
+            for each part if the task `is_relative`, and otherwise one for all.
+    """
+    *shape, width = answers[0].shape
+    widths = [*map(block_bytes, task.part_bits)] if shape[1:] else [width] * len(parts)
+    arrays = [np.frombuffer(part, np.uint8).reshape(*shape, each) for part, each in zip(parts, widths, strict=True)]
+    factors = None if task.sampled is None else _factor_limits(task, math.prod(shape))
+    length, row_size = shape[0], len(parts) * (BLOCK * shape[1] if shape[1:] else 1)
+    # Twice as many as usual, because most operations see only the mean.
+    num_rows = max(1, length if task.robust != "none" else 2 * values_at_a_time(CPU) // row_size)
+    outliers: Sequence[int] = ()
+    for begin in range(0, length, num_rows):
+        rows = slice(begin, begin + num_rows)
+        values = _decode([each[rows] for each in arrays], task.part_bits)
+        if task.robust == "none":
+            mean = _weighted_mean(values, task, torch.float64 if task.bits == 32 else torch.float32)
+        else:
+            mean, outliers = robust_mean(task.robust, values.flatten(1))
+            mean = mean.view(values.shape[1:])
+        if factors is not None:
+            _rescale(mean, values, task, torch.from_numpy(factors.reshape(shape)[rows]))
+        targets = [torch.from_numpy(each[rows]) for each in answers]
+        if task.is_relative:
+            _answer_each_member(mean, values, task, targets)
+        else:
+            residual = None if task.residual is None else torch.from_numpy(task.residual[rows])
+            _answer_all_members(mean, task, targets[0], residual)
+    return MeanResult(outliers) if factors is None else MeanResult(outliers, factors[task.sampled])
 
 
-def _decode(parts: Sequence[Tensor], bits: Sequence[int]) -> Tensor:
-    """Returns float32 [members, ...]."""
-    if parts[0].dim() == 2:
-        return torch.stack([*parts]).view(torch.bfloat16 if parts[0].shape[1] == 2 else torch.float32).float()
+def _factor_limits(task: MeanTask, num_blocks: int) -> NDArray[np.float32]:
+    """Returns the largest factor by which each block may be rescaled."""
+    limits = np.full(num_blocks, math.sqrt(len(task.weights) + task.num_listeners), np.float32)
+    for span in task.plain:
+        limits[span] = 1.0
+    return limits
+
+
+def _decode(parts: Sequence[NDArray[np.uint8]], bits: Sequence[int]) -> Tensor:
+    """Returns float32 [members, ...]. It copies the parts, because torch needs aligned and writable memory."""
+    if parts[0].ndim == 2:
+        dtype = torch.bfloat16 if parts[0].shape[1] == 2 else torch.float32
+        return torch.from_numpy(np.stack(parts)).view(dtype).float()
     if len({*bits}) == 1:
-        return dequantize(torch.stack([*parts]), bits[0])
-    return torch.stack([*map(dequantize, parts, bits)])
+        return dequantize(torch.from_numpy(np.stack(parts)), bits[0])
+    return torch.stack([*map(dequantize, (torch.from_numpy(each.copy()) for each in parts), bits)])
 
 
 def _weighted_mean(values: Tensor, task: MeanTask, dtype: torch.dtype) -> Tensor:

@@ -6,9 +6,8 @@
 from __future__ import annotations
 
 import itertools
-import time
 from collections.abc import Callable, Mapping, Sequence
-from typing import Any, NamedTuple
+from typing import NamedTuple
 
 import numpy as np
 import torch
@@ -18,20 +17,17 @@ from torch import Tensor
 from ray_gossip.codec.quantization import (
     BLOCK,
     BlockLayout,
-    BlockSketch,
     block_bytes,
     compute_reference_id,
-    decode_change,
-    dequantize,
     has_finite_values,
 )
-from ray_gossip.codec.slice_mean import MeanResult, MeanTask, Residual, SliceAverager
+from ray_gossip.codec.sketch import ChangeMeter, RoundChange
+from ray_gossip.codec.slice_mean import MeanResult, MeanTask, average
 from ray_gossip.config import GossipConfig
 from ray_gossip.link.shared_memory import INBOX_BYTES
 from ray_gossip.mixing.rescaling import OptimizerUpdate
 from ray_gossip.protocol.group_formation import Group
 from ray_gossip.protocol.messages import NO_REFERENCE, RoundPlan
-from ray_gossip.training.device import CPU
 
 _MIN_BLOCK_BYTES = 2**18  # each block has a fixed cost
 _BLOCKS_PER_SLICE = 4  # so that the means of the first are ready when the parts of the last have arrived
@@ -45,15 +41,6 @@ class MeanRule(NamedTuple):
     robust: str  # the value of `gossip.robust`
     listeners: frozenset[str] = frozenset()  # their updates count as zero, and their other values do not count
     part_bits: Mapping[str, int] = {}  # by member
-    host: SliceAverager = SliceAverager(CPU)
-
-
-class RoundChange(NamedTuple):
-    """The way from a peer's parameters to its group's mean."""
-
-    norm: float
-    sketch: NDArray[np.float64]
-    rescaling: NDArray[np.float32] | None  # a sketch of what this peer's factors have added to that mean
 
 
 class Block:
@@ -79,7 +66,7 @@ class Block:
         self.is_large = fits and num_members * self.size >= _LARGE_BLOCK
         self.inbox: NDArray[np.uint8] | None = None
         self.task = MeanTask(rule.robust)
-        self.result = MeanResult((), ())
+        self.result = MeanResult()
         self.is_finite = True
         self._parts = {} if rule.own in rule.listeners else {rule.own: part}
         self._relative_answers: dict[str, NDArray[np.uint8]] = {}  # by member, until they are sent
@@ -108,7 +95,7 @@ class Block:
         if task.is_relative:
             self._relative_answers = {each: np.empty_like(self.answer) for each in members if each != rule.own}
             answers = [self._relative_answers.get(member, self.answer) for member in members]
-        self.result = rule.host.average(task, *([*map(torch.from_numpy, each)] for each in (parts, answers)))
+        self.result = average(task, [each.reshape(-1).data for each in parts], answers)
         self.check_answer()
         return [members[index] for index in self.result.outliers]
 
@@ -160,12 +147,10 @@ class QuantizedAverager:
         self.layout = layout
         self.answer = answer
         self.update: OptimizerUpdate | None = None
-        self._host = SliceAverager(CPU)
-        self._sketch = BlockSketch(layout, CPU)
-        self._sampled = np.divmod(np.arange(self._sketch.num_sampled) * self._sketch.stride, layout.num_stripes)
-        self._residuals: dict[tuple[int, frozenset[str]], int] = {}  # keys, by reference id and members, oldest first
+        self._meter = ChangeMeter(layout)
+        self._residuals: dict[tuple[int, frozenset[str]], NDArray[np.float32]] = {}  # by reference id and members
         # Of the latest all-reduce:
-        self._residual_key: int | None = None
+        self._residual: NDArray[np.float32] | None = None
         self._own_blocks: list[Block] = []
         self._first_sampled = 0  # the position in the sketch's sample of the first block in this peer's rows
 
@@ -177,7 +162,7 @@ class QuantizedAverager:
         begin, end = (len(message.others) * (round % num_fragments + step) // num_fragments for step in (0, 1))
         if num_fragments > 1:
             answer.others.copy_(message.others)
-        rule = MeanRule(own, gossip.robust, group.listeners, {}, self._host)
+        rule = MeanRule(own, gossip.robust, group.listeners)
         blocks = split_floats(rule, group.members, message.others[begin:end], out=answer.others[begin:end])
         moments = message.second_moments[: len(answer.second_moments)]
         for member, more in split_floats(rule, group.members, moments, out=answer.second_moments).items():
@@ -200,13 +185,13 @@ class QuantizedAverager:
 
     def _prepare_tasks(self, owned: slice, group: Group, own: str, agreed: RoundPlan) -> Callable[[slice], MeanTask]:
         """Returns a function that gives the task for some of the rows that this peer owns."""
-        num_stripes, stride, residual = self.layout.num_stripes, self._sketch.stride, None
-        key = self._residuals.pop((group.plans[own].reference_id, frozenset(group.members)), None)
-        # By the clock, because the device keeps the residuals of this peer's previous network process.
-        self._residual_key = (key or time.monotonic_ns()) if agreed.is_lasting and agreed.bits < 32 else None
-        if self._residual_key is not None:
-            shape = (owned.stop - owned.start, num_stripes, BLOCK)
-            residual = Residual(self._residual_key, shape, frozenset(self._residuals.values()))
+        num_stripes, stride = self.layout.num_stripes, self._meter.stride
+        residual = self._residuals.pop((group.plans[own].reference_id, frozenset(group.members)), None)
+        if not agreed.is_lasting or agreed.bits == 32:
+            residual = None
+        elif residual is None:
+            residual = np.zeros((owned.stop - owned.start, num_stripes, BLOCK), np.float32)
+        self._residual = residual
         plain = self.update.plain_blocks(BLOCK) if self.update is not None and agreed.is_rescaled else None
         self._first_sampled = -(-owned.start * num_stripes // stride)
 
@@ -219,7 +204,7 @@ class QuantizedAverager:
                 is_relative=agreed.is_relative,
                 num_listeners=len(group.listeners),
                 stripe_ranges=[*self.layout.stripe_ranges(agreed)],
-                residual=residual and residual._replace(first_row=rows.start - owned.start),
+                residual=None if residual is None else residual[rows.start - owned.start : rows.stop - owned.start],
                 plain=[slice(max(0, each.start - first), each.stop - first) for each in overlapping],
                 sampled=None if plain is None else slice(-first % stride, None, stride),
             )
@@ -233,12 +218,12 @@ class QuantizedAverager:
         return sum(factors) / len(factors) if factors else 1.0
 
     def _sampled_factors(self) -> list[float]:
-        return [max(1.0, factor) for block in self._own_blocks for factor in block.result.factors]
+        return [float(factor) for block in self._own_blocks for factor in block.result.factors]
 
     def keep_residual(self, group: Group, agreed: RoundPlan, *, num_axes: int) -> None:
         """Keeps the residual of a complete round for the next one of its group."""
-        if self._residual_key is not None:
-            self._residuals[agreed.reference_id, frozenset(group.members)] = self._residual_key
+        if self._residual is not None:
+            self._residuals[agreed.reference_id, frozenset(group.members)] = self._residual
         while agreed.is_lasting and len(self._residuals) > num_axes:
             del self._residuals[next(iter(self._residuals))]
 
@@ -252,23 +237,5 @@ class QuantizedAverager:
 
     def measure_change(self, sent: Tensor, plan: RoundPlan, agreed: RoundPlan) -> RoundChange:
         """Estimates the way to the group's mean from the sketch's sample."""
-        layout, (rows, stripes) = self.layout, self._sampled
-        chosen: Any = slice(None)
-        if agreed.num_stripes < layout.num_stripes:
-            chosen = (stripes - agreed.first_stripe) % layout.num_stripes < agreed.num_stripes
-            rows, stripes = rows[chosen], stripes[chosen]
-
-        def sample(memory: Tensor, plan: RoundPlan) -> Tensor:
-            positions = (stripes - plan.first_stripe) % layout.num_stripes if plan.first_stripe else stripes
-            return torch.from_numpy(layout.message(memory, plan).blocks.numpy()[rows, positions])
-
-        change, rescaling = np.zeros((self._sketch.num_sampled, BLOCK), np.float32), None
-        if len(rows):
-            mean = dequantize(sample(self.answer, agreed), agreed.bits)
-            if agreed.is_rescaled and not agreed.spans_grid:  # it sends all stripes
-                factors, own = np.ones((len(rows), 1), np.float32), self._sampled_factors()
-                factors[self._first_sampled :][: len(own), 0] = own
-                rescaling = self._sketch(mean * torch.from_numpy(1 - 1 / factors))[1].numpy()
-            change[chosen] = decode_change(mean, agreed, sample(sent, plan), plan.bits).numpy()
-        norm, sketch = self._sketch(torch.from_numpy(change))
-        return RoundChange(float(norm), sketch.numpy().astype(np.float64), rescaling)
+        factors = np.array(self._sampled_factors(), np.float32)
+        return self._meter.measure(sent, plan, self.answer, agreed, factors=factors, first_factor=self._first_sampled)

@@ -284,7 +284,8 @@ class RoundRunner:
         if gossip.is_quantized and not is_exact:
             result.fragment_share = agreed.num_stripes / self._layout.num_stripes
         alpha = 1.0 if is_exact else gossip.alpha
-        change = self._quantized.measure_change(memory.message, plan, agreed)
+        change = self._quantized.measure_change(memory.message, plan._replace(is_sampled=True), agreed)
+        assert change.sketch is not None
         if change.rescaling is not None:
             result.sketch_rescaling = tuple((len(result.group) * change.rescaling).tolist())
         result.delta_norm = alpha * change.norm

@@ -68,7 +68,7 @@ def _measure_arithmetic(bits: int, num_fragments: int, device: torch.device) -> 
     from ray_gossip.codec.planning import RoundConditions
     from ray_gossip.codec.quantization import BLOCK, BlockLayout
     from ray_gossip.codec.round_result import RoundResult
-    from ray_gossip.codec.slice_mean import MeanTask, Residual, SliceAverager
+    from ray_gossip.codec.slice_mean import MeanTask, average
     from ray_gossip.link.shared_memory import SharedBuffers
     from ray_gossip.training.host_link import DeviceLink, HostLink
     from ray_gossip.training.loop_state import LoopState
@@ -80,7 +80,7 @@ def _measure_arithmetic(bits: int, num_fragments: int, device: torch.device) -> 
     model, memory = torch.nn.ParameterList([torch.rand(size, device=device)]), SharedBuffers(size)
     state, layout = LoopState(model, ModelState(model)), BlockLayout(size, size, num_fragments)
     link = HostLink() if device.type == "cpu" else DeviceLink(device, memory.whole, trial=memory.trial, lasting_bytes=0)
-    codec, averager = Codec(gossip, layout), SliceAverager(device)
+    codec = Codec(gossip, layout)
     codec.start(torch.zeros(size), num_axes=int(gossip.has_moving_references), is_shared=True)
     codec.move_to(link)
 
@@ -89,14 +89,14 @@ def _measure_arithmetic(bits: int, num_fragments: int, device: torch.device) -> 
         codec.encode(state, memory.message)
         codec.end_round(result, state, memory.message)
 
-    def average() -> None:
+    residual = torch.zeros(layout.num_rows // 4, layout.num_stripes, BLOCK, dtype=torch.float32).numpy()
+
+    def average_slice() -> None:
         plan = codec.planner.plan
-        parts = [link.to_device([each]) for each in layout.message(memory.message, plan).blocks.chunk(4)]
-        residual = Residual(0, (len(parts[0]), layout.num_stripes, BLOCK), frozenset()) if bits < 32 else None
-        ranges, answer = [*layout.stripe_ranges(plan)], torch.empty_like(parts[0])
-        task = MeanTask("none", [1.0] * 4, [bits] * 4, bits, stripe_ranges=ranges, residual=residual)
-        averager.average(task._replace(sampled=slice(1)) if bits < 32 else task, parts, [answer])
-        link.to_host(answer, [memory.answer[: answer.nbytes].view(answer.shape)])
+        parts = [each.view(-1).numpy().data for each in layout.message(memory.message, plan).blocks.chunk(4)]
+        answer = layout.message(memory.answer, plan).blocks[: len(residual)].numpy()
+        task = MeanTask("none", [1.0] * 4, [bits] * 4, bits, stripe_ranges=[*layout.stripe_ranges(plan)])
+        average(task._replace(residual=residual, sampled=slice(1)) if bits < 32 else task, parts, [answer])
 
     def timed(work: Callable[[], None]) -> float:
         started = time.perf_counter()
@@ -107,7 +107,7 @@ def _measure_arithmetic(bits: int, num_fragments: int, device: torch.device) -> 
     num_threads = torch.get_num_threads()
     torch.set_num_threads(1)
     try:
-        own_s, mean_s = (min(timed(work) for _ in range(_NUM_TRIES)) for work in (run_round, average))
+        own_s, mean_s = (min(timed(work) for _ in range(_NUM_TRIES)) for work in (run_round, average_slice))
     finally:
         torch.set_num_threads(num_threads)
     return own_s / size, mean_s / size
