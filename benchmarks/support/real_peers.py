@@ -10,7 +10,7 @@ import atexit
 import contextlib
 import multiprocessing
 import traceback
-from collections.abc import Callable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from multiprocessing.connection import Connection
 from types import TracebackType
 from typing import Any, Literal
@@ -61,9 +61,13 @@ class VectorState:
 
     read_paused_state = read_state
 
-    @contextlib.contextmanager
-    def flat_views(self, *, write: bool = False) -> Iterator[list[torch.Tensor]]:
-        yield [self.values]
+    def flat_views(self, *, write: bool = False) -> contextlib.AbstractContextManager[list[torch.Tensor]]:
+        if self.parameters[0] is not self.values:
+            self.parameters = [self.values]
+        return contextlib.nullcontext(self.parameters)
+
+    def second_moment_views(self, span: range) -> list[tuple[torch.Tensor, float, int]] | None:
+        return []
 
     def read_second_moments(self, span: range, out: torch.Tensor) -> None:
         out.zero_()

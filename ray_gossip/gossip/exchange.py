@@ -103,17 +103,26 @@ class StateExchange:
             options: of `RoundPlanner.choose`.
             arguments: of `RoundRunner.run`.
         """
+        self.sent_at_s = math.inf
+        wait = self.encode(round, options)
+        send = functools.partial(self._send, round=round, plan=self._codec.planner.plan, update=update, **arguments)
+        return send() if wait is None else self._send_after(wait, send)
+
+    def encode(self, round: int, conditions: RoundConditions) -> Callable[[], None] | None:
+        """Plans a round, and writes its message to shared memory.
+
+        Returns:
+            A function, for any thread, that waits until the device has written the message. None if it is complete.
+        """
         if (device := self._snapshot.live_state.device) != self._device:
             self._prepare_for_device(device)
-        self.sent_at_s = math.inf
         self._snapshot.invalidate()
-        self._in_all_ranks(RankExchange.encode, round, options)
-        link, plan = self.rank.link, self._codec.planner.plan
-        send = functools.partial(self._send, round=round, plan=plan, update=update, **arguments)
+        self._in_all_ranks(RankExchange.encode, round, conditions)
+        link = self.rank.link
         if not link.is_pinned and not self._has_warned_of_copies:
             self._has_warned_of_copies = True
             self._notify(f"its steps wait for the copies of each round, because {device} cannot pin shared memory")
-        return self._send_after(link.mark_queued_work(), send) if isinstance(link, DeviceLink) else send()
+        return link.mark_queued_work() if isinstance(link, DeviceLink) else None
 
     def end_round(self, result: RoundResult) -> None:
         """Changes the state if the round has averaged."""
@@ -154,7 +163,6 @@ class StateExchange:
     def _prepare_for_device(self, device: torch.device) -> None:
         """Runs at a round and not before, because only a local step shows how much device memory training needs."""
         self._device = device
-        self.close()
         gossip, state_bytes, num_peers = self._gossip, self._memory.snapshot.nbytes, self._count_peers()
         if why := self._in_all_ranks(RankExchange.prepare_for_device, num_peers):
             self._notify(f"its rounds compute on the CPU and pause the local steps, because {why}")

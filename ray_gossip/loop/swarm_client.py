@@ -63,6 +63,7 @@ class SwarmClient:
         network.open(StateShape.from_model_state(averaged), node=node, data=data)
         self.network = network
         self._session = session
+        self._between_steps = averaged.between_steps
         self.output: Session | StderrReporter = session or StderrReporter(config, network.identity.peer_index)
         self.gossip_engine = GossipEngine(config, network, network.identity, data=data)
         self.engine: Engine = self.gossip_engine
@@ -153,7 +154,8 @@ class SwarmClient:
             self._session.raise_if_stopping()
             if self._session.is_report_due():
                 self._report_progress(self._session)
-        reports = self.engine.after_step(local_step)
+        with self._between_steps:
+            reports = self.engine.after_step(local_step)
         local_step = rejoin_if_absent(self.engine, local_step, reports)
         self.forward_reports(reports)
         self.warn_of_drift(only_if_due=True)

@@ -158,14 +158,14 @@ def choose_memory_format(config: Config, dataset: Dataset, device: torch.device)
 _LOAD = 2**26  # elements, 256 MB
 
 
-def tensor_buckets_for_transfer(sizes: Sequence[int]) -> Iterator[tuple[slice, slice]]:
+def tensor_buckets_for_transfer(sizes: Sequence[int], *, max_size: int | None = None) -> Iterator[tuple[slice, slice]]:
     """Yields the tensors that are copied together, and their range in the flat vector.
 
     Many small tensors take one transfer. A large model takes several, so that the device needs no second copy of it.
     """
     first = begin = end = 0
     for index, size in enumerate(sizes):
-        if end > begin and end + size - begin > _LOAD:
+        if end > begin and end + size - begin > (max_size or _LOAD):
             yield slice(first, index), slice(begin, end)
             first, begin = index, end
         end += size
@@ -179,7 +179,7 @@ class _TimeMark:
         self.device = device
         self._host_s = time.monotonic()
         self._event: Any = None
-        if device.type != "cpu":
+        if device != CPU and device.type != "cpu":  # the first test is faster, but misses "cpu:0"
             module = torch.get_device_module(device)
             self._event = module.Event(enable_timing=True)
             self._event.record(module.current_stream(device))
@@ -214,7 +214,7 @@ class DeviceStopwatch:
     def take_laps(self) -> list[float]:
         """Returns the seconds of the laps that the device has finished since the last call."""
         finished = []
-        while self._laps and all(mark.is_reached for mark in self._laps[0]):
+        while self._laps and self._laps[0][0].is_reached and self._laps[0][1].is_reached:
             start, stop = self._laps.popleft()
             finished.append(stop.seconds_since(start))
         return finished

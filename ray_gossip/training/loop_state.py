@@ -3,7 +3,8 @@
 from __future__ import annotations
 
 import contextlib
-from collections.abc import Iterator, Mapping
+from collections import defaultdict
+from collections.abc import Iterator, Mapping, Sequence
 from typing import Any, NamedTuple
 
 import torch
@@ -11,7 +12,8 @@ from torch import Tensor, nn
 from torch.optim import Optimizer
 
 from ray_gossip.system.tensor_memory import cpu_copy, is_plain, join_sparse_tensors, local_tensor, split_sparse_tensors
-from ray_gossip.training.eval_mode import optimizer_eval_mode
+from ray_gossip.training.eval_mode import has_train_and_eval_modes, optimizer_eval_mode
+from ray_gossip.training.flat_tensors import FlatTensors, is_flat_float
 from ray_gossip.training.model_state import ModelState
 from ray_gossip.training.named_tensors import iter_named_tensors
 from ray_gossip.training.optimizer_state import (
@@ -20,7 +22,7 @@ from ray_gossip.training.optimizer_state import (
     load_flattened_state,
     reset_optimizer_state,
 )
-from ray_gossip.training.optimizer_steps import OptimizerSteps
+from ray_gossip.training.optimizer_steps import OptimizerSteps, SecondMoment
 from ray_gossip.training.ranks import RankGroup
 
 
@@ -52,6 +54,49 @@ class _Outline(NamedTuple):
         return cls(tensor.shape, tensor.dtype, tensor.is_cpu)
 
 
+class _FlatViews:
+    """The context of `flat_views` in its usual case. A generator would take several times as long."""
+
+    def __init__(self, flat: FlatTensors, write: bool) -> None:
+        self._flat = flat
+        self._write = write
+
+    def __enter__(self) -> list[Tensor]:
+        self._vectors = self._flat.read(will_write=self._write)
+        return self._vectors
+
+    def __exit__(self, error_type: type[BaseException] | None, *_: object) -> None:
+        if self._write and error_type is None:
+            self._flat.write(self._vectors)
+
+
+class _MomentPieces:
+    """Pieces of second moments on one device, whose bias is corrected in one way. A kernel handles all of them."""
+
+    def __init__(self) -> None:
+        self.values: list[Tensor] = []
+        self.moments: list[SecondMoment] = []
+        self.places: list[slice] = []  # in this rank's part of a round's range
+
+    def split(self, joined: Tensor) -> Sequence[Tensor]:
+        return joined.split_with_sizes([each.numel() for each in self.values])
+
+    def select(self, whole: Tensor) -> Tensor:
+        """Returns a float32 copy of their places in a vector."""
+        return torch.cat([whole[each] for each in self.places]).to(self.values[0].device).float()
+
+    def bias_corrections(self) -> Tensor:
+        """Returns the divisor of each value, without waiting for the device."""
+        first, sizes = self.moments[0], [each.numel() for each in self.values]
+        if first.is_counted_on_host:
+            corrections = self.values[0].new_ones(sum(sizes))
+            torch._foreach_mul_(self.split(corrections), [each.bias_correction() for each in self.moments])
+            return corrections
+        steps = torch.stack([torch.as_tensor(each.step).view(()) for each in self.moments])
+        of_pieces = 1 - first.beta2 ** steps.to(self.values[0].device, torch.float32).clamp_(min=1)
+        return torch.cat([each.expand(size) for each, size in zip(of_pieces.unbind(), sizes, strict=True)])
+
+
 class LoopState:
     """Implements the engine's `TrainingState` for a torch model, and repeats each change in the peer's other ranks.
 
@@ -68,8 +113,9 @@ class LoopState:
         self.ranks = ranks or RankGroup()
         self.optimizer: Any = optimizer  # engine=hivemind replaces it by a wrapper
         self._own_optimizer = optimizer
+        self._has_optimizer_modes = has_train_and_eval_modes(optimizer)
         self.optimizer_steps = OptimizerSteps()  # the creator makes optimizers report to it
-        self._changed_moments: list[int] = []  # until the other ranks have them
+        self._changed_moments: tuple[int, ...] = ()  # until the other ranks have them
         self._num_counted = 0
         self._has_taken_rest = False  # until the other ranks have it
         self.ranks.on_notification = self._broadcast_averaged_tensors
@@ -82,13 +128,17 @@ class LoopState:
     def count_samples(self, samples: int) -> None:
         self._num_counted += samples
 
-    def optimizer_eval_mode(self) -> contextlib.AbstractContextManager[None]:
+    @contextlib.contextmanager
+    def optimizer_eval_mode(self) -> Iterator[None]:
         """Returns a context in which the model holds the parameters to evaluate, average and save."""
-        return optimizer_eval_mode(self._own_optimizer)
+        with optimizer_eval_mode(self._own_optimizer):
+            if self._has_optimizer_modes:  # it may have given the parameters other memory
+                self.averaged.between_steps.is_checked = False
+            yield
 
     @property
     def device(self) -> torch.device:
-        return next(self.model.parameters()).device
+        return self.averaged.device
 
     @property
     def parameters(self) -> list[Tensor]:
@@ -105,74 +155,91 @@ class LoopState:
     def read_paused_state(self, out: Tensor) -> None:
         self.averaged.read_flat_state(out)
 
+    def flat_views(self, *, write: bool = False) -> contextlib.AbstractContextManager[list[Tensor]]:
+        if self._has_optimizer_modes or self.ranks.is_connected:
+            return self._flat_views_in_general(write=write)
+        return _FlatViews(self.averaged.flat_tensors(), write)
+
     @contextlib.contextmanager
-    def flat_views(self, *, write: bool = False) -> Iterator[list[Tensor]]:
-        with (
-            self.optimizer_eval_mode(),
-            self.averaged.float_tensors(write=write) as tensors,
-            self._own_pieces(dict(enumerate(tensors)), write=write) as pieces,
-        ):
-            yield [piece.values for piece in pieces]
+    def _flat_views_in_general(self, *, write: bool) -> Iterator[list[Tensor]]:
+        self._changed_moments = ()
+        with self.optimizer_eval_mode(), _FlatViews(self.averaged.flat_tensors(), write) as vectors:
+            yield vectors
         if write and not self.is_sharded:
-            self._broadcast_change_to_ranks(_Changed(second_moments=tuple(self._changed_moments)))
-        self._changed_moments.clear()
+            self._broadcast_change_to_ranks(_Changed(second_moments=self._changed_moments))
+
+    def second_moment_views(self, span: range) -> list[tuple[Tensor, float, int]] | None:
+        if self.is_sharded or self.ranks.is_connected:
+            return None
+        parameters, views = self.averaged.checked_parameters, []
+        for index, own, place in self.averaged.positions.overlaps(span.start, span.stop):
+            if (moment := self.optimizer_steps.second_moment(parameters, index)) is not None:
+                values = moment.values
+                if type(values) is not Tensor or not values.is_cpu or not is_flat_float(values) or values.requires_grad:
+                    return None
+                view = values.as_strided((own.stop - own.start,), (1,), values.storage_offset() + own.start)
+                views.append((view, moment.bias_correction(), place.start))
+        return views
 
     def read_second_moments(self, span: range, out: Tensor) -> None:
         out.zero_()
-        with self._second_moments(span, write=False) as found:
-            for values, correction, part in found:
-                out[part].copy_(values / correction)
+        with self._second_moments(span, write=False) as groups:
+            for pieces in groups:
+                unbiased = torch.cat(pieces.values).div_(pieces.bias_corrections()).to(out.dtype).to(out.device)
+                torch._foreach_copy_([out[each] for each in pieces.places], pieces.split(unbiased))
         out.nan_to_num_(posinf=0.0)  # Adam trains on after a square has overflowed, but the round would fail
 
     def update_second_moments(self, span: range, mean: Tensor, sent: Tensor) -> None:
-        with self._second_moments(span, write=True) as found:
-            for values, correction, part in found:
-                target, before = (each[part].to(values.device).float() for each in (mean, sent))
+        with self._second_moments(span, write=True) as groups:
+            for pieces in groups:
+                target, corrections = pieces.select(mean), pieces.bias_corrections()
                 # Adding keeps what rounding and later steps have left out, but alone it could end below zero.
-                change = (target - before).mul_(correction)
-                torch.maximum(change.add_(values), target.mul_(correction / 2), out=values)
+                moved = (target - pieces.select(sent)).mul_(corrections).add_(torch.cat(pieces.values))
+                torch.maximum(moved, target.mul_(corrections.div_(2)), out=moved)
+                torch._foreach_copy_(pieces.values, pieces.split(moved))
 
     @contextlib.contextmanager
-    def _second_moments(self, span: range, *, write: bool) -> Iterator[list[tuple[Tensor, Tensor, slice]]]:
-        """Yields this rank's pieces of a range: their moments, bias correction, and place in its part of the range."""
-        parameters, moments, corrections = self.averaged.checked_tensors, {}, {}
-        indices = [index for index, _, _ in self.averaged.positions.overlaps(span.start, span.stop)]
-        found = self.optimizer_steps.second_moments([parameters[index] for index in indices])
-        for index, each in zip(indices, found, strict=True):
-            if each is not None:
-                moments[index], corrections[index] = local_tensor(each[0]), each[1]
+    def _second_moments(self, span: range, *, write: bool) -> Iterator[list[_MomentPieces]]:
+        """Yields this rank's pieces of a range."""
+        parameters, moments, tensors = self.averaged.checked_parameters, {}, {}
+        for index, _, _ in self.averaged.positions.overlaps(span.start, span.stop):
+            if (moment := self.optimizer_steps.second_moment(parameters, index)) is not None:
+                moments[index] = moment
+                tensors[index] = local_tensor(moment.values)
             elif self.is_sharded:  # all ranks must pass on the same pieces
-                moments[index] = torch.zeros_like(local_tensor(parameters[index]))
-        with torch.no_grad():
-            tensors = {index: moment.float().contiguous() for index, moment in moments.items()}
-            with self._own_pieces(tensors, write=write) as pieces:
-                clipped, offset = [], self._count_own_before(span.start)
-                for index, begin, values in pieces:
-                    values = values[max(0, span.start - begin) : max(0, span.stop - begin)]
-                    first = self._count_own_before(max(begin, span.start)) - offset
-                    if len(values) and index in corrections:
-                        clipped.append((values, corrections[index], slice(first, first + len(values))))
-                yield clipped
-            for index, moment in moments.items() if write else ():
-                self._changed_moments.append(index)
-                if tensors[index] is not moment:
-                    moment.copy_(tensors[index])
+                tensors[index] = torch.zeros_like(local_tensor(parameters[index]))
+        with (
+            _FlatViews(FlatTensors([*tensors.values()]), write) as vectors,
+            self._own_pieces(dict(zip(tensors, vectors, strict=True)), write=write) as pieces,
+        ):
+            groups, offset = defaultdict[Any, _MomentPieces](_MomentPieces), self._count_own_before(span.start)
+            for index, begin, values in pieces:
+                values = values[max(0, span.start - begin) : max(0, span.stop - begin)]
+                first = self._count_own_before(max(begin, span.start)) - offset
+                if values.numel() and (moment := moments.get(index)) is not None:
+                    group = groups[values.device, None if moment.is_counted_on_host else moment.beta2]
+                    group.values.append(values)
+                    group.moments.append(moment)
+                    group.places.append(slice(first, first + values.numel()))
+            yield [*groups.values()]
+        if write:
+            self._changed_moments = tuple(tensors)
 
     def _own_pieces(
         self, tensors: Mapping[int, Tensor], *, write: bool
     ) -> contextlib.AbstractContextManager[list[Piece]]:
-        """Yields what this rank quantizes of contiguous tensors, which are like those of the state at these indices."""
+        """Yields what this rank quantizes of vectors, which are like the state's tensors at these indices."""
         begins = self.averaged.positions.begins
-        return contextlib.nullcontext([Piece(index, begins[index], each.view(-1)) for index, each in tensors.items()])
+        return contextlib.nullcontext([Piece(index, begins[index], each) for index, each in tensors.items()])
 
     def _count_own_before(self, position: int) -> int:
         return position
 
     def _second_moment_of(self, position: int) -> Tensor:
         """Returns a stand-in if this rank has none, because it must take part in the same transfers as rank 0."""
-        parameter = self.parameters[position]
-        (found,) = self.optimizer_steps.second_moments([parameter])
-        return torch.zeros_like(parameter) if found is None else found[0]
+        parameters = self.averaged.checked_parameters
+        found = self.optimizer_steps.second_moment(parameters, position)
+        return torch.zeros_like(parameters[position]) if found is None else found.values
 
     def write_state(self, flat: Tensor) -> None:
         with self.optimizer_eval_mode():

@@ -9,9 +9,6 @@ The vector holds, in this order:
 The user can name *extra tensors*, such as an EMA, a codebook or layers that are unfrozen later. A parameter among them
 is treated as if it were trainable, and a buffer as a statistic, so a peer that joins after unfreezing fits in.
 
-A bfloat16 parameter has a *remainder* in float32: what rounding has left out of the deltas so far. The vector includes
-it. Without it, an update that only a few members of a group have would round to nothing in their mean.
-
 Tied tensors count once. All other tensors are *the rest*: frozen parameters, masks, position tables, counters, the
 vectors of spectral norm, integers and non-persistent buffers. A joining peer copies the rest; rounds do not touch it,
 and `drift.py` warns if training does.
@@ -22,7 +19,6 @@ trainable later is a UserError, unless it is an extra tensor.
 
 from __future__ import annotations
 
-import contextlib
 import hashlib
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from fnmatch import fnmatchcase
@@ -32,7 +28,6 @@ import torch
 from torch import Tensor, nn
 from torch.nn.parameter import is_lazy
 from torch.optim import Optimizer
-from torch.utils.weak import WeakTensorKeyDictionary
 
 from ray_gossip.config.error_text import suggest_names
 from ray_gossip.errors import UserError
@@ -47,10 +42,12 @@ from ray_gossip.system.tensor_memory import (
     narrow_expanded_dims,
 )
 from ray_gossip.training.device import tensor_buckets_for_transfer
+from ray_gossip.training.flat_tensors import FlatTensors
 from ray_gossip.training.named_tensors import NamedTensor, iter_named_tensors, to_state_dict_key, unwrap_model
 from ray_gossip.training.shard import Concatenation
 
 HOW_TO_ADD = "name it or its module in join(extra_tensors=[...]) or in gossip.extra_tensors"
+_PLAIN_CLASSES = (nn.Parameter, Tensor)
 
 
 class _TensorSpec(NamedTuple):
@@ -69,6 +66,20 @@ class _TensorSpec(NamedTuple):
         return f"the momentum of {self.name}" if self.kind == "momentum" else self.name
 
 
+class _Pause:
+    """A context in which no code of the user runs, so that one check of the model holds until its end."""
+
+    def __init__(self) -> None:
+        self.is_active = False
+        self.is_checked = False
+
+    def __enter__(self) -> None:
+        self.is_active = True
+
+    def __exit__(self, *_: object) -> None:
+        self.is_active = self.is_checked = False
+
+
 class ModelState:
     """The averaged tensors of a model as a vector, [size] float32: parameters, statistics, momentum.
 
@@ -81,6 +92,7 @@ class ModelState:
 
     Attributes:
         num_transfers: how often the rest was replaced by another peer's.
+        between_steps: a context in which only the first access checks the model, which must not change meanwhile.
 
     Raises:
         UserError: no parameter is trainable, or one has an unsupported dtype, is lazy, or overlaps itself or another.
@@ -113,8 +125,21 @@ class ModelState:
         self.num_parameters = sum(part.shape.numel() for part in self._specs if part.kind == "parameter")
         self._checked_identities: list[Any] = []  # the identities of the model's tensors at the last check
         self.checked_tensors: list[Tensor] = []  # the latest result of `current_tensors`
-        self._remainders: Any = WeakTensorKeyDictionary()  # by this rank's part of a parameter
+        self.between_steps = _Pause()
+        self.checked_parameters: list[Tensor] = []
+        self._with_momentum: list[Tensor] = []  # the parameters whose momentum ends the vector
+        self._first_module = model  # that has parameters of its own
+        self._flat = FlatTensors([])
+        self._is_flat_checked = False
         self.current_tensors()  # validates the model
+
+    @property
+    def device(self) -> torch.device:
+        """The device of the model's first parameter."""
+        for parameter in self._first_module._parameters.values():  # `parameters()` takes several times as long
+            if parameter is not None:
+                return parameter.device
+        return next(self.model.parameters()).device
 
     @property
     def layout_digest(self) -> str:
@@ -145,48 +170,28 @@ class ModelState:
             else:
                 out[span].copy_(torch.cat(pieces) if pieces[1:] else pieces[0])  # one transfer
 
-    @torch.no_grad()
     def read_tensor(self, tensor: Tensor) -> Tensor:
         """Returns the values of one of the state's tensors, or of this rank's part of it, in float32."""
-        remainder: Tensor | None = None if tensor.dtype == torch.float32 else self._remainders.get(tensor)
-        if remainder is None:
-            return tensor.float()
-        # One that exceeds the weight's last bit is left from a value that the loop has replaced, as pruning does.
-        remainder = remainder.to(tensor.device)
-        return remainder.where(remainder.abs() <= tensor.abs() * torch.finfo(tensor.dtype).eps, 0).add_(tensor)
+        return self._flat.read_tensor(tensor)
 
     def drop_remainders(self) -> None:
         """Call it when the parameters are replaced."""
-        self._remainders.clear()
+        self._flat.drop_remainders()
 
-    @contextlib.contextmanager
-    def float_tensors(self, *, write: bool = False) -> Iterator[list[Tensor]]:
-        """Yields the state's tensors, or this rank's parts of them, as contiguous float32. Most are not copies.
-
-        Args:
-            write: changes to them are changes to the state. A running variance that would become negative keeps its
-                value, because the layer would return NaN. That happens when it has dropped during a round.
-        """
-        tensors = [*map(local_tensor, self.current_tensors())]
-        with torch.no_grad():
-            values = [
-                each if each.dtype == torch.float32 and each.is_contiguous() else self.read_tensor(each).contiguous()
-                for each in tensors
-            ]
-            variances = [each for part, each in zip(self._specs, values, strict=True) if write and part.is_variance]
-            before = [each.clone() for each in variances]
-            yield values
-            for variance, old in zip(variances, before, strict=True):
-                variance.copy_(torch.where(variance < 0, old, variance))
-            for part, tensor, new in zip(self._specs, tensors, values, strict=True):
-                if not write or new is tensor:
-                    continue
-                if tensor.element_size() > 4:  # it keeps the digits that float32 lacks
-                    tensor.add_(new.sub_(tensor.float()))
-                elif tensor.element_size() < 4 and part.kind == "parameter":
-                    self._remainders[tensor] = new.sub_(tensor.copy_(new))
-                else:
-                    tensor.copy_(new)
+    def flat_tensors(self) -> FlatTensors:
+        """Returns the state's tensors, or this rank's parts of them. It is the same object while they are the same."""
+        current = self.current_tensors()
+        if not self._is_flat_checked:
+            tensors = [*map(local_tensor, current)]
+            if not self._flat.is_valid_for(tensors):
+                variances = [index for index, part in enumerate(self._specs) if part.is_variance]
+                flat = FlatTensors(
+                    tensors, num_parameters=len(self.checked_parameters), variances=variances, is_reused=True
+                )
+                flat.take_remainders(self._flat)
+                self._flat = flat
+            self._is_flat_checked = True
+        return self._flat
 
     @torch.no_grad()
     def write_flat_state(self, flat: Tensor) -> None:
@@ -252,17 +257,27 @@ class ModelState:
 
     def current_tensors(self) -> list[Tensor]:
         """Returns the current tensors of the vector. Raises UserError if the model has changed since the start."""
-        present = _tensor_identities(self.model)
-        # The full check takes longer than a small round.
-        if present != self._checked_identities or self._optimizer is not None:
-            self.checked_tensors = self._look_up_tensors()
+        pause = self.between_steps
+        present = self._checked_identities if pause.is_checked else _tensor_identities(self.model)
+        has_changed = present is not self._checked_identities and present != self._checked_identities
+        if has_changed or (self._with_momentum and self._has_new_momentum()):
+            self.checked_tensors = self._look_up_tensors()  # it takes longer than a small round
+            self.checked_parameters = self.checked_tensors[: sum(part.kind == "parameter" for part in self._specs)]
+            self._first_module = next(each for each in self.model.modules() if [*each.parameters(recurse=False)])
             self._checked_identities = present
+            self._is_flat_checked = False
+        pause.is_checked = pause.is_active
         return self.checked_tensors
 
     def current_parameters(self) -> list[Tensor]:
-        """Returns the leading tensors of the vector, which hold its `num_parameters`."""
-        tensors = zip(self._specs, self.current_tensors(), strict=True)
-        return [tensor for part, tensor in tensors if part.kind == "parameter"]
+        """Returns the leading tensors of the vector, which hold its `num_parameters`. Do not change the list."""
+        self.current_tensors()
+        return self.checked_parameters
+
+    def _has_new_momentum(self) -> bool:
+        """Returns whether the optimizer's state was replaced, which a state transfer does also between steps."""
+        known = self.checked_tensors[-len(self._with_momentum) :]
+        return any(self._momentum_buffer(each) is not old for each, old in zip(self._with_momentum, known, strict=True))
 
     def _look_up_tensors(self) -> list[Tensor]:
         named = {found.name: found.tensor for found in iter_named_tensors(self.model)}
@@ -281,6 +296,7 @@ class ModelState:
         memories = [MemoryRegion.from_tensor(tensor) for tensor in tensors]
         self._check_no_overlapping_tensors(memories)
         self._check_no_new_tensors(set(memories))
+        self._with_momentum = [named[part.name] for part in self._specs if part.kind == "momentum"]
         return tensors
 
     def _check_no_overlapping_tensors(self, memories: list[MemoryRegion]) -> None:
@@ -376,16 +392,23 @@ def check_same_shape_and_dtype(name: str, own: Tensor, given: Tensor | None) -> 
 
 def _tensor_identities(model: nn.Module) -> list[Any]:
     """Returns values that change when a tensor is replaced, frozen or unfrozen, or a module changes its mode."""
-    modules, seen, found = [model], {model}, []
+    modules, seen, found = [model], {model}, list[Any]()
     for module in modules:  # `model.modules()` also builds their names, which takes longer than the rest
-        for tensor in (*module._parameters.values(), *module._buffers.values()):
-            if tensor is not None and not is_lazy(tensor):
-                address = tensor.data_ptr() if tensor.layout is torch.strided else 0
-                found.append((id(tensor), address, tensor.shape, tensor.requires_grad, module.training))
-        for child in module._modules.values():
-            if child is not None and child not in seen:
-                seen.add(child)
-                modules.append(child)
+        if module._parameters or module._buffers:
+            found.append(module.training)
+            for tensor in (*module._parameters.values(), *module._buffers.values()):
+                if type(tensor) not in _PLAIN_CLASSES and tensor is not None:
+                    found += id(tensor), tensor.requires_grad
+                    tensor = None if is_lazy(tensor) else local_tensor(tensor)
+                if tensor is not None:
+                    found += id(tensor), tensor.shape, tensor.requires_grad
+                    if tensor.layout is torch.strided:
+                        found += tensor.data_ptr(), tensor.stride()
+        if module._modules:
+            for child in module._modules.values():
+                if child is not None and child not in seen:
+                    seen.add(child)
+                    modules.append(child)
     return found
 
 

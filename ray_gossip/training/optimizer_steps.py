@@ -3,9 +3,10 @@
 from __future__ import annotations
 
 import functools
-from collections.abc import Iterator, Mapping, Sequence
+import math
+import weakref
+from collections.abc import Mapping, Sequence
 from typing import Any, NamedTuple
-from weakref import WeakKeyDictionary
 
 import torch
 from torch import Tensor
@@ -16,100 +17,145 @@ from ray_gossip.mixing.rescaling import NORMALIZING_OPTIMIZERS, OptimizerUpdate
 _ALWAYS_DECOUPLED = ("AdamW", "Muon")
 
 
-class _GroupStep(NamedTuple):
-    """The latest step of a parameter group."""
+class SecondMoment(NamedTuple):
+    """The second moment that Adam or its kin keeps for a parameter."""
 
-    lr: Any  # reading a tensor would wait for its device, which a CUDA graph forbids
-    decoupled_decay: float
+    values: Tensor
     beta2: Any
-    has_gradient: dict[int, bool]  # by the id of each parameter
+    step: Any  # a fused optimizer counts on the device, and creates its state also in a step that it skips
+
+    @property
+    def is_counted_on_host(self) -> bool:
+        return getattr(self.step, "is_cpu", True) and getattr(self.beta2, "is_cpu", True)
+
+    def bias_correction(self) -> float:
+        """Returns the divisor that removes its bias. It waits for the device unless `is_counted_on_host`."""
+        return 1 - math.pow(float(self.beta2), max(1.0, float(self.step)))
+
+
+class _Group:
+    """A parameter group, and its latest step."""
+
+    def __init__(self, optimizer: Optimizer, parameter_ids: list[int]) -> None:
+        self.optimizer = weakref.ref(optimizer)
+        self.parameter_ids = parameter_ids
+        self.is_normalized = _is_one_of(optimizer, NORMALIZING_OPTIMIZERS)
+        self.is_recent = False  # it has stepped since `end_local_step`
+        self.beta2: Any = None
+        self.skipped_ids: list[int] = []  # of the parameters that had no gradient, and so no decay
+        self._is_decoupled = _is_one_of(optimizer, _ALWAYS_DECOUPLED)
+        self._lr: Any = None  # reading a tensor would wait for its device, which a CUDA graph forbids
+        self._decay = 0.0
+
+    def record_step(self, group: Mapping[str, Any]) -> None:
+        self.is_recent = True
+        if self.is_normalized:
+            self.beta2 = group["betas"][1] if "betas" in group else None
+            self._lr = group.get("lr")
+            is_decoupled = group.get("decoupled_weight_decay", self._is_decoupled)
+            self._decay = group.get("weight_decay", 0.0) if is_decoupled else 0.0
+            self.skipped_ids = [id(each) for each in group["params"] if each.grad is None] if is_decoupled else []
+
+    def decay_factor(self) -> float:
+        return min(1.0, max(0.0, 1 - float(self._lr) * self._decay)) if self._decay else 1.0
+
+
+class _Assignment:
+    """Says which of `groups` has last stepped each parameter."""
+
+    def __init__(self, parameters: Sequence[Tensor], groups: list[_Group]) -> None:
+        self.parameters = parameters
+        self.groups = groups
+        self.sizes = [each.numel() for each in parameters]
+        by_id = {key: group for group in groups for key in group.parameter_ids}
+        self.owners = [by_id.get(id(each)) for each in parameters]
+        self.distinct_owners = [each for each in dict.fromkeys(self.owners) if each is not None]
+        # bfloat16 rounds a usual decay away.
+        self.decaying_owners = [by_id.get(id(each)) if each.itemsize >= 4 else None for each in parameters]
+        self.indices = {id(each): index for index, each in enumerate(parameters)}
 
 
 class OptimizerSteps:
     """Records steps as they happen, because a loop may change the rate and drop the gradients before a round begins.
 
-    If several optimizers step one parameter, as a wrapper and the one inside it do, the last one counts.
+    If several optimizers step one parameter, as a wrapper and the one inside it do, the last one counts. The methods
+    remember their latest list of parameters by its identity, so do not change such a list.
     """
 
     def __init__(self) -> None:
-        self._latest: WeakKeyDictionary[Optimizer, list[_GroupStep]] = WeakKeyDictionary()  # oldest first
-        self._recent = set[int]()  # the ids of those that have stepped since `end_local_step`
+        self._groups: list[_Group] = []  # in the order of their latest steps
+        self._assignment = _Assignment([], [])
 
     def record(self, optimizer: Optimizer, *_: Any) -> None:
         """Call it after each step of any optimizer. It has the signature of a step hook."""
-        is_decoupled = _is_one_of(optimizer, _ALWAYS_DECOUPLED)
-        self._latest.pop(optimizer, None)
-        self._latest[optimizer] = [
-            _GroupStep(
-                group.get("lr"),
-                group.get("weight_decay", 0.0) if group.get("decoupled_weight_decay", is_decoupled) else 0.0,
-                group["betas"][1] if _is_one_of(optimizer, NORMALIZING_OPTIMIZERS) and "betas" in group else None,
-                {id(each): getattr(each, "grad", None) is not None for each in group["params"]},
-            )
-            for group in optimizer.param_groups
-        ]
-        self._recent.add(id(optimizer))
+        known, groups = [], []
+        for each in self._groups:
+            if (owner := each.optimizer()) is optimizer:
+                known.append(each)
+            elif owner is not None:
+                groups.append(each)
+        for index, group in enumerate(optimizer.param_groups):
+            ids = [*map(id, group["params"])]
+            is_known = index < len(known) and known[index].parameter_ids == ids
+            groups.append(known[index] if is_known else _Group(optimizer, ids))
+            groups[-1].record_step(group)
+        self._groups = groups
 
     def end_local_step(self) -> None:
-        self._recent.clear()
+        for group in self._groups:
+            group.is_recent = False
 
     def describe_update(self, parameters: Sequence[Tensor]) -> OptimizerUpdate | None:
         """Returns what the current local step did to these parameters, or None if it has normalized no update."""
-        factors: list[float | None] = []
-        for parameter, found in zip(parameters, self._latest_steps(parameters), strict=True):
-            if found is None or id(found[0]) not in self._recent or not _is_one_of(found[0], NORMALIZING_OPTIMIZERS):
-                factors.append(None)
-                continue
-            # An optimizer skips a parameter without a gradient, and bfloat16 rounds a usual decay away.
-            step = found[1]
-            decays = step.decoupled_decay and step.has_gradient[id(parameter)] and parameter.itemsize >= 4
-            factors.append(min(1.0, max(0.0, 1 - float(step.lr) * step.decoupled_decay)) if decays else 1.0)
-        if all(factor is None for factor in factors):
+        assignment = self._assign(parameters)
+        groups = [each for each in assignment.distinct_owners if each.is_recent and each.is_normalized]
+        if not groups:
             return None
-        return OptimizerUpdate(
-            sizes=[each.numel() for each in parameters],
-            decay_factors=[1.0 if factor is None else factor for factor in factors],
-            is_normalized=[factor is not None for factor in factors],
-        )
+        by_group: dict[_Group | None, float] = {each: each.decay_factor() for each in groups}
+        factors = [by_group.get(each, 1.0) for each in assignment.decaying_owners]
+        for group in groups:
+            for key in group.skipped_ids:
+                if (index := assignment.indices.get(key)) is not None and assignment.owners[index] is group:
+                    factors[index] = 1.0
+        return OptimizerUpdate(assignment.sizes, factors, [each in by_group for each in assignment.owners])
 
     def normalizes(self, parameters: Sequence[Tensor]) -> bool:
         """Returns whether a known optimizer normalizes the updates of any of these parameters."""
-        return any(_is_one_of(each, NORMALIZING_OPTIMIZERS) for each in self.optimizers_of(parameters))
+        return any(each.is_normalized for each in self._assign(parameters).distinct_owners)
 
     @property
     def has_second_moments(self) -> bool:
-        return any(step.beta2 is not None for steps in list(self._latest.values()) for step in steps)
+        return any(each.beta2 is not None and each.optimizer() is not None for each in self._groups)
 
     def optimizers_of(self, parameters: Sequence[Tensor]) -> list[Optimizer]:
         """Returns the optimizers that have stepped these parameters."""
-        return [*dict.fromkeys(found[0] for found in self._latest_steps(parameters) if found is not None)]
+        optimizers = dict.fromkeys(each.optimizer() for each in self._assign(parameters).distinct_owners)
+        return [each for each in optimizers if each is not None]
 
-    def second_moments(self, parameters: Sequence[Tensor]) -> Iterator[tuple[Tensor, Tensor] | None]:
-        """Yields for each parameter the second moment of Adam or its kin, and the divisor that removes its bias."""
-        for parameter, found in zip(parameters, self._latest_steps(parameters), strict=True):
-            state = {} if found is None or found[1].beta2 is None else found[0].state.get(parameter, {})
-            if found is None or not _has_moment_like_adam(state, parameter):
-                yield None
-            else:  # a fused optimizer creates its state also in a step that it skips
-                yield state["exp_avg_sq"], 1 - found[1].beta2 ** torch.as_tensor(state["step"]).clamp(min=1)
+    def second_moment(self, parameters: Sequence[Tensor], index: int) -> SecondMoment | None:
+        """Returns the second moment of `parameters[index]`, if it has one."""
+        group = self._assign(parameters).owners[index]
+        if group is None or group.beta2 is None or (optimizer := group.optimizer()) is None:
+            return None
+        state = optimizer.state.get(parameters[index], {})
+        if not _has_moment_like_adam(state, parameters[index]):
+            return None
+        return SecondMoment(state["exp_avg_sq"], group.beta2, state["step"])
 
     def find_unreadable_optimizer(self, parameters: Sequence[Tensor]) -> Optimizer | None:
         """Returns one of Adam's kin that keeps its second moments in another form, as a subclass may."""
-        for parameter, found in zip(parameters, self._latest_steps(parameters), strict=True):
-            if found is not None and found[1].beta2 is not None:
-                state = found[0].state.get(parameter)
+        for parameter, group in zip(parameters, self._assign(parameters).owners, strict=True):
+            if group is not None and group.beta2 is not None and (optimizer := group.optimizer()) is not None:
+                state = optimizer.state.get(parameter)
                 if state and not _has_moment_like_adam(state, parameter):
-                    return found[0]
+                    return optimizer
         return None
 
-    def _latest_steps(self, parameters: Sequence[Tensor]) -> Iterator[tuple[Optimizer, _GroupStep] | None]:
-        by_id = {
-            key: (optimizer, step)
-            for optimizer, steps in list(self._latest.items())
-            for step in steps
-            for key in step.has_gradient
-        }
-        return (by_id.get(id(parameter)) for parameter in parameters)
+    def _assign(self, parameters: Sequence[Tensor]) -> _Assignment:
+        groups = [each for each in self._groups if each.optimizer() is not None]
+        if parameters is not self._assignment.parameters or groups != self._assignment.groups:
+            self._assignment = _Assignment(parameters, groups)
+        return self._assignment
 
 
 def is_known_optimizer(optimizer: Optimizer) -> bool:

@@ -14,7 +14,7 @@ from typing import Any, NamedTuple
 import torch
 from torch import Tensor
 
-from ray_gossip.system.tensor_memory import is_dtensor
+from ray_gossip.system.tensor_memory import is_dtensor, local_tensor
 from ray_gossip.training.loop_state import Piece
 from ray_gossip.training.model_state import ModelState
 from ray_gossip.training.ranks import RankGroup
@@ -25,7 +25,7 @@ class _Span(NamedTuple):
 
     tensor_index: int
     holder: int
-    codec: int
+    encoder: int
     in_vector: range
     offset: int  # in the holder's part
 
@@ -42,27 +42,28 @@ class ShardPieces:
         self._ranks = ranks
         self._spans: list[_Span] = []  # that this rank quantizes, or that any rank passes on
         self.own_ranges: list[range] = []
-        codec = 0  # of the latest row
+        encoder = 0  # of the latest row
         for index, holder, held in _held_ranges(averaged):
             is_parameter = held.start < averaged.num_parameters
             cut = -held.start % row_size if is_parameter else len(held)
-            for rank, part in ((codec if is_parameter else 0, held[:cut]), (holder, held[cut:])):
+            for rank, part in ((encoder if is_parameter else 0, held[:cut]), (holder, held[cut:])):
                 if part and (rank == ranks.rank or rank != holder):
                     self._spans.append(_Span(index, holder, rank, part, part.start - held.start))
                 if part and rank == ranks.rank and is_parameter:
                     is_adjacent = self.own_ranges and self.own_ranges[-1].stop == part.start
                     self.own_ranges.append(range((self.own_ranges.pop() if is_adjacent else part).start, part.stop))
-                codec = rank if part else codec
+                encoder = rank if part else encoder
 
     @contextlib.contextmanager
-    def collect(self, tensors: Mapping[int, Tensor], *, write: bool) -> Iterator[list[Piece]]:
+    def collect(self, vectors: Mapping[int, Tensor], *, write: bool) -> Iterator[list[Piece]]:
         """Yields what this rank quantizes. A collective call.
 
         Args:
-            tensors: contiguous float32, like this rank's parts of the state's tensors at these indices.
-            write: changes to the pieces are changes to the tensors, in all ranks that hold them.
+            vectors: float32, as long as this rank's parts of the state's tensors at these indices.
+            write: changes to the pieces are changes to the vectors, in all ranks that hold them.
         """
         rank, likes = self._ranks.rank, self._averaged.checked_tensors
+        tensors = {index: each.view(local_tensor(likes[index]).shape) for index, each in vectors.items()}
         by_rows = {index: _shard_by_rows(tensor, like=likes[index]) for index, tensor in tensors.items()}
         spans = [span for span in self._spans if span.tensor_index in tensors]
         flat = {index: tensor.view(-1) for index, tensor in by_rows.items()}
@@ -71,9 +72,9 @@ class ShardPieces:
             for span in spans
             if span.holder == rank
         }
-        passed = [span for span in spans if span.holder != span.codec]
+        passed = [span for span in spans if span.holder != span.encoder]
         received = self._pass_on(passed, held, like=likes[0])
-        own = {span: received[span] if span in received else held[span] for span in spans if span.codec == rank}
+        own = {span: received[span] if span in received else held[span] for span in spans if span.encoder == rank}
         yield [Piece(span.tensor_index, span.in_vector.start, values) for span, values in own.items()]
         if not write:
             return

@@ -12,7 +12,7 @@ from __future__ import annotations
 
 import functools
 from collections.abc import Callable, Iterator, Mapping
-from contextlib import AbstractContextManager
+from contextlib import AbstractContextManager, contextmanager
 from typing import Any, cast
 
 import torch
@@ -70,6 +70,14 @@ class ShardedState(LoopState):
     def read_state(self, out: Tensor) -> None:
         self.averaged.current_tensors()  # raises now, while the other ranks can still be told
         self._run_in_all_ranks(self._read, out)
+
+    @contextmanager
+    def flat_views(self, *, write: bool = False) -> Iterator[list[Tensor]]:
+        with (
+            super().flat_views(write=write) as vectors,
+            self._own_pieces(dict(enumerate(vectors)), write=write) as pieces,
+        ):
+            yield [piece.values for piece in pieces]
 
     def run_in_other_ranks(self, function: Callable[..., None], *arguments: Any) -> None:
         """Makes them call `function(state, *arguments)`, which are pickled."""

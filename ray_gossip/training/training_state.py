@@ -58,8 +58,20 @@ class TrainingState(Protocol):
     def flat_views(self, *, write: bool = False) -> AbstractContextManager[list[torch.Tensor]]:
         """Yields float32 vectors that form the state, or this rank's `Shard` of it. It does not wait for the device.
 
+        If the list is the same object as before, so is the memory of its vectors. That is the rule while the tensors
+        stay the same, unless they are sharded, or some must be copied because they are not contiguous float32.
+
         Args:
             write: changes to them are changes to the state.
+        """
+
+    def second_moment_views(self, span: range) -> list[tuple[torch.Tensor, float, int]] | None:
+        """Returns Adam's second moments of a range, for kernels that change them in place. Call it inside `flat_views`.
+
+        Returns:
+            For each parameter that has them: a float32 vector in host memory, the divisor that removes its bias, and
+            its offset in the range. None if the next two methods must be used: with another device, dtype or memory
+            format, or with several ranks.
         """
 
     def read_second_moments(self, span: range, out: torch.Tensor) -> None:

@@ -48,6 +48,8 @@ class WeightLoads:
 
     def take_change(self) -> bool:
         """Returns whether loading has changed the weights since the last call. A swap that was undone has not."""
+        if self._sharded is None and not self._before:
+            return False
         has_changed = bool(self._changed)
         if (state := self._sharded) is not None and (self._before or state.ranks.rank > 0):
             if state.ranks.rank == 0:

@@ -1,0 +1,222 @@
+"""Presents tensors of any dtype and memory format as float32 vectors, with few kernels however many they are.
+
+A vector holds its tensor's values in row-major order, so messages and checkpoints do not depend on the memory format.
+A contiguous float32 tensor is only viewed. The others are copied in *buckets* of one device and dtype.
+
+A bfloat16 parameter has a *remainder* in float32: what rounding has left out of the changes so far. Its vector includes
+the remainder. Without it, an update that only a few members of a group have would round to nothing in their mean.
+"""
+
+from __future__ import annotations
+
+from collections import defaultdict
+from collections.abc import Iterator, Sequence
+from typing import Any
+
+import torch
+from torch import Tensor
+
+from ray_gossip.training.device import tensor_buckets_for_transfer
+
+_CPU_BUCKET_SIZE = 2**18  # values, which the cache holds
+_MAX_INDEXED_SIZE = 2**22  # a larger tensor is worth a kernel of its own, and so needs no memory for indices
+
+
+class FlatTensors:
+    """Reads and changes a fixed list of tensors. It is valid until one of them gets other memory or strides.
+
+    Args:
+        num_parameters: how many of the leading tensors keep a remainder if their dtype is narrower than float32.
+        variances: the indices of running variances. One that would become negative keeps its value, because the layer
+            would return NaN. That happens when it has dropped during a round.
+        is_reused: it serves many rounds, so it pays to build the indices that reorder a whole bucket at once.
+    """
+
+    def __init__(
+        self,
+        tensors: Sequence[Tensor],
+        *,
+        num_parameters: int = 0,
+        variances: Sequence[int] = (),
+        is_reused: bool = False,
+    ) -> None:
+        self._tensors = tensors
+        self._identities = [*map(_identify, tensors)]
+        self._variances = defaultdict[torch.device, list[int]](list)
+        for index in variances:
+            self._variances[tensors[index].device].append(index)
+        self._old_variances: list[Tensor] = []
+        with torch.inference_mode(False):  # or rounds outside that mode could not write to the views
+            detached = [each.detach() for each in tensors]
+            self._views = [each.view(-1) if is_flat_float(each) else each for each in detached]
+            self._buckets = [
+                _Bucket(indices, [detached[index] for index in indices], is_parameter=indices[0] < num_parameters)
+                for indices in _group_copied_tensors(detached, num_parameters, may_index=is_reused)
+            ]
+        self._bucket_of = {id(tensors[index]): (each, index) for each in self._buckets for index in each.indices}
+
+    @property
+    def lasting_bytes(self) -> int:
+        """The memory that remainders and indices will take, and have not taken yet."""
+        return sum(bucket.unallocated_bytes for bucket in self._buckets)
+
+    @property
+    def passing_bytes(self) -> int:
+        """The memory of the copies that `read` returns."""
+        return sum(4 * sum(bucket.sizes) for bucket in self._buckets)
+
+    def is_valid_for(self, tensors: Sequence[Tensor]) -> bool:
+        return self._identities == [*map(_identify, tensors)]
+
+    def read(self, *, will_write: bool = False) -> list[Tensor]:
+        """Returns a vector for each tensor. Unless some are copies, it is the same list each time."""
+        vectors = [*self._views] if self._buckets else self._views
+        for bucket in self._buckets:
+            for index, vector in zip(bucket.indices, bucket.read(will_write=will_write), strict=True):
+                vectors[index] = vector
+        if will_write and self._variances:
+            self._old_variances = [torch.cat([vectors[index] for index in each]) for each in self._variances.values()]
+        return vectors
+
+    def write(self, vectors: Sequence[Tensor]) -> None:
+        """Stores the changes that were made in place to the result of `read(will_write=True)`."""
+        for indices, old in zip(self._variances.values(), self._old_variances, strict=True):
+            variances = [vectors[index] for index in indices]
+            new = torch.cat(variances)
+            guarded = torch.where(new < 0, old, new)
+            torch._foreach_copy_(variances, guarded.split_with_sizes([each.numel() for each in variances]))
+        for bucket in self._buckets:
+            bucket.write()
+
+    def read_tensor(self, tensor: Tensor) -> Tensor:
+        """Returns the values of one of the tensors in float32, in its shape."""
+        remainder = self._find_remainder(tensor)
+        values = tensor.detach()
+        return values.float() if remainder is None else _add_remainder(values, remainder.view(tensor.shape))
+
+    def drop_remainders(self) -> None:
+        for bucket in self._buckets:
+            bucket.remainder = None
+
+    def take_remainders(self, earlier: FlatTensors) -> None:
+        """Continues with the remainders of the tensors that `earlier` has too. They may have moved since."""
+        for bucket in self._buckets:
+            tensors = [self._tensors[index] for index in bucket.indices]
+            found = [*map(earlier._find_remainder, tensors)]
+            if any(each is not None for each in found):
+                bucket.remainder = torch.cat(
+                    [
+                        tensor.new_zeros(tensor.numel(), dtype=torch.float32) if each is None else each
+                        for tensor, each in zip(tensors, found, strict=True)
+                    ]
+                )
+
+    def _find_remainder(self, tensor: Tensor) -> Tensor | None:
+        bucket, index = self._bucket_of.get(id(tensor), (None, 0))
+        if bucket is None or bucket.remainder is None:
+            return None
+        begin = sum(bucket.sizes[: bucket.indices.index(index)])
+        return bucket.remainder[begin : begin + tensor.numel()].to(tensor.device)
+
+
+class _Bucket:
+    """Tensors that are copied together. If they are several, the memory of each has no gaps."""
+
+    def __init__(self, indices: list[int], tensors: list[Tensor], *, is_parameter: bool) -> None:
+        self.indices = indices
+        self.sizes = [each.numel() for each in tensors]
+        self.remainder: Tensor | None = None
+        self._tensors = tensors
+        self._dtype = tensors[0].dtype
+        self._has_remainder = is_parameter and self._dtype.itemsize < 4
+        self._memories = [_in_memory_order(each).view(-1) for each in tensors] if len(tensors) > 1 else []
+        self._is_reordered = len(tensors) > 1 and not tensors[0].is_contiguous()
+        self._orders: tuple[Tensor, Tensor] | None = None
+        self._values: Tensor | None = None  # from `read` until `write`
+
+    @property
+    def unallocated_bytes(self) -> int:
+        remainder_bytes = 4 if self._has_remainder and self.remainder is None else 0
+        index_bytes = 8 if self._is_reordered and self._orders is None else 0
+        return (remainder_bytes + index_bytes) * sum(self.sizes)
+
+    def read(self, *, will_write: bool) -> Sequence[Tensor]:
+        stored = self._gather()
+        values = stored.float() if self.remainder is None else _add_remainder(stored, self.remainder)
+        self._values = values if will_write else None
+        return values.split_with_sizes(self.sizes)
+
+    def write(self) -> None:
+        values, self._values = self._values, None
+        assert values is not None
+        if self._dtype.itemsize > 4:  # it keeps the digits that float32 lacks
+            old = self._gather()
+            stored = old + values.sub_(old.float())
+        else:
+            stored = values.to(self._dtype)
+        self._scatter(stored)
+        if self._has_remainder:
+            self.remainder = values.sub_(stored)
+
+    def _gather(self) -> Tensor:
+        if not self._memories:
+            return self._tensors[0].contiguous().view(-1)
+        stored = torch.cat(self._memories)
+        return stored.index_select(0, self._get_orders()[0]) if self._is_reordered else stored
+
+    def _scatter(self, stored: Tensor) -> None:
+        if not self._memories:
+            self._tensors[0].copy_(stored.view(self._tensors[0].shape))
+            return
+        if self._is_reordered:
+            stored = stored.index_select(0, self._get_orders()[1])
+        torch._foreach_copy_(self._memories, stored.split_with_sizes(self.sizes))
+
+    def _get_orders(self) -> tuple[Tensor, Tensor]:
+        """Returns the indices that turn the order of memory into row-major order, and those for the way back."""
+        if self._orders is None:
+            positions = torch.arange(sum(self.sizes), dtype=torch.int32, device=self._tensors[0].device)
+            to_rows, to_memory = torch.empty_like(positions), torch.empty_like(positions)
+            parts = (each.split_with_sizes(self.sizes) for each in (positions, to_rows, to_memory))
+            for tensor, own, rows, memory in zip(self._tensors, *parts, strict=True):
+                rows.view(tensor.shape).copy_(own.as_strided(tensor.shape, tensor.stride()))
+                memory.as_strided(tensor.shape, tensor.stride()).copy_(own.view(tensor.shape))
+            self._orders = to_rows, to_memory
+        return self._orders
+
+
+def is_flat_float(tensor: Tensor) -> bool:
+    """Returns whether a float32 vector can be a view of this tensor."""
+    return tensor.dtype is torch.float32 and tensor.is_contiguous()
+
+
+def _group_copied_tensors(tensors: Sequence[Tensor], num_parameters: int, *, may_index: bool) -> Iterator[list[int]]:
+    """Yields the indices of the tensors of each bucket."""
+    groups = defaultdict[tuple[Any, ...], list[int]](list)
+    for index, tensor in enumerate(tensors):
+        if is_flat_float(tensor):
+            continue
+        saves_launches = may_index and not tensor.is_cpu and tensor.numel() <= _MAX_INDEXED_SIZE
+        if tensor.is_contiguous() or (saves_launches and _in_memory_order(tensor).is_contiguous()):
+            groups[tensor.device, tensor.dtype, tensor.is_contiguous(), index < num_parameters].append(index)
+        else:
+            yield [index]
+    for indices in groups.values():
+        max_size = _CPU_BUCKET_SIZE if tensors[indices[0]].is_cpu else None
+        for members, _ in tensor_buckets_for_transfer([tensors[index].numel() for index in indices], max_size=max_size):
+            yield indices[members]
+
+
+def _in_memory_order(tensor: Tensor) -> Tensor:
+    if tensor.is_contiguous():
+        return tensor
+    return tensor.permute(sorted(range(tensor.dim()), key=tensor.stride().__getitem__, reverse=True))
+
+
+def _add_remainder(stored: Tensor, remainder: Tensor) -> Tensor:
+    # One that exceeds the weight's last bit is left from a value that the loop has replaced, as pruning does.
+    return remainder.where(remainder.abs() <= stored.abs().mul_(torch.finfo(stored.dtype).eps), 0).add_(stored)
+
+
+def _identify(tensor: Tensor) -> tuple[Any, ...]:
+    return id(tensor), tensor.data_ptr(), tensor.stride()
