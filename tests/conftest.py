@@ -17,6 +17,7 @@ from hypothesis import settings
 from xdist.scheduler import LoadScopeScheduling
 
 from ray_gossip.access.secret_file import TEXT
+from ray_gossip.codec.kernel_cache import CACHE
 
 # no deadline: a machine under load is normal; the same examples in each run: what fails here fails elsewhere
 settings.register_profile("ray_gossip", deadline=None, derandomize=True, max_examples=50)
@@ -39,6 +40,12 @@ def pytest_collection() -> Iterator[None]:
     finally:
         gc.freeze()
         gc.enable()
+
+
+@pytest.fixture(scope="session", autouse=True)
+def _compiled_kernels() -> None:
+    """Makes all rounds use the kernels from the first on, so that no result depends on when the compiler finishes."""
+    assert CACHE.wait(), CACHE.failure
 
 
 @pytest.fixture

@@ -9,6 +9,8 @@ around zero. The product of a level and a scale is exact in float32, so all devi
 
 from __future__ import annotations
 
+import ctypes
+import functools
 import itertools
 import math
 import zlib
@@ -20,23 +22,23 @@ import torch
 from numpy.typing import NDArray
 from torch import Tensor
 
+from ray_gossip.codec.kernel_cache import CACHE
+from ray_gossip.codec.kernels import BLOCK as BLOCK
+from ray_gossip.codec.kernels import FRAGMENT, HEADROOM, MAX_SKETCHED, MAX_SPACING, SAMPLE, TINY
 from ray_gossip.config.gossip import MAX_FRAGMENTS
 from ray_gossip.mixing import SKETCH_SIZE
 from ray_gossip.mixing.bit_budget import MAX_STRIPES
 from ray_gossip.protocol.messages import RoundPlan
 
-BLOCK = 64  # values that share a scale
 MOMENT_PARTS = 20  # a round carries at most one such part of the second moments
 
 _SCALE_BYTES = 2
 _MIN_ROWS = 64  # so that padding adds little, and each member has rows
 _MAX_CACHED_MESSAGES = 16
 _MAX_SKETCHED_BLOCKS = 1024
-_LARGE = 1e15  # the squares of a sample of such values still have a sum in float32
-_HEADROOM = 1.005  # the scale may be rounded down by 0.4 %, and must not clip even then
+_MAX_SCANNED_ITEMS = 2**14  # beyond it, numpy's vectors make up for its calls
 _BFLOAT16_INFINITY = 0x7F80  # the bits of NaN and of negative numbers are larger
 _INTEGERS = {8: torch.int8, 16: torch.int16}
-_LEVELS_OF_BYTE = ((np.arange(256)[:, None] >> np.arange(0, 8, 2) & 3) - 1.5).astype(np.float32).view("V16").ravel()
 
 
 def block_bytes(bits: int) -> int:
@@ -65,29 +67,36 @@ def quantize(values: Tensor, bits: int, *, out: Tensor) -> None:
     if bits == 32:
         out.view(torch.float32).copy_(values)
         return
-    half, tiny = 2 ** (bits - 1), torch.finfo(torch.float32).tiny
-    if bits >= 8:
-        spacing = values.abs().amax(dim=-1, keepdim=True).mul_(_HEADROOM / (half - 1)).bfloat16()
-        out[..., -_SCALE_BYTES:].view(torch.bfloat16).copy_(spacing)
-        out[..., :-_SCALE_BYTES].view(_INTEGERS[bits]).copy_(values.div(spacing.float().clamp_(min=tiny)).round_())
-        return
-    if bits == 2:  # the norm of huge values is infinite
-        spacing = torch.linalg.vector_norm(values, dim=-1, keepdim=True).div_(math.sqrt(BLOCK)).clamp_(max=2.0**61)
-    else:
-        spacing = values.abs().amax(dim=-1, keepdim=True).mul_(_HEADROOM / half).bfloat16().float()
-    levels = values.div(spacing.clamp(min=tiny)).add_(half).clamp_(0, 2 * half - 1)
-    codes = levels.int()
+    half, codes, scales = 2 ** (bits - 1), out[..., :-_SCALE_BYTES], _scales(out)
     if bits == 2:
+        spacing = torch.linalg.vector_norm(values, dim=-1, keepdim=True).div_(math.sqrt(BLOCK))
+        levels = values.div(spacing.clamp_(TINY, MAX_SPACING)).add_(half).clamp_(0, 2 * half - 1)
+        _pack(levels, bits, out=codes)
         levels.floor_().sub_(half - 0.5)
         squared_length = torch.linalg.vector_norm(levels, dim=-1, keepdim=True).square_()
-        spacing = levels.mul_(values).sum(dim=-1, keepdim=True).div_(squared_length)
-    out[..., -_SCALE_BYTES:].view(torch.bfloat16).copy_(spacing)
-    # Neighbouring bytes form a word, whose codes move into its lowest byte.
-    codes = codes.byte().view(torch.int16 if bits == 4 else torch.int32)
-    codes |= codes >> (8 - bits)
+        torch.div(levels.mul_(values).sum(dim=-1, keepdim=True), squared_length, out=scales)
+        return
+    # This norm saves a launch, but a CPU does not vectorize it.
+    largest = values.abs().amax(dim=-1) if values.is_cpu else torch.linalg.vector_norm(values, math.inf, dim=-1)
+    torch.mul(largest[..., None], HEADROOM / (half if bits == 4 else half - 1), out=scales)
+    levels = values.div(scales.clamp(min=TINY))
+    if bits == 4:
+        _pack(levels.add_(half), bits, out=codes)
+    else:
+        codes.view(_INTEGERS[bits]).copy_(levels.round_())
+
+
+def _pack(positions: Tensor, bits: int, *, out: Tensor) -> None:
+    """Rounds down to codes of two or four bits. The first code of a byte is in its lowest bits."""
+    if positions.is_cpu:  # neighbouring bytes form a word, whose codes move into its lowest byte
+        words = positions.int().byte().view(torch.int16 if bits == 4 else torch.int32)
+        words |= words >> (8 - bits)
+        out.copy_(words if bits == 4 else words | words >> 12)
+        return
+    codes = positions.byte()  # strides save launches, but would be slow on a CPU
     if bits == 2:
-        codes |= codes >> 12
-    out[..., :-_SCALE_BYTES].copy_(codes)
+        codes = torch.add(codes[..., ::2], codes[..., 1::2], alpha=4)
+    torch.add(codes[..., ::2], codes[..., 1::2], alpha=16, out=out)
 
 
 def dequantize(blocks: Tensor, bits: int) -> Tensor:
@@ -95,18 +104,25 @@ def dequantize(blocks: Tensor, bits: int) -> Tensor:
     if bits == 32:
         return blocks.view(torch.float32)
     codes = blocks[..., :-_SCALE_BYTES]
-    if bits == 2 and blocks.is_cpu:  # one look-up for each byte is faster than five passes
-        return torch.from_numpy(_LEVELS_OF_BYTE.take(codes.numpy(), mode="wrap").view(np.float32)).mul_(_scales(blocks))
     if bits >= 8:
-        return codes.view(_INTEGERS[bits]).float().mul_(_scales(blocks))
-    if bits == 4:
-        codes = codes.short()
-        codes = codes.bitwise_or_(codes << 4).bitwise_and_(0x0F0F).view(torch.uint8)
+        levels = codes.view(_INTEGERS[bits]).float()
+    elif not blocks.is_cpu:
+        levels = _levels_of_byte(bits, blocks.device).index_select(0, codes.int().view(-1))
+    elif bits == 2:  # numpy looks up short rows faster
+        table = _levels_of_byte(bits, blocks.device).numpy().view("V16").ravel()
+        levels = torch.from_numpy(table.take(codes.numpy(), mode="wrap").view(np.float32))
     else:
-        codes = codes.int()
-        codes |= codes << 12
-        codes = codes.bitwise_or_(codes << 6).bitwise_and_(0x03030303).view(torch.uint8)
-    return codes.float().sub_(2 ** (bits - 1) - 0.5).mul_(_scales(blocks))
+        words = codes.short()
+        levels = words.bitwise_or_(words << 4).bitwise_and_(0x0F0F).view(torch.uint8).float().sub_(7.5)
+    return levels.view(*blocks.shape[:-1], BLOCK).mul_(_scales(blocks))
+
+
+@functools.cache
+def _levels_of_byte(bits: int, device: torch.device) -> Tensor:
+    """Returns float32 [256, codes in a byte]. The device computes it, because a copy from the host would wait."""
+    shifts = torch.arange(0, 8, bits, dtype=torch.int32, device=device)
+    codes: Tensor = (torch.arange(256, dtype=torch.int32, device=device)[:, None] >> shifts) & (2**bits - 1)
+    return codes.float().sub_((2**bits - 1) / 2)
 
 
 def decode_change(answer: Tensor, agreed: RoundPlan, sent: Tensor, sent_bits: int) -> Tensor:
@@ -121,6 +137,11 @@ def compute_reference_id(parameters: Tensor) -> int:
 
 def has_finite_values(encoded: NDArray[np.uint8]) -> bool:
     """Returns whether these bytes decode to finite values: [..., block_bytes], or [..., 2] for second moments."""
+    itemsize, kernels = encoded.shape[-1] if encoded.shape[-1] % 4 else 4, CACHE.get()
+    is_worth_kernel = itemsize > 4 or encoded.size <= _MAX_SCANNED_ITEMS * itemsize
+    if kernels is not None and is_worth_kernel and (data := encoded.data).c_contiguous:
+        mask = 0xFFFF if itemsize == 2 else 0x7FFF  # the last two bytes of a float32 are a bfloat16 too
+        return bool(kernels.largest_last_word(address_of(data), encoded.size, itemsize, mask) < _BFLOAT16_INFINITY)
     if encoded.shape[-1] == 2:
         return bool(encoded.view(np.uint16).max() < _BFLOAT16_INFINITY)
     if encoded.shape[-1] % 4:
@@ -129,8 +150,15 @@ def has_finite_values(encoded: NDArray[np.uint8]) -> bool:
     return math.isfinite(values.min()) and math.isfinite(values.max())  # `isfinite` would allocate a copy
 
 
+def address_of(buffer: memoryview) -> int:
+    """Returns the address of contiguous memory for a kernel. Keep the memory's owner until the kernel has returned."""
+    if buffer.readonly or not buffer.nbytes:
+        return np.frombuffer(buffer, np.uint8).ctypes.data
+    return ctypes.addressof(ctypes.c_char.from_buffer(buffer))  # several times as fast
+
+
 def _scales(blocks: Tensor) -> Tensor:
-    return blocks[..., -_SCALE_BYTES:].view(torch.bfloat16).float()
+    return blocks[..., -_SCALE_BYTES:].view(torch.bfloat16)
 
 
 class Message(NamedTuple):
@@ -178,11 +206,17 @@ class BlockLayout:
 
     @torch.inference_mode(False)  # or rounds outside that mode could not write to the views
     def _split(self, memory: Tensor, plan: RoundPlan) -> Message:
+        assert len(memory) >= self.message_bytes(plan)  # kernels check no bounds
         sizes = [1 + SKETCH_SIZE, self.size - self.num_parameters]
         summary, others = memory[: 4 * sum(sizes)].view(torch.float32).split_with_sizes(sizes)
         end = 4 * sum(sizes) + self.num_rows * plan.num_stripes * block_bytes(plan.bits)
         blocks = memory[4 * sum(sizes) : end].view(self.num_rows, plan.num_stripes, -1)
         return Message(summary, others, blocks, memory[end : self.message_bytes(plan)].view(torch.bfloat16))
+
+    def pack_fragment(self, message: Message, plan: RoundPlan) -> bytes:
+        """Describes the blocks of a message to a kernel."""
+        address = message.blocks.data_ptr()
+        return FRAGMENT.pack(address, plan.bits, plan.first_stripe, plan.num_stripes, self.num_stripes)
 
     def stripe_ranges(self, plan: RoundPlan) -> Iterator[tuple[slice, slice]]:
         """Yields the stripes of a fragment, and their positions in its message. It may wrap around the last stripe."""
@@ -211,17 +245,21 @@ class BlockSketch:
         stride: every `stride`-th block is in the sample.
     """
 
-    def __init__(self, layout: BlockLayout, device: torch.device) -> None:
+    def __init__(self, layout: BlockLayout, device: torch.device, *, max_blocks: int = _MAX_SKETCHED_BLOCKS) -> None:
         num_blocks = layout.num_rows * layout.num_stripes
-        strides = itertools.count(math.ceil(num_blocks / _MAX_SKETCHED_BLOCKS))
+        strides = itertools.count(math.ceil(num_blocks / max_blocks))
         self.stride = next(each for each in strides if math.gcd(each, layout.num_stripes) == 1)  # meets every stripe
         self.num_sampled = math.ceil(num_blocks / self.stride)
         scale = math.sqrt(num_blocks / self.num_sampled)  # from a norm of the sample to that of the model
         signs = np.where(np.random.PCG64(0).random_raw((self.num_sampled, BLOCK)) & 1, scale, -scale)
         self._weights = torch.from_numpy(signs.astype(np.float32)).to(device)
 
+    def pack(self, stride: int) -> bytes:
+        """Describes it to a kernel. With a stride of 0 the sample is empty."""
+        return SAMPLE.pack(self._weights.data_ptr(), stride, SKETCH_SIZE // BLOCK)
+
     def __call__(self, sample: Tensor) -> tuple[Tensor, Tensor]:
         """Returns the model's norm and its sketch [SKETCH_SIZE], from the sampled blocks, [num_sampled, BLOCK]."""
-        signed = (sample * self._weights).clamp_(-_LARGE, _LARGE).view(-1)
+        signed = (sample * self._weights).clamp_(-MAX_SKETCHED, MAX_SKETCHED).view(-1)
         padded = torch.constant_pad_nd(signed, (0, -signed.numel() % SKETCH_SIZE))
         return torch.linalg.vector_norm(signed), padded.view(-1, SKETCH_SIZE).sum(dim=0)

@@ -9,9 +9,13 @@ import torch
 from numpy.typing import NDArray
 from torch import Tensor
 
+from ray_gossip.codec.kernel_cache import CACHE
 from ray_gossip.codec.quantization import BLOCK, BlockLayout, BlockSketch, decode_change, dequantize
+from ray_gossip.mixing import SKETCH_SIZE
 from ray_gossip.protocol.messages import RoundPlan
 from ray_gossip.training.device import CPU
+
+_BLOCKS_FOR_NORM = 64  # the sample of a round without sketches
 
 
 class RoundChange(NamedTuple):
@@ -32,6 +36,9 @@ class ChangeMeter:
     def __init__(self, layout: BlockLayout) -> None:
         self._layout = layout
         self._sketch = BlockSketch(layout, CPU)
+        self._small_sketch = BlockSketch(layout, CPU, max_blocks=max(_BLOCKS_FOR_NORM, 2 * layout.num_stripes))
+        self._sums = np.empty(SKETCH_SIZE, np.float32)
+        self._sums_address = self._sums.ctypes.data
         self.stride = self._sketch.stride
 
     def measure(
@@ -50,8 +57,35 @@ class ChangeMeter:
             factors: by which this peer has rescaled the sampled blocks of its own rows.
             first_factor: the position of the first of those blocks in the sample.
         """
-        layout, num_sampled = self._layout, self._sketch.num_sampled
-        rows, stripes = np.divmod(np.arange(num_sampled) * self.stride, layout.num_stripes)
+        layout, sketch = self._layout, self._sketch if plan.is_sampled else self._small_sketch
+        has_rescaling = plan.is_sampled and agreed.is_rescaled and not agreed.spans_grid  # it sends all stripes
+        if (kernels := CACHE.get()) is None:
+            own_factors = factors if has_rescaling else None
+            return self._measure_with_torch(sketch, sent, plan, answer, agreed, own_factors, first_factor)
+        own = layout.pack_fragment(layout.message(sent, plan), plan)
+        received = layout.pack_fragment(layout.message(answer, agreed), agreed)
+        sample, out = sketch.pack(sketch.stride), self._sums_address
+        norm = kernels.sketch_change(own, received, agreed.is_relative, sample, sketch.num_sampled, out)
+        sums = self._sums.astype(np.float64) if plan.is_sampled else None
+        if not has_rescaling:
+            return RoundChange(norm, sums)
+        end = first_factor + len(factors)
+        assert 0 <= first_factor <= end <= sketch.num_sampled
+        kernels.sketch_rescaling(received, np.asarray(factors, np.float32).tobytes(), first_factor, end, sample, out)
+        return RoundChange(norm, sums, self._sums.copy())
+
+    def _measure_with_torch(
+        self,
+        sketch: BlockSketch,
+        sent: Tensor,
+        plan: RoundPlan,
+        answer: Tensor,
+        agreed: RoundPlan,
+        factors: NDArray[np.float32] | None,
+        first_factor: int,
+    ) -> RoundChange:
+        layout, num_sampled = self._layout, sketch.num_sampled
+        rows, stripes = np.divmod(np.arange(num_sampled) * sketch.stride, layout.num_stripes)
         is_sent = (stripes - agreed.first_stripe) % layout.num_stripes < agreed.num_stripes
 
         def sample(memory: Tensor, plan: RoundPlan) -> Tensor:
@@ -61,10 +95,10 @@ class ChangeMeter:
         change, rescaling = np.zeros((num_sampled, BLOCK), np.float32), None
         if is_sent.any():
             mean = dequantize(sample(answer, agreed), agreed.bits)
-            if plan.is_sampled and agreed.is_rescaled and not agreed.spans_grid:  # it sends all stripes
+            if factors is not None:
                 added_shares = np.zeros((num_sampled, 1), np.float32)
                 added_shares[first_factor:][: len(factors), 0] = 1 - 1 / factors
-                rescaling = self._sketch(mean * torch.from_numpy(added_shares))[1].numpy()
+                rescaling = sketch(mean * torch.from_numpy(added_shares))[1].numpy()
             change[is_sent] = decode_change(mean, agreed, sample(sent, plan), plan.bits).numpy()
-        norm, sketch = self._sketch(torch.from_numpy(change))
-        return RoundChange(float(norm), sketch.numpy().astype(np.float64) if plan.is_sampled else None, rescaling)
+        norm, sums = sketch(torch.from_numpy(change))
+        return RoundChange(float(norm), sums.numpy().astype(np.float64) if plan.is_sampled else None, rescaling)

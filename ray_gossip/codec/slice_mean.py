@@ -16,7 +16,9 @@ import torch
 from numpy.typing import NDArray
 from torch import Tensor
 
-from ray_gossip.codec.quantization import BLOCK, block_bytes, dequantize, quantize, values_at_a_time
+from ray_gossip.codec.kernel_cache import CACHE, Kernels
+from ray_gossip.codec.kernels import FRAGMENT, PART
+from ray_gossip.codec.quantization import BLOCK, address_of, block_bytes, dequantize, quantize, values_at_a_time
 from ray_gossip.codec.robust_mean import robust_mean
 from ray_gossip.training.device import CPU
 
@@ -50,6 +52,43 @@ def average(task: MeanTask, parts: Sequence[memoryview], answers: Sequence[NDArr
         answers: contiguous [rows, stripes, block_bytes], or [values, 4] for float32, or [values, 2] for bfloat16. One
             for each part if the task `is_relative`, and otherwise one for all.
     """
+    kernels = CACHE.get()
+    if kernels is None or task.robust != "none" or task.is_relative:
+        return _average_with_torch(task, parts, answers)
+    return _average_fused(kernels, task, parts, answers[0])
+
+
+def _average_fused(
+    kernels: Kernels, task: MeanTask, parts: Sequence[memoryview], answer: NDArray[np.uint8]
+) -> MeanResult:
+    has_blocks, width, out = answer.ndim == 3, answer.shape[-1], address_of(answer.data)
+    length, count, table = answer.size // width, len(parts), b""
+    part_bits = task.part_bits if has_blocks else [32] * count
+    for part, bits, weight in zip(parts, part_bits, task.weights, strict=True):
+        assert part.nbytes == length * (block_bytes(bits) if has_blocks else width)
+        table += PART.pack(address_of(part), bits, weight)
+    if task.bits == 32 == min(part_bits) and task.sampled is None:
+        itemsize = min(width, 4)
+        kernels.average_floats(table, count, task.num_listeners, out, answer.size // itemsize, itemsize)
+        return MeanResult()
+    assert width == block_bytes(task.bits)
+    num_rows, num_stripes, _ = answer.shape
+    residual, first_stripe, all_stripes = None, 0, num_stripes
+    if task.residual is not None:
+        residual = address_of(task.residual.data)
+        first_stripe, all_stripes = task.stripe_ranges[0][0].start, task.residual.shape[1]
+        assert task.residual.nbytes >= 4 * BLOCK * num_rows * max(all_stripes, num_stripes)
+    fragment = FRAGMENT.pack(out, task.bits, first_stripe, num_stripes, all_stripes)
+    divisor = sum(task.weights) * (1 + task.num_listeners / count)
+    factors = None if task.sampled is None else _factor_limits(task, length)
+    limits = None if factors is None else address_of(factors.data)
+    kernels.average_blocks(table, count, divisor, fragment, length, residual, limits)
+    return MeanResult() if factors is None else MeanResult((), factors[task.sampled])
+
+
+def _average_with_torch(
+    task: MeanTask, parts: Sequence[memoryview], answers: Sequence[NDArray[np.uint8]]
+) -> MeanResult:
     *shape, width = answers[0].shape
     widths = [*map(block_bytes, task.part_bits)] if shape[1:] else [width] * len(parts)
     arrays = [np.frombuffer(part, np.uint8).reshape(*shape, each) for part, each in zip(parts, widths, strict=True)]
@@ -79,7 +118,8 @@ def average(task: MeanTask, parts: Sequence[memoryview], answers: Sequence[NDArr
 
 def _factor_limits(task: MeanTask, num_blocks: int) -> NDArray[np.float32]:
     """Returns the largest factor by which each block may be rescaled."""
-    limits = np.full(num_blocks, math.sqrt(len(task.weights) + task.num_listeners), np.float32)
+    limits = np.empty(num_blocks, np.float32)
+    limits.fill(math.sqrt(len(task.weights) + task.num_listeners))
     for span in task.plain:
         limits[span] = 1.0
     return limits

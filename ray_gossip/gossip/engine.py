@@ -13,7 +13,7 @@ from dataclasses import dataclass, replace
 from torch import Tensor
 
 from ray_gossip.access.identity import PeerIdentity
-from ray_gossip.codec.codec import Codec
+from ray_gossip.codec.fused import FusedCodec
 from ray_gossip.codec.quantization import BlockLayout
 from ray_gossip.codec.round_result import FinalResult, RoundResult
 from ray_gossip.config import Config
@@ -75,7 +75,7 @@ class GossipEngine:
         self.network = network
         self.pace = RoundTimer(config.gossip, position=0.0)
         layout = BlockLayout(network.shape.size, network.shape.num_parameters, config.gossip.fragments)
-        self.codec = Codec(config.gossip, layout)
+        self.codec = FusedCodec(config.gossip, layout)
         self.snapshot = Snapshot(
             network.memory.snapshot,
             averaging_state=lambda: self.exchange.averaging_state(),

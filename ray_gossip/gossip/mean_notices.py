@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections import Counter
 
+from ray_gossip.codec.kernel_cache import CACHE
 from ray_gossip.codec.planning import RoundPlanner
 from ray_gossip.config import GossipConfig
 from ray_gossip.events.records import Notice, RoundReport
@@ -34,6 +35,8 @@ class MeanNotices:
     def record_round(self, report: RoundReport, state: TrainingState) -> None:
         if report.outcome != "averaged":
             return
+        if CACHE.failure and CACHE.failure not in self._told:
+            self._report_missing_kernels(CACHE.failure, report.peer_index)
         self._recent_texts[_RESCALED if report.rescale_factor else _PLAIN] += 1
         self._num_steps += report.interval_steps or 0
         if self._recent_texts.total() < _OBSERVED_ROUNDS and self._num_steps < _OBSERVED_STEPS:
@@ -46,6 +49,14 @@ class MeanNotices:
         if text not in self._told and training and training[0].peer_index == report.peer_index:
             self._told.add(text)
             self._network.notices.append(Notice.create(text, code="plain_mean" if text.startswith(_PLAIN) else None))
+
+    def _report_missing_kernels(self, reason: str, peer_index: int) -> None:
+        """The peers of a node share their kernels, so only the first of them speaks."""
+        self._told.add(reason)
+        first_by_node = {member.node: member.peer_index for member in reversed(self._network.view.training)}
+        if peer_index in first_by_node.values():
+            text = f"rounds on this node use torch instead of the faster CPU kernels: {reason}"
+            self._network.notices.append(Notice.create(text))
 
     def _why_own_moments(self, state: TrainingState) -> str:
         optimizer = state.optimizer_steps.find_unreadable_optimizer(state.parameters)

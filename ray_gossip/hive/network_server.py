@@ -34,6 +34,7 @@ from hivemind.utils.asyncio import switch_to_uvloop
 
 from ray_gossip.access.identity import ListenOptions, PeerIdentity, PeerSlot
 from ray_gossip.access.secret_file import share_secret_with_local_peers
+from ray_gossip.codec.kernel_cache import CACHE
 from ray_gossip.codec.quantization import BlockLayout
 from ray_gossip.codec.round_result import FinalResult, MissedMean, RoundResult
 from ray_gossip.config import Config
@@ -111,6 +112,7 @@ def serve(wire: MessageSocket, *, folder: str | None = None) -> None:
     set_os_scheduler_to_sched_batch()
     torch.set_num_threads(1)  # more would spin on the cores that training needs
     keep_freed_memory()
+    CACHE.get()  # or the first round would load the kernels, and its link would seem slow
     reset_inherited_locks()
     install_fork_hooks()
     silence_hivemind_logs()

@@ -5,7 +5,7 @@ from dataclasses import replace
 import torch
 from torch import nn
 
-from ray_gossip.codec.codec import Codec
+from ray_gossip.codec.fused import FusedCodec
 from ray_gossip.codec.planning import RoundConditions, agree_on_plan
 from ray_gossip.codec.quantization import BlockLayout, max_message_bytes
 from ray_gossip.codec.round_memory import count_references
@@ -33,7 +33,7 @@ class LocalPeer:
         self.gossip = gossip
         self.layout = BlockLayout(len(weights) + NUM_STATISTICS, len(weights), gossip.fragments)
         self.message, self.answer = torch.zeros(2, max_message_bytes(self.layout.size), dtype=torch.uint8)
-        self.codec = Codec(gossip, self.layout)
+        self.codec = FusedCodec(gossip, self.layout)
         if saved is not None:
             self.codec.load_averaging_state(saved)
         self.codec.start(self.read(), num_axes=count_references(gossip, num_peers), is_shared=is_shared)

@@ -12,6 +12,8 @@ from ray_gossip.mixing import OuterMomentum
 from ray_gossip.system.tensor_memory import concatenate_on_cpu
 from tests.unit.codec.local_swarm import LocalPeer, LocalSwarm
 
+pytestmark = pytest.mark.usefixtures("mixed_arithmetic")
+
 SIZE = 20_001  # four stripes
 UPDATE = 1e-3  # the size of a local step for each value
 
@@ -226,6 +228,7 @@ def test_exact_round_takes_no_outer_step_and_becomes_anchor():
 
 @pytest.mark.parametrize("outer", ["none", "nesterov"])
 @pytest.mark.parametrize("gossip", [{"compression": "none"}, {"compression": "int8"}, {"compression": "fp16"}], ids=str)
+@pytest.mark.usefixtures("each_arithmetic")  # it compares the bits of two runs
 def test_peer_continues_from_its_averaging_state(gossip, outer):
     undisturbed, resumed = (Swarm(4, outer=outer, group_size=2, exact_every=3, **gossip) for _ in range(2))
     undisturbed.train(5)

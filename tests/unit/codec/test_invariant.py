@@ -7,6 +7,8 @@ from hypothesis import strategies as st
 
 from tests.unit.codec.local_swarm import LocalSwarm
 
+pytestmark = pytest.mark.usefixtures("mixed_arithmetic")
+
 SIZE = 8192  # two stripes
 NUM_STEPS = 24
 DRIFT = 0.3  # the part of an update that all peers and steps have in common, relative to its noise

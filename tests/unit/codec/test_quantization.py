@@ -66,6 +66,7 @@ def test_values_whose_squares_overflow_are_quantized(bits):
     assert (dequantize(quantized(values, bits), bits) - values).double().norm() < 0.7 * values.double().norm()
 
 
+@pytest.mark.usefixtures("each_arithmetic")
 @pytest.mark.parametrize("value", [torch.nan, torch.inf])
 @pytest.mark.parametrize("bits", BIT_WIDTHS)
 def test_non_finite_value_is_detected_in_quantized_block(bits, value):

@@ -9,6 +9,8 @@ from ray_gossip.protocol.members import Pace
 from ray_gossip.training.optimizer_steps import OptimizerSteps
 from tests.unit.codec.local_swarm import LocalSwarm
 
+pytestmark = pytest.mark.usefixtures("mixed_arithmetic")
+
 SIZE, LR = 8192, 0.01
 WIDTHS = [{"compression": "4bit"}, {"compression": "2bit"}, {"uncompressed_steps": 0.1}]
 
@@ -68,6 +70,7 @@ def test_values_without_gradient_decay_as_in_one_process(width):
     assert float(kept) == pytest.approx((1 - LR) ** 40, rel=0.005)
 
 
+@pytest.mark.usefixtures("each_arithmetic")  # it compares the bits of two runs
 def test_sgd_gets_plain_mean():
     _, swarm = train(noisy_and_clear, kind=torch.optim.SGD, compression="4bit")
     _, plain = train(noisy_and_clear, kind=torch.optim.SGD, compression="4bit", rescale=False)

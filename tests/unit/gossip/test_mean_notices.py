@@ -3,6 +3,7 @@ from types import SimpleNamespace
 import pytest
 import torch
 
+from ray_gossip.codec.kernel_cache import CACHE
 from ray_gossip.config import GossipConfig
 from ray_gossip.gossip.mean_notices import MeanNotices
 from ray_gossip.protocol.members import Member, Pace
@@ -30,6 +31,12 @@ def test_plain_mean_is_named_once_also_if_rounds_are_rare(num_rounds, interval):
     (text,) = notices_after(num_rounds, interval=interval)
     assert "do not rescale their mean" in text
     assert notices_after(3 * num_rounds, interval=interval) == [text]
+
+
+def test_missing_kernels_are_named_once(monkeypatch):
+    monkeypatch.setattr(CACHE, "failure", "no space left")
+    (text,) = notices_after(3, interval=1)
+    assert text == "rounds on this node use torch instead of the faster CPU kernels: no space left"
 
 
 def test_plain_mean_of_sgd_needs_no_notice():

@@ -47,6 +47,12 @@ def watch(rounds, **gossip):
     return watched.state, [text for text in watched.warnings if "the swarm's mean" in text]
 
 
+def distort_means(monkeypatch, distort):
+    exact = slice_mean._weighted_mean
+    monkeypatch.setattr(slice_mean, "_weighted_mean", lambda *args: distort(exact(*args)))
+    monkeypatch.setattr(slice_mean.CACHE, "get", lambda **_: None)  # the kernels would bypass the fault
+
+
 def make_swarm(**options):
     return LocalSwarm(4, torch.randn(SIZE, generator=torch.Generator().manual_seed(1)), **options)
 
@@ -75,8 +81,7 @@ def test_rescaled_rounds_give_warning_only_if_they_move_the_mean_by_more_than_th
         peer.state.optimizer = torch.optim.AdamW(peer.state.parameters, 1e-4)
         peer.state.optimizer.register_step_post_hook(peer.state.optimizer_steps.record)
     if is_faulty:
-        exact = slice_mean._weighted_mean
-        monkeypatch.setattr(slice_mean, "_weighted_mean", lambda *args: exact(*args).mul(-1))
+        distort_means(monkeypatch, torch.neg)
     state, warnings = watch(train(swarm, 80))
     assert state.last_round.mean_shift is not None
     assert len(warnings) == is_faulty
@@ -84,8 +89,7 @@ def test_rescaled_rounds_give_warning_only_if_they_move_the_mean_by_more_than_th
 
 def round_means_coarsely(monkeypatch):
     """Makes owners round each mean to 16 bits of the weights, which erases small updates."""
-    exact = slice_mean._weighted_mean
-    monkeypatch.setattr(slice_mean, "_weighted_mean", lambda *args: exact(*args).mul(2**14).round().div(2**14))
+    distort_means(monkeypatch, lambda mean: mean.mul(2**14).round().div(2**14))
 
 
 def test_rounds_that_erase_small_updates_give_warning(monkeypatch):
