@@ -3,19 +3,21 @@
     all-reduce   of a round: from when the group is complete until the last mean has arrived
     whole        with quantizing and applying, which a peer with a GPU leaves to its device
 
-The table gives the median seconds of the slowest peer, and a peer's mean CPU seconds in all its processes. A second
-table gives the cost of a tiny round.
+The table gives the median seconds of the slowest peer, and a peer's mean processor time in all its processes. Rounds
+and gloo's all-reduces take turns, with a pause in place of a local step, so both begin with cold caches.
 
-Targets: an all-reduce of 4 bits takes less time than gloo's, and fills 0.8 of a limited link. A tiny round costs a peer
-3 ms of CPU time.
+Targets, for four bits: a whole round takes at most gloo's processor time with 1,000 parameters, and at most 1.5 times
+that with more. A large all-reduce fills 0.8 of a limited link.
 
-    python benchmarks/wire.py                        25 million parameters, four peers; the limited link needs root
-    python benchmarks/wire.py --links 0 --compression 2bit none
-    python benchmarks/wire.py --baseline FOLDER      also with the version of the package that is in this folder
+    python benchmarks/wire.py                                    four peers, three sizes
+    python benchmarks/wire.py --millions 25 --links 1000         a limited link needs root
+    python benchmarks/wire.py --compression 2bit none
+    python benchmarks/wire.py --baseline FOLDER                  also with the version of the package in this folder
 """
 
 from __future__ import annotations
 
+import itertools
 import statistics
 import sys
 import time
@@ -23,7 +25,6 @@ from collections.abc import Callable
 from pathlib import Path
 from typing import Any
 
-import psutil
 import torch
 from support.machines import run_machines
 from support.processes import cpu_seconds, network_processes
@@ -32,9 +33,11 @@ from torch import distributed, nn
 
 import ray_gossip
 
-MIN_LINK_SHARE, MAX_TINY_CPU_S = 0.8, 0.003
-TINY_SIZE, TINY_ROUNDS = 25_000, 500
+MIN_LINK_SHARE = 0.8
+TINY_SIZE, LARGE_SIZE = 1000, 10**7
+MAX_TINY_CPU_RATIO, MAX_CPU_RATIO = 1.0, 1.5
 WARM_UP_ROUNDS = 3
+PAUSE_S = 0.02
 
 
 def join(size: int, compression: str) -> tuple[nn.Parameter, ray_gossip.LoopPeer]:
@@ -55,12 +58,17 @@ def run_round(peer: ray_gossip.LoopPeer) -> Any:
 def measure_rounds(size: int, compression: str, num_rounds: int) -> list[dict[str, float]]:
     """Runs in each peer. Returns the figures of each round, and of the all-reduce of gloo that follows it."""
     weights, peer = join(size, compression)
-    processes, update = [psutil.Process(), *network_processes()], torch.randn(size)
+    processes, update = network_processes(), torch.randn(size)
 
     def timed(call: Callable[[], Any]) -> tuple[Any, float, float]:
+        # A network process reads the parts of faster peers before its own round begins, so it counts all the time.
+        network_s = cpu_seconds(processes)
         distributed.barrier()
-        cpu_s, started = cpu_seconds(processes), time.monotonic()
-        return call(), time.monotonic() - started, cpu_seconds(processes) - cpu_s
+        time.sleep(PAUSE_S)
+        own_s, started = time.process_time(), time.monotonic()
+        result, seconds, own_s = call(), time.monotonic() - started, time.process_time() - own_s
+        distributed.barrier()
+        return result, seconds, own_s + cpu_seconds(processes) - network_s
 
     found = []
     for _ in range(WARM_UP_ROUNDS + num_rounds):
@@ -79,21 +87,6 @@ def measure_rounds(size: int, compression: str, num_rounds: int) -> list[dict[st
     return found[WARM_UP_ROUNDS:]
 
 
-def measure_tiny_rounds() -> dict[str, float]:
-    """Runs in each peer. Returns the mean cost of a round."""
-    weights, peer = join(TINY_SIZE, "auto")
-    update, processes = torch.randn(TINY_SIZE), network_processes()
-    for num_rounds in (50, TINY_ROUNDS):
-        own_s, network_s, started = time.process_time(), cpu_seconds(processes), time.monotonic()
-        for _ in range(num_rounds):
-            weights.data.add_(update)
-            run_round(peer)
-    own_s, network_s = time.process_time() - own_s, cpu_seconds(processes) - network_s
-    found = {"s": time.monotonic() - started, "cpu_s": own_s + network_s, "network_cpu_s": network_s}
-    peer.leave(agree=False)
-    return {name: seconds / TINY_ROUNDS for name, seconds in found.items()}
-
-
 def summarize(peers: list[list[dict[str, float]]], mbit_per_s: float) -> dict[str, float]:
     def over_peers(name: str) -> Callable[[Any], float]:
         return statistics.fmean if "cpu" in name or name == "sent_mb" else max
@@ -107,42 +100,44 @@ def summarize(peers: list[list[dict[str, float]]], mbit_per_s: float) -> dict[st
 
 def main() -> int:
     parser = make_parser(__doc__)
-    parser.add_argument("--millions", type=float, default=25.0, help="of parameters")
+    parser.add_argument("--millions", type=float, nargs="+", default=[0.001, 0.11, 25.0], help="of parameters")
     parser.add_argument("--peers", type=int, default=4)
-    parser.add_argument("--rounds", type=int, default=5)
+    parser.add_argument("--rounds", type=int, help="default: 200, or 7 of a large model")
     parser.add_argument("--compression", nargs="+", default=["4bit"])
-    parser.add_argument("--links", type=float, nargs="*", default=[0, 1000], help="Mbit/s; 0 means no limit")
+    parser.add_argument("--links", type=float, nargs="*", default=[0], help="Mbit/s; 0 means no limit")
     parser.add_argument("--baseline", type=Path, metavar="FOLDER")
     options = parser.parse_args()
     versions = {"ours": None} | ({"baseline": options.baseline} if options.baseline else {})
-    rows, tiny, failures = [], {}, []
-    for version, package in versions.items():
-        for mbit_per_s in options.links:
-            for compression in options.compression:
-                sizes = {"size": int(1e6 * options.millions), "compression": compression, "num_rounds": options.rounds}
-                peers = run_machines(measure_rounds, options.peers, mbit_per_s=mbit_per_s, package=package, **sizes)
-                found = summarize(peers, mbit_per_s)
-                rows.append({"version": version, "mbit_per_s": mbit_per_s, "compression": compression, **found})
-                if version == "ours" and compression == "4bit":
-                    if found["allreduce_s"] >= found["gloo_s"]:
-                        failures.append(f"at {mbit_per_s:g} Mbit/s, an all-reduce takes longer than gloo's")
-                    if mbit_per_s and found["link_share"] < MIN_LINK_SHARE:
-                        failures.append(f"an all-reduce fills {found['link_share']:.2f} of {mbit_per_s:g} Mbit/s")
-        peers = run_machines(measure_tiny_rounds, 2, package=package)
-        tiny[version] = {name: statistics.fmean(own[name] for own in peers) for name in peers[0]}
+    rows, failures = [], []
+    for millions, mbit_per_s, compression, version in itertools.product(
+        options.millions, options.links, options.compression, versions
+    ):
+        size = round(1e6 * millions)
+        setting = {"size": size, "compression": compression}
+        num_rounds = options.rounds or (7 if size >= LARGE_SIZE else 200)
+        peers = run_machines(
+            measure_rounds,
+            options.peers,
+            mbit_per_s=mbit_per_s,
+            package=versions[version],
+            num_rounds=num_rounds,
+            **setting,
+        )
+        found = summarize(peers, mbit_per_s)
+        found["cpu_ratio"] = ratio = found["cpu_s"] / found["gloo_cpu_s"]
+        rows.append({"version": version, "mbit_per_s": mbit_per_s, **setting, **found})
+        if version == "ours" and compression == "4bit":
+            if ratio > (MAX_TINY_CPU_RATIO if size <= TINY_SIZE else MAX_CPU_RATIO):
+                failures.append(f"a round of {size:,} parameters takes {ratio:.2f} times gloo's processor time")
+            if mbit_per_s and size >= LARGE_SIZE and found["link_share"] < MIN_LINK_SHARE:
+                failures.append(f"an all-reduce fills {found['link_share']:.2f} of {mbit_per_s:g} Mbit/s")
+    columns = ["all-reduce s", "whole s", "CPU s", "MB sent", "gloo s", "its CPU s", "of the link", "CPU / gloo's"]
     print_table(
-        f"a round of {options.millions:g} million parameters in a group of {options.peers}",
-        ["", "Mbit/s", "", "all-reduce s", "whole s", "CPU s", "MB sent", "gloo s", "its CPU s", "of the link"],
+        f"a round in a group of {options.peers}",
+        ["", "Mbit/s", "parameters", "", *columns],
         [[*row.values()] for row in rows],
     )
-    print_table(
-        f"a whole round of {TINY_SIZE:,} parameters in a pair",
-        ["", "ms", "CPU ms per peer", "in its network process"],
-        [[version, *(1e3 * each for each in found.values())] for version, found in tiny.items()],
-    )
-    if tiny["ours"]["cpu_s"] > MAX_TINY_CPU_S:
-        failures.append(f"a tiny round costs a peer {1e3 * tiny['ours']['cpu_s']:.1f} ms")
-    return conclude({"rounds": rows, "tiny": tiny}, failures)
+    return conclude({"rounds": rows}, failures)
 
 
 if __name__ == "__main__":

@@ -25,8 +25,16 @@ from ray_gossip.events.records import Outcome
 from ray_gossip.gossip.round_timing import RoundTimer
 from ray_gossip.protocol.final_average import OUTCOMES_WITH_MEAN, FinalAverage, FinalOutcome
 from ray_gossip.protocol.group_formation import Group
-from ray_gossip.protocol.members import Member
-from ray_gossip.protocol.messages import Packet, RoundPlan, packet_from_wire, packet_to_wire
+from ray_gossip.protocol.members import Member, Pace
+from ray_gossip.protocol.messages import (
+    Header,
+    Packet,
+    RoundPlan,
+    header_from_wire,
+    header_to_wire,
+    packet_from_wire,
+    packet_to_wire,
+)
 from ray_gossip.protocol.peer import PeerProtocol
 from ray_gossip.protocol.rounds import Round, RoundAborted
 
@@ -92,7 +100,7 @@ class Simulation:
         self.seeds: dict[str, float] = {}  # the peers that are in the DHT, and until when
         self.cut_off: Collection[int] = ()  # peer indices on the other side of a partition
         self.broken_links: set[frozenset[int]] = set()
-        self.num_packets = self.num_bytes = 0
+        self.num_packets = self.num_bytes = self.num_headers = 0
         self._events: list[tuple[float, int, Callable[[], None]]] = []
         self._order = itertools.count()
 
@@ -151,6 +159,22 @@ class Simulation:
             packet = packet_from_wire(wire) if self.links.parses else packet
             receiver.after(delay_s, lambda: receiver.protocol.receive(sender.peer_id, packet))
 
+    def send_header(self, sender: SimulatedPeer, peer_id: str, header: Header) -> None:
+        """Sends the proposal of a standing group. A header is lost only with its connection, or in a partition."""
+        receiver, delay_s = self.peers[peer_id], self.rng.uniform(*self.links.delay_s)
+        wire = header_to_wire(header)
+        self.num_headers += 1
+        self.num_packets += 1
+        self.num_bytes += len(wire) + OVERHEAD_BYTES
+        if not self.is_linked(sender, receiver):
+            return
+        if receiver.refuses_connections or self.rng.random() < self.links.loss:
+            sender.after(2 * delay_s, lambda: sender.protocol.on_connection_lost(peer_id))
+            receiver.after(delay_s, lambda: receiver.protocol.on_connection_lost(sender.peer_id))
+        else:
+            header, _ = header_from_wire(memoryview(wire))
+            receiver.after(delay_s, lambda: receiver.protocol.receive_header(sender.peer_id, header))
+
     def join_allreduce(self, peer: SimulatedPeer, part: _AllReduce) -> None:
         """Completes an all-reduce when its last member begins it. One that never completes times out."""
         peer.allreduce = part
@@ -197,6 +221,7 @@ class SimulatedPeer:
         self._frozen_until = self._stall_s = 0.0
         self._timer_at = math.inf
         self.local_step = 0
+        self.pace = Pace()  # for its plans; its steps never wait
         self._stepped_at = 0.0
         layout = simulation.layout
         self._planner = RoundPlanner(self._gossip, num_stripes=layout.num_stripes, num_parameters=layout.size)
@@ -349,6 +374,8 @@ class SimulatedPeer:
     def _advance_round(self) -> None:
         def on_end(mean: Model | None) -> None:
             outcome: Outcome = "failed" if mean is None else "averaged"
+            if mean is not None:
+                self.protocol.rounds.keep_group()
             self._end_round(outcome, group, self.protocol.rounds.absent, agreed, simulation.now - began_at)
 
         simulation, began_at = self._simulation, self._simulation.now
@@ -446,9 +473,14 @@ class SimulatedPeer:
         if self._round is None and (pace.is_due(self._position) or called >= pace.next_round):
             number = pace.begin_round(self._position, called=called)
             self._budget_s = pace.allreduce_target_s
-            plan = self._planner.choose(number, RoundConditions(within_s=self._budget_s))
+            plan = self._planner.choose(number, RoundConditions(self._budget_s, self.pace))
             self._round = Round(number=number, wait_s=pace.groupmate_wait_s, interval_s=pace.interval_s, plan=plan)
             self.protocol.rounds.begin(self._round)
+            if standing := self.protocol.rounds.header(1.0):
+                header, group = standing
+                for member in group.members:
+                    if member != self.peer_id:
+                        self._simulation.send_header(self, member, header)
         if self._gossip.overlap or self._round is None:
             self._begin_step()
 

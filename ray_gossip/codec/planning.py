@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import hashlib
 import math
+from array import array
 from collections import defaultdict
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, NamedTuple
@@ -21,7 +22,7 @@ from ray_gossip.mixing.bit_budget import ENOUGH_BITS, BitBudget, choose_bits, mi
 from ray_gossip.mixing.rescaling import OptimizerUpdate
 from ray_gossip.protocol.group_formation import Group
 from ray_gossip.protocol.members import Pace
-from ray_gossip.protocol.messages import NO_REFERENCE, OWN_REFERENCE, RoundPlan
+from ray_gossip.protocol.messages import NO_REFERENCE, ROUND_KINDS, RoundKind, RoundPlan
 
 if TYPE_CHECKING:
     from torch import Tensor
@@ -55,6 +56,100 @@ class RoundConditions(NamedTuple):
     is_sampled: bool = True  # somebody reads the sketches of this round
 
 
+class GroupHistory(NamedTuple):
+    """What earlier rounds have left for a peer's next group."""
+
+    num_axes: int  # see `RoundPlanner`
+    reference: Reference | None
+    own_budget: BitBudget
+    group_budget: float | None  # on which the group has agreed in its previous round
+
+
+def plan_round(
+    gossip: GossipConfig,
+    round: int,
+    conditions: RoundConditions,
+    history: GroupHistory,
+    num_parameters: int,
+    num_stripes: int,
+) -> RoundPlan:
+    """Returns what a peer sends in a round. It changes nothing."""
+    pace, reference, num_axes = conditions.pace, history.reference, history.num_axes
+    spans_grid = pace.is_rescaled and num_axes > 1
+    kind: RoundKind
+    # Rounds that span the grid average only updates, so now and then one must average the parameters themselves.
+    if (is_exact := gossip.is_exact_round(round)) or (spans_grid and round % _MIXING_EVERY == 0):
+        kind = "exact" if is_exact else "weights"
+        return RoundPlan(kind, 32, NO_REFERENCE, 0, num_stripes, 32.0, is_sampled=conditions.is_sampled)
+    if spans_grid:
+        kind = "grid"
+    elif num_axes:
+        kind = "lasting"
+    else:
+        kind = "weights" if reference is None else "common"
+
+    # The bits.
+    num_exact = round // gossip.exact_every if gossip.exact_every else 0  # they must not take one fragment's turns
+    turn = round - num_exact if gossip.fragments > 1 else round // max(1, num_axes)
+    is_quantized, is_ready = gossip.is_quantized, reference is not None and not reference.num_missing
+    is_auto = is_quantized and gossip.compression == "auto"
+    fewest = min_bits(is_lasting=num_axes > 0, has_reference=num_axes > 0 or is_ready)
+    budget = wanted = gossip.bits / gossip.fragments
+    if is_auto:
+        free = min(32.0, 8 * _MIN_BYTES / max(1, num_parameters))
+        wanted = history.own_budget.bits(conditions.within_s, turn=turn, fewest=fewest)
+        if num_stripes == 1:  # a larger model must be able to probe with one stripe
+            wanted = max(wanted, free)
+        # The group's budget is a round old. A probe waits for it, so that it takes one round and not two.
+        budget = wanted if history.group_budget is None else min(history.group_budget, wanted or 32.0)
+        if is_ready:  # otherwise all that the link can carry builds the reference
+            budget = min(budget, max(pace.bits or ENOUGH_BITS, free, fewest))
+        if pace.bits:  # steps wait for these bits, however long they take
+            wanted, budget = max(wanted, pace.bits), max(budget, pace.bits, fewest)
+    if is_quantized:
+        bits, share = choose_bits(budget, fewest=max(fewest, 2 if is_auto else gossip.bits) if is_ready else 32)
+    else:
+        bits, share = gossip.bits if is_ready else 32, 1 / gossip.fragments
+
+    # The fragment. Those that follow each other leave no gap, but their size must be fixed, and their groups must stay
+    # for a whole pass. Otherwise a stripe could always meet the same groups of a ring, or a lost round, and never mix.
+    count = max(1, int(share * num_stripes + 1e-6))  # rounded down, to stay within the budget
+    is_spread = is_auto or (is_quantized and (not num_axes or reference is None))
+    first = int(turn * _GOLDEN_RATIO % 1 * num_stripes) if is_spread else turn * count % num_stripes
+    if reference is not None and reference.num_missing:
+        first, count = reference.next_stripe, min(count, reference.num_missing)
+
+    # If each step waits for the mean of the whole swarm, all peers take the same steps from the same parameters.
+    is_in_step = is_ready and count == num_stripes and pace.bits > 0 and (spans_grid or num_axes == 1)
+    may_listen = kind == "lasting" and gossip.overlap and not gossip.exact_every and gossip.alpha == 1
+    update = conditions.update if is_in_step else None
+    wants_moments = pace.bits > 0 if gossip.average_second_moments is None else gossip.average_second_moments
+    moments = 0, 0
+    if conditions.has_second_moments and wants_moments and is_quantized:
+        moments_turn = round if spans_grid else round // max(1, num_axes)
+        moments = _choose_second_moments(moments_turn, bits * count / num_stripes, num_parameters)
+    return RoundPlan(
+        kind=kind,
+        bits=bits,
+        reference_id=NO_REFERENCE if reference is None else reference.id,
+        first_stripe=0 if count == num_stripes else first,
+        num_stripes=count,
+        bit_budget=wanted,
+        step_s=conditions.step_s,
+        allows_listeners=is_in_step and may_listen,
+        is_sampled=conditions.is_sampled,
+        second_moments=moments,
+        decay_factors=b"" if update is None else array("f", update.decay_factors).tobytes(),
+    )
+
+
+def _choose_second_moments(turn: int, bits: float, num_parameters: int) -> tuple[int, int]:
+    """Returns a range that adds about a fifth to the round. Members with nearly equal budgets get the same."""
+    num_parts = MOMENT_PARTS * 2 ** round(math.log2(ENOUGH_BITS / min(ENOUGH_BITS, bits)))
+    part = turn % num_parts
+    return num_parameters * part // num_parts, num_parameters * (part + 1) // num_parts
+
+
 class RoundPlanner:
     """Keeps what one peer's groups have agreed on, and chooses the plans that follow from it.
 
@@ -71,10 +166,9 @@ class RoundPlanner:
         self._budgets = defaultdict[int, BitBudget](BitBudget)  # by axis, or one slow link would slow the whole grid
         self._group_budgets: dict[int, float] = {}  # by axis: what its group has agreed on for its next round
         self._axis = COMMON
-        self._exact_plan = RoundPlan(32, NO_REFERENCE, 0, num_stripes, 32.0, is_lasting=False)
         self.num_axes = 0
         self.references: dict[int, Reference] = {}
-        self.plan = self._exact_plan
+        self.plan = RoundPlan("weights", 32, NO_REFERENCE, 0, num_stripes, 32.0)
         self.reference: Reference | None = None
 
     @property
@@ -82,32 +176,17 @@ class RoundPlanner:
         return self._gossip.needs_common_reference(self.num_axes)
 
     def choose(self, round: int, conditions: RoundConditions) -> RoundPlan:
-        """Returns the plan of a round."""
-        within_s, pace, update, has_second_moments, step_s, is_sampled = conditions
-        gossip = self._gossip
-        spans_grid = pace.is_rescaled and self.num_axes > 1
-        self._axis = _ALL_AXES if spans_grid else self._axis_of_round(round)
-        if spans_grid:  # they would grow stale
-            self.references = {_ALL_AXES: self.references.get(_ALL_AXES) or Reference(OWN_REFERENCE)}
+        """Returns the plan of a round, which is in flight from now on."""
+        if conditions.pace.is_rescaled and self.num_axes > 1:  # the references of the axes would grow stale
+            self._axis = _ALL_AXES
+            self.references = {_ALL_AXES: self.references.get(_ALL_AXES) or Reference(0)}
         else:
+            self._axis = self._axis_of_round(round)
             self.references.pop(_ALL_AXES, None)
-        # Rounds that span the grid average only updates, so now and then one must average the parameters themselves.
-        if gossip.is_exact_round(round) or (spans_grid and round % _MIXING_EVERY == 0):
-            self.reference, self.plan = None, self._exact_plan
-            return self.plan
-        self.reference = reference = self.references.get(self._axis)
-        plan = self._choose_within_budget(round, within_s, waiting_bits=pace.bits)
-        is_whole = reference is not None and not reference.num_missing and plan.num_stripes == self._num_stripes
-        if is_whole and pace.bits and (spans_grid or self.num_axes == 1):
-            if update is not None:
-                plan = plan._replace(decay_factors=np.array(update.decay_factors, np.float32).tobytes())
-            if not spans_grid and gossip.overlap and not gossip.exact_every and gossip.alpha == 1:
-                plan = plan._replace(step_s=step_s)
-        wants_moments = bool(pace.bits) if gossip.average_second_moments is None else gossip.average_second_moments
-        if has_second_moments and wants_moments and gossip.is_quantized:
-            turn = round if spans_grid else round // max(1, self.num_axes)
-            plan = plan._replace(second_moments=self._choose_second_moments(turn, plan))
-        self.plan = plan._replace(is_sampled=is_sampled)
+        axis, reference = self._axis, self.references.get(self._axis)
+        history = GroupHistory(self.num_axes, reference, self._budgets[axis], self._group_budgets.get(axis))
+        self.plan = plan_round(self._gossip, round, conditions, history, self._num_parameters, self._num_stripes)
+        self.reference = None if self.plan.reference_id == NO_REFERENCE else reference
         return self.plan
 
     def end_round(self, result: RoundResult) -> Reference | None:
@@ -117,7 +196,7 @@ class RoundPlanner:
         axis, agreed, moved = self._axis_of_round(result.round), result.plan, None
         if self._axis == _ALL_AXES:
             if result.outcome == "averaged":
-                moved = self.references[_ALL_AXES] = self.reference or Reference(OWN_REFERENCE)
+                moved = self.references[_ALL_AXES] = self.reference or Reference(0)
         elif agreed is not None:
             if not self._gossip.is_exact_round(result.round):
                 self._record_budget(axis, agreed, result)
@@ -133,47 +212,6 @@ class RoundPlanner:
         self.references = {axis: each for axis, each in self.references.items() if axis < self.num_axes}
         self.reference = None
         return moved
-
-    def _choose_within_budget(self, round: int, within_s: float, *, waiting_bits: int) -> RoundPlan:
-        gossip, num_stripes, reference = self._gossip, self._num_stripes, self.reference
-        num_exact = round // gossip.exact_every if gossip.exact_every else 0  # they must not take one fragment's turns
-        turn = round - num_exact if gossip.fragments > 1 else round // max(1, self.num_axes)
-        is_auto = gossip.is_quantized and gossip.compression == "auto"
-        is_lasting = self._axis != COMMON
-        is_ready = reference is not None and not reference.num_missing
-        fewest = min_bits(is_lasting=is_lasting, has_reference=is_lasting or is_ready)
-        budget = wanted = gossip.bits / gossip.fragments
-        if is_auto:
-            free = min(32.0, 8 * _MIN_BYTES / max(1, self._num_parameters))
-            wanted = self._budgets[self._axis].bits(within_s, turn=turn, fewest=fewest)
-            if num_stripes == 1:  # a larger model must be able to probe with one stripe
-                wanted = max(wanted, free)
-            # The group's budget is a round old. A probe waits for it, so that it takes one round and not two.
-            budget = min(self._group_budgets.get(self._axis, wanted), wanted or 32.0)
-            if is_ready:  # otherwise all that the link can carry builds the reference
-                budget = max(waiting_bits or min(budget, ENOUGH_BITS), min(budget, max(free, fewest)))
-            if waiting_bits:
-                wanted, budget = max(wanted, waiting_bits), max(budget, waiting_bits, fewest)
-        if not gossip.is_quantized:
-            bits, share = gossip.bits if is_ready else 32, 1 / gossip.fragments
-        else:
-            bits, share = choose_bits(budget, fewest=max(fewest, 2 if is_auto else gossip.bits) if is_ready else 32)
-        count = max(1, int(share * num_stripes + 1e-6))  # rounded down, to stay within the budget
-        # Fragments that follow each other leave no gap, but their size must be fixed, and their groups must stay for a
-        # whole pass. Otherwise a stripe could always meet the same groups of a ring, or a lost round, and never mix.
-        is_spread = is_auto or (gossip.is_quantized and (not is_lasting or reference is None))
-        first = int(turn * _GOLDEN_RATIO % 1 * num_stripes) if is_spread else turn * count % num_stripes
-        if reference is not None and reference.num_missing:
-            first, count = reference.next_stripe, min(count, reference.num_missing)
-        reference_id = NO_REFERENCE if reference is None else reference.id
-        return RoundPlan(bits, reference_id, 0 if count == num_stripes else first, count, wanted, is_lasting)
-
-    def _choose_second_moments(self, turn: int, plan: RoundPlan) -> tuple[int, int]:
-        """Returns a range that adds about a fifth to the round. Members with nearly equal budgets get the same."""
-        bits = min(ENOUGH_BITS, plan.bits * plan.num_stripes / self._num_stripes)
-        num_parts = MOMENT_PARTS * 2 ** round(math.log2(ENOUGH_BITS / bits))
-        begin, end = (self._num_parameters * (turn % num_parts + step) // num_parts for step in (0, 1))
-        return begin, end
 
     def _record_budget(self, axis: int, agreed: RoundPlan, result: RoundResult) -> None:
         self._group_budgets[axis] = agreed.bit_budget
@@ -200,29 +238,28 @@ def agree_on_plan(group: Group, num_stripes: int) -> tuple[RoundPlan, bool]:
     which the mean makes, if any.
     """
     plans = [group.plans[member] for member in sorted(group.plans)]
-    senders = [each for each in plans if not each.is_listening]
-    smallest = min(plans, key=lambda each: each.num_stripes)
-    fits = len(plans) == len(group.members) and all(
-        (each.reference_id, each.is_lasting) == (smallest.reference_id, smallest.is_lasting)
-        and each.first_stripe < num_stripes >= each.num_stripes
-        and each.first_stripe == (0 if each.num_stripes == num_stripes else smallest.first_stripe)
-        for each in plans
-    )
-    is_lasting = any(each.is_lasting for each in plans)
-    history = hashlib.blake2b(f"{smallest.reference_id} {group.id.hex()}".encode(), digest_size=7).digest()
-    reference_id = int.from_bytes(history, "big") if is_lasting else NO_REFERENCE
+    kinds, bits, ids, firsts, counts, budgets, _, allow, listen, _, moments, decays = zip(*plans, strict=True)
+    smallest = plans[counts.index(min(counts))]
+    fits = len(plans) == len(group.members) and len({*kinds}) == len({*ids}) == 1 and not all(listen)
+    for first, count in {*zip(firsts, counts, strict=True)}:
+        fits &= first < num_stripes >= count and first == (0 if count == num_stripes else smallest.first_stripe)
+    kind, reference_id = max(kinds, key=ROUND_KINDS.index), NO_REFERENCE  # it is lasting if any is
+    if kind == "lasting":
+        reference_id = int.from_bytes(hashlib.blake2b(b"%d " % ids[0] + group.id, digest_size=7).digest(), "big")
+    elif kind == "grid":  # each member has its own
+        reference_id = 0
     agreed = RoundPlan(
-        bits=min(each.bits for each in plans),
-        reference_id=OWN_REFERENCE if smallest.spans_grid else reference_id,
+        kind=kind,
+        bits=min(bits),
+        reference_id=reference_id,
         first_stripe=smallest.first_stripe,
         num_stripes=smallest.num_stripes,
-        bit_budget=min(each.bit_budget for each in plans),
-        is_lasting=is_lasting,
-        decay_factors=_mean_decay_factors(plans),
-        second_moments=smallest.second_moments if len({each.second_moments for each in plans}) == 1 else (0, 0),
-        step_s=min((each.step_s for each in senders), default=0.0),
+        bit_budget=min(budgets),
+        allows_listeners=all(allow),
+        second_moments=moments[0] if len({*moments}) == 1 else (0, 0),
+        decay_factors=decays[0] if len({*decays}) == 1 and not any(listen) else _mean_decay_factors(plans),
     )
-    return agreed, fits and bool(senders)
+    return agreed, fits
 
 
 def _mean_decay_factors(plans: list[RoundPlan]) -> bytes:

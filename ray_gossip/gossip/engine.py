@@ -6,15 +6,15 @@ import contextlib
 import math
 import threading
 import time
-from collections.abc import Iterator, Sequence
-from concurrent.futures import Future, wait
-from dataclasses import dataclass, replace
+from collections.abc import Callable, Iterator, Sequence
+from concurrent.futures import Future
+from dataclasses import replace
 
 from torch import Tensor
 
 from ray_gossip.access.identity import PeerIdentity
 from ray_gossip.codec.fused import FusedCodec
-from ray_gossip.codec.quantization import BlockLayout
+from ray_gossip.codec.quantization import BLOCK, BlockLayout
 from ray_gossip.codec.round_result import FinalResult, RoundResult
 from ray_gossip.config import Config
 from ray_gossip.errors import SwarmError
@@ -22,16 +22,16 @@ from ray_gossip.events.causes import Cause, Code
 from ray_gossip.events.records import Notice, Record, RoundReport
 from ray_gossip.gossip.exchange import StateExchange
 from ray_gossip.gossip.mean_notices import MeanNotices
-from ray_gossip.gossip.round_options import RoundOptions
+from ray_gossip.gossip.pacer import Pacer
 from ray_gossip.gossip.round_timing import RoundTimer, round_timer_at_step
-from ray_gossip.gossip.round_wait import RoundWaitPolicy, clock_s_excluding_cpu_waits, core_wait_s
 from ray_gossip.joining.joiner import DivergenceGuard, SwarmJoiner
 from ray_gossip.joining.snapshot import Snapshot
+from ray_gossip.link.commands import Commands
 from ray_gossip.link.external_records import pack_record
 from ray_gossip.link.network_client import TIMEOUTS, CallInterruptedError, NetworkClient
+from ray_gossip.link.round_link import PendingRound, RoundRequest
 from ray_gossip.protocol.members import LOADED_GENERATION, MembershipView, Roster
 from ray_gossip.system.tensor_memory import concatenate_on_cpu
-from ray_gossip.training.device import DeviceStopwatch
 from ray_gossip.training.training_state import TrainingState
 from ray_gossip.training.weight_loads import WeightLoads
 
@@ -43,18 +43,6 @@ LOAD_WARNING = (
 )
 
 
-@dataclass
-class _PendingRound:
-    """The round in flight."""
-
-    round: int
-    local_step: int
-    result: Future[RoundResult]
-    interval_steps: int | None  # local steps since the previous round
-    blocked_s: float  # how long this round has blocked local steps
-    waited_s: float = 0.0  # the part of that in which the step has waited for its own round
-
-
 class GossipEngine:
     """Begins a round when one is due, and applies its result. The round itself runs in the network process.
 
@@ -64,6 +52,7 @@ class GossipEngine:
             it gets no shard.
 
     Attributes:
+        is_round_sampled: returns whether somebody will read the sketches of a round.
         weight_loads: set for a user's loop, which may load weights at any time.
         first_step: the local step at which `join` has ended. It is another peer's if only that had a saved state.
     """
@@ -73,30 +62,25 @@ class GossipEngine:
         self.swarm = config.swarm
         self.peer_index = identity.peer_index
         self.network = network
-        self.pace = RoundTimer(config.gossip, position=0.0)
         layout = BlockLayout(network.shape.size, network.shape.num_parameters, config.gossip.fragments)
         self.codec = FusedCodec(config.gossip, layout)
         self.snapshot = Snapshot(
             network.memory.snapshot,
             averaging_state=lambda: self.exchange.averaging_state(),
-            usual_step_s=lambda: self.pace.usual_step_s,
+            usual_step_s=lambda: self.pacer.timer.usual_step_s,
         )
         network.set_state_provider(self.snapshot.copy_for_transfer)
         self.roster: Roster | None = None  # confirmed by two rounds in a row; None until the peer has joined
         self.notices = network.notices
         self._swarm_settings = identity.swarm_settings
         self._last_roster = Roster()
+        self._confirmed_view: MembershipView | None = None  # from which no other roster can follow
         self._is_external = False
         self._external_records: Future[list[Record]] | None = None
-        self._pending_round: _PendingRound | None = None
-        self._last_round_step: int | None = None  # local step of the latest round
+        self._pending_round: PendingRound | None = None
         self.exchange = StateExchange(config, network, self.snapshot, self.codec)
-        self._step_stopwatch = DeviceStopwatch()
-        self._core_wait_before_step_s = 0.0
-        self._work_stopwatch = DeviceStopwatch()
-        self._work_laps_s: list[float] = []
-        self._wait_policy = RoundWaitPolicy(network, is_device_behind=self._step_stopwatch.is_behind)
-        self._options = RoundOptions(config.gossip, network, self.codec.planner)
+        self.pacer = Pacer(config.gossip, network, self.codec.planner)
+        self.is_round_sampled: Callable[[int], bool] = lambda round: True
         self._mean_notices = MeanNotices(config.gossip, network, self.codec.planner)
         self._snapshot_samples = 0
         self._has_waited_for_peers = False
@@ -116,6 +100,76 @@ class GossipEngine:
             self._replace_diverged_model, max_restores=config.train.max_restores, notices=self.notices
         )
 
+    # ---- a round --------------------------------------------------------------------------------------------------
+
+    def after_step(self, local_step: int) -> list[RoundReport]:
+        """Advances averaging after a local step. Returns reports of the rounds that have ended."""
+        self.pacer.end_step()
+        self.network.restart_if_dead_or_hung()
+        reports = self._handle_load_before_step(local_step)
+        self.snapshot.serve_model_requests(local_step)
+        if self._pending_round is not None and self.pacer.wait(self._pending_round, local_step):
+            reports.append(self._complete_round(local_step))
+        if self._pending_round is None and self.pacer.is_due(local_step):
+            self._pending_round = self._begin_round(local_step)
+            if self.pacer.wait(self._pending_round, local_step):
+                reports.append(self._complete_round(local_step))
+        self.snapshot.live_state.optimizer_steps.end_local_step()
+        self.pacer.begin_step()
+        return reports
+
+    def _begin_round(self, local_step: int) -> PendingRound:
+        """Plans a round, encodes its message, and hands it to `RoundRunner.run_round` in the network process."""
+        pacer, samples = self.pacer, self.snapshot.live_state.samples
+        round = pacer.begin_round(local_step)
+        is_sampled = self.gossip.consensus_target is not None or self.is_round_sampled(round)
+        pacer.begin_work()
+        wait_for_message = self.exchange.encode(round, pacer.describe_round(local_step, is_sampled=is_sampled))
+        pacer.end_work()
+        request = RoundRequest(
+            plan=self.codec.planner.plan,
+            round=round,
+            local_step=local_step,
+            weight=float(max(1, samples - self._snapshot_samples)) if self.gossip.weight_by_samples else 1.0,
+            wait_s=pacer.timer.groupmate_wait_s,
+            interval_s=pacer.timer.interval_s,
+            plain_blocks=None if pacer.update is None else pacer.update.plain_blocks(BLOCK),
+        )
+        self._snapshot_samples = samples
+        return self.network.start_round(request, wait_for_message)
+
+    def _complete_round(self, local_step: int, *, discards: bool = False) -> RoundReport:
+        """Waits for the round in flight and applies its result, unless it `discards` that."""
+        assert self._pending_round is not None
+        pacer, began_at, started = self.pacer, self._pending_round.request.local_step, time.monotonic()
+        result = self.network.wait_for_round(self._pending_round)
+        pacer.blocked_s += time.monotonic() - started
+        # Not earlier: Ctrl-C in a notebook ends the wait, but the round still reads its message.
+        self._pending_round = None
+        if discards:
+            causes = (Cause(Code.WEIGHTS_REPLACED),)
+            result = replace(result, outcome="failed", causes=causes, is_diverged=False, missed=())
+        pacer.begin_work()
+        self.exchange.end_round(result)
+        pacer.end_work()
+        if result.is_diverged:
+            self._divergence_guard.restore_from_peer(f"at local step {began_at} its parameters are not finite")
+        if result.outcome == "averaged":
+            self._divergence_guard.record_averaged_round()
+        pacer.end_round(result, began_at=began_at, local_step=local_step)
+        self._update_roster(result)
+        report = result.to_report(
+            peer_index=self.peer_index,
+            began_at=began_at,
+            ended_at=local_step,
+            interval_steps=pacer.interval_steps,
+            blocked_s=pacer.blocked_s,
+        )
+        self._mean_notices.record_round(report, self.snapshot.live_state)
+        return report
+
+    # ---- from joining to leaving ------------------------------------------------------------------------------------
+
     @property
     def peers_with_data_shard(self) -> tuple[int, ...] | None:
         """The indices of the peers that get a shard of the data."""
@@ -134,6 +188,7 @@ class GossipEngine:
         """Sets the state to average. Call it after the model is on its device."""
         self.exchange.attach(state)
         self.snapshot.attach(state)
+        self.pacer.state = state
 
     def join(self, *, num_initial_peers: int, local_step: int = 0, has_swarm_model: bool = False) -> MembershipView:
         """Joins a swarm at its start. Waits at most `swarm.start_s` for all initial peers.
@@ -175,7 +230,7 @@ class GossipEngine:
         local_step, from_round = self._joiner.join_running_swarm(own_step=own_step)
         self.exchange.start()
         self._is_external = True
-        self._start_round_timer(RoundTimer(self.gossip, position=self._timer_position(local_step), round=from_round))
+        self._start_round_timer(RoundTimer(self.gossip, position=self.pacer.position(local_step), round=from_round))
         return local_step
 
     def join_and_load_model(self, *, num_initial_peers: int) -> int:
@@ -192,23 +247,6 @@ class GossipEngine:
             return self.join_running_swarm()
         self.join(num_initial_peers=num_initial_peers, local_step=local_step, has_swarm_model=True)
         return self.first_step
-
-    def after_step(self, local_step: int) -> list[RoundReport]:
-        """Advances averaging after a local step. Returns reports of the rounds that have ended, usually none."""
-        self._stop_timing_step()
-        self.network.signals.record_step(self.pace.usual_step_s, core_wait_s=self.pace.usual_core_wait_s)
-        self.network.restart_if_dead_or_hung()
-        reports = self._handle_load_before_step(local_step)
-        self.snapshot.serve_model_requests(local_step)
-        if self._pending_round is not None and self._wait_for_round(self._pending_round, local_step):
-            reports.append(self._complete_round(local_step))
-        if self._pending_round is None and self._should_begin_round(local_step):
-            self._pending_round = self._begin_round(local_step)
-            if self._wait_for_round(self._pending_round, local_step):
-                reports.append(self._complete_round(local_step))
-        self.snapshot.live_state.optimizer_steps.end_local_step()
-        self._start_timing_step()
-        return reports
 
     def start_generation(self, local_step: int, generation: int) -> list[RoundReport]:
         """Continues from the weights that the loop has just changed, and averages only with that generation of them."""
@@ -271,12 +309,12 @@ class GossipEngine:
             return self._restart_averaging(local_step)
         reports = []
         if self._pending_round is not None:
-            if within_s < math.inf and not wait([self._pending_round.result], timeout=within_s).done:
+            if within_s < math.inf and not self._pending_round.wait(within_s):
                 return []
             reports.append(self._complete_round(local_step))
         reference = self.codec.planner.references.get(0)
-        if reference is not None and self.network.signals.last_listened_round >= self.pace.next_round:
-            missed = self.network.call("take_missed_means", reference_id=reference.id)
+        if reference is not None and self.network.signals.last_listened_round >= self.pacer.timer.next_round:
+            missed = self.network.call(Commands.take_missed_means, reference_id=reference.id)
             with contextlib.suppress(CallInterruptedError, *TIMEOUTS):  # the peer is then as far behind as a busy one
                 self.exchange.apply_missed_means(missed.result(timeout=min(within_s, _LEAVE_S)))
         return reports
@@ -292,7 +330,7 @@ class GossipEngine:
     def send_to_driver(self, records: Sequence[Record], *, wait_s: float = 0.0) -> None:
         """Forwards the records of an external peer to the driver. Waits at most `wait_s` for the delivery."""
         if self._is_external and self._swarm_settings.has_driver and records:
-            *_, last = [self.network.call("send_to_driver", record=pack_record(record)) for record in records]
+            *_, last = [self.network.call(Commands.send_to_driver, record=pack_record(record)) for record in records]
             with contextlib.suppress(*TIMEOUTS, SwarmError):
                 last.result(timeout=wait_s)
 
@@ -305,15 +343,14 @@ class GossipEngine:
             with contextlib.suppress(CallInterruptedError):
                 records = done.result()
         if self._external_records is None:
-            self._external_records = self.network.call("take_external_records")
+            self._external_records = self.network.call(Commands.take_external_records)
         return records
 
     def shutdown(self) -> None:
         """Announces the departure and ends the network process."""
         with contextlib.suppress(*TIMEOUTS, SwarmError):  # if it has died, the others find that out
-            self.network.call("leave").result(timeout=_LEAVE_S)
+            self.network.call(Commands.leave).result(timeout=_LEAVE_S)
         self.network.shutdown()
-        self.exchange.close()
 
     def _take_load(self) -> bool:
         return self.weight_loads is not None and self.weight_loads.take_change()
@@ -347,163 +384,23 @@ class GossipEngine:
         self.exchange.start()
         return donor
 
-    def _start_round_timer(self, pace: RoundTimer) -> None:
-        """Starts counting intervals, once this peer has joined."""
-        self.pace = pace
+    def _start_round_timer(self, timer: RoundTimer) -> None:
         self._snapshot_samples = self.snapshot.live_state.samples
         self.roster = self._last_roster = Roster.from_members(self.network.view.present)
-        self._start_timing_step()
-        self.network.signals.record_step(0.0)  # waiting for the others must not count as being busy
-
-    def _timer_position(self, local_step: int) -> float:
-        """Returns this peer's position on its clock: local steps or seconds."""
-        return float(local_step) if self.pace.is_counting_steps else time.monotonic()
-
-    def _should_begin_round(self, local_step: int) -> bool:
-        """Returns whether a round is due, or a groupmate has called this peer to one."""
-        if self.gossip.group_size == 1:
-            return False
-        self.pace.is_waiting = self.pace.interval_multiplier == 1 and self.network.view.pace.bits > 0
-        return (
-            self.pace.is_due(self._timer_position(local_step))
-            or self.network.signals.latest_round_started_by_groupmate >= self.pace.next_round
-        )
-
-    def _wait_for_round(self, pending: _PendingRound, local_step: int) -> bool:
-        """Waits for the round in flight as long as the policy says. Returns whether it has ended."""
-        policy, result = self._wait_policy, pending.result
-        staleness, step_s = local_step - pending.local_step, self.pace.usual_step_s
-        if self.pace.is_waiting and not staleness:
-            pending.waited_s = policy.wait_for_own_round(result, step_s=step_s)
-            pending.blocked_s += pending.waited_s
-            return result.done() or not self.gossip.overlap
-        if not self.gossip.overlap:
-            return True
-        if self.gossip.has_auto_interval:
-            policy.hold_host(result)
-            # With a longer interval, one more step hardly matters.
-            if staleness == 1 and self.pace.interval_before_round(self.pace.next_round) == 1:
-                is_cpu = self.snapshot.live_state.device.type == "cpu"
-                pending.blocked_s += policy.wait_if_cheap(result, step_s=step_s, is_cpu=is_cpu)
-        elif not staleness:
-            return False
-        elif self.pace.is_due(self._timer_position(local_step)):
-            pending.blocked_s += policy.wait_for_allreduce(
-                result, sent_at_s=lambda: self.exchange.sent_at_s, blocked_s=pending.blocked_s
-            )
-        return result.done()
-
-    def _begin_round(self, local_step: int) -> _PendingRound:
-        listened = self.network.signals.last_listened_round
-        self.pace.next_round = max(self.pace.next_round, self.network.first_round, listened + 1)
-        called = self.network.signals.latest_round_started_by_groupmate
-        round = self.pace.begin_round(self._timer_position(local_step), called=called)
-        self.network.signals.record_round_start(round)  # before the copy, or the others would consider this peer busy
-        started = clock_s_excluding_cpu_waits()
-        samples = self.snapshot.live_state.samples
-        with self._time_round_work():
-            future = self.exchange.begin_round(
-                round,
-                *self._options.choose(local_step, self.snapshot.live_state, self.pace),
-                local_step=local_step,
-                weight=float(max(1, samples - self._snapshot_samples)) if self.gossip.weight_by_samples else 1.0,
-                wait_s=self.pace.groupmate_wait_s,
-                interval_s=self.pace.interval_s,
-            )
-        interval_steps = None if self._last_round_step is None else local_step - self._last_round_step
-        self._last_round_step = local_step
-        self._snapshot_samples = samples
-        return _PendingRound(round, local_step, future, interval_steps, clock_s_excluding_cpu_waits() - started)
-
-    def _complete_round(self, local_step: int, *, discards: bool = False) -> RoundReport:
-        """Waits for the round in flight and applies its result, unless it `discards` that."""
-        assert self._pending_round is not None
-        pending = self._pending_round
-        started = clock_s_excluding_cpu_waits()
-        try:
-            result: RoundResult = self.network.wait(pending.result)
-        except CallInterruptedError as died:
-            result = RoundResult.from_interruption(pending.round, str(died))
-            self.network.signals.set_in_allreduce(is_running=False)  # it may have died in an all-reduce
-        # Not earlier: Ctrl-C in a notebook ends the wait, but the round still reads its message.
-        self._pending_round = None
-        if discards:
-            causes = (Cause(Code.WEIGHTS_REPLACED),)
-            result = replace(result, outcome="failed", causes=causes, is_diverged=False, missed=())
-        with self._time_round_work():
-            self.exchange.end_round(result)
-        self._record_round_work()
-        if self.gossip.has_auto_interval:
-            self._agree_on_interval(has_averaged=result.outcome == "averaged")
-        if result.is_diverged:
-            self._divergence_guard.restore_from_peer(
-                f"at local step {pending.local_step} its parameters are not finite"
-            )
-        if result.outcome == "averaged":
-            self._divergence_guard.record_averaged_round()
-        self._wait_policy.record_round(result)
-        position = self._timer_position(local_step)
-        self.pace.end_round(
-            result.round,
-            interval_multiplier=result.interval_multiplier,
-            position=position,
-            is_early=result.is_early,
-            causes=result.causes,
-        )
-        self._update_roster(result)
-        report = result.to_report(
-            peer_index=self.peer_index,
-            began_at=pending.local_step,
-            ended_at=local_step,
-            interval_steps=pending.interval_steps,
-            blocked_s=pending.blocked_s + clock_s_excluding_cpu_waits() - started,
-        )
-        self._options.record_round(result, report, self.snapshot.live_state, self.pace, waited_s=pending.waited_s)
-        self._mean_notices.record_round(report, self.snapshot.live_state)
-        return report
-
-    def _start_timing_step(self) -> None:
-        device = self.snapshot.live_state.device
-        self._step_stopwatch.start(device)
-        self._core_wait_before_step_s = core_wait_s() if device.type == "cpu" else 0.0
-
-    def _stop_timing_step(self) -> None:
-        device = self.snapshot.live_state.device
-        self._step_stopwatch.stop(device)
-        waited_s = max(0.0, core_wait_s() - self._core_wait_before_step_s) if device.type == "cpu" else 0.0
-        for step_s in self._step_stopwatch.take_laps():
-            self.pace.record_step_duration(step_s, core_wait_s=waited_s)
-
-    @contextlib.contextmanager
-    def _time_round_work(self) -> Iterator[None]:
-        device = self.snapshot.live_state.device
-        self.network.signals.record_activity(for_s=2 * self.pace.usual_work_s)
-        self._work_stopwatch.start(device)
-        yield
-        self._work_stopwatch.stop(device)
-        self.network.signals.record_activity()
-
-    def _record_round_work(self) -> None:
-        """Passes on the time of the rounds that the device has finished. Each has a lap to begin, and one to end."""
-        self._work_laps_s += self._work_stopwatch.take_laps()
-        while len(self._work_laps_s) >= 2:
-            self.pace.record_round_work(self._work_laps_s.pop(0) + self._work_laps_s.pop(0))
-
-    def _agree_on_interval(self, *, has_averaged: bool) -> None:
-        """Chooses this peer's interval, and tells the others if their calls come too often for its work on rounds."""
-        own_s, swarm_s = self.network.min_interval_s, self.network.view.min_interval_s
-        self.pace.update_auto_interval(has_averaged=has_averaged, min_interval_s=swarm_s)
-        if (requested_s := self.pace.min_interval_to_request(own_s=own_s, swarm_s=swarm_s)) != own_s:
-            self.network.update_record(min_interval_s=requested_s)  # a new network process gets it too
+        self._confirmed_view = None
+        self.pacer.start(timer)
 
     def _update_roster(self, result: RoundResult) -> None:
         """Accepts a change of members once two rounds in a row show it, because one view may be incomplete.
 
         An isolated peer keeps its roster, so its shard stays the same.
         """
-        present = self.network.view.present  # a replacement keeps its predecessor's shard even before its first round
+        if (view := self.network.view) is self._confirmed_view:
+            return
+        present = view.present  # a replacement keeps its predecessor's shard even before its first round
         roster = Roster.from_members(each for each in present if each.from_round <= result.round or each.incarnation)
         if not result.is_isolated and self.roster is not None:
             views = zip(roster, self._last_roster, self.roster, strict=True)
             self.roster = Roster(*(now if now == before else known for now, before, known in views))
         self._last_roster = roster
+        self._confirmed_view = view if self.roster == roster == Roster.from_members(present) else None

@@ -6,12 +6,7 @@ starts the round. The ranks of a sharded peer all map that memory, and each read
 
 from __future__ import annotations
 
-import functools
-import math
-import threading
-import time
 from collections.abc import Callable, Sequence
-from concurrent.futures import Future
 from typing import Any
 
 import torch
@@ -26,13 +21,10 @@ from ray_gossip.events.records import Notice
 from ray_gossip.gossip.rank_exchange import RankExchange
 from ray_gossip.joining.snapshot import Snapshot
 from ray_gossip.link.network_client import NetworkClient
-from ray_gossip.mixing.rescaling import OptimizerUpdate
 from ray_gossip.system.usage import check_memory, check_memory_for_copy
 from ray_gossip.training.host_link import DeviceLink
 from ray_gossip.training.sharded_state import ShardedState
 from ray_gossip.training.training_state import TrainingState
-
-_CLOSE_S = 2.0
 
 
 class StateExchange:
@@ -40,7 +32,6 @@ class StateExchange:
 
     Attributes:
         rank: does the work of this rank, once a state is attached.
-        sent_at_s: when the network process got the round in flight, on the monotonic clock. Infinite until then.
     """
 
     def __init__(self, config: Config, network: NetworkClient, snapshot: Snapshot, codec: Codec) -> None:
@@ -51,9 +42,7 @@ class StateExchange:
         self._codec = codec
         self._sharded: ShardedState | None = None
         self._device: torch.device | None = None  # of the model at the latest round
-        self._round_thread: threading.Thread | None = None
         self._has_warned_of_copies = False
-        self.sent_at_s = math.inf
 
     def attach(self, state: TrainingState) -> None:
         if isinstance(state, ShardedState):
@@ -61,11 +50,6 @@ class StateExchange:
             state.run_in_other_ranks(RankExchange.create_in_other_rank, self._gossip, self._codec.layout)
             state.ranks.share_file(self._memory.file)
         self.rank = RankExchange(self._gossip, state, self._codec, self._memory)
-
-    def close(self) -> None:
-        """Ends its threads, since Python aborts if it exits while one is in torch. A hung device may hold them."""
-        if self._round_thread is not None:
-            self._round_thread.join(_CLOSE_S)
 
     def start(self, *, is_shared: bool = False) -> None:
         """Starts averaging from the snapshot; see `Codec.start`."""
@@ -94,20 +78,6 @@ class StateExchange:
         else:
             self._in_all_ranks(RankExchange.load_averaging_state, len(saved), saved=saved)
 
-    def begin_round(
-        self, round: int, options: RoundConditions, update: OptimizerUpdate | None, **arguments: Any
-    ) -> Future[RoundResult]:
-        """Starts a round on the current state. The future fails with CallInterruptedError if the process dies.
-
-        Args:
-            options: of `RoundPlanner.choose`.
-            arguments: of `RoundRunner.run`.
-        """
-        self.sent_at_s = math.inf
-        wait = self.encode(round, options)
-        send = functools.partial(self._send, round=round, plan=self._codec.planner.plan, update=update, **arguments)
-        return send() if wait is None else self._send_after(wait, send)
-
     def encode(self, round: int, conditions: RoundConditions) -> Callable[[], None] | None:
         """Plans a round, and writes its message to shared memory.
 
@@ -135,24 +105,6 @@ class StateExchange:
         if self._sharded is not None:
             self._sharded.run_in_other_ranks(RankExchange.call_in_other_rank, method, *arguments)
         return method(self.rank, *arguments, **of_rank_zero)
-
-    def _send(self, **arguments: Any) -> Future[RoundResult]:
-        self.sent_at_s = time.monotonic()
-        return self._network.call("gossip_round", **arguments)
-
-    def _send_after(self, wait: Callable[[], None], send: Callable[[], Future[RoundResult]]) -> Future[RoundResult]:
-        future = Future[RoundResult]()
-
-        def run() -> None:
-            try:
-                wait()
-                future.set_result(send().result())
-            except Exception as error:  # the training thread raises it
-                future.set_exception(error)
-
-        self._round_thread = threading.Thread(target=run, name="round", daemon=True)
-        self._round_thread.start()
-        return future
 
     def _notify(self, text: str) -> None:
         self._network.notices.append(Notice.create(text))

@@ -38,15 +38,14 @@ class RoundTimer:
         self._came_late = False  # to the latest round
         self.interval_multiplier = 1  # set by consensus control
         self._step_s: deque[float] = deque(maxlen=_RECENT_STEPS)
-        self._core_wait_s: deque[float] = deque(maxlen=_RECENT_STEPS)
+        self._running_s: deque[float] = deque(maxlen=_RECENT_STEPS)  # the same without the waits for a core
         self._work_s: deque[float] = deque(maxlen=_RECENT_ROUNDS)
+        self.usual_step_s = 0.0  # the median of recent local steps
+        self.usual_core_wait_s = 0.0  # the part of it in which a step waits for a core
+        self.usual_work_s = 0.0  # the median time that the device has worked on recent rounds
+        self.is_counting_steps = gossip.seconds is None  # positions are local steps rather than seconds
         self.is_waiting = False  # every step waits for a round
         self.auto_interval = 2  # the first round checks the device's memory, which is fullest from the second step on
-
-    @property
-    def is_counting_steps(self) -> bool:
-        """Whether positions are local steps rather than seconds."""
-        return self._gossip.seconds is None
 
     def interval_before_round(self, round: int) -> float:
         """Returns the distance between the beginning of `round` and that of the previous round.
@@ -95,12 +94,15 @@ class RoundTimer:
 
     def record_step_duration(self, step_s: float, *, core_wait_s: float = 0.0) -> None:
         """Records the duration of a local step, and the part of it in which it has waited for a core."""
-        self._core_wait_s.append(min(step_s, core_wait_s))
         self._step_s.append(step_s)
+        self._running_s.append(max(0.0, step_s - core_wait_s))
+        self.usual_step_s = statistics.median(self._step_s)
+        self.usual_core_wait_s = self.usual_step_s - statistics.median(self._running_s)
 
     def record_round_work(self, work_s: float) -> None:
         """Records how long the device has worked on a round."""
         self._work_s.append(work_s)
+        self.usual_work_s = statistics.median_low([0.0, *self._work_s])  # the first round also sets everything up
 
     def update_auto_interval(self, *, has_averaged: bool, min_interval_s: float = 0.0) -> None:
         """Chooses the interval of `gossip.steps=auto` after a round. It grows while rounds find nobody.
@@ -121,22 +123,6 @@ class RoundTimer:
         needed_s = min(MAX_MIN_INTERVAL_S, self.usual_work_s / _MAX_WORK_SHARE)
         granted_s = max(own_s, swarm_s, self.usual_step_s + self.usual_work_s)  # it begins one round a step at most
         return own_s if own_s / _TOLERANCE <= needed_s <= granted_s * _TOLERANCE else needed_s
-
-    @property
-    def usual_step_s(self) -> float:
-        """The median duration of recent local steps, or 0 before the first one."""
-        return statistics.median(self._step_s) if self._step_s else 0.0
-
-    @property
-    def usual_core_wait_s(self) -> float:
-        """The part of `usual_step_s` in which a step waits for a core."""
-        running_s = [step_s - wait_s for step_s, wait_s in zip(self._step_s, self._core_wait_s, strict=True)]
-        return self.usual_step_s - statistics.median(running_s) if running_s else 0.0
-
-    @property
-    def usual_work_s(self) -> float:
-        """The median time that the device has worked on recent rounds, or 0 before the second one."""
-        return statistics.median_low([0.0, *self._work_s])  # the first round also sets everything up
 
     @property
     def interval_s(self) -> float:

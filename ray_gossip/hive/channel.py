@@ -2,22 +2,23 @@
 
 Each message is encrypted and authenticated with AES-GCM. The key serves one connection; the two peers exchange it over
 libp2p, which has authenticated both. A nonce is the direction and the number of the message, so none is used twice, and
-a message that is changed, repeated or left out ends the channel. The cipher reads from and writes to the caller's
-memory, without holding the GIL, so the threads of an all-reduce use several cores.
+a message that is changed, repeated or left out ends the channel. Each direction derives a new key after 64 GiB,
+well below the 390 GB that TLS 1.3 allows for one. The cipher releases the GIL, so large rounds use several cores.
 """
 
 from __future__ import annotations
 
 import contextlib
-import os
+import hmac
 import socket
 import struct
 import threading
 import time
+from collections import deque
 from collections.abc import Callable
 from enum import IntEnum
-from typing import Any
 
+import numpy as np
 from cryptography.exceptions import InvalidTag
 from cryptography.hazmat.primitives.ciphers.aead import AESGCM
 
@@ -25,180 +26,172 @@ KEY_BYTES = 16
 MAX_MESSAGE_BYTES = 2**21  # each message has a fixed cost
 _HEAD = struct.Struct("!BI")  # kind, number of encrypted bytes that follow
 _TAG_BYTES = 16  # the authentication tag that encryption adds
-_PROGRESS = struct.pack("ll", 1, 0)  # a second: then a blocked call returns what it has moved of a long message
+OVERHEAD_BYTES = _HEAD.size + _TAG_BYTES
+_REKEY_BYTES = 2**36
+_READ_BYTES = 2**16  # one call reads all short messages that have arrived
+_WAKE_BYTES = 2**18  # of a long message; waking for each segment of TCP would cost more than decrypting it
 _KEEPALIVE_S = 30  # routers drop idle connections
 
-
-class _Scratch(threading.local):
-    """A thread's memory for encrypted bytes. It stays in the cache, and fresh memory would cost page faults."""
-
-    memory = memoryview(b"")
-
-    def take(self, num_bytes: int) -> memoryview:
-        if len(self.memory) < num_bytes:
-            self.memory = memoryview(bytearray(num_bytes))
-        return self.memory[:num_bytes]
-
-
-_scratch = _Scratch()
+Buffer = bytes | memoryview
 
 
 class MessageKind(IntEnum):
     """The type of a message."""
 
     HELLO = 0  # proves that the sender has the key
-    BEGIN = 1  # the header of an all-reduce
-    PART = 2  # a block of the sender's values
-    MEAN = 3  # the mean of a block
-    VOID = 4  # the sender gives up the all-reduce, and says why
-    PACKET = 5  # of the protocol, between two all-reduces
+    HEADER = 1  # begins an all-reduce. In a standing group, a small part follows in the same message
+    PART = 2  # a chunk of the sender's values
+    MEAN = 3  # the mean of a chunk
+    VOID = 4  # the sender gives up the all-reduce and the channel, and says why
+    PACKET = 5  # of the protocol
 
 
-_VALUES = (MessageKind.PART, MessageKind.MEAN)
+class _Direction:
+    """The keys and nonces of one direction."""
+
+    def __init__(self, key: bytes, is_from_dialer: bool) -> None:
+        self._key = key
+        self._cipher = AESGCM(key)
+        self._nonce = is_from_dialer << 88
+        self._num_bytes = 0  # under this key
+
+    def next_message(self, num_bytes: int) -> tuple[AESGCM, bytes]:
+        self._nonce += 1
+        self._num_bytes += num_bytes
+        nonce = self._nonce.to_bytes(12, "big")
+        if self._num_bytes > _REKEY_BYTES:
+            self._key = hmac.digest(self._key, nonce, "sha256")[:KEY_BYTES]
+            self._cipher = AESGCM(self._key)
+            self._num_bytes = num_bytes
+        return self._cipher, nonce
 
 
 class Channel:
-    """One end of a channel. One thread may send while another receives.
+    """One end of a channel. Any thread may send, and one may receive. After the handshake, neither blocks.
 
     Args:
         connection: a connected stream socket. The channel takes ownership.
         is_dialer: true on the end that opened the connection, and false on the other.
+
+    Attributes:
+        unsent: encrypted messages that the socket has not taken yet. They stay here if the connection is lost.
+        on_backlog: is called when `unsent` fills or empties, with whether to call `flush` once the socket has room.
     """
 
     def __init__(self, connection: socket.socket, key: bytes, *, is_dialer: bool) -> None:
         self._socket = connection
-        self._cipher = AESGCM(key)
-        self._directions = bytes([is_dialer]), bytes([not is_dialer])
-        self._num_sent = self._num_received = 0  # messages
+        self._sending = _Direction(key, is_dialer)
+        self._receiving = _Direction(key, not is_dialer)
+        self._lock = threading.RLock()  # for sending and closing
+        self.unsent = deque[memoryview]()
+        self.on_backlog: Callable[[bool], None] = lambda has_backlog: None
+        self._has_backlog = False
+        self._partial_head = b""
+        self._partial_message = self._missing = memoryview(b"")  # the second is the end of the first
         self.bytes_sent = self.bytes_received = 0
-        self.pending_header: Any = None  # the header of an all-reduce that the other end has begun before this end
         self.is_direct = connection.family != socket.AF_UNIX  # a libp2p stream is a socket to the local daemon
-        self.successor: Channel | None = None  # a direct channel that is to replace this stream
-        self.will_switch = False  # to the successor, after the current all-reduce
-        for option in (socket.SO_RCVTIMEO, socket.SO_SNDTIMEO):
-            connection.setsockopt(socket.SOL_SOCKET, option, _PROGRESS)
         if self.is_direct:
             connection.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
             connection.setsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE, 1)
             connection.setsockopt(socket.IPPROTO_TCP, socket.TCP_KEEPIDLE, _KEEPALIVE_S)
 
-    @property
-    def is_closed(self) -> bool:
-        """Whether this end has closed the channel."""
-        return self.fileno() < 0
-
-    def has_successor_channel(self) -> bool:
-        """Returns whether there is a successor, and drops one that the other end has closed."""
-        if self.successor is not None:
-            try:
-                self.successor.peek_kind()
-            except OSError:
-                self.successor.close()
-                self.successor = None
-        return self.successor is not None
-
     def fileno(self) -> int:
+        """Returns the descriptor, or -1 once this end has closed the channel."""
         return self._socket.fileno()
 
-    def send(self, kind: MessageKind, payload: Any = b"") -> None:
-        """Sends any contiguous buffer, in several messages if it is long. Blocks while the other end does not read.
+    def send(self, kind: MessageKind, payload: Buffer = b"") -> int:
+        """Sends at most MAX_MESSAGE_BYTES, and returns their size on the wire. Only `receive` reports a loss."""
+        num_bytes = len(payload) + _TAG_BYTES
+        message = _allocate(_HEAD.size + num_bytes)
+        message[: _HEAD.size] = head = _HEAD.pack(kind, num_bytes)
+        with self._lock:
+            cipher, nonce = self._sending.next_message(num_bytes)
+            cipher.encrypt_into(nonce, payload, head, message[_HEAD.size :])
+            self.unsent.append(message)
+            self.flush()
+        return len(message)
 
-        Raises:
-            OSError: the connection is lost.
-        """
-        payload = memoryview(payload).cast("B")
-        for begin in range(0, len(payload) or 1, MAX_MESSAGE_BYTES):
-            plain = payload[begin : begin + MAX_MESSAGE_BYTES]
-            message = _scratch.take(_HEAD.size + len(plain) + _TAG_BYTES)
-            message[: _HEAD.size] = head = _HEAD.pack(kind, len(plain) + _TAG_BYTES)
-            nonce = self._directions[0] + self._num_sent.to_bytes(11, "big")
-            self._cipher.encrypt_into(nonce, plain, head, message[_HEAD.size :])
-            self._num_sent += 1
-            while message:
-                count = self._transfer(self._socket.send, message, 0)
+    def flush(self) -> None:
+        """Writes as much as the socket takes."""
+        with self._lock:
+            while self.unsent:
+                try:
+                    count = self._socket.send(self.unsent[0])
+                except OSError:  # it is full, or `receive` will raise after the other end's last messages
+                    break
                 self.bytes_sent += count
-                message = message[count:]
+                if count < len(self.unsent[0]):
+                    self.unsent[0] = self.unsent[0][count:]
+                    break
+                self.unsent.popleft()
+            if self._has_backlog != bool(self.unsent) and self.fileno() >= 0:
+                self._has_backlog = not self._has_backlog
+                self.on_backlog(self._has_backlog)
 
-    def receive(self, into: memoryview | None = None) -> tuple[MessageKind, bytes | memoryview]:
-        """Returns the next message.
-
-        Args:
-            into: takes a part or a mean that has exactly its length, and is then the payload.
+    def receive(self, read_bytes: int = _READ_BYTES) -> list[tuple[int, memoryview]]:
+        """Reads once, and returns the kind and the payload of each message that is complete then.
 
         Raises:
-            OSError: the connection is lost, or a message fails authentication. `into` may have changed.
+            OSError: the connection is lost, or a message fails authentication.
         """
-        head = bytearray(_HEAD.size)
-        self._read_exactly(memoryview(head))
-        number, num_bytes = _HEAD.unpack(head)
-        if not _TAG_BYTES <= num_bytes <= MAX_MESSAGE_BYTES + _TAG_BYTES:
-            raise ConnectionError(f"a message of {num_bytes:,} bytes exceeds the limit of {MAX_MESSAGE_BYTES:,}")
-        encrypted = _scratch.take(num_bytes)
-        self._read_exactly(encrypted)
-        nonce = self._directions[1] + self._num_received.to_bytes(11, "big")
         try:
-            kind = MessageKind(number)
-            if into is not None and len(into) == num_bytes - _TAG_BYTES and kind in _VALUES:
-                self._cipher.decrypt_into(nonce, encrypted, head, into)
-                payload: bytes | memoryview = into
+            if self._missing:
+                count, wire = self._socket.recv_into(self._missing), self._partial_message
             else:
-                payload = self._cipher.decrypt(nonce, encrypted, head)
-        except (InvalidTag, ValueError):
-            raise ConnectionError("a message failed authentication") from None
-        self._num_received += 1
-        return kind, payload
-
-    def peek_kind(self) -> int | None:
-        """Returns the kind of the message that has begun to arrive, or None. Raises OSError if the connection ended."""
-        try:
-            begin = self._socket.recv(1, socket.MSG_PEEK | socket.MSG_DONTWAIT)
+                read = self._socket.recv(read_bytes)
+                count, wire = len(read), memoryview(self._partial_head + read)
         except BlockingIOError:
-            return None
-        if not begin:
+            return []
+        if not count:
             raise ConnectionError("the other end has closed the connection")
-        return begin[0]
-
-    def has_complete_message(self, max_bytes: int) -> bool:
-        """Returns whether the next message has fully arrived. Raises OSError if it exceeds the given size."""
-        found = self._socket.recv(_HEAD.size + max_bytes, socket.MSG_PEEK | socket.MSG_DONTWAIT)
-        if len(found) < _HEAD.size:
-            return False
-        _, num_bytes = _HEAD.unpack_from(found)
-        if num_bytes > max_bytes:
-            raise ConnectionError(f"a message of {num_bytes:,} bytes between two rounds")
-        return len(found) >= _HEAD.size + num_bytes
-
-    def close_sending_side(self) -> None:
-        """Closes the sending direction. The other end still receives everything that was sent."""
-        with contextlib.suppress(OSError):
-            self._socket.shutdown(socket.SHUT_WR)
+        self.bytes_received += count
+        if self._missing:
+            self._wait_for(self._missing[count:])
+        return [] if self._missing else self._decrypt(wire)
 
     def abort(self) -> None:
-        """Shuts the connection down, which wakes threads that are blocked in `send` or `receive`."""
-        with contextlib.suppress(OSError):
+        """Shuts the connection down, so that `receive` raises at both ends."""
+        with self._lock, contextlib.suppress(OSError):
             self._socket.shutdown(socket.SHUT_RDWR)
 
     def close(self) -> None:
-        self.abort()
-        self._socket.close()
-        if self.successor is not None:
-            self.successor.close()
+        with self._lock:
+            self.abort()
+            self._socket.close()
 
-    def _read_exactly(self, missing: memoryview) -> None:
-        while missing:
-            count = self._transfer(self._socket.recv_into, missing, len(missing), socket.MSG_WAITALL)
-            if not count:
-                raise ConnectionError("the other end has closed the connection")
-            self.bytes_received += count
-            missing = missing[count:]
+    def _decrypt(self, wire: memoryview) -> list[tuple[int, memoryview]]:
+        messages = []
+        while len(wire) >= _HEAD.size:
+            kind, num_bytes = _HEAD.unpack_from(wire)
+            if not _TAG_BYTES <= num_bytes <= MAX_MESSAGE_BYTES + _TAG_BYTES:
+                raise ConnectionError(f"a message of {num_bytes:,} bytes exceeds the limit of {MAX_MESSAGE_BYTES:,}")
+            end = _HEAD.size + num_bytes
+            if len(wire) < end:
+                self._partial_message = _allocate(end)
+                self._partial_message[: len(wire)] = wire
+                self._wait_for(self._partial_message[len(wire) :])
+            else:
+                cipher, nonce = self._receiving.next_message(num_bytes)
+                payload = _allocate(num_bytes - _TAG_BYTES)
+                try:
+                    cipher.decrypt_into(nonce, wire[_HEAD.size : end], wire[: _HEAD.size], payload)
+                except InvalidTag:
+                    raise ConnectionError("a message failed authentication") from None
+                messages.append((kind, payload))
+            wire = wire[end:]
+        self._partial_head = bytes(wire)
+        return messages
 
-    def _transfer(self, call: Callable[..., int], *arguments: Any) -> int:
-        while True:
-            try:
-                return call(*arguments)
-            except BlockingIOError:  # a second without progress, unless the event loop watches this channel
-                if not os.get_blocking(self.fileno()):
-                    raise
+    def _wait_for(self, missing: memoryview) -> None:
+        self._missing = missing
+        if not missing:
+            self._partial_message = self._missing = memoryview(b"")  # frees the memory
+        self._socket.setsockopt(socket.SOL_SOCKET, socket.SO_RCVLOWAT, min(len(missing), _WAKE_BYTES) or 1)
+
+
+def _allocate(num_bytes: int) -> memoryview:
+    """Returns new memory. numpy takes longer to call, but does not fill it with zeros."""
+    return memoryview(bytearray(num_bytes)) if num_bytes < _READ_BYTES else np.empty(num_bytes, np.uint8).data
 
 
 def dial(address: str, port: int, key: bytes, within_s: float) -> Channel:
@@ -228,10 +221,13 @@ def handshake(connection: socket.socket, key: bytes, is_dialer: bool) -> Channel
         for sends in (not is_dialer, is_dialer):
             if sends:
                 channel.send(MessageKind.HELLO)
-            elif channel.receive()[0] != MessageKind.HELLO:
+                continue
+            while not (messages := channel.receive(_HEAD.size)):  # it must not read beyond the greeting
+                pass
+            if messages[0][0] != MessageKind.HELLO:
                 raise ConnectionError("the other end sent no greeting")
     except BaseException:
         channel.close()
         raise
-    connection.settimeout(None)
+    connection.setblocking(False)
     return channel

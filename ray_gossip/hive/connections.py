@@ -5,8 +5,8 @@ libp2p. The other answers with a fresh key and a port on which it listens briefl
 (NAT, firewall, `swarm.port_range` used up), a libp2p stream takes its place.
 
 Both ends of a stream keep dialing in the background, because a firewall may let only one of them through. A connection
-that succeeds becomes the stream's *successor*. The headers of the next all-reduce say whether both ends have it. If so,
-they switch when that all-reduce is complete, so that no message is lost in the switch.
+that succeeds becomes the stream's *successor*. Each end sends on it from its next all-reduce on, and reads the stream
+until that falls silent, so no message is lost in the switch.
 """
 
 from __future__ import annotations
@@ -26,11 +26,9 @@ from hivemind.p2p import P2P, P2PDaemonError, P2PHandlerError, PeerID
 from hivemind.proto.averaging_pb2 import NO_CODE, JoinRequest, MessageFromLeader
 
 from ray_gossip.errors import SwarmError
-from ray_gossip.events.causes import Cause, Code
-from ray_gossip.hive.channel import KEY_BYTES, Channel, MessageKind, accept, dial, handshake
+from ray_gossip.hive.channel import KEY_BYTES, Channel, accept, dial, handshake
+from ray_gossip.hive.poller import Poller
 from ray_gossip.protocol.messages import (
-    AbortMessage,
-    AllReduceHeader,
     ConnectReply,
     ConnectRequest,
     MalformedMessageError,
@@ -42,16 +40,12 @@ from ray_gossip.system.addresses import PortReserver
 _DIAL_S = 2.0  # a firewall may drop the attempt silently
 CONNECT_S = 10.0  # for the whole setup in a round, and for each of its steps
 _MIN_RETRY_S, _MAX_RETRY_S = 1.0, 600.0  # until a direct connection is tried again; the pause doubles each time
-_LINGER_S = 60.0  # a replaced stream stays open this long, because libp2p may drop data in flight when it is closed
-_MAX_PACKET_BYTES = 4096  # fits into a socket's buffer, so sending never blocks
-_MAX_MESSAGE_BYTES = _MAX_PACKET_BYTES + 64  # with the tag of the cipher
-_REREAD_S = 0.02  # pause before reading on when a message is incomplete
-_MAX_IDLE = 256  # connections to keep; with random groups, each peer eventually meets all others
+_LINGER_S = 60.0  # a replaced stream closes after this silence, because libp2p may drop data in flight then
 _ERRORS = (P2PDaemonError, P2PHandlerError, OSError, EOFError, MalformedMessageError, SwarmError, asyncio.TimeoutError)
 
 
 class ConnectionPool:
-    """Opens, keeps and closes the connections of one peer. Runs in the event loop of the network process.
+    """Opens and closes the connections of one peer. Runs in the event loop of the network process.
 
     Args:
         p2p: this peer's libp2p client.
@@ -59,8 +53,7 @@ class ConnectionPool:
         stub: returns the RPC stub of a peer.
         ports: the value of `swarm.port_range`.
         threads: run the blocking parts of opening a connection.
-        on_packet: gets the sender and the bytes of each packet.
-        on_lost: gets the peer whose idle connection has ended.
+        poller: gets the channels.
     """
 
     def __init__(
@@ -71,11 +64,9 @@ class ConnectionPool:
         stub: Callable[[str], Any],
         ports: tuple[int, int] | None,
         threads: Executor,
-        on_packet: Callable[[str, bytes], None],
-        on_lost: Callable[[str], None],
+        poller: Poller,
     ) -> None:
-        self._on_packet = on_packet
-        self._on_lost = on_lost
+        self._poller = poller
         self._p2p = p2p
         self._own = p2p.peer_id.to_base58()
         self._name = name
@@ -83,152 +74,55 @@ class ConnectionPool:
         self._ports = ports
         self._threads = threads
         self._loop = asyncio.get_running_loop()
-        self._idle: dict[str, Channel] = {}  # by peer id, most recently used last
-        self._acquired: dict[str, Channel] = {}  # those of the current all-reduce
-        self._awaited: dict[str, asyncio.Future[Channel]] = {}
+        self._awaited: dict[str, asyncio.Future[None]] = {}  # cancelled when the wait for a peer is over
         self._keys: dict[str, bytes] = {}  # by the id of the peer that asked to connect
         self._listening: dict[str, socket.socket] = {}  # by the same id, until that peer connects
         self._streams: dict[str, Channel] = {}  # by peer id, if the latest connection is a stream, open or not
         self._retries: dict[str, asyncio.Task[None]] = {}  # by the same ids
         self._tasks: set[asyncio.Task[None]] = set()
-        self._is_expecting = False
 
     async def start(self) -> None:
         """Starts accepting fallback streams."""
         await self._p2p.add_binary_stream_handler(self._name, self._accept_stream)
 
-    def set_expecting_allreduce(self, is_expected: bool) -> None:
-        """Sets whether groupmates may begin an all-reduce before this peer knows that its group is complete.
-
-        If not, those that do are told that this peer has ended the round.
-        """
-        self._is_expecting = is_expected
-        if not is_expected:
-            for peer_id, channel in list(self._idle.items()):
-                if channel.pending_header is not None:
-                    self._drop_connection(peer_id, Code.HAD_ENDED)
-
     @property
-    def indirect_peers(self) -> Collection[str]:
-        """The peers to which the latest connection is a libp2p stream."""
-        return self._streams.keys()
+    def indirect_peers(self) -> list[str]:
+        """The peers to which the latest connection is a libp2p stream. Safe in any thread."""
+        return [*self._streams]
 
-    def send_packet(self, peer_id: str, packet: bytes) -> bool:
-        """Sends a small packet if there is an idle connection to this peer. Returns whether it was sent."""
-        if peer_id not in self._idle or len(packet) > _MAX_PACKET_BYTES:
-            return False
-        try:
-            self._idle[peer_id].send(MessageKind.PACKET, packet)
-        except OSError:
-            self._drop_connection(peer_id)
-            return False
-        return True
-
-    def deliver_packet_soon(self, peer_id: str, packet: bytes) -> None:
-        """Delivers a packet that was read ahead of an all-reduce. Safe in any thread."""
-        self._loop.call_soon_threadsafe(self._on_packet, peer_id, packet)
+    async def connect(self, peer_ids: Collection[str], *, within_s: float) -> None:
+        """Gives the poller a channel to each of these peers that can be reached."""
+        await asyncio.gather(*(self._connect(peer_id, within_s) for peer_id in peer_ids))
 
     def disconnect(self, peer_id: str) -> None:
         """Closes the connection to a peer. An all-reduce that waits for that peer fails at once."""
-        if peer_id in self._idle:
-            self._pop_idle_channel(peer_id).close()
-        if peer_id in self._acquired:
-            self._acquired.pop(peer_id).abort()
+        self._poller.disconnect(peer_id)
         if peer_id in self._awaited:
             self._awaited[peer_id].cancel()
-
-    async def acquire_channels(
-        self, peer_ids: Collection[str], group_id: bytes, *, within_s: float = CONNECT_S
-    ) -> dict[str, Channel]:
-        """Returns channels to these peers for one all-reduce. Unreachable peers are left out."""
-        found = await asyncio.gather(*(self._acquire_channel(peer_id, group_id, within_s) for peer_id in peer_ids))
-        self._acquired = {peer_id: channel for peer_id, channel in zip(peer_ids, found, strict=True) if channel}
-        for channel in self._acquired.values():
-            channel.will_switch = channel.has_successor_channel()
-        return dict(self._acquired)
-
-    def release_channel(self, peer_id: str, channel: Channel) -> None:
-        """Keeps a channel for later rounds. It must have no unread data."""
-        if self._acquired.get(peer_id) is channel:
-            del self._acquired[peer_id]
-        if channel.will_switch and channel.successor is not None:
-            stream, channel = channel, channel.successor
-            stream.successor = None
-            self._loop.call_later(_LINGER_S, stream.close)
-            self._start_or_stop_direct_retries(peer_id, channel)
-        if peer_id in self._idle:
-            self._pop_idle_channel(peer_id).close()
-        self._idle[peer_id] = channel
-        self._watch_idle_channel(peer_id, channel)
-        if len(self._idle) > _MAX_IDLE:
-            self._pop_idle_channel(next(iter(self._idle))).close()
 
     def close(self) -> None:
         for retry in self._retries.values():
             retry.cancel()
-        for peer_id in list(self._idle):
-            self._pop_idle_channel(peer_id).close()
+        for peer_id in list(self._poller.connections):
+            self.disconnect(peer_id)
 
-    def _pop_idle_channel(self, peer_id: str) -> Channel:
-        channel = self._idle.pop(peer_id)
-        self._loop.remove_reader(channel.fileno())
-        os.set_blocking(channel.fileno(), True)  # libuv leaves it non-blocking
-        return channel
-
-    def _on_idle_channel_readable(self, peer_id: str) -> None:
-        """Handles an event on an idle channel: a message, the beginning of an all-reduce, or the end of the stream."""
-        channel = self._idle[peer_id]
-        try:
-            packet = _poll_packet(channel)
-        except (OSError, MalformedMessageError):
-            self._drop_connection(peer_id)
-            return
-        if packet is not None:
-            self._on_packet(peer_id, packet)
-        elif channel.pending_header is not None and not self._is_expecting:
-            self._drop_connection(peer_id, Code.HAD_ENDED)
-        else:  # the all-reduce reads what follows, or the message is still incomplete
-            self._loop.remove_reader(channel.fileno())
-            if channel.pending_header is None:
-                self._loop.call_later(_REREAD_S, self._watch_idle_channel, peer_id, channel)
-
-    def _watch_idle_channel(self, peer_id: str, channel: Channel) -> None:
-        if self._idle.get(peer_id) is channel:
-            self._loop.add_reader(channel.fileno(), self._on_idle_channel_readable, peer_id)
-
-    def _drop_connection(self, peer_id: str, why: Code | None = None) -> None:
-        """Closes a connection, and sends the other end the reason if there is one."""
-        self._close_channel_with_reason(self._pop_idle_channel(peer_id), why)
-        self._on_lost(peer_id)
-
-    def _close_channel_with_reason(self, channel: Channel, why: Code | None) -> None:
-        if why is not None:
-            with contextlib.suppress(OSError):  # the other end may have closed it
-                channel.send(MessageKind.VOID, to_wire(AbortMessage(self._own, Cause(why))))
-        channel.close()
-
-    async def _acquire_channel(self, peer_id: str, group_id: bytes, within_s: float) -> Channel | None:
-        if peer_id in self._idle:
-            channel = self._pop_idle_channel(peer_id)
-            with contextlib.suppress(OSError, MalformedMessageError):
-                while channel.pending_header is None and (packet := _poll_packet(channel)) is not None:
-                    self.deliver_packet_soon(peer_id, packet)
-                if channel.pending_header is None or channel.pending_header.group_id == group_id:
-                    return channel
-            self._close_channel_with_reason(channel, Code.HAD_ENDED)
-        is_dialer = self._own < peer_id
-        awaited = self._loop.create_task(self._open_channel(peer_id)) if is_dialer else self._loop.create_future()
-        self._awaited[peer_id] = awaited
-        try:
-            await asyncio.wait([awaited], timeout=within_s)
-        finally:
-            del self._awaited[peer_id]
-            awaited.cancel()
-        if awaited.done() and not awaited.cancelled():
+    async def _connect(self, peer_id: str, within_s: float) -> None:
+        async def open_and_add() -> None:
             with contextlib.suppress(*_ERRORS):
-                self._start_or_stop_direct_retries(peer_id, awaited.result())
-                return awaited.result()
-        return None
+                self._add_channel(peer_id, await self._open_channel(peer_id))
+
+        if peer_id not in self._poller.connections:
+            awaited = self._loop.create_task(open_and_add()) if self._own < peer_id else self._loop.create_future()
+            self._awaited[peer_id] = awaited
+            await asyncio.wait([awaited], timeout=within_s)
+            self._awaited.pop(peer_id).cancel()
+
+    def _add_channel(self, peer_id: str, channel: Channel) -> None:
+        self._poller.disconnect(peer_id)
+        self._poller.add(peer_id, channel)
+        self._start_or_stop_direct_retries(peer_id, channel)
+        if peer_id in self._awaited:
+            self._awaited[peer_id].cancel()
 
     # ---- the dialing side -----------------------------------------------------------------------------------------
 
@@ -284,26 +178,28 @@ class ConnectionPool:
         pause_s = _MIN_RETRY_S if self._own < peer_id else 1.5 * _MIN_RETRY_S  # the two ends take turns
         while self._retries.get(peer_id) is asyncio.current_task():  # `wait_for` can swallow a cancellation
             await asyncio.sleep(pause_s)
-            if self._needs_successor_channel(peer_id):
+            if peer_id in self._poller.connections:
                 with contextlib.suppress(*_ERRORS):
                     channel = await asyncio.wait_for(
                         self._dial_direct_connection(peer_id, is_successor=True), CONNECT_S
                     )
                     if channel is not None:
                         self._add_successor_channel(peer_id, channel)
-            elif pause_s == _MAX_RETRY_S and self._streams[peer_id].is_closed:  # the peer is probably gone
+            elif pause_s == _MAX_RETRY_S:  # the peer is probably gone
                 del self._streams[peer_id], self._retries[peer_id]
             pause_s = min(2 * pause_s, _MAX_RETRY_S)
 
-    def _needs_successor_channel(self, peer_id: str) -> bool:
-        stream = self._streams.get(peer_id)
-        return stream is not None and not (stream.is_closed or stream.will_switch or stream.has_successor_channel())
-
     def _add_successor_channel(self, peer_id: str, channel: Channel) -> None:
-        if self._needs_successor_channel(peer_id):
-            self._streams[peer_id].successor = channel
+        if (stream := self._streams.get(peer_id)) is not None:
+            self._close_when_silent(stream)
+        self._poller.add(peer_id, channel)
+        self._start_or_stop_direct_retries(peer_id, channel)
+
+    def _close_when_silent(self, stream: Channel, bytes_before: int = -1) -> None:
+        if (num_bytes := stream.bytes_sent + stream.bytes_received) == bytes_before:
+            stream.abort()
         else:
-            channel.close()
+            self._loop.call_later(_LINGER_S, self._close_when_silent, stream, num_bytes)
 
     # ---- the accepting side ---------------------------------------------------------------------------------------
 
@@ -339,7 +235,7 @@ class ConnectionPool:
     async def _accept_direct_connection(
         self, peer_id: str, listening: socket.socket, ports: PortReserver, key: bytes, *, is_successor: bool
     ) -> None:
-        arrive = self._add_successor_channel if is_successor else self._on_incoming_channel
+        arrive = self._add_successor_channel if is_successor else self._add_channel
         try:
             with contextlib.suppress(OSError):
                 arrive(peer_id, await self._run_in_thread(accept, listening, key, CONNECT_S / 2))
@@ -353,39 +249,10 @@ class ConnectionPool:
         await asyncio.wait_for(reader.readexactly(1), CONNECT_S)
         connection = await _detach_socket_from_event_loop(writer)
         with contextlib.suppress(OSError, KeyError):
-            self._on_incoming_channel(
-                peer_id, await self._run_in_thread(handshake, connection, self._keys.pop(peer_id), False)
-            )
-
-    def _on_incoming_channel(self, peer_id: str, channel: Channel) -> None:
-        self._start_or_stop_direct_retries(peer_id, channel)
-        awaited = self._awaited.get(peer_id)
-        if awaited is not None and not awaited.done() and peer_id < self._own:
-            awaited.set_result(channel)
-        else:
-            self.release_channel(peer_id, channel)
+            self._add_channel(peer_id, await self._run_in_thread(handshake, connection, self._keys.pop(peer_id), False))
 
     async def _run_in_thread(self, function: Callable[..., Channel], *arguments: Any) -> Channel:
         return await self._loop.run_in_executor(self._threads, function, *arguments)
-
-
-def _poll_packet(channel: Channel) -> bytes | None:
-    """Returns the next packet if it is complete. The header of an all-reduce goes to `channel.pending_header`.
-
-    Raises:
-        OSError: the channel has ended, or is about to.
-        MalformedMessageError: the message is invalid.
-    """
-    kind = channel.peek_kind()
-    if kind not in (None, MessageKind.PACKET, MessageKind.BEGIN):
-        raise ConnectionError("unexpected message between two rounds")
-    if kind is None or not channel.has_complete_message(_MAX_MESSAGE_BYTES):
-        return None
-    payload = bytes(channel.receive()[1])
-    if kind == MessageKind.PACKET:
-        return payload
-    channel.pending_header = from_wire(AllReduceHeader, payload)
-    return None
 
 
 async def _detach_socket_from_event_loop(writer: asyncio.StreamWriter) -> socket.socket:

@@ -6,14 +6,13 @@ reference parameters stay equal to the group's.
 
 from __future__ import annotations
 
-from collections.abc import Iterable
-
 from torch import Tensor
 
 from ray_gossip.codec.quantization import BlockLayout
 from ray_gossip.codec.round_result import MissedMean
 from ray_gossip.link.shared_memory import SharedSignals
 from ray_gossip.protocol.messages import Proposal, RoundPlan
+from ray_gossip.protocol.rounds import Rounds
 
 _SLOWER, _SLOWER_S = 1.33, 0.005  # a peer is slow if its steps take this many times the caller's, plus these seconds
 _OVERDUE_STEPS, _OVERDUE_S = 4, 0.2  # any peer listens after a pause of both
@@ -47,13 +46,18 @@ class Listener:
         """Where the next answer goes."""
         return self._memory[self._free_offset :]
 
-    def choose_call(self, calls: Iterable[Proposal]) -> Proposal | None:
+    def choose_call(self, rounds: Rounds) -> Proposal | None:
         """Returns one of the groupmates' proposals for a round in which this peer should listen, if any."""
         signals = self._signals
-        for call in calls if self._latest is not None else ():
+        for call in rounds.calls if self._latest is not None else ():
             assert self._latest is not None
             plan = call.plan
-            if plan is None or not plan.step_s or plan.reference_id != self._latest.reference_id:
+            if (
+                plan is None
+                or not plan.allows_listeners
+                or plan.is_listening
+                or plan.reference_id != self._latest.reference_id
+            ):
                 continue
             is_slow = signals.running_step_s > _SLOWER * plan.step_s + _SLOWER_S
             is_overdue = signals.trainer_pause_s > max(_OVERDUE_S, _OVERDUE_STEPS * signals.usual_step_s)
@@ -63,7 +67,7 @@ class Listener:
 
     def record_own_round(self, agreed: RoundPlan | None) -> None:
         """Records a round of the trainer, with the plan of its mean if it has averaged."""
-        self._latest = agreed if agreed is not None and agreed.step_s else None
+        self._latest = agreed if agreed is not None and agreed.allows_listeners else None
         self._trainer_reference_id = 0 if agreed is None else agreed.reference_id
 
     def record_missed_round(self, agreed: RoundPlan, *, bytes_sent: int) -> None:
@@ -71,12 +75,12 @@ class Listener:
         self._missed.append(MissedMean(agreed, self._free_offset, bytes_sent))
         self._latest = agreed
 
-    def take_missed(self, reference_id: int) -> list[MissedMean]:
+    def take_missed(self, reference_id: int) -> tuple[MissedMean, ...]:
         """Returns the means that follow from the trainer's reference, and stops listening until its next round."""
         missed, self._missed, self._latest = self._missed, [], None
         if missed:
             self._half, self._other_half = self._other_half, self._half
-        return missed if reference_id == self._trainer_reference_id else []
+        return tuple(missed) if reference_id == self._trainer_reference_id else ()
 
     @property
     def _free_offset(self) -> int:

@@ -19,6 +19,7 @@ from hivemind.proto.averaging_pb2 import JoinRequest
 from hivemind.utils.multiaddr import Multiaddr
 
 from ray_gossip.hive.connections import ConnectionPool
+from ray_gossip.hive.poller import Poller
 from ray_gossip.protocol.messages import MalformedMessageError, Note, is_question, packet_from_wire, packet_to_wire
 from ray_gossip.protocol.peer import PeerProtocol
 
@@ -46,6 +47,7 @@ class Messenger:
         protocol: PeerProtocol,
         p2p: P2P,
         connections: ConnectionPool,
+        poller: Poller,
         *,
         stub: Callable[[str], Any],
         on_change: Callable[[], None],
@@ -55,6 +57,8 @@ class Messenger:
         self._protocol = protocol
         self._p2p = p2p
         self._connections = connections
+        self._poller = poller
+        self._lock = protocol.membership.lock
         self._stub = stub
         self._on_change = on_change
         self._on_note = on_note
@@ -70,7 +74,8 @@ class Messenger:
         """Handles a packet. One that is malformed is dropped, like one that is lost."""
         try:
             packet = packet_from_wire(wire)
-            self._protocol.receive(sender, packet)
+            with self._lock:
+                self._protocol.receive(sender, packet)
         except MalformedMessageError:
             return
         except Exception as error:
@@ -82,24 +87,31 @@ class Messenger:
     def on_connection_lost(self, peer_id: str) -> None:
         """Handles the end of a direct connection. The peer may have died, so the next call dials it anew."""
         self._dialed.discard(peer_id)
-        self._protocol.on_connection_lost(peer_id)
+        with self._lock:
+            self._protocol.on_connection_lost(peer_id)
+        self.advance()
+
+    def advance_soon(self, *, only_if_needed: bool = False) -> None:
+        """Has the event loop call `advance`. Safe in any thread."""
+        membership, rounds = self._protocol.membership, self._protocol.rounds
+        if not only_if_needed or rounds.needs_packets or membership.outbox or membership.news_due_at < self._timer_at:
+            self._loop.call_soon_threadsafe(self.advance)
 
     def advance(self) -> None:
         """Lets the protocol do what is due, sends its packets, and wakes those that wait for it."""
+        membership = self._protocol.membership
         try:
-            next_at = self._protocol.advance()
+            with self._lock:
+                next_at = self._protocol.advance()
+                outbox, membership.outbox = membership.outbox, []
+                self._on_change()
         except Exception as error:
             self._on_error(error)
-        membership = self._protocol.membership
         while membership.disconnects:
             self._connections.disconnect(membership.disconnects.pop())
-        outbox = membership.outbox
-        membership.outbox = []
         for peer_id, packet in outbox:
             wire = packet_to_wire(packet)
-            if self._connections.send_packet(peer_id, wire) or (
-                is_question(packet) and peer_id in self._calls.values()
-            ):
+            if self._poller.send_packet(peer_id, wire) or (is_question(packet) and peer_id in self._calls.values()):
                 continue
             call = self._loop.create_task(self._send_through_daemon(peer_id, wire))
             self._calls[call] = peer_id
@@ -109,7 +121,6 @@ class Messenger:
                 self._timer.cancel()
             self._timer_at = next_at
             self._timer = self._loop.call_later(max(0.0, next_at - time.monotonic()) + 0.001, self._on_timer)
-        self._on_change()
         while self._waiters:
             if not (waiter := self._waiters.pop()).done():
                 waiter.set_result(None)
@@ -175,7 +186,8 @@ class Messenger:
         if time.monotonic() - started >= ANSWER_S:  # it may be only busy
             return
         self._dialed.discard(peer_id)
-        self._protocol.on_unreachable(peer_id)
+        with self._lock:
+            self._protocol.on_unreachable(peer_id)
         self.advance()
 
 

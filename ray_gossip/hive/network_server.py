@@ -1,7 +1,7 @@
 """The network process of a peer: it joins the DHT, runs the rounds, and answers its training process.
 
 The main thread reads requests. It also starts the DHT, because the kernel ties the lives of forked children to the
-thread that forks them. Everything else runs in an event loop in a second thread.
+thread that forks them. The protocol runs in an event loop in a second thread, and rounds in the data thread.
 """
 
 from __future__ import annotations
@@ -36,7 +36,7 @@ from ray_gossip.access.identity import ListenOptions, PeerIdentity, PeerSlot
 from ray_gossip.access.secret_file import share_secret_with_local_peers
 from ray_gossip.codec.kernel_cache import CACHE
 from ray_gossip.codec.quantization import BlockLayout
-from ray_gossip.codec.round_result import FinalResult, MissedMean, RoundResult
+from ray_gossip.codec.round_result import FinalResult, MissedMean
 from ray_gossip.config import Config
 from ray_gossip.errors import SwarmError, to_masked_printable_line
 from ray_gossip.events.records import Notice, Record
@@ -56,10 +56,12 @@ from ray_gossip.hive.health import wait_for_hung_process
 from ray_gossip.hive.hivemind_matchmaking import WINDOW_S, find_group_with_hivemind
 from ray_gossip.hive.messenger import ANSWER_S, GONE, Messenger
 from ray_gossip.hive.peer_indices import claim_index
+from ray_gossip.hive.poller import Poller
 from ray_gossip.hive.rounds import RoundRunner
 from ray_gossip.hive.rpc_endpoints import GossipAverager
 from ray_gossip.hive.state_transfer import download_model
 from ray_gossip.hive.swarm_settings import read_swarm_settings
+from ray_gossip.link.commands import Commands
 from ray_gossip.link.external_records import ExternalRecordBuffer, pack_record_batch
 from ray_gossip.link.ipc import (
     ExitMessage,
@@ -75,6 +77,7 @@ from ray_gossip.link.ipc import (
     save_to_memfd,
 )
 from ray_gossip.link.network_client import TIMEOUTS
+from ray_gossip.link.round_link import RoundLink, ViewUpdate
 from ray_gossip.link.shared_memory import SharedBuffers, SharedSignals
 from ray_gossip.protocol.members import MAX_ADDRESSES, Member, MembershipView, SwarmProgress
 from ray_gossip.protocol.messages import Note
@@ -101,8 +104,7 @@ def serve(wire: MessageSocket, *, folder: str | None = None) -> None:
     """
     if folder is not None:
         set_temp_dir(folder)
-    _, stderr = wire.receive()
-    if stderr is not None:
+    for stderr in wire.receive()[1]:
         os.dup2(stderr, 1)
         os.dup2(stderr, 2)
         os.close(stderr)
@@ -128,8 +130,8 @@ def _ignore_lost_connections(kind: type[BaseException], error: BaseException, tr
         sys.__excepthook__(kind, error, trace)
 
 
-class NetworkServer:
-    """Executes the commands of `NetworkClient.call`, which are the public methods below `run`.
+class NetworkServer(Commands):
+    """Executes the commands of the training process.
 
     A command that runs in the event loop returns a value or raises `SwarmError`. Any other error ends this process,
     and the client starts a new one.
@@ -157,15 +159,15 @@ class NetworkServer:
             match self._wire.receive():
                 case ModelCopyStarted(number), _:
                     self._model_requests[number].set_running_or_notify_cancel()
-                case ModelReply() as answer, file:
-                    self._on_model_reply(answer, file)
+                case ModelReply() as answer, files:
+                    self._on_model_reply(answer, *files)
                 case Request() as request, _ if inspect.iscoroutinefunction(getattr(self, request.command)):
                     running = asyncio.run_coroutine_threadsafe(self._run_async_command(request), self._loop)
                     self._running.add(running)
                     running.add_done_callback(self._running.discard)
-                case Request(number, command, arguments), file:
+                case Request(number, command, arguments), files:
                     try:
-                        reply = Reply(number, getattr(self, command)(*([] if file is None else [file]), **arguments))
+                        reply = Reply(number, getattr(self, command)(*files, **arguments))
                     except Exception as error:
                         reply = Reply(number, error=error)
                     self._wire.send(reply)
@@ -185,7 +187,6 @@ class NetworkServer:
         shared: tuple[str, ...],
         start_s: float,
     ) -> PeerIdentity:
-        """Joins the DHT. Without a `place` it reads the swarm's settings and claims a free index."""
         has_users_key = listen.identity_path is not None
         if not has_users_key:
             path = Path(f"/proc/{os.getpid()}/fd/{key_file}")
@@ -214,8 +215,7 @@ class NetworkServer:
         self._addresses = tuple(address.rpartition("/p2p/")[0] for address in multiaddrs[:MAX_ADDRESSES])
         return PeerIdentity(peer_id=peer_id, slot=place, secret=listen.secret, multiaddrs=multiaddrs)
 
-    def open(self, memory_file: int, *, shape: StateShape, own: Member) -> None:
-        """Maps the shared memory, starts the event loop, and begins to answer other peers."""
+    def open(self, memory_file: int, request_event: int, result_event: int, *, shape: StateShape, own: Member) -> None:
         self._shape = shape
         self._memory = SharedBuffers(shape.size, file=memory_file)
         self._signals = SharedSignals(self._memory.signals)
@@ -233,9 +233,10 @@ class NetworkServer:
         started = Future[None]()
         threading.Thread(target=self._run_loop, args=[started], name="event loop", daemon=True).start()
         started.result(self._config.swarm.start_s)
+        link = RoundLink(self._memory, request_event, result_event)
+        threading.Thread(target=self._serve_rounds, args=[link], name="data", daemon=True).start()
 
     def end(self) -> None:
-        """Cancels the round in flight, stops answering other peers, and leaves the DHT."""
         if self._averager is not None:
             with contextlib.suppress(*TIMEOUTS):
                 asyncio.run_coroutine_threadsafe(self._stop_rpc_server(self._averager), self._loop).result(_SHUTDOWN_S)
@@ -244,64 +245,43 @@ class NetworkServer:
 
     # ---- commands in the event loop -------------------------------------------------------------------------------
 
-    async def gossip_round(self, round: int, **arguments: Any) -> RoundResult:
-        """Runs one round on the message; see `RoundRunner.run`."""
-        return await self._rounds.run(round, **arguments)
-
     async def take_missed_means(self, reference_id: int) -> tuple[MissedMean, ...]:
-        """See `RoundRunner.take_missed_means`."""
-        return await self._rounds.take_missed_means(reference_id)
+        return await self._rounds.call(self._rounds.listener.take_missed, reference_id)
 
     async def final_average(self, local_step: int, wait_s: float) -> FinalResult:
-        """Averages the snapshot with all members, and leaves the swarm; see `RoundRunner.run_final_average`."""
         return await self._rounds.run_final_average(local_step=local_step, wait_s=wait_s)
 
     async def join(self, *, known: tuple[Member, ...] = (), **fields: Any) -> None:
-        """Makes this peer a member.
-
-        Args:
-            known: the members that the previous network process knew.
-            fields: of this peer's record.
-        """
         is_new = not self._membership.has_joined
-        self._membership.join(known=known, **fields)
+        with self._membership.lock:
+            self._membership.join(known=known, **fields)
         if not self._membership.sample_of_others(1):
             await self._discovery.find_members()
         if is_new:
             self._start_task(self._discovery.run())
 
     async def read_progress(self) -> SwarmProgress:
-        """Returns the swarm's progress. A peer that is no member yet asks for that and for the members first."""
         if not self._membership.has_joined:
             await self._discovery.find_members()
         return self._membership.progress
 
     async def record_progress(self, local_step: int, is_done: bool = False) -> None:
-        """Tells the swarm this peer's local step, and whether it has finished training."""
         self._membership.record_progress(local_step=local_step)
         if is_done:
             self._membership.update(is_done=True)
 
     async def update_record(self, **fields: Any) -> None:
-        """Changes fields of this peer's `Member`."""
         self._membership.update(**fields)
 
     async def leave(self) -> None:
-        """Announces the departure. The others leave this peer out from their next round on."""
         self._membership.leave()
         await self._messenger.flush(within_s=_SHUTDOWN_S)
 
     async def enable_model_downloads(self) -> None:
-        """Lets joining peers download this peer's model from now on."""
         assert self._averager is not None
         self._averager.shares_state = True
 
     async def download(self, donor: str, unaveraged_digest: str) -> StateTransfer | str:
-        """Returns the model of the peer `donor`, or of any if that is empty; or why there is none.
-
-        Args:
-            unaveraged_digest: of the tensors that are not averaged. They are left out if the donor has the same.
-        """
         asked = [donor] if donor else [member.peer_id for member in await self.rank_donors()]
         return await download_model(
             asked,
@@ -312,10 +292,6 @@ class NetworkServer:
         )
 
     async def rank_donors(self) -> list[Member]:
-        """Returns some other members, the latest generation and the more advanced half first.
-
-        A stalled one may have only an old model.
-        """
         membership = self._membership
         if not membership.has_joined:
             await self._discovery.find_members()
@@ -332,7 +308,6 @@ class NetworkServer:
         return sorted(sample, key=lambda member: (-member.generation, -min(steps.get(member.peer_id, -1), middle)))
 
     async def send_to_driver(self, record: bytes) -> None:
-        """Sends a record of this external peer to one of the driver's peers. It is lost if none can be reached."""
         self._unsent.append(record)
         async with self._sending:  # keeps the order; an earlier call may already have sent this record
             records = self._unsent
@@ -350,14 +325,18 @@ class NetworkServer:
                         return
 
     async def send_note(self, peer_id: str, payload: bytes) -> None:
-        """Sends bytes to the training process of another peer."""
         self._membership.send(peer_id, Note(payload))
 
     async def take_external_records(self) -> list[Record]:
-        """Returns the records that external peers have sent for the driver since the last call."""
         return self._external_records.take_records(self._membership.view)
 
     # ---- the event loop -------------------------------------------------------------------------------------------
+
+    def _serve_rounds(self, link: RoundLink) -> None:
+        try:
+            self._rounds.serve(link)
+        except Exception as error:
+            self._exit_with_error(error)
 
     def _run_loop(self, started: Future[None]) -> None:
         self._loop = switch_to_uvloop()
@@ -374,7 +353,6 @@ class NetworkServer:
             return
         started.set_result(None)
         self._start_task(self._heartbeat_loop())
-        self._start_task(self._rounds.listen())
         self._start_task(self._exit_if_child_hangs())
         await self._ended.wait()
         for task in self._tasks:
@@ -395,19 +373,20 @@ class NetworkServer:
         run_id = self._settings.run_id
         schema = f"{self._shape.size}.{self._shape.layout}".encode()
         threads = ThreadPoolExecutor(_MAX_THREADS, "all-reduce")
+        poller = Poller(self._membership.own.peer_id, threads)
         self._connections = connections = ConnectionPool(
             self._p2p,
             name=f"{run_id}::rounds",
             stub=self._rpc_stub_for_peer,
             ports=config.swarm.port_range,
             threads=threads,
-            on_packet=lambda sender, packet: self._messenger.receive(sender, packet),
-            on_lost=lambda peer_id: self._messenger.on_connection_lost(peer_id),
+            poller=poller,
         )
         self._messenger: Messenger = Messenger(
             self._protocol,
             self._p2p,
             connections,
+            poller,
             stub=self._rpc_stub_for_peer,
             on_change=self._on_protocol_change,
             on_note=lambda sender, payload: self._send_event(ReceivedNote(sender, payload)),
@@ -437,7 +416,7 @@ class NetworkServer:
             messenger=self._messenger,
             connections=connections,
             absence=AbsenceDetector(self._settings),
-            threads=threads,
+            poller=poller,
             match=partial(find_group_with_hivemind, matchmaking, window_s=window_s),
         )
         self._averager = GossipAverager(
@@ -475,16 +454,16 @@ class NetworkServer:
                 await self._loop.run_in_executor(None, self._send_reply, reply)
 
     def _send_reply(self, reply: Reply) -> None:
-        file: int | None = None
+        files = []
         if isinstance(reply.value, StateTransfer):  # a model may be large
             try:
-                file = save_to_memfd(reply.value)
+                files.append(save_to_memfd(reply.value))
                 reply = Reply(reply.number)
             except (OSError, RuntimeError) as error:
                 reply = Reply(reply.number, error=SwarmError(f"not enough memory for a copy of the model: {error}"))
         with contextlib.suppress(OSError):  # the client is gone, and this process is about to end
-            self._wire.send(reply, file=file)
-        if file is not None:
+            self._wire.send(reply, *files)
+        for file in files:
             os.close(file)
 
     def _rpc_stub_for_peer(self, peer_id: str) -> Any:
@@ -499,6 +478,7 @@ class NetworkServer:
     def _on_protocol_change(self) -> None:
         """Passes the swarm's latest round on to the training process, and soon its members."""
         self._signals.record_groupmate_round_start(self._membership.progress.latest_round)
+        self._rounds.on_protocol_change()
         if self._view_timer is None and self._membership.view is not self._sent_view:
             self._view_timer = self._loop.call_later(_VIEW_S, self._send_view)
 
@@ -506,9 +486,9 @@ class NetworkServer:
         self._view_timer = None
         if self._membership.view is not self._sent_view:
             self._sent_view = self._membership.view
-            self._send_event(MembershipView(self._sent_view.members))  # without its caches
+            self._send_event(ViewUpdate.of(self._membership))
 
-    def _send_event(self, event: ReceivedNote | MembershipView | Notice) -> None:
+    def _send_event(self, event: ReceivedNote | ViewUpdate | Notice) -> None:
         with contextlib.suppress(OSError):  # the client is gone, and this process is about to end
             self._wire.send(event)
 
@@ -524,7 +504,7 @@ class NetworkServer:
         self._wire.send(ModelRequest(number))
         return future
 
-    def _on_model_reply(self, answer: ModelReply, file: int | None) -> None:
+    def _on_model_reply(self, answer: ModelReply, file: int | None = None) -> None:
         future = self._model_requests.pop(answer.number)
         if file is None:
             future.set_exception(SwarmError(answer.error))

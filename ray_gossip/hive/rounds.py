@@ -1,57 +1,55 @@
-"""The tensors of a round and of the final average: from the groups that the protocol forms to the new parameters."""
+"""The data thread of the network process: it runs this peer's rounds, one at a time, and its final average."""
 
 from __future__ import annotations
 
 import asyncio
 import contextlib
 import functools
+import math
 import time
 from collections import deque
-from collections.abc import Awaitable, Callable, Mapping, Sequence
-from concurrent.futures import Executor
-from typing import NoReturn, TypeVar
+from collections.abc import Callable, Coroutine, Iterable, Mapping
+from concurrent.futures import Future
+from typing import Any, NoReturn, TypeVar
 
 import numpy as np
 import torch
-from numpy.typing import NDArray
+from torch import Tensor
 
 from ray_gossip.codec.planning import agree_on_plan
 from ray_gossip.codec.quantization import BlockLayout, has_finite_values
-from ray_gossip.codec.round_result import FinalResult, MissedMean, RoundResult
+from ray_gossip.codec.round_result import FinalResult, RoundResult
+from ray_gossip.codec.slices import MessageSlicer, Slices
 from ray_gossip.config import GossipConfig
 from ray_gossip.config.gossip import MIN_ROBUST_GROUP
 from ray_gossip.errors import SwarmError
 from ray_gossip.events.causes import Cause, Causes, Code, attach_peer_indices_to_causes, cause_codes
 from ray_gossip.gossip.round_timing import MIN_WAIT_S, QUANTIZED_WAIT_STEPS
 from ray_gossip.hive.absence_detection import AbsenceDetector
-from ray_gossip.hive.allreduce import AllReduce
+from ray_gossip.hive.allreduce import AdaptiveTimeout, AllReduce
+from ray_gossip.hive.channel import MessageKind
 from ray_gossip.hive.connections import CONNECT_S, ConnectionPool
 from ray_gossip.hive.listening import Listener
 from ray_gossip.hive.messenger import ANSWER_S, Messenger
-from ray_gossip.hive.quantized_mean import Block, MeanRule, QuantizedAverager, split_floats
+from ray_gossip.hive.poller import Connection, Poller
+from ray_gossip.link.round_link import RoundLink, RoundRequest, ViewUpdate
 from ray_gossip.link.shared_memory import SharedBuffers, SharedSignals
-from ray_gossip.mixing import Sketch
-from ray_gossip.mixing.rescaling import OptimizerUpdate
+from ray_gossip.mixing import SKETCH_SIZE, Sketch
 from ray_gossip.protocol.consensus_control import parameter_summary
-from ray_gossip.protocol.final_average import OUTCOMES_WITH_MEAN, FinalAverage, Step
-from ray_gossip.protocol.group_formation import Group
+from ray_gossip.protocol.final_average import OUTCOMES_WITH_MEAN, Step
+from ray_gossip.protocol.group_formation import FIRST_REPEAT_S, Group
 from ray_gossip.protocol.members import BUILT_GENERATION
-from ray_gossip.protocol.membership import Membership
-from ray_gossip.protocol.messages import Proposal, RoundPlan
+from ray_gossip.protocol.messages import Header, Proposal, RoundPlan, header_to_wire
 from ray_gossip.protocol.peer import PeerProtocol
 from ray_gossip.protocol.rounds import Round, RoundAborted
 
-_MIN_DEADLINE_S = 5.0  # a machine may stall for a second or two
-_DEADLINE_FACTOR = 4.0  # times the slowest recent all-reduce
-_MIN_SAMPLES = 3  # all-reduces needed to learn a deadline
-_RECENT_SAMPLES = 16
 _SMALL_STATE = 2**21  # elements, whose arithmetic takes milliseconds
 
 _Result = TypeVar("_Result")
 
 
 class RoundRunner:
-    """Runs this peer's averaging rounds, one at a time, and its final average.
+    """Create it in the event loop, and call `serve` in the data thread. Both use the protocol, under its lock.
 
     Args:
         match: hivemind's own matchmaking, for `gossip.schedule=hivemind`. It gets this peer's generation and plan.
@@ -66,198 +64,231 @@ class RoundRunner:
         protocol: PeerProtocol,
         messenger: Messenger,
         connections: ConnectionPool,
+        poller: Poller,
         absence: AbsenceDetector,
-        threads: Executor,
-        match: Callable[[int, RoundPlan], Awaitable[Group]],
+        match: Callable[[int, RoundPlan], Coroutine[None, None, Group]],
     ) -> None:
         self._gossip = gossip
         self._layout = layout
         self._memory = memory
+        self._summary = memory.message.numpy()[: 4 * (1 + SKETCH_SIZE)].view(np.float32)  # see `Message`
         self._signals = SharedSignals(memory.signals)
         self._protocol = protocol
         self._membership = protocol.membership
+        self._lock = protocol.membership.lock
         self._messenger = messenger
         self._connections = connections
+        self._poller = poller
         self._absence = absence
-        self._averager = GroupAverager(
-            connections, protocol.membership, gossip=gossip, size=layout.size, threads=threads, inboxes=memory.inboxes
-        )
         self._find_group_with_hivemind = match
-        self._quantized = QuantizedAverager(gossip, layout, memory.answer)
+        self._loop = asyncio.get_running_loop()
+        self._slicer = MessageSlicer(gossip, layout, poller.own, memory.answer)
+        self._deadline = AdaptiveTimeout(gossip.allreduce_s)
         self.listener = Listener(layout, memory.missed_answers, self._signals)
-        self._listening = asyncio.Lock()
-        self._is_trainer_here = False  # it waits for its own round to begin
+        self._jobs = deque[Callable[[], None]]()
+        self._is_forming_group = False
+        self._sent_view = self._membership.view
+        self._bytes_sent = 0  # in all rounds so far
         self._cpu_s = time.process_time()
+        poller.on_header = self._on_header
+        poller.on_packet = lambda sender, wire: self._loop.call_soon_threadsafe(messenger.receive, sender, wire)
+        poller.on_lost = lambda peer_id: self._loop.call_soon_threadsafe(messenger.on_connection_lost, peer_id)
 
-    async def listen(self) -> NoReturn:
-        """Takes part in rounds for a trainer that is slow, for as long as this process runs."""
+    def serve(self, link: RoundLink) -> NoReturn:
+        """Runs the trainer's rounds, and listens to those for which it is too slow."""
+        requests = deque[RoundRequest]()
+        self._poller.watch(link.request_event, lambda: requests.append(link.take_request()))
         while True:
-            call = await self._messenger.wait_for(self._call_to_listen)
-            assert call is not None
-            async with self._listening:
-                await self._listen_to_round(call)
+            if requests:
+                request = requests.popleft()
+                result = _replaced_error() if self._membership.is_replaced else self.run_round(request)
+                view, known = self._membership.view, self._sent_view
+                self._sent_view = view
+                link.reply(result, None if view is known else ViewUpdate.of(self._membership))
+            elif self._jobs:
+                self._jobs.popleft()()
+            elif call := self._call_to_listen():
+                self._listen_to_round(call)
+            else:
+                self._poller.poll()
 
-    async def take_missed_means(self, reference_id: int) -> tuple[MissedMean, ...]:
-        """Returns what the trainer has missed since it got this reference. The peer then listens no more."""
-        self._is_trainer_here = True
-        async with self._listening:
-            self._is_trainer_here = False
-            return tuple(self.listener.take_missed(reference_id))
-
-    async def run(
-        self,
-        number: int,
-        *,
-        plan: RoundPlan,
-        local_step: int,
-        wait_s: float,
-        weight: float = 1.0,
-        interval_s: float = 0.0,
-        update: OptimizerUpdate | None = None,
-    ) -> RoundResult:
-        """Runs one round on the message in shared memory. If the outcome is `averaged`, the answer is there too.
-
-        Args:
-            wait_s, interval_s: see `Round`.
-        """
-        membership, control = self._membership, self._protocol.consensus_control
-        self._raise_if_replaced()
-        if missed := await self.take_missed_means(plan.reference_id):
+    def run_round(self, request: RoundRequest) -> RoundResult:
+        """Runs one round on the message in shared memory. If the outcome is `averaged`, the answer is there too."""
+        membership, control, plan = self._membership, self._protocol.consensus_control, request.plan
+        if missed := self.listener.take_missed(plan.reference_id):
             # They move the parameters and the reference alike, so the message stays valid.
             plan = plan._replace(reference_id=missed[-1].plan.reference_id)
-        if plan.is_lasting:
-            number = max(number, self._signals.last_listened_round + 1)
-        self._quantized.answer, self._quantized.update = self._memory.answer, update or self._quantized.update
-        sent_before = self._averager.bytes_sent - sum(each.bytes_sent for each in missed)
-        summary = self._layout.message(self._memory.message, plan).summary.numpy().astype(np.float64)
-        norm = float(summary[0])
-        after = before = summary[1:] + 0 * norm  # finite only if the whole state is
-        is_finite = bool(np.isfinite(before).all())
+        if request.plain_blocks is not None:
+            self._slicer.plain_blocks = request.plain_blocks
+        sent_before = self._bytes_sent - sum([each.bytes_sent for each in missed])
+        norm = self._summary.item(0)  # finite only if the whole state is
         round = Round(
-            number=number,
-            wait_s=wait_s,
-            interval_s=interval_s,
+            number=max(request.round, self._signals.last_listened_round + 1 if plan.is_lasting else 0),
+            wait_s=request.wait_s,
+            interval_s=request.interval_s,
             plan=plan,
-            excuse=lambda number: self._reason_to_skip_round(number, is_finite=is_finite),
+            excuse=lambda number: self._reason_to_skip_round(number, is_finite=math.isfinite(norm)),
         )
-        membership.record_progress(local_step=local_step)
-        self._connections.set_expecting_allreduce(True)
-        self._protocol.rounds.begin(round)
-        if control is not None:
-            control.begin_round(round.number, parameter_summary(norm, before))
-        result = RoundResult(round=number, outcome="averaged", group=(membership.own.peer_index,), missed=missed)
+        result = RoundResult(round=round.number, outcome="averaged", group=(membership.own.peer_index,), missed=missed)
+        if plan.is_sampled:
+            result.sketch_before = result.sketch_after = tuple((self._summary[1:] + 0 * norm).tolist())
+        with self._lock:
+            membership.record_progress(local_step=request.local_step)
+            self._begin_round(round, self._memory.answer)
+            if control is not None:
+                control.begin_round(round.number, parameter_summary(norm, np.array(result.sketch_before)))
         try:
-            after = before + await self._average(round, plan, weight, result)
+            agreed = self._run_stages(round, request.weight, result)
+            self._describe_mean(plan, agreed, result)
             self._absence.reset(round.number, membership)
         except RoundAborted as ended:
             result.outcome, result.causes = ended.outcome, (*ended.causes, *result.causes)
-        finally:
+        with self._lock:
             self._end_round()
-        indirect = map(membership.record_of, self._connections.indirect_peers)
-        result.indirect_peers = tuple(sorted(each.peer_index for each in indirect if each and each.status == "alive"))
+            result.interval_multiplier = 1 if control is None else control.end_round()
+            result.is_isolated, result.is_diverged = membership.is_isolated, not math.isfinite(norm)
+        if indirect := self._connections.indirect_peers:
+            result.indirect_peers = tuple(sorted(self._peer_indices(filter(membership.is_present, indirect)).values()))
         result.round, result.is_early, result.num_axes = round.number, round.is_early, round.num_axes
-        result.sketch_before, result.sketch_after = tuple(before.tolist()), tuple(after.tolist())
-        result.bytes_sent = self._averager.bytes_sent - sent_before
-        result.interval_multiplier = 1 if control is None else control.end_round()
-        result.is_isolated, result.is_diverged = membership.is_isolated, not is_finite
-        result.cpu_s, self._cpu_s = time.process_time() - self._cpu_s, time.process_time()
+        result.bytes_sent = self._bytes_sent - sent_before
+        result.cpu_s = time.process_time() - self._cpu_s
+        self._cpu_s += result.cpu_s
         self.listener.record_own_round(result.plan if result.outcome == "averaged" else None)
-        self._messenger.advance()  # a groupmate may have begun the next round
         return result
 
-    async def run_final_average(self, *, local_step: int, wait_s: float) -> FinalResult:
-        """Averages the snapshot with all members. If the result `has_mean`, shared memory holds the mean."""
-        self._raise_if_replaced()
-        sent_before = self._averager.bytes_sent
-        self._membership.record_progress(local_step=local_step)
-        snapshot, compute = self._memory.snapshot, self._averager.compute
-        is_finite = await compute(lambda: has_finite_values(snapshot[:, None].view(torch.uint8).numpy()))
-        transfer_s = self._gossip.allreduce_timeout_s(2 * snapshot.nbytes)
-        final = self._protocol.begin_final_average(wait_s=wait_s, transfer_s=transfer_s)
-        if not is_finite:
-            final.give_up(Cause(Code.NOT_SENT), Cause(Code.NOT_FINITE))
-        outliers: list[Cause] = []
-        self._connections.set_expecting_allreduce(True)
-        while isinstance(step := await self._messenger.wait_for(lambda: final.result or final.step), Step):
-            outliers += await self._run_final_step(final, step)
-        self._connections.set_expecting_allreduce(False)
-        await self._messenger.flush(within_s=ANSWER_S / 2)  # the others wait for the news of this peer's departure
-        assert final.result is not None
-        outcome, causes, had_others = final.result
-        has_mean = outcome in OUTCOMES_WITH_MEAN
-        # Running statistics are left out because their scale is arbitrary, and momentum because it stays noisy.
-        parameters = (self._memory.mean if has_mean else snapshot)[: self._layout.num_parameters].numpy()
-        sketch = await compute(lambda: Sketch(len(parameters))(parameters))
-        return FinalResult(
-            outcome=outcome,
-            causes=(*causes, *outliers),
-            agreed=has_mean or (outcome == "alone" and not had_others),
-            vanished_peers=tuple(member.name for member in self._membership.vanished),
-            bytes_sent=self._averager.bytes_sent - sent_before,
-            sketch=tuple(sketch.tolist()),
-        )
+    def _run_stages(self, round: Round, weight: float, result: RoundResult) -> RoundPlan:
+        """Averages in each stage what the previous one has left. Raises RoundAborted if none completes.
 
-    def _call_to_listen(self) -> Proposal | None:
-        if self._is_trainer_here or not self._membership.own.is_training:
-            return None
-        return self.listener.choose_call(self._protocol.rounds.calls)
+        An exact round ends with a stage that fails, and one that spans the grid passes over it. Both keep the completed
+        stages, as their groupmates do: taking them back would move the swarm's mean.
+        """
+        sent, answer, agreed, failures = self._memory.message, self._memory.answer, None, []
+        averaged_with = result.group
+        while True:
+            try:
+                agreed = round.plan = self._run_stage(round, sent, 1.0 if agreed else weight, result)
+                averaged_with = tuple(sorted({*averaged_with, *result.group}))
+            except RoundAborted as ended:
+                failures.append(ended)
+                if agreed is not None:  # the stage may have written a part of its answer
+                    self._compute(answer[: len(sent)].copy_, sent)
+            if round.position + 1 >= len(round.stages) or (failures and not round.spans_grid):
+                break
+            if agreed is not None:
+                num_bytes = self._layout.message_bytes(agreed)
+                sent = self._compute(self._spare[:num_bytes].copy_, answer[:num_bytes])
+            with self._lock:
+                self._protocol.rounds.begin_next_stage()
+        if agreed is None:
+            raise failures[0]
+        result.group = averaged_with
+        if failures:
+            not_exact = [] if round.spans_grid else [Cause(Code.NOT_EXACT, f"{round.position} of {len(round.stages)}")]
+            result.causes = (*not_exact, *(cause for each in failures for cause in each.causes), *result.causes)
+            return agreed
+        is_swarm_mean = agreed.kind == "exact" or len(averaged_with) == len(self._membership.view.training)
+        if is_swarm_mean and not agreed.is_lasting and self._gossip.is_compressed:
+            return self._compute(self._slicer.name_common_reference, agreed)
+        return agreed
 
-    async def _listen_to_round(self, call: Proposal) -> None:
-        """A round that does not average leaves nothing to do: the trainer's next one finds out what has changed."""
-        assert call.plan is not None
-        wait_s = max(MIN_WAIT_S, QUANTIZED_WAIT_STEPS * call.plan.step_s)
-        round = Round(number=call.stage.round, wait_s=wait_s, plan=call.plan._replace(step_s=0, is_listening=True))
-        sent_before = self._averager.bytes_sent
-        self._quantized.answer = answer = self.listener.free_memory
-        self._signals.record_listening(round.number)
-        self._connections.set_expecting_allreduce(True)
-        self._protocol.rounds.begin(round)
+    def _run_stage(self, round: Round, sent: Tensor, weight: float, result: RoundResult) -> RoundPlan:
+        """Averages the message `sent` with the group of the current stage. Raises RoundAborted."""
+        rounds, started = self._protocol.rounds, time.monotonic()
         try:
-            with contextlib.suppress(RoundAborted):
-                _, agreed = await self._run_stage(round, answer, 1.0, RoundResult(round=round.number, outcome="alone"))
-                self.listener.record_missed_round(agreed, bytes_sent=self._averager.bytes_sent - sent_before)
+            proposed_id, proposed_to = self._propose_standing_group(round, sent, weight)
+            group = self._wait_for_group(round)
         finally:
-            self._end_round()
+            result.matchmaking_s += (formed_at := time.monotonic()) - started
+        if self._gossip.robust != "none" and len(group.members) < MIN_ROBUST_GROUP:
+            raise RoundAborted("alone", Cause(Code.TOO_FEW, str(len(group.members))), *rounds.absent)
+        agreed, fits = agree_on_plan(group, self._layout.num_stripes)
+        result.plan = agreed
+        if not fits:
+            raise RoundAborted("alone", Cause(Code.NEW_REFERENCE))
+        result.group = tuple(sorted(self._peer_indices(group.members).values()))
+        result.causes += rounds.absent
+        self._signals.set_in_allreduce(is_running=True)
+        slices = self._slicer.split(sent, group, agreed, round=round.number)
+        # Later stages of an exact round would need the weights of whole groups.
+        header = Header(group.id, 1.0 if agreed.kind == "exact" else weight)
+        try:
+            result.causes += self._allreduce(slices, header, proposed_to if group.id == proposed_id else {}, agreed)
+        except RoundAborted:
+            if causes := [Cause(Code.GAVE_UP, peer_index=member.peer_index) for member in rounds.withdrawn]:
+                raise RoundAborted("failed", *dict.fromkeys(causes)) from None
+            raise
+        finally:
+            took_s = time.monotonic() - formed_at
+            # Parts that came with the headers have taken as long as the means. The bit budget must count both.
+            early_s = min(took_s, formed_at - started) if proposed_to and slices.early else 0.0
+            result.allreduce_s += took_s + early_s
+            result.matchmaking_s -= early_s
+        rounds.keep_group()
+        factor = self._slicer.finish(slices, agreed, num_axes=round.num_axes or 0)
+        if agreed.is_rescaled:
+            result.rescale_factor = (result.rescale_factor or 1.0) * factor
+        return agreed
+
+    # ---- the group ------------------------------------------------------------------------------------------------
+
+    def _propose_standing_group(self, round: Round, sent: Tensor, weight: float) -> tuple[bytes, dict[str, Connection]]:
+        """Sends this peer's header if its group stands. Returns the group's id, and the connections that it took."""
+        with self._lock:
+            found = self._protocol.rounds.header(weight)
+        if found is None or round.plan is None:
+            return b"", {}
+        (header, group), taken = found, {}
+        wire = header_to_wire(header)
+        parts = self._slicer.early_parts(sent, round.plan, group.members, round=round.number)
+        for member in group.members:
+            if (connection := self._poller.connections.get(member)) is not None:
+                self._bytes_sent += connection.channel.send(MessageKind.HEADER, wire + parts.get(member, b""))
+                taken[member] = connection
+            elif member != self._poller.own:
+                self._poller.on_lost(member)
+        return group.id, taken
+
+    def _wait_for_group(self, round: Round) -> Group:
+        """Returns the group of the current stage. Raises RoundAborted."""
+        self._messenger.advance_soon(only_if_needed=True)
+        late_at = time.monotonic() + FIRST_REPEAT_S
+        while True:
+            with self._lock:
+                self._is_forming_group = False
+                if (group := self._protocol.rounds.group()) is not None:
+                    return group
+                self._is_forming_group = True
+            if not round.stages:
+                assert round.plan is not None
+                return self._run_in_event_loop(
+                    self._find_group_with_hivemind(self._membership.own.generation, round.plan)
+                )
+            if (left_s := late_at - time.monotonic()) <= 0:
+                self._messenger.advance_soon()  # from now on, its timers watch the group
+                late_at = left_s = math.inf
+            self._poller.poll(None if left_s == math.inf else left_s)
+
+    def _on_header(self, sender: str, header: Header) -> None:
+        with self._lock:
+            self._protocol.receive_header(sender, header)
+            self._signals.record_groupmate_round_start(self._membership.progress.latest_round)
+        if self._is_forming_group and self._protocol.rounds.needs_packets:
+            self._messenger.advance_soon()
+
+    def on_protocol_change(self) -> None:
+        """Wakes the data thread if the change may concern it. Call it in the event loop."""
+        if self._is_forming_group or self._call_to_listen():
+            self._poller.wake()
+
+    def _begin_round(self, round: Round, answer: Tensor) -> None:
+        self._slicer.answer = answer
+        self._poller.is_expecting = True
+        self._protocol.rounds.begin(round)
 
     def _end_round(self) -> None:
         self._protocol.rounds.end()
         self._signals.set_in_allreduce(is_running=False)
-        self._connections.set_expecting_allreduce(False)
-
-    async def _run_final_step(self, final: FinalAverage, step: Step) -> Causes:
-        """Runs one all-reduce of the final average, and keeps its mean in shared memory. Returns the outliers."""
-        own, mean, compute = self._membership.own, self._memory.mean, self._averager.compute
-        holds_mean = own.mean is not None and own.mean.level > 0
-        # A step that fails must change nothing.
-        values, out = (
-            (mean, self._spare.view(torch.float32)[: len(mean)]) if holds_mean else (self._memory.snapshot, mean)
-        )
-        is_robust = len(step.members) >= MIN_ROBUST_GROUP and len({*step.weights}) == 1  # it takes no weights
-        rule = MeanRule(own.peer_id, self._gossip.robust if is_robust else "none")
-        try:
-            outliers = await self._averager.allreduce(
-                step.group,
-                lambda: split_floats(rule, step.group.members, values, out=out),
-                weight=float(step.weight_of(own.peer_id)),
-                exact=True,
-                is_final=True,
-            )
-        except RoundAborted as failed:
-            final.end_step(failed.causes)
-            return ()
-        if holds_mean:
-            await compute(lambda: mean.copy_(out))
-        final.end_step()
-        return outliers
-
-    @functools.cached_property
-    def _spare(self) -> torch.Tensor:
-        """Room for a second answer. It is kept, because freeing gigabytes would block the event loop."""
-        return torch.empty_like(self._memory.answer)
-
-    def _raise_if_replaced(self) -> None:
-        if self._membership.is_replaced:
-            raise SwarmError("the swarm considered this peer dead, and has replaced it")
+        self._poller.stop_expecting()
 
     def _reason_to_skip_round(self, round: int, *, is_finite: bool) -> Cause | None:
         """Returns why this peer cannot take part in a round, if it cannot."""
@@ -267,257 +298,179 @@ class RoundRunner:
             return Cause(Code.NOT_LOADED)
         return None if is_finite else Cause(Code.NOT_FINITE)
 
-    async def _average(self, round: Round, plan: RoundPlan, weight: float, result: RoundResult) -> NDArray[np.float64]:
-        """Writes the answer to this peer's message, and returns a sketch of the change. Raises RoundAborted."""
-        gossip, memory = self._gossip, self._memory
-        if round.spans_grid:
-            agreed, is_swarm_mean = await self._run_all_axes(round, weight, result), False
-        else:
-            group, agreed = await self._run_stage(round, memory.message, weight, result)
-            is_swarm_mean = len(group.members) == len(self._membership.view.training)
-        is_exact = gossip.is_exact_round(round.number)  # only now, because the peer may have skipped to a later round
-        if is_exact:
-            is_swarm_mean = await self._run_later_stages(round, result)
-        if is_swarm_mean and gossip.is_compressed:
-            agreed = await self._averager.compute(lambda: self._quantized.name_common_reference(plan, agreed))
-        result.plan = agreed
-        if gossip.is_quantized and not is_exact:
-            result.fragment_share = agreed.num_stripes / self._layout.num_stripes
-        alpha = 1.0 if is_exact else gossip.alpha
-        change = self._quantized.measure_change(memory.message, plan._replace(is_sampled=True), agreed)
-        assert change.sketch is not None
-        if change.rescaling is not None:
-            result.sketch_rescaling = tuple((len(result.group) * change.rescaling).tolist())
-        result.delta_norm = alpha * change.norm
-        return alpha * change.sketch
+    # ---- the all-reduce -------------------------------------------------------------------------------------------
 
-    async def _run_all_axes(self, round: Round, weight: float, result: RoundResult) -> RoundPlan:
-        """Averages along each axis what the previous one has left, and passes over those that fail.
-
-        Raises:
-            RoundAborted: all have failed.
-        """
-        answer, compute = self._memory.answer, self._averager.compute
-        sent, agreed, failures = self._memory.message, None, list[RoundAborted]()
-        for position in range(max(1, len(round.stages))):
-            if position:
-                self._protocol.rounds.begin_next_stage()
-            try:
-                _, agreed = await self._run_stage(round, sent, 1.0 if agreed else weight, result)
-            except RoundAborted as ended:
-                failures.append(ended)
-                continue
-            round.plan, num_bytes = agreed, self._layout.message_bytes(agreed)
-            sent = await compute(functools.partial(self._spare[:num_bytes].copy_, answer[:num_bytes]))
-        if agreed is None:
-            raise failures[0]
-        if failures:  # the last may have written a part of its answer
-            await compute(lambda: answer[: len(sent)].copy_(sent))
-            result.causes += tuple(cause for each in failures for cause in each.causes)
-        return agreed
-
-    async def _run_later_stages(self, round: Round, result: RoundResult) -> bool:
-        """Averages the answer in the further stages of an exact round. Returns whether all have completed."""
-        answer, compute = self._memory.answer, self._averager.compute
-        for position in range(1, len(round.stages)):
-            earlier_group = result.group
-            await compute(lambda: self._spare.copy_(answer))
-            self._protocol.rounds.begin_next_stage()
-            try:
-                await self._run_stage(round, self._spare, 1.0, result)
-            except RoundAborted as ended:
-                # The groupmates of the completed stages keep them. Taking them back here would move the swarm's mean.
-                await compute(lambda: answer.copy_(self._spare))
-                not_exact = Cause(Code.NOT_EXACT, f"{position} of {len(round.stages)}")
-                result.causes, result.group = (not_exact, *ended.causes, *result.causes), earlier_group
-                return False
-        return True
-
-    async def _run_stage(
-        self, round: Round, sent: torch.Tensor, weight: float, result: RoundResult
-    ) -> tuple[Group, RoundPlan]:
-        """Averages the message `sent` with the group of the current stage. Raises RoundAborted."""
-        rounds, own = self._protocol.rounds, self._membership.own.peer_id
-        group = await self._form_group(round, result)
-        if self._gossip.robust != "none" and len(group.members) < MIN_ROBUST_GROUP:
-            raise RoundAborted("alone", Cause(Code.TOO_FEW, str(len(group.members))), *rounds.absent)
-        agreed, fits = agree_on_plan(group, self._layout.num_stripes)
-        result.plan = agreed
-        if not fits:
-            raise RoundAborted("alone", Cause(Code.NEW_REFERENCE))
-        result.group = tuple(sorted({*result.group, *self._averager.peer_indices(group).values()}))
-        result.causes += rounds.absent
-        is_exact = self._gossip.is_exact_round(round.number)
-        started = time.monotonic()
-        self._signals.set_in_allreduce(is_running=True)
-        try:
-            result.causes += await self._averager.allreduce(
-                group,
-                lambda: self._quantized.split(sent, group, own, agreed, round=round.number),
-                weight=1.0 if is_exact else weight,  # later stages would need the weights of whole groups
-                exact=is_exact,
-            )
-        except RoundAborted:
-            if causes := [Cause(Code.GAVE_UP, peer_index=member.peer_index) for member in rounds.withdrawn]:
-                raise RoundAborted("failed", *dict.fromkeys(causes)) from None
-            raise
-        finally:
-            result.allreduce_s += time.monotonic() - started
-        self._quantized.keep_residual(group, agreed, num_axes=round.num_axes or 0)
-        if agreed.is_rescaled:
-            result.rescale_factor = (result.rescale_factor or 1.0) * self._quantized.rescale_factor
-        return group, agreed
-
-    async def _form_group(self, round: Round, result: RoundResult) -> Group:
-        """Waits for the group of the current stage. Raises RoundAborted."""
-        started = time.monotonic()
-        try:
-            if round.stages or round.aborted:
-                group = await self._messenger.wait_for(self._protocol.rounds.group)
-                assert group is not None
-                return group
-            self._messenger.advance()  # calls the others to this round
-            assert round.plan is not None
-            return await self._find_group_with_hivemind(self._membership.own.generation, round.plan)
-        finally:
-            result.matchmaking_s += time.monotonic() - started
-
-
-class GroupAverager:
-    """Runs the all-reduce of a group that has formed, and turns its failures into causes.
-
-    Args:
-        gossip: provides `weight_by_samples` and the time limits.
-        size: elements of the state.
-        threads, inboxes: see `AllReduce`.
-    """
-
-    def __init__(
-        self,
-        connections: ConnectionPool,
-        membership: Membership,
-        *,
-        gossip: GossipConfig,
-        size: int,
-        threads: Executor,
-        inboxes: Sequence[torch.Tensor],
-    ) -> None:
-        self._inboxes = [each.numpy() for each in inboxes]
-        self._is_small = size <= _SMALL_STATE
-        self._connections = connections
-        self._membership = membership
-        self._threads = threads
-        self._gossip = gossip
-        self._deadline = AdaptiveTimeout(gossip.allreduce_s)
-        self.bytes_sent = 0  # in all rounds so far
-
-    def peer_indices(self, group: Group) -> dict[str, int]:
-        """Returns the peer index of each member by peer id."""
-        records = map(self._membership.record_of, group.members)
-        return {record.peer_id: record.peer_index for record in records if record is not None}
-
-    async def compute(self, work: Callable[[], _Result]) -> _Result:
-        """Runs work that grows with the model. A peer whose event loop is blocked for 10 s is declared dead."""
-        return work() if self._is_small else await asyncio.get_running_loop().run_in_executor(self._threads, work)
-
-    async def allreduce(
-        self,
-        group: Group,
-        split: Callable[[], Mapping[str, Sequence[Block]]],
-        *,
-        weight: float,
-        exact: bool,
-        is_final: bool = False,
+    def _allreduce(
+        self, slices: Slices, header: Header, proposed_to: Mapping[str, Connection], agreed: RoundPlan | None
     ) -> Causes:
-        """Averages the blocks that `split` returns. Returns a cause for each outlier in the group.
+        """Returns a cause for each outlier. Raises RoundAborted if it does not complete, or its mean is not finite.
 
         Args:
-            exact: the whole state travels uncompressed.
-            is_final: allows any weights. It waits as long as `gossip.allreduce_s` allows, since a failure
-                starts all connections anew, and failure detection ends the wait for a dead member.
-
-        Raises:
-            RoundAborted: the all-reduce did not complete, or its mean is not finite.
+            agreed: None in the final average. That allows any weights, and waits as long as `gossip.allreduce_s`
+                allows: a failure starts all connections anew, and failure detection ends the wait for a dead member.
         """
-        started, members = time.monotonic(), group.members
-        own = self._membership.own.peer_id
-        indices = self.peer_indices(group)
-        channels = await self._connections.acquire_channels(
-            [each for each in members if each != own],
-            group.id,
-            within_s=max(CONNECT_S, self._gossip.allreduce_s) if is_final else CONNECT_S,
+        gossip, started, is_exact = self._gossip, time.monotonic(), agreed is None or agreed.kind == "exact"
+        connections = proposed_to = {member: each for member, each in proposed_to.items() if each.channel.fileno() >= 0}
+        if len(connections) + 1 < len(slices.chunks):
+            connections = self._connect(slices.chunks.keys() - {self._poller.own}, header, agreed) | proposed_to
+        equal_weights = agreed is not None and (is_exact or not gossip.weight_by_samples)
+        allreduce = AllReduce(
+            self._poller, slices, header, connections, proposed_to=proposed_to, equal_weights=equal_weights
         )
-        allreduce = await self.compute(
-            lambda: AllReduce(
-                group_id=group.id,
-                own=own,
-                channels=channels,
-                blocks=split(),
-                inboxes=self._inboxes,
-                listeners=group.listeners,
-                weight=weight,
-                equal_weights=not is_final and (exact or not self._gossip.weight_by_samples),
-                on_packet=self._connections.deliver_packet_soon,
-            )
-        )
-        num_bytes = allreduce.num_bytes
-        try:
-            await allreduce.run(
-                self._threads,
-                silent_s=self._gossip.allreduce_s if is_final else self._deadline.timeout_s(num_bytes),
-                longest_s=self._total_timeout_s(2 * num_bytes * (len(members) - 1) / len(members), exact=exact),
-            )
-        finally:
-            self.bytes_sent += allreduce.bytes_sent
-            for member, channel in channels.items():
-                if allreduce.is_complete:
-                    self._connections.release_channel(member, channel)
-                else:
-                    channel.close()
-        took_s = time.monotonic() - started
+        longest_s = gossip.allreduce_timeout_s(2 * slices.num_bytes * (1 - 1 / len(slices.chunks)))
+        if is_exact:  # the whole state travels uncompressed, and a large group sends up to twice as much as a pair
+            longest_s = max(longest_s, 2 * gossip.fragments * 32 // gossip.bits * gossip.allreduce_s)
+        allreduce.run(self._deadline if agreed else AdaptiveTimeout(gossip.allreduce_s), longest_s=longest_s)
+        self._bytes_sent += allreduce.bytes_sent
         if allreduce.is_complete:
-            self._deadline.record(took_s, num_bytes)
-            outliers = attach_peer_indices_to_causes(dict.fromkeys(allreduce.outliers, Cause(Code.FAR_OUT)), indices)
-            if not allreduce.is_finite:
+            outliers = (
+                self._name_members(dict.fromkeys(slices.outliers, Cause(Code.FAR_OUT))) if slices.outliers else ()
+            )
+            if not slices.is_finite:
                 raise RoundAborted("failed", Cause(Code.MEAN_NOT_FINITE), *outliers)
             return outliers
-        causes = attach_peer_indices_to_causes(allreduce.failures, indices)
+        causes, share = self._name_members(allreduce.failures), allreduce.received_share
         if Code.NO_ANSWER in cause_codes(causes):
             self._deadline.reset()
-            raise RoundAborted("failed", Cause(Code.TOOK_LONGER, f"{took_s:.1f}"), *causes)
-        share = allreduce.received_share
+            raise RoundAborted("failed", Cause(Code.TOOK_LONGER, f"{time.monotonic() - started:.1f}"), *causes)
         raise RoundAborted("partial" if share > 0 else "failed", Cause(Code.INCOMPLETE, f"{share:.0%}"), *causes)
 
-    def _total_timeout_s(self, sent_bytes: float, *, exact: bool) -> float:
-        longest_s = self._gossip.allreduce_timeout_s(sent_bytes)
-        if exact:  # the whole state travels uncompressed, and a large group sends up to twice as much as a pair
-            times = 2 * self._gossip.fragments * 32 // self._gossip.bits
-            longest_s = max(longest_s, times * self._gossip.allreduce_s)
-        return longest_s
+    def _connect(self, members: set[str], header: Header, agreed: RoundPlan | None) -> dict[str, Connection]:
+        """Returns connections to those of these members that can be reached."""
+
+        async def connect() -> None:
+            if not (agreed and self._protocol.rounds.withdrawn):  # such a member would never connect
+                within_s = CONNECT_S if agreed else max(CONNECT_S, self._gossip.allreduce_s)
+                await self._connections.connect(members, within_s=within_s)
+
+        for member in members:
+            self._poller.refuse(member, unless_group=header.group_id)
+        if any(member not in self._poller.connections for member in members):
+            self._poller.limit_connections(needed=members)
+            self._run_in_event_loop(connect())
+        return {member: found for member in members if (found := self._poller.connections.get(member))}
+
+    def _describe_mean(self, plan: RoundPlan, agreed: RoundPlan, result: RoundResult) -> None:
+        result.plan = agreed
+        if agreed.is_lasting or (self._gossip.is_quantized and agreed.kind != "exact"):
+            result.fragment_share = agreed.num_stripes / self._layout.num_stripes
+        alpha = 1.0 if agreed.kind == "exact" else self._gossip.alpha
+        change = self._slicer.measure_change(self._memory.message, plan, agreed)
+        result.delta_norm = alpha * change.norm
+        if change.sketch is not None:
+            result.sketch_after = tuple((self._summary[1:] + alpha * change.sketch).tolist())
+        if change.rescaling is not None:
+            result.sketch_rescaling = tuple((len(result.group) * change.rescaling).tolist())
+
+    def _peer_indices(self, members: Iterable[str]) -> dict[str, int]:
+        return {each.peer_id: each.peer_index for each in map(self._membership.record_of, members) if each is not None}
+
+    def _name_members(self, causes: Mapping[str, Cause]) -> Causes:
+        return attach_peer_indices_to_causes(causes, self._peer_indices(causes))
+
+    # ---- listening ------------------------------------------------------------------------------------------------
+
+    def _call_to_listen(self) -> Proposal | None:
+        with self._lock:
+            return self.listener.choose_call(self._protocol.rounds) if self._membership.own.is_training else None
+
+    def _listen_to_round(self, call: Proposal) -> None:
+        """A round that does not average leaves nothing to do: the trainer's next one finds out what has changed."""
+        assert call.plan is not None
+        wait_s = max(MIN_WAIT_S, QUANTIZED_WAIT_STEPS * call.plan.step_s)
+        round = Round(number=call.stage.round, wait_s=wait_s, plan=call.plan._replace(is_listening=True))
+        sent_before, answer = self._bytes_sent, self.listener.free_memory
+        self._signals.record_listening(round.number)
+        with self._lock:
+            self._begin_round(round, answer)
+        with contextlib.suppress(RoundAborted):
+            agreed = self._run_stage(round, answer, 1.0, RoundResult(round=round.number, outcome="alone"))
+            self.listener.record_missed_round(agreed, bytes_sent=self._bytes_sent - sent_before)
+        with self._lock:
+            self._end_round()
+
+    # ---- the final average ----------------------------------------------------------------------------------------
+
+    async def run_final_average(self, *, local_step: int, wait_s: float) -> FinalResult:
+        """Averages the snapshot with all members. If the result `has_mean`, shared memory holds the mean."""
+        if self._membership.is_replaced:
+            raise _replaced_error()
+        sent_before, snapshot = self._bytes_sent, self._memory.snapshot
+        self._membership.record_progress(local_step=local_step)
+        is_finite = await asyncio.to_thread(has_finite_values, snapshot[:, None].view(torch.uint8).numpy())
+        await self.call(self._expect_final_steps)
+        with self._lock:
+            transfer_s = self._gossip.allreduce_timeout_s(2 * snapshot.nbytes)
+            final = self._protocol.begin_final_average(wait_s=wait_s, transfer_s=transfer_s)
+            if not is_finite:
+                final.give_up(Cause(Code.NOT_SENT), Cause(Code.NOT_FINITE))
+        outliers: list[Cause] = []
+        while isinstance(step := await self._messenger.wait_for(lambda: final.result or final.step), Step):
+            found, failures = await self.call(self._run_final_step, step)
+            outliers += found
+            with self._lock:
+                final.end_step(failures)
+        await self.call(self._poller.stop_expecting)
+        await self._messenger.flush(within_s=ANSWER_S / 2)  # the others wait for the news of this peer's departure
+        assert final.result is not None
+        outcome, causes, had_others = final.result
+        has_mean = outcome in OUTCOMES_WITH_MEAN
+        # Running statistics are left out because their scale is arbitrary, and momentum because it stays noisy.
+        parameters = (self._memory.mean if has_mean else snapshot)[: self._layout.num_parameters].numpy()
+        sketch = await asyncio.to_thread(lambda: Sketch(len(parameters))(parameters))
+        return FinalResult(
+            outcome=outcome,
+            causes=(*causes, *outliers),
+            agreed=has_mean or (outcome == "alone" and not had_others),
+            vanished_peers=tuple(member.name for member in self._membership.vanished),
+            bytes_sent=self._bytes_sent - sent_before,
+            sketch=tuple(sketch.tolist()),
+        )
+
+    def _expect_final_steps(self) -> None:
+        self.listener.record_own_round(None)  # it listens no more
+        self._poller.is_expecting = True
+
+    def _run_final_step(self, step: Step) -> tuple[Causes, Causes]:
+        """Runs one all-reduce, and keeps its mean in shared memory. Returns the outliers, and why it has failed."""
+        own, values, out = self._membership.own, self._memory.snapshot, self._memory.mean
+        if holds_mean := own.mean is not None and own.mean.level > 0:  # a step that fails must not change that
+            values, out = out, self._spare.view(torch.float32)[: len(out)]
+        is_robust = len(step.members) >= MIN_ROBUST_GROUP and len({*step.weights}) == 1  # it takes no weights
+        robust = self._gossip.robust if is_robust else "none"
+        slices = Slices.of_floats(values, step.group.members, own.peer_id, out=out, robust=robust)
+        try:
+            outliers = self._allreduce(slices, Header(step.group.id, step.weight_of(own.peer_id)), {}, None)
+        except RoundAborted as failed:
+            return (), failed.causes
+        if holds_mean:
+            self._compute(values.copy_, out)
+        return outliers, ()
+
+    # ---- threads --------------------------------------------------------------------------------------------------
+
+    async def call(self, work: Callable[..., _Result], *arguments: Any) -> _Result:
+        """Lets the event loop run work in the data thread, between two rounds."""
+        future = Future[_Result]()
+        future.set_running_or_notify_cancel()  # so that it cannot be cancelled
+        self._jobs.append(lambda: future.set_result(work(*arguments)))
+        self._poller.wake()
+        return await asyncio.wrap_future(future)
+
+    def _run_in_event_loop(self, coroutine: Coroutine[None, None, _Result]) -> _Result:
+        return self._poller.wait(asyncio.run_coroutine_threadsafe(coroutine, self._loop))
+
+    def _compute(self, work: Callable[..., _Result], *arguments: Any) -> _Result:
+        """Runs work that grows with the model. A peer that reads no packets for 10 s is declared dead."""
+        if self._layout.size <= _SMALL_STATE:
+            return work(*arguments)
+        return self._poller.wait(self._poller.threads.submit(work, *arguments))
+
+    @functools.cached_property
+    def _spare(self) -> Tensor:
+        """Room for a second answer. It is kept, because freeing gigabytes would block all threads."""
+        return torch.empty_like(self._memory.answer)
 
 
-class AdaptiveTimeout:
-    """Learns from recent all-reduces how long one may go without progress.
-
-    Args:
-        cap_s: the upper limit, which also applies until enough all-reduces have finished.
-    """
-
-    def __init__(self, cap_s: float) -> None:
-        self._cap_s = cap_s
-        self._recent: deque[tuple[float, int]] = deque(maxlen=_RECENT_SAMPLES)  # seconds, bytes
-
-    def timeout_s(self, num_bytes: int) -> float:
-        """Returns the deadline in seconds for an all-reduce of `num_bytes`."""
-        if len(self._recent) < _MIN_SAMPLES:
-            return self._cap_s
-        slowest_s = max(seconds * max(1.0, num_bytes / before) for seconds, before in self._recent)
-        return min(self._cap_s, max(_MIN_DEADLINE_S, _DEADLINE_FACTOR * slowest_s))
-
-    def record(self, seconds: float, num_bytes: int) -> None:
-        """Records a finished all-reduce."""
-        self._recent.append((seconds, max(1, num_bytes)))
-
-    def reset(self) -> None:
-        """Forgets the recent durations after a timeout, because the network may have become slower."""
-        self._recent.clear()
+def _replaced_error() -> SwarmError:
+    return SwarmError("the swarm considered this peer dead, and has replaced it")

@@ -27,6 +27,7 @@ _YOUNG_RUN_S = 600.0  # for this long, the sample is as dense as the next two li
 _MAX_PEER_ROUNDS_PER_S = 25.0
 _MAX_SWARM_ROUNDS_PER_S = 200.0  # of all peers together; each takes 450 bytes of the log
 _FIRST_ROUNDS_S = 10.0  # a peer reports all its first rounds, as many as these limits allow in this time
+_SKETCH_MARGIN = 1.25  # the sample may grow between a round's beginning and its report
 _SMOOTHING = 0.02  # the weight of the latest interval between two rounds
 
 
@@ -46,6 +47,11 @@ class RoundSampler:
         self._last_round_at: float | None = None
         self._num_intervals = 0
         self._round_interval_s = 0.0  # a moving average
+        self._sampled_share = 1.0  # of the latest rounds
+
+    def may_sample(self, round: int) -> bool:
+        """Returns whether a round that begins now needs sketches. Safe in any thread."""
+        return round * _GOLDEN_RATIO % 1 < _SKETCH_MARGIN * self._sampled_share
 
     def summarize_omitted_rounds(self, records: Sequence[Record], *, age_s: float) -> list[Record]:
         """Returns the records with a summary in place of this peer's rounds that are not in the sample."""
@@ -74,7 +80,8 @@ class RoundSampler:
         weight = max(_SMOOTHING, 1 / self._num_intervals)
         self._round_interval_s += weight * (max(0.0, report.wall_time - previous_at) - self._round_interval_s)
         is_among_first = self._num_intervals * sample_interval_s < _FIRST_ROUNDS_S
-        return is_among_first or report.round * _GOLDEN_RATIO % 1 < self._round_interval_s / sample_interval_s
+        self._sampled_share = 1.0 if is_among_first else self._round_interval_s / sample_interval_s
+        return report.round * _GOLDEN_RATIO % 1 < self._sampled_share
 
 
 def _summarize_rounds(reports: Sequence[RoundReport]) -> RoundSummary:

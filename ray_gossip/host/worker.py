@@ -118,6 +118,7 @@ class Worker:
         self._round_sampler = RoundSampler(
             config, peer_index=index, num_peers=network.identity.swarm_settings.num_peers
         )
+        self.session.is_round_sampled = self._round_sampler.may_sample
         self._thread = threading.Thread(target=self._run_loop, name="train loop", daemon=True)
         self._watchdog = Watchdog(self.session)
         self._error: BaseException | None = None

@@ -6,7 +6,6 @@ import math
 import time
 from collections.abc import Callable
 from concurrent.futures import Future
-from typing import Any
 
 from torch import Tensor
 
@@ -14,8 +13,8 @@ from ray_gossip.config import SwarmConfig
 from ray_gossip.errors import ConfigError, DivergedError, SwarmError
 from ray_gossip.events.records import Notice, NoticeCode
 from ray_gossip.joining.snapshot import Snapshot
-from ray_gossip.link.ipc import StateTransfer
-from ray_gossip.link.network_client import CallInterruptedError, NetworkClient
+from ray_gossip.link.commands import Commands
+from ray_gossip.link.network_client import CallInterruptedError, NetworkClient, Result
 from ray_gossip.protocol.members import BUILT_GENERATION, Member, MembershipView, SwarmProgress
 from ray_gossip.training.optimizer_state import reset_optimizer_state
 
@@ -187,7 +186,7 @@ class SwarmJoiner:
         if self._snapshot.live_state.optimizer is not None:
             reset_optimizer_state(self._snapshot.live_state.optimizer)  # the donor may send no state to replace it
         while True:
-            others: list[Member] = self._call_with_retry(lambda: self._network.call("rank_donors"))
+            others = self._call_with_retry(lambda: self._network.call(Commands.rank_donors))
             why = "there is no other peer"
             for member in others:
                 if isinstance(answer := self._try_download_model(donor=member.peer_id), int):
@@ -231,8 +230,9 @@ class SwarmJoiner:
     def _try_download_model(self, *, donor: str = "", unaveraged_digest: str = "") -> int | str:
         """Loads the model of `donor`, or of any peer. Returns its local step, or the reason for the failure."""
         unaveraged_digest = unaveraged_digest or self._snapshot.unaveraged_digest()
-        state_transfer: StateTransfer | str = self._call_with_retry(
-            lambda: self._network.call("download", donor=donor, unaveraged_digest=unaveraged_digest), within_s=math.inf
+        state_transfer = self._call_with_retry(
+            lambda: self._network.call(Commands.download, donor=donor, unaveraged_digest=unaveraged_digest),
+            within_s=math.inf,
         )
         if isinstance(state_transfer, str):
             return state_transfer
@@ -255,8 +255,7 @@ class SwarmJoiner:
         time.sleep(_POLL_S)
 
     def _read_progress(self) -> SwarmProgress:
-        progress: SwarmProgress = self._call_with_retry(lambda: self._network.call("read_progress"))
-        return progress
+        return self._call_with_retry(lambda: self._network.call(Commands.read_progress))
 
     def _add_notice(self, text: str, *, code: NoticeCode | None = None) -> None:
         self._network.notices.append(Notice.create(text, code=code))
@@ -264,7 +263,7 @@ class SwarmJoiner:
     def _new_startup_deadline(self) -> float:
         return time.monotonic() + self._swarm.start_s
 
-    def _call_with_retry(self, command: Callable[[], Future[Any]], *, within_s: float | None = None) -> Any:
+    def _call_with_retry(self, command: Callable[[], Future[Result]], *, within_s: float | None = None) -> Result:
         """Returns the result of a command, and repeats it if the network process dies.
 
         Each attempt may take `within_s`, by default `swarm.start_s`.

@@ -19,7 +19,8 @@ from ray_gossip.protocol.members import BUILT_GENERATION
 from ray_gossip.system.forking.launcher import socket_peer_credentials
 from ray_gossip.system.linux import create_memfd
 
-_HEAD = struct.Struct("!Q?")  # payload bytes, and whether a file descriptor is attached
+_HEAD = struct.Struct("!Q")  # payload bytes
+_MAX_FILES = 3
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -111,43 +112,43 @@ class MessageSocket:
         """Process id and user id of the other side."""
         return socket_peer_credentials(self._socket)
 
-    def send(self, message: Any, *, file: int | None = None) -> None:
+    def send(self, message: Any, *files: int) -> None:
         """Sends a message. Blocks while the other side does not read.
 
         Args:
-            file: a descriptor, of which the other side gets a copy.
+            files: descriptors, of which the other side gets copies.
 
         Raises:
             OSError: the other side is gone.
         """
         payload = pickle.dumps(message, protocol=5)
-        head = _HEAD.pack(len(payload), file is not None)
+        head = _HEAD.pack(len(payload))
         with self._send_lock:
-            if file is None:
+            if not files:
                 self._socket.sendall(head + payload)  # in one call, so that the other side wakes once
             else:
-                socket.send_fds(self._socket, [head], [file])  # a message this short is sent atomically
+                socket.send_fds(self._socket, [head], files)  # a message this short is sent atomically
                 self._socket.sendall(payload)
 
-    def receive(self) -> tuple[Any, int | None]:
-        """Returns the next message and its attached file descriptor, if any.
+    def receive(self) -> tuple[Any, list[int]]:
+        """Returns the next message and its attached file descriptors.
 
         Raises:
             EOFError: the other side is gone.
             TimeoutError: the socket's timeout has expired.
         """
         try:
-            head, files, _, _ = socket.recv_fds(self._socket, _HEAD.size, 1)
+            head, files, _, _ = socket.recv_fds(self._socket, _HEAD.size, _MAX_FILES)
             head += self._read_exactly(_HEAD.size - len(head)) if head else b""
             if not head:
                 raise EOFError
-            size, has_file = _HEAD.unpack(head)
+            (size,) = _HEAD.unpack(head)
             message = pickle.loads(self._read_exactly(size))  # noqa: S301 - both ends have checked that the user is the same
         except TimeoutError:
             raise
         except OSError:
             raise EOFError from None
-        return message, files[0] if has_file else None
+        return message, files
 
     def close(self) -> None:
         """Closes the connection, even if other processes have inherited this socket."""

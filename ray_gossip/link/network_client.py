@@ -1,7 +1,7 @@
 """The client of a peer's network process: it starts the process, calls it, and replaces it when it dies or hangs.
 
-The commands are the public methods of `NetworkServer`. The client never forks the training process
-and imports no hivemind, so it works in any thread, after CUDA was used, and with every start method.
+The client never forks the training process and imports no hivemind, so it works in any thread, after CUDA was used,
+and with every start method.
 """
 
 from __future__ import annotations
@@ -18,18 +18,19 @@ import threading
 import time
 import weakref
 from collections import deque
-from collections.abc import Callable, Sequence
+from collections.abc import Awaitable, Callable, Sequence
 from concurrent.futures import Future
 from concurrent.futures import TimeoutError as FutureTimeoutError
 from dataclasses import replace
 from pathlib import Path
-from typing import Any, TypeVar
+from typing import Any, Concatenate, ParamSpec, TypeVar, cast
 
 from ray_gossip.access.identity import ListenOptions, PeerIdentity, PeerSlot
-from ray_gossip.codec.round_result import FinalResult
+from ray_gossip.codec.round_result import FinalResult, RoundResult
 from ray_gossip.config import Config
 from ray_gossip.errors import SwarmError
 from ray_gossip.events.records import Notice
+from ray_gossip.link.commands import Commands
 from ray_gossip.link.fork_server import FolderCleanup, fork_server_address
 from ray_gossip.link.ipc import (
     ExitMessage,
@@ -44,6 +45,7 @@ from ray_gossip.link.ipc import (
     load_from_memfd,
     save_to_memfd,
 )
+from ray_gossip.link.round_link import PendingRound, RoundLink, RoundRequest, ViewUpdate
 from ray_gossip.link.shared_memory import SharedBuffers, SharedSignals, SilenceTimer
 from ray_gossip.protocol.members import Member, MembershipView
 from ray_gossip.system import usage
@@ -53,7 +55,8 @@ from ray_gossip.system.linux import create_memfd, open_process_exit_fd
 from ray_gossip.training.training_state import StateShape
 
 Result = TypeVar("Result")
-_Event = ReceivedNote | MembershipView | Notice  # what the network process sends unasked
+_P = ParamSpec("_P")
+_Event = ReceivedNote | ViewUpdate | Notice  # what the network process sends unasked
 TIMEOUTS = (FutureTimeoutError, TimeoutError)  # two classes before Python 3.11
 
 _HUNG_S = 15.0  # without a heartbeat
@@ -67,6 +70,7 @@ _MAX_RESTARTS, _RESTART_WINDOW_S = 10, 300.0  # more restarts in this time mean 
 _MAX_DIALED = 16  # members that a restart dials
 _IMPORT_S = 60.0  # for the imports of the fork server, on busy cores
 _END_S = 5.0
+_RESTARTING = "the network process of this peer is restarting"
 
 
 class CallInterruptedError(SwarmError):
@@ -111,6 +115,9 @@ class NetworkClient:
         self._lock = threading.Lock()  # guards `_process` and `_is_ending`
         self._is_restarting = threading.Event()
         self._is_ending = False
+        self._view_lock = threading.Lock()
+        self._view_taken_at_s = -math.inf
+        self._sender: threading.Thread | None = None  # of the latest round on a device
         self._restarts: deque[float] = deque(maxlen=_MAX_RESTARTS)
         self._fatal_error = ""  # the reason why restarts have stopped
 
@@ -177,19 +184,46 @@ class NetworkClient:
             self._is_ending = True
         self._process.shutdown()
         self._ports.release()
+        if self._sender is not None:  # Python aborts if it exits while a thread is in torch. A hung device may hold it
+            self._sender.join(_END_S / 2)
         if not self._is_restarting.is_set():  # otherwise the restart thread may still need the file
             self._close_key_file()
 
     # ---- calls ----------------------------------------------------------------------------------------------------
 
-    def call(self, command: str, **arguments: Any) -> Future[Any]:
-        """Calls a method of `NetworkServer`. The future fails with `CallInterruptedError` if the process dies first."""
+    def start_round(self, request: RoundRequest, wait_for_message: Callable[[], None] | None) -> PendingRound:
+        """Starts a round. If a device is still writing its message, another thread waits for that."""
+        assert self._process.link is not None
+        pending = PendingRound(self._process.link, request, self._on_event)
         if self._is_restarting.is_set():
-            return make_interrupted_future("the network process of this peer is restarting")
-        return self._process.call(command, **arguments)
+            pending.outcome = RoundResult.from_interruption(request.round, _RESTARTING)
+        elif wait_for_message is None:
+            pending.send()
+        else:
+            self._sender = threading.Thread(target=pending.send, args=[wait_for_message], name="round", daemon=True)
+            self._sender.start()
+        return pending
+
+    def wait_for_round(self, pending: PendingRound) -> RoundResult:
+        """Returns the result of a round, and watches the process meanwhile. That process bounds the wait."""
+        while not pending.wait(1.0):
+            self.restart_if_dead_or_hung()
+        if isinstance(pending.outcome, Exception):
+            raise pending.outcome
+        assert pending.outcome is not None
+        self.signals.set_in_allreduce(is_running=False)  # the process may have died in one
+        return pending.outcome
+
+    def call(
+        self, command: Callable[Concatenate[Commands, _P], Awaitable[Result]], *files: _P.args, **arguments: _P.kwargs
+    ) -> Future[Result]:
+        """Calls one of the `Commands`. The future fails with `CallInterruptedError` if the process dies first."""
+        if self._is_restarting.is_set():
+            return make_interrupted_future(_RESTARTING)
+        return self._process.call(command, *files, **arguments)
 
     def wait(self, future: Future[Result], *, within_s: float = math.inf) -> Result:
-        """Returns the result of a call, and watches the process meanwhile. The server bounds rounds and downloads.
+        """Returns the result of a call, and watches the process meanwhile. The server bounds downloads.
 
         Raises:
             SwarmError: the call failed or took too long, or no process can be started any more.
@@ -205,14 +239,16 @@ class NetworkClient:
 
     def send_note(self, peer_id: str, payload: bytes) -> None:
         """Sends bytes to `on_note` of another peer. They may be lost or overtaken. Safe in any thread."""
-        self.call("send_note", peer_id=peer_id, payload=payload)
+        self.call(Commands.send_note, peer_id=peer_id, payload=payload)
 
     def _on_event(self, event: _Event) -> None:
         match event:
             case ReceivedNote(sender, payload):
                 self.on_note(sender, payload)
-            case MembershipView(members) if members:  # a new process knows nobody at first
-                self.view = event
+            case ViewUpdate(taken_at_s, members) if members:  # a new process knows nobody at first
+                with self._view_lock:
+                    if taken_at_s >= self._view_taken_at_s:
+                        self.view, self._view_taken_at_s = MembershipView(members), taken_at_s
             case Notice():
                 self.notices.append(event)
 
@@ -221,23 +257,23 @@ class NetworkClient:
     def join(self, from_round: int, *, began_as: str = "") -> Future[None]:
         self._own_member = self._own_member._replace(from_round=from_round, began_as=began_as)
         self._has_joined = True
-        return self.call("join", from_round=from_round, began_as=began_as)
+        return self.call(Commands.join, from_round=from_round, began_as=began_as)
 
     def record_progress(self, local_step: int, *, is_done: bool = False) -> Future[None]:
         self._own_member = self._own_member._replace(is_done=is_done)
-        return self.call("record_progress", local_step=local_step, is_done=is_done)
+        return self.call(Commands.record_progress, local_step=local_step, is_done=is_done)
 
     def update_record(self, **fields: Any) -> Future[None]:
         self._own_member = self._own_member._replace(**fields)
-        return self.call("update_record", **fields)
+        return self.call(Commands.update_record, **fields)
 
     def final_average(self, *, local_step: int, wait_s: float) -> Future[FinalResult]:
         self._own_member = self._own_member._replace(is_done=True)
-        return self.call("final_average", local_step=local_step, wait_s=wait_s)
+        return self.call(Commands.final_average, local_step=local_step, wait_s=wait_s)
 
     def enable_model_downloads(self) -> Future[None]:
         self._shares_state = True
-        return self.call("enable_model_downloads")
+        return self.call(Commands.enable_model_downloads)
 
     # ---- start and restart ----------------------------------------------------------------------------------------
 
@@ -274,9 +310,7 @@ class NetworkClient:
             time.sleep(pause_s)
             process = NetworkProcess(self._on_event)
             try:
-                return process, self._join_dht(
-                    process, self._initial_peers, place=place, shared=shared, start_s=start_s
-                )
+                return process, self._join_dht(process, self._initial_peers, place, shared, start_s)
             except SwarmError as error:  # also when the DHT process or the daemon dies
                 process.kill()
                 latest = error
@@ -344,38 +378,52 @@ class NetworkClient:
             self._own_member = self._own_member._replace(peer_id=identity.peer_id)
             self._send_open_command(process)
             if self._shares_state:
-                process.call_and_wait("enable_model_downloads", within_s=within_s)
+                _result_within(process.call(Commands.enable_model_downloads), within_s)
             if self._has_joined:
-                process.call_and_wait("join", within_s=within_s, known=known)
+                _result_within(process.call(Commands.join, known=known), within_s)
         except Exception:
             process.kill()
             raise
         return process, identity
 
     def _join_dht(
-        self, process: NetworkProcess, initial_peers: Sequence[str], *, start_s: float, **arguments: Any
+        self,
+        process: NetworkProcess,
+        peers: Sequence[str],
+        place: PeerSlot | None,
+        shared: tuple[str, ...],
+        start_s: float,
     ) -> PeerIdentity:
-        identity: PeerIdentity = process.call_and_wait(
-            "join_dht",
-            within_s=4 * start_s,
-            file=self._key_file,
+        joining: Future[PeerIdentity] = process.call(
+            Commands.join_dht,
+            self._key_file,
             config=self._config,
             listen=self._listen.with_port_in_range(self._ports),
-            initial_peers=initial_peers,
+            initial_peers=peers,
+            place=place,
+            shared=shared,
             start_s=start_s,
-            **arguments,
         )
-        return identity
+        return _result_within(joining, 4 * start_s)
 
     def _send_open_command(self, process: NetworkProcess) -> None:
-        within_s = 2 * self._config.swarm.start_s
-        process.call_and_wait("open", within_s=within_s, file=self.memory.file, shape=self.shape, own=self._own_member)
+        process.link = link = RoundLink(self.memory, os.eventfd(0), os.eventfd(0))
+        files = self.memory.file, link.request_event, link.result_event
+        opening = process.call(Commands.open, *files, shape=self.shape, own=self._own_member)
+        _result_within(opening, 2 * self._config.swarm.start_s)
 
     def _addresses_to_dial(self) -> Sequence[str]:
         """Returns the multiaddrs of some members, because the initial peers may be gone by now."""
         others = [member for member in self.view.present if member.peer_id != self.identity.peer_id]
         sample = random.sample(others, min(_MAX_DIALED, len(others)))
         return [f"{address}/p2p/{each.peer_id}" for each in sample for address in each.addresses] or self._initial_peers
+
+
+def _result_within(future: Future[Result], within_s: float) -> Result:
+    try:
+        return future.result(timeout=within_s)
+    except TIMEOUTS:
+        raise SwarmError(f"the network process of this peer has not answered for {within_s:g} s") from None
 
 
 def make_interrupted_future(why: str) -> Future[Any]:
@@ -395,33 +443,28 @@ class NetworkProcess:
         self._lock = threading.Lock()  # guards `_futures`, `exit_reason` and `_pidfd`
         self._packing = threading.Lock()  # each request packs a copy of its own, and checks the memory for it
         self.exit_reason = ""
+        self.link: RoundLink | None = None
         self.copy_for_transfer: Callable[[], StateTransfer] | None = None
         self._wire, self.pid, self._folder = _spawn_network_process()
         self._pidfd: int | None = open_process_exit_fd(self.pid)
         threading.Thread(target=self._receive_loop, name="network client", daemon=True).start()
 
-    def call(self, command: str, *, file: int | None = None, **arguments: Any) -> Future[Any]:
-        """Sends a command. `file` is a descriptor that becomes its first argument."""
+    def call(
+        self, command: Callable[Concatenate[Commands, _P], Any], *files: _P.args, **arguments: _P.kwargs
+    ) -> Future[Any]:
         number, future = next(self._request_ids), Future[Any]()
         with self._lock:
             if self.exit_reason:
                 return make_interrupted_future(self.exit_reason)
             self._futures[number] = future
         with contextlib.suppress(OSError):  # the receiving thread notices the closed socket
-            self._wire.send(Request(number, command, arguments), file=file)
+            self._wire.send(Request(number, command.__name__, arguments), *cast(Sequence[int], files))
         return future
-
-    def call_and_wait(self, command: str, *, within_s: float, **arguments: Any) -> Any:
-        """Returns the result of a command. Raises SwarmError if it takes too long."""
-        try:
-            return self.call(command, **arguments).result(timeout=within_s)
-        except TIMEOUTS:
-            raise SwarmError(f"the network process of this peer has not answered for {within_s:g} s") from None
 
     def shutdown(self) -> None:
         """Asks the process to end, and kills what is left."""
         with contextlib.suppress(*TIMEOUTS, CallInterruptedError):
-            self.call("end").result(timeout=_END_S)
+            self.call(Commands.end).result(timeout=_END_S)
         self.kill()
 
     def kill(self) -> None:
@@ -445,11 +488,11 @@ class NetworkProcess:
         try:
             while True:
                 match self._wire.receive():
-                    case Reply() as reply, file:
-                        self._resolve_future(reply, file)
+                    case Reply() as reply, files:
+                        self._resolve_future(reply, *files)
                     case ModelRequest(number), _:
                         threading.Thread(target=self._send_model, args=[number], daemon=True).start()
-                    case (ReceivedNote() | MembershipView() | Notice()) as event, _:
+                    case (ReceivedNote() | ViewUpdate() | Notice()) as event, _:
                         self._on_event(event)
                     case ExitMessage() as message, _:
                         why = message.why
@@ -460,10 +503,12 @@ class NetworkProcess:
                 self.exit_reason = why
                 left = self._futures
                 self._futures = {}
+            if self.link is not None:
+                self.link.interrupt(why)
             for future in left.values():
                 future.set_exception(CallInterruptedError(why))
 
-    def _resolve_future(self, reply: Reply, file: int | None) -> None:
+    def _resolve_future(self, reply: Reply, file: int | None = None) -> None:
         with self._lock:
             future = self._futures.pop(reply.number)
         if reply.error is not None:
@@ -486,7 +531,7 @@ class NetworkProcess:
                 self._wire.send(ModelReply(number, str(error) or type(error).__name__))
                 return  # the joining peer shows the reason, and asks another donor
             try:
-                self._wire.send(ModelReply(number), file=file)
+                self._wire.send(ModelReply(number), file)
             finally:
                 os.close(file)
 
@@ -515,7 +560,7 @@ def _spawn_network_process() -> tuple[MessageSocket, int, str | None]:
             raise SwarmError("another user is listening on the socket of this user's fork server")
         connection.settimeout(_IMPORT_S)
         try:
-            wire.send(None, file=2 if connection.fileno() > 2 else None)  # standard error, unless that is closed
+            wire.send(None, *([2] if connection.fileno() > 2 else []))  # standard error, unless that is closed
             (pid, folder), _ = wire.receive()
         except TimeoutError:  # the fork server hangs; its children survive the kill
             os.kill(wire.remote_credentials[0], signal.SIGKILL)

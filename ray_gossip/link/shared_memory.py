@@ -5,7 +5,6 @@ from __future__ import annotations
 import os
 import time
 import weakref
-from enum import IntEnum
 
 import numpy as np
 import torch
@@ -22,7 +21,7 @@ _BUSY_STEPS = 4
 _MAX_GAP_S = 5.0  # the gap between two checks counts as at most this much silence
 
 
-class _SignalIndex(IntEnum):
+class _SignalIndex:
     ACTIVE_NS = 0  # until when the trainer was in a local step or a round, on CLOCK_MONOTONIC, which processes share
     USUAL_STEP_NS = 1  # the usual duration of a local step
     CALLED = 2  # the latest round to which a groupmate has called this peer
@@ -65,11 +64,12 @@ class SharedSignals:
     """
 
     def __init__(self, values: NDArray[np.int64]) -> None:
-        self._values = values  # read and written at every local step: as a tensor it would take longer
+        self._values = values.data  # read and written at every local step: as an array it would take longer
 
     def initialize(self) -> None:
         """Initializes the signals. The training process calls this before it shares them."""
-        self._values[[_SignalIndex.CALLED, _SignalIndex.BEGUN, _SignalIndex.LISTENED]] = -1
+        for index in (_SignalIndex.CALLED, _SignalIndex.BEGUN, _SignalIndex.LISTENED):
+            self._values[index] = -1
         self._values[_SignalIndex.ACTIVE_NS] = self._values[_SignalIndex.TICKED_NS] = time.monotonic_ns()
 
     # ---- used by the training process -----------------------------------------------------------------------------
@@ -91,12 +91,12 @@ class SharedSignals:
     @property
     def latest_round_started_by_groupmate(self) -> int:
         """The latest round to which this peer was called, or -1."""
-        return int(self._values[_SignalIndex.CALLED])
+        return self._values[_SignalIndex.CALLED]
 
     @property
     def last_listened_round(self) -> int:
         """The latest round in which the network process has taken part without the trainer, or -1."""
-        return int(self._values[_SignalIndex.LISTENED])
+        return self._values[_SignalIndex.LISTENED]
 
     @property
     def is_in_allreduce(self) -> bool:
@@ -106,7 +106,7 @@ class SharedSignals:
     @property
     def last_heartbeat_ns(self) -> int:
         """The time of the last heartbeat of the network process, on CLOCK_MONOTONIC."""
-        return int(self._values[_SignalIndex.TICKED_NS])
+        return self._values[_SignalIndex.TICKED_NS]
 
     # ---- used by the network process ------------------------------------------------------------------------------
 
@@ -128,12 +128,12 @@ class SharedSignals:
     @property
     def last_started_round(self) -> int:
         """The latest round that the trainer has begun, or -1."""
-        return int(self._values[_SignalIndex.BEGUN])
+        return self._values[_SignalIndex.BEGUN]
 
     @property
     def trainer_pause_s(self) -> float:
         """The seconds since the trainer has finished a step or attended to a round."""
-        return (time.monotonic_ns() - int(self._values[_SignalIndex.ACTIVE_NS])) / 1e9
+        return (time.monotonic_ns() - self._values[_SignalIndex.ACTIVE_NS]) / 1e9
 
     @property
     def trainer_busy_duration_s(self) -> float:
@@ -144,17 +144,17 @@ class SharedSignals:
     @property
     def running_step_s(self) -> float:
         """The usual duration of a local step, without its waits for a core."""
-        return int(self._values[_SignalIndex.RUNNING_STEP_NS]) / 1e9
+        return self._values[_SignalIndex.RUNNING_STEP_NS] / 1e9
 
     @property
     def usual_step_s(self) -> float:
         """The usual duration of a local step."""
-        return int(self._values[_SignalIndex.USUAL_STEP_NS]) / 1e9
+        return self._values[_SignalIndex.USUAL_STEP_NS] / 1e9
 
 
 _NUM_SIGNALS = 64  # int64 numbers
 _MIN_MISSED_BYTES = 2**26  # for the answers of a peer that listens; otherwise three times the state
-INBOX_BYTES, _NUM_INBOXES = 2**24, 4  # each holds the parts of one block of an all-reduce
+_REQUEST_BYTES, _RESULT_BYTES = 2**23, 2**27
 _TRIAL_BYTES = 2**20
 
 
@@ -166,7 +166,7 @@ class SharedBuffers:
         file: the descriptor of existing memory. None creates new memory filled with zeros.
 
     Attributes:
-        inboxes, outbox: for the parts of the blocks that this peer averages, and their means from its device.
+        request, result: see `RoundLink`.
         trial: for the check of a device's copies.
 
     Raises:
@@ -177,7 +177,7 @@ class SharedBuffers:
     def __init__(self, size: int, *, file: int | None = None) -> None:
         message_bytes = max_message_bytes(size)
         missed_bytes = max(_MIN_MISSED_BYTES, 12 * size)
-        sizes = [8 * _NUM_SIGNALS, _TRIAL_BYTES, 2 * INBOX_BYTES, _NUM_INBOXES * INBOX_BYTES]
+        sizes = [8 * _NUM_SIGNALS, _TRIAL_BYTES, _REQUEST_BYTES, _RESULT_BYTES]
         sizes += [message_bytes, message_bytes, missed_bytes]
         self.size = size
         self.file = create_memfd("ray_gossip") if file is None else file
@@ -188,8 +188,7 @@ class SharedBuffers:
             os.ftruncate(self.file, sum(sizes))
         self.whole = map_file(self.file)
         parts = self.whole.split_with_sizes(sizes)
-        signals, self.trial, self.outbox, inboxes, self.message, self.answer, self.missed_answers = parts
-        self.inboxes = inboxes.chunk(_NUM_INBOXES)
+        signals, self.trial, self.request, self.result, self.message, self.answer, self.missed_answers = parts
         self.signals: NDArray[np.int64] = signals.numpy().view(np.int64)
         # Outside of rounds, the two hold a copy of the state and the result of the final average.
         self.snapshot: Tensor = self.message.view(torch.float32)[:size]

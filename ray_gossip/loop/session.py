@@ -115,6 +115,7 @@ class Session:
     may_finish: threading.Event = field(default_factory=threading.Event)  # all peers are done, or this one is to stop
 
     _save_deadline: float = -math.inf  # after a request to stop, the loop may go on until then to save itself
+    is_round_sampled: Callable[[int], bool] = lambda round: True  # whether the driver may read its sketches
     _began_at: float = field(default_factory=time.monotonic)
     _reported_at: float = -math.inf
     _skipped_metrics: set[str] = field(default_factory=set)

@@ -14,8 +14,8 @@ from ray_gossip.errors import SwarmError
 from ray_gossip.events.causes import NEEDS_SWARM_MODEL, Code, cause_codes
 from ray_gossip.events.records import Notice, Outcome, PeerDone, RoundReport
 from ray_gossip.gossip.engine import GossipEngine
-from ray_gossip.gossip.interfaces import Engine
 from ray_gossip.link.network_client import NetworkClient
+from ray_gossip.loop.engine_interface import Engine
 from ray_gossip.loop.session import Session
 from ray_gossip.loop.stderr_reporter import StderrReporter
 from ray_gossip.telemetry import format_peers
@@ -66,6 +66,7 @@ class SwarmClient:
         self._between_steps = averaged.between_steps
         self.output: Session | StderrReporter = session or StderrReporter(config, network.identity.peer_index)
         self.gossip_engine = GossipEngine(config, network, network.identity, data=data)
+        self.gossip_engine.is_round_sampled = lambda round: session is not None and session.is_round_sampled(round)
         self.engine: Engine = self.gossip_engine
         if config.engine == "hivemind":
             from ray_gossip.hivemind_engine.engine import HivemindEngine

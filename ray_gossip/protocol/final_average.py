@@ -26,7 +26,7 @@ from ray_gossip.events.records import Outcome
 from ray_gossip.protocol.group_formation import Group
 from ray_gossip.protocol.members import Member, MembershipView, PartialMean
 from ray_gossip.protocol.membership import DEAD_S, Membership
-from ray_gossip.protocol.messages import FinalProposal, Message
+from ray_gossip.protocol.messages import GROUP_ID_BYTES, FinalProposal, Message
 from ray_gossip.protocol.tree import Cell, cell_containing, split_cell
 
 ARITY = 16  # the largest group; a swarm of this size needs one all-reduce
@@ -46,7 +46,7 @@ class Step(NamedTuple):
 
     @property
     def group(self) -> Group:
-        return Group(self.id.to_bytes(8, "big"), tuple(member.peer_id for member in self.members))
+        return Group(self.id.to_bytes(GROUP_ID_BYTES, "big"), tuple(member.peer_id for member in self.members))
 
     def weight_of(self, peer_id: str) -> int:
         return self.weights[self.group.members.index(peer_id)]

@@ -4,13 +4,17 @@ Each member sends its groupmates a *proposal*: the members with which it is read
 is gone, busy or too late, and any member that a groupmate has removed, and sends the smaller proposal. Proposals only
 shrink, so they soon agree. The group has formed when all its members have proposed exactly that group. If nobody is
 missing, that takes one message to each groupmate.
+
+A group *stands* if its previous all-reduce was complete. Its first proposals then travel in the headers of the next
+all-reduce, so it forms without any packet. If a header differs or is late, the same rules go on with packets.
 """
 
 from __future__ import annotations
 
+import functools
 import hashlib
 import math
-import random
+import struct
 import zlib
 from collections.abc import Mapping, Sequence
 from typing import NamedTuple
@@ -20,12 +24,13 @@ from ray_gossip.protocol.members import Member
 from ray_gossip.protocol.membership import Membership
 from ray_gossip.protocol.messages import Proposal, RoundPlan, Stage
 
-_FIRST_REPEAT_S = 0.25  # a proposal is repeated to missing members, which shows whether they are alive
+FIRST_REPEAT_S = 0.25  # a proposal is repeated to missing members, which shows whether they are alive
 _MAX_REPEAT_S = 5.0
 _REPEAT_SHARE = 0.1  # in a long wait, the pause between repeats grows to this share of it
 _ANSWER_S = 0.5  # a member that has not answered a repeat for this long is silent, rather than late
 _SUSPECT_S = 1.0  # a member that was silent this long before the round is awaited only for `_ANSWER_S`
 _AGREE_S = 2.0  # after the deadline, for the members that have come to agree on a smaller group
+_GROUP_ID = struct.Struct("<10sqH")  # a digest of the members, and the stage
 
 
 class Group(NamedTuple):
@@ -34,10 +39,6 @@ class Group(NamedTuple):
     id: bytes
     members: tuple[str, ...]  # peer ids, in the order of their slices
     plans: Mapping[str, RoundPlan] = {}  # by peer id; none in the final average
-
-    @property
-    def listeners(self) -> frozenset[str]:
-        return frozenset(member for member, plan in self.plans.items() if plan.is_listening)
 
 
 class GroupFormation:
@@ -48,6 +49,7 @@ class GroupFormation:
         min_size: a group that lacks members needs at least this many.
         deadline: until when to wait for members that are alive.
         excuse: set if this peer cannot take part, so that nobody waits for it.
+        stands: the host sends this peer's first proposal, in a header.
     """
 
     def __init__(
@@ -60,6 +62,7 @@ class GroupFormation:
         deadline: float,
         plan: RoundPlan | None = None,
         excuse: Cause | None = None,
+        stands: bool = False,
     ) -> None:
         self._membership = membership
         self._own = membership.own
@@ -69,13 +72,18 @@ class GroupFormation:
         self._is_overdue = False  # the first deadline has passed
         self._plan = plan
         self._began_at = membership.clock()
-        self._repeat_at = self._began_at + _FIRST_REPEAT_S + membership.latency_s
+        self._repeat_at = self._began_at + FIRST_REPEAT_S + membership.latency_s
         self._groupmates = {member.peer_id: member for member in scheduled if member.peer_id != self._own.peer_id}
         self._remaining = dict(self._groupmates)  # those in this peer's proposal
         self._proposals: dict[str, Proposal] = {}
         self._asked_at: dict[str, float] = {}  # members that have not answered a repeat
         self._absent: dict[str, Cause] = {}
-        self._has_changed = True  # since this peer last sent its proposal
+        self._has_changed = not stands  # since this peer last sent its proposal
+        self._is_in_header = stands  # this peer's proposal, and in no packet yet
+        self.stands = stands  # and only the expected headers have arrived
+        peer_ids = (self._own.peer_id, *self._groupmates)
+        self.scheduled = _make_group(peer_ids, stage, {})
+        self._short_ids = _describe_members(peer_ids)[2]
 
         self.group: Group | None = None
         self.has_ended = False  # with or without a group
@@ -112,6 +120,9 @@ class GroupFormation:
         if proposal.stage < self.stage:  # it is on its way
             return
         members = set(proposal.members)
+        if self.stands and not self.has_ended:
+            self.stands = False
+            self._has_changed |= members != {*self._short_ids}  # then the sender cannot read this peer's header
         if self.has_ended:
             if proposal.stage == self.stage and not members.issuperset(self.proposal().members):
                 self.withdrawn.append(self._remaining[sender])
@@ -134,6 +145,26 @@ class GroupFormation:
         else:
             self._receive_withdrawal(sender, {cause.peer_index: cause for cause in proposal.absent})
 
+    def receive_header(self, sender: str, group_id: bytes, proposal: Proposal) -> None:
+        """Handles the proposal in a header. If the group still `stands` afterwards, `advance` has nothing to do."""
+        if self.has_ended or sender not in self._remaining or proposal.stage < self.stage:
+            return
+        proposal = Proposal(proposal.stage, self._short_ids, *proposal[2:])
+        if proposal.stage == self.stage and group_id != self.scheduled.id:  # its packet will name the members
+            self.fall_back()
+        elif not self.stands or (proposal.stage, proposal.generation) != (self.stage, self._own.generation):
+            self.receive(sender, proposal)
+        else:
+            self._asked_at.pop(sender, None)
+            self._proposals[sender] = proposal
+            if len(self._proposals) == len(self._remaining):
+                self._form_group()
+
+    def fall_back(self) -> None:
+        """Sends this peer's proposal in packets, because its header does not suffice."""
+        self.stands = self._is_in_header = False
+        self._has_changed = True
+
     def _receive_withdrawal(self, sender: str, causes: Mapping[int | None, Cause]) -> None:
         """Handles a groupmate that cannot take part, or for which too few have come."""
         if self._own.peer_index in causes:  # it has waited for this peer in vain
@@ -150,6 +181,8 @@ class GroupFormation:
         """Forgets a member's proposal, since it may have died."""
         if not self.has_ended:
             self._proposals.pop(peer_id, None)
+        if self._is_in_header and peer_id in self._remaining:  # the header may be lost too
+            self.fall_back()
 
     def on_unreachable(self, peer_id: str) -> None:
         if not self.has_ended and peer_id in self._remaining:
@@ -174,7 +207,7 @@ class GroupFormation:
             self._form_group()
             return math.inf
         if now >= self._repeat_at:
-            pause_s = max(_FIRST_REPEAT_S, min(_ANSWER_S, now - self._began_at), _REPEAT_SHARE * (now - self._began_at))
+            pause_s = max(FIRST_REPEAT_S, min(_ANSWER_S, now - self._began_at), _REPEAT_SHARE * (now - self._began_at))
             self._repeat_at = now + min(_MAX_REPEAT_S, pause_s) + self._membership.latency_s
             for peer_id in pending:
                 self._asked_at.setdefault(peer_id, now)
@@ -214,20 +247,32 @@ class GroupFormation:
 
     def _remove(self, peer_id: str, cause: Cause) -> None:
         self._absent[peer_id] = cause._replace(peer_index=self._remaining.pop(peer_id).peer_index)
-        self._has_changed = True
+        self.fall_back()
 
     def _withdraw(self) -> None:
         self._remaining = {}
         self._has_changed = self.has_ended = True
 
     def _form_group(self) -> None:
-        members = sorted((self._own.peer_id, *self._remaining))
-        group_id = hashlib.blake2b(f"{self.stage} {members}".encode(), digest_size=16).digest()
-        random.Random(group_id).shuffle(members)  # the part that a peer reduces changes from round to round
-        proposals = {self._own.peer_id: self.proposal()} | {each: self._proposals[each] for each in self._remaining}
-        plans = {peer_id: each.plan for peer_id, each in proposals.items() if each.plan is not None}
-        self.group = Group(group_id, tuple(members), plans)
+        plans = {each: plan for each in self._remaining if (plan := self._proposals[each].plan) is not None}
+        if self._plan is not None:
+            plans[self._own.peer_id] = self._plan
+        self.group = _make_group((self._own.peer_id, *self._remaining), self.stage, plans)
         self.has_ended = True
+
+
+def _make_group(peer_ids: tuple[str, ...], stage: Stage, plans: Mapping[str, RoundPlan]) -> Group:
+    members, digest, _ = _describe_members(peer_ids)
+    group_id = _GROUP_ID.pack(digest, *stage)
+    first = zlib.crc32(group_id) % len(members)  # the slice that a peer averages changes from round to round
+    return Group(group_id, members[first:] + members[:first], plans)
+
+
+@functools.lru_cache(64)
+def _describe_members(peer_ids: tuple[str, ...]) -> tuple[tuple[str, ...], bytes, tuple[int, ...]]:
+    """Returns the sorted ids, their digest, and their short ids."""
+    members = tuple(sorted(peer_ids))
+    return members, hashlib.blake2b(" ".join(members).encode()).digest(), tuple(map(short_id, members))
 
 
 def short_id(peer_id: str) -> int:

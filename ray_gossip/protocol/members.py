@@ -44,7 +44,7 @@ class Slot(NamedTuple):
 class Pace(NamedTuple):
     """Whether local steps wait for the mean. Each member votes, and all follow the median."""
 
-    bits: Literal[0, 2, 4] = 0  # of the round for which each step waits, unless the config fixes them; 0: none waits
+    bits: Literal[0, 2, 4, 8] = 0  # of the round for which each step waits, unless the config fixes them; 0: none waits
     is_rescaled: bool = False  # such rounds rescale their mean
 
 

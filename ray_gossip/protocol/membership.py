@@ -23,6 +23,7 @@ import hashlib
 import math
 import random
 import struct
+import threading
 import zlib
 from collections.abc import Callable, Iterable
 from typing import Any
@@ -78,6 +79,7 @@ class Membership:
         self.own = own
         self.clock = clock
         self._rng = rng
+        self.lock = threading.RLock()  # `view` and changes of this peer's record take it themselves
         self.has_joined = False
         self.num_syncs = 0  # answers to `sync_with`
         self.is_replaced = False  # the swarm considered this peer dead, and another one has its index
@@ -119,9 +121,10 @@ class Membership:
     @property
     def view(self) -> MembershipView:
         """The members now. It is the same object until one of them changes."""
-        if self._view is None:
-            self._view = MembershipView(tuple(self._sorted))
-        return self._view
+        if (view := self._view) is None:
+            with self.lock:
+                view = self._view = self._view or MembershipView(tuple(self._sorted))
+        return view
 
     def record_of(self, peer_id: str) -> Member | None:
         return self._records.get(peer_id)
@@ -186,9 +189,10 @@ class Membership:
 
     def update(self, **fields: Any) -> None:
         """Changes this peer's record."""
-        self.own = self.own._replace(**{"version": self.own.version + 1, **fields})
-        if self.has_joined:
-            self._store(self.own, source=self.own.peer_id)
+        with self.lock:
+            self.own = self.own._replace(**{"version": self.own.version + 1, **fields})
+            if self.has_joined:
+                self._store(self.own, source=self.own.peer_id)
 
     def leave(self, *, mean: PartialMean | None = None) -> None:
         """Announces the departure at once, because the process may be about to end.
@@ -222,12 +226,15 @@ class Membership:
     def send(self, peer_id: str, message: Message) -> None:
         if peer_id in self._records:
             self._known_rounds[peer_id] = self.progress.latest_round
-        self.outbox.append((peer_id, Packet(self._digest, self.progress, self.local_step, message)))
+        self.outbox.append((peer_id, self.to_packet(message)))
+
+    def to_packet(self, message: Message) -> Packet:
+        return Packet(self._digest, self.progress, self.local_step, message)
 
     # ---- messages -------------------------------------------------------------------------------------------------
 
     def receive(self, sender: str, packet: Packet) -> None:
-        """Handles the header of any packet, and the messages about membership."""
+        """Handles the messages about membership, and what any packet says of its sender."""
         if self.is_present(sender):
             self._record_sign_of_life(sender)
         match packet.message:
@@ -397,14 +404,14 @@ class Membership:
         if now >= self._tick_at:  # ticks count, not seconds: a peer that was suspended has not listened meanwhile
             self._detect_failures()
             self._tick_at = now + _TICK_S + self.latency_s
-        if now >= self._news_due_at:
+        if now >= self.news_due_at:
             self._send_news()
         if now >= self._repair_due_at:
             self._repair()
-        return min(self._tick_at, self._news_due_at, self._repair_due_at)
+        return min(self._tick_at, self.news_due_at, self._repair_due_at)
 
     @property
-    def _news_due_at(self) -> float:
+    def news_due_at(self) -> float:
         has_news = self._news or (self.announces_rounds and self.progress.latest_round > self._announced_round)
         return self._news_sent_at + _NEWS_S + self.latency_s / 2 if has_news else math.inf
 

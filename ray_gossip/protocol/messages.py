@@ -6,8 +6,10 @@ Parsing checks types, sizes and ranges, builds only plain values, and raises `Ma
 from __future__ import annotations
 
 import functools
+import math
+import struct
 import zlib
-from typing import Annotated, Any, NamedTuple, TypeVar, get_args
+from typing import Annotated, Any, Literal, NamedTuple, TypeVar, get_args
 
 import msgpack
 from pydantic import AfterValidator, Field, TypeAdapter, ValidationError
@@ -20,7 +22,7 @@ from ray_gossip.protocol.members import BUILT_GENERATION, Count, Generation, Mem
 MAX_RECORDS = 2000  # in one message; libp2p's daemon takes 2 MB
 NUM_BUCKETS = 128  # into which a repair divides the members
 MAX_NOTE_BYTES = 48 * 1024
-NO_REFERENCE, OWN_REFERENCE = -1, -2  # in place of an id; with the second, each member has its own
+NO_REFERENCE = -1  # the id of a reference that does not exist yet
 SUMMARY_SKETCH_SIZE = 32  # estimates a distance with a standard deviation of at most 13 %
 _SUMMARY_BYTES = 4 * (1 + SUMMARY_SKETCH_SIZE)
 _MAX_LIST_BYTES = 2**22
@@ -28,6 +30,9 @@ _MAX_GROUP_SIZE = 10_000
 _MAX_INT = 2**63  # TensorBoard accepts no larger integers
 _MAX_STRING_CHARS = 2**20
 _MAX_ITEMS = 100_000
+GROUP_ID_BYTES = 20  # as hivemind's
+_HEADER = struct.Struct(f"<{GROUP_ID_BYTES}sd")
+_PROPOSAL = struct.Struct("<8Q Iq BBqHHdd??? 3x")  # padded, so that float32 can follow
 
 _Text = Annotated[str, Field(max_length=1000)]
 _Size = Annotated[int, Field(ge=0)]
@@ -75,21 +80,37 @@ def _check_bit_width(bits: int) -> int:
     return bits
 
 
-class RoundPlan(NamedTuple):
-    """How a member has encoded its parameters for a round."""
+RoundKind = Literal[
+    "weights",  # the members send their parameters in float32
+    "exact",  # the same along all axes of the grid, which gives the mean of the swarm
+    "common",  # they send their differences from a reference of the whole swarm
+    "lasting",  # they send their differences from the group's previous mean
+    "grid",  # they send their latest updates, along all axes of the grid
+]
+ROUND_KINDS: tuple[RoundKind, ...] = get_args(RoundKind)
 
+
+class RoundPlan(NamedTuple):
+    """What a member sends in a round. The plan on which its group agrees describes the mean."""
+
+    kind: RoundKind
     bits: Annotated[int, AfterValidator(_check_bit_width)]
-    reference_id: int  # of the parameters from which it sends the difference, or NO_REFERENCE
+    reference_id: int  # equal only for equal references
     first_stripe: Annotated[int, Field(ge=0, lt=MAX_FRAGMENTS)]  # of its fragment; 0 if that is everything
     num_stripes: Annotated[int, Field(ge=1, le=MAX_FRAGMENTS)]
     bit_budget: Annotated[float, Field(ge=0, le=32)]  # for each parameter, that it wants for the group's next round
-    is_lasting: bool  # the group will meet again, and its mean moves the reference
+    step_s: Annotated[float, Field(ge=0, allow_inf_nan=False)] = 0.0  # of its steps
+    allows_listeners: bool = False  # members with much longer steps should listen; see `hive/listening.py`
+    is_listening: bool = False  # it sends nothing
+    is_sampled: bool = True  # its message holds the norm and a sketch of its parameters
+    second_moments: tuple[Count, Count] = (0, 0)  # the range of the parameters whose second moments it sends
     # float32 for each tensor, if it sends one update without its weight decay: the factors of that decay
     decay_factors: bytes = b""
-    second_moments: tuple[Count, Count] = (0, 0)  # the range of the parameters whose second moments it sends
-    step_s: Annotated[float, Field(ge=0, allow_inf_nan=False)] = 0.0  # of its steps, if slower members should listen
-    is_listening: bool = False  # it sends nothing; see `hive/listening.py`
-    is_sampled: bool = True  # its message holds the norm and a sketch of its parameters
+
+    @property
+    def is_lasting(self) -> bool:
+        """Whether the group will meet again, and its mean moves the reference."""
+        return self.kind in ("lasting", "grid")
 
     @property
     def is_rescaled(self) -> bool:
@@ -98,8 +119,7 @@ class RoundPlan(NamedTuple):
 
     @property
     def spans_grid(self) -> bool:
-        """Whether the round averages along all axes of the grid, one after the other."""
-        return self.reference_id == OWN_REFERENCE
+        return self.kind == "grid"
 
     @property
     def is_relative(self) -> bool:
@@ -183,13 +203,12 @@ class ConnectReply(NamedTuple):
     key: Annotated[bytes, Field(min_length=16, max_length=16)]
 
 
-class AllReduceHeader(NamedTuple):
-    """The header that a member sends before its parts of an all-reduce."""
+class Header(NamedTuple):
+    """What a member sends before its parts of an all-reduce. In a standing group it is also the member's proposal."""
 
-    group_id: bytes
-    size: _Size  # elements of the state
-    weight: Annotated[float, Field(ge=0, allow_inf_nan=False)]
-    will_switch: bool = False  # the sender has a direct connection that can replace this libp2p stream afterwards
+    group_id: bytes  # GROUP_ID_BYTES
+    weight: float
+    proposal: Packet | None = None  # of a `Proposal` without members, for which the id stands
 
 
 class AbortMessage(NamedTuple):
@@ -250,6 +269,42 @@ def packet_from_wire(wire: bytes) -> Packet:
         except zlib.error:
             raise MalformedMessageError("it cannot be decompressed") from None
     return Packet(digest, progress, local_step, _validate(_MESSAGE_KINDS[kind], message))
+
+
+def header_to_wire(header: Header) -> bytes:
+    """Packs a header by hand, because msgpack and pydantic would take longer than the rest of a small round."""
+    wire = _HEADER.pack(header.group_id, header.weight)
+    if header.proposal is None:
+        return wire
+    digest, progress, local_step, proposal = header.proposal
+    assert isinstance(proposal, Proposal)
+    assert proposal.plan is not None
+    kind, *numbers, moments, decay = proposal.plan
+    counts = *progress, local_step, *proposal.stage, *moments, len(decay)
+    return wire + _PROPOSAL.pack(*counts, digest, proposal.generation, ROUND_KINDS.index(kind), *numbers) + decay
+
+
+def header_from_wire(wire: memoryview) -> tuple[Header, memoryview]:
+    """Returns a header, and the bytes that follow it. Raises MalformedMessageError."""
+    try:
+        group_id, weight = _HEADER.unpack_from(wire)
+        if not 0 <= weight < math.inf:
+            raise MalformedMessageError("its weight is out of range")
+        if len(wire) == _HEADER.size:
+            return Header(group_id, weight), wire[:0]
+        fields = _PROPOSAL.unpack_from(wire, _HEADER.size)
+        latest_round, max_step, local_step, round, position, begin, end, size, digest, generation, kind = fields[:11]
+        rest = wire[_HEADER.size + _PROPOSAL.size :]
+        plan = RoundPlan._make((ROUND_KINDS[kind], *fields[11:], (begin, end), bytes(rest[:size])))
+    except (struct.error, IndexError):
+        raise MalformedMessageError("it is no header") from None
+    has_fragment = plan.bits in BIT_WIDTHS and plan.first_stripe < MAX_FRAGMENTS >= plan.num_stripes > 0
+    has_counts = max(fields[:8]) < 2**53 and BUILT_GENERATION <= generation < 2**53
+    if not (has_fragment and has_counts and 0 <= plan.bit_budget <= 32 and 0 <= plan.step_s < math.inf):
+        raise MalformedMessageError("a number is out of range")
+    proposal = Proposal(Stage(round, position), (), (), False, plan, generation)
+    packet = Packet(digest, SwarmProgress(latest_round, max_step), local_step, proposal)
+    return Header(group_id, weight, packet), rest[size:]
 
 
 def _validate(form: type[_Form], value: Any) -> _Form:

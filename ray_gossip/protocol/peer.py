@@ -1,7 +1,8 @@
 """All state machines of one peer, and the contract with the host that runs them.
 
 The host passes in packets and failures of connections, and calls `advance` after every event and at the time that it
-returns. Then it sends `membership.outbox` and closes `membership.disconnects`. It also runs the all-reduces.
+returns. Then it sends `membership.outbox` and closes `membership.disconnects`. It also runs the all-reduces, and
+carries their headers. A host with several threads holds `membership.lock` in these calls.
 """
 
 from __future__ import annotations
@@ -15,7 +16,7 @@ from ray_gossip.protocol.consensus_control import ConsensusControl
 from ray_gossip.protocol.final_average import FinalAverage
 from ray_gossip.protocol.members import Member
 from ray_gossip.protocol.membership import Membership
-from ray_gossip.protocol.messages import Packet, ParameterSummary, Proposal
+from ray_gossip.protocol.messages import Header, Packet, ParameterSummary, Proposal
 from ray_gossip.protocol.rounds import Rounds
 
 
@@ -58,6 +59,11 @@ class PeerProtocol:
                 self.consensus_control.receive(sender, summary)
         if self.final_average is not None:
             self.final_average.receive(sender, packet.message)
+
+    def receive_header(self, sender: str, header: Header) -> None:
+        if header.proposal is not None and isinstance(proposal := header.proposal.message, Proposal):
+            self.membership.receive(sender, header.proposal)
+            self.rounds.receive_header(sender, header.group_id, proposal)
 
     def on_connection_lost(self, peer_id: str) -> None:
         self.rounds.on_connection_lost(peer_id)

@@ -12,7 +12,8 @@ from __future__ import annotations
 
 import functools
 import math
-from collections.abc import Callable, Hashable, Iterator, Sequence
+from collections import deque
+from collections.abc import Callable, Hashable, Sequence
 from dataclasses import dataclass
 
 from ray_gossip.config import GossipConfig
@@ -29,10 +30,11 @@ from ray_gossip.mixing.schedule import (
 from ray_gossip.protocol.group_formation import Group, GroupFormation, short_id
 from ray_gossip.protocol.members import Member, Slot
 from ray_gossip.protocol.membership import DEAD_S, Membership
-from ray_gossip.protocol.messages import Proposal, RoundPlan, Stage
+from ray_gossip.protocol.messages import Header, Proposal, RoundPlan, Stage
 from ray_gossip.protocol.slots import assign_slots, claimed_slot
 
 _MAX_SKIPS = 3  # how often a late peer may skip to a later round
+_MAX_AXES = 32
 _MAX_NAMED = 16  # finished members that the causes of a round name
 
 
@@ -59,6 +61,7 @@ class Round:
     stages: Sequence[Sequence[Member]] = ()  # the scheduled group of each; none for hivemind's matchmaking
     num_axes: int | None = None  # see `num_lasting_groups`; None in an exact round
     position: int = 0  # of the current stage
+    stands: bool = False  # the group of that stage stood when the stage began
     num_skips: int = 0
     calls_at: float = -math.inf  # after a skip, the peer calls nobody before this time
     aborted: RoundAborted | None = None
@@ -99,6 +102,10 @@ class Rounds:
         self._formation: GroupFormation | None = None  # of the latest stage; it answers late peers
         self._early_proposals: dict[str, Proposal] = {}  # the latest proposal of each peer that is at a later stage
         self._slots: tuple[tuple[Member, ...], int, list[Member | None], int] | None = None  # a cache
+        self._schedule: dict[tuple[int, bool], tuple[list[list[Member]], int]] = {}  # of lasting groups, by axis
+        self._num_axes = 1  # of that cache
+        self._early_headers: dict[str, tuple[bytes, Proposal]] = {}  # like the early proposals, with their group's id
+        self._standing = deque[frozenset[str]](maxlen=_MAX_AXES)  # the members of the groups that stand
         self._resized_at = -math.inf  # when the number of slots last changed
 
     def begin(self, round: Round) -> None:
@@ -115,6 +122,20 @@ class Rounds:
         self._round.aborted = None
         self._begin_stage(self._round)
 
+    def header(self, weight: float) -> tuple[Header, Group] | None:
+        """Returns this peer's header and its recipients, if the stage that has just begun has a standing group."""
+        round, formation = self._round, self._formation
+        if round is None or formation is None or not round.stands:
+            return None
+        proposal = Proposal(formation.stage, (), (), False, round.plan, self._membership.own.generation)
+        return Header(formation.scheduled.id, weight, self._membership.to_packet(proposal)), formation.scheduled
+
+    def keep_group(self) -> None:
+        """Records that the all-reduce was complete. A lasting group stands from now on, unless it lacked a member."""
+        round, formation = self._round, self._formation
+        if round and round.num_axes and formation and formation.group and formation.group.id == formation.scheduled.id:
+            self._standing.append(frozenset(formation.group.members))
+
     def end(self) -> None:
         self._round = None
 
@@ -126,10 +147,17 @@ class Rounds:
         return self._formation.group if self._formation is not None else None
 
     @property
-    def calls(self) -> Iterator[Proposal]:
+    def calls(self) -> list[Proposal]:
         """The proposals of those that wait for this peer in a round that it has not begun."""
-        own = short_id(self._membership.own.peer_id)
-        return (each for each in self._early_proposals.values() if own in each.members)
+        packets = [
+            each for each in self._early_proposals.values() if short_id(self._membership.own.peer_id) in each.members
+        ]
+        return packets + [proposal for _, proposal in self._early_headers.values()]
+
+    @property
+    def needs_packets(self) -> bool:
+        """Whether the host must advance the protocol now. A standing group needs that only when a header is late."""
+        return self._round is not None and not (self._round.stands and self._formation and self._formation.stands)
 
     @property
     def absent(self) -> Causes:
@@ -154,6 +182,12 @@ class Rounds:
         stage = formation.stage if formation is not None else Stage(-1)
         if formation is not None:
             formation.receive(sender, proposal)
+        if (
+            sender in self._early_headers
+            and proposal.members
+            and proposal.stage >= self._early_headers[sender][1].stage
+        ):
+            del self._early_headers[sender]  # the packet is newer
         if short_id(own.peer_id) not in proposal.members:  # the sender does not wait for this peer
             self._store_if_early(sender, proposal, stage)
         elif proposal.stage > stage:
@@ -171,6 +205,12 @@ class Rounds:
         elif formation and (proposal.wants_answer or proposal.stage < stage or not formation.includes(sender)):
             self._membership.send(sender, formation.proposal())
 
+    def receive_header(self, sender: str, group_id: bytes, proposal: Proposal) -> None:
+        if self._formation is not None:
+            self._formation.receive_header(sender, group_id, proposal)
+        if (self._formation is None or proposal.stage > self._formation.stage) and self._membership.is_present(sender):
+            self._early_headers[sender] = group_id, proposal
+
     def _store_if_early(self, sender: str, proposal: Proposal, stage: Stage) -> None:
         if proposal.stage > stage and proposal.members and self._membership.is_present(sender):
             earlier = self._early_proposals.get(sender, proposal)
@@ -178,6 +218,7 @@ class Rounds:
 
     def on_connection_lost(self, peer_id: str) -> None:
         self._early_proposals.pop(peer_id, None)
+        self._early_headers.pop(peer_id, None)
         if self._formation is not None:
             self._formation.on_connection_lost(peer_id)
 
@@ -208,6 +249,8 @@ class Rounds:
         if membership.own.left:  # it left just as this round began
             round.aborted = RoundAborted("alone", Cause(Code.HAS_LEFT, peer_index=membership.own.peer_index))
             return
+        if round.plan is not None and self._gossip.exact_every and self._fits_any_round:  # it may have skipped
+            round.plan = round.plan._replace(kind="exact" if self._gossip.is_exact_round(round.number) else "weights")
         round.stages, round.num_axes = self._scheduled_groups(round.number, spans_grid=round.spans_grid)
         membership.announces_rounds = not round.stages or len(round.stages[0]) < len(membership.view.training)
         if round.stages:
@@ -221,6 +264,10 @@ class Rounds:
         scheduled = round.stages[round.position]
         stage = Stage(round.number, round.position)
         excuse = round.excuse(round.number)
+        members = frozenset([member.peer_id for member in scheduled])
+        if has_stood := members in self._standing:
+            self._standing.remove(members)
+        round.stands = has_stood and not excuse and not round.num_skips
         self._formation = formation = GroupFormation(
             self._membership,
             stage,
@@ -230,12 +277,16 @@ class Rounds:
             deadline=max(self._membership.clock(), round.calls_at) + round.wait_s,
             plan=round.plan,
             excuse=excuse,
+            stands=round.stands,
         )
         for sender, proposal in self._early_proposals.items():
             formation.receive(sender, proposal)
         self._early_proposals = {
             sender: proposal for sender, proposal in self._early_proposals.items() if proposal.stage > stage
         }
+        headers, self._early_headers = self._early_headers, {}
+        for sender, header in headers.items():
+            self.receive_header(sender, *header)
         if excuse and (len(scheduled) > 1 or excuse.code in NEEDS_SWARM_MODEL):
             round.aborted = _error_for_excuse(excuse)
             formation.advance()  # tells the groupmates
@@ -279,6 +330,8 @@ class Rounds:
         is_single_group = len(slots) - slots.count(None) <= gossip.group_size
         if not is_single_group:
             self._claim_slot(Slot(own_slot, len(slots)))
+        if not is_exact and (known := self._schedule.get((round // gossip.fragments % self._num_axes, spans_grid))):
+            return known
         turns = [(gossip.schedule, round // gossip.fragments)]
         # Empty slots would make a grid inexact, cut a ring into pieces, and split a swarm that fits into one group.
         if is_exact or is_slow_mixing(gossip.schedule) or is_single_group:
@@ -301,6 +354,9 @@ class Rounds:
             for schedule, turn in turns
         ]
         stages = [[member for slot in each[own_slot] if (member := slots[slot]) is not None] for each in groups]
+        if num_axes:
+            self._num_axes = num_axes
+            self._schedule[round // gossip.fragments % num_axes, spans_grid] = stages, num_axes
         return stages, num_axes
 
     def _slots_of_round(self, round: int) -> tuple[list[Member | None], int]:
@@ -313,6 +369,7 @@ class Rounds:
             if self._slots is not None and len(slots) != len(self._slots[2]):
                 self._resized_at = self._membership.clock()
             self._slots = (training, next_entry, slots, slots.index(own))
+            self._schedule = {}
         return self._slots[2:]
 
     def _claim_slot(self, slot: Slot) -> None:

@@ -11,6 +11,7 @@ import errno
 import os
 import threading
 import time
+import weakref
 from pathlib import Path
 from typing import Any
 
@@ -103,3 +104,25 @@ def _check_syscall_result(descriptor: int) -> int:
         number = ctypes.get_errno()
         raise OSError(number, os.strerror(number))
     return descriptor
+
+
+class _SchedulerStatistics:
+    """One thread's nanoseconds on a core, and waiting for one. It stays open, because each step reads it."""
+
+    def __init__(self) -> None:
+        self.file = -1
+        with contextlib.suppress(FileNotFoundError):  # some kernels lack it
+            self.file = os.open("/proc/thread-self/schedstat", os.O_RDONLY)
+            weakref.finalize(self, os.close, self.file).atexit = False  # a peer may leave at exit
+
+
+_of_thread = threading.local()
+os.register_at_fork(after_in_child=lambda: vars(_of_thread).clear())
+
+
+def core_wait_s() -> float:
+    """Returns how long this thread has waited for a core."""
+    if not hasattr(_of_thread, "statistics"):
+        _of_thread.statistics = _SchedulerStatistics()
+    file = _of_thread.statistics.file
+    return int(os.pread(file, 100, 0).split()[1]) / 1e9 if file >= 0 else 0.0

@@ -14,6 +14,7 @@ from typing import Any
 from benchmarks.support.real_peers import GossipPeer
 from ray_gossip.config import Config
 from ray_gossip.hive import network_server
+from ray_gossip.hive.rounds import RoundRunner
 from ray_gossip.link import network_client
 from ray_gossip.link.ipc import MessageSocket
 
@@ -31,7 +32,7 @@ def patch_network_processes(change: Callable[[], None]) -> None:
             network_server.serve(MessageSocket(theirs))
         theirs.close()
         wire = MessageSocket(ours)
-        wire.send(None, file=2)
+        wire.send(None, 2)
         wire.receive()
         return wire, pid, None
 
@@ -72,12 +73,12 @@ def fail_in(*commands: str, by: Callable[[], None]) -> None:
 
 
 def _change(command: str, fail: Callable[[], None]) -> None:
-    if command in ("join_dht", "open"):
+    if command in ("join_dht", "open", "run_round"):
 
         def sync(*_: Any, **__: Any) -> None:
             fail()
 
-        setattr(network_server.NetworkServer, command, sync)
+        setattr(RoundRunner if command == "run_round" else network_server.NetworkServer, command, sync)
     else:
 
         async def failing(*_: Any, **__: Any) -> None:

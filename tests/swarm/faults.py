@@ -9,16 +9,16 @@ from collections.abc import Sequence
 from enum import IntEnum
 from typing import Any
 
-import numpy as np
 import torch
 
-import ray_gossip.hive.rounds
 from benchmarks.support.real_peers import GossipPeer
+from ray_gossip.codec import slices
+from ray_gossip.codec.slice_mean import average
 from ray_gossip.config import Config
-from ray_gossip.hive import quantized_mean
+from ray_gossip.hive import allreduce, rounds
 from ray_gossip.hive.allreduce import AllReduce
-from ray_gossip.hive.channel import Channel, MessageKind
-from ray_gossip.protocol.messages import AllReduceHeader, from_wire, to_wire
+from ray_gossip.hive.channel import MessageKind
+from ray_gossip.protocol.messages import header_to_wire
 from tests.swarm.changed import patch_network_processes
 
 
@@ -111,47 +111,29 @@ def _install(plan: FaultPlan, peer_pid: int) -> None:
             signal.pthread_kill(threading.get_ident(), signal.SIGSTOP)
         return fault
 
-    class FaultyChannel:
-        """Wraps the channel to one groupmate for one all-reduce."""
-
-        def __init__(self, channel: Channel, num_parts: int, num_means: int) -> None:
-            self._channel = channel
-            self._moments = {
-                MessageKind.PART: (Moment.SENDING, num_parts),
-                MessageKind.MEAN: (Moment.ANSWERING, num_means),
-            }
-            self._num_sent = dict.fromkeys(MessageKind, 0)
-
-        def __getattr__(self, name: str) -> Any:
-            return getattr(self._channel, name)
-
-        def send(self, kind: MessageKind, payload: Any = b"") -> None:
-            if kind in self._moments:
-                moment, num_parts = self._moments[kind]
-                if strike(moment, self._num_sent[kind], num_parts) == Fault.SENDS_ONE_NUMBER:
-                    payload = np.zeros(1, np.float32)
-            if kind == MessageKind.BEGIN and plan.fault == Fault.COUNTS_DOUBLE:
-                payload = to_wire(from_wire(AllReduceHeader, payload)._replace(weight=2.0))
-            self._num_sent[kind] += 1
-            self._channel.send(kind, payload)
-
     class FaultyAllReduce(AllReduce):
-        def __init__(self, **options: Any) -> None:
-            super().__init__(**options)
-            self._channels = {
-                member: FaultyChannel(channel, len(self._blocks[member]), len(self._reductions))  # type: ignore[misc]
-                for member, channel in self._channels.items()
+        def _send(self, mate: Any, kind: MessageKind, payload: Any) -> None:
+            positions = {
+                MessageKind.PART: (Moment.SENDING, mate.num_parts_sent - 1, mate.num_chunks),
+                MessageKind.MEAN: (Moment.ANSWERING, mate.num_means_sent - 1, len(self._parts)),
             }
+            if kind in positions and strike(*positions[kind]) == Fault.SENDS_ONE_NUMBER:
+                payload = bytes(4)
+            super()._send(mate, kind, payload)
 
-        async def run(self, *arguments: Any, **options: Any) -> None:
-            await super().run(*arguments, **options)
+        def run(self, *arguments: Any, **options: Any) -> None:
+            super().run(*arguments, **options)
             plan.totals += torch.tensor([1, self.bytes_sent])
 
-    class FaultyBlock(quantized_mean.Block):
-        def finish_mean(self, weights: Any) -> list[str]:
-            if plan.fault == Fault.DECODER_RAISES:
-                raise TypeError("only 0-dimensional arrays can be converted to Python scalars")
-            return super().finish_mean(weights)
+    def pack_header(header: Any) -> bytes:
+        return header_to_wire(header._replace(weight=2.0) if plan.fault == Fault.COUNTS_DOUBLE else header)
 
-    ray_gossip.hive.rounds.AllReduce = FaultyAllReduce  # type: ignore[attr-defined,misc]
-    quantized_mean.Block = FaultyBlock  # type: ignore[misc]
+    def average_or_raise(*arguments: Any) -> Any:
+        if plan.fault == Fault.DECODER_RAISES:
+            raise TypeError("only 0-dimensional arrays can be converted to Python scalars")
+        return average(*arguments)
+
+    rounds.AllReduce = FaultyAllReduce
+    rounds.header_to_wire = allreduce.header_to_wire = pack_header
+    slices.average = average_or_raise
+    slices._MIN_CHUNK_BYTES = 2**10  # or a small part would travel with the header, before the all-reduce

@@ -108,11 +108,11 @@ def kill(peer: RemotePeer) -> None:
 
 
 def next_round(peer: GossipPeer) -> int:
-    return peer.engine.pace.next_round
+    return peer.engine.pacer.timer.next_round
 
 
 def _go_on_at(peer: GossipPeer, round: int) -> None:
-    peer.engine.pace.end_round(round - 1, interval_multiplier=1, position=float(peer.step))
+    peer.engine.pacer.timer.end_round(round - 1, interval_multiplier=1, position=float(peer.step))
 
 
 def at_one_round(peers: RemotePeerGroup) -> RemotePeerGroup:

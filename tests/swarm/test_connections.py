@@ -58,7 +58,7 @@ def average_until_direct(peers: RemotePeerGroup) -> None:
 
 def disconnect_daemons(folder: Path, peer_index: int) -> None:
     """Disconnects the libp2p daemons of a pair after it has met, just before it opens its connection."""
-    take = ConnectionPool._acquire_channel
+    take = ConnectionPool._connect
 
     async def disconnect_and_take(self: ConnectionPool, peer_id: str, *arguments: Any) -> Any:
         (folder / self._own).touch()
@@ -68,7 +68,7 @@ def disconnect_daemons(folder: Path, peer_index: int) -> None:
             await self._p2p._client.disconnect(PeerID.from_base58(peer_id))
         return await take(self, peer_id, *arguments)
 
-    ConnectionPool._acquire_channel = disconnect_and_take  # type: ignore[method-assign]
+    ConnectionPool._connect = disconnect_and_take  # type: ignore[method-assign]
 
 
 def add_firewall(folder: Path, peer_index: int) -> None:

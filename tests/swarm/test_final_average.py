@@ -51,40 +51,21 @@ def kill_own_peer() -> None:
 # A mean that reaches only one groupmate.
 
 
-class WithholdsMean:
-    """A channel that breaks instead of sending the mean, as soon as a groupmate has completed the all-reduce."""
-
-    def __init__(self, channel: Channel, folder: Path, *, dies: bool) -> None:
-        self._channel = channel
-        self._folder = folder
-        self._dies = dies
-
-    def __getattr__(self, name: str) -> Any:
-        return getattr(self._channel, name)
-
-    def send(self, kind: MessageKind, payload: Any = b"") -> None:
-        if kind == MessageKind.MEAN:
-            wait_until(lambda: any(self._folder.glob("completed-*")))
-            if self._dies:
-                kill_own_peer()
-            self._channel.abort()
-        self._channel.send(kind, payload)
-
-
 def withhold_first_mean(folder: Path, peer_index: int, *, dies: bool) -> None:
     """In the first all-reduce, peer 0 sends its mean to one groupmate only. Each peer that completes leaves a file."""
 
     class FirstAllReduce(AllReduce):
-        def __init__(self, *, channels: dict[str, Any], **options: Any) -> None:
-            rounds.AllReduce = AllReduce
-            if peer_index == 0:
-                channels = channels | {
-                    member: WithholdsMean(channels[member], folder, dies=dies) for member in sorted(channels)[1:]
-                }
-            super().__init__(channels=channels, **options)
+        def _send(self, mate: Any, kind: MessageKind, payload: Any) -> None:
+            if peer_index == 0 and kind == MessageKind.MEAN and mate is not self._mates[0]:
+                wait_until(lambda: any(folder.glob("completed-*")))
+                if dies:
+                    kill_own_peer()
+                mate.connection.channel.abort()
+            super()._send(mate, kind, payload)
 
-        async def run(self, *arguments: Any, **options: Any) -> None:
-            await super().run(*arguments, **options)
+        def run(self, *arguments: Any, **options: Any) -> None:
+            rounds.AllReduce = AllReduce
+            super().run(*arguments, **options)
             if self.is_complete:
                 (folder / f"completed-{peer_index}").touch()
 
@@ -114,11 +95,11 @@ def average_in_pairs(folder: Path, peer_index: int, *, dies_in: int = 0) -> None
     final_average.ARITY = 2
     numbers = itertools.count(1)
 
-    def create_allreduce(**options: Any) -> AllReduce:
-        (folder / f"group-of-{len(options['blocks'])}").touch()
+    def create_allreduce(poller: Any, slices: Any, *arguments: Any, **options: Any) -> AllReduce:
+        (folder / f"group-of-{len(slices.chunks)}").touch()
         if peer_index == 0 and next(numbers) == dies_in:
             kill_own_peer()
-        return AllReduce(**options)
+        return AllReduce(poller, slices, *arguments, **options)
 
     rounds.AllReduce = create_allreduce
 

@@ -3,9 +3,7 @@
 from __future__ import annotations
 
 import contextlib
-import threading
 from collections.abc import Iterator, Sequence
-from typing import Any
 
 import pytest
 import torch
@@ -16,7 +14,6 @@ from ray_gossip.events.causes import Code, cause_codes
 from ray_gossip.events.records import RoundReport
 from ray_gossip.hive import rounds
 from ray_gossip.hive.allreduce import AllReduce
-from ray_gossip.hive.channel import Channel, MessageKind
 from tests.swarm.changed import patch_network_processes
 from tests.swarm.swarms import at_one_round, blocking, gossip
 
@@ -38,40 +35,26 @@ class BreakingPeer(GossipPeer):
         self.plan[:] = torch.tensor([allreduce, moment])
 
 
-class LosesMean:
-    """A channel that breaks on the incoming mean, once all channels of the barrier have sent theirs."""
+class LosesMeans(AllReduce):
+    """Fails at the last moment, when its groupmates have all that they need from it."""
 
-    def __init__(self, channel: Channel, barrier: threading.Barrier) -> None:
-        self._channel = channel
-        self._barrier = barrier
-
-    def __getattr__(self, name: str) -> Any:
-        return getattr(self._channel, name)
-
-    def send(self, kind: MessageKind, payload: Any = b"") -> None:
-        self._channel.send(kind, payload)
-        if kind == MessageKind.MEAN:
-            self._barrier.wait()
-
-    def receive(self, into: Any = None) -> tuple[MessageKind, Any]:
-        kind, payload = self._channel.receive(into)
-        if kind == MessageKind.MEAN:
-            self._barrier.wait()
-            self._channel.abort()
-            raise ConnectionResetError
-        return kind, payload
+    def _advance(self) -> bool:
+        is_over = super()._advance()
+        if self.is_complete:
+            self.is_complete = False
+            for mate in self._mates:
+                self._blame(mate.peer_id, Code.LOST)
+        return is_over
 
 
 def break_connections(plan: torch.Tensor) -> None:
-    def create_allreduce(*, channels: dict[str, Channel], **options: Any) -> AllReduce:
+    def create_allreduce(poller, slices, header, connections, **options) -> AllReduce:
         plan[0] -= 1
         if plan.tolist() == [0, BEFORE_PARTS]:
-            for channel in channels.values():
-                channel.abort()
-        if plan.tolist() == [0, AFTER_SENDING]:
-            barrier = threading.Barrier(2 * len(channels), timeout=30)
-            channels = {member: LosesMean(channel, barrier) for member, channel in channels.items()}
-        return AllReduce(channels=channels, **options)
+            for connection in connections.values():
+                connection.channel.abort()
+        kind = LosesMeans if plan.tolist() == [0, AFTER_SENDING] else AllReduce
+        return kind(poller, slices, header, connections, **options)
 
     rounds.AllReduce = create_allreduce
 

@@ -148,7 +148,7 @@ async def _num_known(server: NetworkServer) -> int:
 
 def command(peer: GossipPeer, name: str) -> Any:
     """Calls a command that `ForgetfulPeer` has added to its network process."""
-    return peer.network.call(name).result(timeout=10.0)
+    return peer.network.call(globals()[name]).result(timeout=10.0)
 
 
 class ForgetfulPeer(GossipPeer):

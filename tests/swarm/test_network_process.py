@@ -259,7 +259,7 @@ class BuggyPeer(GossipPeer):
 
     def __init__(self, config: Config, peer_index: int, size: int, initial_peers: Sequence[str]) -> None:
         if peer_index == 1:
-            fail_in(*["gossip_round"] * 3, by=mistaken)
+            fail_in(*["run_round"] * 3, by=mistaken)
         super().__init__(config, peer_index, size, initial_peers)
 
 

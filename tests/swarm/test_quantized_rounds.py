@@ -38,7 +38,7 @@ def train(peer, num_steps, step_s=0.0):
 
 def train_until_round(peer, round):
     reports = []
-    while peer.engine.pace.next_round < round:
+    while peer.engine.pacer.timer.next_round < round:
         reports += train(peer, 1, 0.012)
     return reports + peer.engine.finish_round(peer.step)
 

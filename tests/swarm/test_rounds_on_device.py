@@ -147,7 +147,7 @@ class VectorPeer(GossipPeer):
             if self.step % wait_every == 0 or self.state.values.is_cpu:
                 torch.sim.synchronize()
             reports += self.engine.after_step(self.step)
-        return self.engine.pace.usual_step_s, [report for report in reports if report.local_step > 16]
+        return self.engine.pacer.timer.usual_step_s, [report for report in reports if report.local_step > 16]
 
 
 def pair_config(**gossip):

@@ -38,5 +38,5 @@ class FakeNetwork(NetworkClient):
 
     def _start_first_process(self, place, shared):
         place = PeerSlot(SwarmSettings.from_config(self._config, run_id="r", has_driver=True), 0)
-        process = SimpleNamespace(call_and_wait=lambda *_, **__: None)
+        process = SimpleNamespace(call=lambda *_, **__: answered("done"))
         return process, PeerIdentity(peer_id="A", slot=place, multiaddrs=())

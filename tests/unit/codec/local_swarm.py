@@ -7,12 +7,12 @@ from torch import nn
 
 from ray_gossip.codec.fused import FusedCodec
 from ray_gossip.codec.planning import RoundConditions, agree_on_plan
-from ray_gossip.codec.quantization import BlockLayout, max_message_bytes
+from ray_gossip.codec.quantization import BLOCK, BlockLayout, max_message_bytes
 from ray_gossip.codec.round_memory import count_references
 from ray_gossip.codec.round_result import RoundResult
+from ray_gossip.codec.slices import MessageSlicer
 from ray_gossip.config import GossipConfig
 from ray_gossip.events.causes import Cause, Code
-from ray_gossip.hive.quantized_mean import QuantizedAverager
 from ray_gossip.mixing.schedule import groups_for_round, padded_grid_size
 from ray_gossip.protocol.group_formation import Group
 from ray_gossip.protocol.members import Pace
@@ -49,7 +49,7 @@ class LocalPeer:
         return values
 
     def restart_network_process(self):
-        self.averager = QuantizedAverager(self.gossip, self.layout, self.answer)
+        self.slicer = None  # until it knows its name
 
 
 class LocalSwarm:
@@ -114,22 +114,23 @@ class LocalSwarm:
                 ),
             )
             peer.codec.encode(peer.state, peer.message, update)
-            peer.averager.update = update
+            peer.slicer = peer.slicer or MessageSlicer(self.gossip, peer.layout, name, peer.answer)
+            peer.slicer._own = name  # its index changes if a test removes a peer
+            peer.slicer.plain_blocks = update and update.plain_blocks(BLOCK)
         group = Group(f"{self.round} {indices}".encode(), tuple(peers), plans)
         num_stripes, num_axes = self.peers[0].layout.num_stripes, count_references(self.gossip, len(self.peers))
         agreed, fits = agree_on_plan(group, num_stripes)
         if fits:
-            blocks = {
-                name: peer.averager.split(peer.message, group, name, agreed, round=self.round)
-                for name, peer in peers.items()
+            slices = {
+                name: peer.slicer.split(peer.message, group, agreed, round=self.round) for name, peer in peers.items()
             }
-            all_reduce(blocks, {name: weights[int(name)] if weights else 1.0 for name in peers})
+            all_reduce(slices, {name: weights[int(name)] if weights else 1.0 for name in peers})
             for name, peer in peers.items():
-                assert all(block.is_finite for block in blocks[name][name])
+                assert slices[name].is_finite
                 if len(peers) == len(self.peers):
-                    agreed = peer.averager.name_common_reference(plans[name], agreed)
+                    agreed = peer.slicer.name_common_reference(agreed)
                 if int(name) not in failing:
-                    peer.averager.keep_residual(group, agreed, num_axes=num_axes)
+                    peer.rescale_factor = peer.slicer.finish(slices[name], agreed, num_axes=num_axes)
         share = agreed.num_stripes / num_stripes
         return RoundResult(
             round=self.round,
@@ -142,13 +143,11 @@ class LocalSwarm:
         )
 
 
-def all_reduce(blocks, weights):
-    """Averages `blocks[member][owner]`."""
-    for owner in blocks:
-        others = {name: each[owner] for name, each in blocks.items() if name != owner}
-        for position, block in enumerate(blocks[owner][owner]):
-            for name, parts in others.items():
-                block.reserve_part(name)[:] = parts[position].part
-            block.finish_mean(weights)
-            for name, parts in others.items():
-                parts[position].answer[:] = block.take_answer(name)
+def all_reduce(slices, weights):
+    for owner, own in slices.items():
+        others = {name: each for name, each in slices.items() if name != owner}
+        for index in range(len(own.chunks[owner])):
+            parts = {name: each.part(owner, index) for name, each in others.items()}
+            assert all(own.is_part(name, index, part) for name, part in parts.items())
+            means = own.average(index, parts, weights)
+            assert all(each.store_mean(owner, index, means[name]) for name, each in others.items())

@@ -129,7 +129,7 @@ def test_reported_sketch_and_norm_match_the_applied_update(compression):
     peer, before = swarm.peers[0], swarm.values[0]
     (result,) = swarm.run_round()
     plan = peer.codec.planner.plan
-    norm, change, _ = peer.averager.measure_change(peer.message, plan, result.plan)
+    norm, change, _ = peer.slicer.measure_change(peer.message, plan, result.plan)
     sketch_before = peer.layout.message(peer.message, plan).summary[1:].clone()
     peer.codec.encode(peer.state, peer.message)
     moved = (peer.layout.message(peer.message, plan).summary[1:] - sketch_before).numpy()

@@ -5,10 +5,9 @@ from __future__ import annotations
 import gc
 import threading
 import time
-from concurrent.futures import Future, ThreadPoolExecutor, wait
+from concurrent.futures import ThreadPoolExecutor, wait
 from dataclasses import replace
 from pathlib import Path
-from typing import Any
 
 import pytest
 import torch
@@ -39,28 +38,29 @@ class Rounds(FakeNetwork):
     def see(self, present: tuple[int, ...]) -> None:
         self.view = MembershipView(tuple(member("AB"[index], index, began_as="0.0", data="same") for index in present))
 
-    def call(self, method: str, **arguments: Any) -> Future[Any]:
-        future = Future[Any]()
-        if method != "gossip_round":
-            future.set_result("done")
-        elif present := next(self._seen):
-            result = RoundResult.from_interruption(arguments["round"], "")
+    def call(self, command, **arguments):
+        return answered("done")
+
+    def start_round(self, request, wait_for_message):
+        pending = super().start_round(request, wait_for_message)
+        self.run_round(self._process.link.take_request().round)
+        return pending
+
+    def run_round(self, round):
+        result = RoundResult.from_interruption(round, "it died")
+        if present := next(self._seen):
             self.see(present)
-            future.set_result(replace(result, outcome="alone"))
-        else:
-            future.set_exception(CallInterruptedError("it died"))
-        return future
+            result = replace(result, outcome="alone")
+        self._process.link.reply(result, None)
 
 
 class KilledInItsAllReduce(Rounds):
     """Dies during the first all-reduce. In later rounds it waits for late groupmates."""
 
-    def call(self, method: str, **arguments: Any) -> Future[Any]:
-        if method == "gossip_round":
-            if arguments["round"] > 0:
-                return Future()
+    def run_round(self, round):
+        if round == 0:
             self.signals.set_in_allreduce(is_running=True)
-        return super().call(method, **arguments)
+            super().run_round(round)
 
 
 def engine_on(network: Rounds, *overrides: str) -> GossipEngine:
@@ -75,13 +75,8 @@ def engine_on(network: Rounds, *overrides: str) -> GossipEngine:
 class Slow(Rounds):
     """Takes 0.2 s for each round."""
 
-    def call(self, method: str, **arguments: Any) -> Future[Any]:
-        answer = super().call(method, **arguments)
-        if method != "gossip_round":
-            return answer
-        later = Future[Any]()
-        threading.Timer(0.2, later.set_result, args=[answer.result()]).start()
-        return later
+    def run_round(self, round):
+        threading.Timer(0.2, super().run_round, args=[round]).start()
 
 
 @pytest.mark.parametrize(("votes", "num_ended"), [((4, 4), 1), ((0, 0), 0)])
@@ -121,9 +116,9 @@ class Finishing(Rounds):
         super().__init__()
 
     def call(self, method, **arguments):
-        if method not in ("record_progress", "final_average"):
+        if method.__name__ not in ("record_progress", "final_average"):
             return super().call(method, **arguments)
-        self.asked.append((method, arguments))
+        self.asked.append((method.__name__, arguments))
         return answered(next(self._answers))
 
 
@@ -173,18 +168,15 @@ def test_peer_does_not_claim_consensus_if_others_vanish_while_network_process_re
 class EndlessAllReduce(Rounds):
     """Its first round stays in the all-reduce."""
 
-    def call(self, method, **arguments):
-        if method != "gossip_round":
-            return super().call(method, **arguments)
+    def run_round(self, round):
         self.signals.set_in_allreduce(is_running=True)
-        return answered(None)
 
 
 @pytest.mark.parametrize("is_leaving", [True, False])
 def test_local_steps_wait_for_allreduce_unless_peer_is_leaving(is_leaving):
     network = EndlessAllReduce()
     engine = engine_on(network)
-    engine._wait_policy.record_round(averaged_in(60.0 if is_leaving else 0.5))  # the wait is twice as long
+    engine.pacer._record_durations(averaged_in(60.0 if is_leaving else 0.5))  # the wait is twice as long
     if is_leaving:
         threading.Timer(0.2, lambda: setattr(network, "is_leaving", True)).start()
     started = time.monotonic()
@@ -208,7 +200,7 @@ def busy_durations_during(call, signals):
 def test_peer_that_waits_for_its_mean_is_not_busy():
     network = EndlessAllReduce()
     engine = engine_on(network)
-    engine._wait_policy.record_round(averaged_in(1.25))  # the wait is twice as long, and a peer is busy after 2 s
+    engine.pacer._record_durations(averaged_in(1.25))  # the wait is twice as long, and a peer is busy after 2 s
     engine.after_step(1)
     assert busy_durations_during(lambda: engine.after_step(2), network.signals) == {0.0}
 
@@ -228,7 +220,7 @@ def test_peer_is_busy_only_after_its_work_on_a_round(monkeypatch):
     engine.attach(state)
     state.read_s = 0.6
     for _ in range(2):
-        engine.pace.record_round_work(state.read_s)
+        engine.pacer.timer.record_round_work(state.read_s)
     assert busy_durations_during(lambda: engine.after_step(1), network.signals) == {0.0}
     time.sleep(0.4)
     assert network.signals.trainer_busy_duration_s >= 0.4

@@ -1,6 +1,5 @@
 """The all-reduce, between threads of this process that are connected by sockets."""
 
-import asyncio
 import contextlib
 import itertools
 import socket
@@ -12,15 +11,15 @@ import torch
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
+from ray_gossip.codec.slices import Slices
 from ray_gossip.events.causes import Cause, Code
-from ray_gossip.hive.allreduce import AllReduce
+from ray_gossip.hive.allreduce import AdaptiveTimeout, AllReduce
 from ray_gossip.hive.channel import Channel, MessageKind
-from ray_gossip.hive.quantized_mean import MeanRule, split_floats
-from ray_gossip.hive.rounds import AdaptiveTimeout
-from ray_gossip.link.shared_memory import INBOX_BYTES
-from ray_gossip.protocol.messages import AbortMessage, AllReduceHeader, to_wire
+from ray_gossip.hive.poller import Poller
+from ray_gossip.protocol.messages import GROUP_ID_BYTES, AbortMessage, Header, header_to_wire, to_wire
 
 CAP_S, SOON_S = 60.0, 5.0
+GROUP_ID = b"g" * GROUP_ID_BYTES
 THREADS = ThreadPoolExecutor(64)
 SIZE = 300_000  # elements: several blocks for each of three members
 FIRST, SECOND, THIRD = "first", "second", "third"
@@ -33,38 +32,36 @@ def connect(names):
         for (here, there), end, is_dialer in zip(
             ((one, other), (other, one)), socket.socketpair(), (True, False), strict=True
         ):
+            end.setblocking(False)
             channels[here][there] = Channel(end, b"k" * 16, is_dialer=is_dialer)
     return channels
 
 
 @contextlib.contextmanager
-def group(states, *, weights=None, robust="none", num_inboxes=0):
+def group(states, *, weights=None, robust="none", unlinked=()):
     """Yields an `AllReduce` for each state, by member. Each has the attribute `mean`."""
     names = tuple(states)
     channels = connect(names)
     allreduces = {}
     for name, state in states.items():
         mean = torch.full(state.shape, torch.nan)
-        allreduces[name] = AllReduce(
-            group_id=b"group",
-            own=name,
-            channels=channels[name],
-            blocks=split_floats(MeanRule(name, robust), names, torch.from_numpy(state), out=mean),
-            inboxes=[np.zeros(INBOX_BYTES, np.uint8) for _ in range(num_inboxes)],
-            weight=1.0 if weights is None else weights[name],
-        )
-        allreduces[name].mean = mean.numpy()
+        poller = Poller(name, THREADS)
+        poller.is_expecting = True
+        for other, channel in channels[name].items():
+            if (name, other) not in unlinked:
+                poller.add(other, channel)
+        slices = Slices.of_floats(torch.from_numpy(state), names, name, out=mean, robust=robust)
+        own = Header(GROUP_ID, 1.0 if weights is None else weights[name])
+        allreduces[name] = AllReduce(poller, slices, own, poller.connections)
+        vars(allreduces[name]).update(mean=mean.numpy(), slices=slices, channels=channels[name])
     yield allreduces
     for channel in (channel for of_one in channels.values() for channel in of_one.values()):
         channel.close()
 
 
 def run(allreduces, *, silent_s=CAP_S, longest_s=CAP_S):
-    async def run_all():
-        running = (each.run(THREADS, silent_s=silent_s, longest_s=longest_s) for each in allreduces)
-        await asyncio.wait_for(asyncio.gather(*running), 2 * SOON_S)
-
-    asyncio.run(run_all())
+    for running in [THREADS.submit(each.run, AdaptiveTimeout(silent_s), longest_s=longest_s) for each in allreduces]:
+        running.result(2 * SOON_S)
 
 
 def random_states(num_members, size, seed=0):
@@ -102,20 +99,20 @@ def test_members_get_same_bits(weights):
     np.testing.assert_allclose(means[0], expected, atol=1e-6 if all(weights) else 0.0, rtol=0.0)
 
 
-LARGE_SIZE = 7_000_000  # four large blocks for each of three members, each of two messages
+LARGE_SIZE = 9_000_000  # more chunks in a slice than a member sends ahead
 
 
-def test_large_blocks_take_turns_in_an_inbox():
+def test_large_message_is_averaged_in_chunks():
     states = random_states(3, LARGE_SIZE)
-    with group(states, num_inboxes=1) as members:
+    with group(states) as members:
         run(members.values())
     for allreduce in members.values():
         np.testing.assert_allclose(allreduce.mean, np.mean([*states.values()], axis=0), atol=1e-6)
 
 
-def test_member_that_waits_for_an_inbox_is_not_blamed_for_a_silent_one(monkeypatch):
+def test_member_that_waits_for_means_is_not_blamed_for_a_silent_one(monkeypatch):
     monkeypatch.setattr("ray_gossip.hive.allreduce._VERDICT_S", 3.0)  # a verdict queues behind megabytes of parts
-    with group(random_states(3, LARGE_SIZE), num_inboxes=1) as members:
+    with group(random_states(3, LARGE_SIZE)) as members:
         del members["peer-2"]
         run(members.values(), silent_s=1.0)
         assert [each.failures for each in members.values()] == [{"peer-2": Cause(Code.NO_ANSWER)}] * 2
@@ -127,7 +124,7 @@ def test_every_member_notices_a_mean_that_is_not_finite(position):
     states["peer-1"][position] = np.inf
     with group(states) as members:
         run(members.values())
-        assert [(each.is_complete, each.is_finite) for each in members.values()] == [(True, False)] * 3
+        assert [(each.is_complete, each.slices.is_finite) for each in members.values()] == [(True, False)] * 3
 
 
 def test_bytes_sent_match_closed_form():
@@ -144,22 +141,22 @@ def test_robust_averaging_reports_outlier_and_limits_its_effect(rule):
     with group(states, robust=rule) as members:
         run(members.values())
         for allreduce in members.values():
-            assert allreduce.outliers == ["peer-3"]
+            assert allreduce.slices.outliers == ["peer-3"]
             assert np.abs(allreduce.mean).max() < 10
 
 
 # The test plays the faulty member `SECOND` by writing to its channels.
 
 
-def header(weight=1.0, group_id=b"group"):
-    return MessageKind.BEGIN, to_wire(AllReduceHeader(group_id, SIZE, weight))
+def header(weight=1.0, group_id=GROUP_ID):
+    return MessageKind.HEADER, header_to_wire(Header(group_id, weight))
 
 
 def verdict(blamed, code):
     return MessageKind.VOID, to_wire(AbortMessage(blamed, Cause(code)))
 
 
-BLOCK, ONE_NUMBER, CLOSE = np.zeros(SIZE // 3, np.float32), np.zeros(1, np.float32), None
+BLOCK, ONE_NUMBER, CLOSE = bytes(4 * SIZE // 3), bytes(4), None
 FAULTS = {
     "dies at once": ([CLOSE], Code.LOST),
     "dies after a part": ([header(), (MessageKind.PART, BLOCK), CLOSE], Code.LOST),
@@ -168,19 +165,21 @@ FAULTS = {
     "infinite weight": ([header(weight=float("inf"))], Code.BAD_PART),
     "negative weight": ([header(weight=-1.0)], Code.BAD_PART),
     "another group": ([header(group_id=b"another")], Code.BAD_PART),
-    "mean before part": ([header(), (MessageKind.MEAN, BLOCK)], Code.BAD_PART),
-    "malformed header": ([(MessageKind.BEGIN, b"\xff" * 100)], Code.BAD_PART),
+    "two means": ([header(), (MessageKind.MEAN, BLOCK), (MessageKind.MEAN, BLOCK)], Code.BAD_PART),
+    "part before header": ([(MessageKind.PART, ONE_NUMBER)], Code.BAD_PART),
+    "malformed header": ([(MessageKind.HEADER, b"\xff" * 100)], Code.BAD_PART),
     "blames another": ([header(), (MessageKind.PART, ONE_NUMBER), verdict(FIRST, Code.LOST)], Code.BAD_PART),
     "stalls": ([header()], Code.NO_ANSWER),
     "gives up": ([header(), verdict(SECOND, Code.GAVE_UP)], Code.GAVE_UP),
 }
 
 
-def three_members():
-    return group(dict(zip((FIRST, SECOND, THIRD), random_states(3, SIZE).values(), strict=True)))
+def three_members(**options):
+    return group(dict(zip((FIRST, SECOND, THIRD), random_states(3, SIZE).values(), strict=True)), **options)
 
 
 def play(messages, channel):
+    channel._socket.setblocking(True)
     for message in messages:
         if message is CLOSE:
             channel.close()
@@ -192,7 +191,7 @@ def play(messages, channel):
 def test_healthy_members_all_blame_faulty_member(messages, code):
     with three_members() as members:
         for name in (FIRST, THIRD):
-            THREADS.submit(play, messages, members[SECOND]._channels[name])
+            THREADS.submit(play, messages, members[SECOND].channels[name])
         others = [members[FIRST], members[THIRD]]
         run(others, silent_s=1.0)
         for allreduce in others:
@@ -201,8 +200,7 @@ def test_healthy_members_all_blame_faulty_member(messages, code):
 
 
 def test_member_unreachable_from_one_peer_is_blamed_by_all():
-    with three_members() as members:
-        members[FIRST]._channels = {SECOND: members[FIRST]._channels[SECOND]}
+    with three_members(unlinked=[(FIRST, THIRD)]) as members:
         run([members[FIRST], members[SECOND]], silent_s=1.0)
         assert members[FIRST].failures == members[SECOND].failures == {THIRD: Cause(Code.LOST)}
 

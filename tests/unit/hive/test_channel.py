@@ -1,10 +1,9 @@
 """The encrypted channel between two peers."""
 
 import contextlib
+import select
 import socket
 import threading
-import time
-from concurrent.futures import ThreadPoolExecutor
 
 import numpy as np
 import pytest
@@ -12,6 +11,12 @@ import pytest
 from ray_gossip.hive.channel import MAX_MESSAGE_BYTES, Channel, MessageKind, accept, dial
 
 KEY, WITHIN_S = b"k" * 16, 5.0
+
+
+def next_message(channel):
+    assert select.select([channel], [], [], WITHIN_S)[0]
+    (message,) = channel.receive()
+    return message
 
 
 @pytest.fixture
@@ -28,8 +33,8 @@ def test_messages_arrive_in_both_directions(ends):
     (one, other), _ = ends
     values = np.arange(10, dtype=np.float32)
     for sender, receiver in ((one, other), (other, one), (one, other)):
-        sender.send(MessageKind.PART, values)
-        kind, payload = receiver.receive()
+        sender.send(MessageKind.PART, values.tobytes())
+        ((kind, payload),) = receiver.receive()
         assert kind == MessageKind.PART
         assert np.array_equal(np.frombuffer(payload, np.float32), values)
     assert one.bytes_sent == 2 * other.bytes_sent
@@ -52,30 +57,40 @@ def test_tampered_message_raises_connection_error(tamper):
         pieces = tamper(wire.recv(MAX_MESSAGE_BYTES))
     far, there = socket.socketpair()
     with contextlib.closing(Channel(there, KEY, is_dialer=False)) as receiver, far:
-        for piece in pieces:
+        for piece in pieces[:-1]:
             far.sendall(piece)
-        for _ in pieces[1:]:
             receiver.receive()
+        far.sendall(pieces[-1])
         with pytest.raises(ConnectionError):
             receiver.receive()
 
 
-def test_long_message_counts_as_progress_while_it_arrives():
-    here, wire = socket.socketpair()
-    with contextlib.closing(Channel(here, KEY, is_dialer=True)) as sender, wire:
-        sender.send(MessageKind.PART, bytes(range(200)))
-        message = wire.recv(MAX_MESSAGE_BYTES)
-    (far, there), into = socket.socketpair(), memoryview(bytearray(200))
-    with contextlib.closing(Channel(there, KEY, is_dialer=False)) as receiver, far, ThreadPoolExecutor(1) as thread:
-        receiving = thread.submit(receiver.receive, into)
-        far.sendall(message[:100])
-        deadline = time.monotonic() + WITHIN_S
-        while receiver.bytes_received < 100 and time.monotonic() < deadline:
-            time.sleep(0.05)
-        num_bytes = receiver.bytes_received
-        far.sendall(message[100:])
-        assert receiving.result(WITHIN_S)[1] is into
-    assert (num_bytes, bytes(into)) == (100, bytes(range(200)))
+@pytest.mark.parametrize("piece_bytes", [1, 4, 100, 230])
+def test_messages_arrive_and_count_as_progress_however_the_stream_is_cut(piece_bytes):
+    payloads, received = [bytes(range(200)), b"", b"last"], []
+    (here, wire), (far, there) = socket.socketpair(), socket.socketpair()
+    with here, wire, far, there:
+        sender, receiver = Channel(here, KEY, is_dialer=True), Channel(there, KEY, is_dialer=False)
+        for payload in payloads:
+            sender.send(MessageKind.PART, payload)
+        stream = wire.recv(MAX_MESSAGE_BYTES)
+        there.setblocking(False)
+        for begin in range(0, len(stream), piece_bytes):
+            far.sendall(stream[begin : begin + piece_bytes])
+            received += receiver.receive() + receiver.receive()
+            assert receiver.bytes_received == min(len(stream), begin + piece_bytes)
+    assert [bytes(payload) for _, payload in received] == payloads
+
+
+def test_each_direction_changes_its_key_before_the_limit(ends, monkeypatch):
+    monkeypatch.setattr("ray_gossip.hive.channel._REKEY_BYTES", 1000)
+    keys = set()
+    for sender, receiver in (ends[0], ends[0][::-1]):
+        for number in range(10):
+            sender.send(MessageKind.PART, bytes([number]) * 400)
+            assert next_message(receiver)[1] == bytes([number]) * 400
+            keys.add(sender._sending._key)
+    assert len(keys) == 1 + 2 * 4  # two messages under each
 
 
 def test_abort_wakes_blocked_receiver(ends):
@@ -99,6 +114,6 @@ def test_listener_accepts_only_peer_with_correct_key():
         accepting.join(WITHIN_S)
         with contextlib.closing(found[0]):
             channel.send(MessageKind.PART, b"content")
-            assert bytes(found[0].receive()[1]) == b"content"
+            assert bytes(next_message(found[0])[1]) == b"content"
     with pytest.raises(OSError):  # noqa: PT011 - the port is closed by now
         dial(address, port, KEY, WITHIN_S)

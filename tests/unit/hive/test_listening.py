@@ -10,7 +10,7 @@ from ray_gossip.protocol.messages import RoundPlan
 
 
 def test_later_rounds_leave_the_means_alone_that_the_trainer_has_yet_to_apply():
-    layout, plan = BlockLayout(1000, 1000), RoundPlan(4, 7, 0, 1, 4.0, is_lasting=True, step_s=0.1)
+    layout, plan = BlockLayout(1000, 1000), RoundPlan("lasting", 4, 7, 0, 1, 4.0, allows_listeners=True)
     num_bytes = layout.message_bytes(plan)
     memory = torch.zeros(8 * num_bytes, dtype=torch.uint8)
     listener, taken, number = Listener(layout, memory, SharedSignals(np.zeros(64, np.int64))), {}, 0

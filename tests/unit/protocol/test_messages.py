@@ -2,6 +2,7 @@
 
 import asyncio
 import contextlib
+import itertools
 import json
 import math
 from typing import get_args
@@ -22,15 +23,16 @@ from ray_gossip.joining.snapshot import BadTransferError
 from ray_gossip.link.external_records import ExternalRecordBuffer, pack_record, pack_record_batch, unpack_record_batch
 from ray_gossip.protocol.members import Member, PartialMean, SwarmProgress
 from ray_gossip.protocol.messages import (
+    GROUP_ID_BYTES,
     MAX_NOTE_BYTES,
     MAX_RECORDS,
     NUM_BUCKETS,
     SUMMARY_SKETCH_SIZE,
     AbortMessage,
-    AllReduceHeader,
     ConnectReply,
     ConnectRequest,
     FinalProposal,
+    Header,
     MalformedMessageError,
     Message,
     Note,
@@ -45,6 +47,8 @@ from ray_gossip.protocol.messages import (
     TensorInfo,
     TransferHeader,
     from_wire,
+    header_from_wire,
+    header_to_wire,
     packet_from_wire,
     packet_to_wire,
     to_wire,
@@ -58,7 +62,7 @@ MEMBER = Member(
     PartialMean(1, 16, 2**55), True,
 )  # fmt: skip
 PROPOSAL = Proposal(
-    Stage(7, 1), (1, 2**32 - 1), (Cause(Code.BUSY, "5", 2),), True, RoundPlan(2, 2**55, 3, 4, 0.5, True)
+    Stage(7, 1), (1, 2**32 - 1), (Cause(Code.BUSY, "5", 2),), True, RoundPlan("lasting", 2, 2**55, 3, 4, 0.5)
 )
 OF_PACKETS = [
     Records((MEMBER, Member("C", 0)), True),
@@ -75,7 +79,6 @@ MESSAGES = [
     MEMBER,
     ConnectRequest("127.0.0.1", True),
     ConnectReply(9, bytes(16)),
-    AllReduceHeader(b"group", 100, 0.0, True),
     AbortMessage("B", Cause(Code.LOST)),
     TRANSFER,
 ]
@@ -114,6 +117,27 @@ def test_arbitrary_bytes_parse_as_message_or_raise_malformed(valid, data):
     with contextlib.suppress(MalformedMessageError):
         message = from_wire(type(valid), data.draw(altered(valid) | WIRE))
         assert from_wire(type(valid), to_wire(message)) == message
+
+
+HEADER_PLAN = RoundPlan("grid", 4, -1, 3, 5, 0.5, 0.25, True, False, True, (7, 9), bytes(range(8)))
+HEADER = Header(bytes(GROUP_ID_BYTES), 3.0, Packet(2**32 - 1, PROGRESS, 120, Proposal(Stage(7, 1), plan=HEADER_PLAN)))
+
+
+def test_header_round_trips_and_leaves_the_part_aligned():
+    wire = header_to_wire(HEADER)
+    assert header_from_wire(memoryview(wire + b"part")) == (HEADER, b"part")
+    assert len(wire) % 4 == 0
+
+
+def test_altered_header_is_malformed_or_passes_the_checks_of_a_packet():
+    wire = header_to_wire(HEADER)
+    for position, byte in itertools.product(range(len(wire)), (b"", b"\0", b"\x7f", b"\xff")):
+        try:
+            header, _ = header_from_wire(memoryview(wire[:position] + byte + wire[position + 1 :]))
+        except MalformedMessageError:
+            continue
+        assert 0 <= header.weight < math.inf
+        assert packet_from_wire(packet_to_wire(header.proposal)) == header.proposal
 
 
 def test_packet_of_each_kind_round_trips_through_serialization():
@@ -172,8 +196,6 @@ def test_packet_with_invalid_header_is_rejected(fields):
         ParameterSummary(7, b"short"),
         Note(bytes(MAX_NOTE_BYTES + 1)),
         ConnectReply(2**16, bytes(16)),
-        AllReduceHeader(b"group", 100, math.nan),
-        AllReduceHeader(b"group", 100, -1.0),
         TRANSFER._replace(unaveraged_tensors=(TensorInfo("mask", "float32", (-3,)),)),
     ],
     ids=lambda message: type(message).__name__,

@@ -31,11 +31,11 @@ def train(swarm, num_rounds, *, disagreement=0.0):
             for index, peer in ((index, swarm.peers[index]) for index in group):
                 plan = peer.codec.planner.plan
                 before = peer.layout.message(peer.message, plan).summary[1:].double().numpy()
-                _, change, rescaling = peer.averager.measure_change(peer.message, plan, result.plan)
+                _, change, rescaling = peer.slicer.measure_change(peer.message, plan, result.plan)
                 sketches = {"before": tuple(before.tolist()), "after": tuple((before + change).tolist())}
                 fields = {"group": tuple(group), "fragment_share": result.fragment_share}
                 if rescaling is not None:
-                    fields |= {"rescale_factor": peer.averager.rescale_factor, "sketch_rescaling": (*4 * rescaling,)}
+                    fields |= {"rescale_factor": peer.rescale_factor, "sketch_rescaling": (*4 * rescaling,)}
                 reports.append(replace(report(index, round, **sketches), **fields))
         yield reports
 

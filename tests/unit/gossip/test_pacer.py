@@ -1,12 +1,11 @@
 """When local steps wait for a late mean with `gossip.steps=auto`. The clock is simulated."""
 
-from concurrent.futures import Future
 from types import SimpleNamespace
 
 import pytest
 
-from ray_gossip.gossip import round_wait
-from ray_gossip.gossip.round_wait import RoundWaitPolicy
+from ray_gossip.config import GossipConfig
+from ray_gossip.gossip import pacer
 from tests.unit.fake_network import FakeNetwork, averaged_in
 
 STEP_S = 0.1
@@ -17,29 +16,29 @@ def train(monkeypatch):
     """Returns a function that runs 1,000 rounds, and returns their usual staleness and the relative speed."""
     clock = SimpleNamespace(now=0.0, ends_at=0.0, core_wait_share=0.0)
 
-    def wait(futures, timeout):
-        clock.now = min(clock.now + timeout, max(clock.now, clock.ends_at))
+    def wait(timeout_s=0.0):
+        clock.now = min(clock.now + timeout_s, max(clock.now, clock.ends_at))
+        return clock.now >= clock.ends_at
 
-    monkeypatch.setattr(round_wait, "time", SimpleNamespace(monotonic=lambda: clock.now))
-    monkeypatch.setattr(round_wait, "wait", wait)
-    monkeypatch.setattr(round_wait, "core_wait_s", lambda: clock.now * clock.core_wait_share)
-    result = Future()
-    result.done = lambda: clock.now >= clock.ends_at
+    monkeypatch.setattr(pacer, "time", SimpleNamespace(monotonic=lambda: clock.now, process_time=lambda: 0.0))
+    monkeypatch.setattr(pacer, "core_wait_s", lambda: clock.now * clock.core_wait_share)
+    result = SimpleNamespace(wait=wait)
 
     def run(allreduce_steps, *, matchmaking_steps=0.0, is_saturated=False, is_cpu=True, stalls_every=10**6):
         clock.core_wait_share = 0.5 * is_saturated
-        policy, stalenesses = RoundWaitPolicy(FakeNetwork(), is_device_behind=lambda steps: False), []
+        policy, stalenesses = pacer.Pacer(GossipConfig(), FakeNetwork(), planner=None), []
         for round in range(1, 1001):
             allreduce_s = STEP_S * (20 if round % stalls_every == 0 else allreduce_steps)
             clock.ends_at, staleness = clock.now + allreduce_s + matchmaking_steps * STEP_S, 0
             while True:
                 if staleness == 1:
-                    policy.wait_if_cheap(result, step_s=STEP_S, is_cpu=is_cpu)
-                if result.done():
+                    policy._wait_if_cheap(result, step_s=STEP_S, is_cpu=is_cpu)
+                if result.wait():
                     break
                 clock.now += STEP_S
                 staleness += 1
-            policy.record_round(averaged_in(allreduce_s, matchmaking_steps * STEP_S))
+            policy.begin_step()
+            policy._record_durations(averaged_in(allreduce_s, matchmaking_steps * STEP_S))
             stalenesses.append(staleness)
         num_steps = sum(stalenesses)
         return sorted(stalenesses)[900], num_steps * STEP_S / clock.now

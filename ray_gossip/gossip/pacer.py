@@ -1,0 +1,321 @@
+"""Decides when a round begins, what it may cost, and whether a local step waits for it.
+
+`mixing/pace.py` decides whether each step waits for its own round. If not, the mean comes at least one step late, and
+each further step costs more accuracy. So with `gossip.steps=auto` a peer waits after the next step, as long as that
+costs at most a tenth of its time. Such waits also keep groupmates in step. With a fixed interval it waits when the next
+round is due, so that the interval holds on a slow network.
+"""
+
+from __future__ import annotations
+
+import os
+import statistics
+import time
+from collections import deque
+
+from ray_gossip.codec.planning import RoundConditions, RoundPlanner
+from ray_gossip.codec.round_result import RoundResult
+from ray_gossip.config import GossipConfig
+from ray_gossip.gossip.round_timing import RoundTimer, min_work_s
+from ray_gossip.link.network_client import NetworkClient
+from ray_gossip.link.round_link import PendingRound
+from ray_gossip.mixing.bit_budget import ENOUGH_BITS, min_bits
+from ray_gossip.mixing.pace import WAITING_BITS
+from ray_gossip.mixing.pace_vote import PaceVoter, RoundCost
+from ray_gossip.mixing.rescaling import OptimizerUpdate
+from ray_gossip.protocol.members import Pace
+from ray_gossip.protocol.messages import RoundPlan
+from ray_gossip.system.linux import core_wait_s
+from ray_gossip.training.device import CPU, DeviceStopwatch
+from ray_gossip.training.training_state import TrainingState
+
+WAIT_BUDGET = 0.1  # share of its time that a peer may lose by waiting for late means, with `gossip.steps=auto`
+_MAX_CREDIT = 2.0  # local steps that it may lose beyond that share
+_MIN_PAUSE, _MAX_PAUSE = 16, 1024  # rounds without a wait that has proved too costly
+_SATURATED = 0.25  # a thread that waits for a core for this share of its time is on a saturated machine
+_SMOOTHING = 0.1  # the weight of the latest round in that share
+
+_ALLREDUCE_WAIT_FACTOR = 2.0  # times the usual all-reduce, because one may hang
+_FIRST_ALLREDUCE_WAIT_S = 5.0  # until the first all-reduce has finished
+_MAX_WAIT_S, _MAX_WAIT_FACTOR = 1.5, 4.0  # for a step's own round: these seconds, or times a usual step and round
+_LATE_AFTER_S = 0.05  # a groupmate that has not arrived by then counts as late
+_POLL_S, _DEVICE_POLL_S = 0.5, 0.001
+
+
+class Pacer:
+    """Times one peer's steps and rounds, follows the swarm's `Pace`, and votes on it.
+
+    Attributes:
+        state: is set before `start`.
+        blocked_s: how long the latest round has blocked local steps.
+        interval_steps: the local steps between that round and the previous one.
+        update: what the step before that round has done, if the swarm rescales.
+    """
+
+    state: TrainingState
+
+    def __init__(self, gossip: GossipConfig, network: NetworkClient, planner: RoundPlanner) -> None:
+        self._gossip = gossip
+        self._is_auto = gossip.has_auto_interval
+        self._may_rescale = not gossip.rescale_obstacle
+        self._network = network
+        self._signals = network.signals
+        self._planner = planner
+        self.timer = RoundTimer(gossip, position=0.0)
+        self._device = CPU
+        self._step_stopwatch = DeviceStopwatch()
+        self._work_stopwatch = DeviceStopwatch()
+        self._work_laps_s: list[float] = []
+        self._core_wait_s = 0.0  # of the training thread, when the latest step or work on a round began
+        self._work_began_at = 0.0
+
+        self.blocked_s = self._waited_s = 0.0  # in the second, the step that began the round has waited for it
+        self.interval_steps: int | None = None
+        self._round_step: int | None = None  # the local step at which it began
+        self._has_late_groupmates = False
+        self._matchmaking_s = deque[float](maxlen=16)
+        self._allreduce_s = deque[float](maxlen=16)
+
+        # Of the waits for late means:
+        self._num_rounds = 0
+        self._credit = _MAX_CREDIT
+        self._resumes_at, self._pause = 0, _MIN_PAUSE  # in rounds
+        self._core_wait_share = 0.0
+        self._core_wait_sample = time.monotonic(), core_wait_s()
+
+        self._voter = PaceVoter()
+        self._vote = self._pace = Pace()  # this peer's, and the swarm's in the latest round
+        self.update: OptimizerUpdate | None = None
+        self._is_normalized = False  # an optimizer has normalized updates
+        self._averaged_at: int | None = None  # the local step whose round has delivered a whole mean at once
+        self._cpu_sample = time.process_time(), 0  # and the local step
+
+    def start(self, timer: RoundTimer) -> None:
+        """Starts counting intervals, once this peer has joined."""
+        self.timer = timer
+        self._device = self.state.device
+        self.begin_step()
+        self._signals.record_step(0.0)  # waiting for the others must not count as being busy
+
+    def position(self, local_step: int) -> float:
+        """Returns this peer's position on its timer: local steps or seconds."""
+        return float(local_step) if self.timer.is_counting_steps else time.monotonic()
+
+    def is_due(self, local_step: int) -> bool:
+        """Returns whether a round is due, or a groupmate has called this peer to one."""
+        timer = self.timer
+        timer.is_waiting = timer.interval_multiplier == 1 and self._network.view.pace.bits > 0
+        is_called = self._signals.latest_round_started_by_groupmate >= timer.next_round
+        return self._gossip.group_size > 1 and (is_called or timer.is_due(self.position(local_step)))
+
+    def begin_round(self, local_step: int) -> int:
+        """Returns the number of the round that begins now."""
+        timer, signals = self.timer, self._signals
+        timer.next_round = max(timer.next_round, self._network.first_round, signals.last_listened_round + 1)
+        round = timer.begin_round(self.position(local_step), called=signals.latest_round_started_by_groupmate)
+        signals.record_round_start(round)  # before the encoding, or the others would consider this peer busy
+        self.interval_steps = None if self._round_step is None else local_step - self._round_step
+        self._round_step = local_step
+        self.blocked_s = self._waited_s = 0.0
+        self._has_late_groupmates = False
+        self._pace = self._network.view.pace if timer.is_waiting else Pace()
+        return round
+
+    def describe_round(self, local_step: int, *, is_sampled: bool) -> RoundConditions:
+        """Returns the conditions of the round that has begun."""
+        timer, steps, parameters = self.timer, self.state.optimizer_steps, self.state.parameters
+        self._is_normalized = steps.normalizes(parameters)
+        # The mean of several updates gains nothing from rescaling, and may overshoot.
+        is_single = self._averaged_at == local_step - 1 or self._planner.num_axes > 1
+        # The learning rate may be a tensor on the device, which only a peer that waits anyway can afford to read.
+        self.update = steps.describe_update(parameters) if self._pace.is_rescaled else None
+        return RoundConditions(
+            within_s=timer.allreduce_target_s,
+            pace=self._pace,
+            update=self.update if is_single and self._may_rescale else None,
+            has_second_moments=self._is_normalized and steps.has_second_moments,
+            step_s=timer.usual_step_s - timer.usual_core_wait_s,
+            is_sampled=is_sampled,
+        )
+
+    def wait(self, pending: PendingRound, local_step: int) -> bool:
+        """Waits for the round in flight as long as that pays. Returns whether to complete it now."""
+        timer, staleness = self.timer, local_step - pending.request.local_step
+        if timer.is_waiting and not staleness:
+            self._waited_s = self._wait_for_own_round(pending)
+            self.blocked_s += self._waited_s
+        elif self._gossip.overlap and self._is_auto:
+            self._wait_for_device(pending, 1)  # the host can queue a mean only behind the steps that it has queued
+            if staleness == 1 and timer.interval_before_round(timer.next_round) == 1:  # else a step hardly matters
+                is_cpu = self._device.type == "cpu"
+                self.blocked_s += self._wait_if_cheap(pending, step_s=timer.usual_step_s, is_cpu=is_cpu)
+        elif self._gossip.overlap:
+            if not staleness:
+                return False
+            if timer.is_due(self.position(local_step)):
+                self.blocked_s += self._wait_for_allreduce(pending)
+        return not self._gossip.overlap or pending.wait()
+
+    def end_round(self, result: RoundResult, *, began_at: int, local_step: int) -> None:
+        timer, has_averaged = self.timer, result.outcome == "averaged"
+        self._work_laps_s += self._work_stopwatch.take_laps()  # those that the device has finished
+        while len(self._work_laps_s) >= 2:  # a round has one lap to begin, and one to end
+            timer.record_round_work(self._work_laps_s.pop(0) + self._work_laps_s.pop(0))
+        if self._is_auto:
+            self._agree_on_interval(has_averaged=has_averaged)
+        self._record_durations(result)
+        timer.end_round(
+            result.round,
+            interval_multiplier=result.interval_multiplier,
+            position=self.position(local_step),
+            is_early=result.is_early,
+            causes=result.causes,
+        )
+        self._averaged_at = began_at if has_averaged and result.fragment_share == 1 and began_at == local_step else None
+        self._update_vote(result, began_at)
+
+    # ---- stopwatches ----------------------------------------------------------------------------------------------
+
+    def begin_step(self) -> None:
+        self._step_stopwatch.start(self._device)
+        self._core_wait_s = core_wait_s()
+
+    def end_step(self) -> None:
+        self._device, timer = self.state.device, self.timer
+        self._step_stopwatch.stop(self._device)
+        waited_s = max(0.0, core_wait_s() - self._core_wait_s) if self._device.type == "cpu" else 0.0
+        for step_s in self._step_stopwatch.take_laps():
+            timer.record_step_duration(step_s, core_wait_s=waited_s)
+        self._signals.record_step(timer.usual_step_s, core_wait_s=timer.usual_core_wait_s)
+
+    def begin_work(self) -> None:
+        """Call it before encoding or applying a round."""
+        self._signals.record_activity(for_s=2 * self.timer.usual_work_s)
+        self._work_stopwatch.start(self._device)
+        self._work_began_at, self._core_wait_s = time.monotonic(), core_wait_s()
+
+    def end_work(self) -> None:
+        self._work_stopwatch.stop(self._device)
+        self._signals.record_activity()
+        # A wait for a core would delay a local step just as much.
+        self.blocked_s += max(0.0, time.monotonic() - self._work_began_at - (core_wait_s() - self._core_wait_s))
+
+    def _record_durations(self, result: RoundResult) -> None:
+        self._num_rounds += 1
+        self._credit = min(_MAX_CREDIT, self._credit + WAIT_BUDGET)
+        if result.outcome == "averaged":  # a failed all-reduce says nothing about durations
+            self._matchmaking_s.append(result.matchmaking_s)
+            self._allreduce_s.append(result.allreduce_s)
+        before_s, waited_s = self._core_wait_sample
+        self._core_wait_sample = now_s, _ = time.monotonic(), self._core_wait_s
+        share = (self._core_wait_s - waited_s) / max(now_s - before_s, 1e-9)
+        self._core_wait_share += _SMOOTHING * (min(1.0, max(0.0, share)) - self._core_wait_share)
+
+    # ---- waits: each returns the seconds of training that were lost -------------------------------------------------
+
+    def _wait_for_own_round(self, pending: PendingRound) -> float:
+        """Waits for the round that has just begun, unless it takes far longer than usual."""
+        self._wait_for_device(pending, 0)
+        started, limit_s = time.monotonic(), _MAX_WAIT_S
+        while not self._network.is_leaving and (left_s := started + limit_s - time.monotonic()) > 0:
+            self._signals.record_activity(for_s=_POLL_S)
+            if pending.wait(min(_POLL_S, left_s)):
+                break
+            round_s = sum(statistics.median(each or [0.0]) for each in (self._matchmaking_s, self._allreduce_s))
+            limit_s = max(_MAX_WAIT_S, _MAX_WAIT_FACTOR * (self.timer.usual_step_s + round_s))
+        self._signals.record_activity()
+        return time.monotonic() - started
+
+    def _wait_if_cheap(self, pending: PendingRound, *, step_s: float, is_cpu: bool) -> float:
+        """Waits at most one local step for a round that began one step ago, for `gossip.steps=auto`.
+
+        Args:
+            is_cpu: local steps run on the CPU. If threads outnumber its cores, other peers use the time.
+        """
+        if pending.wait() or not self._allreduce_s or self._num_rounds < self._resumes_at:
+            return 0.0
+        has_slower_groupmate = statistics.median(self._matchmaking_s) >= 1.25 * step_s
+        if has_slower_groupmate or statistics.median(self._allreduce_s) >= 1.5 * step_s:
+            return 0.0
+        price = max(0.0, 1.0 - self._core_wait_share / _SATURATED) if is_cpu else 1.0
+        self._wait_for_device(pending, 0)
+        started = time.monotonic()
+        pending.wait(step_s)
+        lost_s = price * min(step_s, time.monotonic() - started)
+        self._credit -= lost_s / step_s
+        if self._credit < 0.0:
+            if self._num_rounds - self._resumes_at > 8 * _MIN_PAUSE:  # it has worked for long, so this was bad luck
+                self._pause = _MIN_PAUSE
+            self._resumes_at = self._num_rounds + self._pause
+            self._pause = min(_MAX_PAUSE, 2 * self._pause)
+            self._credit = _MAX_CREDIT
+        return lost_s
+
+    def _wait_for_allreduce(self, pending: PendingRound) -> float:
+        """Waits for a running all-reduce, for a fixed interval. It never waits for late groupmates."""
+        usual_s = statistics.median(self._allreduce_s) if self._allreduce_s else None
+        started = time.monotonic()
+        deadline = started - self.blocked_s + (_ALLREDUCE_WAIT_FACTOR * usual_s if usual_s else _FIRST_ALLREDUCE_WAIT_S)
+        while not pending.wait() and not self._network.is_leaving and (now := time.monotonic()) < deadline:
+            self._has_late_groupmates |= not self._signals.is_in_allreduce and now - pending.sent_at_s > _LATE_AFTER_S
+            if self._has_late_groupmates:
+                break
+            pending.wait(min(_POLL_S, deadline - now))
+            self._signals.record_activity()
+            self._network.restart_if_dead_or_hung()
+        return time.monotonic() - started
+
+    def _wait_for_device(self, pending: PendingRound, num_steps: int) -> None:
+        """Waits for the round while the device has more than so many steps to finish, which costs nothing."""
+        while self._step_stopwatch.is_behind(num_steps) and not pending.wait(_DEVICE_POLL_S):
+            pass
+
+    # ---- what this peer asks of the swarm ---------------------------------------------------------------------------
+
+    def _agree_on_interval(self, *, has_averaged: bool) -> None:
+        """Chooses this peer's interval, and tells the others if their calls come too often for its work on rounds."""
+        own_s, swarm_s = self._network.min_interval_s, self._network.view.min_interval_s
+        self.timer.update_auto_interval(has_averaged=has_averaged, min_interval_s=swarm_s)
+        if (requested_s := self.timer.min_interval_to_request(own_s=own_s, swarm_s=swarm_s)) != own_s:
+            self._network.update_record(min_interval_s=requested_s)  # a new network process gets it too
+
+    def _update_vote(self, result: RoundResult, began_at: int) -> None:
+        timer, view = self.timer, self._network.view
+        (before_s, step), self._cpu_sample = self._cpu_sample, (time.process_time(), began_at)
+        if result.outcome != "averaged" or result.plan is None or not self._gossip.may_wait_at_every_step:
+            return
+        can_rescale = self._is_normalized and self._may_rescale and self._planner.num_axes > 0
+        is_probe = result.plan.num_stripes == 1 and (result.fragment_share or 1) < 1  # it measures only latency
+        if self._is_auto and timer.usual_step_s > 0 and not is_probe:
+            cpu_s = (self._cpu_sample[0] - before_s) / max(1, began_at - step) + result.cpu_s
+            peers_per_core = view.num_training_by_node[self._network.node] / len(os.sched_getaffinity(0))
+            cost = RoundCost(
+                bits=self._pace.bits,
+                wait_s=self._waited_s if self._pace.bits else self._wait_s_per_bit(result, result.plan, can_rescale),
+                step_s=timer.usual_step_s,
+                core_wait_s=timer.usual_core_wait_s,
+                work_s=timer.usual_work_s,
+                machine_s=cpu_s * peers_per_core if self._device.type == "cpu" else 0.0,
+                slowest_work_s=min_work_s(view.min_interval_s),
+            )
+            widths = WAITING_BITS if self._fixed_bits is None else (ENOUGH_BITS,)
+            self._voter.record_round(cost, widths=widths, num_peers=len(view.training), is_rescaled=can_rescale)
+        bits = self._voter.bits if self._is_auto else ENOUGH_BITS
+        if (vote := Pace(bits, can_rescale and bits > 0)) != self._vote:  # type: ignore[arg-type]
+            self._vote = vote
+            self._network.update_record(pace=vote)
+
+    @property
+    def _fixed_bits(self) -> int | None:
+        """The bits of a round for which steps wait, unless the pace chooses them."""
+        if self._gossip.compression != "auto" or not self._gossip.is_quantized:
+            return self._gossip.bits
+        return None if self._planner.num_axes else min_bits(is_lasting=False, has_reference=True)
+
+    def _wait_s_per_bit(self, result: RoundResult, agreed: RoundPlan, spans_grid: bool) -> float:
+        """Returns how long a step would wait for each of the `Pace.bits`, by the all-reduce of a late round."""
+        sent_bits = agreed.bits * (result.fragment_share or 1 / self._gossip.fragments)
+        num_stages = self._planner.num_axes if spans_grid else 1
+        if self._fixed_bits is None:  # a model of few parameters sends more, in the same time
+            return num_stages * result.allreduce_s / min(sent_bits, ENOUGH_BITS)
+        return num_stages * result.allreduce_s * self._fixed_bits / self._gossip.fragments / sent_bits / ENOUGH_BITS
