@@ -8,8 +8,8 @@
     state       the time of the blocking copies to which rounds fall back, and images per second of augmented batches
     costs       what `ray-gossip plan` measures on this GPU
 
-Checks: the means are right, the references are equal, shared memory is pinned, neither quantizing nor the mean of a
-slice falls back to the CPU, and no step waits for the GPU.
+Checks: the means are right, the references are equal, shared memory is pinned, no round falls back to the CPU,
+and no step waits for the GPU.
 Targets: without augmentation, the trainer reaches 0.95 of the plain loop's speed. Peers keep 0.85 of their speed with
 the default settings, and 0.97 with a round every 2 s.
 
@@ -47,7 +47,7 @@ MIN_TRAINER_SPEED = 0.95
 MIN_PEER_SPEED = {"default": 0.85, "timed": 0.97}
 MOVING_ROUNDS, SETTLING_ROUNDS = 6, 10  # the latter send what rounding has left out
 MAX_ERROR = 0.01  # of the mean, relative to its norm
-FALLBACKS = ("compute on the CPU", "averages its slice on the CPU", "cannot pin")  # in notices
+FALLBACKS = ("compute on the CPU", "cannot pin")  # in notices
 
 
 @dataclass(frozen=True)
@@ -234,7 +234,7 @@ class VectorPeer(GossipPeer):
         self.state.device = self.state.values.device
         exchange: Any = self.engine.exchange
         quantize_s, apply_s = list[float](), list[float]()
-        exchange.begin_round = _timed(exchange.begin_round, device, quantize_s)
+        exchange.encode = _timed(exchange.encode, device, quantize_s)
         exchange.end_round = _timed(exchange.end_round, device, apply_s)
         generator = torch.Generator().manual_seed(0)
         mean = torch.zeros(len(self.state.values))

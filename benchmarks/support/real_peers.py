@@ -66,6 +66,12 @@ class VectorState:
             self.parameters = [self.values]
         return contextlib.nullcontext(self.parameters)
 
+    def copy_memory_bytes(self) -> tuple[int, int]:
+        return 0, 0
+
+    def keep_copies_on_host(self, is_on_host: bool) -> None:
+        """It makes no copies."""
+
     def second_moment_views(self, span: range) -> list[tuple[torch.Tensor, float, int]] | None:
         return []
 

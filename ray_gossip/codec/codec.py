@@ -39,6 +39,7 @@ from ray_gossip.mixing.outer_momentum import outer_step
 from ray_gossip.mixing.rescaling import OptimizerUpdate
 from ray_gossip.protocol.messages import RoundPlan
 from ray_gossip.training.device import CPU
+from ray_gossip.training.flat_tensors import JoinedVectors
 from ray_gossip.training.host_link import HostLink
 from ray_gossip.training.shard import Concatenation, Shard
 from ray_gossip.training.training_state import TrainingState
@@ -51,33 +52,6 @@ class _Chunk(NamedTuple):
     values: range  # the same in its vector, without the padding of the last row
     message_rows: Sequence[slice]
     sampled: Tensor  # the indices of its blocks that are in the sketch's sample
-
-
-class _Vector:
-    """The views that `TrainingState.flat_views` yields, as one vector."""
-
-    def __init__(self, views: Sequence[Tensor]) -> None:
-        self._views = views
-        self._sizes = [each.numel() for each in views]
-        self._positions = Concatenation(self._sizes)
-
-    def read(self, span: range, device: torch.device, *, size: int = 0) -> Tensor:
-        """Returns a copy of a range, padded with zeros to `size`."""
-        parts = [each if each.device == device else each.to(device) for each in self._parts(span)]
-        return torch.cat([*parts, *([parts[0].new_zeros(size - len(span))] if size > len(span) else [])])
-
-    def add(self, span: range, delta: Tensor) -> None:
-        parts = self._parts(span)
-        pieces = delta.view(-1)[: len(span)].split_with_sizes([each.numel() for each in parts])
-        if {each.device for each in parts} != {delta.device}:
-            pieces = tuple(piece.to(part.device) for piece, part in zip(pieces, parts, strict=True))
-        torch._foreach_add_(parts, pieces)
-
-    def _parts(self, span: range) -> list[Tensor]:
-        return [
-            self._views[index] if own.stop - own.start == self._sizes[index] else self._views[index][own]
-            for index, own, _ in self._positions.overlaps(span.start, span.stop)
-        ]
 
 
 class _Factors:
@@ -141,6 +115,8 @@ class Codec:
     def move_to(self, link: HostLink) -> None:
         """Makes the link's device that of the arithmetic. It waits for the copies."""
         self._link, self._device = link, link.device
+        self._vector: JoinedVectors | None = None
+        self._zero = torch.zeros((), dtype=torch.float32, device=link.device)
         self._sketch = BlockSketch(self.layout, link.device)
         self._chunks, self._sample_positions = self._cut_into_chunks()
         self._outer = [each.to(link.device) for each in self._outer]
@@ -191,23 +167,24 @@ class Codec:
         It is complete when the device has finished the work that is queued now.
         """
         layout, plan, reference, link = self.layout, self.planner.plan, self.planner.reference, self._link
-        message, extremes, samples = layout.message(out, plan), [torch.zeros((), device=self._device)], []
+        message, extremes, samples = layout.message(out, plan), [self._zero], []
         self._to_anchor = torch.empty_like(self._outer[0]) if self._outer else None
         is_new = plan.spans_grid and reference is not None and reference.values is None
-        if reference is not None and is_new:
-            reference.values = self._new_blocks()
         references, decay = None if reference is None else reference.values, None
+        if is_new:
+            references = self._new_blocks()
         if update is not None and plan.is_rescaled:  # rescaling must not enlarge weight decay
             ends = map(self.shard.count_before, Concatenation(update.sizes).begins)
             self._tensor_sizes = [end - begin for begin, end in itertools.pairwise(ends)]
             decay = _Factors(1 - _decay_factors(plan), self._tensor_sizes)
         with state.flat_views() as views:
-            vector = _Vector(views)
+            vector = self._join(views)
             for chunk in self._chunks:
                 size = (chunk.rows.stop - chunk.rows.start) * layout.row_size
-                blocks = vector.read(chunk.values, self._device, size=size).view(-1, *self._shape[1:])
+                blocks = vector.read(views, chunk.values, size=size).view(-1, *self._shape[1:])
                 extremes += blocks.aminmax()
-                samples.append(blocks.view(-1, BLOCK).index_select(0, chunk.sampled))
+                if plan.is_sampled:
+                    samples.append(blocks.view(-1, BLOCK).index_select(0, chunk.sampled))
                 if self._to_anchor is not None:
                     torch.sub(self._outer[0][chunk.rows], blocks, out=self._to_anchor[chunk.rows])
                 if references is not None and is_new:
@@ -221,7 +198,7 @@ class Codec:
                 quantize(values, plan.bits, out=encoded)
                 link.to_host(encoded, [message.blocks[rows] for rows in chunk.message_rows])
             if self._others:
-                others = vector.read(self._others, self._device)
+                others = vector.read(views, self._others)
                 extremes += others.aminmax()
                 link.to_host(others, [message.others])
             if span := range(*plan.second_moments):
@@ -230,6 +207,8 @@ class Codec:
                 state.read_second_moments(span, moments)
                 link.to_host(moments, targets)
         self._write_summary(message, samples, zero_if_finite=torch.stack(extremes).mul_(0).sum())
+        if reference is not None:  # not earlier, so that a call which runs out of memory can be repeated
+            reference.values = references
         self._sent = out
 
     def end_round(self, result: RoundResult, state: TrainingState, answer: Tensor | None) -> None:
@@ -250,13 +229,13 @@ class Codec:
         reference.id = means[-1][0].reference_id
         rounds = [(agreed, self.layout.message(answer, agreed), self._decay(agreed)) for agreed, answer in means]
         with state.flat_views(write=True) as views:
-            vector = _Vector(views)
+            vector = self._join(views)
             for chunk in self._chunks:
                 moved = reference.values[chunk.rows]
                 delta = -moved
                 for agreed, received, decay in rounds:
                     self._move_reference(chunk, moved, self._read_mean(chunk, received, agreed), agreed, decay)
-                vector.add(chunk.values, delta.add_(moved))
+                vector.add(views, chunk.values, delta.add_(moved))
 
     def _apply_mean(
         self, state: TrainingState, answer: Tensor, agreed: RoundPlan, reference: Reference | None, is_exact: bool
@@ -274,7 +253,7 @@ class Codec:
             if span := range(*agreed.second_moments):
                 moments = (link.to_device(self._own_second_moments(each, span)) for each in (received, sent))
                 state.update_second_moments(span, *moments)
-            vector = _Vector(views)
+            vector = self._join(views)
             for chunk in self._chunks:
                 mean = self._read_mean(chunk, received, agreed)
                 if references is not None:
@@ -290,11 +269,14 @@ class Codec:
                         delta[:, stripes].copy_(change[:, positions])
                 if references is not None and further_decay is not None:
                     further_decay.add_multiples(chunk, delta, references[chunk.rows])
-                vector.add(chunk.values, delta if alpha == 1 else delta.mul_(alpha))
+                vector.add(views, chunk.values, delta if alpha == 1 else delta.mul_(alpha))
             if self._others:
-                vector.add(
-                    self._others, (link.to_device([received.others]) - link.to_device([sent.others])).mul_(alpha)
-                )
+                mean, before = link.to_device([received.others]), link.to_device([sent.others])
+                vector.add(views, self._others, mean - before if alpha == 1 else (mean - before).mul_(alpha))
+
+    def _join(self, views: Sequence[Tensor]) -> JoinedVectors:
+        self._vector = self._vector or JoinedVectors(views, self._device, max_padding=self.layout.row_size)
+        return self._vector
 
     def _read_mean(self, chunk: _Chunk, received: Message, agreed: RoundPlan) -> Tensor:
         return dequantize(self._link.to_device([received.blocks[rows] for rows in chunk.message_rows]), agreed.bits)
@@ -331,14 +313,18 @@ class Codec:
 
     def _write_summary(self, message: Message, samples: Sequence[Tensor], *, zero_if_finite: Tensor) -> None:
         """Comes last, so that the first rank's copy of it follows the copies of all ranks."""
-        sample = torch.cat([*samples]) if samples else torch.zeros(0, BLOCK, device=self._device)
-        if sample.shape[0] < self._sketch.num_sampled:  # other ranks have the rest
-            sample = sample.new_zeros(self._sketch.num_sampled, BLOCK).index_copy_(0, self._sample_positions, sample)
-        norm, sketch = self._sketch(sample)
-        summary = self.shard.sum_over_ranks(torch.cat([norm.square_().add_(zero_if_finite)[None], sketch]))
-        if self.shard.is_first:
+        summary = zero_if_finite[None]
+        if is_sampled := self.planner.plan.is_sampled:
+            sample = torch.cat([*samples]) if samples else self._zero.new_zeros(0, BLOCK)
+            if sample.shape[0] < (num_sampled := self._sketch.num_sampled):  # other ranks have the rest
+                sample = sample.new_zeros(num_sampled, BLOCK).index_copy_(0, self._sample_positions, sample)
+            norm, sketch = self._sketch(sample)
+            summary = torch.cat([summary.addcmul_(norm, norm), sketch])
+        summary = self.shard.sum_over_ranks(summary)
+        if is_sampled:
             summary[:1].sqrt_()
-            self._link.to_host(summary, [message.summary])
+        if self.shard.is_first:
+            self._link.to_host(summary, [message.summary[: summary.numel()]])
 
     def _cut_into_chunks(self) -> tuple[list[_Chunk], Tensor]:
         """Returns the chunks, and the positions of their sampled blocks in the whole sample."""
@@ -365,10 +351,9 @@ class Codec:
 
     def _to_blocks(self, parameters: Tensor) -> Tensor:
         """Returns this rank's rows of all parameters."""
-        blocks, ranges = self._new_blocks(), self.shard.ranges
-        targets = blocks.view(-1)[: self.shard.size].split_with_sizes([*map(len, ranges)])
-        for target, span in zip(targets, ranges, strict=True):
-            target.copy_(parameters[span.start : span.stop])
+        blocks = self._new_blocks()
+        for target, source in self.shard.pair_views(blocks.view(-1), parameters):
+            target.copy_(source)
         return blocks
 
 

@@ -19,30 +19,20 @@ def codec_memory_bytes(gossip: GossipConfig, state_bytes: float, *, num_peers: i
     return int((num_references + 3 * (gossip.outer != "none")) * state_bytes)
 
 
-def mean_memory_bytes(gossip: GossipConfig, state_bytes: float, *, num_peers: int) -> int:
-    """Returns the memory of a device that averages a peer's slices: their residuals, and room to work."""
-    return _residual_bytes(gossip, state_bytes, num_peers) + workspace_bytes(state_bytes)
-
-
 def workspace_bytes(state_bytes: float) -> int:
-    """Returns the temporary memory of a device for quantizing. The mean of a slice takes at most as much."""
+    """Returns the temporary memory of a device for quantizing."""
     return min(640 * 2**20, int(5 * state_bytes))
 
 
-def device_memory_bytes(gossip: GossipConfig, state_bytes: float, *, num_peers: int, num_shards: int = 1) -> int:
-    """Returns what rounds add to the peak of training on the accelerator of rank 0."""
-    kept_bytes = codec_memory_bytes(gossip, state_bytes / num_shards, num_peers=num_peers)
-    return kept_bytes + mean_memory_bytes(gossip, state_bytes, num_peers=num_peers)
+def device_memory_bytes(gossip: GossipConfig, shard_bytes: float, *, num_peers: int) -> int:
+    """Returns the most that rounds add to the peak of training on an accelerator that holds this much of the state."""
+    return codec_memory_bytes(gossip, shard_bytes, num_peers=num_peers) + workspace_bytes(shard_bytes)
 
 
 def host_memory_bytes(gossip: GossipConfig, state_bytes: float, *, num_peers: int, is_cpu: bool = True) -> int:
     """Returns about the most that a peer needs in host memory for a state of this size in float32."""
-    kept_bytes = codec_memory_bytes(gossip, state_bytes, num_peers=num_peers)
-    kept_bytes += _residual_bytes(gossip, state_bytes, num_peers)
-    # A message and its answer are shared with the network process, which needs room for a second answer. With an
-    # accelerator the rest moves there in the first round, before which the two answers take no memory.
-    return int(3 * state_bytes) + kept_bytes if is_cpu else int(max(3 * state_bytes, state_bytes + kept_bytes))
-
-
-def _residual_bytes(gossip: GossipConfig, state_bytes: float, num_peers: int) -> int:
-    return int(count_references(gossip, num_peers) * state_bytes / min(gossip.group_size, num_peers))
+    codec_bytes = codec_memory_bytes(gossip, state_bytes, num_peers=num_peers)
+    # A message and its answer are shared with the network process, which also has a second answer and the residuals.
+    network_bytes = state_bytes * (3 + count_references(gossip, num_peers) / min(gossip.group_size, num_peers))
+    # The codec moves to an accelerator in the first round, before which only the message takes memory.
+    return int(network_bytes + codec_bytes if is_cpu else max(network_bytes, state_bytes + codec_bytes))

@@ -1,63 +1,90 @@
 """Passes a peer's state to its network process for a round, and applies the result.
 
-On an accelerator the training thread only queues work. Another thread waits for the message to reach shared memory, and
-starts the round. The ranks of a sharded peer all map that memory, and each reads and writes its own rows in it.
+On an accelerator the training thread only queues work. The ranks of a sharded peer all map the shared memory, and each
+reads and writes its own rows in it. Any other peer needs only rank 0.
 """
 
 from __future__ import annotations
 
+import functools
+import os
+import traceback
 from collections.abc import Callable, Sequence
-from typing import Any
+from typing import Any, TypeVar, cast
 
 import torch
 from torch import Tensor
 
 from ray_gossip.codec.codec import Codec
-from ray_gossip.codec.planning import RoundConditions
-from ray_gossip.codec.round_memory import codec_memory_bytes, count_references
+from ray_gossip.codec.planning import COMMON, RoundConditions
+from ray_gossip.codec.quantization import BlockLayout
+from ray_gossip.codec.round_memory import codec_memory_bytes, count_references, workspace_bytes
 from ray_gossip.codec.round_result import MissedMean, RoundResult
-from ray_gossip.config import Config
+from ray_gossip.config import Config, GossipConfig
 from ray_gossip.events.records import Notice
-from ray_gossip.gossip.rank_exchange import RankExchange
 from ray_gossip.joining.snapshot import Snapshot
 from ray_gossip.link.network_client import NetworkClient
+from ray_gossip.link.shared_memory import SharedBuffers
 from ray_gossip.system.usage import check_memory, check_memory_for_copy
-from ray_gossip.training.host_link import DeviceLink
+from ray_gossip.training.host_link import DeviceLink, HostLink, HostLinkError, MemoryCheck, OutOfMemoryError
+from ray_gossip.training.loop_state import LoopState
+from ray_gossip.training.ranks import RankGroup
 from ray_gossip.training.sharded_state import ShardedState
 from ray_gossip.training.training_state import TrainingState
 
+_RECHECK_ROUNDS = 16  # until a device that was refused is checked again; each further wait is about twice as long
+_ON_CPU = "its rounds compute on the CPU and pause the local steps, because "
 
-class StateExchange:
-    """Carries the tensors of one round at a time. It lives in rank 0.
+_Method = TypeVar("_Method", bound=Callable[..., Any])
 
-    Attributes:
-        rank: does the work of this rank, once a state is attached.
-    """
 
-    def __init__(self, config: Config, network: NetworkClient, snapshot: Snapshot, codec: Codec) -> None:
-        self._gossip = config.gossip
-        self._num_peers = config.swarm.num_peers
-        self._network, self._memory = network, network.memory
-        self._snapshot = snapshot
+def _in_all_ranks(method: _Method) -> _Method:
+    """Makes the other ranks of a sharded peer call a method with rank 0. They get only its positional arguments."""
+
+    @functools.wraps(method)
+    def call(self: RankExchange, *arguments: Any, **of_rank_zero: Any) -> Any:
+        if self._sharded is not None and self._ranks.rank == 0:
+            self._sharded.run_in_other_ranks(_call_in_other_rank, call, *arguments)
+        return method(self, *arguments, **of_rank_zero)
+
+    return cast(_Method, call)
+
+
+def _call_in_other_rank(state: ShardedState, method: Callable[..., Any], *arguments: Any) -> None:
+    method(state.rank_exchange, *arguments)
+
+
+def _create_in_other_rank(state: ShardedState, gossip: GossipConfig, layout: BlockLayout) -> None:
+    memory = SharedBuffers(layout.size, file=state.ranks.share_file(None))
+    state.rank_exchange = RankExchange(gossip, Codec(gossip, layout), memory)
+    state.rank_exchange.attach(state)
+
+
+class RankExchange:
+    """Connects one rank's codec with its state and with the shared memory."""
+
+    def __init__(self, gossip: GossipConfig, codec: Codec, memory: SharedBuffers) -> None:
+        self._gossip = gossip
         self._codec = codec
+        self._memory = self._link_memory = memory  # a `DeviceLink` gets a mapping of its own
+        self._link = HostLink()
         self._sharded: ShardedState | None = None
-        self._device: torch.device | None = None  # of the model at the latest round
-        self._has_warned_of_copies = False
+        self._ranks = RankGroup()
+        self.memory_check = MemoryCheck()
 
     def attach(self, state: TrainingState) -> None:
+        self._state = state
         if isinstance(state, ShardedState):
-            self._sharded = state
-            state.run_in_other_ranks(RankExchange.create_in_other_rank, self._gossip, self._codec.layout)
-            state.ranks.share_file(self._memory.file)
-        self.rank = RankExchange(self._gossip, state, self._codec, self._memory)
+            self._sharded, self._ranks = state, state.ranks
+            if state.ranks.rank == 0:
+                state.run_in_other_ranks(_create_in_other_rank, self._gossip, self._codec.layout)
+                state.ranks.share_file(self._memory.file)
+            self._codec.set_shard(state.split_into_shards(self._codec.layout.row_size))
 
-    def start(self, *, is_shared: bool = False) -> None:
-        """Starts averaging from the snapshot; see `Codec.start`."""
-        self._in_all_ranks(RankExchange.start, count_references(self._gossip, self._count_peers()), is_shared)
-
+    @_in_all_ranks
     def reset(self) -> None:
         """See `Codec.reset`."""
-        self._in_all_ranks(RankExchange.reset)
+        self._codec.reset()
 
     def averaging_state(self) -> list[Tensor]:
         """Returns the parts of the whole vector that `load_averaging_state` takes.
@@ -69,14 +96,95 @@ class StateExchange:
         if self._sharded is None or not own:
             return own
         check_memory_for_copy(2 * len(own[1:]) * 4 * self._codec.layout.num_parameters)
-        return [own[0], self._in_all_ranks(RankExchange.gather_averaging_state)]
+        return [own[0], self._gather_averaging_state()]
 
     def load_averaging_state(self, saved: Tensor) -> None:
         """See `Codec.load_averaging_state`. A sharded state must be attached first."""
         if self._sharded is None:
             self._codec.load_averaging_state(saved)
         else:
-            self._in_all_ranks(RankExchange.load_averaging_state, len(saved), saved=saved)
+            self._scatter_averaging_state(len(saved), saved=saved)
+
+    @_in_all_ranks
+    def _gather_averaging_state(self) -> Tensor:
+        arrays = self._codec.averaging_state()[1:]
+        shared = self._ranks.share_vector(len(arrays) * self._codec.layout.num_parameters)
+        for whole, own in zip(shared.view(len(arrays), -1), arrays, strict=True):
+            for source, target in self._codec.shard.pair_views(own, whole):
+                target.copy_(source)
+        self._ranks.wait_for_all()
+        return shared
+
+    @_in_all_ranks
+    def _scatter_averaging_state(self, size: int, saved: Tensor | None = None) -> None:
+        shared = self._ranks.share_vector(size)
+        if saved is not None:
+            shared.copy_(saved)
+        self._ranks.wait_for_all()
+        self._codec.load_averaging_state(shared)
+
+    @_in_all_ranks
+    def _start(self, num_axes: int, is_shared: bool) -> None:
+        self._codec.start(self._memory.snapshot, num_axes=num_axes, is_shared=is_shared)
+        self._ranks.wait_for_all()
+
+    @_in_all_ranks
+    def _encode(self, round: int, conditions: RoundConditions) -> None:
+        self._codec.planner.choose(round, conditions)
+        self._codec.encode(self._state, self._link_memory.message, conditions.update)
+
+    @_in_all_ranks
+    def _apply(self, missed: Sequence[MissedMean], result: RoundResult | None) -> None:
+        memory = self._link_memory
+        if missed:
+            means = [(each.plan, memory.missed_answers[each.offset :]) for each in missed]
+            self._codec.apply_missed_means(self._state, means)
+        if result is not None:
+            self._codec.end_round(result, self._state, memory.answer if result.outcome == "averaged" else None)
+
+    @_in_all_ranks
+    def _move_to_device(self, num_peers: int) -> str:
+        """Moves the arithmetic to the state's device. Returns why a rank computes on the CPU instead, if one does."""
+        device, ranks, why = self._state.device, self._ranks, ""
+        if device != self._link.device:
+            try:
+                self._use_link(HostLink() if device.type == "cpu" else self._open_link(device, num_peers))
+            except HostLinkError as error:
+                why = str(error)
+                self._use_link(HostLink())
+        return why if ranks.size == 1 else max(ranks.broadcast_value_from_rank(rank, why) for rank in range(ranks.size))
+
+    def _open_link(self, device: torch.device, num_peers: int) -> DeviceLink:
+        shard_bytes = 4 * self._codec.shard.size
+        lasting_bytes, passing_bytes = self._state.copy_memory_bytes()
+        lasting_bytes += codec_memory_bytes(self._gossip, shard_bytes, num_peers=num_peers)
+        passing_bytes += workspace_bytes(shard_bytes)
+        self.memory_check.require(device, lasting_bytes=lasting_bytes, passing_bytes=passing_bytes)
+        self._link_memory = memory = SharedBuffers(self._memory.size, file=os.dup(self._memory.file))
+        return DeviceLink(device, memory.whole, trial=memory.trial.chunk(self._ranks.size)[self._ranks.rank])
+
+    def _use_link(self, link: HostLink) -> None:
+        self._link = link
+        self._state.keep_copies_on_host(link.device.type != self._state.device.type)
+        self._codec.move_to(link)
+
+
+class StateExchange(RankExchange):
+    """The exchange of rank 0. It carries one round at a time, and decides where rounds compute."""
+
+    def __init__(self, config: Config, network: NetworkClient, snapshot: Snapshot, codec: Codec) -> None:
+        super().__init__(config.gossip, codec, network.memory)
+        self._num_peers = config.swarm.num_peers
+        self._network = network
+        self._snapshot = snapshot
+        self._device: torch.device | None = None  # of the model at the latest round
+        self._num_rounds = 0
+        self._recheck_at: int | None = None  # a number of rounds, while that device is refused
+        self._has_warned_of_copies = False
+
+    def start(self, *, is_shared: bool = False) -> None:
+        """Starts averaging from the snapshot; see `Codec.start`."""
+        self._start(count_references(self._gossip, self._count_peers()), is_shared)
 
     def encode(self, round: int, conditions: RoundConditions) -> Callable[[], None] | None:
         """Plans a round, and writes its message to shared memory.
@@ -84,27 +192,29 @@ class StateExchange:
         Returns:
             A function, for any thread, that waits until the device has written the message. None if it is complete.
         """
-        if (device := self._snapshot.live_state.device) != self._device:
-            self._prepare_for_device(device)
+        device = self._state.device
+        self._num_rounds += 1
         self._snapshot.invalidate()
-        self._in_all_ranks(RankExchange.encode, round, conditions)
-        link = self.rank.link
-        if not link.is_pinned and not self._has_warned_of_copies:
+        try:
+            if device != self._device or self._num_rounds == self._recheck_at:
+                self._prepare_for_device(device)
+            self._encode(round, conditions)
+        except OutOfMemoryError as error:
+            self._fall_back_to_cpu(error)
+            self._encode(round, conditions)
+        if not isinstance(self._link, DeviceLink):
+            return None
+        if not self._link.is_pinned and not self._has_warned_of_copies:
             self._has_warned_of_copies = True
             self._notify(f"its steps wait for the copies of each round, because {device} cannot pin shared memory")
-        return link.mark_queued_work() if isinstance(link, DeviceLink) else None
+        return self._link.mark_queued_work()
 
     def end_round(self, result: RoundResult) -> None:
         """Changes the state if the round has averaged."""
-        self._in_all_ranks(RankExchange.end_round, result)
+        self._apply_or_fall_back(result.missed, result)
 
     def apply_missed_means(self, missed: Sequence[MissedMean]) -> None:
-        self._in_all_ranks(RankExchange.apply_missed_means, missed)
-
-    def _in_all_ranks(self, method: Callable[..., Any], *arguments: Any, **of_rank_zero: Any) -> Any:
-        if self._sharded is not None:
-            self._sharded.run_in_other_ranks(RankExchange.call_in_other_rank, method, *arguments)
-        return method(self.rank, *arguments, **of_rank_zero)
+        self._apply_or_fall_back(missed, None)
 
     def _notify(self, text: str) -> None:
         self._network.notices.append(Notice.create(text))
@@ -115,9 +225,29 @@ class StateExchange:
     def _prepare_for_device(self, device: torch.device) -> None:
         """Runs at a round and not before, because only a local step shows how much device memory training needs."""
         self._device = device
-        gossip, state_bytes, num_peers = self._gossip, self._memory.snapshot.nbytes, self._count_peers()
-        if why := self._in_all_ranks(RankExchange.prepare_for_device, num_peers):
-            self._notify(f"its rounds compute on the CPU and pause the local steps, because {why}")
-        if not isinstance(self.rank.link, DeviceLink):
-            num_bytes = codec_memory_bytes(gossip, 4 * self._codec.shard.size, num_peers=num_peers)
-            check_memory(num_bytes - self._codec.host_bytes, what=f"quantizing {state_bytes / 1e6:,.0f} MB")
+        why = self._move_to_device(self._count_peers())
+        if bool(why) != (self._recheck_at is not None):
+            self._notify(_ON_CPU + why if why else f"its rounds now compute on {device}")
+        self._recheck_at = 2 * self._num_rounds + _RECHECK_ROUNDS if why else None
+        if not isinstance(self._link, DeviceLink):
+            num_bytes = codec_memory_bytes(self._gossip, 4 * self._codec.shard.size, num_peers=self._count_peers())
+            check_memory(num_bytes - self._codec.host_bytes, what=f"quantizing {4 * self._memory.size / 1e6:,.0f} MB")
+
+    def _apply_or_fall_back(self, missed: Sequence[MissedMean], result: RoundResult | None) -> None:
+        common = self._codec.planner.references.get(COMMON)
+        try:
+            self._apply(missed, result)
+        except OutOfMemoryError as error:
+            # Some rows have the mean and others not. That does the model no harm, but a moved reference is now wrong.
+            self._codec.planner.references = {} if common is None else {COMMON: common}
+            self._fall_back_to_cpu(error)
+
+    def _fall_back_to_cpu(self, error: Exception) -> None:
+        has_ranks = isinstance(self._state, LoopState) and self._state.ranks.size > 1  # which wait in a collective
+        if has_ranks or not isinstance(self._link, DeviceLink):
+            raise error
+        traceback.clear_frames(error.__traceback__)  # they hold the round's tensors
+        self._link.wait_for_queued_work()  # or a late copy could overwrite the next message
+        self._use_link(HostLink())
+        self._recheck_at = None
+        self._notify(f"{_ON_CPU}{self._device} ran out of memory in a round")

@@ -166,8 +166,8 @@ async def receive_model(
     _check_dtypes_and_free_memory(
         [*offered.optimizer_state, *coming], more_bytes=4 * (size + offered.averaging_state_size)
     )
-    state = torch.empty(size)
-    averaging_state = torch.empty(offered.averaging_state_size)
+    state = torch.empty(size, dtype=torch.float32)
+    averaging_state = torch.empty(offered.averaging_state_size, dtype=torch.float32)
     optimizer_state = _allocate_tensors(offered.optimizer_state)
     unaveraged = _allocate_tensors(coming)
     digest = hashlib.blake2b(digest_size=_DIGEST_BYTES)

@@ -16,7 +16,8 @@ from typing import Any
 import torch
 from torch import Tensor
 
-from ray_gossip.training.device import tensor_buckets_for_transfer
+from ray_gossip.training.device import CPU, tensor_buckets_for_transfer
+from ray_gossip.training.shard import Concatenation
 
 _CPU_BUCKET_SIZE = 2**18  # values, which the cache holds
 _MAX_INDEXED_SIZE = 2**22  # a larger tensor is worth a kernel of its own, and so needs no memory for indices
@@ -30,6 +31,7 @@ class FlatTensors:
         variances: the indices of running variances. One that would become negative keeps its value, because the layer
             would return NaN. That happens when it has dropped during a round.
         is_reused: it serves many rounds, so it pays to build the indices that reorder a whole bucket at once.
+        is_on_host: copies and remainders are in host memory, because the device has no room. Each copy waits for it.
     """
 
     def __init__(
@@ -39,26 +41,29 @@ class FlatTensors:
         num_parameters: int = 0,
         variances: Sequence[int] = (),
         is_reused: bool = False,
+        is_on_host: bool = False,
     ) -> None:
+        self.is_on_host = is_on_host
         self._tensors = tensors
         self._identities = [*map(_identify, tensors)]
-        self._variances = defaultdict[torch.device, list[int]](list)
+        self._variances = defaultdict[tuple[torch.device, bool], list[int]](list)
         for index in variances:
-            self._variances[tensors[index].device].append(index)
+            self._variances[tensors[index].device, is_flat_float(tensors[index])].append(index)
         self._old_variances: list[Tensor] = []
         with torch.inference_mode(False):  # or rounds outside that mode could not write to the views
             detached = [each.detach() for each in tensors]
             self._views = [each.view(-1) if is_flat_float(each) else each for each in detached]
+            groups = [*_group_copied_tensors(detached, num_parameters, may_index=is_reused)]
             self._buckets = [
-                _Bucket(indices, [detached[index] for index in indices], is_parameter=indices[0] < num_parameters)
-                for indices in _group_copied_tensors(detached, num_parameters, may_index=is_reused)
+                _Bucket(detached, indices, is_parameter=indices[0] < num_parameters, is_on_host=is_on_host)
+                for indices in ([[index] for each in groups for index in each] if is_on_host else groups)
             ]
         self._bucket_of = {id(tensors[index]): (each, index) for each in self._buckets for index in each.indices}
 
     @property
     def lasting_bytes(self) -> int:
-        """The memory that remainders and indices will take, and have not taken yet."""
-        return sum(bucket.unallocated_bytes for bucket in self._buckets)
+        """The memory that remainders and indices take."""
+        return sum(bucket.lasting_bytes for bucket in self._buckets)
 
     @property
     def passing_bytes(self) -> int:
@@ -92,7 +97,9 @@ class FlatTensors:
         """Returns the values of one of the tensors in float32, in its shape."""
         remainder = self._find_remainder(tensor)
         values = tensor.detach()
-        return values.float() if remainder is None else _add_remainder(values, remainder.view(tensor.shape))
+        return (
+            values.float() if remainder is None else _add_remainder(values, remainder.to(values.device).view_as(values))
+        )
 
     def drop_remainders(self) -> None:
         for bucket in self._buckets:
@@ -101,28 +108,63 @@ class FlatTensors:
     def take_remainders(self, earlier: FlatTensors) -> None:
         """Continues with the remainders of the tensors that `earlier` has too. They may have moved since."""
         for bucket in self._buckets:
-            tensors = [self._tensors[index] for index in bucket.indices]
-            found = [*map(earlier._find_remainder, tensors)]
+            found = [earlier._find_remainder(self._tensors[index]) for index in bucket.indices]
             if any(each is not None for each in found):
-                bucket.remainder = torch.cat(
-                    [
-                        tensor.new_zeros(tensor.numel(), dtype=torch.float32) if each is None else each
-                        for tensor, each in zip(tensors, found, strict=True)
-                    ]
-                )
+                bucket.remainder = torch.zeros(sum(bucket.sizes), dtype=torch.float32, device=bucket.device)
+                for target, source in zip(bucket.remainder.split_with_sizes(bucket.sizes), found, strict=True):
+                    if source is not None:
+                        target.copy_(source)
 
     def _find_remainder(self, tensor: Tensor) -> Tensor | None:
         bucket, index = self._bucket_of.get(id(tensor), (None, 0))
         if bucket is None or bucket.remainder is None:
             return None
         begin = sum(bucket.sizes[: bucket.indices.index(index)])
-        return bucket.remainder[begin : begin + tensor.numel()].to(tensor.device)
+        return bucket.remainder[begin : begin + tensor.numel()]
+
+
+class JoinedVectors:
+    """Reads and changes ranges of vectors that follow each other. It holds none of them, since they may be copies.
+
+    Args:
+        device: of the values that it returns and takes.
+        max_padding: the most zeros that `read` appends.
+    """
+
+    def __init__(self, like: Sequence[Tensor], device: torch.device, *, max_padding: int) -> None:
+        self._sizes = [each.numel() for each in like]
+        self._positions = Concatenation(self._sizes)
+        self._zeros = torch.zeros(max_padding, dtype=torch.float32, device=device)
+        self._device = self._zeros.device
+        self._overlaps: dict[range, list[tuple[int, slice | None]]] = {}  # None stands for a whole vector
+
+    def read(self, vectors: Sequence[Tensor], span: range, *, size: int = 0) -> Tensor:
+        """Returns a copy of a range, padded with zeros to `size`."""
+        parts = [each if each.device == self._device else each.to(self._device) for each in self._parts(vectors, span)]
+        return torch.cat([*parts, self._zeros[: size - len(span)]] if size > len(span) else parts)
+
+    def add(self, vectors: Sequence[Tensor], span: range, delta: Tensor) -> None:
+        parts = self._parts(vectors, span)
+        pieces = delta.view(-1)[: len(span)].split_with_sizes([each.numel() for each in parts])
+        if {each.device for each in parts} != {self._device}:
+            pieces = tuple(piece.to(part.device) for piece, part in zip(pieces, parts, strict=True))
+        torch._foreach_add_(parts, pieces)
+
+    def _parts(self, vectors: Sequence[Tensor], span: range) -> list[Tensor]:
+        if span not in self._overlaps:
+            self._overlaps[span] = [
+                (index, None if own.stop - own.start == self._sizes[index] else own)
+                for index, own, _ in self._positions.overlaps(span.start, span.stop)
+            ]
+        return [vectors[index] if own is None else vectors[index][own] for index, own in self._overlaps[span]]
 
 
 class _Bucket:
     """Tensors that are copied together. If they are several, the memory of each has no gaps."""
 
-    def __init__(self, indices: list[int], tensors: list[Tensor], *, is_parameter: bool) -> None:
+    def __init__(self, among: list[Tensor], indices: list[int], *, is_parameter: bool, is_on_host: bool) -> None:
+        tensors = [among[index] for index in indices]
+        self.device = CPU if is_on_host else tensors[0].device
         self.indices = indices
         self.sizes = [each.numel() for each in tensors]
         self.remainder: Tensor | None = None
@@ -135,10 +177,8 @@ class _Bucket:
         self._values: Tensor | None = None  # from `read` until `write`
 
     @property
-    def unallocated_bytes(self) -> int:
-        remainder_bytes = 4 if self._has_remainder and self.remainder is None else 0
-        index_bytes = 8 if self._is_reordered and self._orders is None else 0
-        return (remainder_bytes + index_bytes) * sum(self.sizes)
+    def lasting_bytes(self) -> int:
+        return (4 * self._has_remainder + 8 * self._is_reordered) * sum(self.sizes)
 
     def read(self, *, will_write: bool) -> Sequence[Tensor]:
         stored = self._gather()
@@ -160,7 +200,7 @@ class _Bucket:
 
     def _gather(self) -> Tensor:
         if not self._memories:
-            return self._tensors[0].contiguous().view(-1)
+            return self._tensors[0].to(self.device).contiguous().view(-1)
         stored = torch.cat(self._memories)
         return stored.index_select(0, self._get_orders()[0]) if self._is_reordered else stored
 

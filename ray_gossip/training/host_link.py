@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import contextlib
 import os
-import threading
 import weakref
 from collections.abc import Callable, Iterator, Sequence
 from typing import Any
@@ -16,10 +15,56 @@ from ray_gossip.training.device import CPU, set_current_device
 
 _PINNED_BYTES = 2**23  # memory is pinned in pieces of this size, as far as it is used
 _MEMORY_MARGIN = 1.1  # the allocator cannot use all gaps
+_COMMON_POOL = (0, 0)
+
+OutOfMemoryError = torch.cuda.OutOfMemoryError  # of any accelerator; torch 2.4 has no other name for it
 
 
 class HostLinkError(Exception):
     """A device cannot hold the tensors of a round, or its copies are faulty."""
+
+
+class MemoryCheck:
+    """Decides whether a device has room for rounds beside training. Use it between two steps.
+
+    After a refusal, the next check counts only the peaks since then, so that an early one, such as that of cuDNN's
+    search, does not count for ever. It leaves torch's own record of the peak as it is, since a loop may report that.
+
+    Attributes:
+        needed_bytes: by how much the latest request raises the most that torch has needed.
+    """
+
+    def __init__(self) -> None:
+        self.needed_bytes = 0
+        self._released_bytes: dict[torch.device, int] = {}  # by the allocator, until the latest refusal
+
+    def require(self, device: torch.device, *, lasting_bytes: int, passing_bytes: int) -> None:
+        """Raises HostLinkError unless the device has this memory.
+
+        Args:
+            lasting_bytes: what the caller needs at all times.
+            passing_bytes: what it needs further between two steps, when training leaves some unused.
+        """
+        module = torch.get_device_module(device)
+        with _as_link_error(f"{device} does not report its memory"):
+            index = module.current_device() if device.index is None else device.index  # torch 2.4 needs one
+            reserved_bytes, peak_bytes = module.memory_reserved(index), module.max_memory_allocated(index)
+            if (earlier := self._released_bytes.get(device)) is not None:
+                # The memory of a later peak is still reserved, or the allocator has released it since.
+                peak_bytes = min(peak_bytes, reserved_bytes + _released_bytes(module, index) - earlier)
+            held_bytes = module.memory_allocated(index) + _idle_private_bytes(module, index)
+            peak_bytes = max(peak_bytes, held_bytes)
+            free_bytes = module.mem_get_info(index)[0] + reserved_bytes - peak_bytes
+            self.needed_bytes = int(_MEMORY_MARGIN * (lasting_bytes + max(0, held_bytes + passing_bytes - peak_bytes)))
+            if self.needed_bytes <= free_bytes:
+                return
+            if hasattr(module, "memory_stats") and _has_native_allocator(module):
+                with module.device(index):
+                    module.empty_cache()
+                self._released_bytes[device] = _released_bytes(module, index)
+        raise HostLinkError(
+            f"they need {self.needed_bytes / 1e6:,.0f} MB on {device}, where training leaves {free_bytes / 1e6:,.0f} MB"
+        )
 
 
 class HostLink:
@@ -40,11 +85,6 @@ class HostLink:
         """Returns a function that waits for the work that the current stream has now. Any thread may call it."""
         return lambda: None
 
-    @property
-    def is_pinned(self) -> bool:
-        """Whether copies are only queued. Otherwise each waits for the device."""
-        return True
-
 
 class DeviceLink(HostLink):
     """The link of a peer whose rounds compute on its accelerator. Copies are queued on the current stream.
@@ -53,47 +93,23 @@ class DeviceLink(HostLink):
         memory: uint8, which holds all tensors of the host that it gets. No other code may use this mapping with the
             device, because CUDA refuses a copy that is pinned only in part.
         trial: a small part of `memory`, for a check of the copies.
-        lasting_bytes: the device memory that the caller needs at all times.
-        passing_bytes: what it needs further between two steps, when training leaves some unused.
 
     Attributes:
-        needed_bytes: by how much these will raise the most that torch has needed so far.
-        spare_bytes: what is left then.
+        is_pinned: copies are only queued. Otherwise each waits for the device.
 
     Raises:
-        HostLinkError: memory is short, or a trial copy arrives changed.
+        HostLinkError: a trial copy fails, or arrives changed.
     """
 
-    def __init__(
-        self, device: torch.device, memory: Tensor, *, trial: Tensor, lasting_bytes: int, passing_bytes: int = 0
-    ) -> None:
+    def __init__(self, device: torch.device, memory: Tensor, *, trial: Tensor) -> None:
         self.device = device
         self._module = module = torch.get_device_module(device)
         self._memory = memory
         self._pinned: set[int] = set()  # the addresses of pieces
-        self._is_pinned = hasattr(module, "cudart")
-        self._lock = threading.Lock()
+        self.is_pinned = hasattr(module, "cudart")
         weakref.finalize(self, _unpin, device, memory, self._pinned, os.getpid()).atexit = False
-        try:
-            peak_bytes = module.max_memory_allocated(device)
-            free_bytes = module.mem_get_info(device)[0] + module.memory_reserved(device) - peak_bytes
-            passing_bytes = max(0, passing_bytes - (peak_bytes - module.memory_allocated(device)))
-            self.needed_bytes = int(_MEMORY_MARGIN * (lasting_bytes + passing_bytes))
-            self.spare_bytes = free_bytes - self.needed_bytes
-            if self.spare_bytes < 0:
-                raise HostLinkError(
-                    f"they need {self.needed_bytes / 1e6:,.0f} MB on {device}, where training leaves "
-                    f"{free_bytes / 1e6:,.0f} MB"
-                )
-            self._stream = module.Stream(device, priority=-1)  # its kernels overtake those of a local step
+        with _as_link_error(f"{device} cannot copy beside its work"):
             self._compare_with_blocking_copies(trial)
-        except (AttributeError, RuntimeError) as error:  # an accelerator that lacks one of these calls, or memory
-            cause = str(error).partition("\n")[0] or type(error).__name__
-            raise HostLinkError(f"{device} cannot copy beside its work: {cause}") from None
-
-    @property
-    def is_pinned(self) -> bool:
-        return self._is_pinned
 
     def to_device(self, sources: Sequence[Tensor]) -> Tensor:
         target = sources[0].new_empty(
@@ -119,15 +135,9 @@ class DeviceLink(HostLink):
 
         return wait
 
-    @contextlib.contextmanager
-    def on_side_stream(self) -> Iterator[None]:
-        """Runs work beside that of training, and waits for it at the end. It must share no tensor of the device."""
-        # Leaving a stream selects the device that was current before, on which CUDA would create a context.
-        with self._module.device(self.device), self._module.stream(self._stream):
-            try:
-                yield
-            finally:
-                self.mark_queued_work()()
+    def wait_for_queued_work(self) -> None:
+        """Waits in the training thread, whose current device it leaves as it is."""
+        self._module.current_stream(self.device).synchronize()
 
     def _split(self, tensor: Tensor) -> Iterator[Tensor]:
         """Yields the bytes of a tensor, piece by piece, and pins these pieces."""
@@ -139,27 +149,53 @@ class DeviceLink(HostLink):
 
     def _pin(self, offset: int) -> None:
         address = self._memory.data_ptr() + offset
-        with self._lock:
-            if address in self._pinned or not self._is_pinned:
+        if address in self._pinned or not self.is_pinned:
+            return
+        with self._module.device(self.device):
+            num_bytes = min(_PINNED_BYTES, len(self._memory) - offset)
+            self.is_pinned = not int(self._module.cudart().cudaHostRegister(address, num_bytes, 0))
+            if self.is_pinned:
+                self._pinned.add(address)
                 return
-            with self._module.device(self.device):
-                num_bytes = min(_PINNED_BYTES, len(self._memory) - offset)
-                self._is_pinned = not int(self._module.cudart().cudaHostRegister(address, num_bytes, 0))
-                if self._is_pinned:
-                    self._pinned.add(address)
-                    return
-                with contextlib.suppress(RuntimeError):  # CUDA reports the error once more, at the next kernel
-                    torch.ones(1, device=self.device)
+            with contextlib.suppress(RuntimeError):  # CUDA reports the error once more, at the next kernel
+                torch.ones(1, dtype=torch.uint8, device=self.device)
 
     def _compare_with_blocking_copies(self, trial: Tensor) -> None:
         """Compares a copy in each direction with a blocking one."""
         trial.zero_()
-        with self.on_side_stream():
-            source = torch.arange(len(trial), dtype=torch.int32, device=self.device).remainder_(251).byte()
-            self.to_host(source, [trial])
-            returned = self.to_device([trial])
+        source = torch.arange(len(trial), dtype=torch.int32, device=self.device).remainder_(251).byte()
+        self.to_host(source, [trial])
+        returned = self.to_device([trial])
+        self.wait_for_queued_work()
         if not torch.equal(trial, source.cpu()) or not torch.equal(trial, returned.cpu()):
-            raise HostLinkError(f"a copy on a side stream of {self.device} differed from a blocking one")
+            raise HostLinkError(f"a queued copy of {self.device} differed from a blocking one")
+
+
+@contextlib.contextmanager
+def _as_link_error(problem: str) -> Iterator[None]:
+    try:
+        yield
+    except (AttributeError, RuntimeError) as error:  # an accelerator that lacks one of the calls, or memory
+        cause = str(error).partition("\n")[0] or type(error).__name__
+        raise HostLinkError(f"{problem}: {cause}") from None
+
+
+def _released_bytes(module: Any, index: int) -> int:
+    return int(module.memory_stats(index)["reserved_bytes.all.freed"])
+
+
+def _idle_private_bytes(module: Any, index: int) -> int:
+    """Returns the memory that looks free, but belongs to a private pool, in which a CUDA graph has its activations."""
+    if not hasattr(module, "memory_snapshot") or not _has_native_allocator(module):
+        return 0
+    segments = [each for each in module.memory_snapshot() if each["device"] == index]
+    private = [each for each in segments if tuple(each.get("segment_pool_id", _COMMON_POOL)) != _COMMON_POOL]
+    return sum(each["total_size"] - each["allocated_size"] for each in private)
+
+
+def _has_native_allocator(module: Any) -> bool:
+    """Another one, such as cudaMallocAsync, neither lists its segments nor counts what it releases."""
+    return not hasattr(module, "get_allocator_backend") or module.get_allocator_backend() == "native"
 
 
 def _split_like(tensor: Tensor, parts: Sequence[Tensor]) -> Sequence[Tensor]:

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import contextlib
 from collections import defaultdict
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Iterator, Mapping
 from typing import Any, NamedTuple
 
 import torch
@@ -78,7 +78,7 @@ class _MomentPieces:
         self.moments: list[SecondMoment] = []
         self.places: list[slice] = []  # in this rank's part of a round's range
 
-    def split(self, joined: Tensor) -> Sequence[Tensor]:
+    def split(self, joined: Tensor) -> tuple[Tensor, ...]:
         return joined.split_with_sizes([each.numel() for each in self.values])
 
     def select(self, whole: Tensor) -> Tensor:
@@ -168,9 +168,19 @@ class LoopState:
         if write and not self.is_sharded:
             self._broadcast_change_to_ranks(_Changed(second_moments=self._changed_moments))
 
+    def copy_memory_bytes(self) -> tuple[int, int]:
+        flat = self.averaged.build_flat_tensors(is_on_host=False)
+        return flat.lasting_bytes, flat.passing_bytes
+
+    def keep_copies_on_host(self, is_on_host: bool) -> None:
+        self.averaged.keeps_copies_on_host = is_on_host
+
     def second_moment_views(self, span: range) -> list[tuple[Tensor, float, int]] | None:
         if self.is_sharded or self.ranks.is_connected:
             return None
+        pause = self.averaged.between_steps
+        if span in pause.moment_views:
+            return pause.moment_views[span]
         parameters, views = self.averaged.checked_parameters, []
         for index, own, place in self.averaged.positions.overlaps(span.start, span.stop):
             if (moment := self.optimizer_steps.second_moment(parameters, index)) is not None:
@@ -179,6 +189,8 @@ class LoopState:
                     return None
                 view = values.as_strided((own.stop - own.start,), (1,), values.storage_offset() + own.start)
                 views.append((view, moment.bias_correction(), place.start))
+        if pause.is_active:
+            pause.moment_views[span] = views
         return views
 
     def read_second_moments(self, span: range, out: Tensor) -> None:
@@ -208,8 +220,9 @@ class LoopState:
                 tensors[index] = local_tensor(moment.values)
             elif self.is_sharded:  # all ranks must pass on the same pieces
                 tensors[index] = torch.zeros_like(local_tensor(parameters[index]))
+        flat = FlatTensors([*tensors.values()], is_on_host=self.averaged.keeps_copies_on_host)
         with (
-            _FlatViews(FlatTensors([*tensors.values()]), write) as vectors,
+            _FlatViews(flat, write) as vectors,
             self._own_pieces(dict(zip(tensors, vectors, strict=True)), write=write) as pieces,
         ):
             groups, offset = defaultdict[Any, _MomentPieces](_MomentPieces), self._count_own_before(span.start)
@@ -242,6 +255,7 @@ class LoopState:
         return torch.zeros_like(parameters[position]) if found is None else found.values
 
     def write_state(self, flat: Tensor) -> None:
+        self.averaged.between_steps.moment_views.clear()  # a state transfer replaces the optimizer's state too
         with self.optimizer_eval_mode():
             self.averaged.write_flat_state(flat)
         # A state transfer sets these two first.

@@ -72,12 +72,14 @@ class _Pause:
     def __init__(self) -> None:
         self.is_active = False
         self.is_checked = False
+        self.moment_views: dict[range, list[tuple[Tensor, float, int]]] = {}  # of `LoopState.second_moment_views`
 
     def __enter__(self) -> None:
         self.is_active = True
 
     def __exit__(self, *_: object) -> None:
         self.is_active = self.is_checked = False
+        self.moment_views.clear()
 
 
 class ModelState:
@@ -104,6 +106,7 @@ class ModelState:
     ) -> None:
         self.model = model = unwrap_model(model)
         self.num_transfers = 0
+        self.keeps_copies_on_host = False  # see `FlatTensors`
         self._optimizer = momentum_of
         self._extra_patterns = extra_tensors
         self._extra_names = _select_extra_tensors(model, extra_tensors)
@@ -181,17 +184,24 @@ class ModelState:
     def flat_tensors(self) -> FlatTensors:
         """Returns the state's tensors, or this rank's parts of them. It is the same object while they are the same."""
         current = self.current_tensors()
-        if not self._is_flat_checked:
-            tensors = [*map(local_tensor, current)]
-            if not self._flat.is_valid_for(tensors):
-                variances = [index for index, part in enumerate(self._specs) if part.is_variance]
-                flat = FlatTensors(
-                    tensors, num_parameters=len(self.checked_parameters), variances=variances, is_reused=True
-                )
+        is_misplaced = self._flat.is_on_host != self.keeps_copies_on_host
+        if is_misplaced or not self._is_flat_checked:
+            if is_misplaced or not self._flat.is_valid_for([*map(local_tensor, current)]):
+                flat = self.build_flat_tensors(is_on_host=self.keeps_copies_on_host)
                 flat.take_remainders(self._flat)
                 self._flat = flat
             self._is_flat_checked = True
         return self._flat
+
+    def build_flat_tensors(self, *, is_on_host: bool) -> FlatTensors:
+        """Returns new `flat_tensors` without remainders. They take no memory until they are read."""
+        return FlatTensors(
+            [*map(local_tensor, self.current_tensors())],
+            num_parameters=len(self.checked_parameters),
+            variances=[index for index, part in enumerate(self._specs) if part.is_variance],
+            is_reused=True,
+            is_on_host=is_on_host,
+        )
 
     @torch.no_grad()
     def write_flat_state(self, flat: Tensor) -> None:
@@ -394,9 +404,10 @@ def _tensor_identities(model: nn.Module) -> list[Any]:
     """Returns values that change when a tensor is replaced, frozen or unfrozen, or a module changes its mode."""
     modules, seen, found = [model], {model}, list[Any]()
     for module in modules:  # `model.modules()` also builds their names, which takes longer than the rest
-        if module._parameters or module._buffers:
+        parameters, buffers, children = module._parameters, module._buffers, module._modules
+        if parameters or buffers:
             found.append(module.training)
-            for tensor in (*module._parameters.values(), *module._buffers.values()):
+            for tensor in (*parameters.values(), *buffers.values()) if buffers else parameters.values():
                 if type(tensor) not in _PLAIN_CLASSES and tensor is not None:
                     found += id(tensor), tensor.requires_grad
                     tensor = None if is_lazy(tensor) else local_tensor(tensor)
@@ -404,8 +415,8 @@ def _tensor_identities(model: nn.Module) -> list[Any]:
                     found += id(tensor), tensor.shape, tensor.requires_grad
                     if tensor.layout is torch.strided:
                         found += tensor.data_ptr(), tensor.stride()
-        if module._modules:
-            for child in module._modules.values():
+        if children:
+            for child in children.values():
                 if child is not None and child not in seen:
                     seen.add(child)
                     modules.append(child)

@@ -30,7 +30,8 @@ class SecondMoment(NamedTuple):
 
     def bias_correction(self) -> float:
         """Returns the divisor that removes its bias. It waits for the device unless `is_counted_on_host`."""
-        return 1 - math.pow(float(self.beta2), max(1.0, float(self.step)))
+        step = self.step.item() if isinstance(self.step, Tensor) else self.step
+        return 1 - math.pow(self.beta2, max(1.0, step))
 
 
 class _Group:

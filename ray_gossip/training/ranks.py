@@ -147,11 +147,13 @@ class RankGroup:
     def do_all_ranks_arrive(self, *, within_s: float) -> bool:
         """Returns False in rank 0 if another rank does not call this in time. The ranks are disconnected then."""
         if self.rank > 0:
-            self.send(torch.zeros(1, device="cpu"), to=0)
+            self.send(torch.zeros(1, dtype=torch.float32, device="cpu"), to=0)
             return True
         try:
             for member in self._members[1:]:
-                work: Any = distributed.irecv(torch.zeros(1, device="cpu"), member, group=self._message_group)
+                work: Any = distributed.irecv(
+                    torch.zeros(1, dtype=torch.float32, device="cpu"), member, group=self._message_group
+                )
                 work.wait(datetime.timedelta(seconds=within_s))
         except RuntimeError as error:
             if "Timed out" not in str(error):
@@ -187,7 +189,7 @@ class RankGroup:
         return values
 
     def wait_for_all(self) -> None:
-        self.all_reduce_sum(torch.zeros(1, device="cpu"))
+        self.all_reduce_sum(torch.zeros(1, dtype=torch.float32, device="cpu"))
 
     def share_file(self, file: int | None) -> int:
         """Returns a descriptor of the open file that rank 0 passes. The other ranks pass None, and own the result.
@@ -202,7 +204,7 @@ class RankGroup:
         with contextlib.suppress(OSError):
             if file is None and os.path.samestat(Path(path).stat(), status):
                 file = os.open(path, os.O_RDWR)
-        if self.all_reduce_sum(torch.tensor([float(file is None)], device="cpu")) or file is None:
+        if self.all_reduce_sum(torch.tensor([int(file is None)], device="cpu")) or file is None:
             raise UserError("the ranks of a sharded peer cannot share memory: run them as one user, in one container")
         return file
 

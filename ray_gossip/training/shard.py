@@ -61,3 +61,8 @@ class Shard:
     def locate(self, begin: int, end: int) -> list[range]:
         """Returns where a range of its own vector lies in the whole one."""
         return [self.ranges[index][span] for index, span, _ in self._own.overlaps(begin, end)]
+
+    def pair_views(self, own: Tensor, whole: Tensor) -> Iterator[tuple[Tensor, Tensor]]:
+        """Yields each of its ranges as a view of its own vector, and as one of the whole vector."""
+        for begin, span in zip(self._own.begins, self.ranges, strict=False):
+            yield own[begin : begin + len(span)], whole[span.start : span.stop]

@@ -65,6 +65,12 @@ class TrainingState(Protocol):
             write: changes to them are changes to the state.
         """
 
+    def copy_memory_bytes(self) -> tuple[int, int]:
+        """Returns the device memory that `flat_views` needs at all times, and how much more while it is open."""
+
+    def keep_copies_on_host(self, is_on_host: bool) -> None:
+        """Says whether `flat_views` must take host memory instead. It then waits for the device."""
+
     def second_moment_views(self, span: range) -> list[tuple[torch.Tensor, float, int]] | None:
         """Returns Adam's second moments of a range, for kernels that change them in place. Call it inside `flat_views`.
 

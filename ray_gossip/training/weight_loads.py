@@ -54,7 +54,7 @@ class WeightLoads:
         if (state := self._sharded) is not None and (self._before or state.ranks.rank > 0):
             if state.ranks.rank == 0:
                 state.run_in_other_ranks(_take_change_in_other_rank)
-            has_changed = bool(state.ranks.all_reduce_sum(torch.tensor([float(has_changed)], device="cpu")))
+            has_changed = bool(state.ranks.all_reduce_sum(torch.tensor([int(has_changed)], device="cpu")))
         if has_changed:
             self._averaged.drop_remainders()
         self._before.clear()

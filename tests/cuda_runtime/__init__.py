@@ -35,6 +35,7 @@ class Counts(NamedTuple):
     """What a process has done so far. Waits without new work between them count as one."""
 
     kernels: int
+    copies: int  # from and to the host
     collectives: int
     waits: int  # of the main thread, including blocking copies
     background_waits: int

@@ -23,7 +23,8 @@ constexpr int kMultiprocessors = 108, kMajor = 8, kSharedBytes = 48 << 10;  // o
 
 // In the order of `Counts` in __init__.py.
 enum Count {
-  kKernels, kCollectives, kWaits, kBackgroundWaits, kBytesToHost, kBytesToDevice, kCopyNs, kPinned, kContexts, kEnd
+  kKernels, kCopies, kCollectives, kWaits, kBackgroundWaits, kBytesToHost, kBytesToDevice, kCopyNs, kPinned,
+  kContexts, kEnd
 };
 std::atomic<long> counts[kEnd];
 
@@ -47,6 +48,7 @@ int use_device() {
 
 int enqueue(Count count, long amount = 1) {
   counts[count] += amount;
+  counts[kCopies] += count == kBytesToHost || count == kBytesToDevice;
   is_drained = false;
   return use_device();
 }

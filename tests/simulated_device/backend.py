@@ -25,14 +25,13 @@ class DeviceModule(types.ModuleType):
     """`torch.sim`: the part of `torch.cuda` that every accelerator has.
 
     Attributes:
-        counts: `bytes_to_device`, `bytes_to_host`, `transfers`, `side_bytes_to_host`, `collectives`, `races`, and the
+        counts: `bytes_to_device`, `bytes_to_host`, `transfers`, `collectives`, `races`, and the
             waits for the device, which include blocking copies: `waits` of the threads that have used the default
             stream, and `background_waits` of the others.
         has_bfloat16, is_capturing, memory_bytes: tests set these to imitate an old GPU, the capture of a graph, or a
             small GPU.
-        has_faulty_streams: a test sets this so that copies on other streams than the default one do nothing.
+        has_faulty_streams: a test sets this so that queued copies from and to the host do nothing.
         can_register_memory: a test clears this so that existing memory cannot be pinned.
-        checks_sources: a test clears this if the host may change pinned memory that a copy still reads.
     """
 
     Event = streams.Event
@@ -47,7 +46,6 @@ class DeviceModule(types.ModuleType):
         self.memory_bytes = 2**34
         self.has_faulty_streams = False
         self.can_register_memory = True
-        self.checks_sources = True
         self.sync_debug_mode = "default"
 
     def is_available(self):
@@ -205,14 +203,11 @@ def _copy(target, source, non_blocking=False):
     is_to_host = is_on_device(source)
     streams.counts["transfers"] += 1
     streams.counts["bytes_to_host" if is_to_host else "bytes_to_device"] += source.nbytes
-    streams.counts["side_bytes_to_host"] += source.nbytes * (
-        is_to_host and thread_state.stream is not streams.DEFAULT_STREAM
-    )
     on_host, on_device = (to, values) if is_to_host else (values, to)
     if not (on_host.is_pinned() and non_blocking and on_host.is_contiguous()):  # CUDA goes through pageable memory
         thread_state.stream.synchronize()
         to.copy_(values)
-    elif not torch.sim.has_faulty_streams or thread_state.stream is streams.DEFAULT_STREAM:
+    elif not torch.sim.has_faulty_streams:
         streams.copy_late(on_host, on_device, is_to_host=is_to_host)
     return target
 

@@ -218,9 +218,7 @@ def _finish_copies(clock):
     for _, _, pinned, values, is_to_host in ended:
         if is_to_host:
             pinned.copy_(values)
-        elif torch.sim.checks_sources and not pinned.view(-1).view(torch.uint8).equal(
-            values.view(-1).view(torch.uint8)
-        ):
+        elif not pinned.view(-1).view(torch.uint8).equal(values.view(-1).view(torch.uint8)):
             _raise_race("the host has changed pinned memory that a copy may still have read: a wait is missing")
 
 

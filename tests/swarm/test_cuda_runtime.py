@@ -1,5 +1,6 @@
 """Real peers on torch's CUDA host code. Each `check_` function runs in a process that has the stand-in runtime."""
 
+import gc
 import time
 
 import pytest
@@ -7,6 +8,7 @@ import torch
 from torch import distributed, nn
 
 import ray_gossip
+from benchmarks.support.lone_rounds import LonePeer, build_gpt2, build_resnet18, count_round
 from benchmarks.support.real_peers import START_S, RemotePeer, RemotePeerGroup
 from ray_gossip import config
 from ray_gossip.cli.plan.costs import measure_costs
@@ -88,8 +90,8 @@ def check_own_loop(is_scaled):
     size = sum(each.numel() for each in make_model().parameters())
     for counts, outcome, contexts in found:
         assert (counts.waits, outcome, contexts) == (0, "averaged", [3]), found
-        # The two parts of its slice, the mean, and its own message.
-        assert 8 * counts.bytes_to_device / num_rounds / size == pytest.approx(3 * 4.25, rel=0.1)
+        # The mean, and its own message.
+        assert 8 * counts.bytes_to_device / num_rounds / size == pytest.approx(2 * 4.25, rel=0.1)
 
 
 @pytest.mark.parametrize("is_scaled", [pytest.param(False, marks=pytest.mark.slow), True])
@@ -128,6 +130,76 @@ def check_costs_are_measured():
 @pytest.mark.slow
 def test_plan_measures_on_the_device_and_unpins_its_memory(on_cuda):
     on_cuda(check_costs_are_measured)
+
+
+def count_launches(build, form):
+    return count_round(LonePeer(*build(form)), num_rounds=20)
+
+
+def test_round_of_resnet_with_channels_last_takes_few_launches(on_cuda):
+    found = on_cuda(count_launches, build_resnet18, "channels_last")
+    assert found["kernels"] + found["copies"] <= 60
+    assert found["waits"] == 0
+
+
+@pytest.mark.slow
+def test_round_in_bfloat16_takes_few_more_launches(on_cuda):
+    wide, narrow = (on_cuda(count_launches, build_gpt2, dtype) for dtype in (torch.float32, torch.bfloat16))
+    assert narrow["kernels"] <= 1.5 * wide["kernels"]
+    assert narrow["waits"] == wide["waits"] == 0
+
+
+def make_lone_peer():
+    """Returns a peer with 20 million parameters in bfloat16, on a device that has had no peak."""
+    gc.collect()
+    torch.cuda.empty_cache()
+    torch.cuda.reset_peak_memory_stats()
+    model = nn.ParameterList(torch.empty(10**7, dtype=torch.bfloat16, device="cuda") for _ in range(2))
+    return LonePeer(model, torch.optim.SGD(model.parameters()))
+
+
+def fill_device():
+    """Leaves less than a float32 copy of that model takes."""
+    torch.cuda.empty_cache()
+    return torch.empty(torch.cuda.mem_get_info()[0] - 30 * 10**6, dtype=torch.uint8, device="cuda")
+
+
+def check_private_pool_is_not_free():
+    peer, pool = make_lone_peer(), torch.cuda.MemPool()
+    with torch.cuda.use_mem_pool(pool):  # it leaves room for the reference and the remainder, but not to work
+        torch.empty(torch.cuda.mem_get_info()[0] - 200 * 10**6, dtype=torch.uint8, device="cuda")
+    peer.run_round()
+    assert ["where training leaves" in each.text for each in peer.notices] == [True]
+
+
+def check_full_device_falls_back_to_cpu():
+    peer = make_lone_peer()
+    peer.run_round()
+    _held = fill_device()
+    peer.run_round()
+    assert ["ran out of memory" in each.text for each in peer.notices] == [True]
+
+
+def check_only_repeated_peak_keeps_rounds_on_cpu():
+    peer = make_lone_peer()
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr("ray_gossip.gossip.exchange._RECHECK_ROUNDS", 0)  # it checks in the rounds 1, 2 and 4
+        for has_peak in (True, True, False, False):
+            assert len(peer.notices) <= 1
+            if has_peak:
+                fill_device()
+                torch.cuda.empty_cache()
+            peer.run_round()
+    assert "where training leaves" in peer.notices[0].text
+    assert peer.notices[1].text == "its rounds now compute on cuda:0"
+
+
+@pytest.mark.parametrize(
+    "check",
+    [check_private_pool_is_not_free, check_full_device_falls_back_to_cpu, check_only_repeated_peak_keeps_rounds_on_cpu],
+)
+def test_rounds_compute_where_memory_allows(on_cuda, check):
+    on_cuda(check)
 
 
 def train_two_sharded_peers():

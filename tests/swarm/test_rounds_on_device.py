@@ -23,7 +23,7 @@ from tests import simulated_device
 from tests.swarm.test_simulated_device import keep_fork_server, make_trainer
 from tests.swarm.workers import RUN_S, only, run, start_workers
 
-SIZE = 600_000  # so that the device averages its slice
+SIZE = 600_000
 STEP_S = 0.02  # of the device
 SLOW_STEP_S = 0.3  # a round fits into it even on a busy machine
 
@@ -38,7 +38,7 @@ def on_device():
 def make_link():
     """Returns a link, and two tensors of its memory that each reach over two pinned pieces."""
     memory = torch.zeros(3 * 2**23, dtype=torch.uint8)
-    link = DeviceLink(torch.device("sim", 0), memory, trial=memory[:64], lasting_bytes=0)
+    link = DeviceLink(torch.device("sim", 0), memory, trial=memory[:64])
     return link, [memory[piece * 2**23 - 1 :][:2] for piece in (1, 2)]
 
 
@@ -132,11 +132,7 @@ class VectorPeer(GossipPeer):
         assert torch.sim.counts["races"] == 0
         references = [each.values.cpu() for each in self.engine.codec.planner.references.values()]
         notices = [notice.text for notice in self.engine.notices]
-        return reports, self.state.values.cpu(), references, notices, torch.sim.counts["side_bytes_to_host"]
-
-    def hang_device(self, seconds):
-        torch.sim.checks_sources = False  # the late task reads the parts of later rounds, and its result is dropped
-        self.engine.exchange.rank.link._stream.sleep(seconds)
+        return reports, self.state.values.cpu(), references, notices
 
     def train(self, wait_every):
         """Returns the step time that the engine has measured, and the reports of the second half of the steps."""
@@ -161,14 +157,12 @@ def check_device_and_cpu_average(compression, attributes, notice):
     options = pair_config(steps=1, overlap=False, compression=compression)
     with start_swarm(options, size, build=functools.partial(VectorPeer, **attributes)) as peers:
         found = peers.call_with_per_peer_argument(VectorPeer.move_and_average, changes)
-    own_means = found[0][-1] - 2**20  # without the check of the copies
-    assert (own_means > 8 * SIZE / 2 / 4) == (notice in (None, "cannot pin")), own_means
     mean = changes.sum(dim=1).mean(dim=0)
     for reports, values, *_ in found:
         assert {report.outcome for report in reports} == {"averaged"}
         assert {report.bits for report in reports[3:]} == {2 if compression == "2bit" else None}
         assert (values - mean).norm() < 0.01 * mean.norm()
-    (_, _, references, notices, _), (_, _, cpu_references, *_) = found
+    (_, _, references, notices), (_, _, cpu_references, *_) = found
     assert len(references) == (compression == "2bit")
     torch.testing.assert_close(references, cpu_references, rtol=0, atol=0)
     assert [notice in text for text in notices] == ([True] if notice else []), notices
@@ -181,7 +175,6 @@ def test_peer_on_device_averages_with_peer_on_cpu(on_device, compression):
 
 FALLBACKS = {
     "no room for references": ({"memory_bytes": 8 * SIZE}, "where training leaves"),
-    "no room for the mean": ({"memory_bytes": 48 * SIZE}, "averages its slice on the CPU"),
     "faulty copies": ({"has_faulty_streams": True}, "differed from a blocking one"),
     "no pinned memory": ({"can_register_memory": False}, "cannot pin"),
 }
@@ -191,26 +184,6 @@ FALLBACKS = {
 @pytest.mark.parametrize(("attributes", "notice"), FALLBACKS.values(), ids=FALLBACKS)
 def test_rounds_fall_back_and_say_why(on_device, attributes, notice):
     on_device(check_device_and_cpu_average, "2bit", attributes, notice)
-
-
-def check_hung_device_holds_up_nobody():
-    changes, hung_s = torch.randn(2, 3, SIZE, generator=torch.Generator().manual_seed(0)), 6.0
-    with start_swarm(pair_config(steps=1, overlap=False, compression="4bit"), SIZE, build=VectorPeer) as peers:
-        peers.call_with_per_peer_argument(VectorPeer.move_and_average, changes)
-        peers[0].call(VectorPeer.hang_device, hung_s)
-        ends_at = time.monotonic() + hung_s
-        during = peers.call_with_per_peer_argument(VectorPeer.move_and_average, changes)
-        time.sleep(max(0.0, ends_at + 1 - time.monotonic()))
-        after = peers.call_with_per_peer_argument(VectorPeer.move_and_average, changes)
-    assert [report.outcome for each in (during, after) for report in each[1][0]] == ["averaged"] * 6
-    assert sum(report.allreduce_s for report in during[1][0]) < hung_s / 2
-    assert after[0][-1] - during[0][-1] > 3 * SIZE / 2 / 2  # the device is used again
-    torch.testing.assert_close(after[0][2], after[1][2], rtol=0, atol=0)
-
-
-@pytest.mark.slow
-def test_network_process_averages_its_slice_while_the_device_hangs(on_device):
-    on_device(check_hung_device_holds_up_nobody)
 
 
 def choices_of_auto(wait_every):
@@ -283,11 +256,7 @@ def assert_no_waits(name, counts_by_step, reports):
     first_step = first.local_step + first.staleness_steps
     counts = counts_by_step[min(last.local_step, len(counts_by_step) - 1)] - counts_by_step[first_step]
     num_rounds = sum(first_step < report.local_step <= last.local_step for report in reports)
-    share = (
-        (counts["bytes_to_host"] - counts["side_bytes_to_host"])
-        / num_rounds
-        / sum(parameter.nbytes for parameter in make_model().parameters())
-    )
+    share = counts["bytes_to_host"] / num_rounds / sum(parameter.nbytes for parameter in make_model().parameters())
     print(f"{name}: {last.local_step - first_step} steps, {dict(counts)}, 1/{1 / share:.1f} to the host in a round")
     assert num_rounds >= 3, reports
     assert counts["waits"] == counts["races"] == 0, counts

@@ -79,7 +79,7 @@ def _measure_arithmetic(bits: int, num_fragments: int, device: torch.device) -> 
     gossip = GossipConfig.model_validate({"compression": compression, "fragments": num_fragments})
     model, memory = torch.nn.ParameterList([torch.rand(size, device=device)]), SharedBuffers(size)
     state, layout = LoopState(model, ModelState(model)), BlockLayout(size, size, num_fragments)
-    link = HostLink() if device.type == "cpu" else DeviceLink(device, memory.whole, trial=memory.trial, lasting_bytes=0)
+    link = HostLink() if device.type == "cpu" else DeviceLink(device, memory.whole, trial=memory.trial)
     codec = Codec(gossip, layout)
     codec.start(torch.zeros(size), num_axes=int(gossip.has_moving_references), is_shared=True)
     codec.move_to(link)

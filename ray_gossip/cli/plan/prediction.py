@@ -301,5 +301,5 @@ def predict(
         host_bytes=host_memory_bytes(resized, state_bytes, num_peers=num_peers, is_cpu=not conditions.has_gpu)
         + int(state_bytes) * (conditions.num_shards > 1),  # a copy of the model
         gpu_bytes=conditions.has_gpu
-        * device_memory_bytes(resized, state_bytes, num_peers=num_peers, num_shards=conditions.num_shards),
+        * device_memory_bytes(resized, state_bytes / conditions.num_shards, num_peers=num_peers),
     )

@@ -12,4 +12,5 @@ def test_memory_includes_one_reference_for_each_axis_of_the_grid(num_peers, num_
     assert host_memory_bytes(gossip, 100, num_peers=num_peers) == 100 * (
         3 + 1.5 * num_references
     )  # half for a residual
-    assert device_memory_bytes(gossip, 1e9, num_peers=num_peers) == 1.5e9 * num_references + workspace_bytes(1e9)
+    assert device_memory_bytes(gossip, 1e9, num_peers=num_peers) == 1e9 * num_references + workspace_bytes(1e9)
+    assert host_memory_bytes(gossip, 100, num_peers=num_peers, is_cpu=False) == 300 + 50 * num_references

@@ -1,0 +1,123 @@
+"""Runs the training thread's side of rounds without a swarm, and counts its launches on `tests/cuda_runtime`."""
+
+from __future__ import annotations
+
+import statistics
+import time
+from collections.abc import Callable
+from types import SimpleNamespace
+from typing import Any
+
+import torch
+from torch import nn
+from torch.optim import Optimizer
+
+from ray_gossip import config, models
+from ray_gossip.codec.codec import Codec
+from ray_gossip.codec.planning import RoundConditions
+from ray_gossip.codec.quantization import BlockLayout
+from ray_gossip.codec.round_result import RoundResult
+from ray_gossip.events.records import Notice
+from ray_gossip.gossip.exchange import StateExchange
+from ray_gossip.joining.snapshot import Snapshot
+from ray_gossip.link.shared_memory import SharedBuffers
+from ray_gossip.protocol.members import Pace
+from ray_gossip.training.loop_state import LoopState
+from ray_gossip.training.model_state import ModelState
+from tests import cuda_runtime
+
+_LAUNCH_MS = 0.004  # what a real driver adds to each kernel or copy
+
+
+class LonePeer:
+    """A peer whose rounds of four bits all average, with the mean that is in `memory.answer`. Its reference is 0."""
+
+    def __init__(self, model: nn.Module, optimizer: Optimizer, *, is_sampled: bool = False) -> None:
+        self.state = LoopState(model, averaged := ModelState(model), optimizer)
+        for parameter in model.parameters():
+            parameter.grad = parameter.detach().clone()
+        optimizer.step()
+        self.state.optimizer_steps.record(optimizer)
+        options = config.load(overrides=["gossip.compression=4bit", "swarm.num_peers=4"])
+        self.memory = SharedBuffers(averaged.size)
+        self.notices: list[Notice] = []
+        self.codec = Codec(options.gossip, BlockLayout(averaged.size, averaged.num_parameters))
+        network: Any = SimpleNamespace(memory=self.memory, notices=self.notices, view=SimpleNamespace(present=()))
+        snapshot = Snapshot(self.memory.snapshot, averaging_state=list, usual_step_s=float)
+        self._exchange = StateExchange(options, network, snapshot, self.codec)
+        self._exchange.attach(self.state)
+        self._exchange.start(is_shared=True)
+        self._is_sampled = is_sampled
+        self._round = 0
+
+    def encode(self) -> Callable[[], None] | None:
+        update = self.state.optimizer_steps.describe_update(self.state.parameters)
+        conditions = RoundConditions(
+            pace=Pace() if update is None else Pace(4, True),
+            update=update,
+            has_second_moments=self.state.optimizer_steps.has_second_moments,
+            is_sampled=self._is_sampled,
+        )
+        return self._exchange.encode(self._round, conditions)
+
+    def apply(self) -> None:
+        self._exchange.end_round(RoundResult(round=self._round, outcome="averaged", plan=self.codec.planner.plan))
+        self._round += 1
+
+    def run_round(self) -> None:
+        with self.state.averaged.between_steps:
+            self.encode()
+            self.apply()
+
+
+def build_resnet18(memory_format: str) -> tuple[nn.Module, Optimizer]:
+    options = config.load(overrides=["model.name=resnet18"]).model
+    model: Any = models.build(options, in_shape=(3, 32, 32), num_classes=10, seed=0)
+    model.to("cuda", memory_format=getattr(torch, memory_format))
+    return model, torch.optim.SGD(model.parameters(), 0.1, momentum=0.9)
+
+
+def build_gpt2(dtype: torch.dtype) -> tuple[nn.Module, Optimizer]:
+    """Returns a model with the 148 tensors of GPT-2."""
+    with torch.device("cuda"):
+        layers = [nn.TransformerEncoderLayer(768, 12, 3072) for _ in range(12)]
+        model = nn.Sequential(nn.Embedding(50257, 768), nn.Embedding(1024, 768), *layers, nn.LayerNorm(768)).to(dtype)
+    return model, torch.optim.AdamW(model.parameters(), fused=True)
+
+
+def count_round(peer: LonePeer, *, num_rounds: int = 60) -> dict[str, float]:
+    found = _count(peer.run_round, num_rounds)
+    if peer.notices:
+        raise RuntimeError(peer.notices[0].text)
+    return found
+
+
+def count_resnet18_step() -> dict[str, float]:
+    """The stand-in lacks cuDNN, without which a convolution loops over the batch. So the batch has one image."""
+    model, optimizer = build_resnet18("contiguous_format")
+    images, labels = torch.zeros(1, 3, 32, 32, device="cuda"), torch.zeros(1, dtype=torch.int64, device="cuda")
+
+    def step() -> None:
+        optimizer.zero_grad()
+        with torch.autocast("cuda", torch.bfloat16):
+            outputs = model(images)
+        torch.autograd.backward(nn.functional.cross_entropy(outputs.float(), labels))
+        optimizer.step()
+
+    with torch.backends.cudnn.flags(enabled=False), torch.autograd.set_multithreading_enabled(False):
+        return _count(step, 60)
+
+
+def _count(work: Callable[[], None], num_calls: int) -> dict[str, float]:
+    """Returns the mean counts of a call, and its median time in this thread."""
+    for _ in range(2):
+        work()
+    first, times_ms = cuda_runtime.read_counts(), []
+    for _ in range(num_calls):
+        before, started_s = cuda_runtime.read_counts(), time.thread_time()
+        work()
+        took_s, counts = time.thread_time() - started_s, cuda_runtime.read_counts().since(before)
+        times_ms.append(1000 * took_s - counts.copy_ns / 1e6 + _LAUNCH_MS * (counts.kernels + counts.copies))
+    total = cuda_runtime.read_counts().since(first)
+    means = {name: getattr(total, name) / num_calls for name in ("kernels", "copies", "waits")}
+    return means | {"host_ms": statistics.median(times_ms)}
