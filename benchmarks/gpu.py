@@ -384,8 +384,8 @@ def costs_for_plan() -> dict[str, float]:
         name: each for name, each in asdict(measure_costs(GossipConfig(), has_gpu=True)).items() if name != "source"
     }
     print_table(
-        "ns for each parameter at four bits, and for each byte",
-        ["scan", "quantize and apply", "mean", "AES and TCP"],
+        "ns for each round, for each parameter at four bits, and for each byte",
+        ["round", "scan", "quantize and apply", "mean", "AES and TCP"],
         [[1e9 * each for each in costs.values()]],
     )
     return costs

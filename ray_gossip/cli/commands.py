@@ -180,15 +180,16 @@ def handle_plan(options: Namespace, _: GracefulStop) -> int:
         config = load_config(options.config, needs_secrets=False)
         num_peers = options.peers or config.swarm.num_peers
         plans.check_can_predict(config, num_peers)
+        averaged = None if options.parameters else plans.build_averaged_state(config)
         conditions = plans.Conditions(
             num_peers=num_peers,
             step_s=(options.step_ms or STEP_MS) / 1000,
             bytes_per_s=bytes_per_s,
             lifetime_s=3600 * (options.mtbf or MTBF_HOURS),
-            state_bytes=4 * options.parameters if options.parameters else plans.averaged_state_bytes(config),
+            state_bytes=4 * (options.parameters if averaged is None else averaged.size),
             peers_per_node=options.peers_per_node,
         )
-        conditions = plans.describe_peer(config, conditions, is_sharded=options.sharded)
+        conditions = plans.describe_peer(config, conditions, is_sharded=options.sharded, averaged=averaged)
         result = plans.print_plan(config, conditions, plot=options.plot, stream=stream)
     if options.json:
         print(dump_json(result), file=failsafe_stream(sys.stdout), flush=True)

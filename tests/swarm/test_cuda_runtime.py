@@ -14,6 +14,8 @@ from ray_gossip import config
 from ray_gossip.cli.plan.costs import measure_costs
 from ray_gossip.config import GossipConfig
 from ray_gossip.events.records import Notice, PeerFinished, PeerStarted, RoundReport
+from ray_gossip.training.host_link import MemoryCheck
+from ray_gossip.training.model_state import ModelState
 from tests import cuda_runtime, simulated_device
 from tests.swarm.test_sharded import fsdp, pretend_machines
 from tests.swarm.test_simulated_device import keep_fork_server
@@ -123,7 +125,12 @@ def test_builtin_loop_trains_and_averages_on_cuda(on_cuda, overrides):
 
 
 def check_costs_are_measured():
-    assert measure_costs(GossipConfig(), has_gpu=True).source == "measured here, on cuda (No GPU)"
+    mem_get_info = torch.cuda.mem_get_info
+    with pytest.MonkeyPatch.context() as patch:  # torch 2.4 refuses a device without an index
+        patch.setattr(torch.cuda, "mem_get_info", lambda index: mem_get_info(int(index)))
+        MemoryCheck().require(torch.device("cuda"), lasting_bytes=0, passing_bytes=0)
+        costs = measure_costs(GossipConfig(), has_gpu=True, averaged=ModelState(make_model()))
+    assert costs.source == "measured here, on cuda (No GPU)"
     assert cuda_runtime.read_counts().pinned_bytes == 0
 
 

@@ -5,6 +5,7 @@ from __future__ import annotations
 import socket
 import threading
 import time
+import timeit
 from collections.abc import Callable
 from dataclasses import dataclass
 from typing import TYPE_CHECKING
@@ -15,102 +16,146 @@ from ray_gossip.mixing.bit_budget import ENOUGH_BITS, MAX_STRIPES
 if TYPE_CHECKING:
     import torch
 
+    from ray_gossip.training.model_state import ModelState
+
 _CPU_VALUES, _GPU_VALUES = 2**22, 2**27  # more than a cache holds
-_NUM_TRIES = 3
+_NUM_TRIES, _NUM_SHORT_TRIES = 3, 30
 _MESSAGE_BYTES, _NUM_MESSAGES = 2**21, 8
 
-# Without a GPU to measure: the bytes that the operations of a round read and write for each parameter, as torch's
-# dispatcher counts them, and usual rates of an A100's memory and of PCIe 4.
+# Without a GPU to measure: the bytes that the operations of a round read and write for each parameter, and usual rates
+# of an A100's memory and of PCIe 4.
 _GPU_BYTES_PER_S, _PCIE_BYTES_PER_S = 1.5e12, 25e9
 _SCAN_BYTES = 36
-_SEND_BYTES, _FLOAT_SEND_BYTES = 150, 24
-_MEAN_BYTES, _FLOAT_MEAN_BYTES = 75, 23
+_SEND_BYTES, _FLOAT_SEND_BYTES = 96, 24
+_LAUNCHES_S = 50 * 12e-6  # what the launches of a round add to the same calls on the CPU: `benchmarks/large_models.py`
 
 
 @dataclass(frozen=True, kw_only=True)
 class Costs:
     """Seconds of one core, or of one GPU."""
 
+    fixed_s: float = 0.0  # of the training thread in each round: it grows with the tensors, but not with their size
     scan_s: float = 0.0  # to read and to change a parameter, whether the round sends it or not
     send_s: float = 0.0  # further, to quantize one and to apply its mean
-    mean_s: float = 0.0  # to average a peer's slice, for each parameter that the round sends
-    byte_s: float = 0.0  # of a core in any case: to encrypt and send a byte, and to receive and decrypt one
+    mean_s: float = 0.0  # of a core in any case: to average a peer's slice, for each parameter that the round sends
+    byte_s: float = 0.0  # the same: to encrypt and send a byte, and to receive and decrypt one
     source: str = ""  # says how they were found
 
 
-def measure_costs(gossip: GossipConfig, *, has_gpu: bool) -> Costs:
-    """Returns the costs at the usual bits of these settings. It takes about a second."""
+def measure_costs(gossip: GossipConfig, *, has_gpu: bool, averaged: ModelState | None = None) -> Costs:
+    """Returns the costs at the usual bits of these settings. It takes a second, and more if it compiles the kernels.
+
+    Args:
+        averaged: the state of the config's model, which is of no use afterwards. None: a model of one tensor.
+    """
+
+    from ray_gossip.codec.kernel_cache import CACHE
     from ray_gossip.training.device import CPU, describe_device, standalone_device
 
     bits = ENOUGH_BITS if gossip.is_quantized and gossip.compression == "auto" else gossip.bits
-    device, byte_s = standalone_device() if has_gpu else CPU, _measure_byte_s()
+    device = standalone_device() if has_gpu else CPU
+    remark = "" if CACHE.wait() else f", without the fused kernels ({CACHE.failure or 'they are still compiling'})"
+    miniature = _build_vector(1, device) if averaged is None else _shrink(averaged, device)
+    fixed_s = _time_shortest(_prepare_round(miniature, bits, is_fused=not has_gpu), _NUM_SHORT_TRIES)
     if has_gpu and device == CPU:
-        copy_s, is_float = bits / 8 / _PCIE_BYTES_PER_S, bits == 32
-        return Costs(
-            scan_s=_SCAN_BYTES / _GPU_BYTES_PER_S,
-            send_s=(_FLOAT_SEND_BYTES if is_float else _SEND_BYTES) / _GPU_BYTES_PER_S + 3 * copy_s,
-            mean_s=(_FLOAT_MEAN_BYTES if is_float else _MEAN_BYTES) / _GPU_BYTES_PER_S + 1.25 * copy_s,
-            byte_s=byte_s,
-            source="calculated for an A100, since this machine has no GPU; those of AES and TCP were measured here",
+        fixed_s += _LAUNCHES_S
+        scan_s = _SCAN_BYTES / _GPU_BYTES_PER_S
+        send_s = (_FLOAT_SEND_BYTES if bits == 32 else _SEND_BYTES) / _GPU_BYTES_PER_S
+        send_s += 3 * bits / 8 / _PCIE_BYTES_PER_S  # the message goes to the host, and returns with the mean
+        source = "calculated for an A100, since this machine has no GPU; those of the host were measured here"
+    else:
+        size = _CPU_VALUES if device == CPU else _GPU_VALUES
+        whole_s, fragment_s = (
+            _time_shortest(_prepare_round(_build_vector(size, device), bits, num_fragments=count)) / size
+            for count in (1, MAX_STRIPES)
         )
-    whole_s, mean_s = _measure_arithmetic(bits, 1, device)
-    fragment_s, _ = _measure_arithmetic(bits, MAX_STRIPES, device)
-    send_s = max(0.0, whole_s - fragment_s) / (1 - 1 / MAX_STRIPES)
-    source = f"measured here, on {'one core' if device == CPU else describe_device(device)}"
-    return Costs(scan_s=max(0.0, whole_s - send_s), send_s=send_s, mean_s=mean_s, byte_s=byte_s, source=source)
+        send_s = max(0.0, whole_s - fragment_s) / (1 - 1 / MAX_STRIPES)
+        scan_s = max(0.0, whole_s - send_s)
+        source = f"measured here, on {'one core' if device == CPU else describe_device(device)}"
+    mean_s, byte_s = _measure_mean_s(bits), _measure_byte_s()
+    return Costs(fixed_s=fixed_s, scan_s=scan_s, send_s=send_s, mean_s=mean_s, byte_s=byte_s, source=source + remark)
 
 
-def _measure_arithmetic(bits: int, num_fragments: int, device: torch.device) -> tuple[float, float]:
-    """Returns the seconds for each parameter of a peer's own work, and of the mean of its slice in a group of four."""
+def _build_vector(size: int, device: torch.device) -> torch.nn.Module:
     import torch
 
+    return torch.nn.ParameterList([torch.rand(size, dtype=torch.float32, device=device)])
+
+
+def _shrink(averaged: ModelState, device: torch.device) -> torch.nn.Module:
+    """Returns the model with two values in each averaged tensor. A round then takes only its calls, and no memory."""
+    import torch
+
+    from ray_gossip.training.named_tensors import iter_named_tensors
+
+    names = set(averaged.averaged_names())
+    for found in iter_named_tensors(averaged.model):
+        if found.name in names:
+            found.tensor.data = torch.ones(2, dtype=found.tensor.dtype, device=device)
+    return averaged.model
+
+
+def _prepare_round(
+    model: torch.nn.Module, bits: int, *, num_fragments: int = 1, is_fused: bool = True
+) -> Callable[[], None]:
+    """Returns a function that encodes and applies a round, and waits for the device."""
     from ray_gossip.codec.codec import Codec
+    from ray_gossip.codec.fused import FusedCodec
     from ray_gossip.codec.planning import RoundConditions
-    from ray_gossip.codec.quantization import BLOCK, BlockLayout
+    from ray_gossip.codec.quantization import BlockLayout
     from ray_gossip.codec.round_result import RoundResult
-    from ray_gossip.codec.slice_mean import MeanTask, average
     from ray_gossip.link.shared_memory import SharedBuffers
     from ray_gossip.training.host_link import DeviceLink, HostLink
     from ray_gossip.training.loop_state import LoopState
     from ray_gossip.training.model_state import ModelState
 
-    size = _CPU_VALUES if device.type == "cpu" else _GPU_VALUES
     compression = {32: "none", 16: "fp16"}.get(bits, f"{bits}bit")
     gossip = GossipConfig.model_validate({"compression": compression, "fragments": num_fragments})
-    model, memory = torch.nn.ParameterList([torch.rand(size, device=device)]), SharedBuffers(size)
-    state, layout = LoopState(model, ModelState(model)), BlockLayout(size, size, num_fragments)
+    state = LoopState(model, averaged := ModelState(model))
+    memory, device = SharedBuffers(averaged.size), state.parameters[0].device
     link = HostLink() if device.type == "cpu" else DeviceLink(device, memory.whole, trial=memory.trial)
-    codec = Codec(gossip, layout)
-    codec.start(torch.zeros(size), num_axes=int(gossip.has_moving_references), is_shared=True)
+    layout = BlockLayout(averaged.size, averaged.num_parameters, num_fragments)
+    codec = FusedCodec(gossip, layout) if is_fused else Codec(gossip, layout)
+    codec.start(memory.snapshot, num_axes=int(gossip.has_moving_references), is_shared=True)
     codec.move_to(link)
 
     def run_round() -> None:
-        result = RoundResult(round=0, outcome="averaged", plan=codec.planner.choose(0, RoundConditions(within_s=1.0)))
-        codec.encode(state, memory.message)
-        codec.end_round(result, state, memory.message)
-
-    residual = torch.zeros(layout.num_rows // 4, layout.num_stripes, BLOCK, dtype=torch.float32).numpy()
-
-    def average_slice() -> None:
-        plan = codec.planner.plan
-        parts = [each.view(-1).numpy().data for each in layout.message(memory.message, plan).blocks.chunk(4)]
-        answer = layout.message(memory.answer, plan).blocks[: len(residual)].numpy()
-        task = MeanTask("none", [1.0] * 4, [bits] * 4, bits, stripe_ranges=[*layout.stripe_ranges(plan)])
-        average(task._replace(residual=residual, sampled=slice(1)) if bits < 32 else task, parts, [answer])
-
-    def timed(work: Callable[[], None]) -> float:
-        started = time.perf_counter()
-        work()
+        with averaged.between_steps:
+            plan = codec.planner.choose(0, RoundConditions(is_sampled=False))
+            codec.encode(state, memory.message)
+            codec.end_round(RoundResult(round=0, outcome="averaged", plan=plan), state, memory.message)
         link.mark_queued_work()()
-        return time.perf_counter() - started
+
+    return run_round
+
+
+def _measure_mean_s(bits: int) -> float:
+    """Returns the seconds for the mean of a slice in a group of four, for each parameter of the model."""
+    import torch
+
+    from ray_gossip.codec.quantization import BLOCK, block_bytes, quantize
+    from ray_gossip.codec.slice_mean import MeanTask, average
+
+    values = torch.randn(_CPU_VALUES, dtype=torch.float32).view(4, -1, MAX_STRIPES, BLOCK)
+    blocks = torch.empty(*values.shape[:-1], block_bytes(bits), dtype=torch.uint8)
+    quantize(values, bits, out=blocks)
+    parts, answer = [each.view(-1).numpy().data for each in blocks], blocks[0].clone().numpy()
+    task = MeanTask("none", [1.0] * 4, [bits] * 4, bits, stripe_ranges=[(slice(0, MAX_STRIPES), slice(0, MAX_STRIPES))])
+    if bits < 32:
+        task = task._replace(residual=values[0].zero_().numpy())
+    return _time_shortest(lambda: average(task, parts, [answer])) / _CPU_VALUES
+
+
+def _time_shortest(work: Callable[[], object], num_tries: int = _NUM_TRIES) -> float:
+    """Returns the seconds of the fastest try on one core."""
+    import torch
 
     num_threads = torch.get_num_threads()
     torch.set_num_threads(1)
     try:
-        own_s, mean_s = (min(timed(work) for _ in range(_NUM_TRIES)) for work in (run_round, average_slice))
+        return min(timeit.repeat(work, number=1, repeat=num_tries))
     finally:
         torch.set_num_threads(num_threads)
-    return own_s / size, mean_s / size
 
 
 def _measure_byte_s() -> float:

@@ -3,34 +3,35 @@
 from __future__ import annotations
 
 import math
-from collections.abc import Callable, Sequence
 from dataclasses import dataclass, replace
 from functools import partial
+from typing import TYPE_CHECKING, NamedTuple
 
 from ray_gossip.cli.plan.costs import Costs, measure_costs
 from ray_gossip.codec.round_memory import count_references, device_memory_bytes, host_memory_bytes
 from ray_gossip.config import Config, GossipConfig
 from ray_gossip.errors import ConfigError, DataError
 from ray_gossip.mixing import Forecast, OuterMomentum, forecast
-from ray_gossip.mixing.bit_budget import BIT_WIDTHS, ENOUGH_BITS, MAX_STRIPES, STEP_SHARE, choose_bits, min_bits
+from ray_gossip.mixing.bit_budget import ENOUGH_BITS
 from ray_gossip.mixing.pace import WAITING_BITS, auto_interval, choose_waiting_bits, samples_if_late, samples_if_waiting
 from ray_gossip.mixing.rescaling import NORMALIZING_OPTIMIZERS
+from ray_gossip.protocol.members import Pace
+
+if TYPE_CHECKING:
+    from ray_gossip.training.model_state import ModelState
 
 # Input shape and number of classes, so that a plan does not need the data set's files.
 PUBLISHED = {"cifar10": ((3, 32, 32), 10), "tiny_imagenet": ((3, 64, 64), 200)}
 
-MIN_ROUND_S = 0.01  # a round with a tiny model: `benchmarks/wire.py`
+MIN_ROUND_S = 0.001  # a round with a tiny model: `benchmarks/wire.py`
 _GRID_SAMPLES = 1.3  # that rescaled rounds on a grid need, relative to DDP: sixteen peers in groups of four
 _BACKWARD_SHARE = 2 / 3  # of a step, during which DDP's all-reduce runs
-_SCALE_BITS = 16 / 64  # for each parameter of a quantized block
-_MOMENT_SHARE = 0.2  # that Adam's second moments add to a round of four bits or fewer
+_SETTLING_TURNS, _SETTLED_TURNS = 40, 9  # simulated rounds of each group: in all, and those that count
 _REPLACEMENT_S = 6.0  # until the replacement of a lost peer trains: `benchmarks/chaos.py`
 
-_TransferTime = Callable[[float, float], float]  # from the bytes that a peer sends, and their share of the parameters
 
-
-def averaged_state_bytes(config: Config) -> int:
-    """Builds the config's model, and returns the size of the state that peers average.
+def build_averaged_state(config: Config) -> ModelState:
+    """Builds the config's model, and returns the state that peers average.
 
     Raises:
         ConfigError: the model is built by a user's loop, or the data set is missing.
@@ -50,7 +51,7 @@ def averaged_state_bytes(config: Config) -> int:
         except DataError as error:
             raise ConfigError(f"{error}; or give the model's size with --parameters N") from None
         model = models.build(config.model, **dataset.shapes, seed=config.seed)
-    return 4 * build_model_state(config, model, build_optimizer(config.optimizer, model)[0]).size
+    return build_model_state(config, model, build_optimizer(config.optimizer, model)[0])
 
 
 def assumes_adam(config: Config) -> bool:
@@ -90,7 +91,7 @@ class Prediction:
     sent_bytes: float  # by a peer in a round
     work_s: float  # for which quantizing and applying a round interrupt the local steps
     round_s: float  # once a group has met
-    is_link_bound: bool  # otherwise the peer's cores or its GPU limit that
+    is_link_bound: bool  # otherwise the peer's cores limit that
     interval_s: float  # between the starts of two rounds
     steps_between: float  # local steps
     distance: tuple[float, float]  # between peers before a round, in step lengths, for similar and dissimilar data
@@ -106,20 +107,19 @@ class Prediction:
 def _work_s(share: float, conditions: Conditions) -> float:
     """Returns a peer's time to quantize and to apply a round that sends this share of the parameters."""
     costs = conditions.costs
-    return conditions.state_bytes / 4 / conditions.num_shards * (costs.scan_s + share * costs.send_s)
+    return costs.fixed_s + conditions.state_bytes / 4 / conditions.num_shards * (costs.scan_s + share * costs.send_s)
 
 
 def _network_cpu_s(sent_bytes: float, share: float, conditions: Conditions) -> float:
-    """Returns the CPU time of an all-reduce. With a GPU, that averages the slice."""
-    mean_s = 0.0 if conditions.has_gpu else share * conditions.state_bytes / 4 * conditions.costs.mean_s
+    """Returns the CPU time of an all-reduce, with the mean of the slice."""
+    mean_s = share * conditions.state_bytes / 4 * conditions.costs.mean_s
     return sent_bytes * conditions.costs.byte_s + mean_s
 
 
 def _transfer_s(sent_bytes: float, share: float, conditions: Conditions, *, num_groupmates: float) -> float:
-    """The link, the cores and the GPU work at the same time. A groupmate has a thread for each direction."""
+    """The link and the cores work at the same time. A groupmate has a thread for each direction."""
     num_threads = min(conditions.num_cores, 2 * max(1.0, num_groupmates))
-    gpu_s = conditions.has_gpu * share * conditions.state_bytes / 4 * conditions.costs.mean_s
-    return max(sent_bytes / conditions.bytes_per_s, _network_cpu_s(sent_bytes, share, conditions) / num_threads, gpu_s)
+    return max(sent_bytes / conditions.bytes_per_s, _network_cpu_s(sent_bytes, share, conditions) / num_threads)
 
 
 def _interval_steps(gossip: GossipConfig, round_s: float, share: float, conditions: Conditions) -> int:
@@ -130,63 +130,80 @@ def _interval_steps(gossip: GossipConfig, round_s: float, share: float, conditio
     return max(wanted, math.ceil(round_s / conditions.step_s))
 
 
-def _choose_compression(
-    gossip: GossipConfig, conditions: Conditions, *, whole_bytes: float, transfer_s: _TransferTime, is_lasting: bool
-) -> tuple[int, float]:
-    """Returns the bits and the fragment share on which rounds settle, if one of 32 bits sends `whole_bytes`."""
-    if not gossip.is_quantized or (gossip.compression != "auto" and is_lasting):
-        return gossip.bits, 1 / gossip.fragments
-    fewest = min_bits(is_lasting=is_lasting, has_reference=True)
-    if gossip.compression != "auto":
-        return choose_bits(gossip.bits / gossip.fragments, fewest=fewest)
-    share = 1.0
-    for _ in range(8):  # a smaller fragment is less work, so rounds come sooner, and have less time
-        target_s = conditions.step_s * max(1, _interval_steps(gossip, 0.0, share, conditions) / 2)
-        left_s = STEP_SHARE * target_s - MIN_ROUND_S
-        widths = (bits for bits in BIT_WIDTHS if fewest <= bits <= ENOUGH_BITS)
-        whole_s = {bits: transfer_s(whole_bytes * _bits_with_scale(bits) / 32, 1.0) for bits in (*widths, fewest)}
-        bits = max((bits for bits, seconds in whole_s.items() if seconds <= left_s), default=fewest)
-        # A fragment below the fixed cost would hardly be faster.
-        share = min(1.0, max(1 / MAX_STRIPES, max(left_s, MIN_ROUND_S) / whole_s[bits]))
-    return bits, share
+class _Round(NamedTuple):
+    """A usual round of a peer."""
+
+    bits: int
+    share: float  # of the parameters
+    num_stages: int
+    sent_bytes: float
+    transfer_s: float
+
+    @property
+    def seconds(self) -> float:
+        return self.num_stages * MIN_ROUND_S + self.transfer_s
 
 
-def _bits_with_scale(bits: int) -> float:
-    return min(32, bits + _SCALE_BITS)
+def _simulate_rounds(
+    gossip: GossipConfig,
+    conditions: Conditions,
+    mixing: Forecast,
+    pace: Pace,
+    *,
+    compression: tuple[int, float] | None = None,
+) -> _Round:
+    """Returns the round on which the planner of a real peer settles, if each takes its predicted time."""
+    from ray_gossip.codec.planning import COMMON, Reference, RoundConditions, RoundPlanner  # loads torch
+    from ray_gossip.codec.quantization import BLOCK, BlockLayout, block_bytes
+    from ray_gossip.codec.round_result import RoundResult
+
+    size = math.ceil(conditions.state_bytes / 4)
+    num_parameters = size // 2 if gossip.average_momentum else size  # momentum is not compressed
+    num_stripes = BlockLayout(size, num_parameters, gossip.fragments).num_stripes
+    without_exact = gossip.model_copy(update={"exact_every": 0})
+    planner = RoundPlanner(without_exact, num_stripes=num_stripes, num_parameters=num_parameters)
+    planner.num_axes = count_references(gossip, conditions.num_peers)
+    axes = [COMMON] if planner.needs_common_reference else range(planner.num_axes)
+    planner.references = {axis: Reference(0) for axis in axes}
+    rounds, share, num_groups = [], 1.0, max(1, planner.num_axes)
+    for number in range(_SETTLING_TURNS * num_groups):
+        within_s = conditions.step_s * max(1, _interval_steps(gossip, 0.0, share, conditions) / 2)
+        known = RoundConditions(within_s=within_s, pace=pace, has_second_moments=conditions.has_adam)
+        plan = planner.choose(number, known)
+        bits, share = compression or (plan.bits, plan.num_stripes / num_stripes)
+        num_stages = planner.num_axes if plan.spans_grid else 1
+        message_bytes = share * num_parameters * block_bytes(bits) / BLOCK + 4 * (size - num_parameters)
+        message_bytes += 2 * len(range(*plan.second_moments))
+        sent_bytes = num_stages * mixing.part_sent * gossip.fragments * message_bytes
+        transfer_s = _transfer_s(sent_bytes, num_stages * share, conditions, num_groupmates=mixing.num_groupmates)
+        rounds.append(_Round(bits, share, num_stages, sent_bytes, transfer_s))
+        planner.end_round(RoundResult(round=number, outcome="averaged", plan=plan, allreduce_s=rounds[-1].seconds))
+    settled = sorted(rounds[-_SETTLED_TURNS * num_groups :])
+    return settled[len(settled) // 2]
 
 
-def _sent_bits(gossip: GossipConfig, bits: int, conditions: Conditions, *, is_waiting: bool) -> float:
-    """Returns all that an all-reduce sends for each parameter of its fragment."""
-    if gossip.average_momentum:  # momentum is half of the state, and is not compressed
-        return (_bits_with_scale(bits) + 32) / 2
-    wants_moments = is_waiting if gossip.average_second_moments is None else gossip.average_second_moments
-    has_moments = wants_moments and conditions.has_adam and gossip.is_quantized
-    return _bits_with_scale(bits) + has_moments * _MOMENT_SHARE * min(bits, ENOUGH_BITS)
-
-
-def _choose_waiting(
-    gossip: GossipConfig, conditions: Conditions, *, whole_bytes: float, transfer_s: _TransferTime
-) -> tuple[int, int]:
-    """Returns the bits of a round for which every step waits, or 0, and the number of its all-reduces."""
+def _choose_pace(gossip: GossipConfig, conditions: Conditions, mixing: Forecast) -> Pace:
+    """Returns the pace for which peers would vote."""
     num_axes = count_references(gossip, conditions.num_peers)
     is_rescaled = conditions.has_adam and not gossip.rescale_obstacle and num_axes > 0
-    num_stages = num_axes if is_rescaled else 1
-    widths: Sequence[int] = [gossip.bits]
-    if gossip.is_quantized and gossip.compression == "auto":
-        widths = WAITING_BITS if num_axes else [min_bits(is_lasting=False, has_reference=True)]
+    paces = [Pace(bits, is_rescaled) for bits in WAITING_BITS]  # type: ignore[arg-type]
+    if not gossip.may_wait_at_every_step:
+        return Pace()
     if not gossip.has_auto_interval:
-        return (gossip.bits, num_stages) if gossip.may_wait_at_every_step else (0, 1)
-    num_bytes = {bits: whole_bytes * _sent_bits(gossip, bits, conditions, is_waiting=True) / 32 for bits in widths}
+        return Pace(4, is_rescaled)
+    rounds = {pace: _simulate_rounds(gossip, conditions, mixing, pace) for pace in paces}
+    if len({*rounds.values()}) == 1:  # the pace does not choose the bits
+        rounds = {pace: each for pace, each in rounds.items() if pace.bits == ENOUGH_BITS}
     share = 1 / gossip.fragments
     bits = choose_waiting_bits(
-        {bits: num_stages * (MIN_ROUND_S + transfer_s(share * num_bytes[bits], share)) for bits in widths},
+        {pace.bits: each.seconds for pace, each in rounds.items()},
         step_s=conditions.step_s,
         work_s=_work_s(share, conditions),
         interval=_interval_steps(gossip, 0.0, share, conditions),
         num_peers=conditions.num_peers,
         is_rescaled=is_rescaled,
     )
-    return bits, num_stages if bits else 1
+    return next((pace for pace in paces if pace.bits == bits), Pace())
 
 
 def _samples_of_waiting_over_ddp(gossip: GossipConfig, conditions: Conditions) -> float:
@@ -200,8 +217,13 @@ def _samples_of_waiting_over_ddp(gossip: GossipConfig, conditions: Conditions) -
     return _GRID_SAMPLES if conditions.has_adam and num_axes > 1 else 1.0
 
 
-def describe_peer(config: Config, conditions: Conditions, *, is_sharded: bool = False) -> Conditions:
+def describe_peer(
+    config: Config, conditions: Conditions, *, is_sharded: bool = False, averaged: ModelState | None = None
+) -> Conditions:
     """Returns the conditions with what the config says about a peer, and with the costs of its rounds.
+
+    Args:
+        averaged: see `measure_costs`.
 
     Raises:
         ConfigError: a sharded peer would have one rank.
@@ -215,7 +237,7 @@ def describe_peer(config: Config, conditions: Conditions, *, is_sharded: bool = 
         has_gpu=has_gpu,
         num_cores=max(1, config.swarm.cpus_per_peer),
         num_shards=config.processes_per_peer if is_sharded else 1,
-        costs=measure_costs(config.gossip, has_gpu=has_gpu),
+        costs=measure_costs(config.gossip, has_gpu=has_gpu, averaged=averaged),
     )
 
 
@@ -242,29 +264,20 @@ def predict(
         outer=outer,
     )
     mixing = forecast_mixing(fragments=gossip.fragments)
-    whole_bytes = mixing.part_sent * gossip.fragments * conditions.state_bytes
     resized = gossip.model_copy(update={"group_size": group_size})
     num_references = count_references(resized, conditions.num_peers)
-    transfer_s = partial(_transfer_s, conditions=conditions, num_groupmates=mixing.num_groupmates)
-    bits, share = compression or _choose_compression(
-        gossip, conditions, whole_bytes=whole_bytes, transfer_s=transfer_s, is_lasting=num_references > 0
-    )
-    waiting_bits, num_stages = _choose_waiting(resized, conditions, whole_bytes=whole_bytes, transfer_s=transfer_s)
-    if waiting_bits and compression is None and gossip.compression == "auto":
-        bits, share = waiting_bits, 1 / gossip.fragments
+    pace = _choose_pace(resized, conditions, mixing)
+    usual = _simulate_rounds(resized, conditions, mixing, pace, compression=compression)
+    bits, share, num_stages, sent_bytes, moving_s = usual
     if (num_fragments := round(1 / share)) != gossip.fragments:
         mixing = forecast_mixing(fragments=num_fragments)
-    sent_bytes = (
-        num_stages * whole_bytes * share * _sent_bits(gossip, bits, conditions, is_waiting=waiting_bits > 0) / 32
-    )
     step_s, work_s = conditions.step_s, _work_s(share, conditions)
-    moving_s = transfer_s(sent_bytes, num_stages * share)
-    round_s = num_stages * MIN_ROUND_S + moving_s
+    round_s = usual.seconds
     between_s = gossip.seconds or _interval_steps(gossip, round_s, share, conditions) * step_s
     # Local steps wait for a late round. On CPUs they also lose the time that the all-reduce takes on their cores.
     stolen_s = 0.0 if conditions.has_gpu else _network_cpu_s(sent_bytes, share, conditions) / conditions.num_cores
     blocked_s = work_s + (max(stolen_s, round_s - between_s) if gossip.overlap else round_s)
-    if waiting_bits:
+    if pace.bits:
         between_s, blocked_s = step_s, work_s + round_s
     interval_s = between_s + blocked_s
     if gossip.seconds:  # the interval includes the round
@@ -272,7 +285,7 @@ def predict(
         between_s = max(step_s, interval_s - blocked_s)
     steps = between_s / step_s
     samples = samples_if_late(steps / share, num_peers=conditions.num_peers, is_rescaled=conditions.has_adam)
-    if waiting_bits:
+    if pace.bits:
         samples = samples_if_waiting(bits) * _samples_of_waiting_over_ddp(resized, conditions)
     num_peers, state_bytes = conditions.num_peers, conditions.state_bytes
     ddp_s = 2 * (1 - 1 / num_peers) * state_bytes / conditions.bytes_per_s
@@ -283,7 +296,7 @@ def predict(
         mixing=mixing,
         bits=bits,
         fragment_share=share,
-        is_waiting=waiting_bits > 0,
+        is_waiting=pace.bits > 0,
         num_references=num_references,
         num_stages=num_stages,
         sent_bytes=sent_bytes,

@@ -30,6 +30,7 @@ _MAX_FRAGMENTS = 1000  # the config's limit
 _NEGLIGIBLE_S = 0.1  # a shorter round needs no advice
 _MAX_UNSHARDED_BYTES = 16e9  # with gradients and Adam's state, that nearly fills 80 GB
 _MAX_MEASURED_DELAY = 20  # steps
+_CONNECTION_BYTES_PER_S = 5e9 / 8  # what EC2 allows one TCP connection outside a placement group
 _NEGLIGIBLE_SLOWDOWN = 1.05
 _IGNORED_KEYS = ("exact_every", "consensus_target", "warmup_rounds", "robust", "weight_by_samples")
 
@@ -100,8 +101,8 @@ def compare_run_with_plan(
             _format_rounded_number(planned.sent_bytes / 1e6),
             _format_rounded_number(actual.sent_bytes / 1e6),
         ),
-        "seconds per round": (f"{planned.round_s:.2f}", f"{actual.round_s:.2f}"),
-        "seconds between rounds": (f"{planned.interval_s:.2f}", f"{actual.interval_s:.2f}"),
+        "seconds per round": (f"{planned.round_s:.3f}", f"{actual.round_s:.3f}"),
+        "seconds between rounds": (f"{planned.interval_s:.3f}", f"{actual.interval_s:.3f}"),
         f"rounds aborted by {format_count(actual.num_lost, 'lost peer')}": (cost, str(actual.rounds_lost)),
         "rounds they left without a group": ("not planned", str(actual.rounds_alone)),
     }
@@ -176,6 +177,12 @@ def _note_lines(gossip: GossipConfig, yours: Prediction, conditions: Conditions)
     if not yours.is_link_bound and yours.round_s > _NEGLIGIBLE_S:
         fix = ": raise swarm.cpus_per_peer" if conditions.num_cores < 2 * yours.mixing.num_groupmates else ""
         yield f"the peers' processors limit the rounds, and not the link{fix}"
+    limited_s = yours.sent_bytes / max(1.0, yours.mixing.num_groupmates) / _CONNECTION_BYTES_PER_S
+    if limited_s > _NEGLIGIBLE_SLOWDOWN * yours.round_s:
+        yield (
+            "a peer sends to each groupmate over one TCP connection, which EC2 limits to 5 or 10 Gbit/s: at 5, a round "
+            f"takes {limited_s / yours.round_s:.1f} times as long as shown; larger groups use more connections"
+        )
     if yours.time_to_loss > _NEGLIGIBLE_SLOWDOWN:
         advice = "DDP would serve you better" if gossip.has_auto_interval else "try gossip.steps=auto, or DDP"
         yield (
@@ -237,9 +244,9 @@ def _print_predictions(yours: Prediction, others: Sequence[Prediction], conditio
         "parameters sent per round": [f"{each.fragment_share:.0%}" for each in columns],
         "all-reduces per round": [str(each.num_stages) for each in columns],
         "MB sent per round": [_format_rounded_number(each.sent_bytes / 1e6) for each in columns],
-        "seconds to encode and apply": [f"{each.work_s:,.2f}" for each in columns],
-        "seconds per round": [f"{each.round_s:,.2f}" for each in columns],
-        "seconds between rounds": [f"{each.interval_s:,.2f}" for each in columns],
+        "seconds to encode and apply": [f"{each.work_s:,.3f}" for each in columns],
+        "seconds per round": [f"{each.round_s:,.3f}" for each in columns],
+        "seconds between rounds": [f"{each.interval_s:,.3f}" for each in columns],
         "local steps between rounds": [f"{each.steps_between:,.0f}" for each in columns],
         "each step waits for a round": ["yes" if each.is_waiting else "no" for each in columns],
         "relative throughput": [f"{each.steps_kept:.3f}" for each in columns],

@@ -8,7 +8,7 @@ from functools import cache, partial
 import numpy as np
 import pytest
 
-from ray_gossip import cli
+from ray_gossip import cli, config
 from ray_gossip.cli.plan import Conditions, predict, prediction
 from ray_gossip.cli.plan.costs import Costs, measure_costs
 from ray_gossip.cli.plan.measurement import count_lost_rounds, measure_run
@@ -33,7 +33,7 @@ def cache_forecasts():
     """Most plans here simulate the same swarms, with the same seed. They must not depend on this machine's speed."""
     with pytest.MonkeyPatch.context() as patch:
         patch.setattr(prediction, "forecast", cache(forecast))
-        patch.setattr(prediction, "measure_costs", lambda gossip, has_gpu: Costs())
+        patch.setattr(prediction, "measure_costs", lambda gossip, **_: Costs())
         yield
 
 
@@ -113,7 +113,7 @@ def test_planned_traffic_counts_momentum_as_uncompressed(compression, sent, caps
 def test_plan_suggests_config_changes_for_slow_links(capsys):
     slow_link = (*OWN_MODEL, "--bandwidth", "10", "gossip.group_size=4", "--peers", "8")
     found = planned(capsys, *slow_link, "gossip.steps=20")
-    assert found["yours"]["round_s"] == pytest.approx(0.01 + 6e6 * 8 / 10e6)
+    assert found["yours"]["round_s"] == pytest.approx(prediction.MIN_ROUND_S + 6e6 * 8 / 10e6)
     assert found["yours"]["interval_s"] == found["yours"]["round_s"]
     # local steps wait for the round
     assert found["yours"]["steps_kept"] == pytest.approx(2 / found["yours"]["round_s"], rel=0.01)
@@ -204,10 +204,10 @@ def test_plan_names_settings_without_effect(capsys):
     ("gossip", "fitting_bits", "bits", "share", "steps"),
     [
         ({}, 33, 4, 1, 1),  # more learn no faster
-        ({}, 4.3, 4, 1, 1),
+        ({}, 4.5, 4, 1, 1),  # peers begin with two bits, and expect four to take twice as long
         ({}, 4.2, 2, 1, 1),  # the scales do not fit
         ({}, 2.25 / 4, 2, 1 / 4, 1),
-        ({}, 2.25 / 64, 2, 1 / 32, 2),
+        ({}, 2.25 / 64, 2, 1 / 16, 4),  # a fragment may take twice as long as the smallest one
         ({"schedule": "random"}, 16.25 / 4, 16, 1 / 4, 1),
         ({"compression": "4bit"}, 33, 4, 1, 1),
         ({"compression": "4bit", "schedule": "random"}, 33, 16, 1 / 4, 1),
@@ -253,7 +253,12 @@ def test_plan_explains_what_auto_compression_costs(words, starts, capsys):
 
 @pytest.mark.parametrize(
     ("words", "bytes_per_parameter"),
-    [((), 16.5), (("gossip.group_size=2",), 30), (("gossip.compression=none",), 12), (("swarm.gpus_per_peer=1",), 12)],
+    [
+        ((), 16.5),
+        (("gossip.group_size=2",), 30),
+        (("gossip.compression=none",), 12),
+        (("swarm.gpus_per_peer=1",), 12.5),
+    ],
 )
 def test_plan_gives_host_memory_of_peer(capsys, words, bytes_per_parameter):
     """Eight peers in pairs keep a reference for each of three axes."""
@@ -269,6 +274,21 @@ def test_costs_are_measured_for_every_width(compression):
         assert 1e-11 < seconds < 1e-6
 
 
+def test_fixed_cost_is_measured_on_the_model_of_the_config():
+    resnet = prediction.build_averaged_state(
+        config.load(overrides=["data.name=cifar10", "data.root=unused", "model.name=resnet20"])
+    )
+    of_vector, of_resnet = (measure_costs(GossipConfig(), has_gpu=False, averaged=each) for each in (None, resnet))
+    assert of_resnet.fixed_s > 2 * of_vector.fixed_s
+    assert large_model(costs=Costs(fixed_s=0.003)).work_s == 0.003
+
+
+@pytest.mark.parametrize(("group_size", "is_limited"), [(2, True), (8, False)])
+def test_plan_says_when_one_connection_must_carry_more_than_clouds_allow(group_size, is_limited, capsys):
+    words = ("--parameters", "1e9", "--peers", "8", "--bandwidth", "25000", f"gossip.group_size={group_size}")
+    assert any("one TCP connection" in line for line in planned(capsys, *words)["advice"]) == is_limited
+
+
 def large_model(**changes):
     costs = Costs(scan_s=2e-11, send_s=18e-11, mean_s=7e-11, byte_s=1e-9)
     conditions = Conditions(num_peers=4, step_s=5.0, bytes_per_s=100e9 / 8, lifetime_s=math.inf, state_bytes=28e9)
@@ -281,7 +301,8 @@ def test_plan_counts_the_work_of_each_rank_and_of_the_cores():
     assert found.work_s == pytest.approx(7e9 / 8 * 2e-10)
     assert found.is_waiting
     assert not found.is_link_bound
-    assert found.round_s == pytest.approx(0.01 + found.sent_bytes * 1e-9 / 6)  # two threads for each groupmate
+    cpu_s = found.sent_bytes * 1e-9 + 7e9 * 7e-11
+    assert found.round_s == pytest.approx(prediction.MIN_ROUND_S + cpu_s / 6)  # two threads for each groupmate
     assert found.steps_kept == pytest.approx(5.0 / (5.0 + found.work_s + found.round_s))
     assert large_model(num_shards=1).work_s == pytest.approx(8 * found.work_s)
 
@@ -307,4 +328,4 @@ def test_plan_explains_traffic_and_memory_of_sharded_peer(capsys):
     (row,) = (line for line in out.splitlines() if line.startswith("MB sent per round"))
     assert [float(cell) for cell in row.split()[-2:]] == [4 * 2 * (size - 1) / size for size in (2, 4)]
     assert "MB sent: by each peer, which receives as much. In a group of M, it sends 2 (M - 1) / M times" in out
-    assert [line.split()[-1] for line in out.splitlines() if line.startswith("GB of")] == ["0.016", "0.02"]
+    assert [line.split()[-1] for line in out.splitlines() if line.startswith("GB of")] == ["0.016", "0.01"]
