@@ -11,6 +11,7 @@ from __future__ import annotations
 
 import struct
 from collections.abc import Callable, Iterator
+from dataclasses import dataclass
 from typing import NamedTuple
 
 from ray_gossip.system import vector_ir as ir
@@ -37,7 +38,8 @@ _WIDTHS = (4, 2, 8, 16, 32)  # the most common first
 _FLOATS = 4 * BLOCK  # bytes of a block of float32
 _LANES = 8  # a running sum stays this wide, because adding within a register is slow
 _TILE = 16  # blocks
-_AHEAD = 2048  # bytes
+_SLOT = _FLOATS + 64  # bytes for each block of a tile, in whole cache lines
+_AHEAD = 2048  # bytes by which prefetching leads
 
 
 class _Piece(NamedTuple):
@@ -89,6 +91,20 @@ class _Fragment:
             levels, scale = _read_levels(address, bits)
             values.value = levels * scale
         return values.value
+
+
+@dataclass
+class _Tile:
+    """A range of blocks, each with scratch memory for its values and for _LANES spare numbers."""
+
+    first: Value
+    end: Value
+    scratch: Value
+
+    def __iter__(self) -> Iterator[tuple[Value, Value, Value]]:
+        for block in loop(self.first, self.end):
+            slot = self.scratch + (block - self.first) * _SLOT
+            yield block, slot, slot + _FLOATS
 
 
 class _Sketch:
@@ -202,40 +218,36 @@ def average_blocks(
 ) -> None:
     """Writes the mean of the parts to a fragment. `factors` holds each block's limit, and gets its factor.
 
-    Each of the three passes over a tile ends in a long chain of dependent instructions. The processor overlaps that
-    chain with the next block, which it could not do if one pass waited for all three.
+    It makes several short passes over a tile of blocks. Most end in a long chain of dependent instructions, which the
+    processor overlaps with the next block. One long pass would wait for each chain, and run out of registers.
     """
-    answer, means, numbers = _Fragment(out), ir.allocate(_TILE * _FLOATS), ir.allocate(_TILE * 4)
-    inverse = ir.constant(1) / divisor
+    answer, scratch, inverse = _Fragment(out), ir.allocate(_TILE * _SLOT), ir.constant(1) / divisor
     for first in loop(0, num_blocks, _TILE):
-
-        def tile(first: Value = first) -> Iterator[tuple[Value, Value, Value]]:
-            for index in loop(0, ir.minimum(num_blocks - first, _TILE)):
-                yield first + index, means + index * _FLOATS, numbers + index * 4
-
-        for block, mean, multiplier in tile():
+        tile = _Tile(first, ir.minimum(first + _TILE, num_blocks), scratch)
+        _sum_parts(table, count, tile)
+        for block, total, spare in tile:
+            factor = Variable(ir.constant(1))
             with when(residual > 0):
-                _prefetch_block(residual + answer.model_block(block) * _FLOATS)
-            total, squares = _sum_parts(table, count, block)
-            store(mean, total)
-            store(multiplier, inverse)
+                _prefetch_block(residual + answer.model_block(block + _TILE) * _FLOATS)
             with when(factors > 0):
-                ratio = ir.call("sqrt", squares.sum() / _dot(total, total).sum() * divisor)
-                factor = ir.minimum(ir.maximum(ratio, 1), load(factors + block * 4))
-                store(factors + block * 4, factor)
-                store(multiplier, factor * inverse)
+                ratio = load(spare, "float", _LANES).sum() / _dot(_floats(total), _floats(total)).sum() * divisor
+                factor.value = ir.minimum(ir.maximum(ir.call("sqrt", ratio), 1), load(factors + block * 4))
+                store(factors + block * 4, factor.value)
+            store(spare, factor.value * inverse)
         for bits in switch(answer.bits, _WIDTHS):
-            for block, mean, number in tile():
-                values = Variable(_floats(mean) * load(number))
+            for block, total, spare in tile:
+                values = Variable(_floats(total) * load(spare))
                 with when(residual > 0):
                     values.value += _floats(residual + answer.model_block(block) * _FLOATS)
-                store(mean, values.value)
-                store(number, _choose_spacing(values.value, bits))
-            for block, mean, spacing in tile():
-                target = answer.address + block * _block_bytes(answer.bits)
-                rounded = _write_block(target, _floats(mean), load(spacing), bits)
-                with when(residual > 0):
-                    store(residual + answer.model_block(block) * _FLOATS, _floats(mean) - rounded)
+                store(total, values.value)
+                store(spare, _choose_spacing(values.value, bits))
+            for block, mean, spacing in tile:
+                _write_block(_locate_block(answer.address, block, bits), _floats(mean), load(spacing), bits)
+            with when(residual > 0):
+                for block, mean, _ in tile:
+                    target = residual + answer.model_block(block) * _FLOATS
+                    levels, scale = _read_levels(_locate_block(answer.address, block, bits), bits)
+                    store(target, ir.call("fmuladd", levels, scale * -1, _floats(mean)))
 
 
 def average_floats(table: Address, count: Int, num_listeners: Int, out: Address, length: Int, itemsize: Int) -> None:
@@ -291,16 +303,19 @@ KERNELS: list[Callable[..., Value | None]] = [
 ]
 
 
-def _sum_parts(table: Address, count: Int, block: Value) -> tuple[Value, Value]:
-    """Returns the weighted sums of a block's values, [BLOCK], and of their squares, [_LANES]."""
-    total, squares = _zeros(BLOCK), _zeros(_LANES)
-    for address, part_bits, weight in _parts(table, count):
+def _sum_parts(table: Address, count: Int, tile: _Tile) -> None:
+    """Writes the weighted sum of each block, and into its spare lanes the weighted sum of its squares."""
+    for _, total, _ in tile:
+        store(total, ir.constant([0] * (BLOCK + _LANES)))
+    for address, part_bits, precise_weight in _parts(table, count):
+        weight = precise_weight.to("float")
         for bits in switch(part_bits, _WIDTHS):
-            levels, scale = _read_levels(address + block * _block_bytes(ir.constant(bits, "i64")), bits)
-            weighted = scale * weight.to("float")
-            total.value = ir.call("fmuladd", levels, weighted, total.value)
-            squares.value = ir.call("fmuladd", _dot(levels, levels), weighted * scale, squares.value)
-    return total.value, squares.value
+            for block, total, squares in tile:
+                ir.prefetch(_locate_block(address, block + _TILE, bits))
+                levels, scale = _read_levels(_locate_block(address, block, bits), bits)
+                weighted, earlier = scale * weight, load(squares, "float", _LANES)
+                store(total, ir.call("fmuladd", levels, weighted, _floats(total)))
+                store(squares, ir.call("fmuladd", _dot(levels, levels), weighted * scale, earlier))
 
 
 def _read_levels(address: Value, bits: int) -> tuple[Value, Value]:
@@ -325,29 +340,26 @@ def _choose_spacing(values: Value, bits: int) -> Value:
     return _from_bfloat16(_to_bfloat16(largest * (HEADROOM / (8 if bits == 4 else 2 ** (bits - 1) - 1))))
 
 
-def _write_block(address: Value, values: Value, spacing: Value, bits: int) -> Value:
-    """Quantizes a block, and returns the values that it decodes to."""
+def _write_block(address: Value, values: Value, spacing: Value, bits: int) -> None:
     if bits == 32:
         store(address, values)
-        return values
+        return
     half, inverse, scale = 2 ** (bits - 1), ir.constant(1) / ir.maximum(spacing, TINY), spacing
     if bits >= 8:
         shifted = ir.call("fmuladd", values, inverse, 1.5 * 2**23)  # leaves the nearest integer in the low bits
-        levels = shifted - 1.5 * 2**23
         store(address, shifted.view("i32").to(f"i{bits}"))
     else:
         positions = ir.call("fmuladd", values, inverse, half)
-        codes = (ir.minimum(ir.maximum(positions, 0), 3) if bits == 2 else positions).to("i32")
-        levels = codes.to("float") - (half - 0.5)
-        packed = codes.to("i8")
+        codes = (ir.minimum(ir.maximum(positions, 0.5), 3) if bits == 2 else positions).to("i32")
+        packed = ir.call("smin", ir.call("smax", codes, 0), 255).to("i8")  # processors narrow with saturation
         for width in range(bits, 5, 2):  # neighbouring bytes merge
             pairs = packed.view("i16")
             packed = (pairs | (pairs >> (8 - width))).to("i8")
         store(address, packed)
     if bits == 2:
+        levels = codes.to("float") - 1.5
         scale = _from_bfloat16(_to_bfloat16(_dot(levels, values).sum() / _dot(levels, levels).sum()))
     store(address + BLOCK * bits // 8, (scale.view("i32") >> 16).to("i16"))
-    return levels * scale
 
 
 def _to_bfloat16(values: Value) -> Value:
@@ -405,6 +417,10 @@ def _runs(length: Value) -> Iterator[tuple[Value, int]]:
 
 def _block_bytes(bits: Value) -> Value:
     return ir.where(bits < 32, bits * (BLOCK // 8) + 2, _FLOATS)
+
+
+def _locate_block(first: Value, index: Value, bits: int) -> Value:
+    return first + index * _block_bytes(ir.constant(bits, "i64"))
 
 
 def _floats(address: Value, mask: Value | None = None) -> Value:

@@ -91,7 +91,9 @@ def _pack(positions: Tensor, bits: int, *, out: Tensor) -> None:
     if positions.is_cpu:  # neighbouring bytes form a word, whose codes move into its lowest byte
         words = positions.int().byte().view(torch.int16 if bits == 4 else torch.int32)
         words |= words >> (8 - bits)
-        out.copy_(words if bits == 4 else words | words >> 12)
+        if bits == 2:
+            words |= words >> 12
+        out.copy_(words)
         return
     codes = positions.byte()  # strides save launches, but would be slow on a CPU
     if bits == 2:

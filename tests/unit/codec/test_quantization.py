@@ -37,6 +37,20 @@ def test_relative_error_decreases_with_bit_width_at_any_scale(bits, error, scale
     assert 0.8 * error <= found <= error
 
 
+class OnAccelerator(torch.Tensor):
+    """Takes the branches for accelerators, although it is in host memory."""
+
+    is_cpu = False
+
+
+@pytest.mark.parametrize("bits", BIT_WIDTHS)
+def test_operations_for_accelerators_give_the_same_bits(bits):
+    values = normal(50, 3, BLOCK)
+    blocks = quantized(values, bits)
+    assert torch.equal(quantized(values.as_subclass(OnAccelerator), bits), blocks)
+    assert torch.equal(dequantize(blocks.as_subclass(OnAccelerator), bits), dequantize(blocks, bits))
+
+
 def test_two_bits_have_four_evenly_spaced_levels():
     values = torch.tensor([-1.5, -0.4, 0.6, 1.5]).repeat(1, BLOCK // 4)
     assert dequantize(quantized(values, 2), 2).tolist() == [[-1.5, -0.5, 0.5, 1.5] * (BLOCK // 4)]
