@@ -80,7 +80,7 @@ class RecordedOperations(TorchDispatchMode):
 
 
 def whole_plan(layout, bits=4):
-    return RoundPlan(bits, 1, 0, layout.num_stripes, 4.0, is_lasting=True)
+    return RoundPlan("lasting", bits, 1, 0, layout.num_stripes, 4.0)
 
 
 def draw_plans(draw, layout, num_tensors=1):
@@ -238,7 +238,8 @@ def test_fused_measurement_of_change_equals_that_of_torch(draw):
     size = draw.choice([100, 20_000, 140_000])
     layout = BlockLayout(size, size)
     plan, agreed = draw_plans(draw, layout)
-    plan, agreed = plan._replace(is_sampled=draw.random() < 0.7), agreed._replace(is_lasting=draw.random() < 0.7)
+    plan = plan._replace(is_sampled=draw.random() < 0.7)
+    agreed = agreed._replace(kind=draw.choice(["lasting", "lasting", "common", "grid"]))
     meter, arguments = ChangeMeter(layout), (random_message(layout, plan), plan, random_message(layout, agreed), agreed)
     factors = 1 + torch.rand(1 + size // 1000).numpy()
     found = meter.measure(*arguments, factors=factors, first_factor=1)
