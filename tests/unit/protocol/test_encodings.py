@@ -63,10 +63,12 @@ def test_swarm_on_mixed_links_averages_within_budget_through_deaths_and_scale_do
     # The first two rounds of each axis measure the links. A group agrees on its budget one turn of the axes ahead, and
     # a member that has just lost a round allows more time.
     budgets_s = {(peer.index, each.round): each.budget_s for peer in peers for each in peer.rounds}
+    # So a new group sends what the earlier groups of its members could afford, until it has measured its own links.
+    first_rounds = {each.group: each.round for each in sorted(averaged, key=lambda each: -each.round)}
     shares = [
         each.allreduce_s / max(budgets_s.get((index, each.round - lag), 0) for index in each.group for lag in (0, 2))
         for each in averaged
-        if each.round >= 4
+        if each.round >= first_rounds[each.group] + 4
     ]
     print(f"{len(averaged)} of {len(rounds)} rounds averaged, in at most {max(shares):.2f} of their budget")
     assert len(averaged) >= 0.95 * len(rounds)
