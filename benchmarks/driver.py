@@ -71,7 +71,7 @@ class MadeUpPeer:
     """Invents the records of a peer that takes a step and a round ten times a second, from the age `age_s` on."""
 
     def __init__(self, config: Config, index: int, *, failed: float, age_s: float) -> None:
-        from ray_gossip.host.round_sampling import RoundSampler  # these import torch
+        from ray_gossip.loop.round_sampling import RoundSampler  # these import torch
         from ray_gossip.loop.session import report_interval_s
 
         self.interval_s = report_interval_s(config, num_peers=config.swarm.num_peers, age_s=age_s)

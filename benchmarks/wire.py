@@ -4,7 +4,7 @@
     whole        with quantizing and applying, which a peer with a GPU leaves to its device
 
 The table gives the median seconds of the slowest peer, and a peer's mean processor time in all its processes. Rounds
-and gloo's all-reduces take turns, with a pause in place of a local step, so both begin with cold caches.
+and gloo's all-reduces take turns.
 
 Targets, for four bits: a whole round takes at most gloo's processor time with 1,000 parameters, and at most 1.5 times
 that with more. A large all-reduce fills 0.8 of a limited link.
@@ -25,6 +25,7 @@ from collections.abc import Callable
 from pathlib import Path
 from typing import Any
 
+import psutil
 import torch
 from support.machines import run_machines
 from support.processes import cpu_seconds, network_processes
@@ -37,7 +38,6 @@ MIN_LINK_SHARE = 0.8
 TINY_SIZE, LARGE_SIZE = 1000, 10**7
 MAX_TINY_CPU_RATIO, MAX_CPU_RATIO = 1.0, 1.5
 WARM_UP_ROUNDS = 3
-PAUSE_S = 0.02
 
 
 def join(size: int, compression: str) -> tuple[nn.Parameter, ray_gossip.LoopPeer]:
@@ -55,16 +55,16 @@ def run_round(peer: ray_gossip.LoopPeer) -> Any:
     return report
 
 
-def measure_rounds(size: int, compression: str, num_rounds: int) -> list[dict[str, float]]:
+def measure_rounds(size: int, compression: str, num_rounds: int, pause_s: float) -> list[dict[str, float]]:
     """Runs in each peer. Returns the figures of each round, and of the all-reduce of gloo that follows it."""
     weights, peer = join(size, compression)
     processes, update = network_processes(), torch.randn(size)
 
-    def timed(call: Callable[[], Any]) -> tuple[Any, float, float]:
+    def timed(call: Callable[[], Any], processes: list[psutil.Process]) -> tuple[Any, float, float]:
         # A network process reads the parts of faster peers before its own round begins, so it counts all the time.
         network_s = cpu_seconds(processes)
         distributed.barrier()
-        time.sleep(PAUSE_S)
+        time.sleep(pause_s)
         own_s, started = time.process_time(), time.monotonic()
         result, seconds, own_s = call(), time.monotonic() - started, time.process_time() - own_s
         distributed.barrier()
@@ -73,9 +73,9 @@ def measure_rounds(size: int, compression: str, num_rounds: int) -> list[dict[st
     found = []
     for _ in range(WARM_UP_ROUNDS + num_rounds):
         weights.data.add_(update)
-        report, whole_s, cpu_s = timed(lambda: run_round(peer))
+        report, whole_s, cpu_s = timed(lambda: run_round(peer), processes)
         values = update.clone()
-        _, gloo_s, gloo_cpu_s = timed(lambda: distributed.all_reduce(values))  # noqa: B023
+        _, gloo_s, gloo_cpu_s = timed(lambda: distributed.all_reduce(values), [])  # noqa: B023
         own = {
             "allreduce_s": report.allreduce_s,
             "whole_s": whole_s,
@@ -103,6 +103,7 @@ def main() -> int:
     parser.add_argument("--millions", type=float, nargs="+", default=[0.001, 0.11, 25.0], help="of parameters")
     parser.add_argument("--peers", type=int, default=4)
     parser.add_argument("--rounds", type=int, help="default: 200, or 7 of a large model")
+    parser.add_argument("--pause_s", type=float, default=0.0, help="before each, which cools the caches as a step does")
     parser.add_argument("--compression", nargs="+", default=["4bit"])
     parser.add_argument("--links", type=float, nargs="*", default=[0], help="Mbit/s; 0 means no limit")
     parser.add_argument("--baseline", type=Path, metavar="FOLDER")
@@ -121,6 +122,7 @@ def main() -> int:
             mbit_per_s=mbit_per_s,
             package=versions[version],
             num_rounds=num_rounds,
+            pause_s=options.pause_s,
             **setting,
         )
         found = summarize(peers, mbit_per_s)

@@ -21,7 +21,7 @@ class MissedMean(NamedTuple):
     bytes_sent: int
 
 
-@dataclass(kw_only=True)
+@dataclass(slots=True)
 class RoundResult:
     """The result of a round, which is filled in while the round runs. The answer is in shared memory."""
 
@@ -41,12 +41,12 @@ class RoundResult:
     is_isolated: bool = False  # the peer has lost sight of all other members, of which there were several
     is_diverged: bool = False  # this peer's parameters were not finite before the round
     indirect_peers: tuple[int, ...] = ()  # members that this peer reaches only through a libp2p stream
-    plan: RoundPlan | None = None  # of the mean, if the group has formed
     fragment_share: float | None = None  # of the parameters, if a quantized round has averaged
     missed: tuple[MissedMean, ...] = ()  # since the previous round; they come first, whatever the outcome
     cpu_s: float = 0.0  # of the network process, since the previous round
     rescale_factor: float | None = None  # None for a plain mean
     num_axes: int | None = None  # see `num_lasting_groups`; None if this round does not tell
+    plan: RoundPlan | None = None  # of the mean, if the group has formed
 
     @classmethod
     def from_interruption(cls, round: int, why: str) -> RoundResult:
@@ -68,7 +68,7 @@ class RoundResult:
             wall_time=time.time(),
             round=self.round,
             outcome=self.outcome,
-            cause=describe_causes(self.causes),
+            cause=describe_causes(self.causes) if self.causes else "",
             causes=self.causes,
             group=self.group,
             local_step=began_at,

@@ -169,7 +169,7 @@ class SimilarRounds(NamedTuple):
 
 @dataclass(frozen=True, kw_only=True)
 class RoundSummary(Record):
-    """The rounds since a peer's previous report that have no `RoundReport`. See `host/round_sampling.py`."""
+    """The rounds since a peer's previous report that have no `RoundReport`. See `loop/round_sampling.py`."""
 
     first_round: int
     round: int  # the last one

@@ -13,6 +13,8 @@ import statistics
 import time
 from collections import deque
 
+import torch
+
 from ray_gossip.codec.planning import RoundConditions, RoundPlanner
 from ray_gossip.codec.round_result import RoundResult
 from ray_gossip.config import GossipConfig
@@ -38,6 +40,7 @@ _SMOOTHING = 0.1  # the weight of the latest round in that share
 _ALLREDUCE_WAIT_FACTOR = 2.0  # times the usual all-reduce, because one may hang
 _FIRST_ALLREDUCE_WAIT_S = 5.0  # until the first all-reduce has finished
 _MAX_WAIT_S, _MAX_WAIT_FACTOR = 1.5, 4.0  # for a step's own round: these seconds, or times a usual step and round
+_BRIEF_WORK_S, _FIRST_ROUNDS, _TIMED_EVERY = 0.002, 16, 7  # timing all such rounds would add a quarter to their work
 _LATE_AFTER_S = 0.05  # a groupmate that has not arrived by then counts as late
 _POLL_S, _DEVICE_POLL_S = 0.5, 0.001
 
@@ -62,12 +65,13 @@ class Pacer:
         self._signals = network.signals
         self._planner = planner
         self.timer = RoundTimer(gossip, position=0.0)
-        self._device = CPU
+        self._device, self._is_cpu = CPU, True
         self._step_stopwatch = DeviceStopwatch()
         self._work_stopwatch = DeviceStopwatch()
         self._work_laps_s: list[float] = []
         self._core_wait_s = 0.0  # of the training thread, when the latest step or work on a round began
         self._work_began_at = 0.0
+        self._is_timed = True  # the work on the latest round
 
         self.blocked_s = self._waited_s = 0.0  # in the second, the step that began the round has waited for it
         self.interval_steps: int | None = None
@@ -93,7 +97,7 @@ class Pacer:
     def start(self, timer: RoundTimer) -> None:
         """Starts counting intervals, once this peer has joined."""
         self.timer = timer
-        self._device = self.state.device
+        self._set_device(self.state.device)
         self.begin_step()
         self._signals.record_step(0.0)  # waiting for the others must not count as being busy
 
@@ -119,6 +123,8 @@ class Pacer:
         self.blocked_s = self._waited_s = 0.0
         self._has_late_groupmates = False
         self._pace = self._network.view.pace if timer.is_waiting else Pace()
+        is_brief = self._is_cpu and timer.usual_work_s < _BRIEF_WORK_S and self._num_rounds > _FIRST_ROUNDS
+        self._is_timed = not is_brief or round % _TIMED_EVERY == 0
         return round
 
     def describe_round(self, local_step: int, *, is_sampled: bool) -> RoundConditions:
@@ -147,8 +153,7 @@ class Pacer:
         elif self._gossip.overlap and self._is_auto:
             self._wait_for_device(pending, 1)  # the host can queue a mean only behind the steps that it has queued
             if staleness == 1 and timer.interval_before_round(timer.next_round) == 1:  # else a step hardly matters
-                is_cpu = self._device.type == "cpu"
-                self.blocked_s += self._wait_if_cheap(pending, step_s=timer.usual_step_s, is_cpu=is_cpu)
+                self.blocked_s += self._wait_if_cheap(pending, step_s=timer.usual_step_s, is_cpu=self._is_cpu)
         elif self._gossip.overlap:
             if not staleness:
                 return False
@@ -181,24 +186,33 @@ class Pacer:
         self._core_wait_s = core_wait_s()
 
     def end_step(self) -> None:
-        self._device, timer = self.state.device, self.timer
+        timer = self.timer
+        if (device := self.state.device) != self._device:
+            self._set_device(device)
         self._step_stopwatch.stop(self._device)
-        waited_s = max(0.0, core_wait_s() - self._core_wait_s) if self._device.type == "cpu" else 0.0
+        waited_s = max(0.0, core_wait_s() - self._core_wait_s) if self._is_cpu else 0.0
         for step_s in self._step_stopwatch.take_laps():
             timer.record_step_duration(step_s, core_wait_s=waited_s)
         self._signals.record_step(timer.usual_step_s, core_wait_s=timer.usual_core_wait_s)
 
     def begin_work(self) -> None:
         """Call it before encoding or applying a round."""
-        self._signals.record_activity(for_s=2 * self.timer.usual_work_s)
-        self._work_stopwatch.start(self._device)
-        self._work_began_at, self._core_wait_s = time.monotonic(), core_wait_s()
+        self._work_began_at = time.monotonic()
+        if self._is_timed:
+            self._signals.record_activity(for_s=2 * self.timer.usual_work_s)
+            self._work_stopwatch.start(self._device)
+            self._core_wait_s = core_wait_s()
 
     def end_work(self) -> None:
-        self._work_stopwatch.stop(self._device)
+        waited_s = 0.0  # for a core, which would delay a local step just as much
+        if self._is_timed:
+            self._work_stopwatch.stop(self._device)
+            waited_s = core_wait_s() - self._core_wait_s
         self._signals.record_activity()
-        # A wait for a core would delay a local step just as much.
-        self.blocked_s += max(0.0, time.monotonic() - self._work_began_at - (core_wait_s() - self._core_wait_s))
+        self.blocked_s += max(0.0, time.monotonic() - self._work_began_at - waited_s)
+
+    def _set_device(self, device: torch.device) -> None:
+        self._device, self._is_cpu = device, device.type == "cpu"
 
     def _record_durations(self, result: RoundResult) -> None:
         self._num_rounds += 1
@@ -289,14 +303,19 @@ class Pacer:
         if self._is_auto and timer.usual_step_s > 0 and not is_probe:
             cpu_s = (self._cpu_sample[0] - before_s) / max(1, began_at - step) + result.cpu_s
             peers_per_core = view.num_training_by_node[self._network.node] / len(os.sched_getaffinity(0))
+            # Peers that share cores take turns in an all-reduce. More bits lengthen only the rest of it.
+            link_s = max(
+                0.0, result.allreduce_s - result.cpu_s * peers_per_core if self._is_cpu else result.allreduce_s
+            )
             cost = RoundCost(
                 bits=self._pace.bits,
                 wait_s=self._waited_s if self._pace.bits else self._wait_s_per_bit(result, result.plan, can_rescale),
                 step_s=timer.usual_step_s,
                 core_wait_s=timer.usual_core_wait_s,
                 work_s=timer.usual_work_s,
-                machine_s=cpu_s * peers_per_core if self._device.type == "cpu" else 0.0,
+                machine_s=cpu_s * peers_per_core if self._is_cpu else 0.0,
                 slowest_work_s=min_work_s(view.min_interval_s),
+                transfer_s=link_s * ENOUGH_BITS / (result.plan.bits * (result.fragment_share or 1)),
             )
             widths = WAITING_BITS if self._fixed_bits is None else (ENOUGH_BITS,)
             self._voter.record_round(cost, widths=widths, num_peers=len(view.training), is_rescaled=can_rescale)

@@ -33,6 +33,8 @@ class RoundTimer:
 
     def __init__(self, gossip: GossipConfig, *, position: float, round: int = 0) -> None:
         self._gossip = gossip
+        self._is_quantized = gossip.is_quantized
+        self._fixed_steps = None if gossip.has_auto_interval else gossip.interval_steps_or_default
         self._last_round_position = position  # when the peer began its last round, or joined
         self.next_round = round  # the next round
         self._came_late = False  # to the latest round
@@ -57,8 +59,7 @@ class RoundTimer:
         share = min(1.0, (round + 1) / (gossip.warmup_rounds + 1))
         if gossip.seconds is not None:
             return self.interval_multiplier * gossip.seconds * share
-        auto_steps = 1 if self.is_waiting else self.auto_interval
-        steps = auto_steps if gossip.has_auto_interval else gossip.interval_steps_or_default
+        steps = self._fixed_steps or (1 if self.is_waiting else self.auto_interval)
         return self.interval_multiplier * max(1, int(steps * share + 0.5))  # `round` would round halves to even
 
     def is_due(self, position: float) -> bool:
@@ -71,7 +72,7 @@ class RoundTimer:
         Quantized rounds are taken in order, unless they are over: on a grid, other groups are often a few rounds ahead
         while this peer's groupmates still wait for it.
         """
-        keeps_order = self._gossip.is_quantized and not self._came_late and called <= self.next_round + _MAX_LAG
+        keeps_order = self._is_quantized and not self._came_late and called <= self.next_round + _MAX_LAG
         round = self.next_round if keeps_order else max(self.next_round, called)
         self._last_round_position = position
         self.next_round = round + 1
@@ -144,7 +145,7 @@ class RoundTimer:
         """
         if not self._gossip.overlap:
             return self._gossip.matchmaking_s or _SYNCHRONOUS_S + self.usual_step_s
-        quantized_s = QUANTIZED_WAIT_STEPS * self.usual_step_s if self._gossip.is_quantized else 0.0
+        quantized_s = QUANTIZED_WAIT_STEPS * self.usual_step_s if self._is_quantized else 0.0
         return min(self._gossip.matchmaking_s or float("inf"), max(MIN_WAIT_S, self.interval_s, quantized_s))
 
 

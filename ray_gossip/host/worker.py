@@ -21,11 +21,11 @@ from ray_gossip.events.causes import Cause, Code, describe_causes
 from ray_gossip.events.records import Evaluating, Notice, PeerFinished, PeerLeft, PeerStarted, Record
 from ray_gossip.host.builtin_loop import BuiltinLoop
 from ray_gossip.host.followers import FollowerProcesses, follower_context
-from ray_gossip.host.round_sampling import RoundSampler
 from ray_gossip.host.user_loop import UserLoop
 from ray_gossip.host.watchdog import Watchdog, format_thread_stacks, hang_limit_s
 from ray_gossip.link.network_client import NetworkClient
 from ray_gossip.loop.loop_peer import LoopPeer
+from ray_gossip.loop.round_sampling import RoundSampler
 from ray_gossip.loop.session import Session, StopRequested, use_session
 from ray_gossip.system.usage import UsageMeter
 from ray_gossip.training.checkpoint_state import serialize_in_chunks

@@ -5,6 +5,8 @@ Both lie in shared memory, and an eventfd wakes the thread that needs them. No o
 
 from __future__ import annotations
 
+import dataclasses
+import operator
 import os
 import pickle
 import select
@@ -19,6 +21,9 @@ from ray_gossip.link.shared_memory import SharedBuffers
 from ray_gossip.protocol.members import Member
 from ray_gossip.protocol.membership import Membership
 from ray_gossip.protocol.messages import RoundPlan
+
+# Requests and results travel as plain tuples, because pickle takes longer for a class than for all its values.
+_RESULT_FIELDS = operator.attrgetter(*(each.name for each in dataclasses.fields(RoundResult) if each.name != "plan"))
 
 
 class RoundRequest(NamedTuple):
@@ -64,9 +69,7 @@ class RoundLink:
 
     def send(self, request: RoundRequest) -> None:
         if not self._exit_reason:  # or it would overwrite a request to the next process
-            _write(
-                self._request, (tuple(request.plan), *request[1:])
-            )  # classes take longer to pickle than their values
+            _write(self._request, (tuple(request.plan), *request[1:]))
             os.eventfd_write(self.request_event, 1)
 
     def take_request(self) -> RoundRequest:
@@ -75,7 +78,10 @@ class RoundLink:
         return RoundRequest(RoundPlan._make(plan), *others)
 
     def reply(self, result: RoundResult | SwarmError, view: ViewUpdate | None) -> None:
-        _write(self._result, (result, view))
+        values = (
+            result if isinstance(result, SwarmError) else (*_RESULT_FIELDS(result), result.plan and tuple(result.plan))
+        )
+        _write(self._result, (values, view))
         os.eventfd_write(self.result_event, 1)
 
     def receive(self, pending: PendingRound, timeout_s: float) -> None:
@@ -85,6 +91,10 @@ class RoundLink:
             pending.outcome = RoundResult.from_interruption(pending.request.round, self._exit_reason)
         elif has_reply:
             result, view = pickle.loads(self._result)  # noqa: S301 - from this peer's network process
+            if not isinstance(result, SwarmError):
+                *values, plan = result
+                result = RoundResult(*values)
+                result.plan = plan and RoundPlan._make(plan)
             if view is not None:
                 pending.on_view(view)
             if isinstance(result, SwarmError) or result.round >= pending.request.round:  # else a Ctrl-C has left it

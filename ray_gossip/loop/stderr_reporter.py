@@ -10,11 +10,13 @@ from ray_gossip.config import Config
 from ray_gossip.config.unused_settings import compression_notices
 from ray_gossip.errors import to_masked_printable_line
 from ray_gossip.events.causes import WHAT_ALONE_MEANS, Code, cause_codes
-from ray_gossip.events.records import OUTCOMES, Notice, Outcome, RoundReport
+from ray_gossip.events.records import OUTCOMES, Notice, Outcome, Record, RoundReport
+from ray_gossip.loop.round_sampling import summarize_rounds
 from ray_gossip.protocol.members import Roster
 from ray_gossip.system.screen import failsafe_stream
 from ray_gossip.telemetry import Observer, format_peers
 
+_FIRST_ROUNDS, _SAMPLE_S = 32, 1.0  # the detectors see these, and then one complete round in this time
 _LONE_ROUNDS = 5
 HOW_TO_MEET = "give all but the first one initial_peers, the address that it prints"
 NO_STEPS = (
@@ -36,15 +38,15 @@ class StderrReporter:
         self._observer = Observer(config, peers=[peer_index])
         self._present: tuple[int, ...] = ()  # the peer indices that were last printed
         self._num_rounds = 0
+        self._counted: list[RoundReport] = []  # since the detectors saw a round
+        self._observed_at = 0.0
         self._is_with_others = self._has_said_alone = False
         for notice in compression_notices(config):
             self.notify(notice)
 
     def report_rounds(self, reports: Sequence[RoundReport], roster: Roster | None) -> None:
         for report in reports:
-            for notice in self._observer.observe(report):
-                if isinstance(notice, Notice):
-                    self.report_notice(notice)
+            self._observe_or_count(report)
             is_with_others = report.outcome != "alone" or cause_codes(report.causes) != {Code.NO_OTHERS}
             if self._is_with_others and not is_with_others:
                 self.notify("no other peer is in the swarm any more: this one trains on alone")
@@ -62,6 +64,19 @@ class StderrReporter:
 
     def report_notice(self, notice: Notice) -> None:
         print_notice(notice.text)
+
+    def _observe_or_count(self, report: RoundReport) -> None:
+        """Shows the detectors only a sample of the complete rounds, because they take longer than a small round."""
+        is_usual = report.outcome == "averaged" and not report.causes and self._num_rounds >= _FIRST_ROUNDS
+        if is_usual and 0 <= report.wall_time - self._observed_at < _SAMPLE_S:
+            self._counted.append(report)
+            return
+        records: list[Record] = [summarize_rounds(self._counted), report] if self._counted else [report]
+        self._counted, self._observed_at = [], report.wall_time
+        for record in records:
+            for notice in self._observer.observe(record):
+                if isinstance(notice, Notice):
+                    self.report_notice(notice)
 
     def _print_membership_changes(self, present: tuple[int, ...]) -> None:
         before, now = ({*peers} - {self._index} for peers in (self._present, present))

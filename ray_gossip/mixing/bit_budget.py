@@ -9,7 +9,7 @@ import statistics
 from collections import deque
 
 BIT_WIDTHS = (32, 16, 8, 4, 2)
-ENOUGH_BITS = 4  # for each value of an update: more learn no faster
+ENOUGH_BITS = 4  # for each value of an update: with a plain mean, more learn no faster
 MAX_STRIPES = 32  # the smallest fragment that a budget chooses is one stripe
 STEP_SHARE = 0.9  # of a local step, for the all-reduce; the rest is for forming the group
 

@@ -8,12 +8,12 @@ from __future__ import annotations
 from collections.abc import Mapping
 
 WORK_BUDGET = 0.25  # the time that quantizing and applying rounds may take, relative to that of local steps
-WAITING_BITS = (4, 2)  # the widths of a round for which steps wait
+WAITING_BITS = (8, 4, 2)  # the widths of a round for which steps wait
 
-_SHORT_STEP_S = 0.008  # a round costs some milliseconds of CPU time however little it sends
+_SHORT_STEP_S = 0.004  # a round costs about two milliseconds of CPU time however little it sends
 # The samples that a swarm needs for a given loss, relative to waiting for four bits. With late means, that is
 # num_peers ** _PEERS_EXPONENT * (steps that a round takes) ** _DELAY_EXPONENT.
-_TWO_BIT_SAMPLES = 1.12
+_SAMPLES_BY_BITS = {2: 1.12, 8: 0.95}  # only a rescaled mean gains from eight
 _PEERS_EXPONENT, _PLAIN_PEERS_EXPONENT = 0.2, 0.07  # if waiting lets rounds rescale their mean, and if not
 _DELAY_EXPONENT = 0.1
 _MAX_PEERS = 64  # nothing was measured beyond
@@ -46,13 +46,15 @@ def choose_waiting_bits(
     """
     delay = max(interval, min(wait_s.values()) / step_s)
     seconds = {bits: (step_s + work_s + each) * samples_if_waiting(bits) for bits, each in wait_s.items()}
+    if not is_rescaled and 4 in seconds:
+        seconds.pop(8, None)
     seconds[0] = (step_s + work_s / interval) * samples_if_late(delay, num_peers=num_peers, is_rescaled=is_rescaled)
     return min(seconds, key=seconds.__getitem__)
 
 
 def samples_if_waiting(bits: int) -> float:
     """Returns the samples that reach a given loss if every step waits for its round, relative to four bits."""
-    return _TWO_BIT_SAMPLES if bits == 2 else 1.0
+    return _SAMPLES_BY_BITS.get(bits, 1.0)
 
 
 def samples_if_late(delay: float, *, num_peers: int, is_rescaled: bool) -> float:

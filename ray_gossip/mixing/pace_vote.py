@@ -11,7 +11,7 @@ from ray_gossip.mixing.pace import auto_interval, choose_waiting_bits
 _MIN_ROUNDS, _RECENT_ROUNDS = 2, 16
 _MIN_WAITED_ROUNDS = 8  # a vote for waiting holds for that long
 _MIN_MEMORY, _MAX_MEMORY = 64, 4096  # rounds for which a peer remembers that waiting was too costly
-_ROUND_CPU_S = 0.005  # of the network process, however little it sends
+_ROUND_CPU_S = 0.0015  # of the network process, however little it sends
 _HYSTERESIS = 0.8  # of the present choice's wait, because each change of a vote reaches all members
 
 
@@ -25,11 +25,15 @@ class RoundCost(NamedTuple):
     work_s: float  # of the device
     machine_s: float  # how long the machine's cores need for a step and a round of all its peers; 0 with a GPU
     slowest_work_s: float  # a lower bound on the `work_s` of the slowest member
+    transfer_s: float  # the most that four further bits would add to its all-reduce
+
+    @property
+    def busy_s(self) -> float:
+        return max(self.step_s + self.work_s, self.machine_s)
 
     def lost_share(self, wait_s: float) -> float:
         """Returns the time that a wait adds, relative to the rest. Peers that share cores use each other's waits."""
-        busy_s = max(self.step_s + self.work_s, self.machine_s)
-        return max(0.0, self.step_s + self.work_s + wait_s - busy_s) / busy_s
+        return max(0.0, self.step_s + self.work_s + wait_s - self.busy_s) / self.busy_s
 
 
 class PaceVoter:
@@ -63,15 +67,22 @@ class PaceVoter:
             self._num_rounds = 0
         self._recent.append(cost)
         self._num_rounds += 1
-        if self._num_rounds < (_MIN_WAITED_ROUNDS if cost.bits else _MIN_ROUNDS):
+        if self._num_rounds % _MIN_WAITED_ROUNDS if cost.bits else self._num_rounds < _MIN_ROUNDS:
             return
-        shares = self._estimate_from_waits(widths) if cost.bits else self._estimate_from_late_rounds(widths)
+        # Waits are too noisy to tell eight bits from four, whereas the fastest transfer is the same in every run.
+        extra_share = min(each.transfer_s for each in self._recent) / cost.busy_s
+        narrow = tuple(bits for bits in widths if bits < 8)
+        shares = (
+            self._estimate_from_waits(narrow, extra_share) if cost.bits else self._estimate_from_late_rounds(narrow)
+        )
+        if min(4, self.bits) in shares:
+            shares[min(4, self.bits)] *= _HYSTERESIS
+        if 8 in widths:
+            shares[8] = shares[4] + extra_share * (_HYSTERESIS if self.bits == 8 else 1.0)
         running_s = max(cost.step_s - cost.core_wait_s, 1e-5)
         work_s = cost.work_s * running_s / cost.step_s  # it waits for a core as often as a step does
         work_s += _ROUND_CPU_S if cost.machine_s > cost.step_s + cost.work_s else 0.0
         wait_s = {bits: share * (running_s + work_s) for bits, share in shares.items()}
-        if self.bits in wait_s:
-            wait_s[self.bits] *= _HYSTERESIS
         self.bits = choose_waiting_bits(
             wait_s,
             step_s=running_s,
@@ -81,10 +92,13 @@ class PaceVoter:
             is_rescaled=is_rescaled,
         )
 
-    def _estimate_from_waits(self, widths: tuple[int, ...]) -> dict[int, float]:
+    def _estimate_from_waits(self, widths: tuple[int, ...], extra_share: float) -> dict[int, float]:
         """Another width waits as long as this one if latency is the limit, and in proportion if the link's rate is."""
         present = self._recent[-1].bits
-        share = self._measured[present] = statistics.median(each.lost_share(each.wait_s) for each in self._recent)
+        share = statistics.median(each.lost_share(each.wait_s) for each in self._recent)
+        if present == 8:
+            present, share = 4, max(0.0, share - extra_share)
+        self._measured[present] = share
         shares = {}
         for bits in widths:
             low, high = sorted((share, share * bits / present))

@@ -90,14 +90,14 @@ def interval_after(num_rounds, *, work_s, step_s, core_wait_s=0.0, has_averaged=
 
 @pytest.mark.parametrize(
     ("num_rounds", "work_s", "step_s", "interval"),
-    [(10, 0.002, 0.011, 1), (10, 0.05, 0.02, 10), (1, 5.0, 0.1, 1), (10, 0.0, 0.004, 4), (10, 0.0, 0.0001, 480)],
+    [(10, 0.002, 0.011, 1), (10, 0.05, 0.02, 10), (1, 5.0, 0.1, 1), (10, 0.0, 0.002, 4), (10, 0.0, 0.0001, 240)],
     ids=["usual", "rounds are much work", "slow first round", "short steps", "very short steps"],
 )
 def test_automatic_interval_is_one_step_unless_steps_are_too_short(num_rounds, work_s, step_s, interval):
     assert interval_after(num_rounds, work_s=work_s, step_s=step_s) == interval
 
 
-@pytest.mark.parametrize(("running_s", "interval"), [(0.004, 16), (0.008, 4), (0.015, 1)])
+@pytest.mark.parametrize(("running_s", "interval"), [(0.002, 16), (0.004, 4), (0.015, 1)])
 def test_cpu_contention_lengthens_interval_for_short_steps(running_s, interval):
     assert interval_after(10, work_s=0.0, step_s=0.04, core_wait_s=0.04 - running_s) == interval
 

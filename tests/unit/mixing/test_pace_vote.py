@@ -22,13 +22,15 @@ def votes(
     voter, found = voter or PaceVoter(), []
     for _ in range(2000):
         wait_steps = voter.bits * bit_steps + groupmate_steps if voter.bits else bit_steps
-        cost = RoundCost(voter.bits, wait_steps * STEP_S, STEP_S, 0.0, WORK_S, machine_s, slowest_work_s)
+        cost = RoundCost(
+            voter.bits, wait_steps * STEP_S, STEP_S, 0.0, WORK_S, machine_s, slowest_work_s, 4 * bit_steps * STEP_S
+        )
         voter.record_round(cost, widths=WAITING_BITS, num_peers=num_peers, is_rescaled=is_rescaled)
         found.append(voter.bits)
     return found
 
 
-@pytest.mark.parametrize(("bit_steps", "bits"), [(0.001, 4), (0.03, 4), (0.2, 2), (0.6, 0), (10, 0)])
+@pytest.mark.parametrize(("bit_steps", "bits"), [(0.001, 8), (0.03, 4), (0.2, 2), (0.6, 0), (10, 0)])
 def test_steps_wait_for_as_many_bits_as_the_link_allows(bit_steps, bits):
     assert set(votes(bit_steps, num_peers=16)[20:]) == {bits}
 
@@ -41,16 +43,16 @@ def test_waiting_is_worth_more_with_many_peers_if_it_lets_them_rescale(swarm, is
 
 
 def test_waiting_is_free_while_other_peers_use_the_cores():
-    assert votes(0.01, groupmate_steps=1.0, machine_s=3 * STEP_S)[-1] == 4
+    assert votes(0.01, groupmate_steps=1.0, machine_s=3 * STEP_S)[-1] == 8
 
 
 def test_swarm_seldom_tries_again_what_has_proved_too_costly_but_finds_out_when_that_changes():
     voter = PaceVoter()
     assert sum(map(bool, votes(0.01, groupmate_steps=3.0, voter=voter))) < 60
-    assert votes(0.01, voter=voter)[-1] == 4
+    assert votes(0.01, voter=voter)[-1] == 8
 
 
-@pytest.mark.parametrize(("slowest_work_s", "bits"), [(WORK_S, 4), (3 * STEP_S, 0)])
+@pytest.mark.parametrize(("slowest_work_s", "bits"), [(WORK_S, 8), (3 * STEP_S, 0)])
 def test_swarm_does_not_try_waiting_if_member_cannot_afford_round_at_every_step(slowest_work_s, bits):
     assert set(votes(0.01, slowest_work_s=slowest_work_s)[1:]) == {bits}
 
@@ -62,4 +64,4 @@ def test_faster_link_never_makes_steps_wait_for_fewer_bits():
             choose_waiting_bits({bits: bits / 1.2**rate for bits in WAITING_BITS}, **options) for rate in range(40)
         ]
         assert found == sorted(found)
-        assert (found[0], found[-1]) == (0, 4)
+        assert (found[0], found[-1]) == (0, 8 if is_rescaled else 4)

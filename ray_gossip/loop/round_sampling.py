@@ -68,7 +68,7 @@ class RoundSampler:
                 summed.append(record)
             else:
                 kept.append(record)
-        return [*kept, _summarize_rounds(summed)] if summed else kept
+        return [*kept, summarize_rounds(summed)] if summed else kept
 
     def _should_sample(self, report: RoundReport, sample_interval_s: float) -> bool:
         """Updates the usual time between rounds, and returns whether this round is in the sample."""
@@ -84,7 +84,7 @@ class RoundSampler:
         return report.round * _GOLDEN_RATIO % 1 < self._sampled_share
 
 
-def _summarize_rounds(reports: Sequence[RoundReport]) -> RoundSummary:
+def summarize_rounds(reports: Sequence[RoundReport]) -> RoundSummary:
     own = reports[0].peer_index
     similar: dict[tuple[Outcome, Causes], list[tuple[int, tuple[int, ...]]]] = defaultdict(list)
     groupmates = Counter[int]()
