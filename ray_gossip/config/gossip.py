@@ -71,10 +71,10 @@ class GossipConfig(Section):
     """Tensors to average although they do not train at the start: an EMA, a codebook, layers that are unfrozen later.
     Give their names or those of their modules, in which * matches any text."""
     compression: Literal["auto", "none", "8bit", "4bit", "2bit", "fp16", "int8"] = "auto"
-    """Compresses parameters only. auto: four bits, or two or fragments on a slow link; none with a number for `steps`,
-    or with seconds, outer, robust, fragments or average_momentum. 8bit, 4bit, 2bit: the difference from the group's
-    previous mean. fp16, int8: 16 or 8 bits, also in random groups and with `robust`; they send the difference from the
-    start or the last exact round, so set exact_every for int8."""
+    """Compresses parameters only. auto: four bits; eight for a rescaled mean on a fast link, and two or fragments on a
+    slow one; none with a number for `steps`, or with seconds, outer, robust, fragments or average_momentum. 8bit, 4bit,
+    2bit: the difference from the group's previous mean. fp16, int8: 16 or 8 bits, also in random groups and with
+    `robust`; they send the difference from the start or the last exact round, so set exact_every for int8."""
     fragments: Annotated[int, Field(ge=1, le=MAX_FRAGMENTS)] = 1
     """Each round averages 1/n of the state, and the swarm mixes n times more slowly. Use it when rounds take longer
     than the interval. Exact and final rounds send everything."""
