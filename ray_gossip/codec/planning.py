@@ -241,6 +241,7 @@ def agree_on_plan(group: Group, num_stripes: int) -> tuple[RoundPlan, bool]:
     kinds, bits, ids, firsts, counts, budgets, _, allow, listen, _, moments, decays = zip(*plans, strict=True)
     smallest = plans[counts.index(min(counts))]
     fits = len(plans) == len(group.members) and len({*kinds}) == len({*ids}) == 1 and not all(listen)
+    fits &= kinds[0] == "lasting" or not any(listen)
     for first, count in {*zip(firsts, counts, strict=True)}:
         fits &= first < num_stripes >= count and first == (0 if count == num_stripes else smallest.first_stripe)
     kind, reference_id = max(kinds, key=ROUND_KINDS.index), NO_REFERENCE  # it is lasting if any is

@@ -151,7 +151,9 @@ class AllReduce:
             self._receive(mate)
         if self._observed_failures:
             return True
-        self._average_ready_chunks()
+        # A listener that gets its mean goes on, and its next header would replace one that this peer has not taken.
+        if len(self._weights) > len(self._mates):
+            self._average_ready_chunks()
         self.is_complete = all([self._send_what_is_ready(mate) for mate in self._mates])  # noqa: C419 - to all of them
         return self.is_complete or bool(self._observed_failures or self._verdicts)
 
@@ -260,6 +262,7 @@ class AllReduce:
         """Blames members whose parts are missing, or else those whose means are, or else those that do not read."""
         senders = [mate for mate in self._mates if mate.peer_id in self._slices.part_bits]
         missing = [mate for mate in senders if mate.num_parts_received == self._num_averaged < len(self._parts)]
+        missing += [mate for mate in self._mates if mate.inbox is None]
         unanswered = [mate for mate in self._mates if mate.num_means_received < mate.num_chunks]
         for mate in missing or unanswered or [mate for mate in self._mates if mate.connection.channel.unsent]:
             self._blame(mate.peer_id, Code.NO_ANSWER)

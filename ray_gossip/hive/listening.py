@@ -21,6 +21,8 @@ _OVERDUE_STEPS, _OVERDUE_S = 4, 0.2  # any peer listens after a pause of both
 class Listener:
     """Decides when this peer listens, and holds what its trainer has missed.
 
+    The data thread changes it. The event loop also calls `is_able` and `choose_call`, so they read each field once.
+
     Args:
         memory: uint8, for the answers. Its halves take turns, because the trainer reads the answers that it has taken
             only when its round has ended, and may be slow in that. When a half is full, the peer no longer listens.
@@ -39,7 +41,7 @@ class Listener:
     @property
     def is_able(self) -> bool:
         """Whether this peer would listen to a round like the latest."""
-        return self._latest is not None and self._has_room(self._latest)
+        return (latest := self._latest) is not None and self._has_room(latest)
 
     @property
     def free_memory(self) -> Tensor:
@@ -48,16 +50,14 @@ class Listener:
 
     def choose_call(self, rounds: Rounds) -> Proposal | None:
         """Returns one of the groupmates' proposals for a round in which this peer should listen, if any."""
+        if (latest := self._latest) is None:
+            return None
         signals = self._signals
-        for call in rounds.calls if self._latest is not None else ():
-            assert self._latest is not None
+        for call in rounds.calls:
             plan = call.plan
-            if (
-                plan is None
-                or not plan.allows_listeners
-                or plan.is_listening
-                or plan.reference_id != self._latest.reference_id
-            ):
+            if plan is None or not plan.allows_listeners or plan.is_listening or call.stage.position:
+                continue
+            if (plan.kind, plan.reference_id) != (latest.kind, latest.reference_id):
                 continue
             is_slow = signals.running_step_s > _SLOWER * plan.step_s + _SLOWER_S
             is_overdue = signals.trainer_pause_s > max(_OVERDUE_S, _OVERDUE_STEPS * signals.usual_step_s)
@@ -84,9 +84,9 @@ class Listener:
 
     @property
     def _free_offset(self) -> int:
-        if not self._missed:
+        if not (missed := self._missed):
             return self._half.start
-        end = self._missed[-1].offset + self._layout.message_bytes(self._missed[-1].plan)
+        end = missed[-1].offset + self._layout.message_bytes(missed[-1].plan)
         return end + -end % 8  # a message begins with float32
 
     def _has_room(self, plan: RoundPlan) -> bool:

@@ -471,9 +471,10 @@ class NetworkServer(Commands):
         return GossipAverager.get_stub(self._p2p, _parse_peer_id(peer_id), namespace=self._settings.run_id)
 
     def _busy_s(self, round: int) -> float:
+        if not (busy_s := self._signals.trainer_busy_duration_s):
+            return 0.0
         has_begun = round <= self._signals.last_started_round  # the trainer is copying its state
-        may_refuse = self._config.gossip.overlap and not has_begun and not self._rounds.listener.is_able
-        return self._signals.trainer_busy_duration_s if may_refuse else 0.0
+        return busy_s if self._config.gossip.overlap and not has_begun and not self._rounds.listener.is_able else 0.0
 
     def _on_protocol_change(self) -> None:
         """Passes the swarm's latest round on to the training process, and soon its members."""
@@ -518,7 +519,7 @@ class NetworkServer(Commands):
 
     async def _heartbeat_loop(self) -> None:
         while True:
-            self._signals.record_heartbeat()
+            self._rounds.request_heartbeat()
             if (refusals := take_auth_refusal_messages()) and not self._has_reported_refusal:
                 self._has_reported_refusal = True  # a stranger may retry many times
                 self._send_event(Notice.create(f"{refusals[0]}; further refusals are not shown"))

@@ -6,6 +6,7 @@ import asyncio
 import contextlib
 import functools
 import math
+import os
 import time
 from collections import deque
 from collections.abc import Callable, Coroutine, Iterable, Mapping
@@ -90,13 +91,15 @@ class RoundRunner:
         self._sent_view = self._membership.view
         self._bytes_sent = 0  # in all rounds so far
         self._cpu_s = time.process_time()
+        self._heartbeat_event = os.eventfd(0)
+        poller.watch(self._heartbeat_event, self._record_heartbeat)
         poller.on_header = self._on_header
         poller.on_packet = lambda sender, wire: self._loop.call_soon_threadsafe(messenger.receive, sender, wire)
         poller.on_lost = lambda peer_id: self._loop.call_soon_threadsafe(messenger.on_connection_lost, peer_id)
 
     def serve(self, link: RoundLink) -> NoReturn:
         """Runs the trainer's rounds, and listens to those for which it is too slow."""
-        requests = deque[RoundRequest]()
+        requests = deque[RoundRequest](maxlen=1)  # after a Ctrl-C, the trainer may have replaced one
         self._poller.watch(link.request_event, lambda: requests.append(link.take_request()))
         while True:
             if requests:
@@ -104,7 +107,7 @@ class RoundRunner:
                 result = _replaced_error() if self._membership.is_replaced else self.run_round(request)
                 view, known = self._membership.view, self._sent_view
                 self._sent_view = view
-                link.reply(result, None if view is known else ViewUpdate.of(self._membership))
+                link.reply(request.round, result, None if view is known else ViewUpdate.of(self._membership))
             elif self._jobs:
                 self._jobs.popleft()()
             elif call := self._call_to_listen():
@@ -147,6 +150,8 @@ class RoundRunner:
             self._end_round()
             result.interval_multiplier = 1 if control is None else control.end_round()
             result.is_isolated, result.is_diverged = membership.is_isolated, not math.isfinite(norm)
+        if control is not None:  # it may have changed this peer's record
+            self._messenger.advance_soon(only_if_needed=True)
         if indirect := self._connections.indirect_peers:
             result.indirect_peers = tuple(sorted(self._peer_indices(filter(membership.is_present, indirect)).values()))
         result.round, result.is_early, result.num_axes = round.number, round.is_early, round.num_axes
@@ -251,13 +256,13 @@ class RoundRunner:
     def _wait_for_group(self, round: Round) -> Group:
         """Returns the group of the current stage. Raises RoundAborted."""
         self._messenger.advance_soon(only_if_needed=True)
-        late_at = time.monotonic() + FIRST_REPEAT_S
+        late_at = time.monotonic() + min(FIRST_REPEAT_S, round.wait_s)
         while True:
             with self._lock:
                 self._is_forming_group = False
                 if (group := self._protocol.rounds.group()) is not None:
                     return group
-                self._is_forming_group = True
+                self._is_forming_group = bool(round.stages)
             if not round.stages:
                 assert round.plan is not None
                 return self._run_in_event_loop(
@@ -272,7 +277,7 @@ class RoundRunner:
         with self._lock:
             self._protocol.receive_header(sender, header)
             self._signals.record_groupmate_round_start(self._membership.progress.latest_round)
-        if self._is_forming_group and self._protocol.rounds.needs_packets:
+        if self._membership.outbox or (self._is_forming_group and self._protocol.rounds.needs_packets):
             self._messenger.advance_soon()
 
     def on_protocol_change(self) -> None:
@@ -396,10 +401,10 @@ class RoundRunner:
         if self._membership.is_replaced:
             raise _replaced_error()
         sent_before, snapshot = self._bytes_sent, self._memory.snapshot
-        self._membership.record_progress(local_step=local_step)
         is_finite = await asyncio.to_thread(has_finite_values, snapshot[:, None].view(torch.uint8).numpy())
         await self.call(self._expect_final_steps)
         with self._lock:
+            self._membership.record_progress(local_step=local_step)
             transfer_s = self._gossip.allreduce_timeout_s(2 * snapshot.nbytes)
             final = self._protocol.begin_final_average(wait_s=wait_s, transfer_s=transfer_s)
             if not is_finite:
@@ -448,6 +453,14 @@ class RoundRunner:
         return outliers, ()
 
     # ---- threads --------------------------------------------------------------------------------------------------
+
+    def request_heartbeat(self) -> None:
+        """Call it in the event loop. The data thread records the heartbeat, which so shows that both are alive."""
+        os.eventfd_write(self._heartbeat_event, 1)
+
+    def _record_heartbeat(self) -> None:
+        os.eventfd_read(self._heartbeat_event)
+        self._signals.record_heartbeat()
 
     async def call(self, work: Callable[..., _Result], *arguments: Any) -> _Result:
         """Lets the event loop run work in the data thread, between two rounds."""

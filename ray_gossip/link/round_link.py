@@ -58,7 +58,8 @@ class RoundLink:
     """
 
     def __init__(self, memory: SharedBuffers, request_event: int, result_event: int) -> None:
-        self._request, self._result = (each.numpy().data for each in (memory.request, memory.result))
+        self._request, self._result = (each.numpy().data for each in (memory.request, memory.result[8:]))
+        self._answered_round = memory.result.numpy().data[:8].cast("q")
         self.request_event = request_event
         self.result_event = result_event
         self._poll = select.poll()
@@ -77,29 +78,36 @@ class RoundLink:
         plan, *others = pickle.loads(self._request)  # noqa: S301 - from this peer's training process
         return RoundRequest(RoundPlan._make(plan), *others)
 
-    def reply(self, result: RoundResult | SwarmError, view: ViewUpdate | None) -> None:
-        values = (
-            result if isinstance(result, SwarmError) else (*_RESULT_FIELDS(result), result.plan and tuple(result.plan))
-        )
-        _write(self._result, (values, view))
+    def reply(self, requested_round: int, result: RoundResult | SwarmError, view: ViewUpdate | None) -> None:
+        if isinstance(result, SwarmError):
+            _write(self._result, (result, None, view))
+        else:
+            _write(self._result, (_RESULT_FIELDS(result), result.plan and tuple(result.plan), view))
+        self._answered_round[0] = requested_round
         os.eventfd_write(self.result_event, 1)
 
+    def forget_result(self) -> None:
+        """Call it before each round. Until then a result can be read again, so a Ctrl-C cannot lose it."""
+        self._answered_round[0] = -1
+        if self._poll.poll(0):
+            os.eventfd_read(self.result_event)
+
     def receive(self, pending: PendingRound, timeout_s: float) -> None:
-        """Gives a round its result, if that comes in time. A Ctrl-C in this call loses nothing."""
-        has_reply = self._exit_reason or self._poll.poll(1000 * max(0.0, timeout_s))
-        if self._exit_reason:
-            pending.outcome = RoundResult.from_interruption(pending.request.round, self._exit_reason)
-        elif has_reply:
-            result, view = pickle.loads(self._result)  # noqa: S301 - from this peer's network process
+        """Gives a round its result, if that comes in time."""
+        if not (self._exit_reason or self._poll.poll(1000 * max(0.0, timeout_s))):
+            return
+        if self._answered_round[0] != pending.request.round and not self._exit_reason:
+            os.eventfd_read(self.result_event)  # of a round that a Ctrl-C has abandoned
+        if self._answered_round[0] == pending.request.round:
+            result, plan, view = pickle.loads(self._result)  # noqa: S301 - from this peer's network process
             if not isinstance(result, SwarmError):
-                *values, plan = result
-                result = RoundResult(*values)
+                result = RoundResult(*result)
                 result.plan = plan and RoundPlan._make(plan)
             if view is not None:
                 pending.on_view(view)
-            if isinstance(result, SwarmError) or result.round >= pending.request.round:  # else a Ctrl-C has left it
-                pending.outcome = result
-            os.eventfd_read(self.result_event)
+            pending.outcome = result
+        elif self._exit_reason:
+            pending.outcome = RoundResult.from_interruption(pending.request.round, self._exit_reason)
 
     def interrupt(self, why: str) -> None:
         """Fails the round in flight and all later ones, because the network process has ended."""
@@ -116,6 +124,7 @@ class PendingRound:
     """
 
     def __init__(self, link: RoundLink, request: RoundRequest, on_view: Callable[[ViewUpdate], None]) -> None:
+        link.forget_result()
         self._link = link
         self.request = request
         self.on_view = on_view

@@ -191,13 +191,7 @@ class Rounds:
         if short_id(own.peer_id) not in proposal.members:  # the sender does not wait for this peer
             self._store_if_early(sender, proposal, stage)
         elif proposal.stage > stage:
-            is_called = proposal.stage.round <= self._membership.progress.latest_round
-            busy_s = self._busy_s(proposal.stage.round) if is_called and self._round is None else 0.0
-            if busy_s or not own.is_training:
-                cause = Cause(Code.BUSY, f"{busy_s:.0f}") if own.is_training else Cause(Code.IS_DONE)
-                absent = (cause._replace(peer_index=own.peer_index),)
-                refusal = Proposal(proposal.stage, (short_id(own.peer_id),), absent, generation=own.generation)
-                self._membership.send(sender, refusal)
+            if self._refuse_if_busy(sender, proposal):
                 return
             self._store_if_early(sender, proposal, stage)
             if proposal.wants_answer:
@@ -208,8 +202,22 @@ class Rounds:
     def receive_header(self, sender: str, group_id: bytes, proposal: Proposal) -> None:
         if self._formation is not None:
             self._formation.receive_header(sender, group_id, proposal)
-        if (self._formation is None or proposal.stage > self._formation.stage) and self._membership.is_present(sender):
+        is_early = self._formation is None or proposal.stage > self._formation.stage
+        if is_early and self._membership.is_present(sender) and not self._refuse_if_busy(sender, proposal):
             self._early_headers[sender] = group_id, proposal
+
+    def _refuse_if_busy(self, sender: str, proposal: Proposal) -> bool:
+        """Tells the sender of an early proposal if this peer will not come. Returns whether it has done so."""
+        own = self._membership.own
+        is_called = proposal.stage.round <= self._membership.progress.latest_round
+        busy_s = self._busy_s(proposal.stage.round) if is_called and self._round is None else 0.0
+        if busy_s or not own.is_training:
+            cause = Cause(Code.BUSY, f"{busy_s:.0f}") if own.is_training else Cause(Code.IS_DONE)
+            absent = (cause._replace(peer_index=own.peer_index),)
+            refusal = Proposal(proposal.stage, (short_id(own.peer_id),), absent, generation=own.generation)
+            self._membership.send(sender, refusal)
+            return True
+        return False
 
     def _store_if_early(self, sender: str, proposal: Proposal, stage: Stage) -> None:
         if proposal.stage > stage and proposal.members and self._membership.is_present(sender):

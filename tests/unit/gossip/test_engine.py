@@ -51,7 +51,7 @@ class Rounds(FakeNetwork):
         if present := next(self._seen):
             self.see(present)
             result = replace(result, outcome="alone")
-        self._process.link.reply(result, None)
+        self._process.link.reply(round, result, None)
 
 
 class KilledInItsAllReduce(Rounds):
