@@ -9,7 +9,6 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import inspect
-import itertools
 import os
 import pickle
 import random
@@ -61,21 +60,10 @@ from ray_gossip.hive.rounds import RoundRunner
 from ray_gossip.hive.rpc_endpoints import GossipAverager
 from ray_gossip.hive.state_transfer import download_model
 from ray_gossip.hive.swarm_settings import read_swarm_settings
+from ray_gossip.link import ipc
 from ray_gossip.link.commands import Commands
 from ray_gossip.link.external_records import ExternalRecordBuffer, pack_record_batch
-from ray_gossip.link.ipc import (
-    ExitMessage,
-    MessageSocket,
-    ModelCopyStarted,
-    ModelReply,
-    ModelRequest,
-    ReceivedNote,
-    Reply,
-    Request,
-    StateTransfer,
-    load_from_memfd,
-    save_to_memfd,
-)
+from ray_gossip.link.ipc import ExitMessage, MessageSocket, ModelRequest, ReceivedNote, Reply, Request, StateTransfer
 from ray_gossip.link.network_client import TIMEOUTS
 from ray_gossip.link.round_link import RoundLink, ViewUpdate
 from ray_gossip.link.shared_memory import SharedBuffers, SharedSignals
@@ -145,8 +133,7 @@ class NetworkServer(Commands):
         self._averager: GossipAverager | None = None
         # asyncio and hivemind hold only weak references, so a waiting command would be garbage collected.
         self._running: set[Future[None]] = set()
-        self._model_requests: dict[int, Future[StateTransfer]] = {}
-        self._request_ids = itertools.count()
+        self._requested_model: Future[StateTransfer] | None = None
         self._tasks: list[asyncio.Task[None]] = []
         self._unsent: list[bytes] = []  # records for the driver
         self._sent_view = MembershipView()
@@ -157,10 +144,6 @@ class NetworkServer(Commands):
         """Handles messages until the command `end`."""
         while True:
             match self._wire.receive():
-                case ModelCopyStarted(number), _:
-                    self._model_requests[number].set_running_or_notify_cancel()
-                case ModelReply() as answer, files:
-                    self._on_model_reply(answer, *files)
                 case Request() as request, _ if inspect.iscoroutinefunction(getattr(self, request.command)):
                     running = asyncio.run_coroutine_threadsafe(self._run_async_command(request), self._loop)
                     self._running.add(running)
@@ -389,7 +372,7 @@ class NetworkServer(Commands):
             poller,
             stub=self._rpc_stub_for_peer,
             on_change=self._on_protocol_change,
-            on_note=lambda sender, payload: self._send_event(ReceivedNote(sender, payload)),
+            on_note=lambda sender, payload: self._send(ReceivedNote(sender, payload)),
             on_error=self._exit_with_error,
         )
         self._discovery = Discovery(
@@ -457,12 +440,11 @@ class NetworkServer(Commands):
         files = []
         if isinstance(reply.value, StateTransfer):  # a model may be large
             try:
-                files.append(save_to_memfd(reply.value))
+                files.append(ipc.save_to_memfd(reply.value))
                 reply = Reply(reply.number)
             except (OSError, RuntimeError) as error:
                 reply = Reply(reply.number, error=SwarmError(f"not enough memory for a copy of the model: {error}"))
-        with contextlib.suppress(OSError):  # the client is gone, and this process is about to end
-            self._wire.send(reply, *files)
+        self._send(reply, *files)
         for file in files:
             os.close(file)
 
@@ -487,33 +469,36 @@ class NetworkServer(Commands):
         self._view_timer = None
         if self._membership.view is not self._sent_view:
             self._sent_view = self._membership.view
-            self._send_event(ViewUpdate.of(self._membership))
+            self._send(ViewUpdate.of(self._membership))
 
-    def _send_event(self, event: ReceivedNote | ViewUpdate | Notice) -> None:
+    def _send(self, message: Reply | ReceivedNote | ViewUpdate | Notice | ExitMessage, *files: int) -> None:
         with contextlib.suppress(OSError):  # the client is gone, and this process is about to end
-            self._wire.send(event)
+            self._wire.send(message, *files)
 
     # ---- this peer's model, for joining peers ---------------------------------------------------------------------
 
     def _request_model(self) -> Future[StateTransfer]:
         """Asks the training process for its model. Concurrent downloads share one request, and so one copy."""
-        if (pending := next(iter([*self._model_requests.values()]), None)) is not None:
-            return pending
-        number = next(self._request_ids)
-        future = Future[StateTransfer]()
-        self._model_requests[number] = future
-        self._wire.send(ModelRequest(number))
+        if (future := self._requested_model) is None:
+            future = self._requested_model = Future()
+            self._wire.send(ModelRequest())
         return future
 
-    def _on_model_reply(self, answer: ModelReply, file: int | None = None) -> None:
-        future = self._model_requests.pop(answer.number)
-        if file is None:
-            future.set_exception(SwarmError(answer.error))
-            return
+    def begin_model_copy(self) -> None:
+        assert self._requested_model is not None
+        self._requested_model.set_running_or_notify_cancel()
+
+    def deliver_model(self, file: int | None = None, *, why_not: str = "") -> None:
+        future, self._requested_model = self._requested_model, None
+        assert future is not None
         try:
-            future.set_result(load_from_memfd(file, is_read_only=True))
+            if file is None:
+                raise SwarmError(why_not)
+            future.set_result(ipc.load_from_memfd(file, is_read_only=True))
         except pickle.UnpicklingError:  # tensors of a library that this process does not have
             future.set_exception(SwarmError("its model or optimizer holds objects that are not plain tensors"))
+        except Exception as error:  # the joining peer shows it
+            future.set_exception(error)
 
     # ---- health ---------------------------------------------------------------------------------------------------
 
@@ -522,7 +507,7 @@ class NetworkServer(Commands):
             self._rounds.request_heartbeat()
             if (refusals := take_auth_refusal_messages()) and not self._has_reported_refusal:
                 self._has_reported_refusal = True  # a stranger may retry many times
-                self._send_event(Notice.create(f"{refusals[0]}; further refusals are not shown"))
+                self._send(Notice.create(f"{refusals[0]}; further refusals are not shown"))
             await asyncio.sleep(_TICK_S)
 
     async def _exit_if_child_hangs(self) -> None:
@@ -558,6 +543,5 @@ class NetworkServer(Commands):
         self._exit(f"the {dead} of this peer died" if dead else why)
 
     def _exit(self, why: str) -> NoReturn:
-        with contextlib.suppress(OSError):
-            self._wire.send(ExitMessage(why))
+        self._send(ExitMessage(why))
         os._exit(1)

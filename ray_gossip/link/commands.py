@@ -33,6 +33,12 @@ class Commands(Protocol):
     def open(self, memory_file: int, request_event: int, result_event: int, *, shape: StateShape, own: Member) -> None:
         """Maps the shared memory, starts the event loop, and begins to answer other peers."""
 
+    def begin_model_copy(self) -> None:
+        """Confirms a `ModelRequest`, because the copy may take long."""
+
+    def deliver_model(self, file: int | None = None, *, why_not: str = "") -> None:
+        """Answers a `ModelRequest` with the model, or with the reason why there is none."""
+
     def end(self) -> None:
         """Ends the round in flight, stops answering other peers, and leaves the DHT."""
 

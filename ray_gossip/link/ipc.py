@@ -81,23 +81,8 @@ class ReceivedNote(NamedTuple):
     payload: bytes
 
 
-class ModelRequest(NamedTuple):
-    """The server asks for this peer's model, for a joining peer."""
-
-    number: int
-
-
-class ModelCopyStarted(NamedTuple):
-    """The client has begun to copy the model, which may take long."""
-
-    number: int
-
-
-class ModelReply(NamedTuple):
-    """The client sends the model as a file, or says why it has none."""
-
-    number: int
-    error: str = ""
+class ModelRequest:
+    """The server asks for this peer's model, for a joining peer. It has at most one open request."""
 
 
 class MessageSocket:

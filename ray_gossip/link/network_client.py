@@ -30,21 +30,10 @@ from ray_gossip.codec.round_result import FinalResult, RoundResult
 from ray_gossip.config import Config
 from ray_gossip.errors import SwarmError
 from ray_gossip.events.records import Notice
+from ray_gossip.link import ipc
 from ray_gossip.link.commands import Commands
 from ray_gossip.link.fork_server import FolderCleanup, fork_server_address
-from ray_gossip.link.ipc import (
-    ExitMessage,
-    MessageSocket,
-    ModelCopyStarted,
-    ModelReply,
-    ModelRequest,
-    ReceivedNote,
-    Reply,
-    Request,
-    StateTransfer,
-    load_from_memfd,
-    save_to_memfd,
-)
+from ray_gossip.link.ipc import ExitMessage, MessageSocket, ModelRequest, ReceivedNote, Reply, Request, StateTransfer
 from ray_gossip.link.round_link import PendingRound, RoundLink, RoundRequest, ViewUpdate
 from ray_gossip.link.shared_memory import SharedBuffers, SharedSignals, SilenceTimer
 from ray_gossip.protocol.members import Member, MembershipView
@@ -441,7 +430,6 @@ class NetworkProcess:
         self._request_ids = itertools.count()
         self._futures = dict[int, Future[Any]]()
         self._lock = threading.Lock()  # guards `_futures`, `exit_reason` and `_pidfd`
-        self._packing = threading.Lock()  # each request packs a copy of its own, and checks the memory for it
         self.exit_reason = ""
         self.link: RoundLink | None = None
         self.copy_for_transfer: Callable[[], StateTransfer] | None = None
@@ -490,8 +478,8 @@ class NetworkProcess:
                 match self._wire.receive():
                     case Reply() as reply, files:
                         self._resolve_future(reply, *files)
-                    case ModelRequest(number), _:
-                        threading.Thread(target=self._send_model, args=[number], daemon=True).start()
+                    case ModelRequest(), _:
+                        threading.Thread(target=self._send_model, daemon=True).start()
                     case (ReceivedNote() | ViewUpdate() | Notice()) as event, _:
                         self._on_event(event)
                     case ExitMessage() as message, _:
@@ -515,31 +503,25 @@ class NetworkProcess:
             future.set_exception(reply.error)
             return
         try:
-            value = reply.value if file is None else load_from_memfd(file)
+            value = reply.value if file is None else ipc.load_from_memfd(file)
         except Exception as error:  # the caller gets the error, and later replies must still arrive
             future.set_exception(SwarmError(f"not enough memory for the downloaded model: {error}"))
         else:
             future.set_result(value)
 
-    def _send_model(self, number: int) -> None:
+    def _send_model(self) -> None:
         assert self.copy_for_transfer is not None
-        with contextlib.suppress(OSError):  # the process may end meanwhile
-            self._wire.send(ModelCopyStarted(number))
-            try:
-                file = self._save_model_to_memfd(self.copy_for_transfer())
-            except BaseException as error:  # includes a Ctrl-C that hits the training thread during the copy
-                self._wire.send(ModelReply(number, str(error) or type(error).__name__))
-                return  # the joining peer shows the reason, and asks another donor
-            try:
-                self._wire.send(ModelReply(number), file)
-            finally:
-                os.close(file)
-
-    def _save_model_to_memfd(self, state_transfer: StateTransfer) -> int:
-        with self._packing:
-            if state_transfer.num_bytes > usage.free_and_total_memory()[0]:
+        self.call(Commands.begin_model_copy)
+        try:
+            model = self.copy_for_transfer()
+            if model.num_bytes > usage.free_and_total_memory()[0]:
                 raise SwarmError("its machine has no memory left for a copy of its model")
-            return save_to_memfd(state_transfer)
+            file = ipc.save_to_memfd(model)
+        except BaseException as error:  # includes a Ctrl-C that hits the training thread during the copy
+            self.call(Commands.deliver_model, why_not=str(error) or type(error).__name__)
+            return  # the joining peer shows the reason, and asks another donor
+        self.call(Commands.deliver_model, file)
+        os.close(file)
 
 
 def _spawn_network_process() -> tuple[MessageSocket, int, str | None]:
