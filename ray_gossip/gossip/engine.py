@@ -87,7 +87,7 @@ class GossipEngine:
         self.weight_loads: WeightLoads | None = None
         self.first_step = 0
         self._has_stepped = self._was_loaded_for_last_step = self._has_warned_of_load = False
-        self._joiner = SwarmJoiner(
+        self.joiner = SwarmJoiner(
             network,
             self.snapshot,
             self.exchange.load_averaging_state,
@@ -95,7 +95,6 @@ class GossipEngine:
             peer_index=self.peer_index,
             data=data,
         )
-        self.has_swarm_already_started = self._joiner.has_swarm_already_started
         self._divergence_guard = DivergenceGuard(
             self._replace_diverged_model, max_restores=config.train.max_restores, notices=self.notices
         )
@@ -198,21 +197,13 @@ class GossipEngine:
                 done.
             has_swarm_model: this peer already holds the swarm's model, so it skips the comparison with the first peer.
         """
-        self.first_step = self._joiner.start_swarm(
+        self.first_step = self.joiner.start_swarm(
             num_initial_peers=num_initial_peers, local_step=local_step, has_swarm_model=has_swarm_model
         )
         began_as = [member.began_as for member in self.network.view.present]
         self.exchange.start(is_shared=len(began_as) > 1 and len({*began_as}) == 1)
         self._start_round_timer(round_timer_at_step(self.gossip, self.first_step))
         return self.network.view
-
-    def declare_saved_weights(self, generation: int) -> None:
-        """Makes initial peers without saved weights take over this peer's. Call it before `join`."""
-        self._joiner.set_generation(generation)
-
-    def can_become_initial_peer(self) -> bool:
-        """Returns whether the swarm that this peer has dialed may still begin with this peer's weights."""
-        return not self._swarm_settings.has_driver and not self._joiner.have_rounds_begun()
 
     def join_running_swarm(self, *, own_step: int | None = None) -> int:
         """Joins a running swarm: downloads a peer's model and takes part from a future round on.
@@ -227,7 +218,7 @@ class GossipEngine:
         Raises:
             SwarmError: no peer answered or shared its model within `swarm.start_s`.
         """
-        local_step, from_round = self._joiner.join_running_swarm(own_step=own_step)
+        local_step, from_round = self.joiner.join_running_swarm(own_step=own_step)
         self.exchange.start()
         self._is_external = True
         self._start_round_timer(RoundTimer(self.gossip, position=self.pacer.position(local_step), round=from_round))
@@ -242,7 +233,7 @@ class GossipEngine:
         Raises:
             SwarmError: see `join_running_swarm`.
         """
-        local_step = self._joiner.load_state_before_start()
+        local_step = self.joiner.load_state_before_start()
         if local_step is None:
             return self.join_running_swarm()
         self.join(num_initial_peers=num_initial_peers, local_step=local_step, has_swarm_model=True)
@@ -252,7 +243,7 @@ class GossipEngine:
         """Continues from the weights that the loop has just changed, and averages only with that generation of them."""
         self._take_load()
         reports = self._restart_averaging(local_step)
-        self._joiner.set_generation(generation)
+        self.joiner.set_generation(generation)
         return reports
 
     def wait_for_driver_peers(self, local_step: int, over: threading.Event) -> Iterator[None]:
@@ -281,7 +272,7 @@ class GossipEngine:
         """Averages with all peers, and leaves the swarm. Waits at most `swarm.final_s` for those that still train."""
         reports = self.finish_round(local_step)
         if self._has_waited_for_peers:
-            self._joiner.warn_if_stopped_early(local_step)
+            self.joiner.warn_if_stopped_early(local_step)
         self.snapshot.capture(local_step)
         if self.gossip.group_size > 1 and not self.snapshot.is_finite:
             self._divergence_guard.restore_from_peer(
@@ -376,11 +367,11 @@ class GossipEngine:
         self.exchange.start()
         is_guest = self._swarm_settings.has_driver and self.peer_index >= self._swarm_settings.num_peers
         if not (self._has_stepped or self._is_external or is_guest):  # a later peer's checkpoint may be old
-            self._joiner.set_generation(self.generation)
+            self.joiner.set_generation(self.generation)
         return reports
 
     def _replace_diverged_model(self) -> str:
-        donor = self._joiner.restore_from_peer()
+        donor = self.joiner.restore_from_peer()
         self.exchange.start()
         return donor
 

@@ -1,6 +1,6 @@
 """The network process: it runs the protocol on real connections, the all-reduces, the DHT and state transfers.
 
-No other folder imports hivemind. Only `hivemind_engine.py` runs in the training process.
+Only this folder and `hivemind_engine/`, which runs in the training process, import hivemind.
 """
 
 from __future__ import annotations

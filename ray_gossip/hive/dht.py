@@ -29,7 +29,7 @@ from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey
 from hivemind.dht.crypto import DHTRecord, RecordValidatorBase
 from hivemind.dht.protocol import ValidationError
 from hivemind.p2p import P2P, P2PDaemonError
-from hivemind.utils import MAX_DHT_TIME_DISCREPANCY_SECONDS, MPFuture, get_dht_time
+from hivemind.utils import MAX_DHT_TIME_DISCREPANCY_SECONDS, get_dht_time
 
 from ray_gossip.access.identity import ListenOptions
 from ray_gossip.errors import SwarmError
@@ -92,15 +92,6 @@ def _shorten_socket_paths() -> None:
             tempfile.tempdir = usual
 
 
-def reset_inherited_locks() -> None:
-    """Replaces the hivemind locks that this process has inherited. Call it before starting any part of hivemind.
-
-    Otherwise all children of the fork server share the locks, and one that is killed while holding a lock blocks the
-    others forever.
-    """
-    MPFuture.reset_backend()
-
-
 def set_os_scheduler_to_sched_batch() -> None:
     """Switches this thread, and the threads and processes that it starts, to SCHED_BATCH.
 
@@ -157,10 +148,9 @@ def _is_socket_to_child(descriptor: int) -> bool:
             return False
         pid, _ = socket_peer_credentials(duplicate)
     try:
-        status = Path(f"/proc/{pid}/stat").read_text()
-    except OSError:  # not a process of this machine, or gone
+        return bool(psutil.Process(pid).ppid() == os.getpid())
+    except psutil.Error:  # not a process of this machine, or gone
         return False
-    return int(status.rpartition(")")[2].split()[1]) == os.getpid()
 
 
 def _socket_identity(descriptor: int) -> tuple[int, int] | None:

@@ -17,7 +17,7 @@ import sys
 import threading
 import time
 import traceback
-from collections.abc import Coroutine, Sequence
+from collections.abc import Coroutine
 from concurrent.futures import Future, ThreadPoolExecutor
 from dataclasses import replace
 from functools import lru_cache, partial
@@ -29,6 +29,7 @@ import torch
 from hivemind.averaging.matchmaking import Matchmaking
 from hivemind.p2p import P2PDaemonError, PeerID
 from hivemind.proto.averaging_pb2 import JoinRequest
+from hivemind.utils import MPFuture
 from hivemind.utils.asyncio import switch_to_uvloop
 
 from ray_gossip.access.identity import ListenOptions, PeerIdentity, PeerSlot
@@ -43,13 +44,7 @@ from ray_gossip.hive import install_fork_hooks, silence_hivemind_logs, start_dht
 from ray_gossip.hive.absence_detection import AbsenceDetector
 from ray_gossip.hive.auth import take_auth_refusal_messages
 from ray_gossip.hive.connections import ConnectionPool
-from ray_gossip.hive.dht import (
-    DHTWatcher,
-    reset_inherited_locks,
-    set_os_scheduler_to_sched_batch,
-    set_temp_dir,
-    write_new_identity,
-)
+from ray_gossip.hive.dht import DHTWatcher, set_os_scheduler_to_sched_batch, set_temp_dir, write_new_identity
 from ray_gossip.hive.discovery import Discovery
 from ray_gossip.hive.health import wait_for_hung_process
 from ray_gossip.hive.hivemind_matchmaking import WINDOW_S, find_group_with_hivemind
@@ -61,7 +56,7 @@ from ray_gossip.hive.rpc_endpoints import GossipAverager
 from ray_gossip.hive.state_transfer import download_model
 from ray_gossip.hive.swarm_settings import read_swarm_settings
 from ray_gossip.link import ipc
-from ray_gossip.link.commands import Commands
+from ray_gossip.link.commands import Commands, SwarmEntry
 from ray_gossip.link.external_records import ExternalRecordBuffer, pack_record_batch
 from ray_gossip.link.ipc import ExitMessage, MessageSocket, ModelRequest, ReceivedNote, Reply, Request, StateTransfer
 from ray_gossip.link.network_client import TIMEOUTS
@@ -103,7 +98,8 @@ def serve(wire: MessageSocket, *, folder: str | None = None) -> None:
     torch.set_num_threads(1)  # more would spin on the cores that training needs
     keep_freed_memory()
     CACHE.get()  # or the first round would load the kernels, and its link would seem slow
-    reset_inherited_locks()
+    # Or all children of the fork server share its locks, and one that is killed while holding one blocks the others.
+    MPFuture.reset_backend()
     install_fork_hooks()
     silence_hivemind_logs()
     with contextlib.suppress(EOFError, OSError):  # the training process is gone
@@ -159,17 +155,8 @@ class NetworkServer(Commands):
 
     # ---- commands in the main thread ------------------------------------------------------------------------------
 
-    def join_dht(
-        self,
-        key_file: int,
-        *,
-        config: Config,
-        listen: ListenOptions,
-        initial_peers: Sequence[str],
-        place: PeerSlot | None,
-        shared: tuple[str, ...],
-        start_s: float,
-    ) -> PeerIdentity:
+    def join_dht(self, key_file: int, *, config: Config, listen: ListenOptions, entry: SwarmEntry) -> PeerIdentity:
+        initial_peers, place, shared, start_s = entry
         has_users_key = listen.identity_path is not None
         if not has_users_key:
             path = Path(f"/proc/{os.getpid()}/fd/{key_file}")

@@ -169,6 +169,10 @@ class SwarmJoiner:
         """Returns whether the others have started without this initial peer."""
         return self._read_progress() != SwarmProgress()
 
+    def can_become_initial_peer(self) -> bool:
+        """Returns whether the swarm that this peer has dialed may still begin with this peer's weights."""
+        return not self._network.identity.swarm_settings.has_driver and not self.have_rounds_begun()
+
     def have_rounds_begun(self) -> bool:
         return self._read_progress().latest_round >= 0
 

@@ -211,15 +211,15 @@ class Snapshot:
             )
         if not is_finite(state_transfer.state):
             raise SwarmError("its parameters are not finite")
-        unaveraged = {
-            **split_sparse_tensors(self.live_state.unaveraged_tensors()),
-            **(state_transfer.unaveraged_tensors or {}),
-        }
+        unaveraged = {**self._unaveraged_tensors(), **(state_transfer.unaveraged_tensors or {})}
         return replace(state_transfer, unaveraged_digest=unaveraged_tensors_digest(unaveraged))
 
     def unaveraged_digest(self) -> str:
         """Returns the digest of this peer's non-averaged tensors."""
-        return unaveraged_tensors_digest(split_sparse_tensors(self.live_state.unaveraged_tensors()))
+        return unaveraged_tensors_digest(self._unaveraged_tensors())
+
+    def _unaveraged_tensors(self) -> Mapping[str, Tensor]:
+        return split_sparse_tensors(self.live_state.unaveraged_tensors())
 
     def _load_unaveraged_tensors(self, unaveraged: Mapping[str, Tensor]) -> list[str]:
         """Loads them, and returns warnings."""
@@ -228,11 +228,7 @@ class Snapshot:
             warnings.append(
                 f"frozen parameters differed from the swarm's and were overwritten: {_format_name_list(frozen)}"
             )
-        if unsent := [
-            name
-            for name, tensor in split_sparse_tensors(self.live_state.unaveraged_tensors()).items()
-            if not is_plain(tensor)
-        ]:
+        if unsent := [name for name, tensor in self._unaveraged_tensors().items() if not is_plain(tensor)]:
             warnings.append(
                 f"quantized tensors and tensor subclasses keep this peer's own values: {_format_name_list(unsent)}"
             )
@@ -283,11 +279,7 @@ class Snapshot:
 
     def _copy_unaveraged_tensors(self, budget: _MemoryBudget) -> dict[str, torch.Tensor] | None:
         """Returns a copy of the non-averaged tensors, or None if memory is short. Most joining peers have them."""
-        unaveraged = {
-            name: tensor
-            for name, tensor in split_sparse_tensors(self.live_state.unaveraged_tensors()).items()
-            if is_plain(tensor)
-        }
+        unaveraged = {name: tensor for name, tensor in self._unaveraged_tensors().items() if is_plain(tensor)}
         has_room = budget.reserve(sum(tensor.numel() * tensor.element_size() for tensor in unaveraged.values()))
         return {name: cpu_copy(tensor) for name, tensor in unaveraged.items()} if has_room else None
 

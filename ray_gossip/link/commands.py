@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
-from typing import Any, Protocol
+from typing import Any, NamedTuple, Protocol
 
 from ray_gossip.access.identity import ListenOptions, PeerIdentity, PeerSlot
 from ray_gossip.codec.round_result import FinalResult, MissedMean
@@ -14,21 +14,20 @@ from ray_gossip.protocol.members import Member, SwarmProgress
 from ray_gossip.training.training_state import StateShape
 
 
+class SwarmEntry(NamedTuple):
+    """Where and as which peer a network process enters the swarm; see `NetworkClient`."""
+
+    initial_peers: Sequence[str]
+    place: PeerSlot | None
+    shared: tuple[str, ...]
+    start_s: float
+
+
 class Commands(Protocol):
     """`NetworkServer` implements them, and `NetworkClient.call` takes one. Positional arguments are open files."""
 
-    def join_dht(
-        self,
-        key_file: int,
-        *,
-        config: Config,
-        listen: ListenOptions,
-        initial_peers: Sequence[str],
-        place: PeerSlot | None,
-        shared: tuple[str, ...],
-        start_s: float,
-    ) -> PeerIdentity:
-        """Joins the DHT. Without a `place` it reads the swarm's settings and claims a free index."""
+    def join_dht(self, key_file: int, *, config: Config, listen: ListenOptions, entry: SwarmEntry) -> PeerIdentity:
+        """Joins the DHT. Without `entry.place` it reads the swarm's settings and claims a free index."""
 
     def open(self, memory_file: int, request_event: int, result_event: int, *, shape: StateShape, own: Member) -> None:
         """Maps the shared memory, starts the event loop, and begins to answer other peers."""

@@ -31,7 +31,7 @@ from ray_gossip.config import Config
 from ray_gossip.errors import SwarmError
 from ray_gossip.events.records import Notice
 from ray_gossip.link import ipc
-from ray_gossip.link.commands import Commands
+from ray_gossip.link.commands import Commands, SwarmEntry
 from ray_gossip.link.fork_server import FolderCleanup, fork_server_address
 from ray_gossip.link.ipc import ExitMessage, MessageSocket, ModelRequest, ReceivedNote, Reply, Request, StateTransfer
 from ray_gossip.link.round_link import PendingRound, RoundLink, RoundRequest, ViewUpdate
@@ -116,7 +116,8 @@ class NetworkClient:
         self._has_joined = False
         self._shares_state = False
 
-        self._process, self.identity = self._start_first_process(place, shared)
+        entry = SwarmEntry(self._initial_peers, place, shared, config.swarm.start_s)
+        self._process, self.identity = self._start_first_process(entry)
 
     @property
     def pid(self) -> int:
@@ -289,17 +290,14 @@ class NetworkClient:
         while self._is_restarting.is_set() and time.monotonic() < deadline:
             time.sleep(0.05)
 
-    def _start_first_process(
-        self, place: PeerSlot | None, shared: tuple[str, ...]
-    ) -> tuple[NetworkProcess, PeerIdentity]:
+    def _start_first_process(self, entry: SwarmEntry) -> tuple[NetworkProcess, PeerIdentity]:
         """Starts the first process. Unlike a restart, this blocks, raises its error, and has no state to restore."""
-        start_s = self._config.swarm.start_s
-        deadline = time.monotonic() + start_s
+        deadline = time.monotonic() + entry.start_s
         for pause_s in _PAUSES_S[:_FIRST_ATTEMPTS]:
             time.sleep(pause_s)
             process = NetworkProcess(self._on_event)
             try:
-                return process, self._join_dht(process, self._initial_peers, place, shared, start_s)
+                return process, self._join_dht(process, entry)
             except SwarmError as error:  # also when the DHT process or the daemon dies
                 process.kill()
                 latest = error
@@ -363,7 +361,7 @@ class NetworkClient:
             process.copy_for_transfer = self._copy_for_transfer
             self._listen = self._listen.with_port_from_multiaddrs(self.identity.multiaddrs)
             start_s = _DIAL_OTHERS_S if initial_peers else _RESTART_S
-            identity = self._join_dht(process, initial_peers, place=self.identity.slot, shared=(), start_s=start_s)
+            identity = self._join_dht(process, SwarmEntry(initial_peers, self.identity.slot, (), start_s))
             self._own_member = self._own_member._replace(peer_id=identity.peer_id)
             self._send_open_command(process)
             if self._shares_state:
@@ -375,25 +373,10 @@ class NetworkClient:
             raise
         return process, identity
 
-    def _join_dht(
-        self,
-        process: NetworkProcess,
-        peers: Sequence[str],
-        place: PeerSlot | None,
-        shared: tuple[str, ...],
-        start_s: float,
-    ) -> PeerIdentity:
-        joining: Future[PeerIdentity] = process.call(
-            Commands.join_dht,
-            self._key_file,
-            config=self._config,
-            listen=self._listen.with_port_in_range(self._ports),
-            initial_peers=peers,
-            place=place,
-            shared=shared,
-            start_s=start_s,
-        )
-        return _result_within(joining, 4 * start_s)
+    def _join_dht(self, process: NetworkProcess, entry: SwarmEntry) -> PeerIdentity:
+        listen = self._listen.with_port_in_range(self._ports)
+        joining = process.call(Commands.join_dht, self._key_file, config=self._config, listen=listen, entry=entry)
+        return cast(PeerIdentity, _result_within(joining, 4 * entry.start_s))
 
     def _send_open_command(self, process: NetworkProcess) -> None:
         process.link = link = RoundLink(self.memory, os.eventfd(0), os.eventfd(0))

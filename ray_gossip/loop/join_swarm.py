@@ -215,7 +215,8 @@ def join_without_driver(
         for line in greeting:
             client.output.notify(line)
         engine = client.gossip_engine
-        if initial_peers and invitations is None and not (saved.local_step and engine.can_become_initial_peer()):
+        has_dialed_swarm = initial_peers and invitations is None
+        if has_dialed_swarm and not (saved.local_step and engine.joiner.can_become_initial_peer()):
             return engine.join_and_load_model(num_initial_peers=founders)
         return start_swarm(engine, saved, num_initial_peers=founders)
 
@@ -232,14 +233,14 @@ def join_without_driver(
 def start_swarm(engine: GossipEngine, saved: LoopCheckpointState, *, num_initial_peers: int) -> int:
     """Starts a swarm with the other initial peers, or resumes one from their saved models. Returns the local step."""
     # Its untrained model would undo some of the others' training.
-    if saved.user_state is None and engine.has_swarm_already_started():
+    if saved.user_state is None and engine.joiner.has_swarm_already_started():
         local_step = engine.join_running_swarm()
         text = f"the other peers started without it, so it continues from their model at local step {local_step}"
         engine.notices.append(Notice.create(text))
         return local_step
     saved.restore_averaging_state(engine)
     if saved.local_step:
-        engine.declare_saved_weights(saved.generation)
+        engine.joiner.set_generation(saved.generation)  # initial peers without saved weights take over this peer's
     engine.join(
         num_initial_peers=num_initial_peers, local_step=saved.local_step, has_swarm_model=saved.user_state is not None
     )

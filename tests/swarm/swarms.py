@@ -15,6 +15,7 @@ import psutil
 import torch
 from hivemind import DHT
 from hivemind.p2p import P2P
+from hivemind.utils import MPFuture
 
 from benchmarks.support.real_peers import GossipPeer, RemotePeer, RemotePeerGroup
 from ray_gossip import config
@@ -25,7 +26,6 @@ from ray_gossip.config import Config
 from ray_gossip.events.records import RoundReport
 from ray_gossip.hive import install_fork_hooks, silence_hivemind_logs, start_dht
 from ray_gossip.hive.auth import TokenClient
-from ray_gossip.hive.dht import reset_inherited_locks
 
 
 @dataclass(frozen=True)
@@ -57,7 +57,7 @@ def wait_until(condition: Callable[[], bool], within_s: float = 60.0) -> None:
 def start_node(initial_peers: Sequence[str], listen: ListenOptions, *, may_be_taken: bool = True) -> DHT:
     """Starts a bare DHT node in this process."""
     install_fork_hooks()
-    reset_inherited_locks()  # a killed peer of another test may hold an inherited lock
+    MPFuture.reset_backend()  # a killed peer of another test may hold an inherited lock
     silence_hivemind_logs()
     return start_dht(initial_peers=initial_peers, listen=listen, start_s=30.0, may_be_taken=may_be_taken)
 

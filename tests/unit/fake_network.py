@@ -36,7 +36,7 @@ class FakeNetwork(NetworkClient):
     def restart_if_dead_or_hung(self):
         self.num_checks += 1
 
-    def _start_first_process(self, place, shared):
+    def _start_first_process(self, entry):
         place = PeerSlot(SwarmSettings.from_config(self._config, run_id="r", has_driver=True), 0)
         process = SimpleNamespace(call=lambda *_, **__: answered("done"))
         return process, PeerIdentity(peer_id="A", slot=place, multiaddrs=())

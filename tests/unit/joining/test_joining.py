@@ -181,9 +181,8 @@ def test_peer_starting_swarm_does_not_load_model_from_peer_that_is_still_joining
 
 @pytest.mark.parametrize(("round", "begins_at"), [(-1, 0), (3, 70)], ids=["they wait", "they have begun"])
 def test_initial_peer_that_misses_start_joins_running_swarm(round, begins_at):
-    late = entry(ScriptedNetwork(SwarmProgress(latest_round=round))).has_swarm_already_started
     engine = SimpleNamespace(
-        has_swarm_already_started=late,
+        joiner=entry(ScriptedNetwork(SwarmProgress(latest_round=round))),
         join=lambda **_: None,
         first_step=0,
         join_running_swarm=lambda: 70,
