@@ -13,10 +13,10 @@ from __future__ import annotations
 
 import asyncio
 import dataclasses
+import itertools
 import multiprocessing
 import time
 from collections.abc import Sequence
-from dataclasses import dataclass
 from typing import Any, AsyncIterator, ClassVar  # noqa: UP035 - hivemind recognizes streaming RPCs by this type
 
 import hivemind
@@ -28,11 +28,11 @@ from hivemind.proto import averaging_pb2
 from hivemind.utils import MPFuture
 
 from ray_gossip.access.identity import ListenOptions, PeerIdentity
-from ray_gossip.codec.round_result import FinalResult
+from ray_gossip.codec.round_result import FinalResult, RoundResult
 from ray_gossip.config import Config
 from ray_gossip.errors import SwarmError, UserError, first_line
-from ray_gossip.events.causes import MAX_DETAIL_CHARS, Cause, Code, describe_causes
-from ray_gossip.events.records import Outcome, Record, RoundReport
+from ray_gossip.events.causes import MAX_DETAIL_CHARS, Cause, Code
+from ray_gossip.events.records import Record, RoundReport
 from ray_gossip.gossip.engine import GossipEngine
 from ray_gossip.hive.dht import (
     DHTWatcher,
@@ -54,51 +54,24 @@ _BYTES_PER_S = 100e6 / 8  # network speed, as in hivemind's example
 _REFRESH_S = {"min_refresh_period": 0.1, "default_refresh_period": 0.2, "max_refresh_period": 0.5}
 
 
-@dataclass(frozen=True, kw_only=True)
-class _RoundMeasurements:
-    """The measurements of one round, taken in the averager process."""
-
-    wall_time: float
-    peer_ids: tuple[str, ...]
-    received_share: float
-    matchmaking_s: float
-    allreduce_s: float
-    bytes_sent: int
-    cause: str
-
-
-@dataclass
-class _ByteCounter:
-    """Counts the bytes that a peer sends."""
-
-    bytes_sent: int = 0
-
-    def take_bytes_sent(self) -> int:
-        """Returns the bytes since the previous call."""
-        taken = self.bytes_sent
-        self.bytes_sent = 0
-        return taken
-
-
 class _ByteCountingStub:
     """Wraps a groupmate's stub and counts the bytes of the parts sent to it."""
 
-    def __init__(self, stub: Any, traffic: _ByteCounter) -> None:
+    def __init__(self, stub: Any) -> None:
         self._stub = stub
-        self._traffic = traffic
 
     def __getattr__(self, name: str) -> Any:
         return getattr(self._stub, name)
 
     async def rpc_aggregate_part(self, parts: AsyncIterator[averaging_pb2.AveragingData]) -> Any:
-        return await self._stub.rpc_aggregate_part(_count_message_bytes(parts, self._traffic))
+        return await self._stub.rpc_aggregate_part(_count_message_bytes(parts))
 
 
 async def _count_message_bytes(
-    messages: AsyncIterator[averaging_pb2.AveragingData], traffic: _ByteCounter
+    messages: AsyncIterator[averaging_pb2.AveragingData],
 ) -> AsyncIterator[averaging_pb2.AveragingData]:
     async for message in messages:
-        traffic.bytes_sent += message.ByteSize()
+        _InstrumentedAverager.bytes_sent += message.ByteSize()
         yield message
 
 
@@ -107,14 +80,16 @@ class _InstrumentedAverager(ForkStartMixin, CleanShutdownMixin, TrainingStateAve
 
     _rpc_handlers = None
     _stub_type = None
-    _traffic: ClassVar = _ByteCounter()  # per process; each has one averager
+    bytes_sent: ClassVar = 0  # since the previous round; each process has one averager
 
     @classmethod
     def get_stub(cls, p2p: P2P, peer: PeerID, *, namespace: str | None = None) -> Any:
-        return _ByteCountingStub(super().get_stub(p2p, peer, namespace=namespace), cls._traffic)
+        return _ByteCountingStub(super().get_stub(p2p, peer, namespace=namespace))
 
     def __init__(self, **options: Any) -> None:
-        self.observed: multiprocessing.SimpleQueue[_RoundMeasurements] = multiprocessing.SimpleQueue()
+        # Each round's result, the peer ids of its group, and when it ended.
+        self.observed: multiprocessing.SimpleQueue[tuple[RoundResult, list[str], float]] = multiprocessing.SimpleQueue()
+        self._round_numbers = itertools.count()
         super().__init__(**options)
 
     async def _step(self, *, step: StepControl, future_for_init: MPFuture[Any]) -> None:
@@ -126,17 +101,16 @@ class _InstrumentedAverager(ForkStartMixin, CleanShutdownMixin, TrainingStateAve
         if step.weight == 0 or (step.cancelled() and self._group is None):
             return  # a pre-scheduled round that hivemind cancelled or joined only to assist others
         peer_ids = self._group.peer_ids if self._group is not None else (self.peer_id,)
-        self.observed.put(
-            _RoundMeasurements(
-                wall_time=time.time(),
-                peer_ids=tuple(peer_id.to_base58() for peer_id in peer_ids),
-                received_share=self._share,
-                matchmaking_s=self._began - started if self._group else time.monotonic() - started,
-                allreduce_s=time.monotonic() - self._began if self._group else 0.0,
-                bytes_sent=self._traffic.take_bytes_sent(),
-                cause=first_line(error) if error else "",
-            )
-        )
+        why = first_line(error)[:MAX_DETAIL_CHARS] if error else ""
+        result = RoundResult(round=next(self._round_numbers), outcome="averaged", bytes_sent=self.bytes_sent)
+        _InstrumentedAverager.bytes_sent = 0
+        is_alone = len(peer_ids) == 1
+        if is_alone or why or self._share != 1.0:
+            result.outcome = "alone" if is_alone else "failed" if why else "partial"
+            result.causes = (Cause(Code.OTHER, why) if why else Cause(Code.INCOMPLETE, f"{self._share:.0%}"),)
+        result.matchmaking_s = self._began - started if self._group else time.monotonic() - started
+        result.allreduce_s = time.monotonic() - self._began if self._group else 0.0
+        self.observed.put((result, [peer_id.to_base58() for peer_id in peer_ids], time.time()))
 
     async def _run_allreduce_inplace_(self, tensors: Any, group_info: GroupInfo, *args: Any, **kwargs: Any) -> None:
         self._group = group_info
@@ -148,7 +122,7 @@ class _InstrumentedAverager(ForkStartMixin, CleanShutdownMixin, TrainingStateAve
     async def rpc_aggregate_part(
         self, stream: AsyncIterator[averaging_pb2.AveragingData], context: P2PContext
     ) -> AsyncIterator[averaging_pb2.AveragingData]:
-        async for message in _count_message_bytes(super().rpc_aggregate_part(stream, context), self._traffic):
+        async for message in _count_message_bytes(super().rpc_aggregate_part(stream, context)):
             yield message
 
 
@@ -201,7 +175,6 @@ class HivemindEngine:
         self.wait_for_driver_peers = gossip_engine.wait_for_driver_peers
         self._averaged_bytes = 4 * gossip_engine.network.memory.snapshot.numel()
         self._peer_indices: dict[str, int] = {}  # peer id -> peer index
-        self._rounds = 0
         self._optimizer: _InstrumentedOptimizer | None = None
 
     def attach(self, state: TrainingState) -> None:
@@ -305,36 +278,14 @@ class HivemindEngine:
         observed = optimizer.state_averager.observed
         reports: list[RoundReport] = []
         while not observed.empty():
-            reports.append(self._build_round_report(observed.get(), local_step, blocked_s=optimizer.blocked_s))
+            result, peer_ids, wall_time = observed.get()
+            result.group = tuple(sorted(self._peer_indices[each] for each in peer_ids if each in self._peer_indices))
+            report = result.to_report(
+                peer_index=self.peer_index,
+                began_at=local_step,
+                ended_at=local_step,
+                interval_steps=None,
+                blocked_s=optimizer.blocked_s,
+            )
+            reports.append(dataclasses.replace(report, wall_time=wall_time, moved=None))  # it is not measured
         return reports
-
-    def _build_round_report(self, observed: _RoundMeasurements, local_step: int, *, blocked_s: float) -> RoundReport:
-        group = tuple(
-            sorted(self._peer_indices[peer_id] for peer_id in observed.peer_ids if peer_id in self._peer_indices)
-        )
-        outcome: Outcome
-        if len(observed.peer_ids) == 1:
-            outcome = "alone"
-        elif observed.cause:
-            outcome = "failed"
-        else:
-            outcome = "averaged" if observed.received_share == 1.0 else "partial"
-        causes = [Cause(Code.OTHER, observed.cause[:MAX_DETAIL_CHARS])] if observed.cause else []
-        if outcome != "averaged" and not causes:
-            causes = [Cause(Code.INCOMPLETE, f"{observed.received_share:.0%}")]
-        self._rounds += 1
-        return RoundReport(
-            peer_index=self.peer_index,
-            wall_time=observed.wall_time,
-            round=self._rounds - 1,
-            outcome=outcome,
-            cause=describe_causes(causes),
-            causes=tuple(causes),
-            group=group,
-            local_step=local_step,
-            staleness_steps=0,
-            matchmaking_s=observed.matchmaking_s,
-            allreduce_s=observed.allreduce_s,
-            blocked_s=blocked_s,
-            bytes_sent=observed.bytes_sent,
-        )
