@@ -236,7 +236,8 @@ class NetworkServer(Commands):
         return self._membership.progress
 
     async def record_progress(self, local_step: int, is_done: bool = False) -> None:
-        self._membership.record_progress(local_step=local_step)
+        with self._membership.lock:
+            self._membership.record_progress(local_step=local_step)
         if is_done:
             self._membership.update(is_done=True)
 
@@ -244,7 +245,8 @@ class NetworkServer(Commands):
         self._membership.update(**fields)
 
     async def leave(self) -> None:
-        self._membership.leave()
+        with self._membership.lock:
+            self._membership.leave()
         await self._messenger.flush(within_s=_SHUTDOWN_S)
 
     async def enable_model_downloads(self) -> None:
