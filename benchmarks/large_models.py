@@ -44,6 +44,7 @@ from tests import cuda_runtime
 
 PARTS = ["launches", "cpu", "sharded", "memory"]
 WARM_UP_ROUNDS, NUM_ROUNDS = 3, 5
+NUM_TURNS = 8
 MESSAGE_BYTES = 2**21
 STEP_S, INTERVAL = 0.25, 12  # of the sharded peers, so that a round ends before the next is due
 
@@ -208,14 +209,18 @@ def measure_launches() -> dict[str, dict[str, float]]:
     from support.lone_rounds import LonePeer, build_gpt2, build_resnet18, count_resnet18_step, count_round
 
     distributed.init_process_group("gloo")
-    return {
-        "ResNet-18, a step": count_resnet18_step(),
-        "ResNet-18, channels_last": count_round(LonePeer(*build_resnet18("channels_last"))),
-        "the same, with a sketch": count_round(LonePeer(*build_resnet18("channels_last"), is_sampled=True)),
-        "ResNet-18, contiguous": count_round(LonePeer(*build_resnet18("contiguous_format"))),
-        "GPT-2, float32": count_round(LonePeer(*build_gpt2(torch.float32))),
-        "GPT-2, bfloat16": count_round(LonePeer(*build_gpt2(torch.bfloat16))),
+    peers = {
+        "ResNet-18, channels_last": LonePeer(*build_resnet18("channels_last")),
+        "the same, with a sketch": LonePeer(*build_resnet18("channels_last"), is_sampled=True),
+        "ResNet-18, contiguous": LonePeer(*build_resnet18("contiguous_format")),
+        "GPT-2, float32": LonePeer(*build_gpt2(torch.float32)),
+        "GPT-2, bfloat16": LonePeer(*build_gpt2(torch.bfloat16)),
     }
+    turns = [  # so that a change of the machine's speed meets all of them
+        {"ResNet-18, a step": count_resnet18_step()} | {name: count_round(peer) for name, peer in peers.items()}
+        for _ in range(NUM_TURNS)
+    ]
+    return {name: mean_of([turn[name] for turn in turns]) for name in turns[0]}
 
 
 def check_launches(options: dict[str, Any], failures: list[str]) -> dict[str, Any]:

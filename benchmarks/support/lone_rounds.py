@@ -26,6 +26,7 @@ from ray_gossip.training.loop_state import LoopState
 from ray_gossip.training.model_state import ModelState
 from tests import cuda_runtime
 
+_NUM_CALLS = 20  # in so many rounds, all second moments have their turn
 _LAUNCH_MS = 0.004  # what a real driver adds to each kernel or copy
 
 
@@ -85,8 +86,8 @@ def build_gpt2(dtype: torch.dtype) -> tuple[nn.Module, Optimizer]:
     return model, torch.optim.AdamW(model.parameters(), fused=True)
 
 
-def count_round(peer: LonePeer, *, num_rounds: int = 60) -> dict[str, float]:
-    found = _count(peer.run_round, num_rounds)
+def count_round(peer: LonePeer) -> dict[str, float]:
+    found = _count(peer.run_round)
     if peer.notices:
         raise RuntimeError(peer.notices[0].text)
     return found
@@ -105,19 +106,19 @@ def count_resnet18_step() -> dict[str, float]:
         optimizer.step()
 
     with torch.backends.cudnn.flags(enabled=False), torch.autograd.set_multithreading_enabled(False):
-        return _count(step, 60)
+        return _count(step)
 
 
-def _count(work: Callable[[], None], num_calls: int) -> dict[str, float]:
+def _count(work: Callable[[], None]) -> dict[str, float]:
     """Returns the mean counts of a call, and its median time in this thread."""
     for _ in range(2):
         work()
     first, times_ms = cuda_runtime.read_counts(), []
-    for _ in range(num_calls):
+    for _ in range(_NUM_CALLS):
         before, started_s = cuda_runtime.read_counts(), time.thread_time()
         work()
         took_s, counts = time.thread_time() - started_s, cuda_runtime.read_counts().since(before)
         times_ms.append(1000 * took_s - counts.copy_ns / 1e6 + _LAUNCH_MS * (counts.kernels + counts.copies))
     total = cuda_runtime.read_counts().since(first)
-    means = {name: getattr(total, name) / num_calls for name in ("kernels", "copies", "waits")}
+    means = {name: getattr(total, name) / _NUM_CALLS for name in ("kernels", "copies", "waits")}
     return means | {"host_ms": statistics.median(times_ms)}

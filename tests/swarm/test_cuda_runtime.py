@@ -140,7 +140,7 @@ def test_plan_measures_on_the_device_and_unpins_its_memory(on_cuda):
 
 
 def count_launches(build, form):
-    return count_round(LonePeer(*build(form)), num_rounds=20)
+    return count_round(LonePeer(*build(form)))
 
 
 def test_round_of_resnet_with_channels_last_takes_few_launches(on_cuda):
