@@ -209,6 +209,7 @@ def measure_launches() -> dict[str, dict[str, float]]:
     from support.lone_rounds import LonePeer, build_gpt2, build_resnet18, count_resnet18_step, count_round
 
     distributed.init_process_group("gloo")
+    cuda_runtime.skip_pinned_writes()
     peers = {
         "ResNet-18, channels_last": LonePeer(*build_resnet18("channels_last")),
         "the same, with a sketch": LonePeer(*build_resnet18("channels_last"), is_sampled=True),

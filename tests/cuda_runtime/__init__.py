@@ -61,6 +61,11 @@ def read_counts() -> Counts:
     return Counts(*values)
 
 
+def skip_pinned_writes() -> None:
+    """Makes copies to pinned memory write nothing. Their zeros would flush the core's cache, which a GPU's do not."""
+    ctypes.CDLL(_DRIVER).skip_pinned_writes()
+
+
 def why_not() -> str:
     """Returns why this machine cannot run the stand-in, or an empty string."""
     if not (torch.version.cuda or "").startswith("13.") or not (_HEADERS / "driver_types.h").exists():

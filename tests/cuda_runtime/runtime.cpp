@@ -27,6 +27,7 @@ enum Count {
   kContexts, kEnd
 };
 std::atomic<long> counts[kEnd];
+std::atomic<bool> skips_pinned_writes;
 
 struct Allocation {
   size_t size;
@@ -124,6 +125,8 @@ extern "C" {
 void read_counts(long* out) {
   for (auto& count : counts) *out++ = count;
 }
+
+void skip_pinned_writes() { skips_pinned_writes = true; }
 
 // Devices
 
@@ -242,7 +245,7 @@ int cudaMemcpyAsync(void* target, const void* source, size_t size) {
     return use_device();
   }
   long began = thread_ns();
-  memset(target, 0, size);
+  if (!is_known || !skips_pinned_writes) memset(target, 0, size);
   counts[kCopyNs] += thread_ns() - began;
   enqueue(kBytesToHost, size);
   return is_known ? cudaSuccess : wait_for_device();  // a copy to pageable memory blocks

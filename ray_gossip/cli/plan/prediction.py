@@ -286,7 +286,8 @@ def predict(
     steps = between_s / step_s
     samples = samples_if_late(steps / share, num_peers=conditions.num_peers, is_rescaled=conditions.has_adam)
     if pace.bits:
-        samples = samples_if_waiting(bits) * _samples_of_waiting_over_ddp(resized, conditions)
+        # The rule gives eight bits an advantage over four, but no width learns faster than DDP.
+        samples = max(1.0, samples_if_waiting(bits)) * _samples_of_waiting_over_ddp(resized, conditions)
     num_peers, state_bytes = conditions.num_peers, conditions.state_bytes
     ddp_s = 2 * (1 - 1 / num_peers) * state_bytes / conditions.bytes_per_s
     ddp_steps_kept = step_s / (step_s + max(0.0, ddp_s - _BACKWARD_SHARE * step_s))
