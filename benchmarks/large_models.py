@@ -88,9 +88,9 @@ def measure_aes_and_tcp(num_bytes: int) -> float:
 
 
 def find_event_loop(process: psutil.Process) -> list[Path]:
-    """Returns the files that count the time of the threads which wait for events in an idle network process."""
-    threads = Path(f"/proc/{process.pid}/task").iterdir()
-    return [each / "schedstat" for each in threads if "epoll" in (each / "wchan").read_text().replace("_", "")]
+    """Returns the file that counts the time of the first thread which waits for events. The data thread is later."""
+    threads = sorted(Path(f"/proc/{process.pid}/task").iterdir(), key=lambda each: int(each.name))
+    return [each / "schedstat" for each in threads if "epoll" in (each / "wchan").read_text().replace("_", "")][:1]
 
 
 def measure_cpu(millions: float, compression: str) -> dict[str, float]:

@@ -21,7 +21,7 @@ from ray_gossip.events.records import Notice
 from ray_gossip.gossip.exchange import StateExchange
 from ray_gossip.joining.snapshot import Snapshot
 from ray_gossip.link.shared_memory import SharedBuffers
-from ray_gossip.protocol.members import Pace
+from ray_gossip.mixing.pace import Pace
 from ray_gossip.training.loop_state import LoopState
 from ray_gossip.training.model_state import ModelState
 from tests import cuda_runtime

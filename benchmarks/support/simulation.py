@@ -23,9 +23,10 @@ from ray_gossip.config import Config
 from ray_gossip.events.causes import Cause, Causes, Code
 from ray_gossip.events.records import Outcome
 from ray_gossip.gossip.round_timing import RoundTimer
+from ray_gossip.mixing.pace import Pace
 from ray_gossip.protocol.final_average import OUTCOMES_WITH_MEAN, FinalAverage, FinalOutcome
 from ray_gossip.protocol.group_formation import Group
-from ray_gossip.protocol.members import Member, Pace
+from ray_gossip.protocol.members import Member
 from ray_gossip.protocol.messages import (
     Header,
     Packet,

@@ -19,9 +19,9 @@ from ray_gossip.codec.round_result import RoundResult
 from ray_gossip.config import GossipConfig
 from ray_gossip.events.causes import Code, cause_codes
 from ray_gossip.mixing.bit_budget import ENOUGH_BITS, BitBudget, choose_bits, min_bits
+from ray_gossip.mixing.pace import Pace
 from ray_gossip.mixing.rescaling import OptimizerUpdate
 from ray_gossip.protocol.group_formation import Group
-from ray_gossip.protocol.members import Pace
 from ray_gossip.protocol.messages import NO_REFERENCE, ROUND_KINDS, RoundKind, RoundPlan
 
 if TYPE_CHECKING:

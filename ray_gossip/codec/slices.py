@@ -23,7 +23,7 @@ from ray_gossip.config import GossipConfig
 from ray_gossip.protocol.group_formation import Group
 from ray_gossip.protocol.messages import RoundPlan
 
-_MIN_CHUNK_BYTES, _MAX_CHUNK_BYTES = 2**18, 2**20  # each chunk has a fixed cost, and should stay in the cache
+_MIN_CHUNK_BYTES, _MAX_CHUNK_BYTES = 2**18, 2**21  # each chunk has a fixed cost
 _CHUNKS_PER_SLICE = 4  # so that the means of the first are ready when the parts of the last have arrived
 _MAX_CACHED_CUTS = 16
 

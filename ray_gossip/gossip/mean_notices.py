@@ -79,6 +79,8 @@ class MeanNotices:
             return f"{_PLAIN}that does not work with {gossip.rescale_obstacle}"
         if not self._planner.num_axes:
             return f"{_PLAIN}the groups keep changing; set gossip.schedule=grid or all"
+        if self._planner.num_axes > 1 and (pace := self._network.view.pace).bits and not pace.is_rescaled:
+            return f"{_PLAIN}a round along all axes of the grid takes too long; raise gossip.group_size"
         for member in self._network.view.training:
             if member.pace.bits and not member.pace.is_rescaled:
                 return f"{_PLAIN}{member.name} has another gossip.rescale or optimizer; give all peers the same"

@@ -22,10 +22,9 @@ from ray_gossip.gossip.round_timing import RoundTimer, min_work_s
 from ray_gossip.link.network_client import NetworkClient
 from ray_gossip.link.round_link import PendingRound
 from ray_gossip.mixing.bit_budget import ENOUGH_BITS, min_bits
-from ray_gossip.mixing.pace import WAITING_BITS
+from ray_gossip.mixing.pace import Pace, PaceChoices
 from ray_gossip.mixing.pace_vote import PaceVoter, RoundCost
 from ray_gossip.mixing.rescaling import OptimizerUpdate
-from ray_gossip.protocol.members import Pace
 from ray_gossip.protocol.messages import RoundPlan
 from ray_gossip.system.linux import core_wait_s
 from ray_gossip.training.device import CPU, DeviceStopwatch
@@ -303,24 +302,22 @@ class Pacer:
         if self._is_auto and timer.usual_step_s > 0 and not is_probe:
             cpu_s = (self._cpu_sample[0] - before_s) / max(1, began_at - step) + result.cpu_s
             peers_per_core = view.num_training_by_node[self._network.node] / len(os.sched_getaffinity(0))
+            choices = PaceChoices(len(view.training), self._planner.num_axes, can_rescale, self._fixed_bits is not None)
+            num_bits = self._count_bits(result, result.plan) * choices.num_stages(self._pace)
             # Peers that share cores take turns in an all-reduce. More bits lengthen only the rest of it.
-            link_s = max(
-                0.0, result.allreduce_s - result.cpu_s * peers_per_core if self._is_cpu else result.allreduce_s
-            )
+            turns_s = result.cpu_s * peers_per_core if self._is_cpu else 0.0
             cost = RoundCost(
-                bits=self._pace.bits,
-                wait_s=self._waited_s if self._pace.bits else self._wait_s_per_bit(result, result.plan, can_rescale),
+                pace=self._pace,
+                wait_s=self._waited_s if self._pace.bits else result.allreduce_s / num_bits,
                 step_s=timer.usual_step_s,
                 core_wait_s=timer.usual_core_wait_s,
                 work_s=timer.usual_work_s,
                 machine_s=cpu_s * peers_per_core if self._is_cpu else 0.0,
                 slowest_work_s=min_work_s(view.min_interval_s),
-                transfer_s=link_s * ENOUGH_BITS / (result.plan.bits * (result.fragment_share or 1)),
+                bit_s=max(0.0, result.allreduce_s - turns_s) / num_bits,
             )
-            widths = WAITING_BITS if self._fixed_bits is None else (ENOUGH_BITS,)
-            self._voter.record_round(cost, widths=widths, num_peers=len(view.training), is_rescaled=can_rescale)
-        bits = self._voter.bits if self._is_auto else ENOUGH_BITS
-        if (vote := Pace(bits, can_rescale and bits > 0)) != self._vote:  # type: ignore[arg-type]
+            self._voter.record_round(cost, choices)
+        if (vote := self._voter.pace if self._is_auto else Pace(4, can_rescale)) != self._vote:
             self._vote = vote
             self._network.update_record(pace=vote)
 
@@ -331,10 +328,9 @@ class Pacer:
             return self._gossip.bits
         return None if self._planner.num_axes else min_bits(is_lasting=False, has_reference=True)
 
-    def _wait_s_per_bit(self, result: RoundResult, agreed: RoundPlan, spans_grid: bool) -> float:
-        """Returns how long a step would wait for each of the `Pace.bits`, by the all-reduce of a late round."""
+    def _count_bits(self, result: RoundResult, agreed: RoundPlan) -> float:
+        """Returns what an all-reduce has sent for each parameter, in the unit of `Pace.bits`."""
         sent_bits = agreed.bits * (result.fragment_share or 1 / self._gossip.fragments)
-        num_stages = self._planner.num_axes if spans_grid else 1
         if self._fixed_bits is None:  # a model of few parameters sends more, in the same time
-            return num_stages * result.allreduce_s / min(sent_bits, ENOUGH_BITS)
-        return num_stages * result.allreduce_s * self._fixed_bits / self._gossip.fragments / sent_bits / ENOUGH_BITS
+            return min(sent_bits, max(ENOUGH_BITS, self._pace.bits))
+        return ENOUGH_BITS * sent_bits * self._gossip.fragments / self._fixed_bits

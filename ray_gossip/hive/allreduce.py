@@ -25,7 +25,7 @@ from ray_gossip.protocol.messages import AbortMessage, Header, header_to_wire, t
 
 _POLL_S = 0.25  # how often to check for progress
 _VERDICT_S = 0.5  # to exchange verdicts after this peer has given up
-_MIN_WINDOW, _GROUP_WINDOW = 4, 32  # parts whose means have not arrived: for each groupmate, or for all together
+_MIN_WINDOW, _GROUP_WINDOW = 4, 16  # parts whose means have not arrived: for each groupmate, or for all together
 _MIN_DEADLINE_S = 5.0  # a machine may stall for a second or two
 _DEADLINE_FACTOR = 4.0  # times the slowest recent all-reduce
 _MIN_SAMPLES = 3  # all-reduces needed to learn a deadline

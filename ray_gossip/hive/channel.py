@@ -23,13 +23,13 @@ from cryptography.exceptions import InvalidTag
 from cryptography.hazmat.primitives.ciphers.aead import AESGCM
 
 KEY_BYTES = 16
-MAX_MESSAGE_BYTES = 2**21  # each message has a fixed cost
+MAX_MESSAGE_BYTES = 2**22  # a chunk is at most half as long, and one row
 _HEAD = struct.Struct("!BI")  # kind, number of encrypted bytes that follow
 _TAG_BYTES = 16  # the authentication tag that encryption adds
 OVERHEAD_BYTES = _HEAD.size + _TAG_BYTES
 _REKEY_BYTES = 2**36
 _READ_BYTES = 2**16  # one call reads all short messages that have arrived
-_WAKE_BYTES = 2**18  # of a long message; waking for each segment of TCP would cost more than decrypting it
+_WAKE_BYTES = 2**20  # of a long message; waking for each segment of TCP would cost more than decrypting it
 _KEEPALIVE_S = 30  # routers drop idle connections
 
 Buffer = bytes | memoryview

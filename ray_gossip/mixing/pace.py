@@ -6,17 +6,25 @@ Running peers and `ray-gossip plan` both use it. docs/protocol.md gives the meas
 from __future__ import annotations
 
 from collections.abc import Mapping
+from typing import Literal, NamedTuple
 
 WORK_BUDGET = 0.25  # the time that quantizing and applying rounds may take, relative to that of local steps
-WAITING_BITS = (8, 4, 2)  # the widths of a round for which steps wait
 
 _SHORT_STEP_S = 0.004  # a round costs about two milliseconds of CPU time however little it sends
-# The samples that a swarm needs for a given loss, relative to waiting for four bits. With late means, that is
-# num_peers ** _PEERS_EXPONENT * (steps that a round takes) ** _DELAY_EXPONENT.
+# The samples that a swarm needs for a given loss, relative to waiting for four bits in one group. With late means,
+# that is num_peers ** _PEERS_EXPONENT * (steps that a round takes) ** _DELAY_EXPONENT.
 _SAMPLES_BY_BITS = {2: 1.12, 8: 0.95}  # only a rescaled mean gains from eight
 _PEERS_EXPONENT, _PLAIN_PEERS_EXPONENT = 0.2, 0.07  # if waiting lets rounds rescale their mean, and if not
 _DELAY_EXPONENT = 0.1
+_GRID_SAMPLES = 1.11  # of rescaled rounds along all axes: sixteen peers in groups of four
 _MAX_PEERS = 64  # nothing was measured beyond
+
+
+class Pace(NamedTuple):
+    """Whether local steps wait for the mean. Each member votes, and all follow the median."""
+
+    bits: Literal[0, 2, 4, 8] = 0  # of the round for which each step waits, unless the config fixes them; 0: none waits
+    is_rescaled: bool = False  # such rounds rescale their mean
 
 
 def auto_interval(*, step_s: float, work_s: float, core_wait_s: float = 0.0) -> int:
@@ -33,32 +41,47 @@ def auto_interval(*, step_s: float, work_s: float, core_wait_s: float = 0.0) -> 
     return max(1, round(max(work_s / WORK_BUDGET / step_s, shortness * min(6.0, shortness))))
 
 
-def choose_waiting_bits(
-    wait_s: Mapping[int, float], *, step_s: float, work_s: float, interval: int, num_peers: int, is_rescaled: bool
-) -> int:
-    """Returns the bits of a round for which every step should wait, or 0 if late means reach a given loss sooner.
+class PaceChoices(NamedTuple):
+    """The paces among which a swarm chooses, and what each learns."""
 
-    Args:
-        wait_s: by bits, the training time that waiting for a round costs.
-        work_s: the training time that a round costs in any case.
-        interval: see `auto_interval`.
-        is_rescaled: rounds for which steps wait would rescale their mean.
-    """
-    delay = max(interval, min(wait_s.values()) / step_s)
-    seconds = {bits: (step_s + work_s + each) * samples_if_waiting(bits) for bits, each in wait_s.items()}
-    if not is_rescaled and 4 in seconds:
-        seconds.pop(8, None)
-    seconds[0] = (step_s + work_s / interval) * samples_if_late(delay, num_peers=num_peers, is_rescaled=is_rescaled)
-    return min(seconds, key=seconds.__getitem__)
+    num_peers: int
+    num_axes: int  # of its grid
+    can_rescale: bool
+    has_fixed_bits: bool  # then four stands for the config's
 
+    def waiting_paces(self) -> list[Pace]:
+        """On a grid, a rescaled round takes all axes, so a plain round along one may reach a loss sooner."""
+        rescaled = [Pace(8, True), Pace(4, True), Pace(2, True)] if self.can_rescale else []
+        plain = [Pace(4), Pace(2)] if self.num_axes > 1 or not self.can_rescale else []
+        return [pace for pace in rescaled + plain if pace.bits == 4 or not self.has_fixed_bits]
 
-def samples_if_waiting(bits: int) -> float:
-    """Returns the samples that reach a given loss if every step waits for its round, relative to four bits."""
-    return _SAMPLES_BY_BITS.get(bits, 1.0)
+    def num_stages(self, pace: Pace) -> int:
+        return max(1, self.num_axes) if pace.is_rescaled else 1
+
+    def samples_if_waiting(self, pace: Pace) -> float:
+        """Returns the samples that reach a given loss if every step waits for its round."""
+        samples = _SAMPLES_BY_BITS.get(pace.bits, 1.0)
+        if self.can_rescale and not pace.is_rescaled:
+            return float(samples * min(self.num_peers, _MAX_PEERS) ** (_PEERS_EXPONENT - _PLAIN_PEERS_EXPONENT))
+        return samples * _GRID_SAMPLES if self.num_stages(pace) > 1 else samples
+
+    def choose(self, wait_s: Mapping[Pace, float], *, step_s: float, work_s: float, interval: int) -> Pace:
+        """Returns the pace that reaches a given loss in the fewest seconds.
+
+        Args:
+            wait_s: for each of the `waiting_paces`, the training time that waiting for a round costs.
+            work_s: the training time that a round costs in any case.
+            interval: see `auto_interval`.
+        """
+        seconds = {pace: (step_s + work_s + each) * self.samples_if_waiting(pace) for pace, each in wait_s.items()}
+        delay = max(interval, min(wait_s.values()) / step_s)
+        samples = samples_if_late(delay, num_peers=self.num_peers, is_rescaled=self.can_rescale)
+        seconds[Pace()] = (step_s + work_s / interval) * samples
+        return min(seconds, key=seconds.__getitem__)
 
 
 def samples_if_late(delay: float, *, num_peers: int, is_rescaled: bool) -> float:
-    """Returns the same if it takes `delay` steps to average all parameters.
+    """Returns the samples that reach a given loss if it takes `delay` steps to average all parameters.
 
     Args:
         is_rescaled: the rounds with which it is compared rescale their mean.

@@ -127,6 +127,11 @@ class GroupFormation:
             if proposal.stage == self.stage and not members.issuperset(self.proposal().members):
                 self.withdrawn.append(self._remaining[sender])
                 self._membership.disconnects.append(sender)  # or the all-reduce would wait for it
+                if (
+                    short_id(self._own.peer_id) in members
+                ):  # it waits for a smaller group, to which this peer cannot come
+                    withdrawal = Proposal(self.stage, (short_id(self._own.peer_id),), generation=self._own.generation)
+                    self._membership.send(sender, withdrawal)
         elif proposal.stage > self.stage:
             self._latest_absent_round = max(self._latest_absent_round, proposal.stage.round)
             self._remove(sender, Cause(Code.AHEAD))

@@ -11,6 +11,8 @@ from typing import Annotated, Literal, NamedTuple
 
 from pydantic import Field
 
+from ray_gossip.mixing.pace import Pace
+
 MAX_PEER_INDEX = 10**7  # more peers than any swarm has in its lifetime
 MAX_ADDRESSES = 16  # of one peer
 MAX_INTERVAL_MULTIPLIER = 8  # the most by which consensus control lengthens an interval
@@ -39,13 +41,6 @@ class Slot(NamedTuple):
 
     position: Count
     num_slots: Count
-
-
-class Pace(NamedTuple):
-    """Whether local steps wait for the mean. Each member votes, and all follow the median."""
-
-    bits: Literal[0, 2, 4, 8] = 0  # of the round for which each step waits, unless the config fixes them; 0: none waits
-    is_rescaled: bool = False  # such rounds rescale their mean
 
 
 class Member(NamedTuple):

@@ -107,7 +107,7 @@ def test_group_below_min_group_size_does_not_average(swarm: RemotePeerGroup) -> 
             f"peer-03 did not come within {MATCHMAKING_S} s"
         )
         assert ended.unchanged
-        assert ended.report.bytes_sent == 0
+        assert ended.report.bytes_sent < 4 * SIZE, "only the parts that travel with a standing group's headers"
         assert ended.report.matchmaking_s < MATCHMAKING_S + SLACK_S
     assert_average(at_one_round(swarm), [0, 1, 2, 3])
 

@@ -15,6 +15,7 @@ from tests.swarm.changed import die, patch_network_processes
 from tests.swarm.swarms import at_one_round, blocking, gossip
 
 NUM_PEERS, UPDATE = 3, 0.01
+SOON_S = 8.0  # nobody waits for a deadline
 FAULTS = {"dies": lambda channel: die(), "hangs": lambda channel: time.sleep(0.4), "is cut off": Channel.abort}
 
 
@@ -66,6 +67,7 @@ def run_checked_round(peers, references):
     """Asserts the invariants of rounds. Returns the reports if all have averaged together."""
     before = torch.stack(peers.call_all(UnreliablePeer.take_step))
     ended = at_one_round(peers).call_all(gossip)
+    assert max(each.seconds for each in ended) < SOON_S, str([(each.seconds, each.report.cause) for each in ended])
     averaged = {each.report.peer_index: each.report for each in ended if each.report.outcome == "averaged"}
     assert all(each.unchanged for each in ended if each.report.outcome != "averaged")
     for reference_id, digest in itertools.chain(*peers.call_all(UnreliablePeer.references)):

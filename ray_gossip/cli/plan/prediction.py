@@ -12,10 +12,13 @@ from ray_gossip.codec.round_memory import count_references, device_memory_bytes,
 from ray_gossip.config import Config, GossipConfig
 from ray_gossip.errors import ConfigError, DataError
 from ray_gossip.mixing import Forecast, OuterMomentum, forecast
-from ray_gossip.mixing.bit_budget import ENOUGH_BITS
-from ray_gossip.mixing.pace import WAITING_BITS, auto_interval, choose_waiting_bits, samples_if_late, samples_if_waiting
+from ray_gossip.mixing.pace import (
+    Pace,
+    PaceChoices,
+    auto_interval,
+    samples_if_late,
+)
 from ray_gossip.mixing.rescaling import NORMALIZING_OPTIMIZERS
-from ray_gossip.protocol.members import Pace
 
 if TYPE_CHECKING:
     from ray_gossip.training.model_state import ModelState
@@ -24,7 +27,6 @@ if TYPE_CHECKING:
 PUBLISHED = {"cifar10": ((3, 32, 32), 10), "tiny_imagenet": ((3, 64, 64), 200)}
 
 MIN_ROUND_S = 0.001  # a round with a tiny model: `benchmarks/wire.py`
-_GRID_SAMPLES = 1.3  # that rescaled rounds on a grid need, relative to DDP: sixteen peers in groups of four
 _BACKWARD_SHARE = 2 / 3  # of a step, during which DDP's all-reduce runs
 _SETTLING_TURNS, _SETTLED_TURNS = 40, 9  # simulated rounds of each group: in all, and those that count
 _REPLACEMENT_S = 6.0  # until the replacement of a lost peer trains: `benchmarks/chaos.py`
@@ -186,35 +188,18 @@ def _choose_pace(gossip: GossipConfig, conditions: Conditions, mixing: Forecast)
     """Returns the pace for which peers would vote."""
     num_axes = count_references(gossip, conditions.num_peers)
     is_rescaled = conditions.has_adam and not gossip.rescale_obstacle and num_axes > 0
-    paces = [Pace(bits, is_rescaled) for bits in WAITING_BITS]  # type: ignore[arg-type]
     if not gossip.may_wait_at_every_step:
         return Pace()
     if not gossip.has_auto_interval:
         return Pace(4, is_rescaled)
-    rounds = {pace: _simulate_rounds(gossip, conditions, mixing, pace) for pace in paces}
-    if len({*rounds.values()}) == 1:  # the pace does not choose the bits
-        rounds = {pace: each for pace, each in rounds.items() if pace.bits == ENOUGH_BITS}
+    choices = PaceChoices(conditions.num_peers, num_axes, is_rescaled, gossip.compression != "auto" or not num_axes)
     share = 1 / gossip.fragments
-    bits = choose_waiting_bits(
-        {pace.bits: each.seconds for pace, each in rounds.items()},
+    return choices.choose(
+        {pace: _simulate_rounds(gossip, conditions, mixing, pace).seconds for pace in choices.waiting_paces()},
         step_s=conditions.step_s,
         work_s=_work_s(share, conditions),
         interval=_interval_steps(gossip, 0.0, share, conditions),
-        num_peers=conditions.num_peers,
-        is_rescaled=is_rescaled,
     )
-    return next((pace for pace in paces if pace.bits == bits), Pace())
-
-
-def _samples_of_waiting_over_ddp(gossip: GossipConfig, conditions: Conditions) -> float:
-    """Returns the samples that steps which wait for four bits need for a given loss, relative to DDP."""
-    num_axes, late = (
-        count_references(gossip, conditions.num_peers),
-        partial(samples_if_late, num_peers=conditions.num_peers),
-    )
-    if conditions.has_adam and (gossip.rescale_obstacle or not num_axes):
-        return late(1, is_rescaled=True) / late(1, is_rescaled=False)
-    return _GRID_SAMPLES if conditions.has_adam and num_axes > 1 else 1.0
 
 
 def describe_peer(
@@ -287,7 +272,8 @@ def predict(
     samples = samples_if_late(steps / share, num_peers=conditions.num_peers, is_rescaled=conditions.has_adam)
     if pace.bits:
         # The rule gives eight bits an advantage over four, but no width learns faster than DDP.
-        samples = max(1.0, samples_if_waiting(bits)) * _samples_of_waiting_over_ddp(resized, conditions)
+        choices = PaceChoices(conditions.num_peers, num_references, conditions.has_adam, has_fixed_bits=False)
+        samples = max(1.0, choices.samples_if_waiting(pace._replace(bits=2) if bits == 2 else pace))
     num_peers, state_bytes = conditions.num_peers, conditions.state_bytes
     ddp_s = 2 * (1 - 1 / num_peers) * state_bytes / conditions.bytes_per_s
     ddp_steps_kept = step_s / (step_s + max(0.0, ddp_s - _BACKWARD_SHARE * step_s))

@@ -13,9 +13,9 @@ from ray_gossip.codec.round_result import RoundResult
 from ray_gossip.codec.slices import MessageSlicer
 from ray_gossip.config import GossipConfig
 from ray_gossip.events.causes import Cause, Code
+from ray_gossip.mixing.pace import Pace
 from ray_gossip.mixing.schedule import groups_for_round, padded_grid_size
 from ray_gossip.protocol.group_formation import Group
-from ray_gossip.protocol.members import Pace
 from ray_gossip.training.loop_state import LoopState
 from ray_gossip.training.model_state import ModelState
 

@@ -4,8 +4,8 @@ import pytest
 import torch
 
 from ray_gossip.config import parse
+from ray_gossip.mixing.pace import Pace
 from ray_gossip.mixing.rescaling import OptimizerUpdate
-from ray_gossip.protocol.members import Pace
 from ray_gossip.training.optimizer_steps import OptimizerSteps
 from tests.unit.codec.local_swarm import LocalSwarm
 

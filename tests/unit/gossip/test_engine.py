@@ -22,7 +22,8 @@ from ray_gossip.events.causes import Cause, Code
 from ray_gossip.gossip.engine import GossipEngine
 from ray_gossip.link import network_client
 from ray_gossip.link.network_client import CallInterruptedError
-from ray_gossip.protocol.members import MembershipView, Pace
+from ray_gossip.mixing.pace import Pace
+from ray_gossip.protocol.members import MembershipView
 from tests.unit.fake_network import FakeNetwork, answered, averaged_in
 from tests.unit.members import member
 

@@ -6,7 +6,8 @@ import torch
 from ray_gossip.codec.kernel_cache import CACHE
 from ray_gossip.config import GossipConfig
 from ray_gossip.gossip.mean_notices import MeanNotices
-from ray_gossip.protocol.members import Member, Pace
+from ray_gossip.mixing.pace import Pace
+from ray_gossip.protocol.members import Member
 from ray_gossip.training.optimizer_steps import OptimizerSteps
 
 

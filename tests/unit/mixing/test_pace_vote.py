@@ -4,7 +4,7 @@ import itertools
 
 import pytest
 
-from ray_gossip.mixing.pace import WAITING_BITS, choose_waiting_bits
+from ray_gossip.mixing.pace import Pace, PaceChoices
 from ray_gossip.mixing.pace_vote import PaceVoter, RoundCost
 
 STEP_S, WORK_S = 0.1, 0.002
@@ -21,12 +21,12 @@ def votes(
     """
     voter, found = voter or PaceVoter(), []
     for _ in range(2000):
-        wait_steps = voter.bits * bit_steps + groupmate_steps if voter.bits else bit_steps
+        wait_steps = voter.pace.bits * bit_steps + groupmate_steps if voter.pace.bits else bit_steps
         cost = RoundCost(
-            voter.bits, wait_steps * STEP_S, STEP_S, 0.0, WORK_S, machine_s, slowest_work_s, 4 * bit_steps * STEP_S
+            voter.pace, wait_steps * STEP_S, STEP_S, 0.0, WORK_S, machine_s, slowest_work_s, bit_steps * STEP_S
         )
-        voter.record_round(cost, widths=WAITING_BITS, num_peers=num_peers, is_rescaled=is_rescaled)
-        found.append(voter.bits)
+        voter.record_round(cost, PaceChoices(num_peers, 1, is_rescaled, False))
+        found.append(voter.pace.bits)
     return found
 
 
@@ -59,9 +59,21 @@ def test_swarm_does_not_try_waiting_if_member_cannot_afford_round_at_every_step(
 
 def test_faster_link_never_makes_steps_wait_for_fewer_bits():
     for num_peers, is_rescaled in itertools.product([2, 4, 16, 1000], [True, False]):
-        options = {"step_s": 1.0, "work_s": 0.05, "interval": 1, "num_peers": num_peers, "is_rescaled": is_rescaled}
+        options = {"step_s": 1.0, "work_s": 0.05, "interval": 1}
+        choices = PaceChoices(num_peers, 1, is_rescaled, False)
         found = [
-            choose_waiting_bits({bits: bits / 1.2**rate for bits in WAITING_BITS}, **options) for rate in range(40)
+            choices.choose({pace: pace.bits / 1.2**rate for pace in choices.waiting_paces()}, **options).bits
+            for rate in range(40)
         ]
         assert found == sorted(found)
         assert (found[0], found[-1]) == (0, 8 if is_rescaled else 4)
+
+
+@pytest.mark.parametrize(("bit_steps", "pace"), [(0.001, Pace(8, True)), (0.01, Pace(4, True)), (0.07, Pace(2))])
+def test_grid_waits_for_a_plain_round_if_all_axes_take_too_long(bit_steps, pace):
+    voter, choices, found = PaceVoter(), PaceChoices(8, 3, True, False), []
+    for _ in range(200):
+        wait_s = bit_steps * STEP_S * (voter.pace.bits * choices.num_stages(voter.pace) or 1)
+        voter.record_round(RoundCost(voter.pace, wait_s, STEP_S, 0.0, WORK_S, 0.0, 0.0, bit_steps * STEP_S), choices)
+        found.append(voter.pace)
+    assert {*found[20:]} == {pace}

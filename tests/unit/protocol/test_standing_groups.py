@@ -6,7 +6,7 @@ from collections import defaultdict
 import pytest
 
 from benchmarks.support.simulation import Links, SimulatedPeer
-from ray_gossip.protocol.members import Pace
+from ray_gossip.mixing.pace import Pace
 from ray_gossip.protocol.messages import Proposal
 from tests.unit.protocol.swarms import rounds_since, start
 

@@ -6,7 +6,7 @@ import pytest
 import torch
 
 from ray_gossip.codec import slice_mean
-from ray_gossip.protocol.members import Pace
+from ray_gossip.mixing.pace import Pace
 from tests.unit.codec.local_swarm import LocalSwarm
 from tests.unit.telemetry.test_diagnostics import Watched
 from tests.unit.telemetry_records import report
