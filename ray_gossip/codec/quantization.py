@@ -41,6 +41,7 @@ _BFLOAT16_INFINITY = 0x7F80  # the bits of NaN and of negative numbers are large
 _INTEGERS = {8: torch.int8, 16: torch.int16}
 
 
+@functools.cache
 def block_bytes(bits: int) -> int:
     """Returns the size of a quantized block. With 32 bits it holds the values themselves."""
     return BLOCK * bits // 8 + (_SCALE_BYTES if bits < 32 else 0)

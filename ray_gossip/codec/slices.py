@@ -44,6 +44,7 @@ class _Cut(NamedTuple):
     slices: list[list[list[_Piece]]]  # by owner and chunk
     num_bytes: int
     is_small: bool
+    answers: list[NDArray[np.uint8]]  # the whole sections
 
 
 def _cut(sections: Sequence[tuple[Tensor, Tensor]], num_members: int, *, bits: int, is_robust: bool) -> _Cut:
@@ -65,7 +66,7 @@ def _cut(sections: Sequence[tuple[Tensor, Tensor]], num_members: int, *, bits: i
     is_small = num_bytes <= num_members * _MIN_CHUNK_BYTES
     # An empty slice is one empty chunk, whose mean shows that its owner has taken part.
     chunks = [[pieces] if is_small or not pieces else [[each] for each in pieces] for pieces in slices]
-    return _Cut(chunks, num_bytes, is_small)
+    return _Cut(chunks, num_bytes, is_small, [answer for _, answer in arrays])
 
 
 def _as_rows(section: Tensor) -> NDArray[np.uint8]:
@@ -93,13 +94,13 @@ class Slices:
         self._own = own
         self._robust = robust
         self.chunks = dict(zip(owners, cut.slices, strict=True))
-        _, self.num_bytes, self.is_small = cut
+        _, self.num_bytes, self.is_small, self._answers = cut
         self.part_bits = part_bits
         self.early: Sequence[str] = ()
         self.stripes: NDArray[np.int64] | None = None
         self.tasks: dict[int, MeanTask] = {}
         self.factors: dict[int, NDArray[np.float32]] = {}
-        self.is_finite = True  # all means so far
+        self._are_chunks_finite = True  # those of a large message are checked while they are in the cache
         self._outliers: list[str] = []  # once for each piece
 
     @classmethod
@@ -107,6 +108,11 @@ class Slices:
         """Returns the slices of float32 [size], whose mean goes to `out`."""
         cut = _cut([(values, out)], len(members), bits=32, is_robust=robust != "none")
         return cls(cut, members, own, robust=robust, part_bits=dict.fromkeys(members, 32))
+
+    @property
+    def is_finite(self) -> bool:
+        """Whether the mean of a complete all-reduce is."""
+        return all(map(has_finite_values, self._answers)) if self.is_small else self._are_chunks_finite
 
     @property
     def outliers(self) -> list[str]:
@@ -145,8 +151,8 @@ class Slices:
             self._outliers.extend(map(members.__getitem__, outliers))
             if len(factors):
                 self.factors[piece.rows.start] = factors
-            if not has_finite_values(piece.answer):
-                self.is_finite = False
+            if not self.is_small and not has_finite_values(piece.answer):
+                self._are_chunks_finite = False
         if not relative:
             return dict.fromkeys(self.chunks, _join([each.answer_bytes for each in pieces]))
         return {
@@ -162,8 +168,8 @@ class Slices:
             if len(mean) < (size := len(piece.answer_bytes)):
                 return False
             piece.answer_bytes[:], mean = mean[:size], mean[size:]
-            if not has_finite_values(piece.answer):
-                self.is_finite = False
+            if not self.is_small and not has_finite_values(piece.answer):
+                self._are_chunks_finite = False
         return not mean
 
     def _sent_bytes(self, piece: _Piece) -> memoryview:

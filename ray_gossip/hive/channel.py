@@ -1,21 +1,22 @@
 """An encrypted channel between two network processes, for the data of averaging rounds.
 
 Each message is encrypted and authenticated with AES-GCM. The key serves one connection; the two peers exchange it over
-libp2p, which has authenticated both. A nonce is the direction and the number of the message, so none is used twice, and
-a message that is changed, repeated or left out ends the channel. Each direction derives a new key after 64 GiB,
-well below the 390 GB that TLS 1.3 allows for one. The cipher releases the GIL, so large rounds use several cores.
+libp2p, which has authenticated both. Each direction derives its own key from it, and a new one after at most 64 GiB,
+well below the 390 GB that TLS 1.3 allows. A nonce is the number of the message, so none is used twice with one key, and
+a message that is changed, repeated or left out ends the channel. The cipher releases the GIL.
 """
 
 from __future__ import annotations
 
 import contextlib
 import hmac
+import itertools
 import socket
 import struct
 import threading
 import time
 from collections import deque
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 from enum import IntEnum
 
 import numpy as np
@@ -25,9 +26,11 @@ from cryptography.hazmat.primitives.ciphers.aead import AESGCM
 KEY_BYTES = 16
 MAX_MESSAGE_BYTES = 2**22  # a chunk is at most half as long, and one row
 _HEAD = struct.Struct("!BI")  # kind, number of encrypted bytes that follow
+_HEAD_BYTES = _HEAD.size
 _TAG_BYTES = 16  # the authentication tag that encryption adds
-OVERHEAD_BYTES = _HEAD.size + _TAG_BYTES
-_REKEY_BYTES = 2**36
+OVERHEAD_BYTES = _HEAD_BYTES + _TAG_BYTES
+_MESSAGES_PER_KEY = 2**36 // MAX_MESSAGE_BYTES
+_NONCE = struct.Struct("!4xQ")
 _READ_BYTES = 2**16  # one call reads all short messages that have arrived
 _WAKE_BYTES = 2**20  # of a long message; waking for each segment of TCP would cost more than decrypting it
 _KEEPALIVE_S = 30  # routers drop idle connections
@@ -46,24 +49,11 @@ class MessageKind(IntEnum):
     PACKET = 5  # of the protocol
 
 
-class _Direction:
-    """The keys and nonces of one direction."""
-
-    def __init__(self, key: bytes, is_from_dialer: bool) -> None:
-        self._key = key
-        self._cipher = AESGCM(key)
-        self._nonce = is_from_dialer << 88
-        self._num_bytes = 0  # under this key
-
-    def next_message(self, num_bytes: int) -> tuple[AESGCM, bytes]:
-        self._nonce += 1
-        self._num_bytes += num_bytes
-        nonce = self._nonce.to_bytes(12, "big")
-        if self._num_bytes > _REKEY_BYTES:
-            self._key = hmac.digest(self._key, nonce, "sha256")[:KEY_BYTES]
-            self._cipher = AESGCM(self._key)
-            self._num_bytes = num_bytes
-        return self._cipher, nonce
+def _ciphers_and_nonces(key: bytes, is_from_dialer: bool) -> Iterator[tuple[AESGCM, bytes]]:
+    """Yields what encrypts each message of one direction."""
+    while True:
+        key = hmac.digest(key, bytes([is_from_dialer]), "sha256")[:KEY_BYTES]
+        yield from zip(itertools.repeat(AESGCM(key)), map(_NONCE.pack, range(_MESSAGES_PER_KEY)))
 
 
 class Channel:
@@ -80,8 +70,8 @@ class Channel:
 
     def __init__(self, connection: socket.socket, key: bytes, *, is_dialer: bool) -> None:
         self._socket = connection
-        self._sending = _Direction(key, is_dialer)
-        self._receiving = _Direction(key, not is_dialer)
+        self._sending = _ciphers_and_nonces(key, is_dialer)
+        self._receiving = _ciphers_and_nonces(key, not is_dialer)
         self._lock = threading.RLock()  # for sending and closing
         self.unsent = deque[memoryview]()
         self.on_backlog: Callable[[bool], None] = lambda has_backlog: None
@@ -102,11 +92,11 @@ class Channel:
     def send(self, kind: MessageKind, payload: Buffer = b"") -> int:
         """Sends at most MAX_MESSAGE_BYTES, and returns their size on the wire. Only `receive` reports a loss."""
         num_bytes = len(payload) + _TAG_BYTES
-        message = _allocate(_HEAD.size + num_bytes)
-        message[: _HEAD.size] = head = _HEAD.pack(kind, num_bytes)
+        message = _allocate(_HEAD_BYTES + num_bytes)
+        message[:_HEAD_BYTES] = head = _HEAD.pack(kind, num_bytes)
         with self._lock:
-            cipher, nonce = self._sending.next_message(num_bytes)
-            cipher.encrypt_into(nonce, payload, head, message[_HEAD.size :])
+            cipher, nonce = next(self._sending)
+            cipher.encrypt_into(nonce, payload, head, message[_HEAD_BYTES:])
             self.unsent.append(message)
             self.flush()
         return len(message)
@@ -161,20 +151,20 @@ class Channel:
 
     def _decrypt(self, wire: memoryview) -> list[tuple[int, memoryview]]:
         messages = []
-        while len(wire) >= _HEAD.size:
+        while len(wire) >= _HEAD_BYTES:
             kind, num_bytes = _HEAD.unpack_from(wire)
             if not _TAG_BYTES <= num_bytes <= MAX_MESSAGE_BYTES + _TAG_BYTES:
                 raise ConnectionError(f"a message of {num_bytes:,} bytes exceeds the limit of {MAX_MESSAGE_BYTES:,}")
-            end = _HEAD.size + num_bytes
+            end = _HEAD_BYTES + num_bytes
             if len(wire) < end:
                 self._partial_message = _allocate(end)
                 self._partial_message[: len(wire)] = wire
                 self._wait_for(self._partial_message[len(wire) :])
             else:
-                cipher, nonce = self._receiving.next_message(num_bytes)
+                cipher, nonce = next(self._receiving)
                 payload = _allocate(num_bytes - _TAG_BYTES)
                 try:
-                    cipher.decrypt_into(nonce, wire[_HEAD.size : end], wire[: _HEAD.size], payload)
+                    cipher.decrypt_into(nonce, wire[_HEAD_BYTES:end], wire[:_HEAD_BYTES], payload)
                 except InvalidTag:
                     raise ConnectionError("a message failed authentication") from None
                 messages.append((kind, payload))
@@ -222,7 +212,7 @@ def handshake(connection: socket.socket, key: bytes, is_dialer: bool) -> Channel
             if sends:
                 channel.send(MessageKind.HELLO)
                 continue
-            while not (messages := channel.receive(_HEAD.size)):  # it must not read beyond the greeting
+            while not (messages := channel.receive(_HEAD_BYTES)):  # it must not read beyond the greeting
                 pass
             if messages[0][0] != MessageKind.HELLO:
                 raise ConnectionError("the other end sent no greeting")

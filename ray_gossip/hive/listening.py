@@ -53,16 +53,13 @@ class Listener:
         if (latest := self._latest) is None:
             return None
         signals = self._signals
+        is_overdue = signals.trainer_pause_s > max(_OVERDUE_S, _OVERDUE_STEPS * signals.usual_step_s)
+        fast_step_s = (signals.running_step_s - _SLOWER_S) / _SLOWER
         for call in rounds.calls:
-            plan = call.plan
-            if plan is None or not plan.allows_listeners or plan.is_listening or call.stage.position:
-                continue
-            if (plan.kind, plan.reference_id) != (latest.kind, latest.reference_id):
-                continue
-            is_slow = signals.running_step_s > _SLOWER * plan.step_s + _SLOWER_S
-            is_overdue = signals.trainer_pause_s > max(_OVERDUE_S, _OVERDUE_STEPS * signals.usual_step_s)
-            if (is_slow or is_overdue) and self._has_room(plan):
-                return call
+            if (plan := call.plan) is not None and (plan.step_s < fast_step_s or is_overdue):
+                is_next = (plan.kind, plan.reference_id, call.stage.position) == (latest.kind, latest.reference_id, 0)
+                if is_next and plan.allows_listeners and not plan.is_listening and self._has_room(plan):
+                    return call
         return None
 
     def record_own_round(self, agreed: RoundPlan | None) -> None:

@@ -377,7 +377,8 @@ class RoundRunner:
 
     def _call_to_listen(self) -> Proposal | None:
         with self._lock:
-            return self.listener.choose_call(self._protocol.rounds) if self._membership.own.is_training else None
+            call = self.listener.choose_call(self._protocol.rounds)
+        return call if call and self._membership.own.is_training else None
 
     def _listen_to_round(self, call: Proposal) -> None:
         """A round that does not average leaves nothing to do: the trainer's next one finds out what has changed."""

@@ -116,7 +116,8 @@ class SharedSignals:
 
     def record_groupmate_round_start(self, round: int) -> None:
         """Records that a groupmate has begun this round."""
-        self._values[_SignalIndex.CALLED] = max(round, self.latest_round_started_by_groupmate)
+        if round > self._values[_SignalIndex.CALLED]:
+            self._values[_SignalIndex.CALLED] = round
 
     def record_listening(self, round: int) -> None:
         self._values[_SignalIndex.LISTENED] = round
@@ -139,7 +140,7 @@ class SharedSignals:
     def trainer_busy_duration_s(self) -> float:
         """The same if the trainer is busy, for example with evaluation. Otherwise 0."""
         pause_s = self.trainer_pause_s
-        return pause_s if pause_s > max(_BUSY_S, _BUSY_STEPS * self.usual_step_s) else 0.0
+        return pause_s if pause_s > _BUSY_S and pause_s > _BUSY_STEPS * self.usual_step_s else 0.0
 
     @property
     def running_step_s(self) -> float:

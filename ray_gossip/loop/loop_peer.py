@@ -681,7 +681,8 @@ class LoopPeer:
                 "a CUDA graph is capturing this step, but its replays run no Python, so nothing would be averaged: "
                 "join without optimizer=, and call peer.step() after each replay"
             )
-        self.has_stepped_or_left.set()
+        if not self.has_stepped_or_left.is_set():
+            self.has_stepped_or_left.set()
         self.local_step += 1
         return self._report_steps_to_swarm_client(1) if self._uneven_inputs.is_step_taken_by_all_ranks() else []
 

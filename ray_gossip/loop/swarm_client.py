@@ -11,7 +11,7 @@ from typing import Any, NamedTuple
 from ray_gossip.codec.round_result import FinalResult
 from ray_gossip.config import Config
 from ray_gossip.errors import SwarmError
-from ray_gossip.events.causes import NEEDS_SWARM_MODEL, Code, cause_codes
+from ray_gossip.events.causes import NEEDS_SWARM_MODEL, Code
 from ray_gossip.events.records import Notice, Outcome, PeerDone, RoundReport
 from ray_gossip.gossip.engine import GossipEngine
 from ray_gossip.link.network_client import NetworkClient
@@ -208,8 +208,9 @@ class SwarmClient:
 
     def forward_reports(self, reports: Sequence[RoundReport] = ()) -> None:
         """Counts these rounds, and passes them and the engine's notices to the output."""
-        self._rounds.update(report.outcome for report in reports)
-        self._bytes_sent += sum(report.bytes_sent for report in reports)
+        for report in reports:
+            self._rounds[report.outcome] += 1
+            self._bytes_sent += report.bytes_sent
         self.output.report_rounds(reports, self.gossip_engine.roster)
         while self.engine.notices:
             self.output.report_notice(self.engine.notices.pop(0))
@@ -244,9 +245,9 @@ def rejoin_if_absent(engine: Engine, local_step: int, reports: list[RoundReport]
     Returns:
         The local step to continue from.
     """
-    codes = NEEDS_SWARM_MODEL & cause_codes(
-        cause for report in reports for cause in report.causes if cause.peer_index is None
-    )
+    codes = NEEDS_SWARM_MODEL & {
+        cause.code for report in reports for cause in report.causes if cause.peer_index is None
+    }
     if not codes:
         return local_step
     why = "was suspended for long" if Code.WAS_AWAY in codes else "has not loaded saved weights as others have"

@@ -5,6 +5,7 @@ Fewer bits cost little accuracy, whereas a mean that arrives several steps late 
 
 from __future__ import annotations
 
+import functools
 import statistics
 from collections import deque
 
@@ -29,6 +30,7 @@ def min_bits(*, is_lasting: bool, has_reference: bool) -> int:
     return 2 if is_lasting else 16
 
 
+@functools.lru_cache(16)
 def choose_bits(budget: float, *, fewest: int) -> tuple[int, float]:
     """Returns the bits for each parameter that is sent, and the share of the parameters that is sent.
 

@@ -82,7 +82,7 @@ class GroupFormation:
         self._is_in_header = stands  # this peer's proposal, and in no packet yet
         self.stands = stands  # and only the expected headers have arrived
         peer_ids = (self._own.peer_id, *self._groupmates)
-        self.scheduled = _make_group(peer_ids, stage, {})
+        self.scheduled = _make_group(peer_ids, stage)
         self._short_ids = _describe_members(peer_ids)[2]
 
         self.group: Group | None = None
@@ -152,7 +152,7 @@ class GroupFormation:
 
     def receive_header(self, sender: str, group_id: bytes, proposal: Proposal) -> None:
         """Handles the proposal in a header. If the group still `stands` afterwards, `advance` has nothing to do."""
-        if self.has_ended or sender not in self._remaining or proposal.stage < self.stage:
+        if sender not in self._remaining or proposal.stage < self.stage:
             return
         proposal = Proposal(proposal.stage, self._short_ids, *proposal[2:])
         if proposal.stage == self.stage and group_id != self.scheduled.id:  # its packet will name the members
@@ -262,15 +262,16 @@ class GroupFormation:
         plans = {each: plan for each in self._remaining if (plan := self._proposals[each].plan) is not None}
         if self._plan is not None:
             plans[self._own.peer_id] = self._plan
-        self.group = _make_group((self._own.peer_id, *self._remaining), self.stage, plans)
+        group = _make_group((self._own.peer_id, *self._remaining), self.stage) if self._absent else self.scheduled
+        self.group = Group(group.id, group.members, plans)
         self.has_ended = True
 
 
-def _make_group(peer_ids: tuple[str, ...], stage: Stage, plans: Mapping[str, RoundPlan]) -> Group:
+def _make_group(peer_ids: tuple[str, ...], stage: Stage) -> Group:
     members, digest, _ = _describe_members(peer_ids)
     group_id = _GROUP_ID.pack(digest, *stage)
     first = zlib.crc32(group_id) % len(members)  # the slice that a peer averages changes from round to round
-    return Group(group_id, members[first:] + members[:first], plans)
+    return Group(group_id, members[first:] + members[:first])
 
 
 @functools.lru_cache(64)

@@ -261,6 +261,14 @@ class Membership:
             self._differing[sender] = packet.digest
             self._differs_since = min(self._differs_since, self.clock())
 
+    def receive_header(self, sender: str, packet: Packet) -> None:
+        """Is like `receive`, but quick if a groupmate tells nothing new, as most do in each round."""
+        if packet.progress == self.progress and packet.digest == self._digest and sender in self._heard_at:
+            self._known_rounds[sender] = packet.progress.latest_round
+            self._record_sign_of_life(sender)
+        else:
+            self.receive(sender, packet)
+
     def _receive_ping(self, sender: str, ping: Ping) -> None:
         own = self.own.peer_id
         if own not in (ping.origin, ping.target):

@@ -62,7 +62,7 @@ class PeerProtocol:
 
     def receive_header(self, sender: str, header: Header) -> None:
         if header.proposal is not None and isinstance(proposal := header.proposal.message, Proposal):
-            self.membership.receive(sender, header.proposal)
+            self.membership.receive_header(sender, header.proposal)
             self.rounds.receive_header(sender, header.group_id, proposal)
 
     def on_connection_lost(self, peer_id: str) -> None:

@@ -200,9 +200,10 @@ class Rounds:
             self._membership.send(sender, formation.proposal())
 
     def receive_header(self, sender: str, group_id: bytes, proposal: Proposal) -> None:
-        if self._formation is not None:
-            self._formation.receive_header(sender, group_id, proposal)
-        is_early = self._formation is None or proposal.stage > self._formation.stage
+        formation = self._formation
+        if formation is not None and not formation.has_ended:
+            formation.receive_header(sender, group_id, proposal)
+        is_early = formation is None or proposal.stage > formation.stage
         if is_early and self._membership.is_present(sender) and not self._refuse_if_busy(sender, proposal):
             self._early_headers[sender] = group_id, proposal
 

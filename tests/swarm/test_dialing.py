@@ -18,7 +18,7 @@ from tests.swarm.swarms import start_daemon
 def messenger_on(daemon):
     own = Member(daemon.peer_id.to_base58(), 0)
     protocol = PeerProtocol(own, Config(), num_initial_peers=1, clock=time.monotonic, rng=random.Random(0))
-    return Messenger(protocol, daemon, None, stub=None, on_change=None, on_note=None, on_error=None)
+    return Messenger(protocol, daemon, None, None, stub=None, on_change=None, on_note=None, on_error=None)
 
 
 async def dial_at_refusing_address(address):

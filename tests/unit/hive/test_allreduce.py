@@ -118,9 +118,10 @@ def test_member_that_waits_for_means_is_not_blamed_for_a_silent_one(monkeypatch)
         assert [each.failures for each in members.values()] == [{"peer-2": Cause(Code.NO_ANSWER)}] * 2
 
 
-@pytest.mark.parametrize("position", [0, SIZE - 1])
-def test_every_member_notices_a_mean_that_is_not_finite(position):
-    states = random_states(3, SIZE)
+@pytest.mark.parametrize("size", [100, SIZE])
+@pytest.mark.parametrize("position", [0, -1])
+def test_every_member_notices_a_mean_that_is_not_finite(position, size):
+    states = random_states(3, size)
     states["peer-1"][position] = np.inf
     with group(states) as members:
         run(members.values())

@@ -7,6 +7,7 @@ import threading
 
 import numpy as np
 import pytest
+from cryptography.hazmat.primitives.ciphers.aead import AESGCM
 
 from ray_gossip.hive.channel import MAX_MESSAGE_BYTES, Channel, MessageKind, accept, dial
 
@@ -83,14 +84,14 @@ def test_messages_arrive_and_count_as_progress_however_the_stream_is_cut(piece_b
 
 
 def test_each_direction_changes_its_key_before_the_limit(ends, monkeypatch):
-    monkeypatch.setattr("ray_gossip.hive.channel._REKEY_BYTES", 1000)
+    monkeypatch.setattr("ray_gossip.hive.channel._MESSAGES_PER_KEY", 2)
     keys = set()
+    monkeypatch.setattr("ray_gossip.hive.channel.AESGCM", lambda key: keys.add(key) or AESGCM(key))
     for sender, receiver in (ends[0], ends[0][::-1]):
         for number in range(10):
             sender.send(MessageKind.PART, bytes([number]) * 400)
             assert next_message(receiver)[1] == bytes([number]) * 400
-            keys.add(sender._sending._key)
-    assert len(keys) == 1 + 2 * 4  # two messages under each
+    assert len(keys) == 2 * 5
 
 
 def test_abort_wakes_blocked_receiver(ends):

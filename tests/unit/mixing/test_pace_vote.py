@@ -69,7 +69,9 @@ def test_faster_link_never_makes_steps_wait_for_fewer_bits():
         assert (found[0], found[-1]) == (0, 8 if is_rescaled else 4)
 
 
-@pytest.mark.parametrize(("bit_steps", "pace"), [(0.001, Pace(8, True)), (0.01, Pace(4, True)), (0.07, Pace(2))])
+@pytest.mark.parametrize(
+    ("bit_steps", "pace"), [(0.001, Pace(8, True)), (0.01, Pace(4, True)), (0.036, Pace(4)), (0.07, Pace())]
+)
 def test_grid_waits_for_a_plain_round_if_all_axes_take_too_long(bit_steps, pace):
     voter, choices, found = PaceVoter(), PaceChoices(8, 3, True, False), []
     for _ in range(200):
