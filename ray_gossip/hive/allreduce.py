@@ -81,6 +81,7 @@ class AllReduce:
         self._observed_failures: dict[str, Cause] = {}  # by member
         self._verdicts: dict[str, AbortMessage] = {}  # of members that gave up
         self.is_complete = False  # every part of every member is in the mean, and this peer has it
+        self.cut_off: Collection[str] = ()  # the members that this peer could not tell that it gave up
 
     @property
     def received_share(self) -> float:
@@ -275,10 +276,8 @@ class AllReduce:
         verdict = AbortMessage(*next(iter(found.items()), ("", None)))
         if self._own in self._observed_failures:
             verdict = AbortMessage(self._own, Cause(Code.GAVE_UP))
-        elif len(found) > 1 and {*found.values()} == {
-            Cause(Code.NO_ANSWER)
-        }:  # some may only be waiting, like this peer
-            verdict = AbortMessage("", None)
+        elif len(found) > 1 and {*found.values()} == {Cause(Code.NO_ANSWER)}:
+            verdict = AbortMessage("", None)  # some may only be waiting, like this peer
         for mate in self._mates:
             mate.connection.is_busy = True  # nobody reads a packet after a verdict
             self._send(mate, MessageKind.VOID, to_wire(verdict))
@@ -286,6 +285,8 @@ class AllReduce:
         while not all(mate.connection.has_ended for mate in self._mates) and (now := time.monotonic()) < deadline:
             self._poller.poll(deadline - now)
         self._verdicts |= {mate.peer_id: mate.connection.verdict for mate in self._mates if mate.connection.verdict}
+        connected = [mate.peer_id for mate in self._mates if not mate.connection.has_ended]
+        self.cut_off = self._slices.chunks.keys() - {self._own, *connected, *self._verdicts}
 
 
 class AdaptiveTimeout:

@@ -92,7 +92,22 @@ class ConnectionPool:
 
     async def connect(self, peer_ids: Collection[str], *, within_s: float) -> None:
         """Gives the poller a channel to each of these peers that can be reached."""
-        await asyncio.gather(*(self._connect(peer_id, within_s) for peer_id in peer_ids))
+
+        async def open_and_add(peer_id: str) -> None:
+            with contextlib.suppress(*_ERRORS):
+                self._add_channel(peer_id, await self._open_channel(peer_id))
+
+        self._awaited = {
+            peer_id: self._loop.create_task(open_and_add(peer_id))
+            if self._own < peer_id
+            else self._loop.create_future()
+            for peer_id in peer_ids
+            if peer_id not in self._poller.connections
+        }
+        if self._awaited:
+            await asyncio.wait(self._awaited.values(), timeout=within_s)
+        while self._awaited:
+            self._awaited.popitem()[1].cancel()
 
     def disconnect(self, peer_id: str) -> None:
         """Closes the connection to a peer. An all-reduce that waits for that peer fails at once."""
@@ -105,17 +120,6 @@ class ConnectionPool:
             retry.cancel()
         for peer_id in list(self._poller.connections):
             self.disconnect(peer_id)
-
-    async def _connect(self, peer_id: str, within_s: float) -> None:
-        async def open_and_add() -> None:
-            with contextlib.suppress(*_ERRORS):
-                self._add_channel(peer_id, await self._open_channel(peer_id))
-
-        if peer_id not in self._poller.connections:
-            awaited = self._loop.create_task(open_and_add()) if self._own < peer_id else self._loop.create_future()
-            self._awaited[peer_id] = awaited
-            await asyncio.wait([awaited], timeout=within_s)
-            self._awaited.pop(peer_id).cancel()
 
     def _add_channel(self, peer_id: str, channel: Channel) -> None:
         self._poller.disconnect(peer_id)

@@ -334,6 +334,10 @@ class RoundRunner:
             if not slices.is_finite:
                 raise RoundAborted("failed", Cause(Code.MEAN_NOT_FINITE), *outliers)
             return outliers
+        if agreed is not None:
+            with self._lock:
+                self._protocol.rounds.give_up(allreduce.cut_off)
+            self._messenger.advance_soon()
         causes, share = self._name_members(allreduce.failures), allreduce.received_share
         if Code.NO_ANSWER in cause_codes(causes):
             self._deadline.reset()

@@ -127,11 +127,8 @@ class GroupFormation:
             if proposal.stage == self.stage and not members.issuperset(self.proposal().members):
                 self.withdrawn.append(self._remaining[sender])
                 self._membership.disconnects.append(sender)  # or the all-reduce would wait for it
-                if (
-                    short_id(self._own.peer_id) in members
-                ):  # it waits for a smaller group, to which this peer cannot come
-                    withdrawal = Proposal(self.stage, (short_id(self._own.peer_id),), generation=self._own.generation)
-                    self._membership.send(sender, withdrawal)
+                if short_id(self._own.peer_id) in members:  # it waits for a smaller group
+                    self.send_withdrawal(sender)
         elif proposal.stage > self.stage:
             self._latest_absent_round = max(self._latest_absent_round, proposal.stage.round)
             self._remove(sender, Cause(Code.AHEAD))
@@ -169,6 +166,11 @@ class GroupFormation:
         """Sends this peer's proposal in packets, because its header does not suffice."""
         self.stands = self._is_in_header = False
         self._has_changed = True
+
+    def send_withdrawal(self, peer_id: str) -> None:
+        """Tells a member that may still wait for this peer that it will not come."""
+        members = (short_id(self._own.peer_id),)
+        self._membership.send(peer_id, Proposal(self.stage, members, generation=self._own.generation))
 
     def _receive_withdrawal(self, sender: str, causes: Mapping[int | None, Cause]) -> None:
         """Handles a groupmate that cannot take part, or for which too few have come."""

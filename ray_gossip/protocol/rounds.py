@@ -13,7 +13,7 @@ from __future__ import annotations
 import functools
 import math
 from collections import deque
-from collections.abc import Callable, Hashable, Sequence
+from collections.abc import Callable, Hashable, Iterable, Sequence
 from dataclasses import dataclass
 
 from ray_gossip.config import GossipConfig
@@ -135,6 +135,12 @@ class Rounds:
         round, formation = self._round, self._formation
         if round and round.num_axes and formation and formation.group and formation.group.id == formation.scheduled.id:
             self._standing.append(frozenset(formation.group.members))
+
+    def give_up(self, cut_off: Iterable[str]) -> None:
+        """Tells members without a connection that the all-reduce has failed, or they would wait for a new one."""
+        if self._formation is not None:
+            for peer_id in cut_off:
+                self._formation.send_withdrawal(peer_id)
 
     def end(self) -> None:
         self._round = None

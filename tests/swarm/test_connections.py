@@ -58,17 +58,18 @@ def average_until_direct(peers: RemotePeerGroup) -> None:
 
 def disconnect_daemons(folder: Path, peer_index: int) -> None:
     """Disconnects the libp2p daemons of a pair after it has met, just before it opens its connection."""
-    take = ConnectionPool._connect
+    take = ConnectionPool.connect
 
-    async def disconnect_and_take(self: ConnectionPool, peer_id: str, *arguments: Any) -> Any:
+    async def disconnect_and_take(self: ConnectionPool, peer_ids: set[str], **options: Any) -> Any:
+        (peer_id,) = peer_ids
         (folder / self._own).touch()
         if self._own < peer_id:
             while not (folder / peer_id).exists():
                 await asyncio.sleep(0.01)
             await self._p2p._client.disconnect(PeerID.from_base58(peer_id))
-        return await take(self, peer_id, *arguments)
+        return await take(self, peer_ids, **options)
 
-    ConnectionPool._connect = disconnect_and_take  # type: ignore[method-assign]
+    ConnectionPool.connect = disconnect_and_take  # type: ignore[method-assign]
 
 
 def add_firewall(folder: Path, peer_index: int) -> None:
