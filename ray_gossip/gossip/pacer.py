@@ -304,7 +304,7 @@ class Pacer:
             peers_per_core = view.num_training_by_node[self._network.node] / len(os.sched_getaffinity(0))
             choices = PaceChoices(len(view.training), self._planner.num_axes, can_rescale, self._fixed_bits is not None)
             num_bits = self._count_bits(result, result.plan) * choices.num_stages(self._pace)
-            # Peers that share cores take turns in an all-reduce. More bits lengthen only the rest of it.
+            # Peers that share cores take turns in an all-reduce. If that explains its time, the link is no limit.
             turns_s = result.cpu_s * peers_per_core if self._is_cpu else 0.0
             cost = RoundCost(
                 pace=self._pace,
@@ -314,7 +314,7 @@ class Pacer:
                 work_s=timer.usual_work_s,
                 machine_s=cpu_s * peers_per_core if self._is_cpu else 0.0,
                 slowest_work_s=min_work_s(view.min_interval_s),
-                bit_s=max(0.0, result.allreduce_s - turns_s) / num_bits,
+                bit_s=result.allreduce_s / num_bits if result.allreduce_s > turns_s else 0.0,
             )
             self._voter.record_round(cost, choices)
         if (vote := self._voter.pace if self._is_auto else Pace(4, can_rescale)) != self._vote:

@@ -67,10 +67,10 @@ class PaceVoter:
         is_due = self._num_rounds % _MIN_WAITED_ROUNDS == 0 if cost.pace.bits else self._num_rounds >= _MIN_ROUNDS
         if not is_due:
             return
-        bit_share = min(each.bit_s for each in self._recent) / cost.busy_s
+        bit_share = statistics.median_low(each.bit_s for each in self._recent) / cost.busy_s
 
         def extra_share(pace: Pace) -> float:
-            """Waits are too noisy to price eight bits or further stages, but the fastest transfer hardly varies."""
+            """Waits are too noisy to price eight bits or further stages, because they include slow groupmates."""
             return bit_share * (pace.bits * choices.num_stages(pace) - min(pace.bits, 4))
 
         shares = (

@@ -90,12 +90,14 @@ def test_swarm_moves_and_decays_as_ddp_does_in_one_group_and_on_a_grid(group_siz
     assert [sum("rounds rescale the mean" in text for text in each) for each in told] == [1, 0, 0, 0]
 
 
-def test_defaults_wait_for_eight_bits_on_a_fast_link_and_a_slow_peer_listens():
+def test_defaults_wait_on_a_fast_link_and_a_slow_peer_listens():
     with start_swarm(config.load(overrides=["swarm.num_peers=3"]), SIZE, build=AdamPeer) as peers:
 
         def has_settled():  # on a busy machine, the first rounds are slow
             fast, _, slow = peers.call_all(AdamPeer.train_until, time.monotonic() + 20 * STEP_S)
-            on_time = [each for each in fast if (each.interval_steps, each.staleness_steps, each.bits) == (1, 0, 8)]
+            on_time = [
+                each for each in fast if (each.interval_steps, each.staleness_steps) == (1, 0) and each.bits in (4, 8)
+            ]
             whole = [each for each in on_time if each.rescale_factor and each.group == (0, 1, 2)]
             return len(whole) >= max(12, 0.8 * len(fast), 2.5 * len(slow))
 
