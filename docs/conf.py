@@ -24,6 +24,7 @@ _CONTENTS = {
         "fault-tolerance",
         "own-model",
         "own-loop",
+        "optimizers",
         "integrations",
         "multi-gpu",
         "sweeps",

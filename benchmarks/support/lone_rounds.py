@@ -24,6 +24,7 @@ from ray_gossip.link.shared_memory import SharedBuffers
 from ray_gossip.mixing.pace import Pace
 from ray_gossip.training.loop_state import LoopState
 from ray_gossip.training.model_state import ModelState
+from ray_gossip.training.training_state import StateShape
 from tests import cuda_runtime
 
 _NUM_CALLS = 20  # in so many rounds, all second moments have their turn
@@ -40,9 +41,9 @@ class LonePeer:
         optimizer.step()
         self.state.optimizer_steps.record(optimizer)
         options = config.load(overrides=["gossip.compression=4bit", "swarm.num_peers=4"])
-        self.memory = SharedBuffers(averaged.size)
+        self.memory = SharedBuffers(averaged.size, len(averaged.checked_parameters))
         self.notices: list[Notice] = []
-        self.codec = Codec(options.gossip, BlockLayout(averaged.size, averaged.num_parameters))
+        self.codec = Codec(options.gossip, BlockLayout.from_shape(StateShape.from_model_state(averaged)))
         network: Any = SimpleNamespace(memory=self.memory, notices=self.notices, view=SimpleNamespace(present=()))
         snapshot = Snapshot(self.memory.snapshot, averaging_state=list, usual_step_s=float)
         self._exchange = StateExchange(options, network, snapshot, self.codec)
@@ -56,7 +57,7 @@ class LonePeer:
         conditions = RoundConditions(
             pace=Pace() if update is None else Pace(4, True),
             update=update,
-            has_second_moments=self.state.optimizer_steps.has_second_moments,
+            has_second_moments=self.state.optimizer_steps.has_second_moments(self.state.parameters),
             is_sampled=self._is_sampled,
         )
         return self._exchange.encode(self._round, conditions)

@@ -52,6 +52,7 @@ class VectorState:
         self.optimizer: Any = None
         self.optimizer_steps = OptimizerSteps()
         self.parameters = [values]
+        self.parameter_names = ["values"]
         self.samples = 0
         self.device = values.device
         self.is_sharded = False

@@ -13,7 +13,7 @@ from __future__ import annotations
 
 import functools
 import itertools
-from collections.abc import Sequence
+from collections.abc import Iterator, Sequence
 from typing import NamedTuple
 
 import numpy as np
@@ -36,20 +36,21 @@ from ray_gossip.codec.quantization import (
 from ray_gossip.codec.round_result import RoundResult
 from ray_gossip.config import GossipConfig
 from ray_gossip.mixing.outer_momentum import outer_step
-from ray_gossip.mixing.rescaling import OptimizerUpdate
 from ray_gossip.protocol.messages import RoundPlan
 from ray_gossip.training.device import CPU
 from ray_gossip.training.flat_tensors import JoinedVectors
 from ray_gossip.training.host_link import HostLink
-from ray_gossip.training.shard import Concatenation, Shard
+from ray_gossip.training.shard import Concatenation, PaddedTensors, Shard
 from ray_gossip.training.training_state import TrainingState
+
+_MASK = 2.0**16  # a value below minus this, and so many times a neighbour, is a mask that rules out a choice
 
 
 class _Chunk(NamedTuple):
     """Rows that are processed together."""
 
     rows: slice  # of this rank's own
-    values: range  # the same in its vector, without the padding of the last row
+    values: range  # the same in its padded tensors, which may end before the last row does
     message_rows: Sequence[slice]
     sampled: Tensor  # the indices of its blocks that are in the sketch's sample
 
@@ -92,10 +93,10 @@ class Codec:
         self.layout = layout
         self.planner = RoundPlanner(gossip, num_stripes=layout.num_stripes, num_parameters=layout.num_parameters)
         self._outer: list[Tensor] = []  # the anchor and the velocity of `mixing.OuterMomentum`
+        self._has_masks = False
         # Of the round in flight:
         self._sent: Tensor | None = None
         self._to_anchor: Tensor | None = None  # the anchor minus the parameters
-        self._tensor_sizes: Sequence[int] = ()  # in this rank's vector, once a round was rescaled
         self.set_shard(Shard([range(layout.num_parameters)]))
 
     @property
@@ -107,8 +108,11 @@ class Codec:
     def set_shard(self, shard: Shard) -> None:
         """Limits it to these parameters, which are whole rows. Call it before it holds any."""
         self.shard = shard
-        self._shape = (-(-shard.size // self.layout.row_size), self.layout.num_stripes, BLOCK)
-        self._others = range(shard.size, shard.size + shard.is_first * (self.layout.size - self.layout.num_parameters))
+        layout, ends = self.layout, map(shard.count_before, self.layout.tensors.packed.begins)
+        self._tensors = PaddedTensors((end - begin for begin, end in itertools.pairwise(ends)), BLOCK)  # its parts
+        size = self._tensors.padded.size
+        self._shape = (-(-size // layout.row_size), layout.num_stripes, BLOCK)
+        self._others = range(size, size + shard.is_first * (layout.size - layout.num_parameters))
         self.move_to(HostLink())
 
     @torch.inference_mode(False)  # or rounds outside that mode could not change its tensors
@@ -131,6 +135,7 @@ class Codec:
         """
         planner, parameters = self.planner, state[: self.layout.num_parameters]
         planner.num_axes = num_axes
+        self._has_masks = bool(parameters.min() < -_MASK)
         if self._gossip.outer != "none" and not self._outer:
             self._outer = [self._to_blocks(parameters), self._new_blocks()]
         compute_id = functools.cache(lambda: compute_reference_id(parameters))
@@ -142,12 +147,23 @@ class Codec:
         """Drops what stems from a model that was replaced. Call `start` before the next round."""
         self.planner.references, self._outer = {}, []
 
+    def saved_arrays(self) -> list[Tensor]:
+        """Returns the arrays of the averaging state, in blocks."""
+        common = self.planner.references.get(COMMON)
+        return [*self._outer, *([] if common is None or common.values is None else [common.values])]
+
     def averaging_state(self) -> list[Tensor]:
         """Returns views that form a vector: whether the last array is a reference, then arrays [shard.size]."""
-        common = self.planner.references.get(COMMON)
-        arrays = [*self._outer, *([] if common is None or common.values is None else [common.values])]
-        flag = torch.full((1,), float(common is not None), dtype=torch.float32, device=CPU)
-        return [flag, *(each.view(-1)[: self.shard.size] for each in arrays)] if arrays else []
+        arrays, runs = self.saved_arrays(), self._tensors.runs(0, self.shard.size)
+        flag = torch.full((1,), float(COMMON in self.planner.references), dtype=torch.float32, device=CPU)
+        return [flag, *(each.view(-1)[run] for each in arrays for run in runs)] if arrays else []
+
+    def pair_views(self, blocks: Tensor, parameters: Tensor) -> Iterator[tuple[Tensor, Tensor]]:
+        """Yields the same values as views of this rank's blocks, and of a vector of all parameters."""
+        for span in self.shard.ranges:
+            runs = self._tensors.runs(self.shard.count_before(span.start), self.shard.count_before(span.stop))
+            own = [blocks.view(-1)[run] for run in runs]
+            yield from zip(own, parameters[span.start : span.stop].split_with_sizes([*map(len, own)]), strict=True)
 
     def load_averaging_state(self, saved: Tensor) -> None:
         """Continues from the parts of a whole saved vector that fit the config. Call `start` before the next round."""
@@ -161,7 +177,7 @@ class Codec:
         if saved[0] and self._gossip.is_compressed:
             self.planner.references[COMMON] = Reference(compute_reference_id(arrays[-1]), self._to_blocks(arrays[-1]))
 
-    def encode(self, state: TrainingState, out: Tensor, update: OptimizerUpdate | None = None) -> None:
+    def encode(self, state: TrainingState, out: Tensor) -> None:
         """Writes the message of the plan that `planner` has chosen to `out`, uint8. Keep it unchanged meanwhile.
 
         It is complete when the device has finished the work that is queued now.
@@ -173,10 +189,8 @@ class Codec:
         references, decay = None if reference is None else reference.values, None
         if is_new:
             references = self._new_blocks()
-        if update is not None and plan.is_rescaled:  # rescaling must not enlarge weight decay
-            ends = map(self.shard.count_before, Concatenation(update.sizes).begins)
-            self._tensor_sizes = [end - begin for begin, end in itertools.pairwise(ends)]
-            decay = _Factors(1 - _decay_factors(plan), self._tensor_sizes)
+        if plan.is_rescaled:  # rescaling must not enlarge weight decay
+            decay = _Factors(1 - _decay_factors(plan), self._tensors.padded_sizes)
         with state.flat_views() as views:
             vector = self._join(views)
             for chunk in self._chunks:
@@ -193,7 +207,9 @@ class Codec:
                     decay.add_multiples(chunk, blocks, references[chunk.rows])
                 values = layout.select_fragment(blocks, plan)
                 if references is not None:
-                    values.sub_(layout.select_fragment(references[chunk.rows], plan))
+                    values.sub_(origin := layout.select_fragment(references[chunk.rows], plan))
+                    if self._has_masks and plan.bits < 32:
+                        _hold_back_masks(values, origin)
                 encoded = values.new_empty((values.shape[0], *message.blocks.shape[1:]), dtype=torch.uint8)
                 quantize(values, plan.bits, out=encoded)
                 link.to_host(encoded, [message.blocks[rows] for rows in chunk.message_rows])
@@ -248,7 +264,7 @@ class Codec:
             reference.values = self._new_blocks()
         references, decay, further_decay = None if reference is None else reference.values, self._decay(agreed), None
         if agreed.is_rescaled:  # the group's weight decay replaces this peer's
-            further_decay = _Factors(_decay_factors(agreed) - _decay_factors(own), self._tensor_sizes)
+            further_decay = _Factors(_decay_factors(agreed) - _decay_factors(own), self._tensors.padded_sizes)
         with state.flat_views(write=True) as views:
             if span := range(*agreed.second_moments):
                 moments = (link.to_device(self._own_second_moments(each, span)) for each in (received, sent))
@@ -275,14 +291,16 @@ class Codec:
                 vector.add(views, self._others, mean - before if alpha == 1 else (mean - before).mul_(alpha))
 
     def _join(self, views: Sequence[Tensor]) -> JoinedVectors:
-        self._vector = self._vector or JoinedVectors(views, self._device, max_padding=self.layout.row_size)
+        if self._vector is None:
+            begins = [*map(self._tensors.pad, Concatenation(each.numel() for each in views).begins[:-1])]
+            self._vector = JoinedVectors(views, begins, self._device, max_padding=self.layout.row_size)
         return self._vector
 
     def _read_mean(self, chunk: _Chunk, received: Message, agreed: RoundPlan) -> Tensor:
         return dequantize(self._link.to_device([received.blocks[rows] for rows in chunk.message_rows]), agreed.bits)
 
     def _decay(self, agreed: RoundPlan) -> _Factors | None:
-        return _Factors(_decay_factors(agreed), self._tensor_sizes) if agreed.is_rescaled else None
+        return _Factors(_decay_factors(agreed), self._tensors.padded_sizes) if agreed.is_rescaled else None
 
     def _move_reference(
         self, chunk: _Chunk, blocks: Tensor, mean: Tensor, agreed: RoundPlan, decay: _Factors | None
@@ -331,9 +349,11 @@ class Codec:
         row_size, num_stripes, stride = self.layout.row_size, self.layout.num_stripes, self._sketch.stride
         chunks, positions = [], [np.zeros(0, np.int64)]
         size = max(1, values_at_a_time(self._device) // row_size) * row_size
-        for begin in range(0, self.shard.size, size):
-            values = range(begin, min(self.shard.size, begin + size))
-            ranges = self.shard.locate(values.start, values.stop)
+        pad = self.layout.tensors.pad
+        padded = Shard([range(pad(each.start), pad(each.stop)) for each in self.shard.ranges])
+        for begin in range(0, padded.size, size):
+            values = range(begin, min(padded.size, begin + size))
+            ranges = padded.locate(values.start, values.stop)
             message_rows = [slice(each.start // row_size, -(-each.stop // row_size)) for each in ranges]
             blocks = np.concatenate(
                 [np.arange(rows.start * num_stripes, rows.stop * num_stripes) for rows in message_rows]
@@ -352,10 +372,16 @@ class Codec:
     def _to_blocks(self, parameters: Tensor) -> Tensor:
         """Returns this rank's rows of all parameters."""
         blocks = self._new_blocks()
-        for target, source in self.shard.pair_views(blocks.view(-1), parameters):
+        for target, source in self.pair_views(blocks, parameters):
             target.copy_(source)
         return blocks
 
 
 def _decay_factors(plan: RoundPlan) -> NDArray[np.float32]:
     return np.frombuffer(plan.decay_factors, np.float32)
+
+
+def _hold_back_masks(differences: Tensor, reference: Tensor) -> None:
+    """Lets a mask change by a sixteenth before it is sent. Otherwise its decay would round its neighbours to zero."""
+    limits = reference.abs().amin(dim=-1, keepdim=True).clamp_(min=1).mul_(-_MASK)
+    differences.mul_(differences.abs() >= (limits - reference).div_(16))

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import ctypes
-import itertools
 from collections.abc import Sequence
 from typing import NamedTuple
 
@@ -16,7 +15,7 @@ from ray_gossip.codec.kernels import PIECE
 from ray_gossip.codec.planning import Reference
 from ray_gossip.codec.quantization import BlockLayout
 from ray_gossip.config import GossipConfig
-from ray_gossip.mixing.rescaling import OptimizerUpdate
+from ray_gossip.mixing.rescaling import MIN_SECOND_MOMENT
 from ray_gossip.protocol.messages import RoundPlan
 from ray_gossip.training.device import CPU
 from ray_gossip.training.flat_tensors import is_flat_float
@@ -40,17 +39,17 @@ class FusedCodec(Codec):
 
     def __init__(self, gossip: GossipConfig, layout: BlockLayout) -> None:
         super().__init__(gossip, layout)
-        num_padded = layout.num_rows * layout.row_size - layout.num_parameters
+        num_padded = layout.num_rows * layout.row_size - layout.tensors.padded.size
         self._padding = torch.zeros(num_padded, dtype=torch.float32, device=CPU)
         self._tables: _Tables | None = None
         self._tables_key: object = None
         CACHE.get(may_compile=True)  # also for a model on a GPU, whose network process computes the mean
 
-    def encode(self, state: TrainingState, out: Tensor, update: OptimizerUpdate | None = None) -> None:
+    def encode(self, state: TrainingState, out: Tensor) -> None:
         reference, kernels = self.planner.reference, self._usable_kernels(state)
-        values = None if reference is None else reference.values
-        if kernels is None or values is None or not self._encode_fused(kernels, state, out, update, values):
-            super().encode(state, out, update)
+        values = None if reference is None or self._has_masks else reference.values
+        if kernels is None or values is None or not self._encode_fused(kernels, state, out, values):
+            super().encode(state, out)
 
     def _apply_mean(
         self, state: TrainingState, answer: Tensor, agreed: RoundPlan, reference: Reference | None, is_exact: bool
@@ -65,14 +64,10 @@ class FusedCodec(Codec):
         is_covered = self._device == CPU and not self._outer and not state.is_sharded and state.device == CPU
         return kernels if is_covered else None
 
-    def _encode_fused(
-        self, kernels: Kernels, state: TrainingState, out: Tensor, update: OptimizerUpdate | None, reference: Tensor
-    ) -> bool:
+    def _encode_fused(self, kernels: Kernels, state: TrainingState, out: Tensor, reference: Tensor) -> bool:
         """Returns False, and writes nothing, if the kernels cannot read the state."""
-        plan, decays = self.planner.plan, None
-        if update is not None and plan.is_rescaled:
-            self._tensor_sizes = update.sizes
-            decays = self._checked_decays(plan)
+        plan = self.planner.plan
+        decays = self._checked_decays(plan) if plan.is_rescaled else None
         message = self.layout.message(out, plan)
         fragment, summary = self.layout.pack_fragment(message, plan), message.summary.data_ptr()
         sample = self._sketch.pack(self._sketch.stride if plan.is_sampled else 0)
@@ -86,8 +81,8 @@ class FusedCodec(Codec):
                 if (moments := state.second_moment_views(span)) is None:
                     state.read_second_moments(span, message.second_moments)
                 else:
-                    ctypes.memset(message.second_moments.data_ptr(), 0, 2 * len(span))
-                    kernels.read_second_moments(*_locate_moments(moments), message.second_moments.data_ptr())
+                    ctypes.memset(address := message.second_moments.data_ptr(), 0, 2 * len(span))
+                    kernels.read_second_moments(*_locate_moments(moments), address, MIN_SECOND_MOMENT)
         self._sent = out
         return True
 
@@ -116,12 +111,12 @@ class FusedCodec(Codec):
         return True
 
     def _checked_decays(self, plan: RoundPlan) -> bytes:
-        assert len(plan.decay_factors) == 4 * len(self._tensor_sizes)
+        assert len(plan.decay_factors) == 4 * len(self._tensors.sizes)
         return plan.decay_factors
 
     def _locate(self, views: Sequence[Tensor]) -> _Tables | None:
         """Compares addresses and keeps no views, because those of a bfloat16 model are a whole copy of it."""
-        key = [*map(Tensor.data_ptr, views)], self._tensor_sizes
+        key = [*map(Tensor.data_ptr, views)]
         if key != self._tables_key:
             is_readable = all(each.is_cpu and is_flat_float(each) for each in views)
             self._tables = self._build_tables(views) if is_readable else None
@@ -130,14 +125,13 @@ class FusedCodec(Codec):
 
     def _build_tables(self, views: Sequence[Tensor]) -> _Tables:
         num_parameters, positions = self.layout.num_parameters, Concatenation(each.numel() for each in views)
-        tensors = Concatenation(self._tensor_sizes or [num_parameters])
-        assert (tensors.size, positions.size) == (num_parameters, self.layout.size)
+        tensors, end = self._tensors, self._tensors.padded.size
+        assert (positions.begins[: len(tensors.sizes) + 1], positions.size) == (tensors.packed.begins, self.layout.size)
         parameters = [
-            PIECE.pack(views[index].data_ptr() + 4 * own.start, begin + place.start, begin + place.stop, tensor, 1)
-            for tensor, (begin, end) in enumerate(itertools.pairwise(tensors.begins))
-            for index, own, place in positions.overlaps(begin, end)
+            PIECE.pack(views[index].data_ptr(), begin, begin + tensors.sizes[index], index, 1)
+            for index, begin in enumerate(tensors.padded.begins[:-1])
         ]
-        padding = PIECE.pack(self._padding.data_ptr(), num_parameters, num_parameters + len(self._padding), -1, 1)
+        padding = PIECE.pack(self._padding.data_ptr(), end, end + len(self._padding), -1, 1)
         statistics = [
             PIECE.pack(views[index].data_ptr() + 4 * own.start, place.start, place.stop, -1, 1)
             for index, own, place in positions.overlaps(num_parameters, positions.size)

@@ -43,7 +43,7 @@ _AHEAD = 2048  # bytes by which prefetching leads
 
 
 class _Piece(NamedTuple):
-    """Contiguous float32 that form the range from `begin` to `end` of a vector."""
+    """Contiguous float32 that form the range from `begin` to `end` of a vector. A parameter begins a block."""
 
     address: Value
     begin: Value
@@ -53,6 +53,12 @@ class _Piece(NamedTuple):
 
     def locate(self, block: Value) -> Value:
         return self.address + block * _FLOATS - self.begin * 4
+
+    def masks(self, block: Value) -> Iterator[Value | None]:
+        """Branches: yields None for a whole block, and a mask of the piece's values for its last one."""
+        count = self.end - block * BLOCK
+        for is_partial in switch(count < BLOCK, (0, 1)):
+            yield ir.constant(range(BLOCK), "i32") < count.to("i32") if is_partial else None
 
     def decay(self, factors: Address) -> Value:
         factor = Variable(ir.constant(1))
@@ -133,23 +139,20 @@ def encode(
 ) -> None:
     """Writes the parameters' difference from the reference to a fragment. A sample with a stride of 0 is empty."""
     message, sketch = _Fragment(out), _Sketch(sample, summary + 4)
-    zero_if_finite, difference = _zeros(_LANES), ir.allocate(_FLOATS)
+    zero_if_finite = _zeros(_LANES)
     for piece in _pieces(table, count):
         decayed_share = ir.constant(1) - piece.decay(decays)
         for block in _blocks(piece.begin, piece.end):
-            target = message.locate(block)
-            for mask in _masks(block, piece.begin, piece.end):
-                values = _stream(piece.locate(block), mask)
-                zero_if_finite.value += _dot(values, ir.constant([0] * BLOCK))
-                with when(target > 0):
-                    origin = _stream(reference + block * _FLOATS)
-                    store(difference, ir.call("fmuladd", origin, decayed_share, values) - origin, mask)
-                with when(sketch.stride > 0), when((block % sketch.stride).equals(0)):
-                    sketch.add(block // sketch.stride, _floats(piece.locate(block), mask))
-            with when((target > 0) & (piece.end >= (block + 1) * BLOCK)):  # or the next piece completes the block
-                for bits in switch(message.bits, _WIDTHS):
-                    values = _floats(difference)
-                    _write_block(target, values, _choose_spacing(values, bits), bits)
+            target, values = message.locate(block), _zeros(BLOCK)
+            for mask in piece.masks(block):
+                values.value = _stream(piece.locate(block), mask)
+            zero_if_finite.value += _dot(values.value, ir.constant([0] * BLOCK))
+            with when(sketch.stride > 0), when((block % sketch.stride).equals(0)):
+                sketch.add(block // sketch.stride, values.value)
+            for bits in switch(ir.where(target > 0, message.bits, 0), _WIDTHS):
+                origin = _stream(reference + block * _FLOATS)
+                difference = ir.call("fmuladd", origin, decayed_share, values.value) - origin
+                _write_block(target, difference, _choose_spacing(difference, bits), bits)
     store(summary, sketch.norm() + zero_if_finite.value.sum())
 
 
@@ -172,11 +175,11 @@ def apply(
             with when(received.locate(block) > 0):
                 mean = received.read(block)
                 change = mean - own.read(block)
-                for mask in _masks(block, piece.begin, piece.end):
-                    moved = _stream(reference + block * _FLOATS) * decay + mean  # rounds twice, as on every device
-                    store(reference + block * _FLOATS, moved, mask)
-                    with when(piece.tensor >= 0):  # the padding stays zero
-                        delta = ir.call("fmuladd", moved, further_decay, change) * alpha
+                moved = _stream(reference + block * _FLOATS) * decay + mean  # rounds twice, as on every device
+                store(reference + block * _FLOATS, moved)
+                delta = ir.call("fmuladd", moved, further_decay, change) * alpha
+                with when(piece.tensor >= 0):  # the padding stays zero
+                    for mask in piece.masks(block):
                         store(piece.locate(block), _stream(piece.locate(block), mask) + delta, mask)
 
 
@@ -196,11 +199,12 @@ def update_statistics(table: Address, count: Int, sent: Address, mean: Address, 
             store(piece.address + index * 4, load(piece.address + index * 4, "float", size) + (target - before) * alpha)
 
 
-def read_second_moments(table: Address, count: Int, out: Address) -> None:
+def read_second_moments(table: Address, count: Int, out: Address, lowest: Float) -> None:
     """See `TrainingState.read_second_moments`."""
     for piece in _pieces(table, count):
         for index, size in _runs(piece.end - piece.begin):
-            rounded = _to_bfloat16(load(piece.address + index * 4, "float", size) / piece.correction)
+            unbiased = load(piece.address + index * 4, "float", size) / piece.correction
+            rounded = _to_bfloat16(ir.maximum(lowest, unbiased))
             store(out + (piece.begin + index) * 2, ir.where(rounded & 0x7FFF < 0x7F80, rounded, 0))
 
 
@@ -214,9 +218,18 @@ def update_second_moments(table: Address, count: Int, sent: Address, mean: Addre
 
 
 def average_blocks(
-    table: Address, count: Int, divisor: Float, out: Address, num_blocks: Int, residual: Address, factors: Address
+    table: Address,
+    count: Int,
+    divisor: Float,
+    out: Address,
+    num_blocks: Int,
+    residual: Address,
+    terms: Address,
+    factors: Address,
 ) -> None:
     """Writes the mean of the parts to a fragment. `factors` holds each block's limit, and gets its factor.
+
+    `terms` has two numbers for each block; see `mixing/rescaling.py`.
 
     It makes several short passes over a tile of blocks. Most end in a long chain of dependent instructions, which the
     processor overlaps with the next block. One long pass would wait for each chain, and run out of registers.
@@ -231,7 +244,8 @@ def average_blocks(
                 _prefetch_block(residual + answer.model_block(block + _TILE) * _FLOATS)
             with when(factors > 0):
                 ratio = load(spare, "float", _LANES).sum() / _dot(_floats(total), _floats(total)).sum() * divisor
-                factor.value = ir.minimum(ir.maximum(ir.call("sqrt", ratio), 1), load(factors + block * 4))
+                ratio = ir.minimum(ir.maximum(ir.call("sqrt", ratio), 1), load(factors + block * 4))
+                factor.value = ratio / (load(terms + block * 8) + load(terms + block * 8 + 4) * ratio)
                 store(factors + block * 4, factor.value)
             store(spare, factor.value * inverse)
         for bits in switch(answer.bits, _WIDTHS):
@@ -251,19 +265,20 @@ def average_blocks(
 
 
 def average_floats(table: Address, count: Int, num_listeners: Int, out: Address, length: Int, itemsize: Int) -> None:
-    """Writes the mean of parts of float32 or bfloat16, which it sums in float64."""
+    """Writes the mean of parts of float32, or of second moments, in which 0 is a missing value. It sums in float64."""
     weights = Variable(ir.constant(0, "double"))
     for _, _, weight in _parts(table, count):
         weights.value += weight
     inverse = count.to("double") / (weights.value * (count + num_listeners).to("double"))
     for width in switch(itemsize, (2, 4)):
         for index, size in _runs(length):
-            total = Variable(ir.constant(0, "double").take([0] * size))
+            total, present = (Variable(ir.constant(0, "double").take([0] * size)) for _ in range(2))
             for address, _, weight in _parts(table, count):
                 source = address + index * width
                 values = load(source, "float", size) if width == 4 else _load_bfloat16(source, size)
                 total.value += values.to("double") * weight
-            mean = (total.value * inverse).to("float")
+                present.value = ir.where(values.equals(0), present.value, present.value + weight)
+            mean = (total.value * inverse if width == 4 else total.value / ir.maximum(present.value, TINY)).to("float")
             store(out + index * width, mean if width == 4 else _to_bfloat16(mean))
 
 
@@ -328,7 +343,7 @@ def _read_levels(address: Value, bits: int) -> tuple[Value, Value]:
     offsets = range(0, BLOCK * bits, bits)
     words = load(address, "i32", BLOCK * bits // 32).take([each // 32 for each in offsets])
     codes = (words >> ir.constant([each % 32 for each in offsets], "i32")) & (2**bits - 1)
-    return codes.to("float") - (2**bits - 1) / 2, scale
+    return codes.to("float") - (2 ** (bits - 1) - 1), scale
 
 
 def _choose_spacing(values: Value, bits: int) -> Value:
@@ -337,7 +352,7 @@ def _choose_spacing(values: Value, bits: int) -> Value:
         return ir.minimum(ir.call("sqrt", _dot(values, values).sum() / BLOCK), MAX_SPACING)
     # As integers, absolute values keep their order, and NaN is the largest.
     largest = (values.view("i32") & 0x7FFFFFFF).reduce(ir.maximum).view("float")
-    return _from_bfloat16(_to_bfloat16(largest * (HEADROOM / (8 if bits == 4 else 2 ** (bits - 1) - 1))))
+    return _from_bfloat16(_to_bfloat16(largest * (HEADROOM / (7.5 if bits == 4 else 2 ** (bits - 1) - 1))))
 
 
 def _write_block(address: Value, values: Value, spacing: Value, bits: int) -> None:
@@ -349,7 +364,9 @@ def _write_block(address: Value, values: Value, spacing: Value, bits: int) -> No
         shifted = ir.call("fmuladd", values, inverse, 1.5 * 2**23)  # leaves the nearest integer in the low bits
         store(address, shifted.view("i32").to(f"i{bits}"))
     else:
-        positions = ir.call("fmuladd", values, inverse, half)
+        if bits == 2:
+            inverse = ir.where(_dot(values * values, values).sum() < 0, inverse * -1, inverse)
+        positions = ir.call("fmuladd", values, inverse, half - 0.5)
         codes = (ir.minimum(ir.maximum(positions, 0.5), 3) if bits == 2 else positions).to("i32")
         packed = ir.call("smin", ir.call("smax", codes, 0), 255).to("i8")  # processors narrow with saturation
         for width in range(bits, 5, 2):  # neighbouring bytes merge
@@ -357,8 +374,8 @@ def _write_block(address: Value, values: Value, spacing: Value, bits: int) -> No
             packed = (pairs | (pairs >> (8 - width))).to("i8")
         store(address, packed)
     if bits == 2:
-        levels = codes.to("float") - 1.5
-        scale = _from_bfloat16(_to_bfloat16(_dot(levels, values).sum() / _dot(levels, levels).sum()))
+        levels = codes.to("float") - 1
+        scale = _from_bfloat16(_to_bfloat16(_dot(levels, values).sum() / ir.maximum(_dot(levels, levels).sum(), 1)))
     store(address + BLOCK * bits // 8, (scale.view("i32") >> 16).to("i16"))
 
 
@@ -398,14 +415,6 @@ def _parts(table: Address, count: Int) -> Iterator[list[Value]]:
 
 def _blocks(begin: Value, end: Value) -> Iterator[Value]:
     return loop(begin // BLOCK, (end + BLOCK - 1) // BLOCK)
-
-
-def _masks(block: Value, begin: Value, end: Value) -> Iterator[Value | None]:
-    """Branches: yields None if the whole block is in the range, and otherwise a mask of the values that are."""
-    first, stop = ir.maximum(begin - block * BLOCK, 0), ir.minimum(end - block * BLOCK, BLOCK)
-    lanes = ir.constant(range(BLOCK), "i32")
-    for is_partial in switch(stop - first < BLOCK, (0, 1)):
-        yield (lanes >= first.to("i32")) & (lanes < stop.to("i32")) if is_partial else None
 
 
 def _runs(length: Value) -> Iterator[tuple[Value, int]]:

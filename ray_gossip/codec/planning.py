@@ -7,12 +7,9 @@ from __future__ import annotations
 
 import hashlib
 import math
-from array import array
 from collections import defaultdict
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, NamedTuple
-
-import numpy as np
 
 from ray_gossip.codec.quantization import MOMENT_PARTS
 from ray_gossip.codec.round_result import RoundResult
@@ -20,7 +17,7 @@ from ray_gossip.config import GossipConfig
 from ray_gossip.events.causes import Code, cause_codes
 from ray_gossip.mixing.bit_budget import ENOUGH_BITS, BitBudget, choose_bits, min_bits
 from ray_gossip.mixing.pace import Pace
-from ray_gossip.mixing.rescaling import OptimizerUpdate
+from ray_gossip.mixing.rescaling import OptimizerUpdate, mean_decay_factors, mean_linear_shares
 from ray_gossip.protocol.group_formation import Group
 from ray_gossip.protocol.messages import NO_REFERENCE, ROUND_KINDS, RoundKind, RoundPlan
 
@@ -122,7 +119,7 @@ def plan_round(
     # If each step waits for the mean of the whole swarm, all peers take the same steps from the same parameters.
     is_in_step = is_ready and count == num_stripes and pace.bits > 0 and (spans_grid or num_axes == 1)
     may_listen = kind == "lasting" and gossip.overlap and not gossip.exact_every and gossip.alpha == 1
-    update = conditions.update if is_in_step else None
+    update = conditions.update if is_in_step and conditions.update else OptimizerUpdate()
     wants_moments = pace.bits > 0 if gossip.average_second_moments is None else gossip.average_second_moments
     moments = 0, 0
     if conditions.has_second_moments and wants_moments and is_quantized:
@@ -139,7 +136,8 @@ def plan_round(
         allows_listeners=is_in_step and may_listen,
         is_sampled=conditions.is_sampled,
         second_moments=moments,
-        decay_factors=b"" if update is None else array("f", update.decay_factors).tobytes(),
+        decay_factors=update.decay_factors,
+        linear_shares=update.linear_shares,
     )
 
 
@@ -238,7 +236,7 @@ def agree_on_plan(group: Group, num_stripes: int) -> tuple[RoundPlan, bool]:
     which the mean makes, if any.
     """
     plans = [group.plans[member] for member in sorted(group.plans)]
-    kinds, bits, ids, firsts, counts, budgets, _, allow, listen, _, moments, decays = zip(*plans, strict=True)
+    kinds, bits, ids, firsts, counts, budgets, _, allow, listen, _, moments, *_ = zip(*plans, strict=True)
     smallest = plans[counts.index(min(counts))]
     fits = len(plans) == len(group.members) and len({*kinds}) == len({*ids}) == 1 and not all(listen)
     fits &= kinds[0] == "lasting" or not any(listen)
@@ -249,6 +247,7 @@ def agree_on_plan(group: Group, num_stripes: int) -> tuple[RoundPlan, bool]:
         reference_id = int.from_bytes(hashlib.blake2b(b"%d " % ids[0] + group.id, digest_size=7).digest(), "big")
     elif kind == "grid":  # each member has its own
         reference_id = 0
+    update = _mean_update(plans)
     agreed = RoundPlan(
         kind=kind,
         bits=min(bits),
@@ -258,17 +257,18 @@ def agree_on_plan(group: Group, num_stripes: int) -> tuple[RoundPlan, bool]:
         bit_budget=min(budgets),
         allows_listeners=all(allow),
         second_moments=moments[0] if len({*moments}) == 1 else (0, 0),
-        decay_factors=decays[0] if len({*decays}) == 1 and not any(listen) else _mean_decay_factors(plans),
+        decay_factors=update.decay_factors,
+        linear_shares=update.linear_shares,
     )
     return agreed, fits
 
 
-def _mean_decay_factors(plans: list[RoundPlan]) -> bytes:
-    """Returns none unless all members want the rescaled mean. One that listens has taken no step, and so no decay."""
-    lengths = {len(each.decay_factors) for each in plans}
-    if len(lengths) > 1 or 0 in lengths or lengths.pop() % 4:
-        return b""
-    factors = np.array([np.frombuffer(each.decay_factors, np.float32) for each in plans], np.float64)
-    factors[[each.is_listening for each in plans]] = 1
-    mean: bytes = np.nan_to_num(factors, nan=1).clip(0, 1).mean(axis=0).astype(np.float32).tobytes()
-    return mean
+def _mean_update(plans: list[RoundPlan]) -> OptimizerUpdate:
+    """Returns an empty one unless all members want the rescaled mean."""
+    count = len(plans[0].linear_shares)
+    if not count or {(len(each.decay_factors), len(each.linear_shares)) for each in plans} != {(4 * count, count)}:
+        return OptimizerUpdate()
+    if not (updates := [OptimizerUpdate(*each[-2:]) for each in plans if not each.is_listening]):
+        return OptimizerUpdate()
+    shares = mean_linear_shares(tuple([each.linear_shares for each in updates]))
+    return OptimizerUpdate(mean_decay_factors(updates, len(plans) - len(updates)), shares)

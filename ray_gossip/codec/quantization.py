@@ -1,10 +1,11 @@
 """The format of a round, which the training process and the network process share.
 
-The parameters are cut into blocks of 64 values, and the blocks are dealt out to *stripes*. A fragment is a range of
+Each parameter is cut into blocks of 64 values, and the blocks are dealt out to *stripes*. A fragment is a range of
 stripes, so it touches every layer. Members own rows of blocks, so they own the same ones in every fragment.
 
-A quantized block holds one code for each value, and a scale in bfloat16. The codes stand for evenly spaced levels
-around zero. The product of a level and a scale is exact in float32, so all devices decode the same bits.
+A quantized block holds one code for each value, and a scale in bfloat16. The codes stand for evenly spaced levels, of
+which zero is one. So rounding never adds more to a value than its own size, however large its neighbours are. The
+product of a level and a scale is exact in float32, so all devices decode the same bits.
 """
 
 from __future__ import annotations
@@ -14,7 +15,7 @@ import functools
 import itertools
 import math
 import zlib
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from typing import Any, NamedTuple
 
 import numpy as np
@@ -29,6 +30,8 @@ from ray_gossip.config.gossip import MAX_FRAGMENTS
 from ray_gossip.mixing import SKETCH_SIZE
 from ray_gossip.mixing.bit_budget import MAX_STRIPES
 from ray_gossip.protocol.messages import RoundPlan
+from ray_gossip.training.shard import PaddedTensors
+from ray_gossip.training.training_state import StateShape
 
 MOMENT_PARTS = 20  # a round carries at most one such part of the second moments
 
@@ -52,16 +55,16 @@ def values_at_a_time(device: torch.device) -> int:
     return 2**18 if device.type == "cpu" else 2**25
 
 
-def max_message_bytes(size: int) -> int:
+def max_message_bytes(size: int, num_tensors: int = 1) -> int:
     """Returns the room for any message of a state with this many elements."""
-    return 4 * (size + MAX_FRAGMENTS * BLOCK + SKETCH_SIZE + 1 + size // (2 * MOMENT_PARTS) + 1)
+    return 4 * (size + (MAX_FRAGMENTS + num_tensors) * BLOCK + SKETCH_SIZE + 1 + size // (2 * MOMENT_PARTS) + 1)
 
 
 def quantize(values: Tensor, bits: int, *, out: Tensor) -> None:
     """Writes float32 [..., BLOCK] to uint8 [..., block_bytes(bits)].
 
-    With four bits or more, the levels span the block. From eight on, zero is one of them, so values that do not train
-    stay as they are. Two bits clip large values. Their thresholds are one root mean square apart, which suits normal
+    With four bits or more, the levels span the block. Two bits have the levels -1, 0, 1 and 2, and the sign of their
+    scale turns the last toward the larger values. Their thresholds are one root mean square apart, which suits normal
     values, and their scale is fitted by least squares. So the result is never longer than the block, which keeps rounds
     stable if a loop resets values, as pruning does.
     """
@@ -71,18 +74,19 @@ def quantize(values: Tensor, bits: int, *, out: Tensor) -> None:
     half, codes, scales = 2 ** (bits - 1), out[..., :-_SCALE_BYTES], _scales(out)
     if bits == 2:
         spacing = torch.linalg.vector_norm(values, dim=-1, keepdim=True).div_(math.sqrt(BLOCK))
-        levels = values.div(spacing.clamp_(TINY, MAX_SPACING)).add_(half).clamp_(0, 2 * half - 1)
+        spacing.clamp_(TINY, MAX_SPACING).copysign_(values.pow(3).sum(dim=-1, keepdim=True))
+        levels = values.div(spacing).add_(1.5).clamp_(0, 3)
         _pack(levels, bits, out=codes)
-        levels.floor_().sub_(half - 0.5)
-        squared_length = torch.linalg.vector_norm(levels, dim=-1, keepdim=True).square_()
+        levels.floor_().sub_(1)
+        squared_length = torch.linalg.vector_norm(levels, dim=-1, keepdim=True).square_().clamp_(min=1)
         torch.div(levels.mul_(values).sum(dim=-1, keepdim=True), squared_length, out=scales)
         return
     # This norm saves a launch, but a CPU does not vectorize it.
     largest = values.abs().amax(dim=-1) if values.is_cpu else torch.linalg.vector_norm(values, math.inf, dim=-1)
-    torch.mul(largest[..., None], HEADROOM / (half if bits == 4 else half - 1), out=scales)
+    torch.mul(largest[..., None], HEADROOM / (half - 0.5 if bits == 4 else half - 1), out=scales)
     levels = values.div(scales.clamp(min=TINY))
     if bits == 4:
-        _pack(levels.add_(half), bits, out=codes)
+        _pack(levels.add_(half - 0.5), bits, out=codes)
     else:
         codes.view(_INTEGERS[bits]).copy_(levels.round_())
 
@@ -116,7 +120,7 @@ def dequantize(blocks: Tensor, bits: int) -> Tensor:
         levels = torch.from_numpy(table.take(codes.numpy(), mode="wrap").view(np.float32))
     else:
         words = codes.short()
-        levels = words.bitwise_or_(words << 4).bitwise_and_(0x0F0F).view(torch.uint8).float().sub_(7.5)
+        levels = words.bitwise_or_(words << 4).bitwise_and_(0x0F0F).view(torch.uint8).float().sub_(7)
     return levels.view(*blocks.shape[:-1], BLOCK).mul_(_scales(blocks))
 
 
@@ -125,7 +129,7 @@ def _levels_of_byte(bits: int, device: torch.device) -> Tensor:
     """Returns float32 [256, codes in a byte]. The device computes it, because a copy from the host would wait."""
     shifts = torch.arange(0, 8, bits, dtype=torch.int32, device=device)
     codes: Tensor = (torch.arange(256, dtype=torch.int32, device=device)[:, None] >> shifts) & (2**bits - 1)
-    return codes.float().sub_((2**bits - 1) / 2)
+    return codes.float().sub_(2 ** (bits - 1) - 1)
 
 
 def decode_change(answer: Tensor, agreed: RoundPlan, sent: Tensor, sent_bits: int) -> Tensor:
@@ -133,9 +137,9 @@ def decode_change(answer: Tensor, agreed: RoundPlan, sent: Tensor, sent_bits: in
     return answer if agreed.is_relative else answer - dequantize(sent, sent_bits)
 
 
-def compute_reference_id(parameters: Tensor) -> int:
-    """Returns a number that is equal for equal bits of float32 [size] in host memory."""
-    return zlib.crc32(parameters.numpy().data)
+def compute_reference_id(*parts: Tensor) -> int:
+    """Returns a number that is equal for equal bits of a float32 vector in host memory, however it is cut."""
+    return functools.reduce(lambda before, part: zlib.crc32(part.numpy().data, before), parts, 0)
 
 
 def has_finite_values(encoded: NDArray[np.uint8]) -> bool:
@@ -179,16 +183,24 @@ class BlockLayout:
     Args:
         size: elements of the state, of which the first `num_parameters` are quantized.
         num_fragments: the value of `gossip.fragments`. It divides the number of stripes.
+        tensor_sizes: of the parameters. Each begins a block, because a block has one scale and one rescaling factor.
     """
 
-    def __init__(self, size: int, num_parameters: int, num_fragments: int = 1) -> None:
+    def __init__(
+        self, size: int, num_parameters: int, num_fragments: int = 1, tensor_sizes: Sequence[int] = ()
+    ) -> None:
         self.size = size
         self.num_parameters = num_parameters
-        num_blocks = max(1, math.ceil(num_parameters / BLOCK))
+        self.tensors = PaddedTensors(tensor_sizes or [num_parameters], BLOCK)
+        num_blocks = max(1, self.tensors.padded.size // BLOCK)
         self.num_stripes = num_fragments * max(1, min(MAX_STRIPES, num_blocks // _MIN_ROWS) // num_fragments)
         self.num_rows = math.ceil(num_blocks / self.num_stripes)
         self.row_size = self.num_stripes * BLOCK
         self._messages: dict[tuple[int, ...], Message] = {}  # a round asks for the same views many times
+
+    @classmethod
+    def from_shape(cls, shape: StateShape, num_fragments: int = 1) -> BlockLayout:
+        return cls(shape.size, shape.num_parameters, num_fragments, shape.tensor_sizes)
 
     def __getstate__(self) -> dict[str, Any]:
         return vars(self) | {"_messages": {}}  # other ranks get the layout, but not the memory

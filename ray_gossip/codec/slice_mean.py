@@ -17,7 +17,7 @@ from numpy.typing import NDArray
 from torch import Tensor
 
 from ray_gossip.codec.kernel_cache import CACHE, Kernels
-from ray_gossip.codec.kernels import FRAGMENT, PART
+from ray_gossip.codec.kernels import FRAGMENT, PART, TINY
 from ray_gossip.codec.quantization import BLOCK, address_of, block_bytes, dequantize, quantize, values_at_a_time
 from ray_gossip.codec.robust_mean import robust_mean
 from ray_gossip.training.device import CPU
@@ -35,8 +35,8 @@ class MeanTask(NamedTuple):
     stripe_ranges: Sequence[tuple[slice, slice]] = ()  # see `BlockLayout`
     residual: NDArray[np.float32] | None = None  # [the task's rows, all stripes, BLOCK]; the task updates it
     # For the rescaled mean, in quantized blocks from the task's first one on:
-    plain: Sequence[slice] = ()  # those that keep the plain mean
-    sampled: slice | None = None  # those whose factors the result holds. None: nothing is rescaled
+    terms: NDArray[np.float32] | None = None  # [blocks, 2]; see `rescaling_terms`. None: nothing is rescaled
+    sampled: slice = slice(None)  # those whose factors the result holds
 
 
 class MeanResult(NamedTuple):
@@ -67,7 +67,7 @@ def _average_fused(
     for part, bits, weight in zip(parts, part_bits, task.weights, strict=True):
         assert part.nbytes == length * (block_bytes(bits) if has_blocks else width)
         table += PART.pack(address_of(part), bits, weight)
-    if task.bits == 32 == min(part_bits) and task.sampled is None:
+    if task.bits == 32 == min(part_bits) and task.terms is None:
         itemsize = min(width, 4)
         kernels.average_floats(table, count, task.num_listeners, out, answer.size // itemsize, itemsize)
         return MeanResult()
@@ -80,9 +80,10 @@ def _average_fused(
         assert task.residual.nbytes >= 4 * BLOCK * num_rows * max(all_stripes, num_stripes)
     fragment = FRAGMENT.pack(out, task.bits, first_stripe, num_stripes, all_stripes)
     divisor = sum(task.weights) * (1 + task.num_listeners / count)
-    factors = None if task.sampled is None else _factor_limits(task, length)
+    factors = None if task.terms is None else _factor_limits(task, length)
     limits = None if factors is None else address_of(factors.data)
-    kernels.average_blocks(table, count, divisor, fragment, length, residual, limits)
+    terms = None if task.terms is None else address_of(task.terms.data)
+    kernels.average_blocks(table, count, divisor, fragment, length, residual, terms, limits)
     return MeanResult() if factors is None else MeanResult((), factors[task.sampled])
 
 
@@ -92,7 +93,7 @@ def _average_with_torch(
     *shape, width = answers[0].shape
     widths = [*map(block_bytes, task.part_bits)] if shape[1:] else [width] * len(parts)
     arrays = [np.frombuffer(part, np.uint8).reshape(*shape, each) for part, each in zip(parts, widths, strict=True)]
-    factors = None if task.sampled is None else _factor_limits(task, math.prod(shape))
+    factors = None if task.terms is None else _factor_limits(task, math.prod(shape))
     length, row_size = shape[0], len(parts) * (BLOCK * shape[1] if shape[1:] else 1)
     # Twice as many as usual, because most operations see only the mean.
     num_rows = max(1, length if task.robust != "none" else 2 * values_at_a_time(CPU) // row_size)
@@ -100,13 +101,17 @@ def _average_with_torch(
     for begin in range(0, length, num_rows):
         rows = slice(begin, begin + num_rows)
         values = _decode([each[rows] for each in arrays], task.part_bits)
-        if task.robust == "none":
+        if task.robust == "none" and width == 2:  # in second moments, 0 is a missing value
+            present = _weighted_mean((values != 0).float(), task, torch.float64)
+            mean = _weighted_mean(values, task, torch.float64).div_(present.clamp_(min=TINY))
+        elif task.robust == "none":
             mean = _weighted_mean(values, task, torch.float64 if task.bits == 32 else torch.float32)
         else:
             mean, outliers = robust_mean(task.robust, values.flatten(1))
             mean = mean.view(values.shape[1:])
-        if factors is not None:
-            _rescale(mean, values, task, torch.from_numpy(factors.reshape(shape)[rows]))
+        if factors is not None and task.terms is not None:
+            terms = torch.from_numpy(task.terms.reshape(*shape, 2)[rows])
+            _rescale(mean, values, task, terms, torch.from_numpy(factors.reshape(shape)[rows]))
         targets = [torch.from_numpy(each[rows]) for each in answers]
         if task.is_relative:
             _answer_each_member(mean, values, task, targets)
@@ -117,11 +122,11 @@ def _average_with_torch(
 
 
 def _factor_limits(task: MeanTask, num_blocks: int) -> NDArray[np.float32]:
-    """Returns the largest factor by which each block may be rescaled."""
+    """Returns the largest f of each block."""
+    assert task.terms is not None
+    assert task.terms.shape == (num_blocks, 2)  # kernels check no bounds
     limits = np.empty(num_blocks, np.float32)
     limits.fill(math.sqrt(len(task.weights) + task.num_listeners))
-    for span in task.plain:
-        limits[span] = 1.0
     return limits
 
 
@@ -146,7 +151,7 @@ def _weighted_mean(values: Tensor, task: MeanTask, dtype: torch.dtype) -> Tensor
     return total.div_(sum(task.weights) * (1 + task.num_listeners / len(task.weights))).float()
 
 
-def _rescale(mean: Tensor, updates: Tensor, task: MeanTask, factors: Tensor) -> None:
+def _rescale(mean: Tensor, updates: Tensor, task: MeanTask, terms: Tensor, factors: Tensor) -> None:
     """Gives each block of the mean the length of the updates; see `mixing/rescaling.py`.
 
     Args:
@@ -156,6 +161,7 @@ def _rescale(mean: Tensor, updates: Tensor, task: MeanTask, factors: Tensor) -> 
     ratios = squares.sqrt_().div_(torch.linalg.vector_norm(mean, dim=-1))
     # 0 / 0 where nothing trains, and squares beyond float32
     torch.minimum(ratios.nan_to_num_(nan=1.0).clamp_(min=1.0), factors, out=factors)
+    factors.div_(terms[..., 0] + terms[..., 1] * factors)
     mean.mul_(factors[..., None])
 
 

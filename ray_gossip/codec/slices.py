@@ -20,6 +20,7 @@ from ray_gossip.codec.quantization import BLOCK, BlockLayout, block_bytes, compu
 from ray_gossip.codec.sketch import ChangeMeter, RoundChange
 from ray_gossip.codec.slice_mean import MeanTask, average
 from ray_gossip.config import GossipConfig
+from ray_gossip.mixing.rescaling import rescaling_terms
 from ray_gossip.protocol.group_formation import Group
 from ray_gossip.protocol.messages import RoundPlan
 
@@ -189,7 +190,6 @@ class MessageSlicer:
 
     Attributes:
         answer: uint8, the memory that receives the next answer.
-        plain_blocks: those that a rescaled round leaves alone, by the trainer's latest update. None before the first.
     """
 
     def __init__(self, gossip: GossipConfig, layout: BlockLayout, own: str, answer: Tensor) -> None:
@@ -197,7 +197,8 @@ class MessageSlicer:
         self._layout = layout
         self._own = own
         self.answer = answer
-        self.plain_blocks: Sequence[range] | None = None
+        self._first_blocks = np.array(layout.tensors.padded.begins) // BLOCK  # of each tensor, and the end
+        self._first_blocks[-1] = layout.num_rows * layout.num_stripes
         self._meter = ChangeMeter(layout)
         self._cuts: dict[tuple[object, ...], _Cut] = {}
         self._residuals: dict[tuple[object, ...], NDArray[np.float32]] = {}  # by reference and members, oldest first
@@ -234,8 +235,11 @@ class MessageSlicer:
             self._residual = None
         elif self._residual is None:
             self._residual = np.zeros((owned[-1].stop - owned[0].start, layout.num_stripes, BLOCK), np.float32)
+        terms = None
+        if len(agreed.linear_shares) == len(layout.tensors.sizes) and agreed.num_stripes == layout.num_stripes:
+            terms = rescaling_terms(tuple([group.plans[each].linear_shares for each in sorted(bits)]))
         for rows in owned:
-            slices.tasks[rows.start] = self._make_task(agreed, rows, owned[0].start, len(owners) - len(bits))
+            slices.tasks[rows.start] = self._make_task(agreed, rows, owned[0].start, len(owners) - len(bits), terms)
         return slices
 
     def finish(self, slices: Slices, agreed: RoundPlan, *, num_axes: int) -> float:
@@ -257,16 +261,20 @@ class MessageSlicer:
         if agreed.kind not in ("weights", "exact") or agreed.num_stripes < layout.num_stripes:
             return agreed
         mean = layout.message(self.answer, agreed).blocks.view(-1).view(torch.float32)
-        return agreed._replace(reference_id=compute_reference_id(mean[: layout.num_parameters]))
+        parts = [mean[each] for each in layout.tensors.runs(0, layout.num_parameters)]
+        return agreed._replace(reference_id=compute_reference_id(*parts))
 
     def measure_change(self, sent: Tensor, plan: RoundPlan, agreed: RoundPlan) -> RoundChange:
         first = -(-self._first_row * self._layout.num_stripes // self._meter.stride)
         return self._meter.measure(sent, plan, self.answer, agreed, factors=self._factors, first_factor=first)
 
-    def _make_task(self, agreed: RoundPlan, rows: slice, first_row: int, num_listeners: int) -> MeanTask:
+    def _make_task(
+        self, agreed: RoundPlan, rows: slice, first_row: int, num_listeners: int, terms: NDArray[np.float32] | None
+    ) -> MeanTask:
         first, end = rows.start * self._layout.num_stripes, rows.stop * self._layout.num_stripes
-        plain, stride = self.plain_blocks if agreed.is_rescaled else None, self._meter.stride
-        overlapping = [each for each in plain if each.start < end and first < each.stop] if plain else ()
+        if terms is not None:
+            begins = np.minimum(np.maximum(self._first_blocks, first), end)
+            terms = terms.repeat(begins[1:] - begins[:-1], axis=0)
         return MeanTask(
             self._gossip.robust,
             bits=agreed.bits,
@@ -274,8 +282,8 @@ class MessageSlicer:
             num_listeners=num_listeners,
             stripe_ranges=[*self._layout.stripe_ranges(agreed)],
             residual=None if self._residual is None else self._residual[rows.start - first_row : rows.stop - first_row],
-            plain=[slice(max(0, each.start - first), each.stop - first) for each in overlapping],
-            sampled=None if plain is None else slice(-first % stride, None, stride),
+            terms=terms,
+            sampled=slice(-first % self._meter.stride, None, self._meter.stride),
         )
 
     def _cut_message(

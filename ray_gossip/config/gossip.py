@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 from collections.abc import Mapping
 from typing import Annotated, Any, ClassVar, Literal
 
@@ -12,6 +13,7 @@ from ray_gossip.config.section import Count, Meaning, Peers, Positive, Seconds, 
 _OPTION = Meaning(shared=True, changeable=True, option=True)
 _PER_PEER = Meaning(changeable=True)  # may differ between peers: it affects neither the groups nor what they send
 
+_DECAY = re.compile(r"0|[^\W\d]\w*( *[*/] *[^\W\d]\w*)*")
 _DEFAULT_STEPS = 20
 _MIN_BYTES_PER_S = 250e3  # a slow home connection
 _BITS = {"none": 32, "fp16": 16, "int8": 8, "8bit": 8, "4bit": 4, "2bit": 2}  # for each parameter
@@ -55,6 +57,10 @@ class GossipConfig(Section):
     rescale: Annotated[bool, _PER_PEER] = True
     """Gives the mean of Adam's or Muon's updates the length that they have under DDP, so that DDP's learning rate fits.
     It acts in quantized rounds for which every step waits, and never on SGD or an unknown optimizer."""
+    normalized_optimizers: Annotated[dict[str, str], _PER_PEER] = Field(default_factory=dict)
+    """Further optimizers for `rescale`, whose step size does not depend on that of the gradient. It maps the name
+    of each class to the share of a weight that a step decays, in keys of its parameter groups, or 0. For example:
+    {Lion: lr * weight_decay}."""
     average_second_moments: Annotated[bool | None, _PER_PEER] = None
     """Quantized rounds also average Adam's second moments, which adds a fifth to their bytes. Peers with different data
     need that. Unset: only in rounds for which steps wait; set true for such peers on a slow link."""
@@ -101,6 +107,17 @@ class GossipConfig(Section):
     rounds are quantized, or 5 s plus a local step with overlap=false, which also waits for busy members."""
     allreduce_s: Annotated[Seconds, _PER_PEER] = 60.0
     """Deadline in seconds for an all-reduce, or 4 s per MB sent if that is longer. One that stalls fails sooner."""
+
+    @field_validator("normalized_optimizers", mode="before")
+    @classmethod
+    def _check_decays(cls, given: Any) -> Any:
+        given = {} if given is None else given
+        if not isinstance(given, Mapping) or not all(isinstance(name, str) and name.isidentifier() for name in given):
+            raise ValueError("give the name of each class and its decay, as in {Lion: lr * weight_decay}")
+        for name, decay in given.items():
+            if not (decay == 0 or (isinstance(decay, str) and _DECAY.fullmatch(decay.strip()))):
+                raise ValueError(f"the decay of {name} must be 0, or keys with * and /, as in lr * weight_decay")
+        return {name: decay or "0" for name, decay in given.items()}
 
     def __setstate__(self, state: dict[Any, Any]) -> None:
         super().__setstate__({**state, "__dict__": PLAIN_MEAN | state["__dict__"]})

@@ -14,7 +14,7 @@ from torch import Tensor
 
 from ray_gossip.access.identity import PeerIdentity
 from ray_gossip.codec.fused import FusedCodec
-from ray_gossip.codec.quantization import BLOCK, BlockLayout
+from ray_gossip.codec.quantization import BlockLayout
 from ray_gossip.codec.round_result import FinalResult, RoundResult
 from ray_gossip.config import Config
 from ray_gossip.errors import SwarmError
@@ -62,7 +62,7 @@ class GossipEngine:
         self.swarm = config.swarm
         self.peer_index = identity.peer_index
         self.network = network
-        layout = BlockLayout(network.shape.size, network.shape.num_parameters, config.gossip.fragments)
+        layout = BlockLayout.from_shape(network.shape, config.gossip.fragments)
         self.codec = FusedCodec(config.gossip, layout)
         self.snapshot = Snapshot(
             network.memory.snapshot,
@@ -132,7 +132,6 @@ class GossipEngine:
             weight=float(max(1, samples - self._snapshot_samples)) if self.gossip.weight_by_samples else 1.0,
             wait_s=pacer.timer.groupmate_wait_s,
             interval_s=pacer.timer.interval_s,
-            plain_blocks=None if pacer.update is None else pacer.update.plain_blocks(BLOCK),
         )
         self._snapshot_samples = samples
         return self.network.start_round(request, wait_for_message)
@@ -188,6 +187,7 @@ class GossipEngine:
         self.exchange.attach(state)
         self.snapshot.attach(state)
         self.pacer.state = state
+        state.optimizer_steps.declare(self.gossip.normalized_optimizers)
 
     def join(self, *, num_initial_peers: int, local_step: int = 0, has_swarm_model: bool = False) -> MembershipView:
         """Joins a swarm at its start. Waits at most `swarm.start_s` for all initial peers.

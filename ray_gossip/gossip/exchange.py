@@ -55,7 +55,7 @@ def _call_in_other_rank(state: ShardedState, method: Callable[..., Any], *argume
 
 
 def _create_in_other_rank(state: ShardedState, gossip: GossipConfig, layout: BlockLayout) -> None:
-    memory = SharedBuffers(layout.size, file=state.ranks.share_file(None))
+    memory = SharedBuffers(layout.size, len(layout.tensors.sizes), file=state.ranks.share_file(None))
     state.rank_exchange = RankExchange(gossip, Codec(gossip, layout), memory)
     state.rank_exchange.attach(state)
 
@@ -79,7 +79,7 @@ class RankExchange:
             if state.ranks.rank == 0:
                 state.run_in_other_ranks(_create_in_other_rank, self._gossip, self._codec.layout)
                 state.ranks.share_file(self._memory.file)
-            self._codec.set_shard(state.split_into_shards(self._codec.layout.row_size))
+            self._codec.set_shard(state.split_into_shards(self._codec.layout.row_size, self._codec.layout.tensors))
 
     @_in_all_ranks
     def reset(self) -> None:
@@ -95,7 +95,7 @@ class RankExchange:
         own = self._codec.averaging_state()
         if self._sharded is None or not own:
             return own
-        check_memory_for_copy(2 * len(own[1:]) * 4 * self._codec.layout.num_parameters)
+        check_memory_for_copy(2 * len(self._codec.saved_arrays()) * 4 * self._codec.layout.num_parameters)
         return [own[0], self._gather_averaging_state()]
 
     def load_averaging_state(self, saved: Tensor) -> None:
@@ -107,10 +107,10 @@ class RankExchange:
 
     @_in_all_ranks
     def _gather_averaging_state(self) -> Tensor:
-        arrays = self._codec.averaging_state()[1:]
+        arrays = self._codec.saved_arrays()
         shared = self._ranks.share_vector(len(arrays) * self._codec.layout.num_parameters)
         for whole, own in zip(shared.view(len(arrays), -1), arrays, strict=True):
-            for source, target in self._codec.shard.pair_views(own, whole):
+            for source, target in self._codec.pair_views(own, whole):
                 target.copy_(source)
         self._ranks.wait_for_all()
         return shared
@@ -131,7 +131,7 @@ class RankExchange:
     @_in_all_ranks
     def _encode(self, round: int, conditions: RoundConditions) -> None:
         self._codec.planner.choose(round, conditions)
-        self._codec.encode(self._state, self._link_memory.message, conditions.update)
+        self._codec.encode(self._state, self._link_memory.message)
 
     @_in_all_ranks
     def _apply(self, missed: Sequence[MissedMean], result: RoundResult | None) -> None:
@@ -160,7 +160,9 @@ class RankExchange:
         lasting_bytes += codec_memory_bytes(self._gossip, shard_bytes, num_peers=num_peers)
         passing_bytes += workspace_bytes(shard_bytes)
         self.memory_check.require(device, lasting_bytes=lasting_bytes, passing_bytes=passing_bytes)
-        self._link_memory = memory = SharedBuffers(self._memory.size, file=os.dup(self._memory.file))
+        self._link_memory = memory = SharedBuffers(
+            self._memory.size, self._memory.num_tensors, file=os.dup(self._memory.file)
+        )
         return DeviceLink(device, memory.whole, trial=memory.trial.chunk(self._ranks.size)[self._ranks.rank])
 
     def _use_link(self, link: HostLink) -> None:

@@ -2,21 +2,24 @@
 
 from __future__ import annotations
 
-from collections import Counter
+import statistics
 
 from ray_gossip.codec.kernel_cache import CACHE
 from ray_gossip.codec.planning import RoundPlanner
 from ray_gossip.config import GossipConfig
-from ray_gossip.events.records import Notice, RoundReport
+from ray_gossip.events.records import Notice, NoticeCode, RoundReport
 from ray_gossip.link.network_client import NetworkClient
-from ray_gossip.mixing.rescaling import NORMALIZING_OPTIMIZERS
-from ray_gossip.training.optimizer_steps import is_known_optimizer
+from ray_gossip.training.mean_reasons import MeanReasons
 from ray_gossip.training.training_state import TrainingState
 
 _OBSERVED_ROUNDS = 64  # of which most must agree before the user is told
 _OBSERVED_STEPS = 256  # in which fewer rounds suffice, or a run with rare rounds would be told last
-_RESCALED = (
-    "rounds rescale the mean of the updates (gossip.rescale), so the learning rate that suits DDP suits this run"
+_FULL_FACTOR = 0.9  # of the square root of a group's size, which rounds reach where noise dominates
+_SUITS = ", so the learning rate that suits DDP suits this run"
+_AGREEMENT = "; with momentum, steps are shorter than DDP's where a noisy gradient keeps its direction"
+_WEAK_DECAY = (
+    "some steps have no gradient; if other peers have one then, weight decay is weaker than under DDP: give them a "
+    "gradient of zeros, or use AdamW"
 )
 _PLAIN = "most rounds do not rescale their mean (gossip.rescale), so the swarm needs more samples than DDP: "
 
@@ -28,27 +31,57 @@ class MeanNotices:
         self._gossip = gossip
         self._network = network
         self._planner = planner
-        self._recent_texts = Counter[str]()
-        self._num_steps = 0  # of these rounds
-        self._told = {""}
+        self._num_rounds = self._num_steps = 0  # since the latest decision
+        self._factors: list[float] = []  # of the rescaled ones, over the square root of their group's size
+        self._told = set[str]()
 
     def record_round(self, report: RoundReport, state: TrainingState) -> None:
         if report.outcome != "averaged":
             return
         if CACHE.failure and CACHE.failure not in self._told:
             self._report_missing_kernels(CACHE.failure, report.peer_index)
-        self._recent_texts[_RESCALED if report.rescale_factor else _PLAIN] += 1
+        self._num_rounds += 1
         self._num_steps += report.interval_steps or 0
-        if self._recent_texts.total() < _OBSERVED_ROUNDS and self._num_steps < _OBSERVED_STEPS:
+        if report.rescale_factor:
+            self._factors.append(report.rescale_factor / len(report.group) ** 0.5)
+        if self._num_rounds < _OBSERVED_ROUNDS and self._num_steps < _OBSERVED_STEPS:
             return
-        ((text, _),) = self._recent_texts.most_common(1)
-        self._recent_texts.clear()
-        self._num_steps = 0
-        text = self._why_plain(state) if text == _PLAIN else text + self._why_own_moments(state)
-        training = self._network.view.training
-        if text not in self._told and training and training[0].peer_index == report.peer_index:
-            self._told.add(text)
-            self._network.notices.append(Notice.create(text, code="plain_mean" if text.startswith(_PLAIN) else None))
+        training, gossip = self._network.view.training, self._gossip
+        if (
+            training
+            and training[0].peer_index == report.peer_index
+            and gossip.rescale
+            and gossip.may_wait_at_every_step
+        ):
+            self._explain(MeanReasons(state, within_steps=max(self._num_rounds, self._num_steps) // 2))
+        self._num_rounds, self._num_steps, self._factors = 0, 0, []
+
+    def _explain(self, reasons: MeanReasons) -> None:
+        if reasons.rescaled and 2 * len(self._factors) < self._num_rounds:
+            self._tell(self._why_plain(), code="plain_mean")
+        elif reasons.rescaled:
+            self._explain_rescaling(reasons)
+        for reason, indices in reasons.plain.items():
+            self._tell(f"for {reasons.describe(indices)}, {reason}", case=reason, code="plain_mean")
+        if reasons.weakly_decayed:
+            self._tell(f"for {reasons.describe(reasons.weakly_decayed)}, {_WEAK_DECAY}", case=_WEAK_DECAY)
+
+    def _explain_rescaling(self, reasons: MeanReasons) -> None:
+        text = f"rounds rescale the mean of the updates (gossip.rescale) for {reasons.describe(reasons.rescaled)}"
+        text += ", and the plain mean suits those of SGD" if reasons.linear else ""
+        limits = [] if reasons.plain else [_SUITS]
+        if self._gossip.average_second_moments is False or reasons.with_own_divisors:
+            names = ", ".join(sorted(reasons.with_own_divisors)) or "gossip.average_second_moments=false"
+            limits.append(f"; with {names}, steps may be shorter than DDP's if the peers' data differ")
+        if statistics.fmean(self._factors) < _FULL_FACTOR or _AGREEMENT in self._told:
+            self._told.add(_AGREEMENT)  # or a run near the threshold would repeat the rest
+            limits.append(_AGREEMENT)
+        self._tell(text + "".join(limits), case=f"rescaled{limits}")
+
+    def _tell(self, text: str, *, case: str = "", code: NoticeCode | None = None) -> None:
+        if (case or text) not in self._told:
+            self._told.add(case or text)
+            self._network.notices.append(Notice.create(text, code=code))
 
     def _report_missing_kernels(self, reason: str, peer_index: int) -> None:
         """The peers of a node share their kernels, so only the first of them speaks."""
@@ -58,23 +91,8 @@ class MeanNotices:
             text = f"rounds on this node use torch instead of the faster CPU kernels: {reason}"
             self._network.notices.append(Notice.create(text))
 
-    def _why_own_moments(self, state: TrainingState) -> str:
-        optimizer = state.optimizer_steps.find_unreadable_optimizer(state.parameters)
-        if optimizer is None or self._gossip.average_second_moments is False:
-            return ""
-        return f"; they do not average the second moments of {type(optimizer).__name__}, whose state is not like Adam's"
-
-    def _why_plain(self, state: TrainingState) -> str:
-        """Returns nothing if the user has chosen the plain mean, or if it suits the optimizer."""
+    def _why_plain(self) -> str:
         gossip = self._gossip
-        if not gossip.rescale or not gossip.may_wait_at_every_step:
-            return ""
-        if not state.optimizer_steps.normalizes(state.parameters):
-            optimizers = state.optimizer_steps.optimizers_of(state.parameters)
-            unknown = [type(each).__name__ for each in optimizers if not is_known_optimizer(each)]
-            known = ", ".join(NORMALIZING_OPTIMIZERS)
-            text = "use the plain mean and average no second moments: gossip.rescale knows only torch's"
-            return f"with {unknown[0]}, rounds {text} {known}" if unknown else ""
         if gossip.rescale_obstacle:
             return f"{_PLAIN}that does not work with {gossip.rescale_obstacle}"
         if not self._planner.num_axes:

@@ -24,7 +24,6 @@ from ray_gossip.link.round_link import PendingRound
 from ray_gossip.mixing.bit_budget import ENOUGH_BITS, min_bits
 from ray_gossip.mixing.pace import Pace, PaceChoices
 from ray_gossip.mixing.pace_vote import PaceVoter, RoundCost
-from ray_gossip.mixing.rescaling import OptimizerUpdate
 from ray_gossip.protocol.messages import RoundPlan
 from ray_gossip.system.linux import core_wait_s
 from ray_gossip.training.device import CPU, DeviceStopwatch
@@ -51,7 +50,6 @@ class Pacer:
         state: is set before `start`.
         blocked_s: how long the latest round has blocked local steps.
         interval_steps: the local steps between that round and the previous one.
-        update: what the step before that round has done, if the swarm rescales.
     """
 
     state: TrainingState
@@ -88,7 +86,6 @@ class Pacer:
 
         self._voter = PaceVoter()
         self._vote = self._pace = Pace()  # this peer's, and the swarm's in the latest round
-        self.update: OptimizerUpdate | None = None
         self._is_normalized = False  # an optimizer has normalized updates
         self._averaged_at: int | None = None  # the local step whose round has delivered a whole mean at once
         self._cpu_sample = time.process_time(), 0  # and the local step
@@ -132,13 +129,13 @@ class Pacer:
         self._is_normalized = steps.normalizes(parameters)
         # The mean of several updates gains nothing from rescaling, and may overshoot.
         is_single = self._averaged_at == local_step - 1 or self._planner.num_axes > 1
-        # The learning rate may be a tensor on the device, which only a peer that waits anyway can afford to read.
-        self.update = steps.describe_update(parameters) if self._pace.is_rescaled else None
+        # It reads from the device, which only a peer that waits anyway can afford.
+        update = steps.describe_update(parameters) if self._pace.is_rescaled else None
         return RoundConditions(
             within_s=timer.allreduce_target_s,
             pace=self._pace,
-            update=self.update if is_single and self._may_rescale else None,
-            has_second_moments=self._is_normalized and steps.has_second_moments,
+            update=update if is_single and self._may_rescale else None,
+            has_second_moments=steps.has_second_moments(parameters),
             step_s=timer.usual_step_s - timer.usual_core_wait_s,
             is_sampled=is_sampled,
         )

@@ -187,7 +187,7 @@ class NetworkServer(Commands):
 
     def open(self, memory_file: int, request_event: int, result_event: int, *, shape: StateShape, own: Member) -> None:
         self._shape = shape
-        self._memory = SharedBuffers(shape.size, file=memory_file)
+        self._memory = SharedBuffers(shape.size, len(shape.tensor_sizes), file=memory_file)
         self._signals = SharedSignals(self._memory.signals)
         self._protocol = PeerProtocol(
             # By the clock, so that it is above the version of this peer's previous network process.
@@ -383,7 +383,7 @@ class NetworkServer(Commands):
         self._rounds = RoundRunner(
             gossip,
             memory=self._memory,
-            layout=BlockLayout(self._shape.size, self._shape.num_parameters, gossip.fragments),
+            layout=BlockLayout.from_shape(self._shape, gossip.fragments),
             protocol=self._protocol,
             messenger=self._messenger,
             connections=connections,

@@ -121,8 +121,6 @@ class RoundRunner:
         if missed := self.listener.take_missed(plan.reference_id):
             # They move the parameters and the reference alike, so the message stays valid.
             plan = plan._replace(reference_id=missed[-1].plan.reference_id)
-        if request.plain_blocks is not None:
-            self._slicer.plain_blocks = request.plain_blocks
         sent_before = self._bytes_sent - sum([each.bytes_sent for each in missed])
         norm = self._summary.item(0)  # finite only if the whole state is
         round = Round(

@@ -152,7 +152,7 @@ class NetworkClient:
         """
         self.shape = shape
         self._heartbeat = SilenceTimer()
-        self.memory = SharedBuffers(shape.size)
+        self.memory = SharedBuffers(shape.size, len(shape.tensor_sizes))
         self.signals = SharedSignals(self.memory.signals)
         self.signals.initialize()
         _, index, incarnation = self.identity.slot

@@ -12,7 +12,7 @@ import pickle
 import select
 import time
 import weakref
-from collections.abc import Callable, Sequence
+from collections.abc import Callable
 from typing import NamedTuple
 
 from ray_gossip.codec.round_result import RoundResult
@@ -35,7 +35,6 @@ class RoundRequest(NamedTuple):
     weight: float
     wait_s: float  # see `Round`
     interval_s: float
-    plain_blocks: Sequence[range] | None  # see `MessageSlicer`
 
 
 class ViewUpdate(NamedTuple):

@@ -175,12 +175,13 @@ class SharedBuffers:
     """
 
     @torch.inference_mode(False)  # or rounds outside that mode could not write to it
-    def __init__(self, size: int, *, file: int | None = None) -> None:
-        message_bytes = max_message_bytes(size)
+    def __init__(self, size: int, num_tensors: int = 1, *, file: int | None = None) -> None:
+        message_bytes = max_message_bytes(size, num_tensors)
         missed_bytes = max(_MIN_MISSED_BYTES, 12 * size)
         sizes = [8 * _NUM_SIGNALS, _TRIAL_BYTES, _REQUEST_BYTES, _RESULT_BYTES]
         sizes += [message_bytes, message_bytes, missed_bytes]
         self.size = size
+        self.num_tensors = num_tensors
         self.file = create_memfd("ray_gossip") if file is None else file
         weakref.finalize(self, os.close, self.file)  # an open descriptor keeps the memory alive, like the mapping
         if file is None:

@@ -662,13 +662,13 @@ class LoopPeer:
         self.call_on_rank_zero(lambda _: None)
 
     def _on_optimizer_step(self, optimizer: Optimizer, *_: Any) -> None:
-        if not self._empty_steps.is_empty(optimizer) and not self._overflows.is_skipped(optimizer):
-            self.record_optimizer_step(optimizer)
+        has_updated = not self._empty_steps.is_empty(optimizer) and not self._overflows.is_skipped(optimizer)
+        if has_updated and self.record_optimizer_step(optimizer):
             self._advance_step()
 
-    def record_optimizer_step(self, optimizer: Optimizer) -> None:
-        """Internal."""
-        self._state.optimizer_steps.record(optimizer)
+    def record_optimizer_step(self, optimizer: Optimizer) -> bool:
+        """Returns whether the step is a new one. Internal."""
+        return bool(self._state.optimizer_steps.record(optimizer))
 
     def _advance_step(self) -> list[RoundReport]:
         if os.getpid() != self._pid:

@@ -13,7 +13,7 @@ from torch.optim.optimizer import register_optimizer_step_post_hook
 
 from ray_gossip.loop.loop_peer import LoopPeer
 
-_Observer = Callable[[LoopPeer, Optimizer], None]
+_Observer = Callable[[LoopPeer, Optimizer], object]
 _observers: WeakKeyDictionary[LoopPeer, list[tuple[int, _Observer]]] = WeakKeyDictionary()
 
 

@@ -104,8 +104,9 @@ class RoundPlan(NamedTuple):
     is_listening: bool = False  # it sends nothing
     is_sampled: bool = True  # its message holds the norm and a sketch of its parameters
     second_moments: tuple[Count, Count] = (0, 0)  # the range of the parameters whose second moments it sends
-    # float32 for each tensor, if it sends one update without its weight decay: the factors of that decay
+    # If it sends one update without its weight decay, the fields of its `OptimizerUpdate`:
     decay_factors: bytes = b""
+    linear_shares: bytes = b""
 
     @property
     def is_lasting(self) -> bool:
@@ -279,9 +280,10 @@ def header_to_wire(header: Header) -> bytes:
     digest, progress, local_step, proposal = header.proposal
     assert isinstance(proposal, Proposal)
     assert proposal.plan is not None
-    kind, *numbers, moments, decay = proposal.plan
-    counts = *progress, local_step, *proposal.stage, *moments, len(decay)
-    return wire + _PROPOSAL.pack(*counts, digest, proposal.generation, ROUND_KINDS.index(kind), *numbers) + decay
+    kind, *numbers, moments, decay, shares = proposal.plan
+    counts = *progress, local_step, *proposal.stage, *moments, len(shares)
+    wire += _PROPOSAL.pack(*counts, digest, proposal.generation, ROUND_KINDS.index(kind), *numbers)
+    return wire + decay + shares
 
 
 def header_from_wire(wire: memoryview) -> tuple[Header, memoryview]:
@@ -295,7 +297,8 @@ def header_from_wire(wire: memoryview) -> tuple[Header, memoryview]:
         fields = _PROPOSAL.unpack_from(wire, _HEADER.size)
         latest_round, max_step, local_step, round, position, begin, end, size, digest, generation, kind = fields[:11]
         rest = wire[_HEADER.size + _PROPOSAL.size :]
-        plan = RoundPlan._make((ROUND_KINDS[kind], *fields[11:], (begin, end), bytes(rest[:size])))
+        update = bytes(rest[: 4 * size]), bytes(rest[4 * size : 5 * size])
+        plan = RoundPlan._make((ROUND_KINDS[kind], *fields[11:], (begin, end), *update))
     except (struct.error, IndexError):
         raise MalformedMessageError("it is no header") from None
     has_fragment = plan.bits in BIT_WIDTHS and plan.first_stripe < MAX_FRAGMENTS >= plan.num_stripes > 0
@@ -304,7 +307,7 @@ def header_from_wire(wire: memoryview) -> tuple[Header, memoryview]:
         raise MalformedMessageError("a number is out of range")
     proposal = Proposal(Stage(round, position), (), (), False, plan, generation)
     packet = Packet(digest, SwarmProgress(latest_round, max_step), local_step, proposal)
-    return Header(group_id, weight, packet), rest[size:]
+    return Header(group_id, weight, packet), rest[5 * size :]
 
 
 def _validate(form: type[_Form], value: Any) -> _Form:

@@ -9,6 +9,7 @@ the remainder. Without it, an update that only a few members of a group have wou
 
 from __future__ import annotations
 
+import itertools
 from collections import defaultdict
 from collections.abc import Iterator, Sequence
 from typing import Any
@@ -124,19 +125,24 @@ class FlatTensors:
 
 
 class JoinedVectors:
-    """Reads and changes ranges of vectors that follow each other. It holds none of them, since they may be copies.
+    """Reads and changes ranges of vectors with zeros between them. It holds none of them, since they may be copies.
 
     Args:
+        begins: the position of each vector.
         device: of the values that it returns and takes.
-        max_padding: the most zeros that `read` appends.
+        max_padding: the most zeros after a vector, or that `read` appends.
     """
 
-    def __init__(self, like: Sequence[Tensor], device: torch.device, *, max_padding: int) -> None:
-        self._sizes = [each.numel() for each in like]
+    def __init__(
+        self, like: Sequence[Tensor], begins: Sequence[int], device: torch.device, *, max_padding: int
+    ) -> None:
+        self._sizes: list[int] = []  # of each vector, and of the zeros after it
+        for vector, begin, end in itertools.zip_longest(like, begins, begins[1:]):
+            self._sizes += vector.numel(), max_padding if end is None else end - begin - vector.numel()
         self._positions = Concatenation(self._sizes)
         self._zeros = torch.zeros(max_padding, dtype=torch.float32, device=device)
         self._device = self._zeros.device
-        self._overlaps: dict[range, list[tuple[int, slice | None]]] = {}  # None stands for a whole vector
+        self._overlaps: dict[range, list[tuple[int, Any]]] = {}
 
     def read(self, vectors: Sequence[Tensor], span: range, *, size: int = 0) -> Tensor:
         """Returns a copy of a range, padded with zeros to `size`."""
@@ -145,18 +151,26 @@ class JoinedVectors:
 
     def add(self, vectors: Sequence[Tensor], span: range, delta: Tensor) -> None:
         parts = self._parts(vectors, span)
-        pieces = delta.view(-1)[: len(span)].split_with_sizes([each.numel() for each in parts])
+        split = delta.view(-1)[: len(span)].split_with_sizes([each.numel() for each in parts])
+        is_vector = [index >= 0 for index, _ in self._overlaps[span]]
+        parts, pieces = [*itertools.compress(parts, is_vector)], [*itertools.compress(split, is_vector)]
         if {each.device for each in parts} != {self._device}:
-            pieces = tuple(piece.to(part.device) for piece, part in zip(pieces, parts, strict=True))
+            pieces = [piece.to(part.device) for piece, part in zip(pieces, parts, strict=True)]
         torch._foreach_add_(parts, pieces)
 
     def _parts(self, vectors: Sequence[Tensor], span: range) -> list[Tensor]:
         if span not in self._overlaps:
-            self._overlaps[span] = [
-                (index, None if own.stop - own.start == self._sizes[index] else own)
-                for index, own, _ in self._positions.overlaps(span.start, span.stop)
-            ]
-        return [vectors[index] if own is None else vectors[index][own] for index, own in self._overlaps[span]]
+            self._overlaps[span] = [self._find(*each[:2]) for each in self._positions.overlaps(span.start, span.stop)]
+        return [
+            vectors[index] if own is None else own if index < 0 else vectors[index][own]
+            for index, own in self._overlaps[span]
+        ]
+
+    def _find(self, item: int, own: slice) -> tuple[int, Any]:
+        """Returns the index of a vector with a slice of it, or with None for all of it. Or -1 with zeros."""
+        if item % 2:
+            return -1, self._zeros[own]
+        return item // 2, None if own.stop - own.start == self._sizes[item] else own
 
 
 class _Bucket:

@@ -11,18 +11,20 @@ import torch
 from torch import Tensor, nn
 from torch.optim import Optimizer
 
+from ray_gossip.mixing.rescaling import MIN_SECOND_MOMENT
 from ray_gossip.system.tensor_memory import cpu_copy, is_plain, join_sparse_tensors, local_tensor, split_sparse_tensors
 from ray_gossip.training.eval_mode import has_train_and_eval_modes, optimizer_eval_mode
 from ray_gossip.training.flat_tensors import FlatTensors, is_flat_float
 from ray_gossip.training.model_state import ModelState
 from ray_gossip.training.named_tensors import iter_named_tensors
+from ray_gossip.training.optimizer_group import SecondMoment
 from ray_gossip.training.optimizer_state import (
     flatten_optimizer_state,
     has_state,
     load_flattened_state,
     reset_optimizer_state,
 )
-from ray_gossip.training.optimizer_steps import OptimizerSteps, SecondMoment
+from ray_gossip.training.optimizer_steps import OptimizerSteps
 from ray_gossip.training.ranks import RankGroup
 
 
@@ -39,7 +41,7 @@ class _Changed(NamedTuple):
 
     rest: bool = False
     optimizer: bool = False
-    second_moments: tuple[int, ...] = ()  # the positions of their parameters
+    second_moments: tuple[tuple[int, str], ...] = ()  # the position of a parameter, and a field of `SecondMoment`
 
 
 class _Outline(NamedTuple):
@@ -115,7 +117,7 @@ class LoopState:
         self._own_optimizer = optimizer
         self._has_optimizer_modes = has_train_and_eval_modes(optimizer)
         self.optimizer_steps = OptimizerSteps()  # the creator makes optimizers report to it
-        self._changed_moments: tuple[int, ...] = ()  # until the other ranks have them
+        self._changed_moments: tuple[tuple[int, str], ...] = ()  # until the other ranks have them
         self._num_counted = 0
         self._has_taken_rest = False  # until the other ranks have it
         self.ranks.on_notification = self._broadcast_averaged_tensors
@@ -145,6 +147,10 @@ class LoopState:
         return self.averaged.current_parameters()
 
     @property
+    def parameter_names(self) -> list[str]:
+        return self.averaged.averaged_names()[: len(self.averaged.checked_parameters)]
+
+    @property
     def is_sharded(self) -> bool:
         return False
 
@@ -156,6 +162,8 @@ class LoopState:
         self.averaged.read_flat_state(out)
 
     def flat_views(self, *, write: bool = False) -> contextlib.AbstractContextManager[list[Tensor]]:
+        if write:
+            self.optimizer_steps.outside_changes.cancel_check()
         if self._has_optimizer_modes or self.ranks.is_connected:
             return self._flat_views_in_general(write=write)
         return _FlatViews(self.averaged.flat_tensors(), write)
@@ -187,6 +195,8 @@ class LoopState:
                 values = moment.values
                 if type(values) is not Tensor or not values.is_cpu or not is_flat_float(values) or values.requires_grad:
                     return None
+                if moment.maximum is not None:
+                    return None
                 view = values.as_strided((own.stop - own.start,), (1,), values.storage_offset() + own.start)
                 views.append((view, moment.bias_correction(), place.start))
         if pause.is_active:
@@ -197,18 +207,33 @@ class LoopState:
         out.zero_()
         with self._second_moments(span, write=False) as groups:
             for pieces in groups:
-                unbiased = torch.cat(pieces.values).div_(pieces.bias_corrections()).to(out.dtype).to(out.device)
+                unbiased = torch.cat(pieces.values).div_(pieces.bias_corrections()).clamp_(min=MIN_SECOND_MOMENT)
+                unbiased = unbiased.to(out.dtype).to(out.device)
                 torch._foreach_copy_([out[each] for each in pieces.places], pieces.split(unbiased))
         out.nan_to_num_(posinf=0.0)  # Adam trains on after a square has overflowed, but the round would fail
 
     def update_second_moments(self, span: range, mean: Tensor, sent: Tensor) -> None:
-        with self._second_moments(span, write=True) as groups:
+        with self._following_maxima(span), self._second_moments(span, write=True) as groups:
             for pieces in groups:
                 target, corrections = pieces.select(mean), pieces.bias_corrections()
                 # Adding keeps what rounding and later steps have left out, but alone it could end below zero.
                 moved = (target - pieces.select(sent)).mul_(corrections).add_(torch.cat(pieces.values))
                 torch.maximum(moved, target.mul_(corrections.div_(2)), out=moved)
                 torch._foreach_copy_(pieces.values, pieces.split(moved))
+
+    @contextlib.contextmanager
+    def _following_maxima(self, span: range) -> Iterator[None]:
+        """Lowers a maximum of amsgrad with its second moment, if only this peer's own gradients have raised it."""
+        found = []
+        for index, _, _ in self.averaged.positions.overlaps(span.start, span.stop):
+            moment = self.optimizer_steps.second_moment(self.averaged.checked_parameters, index)
+            if moment is not None and moment.maximum is not None:
+                values = local_tensor(moment.values)
+                found.append((local_tensor(moment.maximum), values, values.clone()))
+        yield
+        for maximum, values, before in found:
+            drop = before - values
+            maximum.sub_(drop.where(maximum - before <= drop, 0))
 
     @contextlib.contextmanager
     def _second_moments(self, span: range, *, write: bool) -> Iterator[list[_MomentPieces]]:
@@ -236,7 +261,8 @@ class LoopState:
                     group.places.append(slice(first, first + values.numel()))
             yield [*groups.values()]
         if write:
-            self._changed_moments = tuple(tensors)
+            maxima = [(index, "maximum") for index, each in moments.items() if each.maximum is not None]
+            self._changed_moments = (*((index, "values") for index in tensors), *maxima)
 
     def _own_pieces(
         self, tensors: Mapping[int, Tensor], *, write: bool
@@ -248,11 +274,11 @@ class LoopState:
     def _count_own_before(self, position: int) -> int:
         return position
 
-    def _second_moment_of(self, position: int) -> Tensor:
+    def _second_moment_of(self, position: int, field: str) -> Tensor:
         """Returns a stand-in if this rank has none, because it must take part in the same transfers as rank 0."""
         parameters = self.averaged.checked_parameters
         found = self.optimizer_steps.second_moment(parameters, position)
-        return torch.zeros_like(parameters[position]) if found is None else found.values
+        return torch.zeros_like(parameters[position]) if found is None else getattr(found, field)
 
     def write_state(self, flat: Tensor) -> None:
         self.averaged.between_steps.moment_views.clear()  # a state transfer replaces the optimizer's state too
@@ -302,7 +328,7 @@ class LoopState:
             self._broadcast_unaveraged_tensors(source)
         if changed.optimizer:
             self._broadcast_optimizer_state(source)
-        moments = map(self._second_moment_of, changed.second_moments)
+        moments = [self._second_moment_of(*each) for each in changed.second_moments]
         self.ranks.broadcast([*self.averaged.current_tensors(), *moments], source=source)
 
     def _broadcast_unaveraged_tensors(self, source: int) -> None:

@@ -1,94 +1,120 @@
-"""Observes the optimizers of a model: what their latest steps did, and where Adam keeps its second moments."""
+"""Observes the optimizers of a model, and says for each parameter which mean suits its latest update."""
 
 from __future__ import annotations
 
-import functools
-import math
-import weakref
-from collections.abc import Mapping, Sequence
-from typing import Any, NamedTuple
+import sys
+from array import array
+from collections import defaultdict
+from collections.abc import Callable, Mapping, Sequence
+from typing import Any, NamedTuple, cast
+from weakref import WeakKeyDictionary
 
+import numpy as np
 import torch
 from torch import Tensor
 from torch.optim import Optimizer
 
-from ray_gossip.mixing.rescaling import NORMALIZING_OPTIMIZERS, OptimizerUpdate
+from ray_gossip.mixing.rescaling import LINEAR, PLAIN, UNUSED, OptimizerUpdate
+from ray_gossip.system.tensor_memory import is_plain, local_tensor
+from ray_gossip.training.optimizer_group import Divisor, OptimizerGroup, SecondMoment
+from ray_gossip.training.outside_changes import OutsideChanges
 
-_ALWAYS_DECOUPLED = ("AdamW", "Muon")
-
-
-class SecondMoment(NamedTuple):
-    """The second moment that Adam or its kin keeps for a parameter."""
-
-    values: Tensor
-    beta2: Any
-    step: Any  # a fused optimizer counts on the device, and creates its state also in a step that it skips
-
-    @property
-    def is_counted_on_host(self) -> bool:
-        return getattr(self.step, "is_cpu", True) and getattr(self.beta2, "is_cpu", True)
-
-    def bias_correction(self) -> float:
-        """Returns the divisor that removes its bias. It waits for the device unless `is_counted_on_host`."""
-        step = self.step.item() if isinstance(self.step, Tensor) else self.step
-        return 1 - math.pow(self.beta2, max(1.0, step))
+# Checks read the parameters and the optimizer's state. A prime meets every phase of what a loop does now and then.
+_FIRST_CHECKS, _CHECK_EVERY = 16, 61
+_SAMPLE_SIZE = 512  # values of a divisor
+_NO_GRADIENT = 1e-30  # a second moment below it belongs to a value that does not train
 
 
-class _Group:
-    """A parameter group, and its latest step."""
+class ParameterStatus(NamedTuple):
+    """How this peer trains a parameter."""
 
-    def __init__(self, optimizer: Optimizer, parameter_ids: list[int]) -> None:
-        self.optimizer = weakref.ref(optimizer)
-        self.parameter_ids = parameter_ids
-        self.is_normalized = _is_one_of(optimizer, NORMALIZING_OPTIMIZERS)
-        self.is_recent = False  # it has stepped since `end_local_step`
-        self.beta2: Any = None
-        self.skipped_ids: list[int] = []  # of the parameters that had no gradient, and so no decay
-        self._is_decoupled = _is_one_of(optimizer, _ALWAYS_DECOUPLED)
-        self._lr: Any = None  # reading a tensor would wait for its device, which a CUDA graph forbids
-        self._decay = 0.0
+    group: OptimizerGroup | None  # that has last updated it
+    is_repeated: bool  # several steps have updated it for one round
+    is_changed_outside: bool
+    is_partly_used: bool  # it has had no gradient in some steps
 
-    def record_step(self, group: Mapping[str, Any]) -> None:
-        self.is_recent = True
-        if self.is_normalized:
-            self.beta2 = group["betas"][1] if "betas" in group else None
-            self._lr = group.get("lr")
-            is_decoupled = group.get("decoupled_weight_decay", self._is_decoupled)
-            self._decay = group.get("weight_decay", 0.0) if is_decoupled else 0.0
-            self.skipped_ids = [id(each) for each in group["params"] if each.grad is None] if is_decoupled else []
 
-    def decay_factor(self) -> float:
-        return min(1.0, max(0.0, 1 - float(self._lr) * self._decay)) if self._decay else 1.0
+class _StepHooks:
+    """Runs directly around the steps of an optimizer, so that what other hooks and a closure change is outside."""
+
+    def __init__(self, optimizer: Optimizer, changes: OutsideChanges) -> None:
+        self.has_begun_step = True
+        self._changes = changes
+        self._before = optimizer.register_step_pre_hook(_without_compiler(self._before_step)).id
+        self._after: int | None = None  # torch is calling those hooks now, so they must not change
+
+    def _before_step(self, optimizer: Optimizer, args: tuple[Any, ...], kwargs: dict[str, Any]) -> Any:
+        self.has_begun_step = True
+        if not self._changes.is_checking:
+            return None
+        if self._after is None:
+            self._after = optimizer.register_step_post_hook(_without_compiler(self._after_step)).id
+            cast(Any, optimizer._optimizer_step_post_hooks).move_to_end(self._after, last=False)
+        closure = args[1] if args[1:] else kwargs.get("closure")
+        if not callable(closure):
+            return self._changes.before_step(optimizer)
+
+        def run_closure(*arguments: Any, **options: Any) -> Any:
+            loss = closure(*arguments, **options)
+            _without_compiler(self._changes.before_step)(optimizer)
+            return loss
+
+        return ((args[0], run_closure, *args[2:]), kwargs) if args[1:] else (args, kwargs | {"closure": run_closure})
+
+    def _after_step(self, optimizer: Optimizer, *_: Any) -> None:
+        if self._changes.is_checking:
+            self._changes.after_step(optimizer)
+            cast(Any, optimizer._optimizer_step_pre_hooks).move_to_end(self._before)
 
 
 class _Assignment:
-    """Says which of `groups` has last stepped each parameter."""
+    """Says which of `groups` step each parameter. The last one is its owner."""
 
-    def __init__(self, parameters: Sequence[Tensor], groups: list[_Group]) -> None:
+    def __init__(self, parameters: Sequence[Tensor], groups: list[OptimizerGroup]) -> None:
         self.parameters = parameters
         self.groups = groups
-        self.sizes = [each.numel() for each in parameters]
-        by_id = {key: group for group in groups for key in group.parameter_ids}
-        self.owners = [by_id.get(id(each)) for each in parameters]
+        by_id = defaultdict[int, list[OptimizerGroup]](list)
+        for group in groups:
+            for key in group.parameter_ids:
+                by_id[key].append(group)
+        self.holders = [by_id[id(each)] for each in parameters]
+        self.owners = [each[-1] if each else None for each in self.holders]
         self.distinct_owners = [each for each in dict.fromkeys(self.owners) if each is not None]
-        # bfloat16 rounds a usual decay away.
-        self.decaying_owners = [by_id.get(id(each)) if each.itemsize >= 4 else None for each in parameters]
-        self.indices = {id(each): index for index, each in enumerate(parameters)}
 
 
 class OptimizerSteps:
     """Records steps as they happen, because a loop may change the rate and drop the gradients before a round begins.
 
-    If several optimizers step one parameter, as a wrapper and the one inside it do, the last one counts. The methods
-    remember their latest list of parameters by its identity, so do not change such a list.
+    The methods remember their latest list of parameters by its identity, so do not change such a list.
     """
 
     def __init__(self) -> None:
-        self._groups: list[_Group] = []  # in the order of their latest steps
+        self._declared: Mapping[str, str] = {}
+        self.outside_changes = OutsideChanges()
+        self._groups: list[OptimizerGroup] = []  # in the order of their latest steps
+        self._hooks = WeakKeyDictionary[Optimizer, _StepHooks]()
         self._assignment = _Assignment([], [])
+        self._local_step = self._num_updates = 0
+        self._is_check_due = False
+        self._linear_shares: dict[int, int] = {}  # by parameter
+        self._repeated_at: dict[int, int] = {}  # by parameter, a local step
 
-    def record(self, optimizer: Optimizer, *_: Any) -> None:
-        """Call it after each step of any optimizer. It has the signature of a step hook."""
+    def declare(self, normalized_optimizers: Mapping[str, str]) -> None:
+        """Takes the value of `gossip.normalized_optimizers`."""
+        if normalized_optimizers != self._declared:
+            self._declared, self._groups = normalized_optimizers, []
+
+    def record(self, optimizer: Optimizer, *_: Any) -> Any:
+        """Call it after each step of any optimizer. It has the signature of a step hook.
+
+        Returns:
+            False for a step that is recorded already: torch calls hooks twice if a subclass calls its parent's step.
+        """
+        if (hooks := self._hooks.get(optimizer)) is None:
+            hooks = self._hooks[optimizer] = _StepHooks(optimizer, self.outside_changes)
+        if not hooks.has_begun_step:
+            return False
+        hooks.has_begun_step = False
         known, groups = [], []
         for each in self._groups:
             if (owner := each.optimizer()) is optimizer:
@@ -96,61 +122,72 @@ class OptimizerSteps:
             elif owner is not None:
                 groups.append(each)
         for index, group in enumerate(optimizer.param_groups):
-            ids = [*map(id, group["params"])]
-            is_known = index < len(known) and known[index].parameter_ids == ids
-            groups.append(known[index] if is_known else _Group(optimizer, ids))
-            groups[-1].record_step(group)
+            is_known = index < len(known) and known[index].parameter_ids == [*map(id, group["params"])]
+            groups.append(known[index] if is_known else OptimizerGroup(optimizer, group, self._declared))
+            groups[-1].record_step(group, self._local_step)
         self._groups = groups
+        return True
 
     def end_local_step(self) -> None:
-        for group in self._groups:
-            group.is_recent = False
+        self._local_step += 1
+        self.outside_changes.cancel_check()
+        if self._is_check_due:
+            self._is_check_due = False
+            self._linear_shares.clear()
+            self.outside_changes.begin_check(self._assignment.parameters)
 
     def describe_update(self, parameters: Sequence[Tensor]) -> OptimizerUpdate | None:
-        """Returns what the current local step did to these parameters, or None if it has normalized no update."""
-        assignment = self._assign(parameters)
-        groups = [each for each in assignment.distinct_owners if each.is_recent and each.is_normalized]
-        if not groups:
+        """Returns what this local step did, or None unless an optimizer `normalizes`. It waits for the device."""
+        if not self.normalizes(parameters):
             return None
-        by_group: dict[_Group | None, float] = {each: each.decay_factor() for each in groups}
-        factors = [by_group.get(each, 1.0) for each in assignment.decaying_owners]
-        for group in groups:
-            for key in group.skipped_ids:
-                if (index := assignment.indices.get(key)) is not None and assignment.owners[index] is group:
-                    factors[index] = 1.0
-        return OptimizerUpdate(assignment.sizes, factors, [each in by_group for each in assignment.owners])
+        self._num_updates += 1
+        self._is_check_due = self._num_updates < _FIRST_CHECKS or self._num_updates % _CHECK_EVERY == 0
+        shares, factors = bytearray([UNUSED]) * len(parameters), array("f", [1.0]) * len(parameters)
+        normalized: dict[int, OptimizerGroup] = {}  # by index: the group that has taken its only step
+        for index, (key, holders) in enumerate(zip(map(id, parameters), self._assignment.holders, strict=True)):
+            if active := [
+                each for each in holders if each.stepped_at == self._local_step and key not in each.skipped_ids
+            ]:
+                shares[index], group = PLAIN, active[-1]
+                if group.num_steps > 1 or (len(active) > 1 and not group.is_declared):  # which may be a wrapper
+                    self._repeated_at[key] = self._local_step
+                elif group.is_normalized:
+                    normalized[index] = group
+        if self.outside_changes.is_checking:
+            self.outside_changes.end_check([parameters[index] for index in normalized])
+        decays: dict[tuple[OptimizerGroup, torch.dtype], float] = {}
+        for index, group in normalized.items():
+            key, dtype = id(parameters[index]), parameters[index].dtype
+            if (factor := decays.get((group, dtype))) is None:
+                factor = decays[group, dtype] = group.decay_factor(dtype)
+            factors[index] = factor
+            if key not in self.outside_changes.changed_ids:
+                if key not in self._linear_shares:
+                    self._linear_shares[key] = _measure_linear_share(group.divisor(parameters[index]))
+                shares[index] = self._linear_shares[key]
+        return OptimizerUpdate(factors.tobytes(), bytes(shares))
+
+    def describe_parameters(self, parameters: Sequence[Tensor], *, within_steps: int) -> list[ParameterStatus]:
+        """Returns how they were trained in the latest local steps."""
+        found, since = [], self._local_step - within_steps
+        for key, holders in zip(map(id, parameters), self._assign(parameters).holders, strict=True):
+            active = [each for each in holders if each.stepped_at > since and key not in each.always_skipped_ids]
+            is_repeated, is_changed = self._repeated_at.get(key, since) > since, key in self.outside_changes.changed_ids
+            is_partly_used = any(key in each.ever_skipped_ids for each in holders)
+            found.append(ParameterStatus(active[-1] if active else None, is_repeated, is_changed, is_partly_used))
+        return found
 
     def normalizes(self, parameters: Sequence[Tensor]) -> bool:
-        """Returns whether a known optimizer normalizes the updates of any of these parameters."""
+        """Returns whether a known or declared optimizer normalizes the updates of any of these parameters."""
         return any(each.is_normalized for each in self._assign(parameters).distinct_owners)
 
-    @property
-    def has_second_moments(self) -> bool:
-        return any(each.beta2 is not None and each.optimizer() is not None for each in self._groups)
-
-    def optimizers_of(self, parameters: Sequence[Tensor]) -> list[Optimizer]:
-        """Returns the optimizers that have stepped these parameters."""
-        optimizers = dict.fromkeys(each.optimizer() for each in self._assign(parameters).distinct_owners)
-        return [each for each in optimizers if each is not None]
+    def has_second_moments(self, parameters: Sequence[Tensor]) -> bool:
+        return any(each.has_second_moments for each in self._assign(parameters).distinct_owners)
 
     def second_moment(self, parameters: Sequence[Tensor], index: int) -> SecondMoment | None:
-        """Returns the second moment of `parameters[index]`, if it has one."""
+        """Returns the second moment of `parameters[index]`, if it has one that rounds average."""
         group = self._assign(parameters).owners[index]
-        if group is None or group.beta2 is None or (optimizer := group.optimizer()) is None:
-            return None
-        state = optimizer.state.get(parameters[index], {})
-        if not _has_moment_like_adam(state, parameters[index]):
-            return None
-        return SecondMoment(state["exp_avg_sq"], group.beta2, state["step"])
-
-    def find_unreadable_optimizer(self, parameters: Sequence[Tensor]) -> Optimizer | None:
-        """Returns one of Adam's kin that keeps its second moments in another form, as a subclass may."""
-        for parameter, group in zip(parameters, self._assign(parameters).owners, strict=True):
-            if group is not None and group.beta2 is not None and (optimizer := group.optimizer()) is not None:
-                state = optimizer.state.get(parameter)
-                if state and not _has_moment_like_adam(state, parameter):
-                    return optimizer
-        return None
+        return group.second_moment(parameters[index]) if group is not None and group.has_second_moments else None
 
     def _assign(self, parameters: Sequence[Tensor]) -> _Assignment:
         groups = [each for each in self._groups if each.optimizer() is not None]
@@ -159,21 +196,17 @@ class OptimizerSteps:
         return self._assignment
 
 
-def is_known_optimizer(optimizer: Optimizer) -> bool:
-    """Returns whether it is known which mean suits this optimizer's updates."""
-    return _is_one_of(optimizer, (*NORMALIZING_OPTIMIZERS, "SGD", "ASGD"))
+def _measure_linear_share(divisor: Divisor | None) -> int:
+    """Returns the share of `eps` in a divisor, in percent. Each value counts as the square of its update does."""
+    if divisor is None or not is_plain(values := local_tensor(divisor.values).detach()):
+        return 0
+    sample = values.reshape(-1)[:: values.numel() // _SAMPLE_SIZE | 1].cpu().double().numpy()
+    sizes = (sample[np.isfinite(sample) & (sample > _NO_GRADIENT)] / divisor.correction) ** divisor.power
+    normalized = (1 - divisor.eps / sizes).clip(1e-6) if divisor.includes_eps else sizes / (sizes + divisor.eps)
+    weights = normalized**2
+    return round(LINEAR * (1 - weights @ normalized / weights.sum())) if weights.any() else 0
 
 
-def _has_moment_like_adam(state: Mapping[str, Any], parameter: Tensor) -> bool:
-    moment = state.get("exp_avg_sq")
-    is_like_parameter = isinstance(moment, Tensor) and moment.shape == parameter.shape and moment.is_floating_point()
-    return is_like_parameter and "step" in state
-
-
-def _is_one_of(optimizer: Optimizer, names: tuple[str, ...]) -> bool:
-    return isinstance(optimizer, _classes(names))
-
-
-@functools.cache
-def _classes(names: tuple[str, ...]) -> tuple[type, ...]:
-    return tuple(getattr(torch.optim, name) for name in names if hasattr(torch.optim, name))
+def _without_compiler(hook: Callable[..., Any]) -> Any:
+    """torch.compile must not trace a hook, but importing the compiler takes seconds."""
+    return torch.compiler.disable(hook) if "torch._dynamo" in sys.modules else hook

@@ -27,6 +27,28 @@ class Concatenation:
                 yield index, slice(first - offset, stop - offset), slice(first - begin, stop - begin)
 
 
+class PaddedTensors:
+    """Places tensors of these sizes one after the other, each at a multiple of `alignment`."""
+
+    def __init__(self, sizes: Iterable[int], alignment: int) -> None:
+        self.sizes = [*sizes]
+        self.padded_sizes = [size + -size % alignment for size in self.sizes]
+        self.packed, self.padded = Concatenation(self.sizes), Concatenation(self.padded_sizes)
+
+    def pad(self, position: int) -> int:
+        """Returns where a position among the packed tensors, or behind them, lies with the padding."""
+        index = bisect.bisect(self.packed.begins, position) - 1
+        return self.padded.begins[index] + position - self.packed.begins[index]
+
+    def runs(self, begin: int, end: int) -> list[slice]:
+        """Returns where a range of the packed tensors lies with the padding, in as few parts as possible."""
+        runs: list[slice] = []
+        for index, span, _ in self.packed.overlaps(begin, end):
+            first, stop = self.padded.begins[index] + span.start, self.padded.begins[index] + span.stop
+            runs.append(slice(runs.pop().start if runs and runs[-1].stop == first else first, stop))
+        return runs
+
+
 class Shard:
     """The ranges of the parameters that one rank quantizes. Its own vector holds them one after the other.
 
@@ -61,8 +83,3 @@ class Shard:
     def locate(self, begin: int, end: int) -> list[range]:
         """Returns where a range of its own vector lies in the whole one."""
         return [self.ranges[index][span] for index, span, _ in self._own.overlaps(begin, end)]
-
-    def pair_views(self, own: Tensor, whole: Tensor) -> Iterator[tuple[Tensor, Tensor]]:
-        """Yields each of its ranges as a view of its own vector, and as one of the whole vector."""
-        for begin, span in zip(self._own.begins, self.ranges, strict=False):
-            yield own[begin : begin + len(span)], whole[span.start : span.stop]

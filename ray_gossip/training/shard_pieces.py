@@ -18,6 +18,7 @@ from ray_gossip.system.tensor_memory import is_dtensor, local_tensor
 from ray_gossip.training.loop_state import Piece
 from ray_gossip.training.model_state import ModelState
 from ray_gossip.training.ranks import RankGroup
+from ray_gossip.training.shard import PaddedTensors
 
 
 class _Span(NamedTuple):
@@ -37,7 +38,7 @@ class ShardPieces:
         own_ranges: the parameters that this rank quantizes.
     """
 
-    def __init__(self, averaged: ModelState, ranks: RankGroup, row_size: int) -> None:
+    def __init__(self, averaged: ModelState, ranks: RankGroup, row_size: int, tensors: PaddedTensors) -> None:
         self._averaged = averaged
         self._ranks = ranks
         self._spans: list[_Span] = []  # that this rank quantizes, or that any rank passes on
@@ -45,7 +46,7 @@ class ShardPieces:
         encoder = 0  # of the latest row
         for index, holder, held in _held_ranges(averaged):
             is_parameter = held.start < averaged.num_parameters
-            cut = -held.start % row_size if is_parameter else len(held)
+            cut = -tensors.pad(held.start) % row_size if is_parameter else len(held)
             for rank, part in ((encoder if is_parameter else 0, held[:cut]), (holder, held[cut:])):
                 if part and (rank == ranks.rank or rank != holder):
                     self._spans.append(_Span(index, holder, rank, part, part.start - held.start))

@@ -26,7 +26,7 @@ from ray_gossip.training.loop_state import LoopState, Piece
 from ray_gossip.training.model_state import ModelState, check_same_shape_and_dtype
 from ray_gossip.training.named_tensors import to_state_dict_key
 from ray_gossip.training.ranks import RankGroup
-from ray_gossip.training.shard import Shard
+from ray_gossip.training.shard import PaddedTensors, Shard
 from ray_gossip.training.shard_pieces import ShardPieces, count_shards, indices_of_shard
 
 
@@ -84,9 +84,9 @@ class ShardedState(LoopState):
         self.averaged.current_tensors()
         self.ranks.notify_other_ranks((self._call.__name__, function, *arguments))
 
-    def split_into_shards(self, row_size: int) -> Shard:
+    def split_into_shards(self, row_size: int, tensors: PaddedTensors) -> Shard:
         """Returns this rank's rows of the parameters. Call it before `flat_views`."""
-        self._pieces = ShardPieces(self.averaged, self.ranks, row_size)
+        self._pieces = ShardPieces(self.averaged, self.ranks, row_size, tensors)
         self._shard = Shard(self._pieces.own_ranges, is_first=self.ranks.rank == 0, sum_over_ranks=self._sum_over_ranks)
         return self._shard
 

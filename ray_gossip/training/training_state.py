@@ -20,11 +20,18 @@ class StateShape:
     size: int  # elements
     num_parameters: int  # the leading elements that are trainable parameters
     layout: str = ""  # a digest of names, shapes and types
+    tensor_sizes: tuple[int, ...] = ()  # of the parameters, if they are several tensors
 
     @classmethod
     def from_model_state(cls, averaged: ModelState) -> StateShape:
         """Returns the shape of the averaged part of a model."""
-        return cls(size=averaged.size, num_parameters=averaged.num_parameters, layout=averaged.layout_digest)
+        sizes = tuple(each.numel() for each in averaged.checked_parameters)
+        return cls(
+            size=averaged.size,
+            num_parameters=averaged.num_parameters,
+            layout=averaged.layout_digest,
+            tensor_sizes=sizes,
+        )
 
 
 class TrainingState(Protocol):
@@ -40,6 +47,10 @@ class TrainingState(Protocol):
     @property
     def parameters(self) -> list[torch.Tensor]:
         """The tensors that the vector begins with, and that optimizers may train."""
+
+    @property
+    def parameter_names(self) -> list[str]:
+        """Their names, for messages."""
 
     @property
     def device(self) -> torch.device:
@@ -81,7 +92,7 @@ class TrainingState(Protocol):
         """
 
     def read_second_moments(self, span: range, out: torch.Tensor) -> None:
-        """Copies Adam's second moments of a range of the state, without their bias. They are 0 where it has none.
+        """Copies Adam's second moments of a range of the state, without their bias. Only missing ones are 0.
 
         Call this and the next method inside `flat_views`.
 

@@ -20,6 +20,7 @@ from ray_gossip.training.loop_state import LoopState
 from ray_gossip.training.model_state import ModelState
 from ray_gossip.training.optimizer_state import reset_optimizer_state
 from ray_gossip.training.ranks import RankGroup
+from ray_gossip.training.shard import PaddedTensors
 from ray_gossip.training.sharded_state import ShardedState
 from tests import simulated_device
 from tests.flat_state import add_delta
@@ -130,7 +131,7 @@ def exchange_with_plain_model(mesh):
         model(inputs)  # leaves whole parameters behind
         model.norm.running_mean.add_(state.ranks.rank)  # as after different batches
         in_rank_zero(lambda _: None)
-        ranges = state.split_into_shards(row_size=8).ranges
+        ranges = state.split_into_shards(8, PaddedTensors((each.numel() for each in donor.parameters), 4)).ranges
         ranges = [*ranges, *[range(state.averaged.num_parameters, state.averaged.size)] * (state.ranks.rank == 0)]
         indices = torch.tensor([index for each in ranges for index in each], dtype=torch.int64)
         donor.read_state(expected := torch.empty_like(delta))

@@ -12,6 +12,7 @@ from typing import TYPE_CHECKING
 
 from ray_gossip.config import GossipConfig
 from ray_gossip.mixing.bit_budget import ENOUGH_BITS, MAX_STRIPES
+from ray_gossip.training.training_state import StateShape
 
 if TYPE_CHECKING:
     import torch
@@ -112,9 +113,9 @@ def _prepare_round(
     compression = {32: "none", 16: "fp16"}.get(bits, f"{bits}bit")
     gossip = GossipConfig.model_validate({"compression": compression, "fragments": num_fragments})
     state = LoopState(model, averaged := ModelState(model))
-    memory, device = SharedBuffers(averaged.size), state.parameters[0].device
+    memory, device = SharedBuffers(averaged.size, len(averaged.checked_parameters)), state.parameters[0].device
     link = HostLink() if device.type == "cpu" else DeviceLink(device, memory.whole, trial=memory.trial)
-    layout = BlockLayout(averaged.size, averaged.num_parameters, num_fragments)
+    layout = BlockLayout.from_shape(StateShape.from_model_state(averaged), num_fragments)
     codec = FusedCodec(gossip, layout) if is_fused else Codec(gossip, layout)
     codec.start(memory.snapshot, num_axes=int(gossip.has_moving_references), is_shared=True)
     codec.move_to(link)

@@ -58,7 +58,8 @@ def build_averaged_state(config: Config) -> ModelState:
 
 def assumes_adam(config: Config) -> bool:
     """Returns whether rounds can rescale the optimizer's updates. One that the user's code builds counts as Adam."""
-    return config.train.loop is not None or config.optimizer.name in (None, *NORMALIZING_OPTIMIZERS)
+    names = (None, *NORMALIZING_OPTIMIZERS, *config.gossip.normalized_optimizers)
+    return config.train.loop is not None or config.optimizer.name in names
 
 
 @dataclass(frozen=True, kw_only=True)

@@ -7,7 +7,7 @@ from torch import nn
 
 from ray_gossip.codec.fused import FusedCodec
 from ray_gossip.codec.planning import RoundConditions, agree_on_plan
-from ray_gossip.codec.quantization import BLOCK, BlockLayout, max_message_bytes
+from ray_gossip.codec.quantization import BlockLayout, max_message_bytes
 from ray_gossip.codec.round_memory import count_references
 from ray_gossip.codec.round_result import RoundResult
 from ray_gossip.codec.slices import MessageSlicer
@@ -18,21 +18,23 @@ from ray_gossip.mixing.schedule import groups_for_round, padded_grid_size
 from ray_gossip.protocol.group_formation import Group
 from ray_gossip.training.loop_state import LoopState
 from ray_gossip.training.model_state import ModelState
+from ray_gossip.training.training_state import StateShape
 
 NUM_STATISTICS = 10
 
 
 class LocalPeer:
-    """Its model has one parameter, `weights`, and the buffer `statistics`."""
+    """Its model has `weights`, a tensor or a list of them, and the buffer `statistics`."""
 
     def __init__(self, gossip, weights, *, num_peers, is_shared=False, saved=None):
-        model = nn.ParameterList([weights.clone()])
+        model = nn.ParameterList(each.clone() for each in (weights if isinstance(weights, list) else [weights]))
         model.register_buffer("statistics", torch.ones(NUM_STATISTICS))
         self.weights, self.statistics = model[0].data, model.statistics
         self.state = LoopState(model, ModelState(model, extra_tensors=["statistics"]))
+        self.state.optimizer_steps.declare(gossip.normalized_optimizers)
         self.gossip = gossip
-        self.layout = BlockLayout(len(weights) + NUM_STATISTICS, len(weights), gossip.fragments)
-        self.message, self.answer = torch.zeros(2, max_message_bytes(self.layout.size), dtype=torch.uint8)
+        self.layout = BlockLayout.from_shape(StateShape.from_model_state(self.state.averaged), gossip.fragments)
+        self.message, self.answer = torch.zeros(2, max_message_bytes(self.layout.size, len(model)), dtype=torch.uint8)
         self.codec = FusedCodec(gossip, self.layout)
         if saved is not None:
             self.codec.load_averaging_state(saved)
@@ -99,6 +101,8 @@ class LocalSwarm:
             for index, peer in ((index, self.peers[index]) for index in group):
                 own = replace(result, outcome="failed") if index in failing and not result.causes else result
                 peer.codec.end_round(own, peer.state, peer.answer if own.outcome == "averaged" else None)
+        for peer in self.peers:
+            peer.state.optimizer_steps.end_local_step()
         self.round += 1
         return results
 
@@ -110,13 +114,15 @@ class LocalSwarm:
             plans[name] = peer.codec.planner.choose(
                 self.round,
                 RoundConditions(
-                    within_s=1.0, pace=self.pace, update=update, has_second_moments=steps.has_second_moments
+                    within_s=1.0,
+                    pace=self.pace,
+                    update=update,
+                    has_second_moments=steps.has_second_moments(peer.state.parameters),
                 ),
             )
-            peer.codec.encode(peer.state, peer.message, update)
+            peer.codec.encode(peer.state, peer.message)
             peer.slicer = peer.slicer or MessageSlicer(self.gossip, peer.layout, name, peer.answer)
             peer.slicer._own = name  # its index changes if a test removes a peer
-            peer.slicer.plain_blocks = update and update.plain_blocks(BLOCK)
         group = Group(f"{self.round} {indices}".encode(), tuple(peers), plans)
         num_stripes, num_axes = self.peers[0].layout.num_stripes, count_references(self.gossip, len(self.peers))
         agreed, fits = agree_on_plan(group, num_stripes)

@@ -40,8 +40,8 @@ class Peer:
         self.model = model = nn.ParameterList(torch.randn(size, generator=noise).to(dtype) for size in sizes)
         model.register_buffer("statistics", torch.randn(37, generator=noise))
         self.state = LoopState(model, ModelState(model, extra_tensors=["statistics"]))
-        self.layout = BlockLayout(sum(sizes) + 37, sum(sizes))
-        self.memory = torch.full((max_message_bytes(self.layout.size),), 255, dtype=torch.uint8)
+        self.layout = BlockLayout(sum(sizes) + 37, sum(sizes), tensor_sizes=sizes)
+        self.memory = torch.full((max_message_bytes(self.layout.size, len(sizes)),), 255, dtype=torch.uint8)
         self.codec = codec_class(GossipConfig(compression="4bit", alpha=alpha), self.layout)
         self.codec.start(self.read(), num_axes=1, is_shared=True)
         groups = [{"params": [each], "weight_decay": 0.1 * index} for index, each in enumerate(model)]
@@ -50,7 +50,6 @@ class Peer:
             each.grad = None if index % 4 == 3 else torch.randn(each.shape, generator=noise).to(dtype)
         self.optimizer.step()
         self.state.optimizer_steps.record(self.optimizer)
-        self.update = self.state.optimizer_steps.describe_update(self.state.parameters)
 
     def read(self):
         values = torch.empty(self.layout.size)
@@ -60,7 +59,7 @@ class Peer:
     def encode(self, plan):
         self.codec.planner.choose(0, RoundConditions())
         self.codec.planner.plan = plan
-        self.codec.encode(self.state, self.memory, self.update)
+        self.codec.encode(self.state, self.memory)
         return self.layout.message(self.memory, plan)
 
     def apply(self, answer, agreed):
@@ -190,8 +189,8 @@ def test_fused_mean_of_blocks_equals_that_of_torch(draw):
         bits=agreed.bits,
         num_listeners=draw.randrange(3),
         stripe_ranges=[*layout.stripe_ranges(agreed)],
-        plain=[slice(3, 9), slice(100, 10**6)],
-        sampled=slice(1, None, 3) if agreed.is_rescaled else None,
+        terms=(0.2 + torch.rand(shape[0] * shape[1], 2)).numpy() if agreed.is_rescaled else None,
+        sampled=slice(1, None, 3),
     )
     earlier, answers, exact = 0.1 * torch.randn(num_rows, layout.num_stripes, BLOCK), [], []
     for context in (contextlib.nullcontext(), without_kernels()):
@@ -227,8 +226,9 @@ def test_part_that_is_not_finite_gives_answer_that_is_not_finite(bits, last_word
     parts = quantized(torch.randn(2, 5, 1, BLOCK), bits)
     parts.numpy().view(np.uint16)[1, 4, 0, -1] = last_word
     answer = np.zeros(parts.shape[1:], np.uint8)
-    for weight, sampled in [(1.0, None), (1.0, slice(None)), (0.0, slice(None))]:
-        task = MeanTask("none", [1.0, weight], [bits] * 2, bits, sampled=sampled)
+    usual = np.float32([[1, 0]] * 5)
+    for weight, terms in [(1.0, None), (1.0, usual), (0.0, usual)]:
+        task = MeanTask("none", [1.0, weight], [bits] * 2, bits, terms=terms)
         assert (average(task, [*map(as_received, parts)], [answer]).factors >= 1).all()
         assert has_finite_values(answer[:4])
         assert not has_finite_values(answer)

@@ -30,7 +30,7 @@ def normal(*shape):
 
 
 @pytest.mark.parametrize("scale", [1e-12, 1.0, 1e12])
-@pytest.mark.parametrize(("bits", "error"), [(2, 0.36), (4, 0.1), (8, 0.0065), (16, 2.5e-5), (32, 0.0)])
+@pytest.mark.parametrize(("bits", "error"), [(2, 0.36), (4, 0.107), (8, 0.0065), (16, 2.5e-5), (32, 0.0)])
 def test_relative_error_decreases_with_bit_width_at_any_scale(bits, error, scale):
     values = scale * normal(50, 3, BLOCK)
     found = (dequantize(quantized(values, bits), bits) - values).double().norm() / values.double().norm()
@@ -51,9 +51,10 @@ def test_operations_for_accelerators_give_the_same_bits(bits):
     assert torch.equal(dequantize(blocks.as_subclass(OnAccelerator), bits), dequantize(blocks, bits))
 
 
-def test_two_bits_have_four_evenly_spaced_levels():
-    values = torch.tensor([-1.5, -0.4, 0.6, 1.5]).repeat(1, BLOCK // 4)
-    assert dequantize(quantized(values, 2), 2).tolist() == [[-1.5, -0.5, 0.5, 1.5] * (BLOCK // 4)]
+@pytest.mark.parametrize("sign", [1, -1])
+def test_two_bits_have_four_evenly_spaced_levels(sign):
+    values = sign * torch.tensor([-0.9, 0.3, 1.1, 2.0]).repeat(1, BLOCK // 4)
+    assert dequantize(quantized(values, 2), 2).tolist() == [[-sign, 0, sign, 2 * sign] * (BLOCK // 4)]
 
 
 def test_two_bit_quantization_never_increases_block_norm():
@@ -66,7 +67,7 @@ def test_block_of_zeros_stays_zero(bits):
     assert not dequantize(quantized(torch.zeros(2, BLOCK), bits), bits).any()
 
 
-@pytest.mark.parametrize("bits", [8, 16])
+@pytest.mark.parametrize("bits", BIT_WIDTHS)
 def test_zeros_among_other_values_stay_zero(bits):
     """Examples are unused rows of an embedding, and values that torch's `orthogonal` reads as integers."""
     values = normal(3, BLOCK)

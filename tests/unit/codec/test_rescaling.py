@@ -1,13 +1,17 @@
 """The rescaled mean and common second moments, on the real arithmetic of rounds and with real optimizers."""
 
+from array import array
+
 import pytest
 import torch
 
 from ray_gossip.config import parse
+from ray_gossip.errors import ConfigError
 from ray_gossip.mixing.pace import Pace
-from ray_gossip.mixing.rescaling import OptimizerUpdate
+from ray_gossip.mixing.rescaling import UNUSED
 from ray_gossip.training.optimizer_steps import OptimizerSteps
 from tests.unit.codec.local_swarm import LocalSwarm
+from tests.unit.codec.recipes import OwnDecayAdamW
 
 pytestmark = pytest.mark.usefixtures("mixed_arithmetic")
 
@@ -84,9 +88,30 @@ def test_members_keep_equal_references_through_lost_round():
     assert (swarm.values - swarm.values[0]).abs().max() < LR
 
 
-def test_block_that_holds_any_value_of_other_optimizer_is_not_normalized():
-    update = OptimizerUpdate([100, 60, 96], [1.0] * 3, [True, False, True])
-    assert update.plain_blocks(64) == [range(1, 3)]
+@pytest.mark.parametrize("pace", [Pace(), Pace(4), Pace(4, True)], ids=str)
+@pytest.mark.parametrize("compression", ["2bit", "4bit", "8bit"])
+@pytest.mark.parametrize("is_set_later", [False, True])
+def test_mask_that_decays_does_not_shake_its_neighbours(compression, pace, is_set_later):
+    noise, start = torch.Generator().manual_seed(0), torch.zeros(81)
+    start[0] = 0 if is_set_later else -1e9
+    swarm = LocalSwarm(2, [start, torch.zeros(9)], pace=pace, compression=compression)
+    for peer in swarm.peers:
+        peer.weights[0] = -1e9
+        peer.state.optimizer = torch.optim.AdamW(peer.state.parameters, 1e-4)
+        peer.state.optimizer.register_step_post_hook(peer.state.optimizer_steps.record)
+    for step in range(1, 81):
+        for peer in swarm.peers:
+            for each in peer.state.parameters:
+                each.grad = torch.randn(each.shape, generator=noise)
+            peer.state.optimizer.step()
+        swarm.run_round()
+        assert swarm.values[:, 1:].abs().max() < 3e-4 * step
+    first, second = swarm.values[:, 64 if is_set_later else 1 :]
+    assert (first - second).norm() < 0.1 * first.norm()
+
+
+def decays(update):
+    return array("f", update.decay_factors).tolist()
 
 
 def stepped(optimizer):
@@ -101,20 +126,20 @@ def test_only_decoupled_decay_of_parameter_with_gradient_counts():
     parameters[0].grad = torch.ones(2)
     optimizer = torch.optim.AdamW(parameters[:2], 0.5, weight_decay=0.5)
     update = stepped(optimizer).describe_update(parameters)
-    assert (update.decay_factors, update.is_normalized) == ([0.75, 1, 1], [True, True, False])
+    assert (decays(update), [*update.linear_shares]) == ([0.75, 1, 1], [0, UNUSED, UNUSED])
     coupled = torch.optim.Adam(parameters, 0.5, weight_decay=0.5)
-    assert stepped(coupled).describe_update(parameters).decay_factors == [1, 1, 1]
+    assert decays(stepped(coupled).describe_update(parameters)) == [1, 1, 1]
 
 
 def test_update_is_that_of_the_step_whatever_the_loop_does_before_the_round():
     parameter = torch.ones(2, requires_grad=True)
     parameter.grad = torch.ones(2)
-    steps = stepped(optimizer := torch.optim.AdamW([parameter], 0.5, weight_decay=0.5))
+    steps = stepped(optimizer := torch.optim.AdamW([parameter], torch.tensor(0.5), weight_decay=0.5))
     optimizer.zero_grad()
-    optimizer.param_groups[0]["lr"] = 0.1
-    assert steps.describe_update([parameter]).decay_factors == [0.75]
+    optimizer.param_groups[0]["lr"].fill_(0.1)
+    assert decays(steps.describe_update([parameter])) == [0.75]
     steps.end_local_step()
-    assert steps.describe_update([parameter]) is None
+    assert steps.describe_update([parameter]).linear_shares[0] == UNUSED
 
 
 def second_moments(swarm):
@@ -170,10 +195,26 @@ def test_subclass_with_another_state_keeps_its_second_moments(make_state, monkey
     state = swarm.peers[0].state
     (parameter,) = state.parameters
     assert torch.equal(state.optimizer.state[parameter]["exp_avg_sq"], make_state(parameter)["exp_avg_sq"])
-    assert state.optimizer_steps.find_unreadable_optimizer(state.parameters) is state.optimizer
+    assert state.optimizer_steps.second_moment(state.parameters, 0) is None
 
 
 @pytest.mark.parametrize("setting", [{"alpha": 0.5}, {"steps": 4}, {"compression": "int8"}, {"fragments": 2}], ids=str)
 def test_setting_that_cannot_rescale_is_named(setting):
     ((key, value),) = setting.items()
     assert parse({"gossip": setting}).gossip.rescale_obstacle == f"gossip.{key}={value}"
+
+
+def test_step_of_subclass_that_calls_its_parent_counts_once():
+    parameters, steps, are_new = [torch.ones(2, requires_grad=True)], OptimizerSteps(), []
+    torch.optim.AdamW(parameters)  # from now on, the parent's step calls hooks too
+    optimizer = OwnDecayAdamW(parameters, LR)
+    optimizer.register_step_post_hook(lambda *arguments: are_new.append(steps.record(*arguments)))
+    for _ in range(3):
+        optimizer.step(lambda: None)
+    assert sum(are_new) == 3
+
+
+@pytest.mark.parametrize("given", ["Lion", ["Lion"], {"Lion": 0.1}, {"Lion": "1 - lr"}, {"timm.Lion": 0}], ids=str)
+def test_wrong_declaration_gets_an_example(given):
+    with pytest.raises(ConfigError, match=r"lr \* weight_decay"):
+        parse({"gossip": {"normalized_optimizers": given}})

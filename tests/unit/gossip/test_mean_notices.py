@@ -11,16 +11,23 @@ from ray_gossip.protocol.members import Member
 from ray_gossip.training.optimizer_steps import OptimizerSteps
 
 
-def notices_after(num_rounds, *, interval, factor=None, optimizer=torch.optim.AdamW, groupmate=Pace()):  # noqa: B008
+def notices_after(
+    num_rounds, *, interval, factor=None, num_unseen_steps=0, optimizer=torch.optim.AdamW, groupmate=None
+):
     state = SimpleNamespace(parameters=[torch.ones(2, requires_grad=True)], optimizer_steps=OptimizerSteps())
+    state.parameter_names = ["weight"]
     state.parameters[0].sum().backward()
     optimizer = optimizer(state.parameters, lr=0.1)
     optimizer.step()
     state.optimizer_steps.record(optimizer)
-    members = [Member(peer_id="a", peer_index=0), Member(peer_id="b", peer_index=1, pace=groupmate)]
+    for _ in range(num_unseen_steps):
+        state.optimizer_steps.end_local_step()
+    members = [Member(peer_id="a", peer_index=0), Member(peer_id="b", peer_index=1, pace=groupmate or Pace())]
     network = SimpleNamespace(view=SimpleNamespace(training=members), notices=[])
     notices = MeanNotices(GossipConfig(), network, SimpleNamespace(num_axes=1))
-    report = SimpleNamespace(outcome="averaged", rescale_factor=factor, interval_steps=interval, peer_index=0)
+    report = SimpleNamespace(
+        outcome="averaged", rescale_factor=factor, interval_steps=interval, peer_index=0, group=(0, 1)
+    )
     for _ in range(num_rounds):
         notices.record_round(report, state)
     return [notice.text for notice in network.notices]
@@ -52,4 +59,10 @@ def test_groupmate_that_waits_but_does_not_rescale_is_named():
 @pytest.mark.parametrize(("optimizer", "is_named"), [(torch.optim.AdamW, False), (torch.optim.Adamax, True)])
 def test_optimizer_whose_second_moments_are_not_averaged_is_named(optimizer, is_named):
     (text,) = notices_after(128, interval=1, factor=1.5, optimizer=optimizer)
-    assert (f"second moments of {optimizer.__name__}" in text) == is_named
+    assert (f"with {optimizer.__name__}, steps may be shorter" in text) == is_named
+
+
+def test_steps_that_run_no_hook_are_named():
+    """The replays of a CUDA graph run no Python."""
+    (text,) = notices_after(64, interval=1, factor=1.0, num_unseen_steps=64)
+    assert text.startswith("for all parameters, no optimizer's step")

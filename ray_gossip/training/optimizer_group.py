@@ -1,0 +1,175 @@
+"""What is known about the steps of one parameter group: their kind, their weight decay, and their divisor."""
+
+from __future__ import annotations
+
+import functools
+import math
+import numbers
+import re
+import weakref
+from collections.abc import Mapping
+from typing import Any, NamedTuple
+
+import torch
+from torch import Tensor
+from torch.optim import Optimizer
+
+from ray_gossip.mixing.rescaling import NORMALIZING_OPTIMIZERS
+
+_LINEAR_OPTIMIZERS = ("SGD", "ASGD")
+_ALWAYS_DECOUPLED = ("AdamW", "Adafactor", "Muon")
+_ADAM_KIN = (torch.optim.Adam, torch.optim.AdamW, torch.optim.NAdam, torch.optim.RAdam)
+
+
+class SecondMoment(NamedTuple):
+    """The second moment that Adam or its kin keeps for a parameter."""
+
+    values: Tensor
+    beta2: Any
+    step: Any  # a fused optimizer counts on the device, and creates its state also in a step that it skips
+    maximum: Tensor | None  # of amsgrad
+
+    @property
+    def is_counted_on_host(self) -> bool:
+        return getattr(self.step, "is_cpu", True) and getattr(self.beta2, "is_cpu", True)
+
+    def bias_correction(self) -> float:
+        """Returns the divisor that removes its bias. It waits for the device unless `is_counted_on_host`."""
+        step = self.step.item() if isinstance(self.step, Tensor) else self.step
+        return 1 - math.pow(self.beta2, max(1.0, step))
+
+
+class Divisor(NamedTuple):
+    """A step divides by `(values / correction) ** power + eps`."""
+
+    values: Tensor
+    eps: float
+    correction: float = 1.0
+    power: float = 0.5
+    includes_eps: bool = False  # the values do
+
+
+class OptimizerGroup:
+    """A parameter group, and its latest step.
+
+    Args:
+        declared: the value of `gossip.normalized_optimizers`.
+
+    Attributes:
+        is_normalized: the size of its steps does not depend on that of the gradient, as far as `eps` allows.
+        is_linear: the plain mean of its updates is DDP's update.
+        missing_key: of the group, which its declared weight decay names.
+    """
+
+    def __init__(self, optimizer: Optimizer, group: Mapping[str, Any], declared: Mapping[str, str]) -> None:
+        self.optimizer = weakref.ref(optimizer)
+        self.name = type(optimizer).__name__
+        self.parameter_ids = [*map(id, group["params"])]
+        self.torch_name = _torch_name(type(optimizer))
+        self.is_linear = self.torch_name in _LINEAR_OPTIMIZERS
+        is_known = self.torch_name in NORMALIZING_OPTIMIZERS
+        self.is_declared = self.name in declared and not (is_known or self.is_linear)
+        is_decoupled = is_known and group.get("decoupled_weight_decay", self.torch_name in _ALWAYS_DECOUPLED)
+        decay = declared[self.name] if self.is_declared else "lr * weight_decay" if is_decoupled else "0"
+        self._decay_terms = re.findall(r"(/?) *([^\W\d]\w*)", decay)
+        self.missing_key = next((key for _, key in self._decay_terms if not _is_number(group.get(key))), "")
+        self.is_normalized = (is_known or self.is_declared) and not self.missing_key
+        self.has_second_moments = isinstance(optimizer, _ADAM_KIN) and "betas" in group
+        self.options: dict[str, Any] = {}
+        self.stepped_at = -1  # a local step
+        self.num_steps = 0  # in that one
+        self.skipped_ids = set[int]()  # of the parameters that had no gradient
+        self.ever_skipped_ids = set[int]()
+        self.always_skipped_ids = {*self.parameter_ids}
+
+    @property
+    def has_coupled_decay(self) -> bool:
+        return not self._decay_terms and bool(self.options.get("weight_decay"))
+
+    def record_step(self, group: Mapping[str, Any], local_step: int) -> None:
+        self.num_steps = self.num_steps + 1 if local_step == self.stepped_at else 1
+        self.stepped_at = local_step
+        self.options = {**group, "params": ()}
+        for _, key in self._decay_terms:  # a scheduler changes a tensor in place, and reading it would wait
+            if isinstance(group.get(key), Tensor):
+                self.options[key] = group[key].detach().clone()
+        self.skipped_ids = {id(each) for each in group["params"] if each.grad is None}
+        self.ever_skipped_ids |= self.skipped_ids
+        self.always_skipped_ids &= self.skipped_ids
+
+    def decay_factor(self, dtype: torch.dtype) -> float:
+        """Returns by what the latest step has multiplied its parameters. It may wait for the device."""
+        decay = float(bool(self._decay_terms))
+        for divides, key in self._decay_terms:
+            value = float(self.options[key])
+            decay *= 1 / value if divides and value else value
+        factor = min(1.0, max(0.0, 1 - decay))
+        # A fused step rounds the decay together with the update, so that all of it acts on average.
+        return factor if dtype.itemsize >= 4 or self.options.get("fused") else _factor_after_rounding(factor, dtype)
+
+    def second_moment(self, parameter: Tensor) -> SecondMoment | None:
+        """Returns it only if it has the form of Adam's."""
+        state = self._state_of(parameter)
+        if _is_like(state.get("exp_avg_sq"), parameter) and "step" in state and "betas" in self.options:
+            return SecondMoment(
+                state["exp_avg_sq"], self.options["betas"][1], state["step"], state.get("max_exp_avg_sq")
+            )
+        return None
+
+    def divisor(self, parameter: Tensor) -> Divisor | None:
+        """Returns None if the step has no `eps` of a known meaning. It may wait for the device."""
+        state, eps = self._state_of(parameter), self.options.get("eps")
+        if self.torch_name == "Adafactor" and state and eps:
+            return Divisor(state.get("row_var", state.get("variance")), eps[0] or torch.finfo(parameter.dtype).eps)
+        if self.torch_name == "Adagrad" and (initial := self.options["initial_accumulator_value"]):
+            return Divisor(state["sum"], initial, power=1.0, includes_eps=True)
+        if not isinstance(eps, int | float):
+            return None
+        if (moment := self.second_moment(parameter)) is not None:
+            correction = moment.bias_correction()
+            if self.torch_name != "RAdam":
+                return Divisor(state.get("max_exp_avg_sq", moment.values), eps, correction)
+            # It is SGD with momentum until its variance is tractable (Liu et al., https://arxiv.org/abs/1908.03265).
+            length = 2 / (1 - float(moment.beta2)) - 1 - 2 * float(moment.step) * (1 - correction) / correction
+            return Divisor(moment.values, eps if length > 5 else 1e30)
+        if self.torch_name == "Adamax" and state:
+            return Divisor(state["exp_inf"], eps, power=1.0, includes_eps=True)
+        squares = next((state[key] for key in ("square_avg", "exp_avg_sq", "sum") if key in state), None)
+        return Divisor(squares, eps) if squares is not None and _is_like(squares, parameter) else None
+
+    def _state_of(self, parameter: Tensor) -> Any:
+        return getattr(self.optimizer(), "state", {}).get(parameter, {})
+
+
+def _torch_name(optimizer_class: type) -> str:
+    """Returns the class of torch.optim whose step it takes, or "" if it has a step of its own."""
+    for each in optimizer_class.__mro__:
+        if getattr(torch.optim, each.__name__, None) is each:
+            return str(each.__name__)
+        if "_init_group" in vars(each) or _unwrap(vars(each).get("step")) not in (None, *_inherited_steps(each)):
+            break
+    return ""
+
+
+def _inherited_steps(optimizer_class: type) -> list[object]:
+    """torch stores a wrapper of the inherited step in a subclass."""
+    return [_unwrap(vars(each).get("step")) for each in optimizer_class.__mro__[1:]]
+
+
+def _unwrap(step: Any) -> Any:
+    return step.__wrapped__ if getattr(step, "hooked", False) and hasattr(step, "__wrapped__") else step
+
+
+@functools.lru_cache(16)
+def _factor_after_rounding(factor: float, dtype: torch.dtype) -> float:
+    """bfloat16 rounds a usual decay away, and a part of a strong one."""
+    values = torch.linspace(1, 2, 129, dtype=torch.float32, device="cpu")[:-1]
+    return float((values * factor).to(dtype).float().sum() / values.sum())
+
+
+def _is_number(value: object) -> bool:
+    return isinstance(value, numbers.Real) or (isinstance(value, Tensor) and value.numel() == 1)
+
+
+def _is_like(value: object, parameter: Tensor) -> bool:
+    return isinstance(value, Tensor) and value.shape == parameter.shape and value.is_floating_point()

@@ -1,0 +1,102 @@
+"""A seeded comparison of the real arithmetic of rounds with one process that averages all gradients, as DDP does."""
+
+from types import SimpleNamespace
+
+import pytest
+import torch
+
+from ray_gossip.gossip.mean_notices import MeanNotices
+from ray_gossip.mixing.pace import Pace
+from ray_gossip.protocol.members import Member
+from ray_gossip.training.mean_reasons import MeanReasons
+from tests.unit.codec.local_swarm import LocalSwarm
+from tests.unit.codec.recipes import ARGUMENTS, DECLARATIONS, HEADS, OPTIMIZERS, SHAPES, Loop, Recipe
+
+SIZES = [rows * columns for rows, columns in SHAPES]
+
+
+def compare(recipe):
+    """Returns each tensor's steps and final norm over DDP's, the first peer's state, and what that peer has said."""
+    noise, peers = torch.Generator().manual_seed(0), [*range(recipe.num_peers)]
+    scale = 0.5 if recipe.dtype == torch.float32 else 0.1  # bfloat16 would round the steps of large weights away
+    start = [(scale * torch.randn(shape, generator=noise)).to(recipe.dtype) for shape in SHAPES]
+    declared = {"normalized_optimizers": DECLARATIONS} if recipe.is_declared else {}
+    swarm = LocalSwarm(len(peers), start, pace=Pace(recipe.bits, True), compression=f"{recipe.bits}bit", **declared)
+    ddp, first = Loop(recipe, [each.clone().requires_grad_() for each in start], peers), swarm.peers[0]
+    states = [each.state for each in swarm.peers]
+    loops = [Loop(recipe, each.parameters, [index], each.optimizer_steps.record) for index, each in enumerate(states)]
+    network = SimpleNamespace(view=SimpleNamespace(training=[Member(peer_id="0", peer_index=0)]), notices=[])
+    notices, trace = MeanNotices(swarm.gossip, network, first.codec.planner), []
+    for round in range(recipe.num_rounds):
+        for _ in range(recipe.steps_per_round):
+            noises = [torch.randn(len(peers), *shape, generator=noise) for shape in SHAPES]
+            for loop in (ddp, *loops):
+                loop.step(noises, round)
+        (result,) = swarm.run_round()
+        result.group, result.rescale_factor = tuple(peers), first.rescale_factor if result.plan.is_rescaled else None
+        report = result.to_report(peer_index=0, began_at=round, ended_at=round, interval_steps=1, blocked_s=0.0)
+        notices.record_round(report, first.state)
+        if round >= recipe.num_rounds // 2:
+            expected = torch.cat([each.detach().double().view(-1) for each in ddp.parameters])
+            trace.append(torch.stack([swarm.values.mean(dim=0), expected]))
+    tensors = torch.stack(trace, dim=1).split(SIZES, dim=2)
+    resolution = scale * torch.finfo(recipe.dtype).eps / 4  # shorter steps are mostly rounded away, also under DDP
+    steps = [torch.div(*each.diff(dim=1).square().mean(dim=(1, 2)).sqrt().clamp(resolution)).item() for each in tensors]
+    norms = [torch.div(*each[:, -1].norm(dim=1)).item() for each in tensors]
+    return steps, norms, first.state, loops, "\n".join(each.text for each in network.notices)
+
+
+def check(recipe):
+    """Returns the steps over DDP's, and what the run has said."""
+    steps, norms, state, _loops, said = compare(recipe)
+    plain = MeanReasons(state, within_steps=32).plain
+    found = f"{recipe}: steps {[round(each, 2) for each in steps]}, norms {[round(each, 2) for each in norms]}"
+    for index, (step, norm) in enumerate(zip(steps, norms, strict=True)):
+        is_told = any(index in indices and reason in said for reason, indices in plain.items())
+        is_told |= recipe.heads == "zeros" and index in HEADS and "if the peers' data differ" in said
+        is_told |= recipe.signal > 0 and "keeps its direction" in said
+        assert step <= 1.15, found
+        assert step >= 0.85 or is_told, found
+        # Shorter steps lead to another norm.
+        may_differ = is_told and (step < 0.85 or recipe.signal > 0)
+        assert norm == pytest.approx(1, abs=0.05) or may_differ, found
+    assert not (plain and "suits this run" in said)
+    return steps, said
+
+
+@pytest.mark.parametrize(
+    "seed",
+    [pytest.param(each, marks=[pytest.mark.slow] * (each % 21 != 8)) for each in range(2 * len(OPTIMIZERS))],
+)
+def test_each_tensor_moves_as_in_one_process_or_the_run_says_that_it_does_not(seed):
+    check(Recipe.draw(seed))
+
+
+def test_recipes_cover_all_optimizers_of_torch():
+    assert {name for name, each in vars(torch.optim).items() if isinstance(each, type)} <= {"Optimizer", *ARGUMENTS}
+
+
+@pytest.mark.usefixtures("mixed_arithmetic")
+@pytest.mark.parametrize(
+    "recipe",
+    [
+        *(Recipe([("AdamW", {"weight_decay": 1.0})], heads=each) for each in ("one peer", "rarely", "zeros")),
+        Recipe([("AdamW", {"amsgrad": True})], heads="zeros", num_rounds=200),
+        Recipe([("AdamW", {"weight_decay": 2.5})], dtype=torch.bfloat16),
+        Recipe([("RMSprop", {"alpha": 0.9, "eps": 0.0316, "momentum": 0.9}), ("Adam", {"eps": 0.003})]),
+        Recipe([("LoggingAdamW", {}), ("SGD", {"lr": 0.1})], small_rate=0.01),
+        Recipe([("OwnDecayAdamW", {}), ("Lion", {})], is_declared=True),
+    ],
+)
+def test_known_recipe_gets_the_steps_of_one_process_and_no_warning(recipe):
+    steps, said = check(recipe)
+    assert min(steps) >= 0.85
+    assert "suits this run" in said
+
+
+@pytest.mark.parametrize("where", ["before", "closure", "hook", "after"])
+def test_only_the_tensor_that_the_loop_changes_gets_the_plain_mean(where):
+    steps, said = check(Recipe([("Adam", {})], num_peers=2, num_rounds=64, own_decay=where))
+    assert min(steps[:-1]) >= 0.85
+    assert "for 12 % of the parameters (4), rounds take the plain mean" in said
+    assert "changes them outside the step of Adam" in said
