@@ -44,6 +44,7 @@ from ray_gossip.training.shard import Concatenation, PaddedTensors, Shard
 from ray_gossip.training.training_state import TrainingState
 
 _MASK = 2.0**16  # a value below minus this, and so many times a neighbour, is a mask that rules out a choice
+_MASK_PERIOD, _MASK_PAUSE = 61, 45  # rounds. The others send it, in case it trains after all
 
 
 class _Chunk(NamedTuple):
@@ -208,7 +209,7 @@ class Codec:
                 values = layout.select_fragment(blocks, plan)
                 if references is not None:
                     values.sub_(origin := layout.select_fragment(references[chunk.rows], plan))
-                    if self._has_masks and plan.bits < 32:
+                    if self._has_masks and plan.bits < 32 and self.planner.round % _MASK_PERIOD < _MASK_PAUSE:
                         _hold_back_masks(values, origin)
                 encoded = values.new_empty((values.shape[0], *message.blocks.shape[1:]), dtype=torch.uint8)
                 quantize(values, plan.bits, out=encoded)
@@ -382,6 +383,6 @@ def _decay_factors(plan: RoundPlan) -> NDArray[np.float32]:
 
 
 def _hold_back_masks(differences: Tensor, reference: Tensor) -> None:
-    """Lets a mask change by a sixteenth before it is sent. Otherwise its decay would round its neighbours to zero."""
+    """Gives the neighbours of a mask their turn. Beside its weight decay, their updates round to zero."""
     limits = reference.abs().amin(dim=-1, keepdim=True).clamp_(min=1).mul_(-_MASK)
-    differences.mul_(differences.abs() >= (limits - reference).div_(16))
+    differences.mul_(reference >= limits)

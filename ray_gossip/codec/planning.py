@@ -154,7 +154,7 @@ class RoundPlanner:
     Attributes:
         num_axes: the lasting groups in which this peer meets in turn. 0: its groups keep changing.
         references: by the axis of the grid, or COMMON.
-        plan, reference: of the round in flight.
+        round, plan, reference: of the round in flight.
     """
 
     def __init__(self, gossip: GossipConfig, *, num_stripes: int, num_parameters: int) -> None:
@@ -164,7 +164,7 @@ class RoundPlanner:
         self._budgets = defaultdict[int, BitBudget](BitBudget)  # by axis, or one slow link would slow the whole grid
         self._group_budgets: dict[int, float] = {}  # by axis: what its group has agreed on for its next round
         self._axis = COMMON
-        self.num_axes = 0
+        self.num_axes = self.round = 0
         self.references: dict[int, Reference] = {}
         self.plan = RoundPlan("weights", 32, NO_REFERENCE, 0, num_stripes, 32.0)
         self.reference: Reference | None = None
@@ -175,6 +175,7 @@ class RoundPlanner:
 
     def choose(self, round: int, conditions: RoundConditions) -> RoundPlan:
         """Returns the plan of a round, which is in flight from now on."""
+        self.round = round
         if conditions.pace.is_rescaled and self.num_axes > 1:  # the references of the axes would grow stale
             self._axis = _ALL_AXES
             self.references = {_ALL_AXES: self.references.get(_ALL_AXES) or Reference(0)}

@@ -283,7 +283,7 @@ def header_to_wire(header: Header) -> bytes:
     kind, *numbers, moments, decay, shares = proposal.plan
     counts = *progress, local_step, *proposal.stage, *moments, len(shares)
     wire += _PROPOSAL.pack(*counts, digest, proposal.generation, ROUND_KINDS.index(kind), *numbers)
-    return wire + decay + shares
+    return wire + decay + shares + bytes(-len(shares) % 4)
 
 
 def header_from_wire(wire: memoryview) -> tuple[Header, memoryview]:
@@ -307,7 +307,7 @@ def header_from_wire(wire: memoryview) -> tuple[Header, memoryview]:
         raise MalformedMessageError("a number is out of range")
     proposal = Proposal(Stage(round, position), (), (), False, plan, generation)
     packet = Packet(digest, SwarmProgress(latest_round, max_step), local_step, proposal)
-    return Header(group_id, weight, packet), rest[5 * size :]
+    return Header(group_id, weight, packet), rest[5 * size + -size % 4 :]
 
 
 def _validate(form: type[_Form], value: Any) -> _Form:

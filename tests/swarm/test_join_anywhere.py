@@ -57,7 +57,7 @@ class Program:
         for pid in self.pids():
             with contextlib.suppress(OSError):
                 words.append(Path(f"/proc/{pid}/cmdline").read_bytes())
-        return any(b"gossip.fork_server" in each for each in words)
+        return any(b"link.fork_server" in each for each in words)
 
     def wait_until_gone(self) -> None:
         deadline = time.monotonic() + GONE_S
