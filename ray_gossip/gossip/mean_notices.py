@@ -69,7 +69,7 @@ class MeanNotices:
     def _explain_rescaling(self, reasons: MeanReasons) -> None:
         text = f"rounds rescale the mean of the updates (gossip.rescale) for {reasons.describe(reasons.rescaled)}"
         text += ", and the plain mean suits those of SGD" if reasons.linear else ""
-        limits = [] if reasons.plain else [_SUITS]
+        limits = [] if reasons.plain else [_SUITS + " if gossip.normalized_optimizers is right" * reasons.has_declared]
         if self._gossip.average_second_moments is False or reasons.with_own_divisors:
             names = ", ".join(sorted(reasons.with_own_divisors)) or "gossip.average_second_moments=false"
             limits.append(f"; with {names}, steps may be shorter than DDP's if the peers' data differ")

@@ -131,7 +131,7 @@ class RoundRunner:
             excuse=lambda number: self._reason_to_skip_round(number, is_finite=math.isfinite(norm)),
         )
         result = RoundResult(round=round.number, outcome="averaged", group=(membership.own.peer_index,), missed=missed)
-        if plan.is_sampled:
+        if plan.is_sampled:  # the sketch is NaN if the norm is
             result.sketch_before = result.sketch_after = tuple((self._summary[1:] + 0 * norm).tolist())
         with self._lock:
             membership.record_progress(local_step=request.local_step)

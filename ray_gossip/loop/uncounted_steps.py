@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import threading
+import weakref
 from collections.abc import Callable
 
 import torch
@@ -17,6 +18,11 @@ OTHER_OPTIMIZER_WARNING = (
     f"for {_WARN_AFTER_STEPS} steps another optimizer has trained its model than the one that was given to join, "
     "whose steps alone are counted: no round begins; join without one, and call peer.step() after each step"
 )
+_WARN_AFTER_WRAPPED_STEPS = 8
+WRAPPER_WARNING = (
+    "the optimizer that was given to join wraps another one and runs no step hooks, so no round begins: join without "
+    "optimizer=, and call peer.step() after each step"
+)
 _FIRST_STEP_S = 300.0  # a model may take minutes to compile
 
 
@@ -27,8 +33,9 @@ def trainable_parameter_ids(model: torch.nn.Module) -> set[int]:
 class _UncountedStepDetector:
     """Counts the steps of other optimizers on one peer's model. It does not keep the peer alive."""
 
-    def __init__(self, peer: LoopPeer, warn: Callable[[str], None]) -> None:
+    def __init__(self, peer: LoopPeer, joined: Optimizer, warn: Callable[[str], None]) -> None:
         self._warn = warn
+        self._joined = weakref.ref(joined)  # its hook holds the peer
         self._trainable_parameter_ids = trainable_parameter_ids(peer.model)
         self._local_step = self._num_steps = 0
         self._has_warned = False
@@ -43,9 +50,11 @@ class _UncountedStepDetector:
             for parameter in group["params"]
         ):
             self._num_steps += 1
-            if self._num_steps == _WARN_AFTER_STEPS and not self._has_warned:
+            is_wrapped = optimizer.param_groups is getattr(self._joined(), "param_groups", None)
+            limit = _WARN_AFTER_WRAPPED_STEPS if is_wrapped else _WARN_AFTER_STEPS
+            if self._num_steps >= limit and not self._has_warned:
                 self._has_warned = True
-                self._warn(OTHER_OPTIMIZER_WARNING)
+                self._warn(WRAPPER_WARNING if is_wrapped else OTHER_OPTIMIZER_WARNING)
 
 
 def warn_of_uncounted_steps(peer: LoopPeer, optimizer: Optimizer | None, warn: Callable[[str], None]) -> None:
@@ -61,4 +70,4 @@ def warn_of_uncounted_steps(peer: LoopPeer, optimizer: Optimizer | None, warn: C
 
     threading.Thread(target=wait_for_first_step, name="first step", daemon=True).start()
     if optimizer is not None:
-        observe_other_optimizers(peer, optimizer, _UncountedStepDetector(peer, warn).on_optimizer_step)
+        observe_other_optimizers(peer, optimizer, _UncountedStepDetector(peer, optimizer, warn).on_optimizer_step)

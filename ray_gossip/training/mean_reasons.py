@@ -33,6 +33,7 @@ class MeanReasons:
         self.rescaled, self.linear, self.weakly_decayed = list[int](), list[int](), list[int]()
         self.plain = defaultdict[str, list[int]](list)
         self.with_own_divisors = set[str]()
+        self.has_declared = False
         for index, status in enumerate(steps.describe_parameters(parameters, within_steps=within_steps)):
             if not self._sizes[index]:
                 continue
@@ -42,6 +43,7 @@ class MeanReasons:
             (self.linear if group.is_linear else self.rescaled).append(index)
             if group.has_coupled_decay and status.is_partly_used:
                 self.weakly_decayed.append(index)
+            self.has_declared |= group.is_declared
             moment = steps.second_moment(parameters, index)
             if group.is_normalized and (moment is None or moment.beta2 < _MIN_BETA2):
                 self.with_own_divisors.add(
@@ -64,11 +66,11 @@ def _why_plain(status: ParameterStatus) -> str:
     if group.is_linear and not status.is_repeated:
         return ""
     if group.missing_key:
-        cause = f"gossip.normalized_optimizers names {group.missing_key}, which is no number in {group.name}'s groups"
+        cause = f"the groups of {group.name} have no number {group.missing_key}; correct gossip.normalized_optimizers"
     elif not (group.is_normalized or group.is_linear):
         cause = (
-            f"the step of {group.name} is unknown; if it normalizes as Adam and Lion do, declare it and its decay "
-            f"in gossip.normalized_optimizers (docs/optimizers.md)"
+            f"the step of {group.package}'s {group.name} is unknown; if it normalizes as Adam and Lion do, declare "
+            f"{group.name} and its decay in gossip.normalized_optimizers (docs/optimizers.md)"
         )
     elif status.is_repeated:
         cause = "they take several optimizer steps in one local step; call peer.step() after each"

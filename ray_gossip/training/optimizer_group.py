@@ -64,6 +64,7 @@ class OptimizerGroup:
     def __init__(self, optimizer: Optimizer, group: Mapping[str, Any], declared: Mapping[str, str]) -> None:
         self.optimizer = weakref.ref(optimizer)
         self.name = type(optimizer).__name__
+        self.package = type(optimizer).__module__.partition(".")[0]
         self.parameter_ids = [*map(id, group["params"])]
         self.torch_name = _torch_name(type(optimizer))
         self.is_linear = self.torch_name in _LINEAR_OPTIMIZERS

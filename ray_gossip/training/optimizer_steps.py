@@ -20,7 +20,7 @@ from ray_gossip.training.optimizer_group import Divisor, OptimizerGroup, SecondM
 from ray_gossip.training.outside_changes import OutsideChanges
 
 # Checks read the parameters and the optimizer's state. A prime meets every phase of what a loop does now and then.
-_FIRST_CHECKS, _CHECK_EVERY = 16, 61
+_FIRST_CHECKS, _CHECK_EVERY = 32, 61
 _SAMPLE_SIZE = 512  # values of a divisor
 _NO_GRADIENT = 1e-30  # a second moment below it belongs to a value that does not train
 
@@ -50,20 +50,22 @@ class _StepHooks:
         if self._after is None:
             self._after = optimizer.register_step_post_hook(_without_compiler(self._after_step)).id
             cast(Any, optimizer._optimizer_step_post_hooks).move_to_end(self._after, last=False)
+        self._changes.enter_step(optimizer)
         closure = args[1] if args[1:] else kwargs.get("closure")
         if not callable(closure):
-            return self._changes.before_step(optimizer)
+            return None
 
         def run_closure(*arguments: Any, **options: Any) -> Any:
+            _without_compiler(self._changes.leave_step)(optimizer)
             loss = closure(*arguments, **options)
-            _without_compiler(self._changes.before_step)(optimizer)
+            _without_compiler(self._changes.enter_step)(optimizer)
             return loss
 
         return ((args[0], run_closure, *args[2:]), kwargs) if args[1:] else (args, kwargs | {"closure": run_closure})
 
     def _after_step(self, optimizer: Optimizer, *_: Any) -> None:
         if self._changes.is_checking:
-            self._changes.after_step(optimizer)
+            self._changes.leave_step(optimizer)
             cast(Any, optimizer._optimizer_step_pre_hooks).move_to_end(self._before)
 
 
@@ -134,7 +136,11 @@ class OptimizerSteps:
         if self._is_check_due:
             self._is_check_due = False
             self._linear_shares.clear()
-            self.outside_changes.begin_check(self._assignment.parameters)
+            by_optimizer = defaultdict[int, list[Tensor]](list)
+            for parameter, group in zip(self._assignment.parameters, self._assignment.owners, strict=True):
+                if group is not None and group.is_normalized:
+                    by_optimizer[id(group.optimizer())].append(parameter)
+            self.outside_changes.begin_check(by_optimizer)
 
     def describe_update(self, parameters: Sequence[Tensor]) -> OptimizerUpdate | None:
         """Returns what this local step did, or None unless an optimizer `normalizes`. It waits for the device."""
@@ -154,7 +160,9 @@ class OptimizerSteps:
                 elif group.is_normalized:
                     normalized[index] = group
         if self.outside_changes.is_checking:
-            self.outside_changes.end_check([parameters[index] for index in normalized])
+            self.outside_changes.end_check(
+                [(parameters[index], each.optimizer()) for index, each in normalized.items()]
+            )
         decays: dict[tuple[OptimizerGroup, torch.dtype], float] = {}
         for index, group in normalized.items():
             key, dtype = id(parameters[index]), parameters[index].dtype

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import itertools
 from collections import Counter
 from collections.abc import Sequence
 
@@ -12,6 +13,7 @@ from torch.optim import Optimizer
 from ray_gossip.system.tensor_memory import local_tensor
 
 _TOLERANCE = 4e-7  # of a norm. SAM and its kin undo their changes only up to rounding
+_MAX_NORMS = 8  # of a parameter, because a loop may step on after its last round
 _MIN_CHANGES = 2  # a single one may be a checkpoint that the loop has loaded
 
 
@@ -25,40 +27,46 @@ class OutsideChanges:
     def __init__(self) -> None:
         self.changed_ids = set[int]()
         self._counts = Counter[int]()
-        self._norms: dict[int, list[Tensor]] = {}  # after a round, before and after the step, before the next round
+        self._norms: dict[int, list[Tensor]] = {}  # at the beginning and at the end of each time outside the step
+        self._parameters: dict[int, list[Tensor]] = {}  # by optimizer. A wrapper's step includes that of the inner one
 
     @property
     def is_checking(self) -> bool:
         return bool(self._norms)
 
-    def begin_check(self, parameters: Sequence[Tensor]) -> None:
+    def begin_check(self, parameters_by_optimizer_id: dict[int, list[Tensor]]) -> None:
+        self._parameters = parameters_by_optimizer_id
+        parameters = [each for own in self._parameters.values() for each in own]
         self._norms = {id(each): [] for each in parameters}
-        self._measure(parameters, position=0)
+        self._measure(parameters, is_end=False)
 
-    def before_step(self, optimizer: Optimizer) -> None:
-        self._measure([each for group in optimizer.param_groups for each in group["params"]], position=1)
+    def enter_step(self, optimizer: Optimizer) -> None:
+        self._measure(self._parameters.get(id(optimizer), ()), is_end=True)
 
-    def after_step(self, optimizer: Optimizer) -> None:
-        self._measure([each for group in optimizer.param_groups for each in group["params"]], position=2)
+    def leave_step(self, optimizer: Optimizer) -> None:
+        self._measure(self._parameters.get(id(optimizer), ()), is_end=False)
 
-    def end_check(self, parameters: Sequence[Tensor]) -> None:
-        """Takes the parameters that exactly one step has updated."""
-        self._measure(parameters, position=3)
-        if complete := {key: each for key, each in self._norms.items() if len(each) == 4}:
-            norms = [each for own in complete.values() for each in own]
-            before, after = torch.stack([each.to(norms[0].device) for each in norms]).cpu().numpy().reshape(-1, 2, 2).T
-            has_changed = (abs(after - before) > _TOLERANCE * before).any(axis=0)
-            self._counts.update(key for key, each in zip(complete, has_changed, strict=True) if each)
+    def end_check(self, stepped: Sequence[tuple[Tensor, Optimizer | None]]) -> None:
+        """Takes the parameters that exactly one step has updated, each with its optimizer."""
+        expected = {id(each): key for key, own in self._parameters.items() for each in own}
+        parameters = [each for each, optimizer in stepped if expected.get(id(each)) == id(optimizer)]
+        self._measure(parameters, is_end=True)
+        if found := [(id(each), norm) for each in parameters for norm in self._norms[id(each)]]:
+            keys, norms = zip(*found, strict=True)
+            before, after = torch.stack([each.to(norms[0].device) for each in norms]).cpu().numpy().reshape(-1, 2).T
+            self._counts.update({*itertools.compress(keys[::2], abs(after - before) > _TOLERANCE * before)})
             self.changed_ids = {key for key, count in self._counts.items() if count >= _MIN_CHANGES}
         self.cancel_check()
 
     def cancel_check(self) -> None:
         """Call it when the engine itself changes the parameters."""
-        self._norms = {}
+        self._norms, self._parameters = {}, {}
 
     @torch.no_grad()
-    def _measure(self, parameters: Sequence[Tensor], *, position: int) -> None:
-        due = [each for each in parameters if id(each) in self._norms and len(self._norms[id(each)]) == position]
+    def _measure(self, parameters: Sequence[Tensor], *, is_end: bool) -> None:
+        due = [each for each in parameters if len(self._norms[id(each)]) % 2 == is_end]
+        if due and len(self._norms[id(due[0])]) > _MAX_NORMS and not is_end:
+            return
         norms = torch._foreach_norm([*map(local_tensor, due)], 2, dtype=torch.float32) if due else ()
         for parameter, norm in zip(due, norms, strict=True):
             self._norms[id(parameter)].append(norm)

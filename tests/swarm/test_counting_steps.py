@@ -62,3 +62,13 @@ def test_peer_warns_once_when_different_optimizer_trains_model(capsys):
             other.step()
         assert capsys.readouterr().err.count(uncounted_steps.OTHER_OPTIMIZER_WARNING) == 1
     given.step()  # torch calls all global hooks, which must not mind a peer that has left
+
+
+def test_wrapper_that_runs_no_hooks_is_named_after_a_few_steps(capsys):
+    model = nn.Linear(2, 1)
+    wrapper, inner = torch.optim.Optimizer(model.parameters(), {}), torch.optim.SGD(model.parameters(), lr=0.1)
+    wrapper.param_groups = inner.param_groups
+    with ray_gossip.join(model, optimizer=wrapper):
+        for _ in range(10):
+            inner.step()
+        assert uncounted_steps.WRAPPER_WARNING in capsys.readouterr().err

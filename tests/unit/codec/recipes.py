@@ -61,8 +61,23 @@ class Lookahead:
                 fast.data.copy_(slow.lerp_(fast.data, 0.5))
 
 
-OWN = {each.__name__: each for each in (LoggingAdamW, OwnDecayAdamW, Lion, Lookahead)}
-DECLARATIONS = {"OwnDecayAdamW": "shrink", "Lion": "lr * wd"}
+class SAM(optim.Optimizer):
+    """A wrapper that takes the gradient at another point."""
+
+    def __init__(self, params, lr):
+        super().__init__(params, {"lr": lr, "weight_decay": DECAY})
+        self.base = optim.AdamW(self.param_groups)
+
+    def step(self, closure):
+        saved = {each: each.detach().clone() for group in self.param_groups for each in group["params"]}
+        torch._foreach_mul_([each.data for each in saved], 1.01)
+        closure()
+        torch._foreach_copy_([each.data for each in saved], [*saved.values()])
+        self.base.step()
+
+
+OWN = {each.__name__: each for each in (LoggingAdamW, OwnDecayAdamW, Lion, Lookahead, SAM)}
+DECLARATIONS = {"OwnDecayAdamW": "shrink", "Lion": "lr * wd", "SAM": "lr * weight_decay"}
 ARGUMENTS = {
     "Adadelta": [{"lr": 1.0}, {"lr": 1.0, "rho": 0.95}],
     "Adafactor": [{}, {"weight_decay": DECAY}],
@@ -141,7 +156,7 @@ class Loop:
             self.optimizers.append((OWN | vars(optim))[name](groups, **arguments | {"lr": lr}))
         hooked = [getattr(each, "inner", each) for each in self.optimizers]
         hooked[-1].register_step_post_hook(lambda *_: self.shrink("hook"))
-        for each in hooked if observer else ():
+        for each in [*hooked, *(each.base for each in hooked if isinstance(each, SAM))] if observer else ():
             each.register_step_post_hook(observer)
 
     def shrink(self, where):

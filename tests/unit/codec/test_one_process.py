@@ -86,6 +86,7 @@ def test_recipes_cover_all_optimizers_of_torch():
         Recipe([("RMSprop", {"alpha": 0.9, "eps": 0.0316, "momentum": 0.9}), ("Adam", {"eps": 0.003})]),
         Recipe([("LoggingAdamW", {}), ("SGD", {"lr": 0.1})], small_rate=0.01),
         Recipe([("OwnDecayAdamW", {}), ("Lion", {})], is_declared=True),
+        Recipe([("SAM", {})], num_peers=2, is_declared=True),
     ],
 )
 def test_known_recipe_gets_the_steps_of_one_process_and_no_warning(recipe):
