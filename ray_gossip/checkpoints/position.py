@@ -32,6 +32,7 @@ class EpochLayout(NamedTuple):
     epoch_size: _Positive  # on the line; a loader rounds it to whole steps
     block_size: Count = 0  # the last block of an epoch may be shorter; 0: 4,096 blocks, as earlier versions stored them
     step_size: Count = 0  # the samples of one step of each initial peer; 0: unknown
+    order: Count = 0  # tells apart the orders of loaders that have the same seed
 
     @property
     def data(self) -> str:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import atexit
 import contextlib
+import itertools
 import math
 import os
 import sys
@@ -92,6 +93,7 @@ class LoopPeer:
         self._optimizer = optimizer
         self._session = session
         self._seed = seed
+        self._orders = itertools.count()  # one for each loader or sampler that shuffles
         owner = session or client
         self._stream_orders = StreamOrders() if owner is None else owner.stream_orders
         self.device = session.device if session is not None else standalone_device()
@@ -192,7 +194,7 @@ class LoopPeer:
             self.swarm_client.forward_reports()
             self.swarm_client.drift_check = DriftCheck(self.averaged, self._optimizer)
             work = {"saved": self._checkpoint_state.positions, "on_wait": self._serve_while_waiting} | work
-            self.swarm_client.start_sharing(is_first_start=is_first_start, **work)
+            self.swarm_client.start_sharing(is_first_start=is_first_start, notify=self.notify, **work)
         self._checkpoint_state.restore_rng_and_hook_optimizer()
 
     def watch_weight_loads(self) -> None:
@@ -241,6 +243,7 @@ class LoopPeer:
         *,
         drop_last: bool = False,
         accumulate: int = 1,
+        weights: Any = None,
         sort_key: Callable[[int], Any] | None = None,
         device: torch.device | str | int | None = None,
         **options: Any,
@@ -252,9 +255,12 @@ class LoopPeer:
 
         Args:
             batch_size: of this process. Every batch is full.
-            shuffle: use a new order in each epoch, determined by the swarm's `seed`.
+            shuffle: use a new order in each epoch, determined by the swarm's `seed` and by `generator`. Each loader
+                has its own orders.
             drop_last: drop the samples of an epoch that do not fill a step. Otherwise its first samples fill that up.
             accumulate: the number of batches for each optimizer step.
+            weights: a number for each sample. An epoch then draws `len(dataset)` samples with replacement, as
+                `WeightedRandomSampler` does.
             sort_key: maps an index to a value, such as the sample's length. Batches then hold similar samples.
             device: move the batches there.
             options: other arguments of `DataLoader`, such as `num_workers` and `collate_fn`.
@@ -270,16 +276,21 @@ class LoopPeer:
             batch_size=batch_size,
             accumulate=accumulate,
             drop_last=drop_last,
+            shuffle=bool(shuffle),
+            seed=self._seed,
+            order=next(self._orders) if shuffle else 0,
+            weights=weights,
+            sort_key=sort_key,
             device=device,
             options=options,
             num_peers=self._num_peers,
             ranks=self._ranks,
-            call=lambda name, action: self.call_on_rank_zero(lambda _: action(loader.queue), name=name),
+            call=lambda name, action: self.call_on_rank_zero(lambda _: action(), name=name),
             while_working=self._follow_work,
         )
         if self.swarm_client is not None:
             with self._ranks.forward_errors_to_other_ranks():
-                loader.join_work(self.swarm_client.work, seed=self._seed, shuffle=bool(shuffle), sort_key=sort_key)
+                loader.join_work(self.swarm_client.work)
         return exempt_from_accelerate(loader)
 
     def eval_loader(
@@ -617,8 +628,9 @@ class LoopPeer:
 
     def _new_sampler(self, client: SwarmClient, dataset: Sized, *, shuffle: bool) -> PeerSampler:
         layers = training_batch_norm_layers(self.model)
+        layout = sampler_layout(check_dataset("peer.sampler", dataset), seed=self._seed, shuffle=shuffle)
         return client.work.add(
-            sampler_layout(check_dataset("peer.sampler", dataset), seed=self._seed, shuffle=shuffle),
+            layout._replace(order=next(self._orders) if shuffle else 0),
             partial(
                 PeerSampler,
                 num_peers=self._num_peers,

@@ -125,6 +125,8 @@ class SwarmClient:
         """Announces the departure and ends the network process."""
         if self._sharing_thread is not None:
             self._sharing_thread.close()
+        if self._work is not None:
+            self._work.report_skipped()
         self.engine.shutdown()
 
     def serve_while_waiting(self, local_step: int) -> None:

@@ -7,8 +7,11 @@ import random
 from collections import deque
 from collections.abc import Callable, Mapping
 from functools import lru_cache
-from itertools import islice
+from itertools import groupby, islice
 from typing import Any, NamedTuple
+
+import numpy as np
+from numpy.typing import NDArray
 
 from ray_gossip.checkpoints.position import EpochLayout
 from ray_gossip.work.ledger import Piece
@@ -32,6 +35,7 @@ def batch_layout(
 class _Batch(NamedTuple):
     indices: list[int]
     parts: list[tuple[Piece, int, int]]  # each with its start and stop on the line
+    error: str = ""  # why it could not be loaded
 
     @property
     def is_lost(self) -> bool:
@@ -43,6 +47,7 @@ class Delivery(NamedTuple):
 
     upcoming: list[list[int]]  # batches to load, after those of earlier deliveries
     num_lost: int  # loaded batches to pass over first, because other peers have taken them over
+    is_last: bool  # of its pass, if the loader has asked
 
 
 class BatchQueue:
@@ -51,16 +56,29 @@ class BatchQueue:
     Args:
         batch_size: of all ranks together.
         sort_key: orders the samples within each block by their indices.
+        cumulative_weights: see `sample_indices`.
 
     Attributes:
         num_yielded: the samples that the loop has received.
+        num_steps: the local steps that have trained on its batches.
+        on_pass_end: is called when a pass has run out of batches.
     """
 
-    def __init__(self, share: Share, *, batch_size: int, sort_key: Callable[[int], Any] | None = None) -> None:
+    def __init__(
+        self,
+        share: Share,
+        *,
+        batch_size: int,
+        sort_key: Callable[[int], Any] | None = None,
+        cumulative_weights: NDArray[np.float64] | None = None,
+    ) -> None:
         self.share = share
         self.num_yielded = 0
+        self.num_steps = 0
+        self.on_pass_end: Callable[[], None] = lambda: None
         self._batch_size = batch_size
         self._sort_key = sort_key
+        self._cumulative_weights = cumulative_weights
         self._block_indices = lru_cache(maxsize=1)(self._compute_block_indices)
         self._batches = deque[_Batch]()  # that are not trained on
         self._num_received = 0  # of these
@@ -69,6 +87,9 @@ class BatchQueue:
         self._pass_stop = 0  # a place on the line
         self._is_handed_out = False  # this pass has no more samples for now
         self._is_pass_over = True
+        self._num_in_pass = 0  # batches that the loop has received
+        self._has_delivered_last = False
+        self._has_partner_ended = False  # since the latest batch; see `note_end_of`
         self._has_loaded_state = False
 
     def begin(self, num_samples: int, *, num_done: int = 0) -> int:
@@ -98,10 +119,14 @@ class BatchQueue:
 
     def next_epoch(self) -> int | None:
         """Begins the pass over the next epoch that has samples for this peer. Returns None when the work is done."""
-        if not self._is_pass_over:
+        if self._has_partner_ended and self._pass_stop < self._stop:
+            self._clear()
+            self.release_untrained()
+        elif not self._is_pass_over:
             self._skip_until(self._pass_stop)
         piece = self.share.wait(self._stop) if self._pass_stop < self._stop else None
         if piece is None:
+            self.share.report_skipped(is_final=True)
             self.share.on_end()
             return None
         epoch_size = self.share.layout.epoch_size
@@ -112,14 +137,21 @@ class BatchQueue:
 
     def restart(self) -> None:
         """Hands out again the batches on which no step has trained, for a new iteration."""
+        failed = [number for number, batch in enumerate(self._batches, start=1) if batch.error]
+        self._finish(max(failed, default=0))  # or each new iteration would fail on the same batch
         self.num_yielded -= self._num_received * self._batch_size
+        self._num_in_pass -= self._num_received
         self._num_received = self._num_announced = 0
 
-    def next_batch(self, depth: int = 1) -> Delivery | None:
+    def next_batch(self, depth: int = 1, *, finds_last: bool = False) -> Delivery | None:
         """Gives the loop a batch, and announces up to `depth` with it. Returns None at the end of the pass.
 
         The last pass ends when the swarm has done all its work, because a peer that is lost leaves some.
+
+        Args:
+            finds_last: take one more batch, to know whether this is the last. The last pass may go on nevertheless.
         """
+        self._has_partner_ended = False
         if self._is_pass_over:
             return None
         self.share.sharing.keep_pieces(self.share.ledger)
@@ -129,12 +161,14 @@ class BatchQueue:
             if self._num_announced > self._num_received:
                 self._num_announced -= 1
                 num_lost += 1
-        self._fill(depth)
+        if not self._has_delivered_last:
+            self._fill(depth)
         if self._num_received == len(self._batches):
             self._finish(self._num_received)  # also if no step followed, as when a gradient scaler skips it
             piece = self.share.wait(self._pass_stop) if self._must_wait() else None
             if piece is None:
                 self._is_pass_over = True
+                self.on_pass_end()
                 return None
             self._rest, self._is_handed_out = (piece, piece.start), False
             self._fill(depth)
@@ -142,10 +176,41 @@ class BatchQueue:
         self._num_announced = len(self._batches)
         self._num_received += 1
         self.num_yielded += self._batch_size
-        return Delivery(upcoming, num_lost)
+        self._num_in_pass += 1
+        if finds_last:
+            self._fill(1)
+        self._has_delivered_last = finds_last and self._num_received == len(self._batches)
+        return Delivery(upcoming, num_lost, self._has_delivered_last)
+
+    def fail_batch(self, error: str) -> None:
+        """Notes that the latest batch could not be loaded. It is skipped only if the loop goes on."""
+        if self._num_received:
+            latest = self._num_received - 1
+            self._batches[latest] = self._batches[latest]._replace(error=error)
+            self.num_yielded -= self._batch_size
 
     def count_step(self) -> None:
+        if self._num_received:
+            self.num_steps += 1
         self._finish(self._num_received)
+
+    def release_upcoming(self) -> None:
+        """Lets other peers take the batches that the loop has not received."""
+        received = [piece for batch in islice(self._batches, self._num_received) for piece, _, _ in batch.parts]
+        self.share.sharing.release(self.share.ledger, keep=received)
+
+    def release_untrained(self) -> None:
+        """Lets other peers take all batches on which no step has trained."""
+        self.share.sharing.release(self.share.ledger)
+
+    def note_end_of(self, other: BatchQueue) -> None:
+        """Keeps the rest of this pass for later, if the loop reads it in step with an equally long one that has ended.
+
+        Both borrow separately, so a peer may get a few more batches of one. Another peer then lacks just these.
+        """
+        if self._batches_per_epoch == other._batches_per_epoch and abs(self._num_in_pass - other._num_in_pass) <= 1:
+            self._has_partner_ended = True
+            self.release_upcoming()
 
     def state_dict(self) -> dict[str, Any]:
         untrained = [(piece, start) for batch in self._batches for piece, start, _ in batch.parts]
@@ -160,28 +225,58 @@ class BatchQueue:
         assert self.share.span is not None
         return self.share.span.stop
 
+    @property
+    def _batches_per_epoch(self) -> int:
+        return self.share.layout.epoch_size // self._batch_size
+
+    @property
+    def _equal_share(self) -> int:
+        """The batches of an epoch for each live peer."""
+        return max(1, self._batches_per_epoch // self.share.sharing.num_peers)
+
+    def _max_loan(self) -> float:
+        """Borrows no further than an equal share until the loop has passed it, because a `zip` may end there.
+
+        An owner that has lent all its blocks ends its pass, so they would come back too late.
+        """
+        if self._num_in_pass > self._equal_share + 1:  # `len(loader)` rounds up
+            return math.inf
+        num_taken = self._num_in_pass + len(self._batches) - self._num_received
+        return max(1, self._equal_share - num_taken) * self._batch_size / self.share.layout.block_start(1)
+
     def _must_wait(self) -> bool:
         """An epoch that reaches beyond the window may only seem to be handed out."""
         return self._pass_stop == self._stop or self._pass_stop > self.share.ledger.window_end
 
     def _begin_pass(self, stop: int) -> None:
         self._pass_stop = stop
-        self._is_pass_over = self._is_handed_out = False
+        self._num_in_pass = 0
+        self._is_pass_over = self._is_handed_out = self._has_delivered_last = self._has_partner_ended = False
 
-    def _skip_until(self, stop: int) -> None:
+    def _clear(self) -> None:
         self.restart()
         self._batches.clear()
         self._rest = None
-        self.share.sharing.skip(self.share.ledger, stop)
+
+    def _skip_until(self, stop: int) -> None:
+        self._clear()
+        # A peer may own more than an equal share. If every loop stops at len(loader), another has room for the rest.
+        sharing = self.share.sharing
+        has_done_share = stop == self._pass_stop and self._num_in_pass >= self._equal_share
+        sharing.skip(self.share.ledger, stop, offers_first=has_done_share and sharing.num_peers > 1)
+        self.share.report_skipped()
 
     def _finish(self, num_batches: int) -> None:
-        if num_batches <= 0:
-            return
-        trained = [self._batches.popleft() for _ in range(num_batches)]
+        finished = [self._batches.popleft() for _ in range(num_batches)]
         self._num_received -= num_batches
         self._num_announced -= num_batches
-        reached = [(piece, stop) for batch in trained for piece, _, stop in batch.parts]
-        self.share.finish(reached, num_samples=num_batches * self._batch_size)
+        for error, group in groupby(finished, key=lambda batch: batch.error):
+            batches = list(group)
+            reached = [(piece, stop) for batch in batches for piece, _, stop in batch.parts]
+            if error:
+                self.share.skip_unreadable(reached, num_samples=len(batches) * self._batch_size, error=error)
+            else:
+                self.share.finish(reached, num_samples=len(batches) * self._batch_size)
 
     def _fill(self, depth: int) -> None:
         while len(self._batches) < self._num_received + depth:
@@ -197,7 +292,7 @@ class BatchQueue:
         batch, layout = _Batch([], []), self.share.layout
         while (num_missing := self._batch_size - len(batch.indices)) > 0:
             if self._rest is None or self._rest[0].is_lost:
-                if (piece := self.share.take(0, self._pass_stop)) is None:
+                if (piece := self.share.take(0, self._pass_stop, max_loan=self._max_loan())) is None:
                     self._rest = None
                     break
                 self._rest = (piece, piece.start)
@@ -210,12 +305,13 @@ class BatchQueue:
         if not batch.parts:
             return None
         if num_missing:  # BatchNorm fails on a single sample, and a compiled model would compile again
-            batch.indices.extend(sample_indices(layout, stop, stop + num_missing))
+            batch.indices.extend(sample_indices(layout, stop, stop + num_missing, self._cumulative_weights))
         return batch
 
     def _compute_block_indices(self, block: int) -> list[int]:
         layout = self.share.layout
-        indices = sample_indices(layout, layout.block_start(block), layout.block_start(block + 1))
+        start, stop = layout.block_start(block), layout.block_start(block + 1)
+        indices = sample_indices(layout, start, stop, self._cumulative_weights)
         if self._sort_key is None:
             return indices
         indices.sort(key=self._sort_key)

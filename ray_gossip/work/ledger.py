@@ -75,6 +75,7 @@ class Piece:
 class Loan:
     blocks: BlockSet
     expires_at: float
+    num_returns: int  # of the borrower; its next return ends the loan
 
 
 @dataclass(eq=False)
@@ -94,8 +95,11 @@ class Ledger:
     taken: BlockSet = field(default_factory=BlockSet)  # the blocks of `pieces`
     borrowed: BlockSet = field(default_factory=BlockSet)  # not taken yet
     loans: dict[str, Loan] = field(default_factory=dict)  # by the borrower's peer id
+    num_returns: int = 0  # how often this peer has given blocks back to their owners
     horizon: int = 0  # a block; this peer helps with the blocks before it, before it takes later ones
-    skip_until: int = 0  # a place on the line; the loop has given up all samples before it
+    left_until: int = 0  # a place on the line; the loop takes no samples before it
+    skip_until: int = 0  # this peer's blocks before it are skipped; those up to `left_until` are offered to others
+    offers: dict[int, tuple[int, float]] = field(default_factory=dict)  # by end of a pass: samples done, and since when
     num_skipped: int = 0  # by this peer
     estimate: float = 0.0
     recent_estimates: deque[float] = field(default_factory=deque)  # one for each tick
@@ -111,8 +115,12 @@ class Ledger:
     @property
     def lease_ends_at(self) -> float:
         """When the loop counts as stuck, so that other peers may take over the blocks that it holds."""
+        return self.active_at + self.lease_s
+
+    @property
+    def lease_s(self) -> float:
         step_s = max((later - earlier for earlier, later in pairwise(self.step_times)), default=0.0)
-        return self.active_at + min(max(_MIN_LEASE_S, _LEASE_STEPS * step_s), MAX_LEASE_S)
+        return min(max(_MIN_LEASE_S, _LEASE_STEPS * step_s), MAX_LEASE_S)
 
     @property
     def window(self) -> BlockSet:
@@ -163,6 +171,15 @@ class Ledger:
         for loan in self.loans.values():
             loan.blocks = loan.blocks.without_below(first) - done
         self.loans = {peer_id: loan for peer_id, loan in self.loans.items() if loan.blocks}
+
+    def expire_offers(self, now: float) -> None:
+        """Gives up the blocks of the passes in which no peer advances any more."""
+        for stop, (num_done, since) in list(self.offers.items()):
+            if (count := self.position.count(stop)) > num_done:
+                self.offers[stop] = (count, now)
+            elif now > since + self.lease_s:
+                self.skip_until = max(self.skip_until, stop)
+                del self.offers[stop]
 
     def correct_estimate(self, *, num_ticks: int, slack: float) -> None:
         """Takes back what the estimate held `num_ticks` ago beyond what is known now, since news is not that slow."""

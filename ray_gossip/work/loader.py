@@ -4,15 +4,14 @@ from __future__ import annotations
 
 import inspect
 import math
-from collections import deque
-from collections.abc import Callable, Iterator, Mapping, Sized
+import threading
+from collections.abc import Callable, Generator, Iterator, Mapping, Sized
 from contextlib import AbstractContextManager, contextmanager, nullcontext
 from functools import partial
 from operator import methodcaller
-from typing import Any
+from typing import Any, NamedTuple
 
 import torch
-from torch.utils._pytree import tree_map
 from torch.utils.data import DataLoader, IterableDataset
 
 from ray_gossip.checkpoints.position import NO_POSITION
@@ -20,10 +19,12 @@ from ray_gossip.config.error_text import suggest_names
 from ray_gossip.errors import UserError, first_line
 from ray_gossip.training.ranks import RankGroup
 from ray_gossip.work.batch_queue import BatchQueue, Delivery, batch_layout
+from ray_gossip.work.batch_reader import BatchReader, Feed, move_to_device
 from ray_gossip.work.peer_work import PeerWork
+from ray_gossip.work.sample_order import cumulate_weights, sample_indices
 from ray_gossip.work.share import check_amount
 
-_END = object()
+FAILED_IN_OTHER_RANK = object()
 _TO_LOOK = "to look at the data without training on it, use peer.eval_loader(dataset)"
 
 
@@ -40,7 +41,7 @@ def check_dataset(call: str, dataset: Any) -> int:
 
 
 class _Loader(DataLoader[Any]):
-    """A DataLoader that loads the batches of indices in its `_Feed`, and can move them to a device."""
+    """A DataLoader that loads the batches of indices in its `Feed`, and can move them to a device."""
 
     def __init__(self, call: str, dataset: Any, batch_size: int | None, device: Any, options: dict[str, Any]) -> None:
         self._num_samples = check_dataset(call, dataset)
@@ -51,10 +52,13 @@ class _Loader(DataLoader[Any]):
             if name not in known:
                 raise UserError(f"{call}({name}=...) is unknown; {suggest_names(name, [*known, 'device'])}")
             if name in ("sampler", "batch_sampler") and value is not None:
-                raise UserError(f"{call}({name}=...): it chooses the samples itself; build yours on peer.sampler")
+                fix = "pass weights= to peer.loader, or build yours on peer.sampler"
+                raise UserError(f"{call}({name}=...): it chooses the samples itself; {fix}")
+            if name == "generator" and not isinstance(value, torch.Generator | None):
+                raise UserError(f"{call}(generator=...): give a torch.Generator")
             if name == "in_order" and not value:
                 raise UserError(f"{call}(in_order=False): it must know which batch the loop gets; leave it out")
-        self._feed = _Feed(is_batched=batch_size is not None)
+        self._feed = Feed(is_batched=batch_size is not None)
         source = {"sampler": self._feed, "batch_size": None} if batch_size is None else {"batch_sampler": self._feed}
         try:
             self.device = None if device is None else torch.device(device)
@@ -63,24 +67,24 @@ class _Loader(DataLoader[Any]):
             raise UserError(f"{call}: {first_line(error)}") from error
         vars(self)["batch_size"] = batch_size  # scripts read it, but DataLoader hides it when it has a batch sampler
 
-    def _move_to_device(self, batch: Any) -> Any:
-        def move(value: Any) -> Any:
-            if isinstance(value, torch.Tensor):
-                return value.to(self.device, non_blocking=True)
-            return value.to(self.device) if hasattr(value, "to") else value  # such as a tokenizer's output
 
-        return batch if self.device is None else tree_map(move, batch)
+class ReservedBatch(NamedTuple):
+    """A batch that this peer has taken from the swarm. Load it before you take the next one of its pass."""
+
+    load: Callable[[], Any]
+    is_last: bool
 
 
-class _Feed:
-    """The sampler of the DataLoader. It ends when it has run empty."""
+class _Batches(filter):  # type: ignore[type-arg]
+    """Loads reserved batches. Unlike a generator, `map` and `filter` go on after an error, as a DataLoader does."""
 
-    def __init__(self, *, is_batched: bool) -> None:
-        self.batches: Iterator[list[int]] = iter(())
-        self._is_batched = is_batched
+    close: Callable[[], None]
 
-    def __iter__(self) -> Iterator[Any]:
-        return self.batches if self._is_batched else (index for (index,) in self.batches)
+    def __new__(cls, reserved: Generator[ReservedBatch, None, None]) -> _Batches:
+        loaded = map(methodcaller("load"), reserved)
+        batches = super().__new__(cls, lambda batch: batch is not FAILED_IN_OTHER_RANK, loaded)
+        batches.close = reserved.close
+        return batches
 
 
 class PeerLoader(_Loader):
@@ -90,7 +94,9 @@ class PeerLoader(_Loader):
     In a peer of several processes, all ranks make the same calls.
 
     Args:
-        call: runs an action on the peer's `BatchQueue` in rank 0, and returns its result in all ranks.
+        order: the number of its order of samples, unless the options have a generator, which draws one.
+        call: runs an action in rank 0, and returns its result in all ranks. It must not refer to the loader, whose
+            persistent workers would then live until the garbage collector runs.
         while_working: a context that is open during each loop over `epochs` or `steps`.
     """
 
@@ -101,11 +107,16 @@ class PeerLoader(_Loader):
         batch_size: int | None,
         accumulate: int,
         drop_last: bool,
+        shuffle: bool,
+        seed: int,
+        order: int,
+        weights: Any,
+        sort_key: Callable[[int], Any] | None,
         device: Any,
         options: dict[str, Any],
         num_peers: int,
         ranks: RankGroup,
-        call: Callable[[str, Callable[[Any], Any]], Any],
+        call: Callable[[str, Callable[[], Any]], Any],
         while_working: Callable[[PeerLoader], AbstractContextManager[Any]] = nullcontext,
     ) -> None:
         super().__init__("peer.loader", dataset, batch_size, device, options)
@@ -118,30 +129,41 @@ class PeerLoader(_Loader):
                 f"peer.loader(drop_last=True): the data set has {len(dataset):,} samples, fewer than the "
                 f"{self._step_size:,} of a step; lower batch_size"
             )
-        self._epoch_size = num_steps * self._step_size
+        if weights is not None and not shuffle:
+            raise UserError("peer.loader(weights=...) draws its samples at random: leave shuffle=False out")
+        self._cumulative_weights = None if weights is None else cumulate_weights(weights, self._num_samples)
+        self._sort_key = sort_key
+        if shuffle and self.generator is not None:
+            order = int(torch.randint(2**53, (), generator=self.generator, device=self.generator.device))
+        self._proposed_layout = batch_layout(
+            self._num_samples,
+            seed=seed,
+            shuffle=shuffle,
+            step_size=self._step_size,
+            num_peers=num_peers,
+            is_sorted=sort_key is not None,
+        )._replace(epoch_size=num_steps * self._step_size, order=order)
+        self._has_warned_of_length = False
         self.queue: BatchQueue | None = None  # in rank 0
         self._length = math.ceil(num_steps / num_peers) * int(accumulate)
         self._num_peers = num_peers
         self._ranks = ranks
-        self._call = call
+        self._call_on_rank_zero = call
         self._while_working = while_working
         self._pass_state = "none"  # or open, or over
         self._num_iterations = 0
         self._epochs = range(0)  # of a call of `epochs` that asks for whole ones
         self._epoch = 0
 
-    def join_work(self, work: PeerWork, *, seed: int, shuffle: bool, sort_key: Callable[[int], Any] | None) -> None:
+    def join_work(self, work: PeerWork) -> None:
         """Creates the queue, in rank 0. Internal."""
-        layout = batch_layout(
-            self._num_samples,
-            seed=seed,
-            shuffle=shuffle,
-            step_size=self._step_size,
-            num_peers=self._num_peers,
-            is_sorted=sort_key is not None,
+        make = partial(
+            BatchQueue,
+            batch_size=(self.batch_size or 1) * self._ranks.size,
+            sort_key=self._sort_key,
+            cumulative_weights=self._cumulative_weights,
         )
-        make = partial(BatchQueue, batch_size=(self.batch_size or 1) * self._ranks.size, sort_key=sort_key)
-        self.queue = work.add(layout._replace(epoch_size=self._epoch_size), make)
+        self.queue = work.add(self._proposed_layout, make)
 
     def __len__(self) -> int:
         """Returns the batches in an equal share of an epoch. A pass yields more or fewer."""
@@ -151,7 +173,7 @@ class PeerLoader(_Loader):
         """Yields the numbers of the epochs until the swarm has done `num_epochs`. Iterate the loader in each.
 
         It leaves out the epochs that the others have finished, as for a peer that is slow, joins late or resumes. If
-        the loop leaves a pass early, this peer's remaining samples of that epoch are skipped.
+        the loop leaves a pass early, this peer's own remaining samples of that epoch are skipped, with a notice.
 
         Args:
             num_epochs: may be a fraction.
@@ -172,7 +194,7 @@ class PeerLoader(_Loader):
         """
         check_amount("steps({})", num_steps, is_whole=True)
         check_amount("steps(start={})", start, is_whole=True)
-        return self._iterate_steps(int(num_steps), int(start))
+        return _Batches(self._iterate_steps(int(num_steps), int(start)))
 
     def progress_in_epochs(self, num_epochs: float) -> float | None:
         """Returns the share of its passes that the loop has finished, if it runs this many epochs. Internal."""
@@ -196,13 +218,39 @@ class PeerLoader(_Loader):
     def __iter__(self) -> Iterator[Any]:  # type: ignore[override]
         if self._pass_state == "over":
             raise UserError(f"the loader has no more batches in this epoch; {_TO_LOOK}")
-        return self._iterate_pass() if self._pass_state == "open" else self._peek()
+        return _Batches(self.reserve_batches()) if self._pass_state == "open" else self._peek()
+
+    def reserve_batches(self, *, finds_last: bool = False) -> Generator[ReservedBatch, None, None]:
+        """Yields the batches of the open pass without loading them. Internal.
+
+        It makes one call to rank 0 for each batch. The DataLoader never waits for other peers, while it could prefetch.
+
+        Args:
+            finds_last: see `BatchQueue.next_batch`.
+        """
+        self._num_iterations = iteration = self._num_iterations + 1
+        self._call("iterate", BatchQueue.restart)
+        depth = 1 + self.num_workers * (self.prefetch_factor or 0)
+        next_batch = methodcaller("next_batch", depth, finds_last=finds_last)
+        reader = BatchReader(self, self._feed)
+        with self._release_if_left(iteration):
+            while (delivery := self._call("next batch", next_batch)) is not None:
+                yield ReservedBatch(partial(self._load, reader, delivery), delivery.is_last)
+                if iteration != self._num_iterations:
+                    raise UserError(f"the loader was iterated again within its own loop; {_TO_LOOK}")
+        self._end_pass(reader)
+
+    def _call(self, name: str, action: Callable[[Any], Any]) -> Any:
+        """Runs an action on the queue, which only rank 0 has."""
+        return self._call_on_rank_zero(name, partial(action, self.queue))
 
     def _peek(self) -> Iterator[Any]:
         """Yields one batch for `next(iter(loader))`, without the other peers or ranks."""
+        layout, size = self._proposed_layout, self.batch_size or 1
+        start = self._num_iterations * layout.epoch_size  # each look shows another batch, if the loader shuffles
         self._num_iterations += 1
-        self._feed.batches = iter([[index % self._num_samples for index in range(self.batch_size or 1)]])
-        yield self._move_to_device(next(super().__iter__()))
+        self._feed.batches = iter([sample_indices(layout, start, start + size, self._cumulative_weights)])
+        yield move_to_device(next(super().__iter__()), self.device)
         raise UserError(
             "the loader does not know how much work the swarm has: iterate it within `for epoch in loader.epochs(n):`, "
             f"or iterate loader.steps(n); {_TO_LOOK}"
@@ -230,7 +278,7 @@ class PeerLoader(_Loader):
                 self._epoch, self._pass_state = epoch, "open"
                 yield epoch
 
-    def _iterate_steps(self, num_steps: int, start: int) -> Iterator[Any]:
+    def _iterate_steps(self, num_steps: int, start: int) -> Generator[ReservedBatch, None, None]:
         def begin(queue: BatchQueue) -> None:
             step_size = self._swarm_step_size(queue)
             queue.begin(num_steps * step_size, num_done=start * step_size)
@@ -238,7 +286,7 @@ class PeerLoader(_Loader):
 
         self._call("steps", begin)
         with self._work():
-            yield from self._iterate_pass()
+            yield from self.reserve_batches()
             self._call("next epoch", BatchQueue.next_epoch)
 
     def _swarm_step_size(self, queue: BatchQueue) -> int:
@@ -256,29 +304,61 @@ class PeerLoader(_Loader):
             if self.queue is not None:
                 self.queue.share.is_in_use = False
 
-    def _iterate_pass(self) -> Iterator[Any]:
-        """One call to rank 0 for each batch. The DataLoader never waits for other peers, while it could prefetch."""
-        self._num_iterations = iteration = self._num_iterations + 1
-        self._call("iterate", BatchQueue.restart)
-        next_batch = methodcaller("next_batch", 1 + self.num_workers * (self.prefetch_factor or 0))
-        announced, loaded = deque[list[int]](), iter(list[Any]())
-        delivery: Delivery | None
-        while (delivery := self._call("next batch", next_batch)) is not None:
-            announced.extend(indices[self._ranks.rank :: self._ranks.size] for indices in delivery.upcoming)
-            for _ in range(delivery.num_lost + 1):
-                if (batch := next(loaded, _END)) is _END:
-                    self._feed.batches = _pop_until_empty(announced)
-                    batch = next(loaded := super().__iter__())
-            yield self._move_to_device(batch)
-            if iteration != self._num_iterations:
-                raise UserError(f"the loader was iterated again within its own loop; {_TO_LOOK}")
+    @contextmanager
+    def _release_if_left(self, iteration: int) -> Iterator[None]:
+        """Other peers need the batches before their passes end, and this loop may validate before its next epoch."""
+        queue, thread = self.queue, threading.get_native_id()
+        num_steps = 0 if queue is None else queue.num_steps
+        try:
+            yield
+        except GeneratorExit:
+            # The garbage collector may close an old iteration, also in another thread or in a forked worker.
+            is_current = iteration == self._num_iterations and thread == threading.get_native_id()
+            # A loop that has taken no step yet, as with next(iter(loader)), may still train on its batch.
+            if is_current and queue is not None and queue.num_steps > num_steps:
+                queue.release_untrained()
+            raise
+
+    def _load(self, reader: BatchReader, delivery: Delivery) -> Any:
+        """Returns the batch, or `FAILED_IN_OTHER_RANK`: all ranks must leave out the same batches to stay in step."""
+        reader.extend(indices[self._ranks.rank :: self._ranks.size] for indices in delivery.upcoming)
+        for _ in range(delivery.num_lost):
+            reader.discard()
+        try:
+            batch = move_to_device(reader.read(), self.device)
+        except Exception as error:
+            self._agree_on_failure(_describe_error(error))
+            raise
+        return FAILED_IN_OTHER_RANK if self._agree_on_failure("") else batch
+
+    def _agree_on_failure(self, error: str) -> bool:
+        """Returns whether any rank has failed to load the latest batch, and tells the queue if so."""
+        if self._ranks.size > 1:
+            failed = [rank for rank, (flag,) in enumerate(self._ranks.start_all_gather(bool(error))()) if flag]
+            if failed and not error:
+                error = f"an error in rank {failed[0]}"
+        if error and self.queue is not None:
+            self.queue.fail_batch(error)
+        return bool(error)
+
+    def _end_pass(self, reader: BatchReader) -> None:
+        reader.close()
         if self._pass_state == "open":
             self._pass_state = "over"
+        length = len(self.dataset)  # type: ignore[arg-type]
+        if length != self._num_samples and self.queue is not None and not self._has_warned_of_length:
+            self._has_warned_of_length = True
+            self.queue.share.notify(
+                f"its data set has {length:,} samples now, but the peers go on sharing the first "
+                f"{self._num_samples:,}: create a new loader for a new length"
+            )
 
 
-def _pop_until_empty(batches: deque[list[int]]) -> Iterator[list[int]]:
-    while batches:
-        yield batches.popleft()
+def _describe_error(error: Exception) -> str:
+    """Returns the last line, because the message of a worker's error is a traceback."""
+    name = type(error).__name__
+    last_line = str(error).strip().rpartition("\n")[2]
+    return last_line if name in last_line else f"{name}: {last_line}"
 
 
 class EvalLoader(_Loader):
@@ -319,9 +399,11 @@ class EvalLoader(_Loader):
             [share[place % len(share)] for place in places[first : first + batch_size]]
             for first in range(0, len(places), batch_size)
         )
-        for batch in super().__iter__():
-            self._on_batch()
-            yield self._move_to_device(batch)
+        return map(self._deliver, super().__iter__())  # a generator would end with the first error
+
+    def _deliver(self, batch: Any) -> Any:
+        self._on_batch()
+        return move_to_device(batch, self.device)
 
     def _own_share(self) -> range:
         place, num_peers = self._own_place()

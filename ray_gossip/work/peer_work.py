@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import math
 from collections.abc import Callable, Mapping, Sequence
+from functools import partial
 from typing import Any, TypeVar
 
 from ray_gossip.checkpoints.position import EpochLayout, SavedPosition
@@ -23,7 +24,7 @@ class PeerWork:
         saved: for each saved peer whose work this one takes over, the states of its loaders and samplers.
         first_number: keeps the work of the built-in loop apart from that of a user's loop in the same swarm.
         is_current: see `WorkSharing.load_position`.
-        on_wait, on_end: see `Share`.
+        on_wait, on_end, notify: see `Share`.
     """
 
     def __init__(
@@ -35,6 +36,7 @@ class PeerWork:
         is_current: bool = False,
         on_wait: Callable[[], None] = lambda: None,
         on_end: Callable[[], None] = lambda: None,
+        notify: Callable[[str], None] = lambda _: None,
     ) -> None:
         self.sharing = sharing
         self.sources: list[BatchQueue | PeerSampler] = []
@@ -42,6 +44,7 @@ class PeerWork:
         self._saved = saved
         self._first_number = first_number
         self._on_end = on_end
+        self._notify = notify
         self._num_steps = 0
         for states in saved:  # the other peers cannot wait until this loop creates its loaders
             for number, state in enumerate(states, start=first_number):
@@ -52,7 +55,11 @@ class PeerWork:
         """Creates the loop's next loader or sampler, at its saved position."""
         index = len(self.sources)
         number = self._first_number + index
-        source = make(Share(layout, self.sharing, number=number, on_wait=lambda: self.on_wait(), on_end=self._on_end))
+        on_wait = partial(self._while_waiting, index)
+        share = Share(layout, self.sharing, number=number, on_wait=on_wait, on_end=self._on_end, notify=self._notify)
+        source = make(share)
+        if isinstance(source, BatchQueue):
+            source.on_pass_end = partial(self._announce_pass_end, index, source)
         for states in self._saved:
             if index < len(states):
                 source.load_state_dict(states[index])
@@ -105,3 +112,26 @@ class PeerWork:
         later = max(self._saved, key=len, default=())[len(self.sources) :]
         own = [each.state_dict() if isinstance(each, BatchQueue) else each.checkpoint_state() for each in self.sources]
         return [*own, *map(dict, later)]
+
+    def report_skipped(self) -> None:
+        """Reports the skipped samples that no notice has counted yet, when the peer leaves."""
+        self.sharing.end_offers()
+        for source in self.sources:
+            if isinstance(source, BatchQueue):
+                source.share.report_skipped(is_final=True)
+            else:
+                source.report_skipped()
+
+    def _while_waiting(self, index: int) -> None:
+        """Two peers that zip two loaders could otherwise each hold the batch for which the other waits."""
+        for queue in self._other_open_queues(index):
+            queue.release_upcoming()
+        self.on_wait()
+
+    def _announce_pass_end(self, index: int, ended: BatchQueue) -> None:
+        for queue in self._other_open_queues(index):
+            queue.note_end_of(ended)
+
+    def _other_open_queues(self, index: int) -> list[BatchQueue]:
+        others = self.sources[:index] + self.sources[index + 1 :]
+        return [each for each in others if isinstance(each, BatchQueue) and each.share.is_in_use]

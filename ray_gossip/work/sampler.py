@@ -13,6 +13,7 @@ from torch.utils.data import DistributedSampler
 
 from ray_gossip.checkpoints.position import EpochLayout
 from ray_gossip.errors import UserError
+from ray_gossip.text import format_count
 from ray_gossip.work.ledger import Piece
 from ray_gossip.work.sample_order import sample_indices
 from ray_gossip.work.share import Share, check_amount
@@ -37,6 +38,10 @@ _SHORT_BATCH = (
 _LEFT_EARLY = (
     "its loop has left a pass early, and sampler.epochs yields that epoch again until all its samples are done: to "
     "limit the steps of each epoch, use peer.loader(dataset).epochs(n)"
+)
+_SKIPPED = (
+    "the swarm has skipped {} so far, because this peer's loop left passes of its sampler before the end, as with "
+    "break, or zip with a shorter loader"
 )
 _NO_MORE_EPOCHS = (
     "sampler.epochs(n) counts from the first epoch, so this second call has nothing left to do: give the total, or use "
@@ -132,7 +137,7 @@ class PeerSampler(DistributedSampler[int]):
         self._step_size = 0  # the samples of the latest step that had any
         self._num_steps_without_samples = 0  # in a row
         self._num_evaluations = 0
-        self._has_loaded_state = self._has_iterated = False
+        self._has_loaded_state = self._has_iterated = self._has_left_pass = False
 
     @property
     def epoch(self) -> int:  # type: ignore[override]
@@ -288,6 +293,13 @@ class PeerSampler(DistributedSampler[int]):
             self.share.load_state_dict(state)
         self._has_loaded_state = True
 
+    def report_skipped(self) -> None:
+        """Says what a loop with `set_epoch` leaves undone: until its end, each pass continues the last. Internal."""
+        if self._has_left_pass and self.share.span is None:
+            stop = (self.epoch + 1) * self._num_samples
+            if num_left := stop - self.share.sharing.num_done(self.share.ledger, stop):
+                self._warn_once(_SKIPPED.format(format_count(num_left, "sample")))
+
     @property
     def _num_taken_samples(self) -> int:
         return self._pieces[-1].end if self._pieces else 0
@@ -337,6 +349,7 @@ class PeerSampler(DistributedSampler[int]):
             self._pass = _Pass(epoch, self._num_taken_samples)
         else:
             start = max(previous.start, self.position_at_step)
+            self._has_left_pass |= start > previous.start
             self._pass = _Pass(epoch, start, [taken for taken in previous.pieces if taken.end > start])
         return self._pass
 

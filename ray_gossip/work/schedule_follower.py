@@ -95,6 +95,10 @@ class ScheduleFollower:
         self._num_calls += 1
         self._step_to_swarm_progress(max_steps=math.ceil(self.total_steps))
 
+    def start_here(self) -> None:
+        """Makes the scheduler's first step follow the work that is done, in place of catching up with it. Internal."""
+        self._num_steps = self._wanted_step()
+
     def get_last_lr(self) -> list[Any]:
         return self.scheduler.get_last_lr()
 

@@ -11,10 +11,13 @@ from typing import Any
 from ray_gossip.checkpoints.position import NO_POSITION, EpochLayout, SavedPosition
 from ray_gossip.errors import UserError
 from ray_gossip.events.records import SampleCounts
+from ray_gossip.text import format_count
 from ray_gossip.work.ledger import Ledger, Piece
 from ray_gossip.work.work_sharing import WorkSharing
 
 _MAX_AMOUNT = 2**60  # samples
+_LEFT_EARLY = "its loop left a pass before the end, as with break, or zip with a shorter loader"
+_UNREADABLE = "their batches could not be loaded"
 
 
 def check_amount(call: str, value: Any, *, is_whole: bool = False, minimum: int = 0) -> None:
@@ -32,6 +35,7 @@ class Share:
         number: the shares of different peers are matched by it.
         on_wait: is called regularly while it waits for other peers.
         on_end: is called when the work of `begin` is done.
+        notify: gets a sentence for the user.
 
     Attributes:
         span: the places on the line between which the work lies that the loop has asked for last.
@@ -45,6 +49,7 @@ class Share:
         number: int = 0,
         on_wait: Callable[[], None] = lambda: None,
         on_end: Callable[[], None] = lambda: None,
+        notify: Callable[[str], None] = lambda _: None,
     ) -> None:
         self.proposed = proposed
         self.sharing = sharing
@@ -52,11 +57,15 @@ class Share:
         self.began_at = -math.inf
         self.is_in_use = False  # the loop is within a loader's `epochs` or `steps`
         self.on_end = on_end
+        self.notify = notify
         self._number = number
         self._on_wait = on_wait
         self._ledger: Ledger | None = None
         self._remainders: list[Piece] = []  # of a saved position; the swarm may hold them as done
         self._num_trained = 0
+        self._num_unreadable = 0
+        self._latest_error = ""
+        self._num_reported = {_LEFT_EARLY: 0, _UNREADABLE: 0}
         self._progress = 0.0
 
     @property
@@ -84,7 +93,7 @@ class Share:
             return None
         num_left = sum(max(0, min(span.stop, piece.stop) - piece.start) for piece in self._remainders)
         known = self.sharing.num_done(self.ledger, span.stop)
-        if not span or max(known - num_left, self.ledger.skip_until) >= span.stop:
+        if not span or max(known - num_left, self.ledger.left_until) >= span.stop:
             return 1.0
         done = min(max(known, self.ledger.estimate) - num_left, span.stop - 1)
         self._progress = max(self._progress, (done - span.start) / len(span))
@@ -95,7 +104,7 @@ class Share:
         if self.span is None:
             return SampleCounts()
         done = self.sharing.num_done(self.ledger, self.span.stop)
-        return SampleCounts(self.span.stop, done, self._num_trained, self.ledger.num_skipped)
+        return SampleCounts(self.span.stop, done, self._num_trained, self.ledger.num_skipped + self._num_unreadable)
 
     def begin(self, start: int, stop: int) -> None:
         """Sets the work that `progress` measures."""
@@ -114,9 +123,9 @@ class Share:
     def wait_for_swarm_position(self) -> None:
         self.sharing.wait_for_swarm_position(self._on_wait)
 
-    def take(self, start: int, stop: int) -> Piece | None:
+    def take(self, start: int, stop: int, *, max_loan: float = math.inf) -> Piece | None:
         """Returns samples between two places on the line, or None if there are none to be had now."""
-        return self._take_remainder(start, stop) or self.sharing.take(self.ledger, start, stop)
+        return self._take_remainder(start, stop) or self.sharing.take(self.ledger, start, stop, max_loan=max_loan)
 
     def wait(self, stop: int, *, only_for_own: bool = False) -> Piece | None:
         """See `WorkSharing.wait_for_piece`."""
@@ -128,6 +137,22 @@ class Share:
         """See `WorkSharing.finish`."""
         self._num_trained += num_samples
         self.sharing.finish(self.ledger, reached, num_samples=num_samples)
+
+    def skip_unreadable(self, reached: Sequence[tuple[Piece, int]], *, num_samples: int, error: str) -> None:
+        """Counts a batch that could not be loaded as done, so that no other peer tries it."""
+        self._num_unreadable += num_samples
+        self._latest_error = error
+        self.sharing.finish(self.ledger, reached, num_samples=num_samples)
+        self.report_skipped()
+
+    def report_skipped(self, *, is_final: bool = False) -> None:
+        """Says how many samples this peer has skipped, and why: the first time, at each tenfold, and at the end."""
+        num_left = 0 if self._ledger is None else self._ledger.num_skipped
+        for cause, count in ((_LEFT_EARLY, num_left), (_UNREADABLE, self._num_unreadable)):
+            if count > self._num_reported[cause] and (is_final or count >= 10 * self._num_reported[cause]):
+                self._num_reported[cause] = count
+                detail = f" ({self._latest_error})" if cause == _UNREADABLE else ""
+                self.notify(f"it has skipped {format_count(count, 'sample')} so far, because {cause}{detail}")
 
     def state_dict(
         self, *, also_done: Sequence[tuple[Piece, int]] = (), untrained: Iterable[tuple[Piece, int]] = ()

@@ -7,6 +7,8 @@
 5. A block that changes owner is frozen for some seconds. In that time all peers see the change, and the new owner hears
    whether the block is done or who holds it.
 6. A member that answers no note for long owns no blocks from then on. It may still borrow them.
+7. A peer gives back the blocks that its loop will not reach. It counts these returns, and a loan is valid only for the
+   count at which it was made, so a late note cannot revive it.
 
 Every note repeats all that its receiver needs, so notes may be lost, delayed or reordered.
 """
@@ -79,6 +81,8 @@ class _Note(NamedTuple):
     held: _Blocks = (0, b"")  # blocks of the receiver
     lease_s: _Number = 0.0  # for how much longer the sender holds them
     lent: _Blocks = (0, b"")  # to the receiver
+    num_returns: Count = 0  # of the sender
+    lent_at_returns: Count = 0  # the receiver's `num_returns` for which `lent` is valid
     excluded: Annotated[tuple[PeerId, ...], Field(max_length=_MAX_LISTED)] = ()  # members that own no blocks
     asked_at: _Number | None = None  # asks for an answer; the time by the sender's clock
     answers: _Number | None = None  # repeats `asked_at`
@@ -145,6 +149,10 @@ class WorkSharing:
     def freeze_s(self) -> float:
         """The time within which all peers hear of a change."""
         return _FREEZE_S + 2 * TICK_S * math.log2(1 + len(self._others))
+
+    @property
+    def num_peers(self) -> int:
+        return 1 + len(self._others)
 
     @property
     def peer_indices(self) -> list[int]:
@@ -214,8 +222,11 @@ class WorkSharing:
         with self._lock:
             return ledger.position.count(stop)
 
-    def take(self, ledger: Ledger, start: int, stop: int) -> Piece | None:
+    def take(self, ledger: Ledger, start: int, stop: int, *, max_loan: float = math.inf) -> Piece | None:
         """Takes a block with work between two places on the line: one of this peer's, or else a borrowed one.
+
+        Args:
+            max_loan: borrow no more blocks than this, but at least one.
 
         Returns:
             None if there is none to be had now.
@@ -234,7 +245,7 @@ class WorkSharing:
                 ledger.horizon = max(ledger.horizon, (earliest // turn + 1) * turn)
                 horizon = layout.block_start(ledger.horizon)
                 end = min(stop, horizon, ledger.window_end)
-            if (piece := self._take_or_borrow(ledger, max(start, ledger.skip_until), end)) is not None:
+            if (piece := self._take_or_borrow(ledger, max(start, ledger.left_until), end, max_loan)) is not None:
                 return piece
             if end == horizon:
                 ledger.horizon += turn
@@ -257,7 +268,7 @@ class WorkSharing:
             next_attempt_at = self.clock() + TICK_S
             while self.clock() < next_attempt_at:
                 if self._is_wait_over(ledger, stop, only_for_own=only_for_own):
-                    return self._take_without_asking(ledger, ledger.skip_until, min(stop, ledger.window_end))
+                    return self._take_without_asking(ledger, ledger.left_until, min(stop, ledger.window_end))
                 on_wait()
                 self._wait(_POLL_S)
             if self.clock() > max(waiting_since, ledger.changed_at) + _GIVE_UP_S:
@@ -294,12 +305,38 @@ class WorkSharing:
             ledger.changed_at = self.clock()
             ledger.step_times.append(self.clock())
 
-    def skip(self, ledger: Ledger, stop: int) -> None:
-        """Gives up this peer's blocks before `stop`, also those that it gets later. Other peers go on with theirs."""
+    def release(self, ledger: Ledger, *, keep: Sequence[Piece] = ()) -> None:
+        """Lets go of the blocks that this peer holds, so that any peer can take them, and tells their owners."""
         with self._lock:
-            ledger.skip_until = max(ledger.skip_until, stop)
-            ledger.drop(ledger.taken)
+            blocks = (ledger.taken | ledger.borrowed) - BlockSet.of(piece.block for piece in keep)
+            ledger.drop(blocks)
+            if owners := self._count_by_other_owner(blocks):
+                ledger.num_returns += 1
+            for peer_id in owners:
+                self._send(ledger, peer_id)
+
+    def skip(self, ledger: Ledger, stop: int, *, offers_first: bool = False) -> None:
+        """Gives up this peer's own blocks before `stop`, also those that it gets later. Borrowed ones go back.
+
+        Args:
+            offers_first: go on lending them for as long as other peers advance before `stop`.
+        """
+        with self._lock:
+            ledger.left_until = max(ledger.left_until, stop)
+            if offers_first:
+                ledger.offers[stop] = (ledger.position.count(stop), self.clock())
+            elif stop not in ledger.offers:
+                ledger.skip_until = max(ledger.skip_until, stop)
+            self.release(ledger)
+            ledger.num_returns += 1  # also ends a loan that is still on its way
             self._skip_given_up_blocks(ledger)
+
+    def end_offers(self) -> None:
+        """Skips the offered blocks that no peer has taken."""
+        with self._lock:
+            for ledger in self._ledgers.values():
+                ledger.skip_until = ledger.left_until
+                self._skip_given_up_blocks(ledger)
 
     def start_at(self, ledger: Ledger, sample: int) -> None:
         """Counts all samples before this one as done, for a script that resumes by itself."""
@@ -328,6 +365,7 @@ class WorkSharing:
             now = self.clock()
             for ledger in self._ledgers.values():
                 ledger.forget_done_blocks()
+                ledger.expire_offers(now)
                 self._skip_given_up_blocks(ledger)
                 # Notes cannot list the partly done blocks of a large swarm.
                 slack = max(0, len(self._others) - _MAX_LISTED) * ledger.position.layout.block_start(1)
@@ -385,18 +423,22 @@ class WorkSharing:
         now = self.clock()
         if note.is_sampling:
             ledger.sampling_peer = sender
-        if now < ledger.lease_ends_at and not self._has_stopped:
+        if now < ledger.lease_ends_at and not self._has_stopped and note.lent_at_returns == ledger.num_returns:
             lent = select_blocks(ledger.window & BlockSet.from_bytes(*note.lent), self._owned.get(sender, 0))
             ledger.borrowed |= lent - ledger.taken - ledger.position.done
         if note.has_stopped:
             ledger.loans.pop(sender, None)
             return
-        loan = ledger.loans.pop(sender, None) or Loan(BlockSet(), -math.inf)
+        loan = ledger.loans.get(sender)
+        if loan is not None and note.num_returns < loan.num_returns:  # a later note has overtaken this one
+            return
+        if loan is None or note.num_returns > loan.num_returns:
+            loan = Loan(BlockSet(), -math.inf, note.num_returns)
+        ledger.loans[sender] = loan
         if note.lease_s > 0:
             loan.expires_at = max(loan.expires_at, now + min(note.lease_s, MAX_LEASE_S) + _FREEZE_S)
             # It may have got them from their previous owner.
             loan.blocks |= self._unheld_own_blocks(ledger, ledger.window & BlockSet.from_bytes(*note.held))
-        ledger.loans[sender] = loan
         # In a run of a few seconds, a peer that starts a moment later would get no sample at all.
         is_starting = ledger.first_taken_at == math.inf and now < self._started_at + self.freeze_s
         if note.wanted is not None and note.lease_s > 0 and not is_starting:
@@ -408,7 +450,7 @@ class WorkSharing:
 
     # Taking blocks
 
-    def _take_or_borrow(self, ledger: Ledger, start: int, stop: int) -> Piece | None:
+    def _take_or_borrow(self, ledger: Ledger, start: int, stop: int, max_loan: float) -> Piece | None:
         refused = set[str]()
         while (piece := self._take_without_asking(ledger, start, stop)) is None:
             lender = self._choose_lender(ledger, start, stop, refused) if len(refused) < _MAX_REFUSALS else None
@@ -418,7 +460,7 @@ class WorkSharing:
             refused.add(lender)
             loan_s = min(max(_LOAN_S, 20 * min(self._round_trips_s, default=0.0)), _MAX_LOAN_S)
             since = self.clock() - loan_s
-            num_wanted = max(1, sum(at > since for at in ledger.take_times))
+            num_wanted = max(1, int(min(max_loan, sum(at > since for at in ledger.take_times))))
             if self._request(ledger, lender, within_s=loan_s, wanted=(start, stop, num_wanted)) is None:
                 with self._lock:
                     self._silent_since.setdefault(lender, self.clock())
@@ -469,7 +511,7 @@ class WorkSharing:
         if position.layout.block_of(stop) > position.first + WINDOW // 2:  # the others' blocks would hold it up
             ledger.num_skipped += stop - position.count(stop)
             self.start_at(ledger, stop)
-        elif blocks := self._free_own_blocks(ledger, 0, stop) | position.remaining(0, stop) & ledger.borrowed:
+        elif blocks := self._free_own_blocks(ledger, 0, stop):
             reached = [(block, min(stop, position.layout.block_start(block + 1))) for block in blocks.ascending()]
             ledger.num_skipped += sum(end - position.next_sample(block) for block, end in reached)
             ledger.add_own(reached)
@@ -479,7 +521,7 @@ class WorkSharing:
         with self._lock:
             if stop > ledger.window_end:
                 return False
-            remaining = ledger.position.remaining(ledger.skip_until, stop)
+            remaining = ledger.position.remaining(ledger.left_until, stop)
             if only_for_own:
                 remaining = select_blocks(remaining, self._owned.get(self._own.peer_id, 0) & self._frozen_pattern())
             return not remaining
@@ -566,6 +608,8 @@ class WorkSharing:
             held=select_blocks(window & (ledger.taken | ledger.borrowed), self._owned.get(peer_id, 0)).to_bytes(),
             lease_s=max(0.0, ledger.lease_ends_at - self.clock()),
             lent=lent.to_bytes(),
+            num_returns=ledger.num_returns,
+            lent_at_returns=0 if loan is None else loan.num_returns,
             excluded=tuple(self._sample(sorted(self._excluded), _MAX_LISTED)),
             **fields,
         )

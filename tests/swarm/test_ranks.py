@@ -261,6 +261,34 @@ def test_loaders_split_samples_across_all_ranks_of_all_peers(tmp_path):
     assert progress == (1, 1, 1, 1)
 
 
+def loop_with_damaged_samples(config):
+    model = DistributedDataParallel(nn.Linear(1, 1))
+    peer = ray_gossip.join(model)
+    seen = []
+    loader = peer.loader(["0", "1", "?", "3", "4", "5", "6", "?"], None, shuffle=False, collate_fn=float)
+    for _ in loader.epochs(2):
+        batches = iter(loader)
+        while True:
+            try:
+                seen.append(next(batches))
+            except StopIteration:
+                break
+            except ValueError:
+                continue
+            model(torch.ones(1)).backward()
+            peer.step()
+    torch.save(seen, Path(config["folder"]) / f"{distributed.get_rank()}.pt")
+
+
+@pytest.mark.slow
+def test_all_ranks_skip_batch_that_one_cannot_load(tmp_path):
+    overrides = ("swarm.num_peers=1", f"train.loop_args.folder={tmp_path}")
+    with start_workers(loop_settings("loop_with_damaged_samples", *overrides)) as (peer,):
+        records = peer.call(run)
+    assert [torch.load(tmp_path / f"{rank}.pt") for rank in (0, 1)] == [[0, 4] * 2, [1, 5] * 2]
+    assert any("has skipped 8 samples" in notice.text for notice in only(Notice, records))
+
+
 def loop_that_one_rank_leaves(config):
     peer = ray_gossip.join(DistributedDataParallel(nn.Linear(1, 1)))
     source = getattr(peer, config["source"])(range(1000))

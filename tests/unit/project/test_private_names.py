@@ -43,6 +43,7 @@ USES = [
     Use("LRScheduler, ChainedScheduler", "_initial_step _schedulers", "unit/work/test_schedule_follower.py"),
     Use("torch.utils", "_python_dispatch", "swarm/test_uneven_inputs.py"),
     Use("torch.utils", "_pytree", "unit/work/test_loader.py"),
+    Use("DataLoader", "_iterator", "unit/work/test_loader.py"),
     Use("DistributedDataParallel", "_join_config", "swarm/test_uneven_inputs.py"),
     Use("DTensor", "_local_tensor", "swarm/test_sharded.py"),
     # datasets 5.2

@@ -10,6 +10,7 @@ from itertools import count, islice
 
 from ray_gossip.protocol.members import Member, MembershipView
 from ray_gossip.work.batch_queue import BatchQueue, batch_layout
+from ray_gossip.work.peer_work import PeerWork
 from ray_gossip.work.sampler import PeerSampler, sampler_layout
 from ray_gossip.work.share import Share
 from ray_gossip.work.work_sharing import TICK_S, WorkSharing
@@ -31,7 +32,7 @@ class Peer:
         self.ended_at = None
         self.sharing = WorkSharing(
             member,
-            num_initial_peers=world.num_initial_peers,
+            num_initial_peers=world.num_initial_peers if world.owns_equally else 1,
             is_first_start=is_first_start,
             view=lambda: self.view,
             send=partial(world.send, self),
@@ -40,6 +41,8 @@ class Peer:
         )
         self.sampler = PeerSampler(Share(world.layout, self.sharing), num_peers=world.num_initial_peers)
         self.queue = None
+        self.notices = []
+        self.work = PeerWork(self.sharing, notify=self.notices.append)
         world.at(world.now + world.random.uniform(0, TICK_S), self._tick)
 
     def train(self, *, num_epochs, step_s, batch_size=1):
@@ -120,12 +123,25 @@ class World:
         loss: the share of the notes that are lost.
         delay_s: a tenth of the notes take up to this long, so that others overtake them.
         lag_s: a peer sees a change of the members up to this much later.
+        owns_equally: False gives the blocks random owners, as for peers that join by address.
     """
 
-    def __init__(self, num_peers, num_samples, *, seed=0, loss=0.0, delay_s=0.0, lag_s=0.0, is_first_start=True):
+    def __init__(
+        self,
+        num_peers,
+        num_samples,
+        *,
+        seed=0,
+        loss=0.0,
+        delay_s=0.0,
+        lag_s=0.0,
+        is_first_start=True,
+        owns_equally=True,
+    ):
         self.random = random.Random(seed)
         self.layout = sampler_layout(num_samples, seed=seed, shuffle=True)
         self.num_initial_peers = num_peers
+        self.owns_equally = owns_equally
         self.loss = loss
         self.delay_s = delay_s
         self.lag_s = lag_s

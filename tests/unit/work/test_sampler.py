@@ -218,6 +218,16 @@ def test_single_peer_sees_every_sample_once_per_epoch_in_new_order(num_samples):
     assert list(single_peer_sampler(num_samples, seed=1)) != epochs[0] or num_samples == 1
 
 
+def test_samples_that_loop_with_set_epoch_never_reaches_are_reported_at_its_end():
+    peer = World(1, 1).peers[0]
+    sampler = peer.work.add(sampler_layout(10, seed=0, shuffle=True), partial(PeerSampler, warn=peer.notices.append))
+    for _ in with_set_epoch(sampler, 3):
+        train_on(sampler, islice(sampler, 6))
+    peer.work.report_skipped()
+    (notice,) = peer.notices
+    assert "has skipped 12 samples" in notice
+
+
 def with_set_epoch(sampler, num_epochs):
     for epoch in range(num_epochs):
         sampler.set_epoch(epoch)
