@@ -72,7 +72,7 @@ def lightning(folder, net, *, gossip, epochs=-1, steps=-1, resume=None, data=Non
     callbacks = [*([] if gossip is None else [GossipCallback(**gossip)]), *options.pop("callbacks", ())]
     quiet = {"enable_progress_bar": False, "enable_model_summary": False, "num_sanity_val_steps": 0}
     limits = {"max_epochs": epochs, "max_steps": steps, "accumulate_grad_batches": ACCUMULATE}
-    trainer = L.Trainer(default_root_dir=folder, accelerator="cpu", callbacks=callbacks, **quiet, **limits, **options)
+    trainer = L.Trainer(default_root_dir=folder, accelerator="cpu", callbacks=callbacks, **quiet, **limits | options)
     loader = data if isinstance(data, DataLoader) else DataLoader(data or samples(), BATCH_SIZE, shuffle=True)
     trainer.fit(Module(), loader, DataLoader(samples(2), 2), ckpt_path=resume)
     return trainer, validated

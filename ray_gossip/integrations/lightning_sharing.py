@@ -2,7 +2,10 @@
 
 from __future__ import annotations
 
+import math
 import sys
+from collections.abc import Iterator
+from functools import partial
 from typing import TYPE_CHECKING, Any
 
 from ray_gossip.integrations.lightning_classes import lightning_classes
@@ -45,6 +48,7 @@ class WorkSharingCallback(*lightning_classes("callbacks", "Callback")):  # type:
         self._max_steps = trainer.max_steps
         position = None if self._loader is None or not trainer.current_epoch else self._loader.position()
         self._own_checkpoint = {"position": position, "start": trainer.current_epoch}  # a second `fit` goes on
+        self._is_second_fit = position is not None  # with new schedulers
         self._global_step = trainer.global_step
         source = trainer.fit_loop._data_source
 
@@ -53,6 +57,7 @@ class WorkSharingCallback(*lightning_classes("callbacks", "Callback")):  # type:
                 type(source).dataloader(source),
                 accumulate=trainer.accumulate_grad_batches,
                 num_processes=self._trainer_peer.num_initial_peers * trainer.world_size,
+                finds_last=True,
             )
             return self._loader
 
@@ -68,6 +73,7 @@ class WorkSharingCallback(*lightning_classes("callbacks", "Callback")):  # type:
             num_epochs = loops["fit_loop"]["epoch_progress"]["current"]["processed"]
             self._own_checkpoint = {"position": checkpoint.get("ray_gossip"), "start": num_epochs}
             self._global_step = checkpoint["global_step"]
+            self._is_second_fit = False
 
     def on_train_start(self, trainer: Trainer, pl_module: LightningModule) -> None:
         peer, configs = self._trainer_peer.joined_peer, trainer.lr_scheduler_configs
@@ -78,58 +84,95 @@ class WorkSharingCallback(*lightning_classes("callbacks", "Callback")):  # type:
             refuse_sharing("lr_scheduler_step")
         if self._max_steps >= 0 and len(trainer.optimizers) > 1:  # it counts the steps of all, in any ratio
             refuse_sharing("max_steps and several optimizers", "set max_epochs instead")
+        counts_steps = self._max_steps >= 0 or any(config.interval == "step" for config in configs)
+        accumulation_schedulers = lightning_classes("callbacks", "GradientAccumulationScheduler")
+        if counts_steps and any(isinstance(callback, accumulation_schedulers) for callback in trainer.callbacks):
+            refuse_sharing("GradientAccumulationScheduler and max_steps or a scheduler of steps", "count in epochs")
         self._trainer_peer.restore_and_save(_stateful_parts(trainer))
         _set_global_step(trainer, max(self._global_step, peer.local_step * len(trainer.optimizers)))
         max_steps = None if self._max_steps < 0 else self._max_steps
         num_epochs = None if trainer.max_epochs is None or trainer.max_epochs < 0 else trainer.max_epochs
-        self.loader.begin(peer, num_epochs=num_epochs, max_steps=max_steps, **self._own_checkpoint)
+        settings = ["max_epochs", "accumulate_grad_batches"] if counts_steps else ["max_epochs"]
+        self.loader.begin(
+            peer,
+            num_epochs=num_epochs,
+            max_steps=max_steps,
+            read_settings=lambda: {name: getattr(trainer, name) for name in settings},
+            **self._own_checkpoint,
+        )
         self._frequencies = [(config, config.frequency) for config in configs if not config.reduce_on_plateau]
         for config, frequency in self._frequencies:
-            per_epoch = self.loader.steps_per_epoch if config.interval == "step" else 1
-            total_steps = round(self.loader.total_epochs * per_epoch / frequency, 6)
-            self.loader.follow_progress(config.scheduler, total_steps=total_steps)
+            per_epoch = 1 / frequency
+            if config.interval == "step":  # its frequency counts the batches of an epoch, but only those that step
+                per_epoch = len(self.loader) // math.lcm(frequency, trainer.accumulate_grad_batches)
+            if total_steps := round(self.loader.total_epochs * per_epoch, 6):
+                self.loader.follow_progress(config.scheduler, total_steps=total_steps, starts_here=self._is_second_fit)
             config.frequency = sys.maxsize
         if isinstance(trainer.val_check_interval, float) and trainer.val_check_interval == 1:
             trainer.val_check_batch = float("inf")  # after the last batch, whichever that is
-        trainer.fit_loop._combined_loader._flattened = [self.loader.batches()]
+        trainer.fit_loop._combined_loader._flattened = [self._batches(trainer)]
+        trainer.fit_loop.on_advance_start = partial(self._begin_epoch, trainer)
         iter(trainer.fit_loop._data_fetcher)
-        self._prepare_next_batch(trainer, batch_idx=0)
+        self._allow_next_step(trainer)
         _set_epoch(trainer, self.loader.next_epoch or 0)
-
-    def on_train_epoch_start(self, trainer: Trainer, pl_module: LightningModule) -> None:
-        if (epoch := self.loader.begin_epoch()) is None:
-            raise StopIteration  # Lightning's loop over the epochs ends with it
-        _set_epoch(trainer, epoch)
-        trainer.fit_loop.max_batches = len(self.loader)
-
-    def on_train_batch_start(self, trainer: Trainer, pl_module: LightningModule, batch: Any, batch_idx: int) -> None:
-        self._prepare_next_batch(trainer, batch_idx=batch_idx + 1)
 
     def on_train_batch_end(
         self, trainer: Trainer, pl_module: LightningModule, outputs: Any, batch: Any, batch_idx: int
     ) -> None:
-        self._prepare_next_batch(trainer, batch_idx=batch_idx + 1)
-        if (batch_idx + 1) % trainer.accumulate_grad_batches == 0:
+        loader = self.loader
+        if (batch_idx + 1) % trainer.accumulate_grad_batches == 0 or trainer.is_last_batch:
             self._trainer_peer.checkpoint()
-            self.loader.look_ahead()
-            if self.loader.next_epoch != self.loader.epoch:
-                trainer.fit_loop.epoch_loop.batch_progress.is_last_batch = True
-                trainer.fit_loop.max_batches = batch_idx + 1  # for the progress bar
-            trainer.should_stop |= self.loader.next_epoch is None
+        loader.look_ahead()
+        self._set_epoch_length(
+            trainer, trainer.fit_loop._data_fetcher.fetched, is_over=loader.next_epoch != loader.epoch
+        )
+        if loader.next_epoch is not None:
+            self._allow_next_step(trainer)
+            return
+        trainer.fit_loop.epoch_loop.max_steps = self._max_steps
+        has_all_epochs = loader.epoch + 1 == trainer.max_epochs and batch_idx + 1 >= len(loader)
+        if not (has_all_epochs and trainer.is_last_batch) and not 0 <= self._max_steps <= trainer.global_step:
+            trainer.should_stop = True  # a slow peer reaches neither limit; this makes it validate, too
+            trainer.fit_loop._data_fetcher.done = True  # in spite of min_steps
+
+    def on_train_epoch_end(self, trainer: Trainer, pl_module: LightningModule) -> None:
+        if not trainer.should_stop:  # else other peers take over the rest
+            self.loader.end_epoch()
 
     def on_train_end(self, trainer: Trainer, pl_module: LightningModule) -> None:
         self.loader.end()
+        del trainer.fit_loop.on_advance_start
         trainer.fit_loop.epoch_loop.max_steps = self._max_steps
         for config, frequency in self._frequencies:
             config.frequency = frequency
 
-    def _prepare_next_batch(self, trainer: Trainer, *, batch_idx: int) -> None:
-        """Keeps Lightning from ending the epoch or the training before this batch."""
-        fit_loop = trainer.fit_loop
-        fit_loop.max_batches = max(fit_loop.max_batches, batch_idx + 1)
-        fit_loop._data_fetcher.done = fit_loop.epoch_loop.batch_progress.is_last_batch = False
+    def _begin_epoch(self, trainer: Trainer) -> None:
+        """Runs before the hooks of all callbacks, so that each sees the right epoch if this peer leaves some out."""
+        if (epoch := self.loader.begin_epoch()) is None:
+            raise StopIteration  # Lightning's loop over the epochs ends with it
+        _set_epoch(trainer, epoch)
+        trainer.fit_loop.max_batches = len(self.loader)
+        type(trainer.fit_loop).on_advance_start(trainer.fit_loop)
+
+    def _batches(self, trainer: Trainer) -> Iterator[Any]:
+        for batch in self.loader.batches():
+            self._set_epoch_length(
+                trainer, trainer.fit_loop._data_fetcher.fetched + 1, is_over=self.loader.is_last_batch
+            )
+            yield batch
+
+    def _set_epoch_length(self, trainer: Trainer, num_fetched: int, *, is_over: bool) -> None:
+        """Ends Lightning's epoch with the latest batch if the pass is over, and else keeps it going."""
+        fit_loop, loader = trainer.fit_loop, self.loader
+        is_cut_by_max_steps = loader.epoch < loader.total_epochs < loader.epoch + 1 and not trainer.fast_dev_run
+        is_last = is_over and not (is_cut_by_max_steps and loader.next_epoch in (loader.epoch, None))
+        length = num_fetched if is_last else max(len(loader), num_fetched + 1)
+        fit_loop.max_batches = fit_loop._data_fetcher.length = length
+        fit_loop.epoch_loop.batch_progress.is_last_batch = fit_loop._data_fetcher.done = is_last
+
+    def _allow_next_step(self, trainer: Trainer) -> None:
         if self._max_steps >= 0:
-            fit_loop.epoch_loop.max_steps = max(self._max_steps, trainer.global_step + 1)
+            trainer.fit_loop.epoch_loop.max_steps = max(self._max_steps, trainer.global_step + 1)
 
 
 def _stateful_parts(trainer: Trainer) -> dict[str, Any]:

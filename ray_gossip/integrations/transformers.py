@@ -193,7 +193,8 @@ class _WorkSharingCallback(TrainerCallback):
             del accelerator.prepare
         args.ignore_data_skip = True  # the loader resumes by itself
         num_processes = self._trainer_peer.num_initial_peers * args.world_size
-        return TrainerLoader(original, accumulate=args.gradient_accumulation_steps, num_processes=num_processes)
+        accumulate = args.gradient_accumulation_steps
+        return TrainerLoader(original, accumulate=accumulate, num_processes=num_processes, seed=args.data_seed)
 
     def _count_steps(self, args: TrainingArguments, loader: TrainerLoader) -> tuple[Any, ...]:
         """Keeps `max_steps` of an equal share for the scheduler, and lifts the limits on epochs and their length."""
@@ -203,10 +204,14 @@ class _WorkSharingCallback(TrainerCallback):
 
     def _run_epoch(self, **kwargs: Any) -> None:
         """The trainer would take a step before it sees that it should stop."""
-        if self._loader.next_epoch is None:
-            self._trainer.control.should_training_stop = True
-        else:
-            self._run_trainer_epoch(**kwargs | {"train_dataloader": self._loader.batches()})
+        trainer, loader = self._trainer, self._loader
+        if loader.next_epoch is not None:
+            if hasattr(loader.dataset, "set_epoch"):  # as accelerate's loader does
+                loader.dataset.set_epoch(loader.epoch)
+            self._run_trainer_epoch(**kwargs | {"train_dataloader": loader.batches()})
+        if not trainer.control.should_training_stop:  # else other peers take over the rest
+            loader.end_epoch()
+            trainer.control.should_training_stop = loader.next_epoch is None
 
     def on_train_begin(
         self, args: TrainingArguments, state: TrainerState, control: TrainerControl, **kwargs: Any
@@ -227,6 +232,7 @@ class _WorkSharingCallback(TrainerCallback):
             peer,
             num_epochs=args.num_train_epochs if max_steps is None else None,
             max_steps=max_steps,
+            read_settings=lambda: {"gradient_accumulation_steps": args.gradient_accumulation_steps},
             position=state.stateful_callbacks.get(_POSITION),
             start=math.floor(state.epoch or 0),
             device=args.device,
@@ -238,7 +244,8 @@ class _WorkSharingCallback(TrainerCallback):
     def on_epoch_begin(
         self, args: TrainingArguments, state: TrainerState, control: TrainerControl, **kwargs: Any
     ) -> None:
-        if (epoch := self._loader.begin_epoch()) is not None:
+        following = self._loader.epoch + 1
+        if (epoch := self._loader.begin_epoch()) is not None and epoch > following:
             state.epoch = max(epoch, state.epoch or 0)
 
     def on_step_end(self, args: TrainingArguments, state: TrainerState, control: TrainerControl, **kwargs: Any) -> None:

@@ -1,10 +1,11 @@
 """`share_work=True` in one real peer gives the steps, rates, epochs and evaluations of the plain trainer."""
 
+import re
 from collections import Counter
 
 import pytest
 import torch
-from torch.utils.data import BatchSampler, DataLoader, WeightedRandomSampler
+from torch.utils.data import BatchSampler, DataLoader, DistributedSampler, WeightedRandomSampler
 
 from ray_gossip.errors import UserError
 from tests.trainer_scripts import NUM_SAMPLES, Line, hugging_face, lightning, samples
@@ -35,6 +36,7 @@ def counters(steps):
         (lightning, {"epochs": 3, "interval": "epoch"}),
         (lightning, {"epochs": 2, "val_check_interval": 0.5}),
         (lightning, {"steps": 24}),
+        (lightning, {"fast_dev_run": 2, "accumulate_grad_batches": 1}),
         (lightning, {"epochs": 2, "steps": 100}),
         (lightning, {"epochs": 2, "data": DataLoader(samples(), 4, num_workers=2, persistent_workers=True)}),
         (hugging_face, {"epochs": 3}),
@@ -103,6 +105,47 @@ def test_hugging_face_groups_by_length(tmp_path):
     assert sum(spreads) / len(spreads) < 30, "of random batches it is 580"
 
 
+@pytest.mark.parametrize(
+    ("train", "seeded"),
+    [
+        (hugging_face, lambda seed: {"data_seed": seed}),
+        (
+            lightning,
+            lambda seed: {"data": DataLoader(samples(), 4, True, generator=torch.Generator().manual_seed(seed))},
+        ),
+        (
+            lightning,
+            lambda seed: {"data": DataLoader(samples(), 4, sampler=DistributedSampler(samples(), 1, 0, seed=seed))},
+        ),
+    ],
+)
+def test_seed_of_the_script_sets_the_order(train, seeded, tmp_path):
+    first, again, other = (run(train, tmp_path, gossip=SHARE, steps=2, **seeded(seed))[1] for seed in (1, 1, 2))
+    assert first == again != other
+
+
+def test_weighted_sampler_is_shared_and_changes_that_come_too_late_get_one_notice_each(tmp_path, capsys):
+    from lightning.pytorch.callbacks import LambdaCallback
+
+    def change(trainer, _):
+        trainer.train_dataloader.sampler.weights += 1
+        trainer.fit_loop.max_epochs = 9
+
+    data = DataLoader(samples(), 4, sampler=WeightedRandomSampler([0, 1] * 48, 96))
+    callbacks = [LambdaCallback(on_train_epoch_end=change)]
+    _, steps, _ = run(lightning, tmp_path, gossip=SHARE, epochs=3, data=data, callbacks=callbacks)
+    assert ({index % 2 for index in count(steps)}, count(steps).total()) == ({1}, 3 * NUM_SAMPLES)
+    assert re.findall("has changed (.*), but", capsys.readouterr().err) == ["max_epochs", "the sampler's weights"]
+
+
+def test_changing_accumulation_with_a_schedule_of_steps_is_refused_before_training(tmp_path):
+    from lightning.pytorch.callbacks import GradientAccumulationScheduler
+
+    options = {"callbacks": [GradientAccumulationScheduler({1: 2})], "accumulate_grad_batches": 1}
+    with pytest.raises(UserError, match="does not work with GradientAccumulationScheduler and max_steps or a sch"):
+        lightning(tmp_path, Line(pytest.fail), gossip=SHARE, epochs=2, **options)
+
+
 class Stream(torch.utils.data.IterableDataset):
     def __iter__(self):
         return iter(samples())
@@ -112,7 +155,7 @@ class Stream(torch.utils.data.IterableDataset):
     ("options", "cause"),
     [
         ({"data": DataLoader(Stream(), 4)}, "a stream"),
-        ({"data": DataLoader(samples(), 4, sampler=WeightedRandomSampler([1] * 96, 96))}, "this WeightedRandomSampler"),
+        ({"data": DataLoader(samples(), 4, sampler=WeightedRandomSampler([1] * 96, 48))}, "this WeightedRandomSampler"),
         ({"data": DataLoader(samples(), batch_sampler=BatchSampler(range(96), 4, False))}, "a batch_sampler"),
         ({"limit_train_batches": 5}, "limit_train_batches"),
         ({"reload_dataloaders_every_n_epochs": 1}, "reload_dataloaders_every_n_epochs"),
