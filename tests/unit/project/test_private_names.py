@@ -13,7 +13,7 @@ import pytest
 import ray_gossip
 
 ROOT = Path(ray_gossip.__file__).parent
-PUBLIC = {"_exit", "_asdict", "_replace"}  # of os and of named tuples: documented, whatever they begin with
+PUBLIC = {"_exit", "_asdict", "_make", "_replace"}  # of os and of named tuples: documented, whatever they begin with
 TESTS = Path(__file__).parents[2]
 
 
