@@ -112,10 +112,10 @@ class AllReduce:
         """Runs the all-reduce to its end. It gives up after `timeout` without progress, or `longest_s` in total."""
         self._begin()
         began = checked_at = moved_at = time.monotonic()
-        num_moved = 0
+        num_moved, poll_s = 0, min(_POLL_S, timeout.cap_s)
         while not self._advance():
-            self._poller.poll(_POLL_S)
-            if (now := time.monotonic()) >= checked_at + _POLL_S:
+            self._poller.poll(poll_s)
+            if (now := time.monotonic()) >= checked_at + poll_s:
                 checked_at, before, num_moved = now, num_moved, self._count_moved_bytes()
                 moved_at = now if num_moved > before else moved_at
                 silent_s = timeout.timeout_s(self._slices.num_bytes)
@@ -297,15 +297,15 @@ class AdaptiveTimeout:
     """
 
     def __init__(self, cap_s: float) -> None:
-        self._cap_s = cap_s
+        self.cap_s = cap_s
         self._recent: deque[tuple[float, int]] = deque(maxlen=_RECENT_SAMPLES)  # seconds, bytes
 
     def timeout_s(self, num_bytes: int) -> float:
         """Returns the deadline in seconds for an all-reduce of `num_bytes`."""
         if len(self._recent) < _MIN_SAMPLES:
-            return self._cap_s
+            return self.cap_s
         slowest_s = max(seconds * max(1.0, num_bytes / before) for seconds, before in self._recent)
-        return min(self._cap_s, max(_MIN_DEADLINE_S, _DEADLINE_FACTOR * slowest_s))
+        return min(self.cap_s, max(_MIN_DEADLINE_S, _DEADLINE_FACTOR * slowest_s))
 
     def record(self, seconds: float, num_bytes: int) -> None:
         """Records a finished all-reduce."""
