@@ -212,8 +212,7 @@ class RoundRunner:
         result.causes += rounds.absent
         self._signals.set_in_allreduce(is_running=True)
         slices = self._slicer.split(sent, group, agreed, round=round.number)
-        # Later stages of an exact round would need the weights of whole groups.
-        header = Header(group.id, 1.0 if agreed.kind == "exact" else weight)
+        header = Header(group.id, round.weight_of(weight))
         try:
             result.causes += self._allreduce(slices, header, proposed_to if group.id == proposed_id else {}, agreed)
         except RoundAborted:

@@ -70,6 +70,10 @@ class Round:
     def spans_grid(self) -> bool:
         return self.plan is not None and self.plan.spans_grid
 
+    def weight_of(self, samples: float) -> float:
+        """An exact round ignores weights, because its later stages would need those of whole groups."""
+        return 1.0 if self.plan is not None and self.plan.kind == "exact" else samples
+
     @property
     def is_early(self) -> bool:
         """Whether this peer has skipped ahead to a round in which it is scheduled alone."""
@@ -128,7 +132,8 @@ class Rounds:
         if round is None or formation is None or not round.stands:
             return None
         proposal = Proposal(formation.stage, (), (), False, round.plan, self._membership.own.generation)
-        return Header(formation.scheduled.id, weight, self._membership.to_packet(proposal)), formation.scheduled
+        header = Header(formation.scheduled.id, round.weight_of(weight), self._membership.to_packet(proposal))
+        return header, formation.scheduled
 
     def keep_group(self) -> None:
         """Records that the all-reduce was complete. A lasting group stands from now on, unless it lacked a member."""

@@ -118,7 +118,7 @@ def until_recovered(
             disturb()
             deadline = time.monotonic() + RECOVERY_S
         answers = [peer.receive() for peer in peers]
-        assert all(longest < 1.0 for _, longest in answers)
+        assert max(longest for _, longest in answers) < 1.0
         for reports, (ended, _) in zip(of_each, answers, strict=True):
             reports += ended
         last = [ended[-1] for ended, _ in answers if ended]

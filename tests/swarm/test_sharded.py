@@ -308,8 +308,9 @@ def test_sharded_donor_sends_what_a_plain_one_does(ranks, mesh):
 def test_ranks_quantize_each_value_once_in_whole_rows(ranks, mesh):
     found = [each[mesh]["indices"] for each in ranks]
     assert sorted(index for indices, _ in found for index in indices) == [*range(found[0][1])]
+    tensors = PaddedTensors((each.numel() for each in plain_donor().parameters), 4)
     for indices, _ in found[1:]:
-        assert all(index % 8 == 0 or index - 1 in indices for index in indices)
+        assert all(tensors.pad(index) % 8 == 0 or index - 1 in indices for index in indices)
     for each in ranks:
         torch.testing.assert_close(*each[mesh]["read"])
 

@@ -40,8 +40,8 @@ def on_device():
 
 def plant_fault(_):
     """Makes each round read the parameters to the CPU, in this process."""
-    read = codec._Vector.read
-    codec._Vector.read = lambda *arguments, **options: read(*arguments, **options).cpu()
+    read = codec.JoinedVectors.read
+    codec.JoinedVectors.read = lambda *arguments, **options: read(*arguments, **options).cpu()
 
 
 def make_classifier():
