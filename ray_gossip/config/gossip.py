@@ -13,7 +13,7 @@ from ray_gossip.config.section import Count, Meaning, Peers, Positive, Seconds, 
 _OPTION = Meaning(shared=True, changeable=True, option=True)
 _PER_PEER = Meaning(changeable=True)  # may differ between peers: it affects neither the groups nor what they send
 
-_DECAY = re.compile(r"0|[^\W\d]\w*( *[*/] *[^\W\d]\w*)*")
+_DECAY = re.compile(r"0(\.0*)?|[^\W\d]\w*( *[*/] *[^\W\d]\w*)*")
 _DEFAULT_STEPS = 20
 _MIN_BYTES_PER_S = 250e3  # a slow home connection
 _BITS = {"none": 32, "fp16": 16, "int8": 8, "8bit": 8, "4bit": 4, "2bit": 2}  # for each parameter
@@ -113,7 +113,7 @@ class GossipConfig(Section):
     def _check_decays(cls, given: Any) -> Any:
         given = {} if given is None else given
         if not isinstance(given, Mapping) or not all(isinstance(name, str) and name.isidentifier() for name in given):
-            raise ValueError("give the name of each class and its decay, as in {Lion: lr * weight_decay}")
+            raise ValueError("give each class without its module, and its decay, as in {Lion: lr * weight_decay}")
         for name, decay in given.items():
             if not (decay == 0 or (isinstance(decay, str) and _DECAY.fullmatch(decay.strip()))):
                 raise ValueError(f"the decay of {name} must be 0, or keys with * and /, as in lr * weight_decay")

@@ -9,7 +9,7 @@ from ray_gossip.codec.planning import RoundPlanner
 from ray_gossip.config import GossipConfig
 from ray_gossip.events.records import Notice, NoticeCode, RoundReport
 from ray_gossip.link.network_client import NetworkClient
-from ray_gossip.training.mean_reasons import MeanReasons
+from ray_gossip.training.mean_reasons import MIN_TENSOR_SIZE, MeanReasons
 from ray_gossip.training.training_state import TrainingState
 
 _OBSERVED_ROUNDS = 64  # of which most must agree before the user is told
@@ -73,6 +73,8 @@ class MeanNotices:
         if self._gossip.average_second_moments is False or reasons.with_own_divisors:
             names = ", ".join(sorted(reasons.with_own_divisors)) or "gossip.average_second_moments=false"
             limits.append(f"; with {names}, steps may be shorter than DDP's if the peers' data differ")
+        if reasons.has_tiny_tensors:
+            limits.append(f"; tensors of fewer than {MIN_TENSOR_SIZE} values take somewhat shorter steps")
         if statistics.fmean(self._factors) < _FULL_FACTOR or _AGREEMENT in self._told:
             self._told.add(_AGREEMENT)  # or a run near the threshold would repeat the rest
             limits.append(_AGREEMENT)

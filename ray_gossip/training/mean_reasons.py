@@ -8,6 +8,7 @@ from collections.abc import Sequence
 from ray_gossip.training.optimizer_steps import ParameterStatus
 from ray_gossip.training.training_state import TrainingState
 
+MIN_TENSOR_SIZE = 8  # the length of fewer values is too noisy to rescale them fully
 _MAX_NAMES = 3
 _MIN_BETA2 = 0.999  # below it, a peer's own gradients skew a second moment before its next turn in a round
 _UNSEEN = (
@@ -49,6 +50,10 @@ class MeanReasons:
                 self.with_own_divisors.add(
                     group.name if moment is None else f"{group.name} at beta2 below {_MIN_BETA2}"
                 )
+
+    @property
+    def has_tiny_tensors(self) -> bool:
+        return any(self._sizes[index] < MIN_TENSOR_SIZE for index in self.rescaled)
 
     def describe(self, indices: Sequence[int]) -> str:
         """Returns the share of these parameters, and their names."""

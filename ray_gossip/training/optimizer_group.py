@@ -87,14 +87,19 @@ class OptimizerGroup:
     def has_coupled_decay(self) -> bool:
         return not self._decay_terms and bool(self.options.get("weight_decay"))
 
-    def record_step(self, group: Mapping[str, Any], local_step: int) -> None:
+    def describes(self, group: Mapping[str, Any]) -> bool:
+        """Returns whether this is still that group. `load_state_dict` may change its kind of decay."""
+        has_same_decay = group.get("decoupled_weight_decay") == self.options.get("decoupled_weight_decay")
+        return has_same_decay and self.parameter_ids == [*map(id, group["params"])]
+
+    def record_step(self, group: Mapping[str, Any], local_step: int, ids_with_gradient: set[int]) -> None:
         self.num_steps = self.num_steps + 1 if local_step == self.stepped_at else 1
         self.stepped_at = local_step
         self.options = {**group, "params": ()}
         for _, key in self._decay_terms:  # a scheduler changes a tensor in place, and reading it would wait
             if isinstance(group.get(key), Tensor):
                 self.options[key] = group[key].detach().clone()
-        self.skipped_ids = {id(each) for each in group["params"] if each.grad is None}
+        self.skipped_ids = {id(each) for each in group["params"] if each.grad is None} - ids_with_gradient
         self.ever_skipped_ids |= self.skipped_ids
         self.always_skipped_ids &= self.skipped_ids
 
@@ -124,8 +129,9 @@ class OptimizerGroup:
             return Divisor(state.get("row_var", state.get("variance")), eps[0] or torch.finfo(parameter.dtype).eps)
         if self.torch_name == "Adagrad" and (initial := self.options["initial_accumulator_value"]):
             return Divisor(state["sum"], initial, power=1.0, includes_eps=True)
-        if not isinstance(eps, int | float):
+        if eps is None or not _is_number(eps):
             return None
+        eps = float(eps)
         if (moment := self.second_moment(parameter)) is not None:
             correction = moment.bias_correction()
             if self.torch_name != "RAdam":

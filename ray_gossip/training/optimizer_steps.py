@@ -39,19 +39,22 @@ class _StepHooks:
 
     def __init__(self, optimizer: Optimizer, changes: OutsideChanges) -> None:
         self.has_begun_step = True
+        self.ids_with_gradient = set[int]()  # before a step without a closure, since the step or a hook may drop them
         self._changes = changes
         self._before = optimizer.register_step_pre_hook(_without_compiler(self._before_step)).id
         self._after: int | None = None  # torch is calling those hooks now, so they must not change
 
     def _before_step(self, optimizer: Optimizer, args: tuple[Any, ...], kwargs: dict[str, Any]) -> Any:
         self.has_begun_step = True
+        closure = args[1] if args[1:] else kwargs.get("closure")
+        groups = () if callable(closure) else optimizer.param_groups
+        self.ids_with_gradient = {id(each) for group in groups for each in group["params"] if each.grad is not None}
         if not self._changes.is_checking:
             return None
         if self._after is None:
             self._after = optimizer.register_step_post_hook(_without_compiler(self._after_step)).id
             cast(Any, optimizer._optimizer_step_post_hooks).move_to_end(self._after, last=False)
         self._changes.enter_step(optimizer)
-        closure = args[1] if args[1:] else kwargs.get("closure")
         if not callable(closure):
             return None
 
@@ -124,9 +127,9 @@ class OptimizerSteps:
             elif owner is not None:
                 groups.append(each)
         for index, group in enumerate(optimizer.param_groups):
-            is_known = index < len(known) and known[index].parameter_ids == [*map(id, group["params"])]
+            is_known = index < len(known) and known[index].describes(group)
             groups.append(known[index] if is_known else OptimizerGroup(optimizer, group, self._declared))
-            groups[-1].record_step(group, self._local_step)
+            groups[-1].record_step(group, self._local_step, hooks.ids_with_gradient)
         self._groups = groups
         return True
 

@@ -218,3 +218,17 @@ def test_step_of_subclass_that_calls_its_parent_counts_once():
 def test_wrong_declaration_gets_an_example(given):
     with pytest.raises(ConfigError, match=r"lr \* weight_decay"):
         parse({"gossip": {"normalized_optimizers": given}})
+
+
+def test_update_follows_a_loaded_state_and_a_tensor_as_eps_although_a_hook_drops_the_gradients():
+    parameters = [torch.ones(2, requires_grad=True)]
+    optimizer = torch.optim.NAdam(parameters)
+    optimizer.register_step_post_hook(lambda *_: optimizer.zero_grad())
+    steps = stepped(optimizer)
+    steps.end_local_step()
+    loaded = torch.optim.NAdam(parameters, 0.5, eps=torch.tensor(3.0), weight_decay=0.5, decoupled_weight_decay=True)
+    optimizer.load_state_dict(loaded.state_dict())
+    parameters[0].grad = torch.ones(2)
+    optimizer.step()
+    update = steps.describe_update(parameters)
+    assert (decays(update), [*update.linear_shares]) == ([0.75], [75])
