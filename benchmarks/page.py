@@ -62,9 +62,7 @@ SECTIONS = {  # by the name of the JSON file: title, description, and the option
     ),
     "larger-model": (
         "Larger language model",
-        "The same, with more and wider layers. The machine's speed drifted by a quarter between these runs, which\n"
-        "favours ray_gossip on the fast link. In consecutive runs at a rate of 0.003, it needed 1.26 times DDP's\n"
-        "seconds to DDP's loss there, and 0.56 times on the medium link.",
+        "The same, with more and wider layers. The machine's speed drifted by a fifth between these runs.",
         "--text FILE",
     ),
     "cifar10": (

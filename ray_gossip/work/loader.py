@@ -130,7 +130,7 @@ class PeerLoader(_Loader):
                 f"{self._step_size:,} of a step; lower batch_size"
             )
         if weights is not None and not shuffle:
-            raise UserError("peer.loader(weights=...) draws its samples at random: leave shuffle=False out")
+            raise UserError("peer.loader(weights=...) draws its samples at random: leave shuffle out")
         self._cumulative_weights = None if weights is None else cumulate_weights(weights, self._num_samples)
         self._sort_key = sort_key
         if shuffle and self.generator is not None:

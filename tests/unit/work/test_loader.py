@@ -436,7 +436,7 @@ class Stream(IterableDataset):
         (lambda: lone_loader(range(2), weights=[0, 0]), "not all 0"),
         (lambda: lone_loader(range(2), weights=[1, float("nan")]), "finite numbers"),
         (lambda: lone_loader(range(2), weights="balanced"), "finite numbers"),
-        (lambda: lone_loader(range(2), weights=[1, 1], shuffle=False), "leave shuffle=False out"),
+        (lambda: lone_loader(range(2), weights=[1, 1], shuffle=False), "leave shuffle out"),
         (lambda: lone_loader(range(9), generator=1), r"give a torch\.Generator"),
         (lambda: lone_loader(range(9), in_order=False), "must know which batch"),
         (lambda: lone_loader(range(9), device="gpu"), "device string: gpu"),
