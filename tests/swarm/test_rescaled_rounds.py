@@ -78,7 +78,8 @@ def kept_share(values):
 def test_swarm_moves_and_decays_as_ddp_does_in_one_group_and_on_a_grid(group_size):
     settings = blocking(4, "gossip.compression=4bit", f"gossip.group_size={group_size}")
     with start_swarm(settings, SIZE, build=AdamPeer) as peers:
-        reports, *_ = peers.call_all(AdamPeer.train, 70)
+        for _ in range(70):  # together, or a peer that hears of the pace late may skip a round, and end alone
+            reports, *_ = peers.call_all(AdamPeer.train, 1)
         values = torch.stack(peers.call_all(AdamPeer.get_values))
         told = peers.call_all(notices)
     ddp, decayed = train_as_ddp(70, num_peers=4), values_of(0, SIZE) * (1 - LR) ** 70
