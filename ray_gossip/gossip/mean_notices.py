@@ -70,9 +70,9 @@ class MeanNotices:
         text = f"rounds rescale the mean of the updates (gossip.rescale) for {reasons.describe(reasons.rescaled)}"
         text += ", and the plain mean suits those of SGD" if reasons.linear else ""
         limits = [] if reasons.plain else [_SUITS + " if gossip.normalized_optimizers is right" * reasons.has_declared]
-        if self._gossip.average_second_moments is False or reasons.with_own_divisors:
-            names = ", ".join(sorted(reasons.with_own_divisors)) or "gossip.average_second_moments=false"
-            limits.append(f"; with {names}, steps may be shorter than DDP's if the peers' data differ")
+        is_off = self._gossip.average_second_moments is False
+        names = "gossip.average_second_moments=false" if is_off else ", ".join(sorted(reasons.with_own_divisors))
+        limits.append(f"; with {names}, steps may be shorter than DDP's if the peers' data differ")
         if reasons.has_tiny_tensors:
             limits.append(f"; tensors of fewer than {MIN_TENSOR_SIZE} values take somewhat shorter steps")
         if statistics.fmean(self._factors) < _FULL_FACTOR or _AGREEMENT in self._told:

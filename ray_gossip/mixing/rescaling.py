@@ -23,10 +23,8 @@ from typing import NamedTuple
 import numpy as np
 from numpy.typing import NDArray
 
-NORMALIZING_OPTIMIZERS = (  # of torch.optim
-    *("Adam", "AdamW", "Adamax", "NAdam", "RAdam", "SparseAdam"),
-    *("Adafactor", "Adagrad", "Muon", "RMSprop", "Rprop"),
-)
+# Of torch.optim. The steps of Adagrad and Rprop shrink with their number, which is too low for a rarely used tensor.
+NORMALIZING_OPTIMIZERS = ("Adam", "AdamW", "Adamax", "NAdam", "RAdam", "SparseAdam", "Adafactor", "Muon", "RMSprop")
 MIN_SECOND_MOMENT = 2.0**-110  # in a message, where 0 means that a member has none
 LINEAR = 100  # percent
 PLAIN, UNUSED = 254, 255  # in place of a share: the tensor needs the plain mean; no optimizer has updated it

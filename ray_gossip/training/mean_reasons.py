@@ -46,10 +46,11 @@ class MeanReasons:
                 self.weakly_decayed.append(index)
             self.has_declared |= group.is_declared
             moment = steps.second_moment(parameters, index)
-            if group.is_normalized and (moment is None or moment.beta2 < _MIN_BETA2):
-                self.with_own_divisors.add(
-                    group.name if moment is None else f"{group.name} at beta2 below {_MIN_BETA2}"
-                )
+            if group.is_normalized and moment is None:
+                self.with_own_divisors.add(group.name)
+            elif moment is not None:  # a young one has as short a memory as one with a low beta2
+                when = f"at beta2 below {_MIN_BETA2}" if moment.beta2 < _MIN_BETA2 else "early in a run"
+                self.with_own_divisors.add(f"{group.name} {when}")
 
     @property
     def has_tiny_tensors(self) -> bool:
