@@ -3,6 +3,7 @@
 GossipTrainer(...).fit()     a whole run from Python
 join(model, ...)             a peer in a training loop of your own
 join_torchrun(model, ...)    a peer on each machine of a torchrun job
+load_model(run)              the model of a finished run, with its preprocessing and class names
 shard_of(dataset)            this peer's part of it, where a trainer joins later
 no_hang_timeout()            a block of a loop that may take longer than swarm.hang_s
 UserError, SwarmError        what they raise, see `ray_gossip.errors`
@@ -17,6 +18,7 @@ from ray_gossip.errors import ConfigError, DataError, RayGossipError, ResourceEr
 
 if TYPE_CHECKING:
     from ray_gossip.api.gossip_trainer import GossipTrainer
+    from ray_gossip.api.saved_model import load_model
     from ray_gossip.loop import join, join_torchrun, shard_of
     from ray_gossip.loop.session import no_hang_timeout
 
@@ -31,6 +33,7 @@ __all__ = [
     "UserError",
     "join",
     "join_torchrun",
+    "load_model",
     "no_hang_timeout",
     "shard_of",
 ]
@@ -39,6 +42,7 @@ _HOMES = {
     "GossipTrainer": "ray_gossip.api.gossip_trainer",
     "join": "ray_gossip.loop",
     "join_torchrun": "ray_gossip.loop",
+    "load_model": "ray_gossip.api.saved_model",
     "no_hang_timeout": "ray_gossip.loop.session",
     "shard_of": "ray_gossip.loop",
 }

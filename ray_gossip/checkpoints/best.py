@@ -20,7 +20,7 @@ def check_best_by_metric_is_measured(config: Config) -> None:
     best_by, train = config.checkpoint.best_by, config.train
     if best_by is None or train.loop is not None:
         return
-    known = ["loss", *train.metrics] if train.loss == "mse" else ["accuracy", "loss", *train.metrics]
+    known = ["loss", *train.metric_names] if train.loss == "mse" else ["accuracy", "loss", *train.metric_names]
     name = best_by.partition(":")[2]
     if name not in known:
         raise ConfigError(f"checkpoint.best_by={best_by}: there is no metric {name}; name one of {', '.join(known)}")

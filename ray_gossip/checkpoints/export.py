@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import io
 from pathlib import Path
+from typing import Any
 
 import torch
 from torch import Tensor
@@ -26,16 +27,22 @@ def averaged_state_dict(place: str, manifest: Manifest) -> dict[str, Tensor]:
     """
     first, *others = manifest.peers
     state = load_peer_file(place, manifest.mark, first.name)
-    state_dict: dict[str, Tensor] = state["model"]
+    state_dict: dict[str, Tensor] = _evaluated_weights(state)
     # Tied parameters share memory, so each name gets a sum of its own.
     # Stored names may include torch's checkpoint_wrapper, which the keys of a state_dict leave out.
     names = [name.replace("_checkpoint_wrapped_module.", "") for name in state["averaged"]]
     sums = {name: _copy_for_summation(state_dict[name]) for name in names if name in state_dict}
     for peer in others:
-        other = load_peer_file(place, manifest.mark, peer.name)["model"]
+        other = _evaluated_weights(load_peer_file(place, manifest.mark, peer.name))
         for name, total in sums.items():
             total += other[name]
     return state_dict | {name: (total / len(manifest.peers)).to(state_dict[name].dtype) for name, total in sums.items()}
+
+
+def _evaluated_weights(state: dict[str, Any]) -> dict[str, Tensor]:
+    """With `train.ema_decay`, the metrics of a checkpoint are those of the EMA."""
+    averages = state["ema"]["tensors"] if state.get("ema") else {}
+    return {name: averages.get(name, each) for name, each in state["model"].items()}
 
 
 def _copy_for_summation(tensor: Tensor) -> Tensor:

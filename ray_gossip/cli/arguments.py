@@ -392,6 +392,18 @@ def _add_result_commands(subparsers: _Subparsers) -> None:
     fetch.add_argument("run_dir", type=_parse_folder_or_uri, metavar="URI", help="its --run-dir, or the id of its job")
     fetch.add_argument("--to", type=_parse_folder, metavar="FOLDER", help="where to put them (default: runs/<name>)")
     _add_address_option(fetch)
+    predict = _add_command(
+        subparsers,
+        "predict",
+        commands.handle_predict,
+        config_help=None,
+        help="classify images with the model of a run",
+        description="Print a line for each image: its path, its class and the probability, separated by tabs.",
+        epilog="example: ray-gossip predict runs/photos cat.jpg more-photos/",
+    )
+    predict.add_argument("run", metavar="RUN_DIR", help="the folder or URI of a finished run")
+    predict.add_argument("images", nargs="+", metavar="IMAGE", help="an image, or a folder of images")
+
     sample = _add_command(
         subparsers,
         "sample",

@@ -406,6 +406,13 @@ def handle_sample(options: Namespace, _: GracefulStop) -> int:
     return 0
 
 
+def handle_predict(options: Namespace, _: GracefulStop) -> int:
+    from ray_gossip.cli.predict import predict
+
+    stream, error_stream = failsafe_stream(sys.stdout), failsafe_stream(sys.stderr)
+    return predict(options.run, options.images, stream=stream, error_stream=error_stream)
+
+
 def _find_results(options: Namespace) -> tuple[str, bool]:
     """Returns the folder or URI that a folder, a URI or a job's id stands for, and whether only the cluster sees it."""
     name: str = options.run_dir

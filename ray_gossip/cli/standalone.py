@@ -112,18 +112,21 @@ def run_peer(
                     log.write(Notice.create(notice))
                 for records in worker.run(num_initial_peers=1):
                     write(records)
-                summary = log.write_summary(model=log.save_file("model.pt", worker.serialized_model_chunks()))
+                summary = log.write_summary(model=_save_model(worker, log))
             except BaseException as error:
                 has_model = _stop_worker_and_decide_whether_to_save(worker, error, write)
-                summary = log.write_summary(
-                    model=log.save_file("model.pt", worker.serialized_model_chunks()) if has_model else None
-                )
+                summary = log.write_summary(model=_save_model(worker, log) if has_model else None)
                 raise
     finally:
         worker.shutdown()
         if summary is not None:
             print_summary(summary, run_dir, stream=stream)
     return summary
+
+
+def _save_model(worker: Worker, log: RunLog) -> Path:
+    log.describe_model(worker.finish_model())
+    return log.save_file("model.pt", worker.serialized_model_chunks())
 
 
 def single_peer_config(config: Config) -> Config:

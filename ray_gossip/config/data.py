@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import inspect
 from pathlib import Path
 from typing import Annotated, Any, Literal
 
@@ -23,6 +24,8 @@ from ray_gossip.system.storage import is_ray_job
 _SHARED = Meaning(shared=True)
 _CHANGEABLE = Meaning(changeable=True)
 
+FOLDER_IMAGE_SIZE = 224
+
 ShardSize = Annotated[float, Field(ge=1e-6, le=1e6)]
 
 _SIZES = {  # number of training samples, and image size in pixels
@@ -36,9 +39,9 @@ _FOLDERS = {"cifar10": "cifar-10-batches-py", "tiny_imagenet": "tiny-imagenet-20
 class DataConfig(Section):
     """The data set, its batches, and how it is sharded."""
 
-    name: Annotated[Literal["digits", "cifar10", "tiny_imagenet", "text"] | None, _SHARED] = "digits"
+    name: Annotated[Literal["digits", "cifar10", "tiny_imagenet", "folder", "text"] | None, _SHARED] = "digits"
     """A built-in data set. digits: 1,797 images of 8x8, no download. cifar10: 60,000 of 32x32. tiny_imagenet: 110,000
-    of 64x64 in 200 classes. text: the bytes of your own text files."""
+    of 64x64 in 200 classes. folder: your own images in `root`. text: the bytes of your own text files."""
     factory: Annotated[str | None, _SHARED] = None
     """Your own data set, instead of `name`: package.module:function, from the current folder or PYTHONPATH of every
     node. It takes `args`, and `root` if set, and returns the same ray_gossip.data.Dataset on every peer."""
@@ -46,7 +49,16 @@ class DataConfig(Section):
     """Keyword arguments of `factory`. For name=text: path (a file, a folder, a pattern with *, or a list of these),
     length (32 bytes in a sample), and encoding (of files that are not Unicode; unset: it is guessed)."""
     root: Annotated[Path | None, Meaning(option=True)] = None
-    """The folder that holds cifar-10-batches-py or tiny-imagenet-200 on every node. ~ is each node's home."""
+    """The folder that holds cifar-10-batches-py or tiny-imagenet-200 on every node. For name=folder, it holds a
+    folder of images for each class, or such folders in train/ and val/. ~ is each node's home."""
+    image_size: Annotated[int | None, _SHARED] = Field(None, ge=8, le=4096)
+    """Resize images to a square of this many pixels. Unset: 224 for name=folder, otherwise their own size."""
+    eval_crop: Annotated[float, _SHARED] = Field(1.0, ge=0.1, le=1)
+    """The share of an image's shorter side that evaluation sees, around its centre. ImageNet's recipes take 0.875."""
+    val_share: Annotated[float, _SHARED] = Field(0.1, gt=0, lt=1)
+    """The share of each class that name=folder holds out as the test split, if there is no val/."""
+    cache_mb: float = Field(1000.0, ge=0, le=1e9)
+    """Megabytes of decoded images that each process of name=folder keeps in memory."""
     download: bool = False
     """Download the data set into `root` if it is missing."""
     cache: Path | None = None
@@ -56,14 +68,24 @@ class DataConfig(Section):
     that ahead of time."""
     batch_size: Annotated[int, _CHANGEABLE] = Field(32, ge=1, le=1_000_000)
     """Samples in one batch of one peer."""
-    augment: Annotated[Literal["auto", "none", "standard"], _CHANGEABLE] = "auto"
-    """standard: random crop, horizontal flip and cutout. auto: standard for cifar10 and tiny_imagenet, otherwise
-    none."""
+    augment: Annotated[Literal["auto", "none", "standard", "resized_crop"], _CHANGEABLE] = "auto"
+    """standard: random crop, horizontal flip and cutout. resized_crop: a crop of random area and shape, and a flip.
+    auto: standard for cifar10 and tiny_imagenet, resized_crop for folder, otherwise none."""
     crop_padding: Annotated[int, _CHANGEABLE] = Field(4, ge=0, le=1000)
     """Black pixels added on each side before the random crop; 0: no crop."""
     cutout: Annotated[int | None, _CHANGEABLE] = Field(None, ge=0, le=10_000)
-    """Size in pixels of the masked square. Unset: a quarter of the image. Raise it against overfitting; use 0 for a few
-    epochs."""
+    """Size in pixels of the masked square. Unset: a quarter of the image with augment=standard, otherwise 0. Raise it
+    against overfitting; use 0 for a few epochs."""
+    min_crop_area: Annotated[float, _CHANGEABLE] = Field(0.5, gt=0, le=1)
+    """The smallest share of an image that augment=resized_crop takes. ImageNet's recipes take 0.08."""
+    flip: Annotated[bool, _CHANGEABLE] = True
+    """Whether `augment` mirrors half of the images. Switch it off if left and right matter, as for letters."""
+    auto_augment: Annotated[Literal["none", "trivial", "rand"], _CHANGEABLE] = "none"
+    """Also apply torchvision's TrivialAugmentWide, or its RandAugment with two operations of magnitude 9."""
+    mixup: Annotated[float, _CHANGEABLE] = Field(0.0, ge=0, le=1000)
+    """The alpha of mixup, such as 0.2; 0: off."""
+    cutmix: Annotated[float, _CHANGEABLE] = Field(0.0, ge=0, le=1000)
+    """The alpha of CutMix, such as 1; 0: off. With mixup too, each batch gets one of the two."""
     shards: Annotated[Literal["iid", "dirichlet", "label_sorted", "by_size"], _SHARED] = "iid"
     """How samples are split among peers. iid: at random, equally. dirichlet: each class in Dirichlet proportions.
     label_sorted: few classes for each peer. by_size: at random, by shard_sizes."""
@@ -78,23 +100,34 @@ class DataConfig(Section):
                 f"batch_size={self.batch_size} is above the {num_train:,} samples of {self.name}; lower it"
             )
         for key, pixels in (("crop_padding", self.crop_padding), ("cutout", self.cutout or 0)):
-            if self.has_augmentation and pixels >= image_size:
+            if self.has_augmentation and pixels >= (self.image_size or image_size):
                 raise ValueError(f"{key}={pixels} covers whole images of {image_size}x{image_size}; lower it")
 
     @property
     def num_train(self) -> int | None:
-        """The number of training samples of a built-in data set; None for a factory and a text."""
+        """The number of training samples of a built-in data set; None for a factory, a folder and a text."""
         return _SIZES[self.name][0] if self.name in _SIZES else None
 
     @property
-    def has_augmentation(self) -> bool:
-        """Whether training images are augmented."""
-        return self.augment == "standard" or (self.augment == "auto" and self.is_downloadable)
+    def resolved_augment(self) -> str:
+        """The value of `augment`, or what auto stands for."""
+        if self.augment != "auto":
+            return self.augment
+        if self.name == "folder":
+            return "resized_crop"
+        return "standard" if self.is_downloadable else "none"
 
     @property
-    def factory_args(self) -> dict[str, Any]:
-        """The keyword arguments for `factory`, with ~ in `root` expanded on this node."""
-        return {**({} if self.root is None else {"root": self.root.expanduser()}), **self.args}
+    def has_augmentation(self) -> bool:
+        """Whether training images are cropped and flipped."""
+        return self.resolved_augment != "none"
+
+    def factory_args(self, signature: inspect.Signature | None) -> dict[str, Any]:
+        """Returns the keyword arguments for `factory`. It gets `root`, with ~ expanded on this node, if it takes it."""
+        takes_root = signature is None or any(
+            each.name == "root" or each.kind is each.VAR_KEYWORD for each in signature.parameters.values()
+        )
+        return {"root": self.root.expanduser(), **self.args} if self.root is not None and takes_root else self.args
 
     def dataset_folder_if_missing(self) -> Path | None:
         """Returns the data set's folder if this machine has neither it nor a decoded cache, and download is off."""
@@ -140,7 +173,7 @@ class DataConfig(Section):
     def _check_consistent(self) -> DataConfig:
         check_factory(self.name, self.factory)
         check_args(self.name, self.factory, self.args)
-        if self.is_downloadable and self.root is None:
+        if (self.is_downloadable or self.name == "folder") and self.root is None:
             raise ValueError(f"name={self.name} is read from disk: set data.root to the folder that holds it")
         if (self.shards == "by_size") != bool(self.shard_sizes):
             raise ValueError("shards=by_size and shard_sizes=[...] need each other; set both, or neither")

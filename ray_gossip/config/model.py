@@ -2,11 +2,13 @@
 
 from __future__ import annotations
 
+import re
 from pathlib import Path
 from typing import Annotated, Any, ClassVar, Literal
 
-from pydantic import Field, model_validator
+from pydantic import Field, field_validator, model_validator
 
+from ray_gossip.config.error_text import masked_repr
 from ray_gossip.config.section import (
     Args,
     Meaning,
@@ -16,25 +18,44 @@ from ray_gossip.config.section import (
     unset_name_if_factory,
 )
 
+_BUILT_IN = ("cnn", "mlp", "resnet7", "resnet18", "resnet20", "resnet50", "gpt")
+
 
 class ModelConfig(Section):
     """The model."""
 
     meaning: ClassVar[Meaning] = Meaning(shared=True)
 
-    name: Literal["cnn", "mlp", "resnet18", "resnet20", "resnet50", "gpt"] | None = "cnn"
-    """A built-in model. cnn: three convolutions. mlp: two hidden layers. resnet20, resnet18, resnet50: 0.27, 11 and 24
-    million parameters, with a 3x3 stem. gpt: a transformer for data.name=text."""
+    name: str | None = "cnn"
+    """A built-in model. cnn: three convolutions. mlp: two hidden layers. resnet7, resnet20, resnet18, resnet50: 0.29,
+    0.27, 11 and 24 million parameters, for small images. gpt: a transformer for data.name=text. Or a classifier of
+    torchvision or timm, optionally with the tag of its weights: torchvision/resnet50, timm/resnet18.a1_in1k."""
+    pretrained: bool = False
+    """Start a model of torchvision or timm from its published weights, and normalize images as they expect."""
     factory: str | None = None
     """Your own model, instead of `name`: package.module:function. It takes `args`, and optionally in_shape, num_classes
     and num_outputs. It returns a float32 Module on the CPU, initialized from torch's random numbers. The default loss
     expects logits with classes last."""
     args: Args = Field(default_factory=dict)
-    """Keyword arguments of `factory`. For name=gpt: width (64; a multiple of 16) and num_layers (2)."""
+    """Keyword arguments of `factory`, or of a model of torchvision or timm. For name=gpt: width (64; a multiple of
+    16) and num_layers (2)."""
     weights: Annotated[Path | None, Meaning()] = None
-    """A state_dict file (.pt or .safetensors) to start from, on every node. Unset: random from `seed`."""
+    """A state_dict file (.pt or .safetensors) to start from, on every node. A head for other classes is left out.
+    Unset: random from `seed`."""
     norm: Literal["batch", "group"] = "batch"
     """The normalization of the resnets. Use group for batches below 16 and very skewed shards."""
+
+    @property
+    def library(self) -> str:
+        """torchvision or timm if `name` is a model of theirs, and otherwise empty."""
+        return (self.name or "").rpartition("/")[0]
+
+    @field_validator("name")
+    @classmethod
+    def _check_name(cls, name: str | None) -> str | None:
+        if name is not None and name not in _BUILT_IN and not re.fullmatch(r"(torchvision|timm)/[\w.-]{1,200}", name):
+            raise ValueError(f"{masked_repr(name)} is none of {', '.join(_BUILT_IN)}, torchvision/NAME or timm/NAME")
+        return name
 
     @model_validator(mode="before")
     @classmethod
@@ -44,5 +65,8 @@ class ModelConfig(Section):
     @model_validator(mode="after")
     def _check_consistent(self) -> ModelConfig:
         check_factory(self.name, self.factory)
-        check_args(self.name, self.factory, self.args)
+        if not self.library:
+            check_args(self.name, self.factory, self.args)
+            if self.pretrained:
+                raise ValueError("pretrained needs a name such as torchvision/resnet18 or timm/resnet18; set one")
         return self

@@ -29,8 +29,14 @@ class OptimizerConfig(Section):
     """Momentum, if the class of torch.optim has it."""
     weight_decay: float = Field(5e-4, ge=0, le=1e3)
     """Weight decay, if the class of torch.optim has it."""
-    schedule: Literal["constant", "cosine", "linear"] = "cosine"
-    """How the learning rate decays to zero over the run."""
+    decay_norms_and_biases: Annotated[bool, Meaning()] = True
+    """false: no weight decay for parameters with one dimension, which are biases and the scales of norms."""
+    schedule: Literal["constant", "cosine", "linear", "step"] = "cosine"
+    """How the learning rate decays over the run: to zero, or with step by `gamma` at each of `milestones`."""
+    milestones: tuple[Annotated[float, Field(gt=0, lt=1)], ...] = Field((0.5, 0.75), max_length=1000)
+    """For schedule=step: shares of the run, between 0 and 1. Epoch 60 of 200 is 0.3."""
+    gamma: float = Field(0.1, gt=0, le=1)
+    """For schedule=step: the factor of each decay."""
     warmup_steps: Count = 0
     """Steps of linear warmup, if the first steps diverge: local steps, or swarm steps with `train.epochs`."""
 

@@ -75,6 +75,11 @@ class Config(Section):
         return self.swarm.num_peers * self.processes_per_peer * self.train.accumulate * self.data.batch_size
 
     @property
+    def shares_samples(self) -> bool:
+        """Whether any peer may train on any sample. Skewed shards stand for data that cannot move."""
+        return self.train.local_steps is None and self.data.shards == "iid"
+
+    @property
     def num_swarm_steps(self) -> int | None:
         """The length of the built-in loop in such steps. None if it depends on the size of a factory's data."""
         if self.train.epochs is None or self.data.num_train is None:

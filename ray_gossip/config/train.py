@@ -37,13 +37,20 @@ class TrainConfig(Section):
     loss: Annotated[str, Meaning(shared=True)] = "cross_entropy"
     """cross_entropy, mse, or package.module:function, which takes the outputs and labels of a batch and returns the
     mean loss."""
+    label_smoothing: float = Field(0.0, ge=0, lt=1)
+    """Label smoothing of cross_entropy in training, such as 0.1. Evaluation reports the loss without it."""
+    ema_decay: float | None = Field(None, gt=0, lt=1)
+    """Evaluate and save an exponential moving average of the weights, with this decay at each step, such as 0.999."""
+    top_k: Annotated[int | None, Meaning()] = Field(None, ge=2, le=1000)
+    """Also measure how often the label is among this many likeliest classes. 5 adds the metric top5_accuracy."""
     metrics: dict[Name, str] = Field(default_factory=dict, max_length=20)
     """Extra metrics, such as {f1: package.module:function}. Each takes the outputs and labels of the test split, on the
     CPU and thinned to 2 GB, and returns a number."""
     eval_every: Positive = 100
     """Local steps between evaluations of a peer's model."""
     eval_samples: Positive | None = None
-    """Evaluate on this many evenly spaced test samples, to save time on a CPU. Unset: all."""
+    """Evaluate each peer on this many evenly spaced test samples, to save time. Unset: all. The averaged model is
+    always evaluated on all."""
     report_s: Seconds = 0.5
     """Seconds between progress reports. It grows slowly after ten minutes, up to 10 s."""
     precision: Literal["fp32", "bf16", "fp16"] = "fp32"
@@ -61,12 +68,21 @@ class TrainConfig(Section):
     compile: bool = False
     """Use torch.compile. It takes a minute, and pays off in long runs on a GPU."""
     recalibrate_samples: Count = 1000
-    """Training samples, from all shards, on which the final model's BatchNorm statistics are recomputed. 0: use the
-    peers' mean, which reads no other shard but is worse after short or skewed runs."""
+    """Training samples, from all shards, on which the final model's BatchNorm statistics are recomputed. It keeps the
+    peers' mean if that has the lower loss on as many others. 0: always keep it, and read no other shard."""
 
     def report_every_s(self, age_s: float) -> float:
         """Returns the report interval after `age_s` of training. At 0.5 s, a peer would send a million a week."""
         return max(self.report_s, min(_MAX_REPORT_S, age_s / 1000))
+
+    @property
+    def top_k_name(self) -> str:
+        return f"top{self.top_k}_accuracy"
+
+    @property
+    def metric_names(self) -> list[str]:
+        """What the built-in loop measures beside loss and accuracy."""
+        return [*self.metrics] if self.top_k is None else [self.top_k_name, *self.metrics]
 
     @property
     def length_key(self) -> str:
@@ -95,6 +111,14 @@ class TrainConfig(Section):
     def _check_has_length(self) -> TrainConfig:
         if self.epochs is None and self.steps is None and self.local_steps is None:
             raise ValueError("neither epochs nor local_steps is set, nor steps; set one of them")
+        return self
+
+    @model_validator(mode="after")
+    def _check_loss_options(self) -> TrainConfig:
+        if self.label_smoothing and self.loss != "cross_entropy":
+            raise ValueError(f"label_smoothing is for loss=cross_entropy, not {self.loss}; set it to 0")
+        if self.top_k is not None and self.loss == "mse":
+            raise ValueError("top_k is for classes, not for loss=mse; leave it out")
         return self
 
     @field_validator("loop")

@@ -31,6 +31,10 @@ def unused_setting_notices(config: Config) -> list[str]:
     notices = [*_unused_data_setting_notices(config.data), *_short_run_notices(config), *compression_notices(config)]
     if config.model.name in ("cnn", "mlp", "gpt") and config.model.norm != "batch":
         notices.append(f"model.norm={config.model.norm} is skipped: it is for the resnets, not {config.model.name}")
+    if config.model.library and config.model.norm != "batch":
+        notices.append(f"model.norm={config.model.norm} is skipped: {config.model.name} takes model.args")
+    if config.model.library and "." in str(config.model.name) and not config.model.pretrained:
+        notices.append(f"model.name={config.model.name} names weights, but only model.pretrained=true loads them")
     if config.model.factory is not None and config.model.norm != "batch":
         notices.append(f"model.norm={config.model.norm} is skipped: model.factory takes model.args")
     if config.train.loop is not None and config.model.weights is not None:
@@ -40,6 +44,12 @@ def unused_setting_notices(config: Config) -> list[str]:
         notices.append(f"train.{key} is skipped: train.loop sets its own length, with loader.{key}(n)")
     if config.train.loop is not None and config.optimizer != OptimizerConfig():
         notices.append("optimizer.* is skipped: train.loop builds its own optimizer")
+    for key in ("milestones", "gamma") if config.optimizer.schedule != "step" else ():
+        if getattr(config.optimizer, key) != OptimizerConfig.model_fields[key].default:
+            notices.append(f"optimizer.{key} is skipped: it needs optimizer.schedule=step")
+    for key in ("label_smoothing", "ema_decay", "top_k") if config.train.loop is not None else ():
+        if getattr(config.train, key):
+            notices.append(f"train.{key} is skipped: it is for the built-in loop, not for train.loop")
     if config.engine == "hivemind" and config.checkpoint != CheckpointConfig():
         notices.append("checkpoint.* is skipped: engine=hivemind makes no checkpoints")
     if config.engine == "hivemind":
@@ -81,12 +91,19 @@ def _unused_data_setting_notices(data: DataConfig) -> list[str]:
     augments = data.has_augmentation
     origin = f"name={data.name} is shipped with a package" if data.name else "data.factory takes data.args"
     origin = "name=text takes data.args.path" if data.name == "text" else origin
+    is_folder = data.name == "folder"
+    origin = "name=folder reads data.root" if is_folder else origin
+    other_augment = f"data.augment is {data.resolved_augment}" if augments else "images are not augmented"
     used = {
-        "root": (data.is_downloadable or data.factory is not None, origin),
+        "val_share": (is_folder, "it is for name=folder"),
+        "cache_mb": (is_folder, "it is for name=folder"),
+        "min_crop_area": (data.resolved_augment == "resized_crop", other_augment),
+        "flip": (augments, other_augment),
+        "root": (data.is_downloadable or is_folder or data.factory is not None, origin),
         "download": (data.is_downloadable, origin),
-        "cache": (data.name == "tiny_imagenet", f"name={data.name} is not decoded" if data.name else origin),
-        "crop_padding": (augments, "images are not augmented"),
-        "cutout": (augments, "images are not augmented"),
+        "cache": (data.name == "tiny_imagenet", f"name={data.name} is not decoded" if data.num_train else origin),
+        "crop_padding": (data.resolved_augment == "standard", other_augment),
+        "cutout": (augments, other_augment),
         "dirichlet_alpha": (data.shards == "dirichlet", f"shards={data.shards}"),
     }
     return [

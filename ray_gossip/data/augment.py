@@ -24,6 +24,9 @@ class Augmentation:
     padding: int = 0  # black pixels added on each side before a random crop to the original size
     flip: bool = False  # flips an image horizontally with probability 0.5
     cutout: int = 0  # size in pixels of a random square that is set to the mean colour
+    # Only `HostAugmenter` applies these two.
+    min_crop_area: float | None = None  # of a random resized crop; None: no such crop
+    auto_augment: str = "none"  # the value of `data.auto_augment`
 
     @property
     def is_active(self) -> bool:
@@ -37,21 +40,33 @@ def augmentation(config: DataConfig, *, in_shape: tuple[int, ...]) -> Augmentati
         ConfigError: the samples are not images, or the crop or cutout could remove a whole image.
     """
     if not config.has_augmentation:
-        return Augmentation()
+        return Augmentation(auto_augment=config.auto_augment)
     if len(in_shape) != 3:
         raise ConfigError(
             f"data.augment={config.augment} is for images [channels, height, width], but samples are {list(in_shape)}: "
             "set data.augment=none"
         )
     size = min(in_shape[1:])
-    cutout = size // 4 if config.cutout is None else config.cutout
+    is_standard = config.resolved_augment == "standard"
+    cutout = size // 4 if config.cutout is None and is_standard else config.cutout or 0
     if cutout >= size:
         raise ConfigError(f"data.cutout={cutout} covers whole images of {in_shape[1]}x{in_shape[2]}: lower it")
     if config.crop_padding >= size:
         raise ConfigError(
             f"data.crop_padding={config.crop_padding} could crop images of {in_shape[1]}x{in_shape[2]} away: lower it"
         )
-    return Augmentation(padding=config.crop_padding, flip=True, cutout=cutout)
+    return Augmentation(
+        padding=config.crop_padding if is_standard else 0,
+        flip=config.flip,
+        cutout=cutout,
+        min_crop_area=None if is_standard else config.min_crop_area,
+        auto_augment=config.auto_augment,
+    )
+
+
+def copy_to_device(tensor: Tensor, device: torch.device) -> Tensor:
+    """Copies from pinned memory, which does not wait for the work that a GPU has queued."""
+    return tensor if device.type == "cpu" else tensor.pin_memory().to(device, non_blocking=True)
 
 
 class Normaliser:
@@ -137,7 +152,7 @@ class Augmenter:
             images = _flip_selected_images(images, flipped)
         images = self._normalise(images)
         if self._augmentation.cutout:
-            _apply_cutout(images, cutout_y, cutout_x, size=self._augmentation.cutout)
+            apply_cutout(images, cutout_y, cutout_x, size=self._augmentation.cutout)
         return images
 
 
@@ -151,7 +166,7 @@ def _flip_selected_images(images: Tensor, flipped: Tensor) -> Tensor:
     return images.flip(3).view(torch.uint8).bitwise_xor_(bits).bitwise_and_(mask).bitwise_xor_(bits).view(images.dtype)
 
 
-def _apply_cutout(images: Tensor, top: Tensor, left: Tensor, *, size: int) -> None:
+def apply_cutout(images: Tensor, top: Tensor, left: Tensor, *, size: int) -> None:
     """Sets a square of every image to zero, the mean colour, in place."""
     num_images, channels, height, width = images.shape
     n, c, y, x = images.stride()

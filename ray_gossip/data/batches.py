@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import zlib
 from collections.abc import Iterator, Sequence
 
 import numpy as np
@@ -9,11 +10,15 @@ import torch
 from torch import Tensor
 
 from ray_gossip.config import DataConfig
-from ray_gossip.data.augment import Augmentation, Augmenter, Normaliser, UnaugmentedInputs, augmentation
+from ray_gossip.data.augment import Augmentation, Augmenter, Normaliser, UnaugmentedInputs, augmentation, copy_to_device
 from ray_gossip.data.dataset import Dataset, Scale
+from ray_gossip.data.host_augment import HostAugmenter
+from ray_gossip.data.images import Images
+from ray_gossip.system.tensor_memory import tensor_to_bytes
 
 Batch = tuple[Tensor, Tensor]  # inputs [batch_size, *in_shape], labels [batch_size, *label_shape]
 _WHOLE = slice(None)
+_NUM_PREFETCHED = 2  # batches that the host reads ahead
 
 
 def batches_of(
@@ -38,6 +43,7 @@ def batches_of(
         scale=dataset.scale,
         layout=layout,
         part=slice(rank, None, num_ranks),
+        images=dataset.images,
     )
 
 
@@ -54,6 +60,10 @@ class Batches(Iterator[Batch]):
         scale: normalises images. Default: no normalisation.
         layout: the memory format of normalised images.
         part: the samples of each batch that this process gets, if several processes train one model.
+        images: see `Dataset.images`. The shard then stays on the host.
+
+    Attributes:
+        num_prefetched: for how many later steps `set_next_samples` should get the samples.
     """
 
     def __init__(
@@ -68,6 +78,7 @@ class Batches(Iterator[Batch]):
         scale: Scale | None = None,
         layout: torch.memory_format = torch.contiguous_format,
         part: slice = _WHOLE,
+        images: Images | None = None,
     ) -> None:
         if not len(labels):
             raise ValueError("a shard without samples has no batches")
@@ -75,10 +86,17 @@ class Batches(Iterator[Batch]):
         self.seed = seed
         self.batch_size = batch_size
         self._part = part
-        self._labels = labels.to(device)
+        self.num_prefetched = 0 if images is None else _NUM_PREFETCHED
+        self._device = device
+        self._labels = labels.to(device) if images is None else labels
+        self._peer_seed = zlib.crc32(tensor_to_bytes(labels[:256]))  # peers have the same seed, but other samples
+        self._later: list[Tensor] = []  # like `_upcoming`, for the following calls of `set_next_samples`
+        self._is_drawing_epochs = True
         normalise = Normaliser(scale, device=device, layout=layout)
-        self._inputs: Augmenter | UnaugmentedInputs
-        if augmentation is not None and augmentation.is_active:
+        self._inputs: Augmenter | UnaugmentedInputs | HostAugmenter
+        if images is not None:
+            self._inputs = HostAugmenter(images, inputs, augmentation or Augmentation(), normalise, device=device)
+        elif augmentation is not None and augmentation.is_active:
             self._inputs = Augmenter(inputs, augmentation, normalise, device=device)
         else:
             self._inputs = UnaugmentedInputs(inputs, normalise, device=device)
@@ -94,21 +112,41 @@ class Batches(Iterator[Batch]):
         """The number of passes over the shard so far."""
         return self.samples / self.num_samples
 
+    @property
+    def batch_seed(self) -> tuple[int, ...]:
+        """A seed for the latest batch. It differs between peers and ranks, and is the same after resuming."""
+        return self.seed, self.samples, self._peer_seed, self._part.start or 0
+
     def __next__(self) -> Batch:
-        while (num_ready := self._upcoming.shape[1]) < self.batch_size:
+        size, num_ahead = self.batch_size, self.num_prefetched if self._is_drawing_epochs else 0
+        while (num_ready := self._upcoming.shape[1]) < size * (1 + num_ahead):
             draws = self._draw_epoch_order_and_augmentation((self.samples + num_ready) // self.num_samples)
             self._upcoming = torch.cat((self._upcoming, draws), dim=1)
-        upcoming = self._upcoming[:, : self.batch_size]
-        self._upcoming = self._upcoming[:, self.batch_size :]
-        self.samples += self.batch_size
-        upcoming = upcoming[:, self._part]
-        indices = upcoming[0]
-        return self._inputs(indices, upcoming[1:]), self._labels[indices]
+        batch = self._upcoming[:, :size][:, self._part]
+        self._upcoming = self._upcoming[:, size:]
+        self.samples += size
+        if not isinstance(self._inputs, HostAugmenter):
+            return self._inputs(batch[0], batch[1:]), self._labels[batch[0]]
+        num_next = size * self.num_prefetched
+        ahead = torch.cat([self._upcoming[:, :num_next], *self._later], dim=1)[:, :num_next]
+        self._inputs.prefetch([batch, *(each[:, self._part] for each in torch.split(ahead, size, dim=1))])
+        inputs, indices = self._inputs.read(batch)
+        return inputs, copy_to_device(self._labels[indices], self._device)
 
-    def set_next_samples(self, indices: Sequence[int]) -> None:
-        """Makes the next batches consist of these samples of the shard. If they run out, random ones follow."""
-        generator = self._new_generator(self.samples, indices[0])
-        self._upcoming = self._add_augmentation(torch.tensor(indices, device="cpu"), generator)
+    def set_next_samples(self, indices: Sequence[int], *later: Sequence[int]) -> None:
+        """Makes the next batches consist of these samples of the shard. If they run out, random ones follow.
+
+        Args:
+            later: the samples that the following calls will probably give, so that their images can be read ahead.
+        """
+        draws, position = [], self.samples
+        for each in (indices, *later):
+            generator = self._new_generator(position, each[0])
+            draws.append(self._add_augmentation(torch.tensor(each, device="cpu"), generator))
+            position += len(each)
+        self._upcoming, *self._later = draws
+        self._peer_seed = indices[0]
+        self._is_drawing_epochs = False
 
     def skip(self, num_samples: int) -> None:
         """Advances by `num_samples` without building their batches."""
@@ -131,6 +169,4 @@ class Batches(Iterator[Batch]):
 
     def _add_augmentation(self, indices: Tensor, generator: torch.Generator) -> Tensor:
         draws = torch.stack([indices, *self._inputs.draw_random_parameters(len(indices), generator)])
-        device = self._labels.device
-        # A transfer from pinned memory does not wait for queued GPU work.
-        return draws if device.type == "cpu" else draws.pin_memory().to(device, non_blocking=True)
+        return copy_to_device(draws, self._labels.device)

@@ -12,11 +12,13 @@ from torchvision.datasets.utils import check_integrity
 
 from ray_gossip.config import DataConfig
 from ray_gossip.data.dataset import Dataset, OnProgress, Scale
+from ray_gossip.data.description import DataDescription
 from ray_gossip.data.node_cache import data_root, download
 from ray_gossip.errors import DataError
 
 # over the 50,000 training images
 _SCALE = Scale(mean=(0.4914, 0.4822, 0.4465), std=(0.2470, 0.2435, 0.2616))
+_CLASS_NAMES = ("airplane", "automobile", "bird", "cat", "deer", "dog", "frog", "horse", "ship", "truck")
 
 
 def load(config: DataConfig, *, on_progress: OnProgress | None = None) -> Dataset:
@@ -35,8 +37,14 @@ def load(config: DataConfig, *, on_progress: OnProgress | None = None) -> Datase
         test_inputs=_to_channels_first(test.data),
         test_labels=torch.tensor(test.targets),
         num_classes=len(train.classes),
+        class_names=tuple(train.classes),
         scale=_SCALE,
     )
+
+
+def describe(config: DataConfig) -> DataDescription:
+    """Reads no file."""
+    return DataDescription(in_shape=(3, 32, 32), num_outputs=len(_CLASS_NAMES), class_names=_CLASS_NAMES, scale=_SCALE)
 
 
 def _to_channels_first(images: np.ndarray[tuple[int, ...], np.dtype[np.uint8]]) -> torch.Tensor:

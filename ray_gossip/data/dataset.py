@@ -14,6 +14,7 @@ import torch
 from numpy.typing import NDArray
 from torch import Tensor
 
+from ray_gossip.data.images import Images
 from ray_gossip.errors import DataError
 from ray_gossip.system.tensor_memory import tensor_to_bytes
 from ray_gossip.text import format_count
@@ -33,6 +34,9 @@ class Scale:
 
     mean: tuple[float, ...]
     std: tuple[float, ...]
+
+
+IMAGENET_SCALE = Scale(mean=(0.485, 0.456, 0.406), std=(0.229, 0.224, 0.225))
 
 
 @dataclass(frozen=True, kw_only=True, eq=False)
@@ -58,6 +62,8 @@ class Dataset:
     num_classes: int | None = None  # for next-token labels, the vocabulary size; None for regression
     scale: Scale | None = None  # normalises uint8 images; if None, the model gets the inputs as they are
     notices: tuple[str, ...] = ()  # what was assumed while reading the samples; the run prints them
+    class_names: tuple[str, ...] = ()  # for `load_model` and `predict`; if empty, the numbers of the classes
+    images: Images | None = None  # internal: if set, the inputs are numbers of these images, [num_samples] int64
 
     def __post_init__(self) -> None:
         tables = [inputs for inputs in (self.train_inputs, self.test_inputs) if hasattr(inputs, "columns")]
@@ -93,6 +99,9 @@ class Dataset:
                 )
         if self.scale is not None and not self.has_images:
             raise DataError(f"scale is for images [channels, height, width], but samples are {list(self.in_shape)}")
+        object.__setattr__(self, "class_names", tuple(map(str, self.class_names)))
+        if self.class_names and len(self.class_names) != self.num_classes:
+            raise DataError(f"class_names has {len(self.class_names)} names, but num_classes={self.num_classes}")
 
     def digest(self) -> str:
         """Returns a short digest with which peers detect that their data or its order differs.
@@ -107,6 +116,8 @@ class Dataset:
             digest.update(tensor_to_bytes(labels))
             digest.update(tensor_to_bytes(inputs[indices]))
         digest.update(repr(self.scale).encode())
+        if self.images is not None:
+            digest.update(self.images.digest.encode())
         return digest.hexdigest()
 
     def _check_labels(self, name: str, labels: Tensor) -> None:
@@ -134,7 +145,7 @@ class Dataset:
     @property
     def in_shape(self) -> tuple[int, ...]:
         """The shape of one sample; (channels, height, width) for images."""
-        return tuple(self.train_inputs.shape[1:])
+        return tuple(self.train_inputs.shape[1:]) if self.images is None else self.images.shape
 
     @property
     def label_shape(self) -> tuple[int, ...]:

@@ -24,7 +24,8 @@ import torch
 from PIL import Image
 
 from ray_gossip.config import DataConfig
-from ray_gossip.data.dataset import Dataset, OnProgress, Scale
+from ray_gossip.data.dataset import IMAGENET_SCALE, Dataset, OnProgress
+from ray_gossip.data.description import DataDescription
 from ray_gossip.data.node_cache import DecodeJob, Images, data_root, download, load_or_build_cache
 from ray_gossip.errors import DataError
 from ray_gossip.text import format_count
@@ -36,8 +37,6 @@ NUM_CLASSES = 200
 NUM_VAL_PER_CLASS = 50
 SHAPE = (3, 64, 64)
 
-# The usual ImageNet statistics. Those of this subset differ by 0.01.
-_SCALE = Scale(mean=(0.485, 0.456, 0.406), std=(0.229, 0.224, 0.225))
 _REPORT_EVERY = 500  # images
 _CLASS_FOLDERS = ("val/{wnid}/images", "val/{wnid}", "val/images/{wnid}")  # layouts that common scripts produce
 
@@ -58,8 +57,17 @@ def load(config: DataConfig, *, on_progress: OnProgress | None = None) -> Datase
         test_inputs=torch.from_numpy(images[-num_test:]),
         test_labels=labels[-num_test:],
         num_classes=NUM_CLASSES,
-        scale=_SCALE,
+        class_names=describe(config).class_names,
+        scale=IMAGENET_SCALE,  # the statistics of this subset differ by 0.01
     )
+
+
+def describe(config: DataConfig) -> DataDescription:
+    """Reads no image. The classes are named by their WordNet ids, or by their numbers if the folder is gone."""
+    file = data_root(config) / NAME / "wnids.txt"
+    wnids = sorted(file.read_text(errors="replace").split()) if os.access(file, os.R_OK) else []
+    names = tuple(wnids if len(wnids) == NUM_CLASSES else map(str, range(NUM_CLASSES)))
+    return DataDescription(in_shape=SHAPE, num_outputs=NUM_CLASSES, class_names=names, scale=IMAGENET_SCALE)
 
 
 def _find_images(config: DataConfig, on_progress: OnProgress | None) -> DecodeJob:

@@ -24,7 +24,7 @@ from ray_gossip.config import Config
 from ray_gossip.config.factory import Factories
 from ray_gossip.driver.fault_injection import apply_fault
 from ray_gossip.errors import DivergedError, RayGossipError, SwarmError, UserError, to_masked_printable_line
-from ray_gossip.events.records import PeerStarted, Record
+from ray_gossip.events.records import FinishedModel, PeerStarted, Record
 from ray_gossip.system.forking.workers import apply_thread_count
 from ray_gossip.system.interrupts import terminate_after_grace_period
 from ray_gossip.system.linux import machine_id
@@ -166,6 +166,10 @@ class PeerActor:
     @ray.method(concurrency_group="control")
     def leave(self) -> None:
         self._worker.leave()
+
+    @ray.method(concurrency_group="control")
+    def finish_model(self) -> FinishedModel:
+        return self._worker.finish_model()
 
     @ray.method(concurrency_group="control")
     def next_model_chunk(self, *, is_first: bool) -> bytes:

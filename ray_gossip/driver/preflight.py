@@ -27,6 +27,7 @@ from ray_gossip.errors import ConfigError, DataError, UserError, to_masked_print
 from ray_gossip.mixing import schedule
 from ray_gossip.system import storage
 from ray_gossip.system.folders import check_writable
+from ray_gossip.system.image_folders import find_class_folders
 from ray_gossip.system.text_files import list_paths, read_text
 from ray_gossip.telemetry import RUN_FILES, has_untrained_run
 
@@ -167,7 +168,7 @@ def check_configs(
         machine = local_machine_resources()
         for swarm in [*(config.swarm for config in configs), *swarms]:
             yield from run_check_and_yield_findings("here", check_swarm_fits, swarm, [machine])
-        for config in configs:
+        for config in {(each.data.name, each.data.root, each.model.weights): each for each in configs}.values():
             yield from _check_input_files(config)
     for config in {each.data.model_dump_json(include={"name", "args"}): each for each in configs}.values():
         yield from check_text(config, is_on_cluster=address is not None)
@@ -245,6 +246,8 @@ def _check_input_files(config: Config) -> Iterator[Finding]:
             f"data.root={folder.parent}, or set data.download=true"
         )
         yield Finding("here", problem, error=DataError(problem))
+    if config.data.name == "folder" and config.data.root is not None:
+        yield from run_check_and_yield_findings("here", find_class_folders, config.data.root.expanduser())
     weights = config.model.weights
     if weights is not None and not weights.expanduser().is_file():
         problem = f"model.weights={weights}: there is no such file"

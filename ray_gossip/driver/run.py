@@ -176,7 +176,10 @@ class Run:
                 f"trained were lost; to go on, {self._terms.resume_instructions(self.run_dir)}"
             )
         with self._log.open_atomic("model.pt") as file:
-            if (source := self._supervisor.write_model(file, on_wait=self._report_driver_alive)) is None:
+            source = self._supervisor.write_model(
+                file, on_wait=self._report_driver_alive, on_written=self._log.describe_model
+            )
+            if source is None:
                 self._undo_untried_config()
                 if self._supervisor.user_error is not None and self.state.first_step_time is None:
                     raise self._supervisor.user_error

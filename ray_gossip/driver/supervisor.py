@@ -39,6 +39,7 @@ from ray_gossip.driver.placement import Placement
 from ray_gossip.errors import SwarmError, UserError, mask_secrets_for_printing
 from ray_gossip.events.pauses import Pauses
 from ray_gossip.events.records import (
+    FinishedModel,
     Notice,
     PeerDone,
     PeerFinished,
@@ -291,7 +292,13 @@ class Supervisor:
                     return snapshot
         return None
 
-    def write_model(self, file: IO[bytes], *, on_wait: Callable[[], None]) -> PeerFinished | None:
+    def write_model(
+        self,
+        file: IO[bytes],
+        *,
+        on_wait: Callable[[], None],
+        on_written: Callable[[FinishedModel], None] = lambda _: None,
+    ) -> PeerFinished | None:
         """Writes the model of a finished peer in `torch.save`'s format, and returns that peer's record, or None.
 
         Prefers the model that most peers hold. Calls `on_wait` every second while it waits.
@@ -299,7 +306,10 @@ class Supervisor:
         timeout_s = max(_MODEL_TIMEOUT_S, self._config.swarm.final_s)
         reports = [peer.finished_record for peer in self._peers if peer.finished_record and peer.actor is not None]
         for report in chain.from_iterable(group_by_final_model(reports)):
-            next_piece = self._peers[report.peer_index].actor.next_model_chunk.remote
+            actor, finished = self._peers[report.peer_index].actor, None
+            with contextlib.suppress(ray.exceptions.RayError):  # the model is worth having without its evaluation
+                finished = get_object_with_timeout(actor.finish_model.remote(), timeout_s=timeout_s, on_wait=on_wait)
+            next_piece = actor.next_model_chunk.remote
             with contextlib.suppress(ray.exceptions.RayError):
                 file.seek(0)
                 file.truncate()
@@ -308,6 +318,7 @@ class Supervisor:
                 ):
                     file.write(piece)
                 if piece is not None:  # None is a timeout; the end of the file is b""
+                    on_written(finished or FinishedModel())
                     return report
         return None
 

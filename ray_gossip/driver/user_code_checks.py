@@ -24,7 +24,7 @@ from inspect import Parameter
 from itertools import accumulate
 from typing import Any
 
-from ray_gossip.config import Config, parse
+from ray_gossip.config import Config, DataConfig, parse
 from ray_gossip.config.error_text import suggest_names
 from ray_gossip.config.factory import (
     CALLED_WITH,
@@ -92,6 +92,10 @@ def check_user_code_in_process(config: Config, *, on_import: Callable[[str], Non
     from ray_gossip.training.optimizer import check_optimizer  # imports torch
 
     check_optimizer(config.optimizer)
+    if config.model.library:
+        from ray_gossip.models.libraries import check_name
+
+        check_name(config.model)
 
 
 def check_user_code_in_subprocess(
@@ -122,7 +126,7 @@ def _functions_named_in_config(config: Config, factories: Factories) -> Iterator
         offered = dict.fromkeys(("in_shape", "num_outputs", "num_classes"))  # only the names matter here
         yield "model.factory", model.factory, partial(bind_factory_arguments, args=model.args, offered=offered)
     if data.factory is not None and factories.data is None:
-        yield "data.factory", data.factory, partial(bind_factory_arguments, args=data.factory_args, offered={})
+        yield "data.factory", data.factory, partial(_check_data_factory, data)
     if optimizer.factory is not None:
         check = partial(bind_factory_arguments, args={**optimizer.args, "params": ()}, offered=optimizer.lr_kwargs)
         yield "optimizer.factory", optimizer.factory, check
@@ -132,6 +136,10 @@ def _functions_named_in_config(config: Config, factories: Factories) -> Iterator
         yield f"train.metrics.{metric}", name, partial(check_positional_arguments, takes=CALLED_WITH)
     if train.loop is not None and factories.loop is None:
         yield "train.loop", train.loop, partial(bind_loop_arguments, argument=train.loop_args)
+
+
+def _check_data_factory(data: DataConfig, key: str, name: str, signature: inspect.Signature) -> None:
+    bind_factory_arguments(key, name, signature, args=data.factory_args(signature), offered={})
 
 
 # The subprocess
@@ -182,6 +190,8 @@ def _config_for_import_checks(config: Config, factories: Factories, *, import_mo
     """Returns the default config with those sections of `config` that only an import can check."""
     keys = [key for key, _, _ in _functions_named_in_config(config, factories)] if import_modules else []
     sections = {key.partition(".")[0] for key in keys}
+    if config.model.library and import_modules:
+        sections.add("model")
     optimizer = config.optimizer
     if optimizer.factory is None and (optimizer.name not in _KNOWN_OPTIMIZERS or optimizer.args):
         sections.add("optimizer")

@@ -9,7 +9,7 @@ from __future__ import annotations
 import dataclasses
 import functools
 import time
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import Any, Literal, NamedTuple, TypeVar
 
@@ -70,6 +70,13 @@ class PeerStarted(Record):
     pid_namespace: int = 0  # the kernel's id of the namespace in which `pid` is valid
 
 
+class FinishedModel(NamedTuple):
+    """What a peer hands over with its model."""
+
+    description: bytes | None = None  # the content of `model.json`, for the built-in loop
+    records: Sequence[Record] = ()  # the model's evaluation, unless the peer has reported that before
+
+
 class SampleCounts(NamedTuple):
     """The work that a swarm shares, as one peer knows it."""
 
@@ -106,6 +113,7 @@ class Evaluation(Record):
     accuracy: float | None  # 0..1; None if the labels are not classes
     loss: float
     metrics: Mapping[str, float] = field(default_factory=dict)  # the user's own metrics
+    num_samples: int | None = None  # the value of `train.eval_samples`, if that applies
     batch_norm: Statistics = "none"  # where the averaged model's statistics come from
 
 

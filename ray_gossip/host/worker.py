@@ -18,8 +18,17 @@ from ray_gossip.config import Config
 from ray_gossip.config.factory import NAMED
 from ray_gossip.errors import SwarmError, to_masked_printable_line
 from ray_gossip.events.causes import Cause, Code, describe_causes
-from ray_gossip.events.records import Evaluating, Notice, PeerFinished, PeerLeft, PeerStarted, Record
-from ray_gossip.host.builtin_loop import BuiltinLoop
+from ray_gossip.events.records import (
+    Evaluating,
+    Evaluation,
+    FinishedModel,
+    Notice,
+    PeerFinished,
+    PeerLeft,
+    PeerStarted,
+    Record,
+)
+from ray_gossip.host.builtin_host import BuiltinLoop
 from ray_gossip.host.followers import FollowerProcesses, follower_context
 from ray_gossip.host.user_loop import UserLoop
 from ray_gossip.host.watchdog import Watchdog, format_thread_stacks, hang_limit_s
@@ -214,6 +223,15 @@ class Worker:
         """Asks the loop to end at its next step and to leave the swarm, which goes on."""
         self.session.is_moving = True
         self.stop()
+
+    def finish_model(self) -> FinishedModel:
+        """Prepares the model for saving, after the loop has ended. Only the built-in loop has something to do."""
+        if isinstance(self._loop, UserLoop):
+            return FinishedModel()
+        set_current_device(self.session.device)
+        self._loop.finish_model()
+        records = [each for each in self._take_records() if isinstance(each, (Evaluation, Notice))]
+        return FinishedModel(self._loop.describe_data(), records)
 
     def serialized_model_chunks(self) -> Iterator[bytes]:
         """Yields the model's state_dict in the format of `torch.save`, piece by piece."""

@@ -23,6 +23,7 @@ from ray_gossip.training.optimizer_state import (
     optimizer_signature,
 )
 from ray_gossip.training.sharded_state import is_sharded, shard_like
+from ray_gossip.training.trainer import Trainer
 
 _PLAIN_TYPES = (bool, int, float, str, bytes, type(None))
 # Raised by loading another model's state.
@@ -35,14 +36,14 @@ class LoopCheckpointState:
     Args:
         state: a result of the method `state_dict`, or None for a new run.
         positions: see `PeerWork`.
-        load_more: gets the whole state, for the built-in loop's own entries.
+        trainer: of the built-in loop. It saves the optimizer itself, because its settings come from the config.
 
     Attributes:
         local_step: the step at which the state was saved.
         user_state: what the loop added to the state. None for a new run.
         averaging_state: the reference parameters and the outer momentum.
         round: the latest round that had begun.
-        generation: of the weights.
+        generation: of the weights. None for the built-in loop, which never changes them by itself.
         check_memory: called with a number of bytes before they are copied. It may raise if memory is short.
         gather: returns all of a DTensor in host memory.
     """
@@ -54,15 +55,16 @@ class LoopCheckpointState:
         *,
         state: Mapping[str, Any] | None = None,
         positions: Sequence[Sequence[Mapping[str, Any]]] = (),
-        load_more: Callable[[Mapping[str, Any]], None] = lambda _: None,
+        trainer: Trainer | None = None,
     ) -> None:
         self._model = model
         self._optimizer = optimizer
+        self._trainer = trainer
         self.positions = positions
         self._checked_values = set[tuple[str, type]]()
         self.local_step = 0
         self.round = -1
-        self.generation = 0
+        self.generation: int | None = None
         self.user_state: dict[str, Any] | None = None
         self.averaging_state: Tensor | None = None
         self.check_memory: Callable[[int], None] = lambda _: None
@@ -70,7 +72,8 @@ class LoopCheckpointState:
         self._random: Mapping[str, Any] | None = None
         if state is not None:
             self._load(state)
-            load_more(state)
+            if trainer is not None:
+                trainer.load_state_dict(state)
 
     @classmethod
     def from_state_dict(
@@ -104,12 +107,24 @@ class LoopCheckpointState:
         try:
             if rank > 0 or not resumed.is_same_shard:  # processes that load one file need different random numbers
                 state["random"] = None
+            state["samples"] = resumed.samples
+            if not resumed.is_same_shard:
+                state["position"] = 0
             return cls(model, optimizer, state=state, positions=positions, **options)
         except _MISMATCH_ERRORS as error:
             raise UserError(
                 f"checkpoint {resumed.checkpoint_step} was saved from a different "
                 f"model or optimizer: {error_message_as_one_line(error)}"
             ) from error
+
+    @classmethod
+    def from_snapshot(cls, trainer: Trainer, state: Mapping[str, Any], *, is_own: bool) -> LoopCheckpointState:
+        """Loads the state of a peer of the built-in loop: this one's before it moved, or one of another swarm."""
+        common = {key: value for key, value in state.items() if key not in ("random", "data_digest")}
+        saved = cls(trainer.model, None, state=common, positions=[saved_positions(state)], trainer=trainer)
+        if not is_own:
+            saved.averaging_state = None
+        return saved
 
     def restore_averaging_state(self, engine: GossipEngine) -> None:
         if self.averaging_state is not None:
@@ -146,10 +161,14 @@ class LoopCheckpointState:
         Raises:
             UserError: a value cannot be loaded again with `weights_only=True`.
         """
+        trainer = self._trainer
+        with contextlib.nullcontext() if trainer is None else trainer.optimizer_eval_mode():
+            model = self._model_state(may_skip=on_optimizer_error is not None)
+            of_trainer = {} if trainer is None else copy_state_to_cpu(trainer.state_dict(), check=self.check_memory)
         return {
             "local_step": local_step,
             "samples": samples,
-            "model": self._model_state(may_skip=on_optimizer_error is not None),
+            "model": model,
             "optimizer": self._optimizer_state(on_optimizer_error),
             "optimizer_kind": None if self._optimizer is None else optimizer_signature(self._optimizer),
             "random": random_states(),
@@ -157,6 +176,7 @@ class LoopCheckpointState:
             "averaged": [*averaged],
             "samplers": [*positions],
             "own": self._copy_own_state(own),
+            **of_trainer,
         }
 
     def check_own_state(self, own: Mapping[str, Any]) -> None:
@@ -221,7 +241,7 @@ class LoopCheckpointState:
         self.user_state = dict(state.get("own", {}))
         self.averaging_state = kept
         self.round = int(state.get("round", -1))
-        self.generation = int(state.get("generation", 0))
+        self.generation = int(state.get("generation", 0)) if self._trainer is None else None
 
     def _select_own_shards(self, state: Mapping[str, Any]) -> dict[str, Any]:
         """Returns the state with this rank's parts of the whole tensors that it holds."""

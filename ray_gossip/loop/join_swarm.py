@@ -2,10 +2,11 @@
 
 from __future__ import annotations
 
+import contextlib
 import gc
 import os
 import secrets
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import replace
 from pathlib import Path
 from typing import Any
@@ -25,7 +26,6 @@ from ray_gossip.config import Config, replace_values, to_config
 from ray_gossip.config.gossip import PLAIN_MEAN
 from ray_gossip.errors import UserError
 from ray_gossip.events.records import Notice
-from ray_gossip.gossip.engine import GossipEngine
 from ray_gossip.link.network_client import NetworkClient
 from ray_gossip.loop.checkpoint_state import LoopCheckpointState
 from ray_gossip.loop.invitations import Invitations
@@ -218,59 +218,64 @@ def join_without_driver(
         has_dialed_swarm = initial_peers and invitations is None
         if has_dialed_swarm and not (saved.local_step and engine.joiner.can_become_initial_peer()):
             return engine.join_and_load_model(num_initial_peers=founders)
-        return start_swarm(engine, saved, num_initial_peers=founders)
+        return _start_swarm(client, saved, num_initial_peers=founders)
 
     try:
         if peer.call_on_rank_zero(lambda _: saved.local_step) != saved.local_step:
             raise UserError("join(resumed=...) differs from that of rank 0: pass the same state in every rank")
-        _enter_swarm_and_start_peer(peer, optimizer, enter, founders=founders, num_ranks=state.ranks.size)
+        with _watching_user_loop(peer, optimizer):
+            _enter_swarm(peer, enter, founders=founders, num_ranks=state.ranks.size)
     except BaseException:
         peer.leave(agree=False)
         raise
     return peer
 
 
-def start_swarm(engine: GossipEngine, saved: LoopCheckpointState, *, num_initial_peers: int) -> int:
+def _start_swarm(client: SwarmClient, saved: LoopCheckpointState, *, num_initial_peers: int) -> int:
     """Starts a swarm with the other initial peers, or resumes one from their saved models. Returns the local step."""
+    engine = client.gossip_engine
     # Its untrained model would undo some of the others' training.
     if saved.user_state is None and engine.joiner.has_swarm_already_started():
-        local_step = engine.join_running_swarm()
+        local_step = client.engine.join_running_swarm()
         text = f"the other peers started without it, so it continues from their model at local step {local_step}"
         engine.notices.append(Notice.create(text))
         return local_step
     saved.restore_averaging_state(engine)
-    if saved.local_step:
+    if saved.local_step and saved.generation is not None:
         engine.joiner.set_generation(saved.generation)  # initial peers without saved weights take over this peer's
-    engine.join(
+    client.engine.join(
         num_initial_peers=num_initial_peers, local_step=saved.local_step, has_swarm_model=saved.user_state is not None
     )
     return engine.first_step
 
 
-def _enter_swarm_and_start_peer(
-    peer: LoopPeer,
-    optimizer: Optimizer | None,
-    enter: Callable[[SwarmClient], int],
-    *,
-    founders: int = 1,
-    num_ranks: int = 1,
-) -> None:
+@contextlib.contextmanager
+def _watching_user_loop(peer: LoopPeer, optimizer: Optimizer | None) -> Iterator[None]:
+    """Surrounds the entry into a swarm with the hooks that an unknown loop needs."""
     for name in ("step", "saw", "report", "checkpoint"):  # a compiled training step may call them
         setattr(peer, name, torch.compiler.disable(getattr(peer, name)))  # not as decorators: it imports the compiler
     observe_other_optimizers(peer, optimizer, LoopPeer.record_optimizer_step)
-    local_step = peer.call_on_rank_zero(enter)
+    yield
     peer.watch_weight_loads()
+    if peer.swarm_client is not None:
+        warn_of_uncounted_steps(peer, optimizer, peer.swarm_client.output.notify)
+
+
+def _enter_swarm(
+    peer: LoopPeer, enter: Callable[[SwarmClient], int], *, founders: int = 1, num_ranks: int, **work: Any
+) -> None:
+    local_step = peer.call_on_rank_zero(enter)
     if peer.swarm_client is None:
         peer.begin_at(local_step)
         return
     slot = peer.swarm_client.network.identity.slot
     num_peers = max(slot.swarm_settings.num_peers, founders)
-    is_first_start = slot.peer_index < num_peers and not slot.incarnation and not local_step and peer.resumed is None
+    has_same_position = work.get("is_current") or (not local_step and peer.resumed is None)  # as the other peers
+    is_first_start = slot.peer_index < num_peers and not slot.incarnation and bool(has_same_position)
     if num_peers == 1 and not slot.swarm_settings.has_driver:  # under torchrun, the first to join is not alone for long
         num_processes = distributed.get_world_size() if distributed.is_initialized() else 1
         num_peers = max(num_processes // num_ranks, peer.world_size)
-    peer.begin_at(local_step, num_peers=num_peers, is_first_start=is_first_start)
-    warn_of_uncounted_steps(peer, optimizer, peer.swarm_client.output.notify)
+    peer.begin_at(local_step, num_peers=num_peers, is_first_start=is_first_start, **work)
 
 
 # Under a driver
@@ -299,28 +304,65 @@ def _join_driver_swarm(
         else LoopCheckpointState.from_checkpoint(model, optimizer, resumed, rank=rank)
     )
     state = _build_loop_state(averaged, optimizer, ranks, session.config)
+    client = connect_session(session, state.averaged)
+    peer = create_session_peer(session, state, client, saved, optimizer=optimizer, ddp_models=ddp_models)
+    with _watching_user_loop(peer, optimizer):
+        enter_session_swarm(session, peer, saved, is_late=session.identity.slot.incarnation > 0)
+    return peer
+
+
+# The three steps of joining in a session. The built-in loop takes them one by one, because engine=hivemind must fork on
+# the main thread, and before the model is on its GPU.
+
+
+def connect_session(session: Session, averaged: ModelState, *, data: str = "") -> SwarmClient | None:
+    """Returns None in the other ranks than 0."""
+    if session.network is None:
+        return None
+    return SwarmClient(session.config, session.network, averaged, session=session, node=session.node, data=data)
+
+
+def create_session_peer(
+    session: Session, state: LoopState, client: SwarmClient | None, saved: LoopCheckpointState, **options: Any
+) -> LoopPeer:
     saved.check_memory = check_memory_for_copy  # skips a checkpoint for which there is no memory
-    client = None
-    if session.network is not None:
-        client = SwarmClient(session.config, session.network, state.averaged, session=session, node=session.node)
-    session.peer = peer = LoopPeer(
-        state, client, saved, optimizer=optimizer, session=session, seed=session.config.seed, ddp_models=ddp_models
-    )
+    session.peer = peer = LoopPeer(state, client, saved, session=session, seed=session.config.seed, **options)
     session.take_progress = peer.progress
+    peer.local_step = saved.local_step
     if (own := peer.resumed) is not None:  # it may have no steps left, and so never call `checkpoint`
         session.get_checkpoint_state = lambda: peer.checkpoint_state(own)
         session.state_step = saved.local_step
+    return peer
+
+
+def enter_session_swarm(
+    session: Session,
+    peer: LoopPeer,
+    saved: LoopCheckpointState,
+    *,
+    is_late: bool,
+    is_current: bool = False,
+    **work: Any,
+) -> None:
+    """Starts the swarm with the other initial peers, or joins it if it runs already.
+
+    Args:
+        is_current: `saved` holds the swarm's latest model and position, so the peer downloads none.
+        work: arguments of `PeerWork`.
+    """
 
     def enter(client: SwarmClient) -> int:
-        if session.identity.slot.incarnation:
-            peer.local_step = client.gossip_engine.join_running_swarm()
+        if is_late:
+            saved.restore_averaging_state(client.gossip_engine)
+            peer.local_step = client.engine.join_running_swarm(own_step=saved.local_step if is_current else None)
         else:
-            peer.local_step = start_swarm(client.gossip_engine, saved, num_initial_peers=session.num_initial_peers)
-        session.queue_records(session.peer_started_record())  # only now is there a model to describe
+            peer.local_step = _start_swarm(client, saved, num_initial_peers=session.num_initial_peers)
+        # Only the built-in loop's initial peers had their model when the driver asked for this record.
+        if session.config.train.loop is not None or session.identity.slot.incarnation or not session.is_supervised:
+            session.queue_records(session.peer_started_record())
         return peer.local_step
 
-    _enter_swarm_and_start_peer(peer, optimizer, enter, num_ranks=state.ranks.size)
-    return peer
+    _enter_swarm(peer, enter, num_ranks=session.ranks.size, is_current=is_current, **work)
 
 
 def _select_ranks(session: Session, group: distributed.ProcessGroup | None) -> RankGroup:

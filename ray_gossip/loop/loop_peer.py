@@ -22,7 +22,7 @@ from torch.optim.lr_scheduler import LRScheduler
 from ray_gossip.checkpoints.writer import WITHOUT_FILE
 from ray_gossip.codec.round_result import FinalResult
 from ray_gossip.errors import UserError
-from ray_gossip.events.records import Outcome, Progress, Record, RoundReport, SampleCounts
+from ray_gossip.events.records import Outcome, Progress, RoundReport, SampleCounts
 from ray_gossip.loop.checkpoint_state import LoopCheckpointState
 from ray_gossip.loop.session import Session, check_not_a_shard, note_sign_of_life
 from ray_gossip.loop.stderr_reporter import NO_STEPS, exit_messages
@@ -101,6 +101,7 @@ class LoopPeer:
         self.final: FinalResult | None = None
         self.earlier: Iterable[LoopPeer] = ()
         self.has_begun = False
+        self.has_finished_steps = False
         self.has_left = False
         self._has_warned_after_leaving = False
         self.has_stepped_or_left = threading.Event()
@@ -182,7 +183,6 @@ class LoopPeer:
             is_first_start: it is an initial peer, and has no saved position that the others lack.
             work: arguments of `PeerWork`.
         """
-        self.has_begun = True
         self._num_peers = self.call_on_rank_zero(lambda _: num_peers)
         if local_step > self._checkpoint_state.local_step:
             self._late_join_step = local_step
@@ -193,9 +193,10 @@ class LoopPeer:
         if self.swarm_client is not None:
             self.swarm_client.forward_reports()
             self.swarm_client.drift_check = DriftCheck(self.averaged, self._optimizer)
-            work = {"saved": self._checkpoint_state.positions, "on_wait": self._serve_while_waiting} | work
+            work |= {"saved": self._checkpoint_state.positions, "on_wait": self._serve_while_waiting}
             self.swarm_client.start_sharing(is_first_start=is_first_start, notify=self.notify, **work)
         self._checkpoint_state.restore_rng_and_hook_optimizer()
+        self.has_begun = True
 
     def watch_weight_loads(self) -> None:
         """Makes the engine notice from now on when the loop loads weights. Internal."""
@@ -469,11 +470,12 @@ class LoopPeer:
     ) -> dict[str, Any]:
         assert self.swarm_client is not None
         network, engine = self.swarm_client.network, self.swarm_client.gossip_engine
+        saved_positions = next(iter(self._checkpoint_state.positions), ())
         return self._checkpoint_state.state_dict(
             own,
             local_step=self.local_step,
             samples=self._total_samples,
-            positions=self.swarm_client.work.state_dicts(),
+            positions=self.swarm_client.work.state_dicts() if self.has_begun else saved_positions,
             averaging_state=engine.copy_averaging_state(),
             averaged=self.averaged.averaged_names(),
             on_optimizer_error=on_optimizer_error,
@@ -544,7 +546,10 @@ class LoopPeer:
             if self.swarm_client is not None:
                 self.swarm_client.stop_sampling()
             if agree:
-                self.final = self.call_on_rank_zero(self._run_final_round)
+                if self.local_step == 0:
+                    self.notify(NO_STEPS)
+                self.finish_round()
+                self.take_final_average()
             if self._state.is_sharded:
                 if agree or self._is_safe_to_read_model():
                     self._gather_final_model()
@@ -561,7 +566,20 @@ class LoopPeer:
                 self._session.store_final_model(self.model, self.status.present)
         return self.final.outcome if self.final is not None else None
 
-    def progress(self) -> Sequence[Record]:
+    def finish_round(self) -> None:
+        """Applies the round in flight, after the last step. It is the first part of `leave`. Internal."""
+        self.has_finished_steps = True
+        with self._state.lock.hold():
+            self.call_on_rank_zero(lambda client: client.finish_round(self.local_step))
+
+    def take_final_average(self) -> None:
+        """Waits for the other peers, and averages with them. It is the second part of `leave`. Internal."""
+        self.call_on_rank_zero(lambda client: client.wait_for_driver_peers(self.local_step))
+        with self._state.lock.hold():
+            self._state.prepare_final_average()
+            self.final = self.call_on_rank_zero(self._run_final_round)
+
+    def progress(self) -> Sequence[Progress]:
         """Returns a record of the steps since the last call, or none if nothing has changed."""
         work = self.sample_counts
         if self.local_step == self._reported_step and work == self._reported_work:
@@ -663,7 +681,8 @@ class LoopPeer:
 
     def _serve_while_waiting(self) -> None:
         assert self.swarm_client is not None
-        self.swarm_client.serve_while_waiting(self.local_step)
+        with self._state.lock.hold():
+            self.swarm_client.serve_while_waiting(self.local_step)
 
     def notify(self, text: str) -> None:
         """Tells the user, in rank 0. Internal."""
@@ -750,10 +769,6 @@ class LoopPeer:
             self.swarm_client.output.notify("the loop trains on after leave(), so its steps are no longer averaged")
 
     def _run_final_round(self, client: SwarmClient) -> FinalResult:
-        if self.local_step == 0:
-            client.output.notify(NO_STEPS)
-        client.finish_round(self.local_step)
-        client.wait_for_driver_peers(self.local_step)
         final = client.run_final_round(self.local_step)
         if not isinstance(client.output, Session):  # a driver prints a summary
             for text in exit_messages(final, client.status().rounds, has_met=client.output.has_seen_other_peer):

@@ -284,6 +284,7 @@ class Session:
         self.get_checkpoint_state = state
         self.state_step = local_step
         if self.stopping.is_set():
+            self.report_progress()  # the driver counts the samples up to the last checkpoint
             deadline = self._save_deadline
             self._save_deadline = -math.inf
             if self.checkpoint_saver is not None:

@@ -6,9 +6,8 @@ It runs in the training process.
 from __future__ import annotations
 
 import math
-from collections.abc import Mapping
+from collections.abc import Callable
 from importlib import import_module
-from pathlib import Path
 
 import torch
 from torch import nn
@@ -17,10 +16,11 @@ from torch.nn.parameter import is_lazy
 from ray_gossip.config import ModelConfig
 from ray_gossip.config.factory import Factory, call_factory, import_callable
 from ray_gossip.errors import ConfigError, UserError
+from ray_gossip.models import libraries
 from ray_gossip.models.gpt import GPT
+from ray_gossip.models.resnet7 import ResNet7
 from ray_gossip.training.eval_mode import eval_mode
 from ray_gossip.training.model_state import ModelState
-from ray_gossip.training.named_tensors import strip_wrapper_prefix, unwrap_model
 
 
 def build(
@@ -32,6 +32,7 @@ def build(
     seed: int,
     factory: Factory | None = None,
     input_type: torch.dtype = torch.float32,
+    loads_pretrained: bool = False,
 ) -> nn.Module:
     """Builds the model that `model.name` or `model.factory` names, on the CPU.
 
@@ -43,6 +44,7 @@ def build(
         num_outputs: the number of outputs per sample. Default: `num_classes`.
         factory: takes precedence over the function that `model.factory` names.
         input_type: the dtype of the dummy batch that initializes lazy modules.
+        loads_pretrained: fetch the weights of `model.pretrained`. A model that will load others does not need them.
 
     Raises:
         ConfigError: the built-in model does not suit the samples, the factory fails, or its model cannot be averaged.
@@ -54,13 +56,14 @@ def build(
         torch.default_generator.manual_seed(seed)
         if config.factory is None:
             with torch.device("cpu"):
-                return _build_builtin_model(config, in_shape=in_shape, num_outputs=num_outputs)
+                return _build_builtin_model(config, in_shape, num_outputs, loads_pretrained=loads_pretrained)
         classes = {} if num_classes is None else {"num_classes": num_classes}
         offered = {"in_shape": in_shape, "num_outputs": num_outputs, **classes}
         factory = factory or import_callable("model.factory", config.factory)
+        args = {"num_classes": num_outputs} | config.args if _hides_num_classes(factory, config) else config.args
         with torch.device("cpu"):  # after the import, which may call torch.set_default_device
             model: nn.Module = call_factory(
-                "model.factory", config.factory, factory, returns=nn.Module, args=config.args, offered=offered
+                "model.factory", config.factory, factory, returns=nn.Module, args=args, offered=offered
             )
             _initialize_lazy_modules(model, torch.zeros(2, *in_shape, dtype=input_type))
     for name, tensor in [*model.named_parameters(), *model.named_buffers()]:
@@ -72,7 +75,9 @@ def build(
     return model
 
 
-def _build_builtin_model(config: ModelConfig, *, in_shape: tuple[int, ...], num_outputs: int) -> nn.Module:
+def _build_builtin_model(
+    config: ModelConfig, in_shape: tuple[int, ...], num_outputs: int, *, loads_pretrained: bool
+) -> nn.Module:
     """Builds the built-in model that `model.name` names."""
     if config.name == "gpt":
         return GPT(in_shape, num_outputs, **config.args)
@@ -88,31 +93,26 @@ def _build_builtin_model(config: ModelConfig, *, in_shape: tuple[int, ...], num_
         )
     if config.name in _SMALL_MODELS:
         return _SMALL_MODELS[config.name](in_shape, num_outputs)
+    if config.library:
+        return libraries.build(config, in_shape=in_shape, num_outputs=num_outputs, loads_pretrained=loads_pretrained)
+    norm: Callable[[int], nn.Module] = _group_norm if config.norm == "group" else nn.BatchNorm2d
+    if config.name == "resnet7":
+        return ResNet7(in_shape[0], num_outputs, norm)
     resnets = import_module("ray_gossip.models.resnets")  # imported late, because torchvision takes 2 s
-    network: nn.Module = resnets.build(config, in_shape=in_shape, num_outputs=num_outputs)
+    network: nn.Module = resnets.build(config, in_shape=in_shape, num_outputs=num_outputs, norm=norm)
     return network
 
 
-def load_weights(model: nn.Module, path: Path) -> None:
-    """Loads the file that `model.weights` names. Raises ConfigError if it is unreadable or does not fit the model."""
-    try:
-        if path.suffix == ".safetensors":
-            state = import_module("safetensors.torch").load_file(path.expanduser())
-        else:
-            state = torch.load(path.expanduser(), map_location="cpu", weights_only=True)
-    except Exception as error:  # torch raises many types for an invalid file
-        reason = str(error).strip().partition("\n")[0] or type(error).__name__
-        raise ConfigError(f"model.weights={path} cannot be read: {reason}") from error
-    if not isinstance(state, Mapping) or not all(isinstance(value, torch.Tensor) for value in state.values()):
-        raise ConfigError(f"model.weights={path} holds no state_dict: write it by torch.save(model.state_dict(), ...)")
-    if any(value.isnan().any() for value in state.values()):
-        raise ConfigError(f"model.weights={path} holds NaN: the training that wrote it had diverged")
-    model = unwrap_model(model)
-    try:
-        model.load_state_dict(strip_wrapper_prefix(state, model))
-    except RuntimeError as error:
-        reason = " ".join(map(str.strip, str(error).splitlines()[1:]))
-        raise ConfigError(f"model.weights={path} does not fit this model: {reason}") from error
+def _hides_num_classes(factory: Factory, config: ModelConfig) -> bool:
+    """The functions of torchvision and timm take `num_classes` through **kwargs. torchvision's weights fix it."""
+    module = getattr(factory, "__module__", None) or ""
+    has_weights = config.args.get("weights") or config.args.get("pretrained")
+    return module.startswith("timm.") or (module.startswith("torchvision.models.") and not has_weights)
+
+
+def _group_norm(channels: int) -> nn.Module:
+    """Returns GroupNorm (Wu and He, 2018) with 32 groups, or fewer so that each has at least 4 channels."""
+    return nn.GroupNorm(min(32, max(1, channels // 4)), channels)
 
 
 def check_model_can_be_averaged(model: nn.Module, *, called: str) -> None:

@@ -1,4 +1,4 @@
-"""ResNets for small images, built from torchvision's classes. No other module imports torchvision's models."""
+"""ResNets for small images, built from torchvision's classes."""
 
 from __future__ import annotations
 
@@ -14,9 +14,10 @@ from ray_gossip.config import ModelConfig
 _MAX_POOL_MIN_SIZE = 64
 
 
-def build(config: ModelConfig, *, in_shape: tuple[int, ...], num_outputs: int) -> nn.Module:
+def build(
+    config: ModelConfig, *, in_shape: tuple[int, ...], num_outputs: int, norm: Callable[[int], nn.Module]
+) -> nn.Module:
     """Builds resnet18, resnet20 or resnet50 for images of `in_shape`: (channels, height, width)."""
-    norm: Callable[[int], nn.Module] = _group_norm if config.norm == "group" else nn.BatchNorm2d
     if config.name == "resnet20":
         return ResNet20(in_shape[0], num_outputs, norm)
     if config.name == "resnet18":
@@ -75,8 +76,3 @@ def _stem_convolution(in_channels: int, channels: int) -> nn.Module:
     stem = nn.Conv2d(in_channels, channels, 3, padding=1, bias=False)
     nn.init.kaiming_normal_(stem.weight, mode="fan_out", nonlinearity="relu")
     return stem
-
-
-def _group_norm(channels: int) -> nn.Module:
-    """Returns GroupNorm (Wu and He, 2018) with 32 groups, or fewer so that each has at least 4 channels."""
-    return nn.GroupNorm(min(32, max(1, channels // 4)), channels)

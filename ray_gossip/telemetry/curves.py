@@ -71,7 +71,7 @@ def custom_scalars_layout(config: Config) -> Any:
     if config.train.loop is None:
         measures |= {} if config.train.loss == "mse" else {"eval/accuracy": "accuracy on the test split"}
         measures |= {"eval/loss": "loss on the test split", "train/loss": "training loss"}
-        measures |= {f"eval/{name}": f"{name} on the test split" for name in config.train.metrics}
+        measures |= {f"eval/{name}": f"{name} on the test split" for name in config.train.metric_names}
     learning = [
         _mean_min_max_chart(f"{title}: mean, lowest and highest of the peers", tag) for tag, title in measures.items()
     ]
@@ -314,13 +314,14 @@ class CurveBuilder:
 
     def _collect_latest_records(self, kind: str, record: _Measure) -> Sequence[_Measure]:
         """Returns the latest record of every peer once each training peer has sent a new one, and nothing before."""
+        if kind == "merged":  # one peer evaluates the averaged model; an external one may have ended early and alone
+            return [record] if record.peer_index in self._state.initial_peers else ()
         latest, updated = self._latest[kind], self._updated[kind]
         latest[record.peer_index] = record
         updated.add(record.peer_index)
 
         def is_awaited(peer: PeerState) -> bool:
-            is_expected = self._is_unfinished_initial_peer(peer) if kind == "merged" else peer.is_training
-            return is_expected and peer.peer_index not in updated
+            return peer.is_training and peer.peer_index not in updated
 
         if self._state.any_peer_matches(f"awaited for {kind}", is_awaited):
             return ()

@@ -667,7 +667,9 @@ class WorseAveragedModelDetector(Detector):
         if merged is None or merged.accuracy is None or len(accuracies) < 2:
             return
         mean = math.fsum(accuracies) / len(accuracies)
-        if merged.accuracy < mean - self.MAX_DROP:
+        num_samples = min(peer.evaluation.num_samples or math.inf for peer in peers if peer.evaluation)
+        sampling_error = math.sqrt(mean * (1 - mean) / num_samples)  # the peers may see only a part of the test split
+        if merged.accuracy < mean - self.MAX_DROP - 2 * sampling_error:
             key = "optimizer.lr" if self.gossip.has_auto_interval else _interval_config_key(self.gossip)
             also = ", or raise train.recalibrate_samples" if merged.batch_norm != "none" else ""
             self.warn(

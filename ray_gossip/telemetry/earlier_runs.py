@@ -15,7 +15,14 @@ from ray_gossip.system.storage import write_atomically
 from ray_gossip.telemetry.saved_state import STATE_FILE
 
 _TRAINING_EVENTS = {kind.__name__ for kind in (Progress, Evaluation, Reported, RoundReport, PeerFinished)}
-_FILES = ("config.yaml", "summary.json", "model.pt", STATE_FILE, "events.jsonl")  # the log identifies a run: it is last
+_FILES = (
+    "config.yaml",
+    "summary.json",
+    "model.pt",
+    "model.json",
+    STATE_FILE,
+    "events.jsonl",
+)  # the log identifies a run: it is last
 _CURVES = ("swarm/events.out.tfevents.*", "peer-[0-9]*/events.out.tfevents.*")
 _CHECKPOINTS = f"checkpoints/{'[0-9]' * 9}"
 _MAX_UNTRAINED_BYTES = 1_000_000  # of events.jsonl; a run that never trained has only a few lines with tracebacks

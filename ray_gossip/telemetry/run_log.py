@@ -16,7 +16,7 @@ from typing import IO, TYPE_CHECKING, Any
 
 from ray_gossip.config import dump
 from ray_gossip.errors import SwarmError, mask_secrets_for_printing
-from ray_gossip.events.records import Notice, PeerLost, PeerStarted, Record, to_json
+from ray_gossip.events.records import FinishedModel, Notice, PeerLost, PeerStarted, Record, to_json
 from ray_gossip.system.storage import AppendOnlyFile, open_atomic
 from ray_gossip.telemetry.curves import (
     CurveBuilder,
@@ -98,7 +98,7 @@ def figure_to_png(figure: Figure) -> bytes:
 
 
 # The files that a run overwrites in its folder.
-RUN_FILES = ("events.jsonl", "config.yaml", "summary.json", "model.pt", STATE_FILE)
+RUN_FILES = ("events.jsonl", "config.yaml", "summary.json", "model.pt", "model.json", STATE_FILE)
 
 _KEEP_ALL: Mapping[str, int] = {}
 _HEARTBEAT_S = 5.0
@@ -209,6 +209,13 @@ class RunLog:
                 self._events.write(f"{dump_json(to_json(each))}\n".encode(errors=_ESCAPED))
                 for of_run in points:
                     self._add_scalars(of_run, wall_time=each.wall_time)
+
+    def describe_model(self, finished: FinishedModel) -> None:
+        """Writes `model.json`, and logs the records that come with the saved model."""
+        for record in finished.records:
+            self.write(record)
+        if finished.description is not None:
+            self.save_file("model.json", finished.description)
 
     def write_summary(self, *, model: Path | None = None) -> Summary:
         """Logs the warnings about the end of the run, writes `summary.json`, and returns its content.

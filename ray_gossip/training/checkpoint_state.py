@@ -13,7 +13,6 @@ import numpy as np
 import torch
 
 from ray_gossip.training.device import gpu_random_states, set_gpu_random_states
-from ray_gossip.training.trainer import Trainer
 
 _PIECE_BYTES = 2**26
 
@@ -44,11 +43,9 @@ def serialize_in_chunks(state: Mapping[str, Any]) -> Iterator[bytes]:
         raise error
 
 
-def serialize_snapshot(trainer: Trainer, **more: Any) -> bytes:
-    """Serializes the trainer's state and further values. Call it between two local steps."""
+def serialize_snapshot(state: Mapping[str, Any]) -> bytes:
     buffer = io.BytesIO()
-    with trainer.optimizer_eval_mode():
-        torch.save(trainer.state_dict() | more, buffer)
+    torch.save(state, buffer)
     return buffer.getvalue()
 
 

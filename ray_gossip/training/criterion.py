@@ -39,6 +39,7 @@ class Criterion:
     def __init__(self, train: TrainConfig, dataset: Dataset) -> None:
         self._name = train.loss
         self._dataset = dataset
+        self._train = train
         if train.loss == "cross_entropy" and dataset.num_classes is None:
             raise ConfigError("train.loss=cross_entropy is for classes, but the labels are numbers: set train.loss=mse")
         if train.loss == "mse" and dataset.num_classes is not None:
@@ -70,9 +71,10 @@ class Criterion:
         if self._name == "cross_entropy":
             logits, classes = _flatten_labels(outputs, labels)
             if labels.dim() == 1:
-                return F.cross_entropy(logits, classes)
+                return F.cross_entropy(logits, classes, label_smoothing=self._train.label_smoothing)
             # Not reduction="mean", which is 0 / 0 if all labels are ignored.
-            return F.cross_entropy(logits, classes, reduction="sum") / (classes != IGNORED).sum().clamp(min=1)
+            total = F.cross_entropy(logits, classes, reduction="sum", label_smoothing=self._train.label_smoothing)
+            return total / (classes != IGNORED).sum().clamp(min=1)
         return F.mse_loss(outputs, labels)
 
     @torch.no_grad()
@@ -84,6 +86,9 @@ class Criterion:
         if self.can_compute_accuracy(outputs, labels):
             logits, classes = _flatten_labels(outputs, labels)
             sums["accuracy"] = BatchSum((logits.argmax(dim=1) == classes).sum(), count)
+            if self._train.top_k is not None:
+                likeliest = logits.topk(min(self._train.top_k, logits.shape[1])).indices
+                sums[self._train.top_k_name] = BatchSum((likeliest == classes[:, None]).sum(), count)
         if self._name == "cross_entropy":
             sums["loss"] = BatchSum(F.cross_entropy(*_flatten_labels(outputs, labels), reduction="sum"), count)
         else:
@@ -126,8 +131,8 @@ class Criterion:
     def can_compute_accuracy(self, outputs: Any, labels: Tensor) -> bool:
         return isinstance(outputs, Tensor) and outputs.shape == (*labels.shape, self._dataset.num_classes)
 
-    def check_outputs(self, outputs: Any, labels: Tensor, *, in_shape: list[int], model: str) -> None:
-        """Tries the loss on the outputs for a few samples. Raises ConfigError if it fails.
+    def check_outputs(self, outputs: Any, labels: Tensor, *, in_shape: list[int], model: str) -> list[str]:
+        """Tries the loss on the outputs for a few samples, and returns notices. Raises ConfigError if it fails.
 
         Args:
             in_shape: the shape of their inputs, for the error message.
@@ -138,7 +143,17 @@ class Criterion:
                 raise ConfigError(f"train.loss={self._name} has no gradient: compute it from the model's outputs")
         elif problem := self._describe_shape_mismatch(self._outputs_to_float32(outputs, labels), labels):
             raise ConfigError(f"{model}: for inputs {in_shape} {problem}")
-        self.batch_loss_and_accuracy_sums(outputs, labels)
+        if "accuracy" in self.batch_loss_and_accuracy_sums(outputs, labels):
+            return []
+        found = list(outputs.shape) if isinstance(outputs, Tensor) else type(outputs).__name__
+        if self._train.top_k is not None:
+            raise ConfigError(f"train.top_k needs a logit for each class, but {model} gives {found}: leave it out")
+        if self._dataset.num_classes is None or not isinstance(outputs, Tensor):
+            return []
+        return [  # it may be meant, as for embeddings
+            f"{model} gives {found}, not logits {[*labels.shape, self._dataset.num_classes]}, so the run measures no "
+            "accuracy: for a classifier, give the factory a parameter num_classes"
+        ]
 
     def _outputs_to_float32(self, outputs: Any, labels: Tensor) -> Any:
         """Converts a float tensor from its autocast dtype to float32. Other outputs are left to custom functions."""
@@ -221,7 +236,7 @@ class EvaluationResult(NamedTuple):
 
     accuracy: float | None  # 0..1; None unless the outputs are class logits
     loss: float
-    metrics: dict[str, float]  # from `train.metrics`
+    metrics: dict[str, float]  # from `train.top_k` and `train.metrics`
 
 
 def mean_over_batches(sums: Sequence[BatchSum]) -> float:

@@ -10,6 +10,7 @@ import os
 import time
 from collections import deque
 from collections.abc import Iterator, Mapping, Sequence
+from contextlib import AbstractContextManager, nullcontext
 from typing import Any
 
 import torch
@@ -103,6 +104,12 @@ def check_precision(config: Config, device: torch.device) -> None:
     """Raises ConfigError if the device lacks `train.precision`."""
     if config.train.precision == "bf16" and not supports_bfloat16(device):
         raise ConfigError(f"train.precision=bf16, but {describe_device(device)} has no bfloat16: use fp16")
+
+
+def autocast(config: Config, device: torch.device) -> AbstractContextManager[Any]:
+    """Returns the context of `train.precision` for a forward pass. The loss and the parameters stay float32."""
+    dtype = {"bf16": torch.bfloat16, "fp16": torch.float16}.get(config.train.precision)
+    return nullcontext() if dtype is None else torch.autocast(device.type, dtype=dtype)
 
 
 def is_capturing_graph() -> bool:

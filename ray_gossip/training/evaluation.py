@@ -4,17 +4,20 @@ from __future__ import annotations
 
 import math
 from collections import defaultdict
-from collections.abc import Callable, Generator, Iterable, Iterator, Sequence
-from contextlib import AbstractContextManager
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from functools import partial
-from typing import Any
+from itertools import islice
+from typing import Any, Literal
 
 import torch
 from torch import Tensor, nn
 from torch.nn.modules.batchnorm import _BatchNorm
 
-from ray_gossip.data import Dataset, Normaliser
+from ray_gossip.config import Config
+from ray_gossip.data import Batch, Dataset, Normaliser, batches_of
+from ray_gossip.events.records import Statistics
 from ray_gossip.training.criterion import BatchSum, Criterion, EvaluationResult, map_tensors, mean_over_batches
+from ray_gossip.training.device import autocast
 from ray_gossip.training.eval_mode import eval_mode
 
 
@@ -53,135 +56,162 @@ _BATCH_SIZE = 1024
 _BATCH_ELEMENTS = 2**22
 _MAX_OUTPUT_BYTES = 2**31  # kept in host memory for `train.metrics`
 
+Split = Literal["train", "test"]
 
-class EvaluationSplit:
-    """The test split on a device.
+
+class Evaluator:
+    """Evaluates models on a data set, which stays on the host. Their modes and statistics do not change.
 
     Args:
-        num_samples: how many evenly spaced samples to evaluate on. None: all.
         layout: the memory format of normalised images.
+        notices: gets sentences for the user.
     """
 
     def __init__(
-        self, dataset: Dataset, *, num_samples: int | None, device: torch.device, layout: torch.memory_format
-    ) -> None:
-        self._normalise = Normaliser(dataset.scale, device=device, layout=layout)
-        indices = _evenly_spaced_indices(len(dataset.test_labels), num_samples)
-        self._inputs = dataset.test_inputs[indices].to(device)
-        self._labels = dataset.test_labels[indices].to(device)
-        elements = max(math.prod(dataset.in_shape), math.prod(dataset.label_shape) * (dataset.num_classes or 1))
-        self._batch_size = max(3, min(_BATCH_SIZE, _BATCH_ELEMENTS // elements))
-        self._stride = 1  # `train.metrics` get the outputs of every n-th sample
-
-    def normalised_batches(self, inputs: Tensor) -> Iterator[Tensor]:
-        """Yields `inputs`, [num_samples, *in_shape], as normalised batches that fit the device's memory.
-
-        The batches are copies, because a model may change its inputs in place.
-        """
-        return (self._normalise(batch.clone()) for batch in self._split_into_batches(inputs))
-
-    def first_samples(self, number: int) -> tuple[Tensor, Tensor]:
-        """Returns the inputs and labels of the first samples."""
-        return self._inputs[:number], self._labels[:number].clone()
-
-    def evaluate(
         self,
-        model: nn.Module,
+        config: Config,
+        dataset: Dataset,
         criterion: Criterion,
         *,
-        precision: Callable[[], AbstractContextManager[None]],
+        device: torch.device,
+        layout: torch.memory_format,
         notices: list[str],
-    ) -> Generator[float, None, EvaluationResult]:
-        """Evaluates the model, yielding the fraction done after each batch. Its modes and statistics do not change.
+    ) -> None:
+        self._config = config
+        self._dataset = dataset
+        self._criterion = criterion
+        self._device = device
+        self._layout = layout
+        self._notices = notices
+        self._normalise = Normaliser(dataset.scale, device=device, layout=layout)
+        elements = max(math.prod(dataset.in_shape), math.prod(dataset.label_shape) * (dataset.num_classes or 1))
+        self._batch_size = max(3, min(_BATCH_SIZE, _BATCH_ELEMENTS // elements))
+        self._output_bytes = 0  # of one sample
 
-        Args:
-            precision: the autocast context of the forward pass, as in training.
-            notices: gets a line when one of `train.metrics` fails.
+    def batches(self, split: Split, indices: Tensor) -> Iterator[Batch]:
+        """Yields the readable ones of these samples on the device, without augmentation.
+
+        The batches have nearly equal sizes, so that none has the single sample that BatchNorm rejects.
         """
-        sums: dict[str, list[BatchSum]] = defaultdict(list)
-        kept: list[Any] = []
-        num_done = 0
-        with eval_mode(model):
-            for inputs, labels in zip(
-                self.normalised_batches(self._inputs), self._split_into_batches(self._labels), strict=True
-            ):
-                with torch.no_grad(), precision():
-                    outputs = model(inputs)
-                for name, batch_sum in criterion.batch_loss_and_accuracy_sums(outputs, labels.clone()).items():
-                    sums[name].append(batch_sum)
-                if criterion.has_metrics:
-                    kept.append(map_tensors(partial(self._subsample, size=len(labels)), outputs))
-                num_done += len(labels)
-                yield num_done / len(self._labels)
-        metrics = (
-            criterion.compute_metrics(self._concatenate_outputs(kept), self._subsampled_labels(), notices=notices)
-            if kept
-            else {}
-        )
-        accuracy = mean_over_batches(sums["accuracy"]) if "accuracy" in sums else None
-        return EvaluationResult(accuracy=accuracy, loss=mean_over_batches(sums["loss"]), metrics=metrics)
+        all_inputs, all_labels = getattr(self._dataset, f"{split}_inputs"), getattr(self._dataset, f"{split}_labels")
+        for part in indices.tensor_split(math.ceil(len(indices) / self._batch_size)):
+            inputs, labels = all_inputs[part], all_labels[part]
+            if self._dataset.images is not None:
+                inputs, readable = self._dataset.images.read_for_evaluation(inputs)
+                labels = labels[readable]
+            if len(labels):
+                yield self._normalise(inputs.to(self._device)), labels.to(self._device)
 
-    def check_metrics(self, criterion: Criterion, outputs: Any, *, size: int) -> list[str]:
-        """Tries `train.metrics` before training, and decides for how many samples outputs are kept.
+    def evaluate(
+        self, model: nn.Module, num_samples: int | None, on_batch: Callable[[float], None]
+    ) -> EvaluationResult:
+        """Evaluates on this many evenly spaced test samples, or on all. `on_batch` gets the share that is done."""
+        indices = _evenly_spaced_indices(len(self._dataset.test_labels), num_samples)
+        stride, num_done = self._metric_stride(len(indices)), 0
+        sums, kept_outputs, kept_labels = defaultdict[str, list[BatchSum]](list), [], []
+        with eval_mode(model):
+            for outputs, labels in self._forward(model, "test", indices):
+                for name, batch_sum in self._criterion.batch_loss_and_accuracy_sums(outputs, labels.clone()).items():
+                    sums[name].append(batch_sum)
+                if self._criterion.has_metrics:
+                    kept_outputs.append(map_tensors(partial(_subsample, size=len(labels), stride=stride), outputs))
+                    kept_labels.append(labels[::stride].cpu())
+                num_done += len(labels)
+                on_batch(num_done / len(indices))
+        means = {name: mean_over_batches(each) for name, each in sums.items()}
+        if kept_labels:
+            joined = _concatenate_outputs(kept_outputs, sizes=[*map(len, kept_labels)])
+            means |= self._criterion.compute_metrics(joined, torch.cat(kept_labels), notices=self._notices)
+        return EvaluationResult(accuracy=means.pop("accuracy", None), loss=means.pop("loss", math.nan), metrics=means)
+
+    def choose_batch_norm_statistics(self, model: nn.Module) -> Statistics:
+        """Recomputes the statistics, and keeps the new ones unless the old ones have a lower loss. Returns which.
+
+        It computes them on augmented samples, as training did, and compares them on plain ones, as the model will get.
+        Both are training samples, so that the test split stays unseen.
+        """
+        config, layers = self._config, training_batch_norm_layers(model)
+        num_samples = min(config.train.recalibrate_samples, self._dataset.num_train)
+        if not layers or not num_samples:
+            return "averaged" if layers else "none"
+        generator = torch.Generator().manual_seed(config.seed)
+        order = torch.randperm(self._dataset.num_train, generator=generator, device="cpu")
+        buffers = [(each, each.clone()) for each in model.buffers() if each.layout == torch.strided]
+        loss_before = self._training_loss(model, order[-num_samples:])
+        num_batches = math.ceil(num_samples / self._batch_size)
+        data = config.data.model_copy(update={"batch_size": max(2, math.ceil(num_samples / num_batches))})
+        batches = batches_of(
+            self._dataset, order[:num_samples], data, seed=config.seed, device=self._device, layout=self._layout
+        )
+        with autocast(config, self._device):
+            recalibrate_batch_norm(layers, model, (inputs for inputs, _ in islice(batches, num_batches)))
+        if self._training_loss(model, order[-num_samples:]) <= loss_before or math.isnan(loss_before):
+            return "recalibrated"
+        for buffer, before in buffers:
+            if not buffer.equal(before):  # a constant may be an expanded view, which cannot be written
+                buffer.copy_(before)
+        return "averaged"
+
+    def check_metrics(self, outputs: Any, *, size: int) -> None:
+        """Tries `train.metrics` before training, and measures the outputs that they need. Raises ConfigError.
 
         It uses the labels of the whole split, because metrics such as AUC need samples of all classes.
 
         Args:
             outputs: the model's outputs for the first `size` samples. They are repeated for the others.
-
-        Returns:
-            A notice if the outputs of all samples would take too much memory.
-
-        Raises:
-            ConfigError: a metric fails.
         """
-        bytes_per_sample: list[int] = []
-        map_tensors(
-            lambda each: bytes_per_sample.append(each.nbytes // size) if _has_batch_dimension(each, size) else None,
-            outputs,
-        )
-        num_bytes = sum(bytes_per_sample) * len(self._labels)
-        self._stride = max(1, math.ceil(num_bytes / _MAX_OUTPUT_BYTES))
-        labels = self._subsampled_labels()
+        tensors: list[Tensor] = []
+        map_tensors(tensors.append, outputs)
+        self._output_bytes = sum(each.nbytes // size for each in tensors if _has_batch_dimension(each, size))
+        num_test = len(self._dataset.test_labels)
+        parts = self._dataset.test_labels.tensor_split(math.ceil(num_test / self._batch_size))
+        labels = torch.cat([each[:: self._metric_stride(num_test)] for each in parts])
         indices = torch.arange(len(labels), device="cpu") % size
 
         def repeat_for_all_samples(tensor: Tensor) -> Tensor:
             return tensor.detach().cpu()[indices] if _has_batch_dimension(tensor, size) else tensor.detach().cpu()
 
-        criterion.compute_metrics(map_tensors(repeat_for_all_samples, outputs), labels)
-        if self._stride == 1:
-            return []
-        return [
-            f"train.metrics are measured on {len(labels):,} of {len(self._labels):,} test samples: the model's outputs "
-            f"for all of them take {num_bytes / 1e9:.1f} GB"
-        ]
+        self._criterion.compute_metrics(map_tensors(repeat_for_all_samples, outputs), labels)
+        if len(labels) < num_test:
+            self._notices.append(
+                f"train.metrics are measured on {len(labels):,} of {num_test:,} test samples: the model's outputs "
+                f"for all of them take {self._output_bytes * num_test / 1e9:.1f} GB"
+            )
 
-    def _subsample(self, tensor: Tensor, *, size: int) -> Tensor:
-        return (tensor[:: self._stride] if _has_batch_dimension(tensor, size) else tensor).cpu()
+    def _metric_stride(self, num_samples: int) -> int:
+        """`train.metrics` get the outputs of every n-th sample."""
+        return max(1, math.ceil(self._output_bytes * num_samples / _MAX_OUTPUT_BYTES))
 
-    def _concatenate_outputs(self, outputs: Sequence[Any]) -> Any:
-        """Joins the outputs of all batches, as if the model had processed the split at once."""
-        sizes = [len(batch[:: self._stride]) for batch in self._split_into_batches(self._labels)]
+    def _training_loss(self, model: nn.Module, indices: Tensor) -> float:
+        with eval_mode(model):
+            batches = self._forward(model, "train", indices)
+            sums = [self._criterion.batch_loss_and_accuracy_sums(*each)["loss"] for each in batches]
+        return mean_over_batches(sums) if sums else math.nan
 
-        def join(*parts: Tensor) -> Tensor:
-            if not parts[0].dim():  # one number for each batch, such as an auxiliary loss
-                return torch.stack(parts).double().mean()
-            return torch.cat(parts) if [*map(len, parts)] == sizes else parts[0]
-
-        return map_tensors(join, *outputs)
-
-    def _subsampled_labels(self) -> Tensor:
-        return torch.cat([batch[:: self._stride] for batch in self._split_into_batches(self._labels)]).cpu()
-
-    def _split_into_batches(self, samples: Tensor) -> Sequence[Tensor]:
-        """Splits into batches of nearly equal size, so that none has the single sample that BatchNorm rejects."""
-        return samples.tensor_split(max(1, math.ceil(len(samples) / self._batch_size)))
+    def _forward(self, model: nn.Module, split: Split, indices: Tensor) -> Iterator[tuple[Any, Tensor]]:
+        for inputs, labels in self.batches(split, indices):
+            with torch.no_grad(), autocast(self._config, self._device):
+                outputs = model(inputs)
+            yield outputs, labels
 
 
-def _evenly_spaced_indices(num_samples: int, num_chosen: int | None) -> Tensor | slice:
-    """Returns an index of `num_chosen` evenly spaced samples, or a slice of all, which avoids a copy."""
-    if num_chosen is None or num_chosen >= num_samples:
-        return slice(None)
+def _subsample(tensor: Tensor, *, size: int, stride: int) -> Tensor:
+    return (tensor[::stride] if _has_batch_dimension(tensor, size) else tensor).cpu()
+
+
+def _concatenate_outputs(outputs: Sequence[Any], *, sizes: list[int]) -> Any:
+    """Joins the outputs of all batches, as if the model had processed the split at once."""
+
+    def join(*parts: Tensor) -> Tensor:
+        if not parts[0].dim():  # one number for each batch, such as an auxiliary loss
+            return torch.stack(parts).double().mean()
+        return torch.cat(parts) if [*map(len, parts)] == sizes else parts[0]
+
+    return map_tensors(join, *outputs)
+
+
+def _evenly_spaced_indices(num_samples: int, num_chosen: int | None) -> Tensor:
+    num_chosen = min(num_samples, num_chosen or num_samples)
     return torch.arange(num_chosen, device="cpu") * num_samples // num_chosen
 
 

@@ -12,6 +12,7 @@ from torch import Tensor, nn
 from torch.optim import Optimizer
 
 from ray_gossip.mixing.rescaling import MIN_SECOND_MOMENT
+from ray_gossip.system.fair_lock import FairLock
 from ray_gossip.system.tensor_memory import cpu_copy, is_plain, join_sparse_tensors, local_tensor, split_sparse_tensors
 from ray_gossip.training.eval_mode import has_train_and_eval_modes, optimizer_eval_mode
 from ray_gossip.training.flat_tensors import FlatTensors, is_flat_float
@@ -114,10 +115,11 @@ class LoopState:
         self.averaged = averaged
         self.ranks = ranks or RankGroup()
         self.optimizer: Any = optimizer  # engine=hivemind replaces it by a wrapper
-        self._own_optimizer = optimizer
+        self.own_optimizer = optimizer
         self._has_optimizer_modes = has_train_and_eval_modes(optimizer)
         self.optimizer_steps = OptimizerSteps()  # the creator makes optimizers report to it
         self._changed_moments: tuple[tuple[int, str], ...] = ()  # until the other ranks have them
+        self.lock = FairLock()  # of the built-in loop, whose state other threads read between its steps
         self._num_counted = 0
         self._has_taken_rest = False  # until the other ranks have it
         self.ranks.on_notification = self._broadcast_averaged_tensors
@@ -130,10 +132,13 @@ class LoopState:
     def count_samples(self, samples: int) -> None:
         self._num_counted += samples
 
+    def prepare_final_average(self) -> None:
+        """Is called after the last checkpoint. The built-in loop then puts its EMA into the model."""
+
     @contextlib.contextmanager
     def optimizer_eval_mode(self) -> Iterator[None]:
         """Returns a context in which the model holds the parameters to evaluate, average and save."""
-        with optimizer_eval_mode(self._own_optimizer):
+        with optimizer_eval_mode(self.own_optimizer):
             if self._has_optimizer_modes:  # it may have given the parameters other memory
                 self.averaged.between_steps.is_checked = False
             yield
@@ -348,7 +353,7 @@ class LoopState:
 
     def _broadcast_optimizer_state(self, source: int) -> None:
         """A state that cannot be sent, such as a sharded one, stays in each rank unless `source` has reset its own."""
-        optimizer = self._own_optimizer
+        optimizer = self.own_optimizer
         is_source = self.ranks.rank == source
         description, tensors = "", list[Tensor]()
         if is_source and optimizer is not None:

@@ -8,13 +8,13 @@ import math
 import sys
 from collections.abc import Callable, Container, Iterable
 from functools import partial
-from typing import Any, Literal
+from typing import Any
 
 import torch
 from torch import nn
 from torch.optim import Optimizer
 
-from ray_gossip.config import Config, OptimizerConfig
+from ray_gossip.config import OptimizerConfig
 from ray_gossip.config.error_text import masked_repr, suggest_names
 from ray_gossip.config.factory import call_factory
 from ray_gossip.errors import ConfigError
@@ -38,6 +38,11 @@ def avoid_dynamo_import() -> None:
             step: Any = vars(optimizer_class).get("step")
             if getattr(getattr(step, "__code__", None), "co_name", "") == _STEP_WRAPPER:
                 optimizer_class.step = _wrap_step_without_dynamo(step.__wrapped__)  # type: ignore[method-assign]
+
+
+def exclude_from_compilation(hook: Callable[..., Any]) -> Callable[..., Any]:
+    """Keeps torch.compile out of an optimizer's hook. Only after `avoid_dynamo_import` is the compiler not imported."""
+    return torch.compiler.disable(hook) if _COMPILER in sys.modules else hook
 
 
 def _wrap_step_without_dynamo(plain: Callable[..., Any]) -> Callable[..., Any]:
@@ -69,7 +74,11 @@ def check_optimizer(config: OptimizerConfig) -> None:
 def build_optimizer(config: OptimizerConfig, model: nn.Module) -> tuple[Optimizer, list[str]]:
     """Returns the optimizer of the trainable parameters, and a notice for each ignored setting. Raises ConfigError."""
     avoid_dynamo_import()
-    trained = [parameter for parameter in model.parameters() if parameter.requires_grad]
+    trained: list[Any] = [parameter for parameter in model.parameters() if parameter.requires_grad]
+    if not config.decay_norms_and_biases:
+        matrices = [each for each in trained if each.dim() > 1]
+        vectors = [each for each in trained if each.dim() <= 1]
+        trained = [{"params": matrices}, {"params": vectors, "weight_decay": 0.0}]
     if config.factory is None:
         return _build_torch_optimizer(config, trained)
     args = {**config.args, "params": trained}
@@ -119,27 +128,21 @@ def _find_optimizer_class(name: str) -> Callable[..., Optimizer]:
     return classes[name]
 
 
-def lr_factor(
-    step: float, *, schedule: Literal["constant", "cosine", "linear"], local_steps: float, warmup_steps: int
-) -> float:
+def lr_factor(step: float, *, schedule: str, local_steps: float, warmup_steps: int) -> float:
     """Returns the learning rate after `step` local steps, as a fraction of its peak.
 
     It rises linearly over `warmup_steps`, starting above zero, and then decays to zero at `local_steps`.
     """
     if step < warmup_steps:
         return min(1.0, (step + 1) / warmup_steps)
-    if schedule == "constant":
+    if schedule in ("constant", "step"):
         return 1.0
     progress = min(1.0, (step - warmup_steps) / max(1, local_steps - warmup_steps))
     return (1.0 + math.cos(math.pi * progress)) / 2 if schedule == "cosine" else 1.0 - progress
 
 
-def lr_schedule(config: Config, *, first_step: int = 0) -> Callable[[int], float]:
-    """Returns the `lr_factor` of this run as a function for LambdaLR, whose step 0 is `first_step`."""
-    factor = partial(
-        lr_factor,
-        schedule=config.optimizer.schedule,
-        local_steps=config.train.local_steps or math.inf,  # with train.epochs, `Trainer.follow_swarm` sets the rate
-        warmup_steps=config.optimizer.warmup_steps,
-    )
-    return lambda step: factor(first_step + step)
+def lr_schedule(config: OptimizerConfig, num_steps: float) -> Callable[[int], float]:
+    """Returns the factor of the learning rate at each step of a run, as a function for LambdaLR."""
+    factor = partial(lr_factor, schedule=config.schedule, local_steps=num_steps, warmup_steps=config.warmup_steps)
+    milestones = [round(each * num_steps) for each in config.milestones if config.schedule == "step"]
+    return lambda step: factor(step) * config.gamma ** sum(step >= each for each in milestones)

@@ -186,7 +186,7 @@ class ShardedState(LoopState):
 
     def _scatter_optimizer_state(self, _: None) -> None:
         """Distributes a state that rank 0 has reset, or has imported as whole tensors in host memory."""
-        states = {} if self._own_optimizer is None else self._own_optimizer.state
+        states = {} if self.own_optimizer is None else self.own_optimizer.state
         found = [*self._optimizer_tensors()] if self.ranks.rank == 0 else []
         wholes = {(index, name): states[self._sharded_parameters[index]].pop(name) for index, name, _ in found}
         dtypes = {key: whole.dtype for key, whole in wholes.items()}
@@ -226,7 +226,7 @@ class ShardedState(LoopState):
 
     def _optimizer_tensors(self) -> Iterator[tuple[int, str, Tensor]]:
         """Yields the state of the sharded parameters but for scalars, with the parameter's index and its own name."""
-        states = {} if self._own_optimizer is None else self._own_optimizer.state
+        states = {} if self.own_optimizer is None else self.own_optimizer.state
         for index, parameter in enumerate(self._sharded_parameters):
             for name, value in states.get(parameter, {}).items():
                 if isinstance(value, Tensor) and value.dim():

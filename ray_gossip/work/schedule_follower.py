@@ -8,12 +8,12 @@ import warnings
 from collections.abc import Callable, Mapping
 from typing import Any
 
-import torch
 from torch import Tensor
 from torch.optim.lr_scheduler import ChainedScheduler, LRScheduler, ReduceLROnPlateau, SequentialLR
 
 from ray_gossip.errors import UserError
 from ray_gossip.training.named_tensors import unwrap_optimizer
+from ray_gossip.training.optimizer import exclude_from_compilation
 
 _ROUNDING = 1e-6  # of a step; a progress of exactly k steps must not round down to k - 1
 
@@ -81,7 +81,7 @@ class ScheduleFollower:
         self._follows_calls = False
         self.has_ended = False  # with the work that it spans; further work has a progress of its own
         self.is_replaced = False  # by a later schedule of the same optimizer
-        self.optimizer.register_step_pre_hook(torch.compiler.disable(self._before_optimizer_step))
+        self.optimizer.register_step_pre_hook(exclude_from_compilation(self._before_optimizer_step))
         self.optimizer.register_load_state_dict_post_hook(self._restore_rates)
 
     def step(self) -> None:

@@ -19,9 +19,11 @@ from ray_gossip.config import Config
 from ray_gossip.errors import ConfigError
 from ray_gossip.events.records import Evaluation, Notice, PeerFinished, RoundReport, Saved
 from ray_gossip.host.worker import Worker, WorkerSpec
-from ray_gossip.training.checkpoint_state import serialize_snapshot
 from ray_gossip.training.trainer import Trainer
-from tests.swarm.workers import only, run, start_workers
+from tests.image_folders import write_folder
+from tests.swarm.workers import only, run, start_worker, start_workers
+from tests.unit.trainers import snapshot_of, with_schedule
+from tests.unit.training.test_recipe import RECIPE
 
 Snapshot = dict[str, Any]
 
@@ -55,9 +57,10 @@ def alone_up_to(options: Config, local_step: int) -> Snapshot:
     model = models.build(options.model, in_shape=dataset.in_shape, num_classes=10, seed=options.seed)
     (shard,) = data.deal(dataset.train_labels, 1, config=options.data, seed=options.seed)
     trainer = Trainer(options, model=model, dataset=dataset, shard=shard, device=torch.device("cpu"))
+    with_schedule(trainer, options)
     for _ in range(local_step):
         trainer.step()
-    return opened(serialize_snapshot(trainer))
+    return snapshot_of(trainer, local_step)
 
 
 def assert_equal(one: Snapshot, other: Snapshot) -> None:
@@ -118,6 +121,31 @@ def test_round_numbers_continue_across_two_resumes(tmp_path):
         resumed = ResumeSource(place=str(tmp_path), **file, samples=saved.samples, is_same_shard=True)
         first_rounds.append(only(RoundReport, records)[0].round)
     assert first_rounds == [0, 6, 12]
+
+
+@pytest.mark.slow
+def test_shared_work_on_a_folder_resumes_bit_for_bit_with_the_whole_recipe(tmp_path):
+    images = ["data.name=folder", f"data.root={write_folder(tmp_path / 'photos')}", "data.image_size=16"]
+    options = settings(1, *images, *RECIPE, "train.steps=30", "checkpoint.every_steps=10")
+    with start_workers(options, checkpoint_dir=str(tmp_path)) as (peer,):
+        saved = only(Saved, peer.call(run))[0]
+        expected = opened(peer.call(Worker.snapshot))
+    file = {"checkpoint_step": saved.mark, "name": saved.name, "num_bytes": saved.num_bytes, "samples": saved.samples}
+    resumed = ResumeSource(place=str(tmp_path), **file, positions=saved.positions, is_same_shard=True)
+    with start_workers(options, resumed=resumed) as (peer,):
+        peer.call(run)
+        assert_equal(opened(peer.call(Worker.snapshot)), expected)
+
+
+@pytest.mark.slow
+def test_peer_whose_folder_differs_is_refused_before_training(tmp_path):
+    keys = ["data.name=folder", "data.image_size=16", "train.local_steps=1000000"]
+    own, other = (settings(1, *keys, f"data.root={write_folder(tmp_path / str(each), seed=each)}") for each in (0, 1))
+    with start_workers(own) as (first,):
+        addresses = first.call(Worker.multiaddrs)
+        first.send(run)
+        with start_worker(other, addresses) as (second,), pytest.raises(AssertionError, match="has other samples"):
+            second.call(run)
 
 
 class Overflowing(nn.Sequential):

@@ -22,6 +22,7 @@ from ray_gossip.training.overflows import OverflowFilter
 from tests import simulated_device
 from tests.swarm.test_simulated_device import keep_fork_server, make_trainer
 from tests.swarm.workers import RUN_S, only, run, start_workers
+from tests.unit.training.test_recipe import RECIPE, image_trainer, train
 
 SIZE = 600_000
 STEP_S = 0.02  # of the device
@@ -81,14 +82,13 @@ def check_progress_covers_only_finished_steps():
     expected = []
     for _ in range(2):
         undisturbed.step()
-        expected.append(undisturbed.take_progress()[:-1])  # without the rate
+        expected.append(undisturbed.losses.take_mean(wait=True))
     trainer.step()
     torch.sim.sleep(2.0)
     trainer.step()
-    assert trainer.take_progress()[:-1] == expected[0]
-    assert not trainer.has_unreported_progress
-    trainer.collect_losses(wait=True)
-    assert trainer.take_progress()[:-1] == expected[1]
+    assert trainer.losses.take_mean() == expected[0]
+    assert trainer.losses.take_mean() is None
+    assert trainer.losses.take_mean(wait=True) == expected[1]
 
 
 def check_overflows_are_read_one_step_late():
@@ -97,7 +97,19 @@ def check_overflows_are_read_one_step_late():
     assert [overflows.is_skipped(each) for each in optimizers] == [0, *flags[:-1]]
 
 
+def check_recipe_does_not_wait():
+    for policy in ("none", "trivial"):
+        trainer = image_trainer(
+            *RECIPE, f"data.auto_augment={policy}", "data.batch_size=4", device=torch.device("sim", 0)
+        )
+        torch.sim.counts.clear()
+        train(trainer, 8)
+        assert torch.sim.counts["waits"] == 0
+        assert math.isfinite(trainer.evaluate().loss)
+
+
 COPY_CHECKS = [
+    check_recipe_does_not_wait,
     check_overflows_are_read_one_step_late,
     check_link_copies_to_host_after_queued_work,
     check_link_copies_to_device_before_later_work,

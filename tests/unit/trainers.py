@@ -10,6 +10,9 @@ from torch import Tensor, nn
 
 from ray_gossip import data, models
 from ray_gossip.config import Config, DataConfig, parse
+from ray_gossip.loop.checkpoint_state import LoopCheckpointState
+from ray_gossip.training.checkpoint_state import parse_snapshot, serialize_snapshot
+from ray_gossip.training.optimizer import lr_schedule
 from ray_gossip.training.trainer import Trainer
 
 CPU = torch.device("cpu")
@@ -26,7 +29,30 @@ def make_trainer(
 ) -> Trainer:
     config = parse(sections)
     model = model or build_model(config)
-    return Trainer(config, model=model, dataset=DIGITS, shard=shard, device=device)
+    return with_schedule(Trainer(config, model=model, dataset=DIGITS, shard=shard, device=device), config)
+
+
+def with_schedule(trainer: Trainer, config: Config) -> Trainer:
+    """Sets the rate before each step, as the loop does."""
+    factor, peak = lr_schedule(config.optimizer, config.num_swarm_steps), trainer.lr
+    step_size = config.data.batch_size * config.train.accumulate
+
+    def set_rate(optimizer, *_):
+        for group in optimizer.param_groups:
+            group["lr"] = peak * factor(trainer.samples // step_size - 1)
+
+    trainer.optimizer.register_step_pre_hook(set_rate)
+    return trainer
+
+
+def snapshot_of(trainer: Trainer, local_step: int = 0) -> dict[str, Any]:
+    saved = LoopCheckpointState(trainer.model, None, trainer=trainer)
+    state = saved.state_dict({}, local_step=local_step, samples=0, averaging_state=torch.empty(0), averaged=[])
+    return parse_snapshot(serialize_snapshot(state))
+
+
+def continue_from(trainer: Trainer, snapshot: dict[str, Any]) -> None:
+    LoopCheckpointState.from_snapshot(trainer, snapshot, is_own=True)
 
 
 def with_batch_norm() -> nn.Module:

@@ -290,7 +290,7 @@ def test_standalone_peer_config_can_be_reloaded(words, tmp_path):
     ("override", "ending"),
     [
         ("gossip.compression=false", "got false; write one of auto, none, 8bit, 4bit, 2bit, fp16, int8"),
-        ("data.augment=off", "got false; write one of auto, none, standard"),
+        ("data.augment=off", "got false; write one of auto, none, standard, resized_crop"),
         ("gossip.group_size=true", "does not take true or false, got true"),
     ],
 )

@@ -87,7 +87,7 @@ def test_batch_with_only_ignored_labels_leaves_model_unchanged(charlm):
     trainer.batches._labels.fill_(data.IGNORED)
     before = trainer.model_state_dict()
     trainer.step()
-    assert trainer.take_progress().loss == 0
+    assert trainer.losses.take_mean(wait=True) == 0
     assert all(map(torch.equal, trainer.model_state_dict().values(), before.values()))
 
 

@@ -46,6 +46,7 @@ HOMES = {
     "pyarrow": {"system"},
     "tensorboard": {"telemetry", "tuning"},
     "torchvision": {"data", "models"},
+    "timm": {"models"},
     "sklearn": {"data", "cli"},  # the template of `ray-gossip init`
     "lightning": {"integrations"},
     "transformers": {"integrations"},

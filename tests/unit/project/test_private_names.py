@@ -46,6 +46,9 @@ USES = [
     Use("DataLoader", "_iterator", "unit/work/test_loader.py"),
     Use("DistributedDataParallel", "_join_config", "swarm/test_uneven_inputs.py"),
     Use("DTensor", "_local_tensor", "swarm/test_sharded.py"),
+    Use("torch", "_foreach_lerp_", "unit/training/test_recipe.py"),
+    # torchvision 0.29
+    Use("transforms.autoaugment", "_apply_op _augmentation_space", "unit/data/test_host_augment.py"),
     # datasets 5.2
     Use("IterableDataset", "_ex_iterable", "unit/work/test_streams.py"),
     # Lightning 2.6

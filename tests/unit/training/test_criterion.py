@@ -227,7 +227,7 @@ def contrast(outputs, labels):
 def test_one_element_loss_is_accepted_as_scalar():
     trainer = trainer_of(regression_data(1), nn.Linear(4, 1), loss=f"{HERE}:one_element")
     trainer.step()
-    assert trainer.take_progress().loss > 0
+    assert trainer.losses.take_mean(wait=True) > 0
 
 
 def one_element(outputs, labels):

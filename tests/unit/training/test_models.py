@@ -8,6 +8,7 @@ from torch import nn
 from ray_gossip import models
 from ray_gossip.config import ModelConfig
 from ray_gossip.errors import ConfigError
+from ray_gossip.models.weights import load_weights
 
 SMALL = ["cnn", "mlp", "resnet20"]
 RESNETS = ["resnet18", "resnet20", "resnet50"]
@@ -130,12 +131,12 @@ def test_weights_file_is_loaded_only_into_matching_model(tmp_path, suffix):
     path = tmp_path / f"model{suffix}"
     wrapped = nn.DataParallel(trained).state_dict()
     torch.save(wrapped, path) if suffix == ".pt" else save_file(wrapped, path)
-    models.load_weights(new, path)
+    load_weights(new, path)
     assert all(map(torch.equal, new.state_dict().values(), trained.state_dict().values()))
     with pytest.raises(
         ConfigError, match=r"^model\.weights=.* does not fit this model: .*\"1\.weight\".*\"0\.weight\""
     ):
-        models.load_weights(build("mlp"), path)
+        load_weights(build("mlp"), path)
 
 
 @pytest.mark.parametrize("content", [b"", b"no file of torch's", None])
@@ -143,4 +144,4 @@ def test_unreadable_weights_file_raises_one_line_error(tmp_path, content):
     path = tmp_path / "model.pt"
     torch.save({"epoch": 3}, path) if content is None else path.write_bytes(content)
     with pytest.raises(ConfigError, match=r"^model\.weights=.*model\.pt (cannot be read|holds no state_dict): .+$"):
-        models.load_weights(build("cnn"), path)
+        load_weights(build("cnn"), path)

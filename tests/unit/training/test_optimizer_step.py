@@ -8,8 +8,7 @@ from torch.nn import functional as F
 
 from ray_gossip.config import parse
 from ray_gossip.errors import ConfigError, UserError
-from ray_gossip.training.checkpoint_state import parse_snapshot, serialize_snapshot
-from tests.unit.trainers import build_model, make_trainer, state_of
+from tests.unit.trainers import build_model, continue_from, make_trainer, snapshot_of, state_of
 
 STEPS = 8
 RATE = {"lr": 0.5, "momentum": 0.9, "weight_decay": 0.0, "schedule": "constant", "warmup_steps": 0}
@@ -61,10 +60,8 @@ def test_accumulation_clipping_and_loss_scaling_match_plain_pytorch_bitwise(accu
     for _ in range(STEPS):
         trainer.step()
     assert torch.equal(state_of(trainer), flat(model))
-    progress = trainer.take_progress()
-    assert progress.samples == other.samples >= STEPS * accumulate * 32
-    assert progress.loss == pytest.approx(sum(losses) / len(losses))
-    assert trainer.local_step == STEPS
+    assert trainer.samples == other.samples >= STEPS * accumulate * 32
+    assert trainer.losses.take_mean() == pytest.approx(sum(losses) / len(losses))
 
 
 class Overflowing(nn.Module):
@@ -85,14 +82,14 @@ def test_overflowed_update_does_not_count_as_local_step():
     trainer = make_trainer(optimizer={"lr": 0.1, "schedule": "linear"}, model=Overflowing(3, 4), train=fp16())
     for _ in range(2):
         trainer.step()
-    before, lr = state_of(trainer), trainer.lr
+    before, updates = state_of(trainer), []
+    trainer.optimizer.register_step_pre_hook(lambda *_: updates.append(1))  # the schedule follows in such a hook
     trainer.step()
-    assert trainer.local_step == 3
+    assert len(updates) == 1
     assert trainer.batches.samples == 5 * 32  # those of the skipped ones have been seen
-    assert trainer.lr == pytest.approx(lr - 0.1 / 1000)
     assert not torch.equal(state_of(trainer), before)
     assert torch.isfinite(state_of(trainer)).all()
-    assert torch.isfinite(torch.tensor(trainer.take_progress().loss))
+    assert torch.isfinite(torch.tensor(trainer.losses.take_mean(wait=True)))
 
 
 def fp16():
@@ -114,14 +111,13 @@ def test_snapshot_restores_loss_scale_and_data_position():
         whole.step()
     for _ in range(5):
         first.step()
-    second.load_state_dict(parse_snapshot(serialize_snapshot(first)))
-    second.take_progress()
+    continue_from(second, snapshot_of(first))
     for _ in range(5):
         second.step()
     assert torch.equal(state_of(second), state_of(whole))
     assert second.samples == whole.samples
     other = make_trainer(optimizer=RATE, train={"accumulate": 1})  # as in a population
-    other.load_state_dict(parse_snapshot(serialize_snapshot(first)))
+    continue_from(other, snapshot_of(first))
     assert other.samples == first.samples
 
 

@@ -16,9 +16,7 @@ from torch.nn import functional as F
 from ray_gossip import data, models
 from ray_gossip.config import parse
 from ray_gossip.training import evaluation
-from ray_gossip.training.checkpoint_state import parse_snapshot, serialize_snapshot
 from ray_gossip.training.device import choose_memory_format
-from ray_gossip.training.optimizer import lr_factor
 from ray_gossip.training.trainer import Trainer
 from tests.flat_state import add_delta
 from tests.unit.trainers import (
@@ -26,9 +24,12 @@ from tests.unit.trainers import (
     DIGITS,
     EVERYTHING,
     build_model,
+    continue_from,
     make_trainer,
+    snapshot_of,
     state_of,
     with_batch_norm,
+    with_schedule,
 )
 
 
@@ -45,6 +46,7 @@ def test_trainer_without_averaging_matches_plain_pytorch_sgd_bitwise(
     )
     shard = data.deal(DIGITS.train_labels, 4, seed=config.seed)[2]
     trainer = Trainer(config, model=build_model(config), dataset=DIGITS, shard=shard, device=CPU)
+    with_schedule(trainer, config)
     for _ in range(num_steps):
         trainer.step()
 
@@ -74,7 +76,7 @@ def test_cnn_learns_digits_in_400_steps_without_averaging(num_shards: int, at_le
     assert accuracy is not None
     assert accuracy >= at_least
     assert loss < 0.25
-    assert trainer.take_progress().loss < 0.5
+    assert trainer.losses.take_mean(wait=True) < 0.5
 
 
 def test_progress_reports_counters_and_mean_loss_since_last_report() -> None:
@@ -84,20 +86,11 @@ def test_progress_reports_counters_and_mean_loss_since_last_report() -> None:
     for images, labels in itertools.islice(same_batches, 3):
         losses.append(F.cross_entropy(trainer.model(images), labels).item())
         trainer.step()
-        if trainer.local_step == 1:
-            assert trainer.take_progress().loss == pytest.approx(losses[0], rel=1e-5)
-    progress = trainer.take_progress()
-    assert progress.loss == pytest.approx((losses[1] + losses[2]) / 2, rel=1e-5)
-    assert (progress.local_step, progress.samples, progress.data_epoch) == (3, 96, 1.5)
-    assert progress.lr == pytest.approx(0.1 * lr_factor(3, schedule="cosine", local_steps=10, warmup_steps=0))
-    assert progress.samples_per_s > 0
-
-
-def test_progress_before_first_step_has_nan_loss() -> None:
-    progress = make_trainer().take_progress()
-    assert math.isnan(progress.loss)
-    assert not make_trainer().has_unreported_progress
-    assert (progress.local_step, progress.samples_per_s) == (0, 0.0)
+        if len(losses) == 1:
+            assert trainer.losses.take_mean(wait=True) == pytest.approx(losses[0], rel=1e-5)
+    assert trainer.losses.take_mean() == pytest.approx((losses[1] + losses[2]) / 2, rel=1e-5)
+    assert (trainer.samples, trainer.data_epoch) == (96, 1.5)
+    assert trainer.losses.take_mean() is None
 
 
 def test_evaluation_does_not_affect_training_results() -> None:
@@ -132,6 +125,7 @@ def test_eval_samples_are_spread_over_whole_test_split() -> None:
     chosen = [index * len(DIGITS.test_labels) // 100 for index in range(100)]
     logits = trainer.model(DIGITS.test_inputs[chosen])
     assert trainer.evaluate()[1] == pytest.approx(F.cross_entropy(logits, DIGITS.test_labels[chosen]).item(), rel=1e-5)
+    assert trainer.evaluate(is_final=True) == make_trainer().evaluate()
     assert make_trainer(train={"eval_samples": 10**6}).evaluate() == make_trainer().evaluate()
 
 
@@ -199,7 +193,7 @@ def test_local_step_never_synchronizes_with_gpu() -> None:
                 trainer.step()
         finally:
             torch.cuda.set_sync_debug_mode("default")
-        assert math.isfinite(trainer.take_progress().loss)
+        assert math.isfinite(trainer.losses.take_mean(wait=True))
 
 
 def in_colour(num_train: int = 120, num_test: int = 40) -> data.Dataset:
@@ -254,11 +248,11 @@ def test_trainer_resumed_from_snapshot_matches_uninterrupted_run_bitwise(
     first = make_trainer(shard=shard, model=with_batch_norm(), **sections)
     for _ in range(11):
         first.step()
-    snapshot = serialize_snapshot(first)
+    snapshot = snapshot_of(first)
 
     second = make_trainer(shard=shard, model=with_batch_norm(), **sections)
-    second.load_state_dict(parse_snapshot(snapshot))
-    assert (second.local_step, second.samples, second.lr) == (11, first.samples, first.lr)
+    continue_from(second, snapshot)
+    assert second.samples == first.samples
     for _ in range(9):
         first.step()
         second.step()
@@ -275,8 +269,8 @@ def test_loading_snapshot_keeps_local_hyperparameters() -> None:
     for _ in range(5):
         first.step()
     second = make_trainer(optimizer={"lr": 0.02, "schedule": "linear"}, train={"local_steps": 20})
-    second.load_state_dict(parse_snapshot(serialize_snapshot(first)))
-    assert second.lr == pytest.approx(0.02 * 15 / 20)
+    continue_from(second, snapshot_of(first))
+    assert second.lr == 0.02
     second.step()
     assert second.optimizer.param_groups[0]["momentum"] == 0.9
 
@@ -290,7 +284,7 @@ def test_bf16_training_keeps_float32_parameters_and_matches_fp32_loss() -> None:
         exact.step()
     assert set(types) == {torch.bfloat16}
     assert all(tensor.dtype == torch.float32 for tensor in trainer.model.parameters())
-    assert trainer.take_progress().loss == pytest.approx(exact.take_progress().loss, rel=0.05)
+    assert trainer.losses.take_mean(wait=True) == pytest.approx(exact.losses.take_mean(wait=True), rel=0.05)
     assert trainer.evaluate()[0] == pytest.approx(exact.evaluate()[0], abs=0.1)
 
 
@@ -369,12 +363,12 @@ def test_evaluation_never_uses_batch_of_one_sample(monkeypatch: pytest.MonkeyPat
     """Of which BatchNorm has no variance: 1,000 samples are 37 pieces of 27, and one more."""
     monkeypatch.setattr(evaluation, "_BATCH_ELEMENTS", 64 * 27)
     trainer = make_trainer(model=with_batch_norm(), train={"recalibrate_samples": 1000})
-    assert trainer.finalize_batch_norm() == "recalibrated"
+    assert trainer.finalize_batch_norm() != "none"
     for batch_size in range(3, 40):
         monkeypatch.setattr(evaluation, "_BATCH_ELEMENTS", 64 * batch_size)
-        split = evaluation.EvaluationSplit(DIGITS, num_samples=None, device=CPU, layout=torch.contiguous_format)
+        split = evaluation.Evaluator(parse({}), DIGITS, None, device=CPU, layout=torch.contiguous_format, notices=[])
         for number in range(2, 100):
-            sizes = [len(piece) for piece in split.normalised_batches(EVERYTHING[:number])]
+            sizes = [len(piece) for piece, _ in split.batches("train", EVERYTHING[:number])]
             assert (sum(sizes), min(sizes) >= 2, max(sizes) <= batch_size) == (number, True, True)
 
 
@@ -385,10 +379,10 @@ def test_write_state_discards_accumulated_training_loss() -> None:
     trainer.write_state(torch.full_like(state, torch.nan))
     trainer.step()
     trainer.write_state(state)
-    assert not trainer.has_unreported_progress
+    assert trainer.losses.take_mean() is None
     trainer.optimizer.state.clear()
     trainer.step()
-    assert math.isfinite(trainer.take_progress().loss)
+    assert math.isfinite(trainer.losses.take_mean(wait=True))
 
 
 def test_training_does_not_depend_on_default_device() -> None:
@@ -432,7 +426,7 @@ def test_schedule_free_mean_weights_are_used_for_evaluation_averaging_and_saving
     torch.testing.assert_close(state_of(trainer), mean + delta)
 
     resumed = made()
-    resumed.load_state_dict(parse_snapshot(serialize_snapshot(trainer)))
+    continue_from(resumed, snapshot_of(trainer))
     for each in (trainer, resumed):
         each.step()
     assert state_of(resumed).equal(state_of(trainer))

@@ -1,0 +1,118 @@
+"""`load_model`: builds the model of a finished run from the run's files."""
+
+from __future__ import annotations
+
+import contextlib
+import sys
+import tempfile
+from collections.abc import Iterator, Mapping
+from importlib import import_module
+from pathlib import Path
+from typing import Any
+
+import torch
+from torch import nn
+
+from ray_gossip import config as configs
+from ray_gossip import data, models
+from ray_gossip.config import Config
+from ray_gossip.config.factory import Factory
+from ray_gossip.data.description import DataDescription
+from ray_gossip.errors import ConfigError, UserError, first_line, to_masked_printable_line
+from ray_gossip.system import storage
+from ray_gossip.training.named_tensors import strip_wrapper_prefix, unwrap_model
+
+
+def load_model(run: Path | str, *, factory: Factory | None = None) -> Any:
+    """Returns the averaged model of a finished run, on the CPU and in evaluation mode.
+
+    If the run's config names a function that is needed, it says so on standard error, and then imports it.
+
+    Args:
+        run: the run's folder or URI, or its `model.pt`.
+        factory: builds the model in place of `model.factory`, as for a function that a script has passed to the run.
+
+    Returns:
+        A `torch.nn.Module` with two more attributes. `preprocess(image)` turns a path or a PIL image into an input,
+        without the batch dimension. `class_names` has the name of each output.
+
+    Raises:
+        UserError: the run has no model, or the model cannot be built.
+    """
+    place = _find_run(str(run))
+    with _reading(place, "config.yaml"), tempfile.TemporaryDirectory() as folder:
+        (copy := Path(folder, "config.yaml")).write_bytes(storage.read(place, "config.yaml"))
+        config = configs.load(copy)
+    if config.train.loop is not None:
+        raise ConfigError(
+            f"train.loop={config.train.loop} built this model: build it, and load the state_dict model.pt"
+        )
+    with _reading(place, "model.pt"), storage.open_for_reading(place, "model.pt") as file:
+        state = torch.load(file, map_location="cpu", weights_only=True)
+    with _reading(place, "model.json"):
+        if storage.exists(place, "model.json"):
+            description = DataDescription.from_json(storage.read(place, "model.json"))
+        else:
+            description = _describe_data_of_earlier_version(config, state)
+    with _importing(config, "model.factory", config.model.factory if factory is None else None):
+        model = unwrap_model(models.build(config.model, **description.shapes, seed=config.seed, factory=factory))
+    with _reading(place, "model.pt"):
+        model.load_state_dict(strip_wrapper_prefix(state, model))
+    if hasattr(model, "preprocess") or hasattr(model, "class_names"):  # its forward pass may use them
+        model = nn.Sequential(model)
+    vars(model).update(preprocess=description.preprocess, class_names=list(description.class_names))
+    model.eval()
+    return model
+
+
+def _find_run(place: str) -> str:
+    if storage.is_uri(place):
+        storage.check_uri(place)
+    else:
+        place = str(Path(place).expanduser().absolute())
+    place = storage.dirname(place) if storage.basename(place) == "model.pt" else place
+    with _reading(place, "model.pt"):
+        if storage.exists(place, "model.pt"):
+            return place
+        if storage.exists(place, "sweep.yaml"):
+            raise ConfigError(f"{place} holds a sweep: name a trial, such as {storage.join_path(place, 'trial-001')}")
+        fix = "finish the run with --resume" if storage.exists(place, "config.yaml") else "name the folder of a run"
+    raise ConfigError(f"{place} holds no model.pt: {fix}")
+
+
+def _describe_data_of_earlier_version(config: Config, state: Mapping[str, Any]) -> DataDescription:
+    """Such a run has no `model.json`. This machine may lack its data, so only a factory's is loaded."""
+    if config.data.is_downloadable:
+        description: DataDescription = import_module(f"ray_gossip.data.{config.data.name}").describe(config.data)
+        return description
+    if {"positions", "tokens.weight"} <= state.keys():  # the built-in GPT
+        names = tuple(map(str, range(len(state["tokens.weight"]))))
+        shape = (len(state["positions"]),)
+        return DataDescription(in_shape=shape, num_outputs=len(names), class_names=names, input_type="int64")
+    with _importing(config, "data.factory", config.data.factory):
+        return DataDescription.of(data.load(config.data), config.data)
+
+
+@contextlib.contextmanager
+def _importing(config: Config, key: str, name: str | None) -> Iterator[None]:
+    """Announces that a block imports this function, if any, and lets it find modules where the run did."""
+    before = list(sys.path)
+    if name is not None:
+        notice = to_masked_printable_line(f"importing and calling {key}={name}, which the run's config.yaml names")
+        print(f"ray_gossip: {notice}", file=sys.stderr, flush=True)
+        sys.path += [str(Path(folder).absolute()) for folder in (".", config.module_path) if folder is not None]
+    try:
+        yield
+    finally:
+        sys.path[:] = before
+
+
+@contextlib.contextmanager
+def _reading(place: str, name: str) -> Iterator[None]:
+    try:
+        yield
+    except UserError:
+        raise
+    except Exception as error:  # torch raises many types for an invalid file
+        path = storage.join_path(place, name)
+        raise ConfigError(f"cannot load {path} ({first_line(error)}): give the files as the run wrote them") from error

@@ -1,0 +1,80 @@
+"""What a saved model must know of its data set: the content of a run's `model.json`."""
+
+from __future__ import annotations
+
+import json
+from dataclasses import asdict, dataclass
+from pathlib import Path
+from typing import Any
+
+import torch
+from PIL import Image
+from torch import Tensor
+
+from ray_gossip.config import DataConfig
+from ray_gossip.data import digits
+from ray_gossip.data.augment import Normaliser
+from ray_gossip.data.dataset import Dataset, Scale
+from ray_gossip.data.images import convert_image, crop_center, open_image, stack_images
+from ray_gossip.errors import ConfigError
+
+
+@dataclass(frozen=True, kw_only=True)
+class DataDescription:
+    """The inputs and outputs of a model. The fields are those of `Dataset`."""
+
+    in_shape: tuple[int, ...]
+    num_outputs: int
+    class_names: tuple[str, ...] = ()  # empty for regression
+    scale: Scale | None = None  # None: it is unknown how an image becomes an input
+    eval_crop: float = 1.0
+    input_type: str = "float32"
+
+    @classmethod
+    def of(cls, dataset: Dataset, config: DataConfig) -> DataDescription:
+        return cls(
+            in_shape=dataset.in_shape,
+            num_outputs=dataset.num_outputs,
+            class_names=dataset.class_names or tuple(map(str, range(dataset.num_classes or 0))),
+            scale=digits.recover_scale(dataset) if config.name == "digits" else dataset.scale,
+            eval_crop=config.eval_crop,
+            input_type=str(dataset.shapes["input_type"]).removeprefix("torch."),
+        )
+
+    @classmethod
+    def from_json(cls, text: bytes) -> DataDescription:
+        def with_tuples(values: dict[str, Any]) -> dict[str, Any]:
+            return {key: tuple(each) if isinstance(each, list) else each for key, each in values.items()}
+
+        fields = json.loads(text, object_hook=with_tuples)
+        return cls(**fields | {"scale": None if fields["scale"] is None else Scale(**fields["scale"])})
+
+    def to_json(self) -> bytes:
+        return json.dumps(asdict(self), indent=2).encode()
+
+    @property
+    def shapes(self) -> dict[str, Any]:
+        """See `Dataset.shapes`."""
+        return {
+            "in_shape": self.in_shape,
+            "num_classes": len(self.class_names) or None,
+            "num_outputs": self.num_outputs,
+            "input_type": getattr(torch, self.input_type),
+        }
+
+    def preprocess(self, image: Image.Image | Path | str) -> Tensor:
+        """Returns an image or its file as the run's evaluation gave it to the model: [channels, height, width] float32.
+
+        Raises:
+            ConfigError: the run did not train on images with a scale.
+            DataError: the file cannot be read.
+        """
+        shape = self.in_shape
+        if self.scale is None or shape[0] not in (1, 3):
+            raise ConfigError(
+                "the data of this run was not grey or RGB images with a scale: prepare inputs as its data set did, and "
+                "pass them to ray_gossip.load_model(RUN)"
+            )
+        opened = convert_image(image, shape) if isinstance(image, Image.Image) else open_image(image, shape)
+        pixels = stack_images([crop_center(opened, shape, self.eval_crop)], shape)
+        return Normaliser(self.scale, device=pixels.device)(pixels)[0]

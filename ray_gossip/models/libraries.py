@@ -1,0 +1,121 @@
+"""Builds the classifiers of torchvision and timm by name, and knows what their pretrained weights expect."""
+
+from __future__ import annotations
+
+import contextlib
+from collections.abc import Iterator
+from dataclasses import replace
+from statistics import fmean
+from typing import Any
+
+from torch import nn
+
+from ray_gossip.config import ModelConfig
+from ray_gossip.data import Dataset, Scale
+from ray_gossip.errors import ConfigError, UserError, first_line
+from ray_gossip.models.weights import load_all_but_head
+from ray_gossip.text import did_you_mean_suffix
+
+_WITH_AUXILIARY_HEADS = ("googlenet", "inception_v3")
+
+
+def check_name(config: ModelConfig) -> None:
+    """Raises ConfigError unless the library is installed, and has the model and the weights."""
+    architecture = _name_in_library(config).partition(".")[0]
+    library = _import_library(config)
+    known = library.list_models() if config.library == "timm" else library.list_models(library)
+    if architecture not in known:
+        suggestion = did_you_mean_suffix(architecture, known)
+        raise ConfigError(f"model.name={config.name}: {config.library} has no such classifier{suggestion}")
+    if config.pretrained:
+        _pretrained_scale(config)
+
+
+def build(config: ModelConfig, *, in_shape: tuple[int, ...], num_outputs: int, loads_pretrained: bool) -> nn.Module:
+    """Builds a model with `num_outputs`. Raises ConfigError."""
+    check_name(config)
+    library, name = _import_library(config), _name_in_library(config)
+    is_loaded = config.pretrained and loads_pretrained
+    options: dict[str, Any] = {"num_classes": num_outputs}
+    model: nn.Module
+    with _report_errors(config, is_download=is_loaded):
+        if config.library == "timm":
+            if getattr(library.models.get_pretrained_cfg(name), "fixed_input_size", False):
+                options["img_size"] = in_shape[1:]
+            model = library.create_model(
+                name, pretrained=is_loaded, **options | {"in_chans": in_shape[0]} | config.args
+            )
+            return model
+        architecture = name.partition(".")[0]
+        if architecture in _WITH_AUXILIARY_HEADS:
+            options |= {"aux_logits": False, "init_weights": True, "transform_input": config.pretrained}
+        model = library.get_model(architecture, **options | config.args)
+        if is_loaded:  # torchvision loads weights only into a model with their own classes
+            state = library.get_model(architecture, weights=_torchvision_weights(config), progress=False).state_dict()
+            load_all_but_head(model, {key: state[key] for key in model.state_dict()})
+    return model
+
+
+def with_pretrained_scale(dataset: Dataset, config: ModelConfig) -> Dataset:
+    """Returns the data set with the normalization that the pretrained weights expect, if there are any."""
+    if not config.pretrained:
+        return dataset
+    check_name(config)
+    scale = _pretrained_scale(config)
+    if dataset.scale is None:
+        notice = (
+            f"model.name={config.name} expects images in 0..1 normalized by {scale}, and gets the data's own values"
+        )
+        return replace(dataset, notices=(*dataset.notices, notice))
+    if (num_channels := dataset.in_shape[0]) != len(scale.mean):
+        scale = Scale(mean=(fmean(scale.mean),) * num_channels, std=(fmean(scale.std),) * num_channels)
+    return replace(dataset, scale=scale)
+
+
+def _pretrained_scale(config: ModelConfig) -> Scale:
+    with _report_errors(config):
+        if config.library == "torchvision":
+            expected = _torchvision_weights(config).transforms()
+        else:
+            expected = _import_library(config).models.get_pretrained_cfg(_name_in_library(config))
+            if expected is None or not expected.has_weights:
+                raise ConfigError(f"model.name={config.name}: timm has no weights for it; set model.pretrained=false")
+    return Scale(mean=tuple(expected.mean), std=tuple(expected.std))
+
+
+def _torchvision_weights(config: ModelConfig) -> Any:
+    architecture, _, tag = _name_in_library(config).partition(".")
+    known = _import_library(config).get_model_weights(architecture).__members__
+    if (name := tag.upper() or "DEFAULT") not in known:
+        raise ConfigError(f"model.name={config.name}: there are no weights {tag}; choose one of {', '.join(known)}")
+    return known[name]
+
+
+def _name_in_library(config: ModelConfig) -> str:
+    return str(config.name).partition("/")[2]
+
+
+def _import_library(config: ModelConfig) -> Any:
+    """Imports only now, because that takes seconds."""
+    if config.library == "torchvision":
+        from torchvision import models
+
+        return models
+    try:
+        import timm
+    except ImportError as error:
+        raise ConfigError(f"model.name={config.name} needs timm ({first_line(error)}): pip install timm") from None
+    return timm
+
+
+@contextlib.contextmanager
+def _report_errors(config: ModelConfig, *, is_download: bool = False) -> Iterator[None]:
+    try:
+        yield
+    except UserError:
+        raise
+    except Exception as error:  # each library and its HTTP client have their own types
+        fix = "check the name and model.args"
+        if is_download:
+            fix += f"; a node without internet needs the weights in the cache of {config.library}"
+        raise ConfigError(f"model.name={config.name}: {first_line(error)}; {fix}") from error

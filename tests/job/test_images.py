@@ -1,0 +1,77 @@
+"""From a folder of images to a prediction, on real Ray."""
+
+import json
+import shutil
+
+import pytest
+import torch
+from torch.nn import functional as F
+
+from ray_gossip import load_model
+from tests.image_folders import write_folder
+from tests.job.runs import Run, finish, train
+from tests.job.test_pages import finish as finish_line
+from tests.pages import ROOT, example, save_files
+from tests.unit.training.test_recipe import RECIPE
+
+
+@pytest.fixture
+def keys(tmp_path):
+    write_folder(tmp_path / "photos" / "train", per_class=20)
+    write_folder(tmp_path / "photos" / "val", seed=1)
+    data = ["data.name=folder", f"data.root={tmp_path}/photos", "data.image_size=16", "data.batch_size=6"]
+    return [*data, *RECIPE, "model.name=resnet7", "swarm.num_peers=2", "train.epochs=10", "train.eval_samples=5"]
+
+
+def assert_summary_describes_saved_model(summary, test_folder):
+    model, files = load_model(summary["run_dir"]), list(test_folder.glob("*/?.png"))
+    logits = model(torch.stack([model.preprocess(each) for each in files]))
+    labels = torch.tensor([model.class_names.index(each.parent.name) for each in files])
+    assert summary["merged_loss"] == pytest.approx(F.cross_entropy(logits, labels).item(), rel=1e-4)
+    assert summary["merged_accuracy"] == summary["merged_metrics"]["top2_accuracy"] == 1
+
+
+def test_folder_trains_with_the_whole_recipe_and_one_peer_scores_the_saved_model(tmp_path, keys, ray):
+    (tmp_path / "photos/val/red/broken.jpg").write_text("<html>")
+    run = train(tmp_path / "run", *keys, address=ray)
+    assert [each["peer_index"] for each in run.events("Evaluation") if each["model"] == "merged"] == [0]
+    assert any("broken.jpg" in each["text"] for each in run.events("Notice"))
+    assert_summary_describes_saved_model(run.summary, tmp_path / "photos/val")
+    lines = finish("predict", str(tmp_path / "run"), str(tmp_path / "photos/val/green")).stdout.splitlines()
+    assert [line.split("\t")[1] for line in lines] == ["green"] * 10
+
+
+@pytest.mark.slow
+def test_another_peer_scores_the_model_if_the_first_is_lost(tmp_path, keys, ray):
+    kill = ["faults.plan=[{kind: kill, peer: 0, at_s: 1}]", "swarm.max_replacements=0", "train.epochs=60"]
+    run = train(tmp_path / "run", *keys, *kill, "swarm.num_peers=3", address=ray)
+    assert [each["peer_index"] for each in run.events("Evaluation") if each["model"] == "merged"] == [1]
+    assert_summary_describes_saved_model(run.summary, tmp_path / "photos/val")
+
+
+@pytest.mark.slow
+def test_recipe_runs_in_a_sweep_with_the_ddp_baseline(tmp_path, keys, ray):
+    tune = "{baselines: [ddp], seeds: 1, num_samples: 1, scheduler: none, objectives: ['max:top2_accuracy']}"
+    (file := tmp_path / "a.yaml").write_text(f"space: {{data.mixup: {{choice: [0.4]}}}}\ntune: {tune}")
+    others = [each for each in keys if "mixup" not in each]
+    with Run(tmp_path / "sweep", str(file), *others, command="tune", address=ray) as sweep:
+        assert sweep.finish().code == 0, sweep
+    summaries = [
+        json.loads(each.read_text()) | {"run_dir": each.parent} for each in tmp_path.glob("sweep/*/summary.json")
+    ]
+    assert {each["num_peers"] for each in summaries} == {1, 2}
+    for summary in summaries:
+        assert_summary_describes_saved_model(summary, tmp_path / "photos/val")
+
+
+@pytest.mark.slow
+def test_example_of_the_page_fine_tunes_the_published_model(tmp_path, ray):
+    """It downloads the weights from Hugging Face."""
+    shutil.copytree(ROOT / "configs", tmp_path / "configs")
+    write_folder(tmp_path / "photos", per_class=120)
+    (write_folder(tmp_path / "more", seed=1) / "red").rename(tmp_path / "new")
+    save_files("docs/images.md", tmp_path)
+    for line in example("docs/images.md"):
+        finish_line(f"set -o pipefail; {line} | tee -a printed", tmp_path, {"RAY_ADDRESS": ray})
+    printed = (tmp_path / "printed").read_text()
+    assert printed.count("\tred\t") == printed.count("'red'") == 10

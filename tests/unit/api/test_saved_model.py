@@ -1,0 +1,81 @@
+"""`load_model` and `predict`, on the files of a run."""
+
+import sys
+
+import numpy as np
+import pytest
+import torch
+from PIL import Image
+from sklearn.datasets import load_digits
+
+from ray_gossip import ConfigError, config, load_model, models
+from ray_gossip.cli.predict import predict
+from ray_gossip.data import Scale
+from ray_gossip.data.description import DataDescription
+from tests.unit.trainers import DIGITS
+
+GREY = DataDescription(in_shape=(1, 8, 8), num_outputs=2, class_names=("a\tb", "猫"), scale=Scale(mean=(0,), std=(1,)))
+
+
+def write_run(folder, *overrides, in_shape=(1, 8, 8), num_classes=2, description=GREY):
+    settings = config.load(overrides=overrides)
+    (folder / "config.yaml").write_text(config.dump(settings))
+    model = models.build(settings.model, in_shape=in_shape, num_classes=num_classes, seed=5)
+    torch.save(model.state_dict(), folder / "model.pt")
+    if description is not None:
+        (folder / "model.json").write_bytes(description.to_json())
+    return model
+
+
+@pytest.mark.parametrize(
+    ("overrides", "in_shape", "num_classes", "first_class"),
+    [
+        ("model.name=mlp", (1, 8, 8), 10, "0"),
+        ("model.name=resnet20 model.norm=group data.name=cifar10 data.root=/absent", (3, 32, 32), 10, "airplane"),
+        ("data.name=tiny_imagenet data.root=/absent", (3, 64, 64), 200, "0"),
+        ("model.name=gpt data.name=text data.args.path=/absent", (12,), 256, "0"),
+    ],
+)
+def test_run_of_earlier_version_loads_without_its_data(tmp_path, capsys, overrides, in_shape, num_classes, first_class):
+    saved = write_run(tmp_path, *overrides.split(), in_shape=in_shape, num_classes=num_classes, description=None)
+    for place in (tmp_path, tmp_path / "model.pt", tmp_path.as_uri()):
+        model = load_model(place)
+        torch.testing.assert_close(model.state_dict(), saved.state_dict())
+        assert (model.training, model.class_names[0], len(model.class_names)) == (False, first_class, num_classes)
+    assert not capsys.readouterr().err
+
+
+def test_picture_of_a_digit_becomes_the_input_that_the_run_saw(tmp_path):
+    write_run(tmp_path, num_classes=10, description=None)
+    picture = Image.fromarray((load_digits().images[0] * 255 / 16).round().astype(np.uint8))
+    torch.testing.assert_close(load_model(tmp_path).preprocess(picture), DIGITS.test_inputs[0], atol=0.01, rtol=0)
+
+
+def test_code_of_a_run_is_announced_before_it_is_imported(tmp_path, capsys):
+    saved = write_run(tmp_path)
+    (tmp_path / "config.yaml").write_text(f"module_path: {tmp_path}\nmodel: {{factory: 'noisy:build'}}")
+    (tmp_path / "noisy.py").write_text("import sys; print('imported', file=sys.stderr)")
+    assert load_model(tmp_path, factory=lambda: saved) is saved
+    with pytest.raises(ConfigError, match="there is no build"):
+        load_model(tmp_path)
+    notice, imported = capsys.readouterr().err.splitlines()
+    assert ("model.factory=noisy:build" in notice, imported) == (True, "imported")
+
+
+@pytest.mark.parametrize("name", ["model.pt", "model.json"])
+def test_damaged_file_is_named(tmp_path, name):
+    write_run(tmp_path)
+    (tmp_path / name).write_text("[")
+    with pytest.raises(ConfigError, match=f"cannot load .*{name}"):
+        load_model(tmp_path)
+
+
+def test_predict_prints_a_line_for_each_image_and_names_unreadable_ones(tmp_path, capsys):
+    probabilities = write_run(tmp_path)(torch.ones(1, 1, 8, 8)).softmax(1)[0]
+    Image.new("RGB", (50, 30), "white").save(tmp_path / "a\n.png")
+    assert (
+        predict(str(tmp_path), ["absent.png", f"{tmp_path}/a\n.png"], stream=sys.stdout, error_stream=sys.stderr) == 1
+    )
+    printed, name = capsys.readouterr(), ("a\\tb", "猫")[probabilities.argmax()]
+    assert printed.out == f"{tmp_path}/a\\n.png\t{name}\t{probabilities.max():.4f}\n"
+    assert "absent.png: No such file" in printed.err

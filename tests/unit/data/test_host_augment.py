@@ -1,0 +1,87 @@
+"""Augmentation on the host and mixing, against torchvision's classes."""
+
+import random
+from collections import Counter
+
+import numpy as np
+import pytest
+import torch
+from PIL import Image
+from scipy.stats import ks_2samp
+from torchvision import transforms
+from torchvision.transforms import v2
+
+from ray_gossip import data
+from ray_gossip.config import DataConfig
+from ray_gossip.data.host_augment import auto_augment, draw_crop
+from ray_gossip.data.mixup import mix_batch
+from ray_gossip.errors import ConfigError
+from tests.unit.training.test_trainer import in_colour
+
+IMAGE = Image.fromarray(np.random.default_rng(0).integers(40, 200, (24, 32, 3), np.uint8))
+
+
+def assert_same_distribution(own, original):
+    assert ks_2samp(own, original, method="asymp").pvalue.min() > 0.001
+
+
+@pytest.fixture
+def generator():
+    torch.manual_seed(0)
+    return random.Random(0)
+
+
+def test_crops_are_those_of_random_resized_crop(generator):
+    boxes = [draw_crop(IMAGE.size, 0.08, generator) for _ in range(1000)]
+    original = [transforms.RandomResizedCrop.get_params(IMAGE, (0.08, 1), (3 / 4, 4 / 3)) for _ in boxes]
+    assert_same_distribution([(top, left, bottom - top, right - left) for left, top, right, bottom in boxes], original)
+
+
+@pytest.mark.parametrize(
+    ("policy", "original"), [("trivial", transforms.TrivialAugmentWide()), ("rand", transforms.RandAugment())]
+)
+def test_auto_augment_changes_images_as_torchvision_does(generator, policy, original):
+    def describe(image):
+        change = np.asarray(image, int) - np.asarray(IMAGE)
+        return change.mean(), change.std()
+
+    own = [describe(auto_augment(IMAGE, policy, generator)) for _ in range(1000)]
+    assert_same_distribution(own, [describe(original(IMAGE)) for _ in own])
+
+
+@pytest.mark.parametrize(("key", "original"), [("mixup", v2.MixUp), ("cutmix", v2.CutMix)])
+def test_mixing_has_the_weights_of_torchvision_and_they_match_the_pixels(generator, key, original):
+    labels, config, weights = torch.arange(3), DataConfig(**{key: 0.5}), []
+    inputs = labels.float().view(3, 1, 1, 1).repeat(1, 1, 16, 16)
+    for seed in range(500):
+        mixed, weight = mix_batch(inputs.clone(), config, (seed,))
+        torch.testing.assert_close(mixed.mean((1, 2, 3)), weight * labels + (1 - weight) * labels.roll(1, 0))
+        weights.append(weight)
+    transform = original(alpha=0.5, num_classes=3)
+    assert_same_distribution(weights, [transform(inputs, labels)[1][0, 0].item() for _ in weights])
+
+
+def test_reading_ahead_changes_no_batch_and_reads_each_image_once():
+    config = DataConfig(factory="a:b", batch_size=4, augment="resized_crop", image_size=24, cutout=4)
+    steps, found = torch.arange(40).view(5, 8).tolist(), []
+    for depth in (1, 3):
+        dataset, reads = data.load(config, factory=in_colour), []
+        dataset.images.read = lambda number, read=dataset.images.read, reads=reads: reads.append(number) or read(number)
+        batches = data.batches_of(dataset, torch.arange(120), config, seed=0, device=torch.device("cpu"))
+        for index in range(5):
+            batches.set_next_samples(*steps[index : index + depth])
+            found += [next(batches)[0], next(batches)[0]]
+        assert Counter(reads) == Counter(range(40))
+    assert found[0].shape == (4, 3, 24, 24)
+    assert all(map(torch.equal, found[:10], found[10:]))
+
+
+def test_images_in_floats_are_refused():
+    with pytest.raises(ConfigError, match=r"data\.auto_augment=rand is for .* uint8"):
+        data.load(DataConfig(auto_augment="rand"))
+
+
+def test_factory_in_place_of_cifar10_says_what_it_does_not_use(tmp_path):
+    root, augment = data.load(DataConfig(factory="a:b", root=tmp_path), factory=in_colour).notices
+    assert "has no parameter root" in root
+    assert "set data.augment" in augment
