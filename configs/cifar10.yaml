@@ -1,30 +1,35 @@
 # ray-gossip data prepare configs/cifar10.yaml data.download=true   # once on each node: 170 MB
 # ray-gossip train configs/cifar10.yaml
 #
-# Eight peers with one GPU each train a ResNet-18 on CIFAR-10 and average in groups of up to four. Two rounds mix
-# all eight. 82 epochs are about 4,000 steps of 128 samples in each peer.
+# Eight peers with one GPU each train a ResNet-18 on CIFAR-10, with the recipe of DeVries and Taylor
+# (github.com/uoguelph-mlrg/Cutout). They report 96.0 % on one GPU; this config has not run on a GPU. Its batch of
+# 8 x 64 is four times theirs, so it has four times their rate, after five epochs of warmup. Their square of 16 pixels
+# may reach beyond the image, and on average covers as much as this one of 14.
 #
-# Four GPUs: swarm.num_peers=4
-# One GPU:   swarm.num_peers=4 swarm.gpus_per_peer=0.25
-# No GPU:    swarm.num_peers=4 swarm.gpus_per_peer=0 swarm.cpus_per_peer=0.25 train.precision=fp32 model.name=resnet20
+# Four GPUs: swarm.num_peers=4 data.batch_size=128
+# One GPU:   swarm.num_peers=4 data.batch_size=128 swarm.gpus_per_peer=0.25
+# No GPU:    use cifar10_cpu.yaml
 swarm:
   num_peers: 8
   cpus_per_peer: 2
   gpus_per_peer: 1
-gossip:
-  group_size: 4
 data:
   name: cifar10
   root: ~/data
-  batch_size: 128
+  batch_size: 64
+  augment: standard
+  cutout: 14
 model:
   name: resnet18
 optimizer:
-  lr: 0.1
-  momentum: 0.9
+  lr: 0.4
+  args: {nesterov: true}
   weight_decay: 5.0e-4
-  warmup_steps: 200
+  schedule: step
+  milestones: [0.3, 0.6, 0.8]
+  gamma: 0.2
+  warmup_steps: 490
 train:
-  epochs: 82
+  epochs: 200
   eval_every: 500
   precision: bf16

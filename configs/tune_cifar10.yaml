@@ -5,17 +5,16 @@
 # GPU each, so eight GPUs run two trials at once. The leaders, the default and the baselines get three seeds: up to 31
 # trials in all. The report gives each setting's gap to DDP, and what it costs to send fewer bytes.
 #
-# One GPU: swarm.gpus_per_peer=0.25. No GPU: see cifar10.yaml.
+# One GPU: swarm.gpus_per_peer=0.25. No GPU: see cifar10_cpu.yaml.
 swarm:
   num_peers: 4
   cpus_per_peer: 2
   gpus_per_peer: 1
-gossip:
-  group_size: 4
 data:
   name: cifar10
   root: ~/data
   batch_size: 128
+  augment: standard
 model:
   name: resnet18
 optimizer:
@@ -31,7 +30,7 @@ space:
   gossip.steps: {choice: [auto, 1, 20]}  # auto against a fixed interval
   gossip.overlap: {choice: [true, false]}  # false: steps wait for the mean
   gossip.compression: {choice: [auto, 4bit, 2bit]}
-  gossip.group_size: {choice: [2, 4]}
+  gossip.group_size: {choice: [2, 16]}  # pairs, or one group
 tune:
   num_samples: 16
   grace_steps: 500

@@ -5,7 +5,7 @@ ray-gossip data prepare configs/cifar10.yaml data.download=true
 ray job submit --address http://HEAD:8265 --working-dir . --runtime-env jobs/runtime_env.yaml -- \
     python jobs/cifar10.py --run-dir /shared/runs/cifar10
 
-For fewer GPUs or none, append the overrides from the top of configs/cifar10.yaml.
+For fewer GPUs, append the overrides from the top of configs/cifar10.yaml.
 """
 
 import sys
