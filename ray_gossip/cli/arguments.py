@@ -76,6 +76,9 @@ def parse_arguments(arguments: Sequence[str] | None) -> argparse.Namespace:
     if extra and "config" not in options:
         parser.error(f"{options.command} takes no {extra[0]}")
     options.config = [*getattr(options, "config", ()), *extra]
+    for key in commands.OPTION_KEYS:
+        if (value := getattr(options, key.replace(".", "_"), None)) is not None:
+            options.config.append(f"{key}={value}")
     return options
 
 
@@ -132,6 +135,10 @@ def _add_command(
     parser.set_defaults(handler=handler)
     if config_help is not None:
         parser.add_argument("config", nargs="*", metavar="CONFIG.yaml | key=value", help=config_help)
+        group = parser.add_argument_group("options for config keys")
+        for key in commands.OPTION_KEYS:
+            option = f"--{key.replace('.', '_')}"
+            group.add_argument(option, option.replace("_", "-"), metavar="VALUE", help=f"same as {key}=VALUE")
     return parser
 
 
@@ -151,7 +158,7 @@ def _add_train_commands(subparsers: _Subparsers) -> None:
         commands.handle_train,
         help="train one swarm",
         description="Train one swarm on the Ray cluster at RAY_ADDRESS, or on a local one if it is not set.",
-        epilog="example: ray-gossip train configs/quickstart.yaml gossip.group_size=4 swarm.num_peers=8",
+        epilog="example: ray-gossip train configs/quickstart.yaml swarm.num_peers=8 optimizer.lr=0.1",
     )
     chaos = _add_command(
         subparsers,
@@ -289,8 +296,6 @@ def _add_peer_command(subparsers: _Subparsers) -> None:
         "and prints its path (default: RAY_GOSSIP_SECRET_FILE)"
     )
     add("--secret_file", type=Path, metavar="FILE", help=text)
-    for key in commands.PEER_OPTION_KEYS:
-        add(f"--{key.replace('.', '_')}", metavar="VALUE", help=f"same as {key}=VALUE")
     text = "new folder for the results (default: runs/<run id>-peer-<index>)"
     parser.add_argument("--run-dir", type=_parse_folder, help=text)
     _add_json_option(parser, "summary.json")

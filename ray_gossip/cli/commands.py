@@ -39,7 +39,7 @@ from ray_gossip.text import format_count, shell_command
 
 FAULTS_PER_HOUR = 125.0  # the default of `chaos`, and the rate at which fault injection was benchmarked
 STEP_MS, MBIT_PER_S, MTBF_HOURS = 100.0, 1000.0, 100.0  # the defaults of `plan`
-PEER_OPTION_KEYS = [key for key, meaning in configs.flags_by_key(Config).items() if meaning.option]
+OPTION_KEYS = [key for key, meaning in configs.flags_by_key(Config).items() if meaning.option]
 
 _MAX_FAULTS_PER_PEER_HOUR = 3600
 _UPLOAD_S = 40.0  # at a stop, for the files of a run whose folder is a URI
@@ -261,9 +261,7 @@ def _stop_s(config: Config, place: str | None) -> float:
 
 
 def handle_peer(options: Namespace, stop: GracefulStop) -> int:
-    values = {key: getattr(options, key.replace(".", "_")) for key in PEER_OPTION_KEYS}
-    arguments = [*options.config, *(f"{key}={value}" for key, value in values.items() if value is not None)]
-    config = load_config(arguments)
+    config = load_config(options.config)
     stop.exit_timeout_s = config.swarm.stop_s + 4.0
     from ray_gossip.cli import standalone
 
@@ -277,7 +275,7 @@ def handle_peer(options: Namespace, stop: GracefulStop) -> int:
         run_dir=options.run_dir,
         stream=_progress_stream(options),
         join_command=shell_command(
-            ["ray-gossip", "peer", *map(configs.mask_secrets_in_cli_argument, arguments), "--initial_peer"]
+            ["ray-gossip", "peer", *map(configs.mask_secrets_in_cli_argument, options.config), "--initial_peer"]
         ),
     )
     _print_json_if_requested(options, summary)

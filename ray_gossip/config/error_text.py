@@ -123,6 +123,9 @@ def _sibling_keys(location: Sequence[str], schema: type[BaseModel]) -> list[str]
 def _similar_keys(location: Sequence[str], schema: type[BaseModel]) -> list[str]:
     """Returns known keys that resemble an unknown one, preferably from its own section."""
     *section, name = location
+    by_option_name = {key.replace(".", "_"): key for key in dotted_keys(schema)}
+    if key := by_option_name.get("_".join(location).replace("-", "_")):
+        return [key]
     here = most_similar_names(name, _sibling_keys(location, schema))
     if here:
         return [".".join([*section, *here])]

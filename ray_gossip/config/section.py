@@ -26,7 +26,7 @@ class Meaning:
     changeable: bool = False
     """The value may change when a run continues from a saved state, as in population based training."""
     option: bool = False
-    """The key is also an option of `ray-gossip peer`."""
+    """The key is also an option of every command that takes a config."""
 
 
 # General bounds. A key that needs narrower ones sets its own.
