@@ -10,6 +10,7 @@ import contextlib
 import re
 import sys
 import time
+from collections import Counter
 from collections.abc import Callable, Iterator, Sequence
 from pathlib import Path
 from typing import Any, TextIO
@@ -26,7 +27,7 @@ from ray_gossip.checkpoints.manifest import (
 )
 from ray_gossip.driver.resume import checkpoint_place
 from ray_gossip.errors import MASK, ConfigError, UserError, mask_secrets_for_printing, to_masked_printable_line
-from ray_gossip.events.causes import Cause, Code, describe_causes, has_expected_cause
+from ray_gossip.events.causes import Cause, Code, describe_causes, general_cause_texts, has_expected_cause
 from ray_gossip.events.records import PeerLost, RoundReport, RoundSummary, RunResumed
 from ray_gossip.system.mirror import Mirror, location
 from ray_gossip.system.storage import is_uri, join_path
@@ -366,7 +367,8 @@ def _advice_lines(unaveraged: Sequence[RoundReport], run: ReplayedRun) -> list[s
         return [f"most common avoidable cause: {advice_for_failed_rounds(to_fix, run.config.gossip)}"]
     state = run.state
     if unaveraged and not (state.active_warnings() or state.slow_peer_lines() or state.plain_mean_lines()):
-        return ["nothing to fix: peers were scheduled alone, or their groupmates had finished or left"]
+        causes = Counter(text for report in unaveraged for text in general_cause_texts(report.causes))
+        return [f"nothing to fix: all causes are expected; the most frequent: {causes.most_common(1)[0][0]}"]
     return []
 
 

@@ -34,7 +34,7 @@ _OVERLOADED = "machines are overloaded, or peers stall: start fewer on each mach
 _OTHER_RELEASE = "give all peers the same release of ray_gossip, and the same gossip.*"
 _WAIT_LONGER = "raise swarm.final_s"
 CHECK_NETWORK = "check the network between their machines"
-WHAT_ALONE_MEANS = "alone: no group formed, as when the others have finished"
+WHAT_ALONE_MEANS = "alone: no group formed, or it had to agree on new reference parameters"
 
 
 class Code(str, Enum):
@@ -204,6 +204,18 @@ def describe_causes(causes: Iterable[Cause]) -> str:
         subject = "" if peer_index is None else f"peer-{peer_index:02d} "
         line += separator + subject + (code.info.text or code.info.name).format(detail)
     return line.removesuffix(":")
+
+
+def general_cause_texts(causes: Iterable[Cause]) -> list[str]:
+    """Returns each kind of cause once, without peer indices and details, such as `a peer could not be reached`."""
+    texts = set()
+    for code, _, peer_index in causes:
+        if code is Code.OTHER:
+            texts.add("another cause")
+        elif code.info.is_counted:
+            subject = "" if peer_index is None else "a peer "
+            texts.add(subject + describe_causes([Cause(code, "...")]))
+    return sorted(texts)
 
 
 def parse_causes(line: str) -> Causes:

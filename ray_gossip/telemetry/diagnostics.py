@@ -739,8 +739,10 @@ def _interval_config_key(gossip: GossipConfig) -> str:
 
 
 def _longer_interval_advice(gossip: GossipConfig) -> str:
-    """Returns how to make rounds rarer."""
-    return "set gossip.steps to a number" if gossip.has_auto_interval else f"raise {_interval_config_key(gossip)}"
+    """Returns how to make rounds rarer. A number in place of `auto` would turn compression off, and cost accuracy."""
+    if gossip.has_auto_interval:
+        return "make steps longer with a larger batch or gradient accumulation"
+    return f"raise {_interval_config_key(gossip)}"
 
 
 def fewer_bytes_advice(gossip: GossipConfig) -> str:

@@ -12,7 +12,7 @@ from typing import Literal
 import numpy as np
 
 from ray_gossip.config.section import UNLIMITED
-from ray_gossip.events.causes import Causes, cause_codes
+from ray_gossip.events.causes import Causes, cause_codes, general_cause_texts
 from ray_gossip.events.records import (
     NUM_DETAILED_PEERS,
     OUTCOMES,
@@ -38,6 +38,7 @@ from ray_gossip.events.records import (
 from ray_gossip.mixing import spread_of_sketches
 from ray_gossip.telemetry.mean_shift import MeanShift
 from ray_gossip.telemetry.symptom_tally import RoundTotals
+from ray_gossip.text import format_count
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -256,6 +257,7 @@ class SwarmState:
     initial_peers: frozenset[int]
     rounds: dict[Outcome, int]  # peer-rounds: a group of M counts M times
     causes: Counter[str]  # by the name of the code, counted as `rounds` are
+    unaveraged_causes: Counter[str]  # by their general text, and only of the rounds that did not average
     rescaled_rounds: Counter[str]  # "plain" and "rescaled": the averaged rounds that were reported in full
     plain_mean_notice: str  # the latest
     round_totals: RoundTotals  # `diagnostics` writes them
@@ -282,6 +284,7 @@ class SwarmState:
         self.initial_peers = frozenset(self.peers)
         self.rounds = dict.fromkeys(OUTCOMES, 0)
         self.causes = Counter()
+        self.unaveraged_causes = Counter()
         self.rescaled_rounds = Counter()
         self.plain_mean_notice = ""
         self.round_totals = RoundTotals()
@@ -447,6 +450,17 @@ class SwarmState:
         self.rounds[outcome] += num_rounds
         for name in sorted(code.value for code in cause_codes(causes) if code.info.is_counted):
             self.causes[name] += num_rounds
+        if outcome != "averaged":
+            for text in general_cause_texts(causes):
+                self.unaveraged_causes[text] += num_rounds
+
+    def most_frequent_cause(self) -> str | None:
+        """Returns the most frequent cause of the rounds that did not average, with their number."""
+        if not self.unaveraged_causes:
+            return None
+        text, count = self.unaveraged_causes.most_common(1)[0]
+        total = sum(self.rounds.values()) - self.rounds["averaged"]
+        return f"{text} ({count} of {format_count(total, 'round')} that did not average)"
 
     def _count_pairs(self, peer: PeerState, groupmates: Iterable[tuple[int, int]]) -> None:
         for mate, num_rounds in groupmates:

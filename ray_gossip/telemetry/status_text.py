@@ -12,7 +12,6 @@ from typing import Any, NamedTuple, TextIO
 from rich.cells import cell_len
 
 from ray_gossip.errors import to_masked_printable_line
-from ray_gossip.events.causes import WHAT_ALONE_MEANS
 from ray_gossip.events.records import Fault, Notice, PeerLeft, PeerLost, PeerStarted
 from ray_gossip.system.mirror import location
 from ray_gossip.system.storage import is_uri
@@ -289,14 +288,14 @@ def print_summary(summary: Mapping[str, Any], run_dir: Path, *, stream: TextIO) 
     if not summary["model"] and not summary["reported"] and summary["time_to_first_step_s"] is None:
         return
     rounds = ", ".join(f"{count} {outcome}" for outcome, count in summary["rounds"].items())
-    if summary["rounds"].get("alone"):
-        rounds += f" ({WHAT_ALONE_MEANS})"
     lines = _result_lines(summary)
     if summary.get("samples_asked"):  # earlier versions stored none
         counts = "{samples_trained:,} trained on, of {samples_asked:,} asked for"
         counts += "; {samples_repeated:,} repeated, {samples_skipped:,} " + ("skipped" if summary["model"] else "left")
         lines.append(("samples", counts.format_map(summary)))
     lines.append(("rounds", rounds))
+    if cause := summary.get("most_frequent_cause"):  # earlier versions stored none
+        lines.append(("cause", cause))
     lines += [("warning", each["text"] + ("; resolved" if each["is_over"] else "")) for each in summary["troubles"]]
     lines += [("network", text) for text in indirect_connection_lines(summary.get("indirect_connections", ()))]
     if summary["consensus_distance"] is not None:

@@ -58,6 +58,7 @@ def summarize(
         ],
         "rounds": dict(state.rounds),
         "causes": dict(state.causes.most_common()),
+        "most_frequent_cause": state.most_frequent_cause(),
         "final_outcome": [peer.finished.final_outcome if peer.finished else None for peer in peers],
         "troubles": [dataclasses.asdict(warning) for warning in state.warnings.values()],
         "consensus_distance": state.consensus_distance,

@@ -11,6 +11,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 from rich.console import Console
 
+from ray_gossip import cli
 from ray_gossip.config import Config, GossipConfig, parse
 from ray_gossip.events import causes
 from ray_gossip.events.causes import Cause, Code
@@ -21,6 +22,7 @@ from ray_gossip.telemetry.diagnostics import Diagnostics, advice_for_failed_roun
 from ray_gossip.telemetry.status_text import print_summary
 from ray_gossip.telemetry.symptom_tally import SymptomTally
 from tests.unit.telemetry_records import (
+    a_config,
     because,
     curve,
     evaluation,
@@ -556,3 +558,26 @@ def test_advice_does_not_suggest_longer_timeout_for_absent_peers():
     for code in (Code.CUT_OFF, Code.NO_OTHERS, Code.LEFT_BY_ITSELF):
         assert "swarm.final_s" not in advice_for_final_round([(Cause(code),)])
     assert "swarm.final_s" in advice_for_final_round([(Cause(Code.TOO_LATE, "60", 1),)])
+
+
+@pytest.mark.parametrize("code", [Code.SILENT, Code.NO_ANSWER, Code.TOO_LATE, Code.AHEAD])
+def test_advice_keeps_the_automatic_interval(code):
+    failed = replace(report(0, 1), outcome="alone", causes=(Cause(code, peer_index=1),))
+    advice = advice_for_failed_rounds([failed], GossipConfig())
+    assert "make steps longer" in advice
+    assert "gossip.steps" not in advice
+
+
+def test_summary_and_why_name_most_frequent_cause_of_unaveraged_rounds(tmp_path, capsys):
+    done = (Cause(Code.IS_DONE, peer_index=1), Cause(Code.IS_DONE, peer_index=2))
+    rounds = [("averaged", done)] * 50 + [("alone", (Cause(Code.NEW_REFERENCE),))] * 41 + [("alone", done)] * 24
+    with RunLog(tmp_path, Observer(a_config(1)), run_id="a") as log:
+        log.write(started(0))
+        for number, (outcome, why) in enumerate(rounds):
+            log.write(replace(report(0, number), outcome=outcome, causes=why))
+        summary = log.write_summary(model=log.save_file("model.pt", b"model"))
+    print_summary(summary, tmp_path, stream=(stream := io.StringIO()))
+    text = Code.NEW_REFERENCE.info.text
+    assert f"\ncause     {text} (41 of 65 rounds that did not average)\n" in stream.getvalue()
+    cli.main(["why", str(tmp_path)])
+    assert f"the most frequent: {text}" in capsys.readouterr().out
