@@ -37,10 +37,11 @@ class GossipConfig(Section):
     """Peers that average together in a round (M of N). Lower it to 4 or 8 if peers fail often. With 1, peers average
     only in the final round."""
     min_group_size: Annotated[int, Meaning(changeable=True, option=True)] = Field(2, ge=2, le=10_000)
-    """The smallest group that still averages when groupmates are missing."""
+    """The smallest group that still averages when groupmates are missing. A complete group always averages. Keep 2:
+    with more, the others lose their rounds while a member does not answer."""
     alpha: Annotated[float, Meaning(changeable=True, option=True)] = Field(1.0, gt=0, le=1)
-    """The fraction of the way that a peer moves to its group's mean. Lower it only for lossy compression or to keep
-    peers apart."""
+    """The fraction of the way that a peer moves to its group's mean. Keep 1 unless peers should stay apart: less
+    mixes more slowly, and turns off `rescale` and listening, so rounds keep the pace of the slowest peer."""
     steps: Annotated[Positive | Literal["auto"] | None, _OPTION] = "auto"
     """Local steps between rounds (H). Fewer learn more from the same samples; more send fewer bytes. auto: every
     step waits for a round if that reaches a loss sooner, or else a round begins when the previous one has ended; 20
@@ -159,6 +160,12 @@ class GossipConfig(Section):
             "compression": not self.is_quantized and self.compression != "auto",
         }
         return self._first_setting(is_in_the_way) or self.auto_compression_obstacle
+
+    @property
+    def listening_obstacle(self) -> str:
+        """The setting because of which a slow peer cannot listen to quantized rounds, or ""."""
+        is_in_the_way = {"alpha": self.alpha != 1, "exact_every": self.exact_every > 0}
+        return self._first_setting(is_in_the_way)
 
     @property
     def may_wait_at_every_step(self) -> bool:

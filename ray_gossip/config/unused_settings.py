@@ -28,7 +28,7 @@ _UNSUPPORTED_BY_HIVEMIND = [
 
 def unused_setting_notices(config: Config) -> list[str]:
     """Returns a notice for each setting that has no effect, or does not fit the length of the run."""
-    notices = [*_unused_data_setting_notices(config.data), *_short_run_notices(config), *compression_notices(config)]
+    notices = [*_unused_data_setting_notices(config.data), *_short_run_notices(config), *side_effect_notices(config)]
     if config.model.name in ("cnn", "mlp", "gpt") and config.model.norm != "batch":
         notices.append(f"model.norm={config.model.norm} is skipped: it is for the resnets, not {config.model.name}")
     if config.model.factory is not None and config.model.norm != "batch":
@@ -48,6 +48,22 @@ def unused_setting_notices(config: Config) -> list[str]:
             for key in _UNSUPPORTED_BY_HIVEMIND
             if getattr(config.gossip, key) not in (GossipConfig.model_fields[key].default, "none")
         ]
+    return notices
+
+
+def side_effect_notices(config: Config) -> list[str]:
+    """Returns a notice for each feature that the run would use, but that a gossip setting turns off."""
+    gossip, num_peers = config.gossip, config.swarm.num_peers
+    notices = compression_notices(config)
+    if min(gossip.group_size, num_peers) == 1 or config.engine == "hivemind" or not gossip.may_wait_at_every_step:
+        return notices
+    is_sgd = config.train.loop is None and config.optimizer.name == "SGD"
+    if gossip.rescale and gossip.rescale_obstacle and not is_sgd:
+        cost = "with Adam or Muon the swarm needs more samples than DDP"
+        notices.append(f"{gossip.rescale_obstacle} turns off gossip.rescale, so {cost}")
+    is_one_group = num_peers <= gossip.group_size or gossip.schedule == "all"
+    if gossip.listening_obstacle and is_one_group and gossip.overlap and gossip.has_moving_references:
+        notices.append(f"{gossip.listening_obstacle} turns off listening, so rounds keep the pace of the slowest peer")
     return notices
 
 

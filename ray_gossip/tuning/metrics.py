@@ -11,6 +11,8 @@
 | `seconds_to_target`, `bytes_to_target` | the cost until the accuracy reached `tune.target_accuracy` |
 | `consensus_distance` | after the latest complete round before the final round |
 | `rounds_averaged`, `_partial`, `_alone`, `_failed` | rounds so far, counted once per peer |
+| `rounds_per_peer`, `rounds_missed_share` | the rounds in which a peer averaged, and the share of its other rounds |
+| `rounds_rescaled_share` | the share of the averaged rounds with a rescaled mean, among those reported in full |
 | `round_bits`, `round_fragment_share` | what the latest quantized rounds have sent |
 | `samples_per_s`, `live_peers`, `active_warnings` | current values |
 | `lost_peers` | peers that currently have no replacement |
@@ -63,6 +65,9 @@ METRICS = (
     "consensus_distance",
     "rounds_averaged",
     "rounds_failed",
+    "rounds_per_peer",
+    "rounds_missed_share",
+    "rounds_rescaled_share",
     "round_bits",
     "round_fragment_share",
     "active_warnings",
@@ -165,8 +170,11 @@ class Scores:
         reported = mean_metrics(peer.reported for peer in peers) | mean_metrics(each.metrics for each in evaluated)
         if summary is not None:
             self._check_objectives_reported(reported)
-        rounds = {f"rounds_{outcome}": count for outcome, count in state.rounds.items()}
+        rounds = {f"rounds_{name}": before.get(f"rounds_{name}", 0) + count for name, count in state.rounds.items()}
         bits, fragment_share = state.compression()
+        rescaled_share = before.get("rounds_rescaled_share", math.nan)
+        if num_reported := state.rescaled_rounds.total():
+            rescaled_share = state.rescaled_rounds["rescaled"] / num_reported
         built_in = {
             "local_step": local_step,
             "peer_accuracy": accuracy,
@@ -179,7 +187,10 @@ class Scores:
             "seconds_to_target": self._reached[0],
             "bytes_to_target": self._reached[1],
             "consensus_distance": distance,
-            **{name: before.get(name, 0) + count for name, count in rounds.items()},
+            **rounds,
+            "rounds_per_peer": _ratio(rounds["rounds_averaged"], len(state.initial_peers)),
+            "rounds_missed_share": 1 - _ratio(rounds["rounds_averaged"], sum(rounds.values())),
+            "rounds_rescaled_share": rescaled_share,
             "round_bits": _none_to_nan(bits),
             "round_fragment_share": _none_to_nan(fragment_share),
             "active_warnings": len(state.active_warnings()),
@@ -238,6 +249,10 @@ def _elapsed_training_s(state: SwarmState, peers: Iterable[PeerState]) -> float:
 def _mean(values: Iterable[float | None]) -> float:
     known = [value for value in values if value is not None]
     return sum(known) / len(known) if known else math.nan
+
+
+def _ratio(part: float, whole: float) -> float:
+    return part / whole if whole else math.nan
 
 
 def _none_to_nan(value: float | None) -> float:

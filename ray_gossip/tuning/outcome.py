@@ -45,7 +45,7 @@ class Outcome:
 
 @dataclass(frozen=True)
 class Setting:
-    """The trials whose configs differ only in their seed.
+    """The trials whose configs differ only in their seed, or in values that have the same effect.
 
     Attributes:
         point: without the seed.
@@ -129,7 +129,7 @@ def repeat_points(sweep: Sweep, outcomes: Sequence[Outcome]) -> list[Point]:
 
 
 def _config_without_seed(sweep: Sweep, point: Point) -> str:
-    return sweep.config(point | {"seed": 0}).model_dump_json()
+    return sweep.identity(point | {"seed": 0})
 
 
 def rank_trials(outcomes: Sequence[Outcome], objective: Objective) -> list[Outcome]:

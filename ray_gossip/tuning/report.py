@@ -52,6 +52,11 @@ _HEADINGS = {  # of the built-in metrics
     **{name: name.replace("_", " ") for name in OBJECTIVES},
     **{"bytes_sent": "MB sent", "bytes_to_target": "MB to target", "train_s": "seconds"},
 }
+_ROUND_COLUMNS = {  # the metric and the format of each heading
+    "rounds": ("rounds_per_peer", ".0f"),
+    "missed": ("rounds_missed_share", ".0%"),
+    "rescaled": ("rounds_rescaled_share", ".0%"),
+}
 
 
 def build_report(sweep: Sweep, outcomes: Sequence[Outcome], *, place: str) -> Report:
@@ -157,6 +162,13 @@ def _ranking_table(report: Report) -> Table:
     columns = list(dict.fromkeys([*map(objective_metric_name, report["objectives"]), "bytes_sent", "train_s"]))
     has_ddp = any(each["baseline"] == "ddp" for each in report["settings"])
     headings = [_HEADINGS.get(name, name) for name in columns]
+    metrics_by_trial = {each["trial"]: each["metrics"] for each in report["ranking"]}
+    round_columns = {  # a column of zeros would only take room
+        heading: (name, spec)
+        for heading, (name, spec) in _ROUND_COLUMNS.items()
+        if any(metrics.get(name) for metrics in metrics_by_trial.values())
+    }
+    headings += round_columns
     table = Table(box=None, pad_edge=False)
     for name in ("trial", "setting", "seeds", headings[0], *["gap to DDP"] * has_ddp, *headings[1:], "bits"):
         table.add_column(_plain_text_cell(name), justify="left" if len(table.columns) < 3 else "right", overflow="fold")
@@ -166,6 +178,9 @@ def _ranking_table(report: Report) -> Table:
         first, *others = (_format_metric(column, each["mean"].get(column)) for column in columns)
         spread = "" if each["std"] is None else f" ± {_format_metric(columns[0], each['std'], digits=2)}"
         gap = "-" if each["gap_to_ddp"] is None else f"{each['gap_to_ddp']:+.3g}"
+        trials = [metrics_by_trial[trial] for trial in each["trials"]]
+        trials = [metrics for metrics in trials if metrics.get("finished")] or [each["mean"]]
+        trials = [] if each["baseline"] == "ddp" else trials  # its single peer has nobody to average with
         table.add_row(
             name + "*" * is_best + "+" * (name in report["pareto"]),
             _plain_text_cell(label_with_values(each["label"], each["values"])),
@@ -173,7 +188,8 @@ def _ranking_table(report: Report) -> Table:
             first + spread,
             *[gap] * has_ddp,
             *others,
-            _format_bits(each["mean"]),
+            *(_format_range(trials, *column) for column in round_columns.values()),
+            _format_bits(trials),
             style="bold" if is_best else "red" if each["end"] == "failed" else None,
         )
     return table
@@ -192,10 +208,17 @@ def _format_seeds(each: dict[str, Any]) -> str:
     return ", ".join([str(len(each["seeds"])) if each["end"] == "finished" else end, *notes])
 
 
-def _format_bits(mean: dict[str, Any]) -> str:
+def _format_range(trials: Sequence[dict[str, Any]], name: str, spec: str) -> str:
+    """Returns the lowest and the highest value of a metric, such as `2-4`. A mean would hide that trials differ."""
+    values = sorted(metrics[name] for metrics in trials if metrics.get(name) is not None)
+    return "-".join(dict.fromkeys(format(value, spec) for value in values[:1] + values[-1:])) or "-"
+
+
+def _format_bits(trials: Sequence[dict[str, Any]]) -> str:
     """Returns what the rounds have sent, which may differ from the setting."""
-    bits, share = mean.get("round_bits"), mean.get("round_fragment_share")
-    return "-" if bits is None else f"{bits:.2g}" + ("" if share == 1 else f" of {share:.0%}")
+    bits = _format_range(trials, "round_bits", ".2g")
+    share = _format_range(trials, "round_fragment_share", ".0%")
+    return bits if share in ("-", "100%") else f"{bits} of {share}"
 
 
 def _format_metric(name: str, value: float | None, *, digits: int = 4) -> str:

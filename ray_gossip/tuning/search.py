@@ -60,10 +60,23 @@ class Points(Searcher):
         return point
 
     def _suggest_adaptively(self, trial_id: str) -> Point | None:
+        """Returns the adaptive searcher's next new point. For one that has finished before, it gets that result."""
+        if self._learning is None or len(self._suggested) >= self._sweep.settings.tune.num_samples:
+            return None
+        learning, identity = self._learning, self._sweep.identity
+        finished = [each for each in self._outcomes.values() if each.end == "finished" and not each.baseline]
+        results = {identity(each.point): each.metrics for each in finished}
+        while (point := self._suggest_valid_point(trial_id)) is not None and identity(point) in results:
+            name = self._suggested.pop(trial_id)
+            self._suggested[name] = name  # it counts towards tune.num_samples, so the search ends in a small space
+            learning.on_trial_complete(name, self._objective_values(results[identity(point)]))
+        return point
+
+    def _suggest_valid_point(self, trial_id: str) -> Point | None:
         if self._learning is None or len(self._suggested) >= self._sweep.settings.tune.num_samples:
             return None
         for attempt in range(_MAX_ATTEMPTS):
-            name = f"{trial_id}-{attempt}"
+            name = f"{trial_id}-{len(self._suggested)}-{attempt}"
             point = self._learning.suggest(name)
             try:
                 self._sweep.config(point)

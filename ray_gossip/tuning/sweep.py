@@ -7,6 +7,7 @@ import itertools
 import json
 import math
 import random
+import re
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, replace
 from functools import cached_property
@@ -18,10 +19,12 @@ from ray_gossip import config as configs
 from ray_gossip.config import Config, SwarmConfig, flags_by_key
 from ray_gossip.config.gossip import PLAIN_MEAN
 from ray_gossip.config.loading import EXCLUSIVE_KEYS
+from ray_gossip.config.unused_settings import side_effect_notices
 from ray_gossip.errors import ConfigError
 from ray_gossip.system import storage
 from ray_gossip.text import format_count
 from ray_gossip.tuning import space as spaces
+from ray_gossip.tuning.equivalence import REASONS, effective_config_json
 from ray_gossip.tuning.settings import UNDECIDED, WITHOUT_REPEATS, Baseline, SweepConfig
 from ray_gossip.tuning.space import MAX_POINTS, Choice, Range, Space, list_to_tuple
 
@@ -149,6 +152,18 @@ class Sweep:
                 values[key] = real
         return configs.replace_values(self.base, values)
 
+    def identity(self, point: Mapping[str, Any]) -> str:
+        """Returns a text that is equal for points whose trials cannot differ."""
+        return effective_config_json(self.config(point))
+
+    def side_effects(self, points: Iterable[Point]) -> list[str]:
+        """Returns what the settings of these points turn off, for one value of each key."""
+        by_kind: dict[str, str] = {}
+        for point in points:
+            for notice in side_effect_notices(self.config(point)):
+                by_kind.setdefault(re.sub(r"=\S+", "", notice), notice)
+        return [*by_kind.values()]
+
     def with_masked_secrets(self) -> Sweep:
         """Returns the sweep without its secrets. `config` of this sweep restores them in the points of that one."""
         space = {
@@ -237,7 +252,7 @@ class Sweep:
         return {key: value for key in self.space if (value := _get_dotted_key(tree, key)) is not _UNSET}
 
     def sample_points(self) -> tuple[list[Point], list[str]]:
-        """Returns the points to try, baselines first, and notices about skipped points and keys that do not vary.
+        """Returns the points to try, baselines first, and notices about skipped points, fixed keys and side effects.
 
         With searcher=optuna it returns only the baselines, because the other points depend on earlier results.
 
@@ -246,12 +261,29 @@ class Sweep:
         """
         tune = self.settings.tune
         if tune.searcher == "optuna":
-            return self.baseline_points(), []
+            return self.baseline_points(), self.side_effects(self._sample_valid_points(_NUM_OPTUNA_PROBES)[0])
         found, notices = self._sample_valid_points(tune.num_samples)
-        points = [*self.baseline_points(), *map(self._mark_as_non_baseline, found)]
-        if tune.scheduler == "pbt":
-            self._require_valid_pbt_population(len(found), num_trials=len(points))
-        return points, notices
+        if tune.scheduler == "pbt":  # trials that begin alike get other values later
+            self._require_valid_pbt_population(len(found), num_trials=len(found) + len(tune.baselines))
+        else:
+            found, skipped = self._without_equal_points(found)
+            notices += skipped
+        return [*self.baseline_points(), *map(self._mark_as_non_baseline, found)], notices + self.side_effects(found)
+
+    def _without_equal_points(self, points: Sequence[Point]) -> tuple[list[Point], list[str]]:
+        """Returns one of each set of points whose trials cannot differ, and a notice if that leaves any out."""
+        by_identity: dict[str, list[Point]] = {}
+        for point in points:
+            by_identity.setdefault(self.identity(point), []).append(point)
+        # The point that is closest to the config stays, so that best.yaml changes no key without evidence.
+        own = self._point_from_base_config()
+        sets = by_identity.values()
+        kept = [min(equal, key=lambda point: sum(point[key] != own[key] for key in own)) for equal in sets]
+        if len(kept) == len(points):
+            return kept, []
+        varied = {key for first, *others in sets for point in others for key in point if point[key] != first[key]}
+        skipped = f"space: skipping {format_count(len(points) - len(kept), 'point')} that would repeat another trial"
+        return kept, ["; ".join([skipped, *(reason for key, reason in REASONS.items() if key in varied)])]
 
     def configs_to_validate(self, points: Sequence[Point]) -> list[Config]:
         """Returns the configs to check before the sweep starts.
@@ -425,7 +457,8 @@ def _resolve_scheduler(sweep: Sweep) -> Sweep:
 
     if "seed" in sweep.space:  # a comparison across seeds needs all of them, not only those that started well
         return with_scheduler("none")
-    num = tune.num_samples if tune.searcher == "optuna" else len(sweep.sample_points()[0]) - len(tune.baselines)
+    # Equal points count too, because the config of a stored sweep must give the same scheduler when it is resumed.
+    num = tune.num_samples if tune.searcher == "optuna" else len(sweep._sample_valid_points(tune.num_samples)[0])
     with contextlib.suppress(ConfigError):  # the run is too short, or is a user's loop
         if num >= _MIN_TRIALS_FACTOR * tune.reduction:
             _check_sweep(asha := with_scheduler("asha"))

@@ -9,12 +9,24 @@ from statistics import fmean
 
 import numpy as np
 
+from ray_gossip.errors import ConfigError
 from ray_gossip.text import format_count
-from ray_gossip.tuning.outcome import Setting
+from ray_gossip.tuning.outcome import Outcome, Setting
 from ray_gossip.tuning.settings import Objective, is_maximized, objective_metric_name
-from ray_gossip.tuning.sweep import Sweep
+from ray_gossip.tuning.sweep import Point, Sweep
 
 _SIGNIFICANCE = 0.05  # the chance that a sweep whose settings do not differ names a better one
+# Trials have averaged unequally if their rounds differ by both of these. The start and the end of a run cost a few.
+_ROUNDS_FACTOR, _ROUNDS_GAP = 1.25, 5
+_KEYS_WITHOUT_COST = (  # they change neither the time of a step nor that of a round
+    "seed",
+    "optimizer.lr",
+    "optimizer.momentum",
+    "optimizer.weight_decay",
+    "optimizer.warmup_steps",
+    "optimizer.schedule",
+    "data.dirichlet_alpha",
+)
 
 
 @dataclass(frozen=True)
@@ -78,7 +90,64 @@ def verdict(sweep: Sweep, settings: Sequence[Setting]) -> list[str]:
         lines.append(f"{fix} to repeat the leaders with other seeds")
     if sweep.seeds and (key := sweep.key_without_default()) is not None:
         lines.append(f"there is no default to compare with: set {key} in the config to one of its swept values")
-    return lines
+    return [*lines, *_side_effect_warnings(sweep, settings), *_timing_warnings(sweep, settings)]
+
+
+def _side_effect_warnings(sweep: Sweep, settings: Sequence[Setting]) -> list[str]:
+    """Returns what some settings turn off and others do not, because the ranking then measures that too."""
+    points = [each.point for each in settings if not each.baseline]
+    notices_by_point = [sweep.side_effects([point]) for point in points]
+    if len({len(notices) for notices in notices_by_point}) < 2:
+        return []
+    uneven = [notice for notice in sweep.side_effects(points) if not all(notice in each for each in notices_by_point)]
+    return [f"the ranking includes a side effect: {notice}" for notice in uneven]
+
+
+def _timing_warnings(sweep: Sweep, settings: Sequence[Setting]) -> list[str]:
+    """Returns a warning for the best trials whose rounds differ although their settings ask for the same."""
+    if sweep.settings.tune.scheduler == "pbt":  # a trial has had other values than its last ones
+        return []
+    alike: dict[str, list[Outcome]] = {}
+    for setting in settings:
+        finished = [trial for trial in setting.trials if trial.end == "finished"]
+        alike.setdefault(_pace_identity(sweep, setting.point), []).extend(finished)
+    for trials in alike.values():
+        if differences := _round_differences(trials):
+            config = sweep.config(trials[0].point)
+            cause = "the timing of the faults" if config.faults.is_enabled else "the load of the machines"
+            text = f"{cause} may have changed the ranking: trials that should average alike had {differences}"
+            if config.gossip.has_auto_interval:
+                text += "; for equal rounds, set gossip.steps=1 gossip.overlap=false gossip.compression=4bit"
+            return [text]
+    return []
+
+
+def _pace_identity(sweep: Sweep, point: Point) -> str:
+    """Returns a text that is equal for points whose rounds should be equally frequent and equally large."""
+    values = {key: value for key, value in point.items() if key not in _KEYS_WITHOUT_COST}
+    if values.get("gossip.alpha", 1) < 1:
+        values["gossip.alpha"] = 0.5  # all values below 1 turn off the same features
+    try:
+        return sweep.identity(values)
+    except ConfigError:  # the config's own value of a removed key does not fit this point
+        return sweep.identity(point)
+
+
+def _round_differences(trials: Sequence[Outcome]) -> str:
+    """Returns how the rounds of these trials differ, such as `163 to 271 rounds and 2 to 4 bits`, or ""."""
+
+    def extremes(name: str) -> tuple[float, float]:
+        values = [value for trial in trials if math.isfinite(value := trial.metrics.get(name, math.nan))]
+        return min(values, default=0), max(values, default=0)
+
+    differences = []
+    fewest, most = extremes("rounds_per_peer")
+    if most > max(_ROUNDS_FACTOR * fewest, fewest + _ROUNDS_GAP):
+        differences.append(f"{fewest:.0f} to {most:.0f} rounds")
+    fewest, most = extremes("round_bits")
+    if most > fewest:
+        differences.append(f"{fewest:.0f} to {most:.0f} bits")
+    return " and ".join(differences)
 
 
 def _describe(best: Setting, other: Setting, settings: Sequence[Setting], objective: Objective) -> str:

@@ -204,7 +204,7 @@ def test_verdict_names_averaging_as_better_than_none_on_skewed_shards(ray: str, 
         assert run.finish().code == 130, run
     with Run(run.run_dir, "--resume", address=ray) as again:  # `train` passes a sweep on to `tune`
         assert again.finish(within_s=SWEEP_S).code == 0, again
-    (verdict,) = report(again)["verdict"]
+    (verdict,) = (line for line in report(again)["verdict"] if not line.startswith("the load of the machines"))
     assert verdict.startswith("the default is better than baseline no_averaging by "), report(again)["settings"]
     assert [each["seeds"] for each in report(again)["settings"]] == [[0, 1, 2]] * 2
     assert report(again)["trials"]["finished"] == 6

@@ -298,3 +298,22 @@ def test_boolean_for_key_with_choices_lists_them(override, ending):
     with pytest.raises(ConfigError) as error:
         load(None, [override])
     assert str(error.value).endswith(ending)
+
+
+@pytest.mark.parametrize(
+    ("overrides", "features"),
+    [
+        ("gossip.alpha=0.5", ["listening"]),
+        ("gossip.alpha=0.5 optimizer.name=AdamW", ["gossip.rescale", "listening"]),
+        ("gossip.alpha=0.5 train.loop=a:b gossip.group_size=2", ["gossip.rescale"]),
+        ("gossip.alpha=0.5 optimizer.name=AdamW gossip.rescale=false", ["listening"]),
+        ("gossip.alpha=0.5 optimizer.name=AdamW gossip.steps=20", []),
+        ("gossip.alpha=0.5 optimizer.name=AdamW swarm.num_peers=1", []),
+        ("gossip.exact_every=50 optimizer.name=AdamW", ["listening"]),
+        ("gossip.compression=fp16 optimizer.name=AdamW", ["gossip.rescale"]),
+    ],
+)
+def test_notices_name_what_a_setting_turns_off(overrides, features):
+    words = overrides.split()
+    notices = unused_setting_notices(load(None, words))
+    assert [each.partition(",")[0] for each in notices] == [f"{words[0]} turns off {name}" for name in features]

@@ -200,7 +200,7 @@ def test_overriding_gossip_seconds_removes_gossip_steps_from_space(tmp_path):
 
 def test_invalid_combinations_are_skipped_with_notice():
     tried, (notice,) = sweep(
-        "space.gossip.group_size.grid=[2, 4]", "space.gossip.min_group_size.grid=[2, 3]"
+        "space.gossip.group_size.grid=[2, 4]", "space.gossip.min_group_size.grid=[2, 3]", "faults.per_peer_hour=9"
     ).sample_points()
     assert [(point["gossip.group_size"], point["gossip.min_group_size"]) for point in tried] == [(2, 2), (4, 2), (4, 3)]
     assert "min_group_size=3" in notice
@@ -246,3 +246,41 @@ def test_sweep_lists_valid_swarm_configs_before_running():
     assert "swarm.num_peers=1434" in notice
     learning = sweep("space.swarm.num_peers.choice=[2, 1434]", "tune.searcher=optuna")
     assert {swarm.num_peers for swarm in learning.distinct_swarm_configs([])} == {2}
+
+
+@pytest.mark.parametrize(
+    ("key", "values", "words", "kept"),
+    [
+        ("group_size", [2, 3, 4, 8, 16], [], [2, 16]),
+        ("group_size", [2, 3, 4, 8], ["faults.per_peer_hour=9"], [2, 3, 4]),
+        ("group_size", [2, 4, 6, 8], ["swarm.num_peers=8"], [2, 4, 8]),
+        ("group_size", [1, 2, 4], ["gossip.schedule=all"], [1, 2]),
+        ("group_size", [4, 8], ["engine=hivemind"], [4, 8]),
+        ("min_group_size", [4, 3, 2], [], [2]),
+        ("min_group_size", [2, 4, 8], ["faults.per_peer_hour=9"], [2, 4]),
+        ("min_group_size", [2, 4], ["swarm.min_peers=2"], [2, 4]),
+        ("min_group_size", [2, 4], ["gossip.matchmaking_s=0.1"], [2, 4]),
+        ("min_group_size", [2, 4], ["tune.scheduler=pbt"], [2, 4]),
+        ("alpha", [0.5, 1], ["gossip.group_size=1"], [1]),
+    ],
+)
+def test_points_that_cannot_differ_run_once(key, values, words, kept):
+    tried, notices = sweep(f"space.gossip.{key}.grid={values}", *words).sample_points()
+    assert [point[f"gossip.{key}"] for point in tried] == kept
+    explained = [f"skipping {len(values) - len(kept)} point" in each and f"gossip.{key}" in each for each in notices]
+    assert explained == ([] if kept == values else [True])
+
+
+@pytest.mark.parametrize("searcher", ["random", "optuna"])
+def test_sweep_says_once_at_its_start_what_alpha_turns_off(searcher):
+    rescaling, listening = sweep(ALPHA, "optimizer.name=AdamW", f"tune.searcher={searcher}").sample_points()[1]
+    assert "turns off gossip.rescale" in rescaling
+    assert "turns off listening" in listening
+
+
+def test_shipped_gossip_sweep_varies_all_three_settings():
+    shipped = sweeps.load(CONFIGS / "tune_gossip.yaml", ())
+    tried = [point for point in shipped.sample_points()[0] if not sweeps.is_spared(point)]
+    for key in ("gossip.group_size", "gossip.min_group_size", "gossip.alpha"):
+        assert len({point[key] for point in tried}) == 2
+    assert shipped.side_effects(tried) == []

@@ -5,6 +5,7 @@ import json
 import math
 import pickle
 from collections import Counter
+from dataclasses import replace
 from functools import partial
 from pathlib import Path
 from types import SimpleNamespace
@@ -577,3 +578,14 @@ def test_asha_stops_custom_loop_trial_by_reported_metric():
     seen = SimpleNamespace(_metric=None, _scheduler_alg=asha, _search_alg=build_searcher(sweep, []))
     before = Scores(a_swarm(2), target_accuracy=None).compute_trial_metrics(local_step=0)
     TuneController._validate_result_metrics(seen, before)  # Tune must accept a result before the first report
+
+
+def test_trial_metrics_say_what_its_rounds_did():
+    state = SwarmState(peers=range(2), total_steps=100)
+    rounds = [{"rescale_factor": 1.3}, {}, {}, {}, {"outcome": "alone"}]
+    for number, fields in enumerate(rounds):
+        for peer in range(2):
+            state.apply_record(replace(report(peer, number), **fields))
+    metrics = Scores(state, target_accuracy=None).compute_trial_metrics(local_step=0)
+    found = [metrics[f"rounds_{name}"] for name in ("per_peer", "missed_share", "rescaled_share")]
+    assert found == pytest.approx([4, 0.2, 0.25])

@@ -3,6 +3,7 @@
 import json
 import pickle
 import random
+import sys
 from dataclasses import replace
 
 import pytest
@@ -11,7 +12,7 @@ from ray_gossip import cli, config
 from ray_gossip.errors import ConfigError
 from ray_gossip.tuning import sweep as sweeps
 from ray_gossip.tuning.outcome import Outcome
-from ray_gossip.tuning.report import build_report, write_report
+from ray_gossip.tuning.report import build_report, print_report, write_report
 from ray_gossip.tuning.search import build_searcher
 
 RATES = "space.optimizer.lr.grid=[0.01, 0.02, 0.03, 0.04, 0.06, 0.07, 0.08, 0.09]"  # the default is 0.05
@@ -126,3 +127,52 @@ def test_sweep_of_earlier_version_continues_without_repeats(tmp_path):
 def test_ddp_baseline_is_refused_for_own_loop():
     with pytest.raises(ConfigError, match=r"baselines=ddp .* cannot do that in a train\.loop"):
         sweeps.load(None, ["train.loop=a:b", "tune.objectives=min:loss", "tune.baselines=ddp"])
+
+
+def test_group_size_that_equals_the_default_is_not_run_twice():
+    report = report_of(["space.gossip.group_size.grid=[2, 4, 8]"], noisy(0))
+    assert {each["label"] for each in report["settings"]} == {"default", "group_size=2"}
+    assert report["trials"]["finished"] == 6
+
+
+def test_optuna_does_not_repeat_a_finished_trial():
+    words = ["space.gossip.group_size.choice=[2, 4, 8]", "tune.searcher=optuna", "tune.num_samples=20", "tune.seeds=1"]
+    assert report_of(words, noisy(0))["trials"]["finished"] == 2
+
+
+def test_verdict_names_side_effect_of_only_some_settings():
+    last = report_of(["space.gossip.alpha.grid=[0.5, 1]"], noisy(0))["verdict"][-1]
+    assert last.startswith("the ranking includes a side effect: gossip.alpha=0.5 turns off listening")
+    assert len(report_of([RATES, "gossip.alpha=0.5"], noisy(0))["verdict"]) == 1
+
+
+@pytest.mark.parametrize(
+    ("space", "rounds", "bits", "difference"),
+    [
+        ("seed.grid=[0, 1]", 271, 4, "163 to 271 rounds and 2 to 4 bits"),
+        ("optimizer.lr.grid=[0.1, 0.2]", 271, 2, "163 to 271 rounds"),
+        ("gossip.alpha.grid=[0.3, 0.7]", 163, 4, "2 to 4 bits"),
+        ("optimizer.lr.grid=[0.1, 0.2]", 180, 2, None),
+        ("gossip.steps.grid=[auto, 5]", 271, 4, None),
+        ("data.batch_size.grid=[16, 32]", 271, 4, None),
+    ],
+)
+def test_verdict_warns_of_rounds_that_settings_do_not_explain(space, rounds, bits, difference):
+    sweep = sweeps.load(None, [f"space.{space}", "tune.seeds=1"])
+    first, second = run_sweep(sweep, noisy(0))
+    first.metrics.update(rounds_per_peer=163, round_bits=2)
+    second.metrics.update(rounds_per_peer=rounds, round_bits=bits)
+    lines = build_report(sweep, [first, second], place="sweep")["verdict"]
+    warnings = [f"had {difference};" in line for line in lines if line.startswith("the load of the machines")]
+    assert warnings == ([True] if difference else [])
+
+
+def test_ranking_shows_range_of_rounds_over_seeds(tmp_path, capsys):
+    sweep = sweeps.load(None, ["space.seed.grid=[0, 1]"])
+    first, second = run_sweep(sweep, noisy(0))
+    first.metrics.update(rounds_per_peer=163, rounds_missed_share=0.1, rounds_rescaled_share=0, round_bits=2)
+    second.metrics.update(rounds_per_peer=271, rounds_missed_share=0.1, rounds_rescaled_share=0.9, round_bits=4)
+    print_report(write_report(sweep, [first, second], place=str(tmp_path), folder=tmp_path), stream=sys.stdout)
+    headings, row = capsys.readouterr().out.strip().splitlines()[:2]
+    assert headings.split()[-4:] == ["rounds", "missed", "rescaled", "bits"]
+    assert row.split()[-4:] == ["163-271", "10%", "0%-90%", "2-4"]

@@ -1,0 +1,29 @@
+# ray-gossip tune configs/tune_gossip.yaml
+#
+# Six combinations of group size, minimum group size and alpha train on handwritten digits, without a GPU. The default
+# and the three leaders get three seeds: 14 trials in all. docs/groups.md has a result.
+#
+# The conditions are hard on purpose, so that each setting matters. Do not copy them into a real run.
+swarm:
+  num_peers: 4
+gossip:
+  group_size: 4
+  steps: 10  # auto would choose another pace for each trial, and alpha would also turn off listening
+  overlap: false
+  matchmaking_s: 0.05  # shorter than a pause of the slow peer, so groups often lack it, and min_group_size decides
+data:
+  shards: label_sorted  # a peer learns most classes only from the others, so slow mixing costs accuracy
+model:
+  name: mlp
+train:
+  steps: 250
+  eval_every: 125
+faults:
+  plan: [{kind: slow, peer: 3, at_round: 0, for_s: 60}]
+space:
+  gossip.group_size: {grid: [2, 4]}
+  gossip.min_group_size: {grid: [2, 4]}  # 4 is skipped for pairs
+  gossip.alpha: {grid: [0.25, 1.0]}
+tune:
+  objectives: [merged_loss, merged_accuracy]
+  max_concurrent: 1  # the load of another trial would make more peers late
