@@ -28,6 +28,7 @@ _CONTENTS = {
         "integrations",
         "multi-gpu",
         "sweeps",
+        "groups",
         "cluster",
         "peers",
     ],
