@@ -13,13 +13,13 @@ from typing import Any
 import torch
 from torch import nn
 
-from ray_gossip import config as configs
 from ray_gossip import data, models
 from ray_gossip.config import Config
 from ray_gossip.config.factory import Factory
 from ray_gossip.data.description import DataDescription
 from ray_gossip.errors import ConfigError, UserError, first_line, to_masked_printable_line
 from ray_gossip.system import storage
+from ray_gossip.telemetry.replay import read_run_config
 from ray_gossip.training.named_tensors import strip_wrapper_prefix, unwrap_model
 
 
@@ -41,8 +41,8 @@ def load_model(run: Path | str, *, factory: Factory | None = None) -> Any:
     """
     place = _find_run(str(run))
     with _reading(place, "config.yaml"), tempfile.TemporaryDirectory() as folder:
-        (copy := Path(folder, "config.yaml")).write_bytes(storage.read(place, "config.yaml"))
-        config = configs.load(copy)
+        Path(folder, "config.yaml").write_bytes(storage.read(place, "config.yaml"))
+        config = read_run_config(Path(folder))
     if config.train.loop is not None:
         raise ConfigError(
             f"train.loop={config.train.loop} built this model: build it, and load the state_dict model.pt"

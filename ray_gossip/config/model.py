@@ -50,6 +50,14 @@ class ModelConfig(Section):
         """torchvision or timm if `name` is a model of theirs, and otherwise empty."""
         return (self.name or "").rpartition("/")[0]
 
+    @property
+    def factory_hides_num_classes(self) -> bool:
+        """Whether `factory` is a classifier of torchvision or timm, which takes `num_classes` through **kwargs."""
+        name = self.factory or ""
+        if re.match(r"torchvision\.models(\.(?!segmentation|detection|video|optical_flow)\w+)?:", name):
+            return not (self.args.get("weights") or self.args.get("pretrained"))  # its weights fix the number
+        return name.startswith(("timm:", "timm.")) and name.endswith(":create_model")
+
     @field_validator("name")
     @classmethod
     def _check_name(cls, name: str | None) -> str | None:

@@ -61,13 +61,14 @@ def unused_setting_notices(config: Config) -> list[str]:
     return notices
 
 
-def side_effect_notices(config: Config) -> list[str]:
+def side_effect_notices(config: Config, *, has_driver: bool = True) -> list[str]:
     """Returns a notice for each feature that the run would use, but that a gossip setting turns off."""
-    gossip, num_peers = config.gossip, config.swarm.num_peers
-    notices = compression_notices(config)
+    gossip = config.gossip
+    num_peers = config.swarm.num_peers if has_driver else gossip.group_size  # any number may join
+    notices = _compression_notices(config)
     if min(gossip.group_size, num_peers) == 1 or config.engine == "hivemind" or not gossip.may_wait_at_every_step:
         return notices
-    is_sgd = config.train.loop is None and config.optimizer.name == "SGD"
+    is_sgd = has_driver and config.train.loop is None and config.optimizer.name == "SGD"
     if gossip.rescale and gossip.rescale_obstacle and not is_sgd:
         cost = "with Adam or Muon the swarm needs more samples than DDP"
         notices.append(f"{gossip.rescale_obstacle} turns off gossip.rescale, so {cost}")
@@ -77,7 +78,7 @@ def side_effect_notices(config: Config) -> list[str]:
     return notices
 
 
-def compression_notices(config: Config) -> list[str]:
+def _compression_notices(config: Config) -> list[str]:
     """Returns a notice if a setting keeps gossip.compression=auto from compressing. A fixed interval needs none."""
     gossip = config.gossip
     obstacle = gossip.auto_compression_obstacle

@@ -68,7 +68,8 @@ class HostAugmenter:
         indices, images = zip(
             *(each for task in self._tasks[_to_samples(batch)] for each in task.result()), strict=True
         )
-        inputs = self._normalise(copy_to_device(stack_images(images, self._images.shape), self._device))
+        pixels = stack_images(images, self._images.shape).permute(0, 2, 3, 1)  # contiguous, for the transfer
+        inputs = self._normalise(copy_to_device(pixels, self._device).permute(0, 3, 1, 2))
         if size := self._augmentation.cutout:
             _, height, width = self._images.shape
             seeds = copy_to_device(batch[1], self._device)

@@ -290,7 +290,7 @@ def check_gossip_settings(config: Config) -> Iterator[Finding]:
     if largest < gossip.min_group_size:
         problem = (
             f"no group reaches gossip.min_group_size={gossip.min_group_size}: with {num_peers} peers and "
-            f"gossip.schedule={gossip.schedule} the largest has {largest}, so no round would average"
+            f"gossip.schedule={gossip.schedule} the largest has {largest}, so a group averages only if it is complete"
         )
         yield Finding("config", problem, f"lower gossip.min_group_size to {largest} or less")
     is_robust = gossip.robust != "none" and gossip.schedule != "hivemind"

@@ -7,7 +7,7 @@ from collections.abc import Mapping, Sequence
 
 from ray_gossip.codec.round_result import FinalResult
 from ray_gossip.config import Config
-from ray_gossip.config.unused_settings import compression_notices
+from ray_gossip.config.unused_settings import side_effect_notices
 from ray_gossip.errors import to_masked_printable_line
 from ray_gossip.events.causes import WHAT_ALONE_MEANS, Code, cause_codes
 from ray_gossip.events.records import OUTCOMES, Notice, Outcome, Record, RoundReport
@@ -41,7 +41,7 @@ class StderrReporter:
         self._counted: list[RoundReport] = []  # since the detectors saw a round
         self._observed_at = 0.0
         self._is_with_others = self._has_said_alone = False
-        for notice in compression_notices(config):
+        for notice in side_effect_notices(config, has_driver=False):
             self.notify(notice)
 
     def report_rounds(self, reports: Sequence[RoundReport], roster: Roster | None) -> None:

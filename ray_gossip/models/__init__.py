@@ -60,7 +60,7 @@ def build(
         classes = {} if num_classes is None else {"num_classes": num_classes}
         offered = {"in_shape": in_shape, "num_outputs": num_outputs, **classes}
         factory = factory or import_callable("model.factory", config.factory)
-        args = {"num_classes": num_outputs} | config.args if _hides_num_classes(factory, config) else config.args
+        args = {"num_classes": num_outputs} | config.args if config.factory_hides_num_classes else config.args
         with torch.device("cpu"):  # after the import, which may call torch.set_default_device
             model: nn.Module = call_factory(
                 "model.factory", config.factory, factory, returns=nn.Module, args=args, offered=offered
@@ -101,13 +101,6 @@ def _build_builtin_model(
     resnets = import_module("ray_gossip.models.resnets")  # imported late, because torchvision takes 2 s
     network: nn.Module = resnets.build(config, in_shape=in_shape, num_outputs=num_outputs, norm=norm)
     return network
-
-
-def _hides_num_classes(factory: Factory, config: ModelConfig) -> bool:
-    """The functions of torchvision and timm take `num_classes` through **kwargs. torchvision's weights fix it."""
-    module = getattr(factory, "__module__", None) or ""
-    has_weights = config.args.get("weights") or config.args.get("pretrained")
-    return module.startswith("timm.") or (module.startswith("torchvision.models.") and not has_weights)
 
 
 def _group_norm(channels: int) -> nn.Module:

@@ -142,7 +142,11 @@ def read_run_config(run_dir: Path) -> Config:
     try:
         config = load(file)
         missing = PLAIN_MEAN.keys() - config.gossip.model_fields_set  # a run stores all keys that its version has
-        return replace_values(config, {f"gossip.{key}": PLAIN_MEAN[key] for key in missing})
+        values: dict[str, Any] = {f"gossip.{key}": PLAIN_MEAN[key] for key in missing}
+        model = config.model
+        if "pretrained" not in model.model_fields_set and model.factory_hides_num_classes:  # it got no classes then
+            values["model.args"] = {"num_classes": None if "timm" in str(model.factory) else 1000} | model.args
+        return replace_values(config, values)
     except ConfigError as error:
         raise ConfigError(f"{file} cannot be read by this version: {error}") from None
 

@@ -45,6 +45,12 @@ def test_run_of_earlier_version_loads_without_its_data(tmp_path, capsys, overrid
     assert not capsys.readouterr().err
 
 
+def test_run_of_earlier_version_keeps_the_thousand_outputs_of_torchvision(tmp_path):
+    write_run(tmp_path, "model.factory=torchvision.models:squeezenet1_1", num_classes=1000)
+    (tmp_path / "config.yaml").write_text("model: {factory: 'torchvision.models:squeezenet1_1'}")
+    assert load_model(tmp_path).num_classes == 1000
+
+
 def test_picture_of_a_digit_becomes_the_input_that_the_run_saw(tmp_path):
     write_run(tmp_path, num_classes=10, description=None)
     picture = Image.fromarray((load_digits().images[0] * 255 / 16).round().astype(np.uint8))

@@ -133,6 +133,8 @@ class Recipe:
         }
         for key in rng.sample([*oddities, "heads"], k=rng.randint(1, 3)):
             setattr(recipe, key, rng.choice(oddities[key]))
+        if any(name == "LBFGS" for name, _ in recipe.optimizers):  # on a slope without end, it diverges by itself
+            recipe.signal = 0.0
         return recipe
 
     def uses_heads(self, peer, step):
