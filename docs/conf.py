@@ -22,6 +22,7 @@ _CONTENTS = {
     "User guide": [
         "training",
         "fault-tolerance",
+        "images",
         "own-model",
         "own-loop",
         "optimizers",

@@ -57,7 +57,7 @@ def test_terminal_shows_no_ray_or_hivemind_logs(quickstart: Run) -> None:
     assert len(quickstart.stdout.splitlines()) == 1
     timed, summary = (
         re.compile(r" *\d+\.\d s  "),
-        re.compile(r"(accuracy|samples|rounds|sent|distance|size|speed|mean|slow|files|curves|model) +"),
+        re.compile(r"(accuracy|samples|rounds|cause|sent|distance|size|speed|mean|slow|files|curves|model) +"),
     )
     strange = [
         line for line in quickstart.stderr.splitlines() if line and not (timed.match(line) or summary.match(line))
@@ -109,7 +109,8 @@ def test_tensorboard_has_curves_for_every_peer_and_swarm(run: str, quickstart: R
     curves.Reload()
     assert len(curves.Scalars("train/loss")) > 3
     assert curves.Scalars("eval/accuracy")[-1].value >= 0.93
-    assert curves.Scalars("merged/accuracy")[-1].value == pytest.approx(quickstart.summary["merged_accuracy"])
+    if run in ("peer-00", "swarm"):  # one peer evaluates the averaged model
+        assert curves.Scalars("merged/accuracy")[-1].value == pytest.approx(quickstart.summary["merged_accuracy"])
     if run == "swarm":
         distances = [point.value for point in curves.Scalars("swarm/consensus_distance")]
         assert len(distances) > 10
