@@ -82,6 +82,8 @@ def _find_run(place: str) -> str:
 
 def _describe_data_of_earlier_version(config: Config, state: Mapping[str, Any]) -> DataDescription:
     """Such a run has no `model.json`. This machine may lack its data, so only a factory's is loaded."""
+    if config.data.name == "folder" or config.model.pretrained or config.data.image_size:  # no such version had these
+        raise ConfigError("the run's model.json is missing, which has its classes and inputs: copy it with model.pt")
     if config.data.is_downloadable:
         description: DataDescription = import_module(f"ray_gossip.data.{config.data.name}").describe(config.data)
         return description

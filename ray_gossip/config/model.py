@@ -40,8 +40,8 @@ class ModelConfig(Section):
     """Keyword arguments of `factory`, or of a model of torchvision or timm. For name=gpt: width (64; a multiple of
     16) and num_layers (2)."""
     weights: Annotated[Path | None, Meaning()] = None
-    """A state_dict file (.pt or .safetensors) to start from, on every node. A head for other classes is left out.
-    Unset: random from `seed`."""
+    """A state_dict file (.pt or .safetensors) to start from, on every node. A head for another number of classes is
+    left out. Unset: random from `seed`."""
     norm: Literal["batch", "group"] = "batch"
     """The normalization of the resnets. Use group for batches below 16 and very skewed shards."""
 

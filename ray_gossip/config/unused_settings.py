@@ -33,7 +33,9 @@ def unused_setting_notices(config: Config) -> list[str]:
         notices.append(f"model.norm={config.model.norm} is skipped: it is for the resnets, not {config.model.name}")
     if config.model.library and config.model.norm != "batch":
         notices.append(f"model.norm={config.model.norm} is skipped: {config.model.name} takes model.args")
-    if config.model.library and "." in str(config.model.name) and not config.model.pretrained:
+    if config.model.library and config.model.weights is not None and not config.model.pretrained:
+        notices.append("if model.weights began as pretrained ones, set model.pretrained=true for their normalization")
+    elif config.model.library and "." in str(config.model.name) and not config.model.pretrained:
         notices.append(f"model.name={config.model.name} names weights, but only model.pretrained=true loads them")
     if config.model.factory is not None and config.model.norm != "batch":
         notices.append(f"model.norm={config.model.norm} is skipped: model.factory takes model.args")

@@ -70,6 +70,8 @@ class DataDescription:
             DataError: the file cannot be read.
         """
         shape = self.in_shape
+        if not isinstance(image, (Image.Image, Path, str)):
+            raise ConfigError(f"preprocess got a {type(image).__name__}: give a path, or PIL.Image.fromarray(pixels)")
         if self.scale is None or shape[0] not in (1, 3):
             raise ConfigError(
                 "the data of this run was not grey or RGB images with a scale: prepare inputs as its data set did, and "

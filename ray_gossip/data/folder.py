@@ -24,6 +24,7 @@ from ray_gossip.system.image_folders import find_class_folders, normalize_name, 
 from ray_gossip.text import format_count
 
 MAX_IMAGES = 20_000_000  # ImageNet-21k has 14 million
+_MAX_LISTED = 10
 _DIGEST_FILES = 256  # whose first bytes are compared between peers, beside the names and sizes of all
 _DIGEST_BYTES = 2**16
 
@@ -38,13 +39,17 @@ def load(config: DataConfig, *, on_progress: OnProgress | None = None) -> Datase
         test = [listing.add_class(name, folders.test.get(name)) for name in folders.train]
     notices = [*folders.notices, *listing.describe_other_files()]
     if not folders.test:
-        train, test = _hold_out(train, config.val_share)
+        train, test = _hold_out(train, listing.files, config.val_share)
         if not (num_test := sum(map(len, test))):
             raise DataError(f"data.root={root} has one image in each class, so none is left to test on: add more")
         notices.append(
             f"data.root={root} has no val/ with classes, so the run holds out {num_test:,} of {len(listing.files):,} "
             f"images as the test split (data.val_share={config.val_share:g}), the same in every run"
         )
+    counts = [f"{name} ({len(each):,})" for name, each in zip(folders.train, train, strict=True)]
+    notices.append(f"{len(counts):,} classes, with their training images: {_list_some(counts)}")
+    if untested := [name for name, each in zip(folders.train, test, strict=True) if not len(each)]:
+        notices.append(f"the accuracy leaves out the classes that have no test image: {_list_some(untested)}")
     images = FileImages(
         listing.files,
         config.image_size or FOLDER_IMAGE_SIZE,
@@ -106,16 +111,26 @@ class _Listing:
         self._first_other = self._first_other or path
 
 
-def _hold_out(classes: Sequence[_Numbers], share: float) -> tuple[list[_Numbers], list[_Numbers]]:
-    """Splits each class, and leaves it at least one image to train on. A fixed seed keeps runs comparable."""
+def _hold_out(classes: Sequence[_Numbers], files: FileList, share: float) -> tuple[list[_Numbers], list[_Numbers]]:
+    """Splits each class, and gives both splits an image if it can.
+
+    A file's name seeds its draw, so that it stays in its split when others are added.
+    """
     train, test = [], []
-    random = np.random.RandomState(0)  # unlike a Generator, it gives the same numbers in every version of NumPy
     for numbers in classes:
-        num_test = min(len(numbers) - 1, max(1, round(share * len(numbers))))
-        is_test = random.permutation(len(numbers)) < num_test
+        names = (os.fsencode(normalize_name(files.locate(each)[1])) for each in numbers)
+        draws = np.frombuffer(b"".join(hashlib.blake2b(each, digest_size=4).digest() for each in names), "<u4")
+        is_test = draws < share * 2**32
+        is_test[draws.argmin()] = True
+        is_test[draws.argmax()] = False
         train.append(numbers[~is_test])
         test.append(numbers[is_test])
     return train, test
+
+
+def _list_some(names: Sequence[str]) -> str:
+    more = f", and {len(names) - _MAX_LISTED:,} more" if len(names) > _MAX_LISTED else ""
+    return ", ".join(names[:_MAX_LISTED]) + more
 
 
 def _labels_of(classes: Sequence[_Numbers]) -> Tensor:

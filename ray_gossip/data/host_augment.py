@@ -95,10 +95,10 @@ class HostAugmenter:
     def _augment(self, image: Image.Image, generator: random.Random) -> Image.Image:
         settings = self._augmentation
         _, height, width = shape = self._images.shape
-        box = None if settings.min_crop_area is None else draw_crop(image.size, settings.min_crop_area, generator)
-        if box is None:
+        if settings.min_crop_area is None:
             image = crop_center(image, shape, self._images.eval_crop)
         else:
+            box = draw_crop(image.size, settings.min_crop_area, generator)
             image = image.resize((width, height), Image.Resampling.BILINEAR, box)
         if settings.padding:
             left, top = (generator.randint(-settings.padding, settings.padding) for _ in range(2))
@@ -108,16 +108,18 @@ class HostAugmenter:
         return image if settings.auto_augment == "none" else auto_augment(image, settings.auto_augment, generator)
 
 
-def draw_crop(size: tuple[int, int], min_area: float, generator: random.Random) -> tuple[int, int, int, int] | None:
-    """Draws a box as RandomResizedCrop does, which only uses torch's global generator. Returns None if none fits."""
+def draw_crop(size: tuple[int, int], min_area: float, generator: random.Random) -> tuple[int, int, int, int]:
+    """Draws a box as RandomResizedCrop does, which only uses torch's global generator."""
     for _ in range(_CROP_ATTEMPTS):
         area = math.prod(size) * generator.uniform(min_area, 1)
         ratio = _MAX_RATIO ** generator.uniform(-1, 1)
         width, height = round(math.sqrt(area * ratio)), round(math.sqrt(area / ratio))
         if 0 < width <= size[0] and 0 < height <= size[1]:
-            left, top = generator.randint(0, size[0] - width), generator.randint(0, size[1] - height)
-            return left, top, left + width, top + height
-    return None
+            break
+    else:  # an image that is too long for that area; torchvision would always take its centre
+        width = height = min(size)
+    left, top = generator.randint(0, size[0] - width), generator.randint(0, size[1] - height)
+    return left, top, left + width, top + height
 
 
 def auto_augment(image: Image.Image, policy: str, generator: random.Random) -> Image.Image:

@@ -21,6 +21,7 @@ from ray_gossip.errors import DataError, first_line
 MAX_PIXELS = 89_000_000  # that are decoded of one image; Pillow warns above that
 _FORMATS = ("JPEG", "PNG", "WEBP", "AVIF", "BMP", "GIF", "TIFF", "PPM", "JPEG2000")  # some others start programs
 _CACHE_ENTRY_BYTES = 300  # beside the pixels
+_IS_STRETCHED = "is_stretched"  # a key of `Image.info`
 _MAX_THREADS = 16
 
 
@@ -92,10 +93,14 @@ class FileList:
         return self._starts[-1]
 
     def __getitem__(self, number: int) -> Path:
+        return Path(*self.locate(number))
+
+    def locate(self, number: int) -> tuple[Path, str]:
+        """Returns the folder and the name that were given to `add`."""
         index = bisect.bisect_right(self._starts, number) - 1
         folder, names, offsets = self._folders[index]
         position = number - self._starts[index]
-        return folder / os.fsdecode(names[offsets[position] : offsets[position + 1]])
+        return folder, os.fsdecode(names[offsets[position] : offsets[position + 1]])
 
 
 class FileImages(Images):
@@ -110,6 +115,7 @@ class FileImages(Images):
         self._free_bytes = cache_bytes
         self._cache: dict[int, tuple[tuple[int, int], bytes]] = {}
         self._unreadable: set[int] = set()
+        self._has_stretched = False
         self._lock = threading.Lock()
 
     def read(self, number: int) -> Image.Image | None:
@@ -123,6 +129,12 @@ class FileImages(Images):
                     self._unreadable.add(number)
                     self.notices.append(f"skipping {error}")
             return None
+        if image.info.get(_IS_STRETCHED) and not self._has_stretched:
+            self._has_stretched = True
+            self.notices.append(
+                f"each grey image of 16 or 32 bits, such as {self.files[number]}, is stretched from its darkest to its "
+                "brightest pixel: convert them to eight bits if their absolute brightness matters"
+            )
         num_bytes = 3 * image.width * image.height + _CACHE_ENTRY_BYTES
         with self._lock:
             if num_bytes <= self._free_bytes and number not in self._cache:
@@ -134,8 +146,10 @@ class FileImages(Images):
 def open_image(path: Path | str, shape: tuple[int, ...]) -> Image.Image:
     """Decodes a file as `convert_image` describes. Raises DataError, whose text begins with the path."""
     Image.init()
+    formats = [each for each in _FORMATS if each in Image.OPEN]
     try:
-        with Image.open(path, formats=[each for each in _FORMATS if each in Image.OPEN]) as image:
+        # Given a path, Pillow maps an uncompressed TIFF, and then turns it wrongly.
+        with Path(path).open("rb") as file, Image.open(file, formats=formats) as image:
             side = 2 * max(shape[1:])
             image.draft(None, (side, side))  # a JPEG decodes several times faster at a fraction of its size
             if image.width * image.height > MAX_PIXELS:
@@ -153,11 +167,10 @@ def convert_image(image: Image.Image, shape: tuple[int, ...]) -> Image.Image:
     A large one shrinks, but keeps twice the size of `shape`, so that a crop of it is still sharp.
     """
     image = ImageOps.exif_transpose(image)
-    if image.mode.startswith(("I", "F")):  # `convert` would clip them at 255
-        values = np.nan_to_num(np.asarray(image, np.float32))
-        limits = (65535,) if image.mode.startswith("I;16") else (1, 255, 65535)
-        white = next((each for each in limits if values.max() <= each), values.max())
-        image = Image.fromarray((values.clip(0) * (255 / white)).round().astype(np.uint8))
+    if image.mode.startswith(("I", "F")):  # `convert` would clip them at 255, and the file does not say their range
+        values = np.nan_to_num(np.asarray(image, np.float64), posinf=0, neginf=0)
+        image = Image.fromarray(((values - values.min()) * (255 / (np.ptp(values) or 1))).round().astype(np.uint8))
+        image.info[_IS_STRETCHED] = True
     if image.mode in ("RGBA", "LA", "PA") or "transparency" in image.info:
         image = Image.alpha_composite(Image.new("RGBA", image.size, "white"), image.convert("RGBA"))
     image = image.convert("RGB")

@@ -17,6 +17,8 @@ from ray_gossip.errors import ConfigError
 
 def check_can_mix(config: DataConfig, dataset: Dataset) -> None:
     """Raises ConfigError if `data.mixup` or `data.cutmix` does not suit the samples."""
+    if (config.mixup or config.cutmix) and config.batch_size == 1:
+        raise ConfigError("data.mixup and data.cutmix blend the samples of a batch: raise data.batch_size above 1")
     if config.mixup and not dataset.shapes["input_type"].is_floating_point:
         raise ConfigError(f"data.mixup blends floats, but the inputs are {dataset.train_inputs.dtype}: set it to 0")
     if config.cutmix and (not dataset.has_images or len(dataset.label_shape) > 1):

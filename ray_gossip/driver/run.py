@@ -99,6 +99,9 @@ class Run:
             )
             self._coordinator.reset_to_manifest(resume_point.manifest)
         self._exit_stack: ExitStack
+        self._earlier_summary: bytes | None = None  # of a finished run that this one extends
+        if (run_dir / "model.pt").exists() and (run_dir / "summary.json").exists():
+            self._earlier_summary = (run_dir / "summary.json").read_bytes()
 
     def __enter__(self) -> Run:
         with ExitStack() as stack:  # closes the log if the next step fails
@@ -223,6 +226,8 @@ class Run:
         earlier = self._resume_point.earlier_config
         if earlier is not None and self.state.first_step_time is None and not self._num_restarts:
             earlier.replace(self.run_dir / "config.yaml")
+            if self._earlier_summary is not None:  # at the end, because `stop` writes that of the failed attempt
+                self._exit_stack.callback(self._log.save_file, "summary.json", self._earlier_summary)
 
     def _new_supervisor(self, resume_point: ResumePoint, *, snapshot: bytes | None = None) -> Supervisor:
         return Supervisor(

@@ -31,6 +31,7 @@ def train(trainer: Trainer, peer: LoopPeer, session: Session) -> int:
     scheduler = LambdaLR(trainer.own_optimizer, lr_schedule(config.optimizer, work.num_steps))
     peer.follow_progress(scheduler, total_steps=work.num_steps)
 
+    _show_notices(trainer, session)
     evaluated_step = None
     for step in work.steps():
         # The swarm's step may jump, but all peers report their evaluations at the same steps.
@@ -102,7 +103,9 @@ def _evaluate(
     lock = trainer.lock.hold() if has_train_and_eval_modes(trainer.optimizer) else contextlib.nullcontext()
     with lock, contextlib.suppress(InterruptedError):
         result = trainer.evaluate(is_final=model == "merged", on_batch=report_progress)._asdict()
-        result["num_samples"] = session.config.train.eval_samples if model == "peer" else None
+        num_sampled = session.config.train.eval_samples
+        if model == "peer" and num_sampled is not None and num_sampled < len(trainer.dataset.test_labels):
+            result["num_samples"] = num_sampled
         session.queue_records(
             Evaluation(
                 peer_index=index, wall_time=time.time(), local_step=step, model=model, batch_norm=batch_norm, **result

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import pickle
+import textwrap
 from collections.abc import Mapping
 from importlib import import_module
 from pathlib import Path
@@ -23,6 +25,8 @@ def load_weights(model: nn.Module, path: Path) -> list[str]:
             state = torch.load(path.expanduser(), map_location="cpu", weights_only=True)
     except Exception as error:  # torch raises many types for an invalid file
         reason = str(error).strip().partition("\n")[0] or type(error).__name__
+        if isinstance(error, pickle.UnpicklingError):
+            reason = "write it by torch.save(model.state_dict(), ...)"
         raise ConfigError(f"model.weights={path} cannot be read: {reason}") from error
     if not isinstance(state, Mapping) or not all(isinstance(value, torch.Tensor) for value in state.values()):
         raise ConfigError(f"model.weights={path} holds no state_dict: write it by torch.save(model.state_dict(), ...)")
@@ -32,7 +36,7 @@ def load_weights(model: nn.Module, path: Path) -> list[str]:
     try:
         head = load_all_but_head(model, strip_wrapper_prefix(state, model))
     except RuntimeError as error:
-        reason = " ".join(map(str.strip, str(error).splitlines()[1:]))
+        reason = " ".join(textwrap.shorten(line, 200) for line in str(error).splitlines()[1:3])
         raise ConfigError(f"model.weights={path} does not fit this model: {reason}") from error
     notice = f"model.weights={path} has another number of outputs, so {' and '.join(head)} start from random values"
     return [notice] if head else []

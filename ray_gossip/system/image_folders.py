@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import contextlib
 import os
+import re
 import unicodedata
 from collections.abc import Callable, Iterator
 from pathlib import Path
@@ -15,6 +16,7 @@ _SUFFIXES = "jpg jpeg jpe jfif png webp avif bmp gif tif tiff ppm pgm pbm jp2"
 _IMAGE_ENDINGS = tuple(f".{each}" for each in _SUFFIXES.split())
 _TRAIN_NAMES = ("train", "training")
 _TEST_NAMES = ("val", "valid", "validation", "test", "testing")  # the first that has classes is the test split
+_MAX_SPLITS = 4
 _SYSTEM_NAMES = {"__macosx", "__pycache__", "@eadir", "lost+found", "$recycle.bin", "thumbs.db", "desktop.ini"}
 _LAYOUT = "give a folder with a subfolder of images for each class, or with such folders as train/ and val/"
 
@@ -32,11 +34,9 @@ def find_class_folders(root: Path) -> ClassFolders:
     notices: list[str] = []
     with report_unreadable_folder():
         top = _find_image_folders(root, notices)
-        by_name = {name.lower(): folder for name, folder in top.items()}
-        train_folder = next((by_name[name] for name in _TRAIN_NAMES if name in by_name), None)
-        test_folders = [by_name[name] for name in _TEST_NAMES if name in by_name]
-        # "train" may also be a class, beside "bus" and "car".
-        if train_folder is None or not (test_folders or len(_find_image_folders(train_folder, [])) > 1):
+        train_folder, test_folders = _find_splits(top)
+        if train_folder is None:
+            _check_no_split_is_a_class(top)
             return ClassFolders(_require_classes(top, root), {}, notices)
         train = _require_classes(_find_image_folders(train_folder, notices), train_folder)
         test_folder = next((each for each in test_folders if _is_labelled(each, train)), None)
@@ -103,6 +103,31 @@ def _find_image_folders(parent: Path, notices: list[str]) -> dict[str, Path]:
     if num_loose:
         notices.append(f"skipping the images that lie directly in {parent}, because they have no class: {num_loose:,}")
     return dict(sorted(folders.items()))
+
+
+def _find_splits(top: dict[str, Path]) -> tuple[Path | None, list[Path]]:
+    """Returns the training folder, and the possible test folders. Among a few, training_set or test1 count too."""
+
+    def find(names: tuple[str, ...]) -> list[Path]:
+        exact = [top[each] for name in names for each in top if name == each.lower()]
+        similar = [top[each] for name in names for each in top if name in re.findall("[a-z]+", each.lower())]
+        return exact + similar if len(top) <= _MAX_SPLITS else exact
+
+    train_folders, test_folders = find(_TRAIN_NAMES), find(_TEST_NAMES)
+    if not train_folders:
+        return None, []
+    first = train_folders[0]
+    # "train" may also be a class, beside "bus" and "car".
+    is_split = test_folders or len(_find_image_folders(first, [])) > 1
+    return first if is_split else None, [each for each in test_folders if each != first]
+
+
+def _check_no_split_is_a_class(classes: dict[str, Path]) -> None:
+    for name, folder in classes.items():
+        if name.lower() in _TEST_NAMES and any((folder / each).is_dir() for each in classes):
+            raise DataError(f"data.root: {folder} lies beside the classes: move those into a folder train/")
+    if len(classes) > 1 and all((folder / "train").is_dir() for folder in classes.values()):
+        raise DataError(f"data.root: each folder has its own train/, so its splits would be mixed; {_LAYOUT}")
 
 
 def _require_classes(classes: dict[str, Path], parent: Path) -> dict[str, Path]:

@@ -333,6 +333,8 @@ def file_lines(place: str, *, has_model: bool) -> list[tuple[str, str]]:
     run_dir = Path(place)
     all_runs = run_dir.parent if run_dir.parent.name == "runs" else run_dir
     model = f"torch.load({json.dumps(str(run_dir / 'model.pt'), ensure_ascii=False)}, weights_only=True)"
+    if (run_dir / "model.json").exists():
+        model = f"ray_gossip.load_model({json.dumps(place, ensure_ascii=False)})"
     lines.append(("curves", shell_command(["tensorboard", "--logdir", str(all_runs)])))
     return [*lines, ("model", model)] if has_model else lines
 
@@ -351,7 +353,8 @@ def _result_lines(summary: Mapping[str, Any]) -> list[tuple[str, str]]:
         if parts:
             parts += [f"{each} {format_number(value, '.4g')}" for each, value in summary["merged_metrics"].items()]
         if own:
-            parts.append(f"peers {min(own):.3f} to {max(own):.3f}")
+            sampled = f" (on {count:,} samples)" if (count := summary.get("peer_eval_samples")) else ""
+            parts.append(f"peers {min(own):.3f} to {max(own):.3f}{sampled}")
         if parts:
             return [(name, f"{', '.join(parts)}, on the test split")]
     return []

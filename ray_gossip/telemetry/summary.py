@@ -56,6 +56,7 @@ def summarize(
         "peer_loss": [
             None if peer.peer_index in gone or not peer.evaluation else peer.evaluation.loss for peer in peers
         ],
+        "peer_eval_samples": next((peer.evaluation.num_samples for peer in peers if peer.evaluation), None),
         "rounds": dict(state.rounds),
         "causes": dict(state.causes.most_common()),
         "most_frequent_cause": state.most_frequent_cause(),

@@ -86,6 +86,7 @@ class Evaluator:
         self._normalise = Normaliser(dataset.scale, device=device, layout=layout)
         elements = max(math.prod(dataset.in_shape), math.prod(dataset.label_shape) * (dataset.num_classes or 1))
         self._batch_size = max(3, min(_BATCH_SIZE, _BATCH_ELEMENTS // elements))
+        self._has_named_unreadable = False
         self._output_bytes = 0  # of one sample
 
     def batches(self, split: Split, indices: Tensor) -> Iterator[Batch]:
@@ -118,6 +119,11 @@ class Evaluator:
                     kept_labels.append(labels[::stride].cpu())
                 num_done += len(labels)
                 on_batch(num_done / len(indices))
+        if num_samples is None and num_done < len(indices) and not self._has_named_unreadable:
+            self._has_named_unreadable = True
+            self._notices.append(
+                f"the accuracy is that of {num_done:,} of {len(indices):,} test images, the readable ones"
+            )
         means = {name: mean_over_batches(each) for name, each in sums.items()}
         if kept_labels:
             joined = _concatenate_outputs(kept_outputs, sizes=[*map(len, kept_labels)])

@@ -41,6 +41,8 @@ def check_model(
         except ConfigError as error:
             if lacks_scale:
                 raise ConfigError(f"{_NEEDS_SCALE}; {error}") from error
+            if config.model.library:
+                raise ConfigError(f"{error}; it may need another data.image_size than {inputs.shape[-1]}") from error
             raise
 
     notices = _setting_notices(config, dataset, model)
@@ -72,6 +74,10 @@ def _setting_notices(config: Config, dataset: Dataset, model: nn.Module) -> list
             "the model is in evaluation mode and stays there: dropout is off, statistics stand still; "
             "call .train() in model.factory if that is not meant"
         )
+    if config.train.top_k is not None and config.train.top_k >= dataset.num_outputs:
+        notices.append(f"{config.train.top_k_name} is always 1 with {dataset.labels_are}: lower train.top_k")
+    if config.data.batch_size == 1 and training_batch_norm_layers(model):
+        notices.append("BatchNorm learns badly or fails with data.batch_size=1: raise it")
     is_set = num_samples not in (0, TrainConfig.model_fields["recalibrate_samples"].default)
     if is_set and not training_batch_norm_layers(model):
         notices.append(

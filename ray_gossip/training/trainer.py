@@ -15,7 +15,7 @@ from torch.optim import Optimizer
 from ray_gossip.config import Config
 from ray_gossip.data import Batches, Dataset, batches_of, deal
 from ray_gossip.data.mixup import check_can_mix, mix_batch
-from ray_gossip.errors import ConfigError
+from ray_gossip.errors import ConfigError, DataError
 from ray_gossip.events.records import Statistics
 from ray_gossip.system.tensor_memory import copy_state_to_cpu
 from ray_gossip.training.criterion import Criterion, EvaluationResult
@@ -218,6 +218,7 @@ class Trainer(LoopState):
             "seed": self.batches.seed,
             "dealt_to": list(self.sharded_among),
             "data_digest": self._data_digest,
+            "class_names": list(self.dataset.class_names),
         }
 
     def load_state_dict(self, found: Mapping[str, Any]) -> None:
@@ -225,6 +226,12 @@ class Trainer(LoopState):
 
         If the same peers shard the data, the batches go on where they were. Earlier versions saved fewer entries.
         """
+        names = zip(found.get("class_names", ()), self.dataset.class_names, strict=False)
+        for old, new in names if not self._config.data.is_downloadable else ():
+            if old != new:
+                raise DataError(
+                    f"the checkpoint's class {old} would become {new}: restore the names, or start a new run"
+                )
         if found.get("data_digest", self._data_digest) != self._data_digest:
             self.notices.append("the data has changed since the checkpoint: the run goes on with the new data")
         counts = found.get("groups", [{}] * len(self.optimizer.param_groups))

@@ -50,6 +50,18 @@ def test_another_peer_scores_the_model_if_the_first_is_lost(tmp_path, keys, ray)
 
 
 @pytest.mark.slow
+def test_resume_with_a_renamed_class_is_refused_and_leaves_the_results(tmp_path, keys, ray):
+    train(tmp_path / "run", *keys, address=ray)
+    before = {name: (tmp_path / "run" / name).read_bytes() for name in ("summary.json", "model.pt", "model.json")}
+    for folder in list(tmp_path.glob("photos/*/red")):
+        folder.rename(folder.with_name("amber"))
+    with Run(tmp_path / "run", "--resume", "train.epochs=11", address=ray) as run:
+        assert run.finish().code == 2, run
+    assert "class blue would become amber" in run.stderr
+    assert before == {name: (tmp_path / "run" / name).read_bytes() for name in before}
+
+
+@pytest.mark.slow
 def test_recipe_runs_in_a_sweep_with_the_ddp_baseline(tmp_path, keys, ray):
     tune = "{baselines: [ddp], seeds: 1, num_samples: 1, scheduler: none, objectives: ['max:top2_accuracy']}"
     (file := tmp_path / "a.yaml").write_text(f"space: {{data.mixup: {{choice: [0.4]}}}}\ntune: {tune}")

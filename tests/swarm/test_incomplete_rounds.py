@@ -105,9 +105,9 @@ def test_connection_loss_in_second_stage_preserves_swarm_mean(exact_swarm: Remot
     assert [report.group for report in reports] == [(0, 2), (1, 3), (0, 2, 3), (1, 2, 3)]
     assert [report.moved / SIZE**0.5 for report in reports] == pytest.approx([100, 400, 100, 600], rel=1e-4)
     assert [num_stages(report, total=2) for report in reports] == [1, 1, 2, 2]
-    assert reports[1].cause == (
-        "only 1 of 2 stages of the exact round completed: 0% of the mean arrived: peer-00 was lost in the all-reduce"
-    )
+    # Peer 0 also withdraws from the round, and that message races with the end of its connection.
+    causes = ("0% of the mean arrived: peer-00 was lost in the all-reduce", "peer-00 gave up the round")
+    assert reports[1].cause in [f"only 1 of 2 stages of the exact round completed: {each}" for each in causes]
     assert [report.cause for report in run_round(exact_swarm)] == [""] * 4
     assert get_values(exact_swarm) == [300] * 4
 

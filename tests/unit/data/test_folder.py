@@ -35,14 +35,14 @@ def batches(dataset, config):
     return data.batches_of(dataset, torch.arange(dataset.num_train), config, seed=0, device=CPU)
 
 
-@pytest.mark.parametrize(("train", "test"), [("train", "val"), ("Training", "Validation"), ("TRAIN", "test")])
+@pytest.mark.parametrize(("train", "test"), [("train", "val"), ("Training", "Validation"), ("seg_train", "test1")])
 def test_splits_have_the_files_and_labels_of_image_folder(tmp_path, train, test):
     originals = {"train": write_folder(tmp_path / train), "test": write_folder(tmp_path / test, per_class=2)}
     dataset = load(tmp_path)
     for split, root in originals.items():
         labels = getattr(dataset, f"{split}_labels").tolist()
         assert list(zip(paths(dataset, split), labels, strict=True)) == ImageFolder(root).samples
-    assert (dataset.class_names, dataset.notices) == (("blue", "green", "red"), ())
+    assert dataset.notices == ("3 classes, with their training images: blue (10), green (10), red (10)",)
 
 
 def test_test_split_may_lack_a_class_and_spell_another_differently(tmp_path):
@@ -51,25 +51,28 @@ def test_test_split_may_lack_a_class_and_spell_another_differently(tmp_path):
     (train / "green").rename(train / "grün")
     (test / "green").rename(test / "Gru\u0308n")
     assert load(tmp_path).test_labels.tolist() == [1, 2]
+    assert load(tmp_path).notices[-1].endswith("no test image: blue")
     (test / "red").rename(test / "pink")
     with pytest.raises(DataError, match=r"no class for .*pink"):
         load(tmp_path)
 
 
 def test_folder_without_split_holds_out_the_same_share_of_each_class_and_says_so(tmp_path):
-    (write_folder(tmp_path) / "red").rename(tmp_path / "train")  # as a vehicle
+    (write_folder(tmp_path, per_class=200) / "red").rename(tmp_path / "train")  # as a vehicle
     dataset = load(tmp_path, val_share=0.2)
-    assert dataset.test_labels.tolist() == [0, 0, 1, 1, 2, 2]
-    assert len({*paths(dataset, "train"), *paths(dataset, "test")}) == dataset.num_train + 6 == 30
-    assert paths(dataset, "test") == paths(load(tmp_path, val_share=0.2), "test")
-    assert "holds out 6 of 30" in dataset.notices[0]
+    train, test = set(paths(dataset, "train")), set(paths(dataset, "test"))
+    assert dataset.test_labels.bincount().tolist() == pytest.approx([40] * 3, abs=12)
+    assert len(train | test) == len(train) + len(test) == 600
+    assert f"holds out {len(test)} of 600" in dataset.notices[0]
+    write_folder(tmp_path / "blue" / "1")
+    assert set(paths(load(tmp_path, val_share=0.2), "test")) & (train | test) == test
 
 
 def test_unlabelled_test_folder_is_left_out(tmp_path):
     shutil.copytree(write_folder(tmp_path / "train") / "red", tmp_path / "test" / "unknown")
-    unused, held_out = load(tmp_path).notices
+    unused, held_out, _ = load(tmp_path).notices
     assert "reads train/, and not test" in unused
-    assert "holds out 3 of 30" in held_out
+    assert "holds out" in held_out
 
 
 def test_stray_files_are_counted_and_any_name_is_read(tmp_path):
@@ -94,6 +97,22 @@ def test_wrong_root_names_the_layout(tmp_path, below, message):
         load(write_folder(tmp_path / "a") / below)
 
 
+@pytest.mark.parametrize("folders", [("", "val"), ("cats/train", "dogs/train")])
+def test_split_is_never_learned_as_a_class(tmp_path, folders):
+    for each in folders:
+        write_folder(tmp_path / each, per_class=2)
+    with pytest.raises(DataError, match="train/"):
+        load(tmp_path)
+
+
+def test_stretching_is_said_once(tmp_path):
+    for name in "ab":
+        Image.fromarray(gradient().astype(np.uint16)).save(write_folder(tmp_path / name, per_class=1) / "deep.png")
+    files = load(tmp_path).images
+    assert all(files.read(number) is not None for number in range(8))
+    assert ["is stretched" in each for each in files.notices] == [True]
+
+
 def test_too_many_files_are_refused(tmp_path, monkeypatch):
     monkeypatch.setattr(folder, "MAX_IMAGES", 29)
     with pytest.raises(DataError, match="more than 29"):
@@ -108,7 +127,7 @@ def test_digest_tells_folders_apart_but_not_their_places(tmp_path):
 
 
 def gradient():
-    return np.tile(np.arange(0, 240, 10, dtype=np.uint8), (16, 1))
+    return np.tile(np.linspace(0, 255, 24, dtype=np.uint8), (16, 1))
 
 
 @pytest.mark.parametrize(
@@ -116,17 +135,18 @@ def gradient():
 )
 def test_every_colour_mode_gives_the_same_pixels(tmp_path, kind):
     mode = kind.partition(".")[0]
-    values = {"I;16": gradient().astype(np.uint16) * 257, "F": gradient().astype(np.float32) / 255}
+    values = {"I;16": gradient().astype(np.uint16) * 16, "F": gradient().astype(np.float32) / 250}
     Image.fromarray(values.get(mode, gradient())).convert(mode).save(tmp_path / kind)
     found = np.asarray(images.open_image(tmp_path / kind, (3, 16, 16)), int)
     assert np.abs(found - gradient()[..., None]).max() <= 6
 
 
-def test_photo_is_turned_upright_and_transparency_is_white(tmp_path):
+@pytest.mark.parametrize("name", ["a.jpg", "a.tif"])
+def test_photo_is_turned_upright_and_transparency_is_white(tmp_path, name):
     exif = Image.Exif()
     exif[0x0112] = 6
-    Image.fromarray(gradient()).transpose(Image.Transpose.ROTATE_90).save(tmp_path / "a.jpg", exif=exif)
-    assert np.abs(np.asarray(images.open_image(tmp_path / "a.jpg", (1, 16, 16)), int) - gradient()).max() <= 6
+    Image.fromarray(gradient()).transpose(Image.Transpose.ROTATE_90).save(tmp_path / name, exif=exif)
+    assert np.abs(np.asarray(images.open_image(tmp_path / name, (1, 16, 16)), int) - gradient()).max() <= 6
     assert images.convert_image(Image.new("RGBA", (4, 4)), (3, 8, 8)).getpixel((0, 0)) == (255, 255, 255)
 
 
