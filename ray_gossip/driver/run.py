@@ -22,7 +22,7 @@ from ray_gossip.driver.preflight import check_gossip_settings
 from ray_gossip.driver.ray_metrics import RayMetrics
 from ray_gossip.driver.resume import COMMAND_LINE, OptionNames, ResumePoint, latest_usable_manifest
 from ray_gossip.driver.supervisor import Supervisor
-from ray_gossip.errors import SwarmError, to_masked_printable_line
+from ray_gossip.errors import SwarmError, UserError, to_masked_printable_line
 from ray_gossip.events.records import Notice, Progress, Record, RoundReport, RoundSummary, Usage
 from ray_gossip.telemetry import Observer, RunLog, Summary, SwarmState, mean_metrics, restore_observer
 from ray_gossip.text import format_count, shell_command
@@ -134,7 +134,11 @@ class Run:
         remarks = [*unused_setting_notices(self.config), *map(str, check_gossip_settings(self.config))]
         yield from self._log_and_yield_records([*self._resume_point.notices_as_records(), *map(Notice.create, remarks)])
         while True:
-            yield from self._log_and_yield_records(self._supervisor.start())
+            try:
+                yield from self._log_and_yield_records(self._supervisor.start())
+            except UserError:
+                self._undo_untried_config()
+                raise
             if self.config.engine == "gossip":
                 warnings = [OPEN] if self.config.swarm.open else []
                 yield from self._log_and_yield_records(map(Notice.create, [*warnings, self._join_instructions()]))

@@ -172,9 +172,9 @@ def test_averaged_model_beats_mean_peer_accuracy_on_skewed_shards(ray: str, tmp_
 
 @pytest.mark.slow
 def test_round_timeout_warning_appears_in_terminal_files_and_tensorboard(ray: str, tmp_path: Path) -> None:
-    """Most rounds time out. Some end before the deadline of 1 ms is checked, so the first ones may succeed."""
-    words = ("swarm.num_peers=2", "train.local_steps=200", "gossip.steps=5", "gossip.allreduce_s=0.001")
-    run = train(tmp_path / "run", *words, "model.name=resnet20", "gossip.compression=int8", address=ray)
+    """The model is large, because the round of a small one often ends within the deadline of 1 ms."""
+    words = ("swarm.num_peers=2", "train.local_steps=40", "gossip.steps=1", "gossip.allreduce_s=0.001")
+    run = train(tmp_path / "run", *words, "model.name=resnet18", "gossip.compression=int8", address=ray)
     (warning,) = (each for each in run.summary["troubles"] if each["kind"] == "rounds")
     assert "gossip.allreduce_s" in warning["text"]
     assert warning["first_round"] in {
