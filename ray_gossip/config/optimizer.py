@@ -33,7 +33,7 @@ class OptimizerConfig(Section):
     """false: no weight decay for parameters with one dimension, which are biases and the scales of norms."""
     schedule: Literal["constant", "cosine", "linear", "step"] = "cosine"
     """How the learning rate decays over the run: to zero, or with step by `gamma` at each of `milestones`."""
-    milestones: tuple[float, ...] = Field((0.5, 0.75), max_length=1000)
+    milestones: tuple[Annotated[float, Field(gt=0, le=1e9)], ...] = Field((0.5, 0.75), max_length=1000)
     """For schedule=step: shares of the run, between 0 and 1. Epoch 60 of 200 is 0.3."""
     gamma: float = Field(0.1, gt=0, le=1)
     """For schedule=step: the factor of each decay."""
@@ -54,7 +54,7 @@ class OptimizerConfig(Section):
     @model_validator(mode="after")
     def _check_consistent(self) -> OptimizerConfig:
         check_factory(self.name, self.factory)
-        if not all(0 < each < 1 for each in self.milestones):
+        if any(each >= 1 for each in self.milestones):
             raise ValueError("milestones are shares of the run, between 0 and 1; write 0.3 for epoch 60 of 200")
         reserved = ("params", "lr") if self.factory else ("params", "lr", "momentum", "weight_decay")
         for key in reserved:

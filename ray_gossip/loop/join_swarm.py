@@ -26,8 +26,10 @@ from ray_gossip.config import Config, replace_values, to_config
 from ray_gossip.config.gossip import PLAIN_MEAN
 from ray_gossip.errors import UserError
 from ray_gossip.events.records import Notice
+from ray_gossip.gossip.engine import GossipEngine
 from ray_gossip.link.network_client import NetworkClient
 from ray_gossip.loop.checkpoint_state import LoopCheckpointState
+from ray_gossip.loop.engine_interface import Engine
 from ray_gossip.loop.invitations import Invitations
 from ray_gossip.loop.loop_peer import LoopPeer
 from ray_gossip.loop.session import Session, StopRequested, current_session
@@ -218,7 +220,7 @@ def join_without_driver(
         has_dialed_swarm = initial_peers and invitations is None
         if has_dialed_swarm and not (saved.local_step and engine.joiner.can_become_initial_peer()):
             return engine.join_and_load_model(num_initial_peers=founders)
-        return _start_swarm(client, saved, num_initial_peers=founders)
+        return start_swarm(engine, saved, num_initial_peers=founders)
 
     try:
         if peer.call_on_rank_zero(lambda _: saved.local_step) != saved.local_step:
@@ -231,19 +233,21 @@ def join_without_driver(
     return peer
 
 
-def _start_swarm(client: SwarmClient, saved: LoopCheckpointState, *, num_initial_peers: int) -> int:
+def start_swarm(
+    engine: GossipEngine, saved: LoopCheckpointState, *, num_initial_peers: int, wrapper: Engine | None = None
+) -> int:
     """Starts a swarm with the other initial peers, or resumes one from their saved models. Returns the local step."""
-    engine = client.gossip_engine
+    outer = wrapper or engine  # engine=hivemind wraps the gossip engine
     # Its untrained model would undo some of the others' training.
     if saved.user_state is None and engine.joiner.has_swarm_already_started():
-        local_step = client.engine.join_running_swarm()
+        local_step = outer.join_running_swarm()
         text = f"the other peers started without it, so it continues from their model at local step {local_step}"
         engine.notices.append(Notice.create(text))
         return local_step
     saved.restore_averaging_state(engine)
     if saved.local_step and saved.generation is not None:
         engine.joiner.set_generation(saved.generation)  # initial peers without saved weights take over this peer's
-    client.engine.join(
+    outer.join(
         num_initial_peers=num_initial_peers, local_step=saved.local_step, has_swarm_model=saved.user_state is not None
     )
     return engine.first_step
@@ -356,7 +360,9 @@ def enter_session_swarm(
             saved.restore_averaging_state(client.gossip_engine)
             peer.local_step = client.engine.join_running_swarm(own_step=saved.local_step if is_current else None)
         else:
-            peer.local_step = _start_swarm(client, saved, num_initial_peers=session.num_initial_peers)
+            peer.local_step = start_swarm(
+                client.gossip_engine, saved, num_initial_peers=session.num_initial_peers, wrapper=client.engine
+            )
         # Only the built-in loop's initial peers had their model when the driver asked for this record.
         if session.config.train.loop is not None or session.identity.slot.incarnation or not session.is_supervised:
             session.queue_records(session.peer_started_record())
