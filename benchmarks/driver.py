@@ -24,7 +24,7 @@ import subprocess
 import sys
 import tempfile
 import time
-from collections.abc import AsyncIterator, Iterator
+from collections.abc import Iterator
 from dataclasses import replace
 from functools import partial
 from pathlib import Path
@@ -40,6 +40,7 @@ from support.report import conclude, make_parser, print_table
 
 from ray_gossip.config import Config, parse
 from ray_gossip.driver.cluster import local_ray
+from ray_gossip.driver.outbox import Outbox, Reports
 from ray_gossip.driver.placement import Placement
 from ray_gossip.driver.run import Run
 from ray_gossip.events.causes import Cause, Code, describe_causes
@@ -134,18 +135,19 @@ class MadeUpPeers:
 
     def __init__(self, config: Config, failed: float) -> None:
         self._peers = [MadeUpPeer(config, index, failed=failed, age_s=0.0) for index in range(config.swarm.num_peers)]
+        self._outboxes = [Outbox(index) for index in range(config.swarm.num_peers)]
+        self._due_at: dict[int, float] = {}
 
     async def answer(self, method: str, index: int) -> PeerStarted | None:
         return started_record(index) if method == "peer_started_record" else None
 
-    async def run(self, index: int) -> AsyncIterator[list[Record]]:
-        peer, due_at = self._peers[index], time.monotonic()
-        share = (index + 1) / len(self._peers)  # spreads the peers' reports over time
-        while True:
-            due_at += share * peer.interval_s
-            await asyncio.sleep(due_at - time.monotonic())
-            yield peer.next_report(share)
-            share = 1.0
+    async def read_reports(self, index: int, start: int) -> tuple[Reports, None]:
+        peer, outbox = self._peers[index], self._outboxes[index]
+        share = 1.0 if start else (index + 1) / len(self._peers)  # spreads the peers' reports over time
+        self._due_at[index] = self._due_at.get(index, time.monotonic()) + share * peer.interval_s
+        await asyncio.sleep(self._due_at[index] - time.monotonic())
+        outbox.put(peer.next_report(share))
+        return outbox.read(start, num_confirmed=start, timeout_s=0.0), None
 
 
 class OneActorPlacement(Placement):
@@ -162,10 +164,12 @@ class OneActorPlacement(Placement):
         return True
 
     def create_actor(self, index: int, *, name: str, **arguments: Any) -> Any:
-        def call(method: str, **_: Any) -> Any:
-            return self._actor.run.remote(index) if method == "run" else self._actor.answer.remote(method, index)
+        def call(method: str, *start: int, **_: Any) -> Any:
+            if method == "read_reports":
+                return self._actor.read_reports.remote(index, *start)
+            return self._actor.answer.remote(method, index)
 
-        methods = ("multiaddrs", "peer_started_record", "run", "ping", "shutdown")
+        methods = ("multiaddrs", "peer_started_record", "run", "read_reports", "ping", "shutdown")
         return SimpleNamespace(**{method: SimpleNamespace(remote=partial(call, method)) for method in methods})
 
     def process_status(self, peer: PeerStarted) -> Any:

@@ -10,6 +10,7 @@ from contextlib import AbstractContextManager, ExitStack, nullcontext
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, TextIO
 
+from ray_gossip.access.auth_tokens import Secret
 from ray_gossip.checkpoints.best import check_best_by_metric_is_measured, objective_with_usual_direction
 from ray_gossip.config import Config, check_no_masked_secrets
 from ray_gossip.config.factory import NAMED, Factories
@@ -21,6 +22,7 @@ from ray_gossip.driver.resume import (
     ResumePoint,
     checkpoint_root,
     describe_config_changes,
+    end_unfinished_log_line,
     prepare_starting_point,
     summary_if_finished,
 )
@@ -29,8 +31,9 @@ from ray_gossip.system.folders import lock_run_dir
 from ray_gossip.system.interrupts import reraise_swallowed_keyboard_interrupt
 from ray_gossip.system.mirror import location
 from ray_gossip.system.storage import escape_uri, is_uri
-from ray_gossip.telemetry import Summary
+from ray_gossip.telemetry import Summary, read_run_config, replay_run
 from ray_gossip.telemetry.console import ProgressView, open_progress_view
+from ray_gossip.telemetry.lease_file import LEASE_FILE, read_lease_file
 from ray_gossip.telemetry.status_text import print_summary
 from ray_gossip.text import format_count
 from ray_gossip.tuning.sweep import REPORT_FILES, SWEEP_FILE, Sweep
@@ -70,7 +73,7 @@ def train(
         monitor: returns a context for the run's folder, such as a TensorBoard server. It is entered before Ray starts,
             and exited after the summary is printed.
         trial: the Ray Tune trial that this run is part of, if any.
-        resume: resume the run in `run_dir`, or start it if there is none. A finished run is left as it is unless this
+        resume: take over or resume the run in `run_dir`, or start it. A finished run is left as it is unless this
             config has more steps.
         duration_s: stop gracefully after this much training, once the swarm has recovered from injected faults. If
             None, stop after `train.epochs` or `train.local_steps`.
@@ -96,10 +99,18 @@ def train(
     raise_first_fatal_finding(preflight.check_run_dir(run_dir, resume=resume, terms=terms))
     raise_first_fatal_finding(preflight.check_configs([config], address=address, factories=factories))
     if resume and (run_dir / "events.jsonl").exists():
-        stream.write(f"resuming the run in {shown}: checking its latest checkpoint\n")
+        lease_file = read_lease_file(run_dir)
+        if lease_file is not None and address is None and replay_run(run_dir).grace_left_s:
+            raise ConfigError(
+                f"the peers of {run_dir} may still train on a Ray cluster: set RAY_ADDRESS={lease_file.address} to "
+                f"take them over; if that cluster is gone, remove {run_dir / LEASE_FILE}"
+            )
+        first = "checking its latest checkpoint" if lease_file is None else "looking for its peers"
+        stream.write(f"resuming the run in {shown}: {first}\n")
         stream.write("".join(f"{line}\n" for line in describe_config_changes(config, run_dir)))
         stream.flush()
-    from ray_gossip.driver.cluster import connect_or_start_ray
+    from ray_gossip.driver.cluster import cluster_outlives_driver, connect_or_start_ray
+    from ray_gossip.driver.lease import Lease
     from ray_gossip.driver.run import Run  # imports Ray, so it comes after the checks that do not need it
 
     run: Run | None = None
@@ -107,23 +118,22 @@ def train(
         try:
             view = open_progress_view(stream, elapsed_s=time.time() - started_at)
             with view, connect_or_start_ray(address), ExitStack() as stack:
-                raise_first_fatal_finding(preflight.check_cluster_capacity([config.swarm]))
-                group = trial.placement_group(config.swarm) if trial is not None else None
-                stack.enter_context(lock_run_dir(run_dir, terms.run_dir))
-                checkpoints, start = _prepare_checkpoints(
-                    config, run_dir, run_id=run_id, resume=resume, terms=terms, trial=trial
-                )
-                run = Run(
-                    config,
-                    run_id=run_id,
-                    run_dir=run_dir,
-                    started_at=started_at,
-                    group=group,
-                    factories=factories,
-                    checkpoints=checkpoints,
-                    resume_point=start,
-                    terms=terms,
-                )
+                may_detach = trial is None and cluster_outlives_driver()
+                if may_detach:
+                    run = _take_over_or_stop(config, run_dir, stack, view, factories=factories, terms=terms)
+                if run is None:
+                    raise_first_fatal_finding(preflight.check_cluster_capacity([config.swarm]))
+                    group = trial.placement_group(config.swarm) if trial is not None else None
+                    stack.enter_context(lock_run_dir(run_dir, terms.run_dir))
+                    checkpoints, start = _prepare_checkpoints(
+                        config, run_dir, run_id=run_id, resume=resume, terms=terms, trial=trial
+                    )
+                    options: dict[str, Any] = {"run_id": run_id, "started_at": started_at, "checkpoints": checkpoints}
+                    if may_detach and (grace_s := config.swarm.driver_grace_s):
+                        lease = Lease.create(run_dir, grace_s=grace_s, secret=Secret.generate().value, **options)
+                        options["lease"] = stack.enter_context(lease)
+                    options |= {"group": group, "factories": factories, "resume_point": start, "terms": terms}
+                    run = Run(config, run_dir=run_dir, **options)
                 with run:
                     summary = _run_to_end(run, view, trial, duration_s)
                     if trial is not None:
@@ -132,6 +142,57 @@ def train(
         finally:
             if run is not None and run.summary is not None:
                 print_summary(run.summary, run_dir, stream=stream)
+
+
+def stop_live_peers(run_dir: Path, *, address: str, stream: TextIO) -> None:
+    """Stops the peers that train without a driver, with a checkpoint. Raises UserError if the driver is alive."""
+    from ray_gossip.driver.cluster import connect_or_start_ray
+
+    with open_progress_view(stream, elapsed_s=0.0) as view, connect_or_start_ray(address), ExitStack() as stack:
+        _take_over_or_stop(read_run_config(run_dir), run_dir, stack, view, why_stop="ray-gossip stop was run")
+    (run_dir / LEASE_FILE).unlink(missing_ok=True)
+
+
+def _take_over_or_stop(
+    config: Config, run_dir: Path, stack: ExitStack, view: ProgressView, *, why_stop: str = "", **options: Any
+) -> Run | None:
+    """Returns a run with the peers that an earlier driver has left, and adds their lease to the stack.
+
+    Returns None if there are none, or if they cannot continue. It has then ended them, if possible with a checkpoint.
+
+    Args:
+        options: further arguments of `Run`.
+    """
+    from ray_gossip.driver.lease import Lease, find_actors, source_digest
+    from ray_gossip.driver.run import Run
+    from ray_gossip.driver.takeover import find_live_peers
+
+    if (lease := Lease.acquire(run_dir)) is None:
+        return None
+    with ExitStack() as held:
+        held.enter_context(lease)
+        held.enter_context(lock_run_dir(run_dir, has_lease=True))
+        run_id, lease_file = lease.handover["run_id"], read_lease_file(run_dir)
+        if lease_file is None or lease_file.run_id != run_id or not (run_dir / "events.jsonl").exists():
+            return None  # their run was being stopped, or its files were deleted
+        end_unfinished_log_line(run_dir / "events.jsonl")
+        actors = find_actors(f"{run_id}/peer-").values()
+        if not (live_peers := find_live_peers(actors, run_dir, timeout_s=config.swarm.silent_s)):
+            return None
+        if lease.handover["source_digest"] != source_digest():
+            why_stop = why_stop or "the live peers run another version of ray_gossip"
+        if describe_config_changes(config, run_dir):
+            why_stop, config = why_stop or "the live peers have another config", read_run_config(run_dir)
+        options |= {name: lease.handover[name] for name in ("run_id", "started_at", "checkpoints")}
+        run = Run(config, run_dir=run_dir, lease=lease, live_peers=live_peers, **options)
+        if not why_stop:
+            stack.enter_context(held.pop_all())
+            return run
+        with run:
+            for _ in run.take_over():
+                view.update(run.state)
+            run.stop(f"{why_stop}: stopping the peers", show=lambda: view.update(run.state))
+    return None
 
 
 def _prepare_checkpoints(

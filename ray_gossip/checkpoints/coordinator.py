@@ -101,6 +101,12 @@ class CheckpointCoordinator:
             self._requested_step = self.latest_step = self._resumed_step = manifest.mark
             self._kept_steps = sorted(each.mark for each in list_manifests(self.place) if each.mark <= manifest.mark)
 
+    def take_over(self) -> None:
+        """Continues the checkpoints of an earlier driver. Then pass the peers' latest records to `observe`."""
+        self._kept_steps = sorted(each.mark for each in list_manifests(self.place))
+        self._requested_step = self.latest_step = max(self._kept_steps, default=-1)
+        self._requested_at = -math.inf  # none was requested meanwhile, and this driver may not last either
+
     def observe(self, record: Record) -> Iterator[Notice]:
         """Processes a record. Yields a notice if a checkpoint turns out to be incomplete."""
         self._pauses.observe(record)

@@ -18,10 +18,11 @@ from typing import Any, NoReturn
 
 from ray_gossip import __version__
 from ray_gossip.cli import commands
+from ray_gossip.cli.restarts import run_with_restarts
 from ray_gossip.errors import SwarmError, UserError, to_masked_printable_line
 from ray_gossip.system.interrupts import GracefulStop
 from ray_gossip.system.screen import failsafe_stream, flush_or_redirect_to_devnull
-from ray_gossip.system.storage import is_uri
+from ray_gossip.system.storage import is_ray_job, is_uri
 from ray_gossip.text import did_you_mean_suffix
 
 _Subparsers = Any  # what `add_subparsers` returns; argparse has no public name for it
@@ -38,7 +39,11 @@ _STATUS_EXIT_CODES = "exit codes: 0 healthy, 2 no run found, 3 the run has a pro
 def main(arguments: Sequence[str] | None = None) -> int:
     """Runs `ray-gossip` and returns its exit code."""
     try:
-        return _run_command(parse_arguments(arguments))
+        options = parse_arguments(arguments)
+        can_fork = "ray" not in sys.modules  # a script of the user's may have connected to Ray
+        if is_ray_job() and options.command in ("train", "tune") and can_fork:
+            return run_with_restarts(_run_command, options)
+        return _run_command(options)
     finally:
         for stream in (sys.stdout, sys.stderr):
             flush_or_redirect_to_devnull(stream)
@@ -58,6 +63,7 @@ def parse_arguments(arguments: Sequence[str] | None) -> argparse.Namespace:
         _add_doctor_command,
         _add_plan_command,
         _add_submit_command,
+        _add_stop_command,
         _add_peer_command,
         _add_setup_commands,
         _add_inspection_commands,
@@ -268,6 +274,20 @@ def _add_submit_command(subparsers: _Subparsers) -> None:
     _add_address_option(parser)
     parser.add_argument("--job-id", metavar="ID", help="name of the job (default: chosen by Ray)")
     parser.add_argument("--no-wait", action="store_true", help="return as soon as the job is submitted")
+
+
+def _add_stop_command(subparsers: _Subparsers) -> None:
+    parser = _add_command(
+        subparsers,
+        "stop",
+        commands.handle_stop,
+        config_help=None,
+        help="stop peers that train without a driver",
+        description="Save a checkpoint of the peers whose driver was killed, end them, and free their GPUs.",
+    )
+    text = "folder or URI of the run, or the id of its Ray job"
+    parser.add_argument("run_dir", type=_parse_folder_or_uri, metavar="RUN_DIR", help=text)
+    _add_address_option(parser)
 
 
 def _add_peer_command(subparsers: _Subparsers) -> None:

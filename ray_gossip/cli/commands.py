@@ -350,6 +350,25 @@ def handle_status(options: Namespace, _: GracefulStop) -> int:
         return status.show_status(run_dir, stream, watch=options.watch, refresh=refresh)
 
 
+def handle_stop(options: Namespace, _: GracefulStop) -> int:
+    from ray_gossip.api import launch
+    from ray_gossip.cli import status
+    from ray_gossip.telemetry.lease_file import read_lease_file
+
+    place, is_on_cluster = _find_results(options)
+    if is_on_cluster or options.address is not None or place != options.run_dir:  # only the dashboard may be in reach
+        return _run_on_cluster(["stop", place], options)
+    stream = failsafe_stream(sys.stdout)
+    with status.open_run(place) as (found, _refresh):
+        lease = read_lease_file(found)
+    if lease is not None:
+        set_default_env_vars(RAY)
+        with _writable_run_dir(Namespace(run_dir=place if is_uri(place) else str(found), resume=True)) as run_dir:
+            launch.stop_live_peers(run_dir or found, address=lease.address, stream=stream)
+    print(to_masked_printable_line(f"no peer of {place} trains without a driver now"), file=stream)
+    return 0
+
+
 def handle_why(options: Namespace, _: GracefulStop) -> int:
     from ray_gossip.cli import status
 

@@ -50,7 +50,7 @@ UNHEALTHY = 3
 ABANDONED = 4
 _REFRESH_S = 1.0  # how often a watched run is read
 _SWEEP_SILENT_S = 300.0  # without a new report, after which the driver of a sweep counts as gone
-_READ_FILES = ("events.jsonl", "config.yaml", "summary.json", "state.json", "checkpoints.json")
+_READ_FILES = ("events.jsonl", "config.yaml", "summary.json", "state.json", "checkpoints.json", "lease.json")
 _MAX_PEERS = 16  # in the table of who averaged with whom
 _MAX_LOST = 16  # peers that get a line each
 _MAX_READ_ROUNDS = 2000  # the latest ones, from which `why` takes its advice
@@ -116,12 +116,12 @@ def show_status(run_dir: Path, stream: TextIO, *, watch: bool = False, refresh: 
     """
     replayer = Replayer(run_dir)
     run, console = replayer.read(), open_console(stream)
-    if not watch or run.summary is not None or run.is_abandoned:
+    if not watch or run.summary is not None or (run.is_abandoned and not run.grace_left_s):
         for part in _render_status(run):
             console.print(part, soft_wrap=True)
         return status_exit_code(run)
     with Live(Group(*_render_status(run)), console=console, auto_refresh=False) as live:
-        while run.summary is None and not run.is_abandoned:
+        while run.summary is None and (run.grace_left_s or not run.is_abandoned):
             refresh()
             run = replayer.read()
             live.update(Group(*_render_status(run)), refresh=True)
@@ -251,6 +251,7 @@ def status_as_json(run: ReplayedRun) -> dict[str, Any]:
         "stands": _describe_status(run),
         "is_well": status_exit_code(run) == HEALTHY,
         "silent_s": run.silent_s,
+        "grace_left_s": run.grace_left_s if run.is_abandoned else None,
         "num_unread": run.num_unreadable_lines,
         "share_done": state.share_done,
         "rounds": dict(state.rounds),
@@ -397,6 +398,12 @@ def _describe_status(run: ReplayedRun) -> str:
         share = run.state.share_done
         progress = [] if share is None else [f"{int(100 * share)}% done", *format_time_left(run.state)]
         return "; ".join(["is running", *progress, f"last update {run.silent_s:.0f} s ago"])
+    if run.grace_left_s:
+        stop = shell_command(["ray-gossip", "stop", mask_secrets_for_printing(location(run.run_dir))])
+        return (
+            f"has had no driver for {run.silent_s:.0f} s; its peers train without one for at most "
+            f"{run.grace_left_s:.0f} s more: take them over with --resume, or end them with {stop}"
+        )
     if run.summary is None:
         how = f"has not ended; no sign of the driver for {run.silent_s:.0f} s: it crashed or was suspended"
     elif run.summary["model"]:

@@ -57,6 +57,9 @@ class SwarmConfig(Section):
     would start from its beginning: set it if the loop continues at `peer.local_step`."""
     max_replacements_per_run: Count = 1000
     """Total number of replacements in a run. Losing a peer that has trained for an hour does not count."""
+    driver_grace_s: float = Field(300.0, ge=0, le=86_400)
+    """Seconds for which the peers train on if their driver is killed, so that `--resume` can take them over. Then they
+    end. 0: they end with the driver, as they always do in a sweep and on a Ray that the run has started itself."""
     open: bool = False
     """Let anybody who can reach a peer join, and so read and change the model. Otherwise joining needs the run's
     secret, which the driver keeps in a file that only its user can read."""

@@ -9,12 +9,13 @@ import re
 import signal
 import sys
 import sysconfig
+import threading
 import time
 import traceback
 from collections.abc import Callable, Iterator, Mapping
 from dataclasses import dataclass
 from pathlib import Path
-from typing import Any
+from typing import Any, NamedTuple
 
 import ray
 from ray import cloudpickle
@@ -23,14 +24,16 @@ from ray.util import get_node_ip_address
 from ray_gossip.config import Config
 from ray_gossip.config.factory import Factories
 from ray_gossip.driver.fault_injection import apply_fault
+from ray_gossip.driver.outbox import Outbox, Reports
 from ray_gossip.errors import DivergedError, RayGossipError, SwarmError, UserError, to_masked_printable_line
-from ray_gossip.events.records import FinishedModel, PeerStarted, Record
+from ray_gossip.events.records import FinishedModel, PeerStarted
 from ray_gossip.system.forking.workers import apply_thread_count
 from ray_gossip.system.interrupts import terminate_after_grace_period
 from ray_gossip.system.linux import machine_id
 
 _RAY_SHOWS_ALL_GPUS = "RAY_EXPERIMENTAL_NOSET_CUDA_VISIBLE_DEVICES"  # all peers of a node would use its first GPU
 _FETCH_POLL_S = 1.0
+_READ_TIMEOUT_S = 20.0  # frees the thread that waits for a driver that has died
 
 
 @dataclass(frozen=True)
@@ -43,7 +46,7 @@ class PeerFailure:
     would_recur: bool  # a replacement would raise it too
 
     @classmethod
-    def from_exception(cls, error: Exception) -> PeerFailure:
+    def from_exception(cls, error: BaseException) -> PeerFailure:
         location = "" if isinstance(error, RayGossipError) else _user_code_location(error)
         cause = to_masked_printable_line(f"{type(error).__name__}: {error}".rstrip(": ") + location)
         trace = "".join(traceback.format_exception(error)).rstrip()
@@ -54,8 +57,17 @@ class PeerFailure:
         return f"{self.cause}\n{self.traceback}"
 
 
+class PeerDescription(NamedTuple):
+    """What a peer tells a driver that takes it over."""
+
+    started: PeerStarted
+    latest: Reports  # its latest record of each kind
+    is_running: bool  # a driver has called `run`
+    loopback: bool
+
+
 # A call in the group "control" may wait for the final round. Only a stuck process delays the group "heartbeat".
-@ray.remote(concurrency_groups={"control": 2, "heartbeat": 1}, max_restarts=0, max_task_retries=0)
+@ray.remote(concurrency_groups={"control": 2, "heartbeat": 1, "reports": 3}, max_restarts=0, max_task_retries=0)
 class PeerActor:
     """Hosts one peer. Ray runs `__init__` on the main thread, which `engine=hivemind` needs in order to fork.
 
@@ -89,6 +101,9 @@ class PeerActor:
         self._index = identity["peer_index"]
         self._failure: PeerFailure | None = None
         self._pieces: Iterator[bytes] = iter(())
+        self._outbox = Outbox(self._index)
+        self._is_running = False
+        self._loopback = loopback
         del sys.argv[1:]  # a user's script would parse Ray's arguments as its own
         if not config.swarm.gpus_per_peer:  # Ray shows all GPUs to such an actor, and trainers would use them
             os.environ["CUDA_VISIBLE_DEVICES"] = ""
@@ -134,12 +149,24 @@ class PeerActor:
     def inject_fault(self, kind: str, for_s: float) -> None:
         apply_fault(kind, for_s=for_s)
 
-    @ray.method(num_returns="streaming")
-    def run(self, *, num_initial_peers: int) -> Iterator[list[Record] | PeerFailure]:
-        try:
-            yield from self._worker.run(num_initial_peers=num_initial_peers)
-        except Exception as error:
-            yield PeerFailure.from_exception(error)
+    def run(self, *, num_initial_peers: int) -> None:
+        """Starts the training, unless it runs. It has a thread of its own, so that it does not depend on the caller."""
+        if not self._is_running:
+            self._is_running = True
+            threading.Thread(target=self._fill_outbox, args=[num_initial_peers], name="reports", daemon=True).start()
+
+    @ray.method(concurrency_group="reports")
+    def read_reports(self, start: int, *, num_confirmed: int) -> tuple[Reports, PeerFailure | None]:
+        """Returns what `Outbox.read` does. With the last reports comes the error that has ended the peer, if any."""
+        reports = self._outbox.read(start, num_confirmed=num_confirmed, timeout_s=_READ_TIMEOUT_S)
+        return reports, self._failure if reports.is_last else None
+
+    def describe(self) -> PeerDescription | None:
+        """Returns None if the peer could not start."""
+        if self._failure and not self._is_running:
+            return None
+        started = self._worker.peer_started_record()
+        return PeerDescription(started, self._outbox.latest_of_each_kind(), self._is_running, self._loopback)
 
     @ray.method(concurrency_group="control")
     def request_checkpoint(self, step: int, *, is_last: bool = False) -> None:
@@ -168,8 +195,8 @@ class PeerActor:
         self._worker.leave()
 
     @ray.method(concurrency_group="control")
-    def finish_model(self) -> FinishedModel:
-        return self._worker.finish_model()
+    def finish_model(self, *, evaluates: bool) -> FinishedModel:
+        return self._worker.finish_model(evaluates=evaluates)
 
     @ray.method(concurrency_group="control")
     def next_model_chunk(self, *, is_first: bool) -> bytes:
@@ -185,6 +212,14 @@ class PeerActor:
     @ray.method(concurrency_group="control")
     def shutdown(self) -> None:
         self._worker.shutdown()
+
+    def _fill_outbox(self, num_initial_peers: int) -> None:
+        try:
+            for records in self._worker.run(num_initial_peers=num_initial_peers):
+                self._outbox.put(records)
+        except BaseException as error:  # a user's loop may call sys.exit
+            self._failure = PeerFailure.from_exception(error)
+        self._outbox.close()
 
     def _on_sigterm(self, *_: object) -> None:
         terminate_after_grace_period()
@@ -234,7 +269,7 @@ def _resolve_multiaddrs(initial_peers: list[Any]) -> tuple[str, ...]:
     return multiaddrs
 
 
-def _user_code_location(error: Exception) -> str:
+def _user_code_location(error: BaseException) -> str:
     """Returns " (file, line n)" for the innermost frame of the user's code, or "" if the traceback has none."""
     libraries = [Path(__file__).parents[1], *map(sysconfig.get_path, ("stdlib", "purelib", "platlib"))]
     not_user_code = ("<", *(f"{folder}{os.sep}" for folder in libraries))

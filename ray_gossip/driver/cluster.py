@@ -77,6 +77,11 @@ def connected_cluster_address() -> str | None:
     return ray.get_runtime_context().gcs_address if ray.is_initialized() else None
 
 
+def cluster_outlives_driver() -> bool:
+    """Returns False if this process has started its Ray, here or in the user's own `ray.init()`."""
+    return not ray._private.worker.global_worker.node.is_head()
+
+
 def live_node_resources() -> list[Node]:
     """Returns the resources of each live node."""
     return [{"CPU": 0.0, "GPU": 0.0, **node["Resources"]} for node in ray.nodes() if node["Alive"]]

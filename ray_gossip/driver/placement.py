@@ -5,6 +5,7 @@ from __future__ import annotations
 import contextlib
 import math
 import random
+import secrets
 import time
 from collections.abc import Callable, Iterator, Mapping
 from functools import cached_property
@@ -25,6 +26,7 @@ from ray.util.scheduling_strategies import PlacementGroupSchedulingStrategy
 from ray_gossip.config import SwarmConfig
 from ray_gossip.driver.actor import PeerActor
 from ray_gossip.driver.cluster import WorkerLaunchers, cluster_status, live_node_resources
+from ray_gossip.driver.lease import DETACHED, find_placement_groups
 from ray_gossip.driver.resources import describe_bundle, num_swarms_that_fit, peer_bundle
 from ray_gossip.errors import SwarmError
 from ray_gossip.events.records import Notice, PeerStarted
@@ -49,12 +51,21 @@ class Placement:
     Args:
         group: a placement group that the caller owns, with one bundle for each peer. Peers cannot move out of it.
             None: `reserve` creates the bundles and `release` removes them.
+        detached_as: the run id under which actors and bundles outlive this process. None: they end with it.
     """
 
-    def __init__(self, swarm: SwarmConfig, group: PlacementGroup | None, *, is_user_loop: bool = False) -> None:
+    def __init__(
+        self,
+        swarm: SwarmConfig,
+        group: PlacementGroup | None,
+        *,
+        is_user_loop: bool = False,
+        detached_as: str | None = None,
+    ) -> None:
         self._swarm = swarm
         self._is_user_loop = is_user_loop
         self._shared_group = group
+        self._detached_as = detached_as
         self._groups: dict[int, PlacementGroup] = {}  # by peer index
         self._no_room_until: dict[int, float] = {}  # by waiting peer
         self._actor_nodes: dict[int, str] = {}  # by peer index: the node id of its latest actor
@@ -80,6 +91,13 @@ class Placement:
         else:
             yield from self._reserve_all_bundles(deadline)
 
+    def take_over(self) -> None:
+        """Uses the bundles of an earlier driver, instead of `reserve`. Requests those that are missing."""
+        assert self._detached_as is not None
+        found = {name.split("/")[1]: group for name, group in find_placement_groups(self._detached_as).items()}
+        for index in range(self._swarm.num_peers):
+            self._groups[index] = found.get(f"peer-{index:02d}") or self._new_placement_group(index)
+
     def release(self) -> None:
         for group in self._groups.values():
             remove_placement_group(group)
@@ -90,7 +108,7 @@ class Placement:
         if self._shared_group is None:
             self._actor_nodes.pop(index, None)
             remove_placement_group(self._groups[index])
-            self._groups[index] = self._new_placement_group()
+            self._groups[index] = self._new_placement_group(index)
 
     def is_placed(self, index: int) -> bool:
         """Returns whether Ray has placed this peer's bundle on a node."""
@@ -150,7 +168,8 @@ class Placement:
         self._actor_nodes.pop(index, None)  # Ray moves a bundle whose node has died
         self._actor_nodes[index] = self.node_id_of_peer(index) or ""
         resources = {"num_cpus": self._swarm.cpus_per_peer, "num_gpus": self._swarm.gpus_per_peer}
-        actor_class = PeerActor.options(name=name, **resources, **self._scheduling_options(index))  # type: ignore[attr-defined]
+        options = self._scheduling_options(index) | (DETACHED if self._detached_as else {})
+        actor_class = PeerActor.options(name=name, **resources, **options)  # type: ignore[attr-defined]
         return actor_class.remote(**arguments)
 
     def process_status(self, peer: PeerStarted) -> Any:
@@ -175,7 +194,9 @@ class Placement:
                 self._worker_launchers.prefetch_launcher_commands(node_ids.values())
             finally:
                 remove_placement_group(together)
-            self._groups = {index: self._new_placement_group(node_ids[index]) for index in range(swarm.num_peers)}
+            self._groups = {
+                index: self._new_placement_group(index, node_ids[index]) for index in range(swarm.num_peers)
+            }
             if not self._wait_for_bundles_placed(node_ids):  # another job took the resources in between
                 self.release()
                 time.sleep(random.uniform(0.0, _RETAKE_TIMEOUT_S))
@@ -192,7 +213,7 @@ class Placement:
     def _reserve_bundles_for_min_peers(self, deadline: float) -> Iterator[Notice | None]:
         """Requests all bundles and waits for `swarm.min_peers` of them. An autoscaler sees the rest as demand."""
         swarm = self._swarm
-        self._groups = {index: self._new_placement_group() for index in range(swarm.num_peers)}
+        self._groups = {index: self._new_placement_group(index) for index in range(swarm.num_peers)}
 
         def are_enough_peers_placed(timeout_s: float) -> bool:
             if len(self.placed_peer_indices()) < swarm.num_required_peers:
@@ -226,8 +247,11 @@ class Placement:
                 yield Notice.create(f"waiting for Ray to find room for {wanted}: {why}")
             yield None
 
-    def _new_placement_group(self, preferred_node: str | None = None) -> PlacementGroup:
-        return placement_group([peer_bundle(self._swarm)], strategy="STRICT_PACK", _soft_target_node_id=preferred_node)
+    def _new_placement_group(self, index: int, preferred_node: str | None = None) -> PlacementGroup:
+        options: dict[str, Any] = {"strategy": "STRICT_PACK", "_soft_target_node_id": preferred_node}
+        if self._detached_as is not None:  # Ray may not have released the name of the peer's previous group yet
+            options |= {"lifetime": "detached", "name": f"{self._detached_as}/peer-{index:02d}/{secrets.token_hex(4)}"}
+        return placement_group([peer_bundle(self._swarm)], **options)
 
     def _group_and_bundle_index(self, index: int) -> tuple[PlacementGroup, int]:
         """Returns this peer's placement group and the index of its bundle in that group."""

@@ -318,7 +318,7 @@ def _resume_point_in(
     """Does the same with the result of `_find_resume_folder`."""
     has_events = (run_dir / "events.jsonl").exists()  # if not, its disk is gone and checkpoint.place is elsewhere
     if has_events:
-        _end_unfinished_log_line(run_dir / "events.jsonl")
+        end_unfinished_log_line(run_dir / "events.jsonl")
     notices: list[str] = []
     if place is None:
         raise ConfigError(
@@ -405,7 +405,7 @@ def _previous_config(run_dir: Path) -> Config | None:
     return None
 
 
-def _end_unfinished_log_line(events: Path) -> None:
+def end_unfinished_log_line(events: Path) -> None:
     """Terminates a line that a killed driver left unfinished, so that new records start on their own line."""
     with events.open("rb+") as file:
         if file.seek(0, os.SEEK_END):

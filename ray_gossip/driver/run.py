@@ -2,13 +2,15 @@
 
 from __future__ import annotations
 
+import json
 import math
 import time
-from collections.abc import Callable, Iterable, Iterator
+from collections.abc import Callable, Iterable, Iterator, Mapping
 from contextlib import ExitStack
 from itertools import chain
 from pathlib import Path
 
+import ray
 from ray.util.placement_group import PlacementGroup
 
 from ray_gossip.access.auth_tokens import OPEN, Secret
@@ -17,14 +19,19 @@ from ray_gossip.checkpoints.coordinator import CheckpointCoordinator
 from ray_gossip.config import Config, keys_with_masked_secrets, masked_config, unused_setting_notices
 from ray_gossip.config.factory import NAMED, Factories
 from ray_gossip.driver.fault_injection import FaultInjector
+from ray_gossip.driver.lease import Lease
 from ray_gossip.driver.placement import Placement
 from ray_gossip.driver.preflight import check_gossip_settings
 from ray_gossip.driver.ray_metrics import RayMetrics
 from ray_gossip.driver.resume import COMMAND_LINE, OptionNames, ResumePoint, latest_usable_manifest
 from ray_gossip.driver.supervisor import Supervisor
+from ray_gossip.driver.takeover import LivePeer
 from ray_gossip.errors import SwarmError, UserError, to_masked_printable_line
-from ray_gossip.events.records import Notice, Progress, Record, RoundReport, RoundSummary, Usage
+from ray_gossip.events.records import Notice, PeerFinished, Progress, Record, RoundReport, RoundSummary, Saved, Usage
+from ray_gossip.system.mirror import location
+from ray_gossip.system.storage import is_uri
 from ray_gossip.telemetry import Observer, RunLog, Summary, SwarmState, mean_metrics, restore_observer
+from ray_gossip.telemetry.lease_file import LEASE_FILE, LeaseFile, lease_name
 from ray_gossip.text import format_count, shell_command
 
 _NEW_RUN = ResumePoint()
@@ -43,6 +50,8 @@ class Run:
         checkpoints: the folder or URI for checkpoints. None: the run saves none.
         resume_point: the point from which an interrupted run continues.
         terms: how messages name the options that resume it.
+        lease: lets the peers outlive this process. None: they end with it.
+        live_peers: the peers of an earlier driver, which this run takes over instead of starting its own.
     """
 
     def __init__(
@@ -58,10 +67,14 @@ class Run:
         checkpoints: str | None = None,
         resume_point: ResumePoint = _NEW_RUN,
         terms: OptionNames = COMMAND_LINE,
+        lease: Lease | None = None,
+        live_peers: Mapping[int, LivePeer] | None = None,
     ) -> None:
         self.config = config
         self.run_dir = run_dir
         self._terms = terms
+        self._lease = lease
+        self._live_peers = live_peers
         self.summary: Summary | None = None  # set by `finish` or `stop`
         self._run_id = run_id
         self._placement_group = group
@@ -78,10 +91,13 @@ class Run:
             started_at=started_at,
             last_valid_steps=resume_point.last_tensorboard_steps(),
         )
+        if live_peers:
+            self._log.continue_log()
         self._faults = FaultInjector(
             config.faults, num_peers=config.swarm.num_peers, seed=config.seed, happened=self.state.faults
         )
-        self._secret = None if config.swarm.open else Secret.generate()
+        secret = Secret.generate() if lease is None else Secret(lease.handover["secret"])
+        self._secret = None if config.swarm.open else secret
         self._supervisor = self._new_supervisor(resume_point, snapshot=start)
         self._metrics = RayMetrics(run_id)
         self._ticked_at = -math.inf
@@ -106,6 +122,11 @@ class Run:
     def __enter__(self) -> Run:
         with ExitStack() as stack:  # closes the log if the next step fails
             stack.enter_context(self._log)
+            if self._lease is None:
+                (self.run_dir / LEASE_FILE).unlink(missing_ok=True)
+            else:
+                lease = LeaseFile(lease_name(self.run_dir), self._run_id, ray.get_runtime_context().gcs_address)
+                self._log.save_file(LEASE_FILE, json.dumps(lease._asdict()).encode())
             if self._coordinator is not None:
                 stack.callback(self._coordinator.remove_files_saved_after_close)
             stack.enter_context(self._supervisor)
@@ -130,18 +151,14 @@ class Run:
         Yields records after they are logged, and None when nothing has happened for a moment. Of the records that
         peers send all the time, it yields only a few each second.
         """
-        yield from self._log_and_yield_records(self._resume_point.initial_records(self.config.swarm.num_peers))
-        remarks = [*unused_setting_notices(self.config), *map(str, check_gossip_settings(self.config))]
-        yield from self._log_and_yield_records([*self._resume_point.notices_as_records(), *map(Notice.create, remarks)])
+        if self._live_peers:
+            yield from self.take_over()
+        else:
+            start = self._resume_point
+            remarks = [*unused_setting_notices(self.config), *map(str, check_gossip_settings(self.config))]
+            first = [*start.initial_records(self.config.swarm.num_peers), *start.notices_as_records()]
+            yield from self._log_and_yield_records(chain(first, map(Notice.create, remarks), self._start_peers()))
         while True:
-            try:
-                yield from self._log_and_yield_records(self._supervisor.start())
-            except UserError:
-                self._undo_untried_config()
-                raise
-            if self.config.engine == "gossip":
-                warnings = [OPEN] if self.config.swarm.open else []
-                yield from self._log_and_yield_records(map(Notice.create, [*warnings, self._join_instructions()]))
             yield from self._log_and_yield_records(
                 self._supervisor.run(
                     None if self._coordinator is None else self._coordinator.checkpoint_step_for_finish
@@ -149,10 +166,28 @@ class Run:
             )
             if (restart := self._restart_if_all_peers_were_lost()) is None:
                 break
-            yield from self._log_and_yield_records(restart.notices_as_records())
+            yield from self._log_and_yield_records(chain(restart.notices_as_records(), self._start_peers()))
         if num_left := self._faults.num_pending_planned_faults:
             text = f"{num_left} of {format_count(len(self.config.faults.plan), 'fault')} of faults.plan did not happen"
             yield from self._log_and_yield_records([Notice.create(text)])
+
+    def take_over(self) -> Iterator[Record | None]:
+        """Takes over the live peers, and logs and yields what they have done without a driver."""
+        assert self._live_peers
+        known = [record for peer in self._live_peers.values() for record in peer.logged_records()]
+        for record in known:
+            if isinstance(record, PeerFinished):  # the log lacks its sketch
+                self.state.apply_record(record)
+        notices = [Notice.create(f"a new driver has taken over {format_count(len(self._live_peers), 'live peer')}")]
+        if (coordinator := self._coordinator) is not None:
+            coordinator.take_over()
+            states = [(peer.started, peer.progress, peer.lost, peer.left) for peer in self.state.peers.values()]
+            for record in filter(None, chain(*states, [each for each in known if isinstance(each, Saved)])):
+                notices += coordinator.observe(record)
+        self._store_secret()
+        for record in chain(notices, self._supervisor.take_over(self._live_peers, self.state)):
+            self._log_record(record)  # the coordinator's next request must wait until it knows the current steps
+            yield record
 
     def snapshot(self) -> bytes:
         """Returns one peer's model, optimizer and local step, from which another run can `start`. Training continues.
@@ -197,6 +232,7 @@ class Run:
         if preferred[0].sketch and all(end.peer_index != source.peer_index for end in preferred):
             text = "the saved model is this peer's, because the peers with the most common one did not deliver it"
             self._log.write(Notice.create(text, peer_index=source.peer_index))
+        self._cancel_grace_period()
         self.summary = self._log.write_summary(model=self.run_dir / "model.pt")
         return self.summary
 
@@ -210,6 +246,7 @@ class Run:
             show: called after every record, and regularly while there is none.
         """
         try:
+            self._cancel_grace_period()
             coordinator = self._coordinator
             last_records = self._supervisor.stop(
                 coordinator.checkpoint_step_for_stop if coordinator is not None else None
@@ -225,6 +262,21 @@ class Run:
         finally:
             self.summary = self._log.write_summary()
 
+    def _start_peers(self) -> Iterator[Record | None]:
+        try:
+            yield from self._supervisor.start()
+        except UserError:
+            self._undo_untried_config()
+            raise
+        if self.config.engine == "gossip":
+            warnings = [OPEN] if self.config.swarm.open else []
+            yield from map(Notice.create, [*warnings, self._join_instructions()])
+
+    def _cancel_grace_period(self) -> None:
+        if self._lease is not None:
+            self._lease.cancel_grace_period()
+            (self.run_dir / LEASE_FILE).unlink(missing_ok=True)
+
     def _undo_untried_config(self) -> None:
         """Restores the earlier config if a resumed run has taken no step, so that no later one inherits a mistake."""
         earlier = self._resume_point.earlier_config
@@ -238,7 +290,10 @@ class Run:
             self.config,
             run_id=self._run_id,
             placement=Placement(
-                self.config.swarm, self._placement_group, is_user_loop=self.config.train.loop is not None
+                self.config.swarm,
+                self._placement_group,
+                is_user_loop=self.config.train.loop is not None,
+                detached_as=None if self._lease is None else self._run_id,
             ),
             factories=self._factories,
             snapshot=snapshot,
@@ -246,6 +301,7 @@ class Run:
             resumed=resume_point.peer_resume_sources(self.config.swarm.num_peers),
             faults=self._faults,
             secret=self._secret,
+            confirms_records=self._lease is None or not is_uri(location(self.run_dir)),  # uploads come later
         )
 
     def _restart_if_all_peers_were_lost(self) -> ResumePoint | None:
@@ -299,13 +355,18 @@ class Run:
         elif not coordinator.is_requested_checkpoint_complete:
             yield Notice.create("no checkpoint was saved before or during the stop: the run cannot be resumed")
 
+    def _store_secret(self) -> Path | None:
+        """Keeps the secret in a file until the run ends, and returns that file."""
+        if self._secret is None:
+            return None
+        secret_file = store_secret(self._secret, run_id=self._run_id, run_dir=self.run_dir)
+        self._exit_stack.callback(delete_secret_file, secret_file)
+        return secret_file
+
     def _join_instructions(self) -> str:
-        """Returns how an external peer joins. Keeps the secret in a file until the run ends."""
+        """Returns how an external peer joins."""
         address = next(peer.started for peer in self.state.live_peers() if peer.started).multiaddrs[0]
-        secret_file = None
-        if self._secret is not None:
-            secret_file = store_secret(self._secret, run_id=self._run_id, run_dir=self.run_dir)
-            self._exit_stack.callback(delete_secret_file, secret_file)
+        secret_file = self._store_secret()
         if self.config.train.loop is not None:
             argument = f", secret_file={str(secret_file)!r}" if secret_file is not None else ""
             return f"optional: another loop can join with ray_gossip.join(model, initial_peers=[{address!r}]{argument})"

@@ -6,18 +6,20 @@ The driver keeps one `SupervisedPeer` for each peer index. `Supervisor._supervis
        ^                                 |
        +------------- MOVING <-----------+   its node is drained, or its process got SIGTERM
 
-A peer whose process dies, raises or hangs goes back to WAITING if it gets a replacement, and to LOST otherwise.
+A peer whose process dies, raises or hangs goes back to WAITING if it gets a replacement, and to LOST otherwise. A
+driver that takes over the peers of an earlier one derives their states from the run's log and their latest records.
 """
 
 from __future__ import annotations
 
 import contextlib
 import enum
+import heapq
 import math
 import time
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, replace
-from itertools import chain
+from itertools import chain, repeat
 from typing import IO, Any
 
 import ray
@@ -36,6 +38,7 @@ from ray_gossip.driver.actor import (
 from ray_gossip.driver.fault_injection import FaultInjector
 from ray_gossip.driver.heartbeat import HeartbeatMonitor
 from ray_gossip.driver.placement import Placement
+from ray_gossip.driver.takeover import LivePeer
 from ray_gossip.errors import SwarmError, UserError, mask_secrets_for_printing
 from ray_gossip.events.pauses import Pauses
 from ray_gossip.events.records import (
@@ -51,7 +54,9 @@ from ray_gossip.events.records import (
     RoundReport,
     RoundSummary,
 )
-from ray_gossip.telemetry.state import group_by_final_model
+from ray_gossip.system.storage import check_write_guards
+from ray_gossip.telemetry.state import PeerState, SwarmState, group_by_final_model
+from ray_gossip.text import format_count
 
 STABLE_S = 60.0  # training for this long resets a peer's count of consecutive replacements
 _FREE_REPLACEMENT_S = 3600.0  # after training for this long, a loss does not count against the budget of the run
@@ -63,6 +68,8 @@ _MODEL_TIMEOUT_S = 300.0  # for a peer to serialize the final model, or swarm.fi
 _CHECKPOINT_BYTES_PER_S = 100e6  # of a slow file server
 _POLL_S = 0.2  # short enough to answer Ctrl-C at once
 _PASS_S_PER_PEER = 4e-4  # a pass looks at every peer, so a large swarm gets fewer passes, which read more reports
+_BACKLOG_TIMEOUT_S = 10.0  # for the records that peers have kept for a new driver; later ones are logged out of order
+_DIED_UNSEEN = "its process ended while the run had no driver"
 _NUM_CONTACTS = 16  # peers whose addresses a replacement gets
 
 
@@ -86,7 +93,8 @@ class SupervisedPeer:
     # The current process.
     incarnation: int = 0
     actor: Any = None  # None while WAITING or LOST
-    stream: Any = None  # of its reports; Ray fails the pending item as soon as the actor dies
+    stream: Any = None  # reference to its next reports; Ray fails it as soon as the actor dies
+    num_read: int = 0  # of the records in its outbox
     pending: Any = None  # reference to its PeerStarted while STARTING, to its snapshot while MOVING
     deadline: float = math.inf  # for `pending`
     restarts_swarm: bool = False  # it found no other peer, and starts the swarm again from its snapshot
@@ -148,6 +156,7 @@ class SupervisedPeer:
 
     def kill(self) -> None:
         """Kills the current process, if there is one, and leaves the peer LOST."""
+        check_write_guards()
         actor = self.actor
         self.state = PeerLifecycle.LOST
         self.restarts_swarm = False
@@ -167,6 +176,7 @@ class Supervisor:
         checkpoint_dir: the folder or URI to which the peers save checkpoints. None: they save none.
         resumed: for each peer, the fields of the `ResumeSource` checkpoint that it loads. Empty for a new run.
         secret: what a peer must know to join. None: anybody may join.
+        confirms_records: whether a record is safe once it is yielded. If not, peers keep it as long as they have room.
 
     Raises:
         UserError: `factories` cannot be pickled.
@@ -184,12 +194,14 @@ class Supervisor:
         resumed: Sequence[Mapping[str, Any]] = (),
         faults: FaultInjector | None = None,
         secret: Secret | None = None,
+        confirms_records: bool = True,
     ) -> None:
         self._config = config
         self._run_id = run_id
         self._placement = placement
         self._faults = faults
         self._secret = secret
+        self._confirms_records = confirms_records
         self._initial_snapshot = snapshot
         self._checkpoint_dir = checkpoint_dir
         self._resumed = resumed
@@ -257,6 +269,25 @@ class Supervisor:
             cause = first.loss_cause.splitlines()[0]
             raise first.user_error or SwarmError(f"no peer came up; peer {first.index}: {cause}")
 
+    def take_over(self, live: Mapping[int, LivePeer], logged: SwarmState) -> Iterator[Record]:
+        """Takes over the peers of an earlier driver, instead of `start`, and yields what has happened meanwhile.
+
+        Args:
+            logged: the state of the run as the earlier driver has logged it.
+        """
+        self._placement.take_over()
+        self._pickled_user_code = ray.put(self._pickled_user_code)
+        num_initial_peers = sum(not each.description.started.incarnation for each in live.values())
+        records: list[Record] = []
+        for index, found in live.items():
+            records += self._take_over_live_peer(self._peers[index], found, logged.peers[index])
+            self._run_peer(self._peers[index], num_initial_peers=num_initial_peers)
+        for peer in self._peers:
+            if peer.index not in live:
+                records += self._take_over_missing_peer(peer, logged.peers[peer.index])
+        yield from records
+        yield from self._read_backlogs()
+
     def run(self, final_checkpoint_step: Callable[[], int | None] | None = None) -> Iterator[Record | None]:
         """Lets the peers train, and yields their records until each of them is FINISHED or LOST.
 
@@ -265,10 +296,10 @@ class Supervisor:
         """
         self._final_checkpoint_step = final_checkpoint_step
         self.has_permanent_error = False  # some peers came up with the same config
-        initial_peers = self._peers_in_state(PeerLifecycle.JOINING)
+        initial_peers = [peer for peer in self._peers_in_state(PeerLifecycle.JOINING) if peer.stream is None]
         for peer in initial_peers:
             peer.begin_training()
-            peer.stream = peer.actor.run.remote(num_initial_peers=len(initial_peers))
+            self._run_peer(peer, num_initial_peers=len(initial_peers))
         yield from self._supervise(deadline=math.inf)
 
     def request_checkpoint(self, step: int) -> None:
@@ -307,8 +338,13 @@ class Supervisor:
         reports = [peer.finished_record for peer in self._peers if peer.finished_record and peer.actor is not None]
         for report in chain.from_iterable(group_by_final_model(reports)):
             actor, finished = self._peers[report.peer_index].actor, None
-            with contextlib.suppress(ray.exceptions.RayError):  # the model is worth having without its evaluation
-                finished = get_object_with_timeout(actor.finish_model.remote(), timeout_s=timeout_s, on_wait=on_wait)
+            for evaluates in (True, False):  # the model is worth having without its evaluation
+                with contextlib.suppress(ray.exceptions.RayError):
+                    finished = finished or get_object_with_timeout(
+                        actor.finish_model.remote(evaluates=evaluates), timeout_s=timeout_s, on_wait=on_wait
+                    )
+            if finished is None:
+                continue
             next_piece = actor.next_model_chunk.remote
             with contextlib.suppress(ray.exceptions.RayError):
                 file.seek(0)
@@ -318,7 +354,7 @@ class Supervisor:
                 ):
                     file.write(piece)
                 if piece is not None:  # None is a timeout; the end of the file is b""
-                    on_written(finished or FinishedModel())
+                    on_written(finished)
                     return report
         return None
 
@@ -375,6 +411,7 @@ class Supervisor:
             self._launch_waiting_peers()
             self._begin_final_round_if_all_are_done()
             ready = self._poll_ready_peers()
+            check_write_guards()
             for peer in ready:
                 if peer.stream is not None:
                     yield from self._read_reports(peer)
@@ -420,6 +457,50 @@ class Supervisor:
         if self._stop_deadline is None:
             self._stop_deadline = time.monotonic() + self._config.swarm.stop_s
         return self._stop_deadline
+
+    # Taking over
+
+    def _take_over_live_peer(self, peer: SupervisedPeer, found: LivePeer, logged: PeerState) -> Iterator[Record]:
+        """Yields the earlier driver's own records about the peer that the log lacks."""
+        started = found.description.started
+        self._loopback = found.description.loopback
+        peer.state = PeerLifecycle.JOINING
+        peer.actor = found.actor
+        peer.incarnation = started.incarnation
+        peer.num_read = found.num_logged
+        peer.samples = started.samples
+        peer.update(started)
+        if not peer.incarnation:
+            peer.begin_training()
+        for record in found.logged_records():
+            self._observe_record(peer, record)
+        is_logged = logged.started is not None and logged.started.incarnation == started.incarnation
+        if not is_logged and logged.is_live:
+            yield PeerLost(peer_index=peer.index, wall_time=time.time(), cause=_DIED_UNSEEN, is_replaced=True)
+        if not is_logged and not peer.incarnation:  # a replacement reports its start itself
+            yield started
+
+    def _take_over_missing_peer(self, peer: SupervisedPeer, known: PeerState) -> Iterator[PeerLost]:
+        for record in filter(None, (known.started, known.progress, known.finished)):
+            peer.update(record)
+        # One number is skipped, because a replacement may have come and gone without a record.
+        peer.incarnation = 1 + (known.started.incarnation if known.started else 0)
+        ended = known.lost or known.left
+        if known.is_live:
+            yield self._handle_peer_loss(peer, _DIED_UNSEEN)
+        elif ended is not None and not ended.is_replaced:
+            peer.kill()
+
+    def _read_backlogs(self) -> Iterator[Record]:
+        """Yields the records that the peers have kept, in the order of their times, as the swarm's curves need them."""
+        peers = {peer.stream: peer for peer in self._peers_with_open_stream()}
+        backlogs = []
+        for stream in ray.wait([*peers], num_returns=len(peers), timeout=_BACKLOG_TIMEOUT_S)[0]:
+            with contextlib.suppress(ray.exceptions.RayError):  # `_read_reports` gets the same answer, and handles it
+                backlogs.append(zip(repeat(peers[stream]), ray.get(stream)[0].numbered_records()))
+        for peer, (number, record) in heapq.merge(*backlogs, key=lambda each: each[1][1].wall_time):
+            peer.num_read = number + 1
+            yield self._observe_record(peer, record)
 
     # WAITING -> STARTING -> JOINING
 
@@ -481,6 +562,7 @@ class Supervisor:
         self._pauses.current.pop(peer.index, None)
         peer.state = PeerLifecycle.STARTING
         peer.actor = actor
+        peer.num_read = 0
         peer.pending = actor.peer_started_record.remote()
         peer.deadline = time.monotonic() + self._config.swarm.start_s
 
@@ -505,36 +587,52 @@ class Supervisor:
         if isinstance(result := self._handle_start_result(peer), PeerLost):
             yield result
         else:  # it reports PeerStarted again when it has the swarm's model
-            peer.stream = peer.actor.run.remote(num_initial_peers=0)
+            self._run_peer(peer, num_initial_peers=0)
+
+    def _run_peer(self, peer: SupervisedPeer, *, num_initial_peers: int) -> None:
+        peer.actor.run.remote(num_initial_peers=num_initial_peers)
+        self._request_reports(peer)
 
     # JOINING -> TRAINING -> FINISHED
 
+    def _request_reports(self, peer: SupervisedPeer) -> None:
+        num_confirmed = peer.num_read if self._confirms_records else 0
+        peer.stream = peer.actor.read_reports.remote(peer.num_read, num_confirmed=num_confirmed)
+
     def _read_reports(self, peer: SupervisedPeer) -> Iterator[Record]:
         try:
-            reports: list[Record] | PeerFailure = ray.get(next(peer.stream))
-        except StopIteration:
-            peer.stream = None
-            if peer.state is not PeerLifecycle.MOVING:
-                peer.state = PeerLifecycle.FINISHED
-            return
+            reports, failure = ray.get(peer.stream)
         except ray.exceptions.RayError as error:
             yield self._handle_peer_loss(peer, describe_peer_loss(error))
             return
-        if isinstance(reports, PeerFailure):
-            peer.user_error = reports.user_error or peer.user_error
-            yield self._handle_peer_loss(peer, f"it raised {reports}", would_recur=reports.would_recur)
-            return
         self._heartbeat.note_sign_of_life(peer.index)
-        for record in reports:
-            if record.peer_index == peer.index:  # it also forwards the records of external peers
-                peer.update(record)
-                self._pauses.observe(record)
-                self._is_work_done |= isinstance(record, Progress) and record.share_done == 1
-                if isinstance(record, PeerStarted):
-                    peer.begin_training()
-                elif isinstance(record, PeerLeft):
-                    record = self._begin_peer_move(peer, record)
-            yield record
+        for number, record in reports.numbered_records(peer.num_read):
+            peer.num_read = number + 1
+            yield self._observe_record(peer, record)
+        if reports.num_dropped:
+            text = f"it had no room to keep {format_count(reports.num_dropped, 'record')}, which curves and counts lack"
+            yield Notice.create(text, peer_index=peer.index)
+        if failure is not None:
+            peer.user_error = failure.user_error or peer.user_error
+            yield self._handle_peer_loss(peer, f"it raised {failure}", would_recur=failure.would_recur)
+        elif not reports.is_last:
+            self._request_reports(peer)
+        else:
+            peer.stream = None
+            if peer.state is not PeerLifecycle.MOVING:
+                peer.state = PeerLifecycle.FINISHED
+
+    def _observe_record(self, peer: SupervisedPeer, record: Record) -> Record:
+        """Updates a peer's state with a record that it has sent. Returns the record to log."""
+        if record.peer_index == peer.index:  # it also forwards the records of external peers
+            peer.update(record)
+            self._pauses.observe(record)
+            self._is_work_done |= isinstance(record, Progress) and record.share_done == 1
+            if isinstance(record, PeerStarted):
+                peer.begin_training()
+            elif isinstance(record, PeerLeft):
+                return self._begin_peer_move(peer, record)
+        return record
 
     def _begin_final_round_if_all_are_done(self) -> None:
         """Begins the final round once all peers are done and none is about to return. Only the driver knows that."""

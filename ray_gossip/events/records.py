@@ -38,6 +38,8 @@ class Record:
 
     peer_index: int
     wall_time: float  # Unix time, by the peer's clock
+    # The id of the outbox from which a driver has read it, and its number there. See `driver/outbox.py`.
+    sequence: tuple[str, int] | None = field(default=None, compare=False, repr=False)
 
 
 @dataclass(frozen=True, kw_only=True)

@@ -224,12 +224,15 @@ class Worker:
         self.session.is_moving = True
         self.stop()
 
-    def finish_model(self) -> FinishedModel:
+    def finish_model(self, *, evaluates: bool = True) -> FinishedModel:
         """Prepares the model for saving, after the loop has ended. Only the built-in loop has something to do."""
         if isinstance(self._loop, UserLoop):
             return FinishedModel()
-        set_current_device(self.session.device)
-        self._loop.finish_model()
+        if evaluates:
+            set_current_device(self.session.device)
+            self._loop.finish_model()
+        else:
+            self.session.notify("evaluating the averaged model failed or took too long: it is saved as it is")
         records = [each for each in self._take_records() if isinstance(each, (Evaluation, Notice))]
         return FinishedModel(self._loop.describe_data(), records)
 

@@ -49,14 +49,19 @@ def check_writable(folder: Path, option: str = "--run-dir") -> None:
 
 
 @contextlib.contextmanager
-def lock_run_dir(folder: Path, option: str = "--run-dir") -> Iterator[None]:
+def lock_run_dir(folder: Path, option: str = "--run-dir", *, has_lease: bool = False) -> Iterator[None]:
     """Locks a run folder against other drivers, and creates it if it is missing.
+
+    Args:
+        has_lease: this driver has replaced the last one, which still holds its lock if it is only suspended.
 
     Raises:
         ConfigError: another driver holds the lock.
     """
     folder.mkdir(parents=True, exist_ok=True)
     path = folder / ".driver"
+    if has_lease:
+        path.unlink(missing_ok=True)
     with path.open("a+") as file:
         try:
             fcntl.flock(file, fcntl.LOCK_EX | fcntl.LOCK_NB)

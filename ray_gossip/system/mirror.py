@@ -28,7 +28,7 @@ _UPLOAD_BYTES_PER_S = 1e6  # on average, for a file that keeps changing: a large
 _LAST = "summary.json"  # it tells readers that the other files are complete
 _FETCHED = ".fetched.json"  # the origin of a fetched folder, and the versions of its files
 _RUN_FILES = re.compile(
-    r"(attempt-\d+/)?(events\.jsonl|config(-\d+)?\.yaml|(summary|state|checkpoints|model)\.json|model\.pt"
+    r"(attempt-\d+/)?(events\.jsonl|config(-\d+)?\.yaml|(summary|state|checkpoints|model|lease)\.json|model\.pt"
     r"|(swarm|peer-\d+)/.*)"
 )
 _NOT_FETCHED = re.compile(r"(.*/)?(checkpoints/.*|checkpoint_\d+/.*|\..*)")

@@ -11,7 +11,7 @@ import os
 import re
 import secrets
 import shutil
-from collections.abc import Iterable, Iterator
+from collections.abc import Callable, Iterable, Iterator
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 from typing import IO, Any, NamedTuple
@@ -23,6 +23,15 @@ _OBJECT_STORES = ("s3", "gcs", "abfs")  # pyarrow's type names
 _CHUNK_BYTES = 1 << 20
 _MAX_MOVED_BYTES = 4 * 10**9  # an object store moves at most 5 GB
 _SCHEME = re.compile(r"[A-Za-z][A-Za-z0-9+.-]+:/")  # one slash, because Path collapses the two
+
+
+write_guards: list[Callable[[], None]] = []  # see `check_write_guards`
+
+
+def check_write_guards() -> None:
+    """Ends this process if it is a driver that another has replaced. Call it before a change to a run."""
+    for guard in write_guards:
+        guard()
 
 
 class FileVersion(NamedTuple):
@@ -46,6 +55,7 @@ class AppendOnlyFile:
 
     def write(self, record: bytes) -> None:
         """Appends a record. On OSError, such as a full disk, nothing is appended."""
+        check_write_guards()
         remaining = memoryview(record)
         try:
             while remaining:
@@ -116,6 +126,7 @@ def write(place: str, name: str, content: bytes) -> None:
 @contextlib.contextmanager
 def open_atomic(place: str, name: str) -> Iterator[IO[bytes]]:
     """Opens a file for atomic writing: it replaces the old one when the context ends without error. Raises OSError."""
+    check_write_guards()
     temporary_name = f".{name}.{secrets.token_hex(4)}.partial"
     if is_uri(place):
         with _open_atomic_uri(place, name, temporary_name) as stream:
@@ -129,6 +140,7 @@ def open_atomic(place: str, name: str) -> Iterator[IO[bytes]]:
             yield file
             file.flush()
             os.fsync(file.fileno())
+        check_write_guards()
         partial.replace(folder / name)
     finally:
         partial.unlink(missing_ok=True)
@@ -149,6 +161,7 @@ def _open_atomic_uri(place: str, name: str, temporary_name: str) -> Iterator[IO[
         with filesystem.open_output_stream(written) as stream:  # closing keeps the content, even after an error
             yield stream
         if written != target:
+            check_write_guards()
             filesystem.move(written, target)
     except BaseException:
         with contextlib.suppress(OSError):
@@ -200,6 +213,7 @@ def read_chunks(place: str, name: str, num_bytes: int) -> Iterator[bytes]:
 
 def remove_folder(place: str) -> None:
     """Removes a folder and its content. Raises OSError."""
+    check_write_guards()
     if is_uri(place):
         filesystem, path = _filesystem_and_path(place)
         filesystem.delete_dir(path)
@@ -219,6 +233,7 @@ def read(place: str, name: str) -> bytes:
 
 def remove(place: str, name: str) -> None:
     """Removes a file, and ignores errors."""
+    check_write_guards()
     with contextlib.suppress(OSError):
         if is_uri(place):
             filesystem, path = _filesystem_and_path(place)

@@ -87,7 +87,7 @@ class _EventFeed:
 
     def __init__(self, clock: Callable[[], float]) -> None:
         self._clock = clock
-        self._num_seen = 0
+        self._num_seen = Counter[SwarmState]()  # a command may stop one run's peers, and then start the next run
         self._previous: News | None = None
         self._held_back_events: list[News] = []
         self._held_until = 0.0
@@ -98,7 +98,7 @@ class _EventFeed:
         if has_trained or self._clock() >= self._held_until:
             due = self._held_back_events
             self._held_back_events = []
-        num_new = min(state.num_events - self._num_seen, len(state.events))
+        num_new = min(state.num_events - self._num_seen[state], len(state.events))
         for news in (state.events[position] for position in range(-num_new, 0)):
             if isinstance(news, PeerLost) and not news.is_replaced and not has_trained:
                 if not self._held_back_events:
@@ -106,7 +106,7 @@ class _EventFeed:
                 self._held_back_events.append(news)
             else:
                 due.append(news)
-        self._num_seen = state.num_events
+        self._num_seen[state] = state.num_events
         return self._pair_events_with_lines(due)
 
     def take_held_back_events(self, error: object) -> list[tuple[News, str]]:

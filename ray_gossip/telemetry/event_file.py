@@ -26,6 +26,21 @@ def image_value(tag: str, png: bytes) -> Any:
     )
 
 
+def latest_point_times(folder: Path) -> dict[str, float]:
+    """Returns the time of the latest point of each tag. TensorBoard's reader would take minutes for its checksums."""
+    from tensorboard.compat.proto.event_pb2 import Event
+
+    times: dict[str, float] = {}
+    for path in sorted(folder.glob("events.out.tfevents.*")):
+        with path.open("rb") as file:
+            while len(header := file.read(12)) == 12:  # an event's length in 8 bytes; each part has a checksum of 4
+                num_bytes = int.from_bytes(header[:8], "little")
+                if len(content := file.read(num_bytes + 4)) == num_bytes + 4:
+                    event = Event.FromString(content[:-4])
+                    times |= {value.tag: event.wall_time for value in event.summary.value}
+    return times
+
+
 class EventFile:
     """A TensorBoard event file. TensorBoard's own writer uses a thread that dies for good when the disk is full.
 

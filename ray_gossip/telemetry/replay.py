@@ -10,7 +10,8 @@ import math
 import os
 import re
 import time
-from collections.abc import Callable, Iterator
+from collections import Counter
+from collections.abc import Callable, Iterable, Iterator
 from dataclasses import dataclass
 from pathlib import Path
 from typing import IO, Any
@@ -20,11 +21,14 @@ from ray_gossip.config.gossip import PLAIN_MEAN
 from ray_gossip.errors import ConfigError
 from ray_gossip.events import causes
 from ray_gossip.events.records import KINDS, Notice, PeerStarted, Record, validate_dataclass
+from ray_gossip.telemetry.lease_file import read_lease_file
 from ray_gossip.telemetry.observer import Observer
 from ray_gossip.telemetry.saved_state import STATE_FILE, load_state
 from ray_gossip.telemetry.state import RunWarning, SwarmRound, SwarmState
 
 _BLOCK_BYTES = 2**20
+_NO_DRIVER_S = 12.0  # a driver touches the log every five seconds
+_OUTBOX_ID = re.compile(rb'"sequence": \["(\w+)"')
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -39,9 +43,17 @@ class ReplayedRun:
     num_unreadable_lines: int = 0  # lines of events.jsonl that are damaged or come from another version
 
     @property
+    def grace_left_s(self) -> float:
+        """For how much longer the peers train if the driver is gone. 0 if they end with it."""
+        has_lease = self.summary is None and read_lease_file(self.run_dir) is not None
+        return max(0.0, self.config.swarm.driver_grace_s - self.silent_s) if has_lease else 0.0
+
+    @property
     def is_abandoned(self) -> bool:
-        """Whether the run has not ended, and its driver has been silent for longer than a peer may be."""
-        return self.summary is None and self.silent_s > self.config.swarm.silent_s + self.config.train.report_s
+        """Whether the run has not ended, and its driver has been silent for too long."""
+        has_lease = read_lease_file(self.run_dir) is not None  # then there is only limited time to take over
+        limit_s = _NO_DRIVER_S if has_lease else self.config.swarm.silent_s + self.config.train.report_s
+        return self.summary is None and self.silent_s > limit_s
 
 
 class Replayer:
@@ -132,6 +144,19 @@ def read_records_backwards(run_dir: Path, *, is_wanted: Callable[[bytes], bool])
             lines = (file.read(_BLOCK_BYTES) + rest).split(b"\n")
             rest = lines.pop(0) if start else b""
             yield from filter(None, map(_parse_record, filter(is_wanted, reversed(lines))))
+
+
+def count_logged_records(run_dir: Path, outbox_ids: Iterable[str]) -> Counter[str]:
+    """Returns, for each of these outboxes, the number of the first record that the log lacks."""
+    counts, missing = Counter[str](), {each.encode() for each in outbox_ids}
+    for record in read_records_backwards(run_dir, is_wanted=lambda line: bool(missing & {*_OUTBOX_ID.findall(line)})):
+        if record.sequence is not None:
+            outbox_id, number = record.sequence
+            counts[outbox_id] = number + 1
+            missing.discard(outbox_id.encode())
+        if not missing:
+            break
+    return counts
 
 
 def read_run_config(run_dir: Path) -> Config:

@@ -25,9 +25,11 @@ from ray_gossip.telemetry.curves import (
     custom_scalars_layout,
     summary_text_panel,
 )
-from ray_gossip.telemetry.event_file import EventFile, image_value
+from ray_gossip.telemetry.event_file import EventFile, image_value, latest_point_times
+from ray_gossip.telemetry.lease_file import LEASE_FILE
 from ray_gossip.telemetry.observer import Observer
-from ray_gossip.telemetry.saved_state import STATE_FILE, save_state
+from ray_gossip.telemetry.replay import read_records
+from ray_gossip.telemetry.saved_state import STATE_FILE, load_state, save_state
 from ray_gossip.telemetry.summary import Summary, summarize
 
 if TYPE_CHECKING:
@@ -98,7 +100,7 @@ def figure_to_png(figure: Figure) -> bytes:
 
 
 # The files that a run overwrites in its folder.
-RUN_FILES = ("events.jsonl", "config.yaml", "summary.json", "model.pt", "model.json", STATE_FILE)
+RUN_FILES = ("events.jsonl", "config.yaml", "summary.json", "model.pt", "model.json", STATE_FILE, LEASE_FILE)
 
 _KEEP_ALL: Mapping[str, int] = {}
 _HEARTBEAT_S = 5.0
@@ -138,6 +140,7 @@ class RunLog:
         self._started_at = time.time() if started_at is None else started_at
         self._curves = CurveBuilder(self._state)
         self._event_files: dict[str, EventFile] = {}  # by the name of the TensorBoard run
+        self._drawn_until: dict[str, dict[str, float]] = {}  # by TensorBoard run and tag: times of an earlier driver
         self._opened_at = self._pair_image_added_at = self._heartbeat_at = time.monotonic()
         self._has_class_count_image = self._is_drawing = False
         self._files = ExitStack()
@@ -162,6 +165,21 @@ class RunLog:
         with self._files:
             self._add_pair_count_image()
         self._is_closed = True
+
+    def continue_log(self) -> None:
+        """Brings the observer to the end of an earlier driver's log, and continues its curves.
+
+        That driver's files may end at different records, above all at a URI. So the end of the log is drawn again, and
+        the points that the curves have are left out, now and later.
+        """
+        folders = [self.run_dir / "swarm", *self.run_dir.glob("peer-*")]
+        self._drawn_until = {folder.name: latest_point_times(folder) for folder in folders}
+        for record in read_records(self.run_dir, position=load_state(self.run_dir, self._state)):
+            for each in self._observer.observe(record):
+                with self._tolerate_full_disk():
+                    for points in self._curves.points_for_record(each):
+                        self._add_scalars(points, wall_time=each.wall_time)
+        self._state.events.clear()  # the earlier driver has shown them
 
     def write(self, record: Record) -> None:
         """Passes a record to the observer, and writes the result to `events.jsonl` and TensorBoard."""
@@ -283,8 +301,10 @@ class RunLog:
     def _add_scalars(self, points: ScalarPoints, *, wall_time: float) -> None:
         from tensorboard.compat.proto.summary_pb2 import Summary
 
-        values = [Summary.Value(tag=tag, simple_value=value) for tag, value in points.values.items()]
-        self._add_values(points.run, *values, step=points.step, wall_time=wall_time)
+        drawn_until = self._drawn_until.get(points.run, {})
+        tags = [tag for tag in points.values if wall_time > drawn_until.get(tag, -math.inf)]
+        if values := [Summary.Value(tag=tag, simple_value=points.values[tag]) for tag in tags]:
+            self._add_values(points.run, *values, step=points.step, wall_time=wall_time)
 
     def _add_pair_count_image(self) -> None:
         """Adds an image of who has averaged with whom so far."""

@@ -35,7 +35,7 @@ def test_resumed_custom_loop_matches_uninterrupted_run_bitwise(ray: str, tmp_pat
     whole_loop = loop(tmp_path / "whole", epochs=EPOCHS, workers=2)
     with Run(tmp_path / "whole-run", *whole_loop, *words, address=ray) as whole:
         assert whole.finish().code == 0, whole
-    paced = [*loop(tmp_path / "cut", epochs=EPOCHS, step_s=0.02, workers=2), *words]
+    paced = [*loop(tmp_path / "cut", epochs=EPOCHS, step_s=0.02, workers=2), *words, "swarm.driver_grace_s=0"]
     with Run(tmp_path / "run", *paced, address=ray) as run:
         run.wait_for("Saved", count=2)
         run.look()

@@ -67,7 +67,7 @@ def test_resume_without_complete_checkpoint_starts_from_scratch(uninterrupted: R
 
 def test_resumed_single_peer_matches_uninterrupted_run_bitwise(uninterrupted: Run, ray: str, tmp_path: Path) -> None:
     """First killed with its driver, which loses steps; then stopped gracefully, which loses none."""
-    paced = (*ONE_PEER, "model.args.step_s=0.02")
+    paced = (*ONE_PEER, "model.args.step_s=0.02", "swarm.driver_grace_s=0")
     with Run(tmp_path / "run", *paced, address=ray) as run:
         run.wait_for("Saved", count=2)
         run.look()
@@ -118,7 +118,7 @@ def test_resume_warns_of_changed_text(ray: str, tmp_path: Path) -> None:
 def test_resume_with_different_peer_count_counts_each_sample_once(ray: str, tmp_path: Path) -> None:
     """Two peers are killed with their driver, and the latest checkpoint is damaged. Three resume and stop; then one."""
     words = ("model.factory=tests.job.networks:Slow", "checkpoint.every_steps=40", "gossip.steps=10")
-    paced = (*words, "model.args.step_s=0.02", "train.local_steps=100000")
+    paced = (*words, "model.args.step_s=0.02", "train.local_steps=100000", "swarm.driver_grace_s=0")
     with Run(tmp_path / "run", *paced, "swarm.num_peers=2", address=ray) as run:
         run.wait_for("Saved", count=6)
         run.look()

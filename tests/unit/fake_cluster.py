@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import contextlib
 import math
-from collections import deque
 from dataclasses import dataclass, replace
 from functools import partial
 from types import SimpleNamespace
@@ -14,10 +13,11 @@ from unittest import mock
 import ray
 
 from ray_gossip.config import parse
-from ray_gossip.driver.actor import PeerFailure
+from ray_gossip.driver.actor import PeerDescription, PeerFailure
+from ray_gossip.driver.outbox import Outbox
 from ray_gossip.driver.supervisor import Supervisor
 from ray_gossip.errors import SwarmError
-from ray_gossip.events.records import PeerDone, PeerLeft
+from ray_gossip.events.records import FinishedModel, PeerDone, PeerLeft
 from tests.unit.telemetry_records import finished, started
 
 MODEL = bytes(range(100))
@@ -30,18 +30,26 @@ class Reference:
     is_ready: bool = True
 
 
-class Stream:
-    def __init__(self):
-        self.items, self.is_closed = deque(), False
+class PendingRead:
+    """A call of `read_reports`, whose answer is fixed once it is ready."""
+
+    def __init__(self, actor, start, num_confirmed):
+        self._actor, self._answer = actor, None
+        self._read = partial(actor.outbox.read, start, num_confirmed=num_confirmed, timeout_s=0)
+
+    @property
+    def value(self):
+        if self._answer is None:
+            reports = self._read()
+            if reports.entries or reports.is_last:
+                self._answer = reports, self._actor.failure
+            elif self._actor.is_dead:
+                self._answer = ray.exceptions.RayError("it is gone")
+        return self._answer
 
     @property
     def is_ready(self):
-        return bool(self.items) or self.is_closed
-
-    def __next__(self):
-        if not self.items:
-            raise StopIteration
-        return Reference(self.items.popleft())
+        return self.value is not None
 
 
 class Actor:
@@ -50,7 +58,8 @@ class Actor:
     def __init__(self, cluster, index, arguments):
         self.index, self.arguments, self.created_at = index, arguments, cluster.now
         self.incarnation = arguments["identity"]["incarnation"]
-        self.calls, self.stream = [], Stream()
+        self.calls, self.outbox, self.failure = [], Outbox(index), None
+        self.is_dead = self.is_running = self.has_ended = self.evaluation_hangs = False
         self.is_killed = self.is_hung = False
         self.model_stalls_at = math.inf  # bytes
         self.final_outcome, self.final_sketch = "averaged", ()
@@ -62,38 +71,52 @@ class Actor:
         return SimpleNamespace(remote=partial(self._call, method))
 
     def report(self, *records):
-        self.stream.items.append(list(records))
+        self.outbox.put(records)
+
+    def end(self, failure=None):
+        self.failure, self.has_ended = failure, True
+        self.outbox.close()
 
     def report_done(self):
         self.report(PeerDone(peer_index=self.index, wall_time=0.0, local_step=1))
 
     def report_left(self):
         self.report(PeerLeft(peer_index=self.index, wall_time=0.0, local_step=1))
-        self.stream.is_closed = True
+        self.end()
 
     def die(self):
-        self.stream.items.append(ray.exceptions.RayError("it is gone"))
+        self.is_dead = True
 
     def _call(self, method, *args, **kwargs):
+        self._cluster.before_call()
         self.calls.append(method)
         if self.is_hung:
             return Reference(is_ready=False)
         match method:
             case "peer_started_record":
                 return Reference(self._failure or self._started, is_ready=self.index not in self._cluster.slow_starts)
-            case "run":
+            case "run" if not self.is_running:
+                self.is_running = True
                 if self.incarnation and self._joins:
                     self.report(self._started)
-                return self.stream
+            case "read_reports":
+                return PendingRead(self, *args, **kwargs)
+            case "describe":
+                description = PeerDescription(self._started, self.outbox.latest_of_each_kind(), self.is_running, False)
+                return Reference(description, is_ready=self.is_running or self.index not in self._cluster.slow_starts)
+            case "finish_model":
+                return Reference(
+                    FinishedModel(b"classes"), is_ready=not (kwargs["evaluates"] and self.evaluation_hangs)
+                )
             case "end_as_hung":
-                self.stream.items.append(PeerFailure.from_exception(SwarmError(*args)))
-            case "leave":
+                self.end(PeerFailure.from_exception(SwarmError(*args)))
+            case "leave" if not self.has_ended:
                 self.report_left()
-            case "begin_final_round":
+            case "begin_final_round" if not self.has_ended:
                 self.report(finished(self.index, outcome=self.final_outcome, sketch=self.final_sketch))
-                self.stream.is_closed = True
+                self.end()
             case "stop":
-                self.stream.is_closed = True
+                self.end()
                 return Reference(10 + self.index)
             case "snapshot":
                 return Reference(f"snapshot of {self.index}.{self.incarnation}")
@@ -118,10 +141,11 @@ class Cluster:
         self.start_failures, self.slow_starts, self.replacements_join = {}, set(), True
         self.status_of_hung = "running"
         self.num_releases, self.is_over = 0, False
-        self._config = config
+        self.config = config
+        self.before_call = lambda: None  # of an actor's method
 
     def start(self):
-        self.supervisor = Supervisor(self._config, run_id="run", placement=self)
+        self.supervisor = Supervisor(self.config, run_id="run", placement=self)
         self.records += filter(None, self.supervisor.start())
         self._running = self.supervisor.run()
 
@@ -171,6 +195,9 @@ class Cluster:
 
     def reserve(self, deadline):
         return ()
+
+    def take_over(self):
+        pass
 
     def release(self):
         self.num_releases += 1

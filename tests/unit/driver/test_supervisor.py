@@ -183,3 +183,13 @@ def test_wrapped_non_user_error_is_formatted_with_location_and_traceback():
         assert first.startswith(cause)
         assert (__file__ in first) == (not isinstance(error, SwarmError))
         assert "raise error" in "\n".join(below)
+
+
+def test_model_keeps_its_description_if_its_evaluation_hangs():
+    written = []
+    with training_cluster(num_peers=1) as cluster:
+        cluster.actors[0].evaluation_hangs = True
+        cluster.actors[0].report_done()
+        cluster.run_for()
+        assert cluster.supervisor.write_model(io.BytesIO(), on_wait=lambda: None, on_written=written.append)
+    assert written[0].description == b"classes"

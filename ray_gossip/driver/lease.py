@@ -1,0 +1,216 @@
+"""The lease of a run whose peers outlive their driver. It decides who drives them, and ends them if nobody does.
+
+A small detached actor keeps the lease, and the driver renews it every second. Another driver gets it when the holder's
+process has ended, or after `_EXPIRY_S` without a renewal. The holder relies on a renewal for only half of that time,
+and asks again before it changes anything later. So a driver that was suspended and replaced does no harm.
+
+The names of a run's actors and placement groups begin with its run id, which is how all of them are found.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import hashlib
+import os
+import socket
+import sys
+import threading
+import time
+from pathlib import Path
+from typing import Any
+
+import psutil
+import ray
+from ray.util.placement_group import PlacementGroup, placement_group_table, remove_placement_group
+from ray.util.scheduling_strategies import NodeAffinitySchedulingStrategy
+
+from ray_gossip.errors import ConfigError, SwarmError, last_traceback_line
+from ray_gossip.system import storage
+from ray_gossip.system.linux import machine_id, pid_namespace
+from ray_gossip.system.screen import failsafe_stream
+from ray_gossip.telemetry.lease_file import lease_name
+
+DETACHED: dict[str, Any] = {"lifetime": "detached", "namespace": "ray_gossip"}  # options of an actor
+_RENEW_S = 1.0
+_EXPIRY_S = 10.0
+
+_Driver = tuple[str, int, int, str]  # its machine's id, pid namespace, pid and host name
+
+
+@ray.remote(num_cpus=0, max_restarts=-1, max_task_retries=-1)
+class LeaseActor:
+    """Keeps a lease. If Ray restarts it, the next renewal tells it the holder again."""
+
+    def __init__(self, handover: dict[str, Any], grace_s: float) -> None:
+        self._handover = handover
+        self._grace_s = grace_s
+        self._number = 0  # of the holder; a later driver has a higher one
+        self._holder: _Driver | None = None
+        self._renewed_at = time.monotonic()
+        self._lock = threading.Lock()
+        threading.Thread(target=self._end_run_when_abandoned, daemon=True).start()
+
+    def renew(self, number: int, driver: _Driver, *, is_stopping: bool = False) -> bool:
+        """Returns False if a later driver has the lease. After `is_stopping`, there is no grace period."""
+        with self._lock:
+            if number >= self._number:
+                self._number = number
+                self._holder = driver
+                self._renewed_at = time.monotonic()
+                self._grace_s = 0.0 if is_stopping else self._grace_s
+            return number == self._number
+
+    def acquire(self, driver: _Driver) -> tuple[int, dict[str, Any]] | None:
+        """Returns the new holder's number and the handover, or None if the lease has not expired."""
+        if not self._has_expired():
+            return None
+        self.renew(max(self._number + 1, time.time_ns()), driver)  # the clock also outlasts a restart of this actor
+        return self._number, self._handover
+
+    def last_renewal(self) -> tuple[float, _Driver | None]:
+        return self._renewed_at, self._holder
+
+    def _has_holder_ended(self) -> bool:
+        """Returns False if that is not known, because the holder is on another machine."""
+        holder = self._holder
+        return holder is not None and holder[:2] == _this_process()[:2] and not psutil.pid_exists(holder[2])
+
+    def _has_expired(self) -> bool:
+        return self._has_holder_ended() or time.monotonic() - self._renewed_at > _EXPIRY_S
+
+    def _end_run_when_abandoned(self) -> None:
+        run_id = self._handover["run_id"]
+        while True:
+            time.sleep(_RENEW_S)
+            with self._lock, contextlib.suppress(ray.exceptions.RayError):  # a busy GCS is asked again
+                is_grace_over = self._has_expired() and time.monotonic() - self._renewed_at > self._grace_s
+                if is_grace_over or (self._has_holder_ended() and not find_actors(f"{run_id}/peer-")):
+                    _remove_run(run_id)
+
+
+class Lease:
+    """A driver's side of the lease. Use it as a context manager: leaving it removes the run from the cluster.
+
+    Attributes:
+        handover: what the first driver has left for later ones. It has only built-in types, so that another version
+            can read it.
+    """
+
+    def __init__(self, actor: Any, number: int, handover: dict[str, Any]) -> None:
+        self.handover = handover
+        self._actor = actor
+        self._number = number
+        self._renewed_at = time.monotonic()
+        self._is_stopping = False
+        self._released = threading.Event()
+        self._thread = threading.Thread(target=self._renew_regularly, name="lease", daemon=True)
+
+    @classmethod
+    def create(cls, run_dir: Path, *, grace_s: float, **handover: Any) -> Lease:
+        handover["source_digest"] = source_digest()
+        near_driver = NodeAffinitySchedulingStrategy(ray.get_runtime_context().get_node_id(), soft=True)
+        name = f"{handover['run_id']}/{lease_name(run_dir)}"
+        actor_class = LeaseActor.options(name=name, scheduling_strategy=near_driver, **DETACHED)  # type: ignore[attr-defined]
+        actor = actor_class.remote(handover, grace_s)
+        try:
+            ray.get(actor.renew.remote(0, _this_process()))  # nothing may be detached before it can be removed
+        except ray.exceptions.RayError as error:
+            raise SwarmError(f"Ray cannot start an actor of ray_gossip: {last_traceback_line(error)}") from error
+        return cls(actor, 0, handover)
+
+    @classmethod
+    def acquire(cls, run_dir: Path) -> Lease | None:
+        """Returns the lease of the run in this folder, or None if the cluster has none.
+
+        Raises:
+            ConfigError: the run's driver is alive.
+        """
+        for actor in find_actors(f"/{lease_name(run_dir)}").values():
+            with contextlib.suppress(ray.exceptions.RayActorError):  # its grace period has just ended
+                first_seen_at, _ = ray.get(actor.last_renewal.remote())
+                while (granted := ray.get(actor.acquire.remote(_this_process()))) is None:
+                    renewed_at, holder = ray.get(actor.last_renewal.remote())
+                    if holder is not None and renewed_at > first_seen_at + _RENEW_S:
+                        raise ConfigError(
+                            f"{run_dir} is in use by process {holder[2]} on {holder[3]}; wait until that run ends, or "
+                            "stop it with Ctrl-C, kill or ray job stop"
+                        )
+                    time.sleep(_RENEW_S / 4)
+                return cls(actor, *granted)
+        return None
+
+    def __enter__(self) -> Lease:
+        storage.write_guards.append(self._renew_if_overdue)
+        self._thread.start()
+        return self
+
+    def __exit__(self, *_: object) -> None:
+        storage.write_guards.remove(self._renew_if_overdue)
+        self._renew_if_overdue()
+        self._released.set()
+        _remove_run(self.handover["run_id"])
+        self._thread.join()
+
+    def cancel_grace_period(self) -> None:
+        """Makes the peers end with this driver from now on."""
+        self._is_stopping = True
+        self._renew()
+
+    def _renew_regularly(self) -> None:
+        while not self._released.wait(_RENEW_S):
+            self._renew()
+
+    def _renew_if_overdue(self) -> None:
+        while time.monotonic() - self._renewed_at > _EXPIRY_S / 2 and not self._released.is_set():
+            self._renew()
+
+    def _renew(self) -> None:
+        """Ends this process if the lease is lost. An exception would run cleanups that damage the next driver's run."""
+        asked_at = time.monotonic()
+        with contextlib.suppress(ray.exceptions.RayActorError):
+            if ray.get(self._actor.renew.remote(self._number, _this_process(), is_stopping=self._is_stopping)):
+                self._renewed_at = asked_at
+                return
+        if not self._released.is_set():
+            text = "this driver was away for too long: another one has taken over, or the peers have ended"
+            print(f"ray-gossip: {text}; see ray-gossip status", file=failsafe_stream(sys.stderr), flush=True)
+            os._exit(1)
+
+
+def source_digest() -> str:
+    """Returns a digest of this package's code. The version number stays the same between two releases."""
+    files = sorted(Path(__file__).parents[1].rglob("*.py"))
+    return hashlib.sha256(b"".join(file.read_bytes() for file in files)).hexdigest()
+
+
+def find_actors(part: str) -> dict[str, Any]:
+    """Returns the detached actors whose names contain this text, by name."""
+    actors = {}
+    listed: list[Any] = ray.util.list_named_actors(all_namespaces=True)
+    for each in listed:
+        if part in each["name"] and each["namespace"] == DETACHED["namespace"]:
+            with contextlib.suppress(ValueError):  # it has just died
+                actors[each["name"]] = ray.get_actor(**each)
+    return actors
+
+
+def find_placement_groups(run_id: str) -> dict[str, PlacementGroup]:
+    """Returns the placement groups of a run, by name. Ray's own lookup sees only those of this job's namespace."""
+    return {
+        table["name"]: PlacementGroup(ray.PlacementGroupID(bytes.fromhex(group_id)))
+        for group_id, table in placement_group_table().items()
+        if table["name"].startswith(f"{run_id}/") and table["state"] != "REMOVED"
+    }
+
+
+def _remove_run(run_id: str) -> None:
+    for actor in find_actors(f"{run_id}/peer-").values():
+        ray.kill(actor)
+    for group in find_placement_groups(run_id).values():
+        remove_placement_group(group)
+    for actor in find_actors(f"{run_id}/").values():  # the lease is last, because it repeats an interrupted removal
+        ray.kill(actor)
+
+
+def _this_process() -> _Driver:
+    return machine_id(), pid_namespace(), os.getpid(), socket.gethostname()

@@ -1,0 +1,301 @@
+"""Peers outlive their driver, on a head with two more nodes that are started as a user would."""
+
+import contextlib
+import json
+import os
+import shutil
+import signal
+import tempfile
+import time
+from collections import Counter, defaultdict
+from itertools import pairwise
+from pathlib import Path
+
+import pytest
+from tensorboard.backend.event_processing.event_accumulator import EventAccumulator
+
+from tests.job.logged_loop import NUM_EPOCHS, NUM_SAMPLES
+from tests.job.networks import PACED
+from tests.job.nodes import start_node
+from tests.job.processes import family, wait_until_gone
+from tests.job.runs import COMMAND, ROOT, RUN_S, Run, finish_in
+from tests.job.test_jobs import BIN, Head, events, free_ports, where_found
+from tests.job.waiting import wait_for
+
+ENDLESS = (*PACED, "swarm.num_peers=2", "train.local_steps=1000000")
+
+
+@pytest.fixture(scope="class")
+def head():
+    with contextlib.ExitStack() as stack:
+        folder = Path(stack.enter_context(tempfile.TemporaryDirectory(prefix="rg-", dir="/tmp")))
+        head = Head(folder)
+        stack.callback(head.end)
+        for number, port in enumerate(free_ports(2)):
+            command = [BIN / "ray", "start", "--block", f"--address={head.address}", "--num-cpus=2"]
+            command += [f"--object-store-memory={100 * 2**20}", f"--dashboard-agent-listen-port={port}"]
+            command += [f"--min-worker-port={16_000 + 1000 * number}", f"--max-worker-port={16_999 + 1000 * number}"]
+            node = start_node(command, folder / f"node-{number}.log", head.environment)
+            stack.callback(node.wait)
+            stack.callback(node.terminate)
+        patch = stack.enter_context(pytest.MonkeyPatch.context())
+        for name in ("RAY_AUTH_MODE", "RAY_AUTH_TOKEN", "XDG_STATE_HOME"):
+            patch.setenv(name, head.environment[name])
+        yield head
+
+
+def logged_loop(folder):
+    swarm = ("swarm.num_peers=3", "swarm.placement=STRICT_SPREAD", "swarm.max_replacements=3")
+    return (*swarm, "train.loop=tests.job.logged_loop:train", f"train.loop_args.folder={folder}")
+
+
+def drive(head, run_dir, *words):
+    return Run(run_dir, *words, address=head.address, forked=False)
+
+
+def command(*words):
+    return finish_in(ROOT, [*COMMAND, *map(str, words)])
+
+
+def notices(run_dir):
+    return "\n".join(each["text"] for each in events(run_dir, "Notice"))
+
+
+def wait_for_training(run_dir, *, takeovers=0):
+    since = time.time()
+
+    def trains():
+        is_current = any(each["wall_time"] > since for each in events(run_dir, "SwarmRound"))
+        return is_current and notices(run_dir).count("taken over") == takeovers
+
+    wait_for(trains, within_s=60.0, what=lambda: notices(run_dir))
+
+
+def driver_pid(run_dir):
+    return int((run_dir / ".driver").read_text().split()[1])
+
+
+def peer_processes(run_dir):
+    return {process for peer in events(run_dir, "PeerStarted") for process in family(peer["pid"])}
+
+
+def wait_until_free(head, *, within_s=10.0):
+    def left():
+        lists = [json.loads(head.ask(f"/api/v0/{what}?limit=10000")) for what in ("actors", "placement_groups")]
+        rows = [row for each in lists for row in each["data"]["result"]["result"]]
+        return [row["name"] for row in rows if "/" in row["name"] and row["state"] not in ("DEAD", "REMOVED")]
+
+    wait_for(lambda: not left(), within_s=within_s, what=lambda: f"the end of {left()}")
+
+
+def read_steps(folder):
+    lines = [file.read_text().splitlines(keepends=True) for file in folder.glob("*.steps")]
+    return [[json.loads(line) for line in of_peer if line.endswith("\n")] for of_peer in lines]
+
+
+def sample_counts(folder):
+    return Counter(sample for of_peer in read_steps(folder) for _, batch in of_peer for sample in batch)
+
+
+def check_log_and_curves(run_dir):
+    """Each record of each peer is logged once, and is one point of its curve."""
+    numbers = defaultdict(list)
+    for line in (run_dir / "events.jsonl").read_text().splitlines():
+        if sequence := json.loads(line).get("sequence"):
+            numbers[sequence[0]].append(sequence[1])
+    assert numbers
+    assert all(each == [*range(len(each))] for each in numbers.values())
+    for index in {each["peer_index"] for each in events(run_dir, "Progress")}:
+        points = EventAccumulator(str(run_dir / f"peer-{index:02d}")).Reload().Scalars("train/samples_per_s")
+        logged = [each["wall_time"] for each in events(run_dir, "Progress") if each["peer_index"] == index]
+        assert [point.wall_time for point in points] == logged
+
+
+def check_undisturbed(folder):
+    steps = read_steps(folder)
+    assert len(steps) == 3, "no peer's process has ended"
+    pause_s = max(later[0] - earlier[0] for of_peer in steps for earlier, later in pairwise(of_peer[5:]))
+    points = EventAccumulator(str(folder / "run" / "swarm")).Reload().Scalars("swarm/samples_per_s")
+    gap_s = max(later.wall_time - earlier.wall_time for earlier, later in pairwise(points))
+    summary = json.loads((folder / "run" / "summary.json").read_text())
+    print(f"longest pause {pause_s:.2f} s, in the swarm's curve {gap_s:.2f} s; {summary['reported']}")
+    assert pause_s < 2.0
+    assert gap_s < 5.0
+    assert sample_counts(folder) == dict.fromkeys(range(NUM_SAMPLES), NUM_EPOCHS)
+    assert (summary["samples_trained"], summary["samples_repeated"]) == (NUM_SAMPLES * NUM_EPOCHS, 0)
+    assert (summary["peers_lost"], summary["final_outcome"]) == ([], 3 * ["averaged"])
+    assert "incomplete" not in notices(folder / "run")
+    check_log_and_curves(folder / "run")
+    return summary["reported"]["accuracy"]
+
+
+def test_resume_takes_over_peers_of_builtin_loop(ray, tmp_path):
+    with Run(tmp_path, *ENDLESS, address=ray) as first:
+        first.wait_until_training()
+        first.send(signal.SIGKILL)
+        first.finish()
+    with Run(tmp_path, "--resume", address=ray) as second:
+        wait_for_training(tmp_path, takeovers=1)
+        second.press_ctrl_c()
+        assert second.finish().code == 130, second
+    assert len({each["pid"] for each in second.events("PeerStarted")}) == 2
+    assert "is saved" in notices(tmp_path)
+    check_log_and_curves(tmp_path)
+    wait_until_gone(first.processes, within_s=10.0)
+
+
+@pytest.mark.slow
+class TestOnThreeNodes:
+    def test_job_whose_driver_is_killed_three_times_equals_undisturbed_run(self, head, tmp_path):
+        run_dir, calm = tmp_path / "run", tmp_path / "calm"
+        done = head.our_submit(*logged_loop(tmp_path), f"--run-dir={run_dir}", "--job-id=killed", "--no-wait")
+        assert done.returncode == 0, done
+        for takeovers in range(3):
+            wait_for_training(run_dir, takeovers=takeovers)
+            os.kill(driver_pid(run_dir), signal.SIGKILL)
+        wait_for_training(run_dir, takeovers=3)
+        (secret,) = (path.read_bytes().strip() for path in head.secrets.glob("*.secret"))
+        assert where_found([secret], head, run_dir, head.folder) == []
+        (tmp_path / "wrong.secret").write_text("0" * 64)
+        address = events(run_dir, "PeerStarted")[0]["multiaddrs"][0]
+        words = ("--initial_peer", address, "--secret_file", tmp_path / "wrong.secret", "--run-dir", tmp_path / "x")
+        stranger = command("peer", *words)
+        assert stranger.returncode != 0
+        assert "secret" in stranger.stderr
+        (tmp_path / "hurry").touch()
+        wait_for(lambda: b"SUCCEEDED" in head.ask("/api/jobs/killed"), within_s=60, what=lambda: head.job_log("killed"))
+        print(head.job_log("killed"))
+        wait_until_free(head)
+        calm.mkdir()
+        (calm / "hurry").touch()
+        with drive(head, calm / "run", *logged_loop(calm)) as run:
+            assert run.finish().code == 0, run
+        assert check_undisturbed(tmp_path) == pytest.approx(check_undisturbed(calm), abs=0.015)
+
+    def test_resume_by_hand_after_20_s_and_after_work_is_done(self, head, tmp_path):
+        run_dir = tmp_path / "run"
+        with drive(head, run_dir, *logged_loop(tmp_path)) as run:
+            wait_for_training(run_dir)
+            run.send(signal.SIGKILL)
+            run.finish()
+        time.sleep(20.0)
+        status = command("status", run_dir)
+        assert status.returncode == 4
+        assert "its peers train without one for at most 2" in status.stdout
+        assert f"set RAY_ADDRESS={head.address}" in command("train", "--run-dir", run_dir, "--resume").stderr
+        with drive(head, run_dir, "--resume") as run:
+            wait_for_training(run_dir, takeovers=1)
+            run.send(signal.SIGKILL)
+            run.finish()
+        (tmp_path / "hurry").touch()
+        wait_for(lambda: sample_counts(tmp_path).total() >= NUM_SAMPLES * NUM_EPOCHS, within_s=RUN_S, what="the work")
+        with drive(head, run_dir, "--resume") as run:
+            assert run.finish().code == 0, run
+        check_undisturbed(tmp_path)
+
+    def test_peer_killed_without_driver_is_replaced(self, head, tmp_path):
+        with drive(head, tmp_path / "run", *logged_loop(tmp_path)) as run:
+            run.wait_until_training()
+            run.send(signal.SIGKILL)
+            run.finish()
+        os.kill(run.events("PeerStarted")[0]["pid"], signal.SIGKILL)
+        with drive(head, tmp_path / "run", "--resume") as run:
+            wait_for(lambda: sum(map(bool, read_steps(tmp_path))) == 4, within_s=60.0, what="the replacement")
+            (tmp_path / "hurry").touch()
+            assert run.finish().code == 0, run
+        assert [each["is_replaced"] for each in run.summary["peers_lost"]] == [True]
+        assert min(sample_counts(tmp_path).values()) == NUM_EPOCHS
+        check_log_and_curves(tmp_path / "run")
+
+    @pytest.mark.parametrize("scheme", ["", "file://"])
+    def test_live_driver_is_kept_and_frozen_one_changes_nothing(self, head, tmp_path, scheme):
+        run_dir, place = tmp_path / "run", f"{scheme}{tmp_path}/run"
+        with contextlib.ExitStack() as stack:
+
+            def start(*words):
+                run = stack.enter_context(drive(head, place, *words))
+                run.run_dir = run_dir
+                return run
+
+            frozen = start(*logged_loop(tmp_path))
+            wait_for_training(run_dir)
+            refused = start("--resume").finish()
+            assert refused.code == 2, refused
+            assert f"is in use by process {frozen.pid}" in refused.stderr
+            frozen.send(signal.SIGSTOP)
+            second = start("--resume")
+            wait_for_training(run_dir, takeovers=1)
+            frozen.send(signal.SIGCONT)
+            assert frozen.finish().code == 1, frozen
+            assert "another one has taken over" in frozen.stderr
+            second.send(signal.SIGKILL)
+            (tmp_path / "hurry").touch()
+            assert (last := start("--resume").finish()).code == 0, last
+        check_undisturbed(tmp_path)
+
+    def test_peers_end_after_grace_period_and_resume_starts_from_checkpoint(self, head, tmp_path):
+        with drive(head, tmp_path, *ENDLESS, "swarm.driver_grace_s=8", "checkpoint.every_s=2") as run:
+            run.wait_for("Saved", count=4)
+            run.look()
+            run.send(signal.SIGKILL)
+            run.finish()
+        time.sleep(4.0)
+        assert peer_processes(tmp_path)
+        wait_until_free(head)
+        wait_until_gone(run.processes, within_s=10.0)
+        with drive(head, tmp_path, "--resume") as run:
+            wait_for_training(tmp_path)
+            run.send(signal.SIGTERM)
+            assert run.finish().code == 143, run
+        assert "resuming from checkpoint" in run.stderr
+        wait_until_free(head)
+
+    def test_other_config_other_version_and_stop_command_save_checkpoint(self, head, tmp_path):
+        run_dir, other = tmp_path / "run", tmp_path / "other"
+        shutil.copytree(ROOT / "ray_gossip", other / "ray_gossip")
+        (other / "ray_gossip" / "new_feature.py").write_text("pass")
+        starts = [
+            (COMMAND, ENDLESS, ""),
+            (COMMAND, ["--resume", "optimizer.lr=0.01"], "another config"),
+            (["env", "-C", str(other), f"PYTHONPATH={ROOT}", *COMMAND], ["--resume"], "another version"),
+        ]
+        for count, (program, words, cause) in enumerate(starts):
+            with Run(run_dir, *words, program=program, address=head.address, forked=False) as run:
+                if cause:
+                    run.wait_for("RunResumed", count=count)
+                wait_for_training(run_dir, takeovers=count)
+                run.send(signal.SIGKILL)
+                assert cause in run.finish().stderr
+            assert notices(run_dir).count("is saved") == count
+        stopped = command("stop", run_dir)
+        assert stopped.returncode == 0, stopped
+        assert "is saved" in stopped.stdout
+        wait_until_free(head)
+
+    def test_driver_killed_while_it_stops_frees_cluster(self, head, tmp_path):
+        with drive(head, tmp_path, *ENDLESS, "model.args.step_s=1") as run:
+            run.wait_until_training()
+            run.press_ctrl_c()
+            wait_for(lambda: not (tmp_path / "lease.json").exists(), within_s=10.0, what="the stop")
+            run.send(signal.SIGKILL)
+            assert run.finish().code == -signal.SIGKILL
+        wait_until_free(head, within_s=5.0)
+
+    def test_job_stop_saves_and_frees_cluster_after_restart(self, head, tmp_path):
+        words = ("--submission-id=stopped", "--no-wait", "--", "python", "jobs/train.py", *ENDLESS)
+        assert head.submit(*words, f"--run-dir={tmp_path}").returncode == 0
+        wait_for_training(tmp_path)
+        os.kill(driver_pid(tmp_path), signal.SIGKILL)
+        assert head.job("stop", "stopped").returncode == 0
+        wait_until_free(head, within_s=5.0)
+        assert "is saved" in notices(tmp_path), head.job_log("stopped")
+
+    def test_sweep_driver_is_restarted_and_its_trial_resumes(self, head, tmp_path):
+        words = (*ENDLESS, "train.local_steps=1500", "space.seed.grid=[0]", "checkpoint.every_s=2")
+        assert head.our_submit(*words, f"--run-dir={tmp_path}", "--job-id=sweep", "--no-wait").returncode == 0
+        trial = tmp_path / "trial-001"
+        wait_for(lambda: len(events(trial, "Saved")) > 3, within_s=60.0, what=lambda: head.job_log("sweep"))
+        os.kill(driver_pid(tmp_path), signal.SIGKILL)
+        wait_for(lambda: b"RUNNING" not in head.ask("/api/jobs/sweep"), within_s=RUN_S, what="the end of the sweep")
+        assert b"SUCCEEDED" in head.ask("/api/jobs/sweep"), head.job_log("sweep")
+        assert "resuming from checkpoint" in notices(trial)
