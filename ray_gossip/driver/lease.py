@@ -24,7 +24,7 @@ import ray
 from ray.util.placement_group import PlacementGroup, placement_group_table, remove_placement_group
 from ray.util.scheduling_strategies import NodeAffinitySchedulingStrategy
 
-from ray_gossip.errors import ConfigError, SwarmError, last_traceback_line
+from ray_gossip.errors import ConfigError, last_traceback_line
 from ray_gossip.system import storage
 from ray_gossip.system.linux import machine_id, pid_namespace
 from ray_gossip.system.screen import failsafe_stream
@@ -111,12 +111,7 @@ class Lease:
         near_driver = NodeAffinitySchedulingStrategy(ray.get_runtime_context().get_node_id(), soft=True)
         name = f"{handover['run_id']}/{lease_name(run_dir)}"
         actor_class = LeaseActor.options(name=name, scheduling_strategy=near_driver, **DETACHED)  # type: ignore[attr-defined]
-        actor = actor_class.remote(handover, grace_s)
-        try:
-            ray.get(actor.renew.remote(0, _this_process()))  # nothing may be detached before it can be removed
-        except ray.exceptions.RayError as error:
-            raise SwarmError(f"Ray cannot start an actor of ray_gossip: {last_traceback_line(error)}") from error
-        return cls(actor, 0, handover)
+        return cls(actor_class.remote(handover, grace_s), 0, handover)
 
     @classmethod
     def acquire(cls, run_dir: Path) -> Lease | None:
@@ -167,14 +162,18 @@ class Lease:
     def _renew(self) -> None:
         """Ends this process if the lease is lost. An exception would run cleanups that damage the next driver's run."""
         asked_at = time.monotonic()
-        with contextlib.suppress(ray.exceptions.RayActorError):
+        try:
             if ray.get(self._actor.renew.remote(self._number, _this_process(), is_stopping=self._is_stopping)):
                 self._renewed_at = asked_at
                 return
-        if not self._released.is_set():
-            text = "this driver was away for too long: another one has taken over, or the peers have ended"
-            print(f"ray-gossip: {text}; see ray-gossip status", file=failsafe_stream(sys.stderr), flush=True)
-            os._exit(1)
+            why = "it was silent for too long, and another one has taken over"
+        except ray.exceptions.RayError as error:
+            if self._released.is_set():
+                return
+            _remove_run(self.handover["run_id"])
+            why = f"it was silent until its peers had ended, or Ray has lost its lease: {last_traceback_line(error)}"
+        print(f"ray-gossip: this driver exits, because {why}", file=failsafe_stream(sys.stderr), flush=True)
+        os._exit(1)
 
 
 def source_digest() -> str:

@@ -1,10 +1,11 @@
-"""Peers outlive their driver, on a head with two more nodes that are started as a user would."""
+"""Peers outlive their driver, on a head with two more nodes."""
 
 import contextlib
 import json
 import os
 import shutil
 import signal
+import sys
 import tempfile
 import time
 from collections import Counter, defaultdict
@@ -19,10 +20,22 @@ from tests.job.networks import PACED
 from tests.job.nodes import start_node
 from tests.job.processes import family, wait_until_gone
 from tests.job.runs import COMMAND, ROOT, RUN_S, Run, finish_in
-from tests.job.test_jobs import BIN, Head, events, free_ports, where_found
+from tests.job.test_jobs import Head, events, where_found
 from tests.job.waiting import wait_for
 
 ENDLESS = (*PACED, "swarm.num_peers=2", "train.local_steps=1000000")
+# `ray start --address` refuses a cluster that listens only on loopback.
+NODE = """
+import signal, sys
+from ray._private.node import Node
+from ray._private.parameter import RayParams
+
+sizes = {"num_cpus": 2, "object_store_memory": 80 * 2**20, "include_log_monitor": False}
+ports = {"min_worker_port": 0, "max_worker_port": 0, "dashboard_agent_listen_port": 0}
+node = Node(RayParams(gcs_address=sys.argv[1], node_ip_address="127.0.0.1", **sizes, **ports))
+print("Ray runtime started", flush=True)
+signal.pause()
+"""
 
 
 @pytest.fixture(scope="class")
@@ -31,10 +44,8 @@ def head():
         folder = Path(stack.enter_context(tempfile.TemporaryDirectory(prefix="rg-", dir="/tmp")))
         head = Head(folder)
         stack.callback(head.end)
-        for number, port in enumerate(free_ports(2)):
-            command = [BIN / "ray", "start", "--block", f"--address={head.address}", "--num-cpus=2"]
-            command += [f"--object-store-memory={100 * 2**20}", f"--dashboard-agent-listen-port={port}"]
-            command += [f"--min-worker-port={16_000 + 1000 * number}", f"--max-worker-port={16_999 + 1000 * number}"]
+        for number in range(2):
+            command = [sys.executable, "-c", NODE, head.address]
             node = start_node(command, folder / f"node-{number}.log", head.environment)
             stack.callback(node.wait)
             stack.callback(node.terminate)

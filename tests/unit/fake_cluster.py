@@ -74,8 +74,9 @@ class Actor:
         self.outbox.put(records)
 
     def end(self, failure=None):
-        self.failure, self.has_ended = failure, True
-        self.outbox.close()
+        if not self.is_dead:
+            self.failure, self.has_ended = failure, True
+            self.outbox.close()
 
     def report_done(self):
         self.report(PeerDone(peer_index=self.index, wall_time=0.0, local_step=1))

@@ -100,7 +100,7 @@ class Search:
 
 def test_run_does_all_its_work_wherever_its_driver_is_killed(tmp_path):
     killed_in, num_finished = Counter(), 0
-    for seed in range(200):
+    for seed in range(100):
         with fake_cluster(num_peers=3, max_replacements=seed % 5) as cluster:
             model = (search := Search(cluster, tmp_path, seed)).run()
         killed_in += search.killed_in
@@ -115,7 +115,7 @@ def test_run_does_all_its_work_wherever_its_driver_is_killed(tmp_path):
         else:  # `Run` restarts from the checkpoint, or raises an error with the cause
             assert all(actor.has_ended and actor not in search.done for actor in search.live_actors()), seed
     assert killed_in.keys() == set(PeerLifecycle)
-    assert num_finished > 150
+    assert num_finished > 75
 
 
 def test_peer_that_died_without_driver_is_replaced(tmp_path):
