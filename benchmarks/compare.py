@@ -13,7 +13,8 @@ of a local step without communication, which is measured first. The conditions a
     straggler                       as fast; the steps of one peer take six times as long
     replaced                        as fast; one peer is killed after a quarter of the steps, and a new one joins
 
-The method `plain mean` is ray_gossip without `gossip.rescale` and `gossip.average_second_moments`.
+The method `plain mean` is ray_gossip without `gossip.rescale` and `gossip.average_second_moments`. `DDP-bf16` and
+`PowerSGD-RANK` are DDP with torch's hooks. PowerSGD starts after a tenth of the steps, so its time also needs `DDP`.
 
 A method tries its settings with the first seed in the first condition that it runs, and keeps the one with the lowest
 loss. It tries further learning rates until the best lies inside their range, unless `--lr` gives only one. DDP and
@@ -52,6 +53,7 @@ from typing import Any
 import torch
 from support.links import Link, why_not
 from support.methods.catalogue import (
+    BF16,
     CONDITIONS,
     DDP,
     DILOCO,
@@ -59,6 +61,8 @@ from support.methods.catalogue import (
     OURS,
     PLAIN,
     PLAIN_SETTINGS,
+    POWER_SGD,
+    POWER_SGD_START,
     SHORTER,
     SYNCHRONOUS,
     Condition,
@@ -66,7 +70,15 @@ from support.methods.catalogue import (
     find_method,
 )
 from support.methods.run import Failed, perform
-from support.methods.tables import METHODS, Results, best_setting, results_table, search_rows, settings_table
+from support.methods.tables import (
+    METHODS,
+    Results,
+    best_setting,
+    results_table,
+    rivals_table,
+    search_rows,
+    settings_table,
+)
 from support.methods.task import Task
 from support.methods.workloads import build_workload
 from support.report import conclude, make_parser, print_table
@@ -126,6 +138,7 @@ def main() -> int:
         raise SystemExit(f"error: {error}") from None
     print_table("settings", *settings_table(comparison.results))
     print_table("results", *results_table(comparison.results))
+    print_table("seconds to DDP's loss, and traffic", *rivals_table(comparison.results))
     return conclude({"runs": len(comparison.results["rows"]), "out": str(options.out)}, comparison.failures)
 
 
@@ -205,17 +218,22 @@ class Comparison:
         key = {"method": name, "condition": condition, "seed": seed, "setting": setting}
         if any(all(row[field] == value for field, value in key.items()) for row in self.results["rows"]):
             return
-        task = replace(self._task_in(condition), seed=seed, lr=setting["lr"])
+        task = replace(self._task_in(condition), seed=seed, lr=setting["lr"], sends_bf16=name == BF16)
         if name == PLAIN:
             task = replace(task, gossip=task.gossip | PLAIN_SETTINGS)
         if name == DILOCO:
             task = replace(task, interval=setting["interval"], outer=(setting["outer_lr"], setting["momentum"]))
         is_timing = name in SYNCHRONOUS and condition in CONDITIONS
         if is_timing:
-            num_rounds = math.ceil(TIMING_STEPS / (task.interval + CONDITIONS[condition].round_steps))
+            round_steps = CONDITIONS[condition].round_steps / (8 if name in POWER_SGD else 1)  # roughly
+            num_rounds = math.ceil(TIMING_STEPS / (task.interval + round_steps))
             task = replace(task, steps=TIMING_MARKS * num_rounds * task.interval, marks=TIMING_MARKS)
         elif task.text and not task.lora and seed == 0 and condition in ("slow", LOSS_ONLY):
             task = replace(task, marks=CURVE_MARKS)
+        if name in POWER_SGD:  # a timing run compresses from its first mark on; DDP's timing covers the steps before
+            task = replace(
+                task, power_sgd=(POWER_SGD[name], 2 if is_timing else max(2, round(POWER_SGD_START * task.steps)))
+            )
         link = self._link(condition)
         title = f"{name}, {condition}, seed {seed}, {setting}"
         began = time.monotonic()

@@ -15,7 +15,7 @@ from typing import Any
 
 from support.methods import plots
 from support.methods.catalogue import EARLIER
-from support.methods.tables import Results, Table, results_table, settings_table
+from support.methods.tables import Results, Table, results_table, rivals_table, settings_table
 from support.report import make_parser
 
 FOLDER = Path(__file__).parent.parent / "docs" / "benchmarks"
@@ -25,29 +25,23 @@ HEAD = """# Comparison with DDP and DiLoCo
 All methods train the same network on the same number of samples, each through its public interface
 (`benchmarks/support/methods/`). ray_gossip has its default settings, and DiLoCo is that of
 [torchft](https://github.com/pytorch/torchft). The peers share one machine, on which the kernel limits their links and
-counts their traffic. [Evidence](../evidence.md) has the other measurements.
+counts their traffic. [Images](../images.md#cifar-10-beside-ddp) has CIFAR-10, and [Evidence](../evidence.md) has the
+other measurements. The JSON files beside this page have further figures of each run, such as the bits of its rounds.
 
 | condition | meaning |
 | --- | --- |
 | fast | four peers, no limit |
 | medium, narrow, slow, slower | an uncompressed round takes 2, 6, 16 or 64 local steps |
-| eight, sixteen | more peers share the same batch, without a limit |
-| grid | sixteen peers in groups of four |
+| eight | eight peers share the same batch, without a limit |
 | straggler | as fast; the steps of one peer take six times as long, so the swarm sees fewer samples |
 | replaced | as fast; one peer is killed after a quarter of the steps, and a new one joins |
 
 | column | meaning |
 | --- | --- |
 | loss, accuracy | of the final model on data that it was not trained on; mean ± standard deviation over the seeds |
-| norm | of its parameters |
 | seconds, MB | from the first step to the final model; sent by all peers |
 | % above DDP | the loss, against DDP's with the same seeds and number of samples |
-| DDP's samples | the share of these samples with which DDP reaches the same loss |
 | s to DDP's loss | the seconds that the method needs for DDP's final loss |
-| bits, fragment, interval, staleness | medians over the rounds: bits for each parameter, the share of the parameters \
-that is sent, steps between two rounds, and steps until the mean is applied |
-| averaged | the share of the rounds that averaged |
-| on time, rescaled | the shares of the steps that waited for a round, and whose round rescaled its mean |
 
 DDP and DiLoCo wait for every round, so their loss does not depend on the link. It was measured once, without a limit.
 They appear among the results once a shorter run has timed them on a link. Seconds and MB are extrapolated from it.
@@ -65,18 +59,20 @@ SECTIONS = {  # by the name of the JSON file: title, description, and the option
         "The same, with more and wider layers. The machine's speed drifted by a fifth between these runs.",
         "--text FILE",
     ),
-    "cifar10": (
-        "CIFAR-10",
-        "A built-in model learns a JPEG copy of CIFAR-10 with SGD.",
-        "--data MODULE:FUNCTION --model {model}",
+    "wide-model": (
+        "Wide language model",
+        "The same, with one wide layer. PowerSGD compresses more as the layers get wider.",
+        "--text FILE",
     ),
 }
-RECIPE_COLUMNS = ("condition", "method", "seeds", "loss", "accuracy", "norm", "MB", "% above DDP", "rescaled")
+COLUMNS = ("condition", "Mbit/s", "method", "seeds", "loss", "seconds", "MB", "s to DDP's loss")
+RECIPE_COLUMNS = ("condition", "method", "seeds", "loss", "accuracy", "MB", "% above DDP")
 RECIPES = """## Other recipes
 
 These runs learn CIFAR-10 where they have an accuracy, and otherwise the text. All methods have the same learning
-rate. With `--skewed`, each peer reads the text in its own permutation of the alphabet, or gets images that are
-sorted by label. With `--lora`, adapters of rank 8 train in the attention of that pretrained model."""
+rate. With `--skewed`, the peers have very different data: each gets other classes of the images, or a copy of the
+text in which the letters are swapped in a way of its own.
+With `--lora`, adapters of rank 8 train in the attention of that pretrained model."""
 
 
 def page(folder: Path) -> str:
@@ -130,7 +126,10 @@ def _section(name: str, results: Results) -> Iterator[str]:
     yield f"{description}\nThe model has {results['parameters']:,} parameters."
     if name == PLOTTED:
         yield f"![Validation loss over time on the slow link]({PLOTTED}.svg)"
-    yield _markdown(results_table(results))
+    if (rivals := rivals_table(results)).rows:
+        yield "These are the seconds to DDP's loss, and the traffic of a run. PowerSGD has its fastest rank:"
+        yield _markdown(rivals)
+    yield _markdown(results_table(results).select(COLUMNS))
     yield "These settings were tried. Each method has the one with its lowest loss:"
     yield _markdown(settings_table(results))
     versions = ", ".join(f"{package} {version}" for package, version in results["versions"].items())

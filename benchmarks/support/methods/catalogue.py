@@ -8,8 +8,11 @@ from pathlib import Path
 OURS, EARLIER, DDP, DILOCO, LOCAL_SGD = "ray_gossip", "earlier", "DDP", "DiLoCo", "LocalSGD"
 PLAIN = "plain mean"  # ray_gossip with these settings:
 PLAIN_SETTINGS = {"rescale": False, "average_second_moments": False}
+BF16 = "DDP-bf16"  # with bf16_compress_hook
+POWER_SGD = {f"PowerSGD-{rank}": rank for rank in (1, 2, 4, 8, 16, 32, 64)}  # DDP with powerSGD_hook, by its rank
+POWER_SGD_START = 0.1  # the share of the steps before it compresses; its default of 1,000 steps would be all of them
 # Every process waits for every round, so the loss depends neither on the link nor on the time of a step.
-SYNCHRONOUS = (DDP, DILOCO)
+SYNCHRONOUS = (DDP, BF16, *POWER_SGD, DILOCO)
 LOSS_ONLY = "loss only"  # in place of a condition: a synchronous method without a limit and without sleeping
 SHORTER = {f"{share:.0%} of the steps": share for share in (0.75, 0.5)}  # the same for DDP, with a shorter schedule
 

@@ -13,12 +13,24 @@ import statistics
 from collections.abc import Iterable, Sequence
 from typing import Any, NamedTuple
 
-from support.methods.catalogue import CONDITIONS, DDP, DILOCO, EARLIER, LOSS_ONLY, OURS, PLAIN, SHORTER, SYNCHRONOUS
+from support.methods.catalogue import (
+    BF16,
+    CONDITIONS,
+    DDP,
+    EARLIER,
+    LOSS_ONLY,
+    OURS,
+    PLAIN,
+    POWER_SGD,
+    POWER_SGD_START,
+    SHORTER,
+    SYNCHRONOUS,
+)
 
 Row = dict[str, Any]
 Results = dict[str, Any]  # the contents of a JSON file
 
-METHODS = (OURS, PLAIN, EARLIER, DDP, DILOCO)
+METHODS = (OURS, PLAIN, EARLIER, *SYNCHRONOUS)
 ROUND_COLUMNS = {
     "bits": "bits",
     "fragment_share": "fragment",
@@ -33,6 +45,13 @@ ROUND_COLUMNS = {
 class Table(NamedTuple):
     header: list[str]
     rows: list[list[str]]
+
+    def select(self, columns: Sequence[str]) -> Table:
+        """Returns those of these columns that the table has."""
+        indices = [self.header.index(column) for column in columns if column in self.header]
+        return Table(
+            [self.header[index] for index in indices], [[row[index] for index in indices] for row in self.rows]
+        )
 
 
 def search_rows(rows: Sequence[Row], method: str) -> list[Row]:
@@ -58,6 +77,12 @@ def best_runs(results: Results, method: str, condition: str) -> list[Row]:
     step_s = runs[0]["step_s"]
     step_megabytes = runs[0]["step_megabytes"]
     steps = results["settings"]["steps"]
+    if method in POWER_SGD:
+        if not (plain := best_runs(results, DDP, condition)):
+            return []
+        step_s += POWER_SGD_START * (plain[0]["seconds"] / steps - step_s)
+        if step_megabytes is not None:
+            step_megabytes += POWER_SGD_START * (plain[0]["megabytes"] / steps - step_megabytes)
     timing = {
         "timed_steps": runs[0]["timed_steps"],
         "seconds": steps * step_s,
@@ -143,6 +168,24 @@ def results_table(results: Results) -> Table:
             )
     columns = [column for column in range(len(header)) if any(line[column] != "-" for line in lines)]
     return Table([header[column] for column in columns], [[line[column] for column in columns] for line in lines])
+
+
+def rivals_table(results: Results) -> Table:
+    """Returns the seconds to DDP's loss and a run's traffic. PowerSGD has the rank that is fastest on each link."""
+
+    def cell(methods: Iterable[str], condition: str) -> str:
+        found = []
+        for method in methods:
+            runs = best_runs(results, method, condition)
+            if seconds := [each for run in runs if (each := _against_ddp(results, run)[2])]:
+                rank = f", rank {POWER_SGD[method]}" if method in POWER_SGD else ""
+                text = f"{_format_mean(seconds)} s, {_format_mean(run['megabytes'] for run in runs)} MB{rank}"
+                found.append((statistics.fmean(seconds), text))
+        return min(found)[1] if found else "-"
+
+    columns = {OURS: [OURS], DDP: [DDP], BF16: [BF16], "PowerSGD": [*POWER_SGD]}
+    lines = [[condition, *(cell(each, condition) for each in columns.values())] for condition in CONDITIONS]
+    return Table(["condition", *columns], [line for line in lines if "-" not in line])
 
 
 def settings_table(results: Results) -> Table:

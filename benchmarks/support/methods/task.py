@@ -51,6 +51,8 @@ class Task:
     lora: str = ""  # a model of the Hugging Face hub, whose adapters train in place of the GPT
     skewed: bool = False  # each process reads the text in its own alphabet, or gets images sorted by label
     gossip: dict[str, Any] = field(default_factory=dict)  # the settings of ray_gossip that are not its defaults
+    sends_bf16: bool = False  # DDP's gradients
+    power_sgd: tuple[int, int] | None = None  # the rank of DDP's PowerSGD, and the step at which it starts
     interval: int = 1  # local steps between two rounds of torchft
     outer: tuple[float, float] | None = None  # learning rate and momentum of DiLoCo; None: LocalSGD
     rank: int = 0

@@ -50,6 +50,9 @@ def written_page(tmp_path: Path) -> str:
         _row("DDP", "50% of the steps", lr=0.003, loss=2.0) | {"samples": 25600},
         {"method": "DDP", "condition": "slow", "seed": 0, "setting": {"lr": 0.003}, **timing},
     ]
+    for method, loss, step_s in [("DDP-bf16", 1.9, 0.25), ("PowerSGD-2", 2.0, 0.05), ("PowerSGD-8", 1.9, 0.1)]:
+        rows.append(_row(method, "loss only", lr=0.003, loss=loss))
+        rows.append(rows[8] | {"method": method, "step_s": step_s, "step_megabytes": 4 * step_s})
     results = {
         "machine": "2 cores",
         "versions": {"torch": "2.4"},
@@ -64,16 +67,14 @@ def written_page(tmp_path: Path) -> str:
 
 
 def test_page_shows_mean_over_seeds_at_best_learning_rate(written_page: str) -> None:
-    assert (
-        "| slow | 8 | ray_gossip | 2 | 2.010 ± 0.014 | 30 | 100 | 51,200 | 5.26 | 0.5 | 60 | 2 | 0.25 |" in written_page
-    )
+    assert "| slow | 8 | ray_gossip | 2 | 2.010 ± 0.014 | 30 | 100 | 60 |" in written_page
     assert "| ray_gossip | lr=0.003 | 2.200 |  |\n| ray_gossip | lr=0.006 | 2.000 | yes |" in written_page
 
 
 def test_page_labels_extrapolated_time_and_traffic(written_page: str) -> None:
-    (line,) = (line for line in written_page.splitlines() if line.startswith("| slow | 8 | DDP"))
+    (line,) = (line for line in written_page.splitlines() if line.startswith("| slow | 8 | DDP |"))
     assert "| 1.900 | 400 | 1600 |" in line
-    assert line.endswith("| timed for 6 steps |")
+    assert "Seconds and MB are extrapolated" in written_page
 
 
 def test_page_omits_results_of_older_releases(written_page: str) -> None:
@@ -83,3 +84,7 @@ def test_page_omits_results_of_older_releases(written_page: str) -> None:
 def test_page_shows_its_plot(written_page: str, tmp_path: Path) -> None:
     assert "(language-model.svg)" in written_page
     assert "DDP, time extrapolated" in (tmp_path / "language-model.svg").read_text()
+
+
+def test_powersgd_has_its_fastest_rank_and_pays_for_its_uncompressed_start(written_page: str) -> None:
+    assert "| slow | 60 s, 100 MB | 400 s, 1600 MB | 200 s, 800 MB | 112 s, 448 MB, rank 8 |" in written_page
