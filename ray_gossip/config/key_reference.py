@@ -17,13 +17,27 @@ from pydantic.fields import FieldInfo
 from ray_gossip.config.error_text import suggest_names, walk_keys
 from ray_gossip.errors import ConfigError
 
+# The keys that most people set. They are listed first, and docs/keys.md has a table of them.
+USUAL_KEYS = (
+    "seed",
+    *("swarm.num_peers", "swarm.min_peers", "swarm.cpus_per_peer", "swarm.gpus_per_peer"),
+    *("gossip.group_size", "gossip.alpha", "gossip.steps", "gossip.compression"),
+    *("data.name", "data.factory", "data.args"),
+    *("data.root", "data.image_size", "data.download", "data.batch_size"),
+    *("model.name", "model.pretrained", "model.factory", "model.args"),
+    *("optimizer.name", "optimizer.lr", "optimizer.weight_decay", "optimizer.schedule", "optimizer.warmup_steps"),
+    *("train.epochs", "train.steps", "train.loop", "train.loop_args"),
+    *("train.eval_every", "train.precision", "train.accumulate"),
+    "checkpoint.every_s",
+)
+
 _MAX_WIDTH = 100  # characters
 _TYPE_NAMES = {int: "integer", float: "number", str: "text", bool: "true | false", Path: "path"}
 _BOUNDS = {Ge: ("from", "ge"), Gt: ("above", "gt"), Le: ("to", "le"), Lt: ("to below", "lt")}
 
 
 def describe_keys(schema: type[BaseModel], prefix: str = "") -> str:
-    """Describes all keys that begin with `prefix`. Raises ConfigError if there is none."""
+    """Describes all keys that begin with `prefix`, the usual ones first. Raises ConfigError if there is none."""
     fields = {key: field for key, field, _ in walk_keys(schema)}
     chosen = {key: field for key, field in fields.items() if key == prefix or _has_key_prefix(key, prefix)}
     if not chosen:
@@ -32,7 +46,11 @@ def describe_keys(schema: type[BaseModel], prefix: str = "") -> str:
             f"no key begins with {prefix}; {suggest_names(prefix, [*fields] if '.' in prefix else sections)}"
         )
     width = min(_MAX_WIDTH, shutil.get_terminal_size().columns)
-    return "\n\n".join(_describe_key(key, field, width) for key, field in chosen.items())
+    usual = [_describe_key(key, field, width) for key, field in chosen.items() if key in USUAL_KEYS]
+    others = [_describe_key(key, field, width) for key, field in chosen.items() if key not in USUAL_KEYS]
+    if usual and others:
+        return "\n\n".join(["# The usual keys", *usual, "# The other keys", *others])
+    return "\n\n".join(usual or others)
 
 
 def _has_key_prefix(key: str, prefix: str) -> bool:

@@ -10,7 +10,7 @@ from ray_gossip import cli, config, data
 from ray_gossip.cli.config_arguments import load_config
 from ray_gossip.cli.standalone import single_peer_config
 from ray_gossip.config import DataConfig, dump, flags_by_key, load, parse, unused_setting_notices
-from ray_gossip.config.key_reference import describe_keys
+from ray_gossip.config.key_reference import USUAL_KEYS, describe_keys
 from ray_gossip.config.loading import MAX_BYTES, YamlError, read_yaml, write_yaml
 from ray_gossip.driver.preflight import check_configs, raise_first_fatal_finding
 from ray_gossip.errors import ConfigError, DataError
@@ -201,9 +201,10 @@ def test_shipped_configs_round_trip_and_have_no_unused_settings(path):
 
 
 def test_keys_command_lists_every_key_with_default_range_and_description():
-    entries = describe_keys(SweepConfig).split("\n\n")
+    entries = [entry for entry in describe_keys(SweepConfig).split("\n\n") if not entry.startswith("# ")]
+    others = [key for key in flags_by_key(SweepConfig) if key not in USUAL_KEYS]
     heads = [entry.partition("\n")[0] for entry in entries]
-    assert [re.split(r"[= ]", head)[0] for head in heads] == [*flags_by_key(SweepConfig)]
+    assert [re.split(r"[= ]", head)[0] for head in heads] == [*USUAL_KEYS, *others]
     assert all("\n    " in entry for entry in entries), entries
     assert not any(word in head for head in heads for word in ("typing", "Annotated", "Field", "class", "NoneType"))
     assert "gossip.robust=none    (none | clip | trimmed)" in heads
@@ -212,6 +213,11 @@ def test_keys_command_lists_every_key_with_default_range_and_description():
     assert "data.cutout    (integer from 0 to 10,000 | unset)" in heads
     assert "seed=0    (integer from 0 to 4,294,967,295)" in heads
     assert "train.eval_every=100    (integer from 1 to 1e9)" in heads
+
+
+def test_keys_of_a_section_begin_with_the_usual_ones():
+    heads = re.findall(r"^(?:# .*|[\w.]+)", describe_keys(SweepConfig, "checkpoint"), re.MULTILINE)
+    assert heads[:4] == ["# The usual keys", "checkpoint.every_s", "# The other keys", "checkpoint.every_steps"]
 
 
 def test_keys_command_filters_by_prefix(capsys, monkeypatch):
