@@ -4,7 +4,7 @@ GossipTrainer(...).fit()     a whole run from Python
 join(model, ...)             a peer in a training loop of your own
 join_torchrun(model, ...)    a peer on each machine of a torchrun job
 load_model(run)              the model of a finished run, with its preprocessing and class names
-shard_of(dataset)            this peer's part of it, where a trainer joins later
+shard_of(dataset)            this peer's part of a data set, for a Lightning or Hugging Face trainer
 no_hang_timeout()            a block of a loop that may take longer than swarm.hang_s
 UserError, SwarmError        what they raise, see `ray_gossip.errors`
 """
@@ -49,7 +49,7 @@ _HOMES = {
 
 
 def __getattr__(name: str) -> Any:
-    """What is heavy is loaded when it is asked for."""
+    """Imports a public name at its first use, so that `import ray_gossip` loads neither torch nor Ray."""
     if name not in _HOMES:
         raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
     return getattr(importlib.import_module(_HOMES[name]), name)

@@ -26,11 +26,13 @@ from ray_gossip.training.named_tensors import strip_wrapper_prefix, unwrap_model
 def load_model(run: Path | str, *, factory: Factory | None = None) -> Any:
     """Returns the averaged model of a finished run, on the CPU and in evaluation mode.
 
-    If the run's config names a function that is needed, it says so on standard error, and then imports it.
+    If the run's config names a factory, this prints its name, and then imports and runs that code. So load only runs
+    that you trust.
 
     Args:
         run: the run's folder or URI, or its `model.pt`.
-        factory: builds the model in place of `model.factory`, as for a function that a script has passed to the run.
+        factory: a function that builds the model, in place of `model.factory`. You need it if you passed the function
+            itself to `GossipTrainer`, because a run cannot store functions.
 
     Returns:
         A `torch.nn.Module` with two more attributes. `preprocess(image)` turns a path or a PIL image into an input,
@@ -81,8 +83,11 @@ def _find_run(place: str) -> str:
 
 
 def _describe_data_of_earlier_version(config: Config, state: Mapping[str, Any]) -> DataDescription:
-    """Such a run has no `model.json`. This machine may lack its data, so only a factory's is loaded."""
-    if config.data.name == "folder" or config.model.pretrained or config.data.image_size:  # no such version had these
+    """Describes the data of a run that has no `model.json`.
+
+    It loads the data only if a factory provides it, because this machine may lack a built-in data set.
+    """
+    if config.data.name == "folder" or config.model.pretrained or config.data.image_size:  # these always have one
         raise ConfigError("the run's model.json is missing, which has its classes and inputs: copy it with model.pt")
     if config.data.is_downloadable:
         description: DataDescription = import_module(f"ray_gossip.data.{config.data.name}").describe(config.data)

@@ -40,7 +40,7 @@ def averaged_state_dict(place: str, manifest: Manifest) -> dict[str, Tensor]:
 
 
 def _evaluated_weights(state: dict[str, Any]) -> dict[str, Tensor]:
-    """With `train.ema_decay`, the metrics of a checkpoint are those of the EMA."""
+    """Returns the EMA if the checkpoint has one, because its metrics were measured on that. Otherwise the model."""
     averages = state["ema"]["tensors"] if state.get("ema") else {}
     return {name: averages.get(name, each) for name, each in state["model"].items()}
 

@@ -1,6 +1,8 @@
 """The position of a swarm in its work: which samples have been trained on. The driver merges positions too.
 
-All epochs lie one after the other on a line of samples, which is cut into numbered blocks. Peers share the blocks.
+Think of the shuffled epochs as one long *line* of samples. With 1,000 samples in an epoch, *place* 2,500 on the line is
+the middle of the third epoch. The line is cut into numbered work blocks, which the peers divide among themselves. Here
+and in `work/`, "block" means such a work block.
 """
 
 from __future__ import annotations
@@ -230,8 +232,9 @@ NO_POSITION = {"position": ""}
 def merge_positions(states: Sequence[Mapping[str, Any]]) -> dict[str, Any]:
     """Returns the swarm's position from the states that its peers have saved at different moments.
 
-    It holds what each had done itself, and what all knew to be done, which covers the peers that saved nothing. What
-    only a peer that saved late knew of is missing in most of the saved models, so it is trained on again.
+    A sample counts as done if a saved peer has trained on it itself, or if all saved peers knew it to be done. The
+    second rule covers the peers that saved nothing. Other samples were trained on after most peers had saved, so a
+    resumed run repeats them.
     """
     found = [saved for saved in map(SavedPosition.from_state_dict, states) if saved is not None]
     if not found:

@@ -43,21 +43,21 @@ from ray_gossip.training.host_link import HostLink
 from ray_gossip.training.shard import Concatenation, PaddedTensors, Shard
 from ray_gossip.training.training_state import TrainingState
 
-_MASK = 2.0**16  # a value below minus this, and so many times a neighbour, is a mask that rules out a choice
-_MASK_PERIOD, _MASK_PAUSE = 61, 45  # rounds. The others send it, in case it trains after all
+_MASK = 2.0**16  # a mask, such as -1e9 on a logit, is below -_MASK times the smallest value of its block
+_MASK_PERIOD, _MASK_PAUSE = 61, 45  # masks are held back in 45 of 61 rounds; the rest send them, in case they train
 
 
 class _Chunk(NamedTuple):
     """Rows that are processed together."""
 
-    rows: slice  # of this rank's own
-    values: range  # the same in its padded tensors, which may end before the last row does
+    rows: slice  # among the rows that this rank holds
+    values: range  # their positions in this rank's padded tensors, which may end within the last row
     message_rows: Sequence[slice]
     sampled: Tensor  # the indices of its blocks that are in the sketch's sample
 
 
 class _Factors:
-    """A number for each tensor of a vector. Neighbours usually have the same, and are then treated as one."""
+    """A factor for each tensor of a vector. Neighbouring tensors with equal factors are handled in one operation."""
 
     def __init__(self, values: NDArray[np.float32], sizes: Sequence[int]) -> None:
         runs = itertools.groupby(zip(values.tolist(), sizes, strict=True), key=lambda pair: pair[0])
@@ -65,7 +65,7 @@ class _Factors:
         self._values, self._positions = [value for value, _ in merged], Concatenation(size for _, size in merged)
 
     def multiply(self, chunk: _Chunk, target: Tensor) -> None:
-        """Multiplies, because a fused multiply-add would round differently on different devices."""
+        """Multiplies in a separate operation: a fused multiply-add would round differently on different devices."""
         for value, spans in self._spans(chunk, skipped=1).items():
             torch._foreach_mul_([target.view(-1)[span] for span in spans], value)
 
@@ -107,7 +107,7 @@ class Codec:
         return sum(each.nbytes for each in arrays if each is not None and each.is_cpu)
 
     def set_shard(self, shard: Shard) -> None:
-        """Limits it to these parameters, which are whole rows. Call it before it holds any."""
+        """Restricts the codec to one rank's rows of the parameters. Call it before `start` or any loading."""
         self.shard = shard
         layout, ends = self.layout, map(shard.count_before, self.layout.tensors.packed.begins)
         self._tensors = PaddedTensors((end - begin for begin, end in itertools.pairwise(ends)), BLOCK)  # its parts
@@ -129,7 +129,7 @@ class Codec:
             reference.values = None if reference.values is None else reference.values.to(link.device)
 
     def start(self, state: Tensor, *, num_axes: int, is_shared: bool = False) -> None:
-        """Starts from `state`, float32 [size] in host memory, whatever the averaging state lacks.
+        """Initializes any missing reference and outer momentum with `state`, float32 [size] in host memory.
 
         Args:
             is_shared: all peers begin with this state, so lasting groups need not build their references.
@@ -145,7 +145,7 @@ class Codec:
                 planner.references[axis] = Reference(compute_id(), self._to_blocks(parameters))
 
     def reset(self) -> None:
-        """Drops what stems from a model that was replaced. Call `start` before the next round."""
+        """Drops the references and the outer momentum of a replaced model. Call `start` before the next round."""
         self.planner.references, self._outer = {}, []
 
     def saved_arrays(self) -> list[Tensor]:
@@ -154,7 +154,7 @@ class Codec:
         return [*self._outer, *([] if common is None or common.values is None else [common.values])]
 
     def averaging_state(self) -> list[Tensor]:
-        """Returns views that form a vector: whether the last array is a reference, then arrays [shard.size]."""
+        """Returns the parts of a vector to save: a flag (the last array is a reference), then arrays [shard.size]."""
         arrays, runs = self.saved_arrays(), self._tensors.runs(0, self.shard.size)
         flag = torch.full((1,), float(COMMON in self.planner.references), dtype=torch.float32, device=CPU)
         return [flag, *(each.view(-1)[run] for each in arrays for run in runs)] if arrays else []
@@ -179,7 +179,7 @@ class Codec:
             self.planner.references[COMMON] = Reference(compute_reference_id(arrays[-1]), self._to_blocks(arrays[-1]))
 
     def encode(self, state: TrainingState, out: Tensor) -> None:
-        """Writes the message of the plan that `planner` has chosen to `out`, uint8. Keep it unchanged meanwhile.
+        """Writes the message for `planner.plan` to `out`, uint8, which must stay unchanged until `end_round`.
 
         It is complete when the device has finished the work that is queued now.
         """
@@ -240,7 +240,7 @@ class Codec:
         self._sent = self._to_anchor = None
 
     def apply_missed_means(self, state: TrainingState, means: Sequence[tuple[RoundPlan, Tensor]]) -> None:
-        """Applies the answers of the rounds in which this peer has listened: it moves as the reference does."""
+        """Applies the means of the rounds in which this peer has listened, to its reference and its parameters."""
         reference = self.planner.references[0]
         assert reference.values is not None
         reference.id = means[-1][0].reference_id
@@ -315,7 +315,7 @@ class Codec:
             blocks[:, stripes].add_(mean[:, positions])
 
     def _take_outer_step(self, change: Tensor, at: tuple[slice, slice], *, is_exact: bool) -> None:
-        """Turns the way to the group's mean into the way to the new anchor, in place. An exact mean is that anchor."""
+        """Replaces `change` by the move to the outer optimizer's new anchor. An exact round moves to its mean."""
         assert self._to_anchor is not None
         gossip, to_anchor, (anchor, velocity) = self._gossip, self._to_anchor[at], (each[at] for each in self._outer)
         step = to_anchor - change
@@ -331,7 +331,7 @@ class Codec:
         return parts or [message.second_moments[:0]]
 
     def _write_summary(self, message: Message, samples: Sequence[Tensor], *, zero_if_finite: Tensor) -> None:
-        """Comes last, so that the first rank's copy of it follows the copies of all ranks."""
+        """Writes the norm and the sketch. Call it last: its sum over the ranks also waits for their copies."""
         summary = zero_if_finite[None]
         if is_sampled := self.planner.plan.is_sampled:
             sample = torch.cat([*samples]) if samples else self._zero.new_zeros(0, BLOCK)
@@ -367,7 +367,7 @@ class Codec:
 
     @torch.inference_mode(False)
     def _new_blocks(self) -> Tensor:
-        """Returns negative zeros, because only they leave the bits of whatever is added, and ids depend on bits."""
+        """Returns blocks of -0.0. Unlike 0.0 + x, -0.0 + x always has the bits of x, on which reference ids depend."""
         return torch.full(self._shape, -0.0, dtype=torch.float32, device=self._device)
 
     def _to_blocks(self, parameters: Tensor) -> Tensor:
@@ -383,6 +383,6 @@ def _decay_factors(plan: RoundPlan) -> NDArray[np.float32]:
 
 
 def _hold_back_masks(differences: Tensor, reference: Tensor) -> None:
-    """Gives the neighbours of a mask their turn. Beside its weight decay, their updates round to zero."""
+    """Sets the differences of masks to zero. A mask's weight decay is so large that its block would round to zero."""
     limits = reference.abs().amin(dim=-1, keepdim=True).clamp_(min=1).mul_(-_MASK)
     differences.mul_(reference >= limits)

@@ -31,7 +31,7 @@ class _Tables(NamedTuple):
 
 
 class FusedCodec(Codec):
-    """Leaves a round to `Codec` until the kernels are ready, and if they do not cover it.
+    """Uses the CPU kernels where it can. It falls back to `Codec` for other rounds, and while they are compiled.
 
     They cover rounds with a reference and without outer momentum, in a peer that is not sharded. Unlike torch, they do
     not advance autograd's version counters. The optimizer's step before a round does.
@@ -115,7 +115,7 @@ class FusedCodec(Codec):
         return plan.decay_factors
 
     def _locate(self, views: Sequence[Tensor]) -> _Tables | None:
-        """Compares addresses and keeps no views, because those of a bfloat16 model are a whole copy of it."""
+        """Returns the tensors' addresses for the kernels. It keeps no views: those of a bfloat16 model are copies."""
         key = [*map(Tensor.data_ptr, views)]
         if key != self._tables_key:
             is_readable = all(each.is_cpu and is_flat_float(each) for each in views)

@@ -127,7 +127,7 @@ def _read_code(path: Path) -> bytes | None:
 
 
 def _start_compiler(folder: Path) -> subprocess.Popen[bytes] | None:
-    """Returns None if another compiler is running. Each holds the lock until it ends, as its standard input."""
+    """Starts the compiler, or returns None if one is running. A compiler holds the lock file as its standard input."""
     with (folder / "lock").open("w") as lock:
         try:
             fcntl.flock(lock, fcntl.LOCK_EX | fcntl.LOCK_NB)

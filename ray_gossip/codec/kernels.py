@@ -20,7 +20,7 @@ from ray_gossip.system.vector_ir import Value, Variable, load, loop, store, swit
 BLOCK = 64  # values that share a scale
 HEADROOM = 1.005  # the scale may be rounded down by 0.4 %, and must not clip even then
 TINY = 2.0**-126  # the smallest normal float32
-MAX_SPACING = 2.0**61  # of two bits, because the norm of huge values is infinite
+MAX_SPACING = 2.0**61  # between two-bit levels; it caps the norm of a block, which can overflow to infinity
 MAX_SKETCHED = 1e15  # the squares of a sample of such values still have a sum in float32
 
 # Arguments that are packed into bytes. A table is a sequence of PIECE or PART.
@@ -55,7 +55,7 @@ class _Piece(NamedTuple):
         return self.address + block * _FLOATS - self.begin * 4
 
     def masks(self, block: Value) -> Iterator[Value | None]:
-        """Branches: yields None for a whole block, and a mask of the piece's values for its last one."""
+        """Emits two branches: yields None for a whole block, then a mask of the valid values for the last block."""
         count = self.end - block * BLOCK
         for is_partial in switch(count < BLOCK, (0, 1)):
             yield ir.constant(range(BLOCK), "i32") < count.to("i32") if is_partial else None
@@ -285,7 +285,7 @@ def average_floats(table: Address, count: Int, num_listeners: Int, out: Address,
 def sketch_change(
     sent: Address, answer: Address, is_relative: Int, sample: Address, num_sampled: Int, out: Address
 ) -> Value:
-    """Sketches the way from one fragment to the other, and returns its norm."""
+    """Writes a sketch of the difference between two fragments, and returns the norm of that difference."""
     own, received, sketch = _Fragment(sent), _Fragment(answer), _Sketch(sample, out)
     for position in loop(0, num_sampled):
         block = position * sketch.stride
@@ -296,7 +296,7 @@ def sketch_change(
 
 
 def sketch_rescaling(answer: Address, factors: Address, first: Int, end: Int, sample: Address, out: Address) -> None:
-    """Sketches what the factors of a range of the sample have added to a whole answer."""
+    """Writes a sketch of what rescaling has added to an answer, for the sampled blocks from `first` to `end`."""
     received, sketch = _Fragment(answer), _Sketch(sample, out)
     for position in loop(first, end):
         factor = load(factors + (position - first) * 4)

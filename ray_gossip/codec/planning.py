@@ -24,12 +24,12 @@ from ray_gossip.protocol.messages import NO_REFERENCE, ROUND_KINDS, RoundKind, R
 if TYPE_CHECKING:
     from torch import Tensor
 
-COMMON = -1  # stands for an axis: the reference on which the whole swarm once agreed
-_ALL_AXES = -2  # the same for rounds that span the grid: this peer's own parameters after the previous one
+COMMON = -1  # in place of an axis, the key of the reference that the whole swarm shares
+_ALL_AXES = -2  # the key for rounds along all axes, whose reference is this peer's parameters after the previous round
 
 _GOLDEN_RATIO = (5**0.5 - 1) / 2  # its multiples spread the fragments evenly, whatever their sizes
 _MIN_BYTES = 4096  # sending less saves no time
-_MIXING_EVERY = 31  # rounds that span the grid; a prime, so that the axes take turns
+_MIXING_EVERY = 31  # one in this many rounds along all axes averages the weights; a prime, so that the axes take turns
 
 
 @dataclass
@@ -47,10 +47,10 @@ class RoundConditions(NamedTuple):
 
     within_s: float = 1.0  # how long an all-reduce may take with `gossip.compression=auto`, if no step waits for it
     pace: Pace = Pace()
-    update: OptimizerUpdate | None = None  # what the only step since the previous round has done, to rescale its mean
+    update: OptimizerUpdate | None = None  # set if the message is a single optimizer step, which can be rescaled
     has_second_moments: bool = False
-    step_s: float = 0.0  # of this peer's steps, by which groupmates know whether they are slow
-    is_sampled: bool = True  # somebody reads the sketches of this round
+    step_s: float = 0.0  # this peer's usual step, by which groupmates know whether they are slow
+    is_sampled: bool = True  # the round will be reported in full, so it needs sketches
 
 
 class GroupHistory(NamedTuple):
@@ -59,7 +59,7 @@ class GroupHistory(NamedTuple):
     num_axes: int  # see `RoundPlanner`
     reference: Reference | None
     own_budget: BitBudget
-    group_budget: float | None  # on which the group has agreed in its previous round
+    group_budget: float | None  # bits for each parameter, as the group agreed in its previous round
 
 
 def plan_round(
@@ -70,7 +70,7 @@ def plan_round(
     num_parameters: int,
     num_stripes: int,
 ) -> RoundPlan:
-    """Returns what a peer sends in a round. It changes nothing."""
+    """Returns what a peer sends in a round. It has no side effects."""
     pace, reference, num_axes = conditions.pace, history.reference, history.num_axes
     spans_grid = pace.is_rescaled and num_axes > 1
     kind: RoundKind
@@ -97,9 +97,9 @@ def plan_round(
         wanted = history.own_budget.bits(conditions.within_s, turn=turn, fewest=fewest)
         if num_stripes == 1:  # a larger model must be able to probe with one stripe
             wanted = max(wanted, free)
-        # The group's budget is a round old. A probe waits for it, so that it takes one round and not two.
+        # Use the budget that the group agreed on last round. A probe (wanted == 0) thus runs once, in the next round.
         budget = wanted if history.group_budget is None else min(history.group_budget, wanted or 32.0)
-        if is_ready:  # otherwise all that the link can carry builds the reference
+        if is_ready:  # more bits learn no faster; only building a reference needs all that the link can carry
             budget = min(budget, max(pace.bits or ENOUGH_BITS, free, fewest))
         if pace.bits:  # steps wait for these bits, however long they take
             wanted, budget = max(wanted, pace.bits), max(budget, pace.bits, fewest)
@@ -108,8 +108,8 @@ def plan_round(
     else:
         bits, share = gossip.bits if is_ready else 32, 1 / gossip.fragments
 
-    # The fragment. Those that follow each other leave no gap, but their size must be fixed, and their groups must stay
-    # for a whole pass. Otherwise a stripe could always meet the same groups of a ring, or a lost round, and never mix.
+    # The fragment. Taking the stripes in order needs a fixed fragment size, and groups that last for a whole cycle.
+    # Otherwise a stripe could always fall on the same group or on a lost round, so the golden ratio picks the start.
     count = max(1, int(share * num_stripes + 1e-6))  # rounded down, to stay within the budget
     is_spread = is_auto or (is_quantized and (not num_axes or reference is None))
     first = int(turn * _GOLDEN_RATIO % 1 * num_stripes) if is_spread else turn * count % num_stripes
@@ -142,7 +142,7 @@ def plan_round(
 
 
 def _choose_second_moments(turn: int, bits: float, num_parameters: int) -> tuple[int, int]:
-    """Returns a range that adds about a fifth to the round. Members with nearly equal budgets get the same."""
+    """Returns the range of second moments to send, about a fifth of the round's bytes. Similar `bits` give the same."""
     num_parts = MOMENT_PARTS * 2 ** round(math.log2(ENOUGH_BITS / min(ENOUGH_BITS, bits)))
     part = turn % num_parts
     return num_parameters * part // num_parts, num_parameters * (part + 1) // num_parts
@@ -152,7 +152,7 @@ class RoundPlanner:
     """Keeps what one peer's groups have agreed on, and chooses the plans that follow from it.
 
     Attributes:
-        num_axes: the lasting groups in which this peer meets in turn. 0: its groups keep changing.
+        num_axes: the number of lasting groups in which this peer meets in turn. 0: its groups keep changing.
         references: by the axis of the grid, or COMMON.
         round, plan, reference: of the round in flight.
     """
@@ -265,7 +265,7 @@ def agree_on_plan(group: Group, num_stripes: int) -> tuple[RoundPlan, bool]:
 
 
 def _mean_update(plans: list[RoundPlan]) -> OptimizerUpdate:
-    """Returns an empty one unless all members want the rescaled mean."""
+    """Returns the combined update of the members, or an empty update unless all ask for the rescaled mean."""
     count = len(plans[0].linear_shares)
     if not count or {(len(each.decay_factors), len(each.linear_shares)) for each in plans} != {(4 * count, count)}:
         return OptimizerUpdate()

@@ -1,7 +1,7 @@
 """The format of a round, which the training process and the network process share.
 
-Each parameter is cut into blocks of 64 values, and the blocks are dealt out to *stripes*. A fragment is a range of
-stripes, so it touches every layer. Members own rows of blocks, so they own the same ones in every fragment.
+Each tensor is cut into blocks of 64 values, which fill a table row by row. A column of that table is a *stripe*. A
+fragment is a range of stripes, so it touches every layer. Each member averages a range of rows, in any fragment.
 
 A quantized block holds one code for each value, and a scale in bfloat16. The codes stand for evenly spaced levels, of
 which zero is one. So rounding never adds more to a value than its own size, however large its neighbours are. The
@@ -33,13 +33,13 @@ from ray_gossip.protocol.messages import RoundPlan
 from ray_gossip.training.shard import PaddedTensors
 from ray_gossip.training.training_state import StateShape
 
-MOMENT_PARTS = 20  # a round carries at most one such part of the second moments
+MOMENT_PARTS = 20  # a round carries at most a twentieth of Adam's second moments
 
 _SCALE_BYTES = 2
 _MIN_ROWS = 64  # so that padding adds little, and each member has rows
 _MAX_CACHED_MESSAGES = 16
 _MAX_SKETCHED_BLOCKS = 1024
-_MAX_SCANNED_ITEMS = 2**14  # beyond it, numpy's vectors make up for its calls
+_MAX_SCANNED_ITEMS = 2**14  # for more floats than this, numpy checks finiteness faster than the kernel
 _BFLOAT16_INFINITY = 0x7F80  # the bits of NaN and of negative numbers are larger
 _INTEGERS = {8: torch.int8, 16: torch.int16}
 
@@ -133,7 +133,7 @@ def _levels_of_byte(bits: int, device: torch.device) -> Tensor:
 
 
 def decode_change(answer: Tensor, agreed: RoundPlan, sent: Tensor, sent_bits: int) -> Tensor:
-    """Returns the way to the group's mean, from the values of an answer and the blocks that were sent."""
+    """Returns the group's mean minus what this peer has sent. A relative answer is that difference already."""
     return answer if agreed.is_relative else answer - dequantize(sent, sent_bits)
 
 
@@ -169,7 +169,7 @@ def _scales(blocks: Tensor) -> Tensor:
 
 
 class Message(NamedTuple):
-    """Views into the bytes that the two processes exchange. The answer uses only the last three."""
+    """Views into the bytes that the two processes exchange. An answer has no summary."""
 
     summary: Tensor  # float32: the parameters' norm, which is not a number unless the state is finite, and their sketch
     others: Tensor  # float32: the rest of the state, such as running statistics
@@ -270,7 +270,7 @@ class BlockSketch:
         self._weights = torch.from_numpy(signs.astype(np.float32)).to(device)
 
     def pack(self, stride: int) -> bytes:
-        """Describes it to a kernel. With a stride of 0 the sample is empty."""
+        """Returns the sample as an argument of a CPU kernel. With a stride of 0 the sample is empty."""
         return SAMPLE.pack(self._weights.data_ptr(), stride, SKETCH_SIZE // BLOCK)
 
     def __call__(self, sample: Tensor) -> tuple[Tensor, Tensor]:

@@ -42,7 +42,7 @@ class RoundResult:
     is_diverged: bool = False  # this peer's parameters were not finite before the round
     indirect_peers: tuple[int, ...] = ()  # members that this peer reaches only through a libp2p stream
     fragment_share: float | None = None  # of the parameters, if a quantized round has averaged
-    missed: tuple[MissedMean, ...] = ()  # since the previous round; they come first, whatever the outcome
+    missed: tuple[MissedMean, ...] = ()  # means from listening; apply them first, even if this round has failed
     cpu_s: float = 0.0  # of the network process, since the previous round
     rescale_factor: float | None = None  # None for a plain mean
     num_axes: int | None = None  # see `num_lasting_groups`; None if this round does not tell

@@ -19,7 +19,7 @@ _BLOCKS_FOR_NORM = 64  # the sample of a round without sketches
 
 
 class RoundChange(NamedTuple):
-    """The way from a peer's parameters to its group's mean. Only a sampled round has sketches."""
+    """The group's mean minus a peer's parameters. Only a round that is reported in full has sketches of it."""
 
     norm: float
     sketch: NDArray[np.float64] | None = None

@@ -24,7 +24,7 @@ from ray_gossip.training.device import CPU
 
 
 class MeanTask(NamedTuple):
-    """How to average one block of an all-reduce. The defaults are for float32 and bfloat16."""
+    """How to average one piece of a slice. The defaults are for values that are not quantized."""
 
     robust: str  # the value of `gossip.robust`
     weights: Sequence[float] = ()  # of the parts
@@ -34,9 +34,9 @@ class MeanTask(NamedTuple):
     num_listeners: int = 0  # further members, whose updates count as zero
     stripe_ranges: Sequence[tuple[slice, slice]] = ()  # see `BlockLayout`
     residual: NDArray[np.float32] | None = None  # [the task's rows, all stripes, BLOCK]; the task updates it
-    # For the rescaled mean, in quantized blocks from the task's first one on:
+    # For the rescaled mean. Both count blocks from the first block of this piece.
     terms: NDArray[np.float32] | None = None  # [blocks, 2]; see `rescaling_terms`. None: nothing is rescaled
-    sampled: slice = slice(None)  # those whose factors the result holds
+    sampled: slice = slice(None)  # the blocks whose rescaling factors the result reports
 
 
 class MeanResult(NamedTuple):
@@ -122,7 +122,7 @@ def _average_with_torch(
 
 
 def _factor_limits(task: MeanTask, num_blocks: int) -> NDArray[np.float32]:
-    """Returns the largest f of each block."""
+    """Returns the upper limit of each block's rescaling factor: the square root of the group's size."""
     assert task.terms is not None
     assert task.terms.shape == (num_blocks, 2)  # kernels check no bounds
     limits = np.empty(num_blocks, np.float32)
@@ -141,7 +141,7 @@ def _decode(parts: Sequence[NDArray[np.uint8]], bits: Sequence[int]) -> Tensor:
 
 
 def _weighted_mean(values: Tensor, task: MeanTask, dtype: torch.dtype) -> Tensor:
-    """A sum in float64 leaves equal values as they are, and gives the same bits in whatever order they come."""
+    """Returns the mean over the members. In float64, equal values stay as they are, and their order has no effect."""
     if {*task.weights} == {1.0}:
         total = values.sum(dim=0, dtype=dtype)
     else:
@@ -155,11 +155,11 @@ def _rescale(mean: Tensor, updates: Tensor, task: MeanTask, terms: Tensor, facto
     """Gives each block of the mean the length of the updates; see `mixing/rescaling.py`.
 
     Args:
-        factors: holds their upper limits, and gets the factors.
+        factors: on entry, the upper limit for each block. It is overwritten with the factors that were applied.
     """
     squares = _weighted_mean(torch.linalg.vector_norm(updates, dim=-1).square_(), task, torch.float32)
     ratios = squares.sqrt_().div_(torch.linalg.vector_norm(mean, dim=-1))
-    # 0 / 0 where nothing trains, and squares beyond float32
+    # The ratio is NaN if a block has not changed (0 / 0), or if its squares overflow float32.
     torch.minimum(ratios.nan_to_num_(nan=1.0).clamp_(min=1.0), factors, out=factors)
     factors.div_(terms[..., 0] + terms[..., 1] * factors)
     mean.mul_(factors[..., None])

@@ -1,7 +1,7 @@
-"""Cuts a message into one *slice* for each member of a group, and has this peer's slice averaged.
+"""Cuts a message into one *slice* for each member of a group, and averages this peer's slice.
 
-A slice travels in *chunks*. That of a small message is one chunk, with a *piece* of each section of the message: the
-statistics, the blocks and the second moments. In a large message, each chunk is one piece.
+A message has three sections: statistics, quantized blocks and second moments. A *piece* is a range of one section. A
+slice travels in *chunks*: a small slice is one chunk with all its pieces, and a large one has a chunk for each piece.
 """
 
 from __future__ import annotations
@@ -49,7 +49,7 @@ class _Cut(NamedTuple):
 
 
 def _cut(sections: Sequence[tuple[Tensor, Tensor]], num_members: int, *, bits: int, is_robust: bool) -> _Cut:
-    """Cuts what is sent and what is answered. All members cut alike, because `bits` are the most that any sends."""
+    """Cuts the message and the answer into slices. `bits` is the group's maximum, so all members cut alike."""
     arrays = [[_as_rows(sent), _as_rows(answer)] for sent, answer in sections if len(answer)]
     row_bytes = [each.shape[1] * (block_bytes(bits) if each.ndim == 3 else 1) for _, each in arrays]
     num_bytes = sum(len(answer) * size for (_, answer), size in zip(arrays, row_bytes, strict=True))
@@ -83,12 +83,12 @@ class Slices:
     """The values of one all-reduce. Several threads may average different chunks at once.
 
     Attributes:
-        chunks: by owner.
-        part_bits: by member, without those that listen.
-        early: the members whose parts travel with their headers if they propose the group there.
+        chunks: the chunks of each slice, by the peer id of the member that averages it.
+        part_bits: the bits for each parameter that each member sends. Listeners send nothing, and are left out.
+        early: the members whose parts are small enough to travel with their headers, in a standing group.
         stripes: those of this peer's message that the group averages. None: all.
         tasks: for the quantized pieces of this peer's slice, by their first row.
-        factors: that these tasks have returned.
+        factors: the rescaling factors that these tasks have returned.
     """
 
     def __init__(self, cut: _Cut, owners: Sequence[str], own: str, *, robust: str, part_bits: dict[str, int]) -> None:
@@ -112,7 +112,7 @@ class Slices:
 
     @property
     def is_finite(self) -> bool:
-        """Whether the mean of a complete all-reduce is."""
+        """Whether all values of the mean are finite. Read it after the all-reduce is complete."""
         return all(map(has_finite_values, self._answers)) if self.is_small else self._are_chunks_finite
 
     @property
@@ -186,7 +186,7 @@ def _join(pieces: list[memoryview]) -> memoryview:
 class MessageSlicer:
     """Turns this peer's messages into slices, and keeps the residuals of its own.
 
-    A residual is a fraction of one step's update. It is dropped when a round fails or the group changes.
+    A residual is the rounding error of the last mean. It is small, so a failed round or a new group just drops it.
 
     Attributes:
         answer: uint8, the memory that receives the next answer.
@@ -206,7 +206,7 @@ class MessageSlicer:
         self._factors, self._first_row = np.empty(0, np.float32), 0  # of the latest rescaled one
 
     def early_parts(self, sent: Tensor, plan: RoundPlan, members: Sequence[str], *, round: int) -> dict[str, bytes]:
-        """Returns the parts of a small message by owner, as they are if the group agrees on this peer's fragment."""
+        """Returns the parts that travel with the headers, by owner. It assumes that the group will accept `plan`."""
         cut = self._cut_message(sent, plan, plan, len(members), plan.bits, round)
         if plan.is_listening or not cut.is_small:
             return {}
@@ -256,7 +256,7 @@ class MessageSlicer:
         return float(sum(self._factors.tolist()) / len(self._factors))
 
     def name_common_reference(self, agreed: RoundPlan) -> RoundPlan:
-        """Gives the mean of the whole swarm a reference id, if the answer holds all its parameters themselves."""
+        """Makes the swarm's mean the common reference, if the answer holds all weights and not differences."""
         layout = self._layout
         if agreed.kind not in ("weights", "exact") or agreed.num_stripes < layout.num_stripes:
             return agreed
@@ -308,5 +308,5 @@ class MessageSlicer:
 
 
 def _owners(members: Sequence[str], plan: RoundPlan) -> Sequence[str]:
-    """In a lasting group, each member keeps the rows of its residual."""
+    """Returns the members in the order of their slices. A lasting group keeps its order, so residuals stay valid."""
     return sorted(members) if plan.is_lasting else members

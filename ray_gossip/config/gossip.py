@@ -34,34 +34,35 @@ class GossipConfig(Section):
     meaning: ClassVar[Meaning] = Meaning(shared=True, changeable=True)
 
     group_size: Annotated[Peers, _OPTION] = 16
-    """Peers that average together in a round (M of N). Lower it to 4 or 8 if peers fail often. With 1, peers average
-    only in the final round."""
+    """The most peers that average together in a round. Lower it to 4 or 8 for more than 16 peers, or if peers fail
+    often. With 1, peers average only at the end of training."""
     min_group_size: Annotated[int, Meaning(changeable=True, option=True)] = Field(2, ge=2, le=10_000)
     """The smallest group that still averages when groupmates are missing. A complete group always averages. Keep 2:
     with more, the others lose their rounds while a member does not answer."""
     alpha: Annotated[float, Meaning(changeable=True, option=True)] = Field(1.0, gt=0, le=1)
-    """The fraction of the way that a peer moves to its group's mean. Keep 1 unless peers should stay apart: less
-    mixes more slowly, and turns off `rescale` and listening, so rounds keep the pace of the slowest peer."""
+    """The fraction of the way that a peer moves to its group's mean: with 0.25, a weight of 10 and a mean of 6 give 9.
+    Keep 1 unless the peers' models should stay different. A lower value also turns off `rescale`, and rounds then come
+    only as often as the slowest peer's steps."""
     steps: Annotated[Positive | Literal["auto"] | None, _OPTION] = "auto"
-    """Local steps between rounds (H). Fewer learn more from the same samples; more send fewer bytes. auto: every
-    step waits for a round if that reaches a loss sooner, or else a round begins when the previous one has ended; 20
-    with `outer`."""
+    """Local steps between two rounds of averaging. Keep auto: on a fast link every step waits for a round, and on a
+    slow one rounds run in the background, one after the other. With a larger number, the swarm learns less from each
+    sample. Any number turns off compression=auto. With `outer`, auto means 20."""
     seconds: Annotated[Seconds | None, _OPTION] = None
     """Seconds between rounds, instead of `steps`, if the network is the limit. With either key, fast peers do not wait
     for slow ones."""
     schedule: Annotated[Literal["grid", "random", "ring", "all", "local", "hivemind"], _OPTION] = "grid"
-    """How groups are formed. grid: a hypercube; if full, exact after log_M N rounds. random: best when peers come and
-    go. ring: neighbours; mixes slowly. all: one group. local: within a node, see cross_every. hivemind: its
-    matchmaking, for comparison; small groups mix poorly."""
+    """How groups are formed. grid: peers average along the rows, columns and further axes of a grid in turn. random:
+    new groups in each round; best when peers come and go. ring: neighbours; mixes slowly. all: one group. local: within
+    a node, see cross_every. hivemind: hivemind's matchmaking, for comparison; its small groups mix poorly."""
     cross_every: Positive = 4
     """With schedule=local, every n-th round averages across nodes."""
     rescale: Annotated[bool, _PER_PEER] = True
     """Gives the mean of Adam's or Muon's updates the length that they have under DDP, so that DDP's learning rate fits.
     It acts in quantized rounds for which every step waits, and never on SGD or an unknown optimizer."""
     normalized_optimizers: Annotated[dict[str, str], _PER_PEER] = Field(default_factory=dict)
-    """Further optimizers for `rescale`, whose step size does not depend on that of the gradient. It maps the name
-    of each class to the share of a weight that a step decays, in keys of its parameter groups, or 0. For example:
-    {Lion: lr * weight_decay}."""
+    """Further optimizers that `rescale` should treat like Adam, because their steps keep their size if all gradients
+    are scaled. Map the name of each class to its weight decay per step, as a formula of the keys of its parameter
+    groups, or 0. For example: {Lion: lr * weight_decay}."""
     average_second_moments: Annotated[bool | None, _PER_PEER] = None
     """Quantized rounds also average Adam's second moments, which adds a fifth to their bytes. Peers with different data
     need that. Unset: only in rounds for which steps wait; set true for such peers on a slow link."""
@@ -78,19 +79,20 @@ class GossipConfig(Section):
     """Tensors to average although they do not train at the start: an EMA, a codebook, layers that are unfrozen later.
     Give their names or those of their modules, in which * matches any text."""
     compression: Literal["auto", "none", "8bit", "4bit", "2bit", "fp16", "int8"] = "auto"
-    """Compresses parameters only. auto: four bits; eight for a rescaled mean on a fast link, and two or fragments on a
-    slow one; none with a number for `steps`, or with seconds, outer, robust, fragments or average_momentum. 8bit, 4bit,
-    2bit: the difference from the group's previous mean. fp16, int8: 16 or 8 bits, also in random groups and with
-    `robust`; they send the difference from the start or the last exact round, so set exact_every for int8."""
+    """The bits that a round sends for each parameter. auto: two to eight, as the link allows, and on a very slow link
+    only a part of the parameters. auto does not compress if `steps` is a number, or with seconds, outer, robust,
+    fragments or average_momentum. none: float32. 8bit, 4bit, 2bit: a fixed number of bits for the difference from the
+    group's previous mean. fp16, int8: 16 or 8 bits, also in random groups and with `robust`. These two send the
+    difference from the start or from the last exact round, which keeps growing, so set exact_every with int8."""
     fragments: Annotated[int, Field(ge=1, le=MAX_FRAGMENTS)] = 1
     """Each round averages 1/n of the state, and the swarm mixes n times more slowly. Use it when rounds take longer
     than the interval. Exact and final rounds send everything."""
     warmup_rounds: Count = 0
     """Rounds over which the interval grows linearly to its full length, if peers drift apart early."""
     exact_every: Count = 0
-    """Every n-th round computes the exact mean of the swarm; 0: never. For compression=int8, or against drift. It sends
-    the uncompressed state log_M N times, and takes no outer step. If N has a prime factor above group_size, it is one
-    all-reduce."""
+    """Every n-th round computes the exact mean of the whole swarm; 0: never. Use it with compression=int8, or if peers
+    drift apart. Such a round sends the uncompressed model once for each axis of the grid, and takes no outer step. If
+    the number of peers has a prime factor above group_size, all peers form one group for it."""
     consensus_target: float | None = Field(None, ge=1e-9, le=1e9)
     """Lengthens the interval up to eight times while the consensus distance, relative to the parameter norm, is far
     below this. Try 0.01 to 0.05 to save bytes late in training."""

@@ -26,7 +26,8 @@ class TrainConfig(Section):
     of them, and all end together. Steps in train.eval_every, optimizer.warmup_steps and tune.* then count the swarm's
     work: one step is one batch for each of swarm.num_peers."""
     steps: Annotated[Positive | None, Meaning(shared=True)] = None
-    """The swarm's work in such steps, instead of epochs."""
+    """The length of the run in steps of the whole swarm, instead of epochs. It equals the number of steps under DDP:
+    with four peers, 100 steps are 400 local steps in all, of which fast peers take more."""
     local_steps: Annotated[Positive | None, Meaning(shared=True)] = 1000
     """Local steps that every peer takes, so the run lasts as long as its slowest peer."""
     loop: Annotated[str | None, Meaning(shared=True)] = None

@@ -43,7 +43,7 @@ def load(config: DataConfig, *, on_progress: OnProgress | None = None) -> Datase
 
 
 def describe(config: DataConfig) -> DataDescription:
-    """Reads no file."""
+    """Returns the shape, scale and classes of CIFAR-10, without reading any file."""
     return DataDescription(in_shape=(3, 32, 32), num_outputs=len(_CLASS_NAMES), class_names=_CLASS_NAMES, scale=_SCALE)
 
 

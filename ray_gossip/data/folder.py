@@ -25,7 +25,7 @@ from ray_gossip.text import format_count
 
 MAX_IMAGES = 20_000_000  # ImageNet-21k has 14 million
 _MAX_LISTED = 10
-_DIGEST_FILES = 256  # whose first bytes are compared between peers, beside the names and sizes of all
+_DIGEST_FILES = 256  # peers compare the first bytes of this many files, and the names and sizes of all
 _DIGEST_BYTES = 2**16
 
 _Numbers = NDArray[np.int64]
@@ -112,7 +112,7 @@ class _Listing:
 
 
 def _hold_out(classes: Sequence[_Numbers], files: FileList, share: float) -> tuple[list[_Numbers], list[_Numbers]]:
-    """Splits each class, and gives both splits an image if it can.
+    """Splits each class into training and test images, with at least one in each if possible.
 
     A file's name seeds its draw, so that it stays in its split when others are added.
     """

@@ -109,7 +109,7 @@ class HostAugmenter:
 
 
 def draw_crop(size: tuple[int, int], min_area: float, generator: random.Random) -> tuple[int, int, int, int]:
-    """Draws a box as RandomResizedCrop does, which only uses torch's global generator."""
+    """Draws a box as RandomResizedCrop does. That class cannot be used, because it takes no generator."""
     for _ in range(_CROP_ATTEMPTS):
         area = math.prod(size) * generator.uniform(min_area, 1)
         ratio = _MAX_RATIO ** generator.uniform(-1, 1)

@@ -19,7 +19,7 @@ from torch import Tensor
 from ray_gossip.errors import DataError, first_line
 
 MAX_PIXELS = 89_000_000  # that are decoded of one image; Pillow warns above that
-_FORMATS = ("JPEG", "PNG", "WEBP", "AVIF", "BMP", "GIF", "TIFF", "PPM", "JPEG2000")  # some others start programs
+_FORMATS = ("JPEG", "PNG", "WEBP", "AVIF", "BMP", "GIF", "TIFF", "PPM", "JPEG2000")  # others may run programs
 _CACHE_ENTRY_BYTES = 300  # beside the pixels
 _IS_STRETCHED = "is_stretched"  # a key of `Image.info`
 _MAX_THREADS = 16
@@ -76,7 +76,7 @@ class TensorImages(Images):
 
 
 class FileList:
-    """Numbered paths, each in the bytes of its name and eight more. A list of strings would take several times that."""
+    """A compact list of paths. Each takes the bytes of its name plus eight, a fraction of a Python string."""
 
     def __init__(self) -> None:
         self._starts = [0]  # the first number of each folder, and the total
@@ -106,7 +106,8 @@ class FileList:
 class FileImages(Images):
     """Decodes files when they are needed.
 
-    It keeps the first that fit into `cache_bytes`. Each epoch reads each image once, so replacing them would not help.
+    It caches images until `cache_bytes` is full, and never evicts one. Each epoch reads each image once, so no image is
+    more worth caching than another.
     """
 
     def __init__(self, files: FileList, size: int, *, cache_bytes: float, eval_crop: float, digest: str) -> None:

@@ -26,7 +26,7 @@ def check_can_mix(config: DataConfig, dataset: Dataset) -> None:
 
 
 def mix_batch(inputs: Tensor, config: DataConfig, seed: tuple[int, ...]) -> tuple[Tensor, float]:
-    """Returns the mixed inputs, and the weight of their own labels. The rest is that of `labels.roll(1, 0)`."""
+    """Returns the mixed inputs, and the weight w of `labels` in the loss. `labels.roll(1, 0)` gets 1 - w."""
     if not config.mixup and not config.cutmix:
         return inputs, 1.0
     random = np.random.default_rng(seed)

@@ -63,7 +63,7 @@ def load(config: DataConfig, *, on_progress: OnProgress | None = None) -> Datase
 
 
 def describe(config: DataConfig) -> DataDescription:
-    """Reads no image. The classes are named by their WordNet ids, or by their numbers if the folder is gone."""
+    """Describes the data without reading images. Class names are WordNet ids, or numbers if the folder is gone."""
     file = data_root(config) / NAME / "wnids.txt"
     wnids = sorted(file.read_text(errors="replace").split()) if os.access(file, os.R_OK) else []
     names = tuple(wnids if len(wnids) == NUM_CLASSES else map(str, range(NUM_CLASSES)))

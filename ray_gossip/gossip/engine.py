@@ -52,9 +52,9 @@ class GossipEngine:
             it gets no shard.
 
     Attributes:
-        is_round_sampled: returns whether somebody will read the sketches of a round.
+        is_round_sampled: returns whether a round will be reported in full, and so needs sketches of the parameters.
         weight_loads: set for a user's loop, which may load weights at any time.
-        first_step: the local step at which `join` has ended. It is another peer's if only that had a saved state.
+        first_step: the local step at which training starts. A peer that takes over a saved model takes its step too.
     """
 
     def __init__(self, config: Config, network: NetworkClient, identity: PeerIdentity, *, data: str = "") -> None:
@@ -74,7 +74,7 @@ class GossipEngine:
         self.notices = network.notices
         self._swarm_settings = identity.swarm_settings
         self._last_roster = Roster()
-        self._confirmed_view: MembershipView | None = None  # from which no other roster can follow
+        self._confirmed_view: MembershipView | None = None  # `roster` is up to date while this is the view
         self._is_external = False
         self._external_records: Future[list[Record]] | None = None
         self._pending_round: PendingRound | None = None
@@ -137,12 +137,12 @@ class GossipEngine:
         return self.network.start_round(request, wait_for_message)
 
     def _complete_round(self, local_step: int, *, discards: bool = False) -> RoundReport:
-        """Waits for the round in flight and applies its result, unless it `discards` that."""
+        """Waits for the round in flight and applies its result. With `discards`, the round counts as failed instead."""
         assert self._pending_round is not None
         pacer, began_at, started = self.pacer, self._pending_round.request.local_step, time.monotonic()
         result = self.network.wait_for_round(self._pending_round)
         pacer.blocked_s += time.monotonic() - started
-        # Not earlier: Ctrl-C in a notebook ends the wait, but the round still reads its message.
+        # Clear it only after the wait: Ctrl-C in a notebook ends the wait, but the round still reads its message.
         self._pending_round = None
         if discards:
             causes = (Cause(Code.WEIGHTS_REPLACED),)
@@ -254,7 +254,7 @@ class GossipEngine:
         """
         if not self._swarm_settings.has_driver or self.peer_index >= self._swarm_settings.num_peers:
             return
-        if self._pending_round is None:  # a round in flight still uses that memory
+        if self._pending_round is None:  # a round in flight keeps its message in the snapshot's memory
             self.snapshot.capture(local_step)
         self._has_waited_for_peers = True
         has_told = False
@@ -284,7 +284,7 @@ class GossipEngine:
         return replace(final, reports=reports)
 
     def _run_final_average(self, local_step: int) -> FinalResult:
-        """Begins again whenever the network process dies, since the others wait for its successor."""
+        """Runs the final average, and repeats it if the network process dies: the others wait for the new process."""
         deadline = time.monotonic() + self.swarm.final_s
         had_others = len(self.network.view.present) > 1
         while True:
@@ -296,7 +296,7 @@ class GossipEngine:
 
     def finish_round(self, local_step: int, *, within_s: float = math.inf) -> list[RoundReport]:
         """Waits for the round in flight and returns its report, or nothing if there is no round or it times out."""
-        if self._take_load():  # such as the best weights, after the last step
+        if self._take_load():  # the loop has loaded weights after its last step, such as its best ones
             return self._restart_averaging(local_step)
         reports = []
         if self._pending_round is not None:
@@ -349,7 +349,7 @@ class GossipEngine:
     def _handle_load_before_step(self, local_step: int) -> list[RoundReport]:
         """Restarts averaging if the loop has loaded weights since the previous step."""
         was_loaded = self._take_load()
-        # A loop that loads for every step trains in that way, as Reptile does. It would lose all its rounds.
+        # Some algorithms, such as Reptile, load weights at every step. Restarting each time would discard all rounds.
         is_new = was_loaded and not self._was_loaded_for_last_step
         self._was_loaded_for_last_step = was_loaded
         reports = self._restart_averaging(local_step) if is_new else []
@@ -360,7 +360,7 @@ class GossipEngine:
         return reports
 
     def _restart_averaging(self, local_step: int) -> list[RoundReport]:
-        """Drops all that stems from the weights which the loop has replaced, including the round in flight."""
+        """Discards the round in flight, the references and the outer momentum, after the loop has replaced weights."""
         reports = [] if self._pending_round is None else [self._complete_round(local_step, discards=True)]
         self.exchange.reset()
         self.snapshot.capture(local_step)

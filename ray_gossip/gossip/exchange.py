@@ -32,7 +32,7 @@ from ray_gossip.training.ranks import RankGroup
 from ray_gossip.training.sharded_state import ShardedState
 from ray_gossip.training.training_state import TrainingState
 
-_RECHECK_ROUNDS = 16  # until a device that was refused is checked again; each further wait is about twice as long
+_RECHECK_ROUNDS = 16  # until a device that had no room for rounds is checked again; later pauses about double
 _ON_CPU = "its rounds compute on the CPU and pause the local steps, because "
 
 _Method = TypeVar("_Method", bound=Callable[..., Any])
@@ -181,7 +181,7 @@ class StateExchange(RankExchange):
         self._snapshot = snapshot
         self._device: torch.device | None = None  # of the model at the latest round
         self._num_rounds = 0
-        self._recheck_at: int | None = None  # a number of rounds, while that device is refused
+        self._recheck_at: int | None = None  # the round in which to try the device again, if it was refused
         self._has_warned_of_copies = False
 
     def start(self, *, is_shared: bool = False) -> None:
@@ -240,7 +240,7 @@ class StateExchange(RankExchange):
         try:
             self._apply(missed, result)
         except OutOfMemoryError as error:
-            # Some rows have the mean and others not. That does the model no harm, but a moved reference is now wrong.
+            # Only some rows have got the mean. The model tolerates that, but a partly updated reference is wrong.
             self._codec.planner.references = {} if common is None else {COMMON: common}
             self._fall_back_to_cpu(error)
 

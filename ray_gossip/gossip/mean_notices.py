@@ -12,9 +12,9 @@ from ray_gossip.link.network_client import NetworkClient
 from ray_gossip.training.mean_reasons import MIN_TENSOR_SIZE, MeanReasons
 from ray_gossip.training.training_state import TrainingState
 
-_OBSERVED_ROUNDS = 64  # of which most must agree before the user is told
-_OBSERVED_STEPS = 256  # in which fewer rounds suffice, or a run with rare rounds would be told last
-_FULL_FACTOR = 0.9  # of the square root of a group's size, which rounds reach where noise dominates
+_OBSERVED_ROUNDS = 64  # a notice describes what the majority of this many rounds did
+_OBSERVED_STEPS = 256  # or of the rounds in this many steps, so that a run with rare rounds hears it early too
+_FULL_FACTOR = 0.9  # times sqrt(group size); a lower rescaling factor means that the peers' updates partly agree
 _SUITS = ", so the learning rate that suits DDP suits this run"
 _AGREEMENT = "; with momentum, steps are shorter than DDP's where a noisy gradient keeps its direction"
 _WEAK_DECAY = (
@@ -32,7 +32,7 @@ class MeanNotices:
         self._network = network
         self._planner = planner
         self._num_rounds = self._num_steps = 0  # since the latest decision
-        self._factors: list[float] = []  # of the rescaled ones, over the square root of their group's size
+        self._factors: list[float] = []  # each rescaled round's factor, divided by sqrt(group size)
         self._told = set[str]()
 
     def record_round(self, report: RoundReport, state: TrainingState) -> None:
@@ -76,7 +76,7 @@ class MeanNotices:
         if reasons.has_tiny_tensors:
             limits.append(f"; tensors of fewer than {MIN_TENSOR_SIZE} values take somewhat shorter steps")
         if statistics.fmean(self._factors) < _FULL_FACTOR or _AGREEMENT in self._told:
-            self._told.add(_AGREEMENT)  # or a run near the threshold would repeat the rest
+            self._told.add(_AGREEMENT)  # keeps the text the same if the factor hovers around the threshold
             limits.append(_AGREEMENT)
         self._tell(text + "".join(limits), case=f"rescaled{limits}")
 
@@ -86,7 +86,7 @@ class MeanNotices:
             self._network.notices.append(Notice.create(text, code=code))
 
     def _report_missing_kernels(self, reason: str, peer_index: int) -> None:
-        """The peers of a node share their kernels, so only the first of them speaks."""
+        """Warns that the CPU kernels are missing. A node's peers share them, so only the first of these peers warns."""
         self._told.add(reason)
         first_by_node = {member.node: member.peer_index for member in reversed(self._network.view.training)}
         if peer_index in first_by_node.values():

@@ -31,14 +31,14 @@ from ray_gossip.training.training_state import TrainingState
 
 WAIT_BUDGET = 0.1  # share of its time that a peer may lose by waiting for late means, with `gossip.steps=auto`
 _MAX_CREDIT = 2.0  # local steps that it may lose beyond that share
-_MIN_PAUSE, _MAX_PAUSE = 16, 1024  # rounds without a wait that has proved too costly
+_MIN_PAUSE, _MAX_PAUSE = 16, 1024  # rounds for which a peer stops waiting after it has exceeded that budget
 _SATURATED = 0.25  # a thread that waits for a core for this share of its time is on a saturated machine
 _SMOOTHING = 0.1  # the weight of the latest round in that share
 
 _ALLREDUCE_WAIT_FACTOR = 2.0  # times the usual all-reduce, because one may hang
 _FIRST_ALLREDUCE_WAIT_S = 5.0  # until the first all-reduce has finished
-_MAX_WAIT_S, _MAX_WAIT_FACTOR = 1.5, 4.0  # for a step's own round: these seconds, or times a usual step and round
-_BRIEF_WORK_S, _FIRST_ROUNDS, _TIMED_EVERY = 0.002, 16, 7  # timing all such rounds would add a quarter to their work
+_MAX_WAIT_S, _MAX_WAIT_FACTOR = 1.5, 4.0  # a step waits for its round at most 1.5 s, or 4 usual steps and rounds
+_BRIEF_WORK_S, _FIRST_ROUNDS, _TIMED_EVERY = 0.002, 16, 7  # time only some brief rounds: timing adds a quarter
 _LATE_AFTER_S = 0.05  # a groupmate that has not arrived by then counts as late
 _POLL_S, _DEVICE_POLL_S = 0.5, 0.001
 
@@ -47,7 +47,7 @@ class Pacer:
     """Times one peer's steps and rounds, follows the swarm's `Pace`, and votes on it.
 
     Attributes:
-        state: is set before `start`.
+        state: the model. The engine sets it before `start`.
         blocked_s: how long the latest round has blocked local steps.
         interval_steps: the local steps between that round and the previous one.
     """
@@ -66,18 +66,18 @@ class Pacer:
         self._step_stopwatch = DeviceStopwatch()
         self._work_stopwatch = DeviceStopwatch()
         self._work_laps_s: list[float] = []
-        self._core_wait_s = 0.0  # of the training thread, when the latest step or work on a round began
+        self._core_wait_s = 0.0  # this thread's total wait for a CPU core, when the latest step or work began
         self._work_began_at = 0.0
-        self._is_timed = True  # the work on the latest round
+        self._is_timed = True  # whether the stopwatch times the encoding and applying of the latest round
 
-        self.blocked_s = self._waited_s = 0.0  # in the second, the step that began the round has waited for it
+        self.blocked_s = self._waited_s = 0.0  # `_waited_s`: the part spent waiting right after the round began
         self.interval_steps: int | None = None
-        self._round_step: int | None = None  # the local step at which it began
+        self._round_step: int | None = None  # the local step at which the latest round began
         self._has_late_groupmates = False
         self._matchmaking_s = deque[float](maxlen=16)
         self._allreduce_s = deque[float](maxlen=16)
 
-        # Of the waits for late means:
+        # The budget of `_wait_if_cheap`:
         self._num_rounds = 0
         self._credit = _MAX_CREDIT
         self._resumes_at, self._pause = 0, _MIN_PAUSE  # in rounds
@@ -85,10 +85,10 @@ class Pacer:
         self._core_wait_sample = time.monotonic(), core_wait_s()
 
         self._voter = PaceVoter()
-        self._vote = self._pace = Pace()  # this peer's, and the swarm's in the latest round
-        self._is_normalized = False  # an optimizer has normalized updates
-        self._averaged_at: int | None = None  # the local step whose round has delivered a whole mean at once
-        self._cpu_sample = time.process_time(), 0  # and the local step
+        self._vote = self._pace = Pace()  # this peer's vote, and the pace of the latest round
+        self._is_normalized = False  # the optimizer normalizes its updates, as Adam does
+        self._averaged_at: int | None = None  # the latest round's step, if it waited and all parameters were averaged
+        self._cpu_sample = time.process_time(), 0  # this process's CPU time and local step at the previous round
 
     def start(self, timer: RoundTimer) -> None:
         """Starts counting intervals, once this peer has joined."""
@@ -129,7 +129,7 @@ class Pacer:
         self._is_normalized = steps.normalizes(parameters)
         # The mean of several updates gains nothing from rescaling, and may overshoot.
         is_single = self._averaged_at == local_step - 1 or self._planner.num_axes > 1
-        # It reads from the device, which only a peer that waits anyway can afford.
+        # `describe_update` waits for the device, so call it only if this step waits for its round anyway.
         update = steps.describe_update(parameters) if self._pace.is_rescaled else None
         return RoundConditions(
             within_s=timer.allreduce_target_s,
@@ -141,7 +141,7 @@ class Pacer:
         )
 
     def wait(self, pending: PendingRound, local_step: int) -> bool:
-        """Waits for the round in flight as long as that pays. Returns whether to complete it now."""
+        """Waits for the round in flight as long as the pace allows. Returns whether the engine should apply it now."""
         timer, staleness = self.timer, local_step - pending.request.local_step
         if timer.is_waiting and not staleness:
             self._waited_s = self._wait_for_own_round(pending)
@@ -200,7 +200,7 @@ class Pacer:
             self._core_wait_s = core_wait_s()
 
     def end_work(self) -> None:
-        waited_s = 0.0  # for a core, which would delay a local step just as much
+        waited_s = 0.0  # waiting for a CPU core is no cost of the round: a local step would wait just as long
         if self._is_timed:
             self._work_stopwatch.stop(self._device)
             waited_s = core_wait_s() - self._core_wait_s
@@ -283,7 +283,7 @@ class Pacer:
     # ---- what this peer asks of the swarm ---------------------------------------------------------------------------
 
     def _agree_on_interval(self, *, has_averaged: bool) -> None:
-        """Chooses this peer's interval, and tells the others if their calls come too often for its work on rounds."""
+        """Chooses this peer's interval, and asks the swarm for rarer rounds if they take too much of its time."""
         own_s, swarm_s = self._network.min_interval_s, self._network.view.min_interval_s
         self.timer.update_auto_interval(has_averaged=has_averaged, min_interval_s=swarm_s)
         if (requested_s := self.timer.min_interval_to_request(own_s=own_s, swarm_s=swarm_s)) != own_s:
@@ -328,6 +328,6 @@ class Pacer:
     def _count_bits(self, result: RoundResult, agreed: RoundPlan) -> float:
         """Returns what an all-reduce has sent for each parameter, in the unit of `Pace.bits`."""
         sent_bits = agreed.bits * (result.fragment_share or 1 / self._gossip.fragments)
-        if self._fixed_bits is None:  # a model of few parameters sends more, in the same time
+        if self._fixed_bits is None:  # a tiny model sends more bits than the pace asks for, at no cost in time
             return min(sent_bits, max(ENOUGH_BITS, self._pace.bits))
         return ENOUGH_BITS * sent_bits * self._gossip.fragments / self._fixed_bits

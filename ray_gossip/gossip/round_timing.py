@@ -12,12 +12,12 @@ from ray_gossip.events.causes import Causes, Code, cause_codes
 from ray_gossip.mixing.pace import auto_interval
 from ray_gossip.protocol.members import MAX_MIN_INTERVAL_S
 
-_MAX_WORK_SHARE = 0.3  # of its time, that others' calls may cost a peer; above WORK_BUDGET, so equals ask for nothing
+_MAX_WORK_SHARE = 0.3  # of a peer's time, for rounds; above WORK_BUDGET, so that only slower peers ask for fewer
 _TOLERANCE = 1.2  # the factor by which a peer's need changes before it tells the whole swarm
-_IDLE_INTERVAL = 16  # local steps
+_IDLE_INTERVAL = 16  # local steps between rounds while they find nobody to average with
 _RECENT_ROUNDS = 16
 MIN_WAIT_S = 1.0  # an RPC can take this long on busy cores, however short the interval is
-QUANTIZED_WAIT_STEPS = 64  # a member that is left out costs its group the reference parameters
+QUANTIZED_WAIT_STEPS = 64  # a long wait, because a group that leaves out a member must rebuild its reference
 _MAX_LAG = 8  # rounds; a peer whose groupmates wait for it is behind by at most the number of the grid's axes
 _SYNCHRONOUS_S = 5.0  # without overlap, the wait for a missing groupmate is this plus one local step
 _RECENT_STEPS = 16  # recent local steps over which the median duration is taken

@@ -25,7 +25,7 @@ from ray_gossip.protocol.messages import AbortMessage, Header, header_to_wire, t
 
 _POLL_S = 0.25  # how often to check for progress
 _VERDICT_S = 0.5  # to exchange verdicts after this peer has given up
-_MIN_WINDOW, _GROUP_WINDOW = 4, 16  # parts whose means have not arrived: for each groupmate, or for all together
+_MIN_WINDOW, _GROUP_WINDOW = 4, 16  # limits on sent parts that await their mean: per groupmate, and in total
 _MIN_DEADLINE_S = 5.0  # a machine may stall for a second or two
 _DEADLINE_FACTOR = 4.0  # times the slowest recent all-reduce
 _MIN_SAMPLES = 3  # all-reduces needed to learn a deadline
@@ -97,7 +97,7 @@ class AllReduce:
 
     @property
     def failures(self) -> dict[str, Cause]:
-        """The causes of a void round, by member. A member that gave up because of another one is not blamed."""
+        """Why the all-reduce has failed, by member. A member that gave up because of another one is not blamed."""
         observed = dict(self._observed_failures)
         trusted = {
             sender: each for sender, each in self._verdicts.items() if observed.get(sender) != Cause(Code.BAD_PART)
@@ -147,12 +147,12 @@ class AllReduce:
                 self._blame(member, Code.LOST)
 
     def _advance(self) -> bool:
-        """Does all that needs no waiting. Returns whether the all-reduce is complete or void."""
+        """Does all work that needs no waiting. Returns whether the all-reduce has completed or failed."""
         for mate in self._mates:
             self._receive(mate)
         if self._observed_failures:
             return True
-        # A listener that gets its mean goes on, and its next header would replace one that this peer has not taken.
+        # Wait for all headers first. A listener that gets its mean early would overwrite its header with the next.
         if len(self._weights) > len(self._mates):
             self._average_ready_chunks()
         self.is_complete = all([self._send_what_is_ready(mate) for mate in self._mates])  # noqa: C419 - to all of them
@@ -250,7 +250,7 @@ class AllReduce:
             self._blame(mate.peer_id, Code.HAD_ENDED)
 
     def _count_moved_bytes(self) -> int:
-        """Moves also the few bytes for which a socket wakes nobody. Packets are no progress, so they go elsewhere."""
+        """Returns the bytes of data moved so far, without packets. It first moves those too few to wake the poller."""
         connections = [mate.connection for mate in self._mates]
         for connection in connections:
             connection.is_busy = True
@@ -269,7 +269,7 @@ class AllReduce:
             self._blame(mate.peer_id, Code.NO_ANSWER)
 
     def _give_up(self) -> None:
-        """Exchanges verdicts with the other members."""
+        """Tells the other members whom this peer blames for the failure, and collects their verdicts."""
         for work in filter(None, [*self._averaging, *(mate.sending for mate in self._mates)]):
             self._poller.wait(work)
         found = self.failures

@@ -24,7 +24,7 @@ from cryptography.exceptions import InvalidTag
 from cryptography.hazmat.primitives.ciphers.aead import AESGCM
 
 KEY_BYTES = 16
-MAX_MESSAGE_BYTES = 2**22  # a chunk is at most half as long, and one row
+MAX_MESSAGE_BYTES = 2**22  # has room for the largest chunk: 2 MB, plus one row of blocks
 _HEAD = struct.Struct("!BI")  # kind, number of encrypted bytes that follow
 _HEAD_BYTES = _HEAD.size
 _TAG_BYTES = 16  # the authentication tag that encryption adds
@@ -77,7 +77,7 @@ class Channel:
         self.on_backlog: Callable[[bool], None] = lambda has_backlog: None
         self._has_backlog = False
         self._partial_head = b""
-        self._partial_message = self._missing = memoryview(b"")  # the second is the end of the first
+        self._partial_message = self._missing = memoryview(b"")  # `_missing` views the part still to be received
         self.bytes_sent = self.bytes_received = 0
         self.is_direct = connection.family != socket.AF_UNIX  # a libp2p stream is a socket to the local daemon
         if self.is_direct:

@@ -15,7 +15,7 @@ from ray_gossip.protocol.messages import Proposal, RoundPlan
 from ray_gossip.protocol.rounds import Rounds
 
 _SLOWER, _SLOWER_S = 1.33, 0.005  # a peer is slow if its steps take this many times the caller's, plus these seconds
-_OVERDUE_STEPS, _OVERDUE_S = 4, 0.2  # any peer listens after a pause of both
+_OVERDUE_STEPS, _OVERDUE_S = 4, 0.2  # any peer listens once it has paused for this many steps and seconds
 
 
 class Listener:
@@ -24,8 +24,8 @@ class Listener:
     The data thread changes it. The event loop also calls `is_able` and `choose_call`, so they read each field once.
 
     Args:
-        memory: uint8, for the answers. Its halves take turns, because the trainer reads the answers that it has taken
-            only when its round has ended, and may be slow in that. When a half is full, the peer no longer listens.
+        memory: uint8, for the answers. New answers go into one half while the trainer may still read the other. When a
+            half is full, the peer stops listening.
     """
 
     def __init__(self, layout: BlockLayout, memory: Tensor, signals: SharedSignals) -> None:

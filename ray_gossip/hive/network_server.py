@@ -97,8 +97,8 @@ def serve(wire: MessageSocket, *, folder: str | None = None) -> None:
     set_os_scheduler_to_sched_batch()
     torch.set_num_threads(1)  # more would spin on the cores that training needs
     keep_freed_memory()
-    CACHE.get()  # or the first round would load the kernels, and its link would seem slow
-    # Or all children of the fork server share its locks, and one that is killed while holding one blocks the others.
+    CACHE.get()  # loads the kernels now; in the first round, that time would make the link seem slow
+    # Get new locks. Those of the fork server are shared, so a process killed while holding one would block all others.
     MPFuture.reset_backend()
     install_fork_hooks()
     silence_hivemind_logs()
@@ -190,7 +190,7 @@ class NetworkServer(Commands):
         self._memory = SharedBuffers(shape.size, len(shape.tensor_sizes), file=memory_file)
         self._signals = SharedSignals(self._memory.signals)
         self._protocol = PeerProtocol(
-            # By the clock, so that it is above the version of this peer's previous network process.
+            # The version is the current time, so that it exceeds that of this peer's previous network process.
             own._replace(addresses=self._addresses, version=time.time_ns() // 10**6),
             self._config,
             num_initial_peers=self._settings.num_peers,

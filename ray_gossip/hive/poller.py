@@ -38,10 +38,10 @@ class Connection:
     channel: Channel
     inbox: Inbox | None = None  # of the latest header
     is_in_use: bool = False  # by an all-reduce
-    is_busy: bool = False  # with a large one, behind which a packet would wait for long
-    packet_bytes: int = 0  # that have arrived
+    is_busy: bool = False  # with a large all-reduce, behind which a packet would wait for long
+    packet_bytes: int = 0  # received as protocol packets, which are no progress of an all-reduce
     has_ended: bool = False
-    verdict: AbortMessage | None = None  # why
+    verdict: AbortMessage | None = None  # why the other peer has given up, if it has said so
 
 
 @dataclass(slots=True, eq=False)
@@ -55,7 +55,7 @@ class Inbox:
 
     @property
     def has_begun(self) -> bool:
-        """Whether the peer takes the group for complete, and so waits for this one."""
+        """Whether the sender has begun the all-reduce, and so waits for this peer."""
         return self.header.proposal is None or bool(self.messages) or self.connection.verdict is not None
 
 

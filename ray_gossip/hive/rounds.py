@@ -44,13 +44,13 @@ from ray_gossip.protocol.messages import Header, Proposal, RoundPlan, header_to_
 from ray_gossip.protocol.peer import PeerProtocol
 from ray_gossip.protocol.rounds import Round, RoundAborted
 
-_SMALL_STATE = 2**21  # elements, whose arithmetic takes milliseconds
+_SMALL_STATE = 2**21  # elements; up to this size, the data thread does the arithmetic itself, in milliseconds
 
 _Result = TypeVar("_Result")
 
 
 class RoundRunner:
-    """Create it in the event loop, and call `serve` in the data thread. Both use the protocol, under its lock.
+    """Runs rounds. Create it in the event loop, and call `serve` in the data thread. Both lock the protocol.
 
     Args:
         match: hivemind's own matchmaking, for `gossip.schedule=hivemind`. It gets this peer's generation and plan.
@@ -119,7 +119,7 @@ class RoundRunner:
         """Runs one round on the message in shared memory. If the outcome is `averaged`, the answer is there too."""
         membership, control, plan = self._membership, self._protocol.consensus_control, request.plan
         if missed := self.listener.take_missed(plan.reference_id):
-            # They move the parameters and the reference alike, so the message stays valid.
+            # The missed means move the parameters and the reference alike, so the encoded difference stays valid.
             plan = plan._replace(reference_id=missed[-1].plan.reference_id)
         sent_before = self._bytes_sent - sum([each.bytes_sent for each in missed])
         norm = self._summary.item(0)  # finite only if the whole state is
@@ -160,10 +160,10 @@ class RoundRunner:
         return result
 
     def _run_stages(self, round: Round, weight: float, result: RoundResult) -> RoundPlan:
-        """Averages in each stage what the previous one has left. Raises RoundAborted if none completes.
+        """Runs each stage on the mean of the previous one. Raises RoundAborted if no stage completes.
 
-        An exact round ends with a stage that fails, and one that spans the grid passes over it. Both keep the completed
-        stages, as their groupmates do: taking them back would move the swarm's mean.
+        If a stage fails, an exact round ends, and a round along all axes goes on with the next stage. Both keep the
+        completed stages, as the groupmates do: undoing them would move the swarm's mean.
         """
         sent, answer, agreed, failures = self._memory.message, self._memory.answer, None, []
         averaged_with = result.group
@@ -305,7 +305,7 @@ class RoundRunner:
     def _allreduce(
         self, slices: Slices, header: Header, proposed_to: Mapping[str, Connection], agreed: RoundPlan | None
     ) -> Causes:
-        """Returns a cause for each outlier. Raises RoundAborted if it does not complete, or its mean is not finite.
+        """Runs an all-reduce, and returns its outliers. Raises RoundAborted if it fails, or its mean is not finite.
 
         Args:
             agreed: None in the final average. That allows any weights, and waits as long as `gossip.allreduce_s`
@@ -382,7 +382,7 @@ class RoundRunner:
         return call if call and self._membership.own.is_training else None
 
     def _listen_to_round(self, call: Proposal) -> None:
-        """A round that does not average leaves nothing to do: the trainer's next one finds out what has changed."""
+        """Takes part in a round without an update. It ignores a failure, which the trainer's next round handles."""
         assert call.plan is not None
         wait_s = max(MIN_WAIT_S, QUANTIZED_WAIT_STEPS * call.plan.step_s)
         round = Round(number=call.stage.round, wait_s=wait_s, plan=call.plan._replace(is_listening=True))
@@ -457,7 +457,7 @@ class RoundRunner:
     # ---- threads --------------------------------------------------------------------------------------------------
 
     def request_heartbeat(self) -> None:
-        """Call it in the event loop. The data thread records the heartbeat, which so shows that both are alive."""
+        """Asks the data thread for a heartbeat. Call it in the event loop, so that a heartbeat needs both threads."""
         os.eventfd_write(self._heartbeat_event, 1)
 
     def _record_heartbeat(self) -> None:
@@ -476,7 +476,7 @@ class RoundRunner:
         return self._poller.wait(asyncio.run_coroutine_threadsafe(coroutine, self._loop))
 
     def _compute(self, work: Callable[..., _Result], *arguments: Any) -> _Result:
-        """Runs work that grows with the model. A peer that reads no packets for 10 s is declared dead."""
+        """Runs work in another thread if the model is large: a peer that reads no packets for 10 s counts as dead."""
         if self._layout.size <= _SMALL_STATE:
             return work(*arguments)
         return self._poller.wait(self._poller.threads.submit(work, *arguments))

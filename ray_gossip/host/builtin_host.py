@@ -26,14 +26,14 @@ from ray_gossip.training.device import is_gpu_initialized
 from ray_gossip.training.optimizer import build_optimizer
 from ray_gossip.training.trainer import Trainer, build_model_state, select_shard
 
-_LEDGER_NUMBER = -1  # a user's loop may join with loaders of its own, which count from 0
+_LEDGER_NUMBER = -1  # identifies the built-in loop's data; a user's loop in the same swarm numbers its loaders from 0
 _EXTERNAL_RECORDS_S = 2.0
 _LAST_ROUND_S = 2.0  # a peer that moves to another node waits this long for its round
 _MODEL_UPDATE_S = 2.0  # to apply the final mean and recalibrate BatchNorm
 
 
 class BuiltinLoop:
-    """Creating it loads the data and builds the model on the CPU. `WorkerSpec` describes the arguments.
+    """Hosts the built-in loop. Creating it loads the data and builds the model on the CPU; see `WorkerSpec`.
 
     Raises:
         UserError: the model, the data or the optimizer cannot be built.
@@ -68,7 +68,7 @@ class BuiltinLoop:
             self._notices += load_weights(self._model, config.model.weights)
         self._optimizer = build_optimizer(config.optimizer, self._model)
         self._averaged = build_model_state(config, self._model, self._optimizer[0])
-        self._unevaluated_step: int | None = None  # of the averaged model
+        self._unevaluated_step: int | None = None  # set while the averaged model still awaits its evaluation
         if config.engine == "hivemind" and is_gpu_initialized():
             raise ConfigError(
                 "data.factory or model.factory has used the GPU before engine=hivemind forks: leave all on the CPU"
@@ -149,7 +149,7 @@ class BuiltinLoop:
 
     @property
     def _speaks_for_run(self) -> bool:
-        """A peer without a driver has its own terminal and its own files."""
+        """Whether this peer reports for the whole run: the driver's first peer, or any peer without a driver."""
         return not self._session.is_supervised or self._session.peer_index == 0
 
     def _restore_state(self) -> LoopCheckpointState:
@@ -190,7 +190,7 @@ class BuiltinLoop:
         return records
 
     def _checkpoint_on_stop(self) -> None:
-        """Saves the last checkpoint if the driver wants one, even if the step took longer than it allows a loop."""
+        """Saves the last checkpoint if the driver wants one, even after the deadline that a user's loop has."""
         session, peer = self._session, self._peer
         session.ranks.disconnect()
         with self._trainer.lock.hold():

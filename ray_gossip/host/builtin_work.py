@@ -33,7 +33,7 @@ class BuiltinWork:
         self.last_step = math.ceil(self.num_steps)
 
     def steps(self) -> Iterator[int]:
-        """Gives the trainer the samples of one step after the other, and yields how many steps are done before each."""
+        """Sets the trainer's samples for each step in turn, and yields the number of steps that are done before it."""
         for step in self._shared_steps() if self._config.train.local_steps is None else self._local_steps():
             self._session.raise_if_stopping(may_save=False)
             self._reshard_if_members_changed()

@@ -38,7 +38,7 @@ class GossipCallback(*lightning_classes("callbacks", "Callback")):  # type: igno
     It reports what the module logs, and adds `gossip/peers`, `gossip/megabytes_sent` and `gossip/rounds_…` to the
     trainer's own loggers.
 
-    With a fine-tuning callback, it also averages the layers that this may unfreeze.
+    If the trainer has a fine-tuning callback, the layers that this callback may unfreeze are averaged from the start.
 
     Args:
         share_work: take the batches of the training's DataLoader from `peer.loader`, so that a fast peer takes over

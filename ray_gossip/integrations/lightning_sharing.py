@@ -19,8 +19,9 @@ if TYPE_CHECKING:
 class WorkSharingCallback(*lightning_classes("callbacks", "Callback")):  # type: ignore[misc]
     """Runs the trainer's epochs on a `TrainerLoader`, and saves and restores the trainer with the run's checkpoints.
 
-    It comes right after `GossipCallback`. The trainer keeps the lengths of an equal share, from which scripts compute
-    their schedules. Each is raised only when a fast peer reaches it.
+    It comes right after `GossipCallback`. Scripts compute their schedules from the trainer's `max_steps` and the length
+    of its epoch, so these keep the values for an equal share of the work. A limit is raised only when a fast peer
+    reaches it.
     """
 
     def __init__(self, trainer_peer: TrainerPeer) -> None:
@@ -68,7 +69,7 @@ class WorkSharingCallback(*lightning_classes("callbacks", "Callback")):  # type:
             checkpoint["ray_gossip"] = position
 
     def on_load_checkpoint(self, trainer: Trainer, pl_module: LightningModule, checkpoint: dict[str, Any]) -> None:
-        """Takes the counters of the trainer's loops out of its checkpoint: they are those of one peer."""
+        """Removes the counters of the trainer's loops from its checkpoint: they describe one peer, not the swarm."""
         if trainer.state.fn == "fit" and (loops := checkpoint.pop("loops", None)) is not None:
             num_epochs = loops["fit_loop"]["epoch_progress"]["current"]["processed"]
             self._own_checkpoint = {"position": checkpoint.get("ray_gossip"), "start": num_epochs}
@@ -82,7 +83,8 @@ class WorkSharingCallback(*lightning_classes("callbacks", "Callback")):  # type:
         modules = lightning_classes("core", "LightningModule")
         if not any(type(pl_module).lr_scheduler_step is each.lr_scheduler_step for each in modules):
             refuse_sharing("lr_scheduler_step")
-        if self._max_steps >= 0 and len(trainer.optimizers) > 1:  # it counts the steps of all, in any ratio
+        # Lightning's `max_steps` counts the steps of all optimizers, so the number of batches is unknown.
+        if self._max_steps >= 0 and len(trainer.optimizers) > 1:
             refuse_sharing("max_steps and several optimizers", "set max_epochs instead")
         counts_steps = self._max_steps >= 0 or any(config.interval == "step" for config in configs)
         accumulation_schedulers = lightning_classes("callbacks", "GradientAccumulationScheduler")
@@ -132,7 +134,7 @@ class WorkSharingCallback(*lightning_classes("callbacks", "Callback")):  # type:
         trainer.fit_loop.epoch_loop.max_steps = self._max_steps
         has_all_epochs = loader.epoch + 1 == trainer.max_epochs and batch_idx + 1 >= len(loader)
         if not (has_all_epochs and trainer.is_last_batch) and not 0 <= self._max_steps <= trainer.global_step:
-            trainer.should_stop = True  # a slow peer reaches neither limit; this makes it validate, too
+            trainer.should_stop = True  # a slow peer never reaches max_steps or max_epochs; this also validates
             trainer.fit_loop._data_fetcher.done = True  # in spite of min_steps
 
     def on_train_epoch_end(self, trainer: Trainer, pl_module: LightningModule) -> None:

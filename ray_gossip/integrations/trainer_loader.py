@@ -40,11 +40,12 @@ def refuse_sharing(what: str, fix: str = "leave share_work out, for fixed shards
 
 
 class TrainerLoader:
-    """Stands in for a trainer's DataLoader, whose attributes it has. Its length is that of an equal share.
+    """Stands in for a trainer's DataLoader, and has its attributes. Its length is an equal share of an epoch.
 
-    The trainer takes its batches from `batches`. That never ends, because a trainer must know beforehand which step is
-    the last of an epoch: a callback calls `look_ahead` after each step, and ends the trainer's epoch. Looking ahead
-    only reserves a batch. It is loaded when the trainer asks for it, so the hooks in between have their effect.
+    A trainer must know in advance which step is the last of an epoch, but with shared work that depends on the other
+    peers. So the trainer reads from `batches`, which never ends. After each step, a callback calls `look_ahead`, and
+    ends the trainer's epoch if that has no batch left. `look_ahead` only reserves the next batch. It is loaded when the
+    trainer asks for it, so hooks that run in between can still change the data.
 
     Args:
         accumulate: the batches of one step.
@@ -53,8 +54,8 @@ class TrainerLoader:
         finds_last: set `is_last_batch`.
 
     Attributes:
-        epoch: the one that the trainer is in.
-        next_epoch: that of the next batch. None: the swarm has done its work.
+        epoch: the epoch that the trainer is in.
+        next_epoch: the epoch of the next batch. None: the swarm has done its work.
         total_epochs: the amount of that work, after `begin`.
         is_last_batch: the batch that the trainer has just got is the last of its pass.
 
@@ -152,7 +153,7 @@ class TrainerLoader:
 
     @property
     def epochs_done(self) -> float:
-        """The swarm's progress, held within the trainer's epoch."""
+        """The swarm's progress in epochs, clamped to the epoch that the trainer is in."""
         end = min(self.epoch + 1, max(self.total_epochs, self.epoch))
         done = (self._peer.swarm_progress or 0) * self.total_epochs
         return min(max(done, self.epoch), end) if self.next_epoch == self.epoch else end

@@ -203,7 +203,7 @@ class _WorkSharingCallback(TrainerCallback):
         return (sys.maxsize, sys.maxsize, *counts, sys.maxsize, max_steps)
 
     def _run_epoch(self, **kwargs: Any) -> None:
-        """The trainer would take a step before it sees that it should stop."""
+        """Runs an epoch only if work is left, because the trainer takes a step before it checks whether to stop."""
         trainer, loader = self._trainer, self._loader
         if loader.next_epoch is not None:
             if hasattr(loader.dataset, "set_epoch"):  # as accelerate's loader does

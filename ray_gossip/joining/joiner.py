@@ -20,7 +20,7 @@ from ray_gossip.training.optimizer_state import reset_optimizer_state
 
 _POLL_S = 0.2  # how often a waiting peer looks at its view
 _FIND_S = 1.0  # how often a peer looks for a swarm that has not begun
-_ROUNDS_AHEAD = 2  # of a joining peer's first round, so that all have heard of it by then
+_ROUNDS_AHEAD = 2  # a joining peer starts this many rounds ahead, so that all members hear of it first
 _LARGE_MB = 100.0  # a model of this size takes noticeable time to download
 _RESTORE_S = 10.0  # how long a diverged peer tries to download a model
 _FORGET_RESTORES_S = 3600.0  # restores are forgotten after this time, or one per week would end a long run

@@ -222,7 +222,7 @@ class Snapshot:
         return split_sparse_tensors(self.live_state.unaveraged_tensors())
 
     def _load_unaveraged_tensors(self, unaveraged: Mapping[str, Tensor]) -> list[str]:
-        """Loads them, and returns warnings."""
+        """Loads another peer's non-averaged tensors, and returns warnings."""
         warnings = []
         if frozen := self.live_state.load_unaveraged_tensors(unaveraged):
             warnings.append(
@@ -235,7 +235,7 @@ class Snapshot:
         return warnings
 
     def _copy_without_training_thread(self) -> tuple[int, Tensor]:
-        """Returns a local step and its state. A step that runs meanwhile leaves each value before or after it."""
+        """Returns a local step and its state. If a step runs meanwhile, the copy may mix old and new values."""
         with self._model_requests.lock:
             if self._is_valid:
                 return self._local_step, self.values.clone()

@@ -24,7 +24,7 @@ class SwarmEntry(NamedTuple):
 
 
 class Commands(Protocol):
-    """`NetworkServer` implements them, and `NetworkClient.call` takes one. Positional arguments are open files."""
+    """The calls that `NetworkClient.call` sends and `NetworkServer` implements. Positional arguments are open files."""
 
     def join_dht(self, key_file: int, *, config: Config, listen: ListenOptions, entry: SwarmEntry) -> PeerIdentity:
         """Joins the DHT. Without `entry.place` it reads the swarm's settings and claims a free index."""

@@ -106,7 +106,7 @@ class NetworkClient:
         self._is_ending = False
         self._view_lock = threading.Lock()
         self._view_taken_at_s = -math.inf
-        self._sender: threading.Thread | None = None  # of the latest round on a device
+        self._sender: threading.Thread | None = None  # waits for the device to write a message, then starts the round
         self._restarts: deque[float] = deque(maxlen=_MAX_RESTARTS)
         self._fatal_error = ""  # the reason why restarts have stopped
 

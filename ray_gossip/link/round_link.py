@@ -38,7 +38,7 @@ class RoundRequest(NamedTuple):
 
 
 class ViewUpdate(NamedTuple):
-    """The members that the network process knows. They also come with results, which overtake the socket."""
+    """The members that the network process knows. Results carry it too, because they can overtake the socket."""
 
     taken_at_s: float
     members: tuple[Member, ...]
@@ -86,7 +86,7 @@ class RoundLink:
         os.eventfd_write(self.result_event, 1)
 
     def forget_result(self) -> None:
-        """Call it before each round. Until then a result can be read again, so a Ctrl-C cannot lose it."""
+        """Drops the previous result; call it before each round. It is kept until then, so Ctrl-C cannot lose it."""
         self._answered_round[0] = -1
         if self._poll.poll(0):
             os.eventfd_read(self.result_event)

@@ -81,7 +81,7 @@ class SharedSignals:
         self._values[_SignalIndex.RUNNING_STEP_NS] = int((usual_step_s - core_wait_s) * 1e9)
 
     def record_activity(self, *, for_s: float = 0.0) -> None:
-        """Records that the trainer attends to a round, now and for at most `for_s`. That does not make it busy."""
+        """Records that the trainer works on a round for up to `for_s`, so that groupmates keep waiting for it."""
         self._values[_SignalIndex.ACTIVE_NS] = time.monotonic_ns() + int(for_s * 1e9)
 
     def record_round_start(self, round: int) -> None:
@@ -138,7 +138,7 @@ class SharedSignals:
 
     @property
     def trainer_busy_duration_s(self) -> float:
-        """The same if the trainer is busy, for example with evaluation. Otherwise 0."""
+        """The trainer's pause if that is long enough to count as busy, as in an evaluation. Otherwise 0."""
         pause_s = self.trainer_pause_s
         return pause_s if pause_s > _BUSY_S and pause_s > _BUSY_STEPS * self.usual_step_s else 0.0
 

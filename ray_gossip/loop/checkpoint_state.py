@@ -271,7 +271,7 @@ def load_positions(resumed: ResumeSource) -> list[Sequence[Mapping[str, Any]]]:
 
 
 def saved_positions(state: Mapping[str, Any]) -> list[Mapping[str, Any]]:
-    """The built-in loop of earlier versions has stored its one position under another key."""
+    """Returns the loaders' positions in a saved state. Older checkpoints of the built-in loop use another key."""
     return list(state.get("samplers", [state["sampler"]] if state.get("sampler") else []))
 
 

@@ -37,14 +37,14 @@ class Invitations:
         self._has_sent = False
 
     def send(self, identity: PeerIdentity) -> None:
-        """Sends the address of the first peer to the others. Does nothing in those."""
+        """Sends the address of the first peer to the others. In any other peer, it does nothing."""
         secret = identity.secret.to_hex() if identity.secret is not None and self._sends_secret else None
         self._publish_once_if_first_peer(
             {"settings": asdict(identity.swarm_settings), "multiaddrs": identity.multiaddrs, "secret": secret}
         )
 
     def cancel(self, reason: str) -> None:
-        """Tells the others that the first peer has failed, unless it has invited them. Does nothing in those."""
+        """Tells the others that the first peer has failed, unless it has invited them. Only the first peer acts."""
         self._publish_once_if_first_peer({"error": reason})
 
     def receive(self) -> Invitation:

@@ -98,9 +98,9 @@ def join(
         secret_file: a file with the swarm's secret, needed to join peers of another machine or user. The first peer
             prints its path. None: use RAY_GOSSIP_SECRET_FILE or RAY_GOSSIP_SECRET, look the secret up by the address,
             or create one for a new swarm.
-        resumed: the result of `peer.state_dict()` to resume from. A peer that joins a running swarm still takes over
-            the swarm's model. Initial peers without one take over that of a peer with one.
-            Every rank passes the same state.
+        resumed: the result of `peer.state_dict()` to resume from; every rank passes the same. If only some initial
+            peers pass a state, the others download their model. A peer that joins a running swarm always takes the
+            swarm's model.
         process_group: the ranks that form this peer, which must average their gradients among themselves. None: the
             group of a DDP or sharded model, or else this process alone. Only rank 0 uses the addresses.
 
@@ -238,7 +238,7 @@ def start_swarm(
 ) -> int:
     """Starts a swarm with the other initial peers, or resumes one from their saved models. Returns the local step."""
     outer = wrapper or engine  # engine=hivemind wraps the gossip engine
-    # Its untrained model would undo some of the others' training.
+    # A peer that is late for the start downloads the model, because its untrained one would set the others back.
     if saved.user_state is None and engine.joiner.has_swarm_already_started():
         local_step = outer.join_running_swarm()
         text = f"the other peers started without it, so it continues from their model at local step {local_step}"
@@ -255,7 +255,7 @@ def start_swarm(
 
 @contextlib.contextmanager
 def _watching_user_loop(peer: LoopPeer, optimizer: Optimizer | None) -> Iterator[None]:
-    """Surrounds the entry into a swarm with the hooks that an unknown loop needs."""
+    """Installs the hooks that watch a user's optimizers and weight loads, around the peer's entry into the swarm."""
     for name in ("step", "saw", "report", "checkpoint"):  # a compiled training step may call them
         setattr(peer, name, torch.compiler.disable(getattr(peer, name)))  # not as decorators: it imports the compiler
     observe_other_optimizers(peer, optimizer, LoopPeer.record_optimizer_step)
@@ -320,7 +320,7 @@ def _join_driver_swarm(
 
 
 def connect_session(session: Session, averaged: ModelState, *, data: str = "") -> SwarmClient | None:
-    """Returns None in the other ranks than 0."""
+    """Returns the client through which rank 0 talks to the swarm, or None in the other ranks."""
     if session.network is None:
         return None
     return SwarmClient(session.config, session.network, averaged, session=session, node=session.node, data=data)

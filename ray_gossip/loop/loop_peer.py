@@ -89,7 +89,7 @@ class LoopPeer:
         self._ranks = state.ranks
         self._checkpoint_state = saved
         saved.gather = state.copy_to_host if state.is_sharded else None
-        self._all_ranks_save = False  # as far as is known
+        self._all_ranks_save = False  # all ranks are known to call `checkpoint` and `state_dict`
         self._optimizer = optimizer
         self._session = session
         self._seed = seed
@@ -112,9 +112,10 @@ class LoopPeer:
         self._reported_step = self._reported_samples = 0
         self._reported_work: SampleCounts | None = None
         self._followers: list[ScheduleFollower] = []
-        self._work_loops: list[PeerLoader] = []  # over a loader's `epochs` or `steps`, that are open
-        self._num_peers = 1  # at its start
-        self._late_join_step: int | None = None  # at which it joined a running swarm, until a scheduler is checked
+        self._work_loops: list[PeerLoader] = []  # the loaders whose `epochs` or `steps` the loop is inside
+        self._num_peers = 1  # the size of the swarm when this peer started
+        # Set if it joined a running swarm, until its first step checks the scheduler.
+        self._late_join_step: int | None = None
         self.peer_index, self.multiaddrs = self.call_on_rank_zero(self._attach_engine)
         self._uneven_inputs = UnevenInputs(
             ddp_models if self._ranks.size > 1 else (), self._ranks, catch_up=self._sync_ranks_after_uneven_steps
@@ -142,7 +143,7 @@ class LoopPeer:
 
     @property
     def samples(self) -> int:
-        """Samples so far: those passed to `step` and `saw`, or else those that its loaders and samplers yielded."""
+        """The number of samples passed to `step` and `saw` so far, or else yielded by the loaders and samplers."""
         if self._ranks.size == 1 and self.swarm_client is not None:
             return self._samples_seen or self.swarm_client.status().num_sampled
         return self._samples_seen or self.status.num_sampled  # the same in all ranks
@@ -166,17 +167,17 @@ class LoopPeer:
 
     @property
     def sample_counts(self) -> SampleCounts | None:
-        """The shared work, for a driver. Internal."""
+        """The numbers of asked, done and skipped samples, for the driver. None unless the peers share their work."""
         return self.swarm_client.work.counts if self.has_begun and self.swarm_client is not None else None
 
     @property
     def swarm_step(self) -> int | None:
-        """That work in swarm steps. Internal."""
+        """How many steps the swarm has taken, counted from the samples that it has trained on."""
         client = self.swarm_client
         return client.work.swarm_step(self._num_peers) if self.has_begun and client is not None else None
 
     def begin_at(self, local_step: int, *, num_peers: int = 1, is_first_start: bool = False, **work: Any) -> None:
-        """Starts counting at this local step. `join` calls it when the peer has entered the swarm.
+        """Starts counting at this local step. Scripts do not call it: `join` does, once the peer is in the swarm.
 
         Args:
             num_peers: the number of peers that it starts with.
@@ -199,7 +200,7 @@ class LoopPeer:
         self.has_begun = True
 
     def watch_weight_loads(self) -> None:
-        """Makes the engine notice from now on when the loop loads weights. Internal."""
+        """Makes the engine notice from now on when the loop loads weights."""
         sharded = self._state if isinstance(self._state, ShardedState) else None
         if self.swarm_client is not None or sharded is not None:
             self._weight_loads = WeightLoads(self.averaged, self._optimizer, sharded)
@@ -207,10 +208,11 @@ class LoopPeer:
             self.swarm_client.gossip_engine.weight_loads = self._weight_loads
 
     def step(self, *, samples: int | None = None) -> list[RoundReport]:
-        """Counts a local step. Call it once after each batch, even if several optimizers step.
+        """Counts a local step, and averages with other peers if a round is due.
 
-        It usually returns at once. When a round is due, it copies the parameters; when a round has ended, it applies
-        the result. It may wait for a round that is in flight.
+        Call it after `optimizer.step()`, unless you passed the optimizer to `join`. If several optimizers step on one
+        batch, call it once after the last. On a fast link it waits for its round. On a slow link the round runs in the
+        background, and a later call applies the result.
 
         Args:
             samples: the size of this process's batch, for `gossip.weight_by_samples` and the driver's figures. None:
@@ -230,7 +232,10 @@ class LoopPeer:
         return self._advance_step()
 
     def saw(self, samples: int) -> None:
-        """Counts samples of this process toward the next step, for a loop whose optimizer counts the steps."""
+        """Counts a batch of this many samples toward the next step. Call it before `optimizer.step()`.
+
+        It replaces `step(samples=...)` if you passed the optimizer to `join`. You need neither with `loader`.
+        """
         if samples < 0:
             raise UserError(f"{samples} samples: a batch has 0 or more")
         self._counts_samples = True
@@ -255,15 +260,16 @@ class LoopPeer:
         creates them in the same order in every peer.
 
         Args:
-            batch_size: of this process. Every batch is full.
+            batch_size: the samples in one batch of this process. Every batch is full.
             shuffle: use a new order in each epoch, determined by the swarm's `seed` and by `generator`. Each loader
                 has its own orders.
-            drop_last: drop the samples of an epoch that do not fill a step. Otherwise its first samples fill that up.
+            drop_last: drop the last step of an epoch if too few samples are left for it. By default, the first samples
+                of the epoch fill it up.
             accumulate: the number of batches for each optimizer step.
             weights: a number for each sample. An epoch then draws `len(dataset)` samples with replacement, as
                 `WeightedRandomSampler` does.
             sort_key: maps an index to a value, such as the sample's length. Batches then hold similar samples.
-            device: move the batches there.
+            device: the device to which each batch is moved.
             options: other arguments of `DataLoader`, such as `num_workers` and `collate_fn`.
 
         Raises:
@@ -304,7 +310,8 @@ class LoopPeer:
     ) -> EvalLoader:
         """Returns a DataLoader for evaluation: every n-th sample for each of n live peers, in order.
 
-        It advances neither the progress nor the position. Each batch shows that the loop does not hang.
+        Its batches do not count as training. They do count as signs of life, so a long evaluation is not taken for a
+        hang.
 
         Raises:
             UserError: an argument is invalid.
@@ -343,9 +350,10 @@ class LoopPeer:
     def follow_progress(self, scheduler: LRScheduler, *, total_steps: float | None = None) -> ScheduleFollower:
         """Makes a scheduler follow the swarm: `scheduler = peer.follow_progress(scheduler)`.
 
-        The schedule spans the work of the next `epochs(n)` or `steps(n)`, however many steps this peer takes. So a peer
-        that is slow, joins late or resumes has the learning rate of the others, and the scheduler need not be saved.
-        Without such work it follows `local_step`, or the loop's calls of `step` if they are rarer.
+        The schedule is stretched over the next `loader.epochs(n)` or `loader.steps(n)`, however many steps this peer
+        takes. So a peer that is slow, joins late or resumes has the learning rate of the others, and the scheduler need
+        not be saved. In a loop without these calls, the schedule advances at each local step, or at each call of
+        `scheduler.step()` if the loop makes these less often.
 
         Args:
             total_steps: the number of the scheduler's steps that span the training, such as the number of epochs for
@@ -428,7 +436,7 @@ class LoopPeer:
         return state
 
     def _run_save_action(self, method: str, action: Callable[[], None]) -> None:
-        """Runs an action that may copy the model. Of a sharded one, rank 0 runs it while the others send shards."""
+        """Runs an action that may copy the model. If that is sharded, rank 0 runs it while the others send shards."""
         if not self._state.is_sharded:
             action()
             return
@@ -440,7 +448,7 @@ class LoopPeer:
         self._ranks.call_on_rank_zero(self.swarm_client, lambda _: action())
 
     def checkpoint_state(self, own: Mapping[str, Any]) -> dict[str, Any]:
-        """Returns `state_dict` for a driver, whose request must not end the loop. Internal.
+        """Returns `state_dict` for a checkpoint of the run. A failure to save must not end the training.
 
         It leaves out an optimizer that cannot be saved, and says so once. If other peers store the model, it holds only
         the counters and the position.
@@ -487,7 +495,7 @@ class LoopPeer:
         return self.status.generation
 
     def start_generation(self, generation: int) -> None:
-        """Declares that the loop has just changed the weights as all peers will, as in a rollback. All ranks call it.
+        """Declares that the loop has replaced its weights, as in a rollback. Call it in every peer and every rank.
 
         From now on this peer averages only with those that have passed the same number, so the earlier weights never
         come back. It waits for the round in flight, which it discards, but not for the other peers to get here.
@@ -567,20 +575,20 @@ class LoopPeer:
         return self.final.outcome if self.final is not None else None
 
     def finish_round(self) -> None:
-        """Applies the round in flight, after the last step. It is the first part of `leave`. Internal."""
+        """Applies the round in flight, after the last step. It is the first part of `leave`."""
         self.has_finished_steps = True
         with self._state.lock.hold():
             self.call_on_rank_zero(lambda client: client.finish_round(self.local_step))
 
     def take_final_average(self) -> None:
-        """Waits for the other peers, and averages with them. It is the second part of `leave`. Internal."""
+        """Waits for the other peers, and averages with them. It is the second part of `leave`."""
         self.call_on_rank_zero(lambda client: client.wait_for_driver_peers(self.local_step))
         with self._state.lock.hold():
             self._state.prepare_final_average()
             self.final = self.call_on_rank_zero(self._run_final_round)
 
     def progress(self) -> Sequence[Progress]:
-        """Returns a record of the steps since the last call, or none if nothing has changed."""
+        """Returns the driver's record of the steps since the last call, if any. Scripts read `swarm_progress`."""
         work = self.sample_counts
         if self.local_step == self._reported_step and work == self._reported_work:
             return []
@@ -607,7 +615,7 @@ class LoopPeer:
         ]
 
     def call_on_rank_zero(self, action: Callable[[SwarmClient], _Result], *, name: str = "") -> _Result:
-        """Runs an action in rank 0, and gives all ranks its result and its changes to the model. Internal."""
+        """Runs an action in rank 0, and gives all ranks its result and its changes to the model."""
         result, self.status = self._ranks.call_on_rank_zero(
             self.swarm_client, lambda client: (action(client), client.status()), name=name
         )
@@ -615,7 +623,7 @@ class LoopPeer:
         self.bytes_sent = self.status.bytes_sent
         return result
 
-    on_speaker = call_on_rank_zero  # its released name
+    on_speaker = call_on_rank_zero  # kept for scripts that call it by this name
 
     def __enter__(self) -> LoopPeer:
         return self
@@ -660,7 +668,7 @@ class LoopPeer:
         )
 
     def _schedule_progress(self, total_steps: float) -> float | None:
-        """A schedule with a step for each epoch follows the loop's passes, so each batch has the rate of its epoch."""
+        """Returns the progress for a schedule. One with a step for each epoch advances only between epochs."""
         in_epochs = self._work_loops[0].progress_in_epochs(total_steps) if self._work_loops else None
         return self.swarm_progress if in_epochs is None else in_epochs
 
@@ -685,7 +693,7 @@ class LoopPeer:
             self.swarm_client.serve_while_waiting(self.local_step)
 
     def notify(self, text: str) -> None:
-        """Tells the user, in rank 0. Internal."""
+        """Shows the user a notice. It does nothing in ranks other than 0."""
         if self.swarm_client is not None:
             self.swarm_client.output.notify(text)
 
@@ -698,7 +706,7 @@ class LoopPeer:
             self._advance_step()
 
     def record_optimizer_step(self, optimizer: Optimizer) -> bool:
-        """Returns whether the step is a new one. Internal."""
+        """Records an optimizer's step. Returns False if torch has already called the hook for the same step."""
         return bool(self._state.optimizer_steps.record(optimizer))
 
     def _advance_step(self) -> list[RoundReport]:

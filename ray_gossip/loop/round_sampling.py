@@ -1,4 +1,4 @@
-"""Keeps a peer's records independent of its number of rounds: it reports a sample of them, and sums up the others.
+"""Limits how much a peer reports: a sample of its rounds in full, and a summary of the others.
 
 Round r is in the sample if the fractional part of r times the golden ratio is below a threshold. These rounds are
 evenly spread, and favor no stage of a periodic schedule. Peers choose the same ones without a message, because their

@@ -107,9 +107,9 @@ class Session:
     # Between the threads of the loop and the worker.
     records: SimpleQueue[Record] = field(default_factory=SimpleQueue)
     flush_requested: threading.Event = field(default_factory=threading.Event)  # `records` should be sent now
-    num_signs_of_life: int = 0  # the loop's records, and its checks whether to stop, as in a wait for other peers
+    num_signs_of_life: int = 0  # grows when the loop reports or checks for a stop; the watchdog reads it
     latest_progress: Progress | None = None
-    num_untimed_blocks: int = 0  # of `no_hang_timeout` that are open
+    num_untimed_blocks: int = 0  # how many `no_hang_timeout` blocks are open
     stopping: threading.Event = field(default_factory=threading.Event)
     is_moving: bool = False  # the loop is to end because the peer moves to another node
     may_finish: threading.Event = field(default_factory=threading.Event)  # all peers are done, or this one is to stop
@@ -359,7 +359,7 @@ def note_sign_of_life() -> None:
 
 
 def check_not_a_shard(call: str, dataset: Any) -> None:
-    """Raises UserError for a result of `shard_of`, of which the peers together would see one n-th."""
+    """Raises UserError for a result of `shard_of`. Splitting it again would leave most of the data unseen."""
     if _current is not None and any(dataset is shard for shard in _current.shards):
         raise UserError(f"{call} splits the data among the peers by itself: leave shard_of(...) out")
 

@@ -16,7 +16,7 @@ from ray_gossip.protocol.members import Roster
 from ray_gossip.system.screen import failsafe_stream
 from ray_gossip.telemetry import Observer, format_peers
 
-_FIRST_ROUNDS, _SAMPLE_S = 32, 1.0  # the detectors see these, and then one complete round in this time
+_FIRST_ROUNDS, _SAMPLE_S = 32, 1.0  # the detectors see the first 32 rounds, then one complete round a second
 _LONE_ROUNDS = 5
 HOW_TO_MEET = "give all but the first one initial_peers, the address that it prints"
 NO_STEPS = (
@@ -66,7 +66,7 @@ class StderrReporter:
         print_notice(notice.text)
 
     def _observe_or_count(self, report: RoundReport) -> None:
-        """Shows the detectors only a sample of the complete rounds, because they take longer than a small round."""
+        """Passes only a sample of the complete rounds to the detectors, which take longer than a small round does."""
         is_usual = report.outcome == "averaged" and not report.causes and self._num_rounds >= _FIRST_ROUNDS
         if is_usual and 0 <= report.wall_time - self._observed_at < _SAMPLE_S:
             self._counted.append(report)

@@ -18,7 +18,10 @@ _observers: WeakKeyDictionary[LoopPeer, list[tuple[int, _Observer]]] = WeakKeyDi
 
 
 def observe_other_optimizers(peer: LoopPeer, joined: Optimizer | None, observer: _Observer) -> None:
-    """Calls `observer` after each step of any optimizer but `joined`, until the peer leaves. It must not hold that."""
+    """Calls `observer` after each step of any optimizer but `joined`, until the peer leaves.
+
+    `observer` must not refer to the peer, or the peer would never be garbage collected.
+    """
     _register_global_optimizer_hook()
     _observers.setdefault(peer, []).append((id(joined), observer))
 

@@ -44,9 +44,9 @@ def choose_bits(budget: float, *, fewest: int) -> tuple[int, float]:
 class BitBudget:
     """Estimates from recent all-reduces how many bits for each parameter fit into a given time.
 
-    Latency and busy cores make an all-reduce slow however little it sends, and fragments would then only slow the
-    mixing. So while it asks for fragments, it also probes with the smallest one, whose duration is that fixed cost. A
-    fragment may always take twice as long.
+    Latency and busy cores give an all-reduce a fixed cost, which smaller fragments cannot save. So while the group
+    sends fragments, it sometimes sends the smallest one as a *probe* that measures this cost. The budget always allows
+    an all-reduce to take twice as long as a probe.
     """
 
     def __init__(self) -> None:
@@ -60,7 +60,7 @@ class BitBudget:
             self._probes_s.append(seconds)
 
     def bits(self, within_s: float, *, turn: int, fewest: int) -> float:
-        """Returns the budget. It is 0 for a probe.
+        """Returns the bits for each parameter that fit into `within_s`, or 0 to ask for a probe.
 
         Args:
             turn: counts the rounds of the group, so that all its members probe in the same ones.

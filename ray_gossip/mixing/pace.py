@@ -42,15 +42,15 @@ def auto_interval(*, step_s: float, work_s: float, core_wait_s: float = 0.0) -> 
 
 
 class PaceChoices(NamedTuple):
-    """The paces among which a swarm chooses, and what each learns."""
+    """The paces among which a swarm chooses, and how many samples each needs to reach a given loss."""
 
     num_peers: int
     num_axes: int  # of its grid
     can_rescale: bool
-    has_fixed_bits: bool  # then four stands for the config's
+    has_fixed_bits: bool  # the config sets the bits, and a pace of four bits stands for that setting
 
     def waiting_paces(self) -> list[Pace]:
-        """On a grid, a rescaled round takes all axes, so a plain round along one may reach a loss sooner."""
+        """Returns the paces at which steps wait. A grid may prefer a plain mean, which takes one axis and not all."""
         rescaled = [Pace(8, True), Pace(4, True), Pace(2, True)] if self.can_rescale else []
         plain = [Pace(4), Pace(2)] if self.num_axes > 1 or not self.can_rescale else []
         return [pace for pace in rescaled + plain if pace.bits == 4 or not self.has_fixed_bits]

@@ -9,11 +9,11 @@ from typing import NamedTuple
 from ray_gossip.mixing.pace import Pace, PaceChoices, auto_interval
 
 _MIN_ROUNDS, _RECENT_ROUNDS = 2, 16
-_MIN_WAITED_ROUNDS = 8  # a vote for waiting holds for that long
+_MIN_WAITED_ROUNDS = 8  # rounds between two decisions while steps wait
 _MIN_MEMORY, _MAX_MEMORY = 64, 4096  # rounds for which a peer remembers that waiting was too costly
 _ROUND_CPU_S = 0.0015  # of the network process, however little it sends
 _WIDTHS = (4, 2)  # the bits for which waits are measured, in one stage
-_HYSTERESIS = 0.8  # of the present choice's wait, because each change of a vote reaches all members
+_HYSTERESIS = 0.8  # discounts the present pace's cost, so that votes rarely change: each change goes to all members
 
 
 class RoundCost(NamedTuple):
@@ -23,7 +23,7 @@ class RoundCost(NamedTuple):
     wait_s: float  # how long the step has waited; for a late mean, how long an all-reduce of one bit would have taken
     step_s: float
     core_wait_s: float  # a part of `step_s`
-    work_s: float  # of the device
+    work_s: float  # the device's time for encoding and applying the round
     machine_s: float  # how long the machine's cores need for a step and a round of all its peers; 0 with a GPU
     slowest_work_s: float  # a lower bound on the `work_s` of the slowest member
     bit_s: float  # the most that a further bit would add to an all-reduce
@@ -40,8 +40,8 @@ class RoundCost(NamedTuple):
 class PaceVoter:
     """Applies the rule of `mixing/pace.py` to this peer's rounds.
 
-    The all-reduce of a late round only bounds the wait from below, because a step that waits also waits for slower
-    groupmates. So the swarm tries it, and waits twice as long for the next try after each that has failed.
+    A round in the background underestimates the cost of waiting, which includes the wait for slower groupmates. So the
+    swarm tries waiting for a few rounds. Each time that proves too costly, the pause before the next try doubles.
 
     Attributes:
         pace: the vote.
@@ -70,7 +70,7 @@ class PaceVoter:
         bit_share = statistics.median_low(each.bit_s for each in self._recent) / cost.busy_s
 
         def extra_share(pace: Pace) -> float:
-            """Waits are too noisy to price eight bits or further stages, because they include slow groupmates."""
+            """Estimates the cost of eight bits and further stages from the link's speed: waits are too noisy."""
             return bit_share * (pace.bits * choices.num_stages(pace) - min(pace.bits, 4))
 
         shares = (
@@ -89,7 +89,7 @@ class PaceVoter:
         self.pace = choices.choose(wait_s, step_s=running_s, work_s=work_s, interval=interval)
 
     def _estimate_from_waits(self, extra_share: float) -> dict[int, float]:
-        """Another width waits as long as this one if latency is the limit, and in proportion if the link's rate is."""
+        """Returns the cost of waiting, by bits. It lies between constant (latency) and proportional (bandwidth)."""
         present = min(self._recent[-1].pace.bits, 4)
         share = statistics.median(each.lost_share(each.wait_s) for each in self._recent)
         share = self._measured[present] = max(0.0, share - extra_share)

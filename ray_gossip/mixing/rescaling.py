@@ -1,4 +1,4 @@
-"""Gives the mean of normalized updates the length that its members have.
+"""Lengthens the mean of Adam-like updates to the typical length of one member's update.
 
 Adam divides by the size of each peer's own noisy gradient. So the mean of M updates is shorter than the update of DDP:
 by up to sqrt(M) where noise dominates, and not at all where the peers agree. No learning rate suits both. So the owner
@@ -23,10 +23,10 @@ from typing import NamedTuple
 import numpy as np
 from numpy.typing import NDArray
 
-# Of torch.optim. The steps of Adagrad and Rprop shrink with their number, which is too low for a rarely used tensor.
+# Classes of torch.optim. Not Adagrad or Rprop: their step size depends on how often this peer has updated a tensor.
 NORMALIZING_OPTIMIZERS = ("Adam", "AdamW", "Adamax", "NAdam", "RAdam", "SparseAdam", "Adafactor", "Muon", "RMSprop")
-MIN_SECOND_MOMENT = 2.0**-110  # in a message, where 0 means that a member has none
-LINEAR = 100  # percent
+MIN_SECOND_MOMENT = 2.0**-110  # a smaller one is sent as this value, because 0 means that a member has none
+LINEAR = 100  # the share s, in percent, of an update that is linear in the gradient, as SGD's is
 PLAIN, UNUSED = 254, 255  # in place of a share: the tensor needs the plain mean; no optimizer has updated it
 
 
@@ -49,7 +49,7 @@ def rescaling_terms(shares_by_member: tuple[bytes, ...]) -> NDArray[np.float32]:
 
 @functools.lru_cache(8)
 def mean_linear_shares(shares_by_member: tuple[bytes, ...]) -> bytes:
-    """Returns the shares of a group's mean, for the next axis of a grid. It has less noise, so `eps` counts more."""
+    """Returns s of a group's mean, for the next axis of a grid. The mean has less noise, so `eps` counts more."""
     normalized, linear = rescaling_terms(shares_by_member).T
     shares = np.rint(LINEAR * linear / (normalized / len(shares_by_member) ** 0.5 + linear)).astype(np.uint8)
     shares[np.min([np.frombuffer(each, np.uint8) for each in shares_by_member], axis=0) == UNUSED] = UNUSED
@@ -57,7 +57,7 @@ def mean_linear_shares(shares_by_member: tuple[bytes, ...]) -> bytes:
 
 
 def mean_decay_factors(updates: list[OptimizerUpdate], num_listeners: int) -> bytes:
-    """Returns the mean of the members that have updated a tensor, as DDP decays one that any rank has used.
+    """Returns each tensor's mean decay over the members that have updated it: DDP decays it if any rank has used it.
 
     A listener has taken no step, so it dilutes the decay.
     """

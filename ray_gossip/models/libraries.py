@@ -96,7 +96,7 @@ def _name_in_library(config: ModelConfig) -> str:
 
 
 def _import_library(config: ModelConfig) -> Any:
-    """Imports only now, because that takes seconds."""
+    """Imports torchvision or timm. That takes seconds, so it is not done at the top of this module."""
     if config.library == "torchvision":
         from torchvision import models
 

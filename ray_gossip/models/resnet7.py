@@ -8,7 +8,7 @@ import torch
 from torch import Tensor, nn
 
 _WIDTHS = (32, 64, 128)
-_LOGIT_SCALE = 0.125  # maxima are large, and would make the first steps diverge
+_LOGIT_SCALE = 0.125  # max-pooled features are large, so unscaled logits would make the first steps diverge
 
 
 class ResNet7(nn.Module):

@@ -49,7 +49,7 @@ class GroupFormation:
         min_size: a group that lacks members needs at least this many.
         deadline: until when to wait for members that are alive.
         excuse: set if this peer cannot take part, so that nobody waits for it.
-        stands: the host sends this peer's first proposal, in a header.
+        stands: the group stands, so the caller sends this peer's first proposal in the header of the all-reduce.
     """
 
     def __init__(
@@ -79,8 +79,8 @@ class GroupFormation:
         self._asked_at: dict[str, float] = {}  # members that have not answered a repeat
         self._absent: dict[str, Cause] = {}
         self._has_changed = not stands  # since this peer last sent its proposal
-        self._is_in_header = stands  # this peer's proposal, and in no packet yet
-        self.stands = stands  # and only the expected headers have arrived
+        self._is_in_header = stands  # this peer's proposal has gone out only in a header, not in packets
+        self.stands = stands  # stays true while only the expected headers arrive
         peer_ids = (self._own.peer_id, *self._groupmates)
         self.scheduled = _make_group(peer_ids, stage)
         self._short_ids = _describe_members(peer_ids)[2]
@@ -117,7 +117,7 @@ class GroupFormation:
         if sender not in self._remaining or self._remaining[sender].layout != self._own.layout:  # `advance` says why
             return
         self._asked_at.pop(sender, None)
-        if proposal.stage < self.stage:  # it is on its way
+        if proposal.stage < self.stage:  # the sender is still at an earlier stage, and will come
             return
         members = set(proposal.members)
         if self.stands and not self.has_ended:

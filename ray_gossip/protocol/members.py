@@ -64,7 +64,7 @@ class Member(NamedTuple):
     generation: Generation = BUILT_GENERATION  # of its weights
     slot: Slot | None = None  # None: its peer index, among as many slots as there are initial peers
     min_interval_s: Annotated[float, Field(ge=0, le=MAX_MIN_INTERVAL_S)] = 0.0  # that its work on rounds requires
-    pace: Pace = Pace()  # its vote
+    pace: Pace = Pace()  # its vote on whether steps wait for their rounds
 
     @property
     def name(self) -> str:

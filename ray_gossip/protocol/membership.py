@@ -42,7 +42,7 @@ from ray_gossip.protocol.tree import tree_neighbours
 
 DEAD_S = 10.0  # of silence; a network process restarts in less
 PING_S = 2.0  # a peer pings its successor if it has not heard from it for this long
-_WATCHED_S = 5.0  # for this long after a round began, its groups watch their members
+_WATCHED_S = 5.0  # for this long after a round began, a peer needs no pings: the round would notice a death
 _MAX_SUCCESSORS = 16
 _MAX_PINGS = 4  # of suspects in one tick, or an overloaded machine would drown in them
 _LATENCY_HALF_LIFE_S = 10.0
@@ -262,7 +262,7 @@ class Membership:
             self._differs_since = min(self._differs_since, self.clock())
 
     def receive_header(self, sender: str, packet: Packet) -> None:
-        """Is like `receive`, but quick if a groupmate tells nothing new, as most do in each round."""
+        """Handles a header like `receive`, with a shortcut for the usual case that it holds no news."""
         if packet.progress == self.progress and packet.digest == self._digest and sender in self._heard_at:
             self._known_rounds[sender] = packet.progress.latest_round
             self._record_sign_of_life(sender)
@@ -325,7 +325,7 @@ class Membership:
         return (member.version, member.status != "alive") > (known.version, known.status != "alive")
 
     def _doubts_death(self, dead: Member, is_repair: bool) -> bool:
-        """Returns whether to check a death first. One that is no news may stem from a partition that has healed."""
+        """Returns whether to verify a reported death. One that comes in a repair may stem from a healed partition."""
         return is_repair or self.clock() - self._heard_at.get(dead.peer_id, -math.inf) < DEAD_S / 2
 
     def _refute(self, claimed: Member, sender: str) -> None:

@@ -99,12 +99,12 @@ class RoundPlan(NamedTuple):
     first_stripe: Annotated[int, Field(ge=0, lt=MAX_FRAGMENTS)]  # of its fragment; 0 if that is everything
     num_stripes: Annotated[int, Field(ge=1, le=MAX_FRAGMENTS)]
     bit_budget: Annotated[float, Field(ge=0, le=32)]  # for each parameter, that it wants for the group's next round
-    step_s: Annotated[float, Field(ge=0, allow_inf_nan=False)] = 0.0  # of its steps
+    step_s: Annotated[float, Field(ge=0, allow_inf_nan=False)] = 0.0  # the duration of the sender's usual step
     allows_listeners: bool = False  # members with much longer steps should listen; see `hive/listening.py`
     is_listening: bool = False  # it sends nothing
     is_sampled: bool = True  # its message holds the norm and a sketch of its parameters
     second_moments: tuple[Count, Count] = (0, 0)  # the range of the parameters whose second moments it sends
-    # If it sends one update without its weight decay, the fields of its `OptimizerUpdate`:
+    # The fields of `OptimizerUpdate`. They are set if the sender asks for the rescaled mean.
     decay_factors: bytes = b""
     linear_shares: bytes = b""
 
@@ -209,7 +209,7 @@ class Header(NamedTuple):
 
     group_id: bytes  # GROUP_ID_BYTES
     weight: float
-    proposal: Packet | None = None  # of a `Proposal` without members, for which the id stands
+    proposal: Packet | None = None  # a `Proposal` without its list of members, which `group_id` identifies
 
 
 class AbortMessage(NamedTuple):

@@ -71,7 +71,7 @@ class Round:
         return self.plan is not None and self.plan.spans_grid
 
     def weight_of(self, samples: float) -> float:
-        """An exact round ignores weights, because its later stages would need those of whole groups."""
+        """Returns this peer's weight in the mean. Exact rounds use 1: later stages lack the weights of whole groups."""
         return 1.0 if self.plan is not None and self.plan.kind == "exact" else samples
 
     @property
@@ -316,9 +316,9 @@ class Rounds:
     def _skip_or_abort(self, round: Round, formation: GroupFormation) -> None:
         """Ends a round without a group, or waits in the swarm's next round if this peer came too late.
 
-        There it calls the others only after a whole interval. Otherwise a peer that is always late would make them run
-        rounds back to back. Without overlap it does not wait, but trains on until it is called. So it does if its
-        message fits only the round for which it was made.
+        In that round it calls the others only after a whole interval. Otherwise a peer that is always late would make
+        them run rounds back to back. Without overlap, or if its message fits only the original round, the peer does not
+        wait, and trains on until it is called.
         """
         later = formation.later_round if round.position == 0 else None
         if later is None:
@@ -393,7 +393,7 @@ class Rounds:
         return self._slots[2:]
 
     def _claim_slot(self, slot: Slot) -> None:
-        """Records this peer's slot once a wave of deaths is over, or the swarm would keep a size from its middle."""
+        """Publishes this peer's slot once a wave of deaths is over, so the swarm does not keep an interim size."""
         is_new = slot != claimed_slot(self._membership.own, num_initial_peers=self._num_initial_peers)
         if is_new and self._membership.clock() >= self._resized_at + DEAD_S:
             self._membership.update(slot=slot)

@@ -52,7 +52,7 @@ def reserved_device(config: Config, *, rank: int = 0) -> torch.device:
     """
     gpus = math.ceil(config.swarm.gpus_per_peer)
     num_ranks = config.processes_per_peer
-    if not gpus or not _accelerator().device_count():  # which asks the driver, and not the GPU
+    if not gpus or not _accelerator().device_count():  # `device_count` also counts a broken GPU
         return CPU
     if not gpu_count():
         raise SwarmError("the GPU of this peer cannot be used: see nvidia-smi on its machine, and the driver's version")
@@ -152,7 +152,7 @@ def set_gpu_random_states(saved: Mapping[str, Any]) -> None:
     """Loads a result of `gpu_random_states`, if this process has as many GPUs of the same kind."""
     states = saved.get(_accelerator_type())
     if states and len(states) == gpu_count():
-        _accelerator().init()  # else a seed that was set before would come later
+        _accelerator().init()  # initialize first, or a seed that torch has deferred would overwrite these states
         _accelerator().set_rng_state_all(states)
 
 

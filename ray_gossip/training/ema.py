@@ -13,7 +13,7 @@ from ray_gossip.errors import ConfigError, first_line
 
 
 class ExponentialMovingAverage:
-    """Follows these tensors of a model. Rounds do not send it: the mean of the peers' EMAs is the EMA of their mean.
+    """Keeps an EMA of a model's tensors. Rounds need not send it: the peers' mean EMA is the EMA of their mean.
 
     Update n has the decay min(decay, (1 + n) / (10 + n)). So the EMA soon forgets where it began: at random weights, or
     at the swarm's model when a peer has joined.

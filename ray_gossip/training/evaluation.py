@@ -90,7 +90,7 @@ class Evaluator:
         self._output_bytes = 0  # of one sample
 
     def batches(self, split: Split, indices: Tensor) -> Iterator[Batch]:
-        """Yields the readable ones of these samples on the device, without augmentation.
+        """Yields these samples in batches on the device, without augmentation, and without unreadable images.
 
         The batches have nearly equal sizes, so that none has the single sample that BatchNorm rejects.
         """
@@ -131,7 +131,7 @@ class Evaluator:
         return EvaluationResult(accuracy=means.pop("accuracy", None), loss=means.pop("loss", math.nan), metrics=means)
 
     def choose_batch_norm_statistics(self, model: nn.Module) -> Statistics:
-        """Recomputes the statistics, and keeps the new ones unless the old ones have a lower loss. Returns which.
+        """Recomputes BatchNorm's statistics, keeps the old or the new ones by their loss, and returns which.
 
         It computes them on augmented samples, as training did, and compares them on plain ones, as the model will get.
         Both are training samples, so that the test split stays unseen.
@@ -185,7 +185,7 @@ class Evaluator:
             )
 
     def _metric_stride(self, num_samples: int) -> int:
-        """`train.metrics` get the outputs of every n-th sample."""
+        """Returns n so that the outputs of every n-th sample fit into the memory limit of `train.metrics`."""
         return max(1, math.ceil(self._output_bytes * num_samples / _MAX_OUTPUT_BYTES))
 
     def _training_loss(self, model: nn.Module, indices: Tensor) -> float:

@@ -125,7 +125,9 @@ class FlatTensors:
 
 
 class JoinedVectors:
-    """Reads and changes ranges of vectors with zeros between them. It holds none of them, since they may be copies.
+    """Presents several vectors as one, with zeros as padding between them.
+
+    Each call takes the vectors anew, because they may be temporary copies that must not be kept alive.
 
     Args:
         begins: the position of each vector.
@@ -167,14 +169,14 @@ class JoinedVectors:
         ]
 
     def _find(self, item: int, own: slice) -> tuple[int, Any]:
-        """Returns the index of a vector with a slice of it, or with None for all of it. Or -1 with zeros."""
+        """Returns a vector's index and a slice of it (None: all of it). For padding, returns -1 and the zeros."""
         if item % 2:
             return -1, self._zeros[own]
         return item // 2, None if own.stop - own.start == self._sizes[item] else own
 
 
 class _Bucket:
-    """Tensors that are copied together. If they are several, the memory of each has no gaps."""
+    """Tensors that are copied together. A tensor with gaps in its memory has a bucket of its own."""
 
     def __init__(self, among: list[Tensor], indices: list[int], *, is_parameter: bool, is_on_host: bool) -> None:
         tensors = [among[index] for index in indices]
@@ -268,7 +270,7 @@ def _in_memory_order(tensor: Tensor) -> Tensor:
 
 
 def _add_remainder(stored: Tensor, remainder: Tensor) -> Tensor:
-    # One that exceeds the weight's last bit is left from a value that the loop has replaced, as pruning does.
+    # Drop a remainder that exceeds the weight's precision: the loop has replaced that weight, as pruning does.
     return remainder.where(remainder.abs() <= stored.abs().mul_(torch.finfo(stored.dtype).eps), 0).add_(stored)
 
 

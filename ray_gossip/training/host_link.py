@@ -27,16 +27,18 @@ class HostLinkError(Exception):
 class MemoryCheck:
     """Decides whether a device has room for rounds beside training. Use it between two steps.
 
-    After a refusal, the next check counts only the peaks since then, so that an early one, such as that of cuDNN's
-    search, does not count for ever. It leaves torch's own record of the peak as it is, since a loop may report that.
+    After a refusal, the next check ignores earlier peaks of memory. Otherwise a single peak, such as cuDNN's search for
+    an algorithm, would keep rounds off the device for ever. It does not reset torch's peak statistics, because the
+    user's loop may report them.
 
     Attributes:
-        needed_bytes: by how much the latest request raises the most that torch has needed.
+        needed_bytes: how much the latest request would add to the peak memory of training.
     """
 
     def __init__(self) -> None:
         self.needed_bytes = 0
-        self._released_bytes: dict[torch.device, int] = {}  # by the allocator, until the latest refusal
+        # The allocator's total of released memory, at the latest refusal.
+        self._released_bytes: dict[torch.device, int] = {}
 
     def require(self, device: torch.device, *, lasting_bytes: int, passing_bytes: int) -> None:
         """Raises HostLinkError unless the device has this memory.
@@ -194,7 +196,7 @@ def _idle_private_bytes(module: Any, index: int) -> int:
 
 
 def _has_native_allocator(module: Any) -> bool:
-    """Another one, such as cudaMallocAsync, neither lists its segments nor counts what it releases."""
+    """Returns whether torch's own allocator is in use. Others, such as cudaMallocAsync, lack the statistics."""
     return not hasattr(module, "get_allocator_backend") or module.get_allocator_backend() == "native"
 
 
@@ -207,7 +209,7 @@ def _bytes(tensor: Tensor) -> Tensor:
 
 
 def _unpin(device: torch.device, memory: Tensor, addresses: set[int], pid: int) -> None:
-    """Keeps `memory` mapped until then, or CUDA would take later memory at its address for pinned."""
+    """Unpins memory. It must stay mapped until now, or CUDA would take new memory at its address for pinned."""
     module: Any = torch.get_device_module(device)
     if addresses and pid == os.getpid():  # a forked child has no access to the device
         with module.device(device):

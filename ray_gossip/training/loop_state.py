@@ -118,10 +118,11 @@ class LoopState:
         self.own_optimizer = optimizer
         self._has_optimizer_modes = has_train_and_eval_modes(optimizer)
         self.optimizer_steps = OptimizerSteps()  # the creator makes optimizers report to it
-        self._changed_moments: tuple[tuple[int, str], ...] = ()  # until the other ranks have them
+        # Changed by a round, and not yet sent to the other ranks.
+        self._changed_moments: tuple[tuple[int, str], ...] = ()
         self.lock = FairLock()  # of the built-in loop, whose state other threads read between its steps
         self._num_counted = 0
-        self._has_taken_rest = False  # until the other ranks have it
+        self._has_taken_rest = False  # another peer's unaveraged tensors were loaded, and the other ranks lack them
         self.ranks.on_notification = self._broadcast_averaged_tensors
 
     @property
@@ -221,7 +222,7 @@ class LoopState:
         with self._following_maxima(span), self._second_moments(span, write=True) as groups:
             for pieces in groups:
                 target, corrections = pieces.select(mean), pieces.bias_corrections()
-                # Adding keeps what rounding and later steps have left out, but alone it could end below zero.
+                # Add the change instead of assigning the mean, which keeps later steps. That sum may fall below zero.
                 moved = (target - pieces.select(sent)).mul_(corrections).add_(torch.cat(pieces.values))
                 torch.maximum(moved, target.mul_(corrections.div_(2)), out=moved)
                 torch._foreach_copy_(pieces.values, pieces.split(moved))
@@ -280,7 +281,7 @@ class LoopState:
         return position
 
     def _second_moment_of(self, position: int, field: str) -> Tensor:
-        """Returns a stand-in if this rank has none, because it must take part in the same transfers as rank 0."""
+        """Returns a second moment, or a stand-in if this rank has none: it must join all transfers of rank 0."""
         parameters = self.averaged.checked_parameters
         found = self.optimizer_steps.second_moment(parameters, position)
         return torch.zeros_like(parameters[position]) if found is None else getattr(found, field)
@@ -352,7 +353,10 @@ class LoopState:
             self._load_unaveraged_in_this_rank(rest)
 
     def _broadcast_optimizer_state(self, source: int) -> None:
-        """A state that cannot be sent, such as a sharded one, stays in each rank unless `source` has reset its own."""
+        """Sends the optimizer's state of rank `source` to the others.
+
+        If it cannot be sent, as when it is sharded, each rank keeps its own, unless `source` has reset its state.
+        """
         optimizer = self.own_optimizer
         is_source = self.ranks.rank == source
         description, tensors = "", list[Tensor]()

@@ -10,7 +10,7 @@ from ray_gossip.training.training_state import TrainingState
 
 MIN_TENSOR_SIZE = 8  # the length of fewer values is too noisy to rescale them fully
 _MAX_NAMES = 3
-_MIN_BETA2 = 0.999  # below it, a peer's own gradients skew a second moment before its next turn in a round
+_MIN_BETA2 = 0.999  # with a lower beta2, the peers' second moments drift apart faster than rounds average them
 _UNSEEN = (
     "no optimizer's step has updated them in this peer: another peer may train them, but a step in a CUDA graph or "
     "without an optimizer gets the plain mean"
@@ -18,12 +18,12 @@ _UNSEEN = (
 
 
 class MeanReasons:
-    """Looks at the trainable parameters in the latest local steps.
+    """Sorts the trainable parameters by the mean that they get, judging by the latest local steps.
 
     Attributes:
-        rescaled, linear: the indices of those that rounds can rescale, and of those that the plain mean suits.
-        plain: the others, by the reason.
-        weakly_decayed: those with weight decay in their gradient, which some steps have skipped.
+        rescaled, linear: the indices of the parameters that rounds can rescale, and of those that need no rescaling.
+        plain: the indices of the other parameters, by the reason why they get the plain mean.
+        weakly_decayed: the parameters that miss their weight decay in the steps in which they have no gradient.
         with_own_divisors: the names of rescaled optimizers whose second moments differ if the peers' data do.
     """
 
@@ -48,7 +48,7 @@ class MeanReasons:
             moment = steps.second_moment(parameters, index)
             if group.is_normalized and moment is None:
                 self.with_own_divisors.add(group.name)
-            elif moment is not None:  # a young one has as short a memory as one with a low beta2
+            elif moment is not None:  # early in a run, a second moment changes as fast as with a low beta2
                 when = f"at beta2 below {_MIN_BETA2}" if moment.beta2 < _MIN_BETA2 else "early in a run"
                 self.with_own_divisors.add(f"{group.name} {when}")
 

@@ -24,7 +24,7 @@ _NEEDS_SCALE = "the images are uint8: pass scale=ray_gossip.data.Scale(mean=...,
 def check_model(
     config: Config, dataset: Dataset, model: nn.Module, criterion: Criterion, evaluator: Evaluator
 ) -> list[str]:
-    """Returns notices.
+    """Tries the model, the loss and the metrics on a few samples, and returns notices for the user.
 
     Raises:
         ConfigError: the model, the loss, the metrics and the data set do not fit together.

@@ -178,7 +178,7 @@ class ModelState:
         return self._flat.read_tensor(tensor)
 
     def drop_remainders(self) -> None:
-        """Call it when the parameters are replaced."""
+        """Drops the float32 remainders of bfloat16 parameters. Call it when the parameters are replaced."""
         self._flat.drop_remainders()
 
     def flat_tensors(self) -> FlatTensors:

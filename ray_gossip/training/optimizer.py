@@ -41,7 +41,7 @@ def avoid_dynamo_import() -> None:
 
 
 def exclude_from_compilation(hook: Callable[..., Any]) -> Callable[..., Any]:
-    """Keeps torch.compile out of an optimizer's hook. Only after `avoid_dynamo_import` is the compiler not imported."""
+    """Keeps torch.compile from tracing an optimizer's hook, if this process has imported the compiler."""
     return torch.compiler.disable(hook) if _COMPILER in sys.modules else hook
 
 

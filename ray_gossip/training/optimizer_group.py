@@ -46,7 +46,7 @@ class Divisor(NamedTuple):
     eps: float
     correction: float = 1.0
     power: float = 0.5
-    includes_eps: bool = False  # the values do
+    includes_eps: bool = False  # `values` already contain eps, so the step does not add it
 
 
 class OptimizerGroup:
@@ -56,9 +56,9 @@ class OptimizerGroup:
         declared: the value of `gossip.normalized_optimizers`.
 
     Attributes:
-        is_normalized: the size of its steps does not depend on that of the gradient, as far as `eps` allows.
+        is_normalized: its steps keep their size if all gradients are scaled, as Adam's do with a small `eps`.
         is_linear: the plain mean of its updates is DDP's update.
-        missing_key: of the group, which its declared weight decay names.
+        missing_key: a key that the declared formula of the weight decay names, but the group lacks. Usually empty.
     """
 
     def __init__(self, optimizer: Optimizer, group: Mapping[str, Any], declared: Mapping[str, str]) -> None:
@@ -77,8 +77,8 @@ class OptimizerGroup:
         self.is_normalized = (is_known or self.is_declared) and not self.missing_key
         self.has_second_moments = isinstance(optimizer, _ADAM_KIN) and "betas" in group
         self.options: dict[str, Any] = {}
-        self.stepped_at = -1  # a local step
-        self.num_steps = 0  # in that one
+        self.stepped_at = -1  # the local step in which the group has last stepped
+        self.num_steps = 0  # optimizer steps within that local step
         self.skipped_ids = set[int]()  # of the parameters that had no gradient
         self.ever_skipped_ids = set[int]()
         self.always_skipped_ids = {*self.parameter_ids}
@@ -104,7 +104,7 @@ class OptimizerGroup:
         self.always_skipped_ids &= self.skipped_ids
 
     def decay_factor(self, dtype: torch.dtype) -> float:
-        """Returns by what the latest step has multiplied its parameters. It may wait for the device."""
+        """Returns the factor by which the latest step has decayed the parameters. It may wait for the device."""
         decay = float(bool(self._decay_terms))
         for divides, key in self._decay_terms:
             value = float(self.options[key])
@@ -114,7 +114,7 @@ class OptimizerGroup:
         return factor if dtype.itemsize >= 4 or self.options.get("fused") else _factor_after_rounding(factor, dtype)
 
     def second_moment(self, parameter: Tensor) -> SecondMoment | None:
-        """Returns it only if it has the form of Adam's."""
+        """Returns a parameter's second moment, or None unless the optimizer stores it as Adam does."""
         state = self._state_of(parameter)
         if _is_like(state.get("exp_avg_sq"), parameter) and "step" in state and "betas" in self.options:
             return SecondMoment(
@@ -123,7 +123,7 @@ class OptimizerGroup:
         return None
 
     def divisor(self, parameter: Tensor) -> Divisor | None:
-        """Returns None if the step has no `eps` of a known meaning. It may wait for the device."""
+        """Returns what the step divides by, or None if the role of `eps` is unknown. It may wait for the device."""
         state, eps = self._state_of(parameter), self.options.get("eps")
         if self.torch_name == "Adafactor" and state and eps:
             return Divisor(state.get("row_var", state.get("variance")), eps[0] or torch.finfo(parameter.dtype).eps)
@@ -149,7 +149,7 @@ class OptimizerGroup:
 
 
 def _torch_name(optimizer_class: type) -> str:
-    """Returns the class of torch.optim whose step it takes, or "" if it has a step of its own."""
+    """Returns the name of the torch.optim class whose `step` this class uses, or "" if it has its own."""
     for each in optimizer_class.__mro__:
         if getattr(torch.optim, each.__name__, None) is each:
             return str(each.__name__)
@@ -159,7 +159,7 @@ def _torch_name(optimizer_class: type) -> str:
 
 
 def _inherited_steps(optimizer_class: type) -> list[object]:
-    """torch stores a wrapper of the inherited step in a subclass."""
+    """Returns the `step` of each base class. torch copies one into a subclass, where it looks like an override."""
     return [_unwrap(vars(each).get("step")) for each in optimizer_class.__mro__[1:]]
 
 
@@ -169,7 +169,7 @@ def _unwrap(step: Any) -> Any:
 
 @functools.lru_cache(16)
 def _factor_after_rounding(factor: float, dtype: torch.dtype) -> float:
-    """bfloat16 rounds a usual decay away, and a part of a strong one."""
+    """Returns the mean decay factor that remains after rounding to `dtype`. In bfloat16, a usual decay vanishes."""
     values = torch.linspace(1, 2, 129, dtype=torch.float32, device="cpu")[:-1]
     return float((values * factor).to(dtype).float().sum() / values.sum())
 

@@ -19,9 +19,10 @@ from ray_gossip.system.tensor_memory import is_plain, local_tensor
 from ray_gossip.training.optimizer_group import Divisor, OptimizerGroup, SecondMoment
 from ray_gossip.training.outside_changes import OutsideChanges
 
-# Checks read the parameters and the optimizer's state. A prime meets every phase of what a loop does now and then.
+# Checks read the parameters and the optimizer's state, so after the first updates they run only now and then. The
+# period is a prime, so that it does not always miss what a loop does every n steps.
 _FIRST_CHECKS, _CHECK_EVERY = 32, 61
-_SAMPLE_SIZE = 512  # values of a divisor
+_SAMPLE_SIZE = 512  # values of a tensor's optimizer state from which the share of `eps` is estimated
 _NO_GRADIENT = 1e-30  # a second moment below it belongs to a value that does not train
 
 
@@ -35,14 +36,15 @@ class ParameterStatus(NamedTuple):
 
 
 class _StepHooks:
-    """Runs directly around the steps of an optimizer, so that what other hooks and a closure change is outside."""
+    """Marks where an optimizer's own step begins and ends. Changes by other hooks or a closure count as outside it."""
 
     def __init__(self, optimizer: Optimizer, changes: OutsideChanges) -> None:
         self.has_begun_step = True
-        self.ids_with_gradient = set[int]()  # before a step without a closure, since the step or a hook may drop them
+        # Noted before a step without a closure, because the step or a hook may drop the gradients.
+        self.ids_with_gradient = set[int]()
         self._changes = changes
         self._before = optimizer.register_step_pre_hook(_without_compiler(self._before_step)).id
-        self._after: int | None = None  # torch is calling those hooks now, so they must not change
+        self._after: int | None = None  # registered later, because torch is iterating over its post hooks now
 
     def _before_step(self, optimizer: Optimizer, args: tuple[Any, ...], kwargs: dict[str, Any]) -> Any:
         self.has_begun_step = True
@@ -73,7 +75,7 @@ class _StepHooks:
 
 
 class _Assignment:
-    """Says which of `groups` step each parameter. The last one is its owner."""
+    """Maps each parameter to the optimizer groups that hold it. The group that has stepped last is its owner."""
 
     def __init__(self, parameters: Sequence[Tensor], groups: list[OptimizerGroup]) -> None:
         self.parameters = parameters
@@ -90,7 +92,7 @@ class _Assignment:
 class OptimizerSteps:
     """Records steps as they happen, because a loop may change the rate and drop the gradients before a round begins.
 
-    The methods remember their latest list of parameters by its identity, so do not change such a list.
+    The methods cache their results by the identity of the list of parameters, so do not change that list in place.
     """
 
     def __init__(self) -> None:
@@ -102,7 +104,8 @@ class OptimizerSteps:
         self._local_step = self._num_updates = 0
         self._is_check_due = False
         self._linear_shares: dict[int, int] = {}  # by parameter
-        self._repeated_at: dict[int, int] = {}  # by parameter, a local step
+        # By parameter id: the latest local step in which several optimizer steps updated it.
+        self._repeated_at: dict[int, int] = {}
 
     def declare(self, normalized_optimizers: Mapping[str, str]) -> None:
         """Takes the value of `gossip.normalized_optimizers`."""
@@ -158,7 +161,8 @@ class OptimizerSteps:
                 each for each in holders if each.stepped_at == self._local_step and key not in each.skipped_ids
             ]:
                 shares[index], group = PLAIN, active[-1]
-                if group.num_steps > 1 or (len(active) > 1 and not group.is_declared):  # which may be a wrapper
+                # A declared optimizer may wrap another one, and their two steps then count as one.
+                if group.num_steps > 1 or (len(active) > 1 and not group.is_declared):
                     self._repeated_at[key] = self._local_step
                 elif group.is_normalized:
                     normalized[index] = group
@@ -179,7 +183,7 @@ class OptimizerSteps:
         return OptimizerUpdate(factors.tobytes(), bytes(shares))
 
     def describe_parameters(self, parameters: Sequence[Tensor], *, within_steps: int) -> list[ParameterStatus]:
-        """Returns how they were trained in the latest local steps."""
+        """Returns how each parameter was trained in the last `within_steps` local steps."""
         found, since = [], self._local_step - within_steps
         for key, holders in zip(map(id, parameters), self._assign(parameters).holders, strict=True):
             active = [each for each in holders if each.stepped_at > since and key not in each.always_skipped_ids]
@@ -208,7 +212,7 @@ class OptimizerSteps:
 
 
 def _measure_linear_share(divisor: Divisor | None) -> int:
-    """Returns the share of `eps` in a divisor, in percent. Each value counts as the square of its update does."""
+    """Returns the share of `eps` in a divisor, in percent. Its values are weighted by their squared updates."""
     if divisor is None or not is_plain(values := local_tensor(divisor.values).detach()):
         return 0
     sample = values.reshape(-1)[:: values.numel() // _SAMPLE_SIZE | 1].cpu().double().numpy()
@@ -219,5 +223,5 @@ def _measure_linear_share(divisor: Divisor | None) -> int:
 
 
 def _without_compiler(hook: Callable[..., Any]) -> Any:
-    """torch.compile must not trace a hook, but importing the compiler takes seconds."""
+    """Keeps torch.compile from tracing a hook. It does not import the compiler for that, which takes seconds."""
     return torch.compiler.disable(hook) if "torch._dynamo" in sys.modules else hook

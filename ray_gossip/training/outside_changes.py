@@ -12,16 +12,18 @@ from torch.optim import Optimizer
 
 from ray_gossip.system.tensor_memory import local_tensor
 
-_TOLERANCE = 4e-7  # of a norm. SAM and its kin undo their changes only up to rounding
-_MAX_NORMS = 8  # of a parameter, because a loop may step on after its last round
+_TOLERANCE = 4e-7  # relative to the norm; optimizers such as SAM undo their changes only up to rounding
+_MAX_NORMS = 8  # kept for one parameter; if no round ends the check, they would pile up
 _MIN_CHANGES = 2  # a single one may be a checkpoint that the loop has loaded
 
 
 class OutsideChanges:
-    """Compares norms, because a change through `.data` leaves no other trace. Only `end_check` waits for the device.
+    """Compares each parameter's norm after one optimizer step with its norm before the next.
+
+    Version counters would miss a change through `.data`. Only `end_check` waits for the device.
 
     Attributes:
-        changed_ids: of the parameters that have changed outside their step in several checks.
+        changed_ids: the ids of the parameters that several checks have found changed.
     """
 
     def __init__(self) -> None:
@@ -47,7 +49,7 @@ class OutsideChanges:
         self._measure(self._parameters.get(id(optimizer), ()), is_end=False)
 
     def end_check(self, stepped: Sequence[tuple[Tensor, Optimizer | None]]) -> None:
-        """Takes the parameters that exactly one step has updated, each with its optimizer."""
+        """Updates `changed_ids`. `stepped` has the parameters that exactly one step has updated, with its optimizer."""
         expected = {id(each): key for key, own in self._parameters.items() for each in own}
         parameters = [each for each, optimizer in stepped if expected.get(id(each)) == id(optimizer)]
         self._measure(parameters, is_end=True)
@@ -59,7 +61,7 @@ class OutsideChanges:
         self.cancel_check()
 
     def cancel_check(self) -> None:
-        """Call it when the engine itself changes the parameters."""
+        """Discards the running check. Call it when a round changes the parameters, which is no outside change."""
         self._norms, self._parameters = {}, {}
 
     @torch.no_grad()

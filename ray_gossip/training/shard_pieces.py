@@ -32,7 +32,7 @@ class _Span(NamedTuple):
 
 
 class ShardPieces:
-    """Says which rank quantizes which values. Rank 0 holds what is not sharded, and takes all that is no parameter.
+    """Assigns the values to the ranks that encode them. Rank 0 also takes unsharded tensors and the statistics.
 
     Attributes:
         own_ranges: the parameters that this rank quantizes.
@@ -103,7 +103,7 @@ class ShardPieces:
 
 
 def count_shards(tensor: Any) -> int:
-    """With HSDP, the further ranks hold replicas of these shards."""
+    """Returns into how many different shards a tensor is split. With HSDP, further ranks hold replicas of them."""
     return int(tensor.device_mesh.shape[-1]) if is_dtensor(tensor) else 1
 
 

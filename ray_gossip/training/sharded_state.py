@@ -4,8 +4,8 @@ In a round, each rank quantizes its own shard (`shard_pieces.py`). For all else,
 model in rank 0's host memory: each rank sends and receives its own part of one tensor at a time, over gloo. So no
 device holds more than its shards, and rounds, state transfers and checkpoints do not depend on the number of ranks.
 
-All ranks call the methods for rounds. The others, but for `unaveraged_tensors`, are for rank 0, inside
-`RankGroup.call_on_rank_zero`.
+All ranks call the methods for rounds. Only rank 0 calls the other methods, inside `RankGroup.call_on_rank_zero`. The
+exception is `unaveraged_tensors`, which needs no other rank.
 """
 
 from __future__ import annotations
@@ -80,7 +80,7 @@ class ShardedState(LoopState):
             yield [piece.values for piece in pieces]
 
     def run_in_other_ranks(self, function: Callable[..., None], *arguments: Any) -> None:
-        """Makes them call `function(state, *arguments)`, which are pickled."""
+        """Makes the other ranks call `function(state, *arguments)`. The function and the arguments are pickled."""
         self.averaged.current_tensors()
         self.ranks.notify_other_ranks((self._call.__name__, function, *arguments))
 
@@ -91,7 +91,7 @@ class ShardedState(LoopState):
         return self._shard
 
     def write_state(self, flat: Tensor) -> None:
-        """Also gives the other ranks what a state transfer has loaded into this one."""
+        """Replaces the state in all ranks, and passes on whatever else a state transfer has loaded into rank 0."""
         self.averaged.current_tensors()
         if self._has_taken_rest and self.ranks.is_connected:
             self._run_in_all_ranks(self._broadcast_buffers, None)
@@ -101,7 +101,7 @@ class ShardedState(LoopState):
         self._run_in_all_ranks(self._write, flat)
 
     def unaveraged_tensors(self) -> dict[str, Tensor]:
-        """Touches no sharded parameter, because a forward pass replaces it by one whose memory comes and goes."""
+        """Returns the unaveraged tensors. It reads no sharded parameter, whose memory a forward pass may free."""
         buffers = {to_state_dict_key(name): buffer for name, buffer in self.model.named_buffers()}
         buffers = {name: buffer for name, buffer in buffers.items() if name in self._rest}
         return self._rest | buffers | self._frozen_copies
@@ -117,7 +117,7 @@ class ShardedState(LoopState):
         return differing
 
     def copy_to_host(self, tensor: Tensor) -> Tensor:
-        """Raises UserError for a DTensor that is neither a parameter nor a state of its shape, such as Adam's."""
+        """Gathers a whole tensor. Raises UserError for a DTensor other than a parameter or its optimizer state."""
         if not is_dtensor(tensor):
             return super().copy_to_host(tensor)
         address = local_tensor(tensor).data_ptr()

@@ -207,7 +207,7 @@ class Trainer(LoopState):
             self._ema.restart()
 
     def state_dict(self) -> dict[str, Any]:
-        """Returns what it needs beside the model to resume bit for bit. Copy that within `optimizer_eval_mode`."""
+        """Returns all but the model that an exact resume needs. Copy the result within `optimizer_eval_mode`."""
         return {
             "samples": self.samples,
             "optimizer": self.optimizer.state_dict()["state"],

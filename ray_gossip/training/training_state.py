@@ -80,7 +80,7 @@ class TrainingState(Protocol):
         """Returns the device memory that `flat_views` needs at all times, and how much more while it is open."""
 
     def keep_copies_on_host(self, is_on_host: bool) -> None:
-        """Says whether `flat_views` must take host memory instead. It then waits for the device."""
+        """Sets whether `flat_views` keeps its copies in host memory. If so, it waits for the device."""
 
     def second_moment_views(self, span: range) -> list[tuple[torch.Tensor, float, int]] | None:
         """Returns Adam's second moments of a range, for kernels that change them in place. Call it inside `flat_views`.
@@ -110,7 +110,10 @@ class TrainingState(Protocol):
         """Returns the tensors that are not averaged, without copying them. Safe in any thread."""
 
     def load_unaveraged_tensors(self, rest: Mapping[str, torch.Tensor]) -> list[str]:
-        """Loads another peer's, split by `split_sparse_tensors`. Returns the names of changed frozen parameters."""
+        """Loads another peer's unaveraged tensors, and returns the names of the frozen parameters that have changed.
+
+        `rest` has the form that `split_sparse_tensors` returns.
+        """
 
     def digest(self) -> str:
         """Returns a digest that is equal on peers that start from the same model."""

@@ -104,7 +104,9 @@ class _LoadHook:
 
 
 class EmptyStepFilter:
-    """Recognizes steps with neither a rate nor gradients, by which torch.distributed.checkpoint creates the state.
+    """Recognizes the dummy steps by which torch.distributed.checkpoint creates an optimizer's state.
+
+    Such a step has a learning rate of 0, and gradients of 0.
 
     Reading gradients waits for the device, so it looks only at the first few steps in a row that have rate 0. Later
     ones count, so that a loop at rate 0 takes part in rounds whatever its gradients are.
@@ -118,7 +120,7 @@ class EmptyStepFilter:
         self._num_steps_at_rate_zero = 0
 
     def is_empty(self, optimizer: Optimizer) -> bool:
-        """Returns whether the step that has just ended was one. Call it after every step, in all ranks."""
+        """Returns whether the step that has just ended was a dummy step. Call it after every step, in all ranks."""
         is_rate_zero = all(_is_zero_on_host(group.get("lr")) for group in optimizer.param_groups)
         self._num_steps_at_rate_zero = self._num_steps_at_rate_zero + 1 if is_rate_zero else 0
         if not 0 < self._num_steps_at_rate_zero <= _MAX_CHECKED_STEPS:

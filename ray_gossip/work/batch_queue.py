@@ -19,7 +19,8 @@ from ray_gossip.work.sample_order import sample_indices
 from ray_gossip.work.share import Share
 
 _PEERS_PER_BLOCK_STEP = 32  # a larger swarm gets larger blocks, so that its notes stay small
-_SORTED_STEPS = 32  # in a block that is sorted: more save little padding, and keep the others waiting at the end
+# Steps whose samples are sorted together; more would save little padding, and keep other peers waiting at the end.
+_SORTED_STEPS = 32
 _MIN_BLOCKS_PER_PEER = 4  # in an epoch
 
 
@@ -47,7 +48,7 @@ class Delivery(NamedTuple):
 
     upcoming: list[list[int]]  # batches to load, after those of earlier deliveries
     num_lost: int  # loaded batches to pass over first, because other peers have taken them over
-    is_last: bool  # of its pass, if the loader has asked
+    is_last: bool  # this is the last batch of the pass; set only with `finds_last`
 
 
 class BatchQueue:
@@ -55,7 +56,7 @@ class BatchQueue:
 
     Args:
         batch_size: of all ranks together.
-        sort_key: orders the samples within each block by their indices.
+        sort_key: maps a sample's index to the value by which each block is sorted.
         cumulative_weights: see `sample_indices`.
 
     Attributes:
@@ -80,8 +81,8 @@ class BatchQueue:
         self._sort_key = sort_key
         self._cumulative_weights = cumulative_weights
         self._block_indices = lru_cache(maxsize=1)(self._compute_block_indices)
-        self._batches = deque[_Batch]()  # that are not trained on
-        self._num_received = 0  # of these
+        self._batches = deque[_Batch]()  # taken from the swarm, but not trained on yet
+        self._num_received = 0  # how many of these batches the loop has received
         self._num_announced = 0
         self._rest: tuple[Piece, int] | None = None  # a piece, and its first sample that is in no batch
         self._pass_stop = 0  # a place on the line
@@ -93,7 +94,7 @@ class BatchQueue:
         self._has_loaded_state = False
 
     def begin(self, num_samples: int, *, num_done: int = 0) -> int:
-        """Asks for this much work after that of earlier calls. What the loop has left of those is skipped.
+        """Adds `num_samples` of work after that of earlier calls. Earlier work that the loop has left is skipped.
 
         Args:
             num_done: the first samples of this work, on which an earlier run has trained.
@@ -144,7 +145,7 @@ class BatchQueue:
         self._num_received = self._num_announced = 0
 
     def next_batch(self, depth: int = 1, *, finds_last: bool = False) -> Delivery | None:
-        """Gives the loop a batch, and announces up to `depth` with it. Returns None at the end of the pass.
+        """Hands out the next batch, and names up to `depth` batches to prefetch. Returns None at the end of the pass.
 
         The last pass ends when the swarm has done all its work, because a peer that is lost leaves some.
 
@@ -204,9 +205,10 @@ class BatchQueue:
         self.share.sharing.release(self.share.ledger)
 
     def note_end_of(self, other: BatchQueue) -> None:
-        """Keeps the rest of this pass for later, if the loop reads it in step with an equally long one that has ended.
+        """Notes that the pass of another loader has ended, which may end this one through a `zip`.
 
-        Both borrow separately, so a peer may get a few more batches of one. Another peer then lacks just these.
+        If both have the same length, the rest of this pass is released instead of skipped. The two loaders borrow
+        separately, so a peer may get a few more batches of one, and another peer then needs exactly these.
         """
         if self._batches_per_epoch == other._batches_per_epoch and abs(self._num_in_pass - other._num_in_pass) <= 1:
             self._has_partner_ended = True
@@ -235,9 +237,9 @@ class BatchQueue:
         return max(1, self._batches_per_epoch // self.share.sharing.num_peers)
 
     def _max_loan(self) -> float:
-        """Borrows no further than an equal share until the loop has passed it, because a `zip` may end there.
+        """Returns how much to borrow: only up to an equal share until the loop passes it, as a `zip` may end there.
 
-        An owner that has lent all its blocks ends its pass, so they would come back too late.
+        Blocks that this peer gave back then would come too late, because an owner that has lent all ends its pass.
         """
         if self._num_in_pass > self._equal_share + 1:  # `len(loader)` rounds up
             return math.inf
@@ -245,7 +247,7 @@ class BatchQueue:
         return max(1, self._equal_share - num_taken) * self._batch_size / self.share.layout.block_start(1)
 
     def _must_wait(self) -> bool:
-        """An epoch that reaches beyond the window may only seem to be handed out."""
+        """Returns whether more samples may still come for this pass, such as those beyond the ledger's window."""
         return self._pass_stop == self._stop or self._pass_stop > self.share.ledger.window_end
 
     def _begin_pass(self, stop: int) -> None:
@@ -304,7 +306,7 @@ class BatchQueue:
             self._rest = (piece, stop) if stop < piece.stop else None
         if not batch.parts:
             return None
-        if num_missing:  # BatchNorm fails on a single sample, and a compiled model would compile again
+        if num_missing:  # fill the batch up: BatchNorm fails on one sample, and a new size would recompile the model
             batch.indices.extend(sample_indices(layout, stop, stop + num_missing, self._cumulative_weights))
         return batch
 

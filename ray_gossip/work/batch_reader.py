@@ -68,7 +68,7 @@ class BatchReader:
             next(self._loaded, None)
 
     def _replace_workers(self) -> None:
-        """After a timeout or a worker's death, it is unknown which batch would come next."""
+        """Starts new workers after a timeout or a worker's death, since it is unknown which batch would come next."""
         self._loaded = self._loader._iterator = None
         self._waiting.extendleft(reversed(self._loading))
         self._loading.clear()

@@ -14,7 +14,8 @@ from numpy.typing import NDArray
 
 from ray_gossip.checkpoints.position import BlockSet, Position
 
-WINDOW = 100_000  # blocks; a peer runs no further ahead of the first one that is not done, so that a note holds them
+# The most blocks by which a peer may run ahead of the first unfinished one; it bounds the size of a note.
+WINDOW = 100_000
 OWNER_PERIOD = 4096  # blocks, after which the owners repeat
 _MIN_LEASE_S = 10.0
 MAX_LEASE_S = 600.0
@@ -80,7 +81,7 @@ class Loan:
 
 @dataclass(eq=False)
 class Ledger:
-    """A peer that lacks the data set keeps a ledger too, and lends all its blocks.
+    """One peer's record of the work on a data set. A peer that lacks the data set keeps one too, and lends all.
 
     Attributes:
         number: loaders and samplers of different peers are matched by it.
@@ -103,7 +104,7 @@ class Ledger:
     num_skipped: int = 0  # by this peer
     estimate: float = 0.0
     recent_estimates: deque[float] = field(default_factory=deque)  # one for each tick
-    last_lender: str = ""  # if it may have more
+    last_lender: str = ""  # the peer that has lent last, if it may have more to lend
     sampling_peer: str = ""  # a peer that uses this ledger
     is_used: bool = False  # by this peer
     first_taken_at: float = math.inf
@@ -182,7 +183,7 @@ class Ledger:
                 del self.offers[stop]
 
     def correct_estimate(self, *, num_ticks: int, slack: float) -> None:
-        """Takes back what the estimate held `num_ticks` ago beyond what is known now, since news is not that slow."""
+        """Lowers an estimate that was too high: after `num_ticks`, news of all the estimated work must have arrived."""
         known = self.num_done
         self.recent_estimates.append(self.estimate)
         while len(self.recent_estimates) > num_ticks:

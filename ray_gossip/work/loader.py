@@ -88,13 +88,16 @@ class _Batches(filter):  # type: ignore[type-arg]
 
 
 class PeerLoader(_Loader):
-    """Yields the batches that this process trains on. Created by `peer.loader(dataset, ...)`.
+    """A DataLoader that shares each epoch with the other peers. Create it with `peer.loader(dataset, ...)`.
 
-    Iterate it within `epochs`, or iterate `steps`. Each call of these asks for more work, after that of earlier calls.
-    In a peer of several processes, all ranks make the same calls.
+    Write `for epoch in loader.epochs(n):` around `for batch in loader:`, or iterate `loader.steps(n)`. One run of the
+    inner loop is a *pass*. A fast peer gets more batches in a pass than a slow one.
+
+    Each call of `epochs` or `steps` adds to the work of earlier calls. In a peer of several processes, all ranks make
+    the same calls. `LoopPeer.loader` describes the user's arguments, and supplies the following ones.
 
     Args:
-        order: the number of its order of samples, unless the options have a generator, which draws one.
+        order: selects one of the seed's shuffled orders. If the options have a generator, that draws the number.
         call: runs an action in rank 0, and returns its result in all ranks. It must not refer to the loader, whose
             persistent workers would then live until the garbage collector runs.
         while_working: a context that is open during each loop over `epochs` or `steps`.
@@ -156,7 +159,7 @@ class PeerLoader(_Loader):
         self._epoch = 0
 
     def join_work(self, work: PeerWork) -> None:
-        """Creates the queue, in rank 0. Internal."""
+        """Connects the loader to the swarm's work. `LoopPeer.loader` calls it in rank 0; scripts do not."""
         make = partial(
             BatchQueue,
             batch_size=(self.batch_size or 1) * self._ranks.size,
@@ -166,7 +169,7 @@ class PeerLoader(_Loader):
         self.queue = work.add(self._proposed_layout, make)
 
     def __len__(self) -> int:
-        """Returns the batches in an equal share of an epoch. A pass yields more or fewer."""
+        """Returns the number of batches in an epoch if all peers are equally fast. A pass yields more or fewer."""
         return self._length
 
     def epochs(self, num_epochs: float, *, start: float = 0, max_steps: int | None = None) -> Iterator[int]:
@@ -189,6 +192,9 @@ class PeerLoader(_Loader):
     def steps(self, num_steps: int, *, start: int = 0) -> Iterator[Any]:
         """Yields batches until the swarm has done the work of `num_steps` steps of each initial peer.
 
+        This equals `max_steps` under DDP. With four peers, `steps(100)` yields the batches of 400 optimizer steps in
+        all, and fast peers get more of them.
+
         Args:
             start: the steps that count as done, for a script that resumes without the loader's `state_dict`.
         """
@@ -197,13 +203,16 @@ class PeerLoader(_Loader):
         return _Batches(self._iterate_steps(int(num_steps), int(start)))
 
     def progress_in_epochs(self, num_epochs: float) -> float | None:
-        """Returns the share of its passes that the loop has finished, if it runs this many epochs. Internal."""
+        """Returns the share of the epochs that the loop has finished, or None unless it runs exactly `num_epochs`.
+
+        `LoopPeer.follow_progress` uses it for schedules with one step for each epoch; scripts do not need it.
+        """
         if num_epochs != len(self._epochs):
             return None
         return (self._epoch - self._epochs.start + (self._pass_state == "over")) / num_epochs
 
     def state_dict(self) -> dict[str, Any]:
-        """Returns the swarm's position as of the latest local step. The other ranks than 0 return an empty position."""
+        """Returns which samples the swarm has trained on so far. Ranks other than 0 return an empty position."""
         return dict(NO_POSITION) if self.queue is None else self.queue.state_dict()
 
     def load_state_dict(self, state: Mapping[str, Any]) -> None:
@@ -221,9 +230,9 @@ class PeerLoader(_Loader):
         return _Batches(self.reserve_batches()) if self._pass_state == "open" else self._peek()
 
     def reserve_batches(self, *, finds_last: bool = False) -> Generator[ReservedBatch, None, None]:
-        """Yields the batches of the open pass without loading them. Internal.
+        """Yields the batches of the current pass without loading them, for the integrations of trainers.
 
-        It makes one call to rank 0 for each batch. The DataLoader never waits for other peers, while it could prefetch.
+        It makes one call to rank 0 for each batch. Prefetching uses only batches that this peer has already reserved.
 
         Args:
             finds_last: see `BatchQueue.next_batch`.
@@ -290,12 +299,12 @@ class PeerLoader(_Loader):
             self._call("next epoch", BatchQueue.next_epoch)
 
     def _swarm_step_size(self, queue: BatchQueue) -> int:
-        """A run that resumes with other peers keeps the size of its first start, and so its amount of work."""
+        """Returns the samples in one step of all peers at the run's first start, so resuming keeps the work equal."""
         return queue.share.layout.step_size or self._step_size * self._num_peers
 
     @contextmanager
     def _work(self) -> Iterator[None]:
-        """Its end calls no other rank, because it also comes when a loop is left early."""
+        """Surrounds a loop over `epochs` or `steps`. Its exit is not collective, since a rank may leave early alone."""
         try:
             with self._while_working(self):
                 yield
@@ -306,7 +315,10 @@ class PeerLoader(_Loader):
 
     @contextmanager
     def _release_if_left(self, iteration: int) -> Iterator[None]:
-        """Other peers need the batches before their passes end, and this loop may validate before its next epoch."""
+        """Gives the reserved batches back as soon as the loop leaves a pass early.
+
+        The next epoch would be too late: this loop may validate first, and the passes of other peers end meanwhile.
+        """
         queue, thread = self.queue, threading.get_native_id()
         num_steps = 0 if queue is None else queue.num_steps
         try:

@@ -18,7 +18,7 @@ _Source = TypeVar("_Source", BatchQueue, PeerSampler)
 
 
 class PeerWork:
-    """Only rank 0 has it. Loaders and samplers are numbered in the order in which the loop creates them.
+    """Holds a peer's loaders and samplers in rank 0, numbered in the order in which the loop creates them.
 
     Args:
         saved: for each saved peer whose work this one takes over, the states of its loaders and samplers.
@@ -68,18 +68,18 @@ class PeerWork:
 
     @property
     def progress(self) -> float | None:
-        """That of the outermost loop over a loader, or else of the work which the loop has asked for last."""
+        """The progress, 0..1, of the outermost loop over a loader, or else of the work that was asked for last."""
         shares = sorted((source.share for source in self.sources), key=lambda share: share.began_at)
         return next((share for share in shares if share.is_in_use), shares[-1]).progress if shares else None
 
     @property
     def counts(self) -> SampleCounts | None:
-        """None unless the loop has asked for an amount of work."""
+        """The numbers of asked, done and skipped samples. None until the loop has asked for an amount of work."""
         found = [source.share.counts for source in self.sources if source.share.span is not None]
         return SampleCounts(*map(sum, zip(*found, strict=True))) if found else None
 
     def swarm_step(self, num_peers: int) -> int | None:
-        """Returns the work that is done, in steps of `num_peers` initial peers. None if `counts` is."""
+        """Returns the work that is done, in steps of `num_peers` initial peers. None until the loop asks for work."""
         steps = []
         for share in (source.share for source in self.sources):
             if share.span is not None:
@@ -123,7 +123,10 @@ class PeerWork:
                 source.report_skipped()
 
     def _while_waiting(self, index: int) -> None:
-        """Two peers that zip two loaders could otherwise each hold the batch for which the other waits."""
+        """Releases the batches that the other loaders have reserved, while one loader waits.
+
+        Two peers that zip two loaders could otherwise each hold the batch for which the other waits.
+        """
         for queue in self._other_open_queues(index):
             queue.release_upcoming()
         self.on_wait()

@@ -53,7 +53,7 @@ def sample_indices(
 
 
 def _epoch_seeds(layout: EpochLayout, epoch: int) -> np.random.SeedSequence:
-    """Order 0 has no key, because positions that were stored without an order must keep theirs."""
+    """Returns the seeds of an epoch. Order 0 adds nothing to them, so older checkpoints keep their order of samples."""
     return np.random.SeedSequence([layout.seed, epoch], spawn_key=[layout.order] if layout.order else [])
 
 

@@ -88,7 +88,7 @@ class PeerSampler(DistributedSampler[int]):
     these, each iteration is the next epoch, unless gradients are disabled. An iteration that was left early continues
     after the samples of the latest local step.
 
-    It uses nothing of its base class, which keeps Lightning from splitting it among the ranks once more.
+    It derives from `DistributedSampler` only so that Lightning does not split it among the ranks once more.
 
     Args:
         num_peers: the number of peers that `len` assumes.
@@ -294,7 +294,10 @@ class PeerSampler(DistributedSampler[int]):
         self._has_loaded_state = True
 
     def report_skipped(self) -> None:
-        """Says what a loop with `set_epoch` leaves undone: until its end, each pass continues the last. Internal."""
+        """Tells the user how many samples a loop with `set_epoch` has left undone. The peer calls it when it leaves.
+
+        The number is not known earlier, because each pass first takes up what the previous one has left.
+        """
         if self._has_left_pass and self.share.span is None:
             stop = (self.epoch + 1) * self._num_samples
             if num_left := stop - self.share.sharing.num_done(self.share.ledger, stop):

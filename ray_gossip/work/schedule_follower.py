@@ -34,7 +34,9 @@ _HAS_ENDED = (
 
 
 class ScheduleFollower:
-    """Steps a scheduler, before each step of its optimizer, until it is as far as the swarm.
+    """Keeps a scheduler in step with the swarm's progress. `peer.follow_progress(scheduler)` returns it.
+
+    Before each optimizer step, it advances the scheduler: with 30 % of the work done, to step 300 of 1,000.
 
     It stands in for the scheduler, so that a loop may go on calling `step`, `state_dict` and `load_state_dict`.
 
@@ -79,7 +81,7 @@ class ScheduleFollower:
         self._initial = (self._num_steps, copy.deepcopy(scheduler.state_dict()))
         self._continue_at(self._num_steps)
         self._follows_calls = False
-        self.has_ended = False  # with the work that it spans; further work has a progress of its own
+        self.has_ended = False  # the work that the schedule spans is done, so the rate stays as it is
         self.is_replaced = False  # by a later schedule of the same optimizer
         self.optimizer.register_step_pre_hook(exclude_from_compilation(self._before_optimizer_step))
         self.optimizer.register_load_state_dict_post_hook(self._restore_rates)
@@ -96,7 +98,7 @@ class ScheduleFollower:
         self._step_to_swarm_progress(max_steps=math.ceil(self.total_steps))
 
     def start_here(self) -> None:
-        """Makes the scheduler's first step follow the work that is done, in place of catching up with it. Internal."""
+        """Starts the schedule at the swarm's current progress instead of catching up, for a trainer's second `fit`."""
         self._num_steps = self._wanted_step()
 
     def get_last_lr(self) -> list[Any]:
@@ -117,7 +119,7 @@ class ScheduleFollower:
         self._num_calls = 0
 
     def _restore_rates(self, *_: Any) -> None:
-        """Most schedulers compute each rate from the previous one, which must be their own."""
+        """Restores the scheduler's latest rates, because most schedulers compute each rate from the previous one."""
         if not self.has_ended:
             _set_rates(self.optimizer.param_groups, self.scheduler.get_last_lr())
 

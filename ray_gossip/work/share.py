@@ -38,7 +38,7 @@ class Share:
         notify: gets a sentence for the user.
 
     Attributes:
-        span: the places on the line between which the work lies that the loop has asked for last.
+        span: the range of samples that the latest call of `begin` has asked for; see `checkpoints/position.py`.
     """
 
     def __init__(
@@ -70,7 +70,7 @@ class Share:
 
     @property
     def ledger(self) -> Ledger:
-        """Its first use fixes the layout, so a saved position must be loaded before."""
+        """The ledger of this data set. The first access fixes its layout, so load a saved position before."""
         if self._ledger is None:
             self._ledger = self.sharing.open_ledger(self._number, self.proposed, on_wait=self._on_wait)
         return self._ledger
@@ -146,7 +146,7 @@ class Share:
         self.report_skipped()
 
     def report_skipped(self, *, is_final: bool = False) -> None:
-        """Says how many samples this peer has skipped, and why: the first time, at each tenfold, and at the end."""
+        """Prints how many samples were skipped, and why: at first, whenever that has grown tenfold, and at the end."""
         num_left = 0 if self._ledger is None else self._ledger.num_skipped
         for cause, count in ((_LEFT_EARLY, num_left), (_UNREADABLE, self._num_unreadable)):
             if count > self._num_reported[cause] and (is_final or count >= 10 * self._num_reported[cause]):

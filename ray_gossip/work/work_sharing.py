@@ -10,7 +10,8 @@
 7. A peer gives back the blocks that its loop will not reach. It counts these returns, and a loan is valid only for the
    count at which it was made, so a late note cannot revive it.
 
-Every note repeats all that its receiver needs, so notes may be lost, delayed or reordered.
+Peers exchange one kind of message, the *note*. Every note repeats all that its receiver needs, so notes may be lost,
+delayed or reordered. `checkpoints/position.py` defines blocks, and the line of samples.
 """
 
 from __future__ import annotations
@@ -50,7 +51,7 @@ TICK_S = 0.25
 _FREEZE_S = 3.0  # for the views to agree; news needs two more ticks for each doubling of the swarm
 _LOAN_S = 0.5  # the work in one loan, and the wait for it; the peers end about this far apart
 _MAX_LOAN_S = 5.0  # on a far link, a loan lasts for 20 round trips, but no longer than this
-_MAX_REFUSALS = 4  # in a row, after which a peer regards the blocks as handed out
+_MAX_REFUSALS = 4  # after this many refused loans in a row, a peer regards all blocks as handed out
 _BORROWERS_PER_OWNER = 4  # about this many peers ask an owner; otherwise the whole swarm would ask the slowest
 _MIN_BLOCKS_PER_TURN = 16  # that a peer takes of its own, before it asks whether others need help
 _SILENT_S = 20.0  # longer than it takes to find a dead peer
@@ -78,10 +79,10 @@ class _Note(NamedTuple):
     done: _Blocks = (0, b"")
     reached: Annotated[tuple[tuple[Count, Count], ...], Field(max_length=_MAX_LISTED)] = ()
     estimate: _Number = 0.0
-    held: _Blocks = (0, b"")  # blocks of the receiver
+    held: _Blocks = (0, b"")  # the receiver's blocks that the sender has borrowed
     lease_s: _Number = 0.0  # for how much longer the sender holds them
-    lent: _Blocks = (0, b"")  # to the receiver
-    num_returns: Count = 0  # of the sender
+    lent: _Blocks = (0, b"")  # the sender's blocks that it lends to the receiver
+    num_returns: Count = 0  # how often the sender has given blocks back
     lent_at_returns: Count = 0  # the receiver's `num_returns` for which `lent` is valid
     excluded: Annotated[tuple[PeerId, ...], Field(max_length=_MAX_LISTED)] = ()  # members that own no blocks
     asked_at: _Number | None = None  # asks for an answer; the time by the sender's clock
@@ -93,7 +94,7 @@ _NOTE = TypeAdapter(_Note)
 
 
 class WorkSharing:
-    """One peer's side of the protocol. It does no I/O: one thread calls `receive` and `tick`, the loop's the others.
+    """One peer's side of the protocol, without I/O. A thread calls `receive` and `tick`; the loop calls the rest.
 
     Args:
         own: this peer.
@@ -621,7 +622,7 @@ class WorkSharing:
     # Ledgers and members
 
     def _may_pick_layout(self) -> bool:
-        """A peer that has just joined may be about to hear of the swarm's layout."""
+        """Returns whether this peer may choose a layout. One that has just joined first waits to hear the swarm's."""
         is_informed = self.is_first_start or not self._others or self.clock() > self._started_at + self.freeze_s
         return is_informed and next(iter(self._owned)) == self._own.peer_id
 
@@ -641,7 +642,10 @@ class WorkSharing:
         return is_new
 
     def _exclude_silent_peers(self) -> None:
-        """A training process can hang as a whole while its network process keeps it a member."""
+        """Takes the blocks away from members that answer no notes.
+
+        A training process can hang as a whole while its network process keeps it a member.
+        """
         if silent := {peer_id for peer_id, since in self._silent_since.items() if self.clock() > since + _SILENT_S}:
             self._excluded |= silent
             self._silent_since = {key: since for key, since in self._silent_since.items() if key not in silent}
