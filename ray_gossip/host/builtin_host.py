@@ -97,7 +97,7 @@ class BuiltinLoop:
         self._peer = create_session_peer(session, self._trainer, client, self._saved)
         session.earlier_samples = self._trainer.samples
         session.take_progress = self._take_progress_and_check_loss
-        session.get_checkpoint_state = lambda: self._peer.checkpoint_state({})
+        session.get_checkpoint_state = lambda: self._peer._state_for_checkpoint({})
 
     def run(self) -> None:
         """Joins the swarm, and runs the loop. Raises StopRequested if the driver asks it to end."""
@@ -181,7 +181,7 @@ class BuiltinLoop:
     def _take_progress_and_check_loss(self) -> list[Progress]:
         """Adds the loss to the peer's progress. If it has spiked, takes over the model of another peer."""
         trainer, peer, is_stopping = self._trainer, self._peer, self._session.stopping.is_set()
-        if (loss := trainer.losses.take_mean(wait=is_stopping or peer.has_finished_steps)) is None:
+        if (loss := trainer.losses.take_mean(wait=is_stopping or peer._has_finished_steps)) is None:
             return []
         records = [replace(each, loss=loss, lr=trainer.lr, data_epoch=trainer.data_epoch) for each in peer.progress()]
         why = trainer.spike_detector.describe_divergence(loss)

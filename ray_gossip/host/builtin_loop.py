@@ -46,9 +46,9 @@ def train(trainer: Trainer, peer: LoopPeer, session: Session) -> int:
             peer.checkpoint()
         _show_notices(trainer, session)
 
-    peer.finish_round()
+    peer._finish_round()
     _evaluate(trainer, session, "peer", work.last_step)
-    peer.take_final_average()
+    peer._take_final_average()
     return work.last_step
 
 
@@ -76,7 +76,7 @@ def _take_step(trainer: Trainer, peer: LoopPeer) -> int:
 
 def _restore_after_overflows(peer: LoopPeer, overflows: OverflowsError) -> None:
     try:
-        peer.call_on_rank_zero(lambda client: client.restore_from_peer(peer.local_step, str(overflows)))
+        peer._call_on_rank_zero(lambda client: client.restore_from_peer(peer.local_step, str(overflows)))
     except (DivergedError, UserError):  # engine=hivemind raises UserError, because it cannot take over a model
         raise overflows from None  # its message names more fixes
 

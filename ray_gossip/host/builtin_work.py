@@ -29,7 +29,7 @@ class BuiltinWork:
         self._session = session
         self._config = session.config
         self._queue: BatchQueue  # in rank 0, if the work is shared
-        self.num_steps: float = self._config.train.local_steps or peer.call_on_rank_zero(self._begin_shared_work)
+        self.num_steps: float = self._config.train.local_steps or peer._call_on_rank_zero(self._begin_shared_work)
         self.last_step = math.ceil(self.num_steps)
 
     def steps(self) -> Iterator[int]:
@@ -46,7 +46,7 @@ class BuiltinWork:
     def _shared_steps(self) -> Iterator[int]:
         depth = 1 + self._trainer.batches.num_prefetched * self._config.shares_samples
         upcoming: list[list[int]] = []
-        while (delivery := self._peer.call_on_rank_zero(lambda _: self._queue.next_batch(depth))) is not None:
+        while (delivery := self._peer._call_on_rank_zero(lambda _: self._queue.next_batch(depth))) is not None:
             upcoming = [*upcoming[1 + delivery.num_lost :], *delivery.upcoming]
             if self._config.shares_samples:
                 self._trainer.batches.set_next_samples(*upcoming)

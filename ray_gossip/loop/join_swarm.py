@@ -223,7 +223,7 @@ def join_without_driver(
         return start_swarm(engine, saved, num_initial_peers=founders)
 
     try:
-        if peer.call_on_rank_zero(lambda _: saved.local_step) != saved.local_step:
+        if peer._call_on_rank_zero(lambda _: saved.local_step) != saved.local_step:
             raise UserError("join(resumed=...) differs from that of rank 0: pass the same state in every rank")
         with _watching_user_loop(peer, optimizer):
             _enter_swarm(peer, enter, founders=founders, num_ranks=state.ranks.size)
@@ -258,9 +258,9 @@ def _watching_user_loop(peer: LoopPeer, optimizer: Optimizer | None) -> Iterator
     """Installs the hooks that watch a user's optimizers and weight loads, around the peer's entry into the swarm."""
     for name in ("step", "saw", "report", "checkpoint"):  # a compiled training step may call them
         setattr(peer, name, torch.compiler.disable(getattr(peer, name)))  # not as decorators: it imports the compiler
-    observe_other_optimizers(peer, optimizer, LoopPeer.record_optimizer_step)
+    observe_other_optimizers(peer, optimizer, LoopPeer._record_optimizer_step)
     yield
-    peer.watch_weight_loads()
+    peer._watch_weight_loads()
     if peer.swarm_client is not None:
         warn_of_uncounted_steps(peer, optimizer, peer.swarm_client.output.notify)
 
@@ -268,7 +268,7 @@ def _watching_user_loop(peer: LoopPeer, optimizer: Optimizer | None) -> Iterator
 def _enter_swarm(
     peer: LoopPeer, enter: Callable[[SwarmClient], int], *, founders: int = 1, num_ranks: int, **work: Any
 ) -> None:
-    local_step = peer.call_on_rank_zero(enter)
+    local_step = peer._call_on_rank_zero(enter)
     if peer.swarm_client is None:
         peer.begin_at(local_step)
         return
@@ -334,7 +334,7 @@ def create_session_peer(
     session.take_progress = peer.progress
     peer.local_step = saved.local_step
     if (own := peer.resumed) is not None:  # it may have no steps left, and so never call `checkpoint`
-        session.get_checkpoint_state = lambda: peer.checkpoint_state(own)
+        session.get_checkpoint_state = lambda: peer._state_for_checkpoint(own)
         session.state_step = saved.local_step
     return peer
 

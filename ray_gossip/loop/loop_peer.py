@@ -45,31 +45,40 @@ from ray_gossip.work.streams import PeerStream, StreamOrders, is_instance_of, sp
 _Result = TypeVar("_Result")
 
 _OTHER_RANKS_S = 120.0  # rank 0 of a sharded model waits this long for the others to call `checkpoint` too
+# These are not meant for scripts, but existing scripts may use them. So they keep their names, and `dir` omits them.
+_UNLISTED = {
+    *("begin_at", "on_speaker", "progress"),
+    *("averaged", "has_begun", "has_stepped_or_left", "status", "swarm_client"),
+}
 
 
 class LoopPeer:
-    """A member of a swarm, as `join` returns it. As a context manager, it leaves the swarm at the end.
+    """A member of a swarm, as `ray_gossip.join` returns it. As a context manager, it calls `leave` at the end.
+
+    Example:
+        with ray_gossip.join(model, optimizer=optimizer) as peer:
+            for inputs, labels in peer.loader(dataset, batch_size=32).steps(1000):
+                optimizer.zero_grad()
+                loss_function(model(inputs), labels).backward()
+                optimizer.step()  # also averages with the other peers
 
     In a peer of several processes each rank has its own LoopPeer, and all ranks call `step`, `loader` and `leave`.
     With a sharded model, all also call `checkpoint` and `state_dict`.
 
-    Args:
-        client: None in the other ranks than 0.
-        saved: the state from which the loop resumes, if any.
-        optimizer: the optimizer whose steps are counted. None: the loop calls `step`.
-        session: None for a script that has called `join` by itself.
-        seed: the seed of the swarm.
-        ddp_models: the wrappers of the model, which the loop may pass to torch's `Join`.
-
     Attributes:
         peer_index: the number of this peer in the swarm: 0, 1, 2, ...
-        multiaddrs: the addresses at which other peers can dial this one.
+        multiaddrs: the addresses of this peer, which others can pass to `join` as `initial_peers`.
+        model: the module that is averaged.
         device: the device that the loop should use.
         local_step: optimizer steps so far. A peer that joins a running swarm begins at the step of the others.
-        rounds: the number of rounds that have ended, by outcome.
-        final: the result of the final round, once there was one.
-        earlier: peers of this process that had not left when this one joined.
+        rounds: the number of rounds that have ended, by outcome, as in `peer.rounds["averaged"]`.
+        bytes_sent: the bytes that this peer has sent in rounds.
+        has_left: whether `leave` was called.
+        final: the result of the final average, or None before it.
+        earlier: the peers of this process that had not left when this one joined, as after rerunning a notebook cell.
     """
+
+    # An underscore means "not for scripts", as in torch: `loop/`, `host/` and `integrations/` do call such methods.
 
     def __init__(
         self,
@@ -82,6 +91,16 @@ class LoopPeer:
         seed: int = 0,
         ddp_models: Sequence[DistributedDataParallel] = (),
     ) -> None:
+        """Scripts call `ray_gossip.join` instead.
+
+        Args:
+            client: the connection to the swarm. None in ranks other than 0.
+            saved: the state from which the loop resumes, if any.
+            optimizer: the optimizer whose steps are counted. None: the loop calls `step`.
+            session: the connection to the driver. None for a script that has called `join` by itself.
+            seed: the seed of the swarm.
+            ddp_models: the wrappers of the model, which the loop may pass to torch's `Join`.
+        """
         self.model = state.model
         self.averaged = state.averaged
         self.swarm_client = client
@@ -101,7 +120,7 @@ class LoopPeer:
         self.final: FinalResult | None = None
         self.earlier: Iterable[LoopPeer] = ()
         self.has_begun = False
-        self.has_finished_steps = False
+        self._has_finished_steps = False
         self.has_left = False
         self._has_warned_after_leaving = False
         self.has_stepped_or_left = threading.Event()
@@ -116,7 +135,7 @@ class LoopPeer:
         self._num_peers = 1  # the size of the swarm when this peer started
         # Set if it joined a running swarm, until its first step checks the scheduler.
         self._late_join_step: int | None = None
-        self.peer_index, self.multiaddrs = self.call_on_rank_zero(self._attach_engine)
+        self.peer_index, self.multiaddrs = self._call_on_rank_zero(self._attach_engine)
         self._uneven_inputs = UnevenInputs(
             ddp_models if self._ranks.size > 1 else (), self._ranks, catch_up=self._sync_ranks_after_uneven_steps
         )
@@ -166,12 +185,12 @@ class LoopPeer:
         return self.status.progress  # the same in all ranks
 
     @property
-    def sample_counts(self) -> SampleCounts | None:
+    def _sample_counts(self) -> SampleCounts | None:
         """The numbers of asked, done and skipped samples, for the driver. None unless the peers share their work."""
         return self.swarm_client.work.counts if self.has_begun and self.swarm_client is not None else None
 
     @property
-    def swarm_step(self) -> int | None:
+    def _swarm_step(self) -> int | None:
         """How many steps the swarm has taken, counted from the samples that it has trained on."""
         client = self.swarm_client
         return client.work.swarm_step(self._num_peers) if self.has_begun and client is not None else None
@@ -184,7 +203,7 @@ class LoopPeer:
             is_first_start: it is an initial peer, and has no saved position that the others lack.
             work: arguments of `PeerWork`.
         """
-        self._num_peers = self.call_on_rank_zero(lambda _: num_peers)
+        self._num_peers = self._call_on_rank_zero(lambda _: num_peers)
         if local_step > self._checkpoint_state.local_step:
             self._late_join_step = local_step
         self.local_step = local_step
@@ -195,11 +214,11 @@ class LoopPeer:
             self.swarm_client.forward_reports()
             self.swarm_client.drift_check = DriftCheck(self.averaged, self._optimizer)
             work |= {"saved": self._checkpoint_state.positions, "on_wait": self._serve_while_waiting}
-            self.swarm_client.start_sharing(is_first_start=is_first_start, notify=self.notify, **work)
+            self.swarm_client.start_sharing(is_first_start=is_first_start, notify=self._notify, **work)
         self._checkpoint_state.restore_rng_and_hook_optimizer()
         self.has_begun = True
 
-    def watch_weight_loads(self) -> None:
+    def _watch_weight_loads(self) -> None:
         """Makes the engine notice from now on when the loop loads weights."""
         sharded = self._state if isinstance(self._state, ShardedState) else None
         if self.swarm_client is not None or sharded is not None:
@@ -292,7 +311,7 @@ class LoopPeer:
             options=options,
             num_peers=self._num_peers,
             ranks=self._ranks,
-            call=lambda name, action: self.call_on_rank_zero(lambda _: action(), name=name),
+            call=lambda name, action: self._call_on_rank_zero(lambda _: action(), name=name),
             while_working=self._follow_work,
         )
         if self.swarm_client is not None:
@@ -371,7 +390,7 @@ class LoopPeer:
             total_steps,
             progress=lambda: self._schedule_progress(follower.total_steps),
             local_step=lambda: self.local_step,
-            warn=self.notify,
+            warn=self._notify,
         )
         for earlier in self._followers:
             earlier.is_replaced |= earlier.has_ended and earlier.optimizer is follower.optimizer
@@ -420,7 +439,7 @@ class LoopPeer:
             # A value that cannot be stored must not end the run at its first save, ten minutes later.
             if session.checkpoint_saver is not None:
                 self._checkpoint_state.check_own_state(own)
-            session.checkpoint_if_due(self.local_step, lambda: self.checkpoint_state(own))
+            session.checkpoint_if_due(self.local_step, lambda: self._state_for_checkpoint(own))
 
         self._run_save_action("checkpoint", save)
 
@@ -447,7 +466,7 @@ class LoopPeer:
             raise UserError(f"peer.{method}() gathers the sharded model from all ranks: call it in every rank")
         self._ranks.call_on_rank_zero(self.swarm_client, lambda _: action())
 
-    def checkpoint_state(self, own: Mapping[str, Any]) -> dict[str, Any]:
+    def _state_for_checkpoint(self, own: Mapping[str, Any]) -> dict[str, Any]:
         """Returns `state_dict` for a checkpoint of the run. A failure to save must not end the training.
 
         It leaves out an optimizer that cannot be saved, and says so once. If other peers store the model, it holds only
@@ -510,7 +529,7 @@ class LoopPeer:
             raise UserError("this peer has left its swarm: call start_generation before leave()")
         if type(generation) is not int or not max(1, self.generation) <= generation < 2**53:
             raise UserError(f"start_generation({generation!r}): give a whole number from {max(1, self.generation)} on")
-        self.call_on_rank_zero(
+        self._call_on_rank_zero(
             lambda client: client.forward_reports(client.gossip_engine.start_generation(self.local_step, generation))
         )
 
@@ -555,9 +574,9 @@ class LoopPeer:
                 self.swarm_client.stop_sampling()
             if agree:
                 if self.local_step == 0:
-                    self.notify(NO_STEPS)
-                self.finish_round()
-                self.take_final_average()
+                    self._notify(NO_STEPS)
+                self._finish_round()
+                self._take_final_average()
             if self._state.is_sharded:
                 if agree or self._is_safe_to_read_model():
                     self._gather_final_model()
@@ -574,22 +593,22 @@ class LoopPeer:
                 self._session.store_final_model(self.model, self.status.present)
         return self.final.outcome if self.final is not None else None
 
-    def finish_round(self) -> None:
+    def _finish_round(self) -> None:
         """Applies the round in flight, after the last step. It is the first part of `leave`."""
-        self.has_finished_steps = True
+        self._has_finished_steps = True
         with self._state.lock.hold():
-            self.call_on_rank_zero(lambda client: client.finish_round(self.local_step))
+            self._call_on_rank_zero(lambda client: client.finish_round(self.local_step))
 
-    def take_final_average(self) -> None:
+    def _take_final_average(self) -> None:
         """Waits for the other peers, and averages with them. It is the second part of `leave`."""
-        self.call_on_rank_zero(lambda client: client.wait_for_driver_peers(self.local_step))
+        self._call_on_rank_zero(lambda client: client.wait_for_driver_peers(self.local_step))
         with self._state.lock.hold():
             self._state.prepare_final_average()
-            self.final = self.call_on_rank_zero(self._run_final_round)
+            self.final = self._call_on_rank_zero(self._run_final_round)
 
     def progress(self) -> Sequence[Progress]:
         """Returns the driver's record of the steps since the last call, if any. Scripts read `swarm_progress`."""
-        work = self.sample_counts
+        work = self._sample_counts
         if self.local_step == self._reported_step and work == self._reported_work:
             return []
         self._reported_work = work
@@ -610,12 +629,12 @@ class LoopPeer:
                 samples_per_s=samples_per_s,
                 share_done=self.swarm_progress,
                 work=work,
-                swarm_step=self.swarm_step,
+                swarm_step=self._swarm_step,
             )
         ]
 
-    def call_on_rank_zero(self, action: Callable[[SwarmClient], _Result], *, name: str = "") -> _Result:
-        """Runs an action in rank 0, and gives all ranks its result and its changes to the model."""
+    def _call_on_rank_zero(self, action: Callable[[SwarmClient], _Result], *, name: str = "") -> _Result:
+        """Runs an action in rank 0, and gives all ranks its result and its changes to the model. Not for scripts."""
         result, self.status = self._ranks.call_on_rank_zero(
             self.swarm_client, lambda client: (action(client), client.status()), name=name
         )
@@ -623,7 +642,11 @@ class LoopPeer:
         self.bytes_sent = self.status.bytes_sent
         return result
 
-    on_speaker = call_on_rank_zero  # kept for scripts that call it by this name
+    on_speaker = _call_on_rank_zero  # kept for scripts that call it by this name
+
+    def __dir__(self) -> list[str]:
+        """Lists the members that a notebook or a shell offers for completion."""
+        return [name for name in super().__dir__() if name not in _UNLISTED]
 
     def __enter__(self) -> LoopPeer:
         return self
@@ -646,7 +669,7 @@ class LoopPeer:
         if (session := self._session) is not None:
             with self._state.optimizer_eval_mode():
                 gather = self._state.copy_to_host
-                self.call_on_rank_zero(lambda _: session.store_final_model(self.model, self.status.present, gather))
+                self._call_on_rank_zero(lambda _: session.store_final_model(self.model, self.status.present, gather))
 
     def _attach_engine(self, client: SwarmClient) -> tuple[int, tuple[str, ...]]:
         client.engine.attach(self._state)
@@ -663,7 +686,7 @@ class LoopPeer:
                 num_reported=lambda: self._samples_seen,
                 is_only_source=lambda: len(client.work.sources) == 1,
                 needs_full_batches=bool(layers),
-                warn=self.notify,
+                warn=self._notify,
             ),
         )
 
@@ -692,20 +715,20 @@ class LoopPeer:
         with self._state.lock.hold():
             self.swarm_client.serve_while_waiting(self.local_step)
 
-    def notify(self, text: str) -> None:
+    def _notify(self, text: str) -> None:
         """Shows the user a notice. It does nothing in ranks other than 0."""
         if self.swarm_client is not None:
             self.swarm_client.output.notify(text)
 
     def _refresh_status(self) -> None:
-        self.call_on_rank_zero(lambda _: None)
+        self._call_on_rank_zero(lambda _: None)
 
     def _on_optimizer_step(self, optimizer: Optimizer, *_: Any) -> None:
         has_updated = not self._empty_steps.is_empty(optimizer) and not self._overflows.is_skipped(optimizer)
-        if has_updated and self.record_optimizer_step(optimizer):
+        if has_updated and self._record_optimizer_step(optimizer):
             self._advance_step()
 
-    def record_optimizer_step(self, optimizer: Optimizer) -> bool:
+    def _record_optimizer_step(self, optimizer: Optimizer) -> bool:
         """Records an optimizer's step. Returns False if torch has already called the hook for the same step."""
         return bool(self._state.optimizer_steps.record(optimizer))
 
@@ -751,7 +774,7 @@ class LoopPeer:
         if self.swarm_client is not None:
             self.swarm_client.work.count_step(is_reported=self._counts_samples)
             self._warn_of_restarted_schedule(self.swarm_client)
-        self.local_step, reports = self.call_on_rank_zero(lambda client: client.after_step(self.local_step))
+        self.local_step, reports = self._call_on_rank_zero(lambda client: client.after_step(self.local_step))
         self._last_common_step = self.local_step
         self._stepped_at = time.monotonic()
         reports = [*self._pending_reports, *reports]

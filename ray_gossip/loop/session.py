@@ -69,10 +69,10 @@ class JoinedPeer(Protocol):
     def swarm_progress(self) -> float | None: ...
 
     @property
-    def sample_counts(self) -> SampleCounts | None: ...
+    def _sample_counts(self) -> SampleCounts | None: ...
 
     @property
-    def swarm_step(self) -> int | None: ...
+    def _swarm_step(self) -> int | None: ...
 
     def leave(self, *, agree: bool = True) -> object: ...
 
@@ -212,7 +212,7 @@ class Session:
         latest = self.latest_progress
         if latest is not None and latest.share_done != 1 and self.is_work_done:  # others have taken the last steps
             assert self.peer is not None
-            done = replace(latest, share_done=1.0, work=self.peer.sample_counts, swarm_step=self.peer.swarm_step)
+            done = replace(latest, share_done=1.0, work=self.peer._sample_counts, swarm_step=self.peer._swarm_step)
             self.queue_records(replace(done, wall_time=time.time(), loss=None))
 
     @property

@@ -100,7 +100,7 @@ def addresses(script):
 
 def train_and_validate(script, step_s):
     torch.set_num_threads(1)  # on busy cores, its threads would wait for each other in every BatchNorm
-    while script.peer.call_on_rank_zero(lambda client: len(client.network.view.present)) < 2:
+    while script.peer._call_on_rank_zero(lambda client: len(client.network.view.present)) < 2:
         time.sleep(0.05)
     loader = script.peer.loader(range(600), batch_size=6)
     validation = script.peer.eval_loader(range(200), batch_size=10)

@@ -267,7 +267,7 @@ def test_step_skipped_by_grad_scaler_is_not_counted_even_with_fused_optimizer() 
         parameter, counted = nn.Parameter(torch.ones(2)), list[int]()
         optimizer = torch.optim.SGD([parameter], lr=0.1, fused=is_fused)
         peer: Any = SimpleNamespace(
-            record_optimizer_step=lambda _: True,
+            _record_optimizer_step=lambda _: True,
             _empty_steps=EmptyStepFilter(None),
             _overflows=OverflowFilter(),
             _advance_step=lambda counted=counted: counted.append(1),
