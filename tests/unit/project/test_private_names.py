@@ -36,6 +36,8 @@ USES = [
     # torch 2.14. `training/optimizer.py` also relies on how optimizers call the compiler; test_eager.py notices that.
     Use("torch", "_foreach_add_ _foreach_copy_", MODEL_TESTS),
     Use("torch", "_foreach_mul_", "unit/codec/test_rescaling.py"),
+    Use("torch", "_foreach_norm", "unit/codec/test_one_process.py"),
+    Use("Optimizer", "_optimizer_step_pre_hooks _optimizer_step_post_hooks", "unit/codec/test_one_process.py"),
     Use("torch.nn", "_BatchNorm _NormBase", MODEL_TESTS),
     Use("Module", "_parameters _buffers _modules _non_persistent_buffers_set", MODEL_TESTS),
     Use("Module", "_load_state_dict_pre_hooks", "unit/training/test_weight_loads.py"),
