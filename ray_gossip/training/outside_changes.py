@@ -30,27 +30,27 @@ class OutsideChanges:
         self.changed_ids = set[int]()
         self._counts = Counter[int]()
         self._norms: dict[int, list[Tensor]] = {}  # at the beginning and at the end of each time outside the step
-        self._parameters: dict[int, list[Tensor]] = {}  # by optimizer. A wrapper's step includes that of the inner one
+        self._watched: dict[int, list[Tensor]] = {}  # by optimizer. A wrapper's step includes that of the inner one
 
     @property
     def is_checking(self) -> bool:
         return bool(self._norms)
 
     def begin_check(self, parameters_by_optimizer_id: dict[int, list[Tensor]]) -> None:
-        self._parameters = parameters_by_optimizer_id
-        parameters = [each for own in self._parameters.values() for each in own]
+        self._watched = parameters_by_optimizer_id
+        parameters = [each for own in self._watched.values() for each in own]
         self._norms = {id(each): [] for each in parameters}
         self._measure(parameters, is_end=False)
 
     def enter_step(self, optimizer: Optimizer) -> None:
-        self._measure(self._parameters.get(id(optimizer), ()), is_end=True)
+        self._measure(self._watched.get(id(optimizer), ()), is_end=True)
 
     def leave_step(self, optimizer: Optimizer) -> None:
-        self._measure(self._parameters.get(id(optimizer), ()), is_end=False)
+        self._measure(self._watched.get(id(optimizer), ()), is_end=False)
 
     def end_check(self, stepped: Sequence[tuple[Tensor, Optimizer | None]]) -> None:
         """Updates `changed_ids`. `stepped` has the parameters that exactly one step has updated, with its optimizer."""
-        expected = {id(each): key for key, own in self._parameters.items() for each in own}
+        expected = {id(each): key for key, own in self._watched.items() for each in own}
         parameters = [each for each, optimizer in stepped if expected.get(id(each)) == id(optimizer)]
         self._measure(parameters, is_end=True)
         if found := [(id(each), norm) for each in parameters for norm in self._norms[id(each)]]:
@@ -62,7 +62,7 @@ class OutsideChanges:
 
     def cancel_check(self) -> None:
         """Discards the running check. Call it when a round changes the parameters, which is no outside change."""
-        self._norms, self._parameters = {}, {}
+        self._norms, self._watched = {}, {}
 
     @torch.no_grad()
     def _measure(self, parameters: Sequence[Tensor], *, is_end: bool) -> None:

@@ -56,6 +56,7 @@ USES = [
     # Lightning 2.6
     Use("TensorBoardLogger, CSVLogger", "_version _experiment", "unit/loop/test_integrations.py"),
     Use("WeightAveraging", "_average_model", "swarm/test_lightning.py"),
+    Use("fabric.wrappers", "_FabricModule", ""),  # no test wraps a model with Fabric
     Use("fit_loop", "_data_source _data_fetcher _combined_loader _flattened", "swarm/test_trainers_share_work.py"),
     Use("epoch_loop", "_batches_that_stepped", "swarm/test_trainers_share_work.py"),
     # transformers 5.20
@@ -106,6 +107,8 @@ def used_of_others():
             match node:
                 case ast.Attribute(attr=name) | ast.keyword(arg=str(name)):
                     found.add(name)
+                case ast.Dict(keys=keys):  # it may hold keyword arguments
+                    found |= {str(key.value) for key in keys if isinstance(key, ast.Constant)}
                 case ast.ImportFrom(module=str(module), level=0) if not module.startswith("ray_gossip"):
                     found |= {*module.split("."), *(alias.name for alias in node.names)}
     return {name for name in found if is_private(name)} - own_names() - PUBLIC
