@@ -40,8 +40,8 @@ from support.target_swarm import (
 )
 
 from ray_gossip.access.auth_tokens import TOKEN_BYTES, Secret, TokenAuthenticator
-from ray_gossip.hive import silence_hivemind_logs
 from ray_gossip.hive.auth import TokenClient
+from ray_gossip.hive.dht import silence_hivemind_logs
 
 ANSWER_S = 3.0  # a rejected stream sends nothing, so the client has to time out
 CONCURRENCY = 8

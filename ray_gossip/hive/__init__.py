@@ -21,23 +21,6 @@ with warnings.catch_warnings():
 
         del torch.jit.script
 
-from ray_gossip.hive.dht import install_fork_hooks, silence_hivemind_logs, start_dht, stop_dht
-from ray_gossip.hive.patches import (
-    cache_peer_ids,
-    limit_dht_requests,
-    limit_message_size,
-    patch_daemon_arguments,
-    patch_routing_table,
-    patch_to_ignore_late_answers,
-)
-from ray_gossip.hive.stream_patch import patch_streams
+from ray_gossip.hive.patches import patch_hivemind
 
-__all__ = ["install_fork_hooks", "silence_hivemind_logs", "start_dht", "stop_dht"]
-
-patch_to_ignore_late_answers()
-limit_message_size()
-patch_streams()
-limit_dht_requests()
-patch_daemon_arguments()
-patch_routing_table()
-cache_peer_ids()
+patch_hivemind()

@@ -40,11 +40,19 @@ from ray_gossip.codec.round_result import FinalResult, MissedMean
 from ray_gossip.config import Config
 from ray_gossip.errors import SwarmError, to_masked_printable_line
 from ray_gossip.events.records import Notice, Record
-from ray_gossip.hive import install_fork_hooks, silence_hivemind_logs, start_dht, stop_dht
 from ray_gossip.hive.absence_detection import AbsenceDetector
 from ray_gossip.hive.auth import take_auth_refusal_messages
 from ray_gossip.hive.connections import ConnectionPool
-from ray_gossip.hive.dht import DHTWatcher, set_os_scheduler_to_sched_batch, set_temp_dir, write_new_identity
+from ray_gossip.hive.dht import (
+    DHTWatcher,
+    install_fork_hooks,
+    set_os_scheduler_to_sched_batch,
+    set_temp_dir,
+    silence_hivemind_logs,
+    start_dht,
+    stop_dht,
+    write_new_identity,
+)
 from ray_gossip.hive.discovery import Discovery
 from ray_gossip.hive.health import wait_for_hung_process
 from ray_gossip.hive.hivemind_matchmaking import WINDOW_S, find_group_with_hivemind

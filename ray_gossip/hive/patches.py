@@ -1,4 +1,4 @@
-"""Workarounds for defects of hivemind 1.1. Each public function or class describes the defect that it fixes.
+"""Workarounds for defects of hivemind 1.1. Each replacement describes the defect that it fixes.
 
 They patch hivemind when `ray_gossip.hive` is imported, because subclasses cannot reach these places.
 """
@@ -23,13 +23,36 @@ from hivemind.p2p.p2p_daemon_bindings.control import ControlClient
 from hivemind.proto import averaging_pb2, dht_pb2
 from hivemind.utils.asyncio import achain, as_aiter
 
-from ray_gossip.hive.stream_patch import wait_until_caller_closes
+from ray_gossip.hive.stream_patch import add_stream_handler, wait_until_caller_closes
 
 _MAX_MESSAGE_BYTES = 2**22  # per message; a part has 512 KB
 _MESSAGE_S = 60.0  # timeout from the first byte of a message to its last
 _MAX_FIND_KEYS, _MAX_STORE_KEYS = 64, 1000  # keys per DHT request; our peers send one, or four to a new node
 _MAX_PEER_IDS = 4096
 _MAX_ENDED_GROUPS = 200  # ended groups to remember; parts may still arrive for the last two
+# A setting of go-libp2p to dial from the listening port. Turning it off rules out hole punching through home routers.
+_SAME_PORT = "LIBP2P_TCP_REUSEPORT"
+_NO_RELAY = Path(__file__).with_name("p2pd.json")
+
+_encode_base58 = functools.lru_cache(_MAX_PEER_IDS)(datastructures.base58.b58encode)
+_original_update = DHTProtocol.update_routing_table
+_original_stub = DHTProtocol.get_stub
+_original_find = DHTProtocol.rpc_find
+_original_store_all = DHTProtocol.rpc_store
+_original_init = ControlClient.__init__
+_original_arguments = P2P._make_process_args
+
+
+def patch_hivemind() -> None:
+    ControlClient.__init__ = _patched_control_client_init
+    P2P._make_process_args = staticmethod(_patched_make_process_args)
+    P2P._add_protobuf_stream_handler = add_stream_handler
+    P2P.receive_raw_data = staticmethod(_patched_receive_raw_data)
+    PeerID.__init__ = _patched_peer_id_init
+    DHTProtocol.update_routing_table = _patched_update_routing_table
+    DHTProtocol.rpc_find = _patched_rpc_find
+    DHTProtocol.rpc_store = _patched_rpc_store
+    DHTProtocol.get_stub = _patched_get_stub
 
 
 class _PendingCalls(dict[UUID, "asyncio.Future[bytes]"]):
@@ -47,18 +70,19 @@ class _HandlerTasks(dict[UUID, "asyncio.Task[None]"]):
         task.add_done_callback(lambda _: self.pop(call_id, None))
 
 
-def patch_to_ignore_late_answers() -> None:
+def _patched_control_client_init(self: Any, *args: Any, **options: Any) -> None:
     """Makes `ControlClient` ignore answers to cancelled calls, and forget cancelled requests.
 
     It reads all answers of the libp2p daemon in one task. An answer that arrives just as its call times out finds a
     cancelled future. The task then dies silently of `InvalidStateError`, and the process never receives another answer
     or request. The client also leaks the task of every request that is cancelled or never answered.
     """
-    if ControlClient.__init__ is not _patched_control_client_init:
-        ControlClient.__init__ = _patched_control_client_init
+    _original_init(self, *args, **options)
+    self._pending_calls = _PendingCalls()
+    self._handler_tasks = _HandlerTasks()
 
 
-def patch_daemon_arguments() -> None:
+def _patched_make_process_args(*words: Any, relay: bool, **options: Any) -> list[str]:
     """Makes `use_relay=False` effective, and makes daemons dial from a free port.
 
     The daemon ignores `-relay=0`, so each peer relays streams between strangers, and spends 0.3 s of CPU and 30 MB on a
@@ -68,40 +92,14 @@ def patch_daemon_arguments() -> None:
     connection (TCP simultaneous open) whose handshake fails, and neither retries for 5 s. That is rare on one machine,
     but cost up to a sixth of the rounds at a latency of 20 ms.
     """
-    if P2P._make_process_args is not _patched_make_process_args:
-        P2P._make_process_args = staticmethod(_patched_make_process_args)
-
-
-def cache_peer_ids() -> None:
-    """Encodes each peer id once. hivemind does that in Python for every request, and for every peer that it lists."""
-    PeerID.__init__ = _patched_peer_id_init
-
-
-def limit_message_size() -> None:
-    """Ends a stream whose next message is too long or too slow. hivemind buffers any length for any time."""
-    P2P.receive_raw_data = staticmethod(_patched_receive_raw_data)
-
-
-def patch_routing_table() -> None:
-    """Makes the DHT keep only the latest node id of each peer, and reject the id of another peer.
-
-    A peer can name a new id in each request, and hivemind keeps them all. A few hundred of them crowd out all other
-    nodes, so that records are stored nowhere.
-    """
-    DHTProtocol.update_routing_table = _patched_update_routing_table
-
-
-def limit_dht_requests() -> None:
-    """Limits the size of DHT requests and answers.
-
-    hivemind reads and sorts any number of nodes in an answer, and returns a record as often as a request names it.
-    """
-    DHTProtocol.get_stub = _patched_get_stub
-    DHTProtocol.rpc_find = _patched_rpc_find
-    DHTProtocol.rpc_store = _patched_rpc_store
+    os.environ.setdefault(_SAME_PORT, "false")  # the daemon is about to start and inherits this
+    settings = {} if relay else {"f": _NO_RELAY}
+    found: list[str] = _original_arguments(*words, relay=relay, **settings, **options)
+    return found
 
 
 def _patched_peer_id_init(self: Any, peer_id_bytes: bytes) -> None:
+    """Encodes each peer id once. hivemind does that in Python for every request, and for every peer that it lists."""
     self._bytes = peer_id_bytes
     self._b58_str = _encode_base58(peer_id_bytes).decode()
 
@@ -109,6 +107,11 @@ def _patched_peer_id_init(self: Any, peer_id_bytes: bytes) -> None:
 async def _patched_update_routing_table(
     self: DHTProtocol, node_id: Any, peer_id: PeerID, responded: bool = True
 ) -> None:
+    """Makes the DHT keep only the latest node id of each peer, and reject the id of another peer.
+
+    A peer can name a new id in each request, and hivemind keeps them all. A few hundred of them crowd out all other
+    nodes, so that records are stored nowhere.
+    """
     table = self.routing_table
     if responded and node_id is not None:
         if table.get(node_id=node_id, default=peer_id) != peer_id:
@@ -122,6 +125,7 @@ async def _patched_update_routing_table(
 async def _patched_rpc_find(
     self: DHTProtocol, request: dht_pb2.FindRequest, context: P2PContext
 ) -> dht_pb2.FindResponse:
+    """Limits the size of a request. hivemind returns a record as often as a request names it."""
     if len(request.keys) > _MAX_FIND_KEYS or len({*request.keys}) < len(request.keys):
         raise ValueError(f"a request may name at most {_MAX_FIND_KEYS} keys, each only once")
     return await _original_find(self, request, context)
@@ -140,7 +144,7 @@ def _patched_get_stub(self: DHTProtocol, peer: PeerID) -> _LimitedStub:
 
 
 class _LimitedStub:
-    """Wraps the stub of a DHT node and truncates the node lists in its answers."""
+    """Truncates the node lists in the answers of a DHT node. hivemind reads and sorts any number of nodes."""
 
     def __init__(self, stub: Any, max_nodes: int) -> None:
         self._stub = stub
@@ -157,6 +161,7 @@ class _LimitedStub:
 
 
 async def _patched_receive_raw_data(reader: asyncio.StreamReader) -> bytes:
+    """Ends a stream whose next message is too long or too slow. hivemind buffers any length for any time."""
     num_bytes = int.from_bytes(await reader.readexactly(P2P.HEADER_LEN), P2P.BYTEORDER)
     if num_bytes > _MAX_MESSAGE_BYTES:
         raise ValueError(f"a message of {num_bytes:,} bytes exceeds the limit of {_MAX_MESSAGE_BYTES:,}")
@@ -204,30 +209,3 @@ class CleanShutdownMixin:
                 future.result().finalize(cancel=True)
         with contextlib.suppress(OSError, P2PDaemonError, asyncio.TimeoutError):  # the daemon may be dead
             await asyncio.wait_for(averager.remove_p2p_handlers(averager._p2p, namespace=averager.prefix), timeout)
-
-
-_encode_base58 = functools.lru_cache(_MAX_PEER_IDS)(datastructures.base58.b58encode)
-_original_update = DHTProtocol.update_routing_table
-_original_stub = DHTProtocol.get_stub
-_original_find = DHTProtocol.rpc_find
-_original_store_all = DHTProtocol.rpc_store
-_original_init = ControlClient.__init__
-
-
-def _patched_control_client_init(self: Any, *args: Any, **options: Any) -> None:
-    _original_init(self, *args, **options)
-    self._pending_calls = _PendingCalls()
-    self._handler_tasks = _HandlerTasks()
-
-
-# A setting of go-libp2p; see `patch_daemon_arguments`. Turning it off rules out hole punching through home routers.
-_SAME_PORT = "LIBP2P_TCP_REUSEPORT"
-_NO_RELAY = Path(__file__).with_name("p2pd.json")
-_original_arguments = P2P._make_process_args
-
-
-def _patched_make_process_args(*words: Any, relay: bool, **options: Any) -> list[str]:
-    os.environ.setdefault(_SAME_PORT, "false")  # the daemon is about to start and inherits this
-    settings = {} if relay else {"f": _NO_RELAY}
-    found: list[str] = _original_arguments(*words, relay=relay, **settings, **options)
-    return found

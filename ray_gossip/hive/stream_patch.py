@@ -1,4 +1,4 @@
-"""Replaces hivemind's handler of streaming RPCs.
+"""Replaces hivemind's handler of streaming RPCs, so that a stream ends with its answer even if requests remain unread.
 
 hivemind reads ahead of the handler, and blocks forever if the handler ends before everything was read. Each failed
 round then left streams open, with several megabytes each, until the caller reached its limit of 32 streams and was
@@ -20,11 +20,6 @@ _LINGER_S = 5.0  # a caller that has not closed its stream by then is gone
 _RETRY_S = 0.1
 
 
-def patch_streams() -> None:
-    """Makes each stream end with its answer, even if requests remain unread."""
-    P2P._add_protobuf_stream_handler = _patched_add_stream_handler
-
-
 async def wait_until_caller_closes() -> None:
     """Waits after the last answer until the caller closes the stream.
 
@@ -34,7 +29,7 @@ async def wait_until_caller_closes() -> None:
     await asyncio.sleep(_LINGER_S)  # cancelled as soon as the stream is closed
 
 
-async def _patched_add_stream_handler(
+async def add_stream_handler(
     self: P2P,
     name: str,
     handler: Callable[[AsyncGenerator[Any, None], P2PContext], AsyncGenerator[Any, None]],

@@ -24,8 +24,8 @@ from ray_gossip.access.identity import ListenOptions
 from ray_gossip.codec.round_result import FinalResult
 from ray_gossip.config import Config
 from ray_gossip.events.records import RoundReport
-from ray_gossip.hive import install_fork_hooks, silence_hivemind_logs, start_dht
 from ray_gossip.hive.auth import TokenClient
+from ray_gossip.hive.dht import install_fork_hooks, silence_hivemind_logs, start_dht
 
 
 @dataclass(frozen=True)

@@ -21,7 +21,7 @@ from hivemind.proto import averaging_pb2, dht_pb2
 from benchmarks.support.real_peers import GossipPeer, RemotePeer, RemotePeerGroup, start_swarm
 from ray_gossip.access.secret_file import TEXT
 from ray_gossip.events.records import Notice
-from ray_gossip.hive import silence_hivemind_logs
+from ray_gossip.hive.dht import silence_hivemind_logs
 from ray_gossip.hive.rpc_endpoints import GossipAverager
 from ray_gossip.link.external_records import pack_record
 from ray_gossip.protocol.members import SwarmProgress
