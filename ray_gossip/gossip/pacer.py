@@ -113,7 +113,7 @@ class Pacer:
         timer, signals = self.timer, self._signals
         timer.next_round = max(timer.next_round, self._network.first_round, signals.last_listened_round + 1)
         round = timer.begin_round(self.position(local_step), called=signals.latest_round_started_by_groupmate)
-        signals.record_round_start(round)  # before the encoding, or the others would consider this peer busy
+        signals.last_started_round = round  # before the encoding, or the others would consider this peer busy
         self.interval_steps = None if self._round_step is None else local_step - self._round_step
         self._round_step = local_step
         self.blocked_s = self._waited_s = 0.0

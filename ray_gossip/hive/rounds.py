@@ -210,7 +210,7 @@ class RoundRunner:
             raise RoundAborted("alone", Cause(Code.NEW_REFERENCE))
         result.group = tuple(sorted(self._peer_indices(group.members).values()))
         result.causes += rounds.absent
-        self._signals.set_in_allreduce(is_running=True)
+        self._signals.is_in_allreduce = True
         slices = self._slicer.split(sent, group, agreed, round=round.number)
         header = Header(group.id, round.weight_of(weight))
         try:
@@ -289,7 +289,7 @@ class RoundRunner:
 
     def _end_round(self) -> None:
         self._protocol.rounds.end()
-        self._signals.set_in_allreduce(is_running=False)
+        self._signals.is_in_allreduce = False
         self._poller.stop_expecting()
 
     def _reason_to_skip_round(self, round: int, *, is_finite: bool) -> Cause | None:
@@ -387,7 +387,7 @@ class RoundRunner:
         wait_s = max(MIN_WAIT_S, QUANTIZED_WAIT_STEPS * call.plan.step_s)
         round = Round(number=call.stage.round, wait_s=wait_s, plan=call.plan._replace(is_listening=True))
         sent_before, answer = self._bytes_sent, self.listener.free_memory
-        self._signals.record_listening(round.number)
+        self._signals.last_listened_round = round.number
         with self._lock:
             self._begin_round(round, answer)
         with contextlib.suppress(RoundAborted):
@@ -462,7 +462,7 @@ class RoundRunner:
 
     def _record_heartbeat(self) -> None:
         os.eventfd_read(self._heartbeat_event)
-        self._signals.record_heartbeat()
+        self._signals.last_heartbeat_ns = time.monotonic_ns()
 
     async def call(self, work: Callable[..., _Result], *arguments: Any) -> _Result:
         """Lets the event loop run work in the data thread, between two rounds."""

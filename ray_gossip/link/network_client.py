@@ -201,7 +201,7 @@ class NetworkClient:
         if isinstance(pending.outcome, Exception):
             raise pending.outcome
         assert pending.outcome is not None
-        self.signals.set_in_allreduce(is_running=False)  # the process may have died in one
+        self.signals.is_in_allreduce = False  # the process may have died in one
         return pending.outcome
 
     def call(

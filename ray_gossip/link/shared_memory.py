@@ -21,17 +21,6 @@ _BUSY_STEPS = 4
 _MAX_GAP_S = 5.0  # the gap between two checks counts as at most this much silence
 
 
-class _SignalIndex:
-    ACTIVE_NS = 0  # until when the trainer was in a local step or a round, on CLOCK_MONOTONIC, which processes share
-    USUAL_STEP_NS = 1  # the usual duration of a local step
-    CALLED = 2  # the latest round to which a groupmate has called this peer
-    IS_REDUCING = 3  # 1 during an all-reduce, else 0
-    TICKED_NS = 4  # time of the last heartbeat of the network process
-    BEGUN = 5  # the latest round that the trainer has begun
-    RUNNING_STEP_NS = 6  # USUAL_STEP_NS without the waits for a core
-    LISTENED = 7  # the latest round in which this peer has listened
-
-
 class SilenceTimer:
     """Measures how long another process has been silent.
 
@@ -56,6 +45,19 @@ class SilenceTimer:
         return self._silent_s
 
 
+class _Signal:
+    """An attribute of `SharedSignals` that is stored at this index of the shared memory."""
+
+    def __init__(self, index: int) -> None:
+        self._index = index
+
+    def __get__(self, signals: SharedSignals, owner: type) -> int:
+        return signals._values[self._index]
+
+    def __set__(self, signals: SharedSignals, value: int) -> None:
+        signals._values[self._index] = value
+
+
 class SharedSignals:
     """Integers in shared memory. Only one of the two processes writes each of them.
 
@@ -63,78 +65,47 @@ class SharedSignals:
         values: int64, at least as many as there are signals.
     """
 
+    # The training process writes these. Times are on CLOCK_MONOTONIC, which processes share.
+    _active_until_ns = _Signal(0)  # until when the trainer was in a local step or a round
+    _usual_step_ns = _Signal(1)
+    _running_step_ns = _Signal(2)
+    last_started_round = _Signal(3)  # the network process gets the request only after the state is encoded
+    # The network process writes these.
+    latest_round_started_by_groupmate = _Signal(4)
+    last_listened_round = _Signal(5)  # in which the network process has taken part without the trainer
+    is_in_allreduce = _Signal(6)
+    last_heartbeat_ns = _Signal(7)
+
     def __init__(self, values: NDArray[np.int64]) -> None:
         self._values = values.data  # read and written at every local step: as an array it would take longer
 
     def initialize(self) -> None:
         """Initializes the signals. The training process calls this before it shares them."""
-        for index in (_SignalIndex.CALLED, _SignalIndex.BEGUN, _SignalIndex.LISTENED):
-            self._values[index] = -1
-        self._values[_SignalIndex.ACTIVE_NS] = self._values[_SignalIndex.TICKED_NS] = time.monotonic_ns()
+        self.last_started_round = self.latest_round_started_by_groupmate = self.last_listened_round = -1
+        self._active_until_ns = self.last_heartbeat_ns = time.monotonic_ns()
 
     # ---- used by the training process -----------------------------------------------------------------------------
 
     def record_step(self, usual_step_s: float, *, core_wait_s: float = 0.0) -> None:
         """Records that a local step has finished."""
         self.record_activity()
-        self._values[_SignalIndex.USUAL_STEP_NS] = int(usual_step_s * 1e9)
-        self._values[_SignalIndex.RUNNING_STEP_NS] = int((usual_step_s - core_wait_s) * 1e9)
+        self._usual_step_ns = int(usual_step_s * 1e9)
+        self._running_step_ns = int((usual_step_s - core_wait_s) * 1e9)
 
     def record_activity(self, *, for_s: float = 0.0) -> None:
         """Records that the trainer works on a round for up to `for_s`, so that groupmates keep waiting for it."""
-        self._values[_SignalIndex.ACTIVE_NS] = time.monotonic_ns() + int(for_s * 1e9)
-
-    def record_round_start(self, round: int) -> None:
-        """Records that a round begins. The network process gets the command only after the state is copied."""
-        self._values[_SignalIndex.BEGUN] = round
-
-    @property
-    def latest_round_started_by_groupmate(self) -> int:
-        """The latest round to which this peer was called, or -1."""
-        return self._values[_SignalIndex.CALLED]
-
-    @property
-    def last_listened_round(self) -> int:
-        """The latest round in which the network process has taken part without the trainer, or -1."""
-        return self._values[_SignalIndex.LISTENED]
-
-    @property
-    def is_in_allreduce(self) -> bool:
-        """Whether the round in flight is in its all-reduce."""
-        return bool(self._values[_SignalIndex.IS_REDUCING])
-
-    @property
-    def last_heartbeat_ns(self) -> int:
-        """The time of the last heartbeat of the network process, on CLOCK_MONOTONIC."""
-        return self._values[_SignalIndex.TICKED_NS]
+        self._active_until_ns = time.monotonic_ns() + int(for_s * 1e9)
 
     # ---- used by the network process ------------------------------------------------------------------------------
 
-    def record_heartbeat(self) -> None:
-        """Records a heartbeat."""
-        self._values[_SignalIndex.TICKED_NS] = time.monotonic_ns()
-
     def record_groupmate_round_start(self, round: int) -> None:
-        """Records that a groupmate has begun this round."""
-        if round > self._values[_SignalIndex.CALLED]:
-            self._values[_SignalIndex.CALLED] = round
-
-    def record_listening(self, round: int) -> None:
-        self._values[_SignalIndex.LISTENED] = round
-
-    def set_in_allreduce(self, is_running: bool) -> None:
-        """Records the beginning or the end of an all-reduce."""
-        self._values[_SignalIndex.IS_REDUCING] = int(is_running)
-
-    @property
-    def last_started_round(self) -> int:
-        """The latest round that the trainer has begun, or -1."""
-        return self._values[_SignalIndex.BEGUN]
+        if round > self.latest_round_started_by_groupmate:
+            self.latest_round_started_by_groupmate = round
 
     @property
     def trainer_pause_s(self) -> float:
         """The seconds since the trainer has finished a step or attended to a round."""
-        return (time.monotonic_ns() - self._values[_SignalIndex.ACTIVE_NS]) / 1e9
+        return (time.monotonic_ns() - self._active_until_ns) / 1e9
 
     @property
     def trainer_busy_duration_s(self) -> float:
@@ -145,12 +116,12 @@ class SharedSignals:
     @property
     def running_step_s(self) -> float:
         """The usual duration of a local step, without its waits for a core."""
-        return self._values[_SignalIndex.RUNNING_STEP_NS] / 1e9
+        return self._running_step_ns / 1e9
 
     @property
     def usual_step_s(self) -> float:
         """The usual duration of a local step."""
-        return self._values[_SignalIndex.USUAL_STEP_NS] / 1e9
+        return self._usual_step_ns / 1e9
 
 
 _NUM_SIGNALS = 64  # int64 numbers

@@ -62,7 +62,7 @@ def test_peer_copying_model_for_round_is_not_reported_busy(monkeypatch: pytest.M
     signals = SharedSignals(np.zeros(64, np.int64))
     signals.initialize()
     signals.record_step(0.1)
-    signals.record_round_start(7)
+    signals.last_started_round = 7
     later = time.monotonic_ns() + 10**10
     monkeypatch.setattr(time, "monotonic_ns", lambda: later)
     listener = SimpleNamespace(is_able=False)

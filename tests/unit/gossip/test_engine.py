@@ -60,7 +60,7 @@ class KilledInItsAllReduce(Rounds):
 
     def run_round(self, round):
         if round == 0:
-            self.signals.set_in_allreduce(is_running=True)
+            self.signals.is_in_allreduce = True
             super().run_round(round)
 
 
@@ -170,7 +170,7 @@ class EndlessAllReduce(Rounds):
     """Its first round stays in the all-reduce."""
 
     def run_round(self, round):
-        self.signals.set_in_allreduce(is_running=True)
+        self.signals.is_in_allreduce = True
 
 
 @pytest.mark.parametrize("is_leaving", [True, False])

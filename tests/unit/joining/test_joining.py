@@ -160,7 +160,7 @@ def test_peer_restored_from_donor_discards_own_optimizer_state(gives_memory):
 )
 def test_peer_warns_when_stopping_long_before_other_peers(others_step, others_round, warns):
     ending = entry(ScriptedNetwork(SwarmProgress(others_round, others_step)))
-    ending._network.signals.record_round_start(9)
+    ending._network.signals.last_started_round = 9
     ending.warn_if_stopped_early(100)
     assert any("1000" in notice.text for notice in ending._network.notices) == warns
 
