@@ -83,9 +83,8 @@ class Peer:
             config, listen=listen or ListenOptions(), initial_peers=self.initial_peers, place=place
         )
         self.network.open(StateShape(size=size, num_parameters=size), node=node, data="benchmark")
-        identity = self.network.identity
-        engine = GossipEngine(config, self.network, identity, data="benchmark")
-        self.engine: Engine = HivemindEngine(config, engine, identity) if config.engine == "hivemind" else engine
+        engine = GossipEngine(config, self.network)
+        self.engine: Engine = HivemindEngine(config, engine) if config.engine == "hivemind" else engine
         self.engine.attach(state)
 
     def multiaddrs(self) -> list[str]:

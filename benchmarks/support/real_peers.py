@@ -221,7 +221,7 @@ class GossipPeer:
         self.network = NetworkClient(config, listen=listen, initial_peers=initial_peers, place=place)
         data = self.data_digest(peer_index)
         self.network.open(StateShape(size=size, num_parameters=size), data=data)
-        self.engine = GossipEngine(config, self.network, self.network.identity, data=data)
+        self.engine = GossipEngine(config, self.network)
         self.state = VectorState(torch.zeros(size))
         self.engine.attach(self.state)
         self.step = 0

@@ -12,7 +12,6 @@ from dataclasses import replace
 
 from torch import Tensor
 
-from ray_gossip.access.identity import PeerIdentity
 from ray_gossip.codec.fused import FusedCodec
 from ray_gossip.codec.quantization import BlockLayout
 from ray_gossip.codec.round_result import FinalResult, RoundResult
@@ -48,8 +47,6 @@ class GossipEngine:
 
     Args:
         network: already opened for the shape of the state.
-        data: a digest of this peer's copy of the swarm's data set. Empty if the peer brings its own data, in which case
-            it gets no shard.
 
     Attributes:
         is_round_sampled: returns whether a round will be reported in full, and so needs sketches of the parameters.
@@ -57,10 +54,10 @@ class GossipEngine:
         first_step: the local step at which training starts. A peer that takes over a saved model takes its step too.
     """
 
-    def __init__(self, config: Config, network: NetworkClient, identity: PeerIdentity, *, data: str = "") -> None:
+    def __init__(self, config: Config, network: NetworkClient) -> None:
         self.gossip = config.gossip
         self.swarm = config.swarm
-        self.peer_index = identity.peer_index
+        self.peer_index = network.identity.peer_index
         self.network = network
         layout = BlockLayout.from_shape(network.shape, config.gossip.fragments)
         self.codec = FusedCodec(config.gossip, layout)
@@ -72,7 +69,7 @@ class GossipEngine:
         network.set_state_provider(self.snapshot.copy_for_transfer)
         self.roster: Roster | None = None  # confirmed by two rounds in a row; None until the peer has joined
         self.notices = network.notices
-        self._swarm_settings = identity.swarm_settings
+        self._swarm_settings = network.identity.swarm_settings
         self._last_roster = Roster()
         self._confirmed_view: MembershipView | None = None  # `roster` is up to date while this is the view
         self._is_external = False
@@ -87,14 +84,7 @@ class GossipEngine:
         self.weight_loads: WeightLoads | None = None
         self.first_step = 0
         self._has_stepped = self._was_loaded_for_last_step = self._has_warned_of_load = False
-        self.joiner = SwarmJoiner(
-            network,
-            self.snapshot,
-            self.exchange.load_averaging_state,
-            swarm=config.swarm,
-            peer_index=self.peer_index,
-            data=data,
-        )
+        self.joiner = SwarmJoiner(network, self.snapshot, self.exchange.load_averaging_state, swarm=config.swarm)
         self._divergence_guard = DivergenceGuard(
             self._replace_diverged_model, max_restores=config.train.max_restores, notices=self.notices
         )
@@ -176,7 +166,7 @@ class GossipEngine:
     @property
     def generation(self) -> int:
         """The number that the loop has last given to the weights, or 0."""
-        return max(LOADED_GENERATION, self.network.generation)
+        return max(LOADED_GENERATION, self.network.own_member.generation)
 
     def copy_averaging_state(self) -> Tensor:
         """Returns the vector that `StateExchange.load_averaging_state` takes, in host memory."""

@@ -284,7 +284,7 @@ class Pacer:
 
     def _agree_on_interval(self, *, has_averaged: bool) -> None:
         """Chooses this peer's interval, and asks the swarm for rarer rounds if they take too much of its time."""
-        own_s, swarm_s = self._network.min_interval_s, self._network.view.min_interval_s
+        own_s, swarm_s = self._network.own_member.min_interval_s, self._network.view.min_interval_s
         self.timer.update_auto_interval(has_averaged=has_averaged, min_interval_s=swarm_s)
         if (requested_s := self.timer.min_interval_to_request(own_s=own_s, swarm_s=swarm_s)) != own_s:
             self._network.update_record(min_interval_s=requested_s)  # a new network process gets it too
@@ -298,7 +298,7 @@ class Pacer:
         is_probe = result.plan.num_stripes == 1 and (result.fragment_share or 1) < 1  # it measures only latency
         if self._is_auto and timer.usual_step_s > 0 and not is_probe:
             cpu_s = (self._cpu_sample[0] - before_s) / max(1, began_at - step) + result.cpu_s
-            peers_per_core = view.num_training_by_node[self._network.node] / len(os.sched_getaffinity(0))
+            peers_per_core = view.num_training_by_node[self._network.own_member.node] / len(os.sched_getaffinity(0))
             choices = PaceChoices(len(view.training), self._planner.num_axes, can_rescale, self._fixed_bits is not None)
             num_bits = self._count_bits(result, result.plan) * choices.num_stages(self._pace)
             # Peers that share cores take turns in an all-reduce. If that explains its time, the link is no limit.

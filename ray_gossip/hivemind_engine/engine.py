@@ -27,7 +27,7 @@ from hivemind.p2p import P2P, P2PContext, PeerID
 from hivemind.proto import averaging_pb2
 from hivemind.utils import MPFuture
 
-from ray_gossip.access.identity import ListenOptions, PeerIdentity
+from ray_gossip.access.identity import ListenOptions
 from ray_gossip.codec.round_result import FinalResult, RoundResult
 from ray_gossip.config import Config
 from ray_gossip.errors import SwarmError, UserError, first_line
@@ -157,7 +157,8 @@ class _InstrumentedOptimizer(hivemind.Optimizer):
 class HivemindEngine:
     """hivemind's own local updates, with `GossipEngine` for joining and for the final round."""
 
-    def __init__(self, config: Config, gossip_engine: GossipEngine, identity: PeerIdentity) -> None:
+    def __init__(self, config: Config, gossip_engine: GossipEngine) -> None:
+        identity = gossip_engine.network.identity
         self.config = config
         self._gossip_engine = gossip_engine
         self.peer_index = identity.peer_index

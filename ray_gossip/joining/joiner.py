@@ -32,11 +32,7 @@ _NO_OPTIMIZER = (
 
 
 class SwarmJoiner:
-    """Connects one peer to its swarm and gives it the swarm's model.
-
-    Args:
-        data: a digest of this peer's copy of the swarm's data set. Empty if the peer brings its own data.
-    """
+    """Connects one peer to its swarm and gives it the swarm's model."""
 
     def __init__(
         self,
@@ -45,15 +41,13 @@ class SwarmJoiner:
         load_averaging_state: Callable[[Tensor], None],
         *,
         swarm: SwarmConfig,
-        peer_index: int,
-        data: str,
     ) -> None:
         self._network = network
         self._snapshot = snapshot
         self._load_averaging_state = load_averaging_state
         self._swarm = swarm
-        self._peer_index = peer_index
-        self._data_digest = data
+        self._peer_index = network.own_member.peer_index
+        self._data_digest = network.own_member.data
         self._has_joined = False
         self._warnings = set[str]()  # about downloads; each is shown once
 
@@ -91,7 +85,7 @@ class SwarmJoiner:
 
     def set_generation(self, generation: int) -> None:
         """Tells the swarm the generation of the weights that the snapshot holds."""
-        if generation != self._network.generation:
+        if generation != self._network.own_member.generation:
             self._snapshot.generation = generation
             self._call_with_retry(lambda: self._network.update_record(generation=generation))
 
@@ -102,7 +96,7 @@ class SwarmJoiner:
 
     def _adopt_saved_model(self, deadline: float) -> int | None:
         """Downloads the model of a peer that began with saved weights, if this one has none. Returns its local step."""
-        while self._network.generation == BUILT_GENERATION:
+        while self._network.own_member.generation == BUILT_GENERATION:
             donor = max(self._network.view.present, key=lambda member: member.generation, default=None)
             if donor is None or donor.generation == BUILT_GENERATION:
                 break

@@ -74,6 +74,9 @@ class NetworkClient:
         place: assigned by a driver, or chosen by the first peer. None: read the swarm settings and claim a free index.
         shared: prefixes of the config keys that must equal the swarm's.
 
+    Attributes:
+        own_member: the fields that the training process has set in this peer's record. Available after `open`.
+
     Raises:
         ConfigError: the config does not fit the swarm.
         SwarmError: the peer cannot listen, or finds no swarm.
@@ -129,20 +132,6 @@ class NetworkClient:
         """The latest round that this peer has begun, including earlier parts of a resumed run; -1 if none."""
         return max(self.signals.last_started_round, self.first_round - 1)
 
-    @property
-    def generation(self) -> int:
-        """The generation of this peer's weights, as its record states it."""
-        return self._own_member.generation
-
-    @property
-    def node(self) -> str:
-        return self._own_member.node
-
-    @property
-    def min_interval_s(self) -> float:
-        """The time between two rounds for which this peer's record asks."""
-        return self._own_member.min_interval_s
-
     def open(self, shape: StateShape, *, node: str = "", data: str = "") -> None:
         """Prepares the averaging of states of this shape.
 
@@ -157,7 +146,7 @@ class NetworkClient:
         self.signals.initialize()
         _, index, incarnation = self.identity.slot
         layout = f"{shape.size}.{shape.layout}"
-        self._own_member = Member(self.identity.peer_id, index, incarnation, node=node, layout=layout, data=data)
+        self.own_member = Member(self.identity.peer_id, index, incarnation, node=node, layout=layout, data=data)
         try:
             self._send_open_command(self._process)
         except CallInterruptedError as died:
@@ -245,20 +234,20 @@ class NetworkClient:
     # These commands change what the next process must know, so the client records them.
 
     def join(self, from_round: int, *, began_as: str = "") -> Future[None]:
-        self._own_member = self._own_member._replace(from_round=from_round, began_as=began_as)
+        self.own_member = self.own_member._replace(from_round=from_round, began_as=began_as)
         self._has_joined = True
         return self.call(Commands.join, from_round=from_round, began_as=began_as)
 
     def record_progress(self, local_step: int, *, is_done: bool = False) -> Future[None]:
-        self._own_member = self._own_member._replace(is_done=is_done)
+        self.own_member = self.own_member._replace(is_done=is_done)
         return self.call(Commands.record_progress, local_step=local_step, is_done=is_done)
 
     def update_record(self, **fields: Any) -> Future[None]:
-        self._own_member = self._own_member._replace(**fields)
+        self.own_member = self.own_member._replace(**fields)
         return self.call(Commands.update_record, **fields)
 
     def final_average(self, *, local_step: int, wait_s: float) -> Future[FinalResult]:
-        self._own_member = self._own_member._replace(is_done=True)
+        self.own_member = self.own_member._replace(is_done=True)
         return self.call(Commands.final_average, local_step=local_step, wait_s=wait_s)
 
     def enable_model_downloads(self) -> Future[None]:
@@ -362,7 +351,7 @@ class NetworkClient:
             self._listen = self._listen.with_port_from_multiaddrs(self.identity.multiaddrs)
             start_s = _DIAL_OTHERS_S if initial_peers else _RESTART_S
             identity = self._join_dht(process, SwarmEntry(initial_peers, self.identity.slot, (), start_s))
-            self._own_member = self._own_member._replace(peer_id=identity.peer_id)
+            self.own_member = self.own_member._replace(peer_id=identity.peer_id)
             self._send_open_command(process)
             if self._shares_state:
                 _result_within(process.call(Commands.enable_model_downloads), within_s)
@@ -381,7 +370,7 @@ class NetworkClient:
     def _send_open_command(self, process: NetworkProcess) -> None:
         process.link = link = RoundLink(self.memory, os.eventfd(0), os.eventfd(0))
         files = self.memory.file, link.request_event, link.result_event
-        opening = process.call(Commands.open, *files, shape=self.shape, own=self._own_member)
+        opening = process.call(Commands.open, *files, shape=self.shape, own=self.own_member)
         _result_within(opening, 2 * self._config.swarm.start_s)
 
     def _addresses_to_dial(self) -> Sequence[str]:

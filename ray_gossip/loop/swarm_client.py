@@ -65,13 +65,13 @@ class SwarmClient:
         self._session = session
         self._between_steps = averaged.between_steps
         self.output: Session | StderrReporter = session or StderrReporter(config, network.identity.peer_index)
-        self.gossip_engine = GossipEngine(config, network, network.identity, data=data)
+        self.gossip_engine = GossipEngine(config, network)
         self.gossip_engine.is_round_sampled = lambda round: session is not None and session.is_round_sampled(round)
         self.engine: Engine = self.gossip_engine
         if config.engine == "hivemind":
             from ray_gossip.hivemind_engine.engine import HivemindEngine
 
-            self.engine = HivemindEngine(config, self.gossip_engine, network.identity)
+            self.engine = HivemindEngine(config, self.gossip_engine)
         self._work: PeerWork | None = None  # once the peer has entered the swarm
         self._sharing_thread: SharingThread | None = None  # the same
         self.drift_check: DriftCheck | None = None  # once the peer has the swarm's model

@@ -66,8 +66,7 @@ class KilledInItsAllReduce(Rounds):
 
 def engine_on(network: Rounds, *overrides: str) -> GossipEngine:
     settings = config.load(overrides=["gossip.steps=1", *overrides])
-    place = PeerSlot(SwarmSettings.from_config(settings, run_id="r", has_driver=True), 0)
-    engine = GossipEngine(settings, network, PeerIdentity(peer_id="A", slot=place, multiaddrs=()))
+    engine = GossipEngine(settings, network)
     engine.attach(VectorState(torch.zeros(4)))
     engine.join(num_initial_peers=2)
     return engine
@@ -139,7 +138,9 @@ def test_finished_peer_idles_until_run_ends():
 @pytest.mark.parametrize(("peer_index", "has_driver"), [(2, True), (0, False)])
 def test_external_and_standalone_peers_do_not_idle_after_finishing(peer_index, has_driver):
     place = PeerSlot(SwarmSettings(run_id="r", num_peers=2, has_driver=has_driver, shared={}), peer_index)
-    engine = GossipEngine(parse({}), Finishing(), PeerIdentity(peer_id="A", slot=place, multiaddrs=()))
+    network = Finishing()
+    network.identity = PeerIdentity(peer_id="A", slot=place, multiaddrs=())
+    engine = GossipEngine(parse({}), network)
     assert [*engine.wait_for_driver_peers(7, threading.Event())] == []
 
 

@@ -43,9 +43,8 @@ class ScriptedNetwork(FakeNetwork):
 
 
 def entry(network, snapshot=None, *, peer_index=0, data=""):
-    return SwarmJoiner(
-        network, snapshot, lambda saved: None, swarm=SwarmConfig(start_s=START_S), peer_index=peer_index, data=data
-    )
+    network.own_member = network.own_member._replace(peer_index=peer_index, data=data)
+    return SwarmJoiner(network, snapshot, lambda saved: None, swarm=SwarmConfig(start_s=START_S))
 
 
 def test_command_is_retried_after_network_process_dies():
