@@ -30,7 +30,7 @@ from ray_gossip.link.external_records import pack_record
 from ray_gossip.link.network_client import TIMEOUTS, CallInterruptedError, NetworkClient
 from ray_gossip.link.round_link import PendingRound, RoundRequest
 from ray_gossip.protocol.members import LOADED_GENERATION, MembershipView, Roster
-from ray_gossip.system.tensor_memory import concatenate_on_cpu
+from ray_gossip.system.tensor_memory import concatenate_on_cpu, is_finite
 from ray_gossip.training.training_state import TrainingState
 from ray_gossip.training.weight_loads import WeightLoads
 
@@ -264,7 +264,7 @@ class GossipEngine:
         if self._has_waited_for_peers:
             self.joiner.warn_if_stopped_early(local_step)
         self.snapshot.capture(local_step)
-        if self.gossip.group_size > 1 and not self.snapshot.is_finite:
+        if self.gossip.group_size > 1 and not is_finite(self.snapshot.values):
             self._divergence_guard.restore_from_peer(
                 f"at local step {local_step}, its last, its parameters are not finite"
             )

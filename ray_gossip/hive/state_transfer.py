@@ -27,7 +27,6 @@ from torch import Tensor
 
 from ray_gossip.errors import SwarmError
 from ray_gossip.hive.messenger import GONE
-from ray_gossip.joining.snapshot import BadTransferError, StaleModelError
 from ray_gossip.link.ipc import StateTransfer
 from ray_gossip.protocol.messages import MalformedMessageError, TensorInfo, TransferHeader, from_wire, to_wire
 from ray_gossip.system import usage
@@ -41,6 +40,10 @@ _PROGRESS_S = 30.0  # timeout between two chunks
 _MAX_COPY_S = 600.0  # timeout for the donor's copy
 _MIN_BYTES_PER_S = 20_000.0  # bytes per second; a slower donor is dropped
 _QUANTIZED = ("quint8", "qint8", "qint32", "quint4x2", "quint2x4")  # not plain numbers
+
+
+class BadTransferError(Exception):
+    """A donor's model is corrupt or unusable. Another peer may have a better one."""
 
 
 async def stream_model(model: Future[StateTransfer], *, layout: str) -> AsyncIterator[averaging_pb2.DownloadData]:
@@ -103,7 +106,7 @@ async def download_model(
         except SwarmError as error:
             why, others[peer_id] = str(error), error
             continue
-        except (*GONE, asyncio.TimeoutError, EOFError, BadTransferError, StaleModelError) as error:
+        except (*GONE, asyncio.TimeoutError, EOFError, BadTransferError) as error:
             why = _describe_download_error(error)
             continue
         if state_transfer is not None:
@@ -135,9 +138,8 @@ async def receive_model(
         accepts_stale: accept the last snapshot of a stalled donor.
 
     Raises:
-        StaleModelError: the model is old.
         SwarmError: the donor averages different tensors.
-        BadTransferError: the data is corrupt or cannot be held.
+        BadTransferError: the model is old, is corrupt, or cannot be held.
         EOFError: the stream ended early.
         asyncio.TimeoutError: the donor is silent or too slow.
     """
@@ -156,7 +158,7 @@ async def receive_model(
             f"the swarm averages {other}: use the same model, with the same parts frozen and the same extra_tensors"
         )
     if not (offered.is_current or accepts_stale):
-        raise StaleModelError(f"its training has stalled at local step {offered.local_step}")
+        raise BadTransferError(f"its training has stalled at local step {offered.local_step}")
     is_known = bool(unaveraged_digest) and offered.unaveraged_digest == unaveraged_digest
     coming = () if is_known else offered.unaveraged_tensors
     if coming is None:

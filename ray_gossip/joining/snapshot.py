@@ -54,14 +54,6 @@ def unaveraged_tensors_digest(unaveraged: Mapping[str, Tensor]) -> str:
     return digest.hexdigest()
 
 
-class BadTransferError(Exception):
-    """A downloaded model is corrupt or unusable."""
-
-
-class StaleModelError(Exception):
-    """The donor has only an old model. Another peer may have a current one."""
-
-
 class ModelRequestQueue:
     """Passes requests for the model from serving threads to the training thread."""
 
@@ -116,6 +108,8 @@ class Snapshot:
         usual_step_s: returns the usual duration of a local step.
     """
 
+    live_state: TrainingState  # the state that is copied; `attach` sets it
+
     def __init__(
         self, values: torch.Tensor, *, averaging_state: Callable[[], list[Tensor]], usual_step_s: Callable[[], float]
     ) -> None:
@@ -124,25 +118,13 @@ class Snapshot:
         self._get_averaging_state = averaging_state
         self._usual_step_s = usual_step_s
         self._model_requests = ModelRequestQueue()
-        self._state: TrainingState | None = None
         self._local_step = 0
         self._is_valid = False
         self._live_step = 0  # the latest local step
 
-    @property
-    def live_state(self) -> TrainingState:
-        """The live state that is copied. Available after `attach`."""
-        assert self._state is not None
-        return self._state
-
-    @property
-    def is_finite(self) -> bool:
-        """Whether all values are finite."""
-        return is_finite(self.values)
-
     def attach(self, state: TrainingState) -> None:
         """Sets the live state and takes a first snapshot."""
-        self._state = state
+        self.live_state = state
         self.capture(local_step=0)
 
     def capture(self, local_step: int) -> None:

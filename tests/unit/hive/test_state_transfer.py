@@ -17,8 +17,8 @@ from torch import nn
 
 from ray_gossip.errors import SwarmError
 from ray_gossip.hive import state_transfer as transfer
-from ray_gossip.hive.state_transfer import download_model, receive_model, stream_model
-from ray_gossip.joining.snapshot import BadTransferError, ModelRequestQueue, Snapshot, unaveraged_tensors_digest
+from ray_gossip.hive.state_transfer import BadTransferError, download_model, receive_model, stream_model
+from ray_gossip.joining.snapshot import ModelRequestQueue, Snapshot, unaveraged_tensors_digest
 from ray_gossip.link.ipc import StateTransfer
 from ray_gossip.protocol.messages import TensorInfo, TransferHeader, to_wire
 from ray_gossip.system import usage

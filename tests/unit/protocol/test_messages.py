@@ -18,8 +18,7 @@ from ray_gossip.errors import SwarmError
 from ray_gossip.events.causes import Cause, Code
 from ray_gossip.events.records import KINDS, Notice, RoundReport
 from ray_gossip.hive import peer_indices, swarm_settings
-from ray_gossip.hive.state_transfer import receive_model
-from ray_gossip.joining.snapshot import BadTransferError
+from ray_gossip.hive.state_transfer import BadTransferError, receive_model
 from ray_gossip.link.external_records import ExternalRecordBuffer, pack_record, pack_record_batch, unpack_record_batch
 from ray_gossip.protocol.members import Member, PartialMean, SwarmProgress
 from ray_gossip.protocol.messages import (
