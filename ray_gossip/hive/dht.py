@@ -280,16 +280,9 @@ class DHTWatcher:
             open_process_exit_fd(pid): "libp2p daemon" for pid in daemons
         }
 
-    @property
-    def dead_process_name(self) -> str:
-        """The name of a dead process, or an empty string if both are alive."""
-        return self._poll_for_process_exit(0)
-
-    def wait_for_exit(self, other: int) -> str:
-        """Waits until one of them dies and returns its name. Returns an empty string if `other` becomes readable."""
-        return self._poll_for_process_exit(None, other)
-
-    def _poll_for_process_exit(self, within_ms: int | None, *others: int) -> str:
+    def wait_for_exit(self, *others: int, within_s: float | None = None) -> str:
+        """Returns the name of a dead process. It is empty after a timeout, or if one of `others` becomes readable."""
+        within_ms = None if within_s is None else 1000 * within_s
         ends = select.poll()
         for end in (*self._names, *others):
             ends.register(end, select.POLLIN)

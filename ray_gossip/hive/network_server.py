@@ -528,13 +528,7 @@ class NetworkServer(Commands):
 
     def _exit_with_root_cause(self, why: str, trace: str = "") -> NoReturn:
         """Ends this process. If a child has just died, that is the real cause."""
-        deadline, dead = time.monotonic() + _DYING_S, ""
-        while (
-            self._dht_watcher is not None
-            and time.monotonic() < deadline
-            and not (dead := self._dht_watcher.dead_process_name)
-        ):
-            time.sleep(0.01)
+        dead = "" if self._dht_watcher is None else self._dht_watcher.wait_for_exit(within_s=_DYING_S)
         if trace and not dead:
             print(trace, file=sys.stderr, flush=True)
         self._exit(f"the {dead} of this peer died" if dead else why)
