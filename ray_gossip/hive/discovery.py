@@ -22,7 +22,7 @@ from hivemind.utils import get_dht_time
 from ray_gossip.access.identity import SwarmSettings
 from ray_gossip.hive.messenger import ANSWER_S, Messenger
 from ray_gossip.hive.peer_indices import RENEW_CLAIM_S, store_claim
-from ray_gossip.hive.swarm_settings import SETTINGS_TTL_S, store_swarm_settings
+from ray_gossip.hive.swarm_settings import SETTINGS_TTL_S, SWARM_SETTINGS_KEY
 from ray_gossip.protocol.membership import Membership
 
 _MAX_CONTACTS = 8  # seeds to try; peers that start together may all be seeds for a moment
@@ -102,7 +102,8 @@ class Discovery:
             await asyncio.sleep(_CHECK_S)
 
     async def _publish(self) -> None:
-        await store_swarm_settings(self._dht, self._settings)
+        settings = self._settings.to_wire()
+        await self._dht.store(SWARM_SETTINGS_KEY, settings, get_dht_time() + SETTINGS_TTL_S, return_future=True)
         await self._dht.store(
             self._key,
             subkey=self._membership.own.peer_id,

@@ -65,13 +65,13 @@ from ray_gossip.hive.state_transfer import download_model
 from ray_gossip.hive.swarm_settings import read_swarm_settings
 from ray_gossip.link import ipc
 from ray_gossip.link.commands import Commands, SwarmEntry
-from ray_gossip.link.external_records import ExternalRecordBuffer, pack_record_batch
+from ray_gossip.link.external_records import ExternalRecordBuffer
 from ray_gossip.link.ipc import ExitMessage, MessageSocket, ModelRequest, ReceivedNote, Reply, Request, StateTransfer
 from ray_gossip.link.network_client import TIMEOUTS
 from ray_gossip.link.round_link import RoundLink, ViewUpdate
 from ray_gossip.link.shared_memory import SharedBuffers, SharedSignals
 from ray_gossip.protocol.members import MAX_ADDRESSES, Member, MembershipView, SwarmProgress
-from ray_gossip.protocol.messages import Note
+from ray_gossip.protocol.messages import Note, to_wire
 from ray_gossip.protocol.peer import PeerProtocol
 from ray_gossip.system.linux import keep_freed_memory, open_process_exit_fd
 from ray_gossip.training.training_state import StateShape
@@ -300,7 +300,7 @@ class NetworkServer(Commands):
                 ):
                     with contextlib.suppress(*GONE, asyncio.TimeoutError):
                         await self._rpc_stub_for_peer(member.peer_id).rpc_tell(
-                            JoinRequest(gather=pack_record_batch(records)), timeout=ANSWER_S
+                            JoinRequest(gather=to_wire(records)), timeout=ANSWER_S
                         )
                         return
 

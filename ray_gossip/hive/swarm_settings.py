@@ -1,4 +1,4 @@
-"""Stores and reads the swarm settings in the DHT. The seeds (`discovery.py`) renew them."""
+"""Reads the swarm settings from the DHT. The seeds (`discovery.py`) store and renew them."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ from concurrent.futures import TimeoutError as FutureTimeoutError
 from typing import Any
 
 import hivemind
-from hivemind.utils import ValueWithExpiration, get_dht_time
+from hivemind.utils import ValueWithExpiration
 
 from ray_gossip.access.identity import SwarmSettings
 from ray_gossip.errors import SwarmError
@@ -19,11 +19,6 @@ SWARM_SETTINGS_KEY = "ray_gossip.swarm_settings"  # a DHT serves one swarm
 SETTINGS_TTL_S = 120.0
 _POLL_S = 0.2
 _RUN_ID = re.compile(r"[\w.-]{1,200}", re.ASCII)  # restricted, because it becomes a folder name
-
-
-async def store_swarm_settings(dht: hivemind.DHT, swarm_settings: SwarmSettings) -> None:
-    """Stores the settings for `SETTINGS_TTL_S`."""
-    await dht.store(SWARM_SETTINGS_KEY, swarm_settings.to_wire(), get_dht_time() + SETTINGS_TTL_S, return_future=True)
 
 
 def read_swarm_settings(dht: hivemind.DHT, *, within_s: float) -> SwarmSettings:

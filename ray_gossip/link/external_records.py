@@ -9,13 +9,12 @@ from __future__ import annotations
 import time
 from collections.abc import Sequence
 
-import msgpack
 import numpy as np
 
 from ray_gossip.events.records import PeerFinished, PeerLeft, PeerLost, Record, from_json, to_json
 from ray_gossip.mixing import SKETCH_SIZE
 from ray_gossip.protocol.members import MAX_PEER_INDEX, MembershipView
-from ray_gossip.protocol.messages import MalformedMessageError, unpack_untrusted
+from ray_gossip.protocol.messages import MalformedMessageError, to_wire, unpack_untrusted
 
 _MAX_BUFFERED_RECORDS = 4096  # records; bounds the memory if the driver fetches none
 _MAX_RECORD_BYTES = 64 * 1024  # per record; a round report has 12,000
@@ -28,18 +27,11 @@ def pack_record(record: Record) -> bytes:
     for key in fields:
         if key.startswith("sketch"):
             fields[key] = np.asarray(fields[key], dtype="<f4").tobytes()
-    packed: bytes = msgpack.packb(fields)
-    return packed
-
-
-def pack_record_batch(records: Sequence[bytes]) -> bytes:
-    """Joins serialized records into one message."""
-    packed: bytes = msgpack.packb([*records])
-    return packed
+    return to_wire(fields)
 
 
 def unpack_record_batch(wire: bytes) -> list[Record]:
-    """Returns the records in a message from `pack_record_batch`. Raises MalformedMessageError."""
+    """Returns the records in a serialized list of results of `pack_record`. Raises MalformedMessageError."""
     found = unpack_untrusted(wire)
     if not isinstance(found, tuple) or not all(isinstance(each, bytes) for each in found):
         raise MalformedMessageError("expected a list of records")

@@ -78,11 +78,6 @@ class Member(NamedTuple):
     def is_training(self) -> bool:
         return self.status == "alive" and not self.is_done
 
-    @property
-    def has_own_data(self) -> bool:
-        """Whether it gets no shard of the swarm's data."""
-        return not self.data
-
 
 member_order = operator.attrgetter("peer_index", "peer_id")  # the key by which all peers sort the members
 
@@ -140,5 +135,5 @@ class Roster(NamedTuple):
         members = list(members)
         return cls(
             present=tuple(sorted({member.peer_index for member in members})),
-            with_shard=tuple(sorted({member.peer_index for member in members if not member.has_own_data})),
+            with_shard=tuple(sorted({member.peer_index for member in members if member.data})),
         )

@@ -19,7 +19,7 @@ from ray_gossip.events.causes import Cause, Code
 from ray_gossip.events.records import KINDS, Notice, RoundReport
 from ray_gossip.hive import peer_indices, swarm_settings
 from ray_gossip.hive.state_transfer import BadTransferError, receive_model
-from ray_gossip.link.external_records import ExternalRecordBuffer, pack_record, pack_record_batch, unpack_record_batch
+from ray_gossip.link.external_records import ExternalRecordBuffer, pack_record, unpack_record_batch
 from ray_gossip.protocol.members import Member, PartialMean, SwarmProgress
 from ray_gossip.protocol.messages import (
     GROUP_ID_BYTES,
@@ -220,7 +220,7 @@ def test_deeply_nested_message_is_rejected():
 
 def test_control_characters_are_replaced_with_question_marks():
     sent = Notice(peer_index=5, wall_time=1.0, text="\x1b]0;mine\x07größe\n\tand \x9b2Jmore")
-    (came,) = unpack_record_batch(pack_record_batch([pack_record(sent)]))
+    (came,) = unpack_record_batch(to_wire([pack_record(sent)]))
     assert came == Notice(peer_index=5, wall_time=1.0, text="?]0;mine?größe\n\tand ?2Jmore")
 
 
@@ -252,7 +252,7 @@ def test_sketch_of_wrong_length_is_rejected():
         sketch_before=(0.5,) * 100,
     )  # fmt: skip
     with pytest.raises(MalformedMessageError, match="a sketch has 256 numbers"):
-        unpack_record_batch(pack_record_batch([pack_record(report)]))
+        unpack_record_batch(to_wire([pack_record(report)]))
 
 
 @given(st.binary(max_size=40) | st.text(max_size=10), ANYTHING)
