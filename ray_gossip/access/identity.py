@@ -137,7 +137,6 @@ class InitialPeer:
     restarts_swarm: bool = False  # no other peer is left, so this one restarts the swarm from the model that it brings
 
     def to_peer_slot(self, config: Config) -> PeerSlot:
-        """Returns this peer's place in a swarm with this config."""
         swarm_settings = SwarmSettings.from_config(config, run_id=self.run_id, has_driver=self.has_driver)
         return PeerSlot(swarm_settings, self.peer_index, self.incarnation)
 

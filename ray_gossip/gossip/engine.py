@@ -160,7 +160,6 @@ class GossipEngine:
 
     @property
     def peers_with_data_shard(self) -> tuple[int, ...] | None:
-        """The indices of the peers that get a shard of the data."""
         return None if self.roster is None else self.roster.with_shard
 
     @property

@@ -124,7 +124,6 @@ class Pacer:
         return round
 
     def describe_round(self, local_step: int, *, is_sampled: bool) -> RoundConditions:
-        """Returns the conditions of the round that has begun."""
         timer, steps, parameters = self.timer, self.state.optimizer_steps, self.state.parameters
         self._is_normalized = steps.normalizes(parameters)
         # The mean of several updates gains nothing from rescaling, and may overshoot.

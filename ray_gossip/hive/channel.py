@@ -39,8 +39,6 @@ Buffer = bytes | memoryview
 
 
 class MessageKind(IntEnum):
-    """The type of a message."""
-
     HELLO = 0  # proves that the sender has the key
     HEADER = 1  # begins an all-reduce. In a standing group, a small part follows in the same message
     PART = 2  # a chunk of the sender's values

@@ -290,7 +290,6 @@ class DHTWatcher:
 
 
 def _describe_start_error(error: Exception) -> str:
-    """Returns a readable reason why the DHT did not start."""
     text = str(error).strip() or type(error).__name__
     if "bootstrap" in text:  # no initial peer was reached, or none answered
         nobody = "nobody answers there: does that peer still run, and is its port open? 127.0.0.1 is this machine"

@@ -446,7 +446,6 @@ class NetworkServer(Commands):
             os.close(file)
 
     def _rpc_stub_for_peer(self, peer_id: str) -> Any:
-        """Returns the RPC stub of another peer."""
         return GossipAverager.get_stub(self._p2p, _parse_peer_id(peer_id), namespace=self._settings.run_id)
 
     def _busy_s(self, round: int) -> float:

@@ -78,7 +78,6 @@ def _wait_for_claim_to_spread(deadline: float, within_s: float, *, took_s: float
 
 
 def _is_valid_claim(peer: Any, value: Any) -> bool:
-    """Returns whether a DHT entry is a valid claim."""
     return isinstance(peer, bytes) and type(value) is int and 0 <= value <= MAX_PEER_INDEX
 
 

@@ -205,7 +205,6 @@ async def receive_model(
 async def _skip_keep_alives(
     messages: AsyncIterator[averaging_pb2.DownloadData],
 ) -> averaging_pb2.DownloadData:
-    """Returns the first message that is not a keep-alive."""
     began = monotonic()  # no outer `wait_for`: before Python 3.12, nested ones can lose a timeout
     while (message := await asyncio.wait_for(anext(messages), _PROGRESS_S)).metadata == _KEEP_ALIVE:
         if monotonic() - began > _MAX_COPY_S:

@@ -52,14 +52,7 @@ class SwarmJoiner:
         self._warnings = set[str]()  # about downloads; each is shown once
 
     def start_swarm(self, *, num_initial_peers: int, local_step: int, has_swarm_model: bool = False) -> int:
-        """Starts a swarm together with the other initial peers. Waits at most `swarm.start_s` for them.
-
-        Args:
-            has_swarm_model: this peer already holds the swarm's model, so it skips the comparison with the first peer.
-
-        Returns:
-            The local step of the model that this peer holds now.
-        """
+        """Starts a swarm; see `GossipEngine.join`. Returns the local step of the model that this peer holds now."""
         deadline = self._new_startup_deadline()
         self._snapshot.capture(local_step)
         self._call_with_retry(self._network.enable_model_downloads)
@@ -131,14 +124,7 @@ class SwarmJoiner:
         self._add_notice(text, code="began_apart")
 
     def join_running_swarm(self, *, own_step: int | None = None) -> tuple[int, int]:
-        """Downloads a peer's model and joins. Returns the swarm's local step, and the first round of this peer.
-
-        Args:
-            own_step: the local step of the swarm's model that this peer already holds. None: download one.
-
-        Raises:
-            SwarmError: no peer answered or shared its model within `swarm.start_s`.
-        """
+        """Returns the swarm's local step and this peer's first round; see `GossipEngine.join_running_swarm`."""
         deadline = self._new_startup_deadline()
         progress = self._read_progress()
         while not any(member.peer_index != self._peer_index for member in self._network.view.present):

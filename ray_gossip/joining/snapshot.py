@@ -197,7 +197,6 @@ class Snapshot:
         return replace(state_transfer, unaveraged_digest=unaveraged_tensors_digest(unaveraged))
 
     def unaveraged_digest(self) -> str:
-        """Returns the digest of this peer's non-averaged tensors."""
         return unaveraged_tensors_digest(self._unaveraged_tensors())
 
     def _unaveraged_tensors(self) -> Mapping[str, Tensor]:

@@ -42,7 +42,6 @@ class StateTransfer:
 
     @property
     def num_bytes(self) -> int:
-        """The bytes that its tensors occupy."""
         tensors = [
             self.state,
             self.averaging_state,

@@ -33,7 +33,6 @@ def split_cell(members: Cell, *, arity: int) -> tuple[int, list[Cell]]:
 
 
 def cell_containing(own: Member, cells: Sequence[Cell]) -> Cell:
-    """Returns the one of these cells that holds a member."""
     return next(cell for cell in cells if member_order(cell[0]) <= member_order(own) <= member_order(cell[-1]))
 
 
