@@ -46,7 +46,7 @@ def test_network_process_exits_if_training_process_is_already_dead() -> None:
     gone = subprocess.Popen(["true"])
     gone.wait()
     wire: Any = SimpleNamespace(remote_credentials=(gone.pid, os.getuid()))
-    network: Any = SimpleNamespace(dead_process_name="")
+    network: Any = SimpleNamespace(wait_for_exit=lambda within_s: "")
     assert forked(lambda: NetworkServer(wire, folder=None)._exit_if_process_dies(network)) == 0
 
 
