@@ -175,7 +175,7 @@ class RoundRunner:
                 failures.append(ended)
                 if agreed is not None:  # the stage may have written a part of its answer
                     self._compute(answer[: len(sent)].copy_, sent)
-            if round.position + 1 >= len(round.stages) or (failures and not round.spans_grid):
+            if round.position + 1 >= len(round.stages) or (failures and not round.plan.spans_grid):
                 break
             if agreed is not None:
                 num_bytes = self._layout.message_bytes(agreed)
@@ -186,7 +186,9 @@ class RoundRunner:
             raise failures[0]
         result.group = averaged_with
         if failures:
-            not_exact = [] if round.spans_grid else [Cause(Code.NOT_EXACT, f"{round.position} of {len(round.stages)}")]
+            not_exact = (
+                [] if round.plan.spans_grid else [Cause(Code.NOT_EXACT, f"{round.position} of {len(round.stages)}")]
+            )
             result.causes = (*not_exact, *(cause for each in failures for cause in each.causes), *result.causes)
             return agreed
         is_swarm_mean = agreed.kind == "exact" or len(averaged_with) == len(self._membership.view.training)
@@ -237,7 +239,7 @@ class RoundRunner:
         """Sends this peer's header if its group stands. Returns the group's id, and the connections that it took."""
         with self._lock:
             found = self._protocol.rounds.header(weight)
-        if found is None or round.plan is None:
+        if found is None:
             return b"", {}
         (header, group), taken = found, {}
         wire = header_to_wire(header)
@@ -261,7 +263,6 @@ class RoundRunner:
                     return group
                 self._is_forming_group = bool(round.stages)
             if not round.stages:
-                assert round.plan is not None
                 return self._run_in_event_loop(
                     self._find_group_with_hivemind(self._membership.own.generation, round.plan)
                 )

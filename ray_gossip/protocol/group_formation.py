@@ -60,7 +60,7 @@ class GroupFormation:
         *,
         min_size: int,
         deadline: float,
-        plan: RoundPlan | None = None,
+        plan: RoundPlan,
         excuse: Cause | None = None,
         stands: bool = False,
     ) -> None:
@@ -262,8 +262,7 @@ class GroupFormation:
 
     def _form_group(self) -> None:
         plans = {each: plan for each in self._remaining if (plan := self._proposals[each].plan) is not None}
-        if self._plan is not None:
-            plans[self._own.peer_id] = self._plan
+        plans[self._own.peer_id] = self._plan
         group = _make_group((self._own.peer_id, *self._remaining), self.stage) if self._absent else self.scheduled
         self.group = Group(group.id, group.members, plans)
         self.has_ended = True

@@ -54,7 +54,7 @@ class Round:
     number: int  # grows if the peer has to catch up
     wait_s: float  # for groupmates that are late
     interval_s: float = 0.0  # until this peer's next round is due
-    plan: RoundPlan | None = None
+    plan: RoundPlan
     # Returns why this peer cannot take part in a round.
     excuse: Callable[[int], Cause | None] = lambda round: None
 
@@ -66,13 +66,9 @@ class Round:
     calls_at: float = -math.inf  # after a skip, the peer calls nobody before this time
     aborted: RoundAborted | None = None
 
-    @property
-    def spans_grid(self) -> bool:
-        return self.plan is not None and self.plan.spans_grid
-
     def weight_of(self, samples: float) -> float:
         """Returns this peer's weight in the mean. Exact rounds use 1: later stages lack the weights of whole groups."""
-        return 1.0 if self.plan is not None and self.plan.kind == "exact" else samples
+        return 1.0 if self.plan.kind == "exact" else samples
 
     @property
     def is_early(self) -> bool:
@@ -269,9 +265,9 @@ class Rounds:
         if membership.own.left:  # it left just as this round began
             round.aborted = RoundAborted("alone", Cause(Code.HAS_LEFT, peer_index=membership.own.peer_index))
             return
-        if round.plan is not None and self._gossip.exact_every and self._fits_any_round:  # it may have skipped
+        if self._gossip.exact_every and self._fits_any_round:  # it may have skipped
             round.plan = round.plan._replace(kind="exact" if self._gossip.is_exact_round(round.number) else "weights")
-        round.stages, round.num_axes = self._scheduled_groups(round.number, spans_grid=round.spans_grid)
+        round.stages, round.num_axes = self._scheduled_groups(round.number, spans_grid=round.plan.spans_grid)
         membership.announces_rounds = not round.stages or len(round.stages[0]) < len(membership.view.training)
         if round.stages:
             self._begin_stage(round)

@@ -12,7 +12,7 @@ from ray_gossip.config import parse
 from ray_gossip.config.gossip import MIN_ROBUST_GROUP
 from ray_gossip.errors import ConfigError
 from ray_gossip.protocol.rounds import Round
-from tests.unit.members import joined_peer, member
+from tests.unit.members import WEIGHTS_PLAN, joined_peer, member
 
 RULES = ("clip", "trimmed")
 VALUES = st.floats(-1e6, 1e6, width=32)
@@ -116,6 +116,6 @@ def test_exact_round_groups_are_large_enough_for_robust_mean(group_size):
     for num_peers in range(3, 40):
         members = [member(str(index), index) for index in range(num_peers)]
         for own in members:
-            round = Round(number=5, wait_s=1.0)
+            round = Round(number=5, wait_s=1.0, plan=WEIGHTS_PLAN)
             joined_peer(own, *members, robust="clip", group_size=group_size, exact_every=1).rounds.begin(round)
             assert min(map(len, round.stages)) >= MIN_ROBUST_GROUP

@@ -3,7 +3,7 @@
 from ray_gossip.events.causes import Cause, Code
 from ray_gossip.protocol.group_formation import GroupFormation, short_id
 from ray_gossip.protocol.messages import Proposal, Stage
-from tests.unit.members import joined_peer, member
+from tests.unit.members import WEIGHTS_PLAN, joined_peer, member
 
 DEADLINE_S = 2.5
 D_IS_LATE = (Cause(Code.TOO_LATE, "2.5", 3),)
@@ -17,7 +17,7 @@ def formation_at_deadline(now):
     """Returns A's part in the group ABCD. B and C have come, and B has reached its own deadline a moment earlier."""
     members = [member(name, index) for index, name in enumerate("ABCD")]
     membership = joined_peer(*members, clock=lambda: now[0]).membership
-    formation = GroupFormation(membership, Stage(0), members, min_size=2, deadline=DEADLINE_S)
+    formation = GroupFormation(membership, Stage(0), members, min_size=2, deadline=DEADLINE_S, plan=WEIGHTS_PLAN)
     for name in "BC":
         formation.receive(name, proposal("ABCD"))
     formation.advance()

@@ -6,7 +6,7 @@ from hypothesis import strategies as st
 from ray_gossip.protocol.members import MembershipView, Roster, SwarmProgress
 from ray_gossip.protocol.messages import Packet, Records
 from ray_gossip.protocol.rounds import Round
-from tests.unit.members import joined_peer, member
+from tests.unit.members import WEIGHTS_PLAN, joined_peer, member
 
 
 def receive_news(peer, *records):
@@ -18,7 +18,7 @@ def peer_ids(members):
 
 
 def scheduled_group(peer, number):
-    round = Round(number=number, wait_s=1.0)
+    round = Round(number=number, wait_s=1.0, plan=WEIGHTS_PLAN)
     peer.rounds.begin(round)
     (group,) = round.stages
     return peer_ids(group)
