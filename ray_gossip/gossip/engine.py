@@ -12,7 +12,6 @@ from dataclasses import replace
 
 from torch import Tensor
 
-from ray_gossip.access.identity import PeerIdentity
 from ray_gossip.codec.fused import FusedCodec
 from ray_gossip.codec.quantization import BlockLayout
 from ray_gossip.codec.round_result import FinalResult, RoundResult
@@ -31,7 +30,7 @@ from ray_gossip.link.external_records import pack_record
 from ray_gossip.link.network_client import TIMEOUTS, CallInterruptedError, NetworkClient
 from ray_gossip.link.round_link import PendingRound, RoundRequest
 from ray_gossip.protocol.members import LOADED_GENERATION, MembershipView, Roster
-from ray_gossip.system.tensor_memory import concatenate_on_cpu
+from ray_gossip.system.tensor_memory import concatenate_on_cpu, is_finite
 from ray_gossip.training.training_state import TrainingState
 from ray_gossip.training.weight_loads import WeightLoads
 
@@ -48,8 +47,6 @@ class GossipEngine:
 
     Args:
         network: already opened for the shape of the state.
-        data: a digest of this peer's copy of the swarm's data set. Empty if the peer brings its own data, in which case
-            it gets no shard.
 
     Attributes:
         is_round_sampled: returns whether a round will be reported in full, and so needs sketches of the parameters.
@@ -57,10 +54,10 @@ class GossipEngine:
         first_step: the local step at which training starts. A peer that takes over a saved model takes its step too.
     """
 
-    def __init__(self, config: Config, network: NetworkClient, identity: PeerIdentity, *, data: str = "") -> None:
+    def __init__(self, config: Config, network: NetworkClient) -> None:
         self.gossip = config.gossip
         self.swarm = config.swarm
-        self.peer_index = identity.peer_index
+        self.peer_index = network.identity.peer_index
         self.network = network
         layout = BlockLayout.from_shape(network.shape, config.gossip.fragments)
         self.codec = FusedCodec(config.gossip, layout)
@@ -72,7 +69,7 @@ class GossipEngine:
         network.set_state_provider(self.snapshot.copy_for_transfer)
         self.roster: Roster | None = None  # confirmed by two rounds in a row; None until the peer has joined
         self.notices = network.notices
-        self._swarm_settings = identity.swarm_settings
+        self._swarm_settings = network.identity.swarm_settings
         self._last_roster = Roster()
         self._confirmed_view: MembershipView | None = None  # `roster` is up to date while this is the view
         self._is_external = False
@@ -87,14 +84,7 @@ class GossipEngine:
         self.weight_loads: WeightLoads | None = None
         self.first_step = 0
         self._has_stepped = self._was_loaded_for_last_step = self._has_warned_of_load = False
-        self.joiner = SwarmJoiner(
-            network,
-            self.snapshot,
-            self.exchange.load_averaging_state,
-            swarm=config.swarm,
-            peer_index=self.peer_index,
-            data=data,
-        )
+        self.joiner = SwarmJoiner(network, self.snapshot, self.exchange.load_averaging_state, swarm=config.swarm)
         self._divergence_guard = DivergenceGuard(
             self._replace_diverged_model, max_restores=config.train.max_restores, notices=self.notices
         )
@@ -170,13 +160,12 @@ class GossipEngine:
 
     @property
     def peers_with_data_shard(self) -> tuple[int, ...] | None:
-        """The indices of the peers that get a shard of the data."""
         return None if self.roster is None else self.roster.with_shard
 
     @property
     def generation(self) -> int:
         """The number that the loop has last given to the weights, or 0."""
-        return max(LOADED_GENERATION, self.network.generation)
+        return max(LOADED_GENERATION, self.network.own_member.generation)
 
     def copy_averaging_state(self) -> Tensor:
         """Returns the vector that `StateExchange.load_averaging_state` takes, in host memory."""
@@ -274,7 +263,7 @@ class GossipEngine:
         if self._has_waited_for_peers:
             self.joiner.warn_if_stopped_early(local_step)
         self.snapshot.capture(local_step)
-        if self.gossip.group_size > 1 and not self.snapshot.is_finite:
+        if self.gossip.group_size > 1 and not is_finite(self.snapshot.values):
             self._divergence_guard.restore_from_peer(
                 f"at local step {local_step}, its last, its parameters are not finite"
             )

@@ -175,7 +175,7 @@ class RoundRunner:
                 failures.append(ended)
                 if agreed is not None:  # the stage may have written a part of its answer
                     self._compute(answer[: len(sent)].copy_, sent)
-            if round.position + 1 >= len(round.stages) or (failures and not round.spans_grid):
+            if round.position + 1 >= len(round.stages) or (failures and not round.plan.spans_grid):
                 break
             if agreed is not None:
                 num_bytes = self._layout.message_bytes(agreed)
@@ -186,7 +186,9 @@ class RoundRunner:
             raise failures[0]
         result.group = averaged_with
         if failures:
-            not_exact = [] if round.spans_grid else [Cause(Code.NOT_EXACT, f"{round.position} of {len(round.stages)}")]
+            not_exact = (
+                [] if round.plan.spans_grid else [Cause(Code.NOT_EXACT, f"{round.position} of {len(round.stages)}")]
+            )
             result.causes = (*not_exact, *(cause for each in failures for cause in each.causes), *result.causes)
             return agreed
         is_swarm_mean = agreed.kind == "exact" or len(averaged_with) == len(self._membership.view.training)
@@ -210,7 +212,7 @@ class RoundRunner:
             raise RoundAborted("alone", Cause(Code.NEW_REFERENCE))
         result.group = tuple(sorted(self._peer_indices(group.members).values()))
         result.causes += rounds.absent
-        self._signals.set_in_allreduce(is_running=True)
+        self._signals.is_in_allreduce = True
         slices = self._slicer.split(sent, group, agreed, round=round.number)
         header = Header(group.id, round.weight_of(weight))
         try:
@@ -237,7 +239,7 @@ class RoundRunner:
         """Sends this peer's header if its group stands. Returns the group's id, and the connections that it took."""
         with self._lock:
             found = self._protocol.rounds.header(weight)
-        if found is None or round.plan is None:
+        if found is None:
             return b"", {}
         (header, group), taken = found, {}
         wire = header_to_wire(header)
@@ -261,7 +263,6 @@ class RoundRunner:
                     return group
                 self._is_forming_group = bool(round.stages)
             if not round.stages:
-                assert round.plan is not None
                 return self._run_in_event_loop(
                     self._find_group_with_hivemind(self._membership.own.generation, round.plan)
                 )
@@ -289,7 +290,7 @@ class RoundRunner:
 
     def _end_round(self) -> None:
         self._protocol.rounds.end()
-        self._signals.set_in_allreduce(is_running=False)
+        self._signals.is_in_allreduce = False
         self._poller.stop_expecting()
 
     def _reason_to_skip_round(self, round: int, *, is_finite: bool) -> Cause | None:
@@ -387,7 +388,7 @@ class RoundRunner:
         wait_s = max(MIN_WAIT_S, QUANTIZED_WAIT_STEPS * call.plan.step_s)
         round = Round(number=call.stage.round, wait_s=wait_s, plan=call.plan._replace(is_listening=True))
         sent_before, answer = self._bytes_sent, self.listener.free_memory
-        self._signals.record_listening(round.number)
+        self._signals.last_listened_round = round.number
         with self._lock:
             self._begin_round(round, answer)
         with contextlib.suppress(RoundAborted):
@@ -462,7 +463,7 @@ class RoundRunner:
 
     def _record_heartbeat(self) -> None:
         os.eventfd_read(self._heartbeat_event)
-        self._signals.record_heartbeat()
+        self._signals.last_heartbeat_ns = time.monotonic_ns()
 
     async def call(self, work: Callable[..., _Result], *arguments: Any) -> _Result:
         """Lets the event loop run work in the data thread, between two rounds."""
