@@ -97,14 +97,14 @@ def train(
     check_no_masked_secrets(config)
     check_best_by_metric_is_measured(config)
     raise_first_fatal_finding(preflight.check_run_dir(run_dir, resume=resume, terms=terms))
+    lease_file = read_lease_file(run_dir) if (run_dir / "events.jsonl").exists() else None
+    if lease_file is not None and address is None and replay_run(run_dir).grace_left_s:
+        raise ConfigError(
+            f"the peers of {run_dir} may still train on a Ray cluster: set RAY_ADDRESS={lease_file.address} to take "
+            f"them over; if that cluster is gone, remove {run_dir / LEASE_FILE}"
+        )
     raise_first_fatal_finding(preflight.check_configs([config], address=address, factories=factories))
     if resume and (run_dir / "events.jsonl").exists():
-        lease_file = read_lease_file(run_dir)
-        if lease_file is not None and address is None and replay_run(run_dir).grace_left_s:
-            raise ConfigError(
-                f"the peers of {run_dir} may still train on a Ray cluster: set RAY_ADDRESS={lease_file.address} to "
-                f"take them over; if that cluster is gone, remove {run_dir / LEASE_FILE}"
-            )
         first = "checking its latest checkpoint" if lease_file is None else "looking for its peers"
         stream.write(f"resuming the run in {shown}: {first}\n")
         stream.write("".join(f"{line}\n" for line in describe_config_changes(config, run_dir)))

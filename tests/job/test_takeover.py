@@ -32,7 +32,7 @@ from ray._private.parameter import RayParams
 
 sizes = {"num_cpus": 2, "object_store_memory": 80 * 2**20, "include_log_monitor": False}
 ports = {"min_worker_port": 0, "max_worker_port": 0, "dashboard_agent_listen_port": 0}
-node = Node(RayParams(gcs_address=sys.argv[1], node_ip_address="127.0.0.1", **sizes, **ports))
+Node(RayParams(gcs_address=sys.argv[1], node_ip_address="127.0.0.1", runtime_env_dir_name=sys.argv[2], **sizes, **ports))
 print("Ray runtime started", flush=True)
 signal.pause()
 """
@@ -45,7 +45,7 @@ def head():
         head = Head(folder)
         stack.callback(head.end)
         for number in range(2):
-            command = [sys.executable, "-c", NODE, head.address]
+            command = [sys.executable, "-c", NODE, head.address, f"uploads-{number}"]  # a node deletes its own
             node = start_node(command, folder / f"node-{number}.log", head.environment)
             stack.callback(node.wait)
             stack.callback(node.terminate)
