@@ -365,7 +365,8 @@ def handle_stop(options: Namespace, _: GracefulStop) -> int:
         set_default_env_vars(RAY)
         with _writable_run_dir(Namespace(run_dir=place if is_uri(place) else str(found), resume=True)) as run_dir:
             launch.stop_live_peers(run_dir or found, address=lease.address, stream=stream)
-    print(to_masked_printable_line(f"no peer of {place} trains without a driver now"), file=stream)
+    hint = " now" if lease else "; a run that has a driver stops with Ctrl-C, kill or ray job stop"
+    print(to_masked_printable_line(f"no peer of {place} trains without a driver{hint}"), file=stream)
     return 0
 
 

@@ -32,7 +32,8 @@ from ray._private.parameter import RayParams
 
 sizes = {"num_cpus": 2, "object_store_memory": 80 * 2**20, "include_log_monitor": False}
 ports = {"min_worker_port": 0, "max_worker_port": 0, "dashboard_agent_listen_port": 0}
-Node(RayParams(gcs_address=sys.argv[1], node_ip_address="127.0.0.1", runtime_env_dir_name=sys.argv[2], **sizes, **ports))
+_, head, uploads = sys.argv
+Node(RayParams(gcs_address=head, node_ip_address="127.0.0.1", runtime_env_dir_name=uploads, **sizes, **ports))
 print("Ray runtime started", flush=True)
 signal.pause()
 """
