@@ -139,11 +139,13 @@ class Lease:
         self._thread.start()
         return self
 
-    def __exit__(self, *_: object) -> None:
+    def __exit__(self, error_type: object, *_: object) -> None:
         storage.write_guards.remove(self._renew_if_overdue)
         self._renew_if_overdue()
         self._released.set()
-        _remove_run(self.handover["run_id"])
+        has_takeover_failed = self._number > 0 and error_type is not None and not self._is_stopping
+        if not has_takeover_failed:  # otherwise the peers have saved nothing, so they wait for another attempt
+            _remove_run(self.handover["run_id"])
         self._thread.join()
 
     def cancel_grace_period(self) -> None:

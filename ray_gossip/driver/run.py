@@ -174,6 +174,7 @@ class Run:
     def take_over(self) -> Iterator[Record | None]:
         """Takes over the live peers, and logs and yields what they have done without a driver."""
         assert self._live_peers
+        backlog = self._supervisor.take_over(self._live_peers, self.state)
         known = [record for peer in self._live_peers.values() for record in peer.logged_records()]
         for record in known:
             if isinstance(record, PeerFinished):  # the log lacks its sketch
@@ -185,7 +186,7 @@ class Run:
             for record in filter(None, chain(*states, [each for each in known if isinstance(each, Saved)])):
                 notices += coordinator.observe(record)
         self._store_secret()
-        for record in chain(notices, self._supervisor.take_over(self._live_peers, self.state)):
+        for record in chain(notices, backlog):
             self._log_record(record)  # the coordinator's next request must wait until it knows the current steps
             yield record
 

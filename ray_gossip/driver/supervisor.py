@@ -270,7 +270,7 @@ class Supervisor:
             raise first.user_error or SwarmError(f"no peer came up; peer {first.index}: {cause}")
 
     def take_over(self, live: Mapping[int, LivePeer], logged: SwarmState) -> Iterator[Record]:
-        """Takes over the peers of an earlier driver, instead of `start`, and yields what has happened meanwhile.
+        """Takes over the peers of an earlier driver, instead of `start`, and returns what has happened meanwhile.
 
         Args:
             logged: the state of the run as the earlier driver has logged it.
@@ -285,8 +285,7 @@ class Supervisor:
         for peer in self._peers:
             if peer.index not in live:
                 records += self._take_over_missing_peer(peer, logged.peers[peer.index])
-        yield from records
-        yield from self._read_backlogs()
+        return chain(records, self._read_backlogs())
 
     def run(self, final_checkpoint_step: Callable[[], int | None] | None = None) -> Iterator[Record | None]:
         """Lets the peers train, and yields their records until each of them is FINISHED or LOST.

@@ -31,4 +31,9 @@ def train(config):
                 peer.checkpoint()
                 print(json.dumps([time.time(), batch.tolist()]), file=log, flush=True)
                 time.sleep(0 if (folder / "hurry").exists() else 0.15)
-        peer.report({"accuracy": (model(pixels).argmax(1) == labels)[NUM_SAMPLES:].float().mean()})
+
+
+def held_out_accuracy(model_file):
+    pixels, labels = map(torch.tensor, load_digits(return_X_y=True))
+    scores = torch.nn.functional.linear(pixels.float() / 16, **torch.load(model_file, weights_only=True))
+    return (scores.argmax(1) == labels)[NUM_SAMPLES:].float().mean().item()

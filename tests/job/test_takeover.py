@@ -15,7 +15,7 @@ from pathlib import Path
 import pytest
 from tensorboard.backend.event_processing.event_accumulator import EventAccumulator
 
-from tests.job.logged_loop import NUM_EPOCHS, NUM_SAMPLES
+from tests.job.logged_loop import NUM_EPOCHS, NUM_SAMPLES, held_out_accuracy
 from tests.job.networks import PACED
 from tests.job.nodes import start_node
 from tests.job.processes import family, wait_until_gone
@@ -130,7 +130,8 @@ def check_undisturbed(folder):
     points = EventAccumulator(str(folder / "run" / "swarm")).Reload().Scalars("swarm/samples_per_s")
     gap_s = max(later.wall_time - earlier.wall_time for earlier, later in pairwise(points))
     summary = json.loads((folder / "run" / "summary.json").read_text())
-    print(f"longest pause {pause_s:.2f} s, in the swarm's curve {gap_s:.2f} s; {summary['reported']}")
+    accuracy = held_out_accuracy(folder / "run" / "model.pt")
+    print(f"longest pause {pause_s:.2f} s, in the swarm's curve {gap_s:.2f} s; accuracy {accuracy:.4f}")
     assert pause_s < 2.0
     assert gap_s < 5.0
     assert sample_counts(folder) == dict.fromkeys(range(NUM_SAMPLES), NUM_EPOCHS)
@@ -138,7 +139,7 @@ def check_undisturbed(folder):
     assert (summary["peers_lost"], summary["final_outcome"]) == ([], 3 * ["averaged"])
     assert "incomplete" not in notices(folder / "run")
     check_log_and_curves(folder / "run")
-    return summary["reported"]["accuracy"]
+    return accuracy
 
 
 def test_resume_takes_over_peers_of_builtin_loop(ray, tmp_path):
