@@ -8,4 +8,7 @@ WORKDIR /home/ray/ray_gossip
 COPY --chown=ray pyproject.toml constraints.txt README.md LICENSE ./
 COPY --chown=ray ray_gossip ray_gossip
 COPY --chown=ray configs configs
-RUN pip install --no-cache-dir -c constraints.txt .
+# The image's pyOpenSSL fails with the cryptography that ray_gossip needs, and boto3 imports it, so both are upgraded.
+RUN pip install --no-cache-dir -c constraints.txt --upgrade . pyOpenSSL boto3
+# pip only warns if it breaks a package of the image. Ray's autoscaler needs these to start nodes on AWS and GCP.
+RUN python -c "import OpenSSL.SSL, boto3, googleapiclient.discovery, hivemind, ray.tune" && ray-gossip --version
