@@ -7,12 +7,13 @@ URIs.
 from __future__ import annotations
 
 import contextlib
+import io
 import os
 import re
 import secrets
 import shutil
 from collections.abc import Iterable, Iterator
-from concurrent.futures import ThreadPoolExecutor
+from concurrent.futures import Future, ThreadPoolExecutor
 from pathlib import Path
 from typing import IO, Any, NamedTuple
 from urllib.parse import quote, unquote
@@ -21,6 +22,7 @@ from ray_gossip.errors import ConfigError, first_line
 
 _OBJECT_STORES = ("s3", "gcs", "abfs")  # pyarrow's type names
 _CHUNK_BYTES = 1 << 20
+_REQUEST_BYTES, _NUM_REQUESTS = 8 << 20, 8  # a request waits tens of milliseconds, so several large ones run at once
 _MAX_MOVED_BYTES = 4 * 10**9  # an object store moves at most 5 GB
 _SCHEME = re.compile(r"[A-Za-z][A-Za-z0-9+.-]+:/")  # one slash, because Path collapses the two
 
@@ -109,8 +111,18 @@ def join_path(place: str, name: str) -> str:
 
 def write(place: str, name: str, content: bytes) -> None:
     """Writes a file atomically. Raises OSError."""
-    with open_atomic(place, name) as file:
-        file.write(content)
+    if place.startswith("s3:"):  # it replaces an object atomically, which saves the requests for a temporary one
+        with ThreadPoolExecutor(1) as pool:  # in the main thread, Ctrl-C could close the object while it is empty
+            pool.submit(_write_object, place, name, content).result()
+    else:
+        with open_atomic(place, name) as file:
+            file.write(content)
+
+
+def _write_object(place: str, name: str, content: bytes) -> None:
+    filesystem, path = _filesystem_and_path(place)
+    with filesystem.open_output_stream(f"{path}/{name}") as stream:
+        stream.write(content)
 
 
 @contextlib.contextmanager
@@ -139,7 +151,8 @@ def _open_atomic_uri(place: str, name: str, temporary_name: str) -> Iterator[IO[
     from pyarrow import fs
 
     filesystem, path = _filesystem_and_path(place)
-    filesystem.create_dir(path, recursive=True)
+    if filesystem.type_name != "s3":  # S3 needs no folders, and creating one takes rights for the whole bucket
+        filesystem.create_dir(path, recursive=True)
     target = f"{path}/{name}"
     is_new = filesystem.get_file_info(target).type == fs.FileType.NotFound
     # An object store publishes an object atomically on close, and moves by copying, up to 5 GB. So new objects, which
@@ -187,8 +200,45 @@ def open_for_reading(place: str, name: str) -> IO[bytes]:
     if not is_uri(place):
         return Path(place, name).open("rb")
     filesystem, path = _filesystem_and_path(place)
-    file: IO[bytes] = filesystem.open_input_file(f"{path}/{name}")
-    return file
+    return io.BufferedReader(_ReadAheadFile(filesystem.open_input_file(f"{path}/{name}")))
+
+
+class _ReadAheadFile(io.RawIOBase):
+    """Reads a file of pyarrow in large parts, and requests the next ones early if the caller reads in order."""
+
+    def __init__(self, file: Any) -> None:
+        self._file = file
+        self._position = 0
+        self._pool = ThreadPoolExecutor(_NUM_REQUESTS)
+        self._parts: dict[int, Future[bytes]] = {}  # by their offset; the most recently wanted is last
+
+    def readable(self) -> bool:
+        return True
+
+    seekable = readable
+
+    def seek(self, offset: int, whence: int = os.SEEK_SET) -> int:
+        self._position = offset + {os.SEEK_SET: 0, os.SEEK_CUR: self._position, os.SEEK_END: self._file.size()}[whence]
+        return self._position
+
+    def readinto(self, buffer: Any) -> int:
+        if self._position >= (size := self._file.size()):
+            return 0
+        first = self._position - self._position % _REQUEST_BYTES
+        num_wanted = _NUM_REQUESTS if first - _REQUEST_BYTES in self._parts else 1
+        for offset in range(first, size, _REQUEST_BYTES)[:num_wanted]:
+            part = self._parts.pop(offset, None)
+            self._parts[offset] = part or self._pool.submit(self._file.read_at, min(_REQUEST_BYTES, size), offset)
+        self._parts = dict([*self._parts.items()][-_NUM_REQUESTS - 1 :])
+        content = memoryview(self._parts[first].result())[self._position - first :][: len(buffer)]
+        buffer[: len(content)] = content
+        self._position += len(content)
+        return len(content)
+
+    def close(self) -> None:
+        self._pool.shutdown(cancel_futures=True)
+        self._file.close()
+        super().close()
 
 
 def read_chunks(place: str, name: str, num_bytes: int) -> Iterator[bytes]:
@@ -209,12 +259,8 @@ def remove_folder(place: str) -> None:
 
 def read(place: str, name: str) -> bytes:
     """Returns the content of a file. Raises OSError."""
-    if not is_uri(place):
-        return Path(place, name).read_bytes()
-    filesystem, path = _filesystem_and_path(place)
-    with filesystem.open_input_stream(f"{path}/{name}") as stream:
-        content: bytes = stream.readall()
-    return content
+    with open_for_reading(place, name) as file:
+        return file.read()
 
 
 def remove(place: str, name: str) -> None:
@@ -254,7 +300,7 @@ def copy_files(source: str, target: str, names: Iterable[str]) -> None:
             with open_atomic(join_path(target, below) if below else target, base) as destination:
                 shutil.copyfileobj(file, destination, _CHUNK_BYTES)
 
-    with ThreadPoolExecutor() as pool:
+    with ThreadPoolExecutor(_NUM_REQUESTS) as pool:  # each download of a large file holds 75 MB
         [*pool.map(copy, names)]
 
 

@@ -29,6 +29,7 @@ from ray_gossip.driver.resources import num_swarms_that_fit
 from ray_gossip.errors import ConfigError, mask_secrets_for_printing, to_masked_printable_line
 from ray_gossip.system import storage
 from ray_gossip.system.folders import lock_run_dir
+from ray_gossip.system.tune_storage import filesystem_for_tune
 from ray_gossip.text import format_count, shell_command
 from ray_gossip.tuning.earlier import EarlierResults
 from ray_gossip.tuning.hparams import HParamsLogger, write_hparams_columns
@@ -143,6 +144,7 @@ def _local_output_folder(place: str) -> Iterator[Path]:
 def _build_tuner(trainable: Any, sweep: Sweep, points: list[Point], place: str) -> tune.Tuner:
     settings = sweep.settings.tune
     num_suggested = settings.num_samples if settings.searcher == "optuna" else 0
+    filesystem, path = filesystem_for_tune(place)
     return tune.Tuner(
         trainable,
         tune_config=tune.TuneConfig(
@@ -156,7 +158,8 @@ def _build_tuner(trainable: Any, sweep: Sweep, points: list[Point], place: str) 
         ),
         run_config=tune.RunConfig(
             name=storage.basename(place),
-            storage_path=storage.dirname(place),
+            storage_path=storage.dirname(path),
+            storage_filesystem=filesystem,
             sync_config=tune.SyncConfig(sync_artifacts=storage.is_uri(place), sync_period=60),
             # Only scheduler=pbt saves trials. Several are kept, because another trial may be about to load one.
             checkpoint_config=tune.CheckpointConfig(num_to_keep=_NUM_CHECKPOINTS, checkpoint_at_end=False),
@@ -172,7 +175,8 @@ def _restore_tuner(trainable: Any, sweep: Sweep, points: list[Point], place: str
 
     The stored ones know the folder in which the sweep began. In a copy, they would delete the original's files.
     """
-    tuner = tune.Tuner.restore(place, trainable, resume_errored=True)
+    filesystem, path = filesystem_for_tune(place)
+    tuner = tune.Tuner.restore(path, trainable, resume_errored=True, storage_filesystem=filesystem)
     restored = tuner._local_tuner
     restored.get_run_config().callbacks = _build_callbacks(sweep, place)
     restored._tune_config.scheduler = _build_sweep_scheduler(sweep, points, place)
