@@ -82,15 +82,18 @@ class Mirror:
         self._uploaded = {name: (version, 0.0) for name, version in _local_files(self.folder).items()}
 
     @contextlib.contextmanager
-    def writing(self) -> Iterator[None]:
+    def writing(self, *, is_successor: bool = False) -> Iterator[None]:
         """Downloads the files, and uploads all changes regularly and at the end.
+
+        Args:
+            is_successor: the earlier writer has been told to stop, so wait for it instead of refusing.
 
         Raises:
             ConfigError: the URI is not writable, or another driver writes to it.
             SwarmError: the last upload failed. The copy is kept then.
         """
         with _reraise_as_config_error(f"cannot write to --run-dir {self.uri}"):
-            self._check_no_other_driver()
+            self._check_no_other_driver(is_successor)
             self._send_heartbeat()
         stopping = threading.Event()
         threads = [
@@ -109,13 +112,13 @@ class Mirror:
             stack.callback(stopping.set)
             yield
 
-    def _check_no_other_driver(self) -> None:
+    def _check_no_other_driver(self, is_successor: bool) -> None:
         """Waits for a heartbeat to change, because a killed driver leaves it behind, and clocks may differ."""
         with contextlib.suppress(FileNotFoundError):
             first = storage.read(self.uri, _HEARTBEAT)
             for _ in range(int(4 * _HEARTBEAT_S)):
                 time.sleep(1.0)
-                if storage.read(self.uri, _HEARTBEAT) != first:
+                if storage.read(self.uri, _HEARTBEAT) != first and not is_successor:
                     owner = first.decode(errors="replace").partition("\n")[0]
                     raise ConfigError(
                         f"--run-dir {self.uri} is in use by {owner}; stop that run, or name another folder"

@@ -92,6 +92,8 @@ def run_sweep(
         else:
             storage.write(place, SWEEP_FILE, sweep.dump().encode())
             write_hparams_columns(folder, masked)
+            if storage.is_uri(place):  # now, because this driver may be killed
+                storage.upload(folder, place)
             tuner = _build_tuner(trainable, masked, points, place)
         for notice in notices:
             LOG.info(notice)
@@ -160,7 +162,6 @@ def _build_tuner(trainable: Any, sweep: Sweep, points: list[Point], place: str) 
             name=storage.basename(place),
             storage_path=storage.dirname(path),
             storage_filesystem=filesystem,
-            sync_config=tune.SyncConfig(sync_artifacts=storage.is_uri(place), sync_period=60),
             # Only scheduler=pbt saves trials. Several are kept, because another trial may be about to load one.
             checkpoint_config=tune.CheckpointConfig(num_to_keep=_NUM_CHECKPOINTS, checkpoint_at_end=False),
             failure_config=tune.FailureConfig(max_failures=settings.max_failures),
@@ -191,7 +192,7 @@ def _build_sweep_scheduler(sweep: Sweep, points: list[Point], place: str) -> Tri
 def _build_callbacks(sweep: Sweep, place: str) -> list[tune.Callback]:
     return [
         Progress(sweep.settings.tune.objectives),
-        *([] if storage.is_uri(place) else [Spent(place)]),
+        Spent(place),
         LiveReport(sweep, place),
         EarlierResults(place),
         HParamsLogger(sweep),

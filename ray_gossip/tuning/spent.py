@@ -22,7 +22,7 @@ class Spent(Callback):
     trial or the sweep ends.
 
     Args:
-        place: the sweep's folder.
+        place: the sweep's folder, or a URI.
     """
 
     _done: tuple[str, ...] = ()  # a class attribute, because instances that an earlier version pickled lack it
@@ -32,12 +32,12 @@ class Spent(Callback):
 
     def on_trial_complete(self, iteration: int, trials: list[Trial], trial: Trial, **info: Any) -> None:
         self._done += (str(trial),)
-        self._remove_checkpoints()
+        self._remove_checkpoints(self._done[-16:])  # only recent trials still save, and at a URI each costs requests
 
     def on_experiment_end(self, trials: list[Trial], **info: Any) -> None:
-        self._remove_checkpoints()
+        self._remove_checkpoints(self._done)
 
-    def _remove_checkpoints(self) -> None:
-        for trial in self._done:
+    def _remove_checkpoints(self, trials: tuple[str, ...]) -> None:
+        for trial in trials:
             with contextlib.suppress(OSError):  # it does not exist, or a peer is still writing to it
                 storage.remove_folder(storage.join_path(storage.join_path(self._place, trial), CHECKPOINTS))

@@ -2,11 +2,9 @@
 
 from __future__ import annotations
 
-import contextlib
 import json
 import math
 import secrets
-import shutil
 import sys
 import time
 import warnings
@@ -20,6 +18,7 @@ from ray import tune
 from ray.util import get_current_placement_group
 from ray.util.placement_group import PlacementGroup
 
+from ray_gossip.checkpoints.manifest import list_checkpoint_folder_steps
 from ray_gossip.config import Config, SwarmConfig, replace_values
 from ray_gossip.config.section import UNLIMITED
 from ray_gossip.driver.resources import peer_bundle
@@ -28,6 +27,7 @@ from ray_gossip.driver.run import Run
 from ray_gossip.errors import ConfigError, RayGossipError
 from ray_gossip.events.records import Record
 from ray_gossip.system import storage
+from ray_gossip.system.mirror import Mirror
 from ray_gossip.telemetry import Summary, SwarmState, archive_earlier_attempt
 from ray_gossip.tuning import earlier
 from ray_gossip.tuning.metrics import HOPELESS, Metrics, Scores
@@ -48,8 +48,7 @@ class SwarmTrial(tune.Trainable):
 
         Args:
             config: the point of the sweep's space.
-            place: the sweep's folder, or a URI. For a URI, the run writes to Tune's trial folder on this node, which
-                Tune uploads periodically and `cleanup` uploads at the end.
+            place: the sweep's folder, or a URI.
             modules: the module search path of the sweep's driver, e.g. for `model.factory`.
         """
         self._run: Run | None = None
@@ -62,16 +61,15 @@ class SwarmTrial(tune.Trainable):
         self._local_step: int  # of the latest evaluation that was reported
         self._began_at: float  # by the monotonic clock
         sys.path += [folder for folder in modules if folder not in sys.path]
-        own_folder = Path(self.logdir)
-        self._destination = storage.join_path(place, own_folder.name) if storage.is_uri(place) else None
-        self._run_dir = own_folder if self._destination else Path(place) / own_folder.name
+        self._place = place
+        self._folder_name = Path(self.logdir).name
+        self._run_dir = Path(place, self._folder_name)  # for a URI, `_start_run` replaces it with a local copy
         own_config = _without_checkpoint_place(sweep.config(config))
         self._tune = sweep.settings.tune
         self._config = scale_eval_interval(own_config, sweep.base, is_compared=self._tune.scheduler in STOPPING)
         self._num_ddp_ranks = sweep.base.swarm.num_peers if config.get(BASELINE) == "ddp" else 1
         self._step_size = own_config.train.eval_every / self._config.train.eval_every  # in steps of the sweep
-        # With scheduler=pbt, Tune saves the trials. With a URI, peers on other nodes cannot see the local folder.
-        self._peers_save = self._tune.scheduler != "pbt" and self._destination is None
+        self._peers_save = self._tune.scheduler != "pbt"  # with pbt, Tune saves the trials
 
     def load_checkpoint(self, checkpoint: Any) -> None:
         """Makes the swarm start from the files that `save_checkpoint` wrote."""
@@ -110,13 +108,8 @@ class SwarmTrial(tune.Trainable):
                 self._metrics = self._scores.compute_trial_metrics(local_step=self._local_step)
                 return dict(self._metrics)  # a copy, because Tune adds keys
         summary = run.finish()
-        if self._destination:  # upload now, because Tune gives `cleanup` only a few seconds
-            with contextlib.suppress(OSError):  # `cleanup` tries again, and the result is still valid
-                model = self._run_dir / "model.pt"
-                with storage.open_atomic(self._destination, model.name) as target, model.open("rb") as source:
-                    shutil.copyfileobj(source, target)
-                model.unlink()
-                storage.upload(self._run_dir, self._destination)
+        if storage.is_uri(self._place):  # upload now, because Tune gives `cleanup` only a few seconds
+            self._open.close()
         step = max(self._local_step, self._latest_evaluated_step())
         return {**self._scores.compute_trial_metrics(local_step=step, summary=summary), "done": True}
 
@@ -124,16 +117,16 @@ class SwarmTrial(tune.Trainable):
         return round(self._scores.latest_step_evaluated_by_all() * self._step_size)
 
     def cleanup(self) -> None:
-        if self._run is None:
-            return
         with self._open:
-            if self._run.summary is None:
+            if self._run is not None and self._run.summary is None:
                 self._run.stop("stopped by the sweep")
-        if self._destination:
-            storage.upload(self._run_dir, self._destination)
 
     def _start_run(self) -> Run:
         """Starts the swarm from Tune's checkpoint, else from an earlier attempt's checkpoint, else from scratch."""
+        if storage.is_uri(self._place):
+            mirror = self._open.enter_context(Mirror(storage.join_path(self._place, self._folder_name)))
+            self._open.enter_context(mirror.writing(is_successor=True))
+            self._run_dir = mirror.folder
         place, before = (None, _FROM_SCRATCH) if self._start is not None else self._find_checkpoint()
         self._run = run = self._open.enter_context(
             Run(
@@ -150,7 +143,7 @@ class SwarmTrial(tune.Trainable):
         self._start = None
         self._began_at = time.monotonic()
         if before.manifest is not None:
-            self._metrics = _metrics_of_earlier_attempt(str(self._run_dir.parent), self._run_dir.name)
+            self._metrics = _metrics_of_earlier_attempt(self._place, self._folder_name)
         self._local_step = int(self._metrics.get("local_step", 0))
         self._scores = Scores(
             run.state,
@@ -166,7 +159,7 @@ class SwarmTrial(tune.Trainable):
         """Returns where the peers save checkpoints, or None if they do not, and what they resume from."""
         place = checkpoint_place(self._config, self._run_dir) if self._peers_save else None
         try:
-            if place is not None and (self._run_dir / "events.jsonl").exists():
+            if place is not None and ((self._run_dir / "events.jsonl").exists() or list_checkpoint_folder_steps(place)):
                 return place, find_resume_point(self._config, self._run_dir)
         except ConfigError as error:  # the trial must run even if it cannot be resumed
             archive_earlier_attempt(self._run_dir)
