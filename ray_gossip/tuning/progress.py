@@ -22,7 +22,7 @@ from ray_gossip.tuning.outcome import format_point
 from ray_gossip.tuning.report import build_report
 from ray_gossip.tuning.results import build_outcome, trial_failure_cause
 from ray_gossip.tuning.settings import Objective, is_user_metric, objective_metric_name
-from ray_gossip.tuning.sweep import LIVE_REPORT_FILE, Sweep
+from ray_gossip.tuning.sweep import LIVE_REPORT_FILE, REPORT_FILE, Sweep
 
 LOG = logging.getLogger("ray_gossip.sweep")  # Tune pickles its callbacks, so they cannot hold a stream
 
@@ -111,6 +111,12 @@ class LiveReport(Callback):
         self._sweep = sweep
         self._place = place
         self._due_at = -math.inf
+
+    def on_step_begin(self, iteration: int, trials: list[Trial], **info: Any) -> None:
+        # On resuming, Tune copies all JSON files to its staging folder, and would keep copying them back.
+        if trials and self._due_at == -math.inf:
+            for name in (LIVE_REPORT_FILE, REPORT_FILE):
+                Path(trials[0].local_experiment_path, name).unlink(missing_ok=True)
 
     def on_step_end(self, iteration: int, trials: list[Trial], **info: Any) -> None:
         if (now := time.monotonic()) < self._due_at:
