@@ -13,6 +13,7 @@ import sys
 import threading
 from collections.abc import Iterable, Iterator
 from dataclasses import replace
+from functools import partial
 from typing import Any
 from unittest.mock import patch
 
@@ -20,7 +21,7 @@ import psutil
 import ray
 from ray import _raylet
 from ray._private import node as ray_node
-from ray._private import ray_constants
+from ray._private import ray_constants, services
 from ray.core.generated.autoscaler_pb2 import GetClusterStatusReply
 from ray.experimental.internal_kv import _internal_kv_get
 from ray.util.scheduling_strategies import NodeAffinitySchedulingStrategy
@@ -196,10 +197,12 @@ def local_ray() -> Iterator[None]:
     """
     temp_dir = _ray_temp_dir()
     earlier_children = set(psutil.Process().children())
+    # `timeout` and a closed terminal signal the whole process group, but a graceful stop needs Ray until its end.
+    own_sessions = patch.object(services, "ConsolePopen", partial(services.ConsolePopen, start_new_session=True))
     # The command line has already set RAY, but a script has not.
     with _temporary_auth_token(), temporary_default_env_vars(RAY):
         try:
-            with preserve_signal_handlers(hold_ctrl_c=True), _contact_no_other_host():
+            with preserve_signal_handlers(hold_ctrl_c=True), _contact_no_other_host(), own_sessions:
                 ray.init(
                     address="local",
                     num_cpus=int(local_machine_resources()["CPU"]),

@@ -10,9 +10,14 @@ import sys
 import threading
 import time
 from collections.abc import Iterator
-from typing import Any, NoReturn
+from typing import Any
 
 _MISSED_AFTER_S = 0.5  # an interrupt counts as missed if no stop has begun after this long
+
+
+def is_duplicate_signal(number: int, previous_at: float) -> bool:
+    """Returns whether a signal only repeats the previous one: `timeout` signals its child, and then its whole group."""
+    return number != signal.SIGINT and 0 <= time.monotonic() - previous_at < 1.0
 
 
 class GracefulStop:
@@ -51,13 +56,15 @@ class GracefulStop:
         for timer in self._exit_timers:
             timer.cancel()
 
-    def _handle_signal(self, number: int, frame: Any) -> NoReturn:
+    def _handle_signal(self, number: int, frame: Any) -> None:
+        if is_duplicate_signal(number, GracefulStop.signal_received_at):
+            return
+        GracefulStop.signal_received_at = time.monotonic()
         timer = threading.Timer(self.exit_timeout_s, os._exit, [128 + number])
         timer.daemon = True
         timer.start()
         self._exit_timers.append(timer)
         self.signal = signal.Signals(number)
-        GracefulStop.signal_received_at = time.monotonic()
         raise KeyboardInterrupt  # not a subclass, because Ray's C++ code would replace it with a plain one
 
 
@@ -84,11 +91,16 @@ def exit_on_sigterm(*, within_s: float) -> Iterator[None]:
         return
     exit_timer = threading.Timer(within_s, os._exit, [128 + signal.SIGTERM])
     exit_timer.daemon = True
+    received_at = math.inf
 
-    def stop(*_: object) -> NoReturn:
-        signal.signal(signal.SIGTERM, signal.SIG_DFL)  # a second SIGTERM kills the process
-        exit_timer.start()
-        sys.exit(128 + signal.SIGTERM)
+    def stop(number: int, _: object) -> None:
+        nonlocal received_at
+        if received_at == math.inf:
+            received_at = time.monotonic()
+            exit_timer.start()
+            sys.exit(128 + number)
+        if not is_duplicate_signal(number, received_at):
+            os._exit(128 + number)
 
     signal.signal(signal.SIGTERM, stop)
     try:

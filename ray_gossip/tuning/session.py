@@ -5,6 +5,7 @@ from __future__ import annotations
 import contextlib
 import json
 import logging
+import math
 import signal
 import sys
 import tempfile
@@ -29,6 +30,7 @@ from ray_gossip.driver.resources import num_swarms_that_fit
 from ray_gossip.errors import ConfigError, mask_secrets_for_printing, to_masked_printable_line
 from ray_gossip.system import storage
 from ray_gossip.system.folders import lock_run_dir
+from ray_gossip.system.interrupts import is_duplicate_signal
 from ray_gossip.system.tune_storage import filesystem_for_tune
 from ray_gossip.text import format_count, shell_command
 from ray_gossip.tuning.earlier import EarlierResults
@@ -262,6 +264,7 @@ class _GracefulInterrupt:
 
     def __init__(self) -> None:
         self._number: int | None = None
+        self._received_at = math.inf
         self._old_handlers: dict[int, Any] = {}
 
     def __enter__(self) -> None:
@@ -281,10 +284,11 @@ class _GracefulInterrupt:
 
     def _interrupt(self, number: int, frame: Any) -> None:
         if self._number is None and callable(signal.getsignal(signal.SIGUSR1)):
+            self._received_at = time.monotonic()
             self._number = number
             LOG.info("interrupted: stopping the trials; interrupt again to stop immediately")
             signal.raise_signal(signal.SIGUSR1)
-        else:
+        elif not is_duplicate_signal(number, self._received_at):
             self.__exit__()
             signal.raise_signal(number)
 

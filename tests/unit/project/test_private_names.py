@@ -64,6 +64,7 @@ USES = [
     Use("placement_group", "_soft_target_node_id", "job"),
     Use("ray.init", "_temp_dir", "job"),
     Use("ray: node.Node.start_api_server, ray_constants", "_private", "job/test_places.py"),
+    Use("ray: services.ConsolePopen", "_private", "job/test_stopping.py"),
     Use("ray: runtime_env.packaging", "_private _dir_travel _get_excludes", "unit/cli/test_submission.py"),
     Use("TrialScheduler", "_metric", SCHEDULER_TESTS),
     Use("PopulationBasedTraining", "_trial_state _get_new_config", SCHEDULER_TESTS),
