@@ -12,7 +12,7 @@ from typing import Any, ClassVar, NamedTuple
 from ray_gossip.access.auth_tokens import Secret
 from ray_gossip.config import Config, flags_by_key, mask_secrets
 from ray_gossip.errors import ConfigError
-from ray_gossip.system.addresses import PortReserver, any_port_multiaddr, local_ip_for_multiaddr
+from ray_gossip.system.addresses import PortReserver, any_port_multiaddr, interface_ip_address, local_ip_for_multiaddr
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -75,16 +75,20 @@ class ListenOptions:
     secret: Secret | None = field(default=None, repr=False)
 
     @classmethod
-    def default_host_maddrs(cls, initial_peers: Sequence[str], *, announced: Sequence[str] = ()) -> tuple[str, ...]:
+    def default_host_maddrs(
+        cls, initial_peers: Sequence[str], *, announced: Sequence[str] = (), interface: str | None = None
+    ) -> tuple[str, ...]:
         """Returns the default `host_maddrs`.
 
-        The peer listens on the announced port, which a router or container forwards, or else on the interface that
-        leads to `initial_peers`.
+        The peer listens on the announced port, which a router or container forwards, or else on `interface`, or else
+        on the interface that leads to `initial_peers`.
         """
         for address in announced:
             _, kind, _, *rest = address.split("/")
             if rest[:1] == ["tcp"]:
                 return (f"/ip6/::/tcp/{rest[1]}" if kind == "ip6" else f"/ip4/0.0.0.0/tcp/{rest[1]}",)
+        if interface is not None:
+            return (any_port_multiaddr(interface_ip_address(interface)),)
         if not initial_peers:
             return cls.host_maddrs
         own = map(local_ip_for_multiaddr, initial_peers)  # a peer that listens everywhere may list 127.0.0.1 first

@@ -34,6 +34,7 @@ _PEER_BYTES = 300_000_000  # without model and data
 _MIN_OPEN_FILES = 1024
 _MIN_SHM_BYTES = 256_000_000
 _MIN_TMP_BYTES = 100_000_000
+_LOCAL_BRIDGES = ("docker", "br-", "cni", "virbr")  # they claim 10 Gbit/s, but lead to no other node
 _MAX_CLOCK_OFFSET_S = 3.0  # hivemind rejects messages from peers whose clocks differ by more
 
 
@@ -63,7 +64,7 @@ def diagnose(config: Config, *, address: str | None, run_dir: Path, stream: Text
         findings += _check_checkpoints(config, run_dir)
         nodes = examine_nodes(config, check=_problems_on_this_node)
     findings = _merge_findings([*findings, *check_nodes(config, nodes)], num_nodes=len(nodes))
-    _print_findings(findings, list(nodes.values()), stream)
+    _print_findings(findings, nodes, stream)
     return {
         "exit_code": 1 if any(finding.is_fatal for finding in findings) else 0,
         "findings": [finding.as_json() for finding in findings],
@@ -84,6 +85,7 @@ def check_nodes(config: Config, nodes: Mapping[str, NodeReport]) -> Iterator[Fin
             fix = "install hivemind for this machine's architecture, in a folder from which programs may be executed"
             yield Finding(name, node.listen_error, fix)
         yield from _check_node_reachable(name, nodes, ports=swarm.port_range)
+        yield from _check_interface(name, node)
         yield from _check_clock_offset(name, node.clock_offset_s)
         if node.facts is not None:
             yield from _check_software(name, node.facts, driver_versions, num_gpus=int(node.resources["GPU"]))
@@ -135,6 +137,17 @@ def _check_node_reachable(
         fix = "open all TCP ports between the nodes, or open a range and set swarm.port_range"
     reasons = ", ".join(sorted(set(errors.values())))
     yield Finding(name, f"unreachable at {host} port {port} from {', '.join(sorted(errors))} ({reasons})", fix)
+
+
+def _check_interface(name: str, node: NodeReport) -> Iterator[Finding]:
+    if node.interface_error:
+        problem, _, fix = node.interface_error.rpartition(": ")
+        yield Finding(name, problem, fix)
+    if node.facts is not None and (used := node.interface) is not None and used.mbit_per_s:
+        others = [each for each in node.facts.interfaces if not each.name.startswith(_LOCAL_BRIDGES)]
+        if (best := max([used, *others], key=lambda each: each.mbit_per_s)) != used:
+            problem = f"peers would use {used.name}, but {best.name} is faster, at {best.mbit_per_s / 1000:g} Gbit/s"
+            yield Finding(name, problem, f"set swarm.interface={best.name} if it connects the nodes", is_fatal=False)
 
 
 def _check_clock_offset(name: str, offset_s: float) -> Iterator[Finding]:
@@ -203,13 +216,14 @@ def _merge_findings(findings: Iterable[Finding], *, num_nodes: int) -> list[Find
     return sorted(merged, key=lambda finding: not finding.is_fatal)
 
 
-def _print_findings(findings: Sequence[Finding], nodes: Sequence[NodeReport], stream: TextIO) -> None:
-    num_cpus = sum(node.resources["CPU"] for node in nodes)
-    num_gpus = sum(node.resources["GPU"] for node in nodes)
-    num_checked = sum(node.facts is not None for node in nodes)
+def _print_findings(findings: Sequence[Finding], nodes: Mapping[str, NodeReport], stream: TextIO) -> None:
+    num_cpus = sum(node.resources["CPU"] for node in nodes.values())
+    num_gpus = sum(node.resources["GPU"] for node in nodes.values())
+    num_checked = sum(node.facts is not None for node in nodes.values())
     part = f"{num_checked} of " if num_checked < len(nodes) else ""
     resources = f"{format_count(num_cpus, 'CPU')} and {format_count(num_gpus, 'GPU')}"
     stream.write(f"checked {part}{format_count(len(nodes), 'node')} with {resources}\n")
+    stream.write("".join(f"{name}: peers use {node.interface}\n" for name, node in nodes.items() if node.interface))
     for finding in findings:
         stream.write(f"{'error' if finding.is_fatal else 'warning'}  {finding}\n")
     if not findings:

@@ -79,7 +79,9 @@ def run_peer(
     if secret is None and role is not None and not config.swarm.open:
         secret = Secret.generate()
         secret_file = store_secret(secret, run_id=role.run_id)
-    hosts = tuple(host_maddrs) or ListenOptions.default_host_maddrs(initial_peers, announced=announce_maddrs)
+    hosts = tuple(host_maddrs) or ListenOptions.default_host_maddrs(
+        initial_peers, announced=announce_maddrs, interface=config.swarm.interface
+    )
     worker = Worker(
         WorkerSpec(config, role),
         listen=ListenOptions(hosts, tuple(announce_maddrs), identity_path, secret),

@@ -37,6 +37,9 @@ class SwarmConfig(Section):
     memory. Has no effect in a job whose runtime environment has its own Python (pip, conda, uv, a container)."""
     placement: Literal["PACK", "SPREAD", "STRICT_SPREAD"] = "PACK"
     """Ray's placement strategy for the peers. Use SPREAD when the network is fast and the memory of a node is short."""
+    interface: str | None = Field(None, min_length=1, max_length=100)
+    """The network interface over which peers average: a name such as ib0, or a pattern such as ib*. Unset: the one with
+    Ray's address of the node. Set it if the nodes have a faster network; `ray-gossip doctor` says if they do."""
     port_range: tuple[Port, Port] | None = None
     """The first and last TCP port on which peers listen, for firewalls: [20000, 20099]. Each peer of a machine takes
     one port (two with engine=hivemind), and another for a moment when it connects to a groupmate. Rounds take longer if

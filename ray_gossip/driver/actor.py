@@ -25,6 +25,7 @@ from ray_gossip.config.factory import Factories
 from ray_gossip.driver.fault_injection import apply_fault
 from ray_gossip.errors import DivergedError, RayGossipError, SwarmError, UserError, to_masked_printable_line
 from ray_gossip.events.records import FinishedModel, PeerStarted, Record
+from ray_gossip.system.addresses import interface_ip_address
 from ray_gossip.system.forking.workers import apply_thread_count
 from ray_gossip.system.interrupts import terminate_after_grace_period
 from ray_gossip.system.linux import machine_id
@@ -103,9 +104,11 @@ class PeerActor:
 
             role = InitialPeer(**identity, has_driver=True)
             checkpoint = None if resumed is None else ResumeSource(**resumed)
+            host = "127.0.0.1" if loopback else get_node_ip_address()
+            host = interface_ip_address(config.swarm.interface) if config.swarm.interface else host
             self._worker = Worker(
                 WorkerSpec(config, role, pickled_factories, snapshot, checkpoint),
-                listen=ListenOptions.from_ip_address("127.0.0.1" if loopback else get_node_ip_address(), secret=secret),
+                listen=ListenOptions.from_ip_address(host, secret=secret),
                 initial_peers=lambda: _resolve_multiaddrs(initial_peers),
                 node=machine_id(),
                 checkpoint_dir=checkpoint_dir,

@@ -25,11 +25,17 @@ from typing import Any
 import ray
 from ray.util.scheduling_strategies import NodeAffinitySchedulingStrategy
 
-from ray_gossip.config import Config
-from ray_gossip.driver.resources import Node, list_gpus
+from ray_gossip.config import Config, SwarmConfig
+from ray_gossip.driver.resources import Node, list_gpus, num_peers_that_fit, peer_bundle
 from ray_gossip.errors import ConfigError, SwarmError, first_line, last_traceback_line
 from ray_gossip.system import storage
-from ray_gossip.system.addresses import PortReserver, any_port_multiaddr
+from ray_gossip.system.addresses import (
+    Interface,
+    PortReserver,
+    any_port_multiaddr,
+    interface_ip_address,
+    list_interfaces,
+)
 from ray_gossip.system.usage import free_and_total_memory
 
 MISSING = "missing"  # the version of a package that is not installed
@@ -112,6 +118,7 @@ class NodeFacts:
     num_gpus: int | None  # that torch can use; None if the run needs none on this node
     mistakes: Sequence[str]  # the result of the `check` of `examine_nodes`
     gpus_without_bfloat16: Sequence[str] = ()  # their names
+    interfaces: Sequence[Interface] = ()
 
 
 @dataclass
@@ -122,9 +129,16 @@ class NodeReport:
     ray_error: str = ""
     address: tuple[str, int] | None = None  # host and port on which it listened
     listen_error: str = ""
+    interface_error: str = ""
     dial_errors: Mapping[str, str] | None = None  # for each listening node: why this node cannot reach it, or ""
     clock_offset_s: float = 0.0  # positive if it is ahead of the driver
     facts: NodeFacts | None = None
+
+    @property
+    def interface(self) -> Interface | None:
+        """The interface on which it listened."""
+        interfaces = self.facts.interfaces if self.facts else ()
+        return next((each for each in interfaces if self.address and each.ip_address == self.address[0]), None)
 
 
 def examine_nodes(config: Config, *, check: Callable[[Config], list[str]]) -> dict[str, NodeReport]:
@@ -161,15 +175,18 @@ def examine_nodes(config: Config, *, check: Callable[[Config], list[str]]) -> di
         return replies
 
     try:
-        ports = call_on_all_nodes(lambda name: actors[name].listen.remote(hosts[name], config.swarm.port_range))
-        for name, port in ports.items():
-            if isinstance(port, int):
-                results[name].address = (hosts[name], port)
-            else:
-                results[name].listen_error = port
+        replies = call_on_all_nodes(lambda name: actors[name].listen.remote(hosts[name], config.swarm))
+        for name, reply in replies.items():
+            if isinstance(reply, tuple):
+                results[name].address = reply
+            elif isinstance(reply, SwarmError):
+                results[name].listen_error = str(reply)
+            elif num_peers_that_fit(peer_bundle(config.swarm), results[name].resources):  # a head may have no peers
+                results[name].interface_error = str(reply)
         addresses = {name: result.address for name, result in results.items() if result.address is not None}
         for name, errors in call_on_all_nodes(lambda name: actors[name].dial.remote(addresses)).items():
-            results[name].dial_errors = errors
+            if name in addresses or config.swarm.interface is None:  # otherwise it is not on the peers' network
+                results[name].dial_errors = errors
         for name in list(actors):  # one at a time, because a busy network makes the measurement less exact
             with drop_node_on_error(name):
                 results[name].clock_offset_s = _clock_offset_s(actors[name])
@@ -209,12 +226,13 @@ class _NodeProbe:
     def __init__(self) -> None:
         self._exit_stack = contextlib.ExitStack()
 
-    def listen(self, host: str, ports: tuple[int, int] | None) -> int | str:
-        """Listens until `close` is called. Returns the port, or an error message."""
+    def listen(self, host: str, swarm: SwarmConfig) -> tuple[str, int] | ConfigError | SwarmError:
+        """Listens on `swarm.interface`, or else on `host`, until `close` is called. Returns the host and the port."""
         try:
-            return self._exit_stack.enter_context(_run_libp2p_daemon(host, ports))
-        except SwarmError as error:
-            return str(error)
+            host = interface_ip_address(swarm.interface) if swarm.interface else host
+            return host, self._exit_stack.enter_context(_run_libp2p_daemon(host, swarm.port_range))
+        except (ConfigError, SwarmError) as error:
+            return error
 
     def dial(self, addresses: Mapping[str, tuple[str, int]]) -> dict[str, str]:
         with ThreadPoolExecutor(_NUM_PARALLEL_DIALS) as pool:
@@ -236,6 +254,7 @@ class _NodeProbe:
             num_gpus=None if gpus is None else len(gpus),
             mistakes=check(config),
             gpus_without_bfloat16=[gpu.name for gpu in gpus or () if not gpu.has_bfloat16],
+            interfaces=list_interfaces(),
         )
 
     def close(self) -> None:

@@ -89,7 +89,7 @@ def join(
         founders: the number of peers that begin together, including this one. `join` waits for them for at most
             `swarm.start_s`. A peer that joins a running swarm does not wait.
         config: a Config, a mapping such as {"gossip": {"steps": 10}}, or a YAML file. Only `seed`, `gossip`, and
-            start_s, final_s, open and port_range of `swarm` apply. All peers need the same `seed` and `gossip`.
+            start_s, final_s, open, interface and port_range of `swarm` apply. Peers need the same `seed` and `gossip`.
         host_maddrs: where to listen, such as /ip4/0.0.0.0/tcp/4011 for peers on other machines. The default is a free
             port of 127.0.0.1, or of the address by which this machine reaches `initial_peers`.
         announce_maddrs: the addresses to give to other peers instead, behind a NAT or in a container.
@@ -188,7 +188,7 @@ def join_without_driver(
                 place.swarm_settings.check_config_matches(settings, only=_SHARED_KEYS)
             elif not initial_peers:
                 place = PeerSlot(_new_swarm_settings(settings, 1 if invitations is None else invitations.num_peers), 0)
-            listen = _build_listen_options(initial_peers, host_maddrs, announce_maddrs, identity_path)
+            listen = _build_listen_options(initial_peers, host_maddrs, announce_maddrs, identity_path, settings)
             if secret is None:
                 secret, secret_hint = _resolve_secret(settings, secret_file, initial_peers, place)
             earlier = _end_earlier_peer_of_same_model(model)  # only now that the arguments are known to be valid
@@ -403,6 +403,7 @@ def _build_listen_options(
     host_maddrs: Sequence[str],
     announce_maddrs: Sequence[str],
     identity_path: Path | str | None,
+    config: Config,
 ) -> ListenOptions:
     options = {"host_maddrs": host_maddrs, "announce_maddrs": announce_maddrs, "initial_peers": initial_peers}
     for option, addresses in options.items():
@@ -414,7 +415,8 @@ def _build_listen_options(
         identity_path = Path(identity_path)
         check_identity_file("identity_path", identity_path)
     if tuple(host_maddrs) == ListenOptions.host_maddrs:
-        host_maddrs = ListenOptions.default_host_maddrs(initial_peers, announced=announce_maddrs)
+        interface = config.swarm.interface
+        host_maddrs = ListenOptions.default_host_maddrs(initial_peers, announced=announce_maddrs, interface=interface)
     return ListenOptions(tuple(host_maddrs), tuple(announce_maddrs), identity_path)
 
 

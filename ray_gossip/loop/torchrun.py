@@ -15,6 +15,7 @@ from torch.nn.parallel import DistributedDataParallel
 from torch.optim import Optimizer
 
 from ray_gossip.access.secret_file import FILE, TEXT
+from ray_gossip.config import to_config
 from ray_gossip.errors import UserError, to_masked_printable_line
 from ray_gossip.loop.invitations import Invitations
 from ray_gossip.loop.join_swarm import join_without_driver
@@ -93,7 +94,7 @@ def join_torchrun(
     options.setdefault("founders", len(peers))
     if options.get("initial_peers"):
         return model, join_without_driver(model, optimizer=optimizer, **options)
-    if len(machines) > 1 and not options.get("announce_maddrs"):
+    if len(machines) > 1 and not (options.get("announce_maddrs") or to_config(options.get("config")).swarm.interface):
         addresses = [machine.address for machine in machines]
         own = _ip_reachable_by_other_machines(addresses[int(os.environ["GROUP_RANK"])], addresses)
         options.setdefault("host_maddrs", [any_port_multiaddr(own)])

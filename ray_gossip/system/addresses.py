@@ -10,9 +10,12 @@ import ipaddress
 import os
 import re
 import socket
+from fnmatch import fnmatchcase
 from pathlib import Path
+from typing import NamedTuple
 
 import base58
+import psutil
 
 from ray_gossip.errors import ConfigError, SwarmError
 from ray_gossip.system.folders import check_writable, is_valid_path
@@ -181,3 +184,37 @@ def local_ip_for_multiaddr(multiaddr: str) -> str:
 def any_port_multiaddr(ip_address: str) -> str:
     """Returns the multiaddr for any free port of an IPv4 or IPv6 address."""
     return f"/ip{ipaddress.ip_address(ip_address).version}/{ip_address}/tcp/0"
+
+
+class Interface(NamedTuple):
+    """A network interface, with one of its addresses."""
+
+    name: str
+    ip_address: str
+    mbit_per_s: int  # 0 if its driver does not say
+
+    def __str__(self) -> str:
+        speed = f"{self.mbit_per_s / 1000:g} Gbit/s" if self.mbit_per_s else "unknown speed"
+        return f"{self.name} ({self.ip_address}, {speed})"
+
+
+def list_interfaces() -> list[Interface]:
+    """Returns the interfaces that are up, by name and with IPv4 first. libp2p cannot use link-local IPv6 addresses."""
+    speeds = {name: stats.speed for name, stats in psutil.net_if_stats().items() if stats.isup}
+    return [
+        Interface(name, each.address, speeds[name])
+        for name, addresses in sorted(psutil.net_if_addrs().items())
+        for each in addresses
+        if name in speeds and each.family in (socket.AF_INET, socket.AF_INET6) and "%" not in each.address
+    ]
+
+
+def interface_ip_address(pattern: str) -> str:
+    """Returns the address of this machine's first interface that matches `swarm.interface`. Raises ConfigError."""
+    for interface in (interfaces := list_interfaces()):
+        if fnmatchcase(interface.name, pattern):
+            return interface.ip_address
+    raise ConfigError(
+        f"swarm.interface={pattern} matches no interface of {socket.gethostname()} that is up and has an IP address: "
+        f"name one of {', '.join(dict.fromkeys(each.name for each in interfaces))}"
+    )
