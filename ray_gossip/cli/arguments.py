@@ -390,11 +390,12 @@ def _add_result_commands(subparsers: _Subparsers) -> None:
         commands.handle_fetch,
         config_help=None,
         help="download the model and the curves of a run or a sweep",
-        description="Download all files of a run or a sweep from its URI, except the checkpoints. A second call "
-        "downloads what has changed.",
+        description="Download all files of a run or a sweep from its URI or its folder on a cluster, except the "
+        "checkpoints. A second call updates the copy.",
         epilog="example: ray-gossip fetch s3://bucket/runs/a",
     )
-    fetch.add_argument("run_dir", type=_parse_folder_or_uri, metavar="URI", help="its --run-dir, or the id of its job")
+    fetch.add_argument("run_dir", type=_parse_folder_or_uri, metavar="RUN_DIR", help="its --run-dir, or its job's id")
+    fetch.add_argument("--print-files", action="store_true", help=argparse.SUPPRESS)  # what fetch runs on a cluster
     fetch.add_argument("--to", type=_parse_folder, metavar="FOLDER", help="where to put them (default: runs/<name>)")
     _add_address_option(fetch)
     predict = _add_command(

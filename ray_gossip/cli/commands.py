@@ -31,7 +31,7 @@ from ray_gossip.config.section import UNLIMITED
 from ray_gossip.errors import ConfigError, to_masked_printable_line
 from ray_gossip.system.environment import RAY, TUNE, set_default_env_vars
 from ray_gossip.system.interrupts import GracefulStop
-from ray_gossip.system.mirror import Mirror, fetch
+from ray_gossip.system.mirror import Mirror, fetch, print_files
 from ray_gossip.system.screen import failsafe_stream
 from ray_gossip.system.storage import basename, is_uri, path_outlives_ray_job, write_atomically
 from ray_gossip.system.text_files import list_files, list_paths
@@ -374,11 +374,19 @@ def handle_checkpoints(options: Namespace, _: GracefulStop) -> int:
 def handle_fetch(options: Namespace, _: GracefulStop) -> int:
     from ray_gossip.telemetry.status_text import file_lines, format_labelled_lines
 
-    place, _is_on_cluster = _find_results(options)
-    if not is_uri(place):
-        raise ConfigError(f"{place} is a folder, and fetch downloads from a URI: copy it, as with scp -r")
+    if options.print_files:
+        print_files(options.run_dir)
+        return 0
+    place, is_on_cluster = _find_results(options)
     folder: Path = options.to or Path("runs") / basename(place)
-    names = fetch(place, folder)
+    if is_on_cluster:
+        from ray_gossip.cli.submission import fetch_from_cluster
+
+        names = fetch_from_cluster(place, folder, address=options.address)
+    elif is_uri(place):
+        names = fetch(place, folder)
+    else:
+        raise ConfigError(f"{place} is a folder: if it is on a cluster, add --address, or name its job")
     lines = [("fetched", f"{format_count(len(names), 'file')} to {folder}")]
     lines += file_lines(str(folder), has_model="model.pt" in names)[1:]
     if "events.jsonl" in names and "model.pt" not in names:

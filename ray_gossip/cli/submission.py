@@ -16,6 +16,7 @@ import sys
 import tempfile
 import threading
 import time
+from collections import deque
 from collections.abc import Callable, Iterator, Sequence
 from concurrent.futures import Future
 from functools import partial
@@ -40,6 +41,7 @@ from ray_gossip.errors import (
     mask_secrets_for_printing,
     to_masked_printable_line,
 )
+from ray_gossip.system.mirror import fetch_printed_files
 from ray_gossip.system.storage import is_uri, write_atomically
 from ray_gossip.text import format_count, shell_command
 
@@ -106,7 +108,7 @@ def submit(
             )
         client = _call_with_timeout(answer_s, partial(JobSubmissionClient, address))
     place, shown = mask_secrets_for_printing(run_dir), mask_secrets_for_printing(address)
-    how = shell_command(["ray-gossip", "fetch", place]) if is_uri(run_dir) else "copy that folder from the cluster"
+    how = shell_command(["ray-gossip", "fetch", place, *([] if is_uri(run_dir) else ["--address", shown])])
     stream.write(f"the results will be in {to_masked_printable_line(place)}; to download them: {how}\n")
     stream.flush()
     with tempfile.TemporaryDirectory() as folder:
@@ -165,15 +167,31 @@ def find_job(job_id: str, *, address: str | None) -> tuple[str, str]:
 
 def run_on_cluster(arguments: Sequence[str], *, address: str | None, stream: TextIO) -> int:
     """Runs a short command of `ray-gossip` on the head node, copies its output, and returns its exit code."""
+    code = _run_short_job(arguments, address, log := io.StringIO())
+    stream.write(mask_secrets_for_printing(_RAY_LOG_LINE.sub("", log.getvalue())))
+    return code
+
+
+def fetch_from_cluster(place: str, folder: Path, *, address: str | None) -> list[str]:
+    """Does what `fetch` does, for a folder that the head node sees. Raises UserError."""
+    with tempfile.TemporaryFile("w+", encoding="utf-8") as log:
+        code = _run_short_job(["fetch", place, "--print-files"], address, log)
+        log.seek(0)
+        if code:
+            last_line = "".join(deque(log, maxlen=1))[:500].strip()
+            raise UserError(f"on the cluster: {last_line.removeprefix('ray-gossip: ')}")
+        return fetch_printed_files(log, place, folder)
+
+
+def _run_short_job(arguments: Sequence[str], address: str | None, log: TextIO) -> int:
     address = _select_dashboard(address)
     environment = {"py_modules": [str(_PACKAGE)], "excludes": ["__pycache__"], "env_vars": {"COLUMNS": "120"}}
     with _reraise_as_user_error(f"cannot run {arguments[0]} on {address}", address):
         client = _call_with_timeout(_ANSWER_S, partial(JobSubmissionClient, address))
         submit_job = partial(client.submit_job, entrypoint=_entrypoint(arguments), runtime_env=environment)
         job_id = _call_with_timeout(2 * _ANSWER_S, submit_job)
-        code = follow_job(client, job_id, log := io.StringIO(), retry_s=0.2, give_up_s=_ANSWER_S)
+        code = follow_job(client, job_id, log, retry_s=0.2, give_up_s=_ANSWER_S, mask=str)
         _call_with_timeout(_ANSWER_S, partial(client.delete_job, job_id))
-    stream.write(_RAY_LOG_LINE.sub("", log.getvalue()))
     return code
 
 

@@ -5,6 +5,7 @@ Checkpoints are never copied: peers write them to the URI themselves.
 
 from __future__ import annotations
 
+import base64
 import contextlib
 import json
 import os
@@ -14,8 +15,10 @@ import socket
 import tempfile
 import threading
 import time
+import zlib
 from collections.abc import Callable, Iterator
 from pathlib import Path
+from typing import IO
 
 from ray_gossip.errors import ConfigError, RayGossipError, SwarmError, first_line, mask_secrets_for_printing
 from ray_gossip.system import storage
@@ -27,6 +30,7 @@ _MAX_UPLOAD_INTERVAL_S = 60.0  # the interval grows with the age of a run, becau
 _UPLOAD_BYTES_PER_S = 1e6  # on average, for a file that keeps changing: a large one is uploaded less often
 _LAST = "summary.json"  # it tells readers that the other files are complete
 _FETCHED = ".fetched.json"  # the origin of a fetched folder, and the versions of its files
+_END_OF_FILES = "end of files\n"
 _RUN_FILES = re.compile(
     r"(attempt-\d+/)?(events\.jsonl|config(-\d+)?\.yaml|(summary|state|checkpoints|model)\.json|model\.pt"
     r"|(swarm|peer-\d+)/.*)"
@@ -157,18 +161,19 @@ class Mirror:
         self._is_kept = False
 
 
-def fetch(uri: str, folder: Path) -> list[str]:
+def fetch(uri: str, folder: Path, *, source: str | None = None) -> list[str]:
     """Copies all files but the checkpoints into a new folder, or updates an earlier copy. Returns their relative paths.
+
+    Args:
+        source: a local copy to read instead of `uri`, which is then a folder on a cluster.
 
     Raises:
         ConfigError: the URI cannot be read or is empty, or a file of the user's would be overwritten.
     """
-    storage.check_uri(uri)
+    storage.check_uri(source := source or uri)
     origin = mask_secrets_for_printing(uri.partition("?")[0].rstrip("/"))
     with _reraise_as_config_error(f"cannot fetch {uri} to {folder}"):
-        wanted = {name: each for name, each in storage.list_files(uri).items() if not _NOT_FETCHED.fullmatch(name)}
-        if wanted.keys().isdisjoint(("events.jsonl", "sweep.yaml")):
-            raise ConfigError(f"{uri} holds no run and no sweep: name the --run-dir of one")
+        wanted = _files_to_fetch(source)
         saved: dict[str, dict[str, list[int]]] = {origin: {}}
         with contextlib.suppress(FileNotFoundError, ValueError):
             saved = json.loads((folder / _FETCHED).read_bytes())
@@ -181,10 +186,43 @@ def fetch(uri: str, folder: Path) -> list[str]:
                 raise ConfigError(
                     f"{folder / name} is not from {uri}, or has been edited: name another folder with --to"
                 )
-        _update_copy(uri, folder, wanted, {name: present[name] for name in present.keys() & known.keys()})
+        _update_copy(source, folder, wanted, {name: present[name] for name in present.keys() & {*known, *wanted}})
         copied = {name: version for name, version in _local_files(folder).items() if name in wanted}
         storage.write_atomically(folder / _FETCHED, json.dumps({origin: copied}).encode())
     return [*wanted]
+
+
+def _files_to_fetch(place: str) -> dict[str, FileVersion]:
+    wanted = {name: each for name, each in storage.list_files(place).items() if not _NOT_FETCHED.fullmatch(name)}
+    if wanted.keys().isdisjoint(("events.jsonl", "sweep.yaml")):
+        raise ConfigError(f"{place} holds no run and no sweep: name the --run-dir of one")
+    return wanted
+
+
+def print_files(folder: str) -> None:
+    """Prints the files that `fetch` copies as lines of JSON, because a dashboard hands out only the output of a job."""
+    with _reraise_as_config_error(f"cannot fetch {folder}"):
+        for name, version in _files_to_fetch(str(Path(folder).absolute())).items():
+            for chunk in storage.read_chunks(folder, name, 1 << 18):
+                print(json.dumps([name, version.mtime_ns, base64.b64encode(zlib.compress(chunk, 1)).decode()]))
+    print(_END_OF_FILES, end="")
+
+
+def fetch_printed_files(output: IO[str], place: str, folder: Path) -> list[str]:
+    """Does what `fetch` does, given the output of `print_files` for `place`. Skips the lines that Ray adds."""
+    with tempfile.TemporaryDirectory(prefix="ray-gossip-") as copy, _reraise_as_config_error(f"cannot fetch {place}"):
+        for line in output:
+            if line == _END_OF_FILES:
+                return fetch(place, folder, source=copy)
+            if line.startswith('["') and line.endswith('"]\n'):
+                name, mtime_ns, chunk = json.loads(line)
+                if not {"", ".."}.isdisjoint(name.split("/")):
+                    raise OSError(f"{name} is outside of it")
+                (path := Path(copy, name)).parent.mkdir(parents=True, exist_ok=True)
+                with path.open("ab") as file:
+                    file.write(zlib.decompress(base64.b64decode(chunk)))
+                os.utime(path, ns=(mtime_ns, mtime_ns))
+        raise OSError("the download was cut off; try again")
 
 
 def _update_copy(uri: str, folder: Path, wanted: dict[str, FileVersion], known: dict[str, FileVersion]) -> None:
