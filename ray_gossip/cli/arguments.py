@@ -373,6 +373,7 @@ def _add_inspection_commands(subparsers: _Subparsers) -> None:
         )
     for parser in (status, why):
         _add_address_option(parser)
+    status.add_argument("others", nargs="*", type=_parse_folder_or_uri, metavar="OTHER", help="runs to compare it with")
     status.add_argument("--watch", action="store_true", help="refresh every second until the run ends")
     status.add_argument("--json", action="store_true", help="print one JSON object instead of the table")
     why.add_argument("--peer", type=int, metavar="N", help="show only this peer")

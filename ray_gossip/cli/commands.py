@@ -338,10 +338,18 @@ def handle_status(options: Namespace, _: GracefulStop) -> int:
 
     stream = failsafe_stream(sys.stdout)
     place, is_on_cluster = _find_results(options)
+    others = [_find_results(options, name) for name in options.others]
+    places = [place, *(other for other, _ in others)]
+    if others and options.watch:
+        raise ConfigError("--watch shows one run: omit it to compare several")
+    if any(is_there != is_on_cluster for _, is_there in others):
+        raise ConfigError("only some of these runs are in a folder on the cluster: fetch those, and compare the copies")
     if is_on_cluster:
         if options.watch:
             raise ConfigError(f"--watch cannot read {place} on the cluster: omit it, or use ray job logs --follow")
-        return _run_on_cluster(["status", place, *(["--json"] if options.json else [])], options)
+        return _run_on_cluster(["status", *places, *(["--json"] if options.json else [])], options)
+    if others:
+        return status.compare_runs(places, stream, as_json=options.json)
     if (sweep := status.latest_sweep(place)) is not None:
         return status.show_sweep(sweep, stream, as_json=options.json, watch=options.watch)
     with status.open_run(place) as (run_dir, refresh):
@@ -419,9 +427,9 @@ def handle_predict(options: Namespace, _: GracefulStop) -> int:
     return predict(options.run, options.images, stream=stream, error_stream=error_stream)
 
 
-def _find_results(options: Namespace) -> tuple[str, bool]:
+def _find_results(options: Namespace, other: str | None = None) -> tuple[str, bool]:
     """Returns the folder or URI that a folder, a URI or a job's id stands for, and whether only the cluster sees it."""
-    name: str = options.run_dir
+    name: str = other or options.run_dir
     if is_uri(name) or "/" in name or name == "runs" or os.path.lexists(name):
         return name, options.address is not None and not is_uri(name)
     from ray_gossip.cli import submission

@@ -25,7 +25,8 @@ from ray_gossip.checkpoints.manifest import (
     latest_committed_step,
     list_manifests,
 )
-from ray_gossip.driver.resume import checkpoint_place
+from ray_gossip.config import mask_secrets
+from ray_gossip.driver.resume import checkpoint_place, dotted_items
 from ray_gossip.errors import MASK, ConfigError, UserError, mask_secrets_for_printing, to_masked_printable_line
 from ray_gossip.events.causes import Cause, Code, describe_causes, general_cause_texts, has_expected_cause
 from ray_gossip.events.records import PeerLost, RoundReport, RoundSummary, RunResumed
@@ -42,7 +43,9 @@ from ray_gossip.telemetry.status_text import (
     format_time_left,
     indirect_connection_lines,
 )
+from ray_gossip.telemetry.summary import mean_metrics
 from ray_gossip.text import format_count, shell_command
+from ray_gossip.tuning.outcome import format_value
 from ray_gossip.tuning.sweep import LIVE_REPORT_FILE, REPORT_FILE, holds_sweep
 
 HEALTHY = 0
@@ -51,6 +54,7 @@ ABANDONED = 4
 _REFRESH_S = 1.0  # how often a watched run is read
 _SWEEP_SILENT_S = 300.0  # without a new report, after which the driver of a sweep counts as gone
 _READ_FILES = ("events.jsonl", "config.yaml", "summary.json", "state.json", "checkpoints.json", "params.json")
+_COMPARED = ("merged_accuracy", "merged_loss", "merged_metrics", "samples_trained", "wall_s", "bytes_sent", "rounds")
 _MAX_PEERS = 16  # in the table of who averaged with whom
 _MAX_LOST = 16  # peers that get a line each
 _MAX_READ_ROUNDS = 2000  # the latest ones, from which `why` takes its advice
@@ -132,6 +136,31 @@ def show_status_as_json(run_dir: Path, stream: TextIO) -> int:
     run = replay_run(run_dir)
     print(dump_json(status_as_json(run)), file=stream)
     return status_exit_code(run)
+
+
+def compare_runs(places: Sequence[str], stream: TextIO, *, as_json: bool) -> int:
+    """Prints the results of runs side by side, and the keys in which they differ. Returns the highest exit code."""
+    statuses, results, configs, code = [], [], [], HEALTHY
+    for place in places:
+        with open_run(place) as (run_dir, _):
+            statuses.append(status_as_json(run := replay_run(run_dir)))
+        code = max(code, status_exit_code(run))
+        summary = {key: value for key, value in (run.summary or {}).items() if key in _COMPARED and value is not None}
+        peers = mean_metrics(peer.latest_metrics for peer in run.state.peers.values() if not peer.lost)
+        results.append(dict(dotted_items({"status": statuses[-1]["stands"], **summary, "peers": peers})))
+        configs.append(dict(dotted_items(mask_secrets(run.config.model_dump(mode="json")))))
+    if as_json:
+        print(dump_json({"runs": statuses}), file=stream)
+        return code
+    rows = {"run": [status["run_dir"] for status in statuses]}
+    rows |= {key: [format_value(each.get(key, "-")) for each in results] for result in results for key in result}
+    settings = {key: [str(each.get(key, "-")) for each in configs] for config in configs for key in config}
+    rows |= {key: values for key, values in settings.items() if len(set(values)) > 1}
+    table = Table.grid(padding=(0, 2))
+    for key, values in rows.items():
+        table.add_row(*(Text(to_masked_printable_line(cell), overflow="fold") for cell in (key, *values)))
+    open_console(stream).print(table)
+    return code
 
 
 def show_sweep(place: str, stream: TextIO, *, as_json: bool, watch: bool) -> int:

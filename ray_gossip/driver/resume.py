@@ -197,7 +197,7 @@ def describe_config_changes(config: Config, run_dir: Path) -> list[str]:
     previous = _previous_config(run_dir)
     if previous is None:
         return [f"{run_dir / 'config.yaml'} cannot be read, so none of its settings are used"]
-    old, new = (dict(_dotted_items(mask_secrets(each.model_dump(mode="json")))) for each in (previous, config))
+    old, new = (dict(dotted_items(mask_secrets(each.model_dump(mode="json")))) for each in (previous, config))
     return [
         f"changing {key} from {json.dumps(old.get(key))} to {json.dumps(new.get(key))}"
         for key in old | new
@@ -205,10 +205,10 @@ def describe_config_changes(config: Config, run_dir: Path) -> list[str]:
     ]
 
 
-def _dotted_items(tree: Mapping[str, Any], prefix: str = "") -> Iterator[tuple[str, Any]]:
+def dotted_items(tree: Mapping[str, Any], prefix: str = "") -> Iterator[tuple[str, Any]]:
     for name, value in tree.items():
         if isinstance(value, dict):
-            yield from _dotted_items(value, f"{prefix}{name}.")
+            yield from dotted_items(value, f"{prefix}{name}.")
         else:
             yield f"{prefix}{name}", value
 

@@ -23,7 +23,7 @@ from tensorboard.summary.writer.event_file_writer import EventFileWriter
 
 from ray_gossip.telemetry.event_file import RewritableEventFile
 from ray_gossip.tuning.metrics import displayed_metric_names
-from ray_gossip.tuning.outcome import format_setting, format_value
+from ray_gossip.tuning.outcome import SECONDS, format_setting, format_value
 from ray_gossip.tuning.report import OVERVIEW
 from ray_gossip.tuning.settings import is_user_metric, objective_metric_name
 from ray_gossip.tuning.space import Distribution, Range
@@ -89,8 +89,10 @@ class HParamsLogger(LoggerCallback):
         if file is None:
             trial.init_local_path()
             file = self._files[trial.trial_id] = RewritableEventFile(Path(trial.local_path, FILE))
+        is_baseline = trial.config.get(BASELINE, NO_BASELINE) != NO_BASELINE
+        name = f"{trial} {format_setting(trial.config)}" if is_baseline else str(trial)  # its column may be hidden
         # The earlier hyperparameters and end are dropped, because TensorBoard uses the first ones.
-        file.rewrite(_summary_event(hparams.hparams_pb(values, trial_id=str(trial))), keep_prefix=_RESULT)
+        file.rewrite(_summary_event(hparams.hparams_pb(values, trial_id=name)), keep_prefix=_RESULT)
         folder = Path(trial.local_path).with_name("curves") / _run_name(trial)
         folder.mkdir(parents=True, exist_ok=True)
         self._curves[trial.trial_id] = RewritableEventFile(folder / f"events.out.tfevents.{time.time_ns()}")
@@ -99,10 +101,11 @@ class HParamsLogger(LoggerCallback):
     def log_trial_result(self, iteration: int, trial: Trial, result: dict[str, Any]) -> None:
         if trial.trial_id not in self._files:
             self.log_trial_start(trial)
+        unknown = SECONDS if trial.config.get(BASELINE) == "ddp" else ()  # one peer does the work of all
         values = [
             Summary.Value(tag=f"{_RESULT}{name}", simple_value=result[name])
             for name in self._metrics
-            if math.isfinite(result.get(name, math.nan))
+            if math.isfinite(result.get(name, math.nan)) and name not in unknown
         ]
         self._files[trial.trial_id].add(_summary_event(Summary(value=values), step=int(result["local_step"])))
         shown = [

@@ -17,7 +17,7 @@ from ray_gossip.tuning.sweep import BASELINE, DEFAULT, NO_BASELINE, REPEAT, Poin
 End = Literal["finished", "stopped_early", "failed", "unfinished"]
 ENDS: tuple[End, ...] = ("finished", "stopped_early", "failed", "unfinished")
 NUM_LEADERS = 3  # settings that are repeated
-_SECONDS = ("train_s", "seconds_to_target")
+SECONDS = ("train_s", "seconds_to_target")
 
 
 @dataclass(frozen=True)
@@ -65,7 +65,7 @@ class Setting:
         found = {
             seed: each.metrics.get(name, math.nan) for seed, each in self.by_seed.items() if each.end == "finished"
         }
-        is_known = not (self.baseline == "ddp" and name in _SECONDS)
+        is_known = not (self.baseline == "ddp" and name in SECONDS)
         return {seed: value for seed, value in found.items() if is_known and math.isfinite(value)}
 
     def standard_deviation(self, objective: Objective) -> float | None:
@@ -80,7 +80,7 @@ class Setting:
         if not finished:
             return self.trials[0]
         means = {name: fmean(each.metrics.get(name, math.nan) for each in finished) for name in finished[0].metrics}
-        unknown = dict.fromkeys(_SECONDS if self.baseline == "ddp" else (), math.nan)  # one peer did the work of all
+        unknown = dict.fromkeys(SECONDS if self.baseline == "ddp" else (), math.nan)  # one peer did the work of all
         return replace(finished[0], metrics=means | unknown)
 
 

@@ -154,6 +154,7 @@ def print_report(report: Report, *, stream: TextIO) -> None:
         lines.append(("download", shell_command(["ray-gossip", "fetch", folder])))
     else:
         lines.append(("curves", shell_command(["tensorboard", "--logdir", folder])))
+        lines.append(("by trial", shell_command(["tensorboard", "--logdir", storage.join_path(folder, "curves")])))
     stream.write("\n" + format_labelled_lines(lines))
     stream.flush()
 
