@@ -5,9 +5,11 @@ Strings are taken literally. OmegaConf is not used because it would interpolate 
 
 from __future__ import annotations
 
+import glob
 import itertools
 import json
 import math
+import os
 import re
 import unicodedata
 from collections.abc import Collection, Iterator, Mapping, Sequence
@@ -22,9 +24,10 @@ from yaml.reader import Reader
 
 from ray_gossip.config.error_text import describe_invalid_key, describe_validation_error, dotted_keys, masked_repr
 from ray_gossip.config.masking import mask_secrets
-from ray_gossip.config.schema import Config, parse
+from ray_gossip.config.schema import AnyConfig, Config, parse
 from ray_gossip.config.section import BUILT_IN_ARGS
 from ray_gossip.errors import MASK, ConfigError, is_secret_name, mask_secrets_for_printing
+from ray_gossip.system.storage import is_ray_job, is_uri
 
 # (section, key, alternative): overriding the key removes its alternative.
 EXCLUSIVE_KEYS = [
@@ -392,6 +395,28 @@ def to_config(source: Config | Mapping[str, Any] | Path | str | None) -> Config:
     if isinstance(source, Config):
         return source
     return parse(dict(source)) if isinstance(source, Mapping) else load(None if source is None else Path(source))
+
+
+def with_absolute_paths(config: AnyConfig) -> AnyConfig:
+    """Returns a copy that finds its text, weights, modules and checkpoints from any folder."""
+    data, model, checkpoint = config.data, config.model, config.checkpoint
+    packages = [re.split("[.:]", name)[0] for name in (config.train.loop, model.factory, data.factory) if name]
+    has_modules_here = any(os.path.lexists(name + suffix) for name in packages for suffix in (".py", "/"))
+    update = {"module_path": _absolute_if_found(config.module_path or ("." if has_modules_here else None))}
+    if data.name == "text" and "path" in data.args:
+        update["data"] = data.model_copy(update={"args": data.args | {"path": _absolute_if_found(data.args["path"])}})
+    if model.weights is not None:
+        update["model"] = model.model_copy(update={"weights": Path(_absolute_if_found(model.weights))})
+    if checkpoint.place is not None and not is_uri(checkpoint.place):
+        update["checkpoint"] = checkpoint.model_copy(update={"place": str(Path(checkpoint.place).absolute())})
+    return config if is_ray_job() else config.model_copy(update=update)  # Ray deletes a job's working directory
+
+
+def _absolute_if_found(path: Any) -> Any:
+    if isinstance(path, list):
+        return [*map(_absolute_if_found, path)]
+    is_found = path and (os.path.lexists(str(path)) or any(glob.iglob(str(path), recursive=True)))  # noqa: PTH207
+    return str(Path(str(path)).absolute()) if is_found else path
 
 
 def dump(config: Config) -> str:

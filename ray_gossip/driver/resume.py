@@ -31,7 +31,7 @@ from ray_gossip.config import (
     to_config,
 )
 from ray_gossip.config.factory import GPT_NAMES
-from ray_gossip.config.loading import load, load_onto
+from ray_gossip.config.loading import load, load_onto, with_absolute_paths
 from ray_gossip.config.section import UNLIMITED
 from ray_gossip.config.train import LENGTH_KEYS
 from ray_gossip.errors import ConfigError, mask_secrets_for_printing
@@ -197,6 +197,7 @@ def describe_config_changes(config: Config, run_dir: Path) -> list[str]:
     previous = _previous_config(run_dir)
     if previous is None:
         return [f"{run_dir / 'config.yaml'} cannot be read, so none of its settings are used"]
+    previous, config = with_absolute_paths(previous), with_absolute_paths(config)
     old, new = (dict(dotted_items(mask_secrets(each.model_dump(mode="json")))) for each in (previous, config))
     return [
         f"changing {key} from {json.dumps(old.get(key))} to {json.dumps(new.get(key))}"
@@ -225,8 +226,8 @@ def summary_if_finished(config: Config, run_dir: Path, terms: OptionNames = COMM
             return None
     except (OSError, ValueError, KeyError, TypeError):
         return None
-    previous = masked_config(read_run_config(run_dir))  # earlier versions saved the secrets
-    current = masked_config(config)
+    previous = masked_config(with_absolute_paths(read_run_config(run_dir)))  # earlier versions saved the secrets
+    current = masked_config(with_absolute_paths(config))
     if previous.train != current.train or previous.model != current.model or previous.data != current.data:
         key = previous.train.length_key
         length = getattr(previous.train, key)

@@ -15,6 +15,7 @@ from pathlib import Path
 from typing import IO, TYPE_CHECKING, Any
 
 from ray_gossip.config import dump
+from ray_gossip.config.loading import with_absolute_paths
 from ray_gossip.errors import SwarmError, mask_secrets_for_printing
 from ray_gossip.events.records import FinishedModel, Notice, PeerLost, PeerStarted, Record, to_json
 from ray_gossip.system.storage import AppendOnlyFile, open_atomic
@@ -151,7 +152,7 @@ class RunLog:
         with _reraise_as_swarm_error(self.run_dir):
             self.run_dir.mkdir(parents=True, exist_ok=True)
             (self.run_dir / "summary.json").unlink(missing_ok=True)  # a resumed run no longer counts as ended
-        self.save_file("config.yaml", dump(self._config).encode())
+        self.save_file("config.yaml", dump(with_absolute_paths(self._config)).encode())
         with _reraise_as_swarm_error(self.run_dir / "events.jsonl"):
             self._events = AppendOnlyFile(self.run_dir / "events.jsonl")
         self._files.callback(self._events.close)

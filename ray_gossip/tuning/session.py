@@ -22,6 +22,7 @@ from ray.tune.experiment import Trial
 from ray.tune.logger import JsonLoggerCallback
 from ray.tune.schedulers import TrialScheduler
 
+from ray_gossip.config.loading import with_absolute_paths
 from ray_gossip.config.section import UNLIMITED
 from ray_gossip.driver.cluster import connect_or_start_ray, live_node_resources
 from ray_gossip.driver.node_checks import check_storage
@@ -205,6 +206,7 @@ def _build_callbacks(sweep: Sweep, place: str) -> list[tune.Callback]:
 
 def _build_trainable(sweep: Sweep, place: str) -> Any:
     modules = [str(Path(folder).absolute()) for folder in sys.path]  # "" is the current folder
+    sweep = Sweep(sweep.settings, with_absolute_paths(sweep.base), sweep.space)  # a trial has its node's current folder
     return tune.with_resources(
         tune.with_parameters(SwarmTrial, sweep=sweep, place=place, modules=modules),
         lambda point: resources(sweep.config(point)),

@@ -18,7 +18,7 @@ from typing import Any
 from ray_gossip import config as configs
 from ray_gossip.config import Config, SwarmConfig, flags_by_key
 from ray_gossip.config.gossip import PLAIN_MEAN
-from ray_gossip.config.loading import EXCLUSIVE_KEYS
+from ray_gossip.config.loading import EXCLUSIVE_KEYS, with_absolute_paths
 from ray_gossip.config.unused_settings import side_effect_notices
 from ray_gossip.errors import ConfigError
 from ray_gossip.system import storage
@@ -392,7 +392,7 @@ class Sweep:
         """Returns the sweep as YAML, from which `load` restores it, but with its secrets masked."""
         masked = self.with_masked_secrets()
         space = {key: distribution.to_dict() for key, distribution in masked.space.items()}
-        return configs.write_yaml({**masked.settings.model_dump(mode="json"), "space": space})
+        return configs.write_yaml({**with_absolute_paths(masked.settings).model_dump(mode="json"), "space": space})
 
     def with_earlier_defaults_of(self, saved: Sweep) -> Sweep:
         """Returns the sweep with the defaults of earlier versions, for the unset keys in which `saved` has them."""
