@@ -26,7 +26,6 @@ from ray_gossip.driver.user_code_checks import (
 from ray_gossip.errors import ConfigError, DataError, UserError, to_masked_printable_line
 from ray_gossip.mixing import schedule
 from ray_gossip.system import storage
-from ray_gossip.system.addresses import interface_ip_address
 from ray_gossip.system.folders import check_writable
 from ray_gossip.system.image_folders import find_class_folders
 from ray_gossip.system.text_files import list_paths, read_text
@@ -169,8 +168,6 @@ def check_configs(
         machine = local_machine_resources()
         for swarm in [*(config.swarm for config in configs), *swarms]:
             yield from run_check_and_yield_findings("here", check_swarm_fits, swarm, [machine])
-            if swarm.interface is not None:
-                yield from run_check_and_yield_findings("here", interface_ip_address, swarm.interface)
         for config in {(each.data.name, each.data.root, each.model.weights): each for each in configs}.values():
             yield from _check_input_files(config)
     for config in {each.data.model_dump_json(include={"name", "args"}): each for each in configs}.values():

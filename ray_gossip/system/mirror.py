@@ -89,8 +89,7 @@ class Mirror:
     def writing(self, *, is_successor: bool = False) -> Iterator[None]:
         """Downloads the files, and uploads all changes regularly and at the end.
 
-        Args:
-            is_successor: the earlier writer has been told to stop, so wait for it instead of refusing.
+        With `is_successor`, it waits for another writer instead of refusing, because that one has been told to stop.
 
         Raises:
             ConfigError: the URI is not writable, or another driver writes to it.
@@ -164,8 +163,7 @@ class Mirror:
 def fetch(uri: str, folder: Path, *, source: str | None = None) -> list[str]:
     """Copies all files but the checkpoints into a new folder, or updates an earlier copy. Returns their relative paths.
 
-    Args:
-        source: a local copy to read instead of `uri`, which is then a folder on a cluster.
+    For a folder on a cluster, `source` is the downloaded copy to read instead.
 
     Raises:
         ConfigError: the URI cannot be read or is empty, or a file of the user's would be overwritten.

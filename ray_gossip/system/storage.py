@@ -13,9 +13,9 @@ import re
 import secrets
 import shutil
 from collections.abc import Iterable, Iterator
-from concurrent.futures import Future, ThreadPoolExecutor
+from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
-from typing import IO, Any, NamedTuple
+from typing import IO, Any, NamedTuple, cast
 from urllib.parse import quote, unquote
 
 from ray_gossip.errors import ConfigError, first_line
@@ -200,52 +200,21 @@ def open_for_reading(place: str, name: str) -> IO[bytes]:
     if not is_uri(place):
         return Path(place, name).open("rb")
     filesystem, path = _filesystem_and_path(place)
-    return io.BufferedReader(_ReadAheadFile(filesystem.open_input_file(f"{path}/{name}")))
-
-
-class _ReadAheadFile(io.RawIOBase):
-    """Reads a file of pyarrow in large parts, and requests the next ones early if the caller reads in order."""
-
-    def __init__(self, file: Any) -> None:
-        self._file = file
-        self._position = 0
-        self._pool = ThreadPoolExecutor(_NUM_REQUESTS)
-        self._parts: dict[int, Future[bytes]] = {}  # by their offset; the most recently wanted is last
-
-    def readable(self) -> bool:
-        return True
-
-    seekable = readable
-
-    def seek(self, offset: int, whence: int = os.SEEK_SET) -> int:
-        self._position = offset + {os.SEEK_SET: 0, os.SEEK_CUR: self._position, os.SEEK_END: self._file.size()}[whence]
-        return self._position
-
-    def readinto(self, buffer: Any) -> int:
-        if self._position >= (size := self._file.size()):
-            return 0
-        first = self._position - self._position % _REQUEST_BYTES
-        num_wanted = _NUM_REQUESTS if first - _REQUEST_BYTES in self._parts else 1
-        for offset in range(first, size, _REQUEST_BYTES)[:num_wanted]:
-            part = self._parts.pop(offset, None)
-            self._parts[offset] = part or self._pool.submit(self._file.read_at, min(_REQUEST_BYTES, size), offset)
-        self._parts = dict([*self._parts.items()][-_NUM_REQUESTS - 1 :])
-        content = memoryview(self._parts[first].result())[self._position - first :][: len(buffer)]
-        buffer[: len(content)] = content
-        self._position += len(content)
-        return len(content)
-
-    def close(self) -> None:
-        self._pool.shutdown(cancel_futures=True)
-        self._file.close()
-        super().close()
+    return io.BufferedReader(filesystem.open_input_file(f"{path}/{name}"), _REQUEST_BYTES)
 
 
 def read_chunks(place: str, name: str, num_bytes: int) -> Iterator[bytes]:
-    """Yields the content of a file in chunks of `num_bytes`. Raises OSError."""
-    with open_for_reading(place, name) as file:
-        while chunk := file.read(num_bytes):
-            yield chunk
+    """Yields the content of a file in chunks: of `num_bytes` from a folder, and larger from a URI. Raises OSError."""
+    with open_for_reading(place, name) as file, ThreadPoolExecutor(_NUM_REQUESTS) as pool:
+        if not is_uri(place):
+            yield from iter(lambda: file.read(num_bytes), b"")
+            return
+        requests = []
+        for offset in range(0, size := file.seek(0, os.SEEK_END), _REQUEST_BYTES):
+            requests.append(pool.submit(cast(Any, file).raw.read_at, min(_REQUEST_BYTES, size - offset), offset))
+            if len(requests) == _NUM_REQUESTS:
+                yield requests.pop(0).result()
+        yield from (request.result() for request in requests)
 
 
 def remove_folder(place: str) -> None:
@@ -259,8 +228,7 @@ def remove_folder(place: str) -> None:
 
 def read(place: str, name: str) -> bytes:
     """Returns the content of a file. Raises OSError."""
-    with open_for_reading(place, name) as file:
-        return file.read()
+    return b"".join(read_chunks(place, name, _CHUNK_BYTES))
 
 
 def remove(place: str, name: str) -> None:
@@ -289,16 +257,14 @@ def upload(folder: Path, place: str) -> None:
 
 
 def copy_files(source: str, target: str, names: Iterable[str]) -> None:
-    """Copies the files with these relative paths from one place to another, each atomically. Raises OSError."""
+    """Copies the files with these relative paths from or to a local folder, each atomically. Raises OSError."""
 
     def copy(name: str) -> None:
         below, _, base = name.rpartition("/")
-        with open_for_reading(source, name) as file:
-            if is_uri(target) and file.seek(0, os.SEEK_END) > _MAX_MOVED_BYTES:
-                remove(target, name)  # so that it is written directly
-            file.seek(0)
-            with open_atomic(join_path(target, below) if below else target, base) as destination:
-                shutil.copyfileobj(file, destination, _CHUNK_BYTES)
+        if is_uri(target) and Path(source, name).stat().st_size > _MAX_MOVED_BYTES:
+            remove(target, name)  # so that it is written directly
+        with open_atomic(join_path(target, below) if below else target, base) as destination:
+            destination.writelines(read_chunks(source, name, _CHUNK_BYTES))
 
     with ThreadPoolExecutor(_NUM_REQUESTS) as pool:  # each download of a large file holds 75 MB
         [*pool.map(copy, names)]
