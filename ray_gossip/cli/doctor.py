@@ -141,8 +141,7 @@ def _check_node_reachable(
 
 def _check_interface(name: str, node: NodeReport) -> Iterator[Finding]:
     if node.interface_error:
-        problem, _, fix = node.interface_error.rpartition(": ")
-        yield Finding(name, problem, fix)
+        yield Finding(name, node.interface_error)
     if node.facts is not None and (used := node.interface) is not None and used.mbit_per_s:
         others = [each for each in node.facts.interfaces if not each.name.startswith(_LOCAL_BRIDGES)]
         if (best := max([used, *others], key=lambda each: each.mbit_per_s)) != used:

@@ -16,7 +16,6 @@ import sys
 import tempfile
 import threading
 import time
-from collections import deque
 from collections.abc import Callable, Iterator, Sequence
 from concurrent.futures import Future
 from functools import partial
@@ -178,7 +177,7 @@ def fetch_from_cluster(place: str, folder: Path, *, address: str | None) -> list
         code = _run_short_job(["fetch", place, "--print-files"], address, log)
         log.seek(0)
         if code:
-            last_line = "".join(deque(log, maxlen=1))[:500].strip()
+            last_line = "".join(log.readlines()[-1:])[:500].strip()
             raise UserError(f"on the cluster: {last_line.removeprefix('ray-gossip: ')}")
         return fetch_printed_files(log, place, folder)
 

@@ -133,12 +133,7 @@ class NodeReport:
     dial_errors: Mapping[str, str] | None = None  # for each listening node: why this node cannot reach it, or ""
     clock_offset_s: float = 0.0  # positive if it is ahead of the driver
     facts: NodeFacts | None = None
-
-    @property
-    def interface(self) -> Interface | None:
-        """The interface on which it listened."""
-        interfaces = self.facts.interfaces if self.facts else ()
-        return next((each for each in interfaces if self.address and each.ip_address == self.address[0]), None)
+    interface: Interface | None = None  # on which it listened
 
 
 def examine_nodes(config: Config, *, check: Callable[[Config], list[str]]) -> dict[str, NodeReport]:
@@ -196,6 +191,8 @@ def examine_nodes(config: Config, *, check: Callable[[Config], list[str]]) -> di
         )
         for name, facts in all_facts.items():
             results[name].facts = facts
+            host, _ = addresses.get(name, ("", 0))
+            results[name].interface = next((each for each in facts.interfaces if each.ip_address == host), None)
         call_on_all_nodes(lambda name: actors[name].close.remote())
     finally:
         for actor in actors.values():

@@ -214,7 +214,5 @@ def interface_ip_address(pattern: str) -> str:
     for interface in (interfaces := list_interfaces()):
         if fnmatchcase(interface.name, pattern):
             return interface.ip_address
-    raise ConfigError(
-        f"swarm.interface={pattern} matches no interface of {socket.gethostname()} that is up and has an IP address: "
-        f"name one of {', '.join(dict.fromkeys(each.name for each in interfaces))}"
-    )
+    names = " or ".join(dict.fromkeys(each.name for each in interfaces))
+    raise ConfigError(f"swarm.interface={pattern} is not up with an IP address on {socket.gethostname()}: use {names}")

@@ -87,9 +87,7 @@ class Mirror:
 
     @contextlib.contextmanager
     def writing(self, *, is_successor: bool = False) -> Iterator[None]:
-        """Downloads the files, and uploads all changes regularly and at the end.
-
-        With `is_successor`, it waits for another writer instead of refusing, because that one has been told to stop.
+        """Downloads the files, and uploads changes regularly and at the end. A successor waits for its predecessor.
 
         Raises:
             ConfigError: the URI is not writable, or another driver writes to it.

@@ -1,5 +1,6 @@
 """Keeps Ray Tune from creating folders on S3, which takes rights for the whole bucket."""
 
+from types import SimpleNamespace
 from typing import Any
 
 from pyarrow import fs
@@ -11,15 +12,12 @@ def filesystem_for_tune(place: str) -> tuple[Any, str]:
         return None, place
     filesystem, path = fs.FileSystem.from_uri(place)
     options = filesystem.__reduce__()[1][0] | {"background_writes": False}  # they can deadlock Tune's threaded copies
-    return fs.PyFileSystem(S3WithoutFolders(fs.S3FileSystem(**options))), path
+    return fs.PyFileSystem(S3WithoutFolders(s3=fs.S3FileSystem(**options))), path
 
 
 @fs.FileSystemHandler.register
-class S3WithoutFolders:
-    """Forwards the calls that Tune makes. Stored sweeps pickle this class, so do not rename or move it."""
-
-    def __init__(self, s3: Any) -> None:
-        self.s3 = s3
+class S3WithoutFolders(SimpleNamespace):
+    """Forwards Tune's calls to its attribute `s3`. Stored sweeps pickle this class, so do not rename or move it."""
 
     def __getattr__(self, name: str) -> Any:
         if name.startswith("__"):  # pickle asks for such names before it restores `s3`

@@ -5,7 +5,6 @@ from __future__ import annotations
 import contextlib
 import json
 import logging
-import math
 import signal
 import sys
 import tempfile
@@ -266,7 +265,7 @@ class _GracefulInterrupt:
 
     def __init__(self) -> None:
         self._number: int | None = None
-        self._received_at = math.inf
+        self._received_at = 0.0
         self._old_handlers: dict[int, Any] = {}
 
     def __enter__(self) -> None:

@@ -69,7 +69,6 @@ class SwarmTrial(tune.Trainable):
         self._config = scale_eval_interval(own_config, sweep.base, is_compared=self._tune.scheduler in STOPPING)
         self._num_ddp_ranks = sweep.base.swarm.num_peers if config.get(BASELINE) == "ddp" else 1
         self._step_size = own_config.train.eval_every / self._config.train.eval_every  # in steps of the sweep
-        self._peers_save = self._tune.scheduler != "pbt"  # with pbt, Tune saves the trials
 
     def load_checkpoint(self, checkpoint: Any) -> None:
         """Makes the swarm start from the files that `save_checkpoint` wrote."""
@@ -156,8 +155,8 @@ class SwarmTrial(tune.Trainable):
         return run
 
     def _find_checkpoint(self) -> tuple[str | None, ResumePoint]:
-        """Returns where the peers save checkpoints, or None if they do not, and what they resume from."""
-        place = checkpoint_place(self._config, self._run_dir) if self._peers_save else None
+        """Returns where the peers save checkpoints, or None if Tune saves the trial, and what they resume from."""
+        place = checkpoint_place(self._config, self._run_dir) if self._tune.scheduler != "pbt" else None
         try:
             if place is not None and ((self._run_dir / "events.jsonl").exists() or list_checkpoint_folder_steps(place)):
                 return place, find_resume_point(self._config, self._run_dir)
