@@ -61,3 +61,23 @@ def test_submit_uploads_gpt_and_text(folder: Path) -> None:
             head.end()
     assert done.returncode == 0, done
     assert (folder / "run" / "model.pt").is_file()
+
+
+def test_run_with_relative_paths_resumes_from_another_folder(ray: str, folder: Path) -> None:
+    (folder / "input.txt").write_text(SENTENCE * 200)
+    words = ("data.args.path=input.txt", "train.local_steps=10", "checkpoint.every_steps=5", "checkpoint.place=saved")
+    assert train(folder, ray, *words).returncode == 0
+    assert "nothing to resume" in train(folder, ray, *words, "--resume").stdout
+    command = [*COMMAND, "train", "train.local_steps=20", "--resume", "--run-dir", "gpt"]
+    done = finish_in(folder / "runs", command, environment={"RAY_ADDRESS": ray})
+    assert done.returncode == 0, done
+    assert "resuming from checkpoint" in done.stdout
+
+
+def test_sweep_with_relative_text_resumes_from_another_folder(ray: str, folder: Path) -> None:
+    (folder / "input.txt").write_text(SENTENCE * 200)
+    words = ["configs/gpt.yaml", "data.args.path=*.txt", "swarm.num_peers=1", "train.local_steps=5", "tune.seeds=1"]
+    command = [*COMMAND, "tune", "--resume", "--run-dir", str(folder / "sweep")]
+    for current, more in ((folder, [*words, "space.seed.grid=[0]"]), (folder / "configs", [])):
+        done = finish_in(current, [*command, *more], environment={"RAY_ADDRESS": ray})
+        assert done.returncode == 0, done

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import contextlib
+import filecmp
 import json
 import os
 import random
@@ -228,6 +229,28 @@ def test_sweep_shares_cluster_with_training_job_and_stops_gracefully(head: Head,
     curves = EventAccumulator(str(trial / "peer-00"))
     curves.Reload()
     assert curves.Scalars("train/loss")[-1].step > curves.Scalars("train/loss")[0].step
+
+
+def test_fetch_copies_a_folder_of_the_cluster(head: Head, tmp_path: Path) -> None:
+    there, laptop = tmp_path / "größe 1", tmp_path / "laptop"
+    laptop.mkdir()
+    done = head.our_submit(
+        "swarm.num_peers=2", "train.local_steps=20", f"--run-dir={there}", "--job-id=a", folder=laptop
+    )
+    assert done.returncode == 0, done
+    (there / "large").write_bytes(random.randbytes(50_000_000))
+
+    def run(*words: str) -> subprocess.CompletedProcess[str]:
+        return finish_in(laptop, [*COMMAND, *words, f"--address={head.dashboard}"], environment=head.environment)
+
+    assert (done := run("fetch", "a")).returncode == 0, done
+    copy = laptop / "runs" / there.name
+    for file in (there / "model.pt", there / "large", *there.glob("swarm/*")):
+        assert filecmp.cmp(file, copy / file.relative_to(there), shallow=False)
+    assert not (copy / "checkpoints").exists()
+    assert len(json.loads(run("status", "a", str(there), "--json").stdout)["runs"]) == 2
+    error = f"ray-gossip: on the cluster: {laptop} holds no run and no sweep: name the --run-dir of one\n"
+    assert run("fetch", str(laptop)).stderr == error
 
 
 def test_submit_forwards_exit_code_and_error_of_failed_job(head: Head, tmp_path: Path) -> None:

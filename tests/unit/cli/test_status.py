@@ -14,7 +14,7 @@ import pytest
 
 from ray_gossip import cli
 from ray_gossip.cli.status import status_as_json
-from ray_gossip.config import parse
+from ray_gossip.config import dump, parse, replace_values
 from ray_gossip.events.causes import Cause, Code, describe_causes
 from ray_gossip.events.records import Notice, Record, RoundReport, RunResumed
 from ray_gossip.telemetry import Observer, ReplayedRun, Replayer, RunLog, replay_run
@@ -299,3 +299,16 @@ def test_unreadable_summary_or_config_prints_one_line_error(
     for command in ("status", "why"):
         (line,) = run(command, code=2).splitlines()
         assert message in line
+
+
+def test_status_compares_results_and_differing_keys(tmp_path: Path, run: Command) -> None:
+    write(tmp_path, [*training(), *the_end()], ends=True)
+    write(other := tmp_path / "other", training(), ends=True, is_saved=False)
+    (other / "config.yaml").write_text(dump(replace_values(CONFIG, {"gossip.alpha": 0.5})))
+    rows = [line.split() for line in run("status", str(other), code=3).splitlines()]
+    assert ["merged_accuracy", "0.97", "-"] in rows
+    assert [row for row in rows if row[0].startswith("gossip.")] == [["gossip.alpha", "1.0", "0.5"]]
+    runs = json.loads(run("status", str(other), "--json", code=3))["runs"]
+    assert [each["is_well"] for each in runs] == [True, False]
+    assert "--watch shows one run" in run("status", str(other), "--watch", code=2)
+    assert "holds no run" in run("status", str(tmp_path / "absent"), code=2)

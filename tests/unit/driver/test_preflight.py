@@ -22,6 +22,7 @@ from ray_gossip.driver.preflight import (
 )
 from ray_gossip.driver.resume import PYTHON
 from ray_gossip.errors import ConfigError, DataError, ResourceError
+from ray_gossip.system.addresses import Interface
 from tests import simulated_device
 
 ROOT = Path(__file__).parents[3]
@@ -189,3 +190,14 @@ def test_unreachable_node_is_reported_once_listing_nodes_that_cannot_reach_it():
     (finding,) = check_nodes(Config(), nodes)
     assert finding.where == "c"
     assert "10.0.0.3 port 4003 from a, b" in finding.problem
+
+
+@pytest.mark.parametrize(
+    ("own_mbit_per_s", "other", "warns"),
+    [(1000, "ib0", True), (100_000, "ib0", False), (0, "ib0", False), (1000, "docker0", False)],
+)
+def test_doctor_warns_of_a_faster_interface(own_mbit_per_s, other, warns):
+    used = Interface("eth0", "192.0.2.1", own_mbit_per_s)
+    report = replace(node(interfaces=[Interface(other, "198.51.100.1", 100_000), used]), interface=used)
+    found = [(finding.fix, finding.is_fatal) for finding in check_nodes(Config(), {"a": report})]
+    assert found == [("set swarm.interface=ib0 if it connects the nodes", False)] * warns

@@ -103,3 +103,9 @@ def test_dockerfile_and_kuberay_job_use_pinned_ray_version() -> None:
     (pinned,) = re.findall(r"^ray==([\d.]+)", (ROOT / "constraints.txt").read_text(), re.MULTILINE)
     assert f"FROM rayproject/ray:{pinned}-py" in (CLUSTER / "Dockerfile").read_text()
     assert read("rayjob.yaml")["spec"]["rayClusterSpec"]["rayVersion"] == pinned
+
+
+def test_image_build_ends_by_importing_what_the_autoscaler_needs() -> None:
+    *_, install, check = re.findall("^RUN (.*)", (CLUSTER / "Dockerfile").read_text(), re.MULTILINE)
+    assert {"--upgrade", "pyOpenSSL", "boto3"} <= {*install.split()}
+    assert re.match(r'python -c "import .*\bboto3\b', check)

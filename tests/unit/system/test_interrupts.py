@@ -91,3 +91,11 @@ def test_swallowed_keyboard_interrupt_is_reraised_once():
     time.sleep(interrupts._MISSED_AFTER_S)
     with GracefulStop():
         reraise_swallowed_keyboard_interrupt()  # another command in the same process
+
+
+def test_script_survives_the_second_sigterm_of_timeout():
+    signal.signal(signal.SIGTERM, signal.SIG_DFL)
+    with interrupts.exit_on_sigterm(within_s=600):
+        with pytest.raises(SystemExit):
+            signal.raise_signal(signal.SIGTERM)
+        signal.raise_signal(signal.SIGTERM)

@@ -1,5 +1,6 @@
 """A run whose folder is a URI. `tests/job/test_pages.py` does the same on an S3 server."""
 
+import io
 import time
 
 import pytest
@@ -74,3 +75,16 @@ def test_fetch_updates_its_copy_but_overwrites_no_file_of_the_user(uri, tmp_path
     (here / "best.yaml").write_text("edited")
     with pytest.raises(ConfigError, match=r"best\.yaml is not from .* or has been edited"):
         fetch(uri, here)
+
+
+def test_printed_files_are_fetched_only_if_complete_and_inside_the_folder(tmp_path, capsys):
+    write(tmp_path / "there", training(), ends=True)
+    mirror.print_files(str(tmp_path / "there"))
+    output, here = capsys.readouterr().out, tmp_path / "here"
+    for damaged, problem in ((output[:-30], "cut off"), (output.replace("model.pt", "../model.pt"), "outside")):
+        with pytest.raises(ConfigError, match=problem):
+            mirror.fetch_printed_files(io.StringIO(damaged), "/there", here)
+    assert not here.exists()
+    for _ in range(2):
+        assert "model.pt" in mirror.fetch_printed_files(io.StringIO(f"a line of Ray\n{output}"), "/there", here)
+    assert (here / "model.pt").read_bytes() == b"model"

@@ -373,6 +373,19 @@ def test_hparams_have_a_value_of_one_type_in_every_column(tmp_path):
     assert (values["gossip.steps"].string_value, values["swarm.num_peers"].number_value) == ("20", 4)
 
 
+def test_hparams_name_the_ddp_baseline_and_leave_out_its_seconds(tmp_path):
+    logger = HParamsLogger(a_sweep("space.gossip.steps.grid=[auto, 20]", "tune.baselines=ddp"))
+    trial = ATrial("trial-001")
+    trial.local_path, trial.config = str(tmp_path / "trial-001"), {"gossip.steps": 20, "baseline": "ddp"}
+    trial.init_local_path = Path(trial.local_path).mkdir
+    logger.log_trial_result(1, trial, {"local_step": 50, "peer_accuracy": 0.5, "train_s": 3.0})
+    board = EventMultiplexer().AddRunsFromDirectory(str(tmp_path))
+    board.Reload()
+    session = board.PluginRunToTagToContent(metadata.PLUGIN_NAME)["trial-001"][metadata.SESSION_START_INFO_TAG]
+    assert metadata.parse_session_start_info_plugin_data(session).group_name == f"{trial} baseline ddp"
+    assert {*board.PluginRunToTagToContent("scalars")["trial-001"]} == {"trial/local_step", "trial/peer_accuracy"}
+
+
 def test_trial_history_keeps_first_and_last_result_per_evaluation():
     results = [
         {"local_step": 50 * (number // 100), "bytes_sent": number, "iterations_since_restore": 1 + number}

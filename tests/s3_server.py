@@ -1,0 +1,72 @@
+"""An S3 server on loopback whose user has rights only below one prefix of a bucket."""
+
+from __future__ import annotations
+
+import contextlib
+import io
+import logging
+import re
+import threading
+import time
+from collections.abc import Iterator
+from typing import Any
+
+from moto.core import DEFAULT_ACCOUNT_ID
+from moto.s3.models import s3_backends
+from moto.server import DomainDispatcherApplication, create_backend_app
+from werkzeug.serving import make_server
+from werkzeug.wrappers import Request, Response
+
+BUCKET, PREFIX = "team", "users/me/"
+HOME = f"s3://{BUCKET}/{PREFIX}"
+
+
+class S3Server:
+    """moto, behind a policy that allows the objects below PREFIX, and listings of them."""
+
+    def __init__(self) -> None:
+        self.environment = {"AWS_ACCESS_KEY_ID": "a", "AWS_SECRET_ACCESS_KEY": "b", "AWS_EC2_METADATA_DISABLED": "true"}
+        self.delay_s = 0.0  # of each request
+        self.requests: list[str] = []
+        self.denied: list[str] = []
+        self._moto = DomainDispatcherApplication(create_backend_app)
+        self._backend = s3_backends[DEFAULT_ACCOUNT_ID]["aws"]
+        self._backend.reset()
+        self._backend.create_bucket(BUCKET, "us-east-1")
+        self._lock = threading.Lock()  # moto closes an object that is replaced, even while another request reads it
+
+    def __call__(self, environ: Any, respond: Any) -> Any:
+        request = Request(environ, populate_request=False)
+        self.requests.append(f"{request.method} {request.full_path}")
+        time.sleep(self.delay_s)
+        environ["wsgi.input"] = io.BytesIO(body := request.get_data())
+        keys = [request.path.removeprefix(f"/{BUCKET}").lstrip("/") or request.args.get("prefix", "")]
+        if "delete" in request.args:
+            keys = re.findall("<Key>(.*?)</Key>", body.decode())
+        if not all(key.startswith(PREFIX) for key in keys):
+            self.denied.append(f"{request.method} {request.full_path}")
+            return Response(status=403)(environ, respond)
+        with self._lock:
+            if request.range is None or (stored := self._backend.get_object(BUCKET, keys[0])) is None:
+                return self._moto(environ, respond)
+            # moto would read the whole object for each range.
+            ((start, stop),) = request.range.ranges
+            stored._value_buffer.seek(start)
+            content = stored._value_buffer.read((stop or stored.size) - start)
+        headers = {"Content-Range": f"bytes {start}-{start + len(content) - 1}/{stored.size}"}
+        return Response(content, status=206, headers=headers)(environ, respond)
+
+
+@contextlib.contextmanager
+def serve_s3() -> Iterator[S3Server]:
+    """Yields an empty server. Its `environment` leads clients to it."""
+    logging.getLogger("werkzeug").setLevel(logging.ERROR)
+    server = make_server("127.0.0.1", 0, s3 := S3Server(), threaded=True)
+    s3.environment["AWS_ENDPOINT_URL"] = f"http://127.0.0.1:{server.server_port}"
+    (thread := threading.Thread(target=server.serve_forever)).start()
+    try:
+        yield s3
+    finally:
+        server.shutdown()
+        thread.join()
+        s3._backend.reset()
