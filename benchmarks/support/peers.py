@@ -17,7 +17,7 @@ from ray_gossip.access.identity import ListenOptions, PeerSlot, SwarmSettings
 from ray_gossip.config import Config
 from ray_gossip.events.records import RoundReport
 from ray_gossip.gossip.engine import GossipEngine
-from ray_gossip.hive import install_fork_hooks, silence_hivemind_logs, start_dht
+from ray_gossip.hive.dht import install_fork_hooks, silence_hivemind_logs, start_dht
 from ray_gossip.hivemind_engine.engine import HivemindEngine
 from ray_gossip.link.network_client import NetworkClient
 from ray_gossip.loop.engine_interface import Engine
@@ -83,9 +83,8 @@ class Peer:
             config, listen=listen or ListenOptions(), initial_peers=self.initial_peers, place=place
         )
         self.network.open(StateShape(size=size, num_parameters=size), node=node, data="benchmark")
-        identity = self.network.identity
-        engine = GossipEngine(config, self.network, identity, data="benchmark")
-        self.engine: Engine = HivemindEngine(config, engine, identity) if config.engine == "hivemind" else engine
+        engine = GossipEngine(config, self.network)
+        self.engine: Engine = HivemindEngine(config, engine) if config.engine == "hivemind" else engine
         self.engine.attach(state)
 
     def multiaddrs(self) -> list[str]:

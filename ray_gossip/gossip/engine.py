@@ -12,7 +12,6 @@ from dataclasses import replace
 
 from torch import Tensor
 
-from ray_gossip.access.identity import PeerIdentity
 from ray_gossip.codec.fused import FusedCodec
 from ray_gossip.codec.quantization import BlockLayout
 from ray_gossip.codec.round_result import FinalResult, RoundResult
@@ -31,7 +30,7 @@ from ray_gossip.link.external_records import pack_record
 from ray_gossip.link.network_client import TIMEOUTS, CallInterruptedError, NetworkClient
 from ray_gossip.link.round_link import PendingRound, RoundRequest
 from ray_gossip.protocol.members import LOADED_GENERATION, MembershipView, Roster
-from ray_gossip.system.tensor_memory import concatenate_on_cpu
+from ray_gossip.system.tensor_memory import concatenate_on_cpu, is_finite
 from ray_gossip.training.training_state import TrainingState
 from ray_gossip.training.weight_loads import WeightLoads
 
@@ -48,19 +47,17 @@ class GossipEngine:
 
     Args:
         network: already opened for the shape of the state.
-        data: a digest of this peer's copy of the swarm's data set. Empty if the peer brings its own data, in which case
-            it gets no shard.
 
     Attributes:
-        is_round_sampled: returns whether somebody will read the sketches of a round.
+        is_round_sampled: returns whether a round will be reported in full, and so needs sketches of the parameters.
         weight_loads: set for a user's loop, which may load weights at any time.
-        first_step: the local step at which `join` has ended. It is another peer's if only that had a saved state.
+        first_step: the local step at which training starts. A peer that takes over a saved model takes its step too.
     """
 
-    def __init__(self, config: Config, network: NetworkClient, identity: PeerIdentity, *, data: str = "") -> None:
+    def __init__(self, config: Config, network: NetworkClient) -> None:
         self.gossip = config.gossip
         self.swarm = config.swarm
-        self.peer_index = identity.peer_index
+        self.peer_index = network.identity.peer_index
         self.network = network
         layout = BlockLayout.from_shape(network.shape, config.gossip.fragments)
         self.codec = FusedCodec(config.gossip, layout)
@@ -72,9 +69,9 @@ class GossipEngine:
         network.set_state_provider(self.snapshot.copy_for_transfer)
         self.roster: Roster | None = None  # confirmed by two rounds in a row; None until the peer has joined
         self.notices = network.notices
-        self._swarm_settings = identity.swarm_settings
+        self._swarm_settings = network.identity.swarm_settings
         self._last_roster = Roster()
-        self._confirmed_view: MembershipView | None = None  # from which no other roster can follow
+        self._confirmed_view: MembershipView | None = None  # `roster` is up to date while this is the view
         self._is_external = False
         self._external_records: Future[list[Record]] | None = None
         self._pending_round: PendingRound | None = None
@@ -87,14 +84,7 @@ class GossipEngine:
         self.weight_loads: WeightLoads | None = None
         self.first_step = 0
         self._has_stepped = self._was_loaded_for_last_step = self._has_warned_of_load = False
-        self.joiner = SwarmJoiner(
-            network,
-            self.snapshot,
-            self.exchange.load_averaging_state,
-            swarm=config.swarm,
-            peer_index=self.peer_index,
-            data=data,
-        )
+        self.joiner = SwarmJoiner(network, self.snapshot, self.exchange.load_averaging_state, swarm=config.swarm)
         self._divergence_guard = DivergenceGuard(
             self._replace_diverged_model, max_restores=config.train.max_restores, notices=self.notices
         )
@@ -137,12 +127,12 @@ class GossipEngine:
         return self.network.start_round(request, wait_for_message)
 
     def _complete_round(self, local_step: int, *, discards: bool = False) -> RoundReport:
-        """Waits for the round in flight and applies its result, unless it `discards` that."""
+        """Waits for the round in flight and applies its result. With `discards`, the round counts as failed instead."""
         assert self._pending_round is not None
         pacer, began_at, started = self.pacer, self._pending_round.request.local_step, time.monotonic()
         result = self.network.wait_for_round(self._pending_round)
         pacer.blocked_s += time.monotonic() - started
-        # Not earlier: Ctrl-C in a notebook ends the wait, but the round still reads its message.
+        # Clear it only after the wait: Ctrl-C in a notebook ends the wait, but the round still reads its message.
         self._pending_round = None
         if discards:
             causes = (Cause(Code.WEIGHTS_REPLACED),)
@@ -170,13 +160,12 @@ class GossipEngine:
 
     @property
     def peers_with_data_shard(self) -> tuple[int, ...] | None:
-        """The indices of the peers that get a shard of the data."""
         return None if self.roster is None else self.roster.with_shard
 
     @property
     def generation(self) -> int:
         """The number that the loop has last given to the weights, or 0."""
-        return max(LOADED_GENERATION, self.network.generation)
+        return max(LOADED_GENERATION, self.network.own_member.generation)
 
     def copy_averaging_state(self) -> Tensor:
         """Returns the vector that `StateExchange.load_averaging_state` takes, in host memory."""
@@ -254,7 +243,7 @@ class GossipEngine:
         """
         if not self._swarm_settings.has_driver or self.peer_index >= self._swarm_settings.num_peers:
             return
-        if self._pending_round is None:  # a round in flight still uses that memory
+        if self._pending_round is None:  # a round in flight keeps its message in the snapshot's memory
             self.snapshot.capture(local_step)
         self._has_waited_for_peers = True
         has_told = False
@@ -274,7 +263,7 @@ class GossipEngine:
         if self._has_waited_for_peers:
             self.joiner.warn_if_stopped_early(local_step)
         self.snapshot.capture(local_step)
-        if self.gossip.group_size > 1 and not self.snapshot.is_finite:
+        if self.gossip.group_size > 1 and not is_finite(self.snapshot.values):
             self._divergence_guard.restore_from_peer(
                 f"at local step {local_step}, its last, its parameters are not finite"
             )
@@ -284,7 +273,7 @@ class GossipEngine:
         return replace(final, reports=reports)
 
     def _run_final_average(self, local_step: int) -> FinalResult:
-        """Begins again whenever the network process dies, since the others wait for its successor."""
+        """Runs the final average, and repeats it if the network process dies: the others wait for the new process."""
         deadline = time.monotonic() + self.swarm.final_s
         had_others = len(self.network.view.present) > 1
         while True:
@@ -296,7 +285,7 @@ class GossipEngine:
 
     def finish_round(self, local_step: int, *, within_s: float = math.inf) -> list[RoundReport]:
         """Waits for the round in flight and returns its report, or nothing if there is no round or it times out."""
-        if self._take_load():  # such as the best weights, after the last step
+        if self._take_load():  # the loop has loaded weights after its last step, such as its best ones
             return self._restart_averaging(local_step)
         reports = []
         if self._pending_round is not None:
@@ -349,7 +338,7 @@ class GossipEngine:
     def _handle_load_before_step(self, local_step: int) -> list[RoundReport]:
         """Restarts averaging if the loop has loaded weights since the previous step."""
         was_loaded = self._take_load()
-        # A loop that loads for every step trains in that way, as Reptile does. It would lose all its rounds.
+        # Some algorithms, such as Reptile, load weights at every step. Restarting each time would discard all rounds.
         is_new = was_loaded and not self._was_loaded_for_last_step
         self._was_loaded_for_last_step = was_loaded
         reports = self._restart_averaging(local_step) if is_new else []
@@ -360,7 +349,7 @@ class GossipEngine:
         return reports
 
     def _restart_averaging(self, local_step: int) -> list[RoundReport]:
-        """Drops all that stems from the weights which the loop has replaced, including the round in flight."""
+        """Discards the round in flight, the references and the outer momentum, after the loop has replaced weights."""
         reports = [] if self._pending_round is None else [self._complete_round(local_step, discards=True)]
         self.exchange.reset()
         self.snapshot.capture(local_step)

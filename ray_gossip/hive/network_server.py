@@ -40,11 +40,19 @@ from ray_gossip.codec.round_result import FinalResult, MissedMean
 from ray_gossip.config import Config
 from ray_gossip.errors import SwarmError, to_masked_printable_line
 from ray_gossip.events.records import Notice, Record
-from ray_gossip.hive import install_fork_hooks, silence_hivemind_logs, start_dht, stop_dht
 from ray_gossip.hive.absence_detection import AbsenceDetector
 from ray_gossip.hive.auth import take_auth_refusal_messages
 from ray_gossip.hive.connections import ConnectionPool
-from ray_gossip.hive.dht import DHTWatcher, set_os_scheduler_to_sched_batch, set_temp_dir, write_new_identity
+from ray_gossip.hive.dht import (
+    DHTWatcher,
+    install_fork_hooks,
+    set_os_scheduler_to_sched_batch,
+    set_temp_dir,
+    silence_hivemind_logs,
+    start_dht,
+    stop_dht,
+    write_new_identity,
+)
 from ray_gossip.hive.discovery import Discovery
 from ray_gossip.hive.health import wait_for_hung_process
 from ray_gossip.hive.hivemind_matchmaking import WINDOW_S, find_group_with_hivemind
@@ -57,13 +65,13 @@ from ray_gossip.hive.state_transfer import download_model
 from ray_gossip.hive.swarm_settings import read_swarm_settings
 from ray_gossip.link import ipc
 from ray_gossip.link.commands import Commands, SwarmEntry
-from ray_gossip.link.external_records import ExternalRecordBuffer, pack_record_batch
+from ray_gossip.link.external_records import ExternalRecordBuffer
 from ray_gossip.link.ipc import ExitMessage, MessageSocket, ModelRequest, ReceivedNote, Reply, Request, StateTransfer
 from ray_gossip.link.network_client import TIMEOUTS
 from ray_gossip.link.round_link import RoundLink, ViewUpdate
 from ray_gossip.link.shared_memory import SharedBuffers, SharedSignals
 from ray_gossip.protocol.members import MAX_ADDRESSES, Member, MembershipView, SwarmProgress
-from ray_gossip.protocol.messages import Note
+from ray_gossip.protocol.messages import Note, to_wire
 from ray_gossip.protocol.peer import PeerProtocol
 from ray_gossip.system.linux import keep_freed_memory, open_process_exit_fd
 from ray_gossip.training.training_state import StateShape
@@ -97,8 +105,8 @@ def serve(wire: MessageSocket, *, folder: str | None = None) -> None:
     set_os_scheduler_to_sched_batch()
     torch.set_num_threads(1)  # more would spin on the cores that training needs
     keep_freed_memory()
-    CACHE.get()  # or the first round would load the kernels, and its link would seem slow
-    # Or all children of the fork server share its locks, and one that is killed while holding one blocks the others.
+    CACHE.get()  # loads the kernels now; in the first round, that time would make the link seem slow
+    # Get new locks. Those of the fork server are shared, so a process killed while holding one would block all others.
     MPFuture.reset_backend()
     install_fork_hooks()
     silence_hivemind_logs()
@@ -190,7 +198,7 @@ class NetworkServer(Commands):
         self._memory = SharedBuffers(shape.size, len(shape.tensor_sizes), file=memory_file)
         self._signals = SharedSignals(self._memory.signals)
         self._protocol = PeerProtocol(
-            # By the clock, so that it is above the version of this peer's previous network process.
+            # The version is the current time, so that it exceeds that of this peer's previous network process.
             own._replace(addresses=self._addresses, version=time.time_ns() // 10**6),
             self._config,
             num_initial_peers=self._settings.num_peers,
@@ -292,7 +300,7 @@ class NetworkServer(Commands):
                 ):
                     with contextlib.suppress(*GONE, asyncio.TimeoutError):
                         await self._rpc_stub_for_peer(member.peer_id).rpc_tell(
-                            JoinRequest(gather=pack_record_batch(records)), timeout=ANSWER_S
+                            JoinRequest(gather=to_wire(records)), timeout=ANSWER_S
                         )
                         return
 
@@ -438,7 +446,6 @@ class NetworkServer(Commands):
             os.close(file)
 
     def _rpc_stub_for_peer(self, peer_id: str) -> Any:
-        """Returns the RPC stub of another peer."""
         return GossipAverager.get_stub(self._p2p, _parse_peer_id(peer_id), namespace=self._settings.run_id)
 
     def _busy_s(self, round: int) -> float:
@@ -520,13 +527,7 @@ class NetworkServer(Commands):
 
     def _exit_with_root_cause(self, why: str, trace: str = "") -> NoReturn:
         """Ends this process. If a child has just died, that is the real cause."""
-        deadline, dead = time.monotonic() + _DYING_S, ""
-        while (
-            self._dht_watcher is not None
-            and time.monotonic() < deadline
-            and not (dead := self._dht_watcher.dead_process_name)
-        ):
-            time.sleep(0.01)
+        dead = "" if self._dht_watcher is None else self._dht_watcher.wait_for_exit(within_s=_DYING_S)
         if trace and not dead:
             print(trace, file=sys.stderr, flush=True)
         self._exit(f"the {dead} of this peer died" if dead else why)

@@ -20,7 +20,7 @@ from ray_gossip.training.optimizer_state import reset_optimizer_state
 
 _POLL_S = 0.2  # how often a waiting peer looks at its view
 _FIND_S = 1.0  # how often a peer looks for a swarm that has not begun
-_ROUNDS_AHEAD = 2  # of a joining peer's first round, so that all have heard of it by then
+_ROUNDS_AHEAD = 2  # a joining peer starts this many rounds ahead, so that all members hear of it first
 _LARGE_MB = 100.0  # a model of this size takes noticeable time to download
 _RESTORE_S = 10.0  # how long a diverged peer tries to download a model
 _FORGET_RESTORES_S = 3600.0  # restores are forgotten after this time, or one per week would end a long run
@@ -32,11 +32,7 @@ _NO_OPTIMIZER = (
 
 
 class SwarmJoiner:
-    """Connects one peer to its swarm and gives it the swarm's model.
-
-    Args:
-        data: a digest of this peer's copy of the swarm's data set. Empty if the peer brings its own data.
-    """
+    """Connects one peer to its swarm and gives it the swarm's model."""
 
     def __init__(
         self,
@@ -45,27 +41,18 @@ class SwarmJoiner:
         load_averaging_state: Callable[[Tensor], None],
         *,
         swarm: SwarmConfig,
-        peer_index: int,
-        data: str,
     ) -> None:
         self._network = network
         self._snapshot = snapshot
         self._load_averaging_state = load_averaging_state
         self._swarm = swarm
-        self._peer_index = peer_index
-        self._data_digest = data
+        self._peer_index = network.own_member.peer_index
+        self._data_digest = network.own_member.data
         self._has_joined = False
         self._warnings = set[str]()  # about downloads; each is shown once
 
     def start_swarm(self, *, num_initial_peers: int, local_step: int, has_swarm_model: bool = False) -> int:
-        """Starts a swarm together with the other initial peers. Waits at most `swarm.start_s` for them.
-
-        Args:
-            has_swarm_model: this peer already holds the swarm's model, so it skips the comparison with the first peer.
-
-        Returns:
-            The local step of the model that this peer holds now.
-        """
+        """Starts a swarm; see `GossipEngine.join`. Returns the local step of the model that this peer holds now."""
         deadline = self._new_startup_deadline()
         self._snapshot.capture(local_step)
         self._call_with_retry(self._network.enable_model_downloads)
@@ -91,7 +78,7 @@ class SwarmJoiner:
 
     def set_generation(self, generation: int) -> None:
         """Tells the swarm the generation of the weights that the snapshot holds."""
-        if generation != self._network.generation:
+        if generation != self._network.own_member.generation:
             self._snapshot.generation = generation
             self._call_with_retry(lambda: self._network.update_record(generation=generation))
 
@@ -102,7 +89,7 @@ class SwarmJoiner:
 
     def _adopt_saved_model(self, deadline: float) -> int | None:
         """Downloads the model of a peer that began with saved weights, if this one has none. Returns its local step."""
-        while self._network.generation == BUILT_GENERATION:
+        while self._network.own_member.generation == BUILT_GENERATION:
             donor = max(self._network.view.present, key=lambda member: member.generation, default=None)
             if donor is None or donor.generation == BUILT_GENERATION:
                 break
@@ -137,14 +124,7 @@ class SwarmJoiner:
         self._add_notice(text, code="began_apart")
 
     def join_running_swarm(self, *, own_step: int | None = None) -> tuple[int, int]:
-        """Downloads a peer's model and joins. Returns the swarm's local step, and the first round of this peer.
-
-        Args:
-            own_step: the local step of the swarm's model that this peer already holds. None: download one.
-
-        Raises:
-            SwarmError: no peer answered or shared its model within `swarm.start_s`.
-        """
+        """Returns the swarm's local step and this peer's first round; see `GossipEngine.join_running_swarm`."""
         deadline = self._new_startup_deadline()
         progress = self._read_progress()
         while not any(member.peer_index != self._peer_index for member in self._network.view.present):

@@ -54,14 +54,6 @@ def unaveraged_tensors_digest(unaveraged: Mapping[str, Tensor]) -> str:
     return digest.hexdigest()
 
 
-class BadTransferError(Exception):
-    """A downloaded model is corrupt or unusable."""
-
-
-class StaleModelError(Exception):
-    """The donor has only an old model. Another peer may have a current one."""
-
-
 class ModelRequestQueue:
     """Passes requests for the model from serving threads to the training thread."""
 
@@ -116,6 +108,8 @@ class Snapshot:
         usual_step_s: returns the usual duration of a local step.
     """
 
+    live_state: TrainingState  # the state that is copied; `attach` sets it
+
     def __init__(
         self, values: torch.Tensor, *, averaging_state: Callable[[], list[Tensor]], usual_step_s: Callable[[], float]
     ) -> None:
@@ -124,25 +118,13 @@ class Snapshot:
         self._get_averaging_state = averaging_state
         self._usual_step_s = usual_step_s
         self._model_requests = ModelRequestQueue()
-        self._state: TrainingState | None = None
         self._local_step = 0
         self._is_valid = False
         self._live_step = 0  # the latest local step
 
-    @property
-    def live_state(self) -> TrainingState:
-        """The live state that is copied. Available after `attach`."""
-        assert self._state is not None
-        return self._state
-
-    @property
-    def is_finite(self) -> bool:
-        """Whether all values are finite."""
-        return is_finite(self.values)
-
     def attach(self, state: TrainingState) -> None:
         """Sets the live state and takes a first snapshot."""
-        self._state = state
+        self.live_state = state
         self.capture(local_step=0)
 
     def capture(self, local_step: int) -> None:
@@ -215,14 +197,13 @@ class Snapshot:
         return replace(state_transfer, unaveraged_digest=unaveraged_tensors_digest(unaveraged))
 
     def unaveraged_digest(self) -> str:
-        """Returns the digest of this peer's non-averaged tensors."""
         return unaveraged_tensors_digest(self._unaveraged_tensors())
 
     def _unaveraged_tensors(self) -> Mapping[str, Tensor]:
         return split_sparse_tensors(self.live_state.unaveraged_tensors())
 
     def _load_unaveraged_tensors(self, unaveraged: Mapping[str, Tensor]) -> list[str]:
-        """Loads them, and returns warnings."""
+        """Loads another peer's non-averaged tensors, and returns warnings."""
         warnings = []
         if frozen := self.live_state.load_unaveraged_tensors(unaveraged):
             warnings.append(
@@ -235,7 +216,7 @@ class Snapshot:
         return warnings
 
     def _copy_without_training_thread(self) -> tuple[int, Tensor]:
-        """Returns a local step and its state. A step that runs meanwhile leaves each value before or after it."""
+        """Returns a local step and its state. If a step runs meanwhile, the copy may mix old and new values."""
         with self._model_requests.lock:
             if self._is_valid:
                 return self._local_step, self.values.clone()

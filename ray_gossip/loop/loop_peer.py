@@ -45,31 +45,40 @@ from ray_gossip.work.streams import PeerStream, StreamOrders, is_instance_of, sp
 _Result = TypeVar("_Result")
 
 _OTHER_RANKS_S = 120.0  # rank 0 of a sharded model waits this long for the others to call `checkpoint` too
+# These are not meant for scripts, but existing scripts may use them. So they keep their names, and `dir` omits them.
+_UNLISTED = {
+    *("begin_at", "on_speaker", "progress"),
+    *("averaged", "has_begun", "has_stepped_or_left", "status", "swarm_client"),
+}
 
 
 class LoopPeer:
-    """A member of a swarm, as `join` returns it. As a context manager, it leaves the swarm at the end.
+    """A member of a swarm, as `ray_gossip.join` returns it. As a context manager, it calls `leave` at the end.
+
+    Example:
+        with ray_gossip.join(model, optimizer=optimizer) as peer:
+            for inputs, labels in peer.loader(dataset, batch_size=32).steps(1000):
+                optimizer.zero_grad()
+                loss_function(model(inputs), labels).backward()
+                optimizer.step()  # also averages with the other peers
 
     In a peer of several processes each rank has its own LoopPeer, and all ranks call `step`, `loader` and `leave`.
     With a sharded model, all also call `checkpoint` and `state_dict`.
 
-    Args:
-        client: None in the other ranks than 0.
-        saved: the state from which the loop resumes, if any.
-        optimizer: the optimizer whose steps are counted. None: the loop calls `step`.
-        session: None for a script that has called `join` by itself.
-        seed: the seed of the swarm.
-        ddp_models: the wrappers of the model, which the loop may pass to torch's `Join`.
-
     Attributes:
         peer_index: the number of this peer in the swarm: 0, 1, 2, ...
-        multiaddrs: the addresses at which other peers can dial this one.
+        multiaddrs: the addresses of this peer, which others can pass to `join` as `initial_peers`.
+        model: the module that is averaged.
         device: the device that the loop should use.
         local_step: optimizer steps so far. A peer that joins a running swarm begins at the step of the others.
-        rounds: the number of rounds that have ended, by outcome.
-        final: the result of the final round, once there was one.
-        earlier: peers of this process that had not left when this one joined.
+        rounds: the number of rounds that have ended, by outcome, as in `peer.rounds["averaged"]`.
+        bytes_sent: the bytes that this peer has sent in rounds.
+        has_left: whether `leave` was called.
+        final: the result of the final average, or None before it.
+        earlier: the peers of this process that had not left when this one joined, as after rerunning a notebook cell.
     """
+
+    # An underscore means "not for scripts", as in torch: `loop/`, `host/` and `integrations/` do call such methods.
 
     def __init__(
         self,
@@ -82,6 +91,16 @@ class LoopPeer:
         seed: int = 0,
         ddp_models: Sequence[DistributedDataParallel] = (),
     ) -> None:
+        """Scripts call `ray_gossip.join` instead.
+
+        Args:
+            client: the connection to the swarm. None in ranks other than 0.
+            saved: the state from which the loop resumes, if any.
+            optimizer: the optimizer whose steps are counted. None: the loop calls `step`.
+            session: the connection to the driver. None for a script that has called `join` by itself.
+            seed: the seed of the swarm.
+            ddp_models: the wrappers of the model, which the loop may pass to torch's `Join`.
+        """
         self.model = state.model
         self.averaged = state.averaged
         self.swarm_client = client
@@ -89,7 +108,7 @@ class LoopPeer:
         self._ranks = state.ranks
         self._checkpoint_state = saved
         saved.gather = state.copy_to_host if state.is_sharded else None
-        self._all_ranks_save = False  # as far as is known
+        self._all_ranks_save = False  # all ranks are known to call `checkpoint` and `state_dict`
         self._optimizer = optimizer
         self._session = session
         self._seed = seed
@@ -101,7 +120,7 @@ class LoopPeer:
         self.final: FinalResult | None = None
         self.earlier: Iterable[LoopPeer] = ()
         self.has_begun = False
-        self.has_finished_steps = False
+        self._has_finished_steps = False
         self.has_left = False
         self._has_warned_after_leaving = False
         self.has_stepped_or_left = threading.Event()
@@ -112,10 +131,11 @@ class LoopPeer:
         self._reported_step = self._reported_samples = 0
         self._reported_work: SampleCounts | None = None
         self._followers: list[ScheduleFollower] = []
-        self._work_loops: list[PeerLoader] = []  # over a loader's `epochs` or `steps`, that are open
-        self._num_peers = 1  # at its start
-        self._late_join_step: int | None = None  # at which it joined a running swarm, until a scheduler is checked
-        self.peer_index, self.multiaddrs = self.call_on_rank_zero(self._attach_engine)
+        self._work_loops: list[PeerLoader] = []  # the loaders whose `epochs` or `steps` the loop is inside
+        self._num_peers = 1  # the size of the swarm when this peer started
+        # Set if it joined a running swarm, until its first step checks the scheduler.
+        self._late_join_step: int | None = None
+        self.peer_index, self.multiaddrs = self._call_on_rank_zero(self._attach_engine)
         self._uneven_inputs = UnevenInputs(
             ddp_models if self._ranks.size > 1 else (), self._ranks, catch_up=self._sync_ranks_after_uneven_steps
         )
@@ -142,7 +162,7 @@ class LoopPeer:
 
     @property
     def samples(self) -> int:
-        """Samples so far: those passed to `step` and `saw`, or else those that its loaders and samplers yielded."""
+        """The number of samples passed to `step` and `saw` so far, or else yielded by the loaders and samplers."""
         if self._ranks.size == 1 and self.swarm_client is not None:
             return self._samples_seen or self.swarm_client.status().num_sampled
         return self._samples_seen or self.status.num_sampled  # the same in all ranks
@@ -165,25 +185,25 @@ class LoopPeer:
         return self.status.progress  # the same in all ranks
 
     @property
-    def sample_counts(self) -> SampleCounts | None:
-        """The shared work, for a driver. Internal."""
+    def _sample_counts(self) -> SampleCounts | None:
+        """The numbers of asked, done and skipped samples, for the driver. None unless the peers share their work."""
         return self.swarm_client.work.counts if self.has_begun and self.swarm_client is not None else None
 
     @property
-    def swarm_step(self) -> int | None:
-        """That work in swarm steps. Internal."""
+    def _swarm_step(self) -> int | None:
+        """How many steps the swarm has taken, counted from the samples that it has trained on."""
         client = self.swarm_client
         return client.work.swarm_step(self._num_peers) if self.has_begun and client is not None else None
 
     def begin_at(self, local_step: int, *, num_peers: int = 1, is_first_start: bool = False, **work: Any) -> None:
-        """Starts counting at this local step. `join` calls it when the peer has entered the swarm.
+        """Starts counting at this local step. Scripts do not call it: `join` does, once the peer is in the swarm.
 
         Args:
             num_peers: the number of peers that it starts with.
             is_first_start: it is an initial peer, and has no saved position that the others lack.
             work: arguments of `PeerWork`.
         """
-        self._num_peers = self.call_on_rank_zero(lambda _: num_peers)
+        self._num_peers = self._call_on_rank_zero(lambda _: num_peers)
         if local_step > self._checkpoint_state.local_step:
             self._late_join_step = local_step
         self.local_step = local_step
@@ -194,12 +214,12 @@ class LoopPeer:
             self.swarm_client.forward_reports()
             self.swarm_client.drift_check = DriftCheck(self.averaged, self._optimizer)
             work |= {"saved": self._checkpoint_state.positions, "on_wait": self._serve_while_waiting}
-            self.swarm_client.start_sharing(is_first_start=is_first_start, notify=self.notify, **work)
+            self.swarm_client.start_sharing(is_first_start=is_first_start, notify=self._notify, **work)
         self._checkpoint_state.restore_rng_and_hook_optimizer()
         self.has_begun = True
 
-    def watch_weight_loads(self) -> None:
-        """Makes the engine notice from now on when the loop loads weights. Internal."""
+    def _watch_weight_loads(self) -> None:
+        """Makes the engine notice from now on when the loop loads weights."""
         sharded = self._state if isinstance(self._state, ShardedState) else None
         if self.swarm_client is not None or sharded is not None:
             self._weight_loads = WeightLoads(self.averaged, self._optimizer, sharded)
@@ -207,10 +227,11 @@ class LoopPeer:
             self.swarm_client.gossip_engine.weight_loads = self._weight_loads
 
     def step(self, *, samples: int | None = None) -> list[RoundReport]:
-        """Counts a local step. Call it once after each batch, even if several optimizers step.
+        """Counts a local step, and averages with other peers if a round is due.
 
-        It usually returns at once. When a round is due, it copies the parameters; when a round has ended, it applies
-        the result. It may wait for a round that is in flight.
+        Call it after `optimizer.step()`, unless you passed the optimizer to `join`. If several optimizers step on one
+        batch, call it once after the last. On a fast link it waits for its round. On a slow link the round runs in the
+        background, and a later call applies the result.
 
         Args:
             samples: the size of this process's batch, for `gossip.weight_by_samples` and the driver's figures. None:
@@ -230,7 +251,10 @@ class LoopPeer:
         return self._advance_step()
 
     def saw(self, samples: int) -> None:
-        """Counts samples of this process toward the next step, for a loop whose optimizer counts the steps."""
+        """Counts a batch of this many samples toward the next step. Call it before `optimizer.step()`.
+
+        It replaces `step(samples=...)` if you passed the optimizer to `join`. You need neither with `loader`.
+        """
         if samples < 0:
             raise UserError(f"{samples} samples: a batch has 0 or more")
         self._counts_samples = True
@@ -255,15 +279,16 @@ class LoopPeer:
         creates them in the same order in every peer.
 
         Args:
-            batch_size: of this process. Every batch is full.
+            batch_size: the samples in one batch of this process. Every batch is full.
             shuffle: use a new order in each epoch, determined by the swarm's `seed` and by `generator`. Each loader
                 has its own orders.
-            drop_last: drop the samples of an epoch that do not fill a step. Otherwise its first samples fill that up.
+            drop_last: drop the last step of an epoch if too few samples are left for it. By default, the first samples
+                of the epoch fill it up.
             accumulate: the number of batches for each optimizer step.
             weights: a number for each sample. An epoch then draws `len(dataset)` samples with replacement, as
                 `WeightedRandomSampler` does.
             sort_key: maps an index to a value, such as the sample's length. Batches then hold similar samples.
-            device: move the batches there.
+            device: the device to which each batch is moved.
             options: other arguments of `DataLoader`, such as `num_workers` and `collate_fn`.
 
         Raises:
@@ -286,7 +311,7 @@ class LoopPeer:
             options=options,
             num_peers=self._num_peers,
             ranks=self._ranks,
-            call=lambda name, action: self.call_on_rank_zero(lambda _: action(), name=name),
+            call=lambda name, action: self._call_on_rank_zero(lambda _: action(), name=name),
             while_working=self._follow_work,
         )
         if self.swarm_client is not None:
@@ -304,7 +329,8 @@ class LoopPeer:
     ) -> EvalLoader:
         """Returns a DataLoader for evaluation: every n-th sample for each of n live peers, in order.
 
-        It advances neither the progress nor the position. Each batch shows that the loop does not hang.
+        Its batches do not count as training. They do count as signs of life, so a long evaluation is not taken for a
+        hang.
 
         Raises:
             UserError: an argument is invalid.
@@ -343,9 +369,10 @@ class LoopPeer:
     def follow_progress(self, scheduler: LRScheduler, *, total_steps: float | None = None) -> ScheduleFollower:
         """Makes a scheduler follow the swarm: `scheduler = peer.follow_progress(scheduler)`.
 
-        The schedule spans the work of the next `epochs(n)` or `steps(n)`, however many steps this peer takes. So a peer
-        that is slow, joins late or resumes has the learning rate of the others, and the scheduler need not be saved.
-        Without such work it follows `local_step`, or the loop's calls of `step` if they are rarer.
+        The schedule is stretched over the next `loader.epochs(n)` or `loader.steps(n)`, however many steps this peer
+        takes. So a peer that is slow, joins late or resumes has the learning rate of the others, and the scheduler need
+        not be saved. In a loop without these calls, the schedule advances at each local step, or at each call of
+        `scheduler.step()` if the loop makes these less often.
 
         Args:
             total_steps: the number of the scheduler's steps that span the training, such as the number of epochs for
@@ -363,7 +390,7 @@ class LoopPeer:
             total_steps,
             progress=lambda: self._schedule_progress(follower.total_steps),
             local_step=lambda: self.local_step,
-            warn=self.notify,
+            warn=self._notify,
         )
         for earlier in self._followers:
             earlier.is_replaced |= earlier.has_ended and earlier.optimizer is follower.optimizer
@@ -412,7 +439,7 @@ class LoopPeer:
             # A value that cannot be stored must not end the run at its first save, ten minutes later.
             if session.checkpoint_saver is not None:
                 self._checkpoint_state.check_own_state(own)
-            session.checkpoint_if_due(self.local_step, lambda: self.checkpoint_state(own))
+            session.checkpoint_if_due(self.local_step, lambda: self._state_for_checkpoint(own))
 
         self._run_save_action("checkpoint", save)
 
@@ -428,7 +455,7 @@ class LoopPeer:
         return state
 
     def _run_save_action(self, method: str, action: Callable[[], None]) -> None:
-        """Runs an action that may copy the model. Of a sharded one, rank 0 runs it while the others send shards."""
+        """Runs an action that may copy the model. If that is sharded, rank 0 runs it while the others send shards."""
         if not self._state.is_sharded:
             action()
             return
@@ -439,8 +466,8 @@ class LoopPeer:
             raise UserError(f"peer.{method}() gathers the sharded model from all ranks: call it in every rank")
         self._ranks.call_on_rank_zero(self.swarm_client, lambda _: action())
 
-    def checkpoint_state(self, own: Mapping[str, Any]) -> dict[str, Any]:
-        """Returns `state_dict` for a driver, whose request must not end the loop. Internal.
+    def _state_for_checkpoint(self, own: Mapping[str, Any]) -> dict[str, Any]:
+        """Returns `state_dict` for a checkpoint of the run. A failure to save must not end the training.
 
         It leaves out an optimizer that cannot be saved, and says so once. If other peers store the model, it holds only
         the counters and the position.
@@ -487,7 +514,7 @@ class LoopPeer:
         return self.status.generation
 
     def start_generation(self, generation: int) -> None:
-        """Declares that the loop has just changed the weights as all peers will, as in a rollback. All ranks call it.
+        """Declares that the loop has replaced its weights, as in a rollback. Call it in every peer and every rank.
 
         From now on this peer averages only with those that have passed the same number, so the earlier weights never
         come back. It waits for the round in flight, which it discards, but not for the other peers to get here.
@@ -502,7 +529,7 @@ class LoopPeer:
             raise UserError("this peer has left its swarm: call start_generation before leave()")
         if type(generation) is not int or not max(1, self.generation) <= generation < 2**53:
             raise UserError(f"start_generation({generation!r}): give a whole number from {max(1, self.generation)} on")
-        self.call_on_rank_zero(
+        self._call_on_rank_zero(
             lambda client: client.forward_reports(client.gossip_engine.start_generation(self.local_step, generation))
         )
 
@@ -547,9 +574,9 @@ class LoopPeer:
                 self.swarm_client.stop_sampling()
             if agree:
                 if self.local_step == 0:
-                    self.notify(NO_STEPS)
-                self.finish_round()
-                self.take_final_average()
+                    self._notify(NO_STEPS)
+                self._finish_round()
+                self._take_final_average()
             if self._state.is_sharded:
                 if agree or self._is_safe_to_read_model():
                     self._gather_final_model()
@@ -566,22 +593,22 @@ class LoopPeer:
                 self._session.store_final_model(self.model, self.status.present)
         return self.final.outcome if self.final is not None else None
 
-    def finish_round(self) -> None:
-        """Applies the round in flight, after the last step. It is the first part of `leave`. Internal."""
-        self.has_finished_steps = True
+    def _finish_round(self) -> None:
+        """Applies the round in flight, after the last step. It is the first part of `leave`."""
+        self._has_finished_steps = True
         with self._state.lock.hold():
-            self.call_on_rank_zero(lambda client: client.finish_round(self.local_step))
+            self._call_on_rank_zero(lambda client: client.finish_round(self.local_step))
 
-    def take_final_average(self) -> None:
-        """Waits for the other peers, and averages with them. It is the second part of `leave`. Internal."""
-        self.call_on_rank_zero(lambda client: client.wait_for_driver_peers(self.local_step))
+    def _take_final_average(self) -> None:
+        """Waits for the other peers, and averages with them. It is the second part of `leave`."""
+        self._call_on_rank_zero(lambda client: client.wait_for_driver_peers(self.local_step))
         with self._state.lock.hold():
             self._state.prepare_final_average()
-            self.final = self.call_on_rank_zero(self._run_final_round)
+            self.final = self._call_on_rank_zero(self._run_final_round)
 
     def progress(self) -> Sequence[Progress]:
-        """Returns a record of the steps since the last call, or none if nothing has changed."""
-        work = self.sample_counts
+        """Returns the driver's record of the steps since the last call, if any. Scripts read `swarm_progress`."""
+        work = self._sample_counts
         if self.local_step == self._reported_step and work == self._reported_work:
             return []
         self._reported_work = work
@@ -602,12 +629,12 @@ class LoopPeer:
                 samples_per_s=samples_per_s,
                 share_done=self.swarm_progress,
                 work=work,
-                swarm_step=self.swarm_step,
+                swarm_step=self._swarm_step,
             )
         ]
 
-    def call_on_rank_zero(self, action: Callable[[SwarmClient], _Result], *, name: str = "") -> _Result:
-        """Runs an action in rank 0, and gives all ranks its result and its changes to the model. Internal."""
+    def _call_on_rank_zero(self, action: Callable[[SwarmClient], _Result], *, name: str = "") -> _Result:
+        """Runs an action in rank 0, and gives all ranks its result and its changes to the model. Not for scripts."""
         result, self.status = self._ranks.call_on_rank_zero(
             self.swarm_client, lambda client: (action(client), client.status()), name=name
         )
@@ -615,7 +642,11 @@ class LoopPeer:
         self.bytes_sent = self.status.bytes_sent
         return result
 
-    on_speaker = call_on_rank_zero  # its released name
+    on_speaker = _call_on_rank_zero  # kept for scripts that call it by this name
+
+    def __dir__(self) -> list[str]:
+        """Lists the members that a notebook or a shell offers for completion."""
+        return [name for name in super().__dir__() if name not in _UNLISTED]
 
     def __enter__(self) -> LoopPeer:
         return self
@@ -638,7 +669,7 @@ class LoopPeer:
         if (session := self._session) is not None:
             with self._state.optimizer_eval_mode():
                 gather = self._state.copy_to_host
-                self.call_on_rank_zero(lambda _: session.store_final_model(self.model, self.status.present, gather))
+                self._call_on_rank_zero(lambda _: session.store_final_model(self.model, self.status.present, gather))
 
     def _attach_engine(self, client: SwarmClient) -> tuple[int, tuple[str, ...]]:
         client.engine.attach(self._state)
@@ -655,12 +686,12 @@ class LoopPeer:
                 num_reported=lambda: self._samples_seen,
                 is_only_source=lambda: len(client.work.sources) == 1,
                 needs_full_batches=bool(layers),
-                warn=self.notify,
+                warn=self._notify,
             ),
         )
 
     def _schedule_progress(self, total_steps: float) -> float | None:
-        """A schedule with a step for each epoch follows the loop's passes, so each batch has the rate of its epoch."""
+        """Returns the progress for a schedule. One with a step for each epoch advances only between epochs."""
         in_epochs = self._work_loops[0].progress_in_epochs(total_steps) if self._work_loops else None
         return self.swarm_progress if in_epochs is None else in_epochs
 
@@ -684,21 +715,21 @@ class LoopPeer:
         with self._state.lock.hold():
             self.swarm_client.serve_while_waiting(self.local_step)
 
-    def notify(self, text: str) -> None:
-        """Tells the user, in rank 0. Internal."""
+    def _notify(self, text: str) -> None:
+        """Shows the user a notice. It does nothing in ranks other than 0."""
         if self.swarm_client is not None:
             self.swarm_client.output.notify(text)
 
     def _refresh_status(self) -> None:
-        self.call_on_rank_zero(lambda _: None)
+        self._call_on_rank_zero(lambda _: None)
 
     def _on_optimizer_step(self, optimizer: Optimizer, *_: Any) -> None:
         has_updated = not self._empty_steps.is_empty(optimizer) and not self._overflows.is_skipped(optimizer)
-        if has_updated and self.record_optimizer_step(optimizer):
+        if has_updated and self._record_optimizer_step(optimizer):
             self._advance_step()
 
-    def record_optimizer_step(self, optimizer: Optimizer) -> bool:
-        """Returns whether the step is a new one. Internal."""
+    def _record_optimizer_step(self, optimizer: Optimizer) -> bool:
+        """Records an optimizer's step. Returns False if torch has already called the hook for the same step."""
         return bool(self._state.optimizer_steps.record(optimizer))
 
     def _advance_step(self) -> list[RoundReport]:
@@ -743,7 +774,7 @@ class LoopPeer:
         if self.swarm_client is not None:
             self.swarm_client.work.count_step(is_reported=self._counts_samples)
             self._warn_of_restarted_schedule(self.swarm_client)
-        self.local_step, reports = self.call_on_rank_zero(lambda client: client.after_step(self.local_step))
+        self.local_step, reports = self._call_on_rank_zero(lambda client: client.after_step(self.local_step))
         self._last_common_step = self.local_step
         self._stepped_at = time.monotonic()
         reports = [*self._pending_reports, *reports]

@@ -64,7 +64,7 @@ class Member(NamedTuple):
     generation: Generation = BUILT_GENERATION  # of its weights
     slot: Slot | None = None  # None: its peer index, among as many slots as there are initial peers
     min_interval_s: Annotated[float, Field(ge=0, le=MAX_MIN_INTERVAL_S)] = 0.0  # that its work on rounds requires
-    pace: Pace = Pace()  # its vote
+    pace: Pace = Pace()  # its vote on whether steps wait for their rounds
 
     @property
     def name(self) -> str:
@@ -77,11 +77,6 @@ class Member(NamedTuple):
     @property
     def is_training(self) -> bool:
         return self.status == "alive" and not self.is_done
-
-    @property
-    def has_own_data(self) -> bool:
-        """Whether it gets no shard of the swarm's data."""
-        return not self.data
 
 
 member_order = operator.attrgetter("peer_index", "peer_id")  # the key by which all peers sort the members
@@ -140,5 +135,5 @@ class Roster(NamedTuple):
         members = list(members)
         return cls(
             present=tuple(sorted({member.peer_index for member in members})),
-            with_shard=tuple(sorted({member.peer_index for member in members if not member.has_own_data})),
+            with_shard=tuple(sorted({member.peer_index for member in members if member.data})),
         )

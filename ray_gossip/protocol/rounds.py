@@ -54,7 +54,7 @@ class Round:
     number: int  # grows if the peer has to catch up
     wait_s: float  # for groupmates that are late
     interval_s: float = 0.0  # until this peer's next round is due
-    plan: RoundPlan | None = None
+    plan: RoundPlan
     # Returns why this peer cannot take part in a round.
     excuse: Callable[[int], Cause | None] = lambda round: None
 
@@ -66,13 +66,9 @@ class Round:
     calls_at: float = -math.inf  # after a skip, the peer calls nobody before this time
     aborted: RoundAborted | None = None
 
-    @property
-    def spans_grid(self) -> bool:
-        return self.plan is not None and self.plan.spans_grid
-
     def weight_of(self, samples: float) -> float:
-        """An exact round ignores weights, because its later stages would need those of whole groups."""
-        return 1.0 if self.plan is not None and self.plan.kind == "exact" else samples
+        """Returns this peer's weight in the mean. Exact rounds use 1: later stages lack the weights of whole groups."""
+        return 1.0 if self.plan.kind == "exact" else samples
 
     @property
     def is_early(self) -> bool:
@@ -269,9 +265,9 @@ class Rounds:
         if membership.own.left:  # it left just as this round began
             round.aborted = RoundAborted("alone", Cause(Code.HAS_LEFT, peer_index=membership.own.peer_index))
             return
-        if round.plan is not None and self._gossip.exact_every and self._fits_any_round:  # it may have skipped
+        if self._gossip.exact_every and self._fits_any_round:  # it may have skipped
             round.plan = round.plan._replace(kind="exact" if self._gossip.is_exact_round(round.number) else "weights")
-        round.stages, round.num_axes = self._scheduled_groups(round.number, spans_grid=round.spans_grid)
+        round.stages, round.num_axes = self._scheduled_groups(round.number, spans_grid=round.plan.spans_grid)
         membership.announces_rounds = not round.stages or len(round.stages[0]) < len(membership.view.training)
         if round.stages:
             self._begin_stage(round)
@@ -316,9 +312,9 @@ class Rounds:
     def _skip_or_abort(self, round: Round, formation: GroupFormation) -> None:
         """Ends a round without a group, or waits in the swarm's next round if this peer came too late.
 
-        There it calls the others only after a whole interval. Otherwise a peer that is always late would make them run
-        rounds back to back. Without overlap it does not wait, but trains on until it is called. So it does if its
-        message fits only the round for which it was made.
+        In that round it calls the others only after a whole interval. Otherwise a peer that is always late would make
+        them run rounds back to back. Without overlap, or if its message fits only the original round, the peer does not
+        wait, and trains on until it is called.
         """
         later = formation.later_round if round.position == 0 else None
         if later is None:
@@ -393,7 +389,7 @@ class Rounds:
         return self._slots[2:]
 
     def _claim_slot(self, slot: Slot) -> None:
-        """Records this peer's slot once a wave of deaths is over, or the swarm would keep a size from its middle."""
+        """Publishes this peer's slot once a wave of deaths is over, so the swarm does not keep an interim size."""
         is_new = slot != claimed_slot(self._membership.own, num_initial_peers=self._num_initial_peers)
         if is_new and self._membership.clock() >= self._resized_at + DEAD_S:
             self._membership.update(slot=slot)

@@ -12,43 +12,45 @@ from torch.optim import Optimizer
 
 from ray_gossip.system.tensor_memory import local_tensor
 
-_TOLERANCE = 4e-7  # of a norm. SAM and its kin undo their changes only up to rounding
-_MAX_NORMS = 8  # of a parameter, because a loop may step on after its last round
+_TOLERANCE = 4e-7  # relative to the norm; optimizers such as SAM undo their changes only up to rounding
+_MAX_NORMS = 8  # kept for one parameter; if no round ends the check, they would pile up
 _MIN_CHANGES = 2  # a single one may be a checkpoint that the loop has loaded
 
 
 class OutsideChanges:
-    """Compares norms, because a change through `.data` leaves no other trace. Only `end_check` waits for the device.
+    """Compares each parameter's norm after one optimizer step with its norm before the next.
+
+    Version counters would miss a change through `.data`. Only `end_check` waits for the device.
 
     Attributes:
-        changed_ids: of the parameters that have changed outside their step in several checks.
+        changed_ids: the ids of the parameters that several checks have found changed.
     """
 
     def __init__(self) -> None:
         self.changed_ids = set[int]()
         self._counts = Counter[int]()
         self._norms: dict[int, list[Tensor]] = {}  # at the beginning and at the end of each time outside the step
-        self._parameters: dict[int, list[Tensor]] = {}  # by optimizer. A wrapper's step includes that of the inner one
+        self._watched: dict[int, list[Tensor]] = {}  # by optimizer. A wrapper's step includes that of the inner one
 
     @property
     def is_checking(self) -> bool:
         return bool(self._norms)
 
     def begin_check(self, parameters_by_optimizer_id: dict[int, list[Tensor]]) -> None:
-        self._parameters = parameters_by_optimizer_id
-        parameters = [each for own in self._parameters.values() for each in own]
+        self._watched = parameters_by_optimizer_id
+        parameters = [each for own in self._watched.values() for each in own]
         self._norms = {id(each): [] for each in parameters}
         self._measure(parameters, is_end=False)
 
     def enter_step(self, optimizer: Optimizer) -> None:
-        self._measure(self._parameters.get(id(optimizer), ()), is_end=True)
+        self._measure(self._watched.get(id(optimizer), ()), is_end=True)
 
     def leave_step(self, optimizer: Optimizer) -> None:
-        self._measure(self._parameters.get(id(optimizer), ()), is_end=False)
+        self._measure(self._watched.get(id(optimizer), ()), is_end=False)
 
     def end_check(self, stepped: Sequence[tuple[Tensor, Optimizer | None]]) -> None:
-        """Takes the parameters that exactly one step has updated, each with its optimizer."""
-        expected = {id(each): key for key, own in self._parameters.items() for each in own}
+        """Updates `changed_ids`. `stepped` has the parameters that exactly one step has updated, with its optimizer."""
+        expected = {id(each): key for key, own in self._watched.items() for each in own}
         parameters = [each for each, optimizer in stepped if expected.get(id(each)) == id(optimizer)]
         self._measure(parameters, is_end=True)
         if found := [(id(each), norm) for each in parameters for norm in self._norms[id(each)]]:
@@ -59,8 +61,8 @@ class OutsideChanges:
         self.cancel_check()
 
     def cancel_check(self) -> None:
-        """Call it when the engine itself changes the parameters."""
-        self._norms, self._parameters = {}, {}
+        """Discards the running check. Call it when a round changes the parameters, which is no outside change."""
+        self._norms, self._watched = {}, {}
 
     @torch.no_grad()
     def _measure(self, parameters: Sequence[Tensor], *, is_end: bool) -> None:
