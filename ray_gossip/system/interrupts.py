@@ -17,7 +17,7 @@ _MISSED_AFTER_S = 0.5  # an interrupt counts as missed if no stop has begun afte
 
 def is_duplicate_signal(number: int, previous_at: float) -> bool:
     """Returns whether a signal only repeats the previous one: `timeout` signals its child, and then its whole group."""
-    return number != signal.SIGINT and 0 <= time.monotonic() - previous_at < 1.0
+    return number != signal.SIGINT and 0 <= time.monotonic() - previous_at < 5.0  # a handler may run late
 
 
 class GracefulStop:

@@ -111,7 +111,8 @@ def run_sweep(
             # advice for scheduler=pbt: it does not apply, because starting the swarm dominates
             warnings.filterwarnings("ignore", message="Consider boosting PBT performance")
             tuner.fit()
-        report = write_report(sweep, read_outcomes(place, sweep.settings.tune.objectives), place=place, folder=folder)
+            outcomes = read_outcomes(place, sweep.settings.tune.objectives)
+            report = write_report(sweep, outcomes, place=place, folder=folder)
     storage.remove(place, LIVE_REPORT_FILE)
     print_report(report, stream=stream)
     interrupt.reraise_signal()
