@@ -66,7 +66,7 @@ def connect_or_start_ray(address: str | None) -> Iterator[None]:
             if address is None:
                 _start_ray_with_retries(stack)
             else:
-                stack.callback(ray.shutdown)
+                stack.callback(preserve_signal_handlers(hold_ctrl_c=False)(ray.shutdown))
                 _connect(address)
         yield
 
@@ -227,7 +227,8 @@ def local_ray() -> Iterator[None]:
         else:
             yield
         finally:
-            ray.shutdown()
+            with preserve_signal_handlers(hold_ctrl_c=False):  # Ray resets SIGTERM to its default action
+                ray.shutdown()
 
 
 @contextlib.contextmanager

@@ -76,7 +76,7 @@ def test_run_with_relative_paths_resumes_from_another_folder(ray: str, folder: P
 
 def test_sweep_with_relative_text_resumes_from_another_folder(ray: str, folder: Path) -> None:
     (folder / "input.txt").write_text(SENTENCE * 200)
-    words = ["configs/gpt.yaml", "data.args.path=*.txt", "swarm.num_peers=1", "train.local_steps=5", "tune.seeds=1"]
+    words = ["configs/gpt.yaml", "data.args.path=in*.txt", "swarm.num_peers=1", "train.local_steps=5", "tune.seeds=1"]
     command = [*COMMAND, "tune", "--resume", "--run-dir", str(folder / "sweep")]
     for current, more in ((folder, [*words, "space.seed.grid=[0]"]), (folder / "configs", [])):
         done = finish_in(current, [*command, *more], environment={"RAY_ADDRESS": ray})
