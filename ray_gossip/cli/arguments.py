@@ -79,6 +79,7 @@ def parse_arguments(arguments: Sequence[str] | None) -> argparse.Namespace:
     for argument in [*getattr(options, "config", ()), *extra]:
         if argument.startswith(("–", "—", "−")):
             parser.error(f"{argument} begins with a typographic dash; type --{argument[1:].lstrip('-')}")
+    extra += [name for name in getattr(options, "others", ()) if re.match(r"[\w.]+=", name) and not Path(name).exists()]
     if extra and "config" not in options:
         parser.error(f"{options.command} takes no {extra[0]}")
     options.config = [*getattr(options, "config", ()), *extra]

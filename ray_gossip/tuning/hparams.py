@@ -89,8 +89,7 @@ class HParamsLogger(LoggerCallback):
         if file is None:
             trial.init_local_path()
             file = self._files[trial.trial_id] = RewritableEventFile(Path(trial.local_path, FILE))
-        is_baseline = trial.config.get(BASELINE, NO_BASELINE) != NO_BASELINE
-        name = f"{trial} {format_setting(trial.config)}" if is_baseline else str(trial)  # its column may be hidden
+        name = f"{trial} baseline {point[BASELINE]}" if point.get(BASELINE, NO_BASELINE) != NO_BASELINE else str(trial)
         # The earlier hyperparameters and end are dropped, because TensorBoard uses the first ones.
         file.rewrite(_summary_event(hparams.hparams_pb(values, trial_id=name)), keep_prefix=_RESULT)
         folder = Path(trial.local_path).with_name("curves") / _run_name(trial)
