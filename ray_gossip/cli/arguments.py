@@ -79,6 +79,7 @@ def parse_arguments(arguments: Sequence[str] | None) -> argparse.Namespace:
     for argument in [*getattr(options, "config", ()), *extra]:
         if argument.startswith(("–", "—", "−")):
             parser.error(f"{argument} begins with a typographic dash; type --{argument[1:].lstrip('-')}")
+    extra += [name for name in getattr(options, "others", ()) if re.match(r"[\w.]+=", name) and not Path(name).exists()]
     if extra and "config" not in options:
         parser.error(f"{options.command} takes no {extra[0]}")
     options.config = [*getattr(options, "config", ()), *extra]
@@ -393,6 +394,7 @@ def _add_inspection_commands(subparsers: _Subparsers) -> None:
         )
     for parser in (status, why):
         _add_address_option(parser)
+    status.add_argument("others", nargs="*", type=_parse_folder_or_uri, metavar="OTHER", help="runs to compare it with")
     status.add_argument("--watch", action="store_true", help="refresh every second until the run ends")
     status.add_argument("--json", action="store_true", help="print one JSON object instead of the table")
     why.add_argument("--peer", type=int, metavar="N", help="show only this peer")
@@ -410,11 +412,12 @@ def _add_result_commands(subparsers: _Subparsers) -> None:
         commands.handle_fetch,
         config_help=None,
         help="download the model and the curves of a run or a sweep",
-        description="Download all files of a run or a sweep from its URI, except the checkpoints. A second call "
-        "downloads what has changed.",
+        description="Download all files of a run or a sweep from its URI or its folder on a cluster, except the "
+        "checkpoints. A second call updates the copy.",
         epilog="example: ray-gossip fetch s3://bucket/runs/a",
     )
-    fetch.add_argument("run_dir", type=_parse_folder_or_uri, metavar="URI", help="its --run-dir, or the id of its job")
+    fetch.add_argument("run_dir", type=_parse_folder_or_uri, metavar="RUN_DIR", help="its --run-dir, or its job's id")
+    fetch.add_argument("--print-files", action="store_true", help=argparse.SUPPRESS)  # what fetch runs on a cluster
     fetch.add_argument("--to", type=_parse_folder, metavar="FOLDER", help="where to put them (default: runs/<name>)")
     _add_address_option(fetch)
     predict = _add_command(

@@ -31,7 +31,7 @@ from ray_gossip.config.section import UNLIMITED
 from ray_gossip.errors import ConfigError, to_masked_printable_line
 from ray_gossip.system.environment import RAY, TUNE, set_default_env_vars
 from ray_gossip.system.interrupts import GracefulStop
-from ray_gossip.system.mirror import Mirror, fetch
+from ray_gossip.system.mirror import Mirror, fetch, print_files
 from ray_gossip.system.screen import failsafe_stream
 from ray_gossip.system.storage import basename, is_uri, path_outlives_ray_job, write_atomically
 from ray_gossip.system.text_files import list_files, list_paths
@@ -338,10 +338,18 @@ def handle_status(options: Namespace, _: GracefulStop) -> int:
 
     stream = failsafe_stream(sys.stdout)
     place, is_on_cluster = _find_results(options)
+    others = [_find_results(options, name) for name in options.others]
+    places = [place, *(other for other, _ in others)]
+    if others and options.watch:
+        raise ConfigError("--watch shows one run: omit it to compare several")
+    if any(is_there != is_on_cluster for _, is_there in others):
+        raise ConfigError("only some of these runs are in a folder on the cluster: fetch those, and compare the copies")
     if is_on_cluster:
         if options.watch:
             raise ConfigError(f"--watch cannot read {place} on the cluster: omit it, or use ray job logs --follow")
-        return _run_on_cluster(["status", place, *(["--json"] if options.json else [])], options)
+        return _run_on_cluster(["status", *places, *(["--json"] if options.json else [])], options)
+    if others:
+        return status.compare_runs(places, stream, as_json=options.json)
     if (sweep := status.latest_sweep(place)) is not None:
         return status.show_sweep(sweep, stream, as_json=options.json, watch=options.watch)
     with status.open_run(place) as (run_dir, refresh):
@@ -394,11 +402,19 @@ def handle_checkpoints(options: Namespace, _: GracefulStop) -> int:
 def handle_fetch(options: Namespace, _: GracefulStop) -> int:
     from ray_gossip.telemetry.status_text import file_lines, format_labelled_lines
 
-    place, _is_on_cluster = _find_results(options)
-    if not is_uri(place):
-        raise ConfigError(f"{place} is a folder, and fetch downloads from a URI: copy it, as with scp -r")
+    if options.print_files:
+        print_files(options.run_dir)
+        return 0
+    place, is_on_cluster = _find_results(options)
     folder: Path = options.to or Path("runs") / basename(place)
-    names = fetch(place, folder)
+    if is_on_cluster:
+        from ray_gossip.cli.submission import fetch_from_cluster
+
+        names = fetch_from_cluster(place, folder, address=options.address)
+    elif is_uri(place):
+        names = fetch(place, folder)
+    else:
+        raise ConfigError(f"{place} is a folder: if it is on a cluster, add --address, or name its job")
     lines = [("fetched", f"{format_count(len(names), 'file')} to {folder}")]
     lines += file_lines(str(folder), has_model="model.pt" in names)[1:]
     if "events.jsonl" in names and "model.pt" not in names:
@@ -431,9 +447,9 @@ def handle_predict(options: Namespace, _: GracefulStop) -> int:
     return predict(options.run, options.images, stream=stream, error_stream=error_stream)
 
 
-def _find_results(options: Namespace) -> tuple[str, bool]:
+def _find_results(options: Namespace, other: str | None = None) -> tuple[str, bool]:
     """Returns the folder or URI that a folder, a URI or a job's id stands for, and whether only the cluster sees it."""
-    name: str = options.run_dir
+    name: str = other or options.run_dir
     if is_uri(name) or "/" in name or name == "runs" or os.path.lexists(name):
         return name, options.address is not None and not is_uri(name)
     from ray_gossip.cli import submission

@@ -7,6 +7,7 @@ URIs.
 from __future__ import annotations
 
 import contextlib
+import io
 import os
 import re
 import secrets
@@ -14,13 +15,14 @@ import shutil
 from collections.abc import Callable, Iterable, Iterator
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
-from typing import IO, Any, NamedTuple
+from typing import IO, Any, NamedTuple, cast
 from urllib.parse import quote, unquote
 
 from ray_gossip.errors import ConfigError, first_line
 
 _OBJECT_STORES = ("s3", "gcs", "abfs")  # pyarrow's type names
 _CHUNK_BYTES = 1 << 20
+_REQUEST_BYTES, _NUM_REQUESTS = 8 << 20, 8  # a request waits tens of milliseconds, so several large ones run at once
 _MAX_MOVED_BYTES = 4 * 10**9  # an object store moves at most 5 GB
 _SCHEME = re.compile(r"[A-Za-z][A-Za-z0-9+.-]+:/")  # one slash, because Path collapses the two
 
@@ -119,8 +121,18 @@ def join_path(place: str, name: str) -> str:
 
 def write(place: str, name: str, content: bytes) -> None:
     """Writes a file atomically. Raises OSError."""
-    with open_atomic(place, name) as file:
-        file.write(content)
+    if place.startswith("s3:"):  # it replaces an object atomically, which saves the requests for a temporary one
+        with ThreadPoolExecutor(1) as pool:  # in the main thread, Ctrl-C could close the object while it is empty
+            pool.submit(_write_object, place, name, content).result()
+    else:
+        with open_atomic(place, name) as file:
+            file.write(content)
+
+
+def _write_object(place: str, name: str, content: bytes) -> None:
+    filesystem, path = _filesystem_and_path(place)
+    with filesystem.open_output_stream(f"{path}/{name}") as stream:
+        stream.write(content)
 
 
 @contextlib.contextmanager
@@ -151,7 +163,8 @@ def _open_atomic_uri(place: str, name: str, temporary_name: str) -> Iterator[IO[
     from pyarrow import fs
 
     filesystem, path = _filesystem_and_path(place)
-    filesystem.create_dir(path, recursive=True)
+    if filesystem.type_name != "s3":  # S3 needs no folders, and creating one takes rights for the whole bucket
+        filesystem.create_dir(path, recursive=True)
     target = f"{path}/{name}"
     is_new = filesystem.get_file_info(target).type == fs.FileType.NotFound
     # An object store publishes an object atomically on close, and moves by copying, up to 5 GB. So new objects, which
@@ -200,15 +213,21 @@ def open_for_reading(place: str, name: str) -> IO[bytes]:
     if not is_uri(place):
         return Path(place, name).open("rb")
     filesystem, path = _filesystem_and_path(place)
-    file: IO[bytes] = filesystem.open_input_file(f"{path}/{name}")
-    return file
+    return io.BufferedReader(filesystem.open_input_file(f"{path}/{name}"), _REQUEST_BYTES)
 
 
 def read_chunks(place: str, name: str, num_bytes: int) -> Iterator[bytes]:
-    """Yields the content of a file in chunks of `num_bytes`. Raises OSError."""
-    with open_for_reading(place, name) as file:
-        while chunk := file.read(num_bytes):
-            yield chunk
+    """Yields the content of a file in chunks: of `num_bytes` from a folder, and larger from a URI. Raises OSError."""
+    with open_for_reading(place, name) as file, ThreadPoolExecutor(_NUM_REQUESTS) as pool:
+        if not is_uri(place):
+            yield from iter(lambda: file.read(num_bytes), b"")
+            return
+        requests = []
+        for offset in range(0, size := file.seek(0, os.SEEK_END), _REQUEST_BYTES):
+            requests.append(pool.submit(cast(Any, file).raw.read_at, min(_REQUEST_BYTES, size - offset), offset))
+            if len(requests) == _NUM_REQUESTS:
+                yield requests.pop(0).result()
+        yield from (request.result() for request in requests)
 
 
 def remove_folder(place: str) -> None:
@@ -223,12 +242,7 @@ def remove_folder(place: str) -> None:
 
 def read(place: str, name: str) -> bytes:
     """Returns the content of a file. Raises OSError."""
-    if not is_uri(place):
-        return Path(place, name).read_bytes()
-    filesystem, path = _filesystem_and_path(place)
-    with filesystem.open_input_stream(f"{path}/{name}") as stream:
-        content: bytes = stream.readall()
-    return content
+    return b"".join(read_chunks(place, name, _CHUNK_BYTES))
 
 
 def remove(place: str, name: str) -> None:
@@ -258,18 +272,16 @@ def upload(folder: Path, place: str) -> None:
 
 
 def copy_files(source: str, target: str, names: Iterable[str]) -> None:
-    """Copies the files with these relative paths from one place to another, each atomically. Raises OSError."""
+    """Copies the files with these relative paths from or to a local folder, each atomically. Raises OSError."""
 
     def copy(name: str) -> None:
         below, _, base = name.rpartition("/")
-        with open_for_reading(source, name) as file:
-            if is_uri(target) and file.seek(0, os.SEEK_END) > _MAX_MOVED_BYTES:
-                remove(target, name)  # so that it is written directly
-            file.seek(0)
-            with open_atomic(join_path(target, below) if below else target, base) as destination:
-                shutil.copyfileobj(file, destination, _CHUNK_BYTES)
+        if is_uri(target) and Path(source, name).stat().st_size > _MAX_MOVED_BYTES:
+            remove(target, name)  # so that it is written directly
+        with open_atomic(join_path(target, below) if below else target, base) as destination:
+            destination.writelines(read_chunks(source, name, _CHUNK_BYTES))
 
-    with ThreadPoolExecutor() as pool:
+    with ThreadPoolExecutor(_NUM_REQUESTS) as pool:  # each download of a large file holds 75 MB
         [*pool.map(copy, names)]
 
 

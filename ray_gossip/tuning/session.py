@@ -21,6 +21,7 @@ from ray.tune.experiment import Trial
 from ray.tune.logger import JsonLoggerCallback
 from ray.tune.schedulers import TrialScheduler
 
+from ray_gossip.config.loading import with_absolute_paths
 from ray_gossip.config.section import UNLIMITED
 from ray_gossip.driver.cluster import connect_or_start_ray, live_node_resources
 from ray_gossip.driver.node_checks import check_storage
@@ -29,6 +30,8 @@ from ray_gossip.driver.resources import num_swarms_that_fit
 from ray_gossip.errors import ConfigError, mask_secrets_for_printing, to_masked_printable_line
 from ray_gossip.system import storage
 from ray_gossip.system.folders import lock_run_dir
+from ray_gossip.system.interrupts import is_duplicate_signal
+from ray_gossip.system.tune_storage import filesystem_for_tune
 from ray_gossip.text import format_count, shell_command
 from ray_gossip.tuning.earlier import EarlierResults
 from ray_gossip.tuning.hparams import HParamsLogger, write_hparams_columns
@@ -91,6 +94,8 @@ def run_sweep(
         else:
             storage.write(place, SWEEP_FILE, sweep.dump().encode())
             write_hparams_columns(folder, masked)
+            if storage.is_uri(place):  # now, because this driver may be killed
+                storage.upload(folder, place)
             tuner = _build_tuner(trainable, masked, points, place)
         for notice in notices:
             LOG.info(notice)
@@ -106,7 +111,8 @@ def run_sweep(
             # advice for scheduler=pbt: it does not apply, because starting the swarm dominates
             warnings.filterwarnings("ignore", message="Consider boosting PBT performance")
             tuner.fit()
-        report = write_report(sweep, read_outcomes(place, sweep.settings.tune.objectives), place=place, folder=folder)
+            outcomes = read_outcomes(place, sweep.settings.tune.objectives)
+            report = write_report(sweep, outcomes, place=place, folder=folder)
     storage.remove(place, LIVE_REPORT_FILE)
     print_report(report, stream=stream)
     interrupt.reraise_signal()
@@ -143,6 +149,7 @@ def _local_output_folder(place: str) -> Iterator[Path]:
 def _build_tuner(trainable: Any, sweep: Sweep, points: list[Point], place: str) -> tune.Tuner:
     settings = sweep.settings.tune
     num_suggested = settings.num_samples if settings.searcher == "optuna" else 0
+    filesystem, path = filesystem_for_tune(place)
     return tune.Tuner(
         trainable,
         tune_config=tune.TuneConfig(
@@ -156,8 +163,8 @@ def _build_tuner(trainable: Any, sweep: Sweep, points: list[Point], place: str) 
         ),
         run_config=tune.RunConfig(
             name=storage.basename(place),
-            storage_path=storage.dirname(place),
-            sync_config=tune.SyncConfig(sync_artifacts=storage.is_uri(place), sync_period=60),
+            storage_path=storage.dirname(path),
+            storage_filesystem=filesystem,
             # Only scheduler=pbt saves trials. Several are kept, because another trial may be about to load one.
             checkpoint_config=tune.CheckpointConfig(num_to_keep=_NUM_CHECKPOINTS, checkpoint_at_end=False),
             failure_config=tune.FailureConfig(max_failures=settings.max_failures),
@@ -172,7 +179,8 @@ def _restore_tuner(trainable: Any, sweep: Sweep, points: list[Point], place: str
 
     The stored ones know the folder in which the sweep began. In a copy, they would delete the original's files.
     """
-    tuner = tune.Tuner.restore(place, trainable, resume_errored=True)
+    filesystem, path = filesystem_for_tune(place)
+    tuner = tune.Tuner.restore(path, trainable, resume_errored=True, storage_filesystem=filesystem)
     restored = tuner._local_tuner
     restored.get_run_config().callbacks = _build_callbacks(sweep, place)
     restored._tune_config.scheduler = _build_sweep_scheduler(sweep, points, place)
@@ -187,7 +195,7 @@ def _build_sweep_scheduler(sweep: Sweep, points: list[Point], place: str) -> Tri
 def _build_callbacks(sweep: Sweep, place: str) -> list[tune.Callback]:
     return [
         Progress(sweep.settings.tune.objectives),
-        *([] if storage.is_uri(place) else [Spent(place)]),
+        Spent(place),
         LiveReport(sweep, place),
         EarlierResults(place),
         HParamsLogger(sweep),
@@ -198,6 +206,7 @@ def _build_callbacks(sweep: Sweep, place: str) -> list[tune.Callback]:
 
 def _build_trainable(sweep: Sweep, place: str) -> Any:
     modules = [str(Path(folder).absolute()) for folder in sys.path]  # "" is the current folder
+    sweep = Sweep(sweep.settings, with_absolute_paths(sweep.base), sweep.space)  # a trial has its node's current folder
     return tune.with_resources(
         tune.with_parameters(SwarmTrial, sweep=sweep, place=place, modules=modules),
         lambda point: resources(sweep.config(point)),
@@ -257,6 +266,7 @@ class _GracefulInterrupt:
 
     def __init__(self) -> None:
         self._number: int | None = None
+        self._received_at = 0.0
         self._old_handlers: dict[int, Any] = {}
 
     def __enter__(self) -> None:
@@ -276,10 +286,11 @@ class _GracefulInterrupt:
 
     def _interrupt(self, number: int, frame: Any) -> None:
         if self._number is None and callable(signal.getsignal(signal.SIGUSR1)):
+            self._received_at = time.monotonic()
             self._number = number
             LOG.info("interrupted: stopping the trials; interrupt again to stop immediately")
             signal.raise_signal(signal.SIGUSR1)
-        else:
+        elif not is_duplicate_signal(number, self._received_at):
             self.__exit__()
             signal.raise_signal(number)
 
