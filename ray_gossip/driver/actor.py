@@ -281,9 +281,9 @@ def _user_code_location(error: BaseException) -> str:
     return f" ({frames_of_user[-1].filename}, line {frames_of_user[-1].lineno})" if frames_of_user else ""
 
 
-def ready_object_refs(references: list[Any]) -> list[Any]:
-    """Returns the references whose values are on this node. Does not block."""
-    return list(ray.wait(references, num_returns=len(references), timeout=0)[0]) if references else []
+def ready_object_refs(references: list[Any], *, timeout_s: float = 0.0) -> list[Any]:
+    """Returns the references whose values are on this node. Waits for all of them until the timeout."""
+    return list(ray.wait(references, num_returns=len(references), timeout=timeout_s)[0]) if references else []
 
 
 def describe_peer_loss(error: ray.exceptions.RayError) -> str:

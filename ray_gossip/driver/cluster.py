@@ -83,9 +83,13 @@ def cluster_outlives_driver() -> bool:
     return not ray._private.worker.global_worker.node.is_head()
 
 
+def live_nodes() -> list[dict[str, Any]]:
+    return [node for node in ray.nodes() if node["Alive"]]
+
+
 def live_node_resources() -> list[Node]:
     """Returns the resources of each live node."""
-    return [{"CPU": 0.0, "GPU": 0.0, **node["Resources"]} for node in ray.nodes() if node["Alive"]]
+    return [{"CPU": 0.0, "GPU": 0.0, **node["Resources"]} for node in live_nodes()]
 
 
 def can_autoscale() -> bool:
@@ -115,7 +119,7 @@ def describe_damage_using_nodes(place: str, manifest: Manifest) -> str:
     num_bytes = sum(peer.num_bytes for peer in manifest.peers)
     if num_bytes < 2 * _BYTES_PER_TASK or not ray.is_initialized():
         return describe_checkpoint_damage(place, manifest)
-    nodes = [node["NodeID"] for node in ray.nodes() if node["Alive"]] * _TASKS_PER_NODE
+    nodes = [node["NodeID"] for node in live_nodes()] * _TASKS_PER_NODE
     nodes = nodes[: min(len(manifest.peers), num_bytes // _BYTES_PER_TASK)]
     shares = [replace(manifest, peers=manifest.peers[number :: len(nodes)]) for number in range(len(nodes))]
     describe = ray.remote(num_cpus=0, max_retries=0)(describe_checkpoint_damage)

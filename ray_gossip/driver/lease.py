@@ -180,8 +180,11 @@ class Lease:
 
 def source_digest() -> str:
     """Returns a digest of this package's code. The version number stays the same between two releases."""
-    files = sorted(Path(__file__).parents[1].rglob("*.py"))
-    return hashlib.sha256(b"".join(file.read_bytes() for file in files)).hexdigest()
+    package = Path(__file__).parents[1]
+    digest = hashlib.sha256()
+    for path in sorted(package.rglob("*.py")):
+        digest.update(f"{path.relative_to(package)}".encode() + path.read_bytes())
+    return digest.hexdigest()
 
 
 def find_actors(part: str) -> dict[str, Any]:

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import contextlib
-import hashlib
 import importlib.metadata
 import os
 import re
@@ -26,6 +25,8 @@ import ray
 from ray.util.scheduling_strategies import NodeAffinitySchedulingStrategy
 
 from ray_gossip.config import Config, SwarmConfig
+from ray_gossip.driver.cluster import live_nodes
+from ray_gossip.driver.lease import source_digest
 from ray_gossip.driver.resources import Node, list_gpus, num_peers_that_fit, peer_bundle
 from ray_gossip.errors import ConfigError, SwarmError, first_line, last_traceback_line
 from ray_gossip.system import storage
@@ -57,7 +58,7 @@ def check_storage(place: str, *, key: str = "--run-dir ") -> None:
     Raises:
         ConfigError: the place is not writable, or the nodes do not share it.
     """
-    nodes = _live_nodes()
+    nodes = live_nodes()
     name = f".probe-{secrets.token_hex(4)}"
     try:
         storage.write(place, name, b"written by the driver")
@@ -201,15 +202,8 @@ def examine_nodes(config: Config, *, check: Callable[[Config], list[str]]) -> di
 
 
 def package_versions() -> dict[str, str]:
-    """Returns the versions that must match across nodes. Ray itself rejects a node with another Ray or Python.
-
-    The version of ray_gossip is a hash of its source, because different code may carry the same version number.
-    """
-    package = Path(__file__).parents[1]
-    digest = hashlib.sha256()
-    for path in sorted(package.rglob("*.py")):
-        digest.update(f"{path.relative_to(package)}".encode() + path.read_bytes())
-    versions = {"ray_gossip": f"build {digest.hexdigest()[:8]}"}
+    """Returns the versions that must match across nodes. Ray itself rejects a node with another Ray or Python."""
+    versions = {"ray_gossip": f"build {source_digest()[:8]}"}
     for name in ("torch", "hivemind"):
         try:
             versions[name] = importlib.metadata.version(name)
@@ -322,13 +316,9 @@ def _free_disk_bytes(folder: str) -> int:
         return 0
 
 
-def _live_nodes() -> list[dict[str, Any]]:
-    return [node for node in ray.nodes() if node["Alive"]]
-
-
 def _nodes_by_name() -> dict[str, dict[str, Any]]:
     """Names the nodes by host name. If some share a host, as in tests, names them by address or by id."""
-    nodes = _live_nodes()
+    nodes = live_nodes()
     for key in ("NodeManagerHostname", "NodeManagerAddress", "NodeID"):
         named = {node[key]: node for node in nodes}
         if len(named) == len(nodes):

@@ -377,9 +377,8 @@ class Supervisor:
         actors = [peer.actor for peer in self._peers if peer.actor is not None]
         answers = [actor.stop.remote(saves=last_checkpoint_step is not None) for actor in actors]
         if last_checkpoint_step is not None:
-            ready, _ = ray.wait(answers, num_returns=len(answers), timeout=stop_s / 8)
             reached = 0
-            for answer in ready:
+            for answer in ready_object_refs(answers, timeout_s=stop_s / 8):
                 with contextlib.suppress(ray.exceptions.RayError):  # its stream reports the loss
                     reached = max(reached, ray.get(answer))
             step = last_checkpoint_step(reached)
@@ -494,7 +493,7 @@ class Supervisor:
         """Yields the records that the peers have kept, in the order of their times, as the swarm's curves need them."""
         peers = {peer.stream: peer for peer in self._peers_with_open_stream()}
         backlogs = []
-        for stream in ray.wait([*peers], num_returns=len(peers), timeout=_BACKLOG_TIMEOUT_S)[0]:
+        for stream in ready_object_refs([*peers], timeout_s=_BACKLOG_TIMEOUT_S):
             with contextlib.suppress(ray.exceptions.RayError):  # `_read_reports` gets the same answer, and handles it
                 backlogs.append(zip(repeat(peers[stream]), ray.get(stream)[0].numbered_records()))
         for peer, (number, record) in heapq.merge(*backlogs, key=lambda each: each[1][1].wall_time):

@@ -9,7 +9,7 @@ from typing import Any, NamedTuple
 
 import ray
 
-from ray_gossip.driver.actor import PeerDescription
+from ray_gossip.driver.actor import PeerDescription, ready_object_refs
 from ray_gossip.events.records import Record
 from ray_gossip.telemetry.replay import count_logged_records
 
@@ -27,9 +27,8 @@ class LivePeer(NamedTuple):
 def find_live_peers(actors: Iterable[Any], run_dir: Path, *, timeout_s: float) -> dict[int, LivePeer]:
     """Returns the peers by their index, or none if none has begun to train. Kills those that do not answer in time."""
     answers = {actor.describe.remote(): actor for actor in actors}
-    ready = ray.wait([*answers], num_returns=len(answers), timeout=timeout_s)[0] if answers else []
     described: list[tuple[Any, PeerDescription]] = []
-    for answer in ready:
+    for answer in ready_object_refs([*answers], timeout_s=timeout_s):
         with contextlib.suppress(ray.exceptions.RayError):  # it has just died
             if (description := ray.get(answer)) is not None:
                 described.append((answers.pop(answer), description))
