@@ -153,7 +153,6 @@ class ResumePoint:
         return {"swarm": mean, **{f"peer-{file.peer_index:02d}": file.local_step for file in files}}
 
     def notices_as_records(self) -> Iterator[Notice]:
-        """Yields the notices as records."""
         for text in self.notices:
             yield Notice.create(mask_secrets_for_printing(text))
 

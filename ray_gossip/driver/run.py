@@ -158,12 +158,9 @@ class Run:
             remarks = [*unused_setting_notices(self.config), *map(str, check_gossip_settings(self.config))]
             first = [*start.initial_records(self.config.swarm.num_peers), *start.notices_as_records()]
             yield from self._log_and_yield_records(chain(first, map(Notice.create, remarks), self._start_peers()))
+        final_checkpoint_step = None if self._coordinator is None else self._coordinator.checkpoint_step_for_finish
         while True:
-            yield from self._log_and_yield_records(
-                self._supervisor.run(
-                    None if self._coordinator is None else self._coordinator.checkpoint_step_for_finish
-                )
-            )
+            yield from self._log_and_yield_records(self._supervisor.run(final_checkpoint_step))
             if (restart := self._restart_if_all_peers_were_lost()) is None:
                 break
             yield from self._log_and_yield_records(chain(restart.notices_as_records(), self._start_peers()))

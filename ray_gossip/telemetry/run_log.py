@@ -94,7 +94,6 @@ def plot_class_counts(counts: Mapping[int, Sequence[int]]) -> bytes:
 
 
 def figure_to_png(figure: Figure) -> bytes:
-    """Renders a figure as a PNG."""
     buffer = io.BytesIO()
     figure.savefig(buffer, format="png")
     return buffer.getvalue()
@@ -294,7 +293,7 @@ class RunLog:
                 self._state.apply_record(Notice.create(text))
 
     def _add_panels(self, *values: Any) -> None:
-        """Adds text or layout values to the swarm's TensorBoard run."""
+        """Adds texts, images or a layout to the swarm's TensorBoard run, at the step of the last round."""
         step = self._state.last_round.local_step if self._state.last_round else 0
         with self._tolerate_full_disk():
             self._add_values("swarm", *values, step=step, wall_time=time.time())
@@ -316,8 +315,7 @@ class RunLog:
                 self._state.pair_counts, sorted({peer for pair in self._state.pair_counts for peer in pair})
             )
             self._is_drawing = False
-            last_round = self._state.last_round
-            self._add_image("swarm/who_met_whom", png, step=last_round.local_step if last_round else 0)
+            self._add_panels(image_value("swarm/who_met_whom", png))
 
     def _add_class_count_image(self) -> None:
         """Adds an image of the classes in each shard, once every peer has started or is lost."""
@@ -327,11 +325,9 @@ class RunLog:
             counts = {peer.peer_index: peer.started.class_counts for peer in peers if peer.started}
             counts = {peer_index: classes for peer_index, classes in counts.items() if classes}
             if counts:
-                self._add_image("swarm/classes_of_peers", plot_class_counts(counts), step=0)
-
-    def _add_image(self, tag: str, png: bytes, *, step: int) -> None:
-        with self._tolerate_full_disk():
-            self._add_values("swarm", image_value(tag, png), step=step, wall_time=time.time())
+                image = image_value("swarm/classes_of_peers", plot_class_counts(counts))
+                with self._tolerate_full_disk():
+                    self._add_values("swarm", image, step=0, wall_time=time.time())
 
     def _add_values(self, run: str, *values: Any, step: int, wall_time: float) -> None:
         if run not in self._event_files:
