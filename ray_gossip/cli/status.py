@@ -58,6 +58,7 @@ _COMPARED = ("merged_accuracy", "merged_loss", "merged_metrics", "samples_traine
 _MAX_PEERS = 16  # in the table of who averaged with whom
 _MAX_LOST = 16  # peers that get a line each
 _MAX_READ_ROUNDS = 2000  # the latest ones, from which `why` takes its advice
+_MAX_SHOWN_ROUNDS = 10
 _VERB = re.compile(r"(averages|came|could|did|does|gave|had|has|is|sees|sent|was) ")
 _ROUND_NUMBERS = re.compile(rb'(?:"first_round": *(\d+), *)?"round": *(\d+)')
 
@@ -256,7 +257,6 @@ def _checkpoint_place_or_raise(run_dir: Path) -> str | None:
 
 @contextlib.contextmanager
 def _reraise_read_errors_as_user_error(place: str | None) -> Iterator[None]:
-    """Turns an OSError into a UserError."""
     try:
         yield
     except OSError as error:
@@ -309,13 +309,12 @@ def status_as_json(run: ReplayedRun) -> dict[str, Any]:
     }
 
 
-def explain_rounds(run_dir: Path, stream: TextIO, *, peer: int | None, round: int | None, max_rounds: int = 10) -> int:
+def explain_rounds(run_dir: Path, stream: TextIO, *, peer: int | None, round: int | None) -> int:
     """Prints why rounds did not average, who averaged with whom, and what to change. Returns the exit code.
 
     Args:
         peer: show only this peer.
         round: show only this round, even if it averaged.
-        max_rounds: how many of the latest rounds to show.
     """
     run = replay_run(run_dir)
     state = run.state
@@ -343,7 +342,7 @@ def explain_rounds(run_dir: Path, stream: TextIO, *, peer: int | None, round: in
     if round is None:
         lines += _advice_lines([report for report in chosen if report.outcome != "averaged"], run)
     lines += (
-        ["", *(_describe_round(report, resumptions) for report in chosen[-max_rounds:])]
+        ["", *(_describe_round(report, resumptions) for report in chosen[-_MAX_SHOWN_ROUNDS:])]
         if chosen
         else ["", _no_failed_rounds_message(peer, has_rounds=has_rounds)]
     )
