@@ -122,6 +122,7 @@ def join_path(place: str, name: str) -> str:
 def write(place: str, name: str, content: bytes) -> None:
     """Writes a file atomically. Raises OSError."""
     if place.startswith("s3:"):  # it replaces an object atomically, which saves the requests for a temporary one
+        check_write_guards()
         with ThreadPoolExecutor(1) as pool:  # in the main thread, Ctrl-C could close the object while it is empty
             pool.submit(_write_object, place, name, content).result()
     else:

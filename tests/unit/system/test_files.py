@@ -8,8 +8,10 @@ import resource
 import subprocess
 import sys
 from pathlib import Path
+from types import SimpleNamespace
 
 import pytest
+from pyarrow import fs
 from tensorboard.backend.event_processing.event_accumulator import EventAccumulator
 
 from ray_gossip.api.gossip_trainer import GossipTrainer
@@ -149,3 +151,11 @@ def test_storage_reads_and_writes_at_uri_with_query_string(tmp_path):
 def test_trainer_rejects_uri_as_run_dir(run_dir):
     with pytest.raises(ConfigError, match=r"run_dir=.* is a URI, which only the command line takes; name a folder"):
         GossipTrainer(run_dir=run_dir)
+
+
+def test_replaced_driver_exits_before_it_writes_to_s3(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(fs, "FileSystem", SimpleNamespace(from_uri=lambda _: (fs.LocalFileSystem(), str(tmp_path))))
+    monkeypatch.setattr(storage, "write_guards", [sys.exit])
+    with pytest.raises(SystemExit):
+        storage.write("s3://bucket/run", "manifest.json", b"{}")
+    assert not (tmp_path / "manifest.json").exists()
