@@ -58,7 +58,7 @@ class Outbox:
                 self._free_bytes -= len(entry[1])
                 if record.peer_index == self._peer_index:  # a peer also forwards the records of external peers
                     self._latest[type(record)] = entry
-            self._drop_oldest(before=0)
+                self._drop_oldest(before=0)
             self._changed.notify_all()
 
     def close(self) -> None:
