@@ -130,7 +130,9 @@ def train(
                     )
                     options: dict[str, Any] = {"run_id": run_id, "started_at": started_at, "checkpoints": checkpoints}
                     if may_detach and (grace_s := config.swarm.driver_grace_s):
-                        lease = Lease.create(run_dir, grace_s=grace_s, secret=Secret.generate().value, **options)
+                        step = -1 if start.manifest is None else start.manifest.mark
+                        secret = Secret.generate().value
+                        lease = Lease.create(run_dir, grace_s=grace_s, secret=secret, resumed_step=step, **options)
                         options["lease"] = stack.enter_context(lease)
                     options |= {"group": group, "factories": factories, "resume_point": start, "terms": terms}
                     run = Run(config, run_dir=run_dir, **options)

@@ -101,9 +101,17 @@ class CheckpointCoordinator:
             self._requested_step = self.latest_step = self._resumed_step = manifest.mark
             self._kept_steps = sorted(each.mark for each in list_manifests(self.place) if each.mark <= manifest.mark)
 
-    def take_over(self) -> None:
-        """Continues the checkpoints of an earlier driver. Then pass the peers' latest records to `observe`."""
-        self._kept_steps = sorted(each.mark for each in list_manifests(self.place))
+    def take_over(self, resumed_step: int) -> None:
+        """Continues the checkpoints of an earlier driver. Then pass the peers' latest records to `observe`.
+
+        Args:
+            resumed_step: the checkpoint from which the peers started, or -1. Later ones of other starts are damaged.
+        """
+        manifests = list_manifests(self.place)
+        self._kept_steps = sorted(
+            each.mark for each in manifests if each.mark <= resumed_step or each.run_id == self._run_id
+        )
+        self._resumed_step = resumed_step
         self._requested_step = self.latest_step = max(self._kept_steps, default=-1)
         self._requested_at = -math.inf  # none was requested meanwhile, and this driver may not last either
 

@@ -171,14 +171,16 @@ class Run:
     def take_over(self) -> Iterator[Record | None]:
         """Takes over the live peers, and logs and yields what they have done without a driver."""
         assert self._live_peers
+        assert self._lease is not None
         backlog = self._supervisor.take_over(self._live_peers, self.state)
         known = [record for peer in self._live_peers.values() for record in peer.logged_records()]
         for record in known:
             if isinstance(record, PeerFinished):  # the log lacks its sketch
                 self.state.apply_record(record)
-        notices = [Notice.create(f"a new driver has taken over {format_count(len(self._live_peers), 'live peer')}")]
+        peers = format_count(len(self._live_peers), "live peer")
+        notices = [Notice.create(f"a new driver has taken over {peers}; live peers do not see changes to your code")]
         if (coordinator := self._coordinator) is not None:
-            coordinator.take_over()
+            coordinator.take_over(self._lease.handover["resumed_step"])
             states = [(peer.started, peer.progress, peer.lost, peer.left) for peer in self.state.peers.values()]
             for record in filter(None, chain(*states, [each for each in known if isinstance(each, Saved)])):
                 notices += coordinator.observe(record)

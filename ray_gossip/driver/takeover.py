@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import contextlib
 from collections.abc import Iterable
 from pathlib import Path
 from typing import Any, NamedTuple
@@ -10,6 +9,7 @@ from typing import Any, NamedTuple
 import ray
 
 from ray_gossip.driver.actor import PeerDescription, ready_object_refs
+from ray_gossip.errors import SwarmError, last_traceback_line
 from ray_gossip.events.records import Record
 from ray_gossip.telemetry.replay import count_logged_records
 
@@ -29,9 +29,14 @@ def find_live_peers(actors: Iterable[Any], run_dir: Path, *, timeout_s: float) -
     answers = {actor.describe.remote(): actor for actor in actors}
     described: list[tuple[Any, PeerDescription]] = []
     for answer in ready_object_refs([*answers], timeout_s=timeout_s):
-        with contextlib.suppress(ray.exceptions.RayError):  # it has just died
+        try:
             if (description := ray.get(answer)) is not None:
                 described.append((answers.pop(answer), description))
+        except ray.exceptions.RayActorError:  # it has just died
+            continue
+        except ray.exceptions.RayError as error:
+            fix = "run ray-gossip stop with the version that started them"
+            raise SwarmError(f"cannot take over the live peers: {last_traceback_line(error)}; {fix}") from error
     for actor in answers.values():
         ray.kill(actor)
     if not any(each.is_running for _, each in described):

@@ -131,7 +131,6 @@ def write(place: str, name: str, content: bytes) -> None:
 
 
 def _write_object(place: str, name: str, content: bytes) -> None:
-    check_write_guards()
     filesystem, path = _filesystem_and_path(place)
     with filesystem.open_output_stream(f"{path}/{name}") as stream:
         stream.write(content)

@@ -24,7 +24,7 @@ def main() -> None:
     training.model = model = DistributedDataParallel(training.model, bucket_cap_mb=10**4 if task.power_sgd else None)
     if task.power_sgd:
         rank, start = task.power_sgd
-        state = PowerSGDState(None, matrix_approximation_rank=rank, start_powerSGD_iter=start)  # type: ignore[no-untyped-call]
+        state = PowerSGDState(None, matrix_approximation_rank=rank, start_powerSGD_iter=start)
         model.register_comm_hook(state, powerSGD_hook)
     elif task.sends_bf16:  # DDP refuses the hook by its name unless there is NCCL, although gloo has bfloat16
         model.register_comm_hook(None, lambda state, bucket: bf16_compress_hook(state, bucket))

@@ -11,6 +11,8 @@ from itertools import chain
 import pytest
 from tensorboard.backend.event_processing.event_accumulator import EventAccumulator
 
+from ray_gossip.checkpoints.coordinator import CheckpointCoordinator
+from ray_gossip.checkpoints.writer import CheckpointWriter
 from ray_gossip.config import parse
 from ray_gossip.driver.outbox import Outbox
 from ray_gossip.driver.supervisor import PeerLifecycle, Supervisor
@@ -172,3 +174,18 @@ def test_curves_continue_even_if_they_end_at_another_record_than_log(tmp_path, l
     for name in ("peer-00", "swarm"):
         points = EventAccumulator(str(tmp_path / "run" / name)).Reload().Scalars("train/loss")
         assert [point.step for point in points] == [*range(1, 10)]
+
+
+def test_new_driver_ignores_checkpoint_that_resume_had_skipped(tmp_path):
+    def coordinator(run_id):
+        return CheckpointCoordinator(parse({}), place=str(tmp_path), run_id=run_id, request_save=id, get_metrics=dict)
+
+    earlier, writer = coordinator("earlier"), CheckpointWriter(str(tmp_path), peer_index=0)
+    assert not [*earlier.observe(started(0))]
+    for step in (100, 200):
+        writer.write(step, {"local_step": step, "samples": step})
+        assert not [*earlier.observe(writer.records.get())]
+        writer.wait()
+    for run_id, latest_step in (("earlier", 200), ("resumed", 100)):
+        (new := coordinator(run_id)).take_over(resumed_step=100)
+        assert new.latest_step == latest_step
