@@ -20,6 +20,7 @@ import copy
 import math
 import random
 import threading
+import zlib
 from collections import Counter, deque
 from collections.abc import Callable, Sequence
 from functools import reduce
@@ -58,6 +59,7 @@ _SILENT_S = 20.0  # longer than it takes to find a dead peer
 _GIVE_UP_S = MAX_LEASE_S + 300.0  # without any progress
 _POLL_S = 0.02
 _MAX_LEDGERS = 1000  # limits the memory that other peers can make this one use
+_MAX_NOTE_BYTES = 2**17  # before compression; a valid note has less than half of that
 _MAX_LISTED = 64  # partly done blocks, and silent peers, in one note
 _HANDOVER_PEERS = 3  # a leaving peer tries this many others
 _HANDOVER_ATTEMPTS = 5  # for each of them
@@ -88,6 +90,9 @@ class _Note(NamedTuple):
     asked_at: _Number | None = None  # asks for an answer; the time by the sender's clock
     answers: _Number | None = None  # repeats `asked_at`
     wanted: tuple[Count, Count, Count] | None = None  # a loan: from and up to which sample, and the number of blocks
+
+    def to_bytes(self) -> bytes:
+        return zlib.compress(msgpack.packb(self), 1)  # the sets of blocks have long runs of equal bits
 
 
 _NOTE = TypeAdapter(_Note)
@@ -187,7 +192,7 @@ class WorkSharing:
                     next_attempt_at = self.clock() + TICK_S
                     if self._random.random() * len(self._others) < _BORROWERS_PER_OWNER:
                         self._silent_since.setdefault(first_owner, self.clock())
-                        self._send_bytes(first_owner, msgpack.packb(_Note(number, proposed, is_proposal=True)))
+                        self._send_bytes(first_owner, _Note(number, proposed, is_proposal=True).to_bytes())
                 self._exclude_silent_peers()
             if self.clock() > waiting_since + _GIVE_UP_S:
                 raise SwarmError(f"no peer has said for {_GIVE_UP_S:g} s how the swarm shares its work")
@@ -386,8 +391,9 @@ class WorkSharing:
     def receive(self, sender: str, payload: bytes) -> None:
         """Handles a note. Ignores one that is malformed, or from a peer that is not a member."""
         try:
-            note = _NOTE.validate_python(msgpack.unpackb(payload, use_list=False))
-        except (ValueError, TypeError, msgpack.UnpackException):
+            packed = zlib.decompressobj().decompress(payload, _MAX_NOTE_BYTES)
+            note = _NOTE.validate_python(msgpack.unpackb(packed, use_list=False))
+        except (ValueError, TypeError, msgpack.UnpackException, zlib.error):
             return
         with self._lock:
             self._update_members()
@@ -614,7 +620,7 @@ class WorkSharing:
             excluded=tuple(self._sample(sorted(self._excluded), _MAX_LISTED)),
             **fields,
         )
-        self._send_bytes(peer_id, msgpack.packb(note))
+        self._send_bytes(peer_id, note.to_bytes())
 
     def _sample(self, items: list[Any], number: float = math.inf) -> list[Any]:
         return self._random.sample(items, int(min(number, len(items))))

@@ -2,6 +2,7 @@
 
 import json
 import random
+import zlib
 from functools import partial
 from itertools import islice
 
@@ -161,14 +162,17 @@ def test_work_sharing_ignores_malformed_notes_and_unknown_senders():
     world = World(2, 10)
     peer = world.peers[0]
     all_done = [0, list(world.layout), False, True, False, 70, [0, b""], []]
-    peer.sharing.receive("stranger", msgpack.packb(all_done))
+    peer.sharing.receive("stranger", zlib.compress(msgpack.packb(all_done)))
     damages = [(1, [0, 0, True, 0]), (5, -1), (5, "x"), (6, [70, b"x" * 20_000]), (6, None), (7, [[1]])]
     for position, value in damages:
-        peer.sharing.receive("1.0", msgpack.packb([*all_done[:position], value, *all_done[position + 1 :]]))
+        peer.sharing.receive(
+            "1.0", zlib.compress(msgpack.packb([*all_done[:position], value, *all_done[position + 1 :]]))
+        )
     for payload in (b"", b"\xc1", b"\x91" * 5000, msgpack.packb({}), b"\x81\x80\x00"):
         peer.sharing.receive("1.0", payload)
+        peer.sharing.receive("1.0", zlib.compress(payload))
     assert peer.sampler.share.first_open_sample == 0
-    peer.sharing.receive("1.0", msgpack.packb(all_done))
+    peer.sharing.receive("1.0", zlib.compress(msgpack.packb(all_done)))
     assert peer.sampler.share.first_open_sample == 70
 
 
