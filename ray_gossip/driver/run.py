@@ -28,6 +28,7 @@ from ray_gossip.driver.supervisor import Supervisor
 from ray_gossip.driver.takeover import LivePeer
 from ray_gossip.errors import SwarmError, UserError, to_masked_printable_line
 from ray_gossip.events.records import Notice, PeerFinished, Progress, Record, RoundReport, RoundSummary, Saved, Usage
+from ray_gossip.system.interrupts import delay_interrupt
 from ray_gossip.system.mirror import location
 from ray_gossip.system.storage import is_uri
 from ray_gossip.telemetry import Observer, RunLog, Summary, SwarmState, mean_metrics, restore_observer
@@ -396,7 +397,8 @@ class Run:
         self._metrics.update_gauges(self.state)
 
     def _log_record(self, record: Record) -> None:
-        self._log.write(record)
+        with delay_interrupt():  # the supervisor does not read a record twice
+            self._log.write(record)
         self._metrics.update_counters(record)
         for notice in self._coordinator.observe(record) if self._coordinator is not None else ():
             self._log.write(notice)

@@ -35,6 +35,7 @@ class GracefulStop:
     exit_timeout_s = 14.0
     signal = signal.SIGINT  # the latest stop signal
     signal_received_at = math.inf  # when it arrived, by the monotonic clock
+    delays_next_interrupt = False  # see `delay_interrupt`
 
     def __init__(self, *, always_handle: str | None = None) -> None:
         self._always_handle = always_handle
@@ -65,7 +66,23 @@ class GracefulStop:
         timer.start()
         self._exit_timers.append(timer)
         self.signal = signal.Signals(number)
+        if GracefulStop.delays_next_interrupt:
+            GracefulStop.delays_next_interrupt = False
+            return
         raise KeyboardInterrupt  # not a subclass, because Ray's C++ code would replace it with a plain one
+
+
+@contextlib.contextmanager
+def delay_interrupt() -> Iterator[None]:
+    """Makes `GracefulStop` raise a first interrupt after this block instead of in it."""
+    received_at = GracefulStop.signal_received_at
+    GracefulStop.delays_next_interrupt = True
+    try:
+        yield
+    finally:
+        GracefulStop.delays_next_interrupt = False
+    if GracefulStop.signal_received_at != received_at:
+        raise KeyboardInterrupt
 
 
 def reraise_swallowed_keyboard_interrupt() -> None:

@@ -1,6 +1,7 @@
 """Ctrl-C and SIGTERM while Ray starts, and when their KeyboardInterrupt is swallowed."""
 
 import contextlib
+import math
 import signal
 import subprocess
 import sys
@@ -11,7 +12,7 @@ import ray
 
 from ray_gossip.driver.cluster import local_ray, preserve_signal_handlers
 from ray_gossip.system import interrupts
-from ray_gossip.system.interrupts import GracefulStop, reraise_swallowed_keyboard_interrupt
+from ray_gossip.system.interrupts import GracefulStop, delay_interrupt, reraise_swallowed_keyboard_interrupt
 
 
 @pytest.fixture(autouse=True)
@@ -99,3 +100,11 @@ def test_script_survives_the_second_sigterm_of_timeout():
         with pytest.raises(SystemExit):
             signal.raise_signal(signal.SIGTERM)
         signal.raise_signal(signal.SIGTERM)
+
+
+def test_delayed_interrupt_comes_after_its_block(monkeypatch):
+    monkeypatch.setattr(GracefulStop, "signal_received_at", math.inf)  # restores it for other tests
+    done = []
+    with GracefulStop(), pytest.raises(KeyboardInterrupt), delay_interrupt():
+        done.append(signal.raise_signal(signal.SIGTERM))
+    assert done
