@@ -106,7 +106,7 @@ def test_no_peer_is_dropped_during_long_evaluation_or_driver_pause(ray: str, tmp
         run.send(signal.SIGCONT)
         assert run.finish().code == 0, run
     assert run.events("PeerLost") == []
-    assert len(run.events("Evaluation")) == 6
+    assert sorted(each["model"] for each in run.events("Evaluation")) == ["merged", *4 * ["peer"]]
 
 
 SHARED_WORK = ("train.loop=tests.job.hanging_loop:share_work", "swarm.num_peers=2")
