@@ -224,11 +224,12 @@ class Comparison:
         if name == DILOCO:
             task = replace(task, interval=setting["interval"], outer=(setting["outer_lr"], setting["momentum"]))
         is_timing = name in SYNCHRONOUS and condition in CONDITIONS
+        is_small_gpt = task.text and not task.lora and task.width == Task.width
         if is_timing:
             round_steps = CONDITIONS[condition].round_steps / (8 if name in POWER_SGD else 1)  # roughly
             num_rounds = math.ceil(TIMING_STEPS / (task.interval + round_steps))
             task = replace(task, steps=TIMING_MARKS * num_rounds * task.interval, marks=TIMING_MARKS)
-        elif task.text and not task.lora and seed == 0 and condition in ("slow", LOSS_ONLY):
+        elif is_small_gpt and seed == 0 and condition in ("slow", LOSS_ONLY):  # the runs of the plot
             task = replace(task, marks=CURVE_MARKS)
         if name in POWER_SGD:  # a timing run compresses from its first mark on; DDP's timing covers the steps before
             task = replace(

@@ -1,4 +1,4 @@
-"""Writes `docs/benchmarks/README.md` and its plot from the results of `compare.py` in that folder.
+"""Writes `docs/benchmarks/README.md` and the plots from the results of `compare.py` and `images.py` in that folder.
 
 Each file that `SECTIONS` names gets a section, and those in `recipes/` share a table.
 `tests/unit/project/test_benchmark_page.py` fails if the page is out of date.
@@ -20,13 +20,21 @@ from support.report import make_parser
 
 FOLDER = Path(__file__).parent.parent / "docs" / "benchmarks"
 PLOTTED = "language-model"
-HEAD = """# Comparison with DDP and DiLoCo
+HEAD = """# Comparison with DDP, PowerSGD and DiLoCo
 
 All methods train the same network on the same number of samples, each through its public interface
-(`benchmarks/support/methods/`). ray_gossip has its default settings, and DiLoCo is that of
-[torchft](https://github.com/pytorch/torchft). The peers share one machine, on which the kernel limits their links and
+(`benchmarks/support/methods/`). The peers share one machine, on which the kernel limits their links and
 counts their traffic. [Images](../images.md#cifar-10-beside-ddp) has CIFAR-10, and [Evidence](../evidence.md) has the
 other measurements. The JSON files beside this page have further figures of each run, such as the bits of its rounds.
+
+| method | meaning |
+| --- | --- |
+| ray_gossip | with its default settings |
+| plain mean | ray_gossip without `gossip.rescale` and `gossip.average_second_moments` |
+| DDP | DistributedDataParallel with gloo |
+| DDP-bf16 | DDP with torch's `bf16_compress_hook`, which halves the bytes |
+| PowerSGD-RANK | DDP with torch's `powerSGD_hook` of that rank, which starts after a tenth of the steps |
+| DiLoCo | that of [torchft](https://github.com/pytorch/torchft) |
 
 | condition | meaning |
 | --- | --- |
@@ -46,7 +54,10 @@ other measurements. The JSON files beside this page have further figures of each
 DDP and DiLoCo wait for every round, so their loss does not depend on the link. It was measured once, without a limit.
 They appear among the results once a shorter run has timed them on a link. Seconds and MB are extrapolated from it.
 Comparisons with DDP at other numbers of samples follow from its runs with 100, 75 and 50 % of the steps, linearly in
-their logarithm. The method *plain mean* is ray_gossip without `gossip.rescale` and `gossip.average_second_moments`."""
+their logarithm. So *s to DDP's loss* is an estimate: if DDP reaches a method's loss with 80 % of the samples, that
+method's seconds are divided by 0.8. The machine's speed varies by a fifth, so smaller differences mean little.
+
+The hooks have DDP's best learning rate. All methods compress on the CPU here, which would be much faster on a GPU."""
 SECTIONS = {  # by the name of the JSON file: title, description, and the options that name the data
     PLOTTED: (
         "Language model",
@@ -86,7 +97,9 @@ def page(folder: Path) -> str:
 def write(folder: Path) -> None:
     (folder / "README.md").write_text(page(folder))
     if results := _read_results(folder).get(PLOTTED):
-        plots.draw(results, folder / f"{PLOTTED}.svg")
+        plots.draw_losses(results, folder / f"{PLOTTED}.svg")
+    if (path := folder / "cifar10.json").exists():
+        plots.draw_accuracies(json.loads(path.read_text()), path.with_suffix(".svg"))
 
 
 def _read_results(folder: Path) -> dict[str, Results]:

@@ -74,22 +74,24 @@ def best_runs(results: Results, method: str, condition: str) -> list[Row]:
     runs = [row for row in own if row["condition"] == condition]
     if method not in SYNCHRONOUS or not runs:
         return runs
-    step_s = runs[0]["step_s"]
-    step_megabytes = runs[0]["step_megabytes"]
     steps = results["settings"]["steps"]
-    if method in POWER_SGD:
-        if not (plain := best_runs(results, DDP, condition)):
+    timed = timed_start = runs[0]
+    if method in POWER_SGD:  # it starts as plain DDP
+        if not (plain := [row for row in results["rows"] if (row["method"], row["condition"]) == (DDP, condition)]):
             return []
-        step_s += POWER_SGD_START * (plain[0]["seconds"] / steps - step_s)
-        if step_megabytes is not None:
-            step_megabytes += POWER_SGD_START * (plain[0]["megabytes"] / steps - step_megabytes)
+        timed_start = plain[-1]
+
+    def total(key: str, num_steps: int) -> float | None:
+        num_first = min(num_steps, POWER_SGD_START * steps)
+        return None if timed[key] is None else num_first * timed_start[key] + (num_steps - num_first) * timed[key]
+
     timing = {
-        "timed_steps": runs[0]["timed_steps"],
-        "seconds": steps * step_s,
-        "megabytes": None if step_megabytes is None else steps * step_megabytes,
+        "timed_steps": timed["timed_steps"],
+        "seconds": total("step_s", steps),
+        "megabytes": total("step_megabytes", steps),
     }
     return [
-        row | timing | {"curve": [point | {"seconds": point["step"] * step_s} for point in row["curve"]]}
+        row | timing | {"curve": [point | {"seconds": total("step_s", point["step"])} for point in row["curve"]]}
         for row in own
         if row["condition"] == LOSS_ONLY
     ]
@@ -141,6 +143,16 @@ def _against_ddp(results: Results, run: Row) -> tuple[float | None, float | None
     )
 
 
+def _seconds_to_ddp_loss(results: Results, method: str, condition: str) -> list[float]:
+    return [each for run in best_runs(results, method, condition) if (each := _against_ddp(results, run)[2])]
+
+
+def fastest_method(results: Results, methods: Iterable[str], condition: str) -> str | None:
+    """Returns the method that reaches DDP's loss first, or None if none has been timed."""
+    seconds = {method: found for method in methods if (found := _seconds_to_ddp_loss(results, method, condition))}
+    return min(seconds, key=lambda method: statistics.fmean(seconds[method]), default=None)
+
+
 def results_table(results: Results) -> Table:
     """Returns a line for each condition and method, with means over the seeds. Empty columns are left out."""
     header = ["condition", "Mbit/s", "method", "seeds", "loss", "accuracy", "norm", "seconds", "MB", "samples"]
@@ -174,14 +186,11 @@ def rivals_table(results: Results) -> Table:
     """Returns the seconds to DDP's loss and a run's traffic. PowerSGD has the rank that is fastest on each link."""
 
     def cell(methods: Iterable[str], condition: str) -> str:
-        found = []
-        for method in methods:
-            runs = best_runs(results, method, condition)
-            if seconds := [each for run in runs if (each := _against_ddp(results, run)[2])]:
-                rank = f", rank {POWER_SGD[method]}" if method in POWER_SGD else ""
-                text = f"{_format_mean(seconds)} s, {_format_mean(run['megabytes'] for run in runs)} MB{rank}"
-                found.append((statistics.fmean(seconds), text))
-        return min(found)[1] if found else "-"
+        if (method := fastest_method(results, methods, condition)) is None:
+            return "-"
+        seconds = _format_mean(_seconds_to_ddp_loss(results, method, condition))
+        megabytes = _format_mean(run["megabytes"] for run in best_runs(results, method, condition))
+        return f"{seconds} s, {megabytes} MB" + (f", rank {POWER_SGD[method]}" if method in POWER_SGD else "")
 
     columns = {OURS: [OURS], DDP: [DDP], BF16: [BF16], "PowerSGD": [*POWER_SGD]}
     lines = [[condition, *(cell(each, condition) for each in columns.values())] for condition in CONDITIONS]
