@@ -237,7 +237,7 @@ def agree_on_plan(group: Group, num_stripes: int) -> tuple[RoundPlan, bool]:
     which the mean makes, if any.
     """
     plans = [group.plans[member] for member in sorted(group.plans)]
-    kinds, bits, ids, firsts, counts, budgets, _, allow, listen, _, moments, *_ = zip(*plans, strict=True)
+    kinds, bits, ids, firsts, counts, budgets, steps_s, allow, listen, _, moments, *_ = zip(*plans, strict=True)
     smallest = plans[counts.index(min(counts))]
     fits = len(plans) == len(group.members) and len({*kinds}) == len({*ids}) == 1 and not all(listen)
     fits &= kinds[0] == "lasting" or not any(listen)
@@ -256,6 +256,7 @@ def agree_on_plan(group: Group, num_stripes: int) -> tuple[RoundPlan, bool]:
         first_stripe=smallest.first_stripe,
         num_stripes=smallest.num_stripes,
         bit_budget=min(budgets),
+        step_s=max(steps_s),
         allows_listeners=all(allow),
         second_moments=moments[0] if len({*moments}) == 1 else (0, 0),
         decay_factors=update.decay_factors,

@@ -311,6 +311,7 @@ class Pacer:
                 machine_s=cpu_s * peers_per_core if self._is_cpu else 0.0,
                 slowest_work_s=min_work_s(view.min_interval_s),
                 bit_s=result.allreduce_s / num_bits if result.allreduce_s > turns_s else 0.0,
+                slowest_step_s=result.plan.step_s,
             )
             self._voter.record_round(cost, choices)
         if (vote := self._voter.pace if self._is_auto else Pace(4, can_rescale)) != self._vote:

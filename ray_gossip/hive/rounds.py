@@ -386,7 +386,8 @@ class RoundRunner:
         """Takes part in a round without an update. It ignores a failure, which the trainer's next round handles."""
         assert call.plan is not None
         wait_s = max(MIN_WAIT_S, QUANTIZED_WAIT_STEPS * call.plan.step_s)
-        round = Round(number=call.stage.round, wait_s=wait_s, plan=call.plan._replace(is_listening=True))
+        plan = call.plan._replace(is_listening=True, step_s=self._signals.running_step_s)
+        round = Round(number=call.stage.round, wait_s=wait_s, plan=plan)
         sent_before, answer = self._bytes_sent, self.listener.free_memory
         self._signals.last_listened_round = round.number
         with self._lock:

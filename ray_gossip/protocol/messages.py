@@ -99,7 +99,7 @@ class RoundPlan(NamedTuple):
     first_stripe: Annotated[int, Field(ge=0, lt=MAX_FRAGMENTS)]  # of its fragment; 0 if that is everything
     num_stripes: Annotated[int, Field(ge=1, le=MAX_FRAGMENTS)]
     bit_budget: Annotated[float, Field(ge=0, le=32)]  # for each parameter, that it wants for the group's next round
-    step_s: Annotated[float, Field(ge=0, allow_inf_nan=False)] = 0.0  # the duration of the sender's usual step
+    step_s: Annotated[float, Field(ge=0, allow_inf_nan=False)] = 0.0  # the sender's usual step, or a group's longest
     allows_listeners: bool = False  # members with much longer steps should listen; see `hive/listening.py`
     is_listening: bool = False  # it sends nothing
     is_sampled: bool = True  # its message holds the norm and a sketch of its parameters

@@ -57,6 +57,15 @@ def test_swarm_does_not_try_waiting_if_member_cannot_afford_round_at_every_step(
     assert set(votes(0.01, slowest_work_s=slowest_work_s)[1:]) == {bits}
 
 
+@pytest.mark.parametrize(("slowest_step_s", "is_waiting"), [(STEP_S, False), (10 * STEP_S, True)])
+def test_steps_keep_waiting_if_a_slow_member_would_make_means_very_late(slowest_step_s, is_waiting):
+    voter = PaceVoter()
+    for _ in range(16):
+        cost = RoundCost(Pace(4), 0.25 * STEP_S, STEP_S, 0.0, WORK_S, 0.0, 0.0, 0.0, slowest_step_s)
+        voter.record_round(cost, PaceChoices(4, 1, False, False))
+    assert bool(voter.pace.bits) == is_waiting
+
+
 def test_faster_link_never_makes_steps_wait_for_fewer_bits():
     for num_peers, is_rescaled in itertools.product([2, 4, 16, 1000], [True, False]):
         options = {"step_s": 1.0, "work_s": 0.05, "interval": 1}
