@@ -52,17 +52,19 @@ other measurements. The JSON files beside this page have further figures of each
 | s to DDP's loss | the seconds that the method needs for DDP's final loss |
 
 DDP and DiLoCo wait for every round, so their loss does not depend on the link. It was measured once, without a limit.
-They appear among the results once a shorter run has timed them on a link. Seconds and MB are extrapolated from it.
-Comparisons with DDP at other numbers of samples follow from its runs with 100, 75 and 50 % of the steps, linearly in
-their logarithm. So *s to DDP's loss* is an estimate: if DDP reaches a method's loss with 80 % of the samples, that
-method's seconds are divided by 0.8. The machine's speed varies by a fifth, so smaller differences mean little.
+Seconds and MB are extrapolated from a shorter run on each link. Links without such a run have no row.
 
-The hooks have DDP's best learning rate. All methods compress on the CPU here, which would be much faster on a GPU."""
+DDP's loss at other numbers of samples is estimated from runs with 100, 75 and 50 % of the steps, linearly in the
+logarithm of the steps. So *s to DDP's loss* is an estimate: if DDP reaches a method's loss with 80 % of the samples,
+that method's seconds are divided by 0.8. The machine's speed varies by a fifth, so smaller differences mean little.
+
+DDP-bf16 and PowerSGD use the learning rate that was best for DDP. Three ranks were tried for each model.
+All methods compress on the CPU here, which would be much faster on a GPU."""
 SECTIONS = {  # by the name of the JSON file: title, description, and the options that name the data
     PLOTTED: (
         "Language model",
         "The built-in GPT learns 1.1 MB of Shakespeare's plays with AdamW. A sample has 32 characters.\n"
-        "The first seed chooses the rate, which is unlucky for DiLoCo: with 0.003, its mean of three seeds is 2.077.",
+        "Learning rates were chosen on the first seed. With 0.003, DiLoCo has a lower mean loss over the seeds: 2.077.",
         "--text FILE",
     ),
     "larger-model": (
@@ -140,7 +142,7 @@ def _section(name: str, results: Results) -> Iterator[str]:
     if name == PLOTTED:
         yield f"![Validation loss over time on the slow link]({PLOTTED}.svg)"
     if (rivals := rivals_table(results)).rows:
-        yield "These are the seconds to DDP's loss, and the traffic of a run. PowerSGD has its fastest rank:"
+        yield "These are the seconds to DDP's loss, and the traffic of a run. PowerSGD uses its fastest rank:"
         yield _markdown(rivals)
     yield _markdown(results_table(results).select(COLUMNS))
     yield "These settings were tried. Each method has the one with its lowest loss:"
