@@ -129,6 +129,14 @@ def main() -> int:
     parser.add_argument("--out", type=Path, default=Path("compare.json"))
     parser.add_argument("--forget", nargs="+", choices=METHODS, default=[], help="drop these methods' runs from OUT")
     options = parser.parse_args()
+    if min(options.seeds, options.steps, *options.lr or ()) <= 0 or options.step_s < 0:
+        parser.error("--seeds, --steps and --lr must be positive, and --step_s must not be negative")
+    if options.batch_size * Condition().peers < max(CONDITIONS[each].peers for each in options.conditions):
+        parser.error("a peer would get no sample: raise --batch_size")
+    if options.text and options.data:
+        parser.error("pass either --text or --data")
+    if not options.text and (options.width, options.layers) != (Task.width, Task.layers):
+        parser.error("--width and --layers describe the GPT: pass --text")
     torch.set_num_threads(1)  # the idle threads of an evaluation would spin during the next run
     signal.signal(signal.SIGTERM, lambda *_: sys.exit(128 + signal.SIGTERM))  # to remove the namespaces
     try:
@@ -313,9 +321,12 @@ def _load(options: argparse.Namespace, num_parameters: int) -> Results:
         "rows": [],
     }
     options.out.parent.mkdir(parents=True, exist_ok=True)
-    if options.out.exists():
-        results = json.loads(options.out.read_text())
-    if results["settings"] != settings:
+    try:
+        results = json.loads(options.out.read_text()) if options.out.exists() else results
+        has_other_settings = results["settings"] != settings
+    except (OSError, ValueError, KeyError, TypeError) as error:
+        raise UserError(f"{options.out} holds no results of this program ({error!r}): pass another --out") from None
+    if has_other_settings:
         raise UserError(f"{options.out} has other settings, {results['settings']}: pass another --out")
     results["rows"] = [row for row in results["rows"] if row["method"] not in options.forget]
     paths = [*sys.path, *([str(options.extras)] if options.extras else [])]
