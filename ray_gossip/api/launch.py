@@ -33,7 +33,7 @@ from ray_gossip.system.mirror import location
 from ray_gossip.system.storage import escape_uri, is_uri
 from ray_gossip.telemetry import Summary, read_run_config, replay_run
 from ray_gossip.telemetry.console import ProgressView, open_progress_view
-from ray_gossip.telemetry.lease_file import LEASE_FILE, read_lease_file
+from ray_gossip.telemetry.lease_file import LEASE_FILE, LeaseFile, moved_from, read_lease_file
 from ray_gossip.telemetry.status_text import print_summary
 from ray_gossip.text import format_count
 from ray_gossip.tuning.sweep import REPORT_FILES, SWEEP_FILE, Sweep
@@ -97,6 +97,7 @@ def train(
     check_no_masked_secrets(config)
     check_best_by_metric_is_measured(config)
     raise_first_fatal_finding(preflight.check_run_dir(run_dir, resume=resume, terms=terms))
+    check_not_moved(run_dir)
     lease_file = read_lease_file(run_dir) if (run_dir / "events.jsonl").exists() else None
     if lease_file is not None and address is None and replay_run(run_dir).grace_left_s:
         raise ConfigError(
@@ -146,11 +147,25 @@ def train(
                 print_summary(run.summary, run_dir, stream=stream)
 
 
-def stop_live_peers(run_dir: Path, *, address: str, stream: TextIO) -> None:
+def check_not_moved(run_dir: Path) -> None:
+    """Raises ConfigError if peers may still train under this folder's earlier path, where nobody would find them."""
+    if (earlier := moved_from(run_dir)) and (run_dir / "events.jsonl").exists():
+        run = replay_run(run_dir)
+        if run.summary is None and run.silent_s < run.config.swarm.driver_grace_s:
+            raise ConfigError(
+                f"{run_dir} was moved from {earlier}, and its peers may still train: move it back to reach them; if "
+                f"they have ended, remove {run_dir / LEASE_FILE}"
+            )
+
+
+def stop_live_peers(run_dir: Path, lease: LeaseFile, *, stream: TextIO) -> None:
     """Stops the peers that train without a driver, with a checkpoint. Raises UserError if the driver is alive."""
     from ray_gossip.driver.cluster import connect_or_start_ray
+    from ray_gossip.driver.lease import find_actors
 
-    with open_progress_view(stream, elapsed_s=0.0) as view, connect_or_start_ray(address), ExitStack() as stack:
+    with open_progress_view(stream, elapsed_s=0.0) as view, connect_or_start_ray(lease.address), ExitStack() as stack:
+        if not find_actors(f"{lease.run_id}/peer-"):
+            stream.write("the run has no live peers, so no new checkpoint is saved\n")
         _take_over_or_stop(read_run_config(run_dir), run_dir, stack, view, why_stop="ray-gossip stop was run")
     (run_dir / LEASE_FILE).unlink(missing_ok=True)
 

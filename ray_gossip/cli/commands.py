@@ -368,13 +368,16 @@ def handle_stop(options: Namespace, _: GracefulStop) -> int:
         return _run_on_cluster(["stop", place], options)
     stream = failsafe_stream(sys.stdout)
     with status.open_run(place) as (found, _refresh):
+        launch.check_not_moved(found)
         lease = read_lease_file(found)
+    if not is_uri(place) and found != Path(place):  # the latest run below it may not be the one without a driver
+        raise ConfigError(f"{place} is not the folder of one run: name the run to stop, such as {found}")
     if lease is not None:
         set_default_env_vars(RAY)
         with _writable_run_dir(Namespace(run_dir=place if is_uri(place) else str(found), resume=True)) as run_dir:
-            launch.stop_live_peers(run_dir or found, address=lease.address, stream=stream)
-    hint = " now" if lease else "; a run that has a driver stops with Ctrl-C, kill or ray job stop"
-    print(to_masked_printable_line(f"no peer of {place} trains without a driver{hint}"), file=stream)
+            launch.stop_live_peers(run_dir or found, lease, stream=stream)
+    hint = "without a driver; a run that has a driver stops with Ctrl-C, kill or ray job stop"
+    print(to_masked_printable_line(f"no peer of {place} trains {'any more' if lease else hint}"), file=stream)
     return 0
 
 

@@ -11,6 +11,7 @@ from argparse import Namespace
 from collections.abc import Callable
 
 from ray_gossip.cli.commands import handle_stop
+from ray_gossip.system.linux import request_signal_on_parent_death
 from ray_gossip.system.screen import failsafe_stream
 
 _STOP_SIGNALS = (signal.SIGINT, signal.SIGTERM)  # those that Ray can send
@@ -46,6 +47,7 @@ def _run_driver(run_command: Callable[[Namespace], int], options: Namespace) -> 
     read_end, write_end = os.pipe2(os.O_NONBLOCK | os.O_CLOEXEC)
 
     def drive() -> None:
+        request_signal_on_parent_death(signal.SIGTERM)  # the job has then failed, and Ray can no longer stop it
         signal.set_wakeup_fd(write_end)  # Python writes the number of each signal there
         signal.signal(signal.SIGINT, signal.default_int_handler)  # a job may inherit that it is ignored
         signal.pthread_sigmask(signal.SIG_UNBLOCK, _STOP_SIGNALS)

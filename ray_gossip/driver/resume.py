@@ -57,7 +57,7 @@ class OptionNames:
         if self == COMMAND_LINE and is_ray_job():
             return f"run {shell_command(['ray-gossip', 'submit', self.run_dir, location(run_dir), self.resume])}"
         if self == COMMAND_LINE:
-            return f"give the same command with {shell_command([self.run_dir, location(run_dir), self.resume])}"
+            return f"repeat the training command with {shell_command([self.run_dir, location(run_dir), self.resume])}"
         return f"give GossipTrainer {self.run_dir}={str(run_dir)!r} and {self.resume}"
 
 

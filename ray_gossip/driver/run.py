@@ -126,7 +126,8 @@ class Run:
             if self._lease is None:
                 (self.run_dir / LEASE_FILE).unlink(missing_ok=True)
             else:
-                lease = LeaseFile(lease_name(self.run_dir), self._run_id, ray.get_runtime_context().gcs_address)
+                folder = "" if is_uri(location(self.run_dir)) else str(self.run_dir.resolve())
+                lease = LeaseFile(lease_name(self.run_dir), self._run_id, ray.get_runtime_context().gcs_address, folder)
                 self._log.save_file(LEASE_FILE, json.dumps(lease._asdict()).encode())
             if self._coordinator is not None:
                 stack.callback(self._coordinator.remove_files_saved_after_close)

@@ -18,6 +18,7 @@ class LeaseFile(NamedTuple):
     name: str  # from `lease_name`
     run_id: str
     address: str  # of the Ray cluster
+    folder: str = ""  # where the run was when this was written; empty for a URI
 
 
 def lease_name(run_dir: Path) -> str:
@@ -29,8 +30,18 @@ def lease_name(run_dir: Path) -> str:
 
 def read_lease_file(run_dir: Path) -> LeaseFile | None:
     """Returns None if the folder has no such file, or that of another folder."""
+    found = _read(run_dir)
+    return found if found is not None and found.name == lease_name(run_dir) else None
+
+
+def moved_from(run_dir: Path) -> str:
+    """Returns the path by which the cluster knows this run if nothing is there any more, and otherwise ""."""
+    found = _read(run_dir)
+    return "" if found is None or os.path.lexists(found.folder) else found.folder
+
+
+def _read(run_dir: Path) -> LeaseFile | None:
     try:
-        found = LeaseFile(**json.loads((run_dir / LEASE_FILE).read_bytes()))
+        return LeaseFile(**json.loads((run_dir / LEASE_FILE).read_bytes()))
     except (OSError, ValueError, TypeError):
         return None
-    return found if found.name == lease_name(run_dir) else None

@@ -280,6 +280,11 @@ class TestOnThreeNodes:
                 run.send(signal.SIGKILL)
                 assert cause in run.finish().stderr
             assert notices(run_dir).count("is saved") == count
+        moved = run_dir.rename(tmp_path / "moved")
+        for words in (["stop", moved], ["train", "--resume", "--run-dir", moved]):
+            assert f"was moved from {run_dir}" in command(*words).stderr
+        moved.rename(run_dir)
+        assert f"such as {run_dir}" in command("stop", tmp_path).stderr
         stopped = command("stop", run_dir)
         assert stopped.returncode == 0, stopped
         assert "is saved" in stopped.stdout

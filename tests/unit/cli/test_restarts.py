@@ -34,6 +34,7 @@ sys.exit(run_with_restarts(run, Namespace(command="train", run_dir="/run", resum
         ("1 / 0", 1, "start"),
         ("signal.raise_signal(15); die()", 137, "start signal stop"),
         ("os.kill(os.getppid(), 15); signal.pause()", 0, "start signal"),
+        ("os.kill(os.getppid(), 9); time.sleep(2)", -9, "start signal"),
         ("os.killpg(0, 15); time.sleep(1)", 0, "start signal"),
     ],
 )
