@@ -68,7 +68,8 @@ class PeerDescription(NamedTuple):
 
 
 # A call in the group "control" may wait for the final round. Only a stuck process delays the group "heartbeat".
-@ray.remote(concurrency_groups={"control": 2, "heartbeat": 1, "reports": 3}, max_restarts=0, max_task_retries=0)
+# Ray repeats a call whose connection was reset, until the actor is dead or the driver gives up after `swarm.silent_s`.
+@ray.remote(concurrency_groups={"control": 2, "heartbeat": 1, "reports": 3}, max_restarts=0, max_task_retries=-1)
 class PeerActor:
     """Hosts one peer. Ray runs `__init__` on the main thread, which `engine=hivemind` needs in order to fork.
 
@@ -148,7 +149,7 @@ class PeerActor:
     def ping(self) -> None:
         """Does nothing. The answer shows that this process runs."""
 
-    @ray.method(concurrency_group="heartbeat")
+    @ray.method(concurrency_group="heartbeat", max_task_retries=0)
     def inject_fault(self, kind: str, for_s: float) -> None:
         apply_fault(kind, for_s=for_s)
 
@@ -201,7 +202,7 @@ class PeerActor:
     def finish_model(self, *, evaluates: bool) -> FinishedModel:
         return self._worker.finish_model(evaluates=evaluates)
 
-    @ray.method(concurrency_group="control")
+    @ray.method(concurrency_group="control", max_task_retries=0)  # a repeated call would skip a piece
     def next_model_chunk(self, *, is_first: bool) -> bytes:
         """Returns the next piece of the serialized model, or b"" after the last."""
         if is_first:

@@ -90,8 +90,7 @@ def test_partitioned_swarm_keeps_averaging_and_converges_after_reconnecting(mach
     for half in (here, there):
         assert len(half) == 1 or sum(group <= half for group in apart) >= 6, "each member reports its group's round"
     wait_for(lambda: machines.distances(ended)[-1] <= usual, within_s=AGAIN_S, what=f"{usual} after {apart}")
-    lost = machines.run.events("PeerLost")
-    assert all(each["is_replaced"] for each in lost), "Ray may take one for lost whose connection was reset"
+    assert not machines.run.events("PeerLost"), "a connection that was reset is no death"
 
 
 def test_peers_of_dead_machine_are_replaced_on_another_machine(machines: Machines) -> None:
