@@ -47,7 +47,7 @@ def test_saved_config_trains_on_folder_and_names_guessed_encoding(ray: str, fold
     assert train(folder, ray, "data.args.path=texts", "train.local_steps=2").returncode == 0
     done = finish_in(folder, [*COMMAND, "train", "runs/gpt/config.yaml"], environment={"RAY_ADDRESS": ray})
     assert done.returncode == 0, done
-    assert done.stdout.count("reading texts/a.txt as cp1252, which is a guess") == 1
+    assert done.stdout.count(f"reading {folder}/texts/a.txt as cp1252, which is a guess") == 1
 
 
 def test_submit_uploads_gpt_and_text(folder: Path) -> None:
