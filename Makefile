@@ -32,7 +32,7 @@ demo: setup ## train a swarm of four peers on this machine, then say where to lo
 
 test: lint unit swarm job ## what every change must pass: lint, types, and each feature once; about 10 minutes on two cores
 
-test-slow: ## the tests that take long: kills, stalls, several nodes, every documented command; about 75 minutes on two cores
+test-slow: ## the tests that take long: kills, stalls, several nodes, every documented command; about 100 minutes on two cores
 	$(MAKE) --keep-going unit job swarm WHICH=slow
 
 lint: setup ## ruff, mypy, and the links of the docs
