@@ -16,7 +16,18 @@ from ray_gossip.training.optimizer import lr_schedule
 from ray_gossip.training.trainer import Trainer
 
 CPU = torch.device("cpu")
-DIGITS = data.load(DataConfig())
+
+
+def _load_digits():
+    """Uses one thread. The process that forks peers imports this, and a fork hangs once OpenMP has started threads."""
+    num_threads = torch.get_num_threads()
+    torch.set_num_threads(1)
+    digits = data.load(DataConfig())
+    torch.set_num_threads(num_threads)
+    return digits
+
+
+DIGITS = _load_digits()
 EVERYTHING = torch.arange(DIGITS.num_train)
 
 
