@@ -376,8 +376,10 @@ def handle_stop(options: Namespace, _: GracefulStop) -> int:
         set_default_env_vars(RAY)
         with _writable_run_dir(Namespace(run_dir=place if is_uri(place) else str(found), resume=True)) as run_dir:
             launch.stop_live_peers(run_dir or found, lease, stream=stream)
-    hint = "without a driver; a run that has a driver stops with Ctrl-C, kill or ray job stop"
-    print(to_masked_printable_line(f"no peer of {place} trains {'any more' if lease else hint}"), file=stream)
+        text = f"no peer of {place} trains any more"
+    else:
+        text = f"no peer of {place} trains without a driver; to stop a driver, use Ctrl-C, kill or ray job stop"
+    print(to_masked_printable_line(text), file=stream)
     return 0
 
 

@@ -35,7 +35,7 @@ def read_lease_file(run_dir: Path) -> LeaseFile | None:
 
 
 def moved_from(run_dir: Path) -> str:
-    """Returns the path by which the cluster knows this run if nothing is there any more, and otherwise ""."""
+    """Returns the earlier path of a folder that was moved, and otherwise an empty string."""
     found = _read(run_dir)
     return "" if found is None or os.path.lexists(found.folder) else found.folder
 
