@@ -372,7 +372,7 @@ class OutlierDetector(Detector):
 
 
 class DriftDetector(Detector):
-    """The consensus distance grows for twenty rounds, to a new maximum."""
+    """The consensus distance grows for twenty rounds, to a new maximum, although the learning rate does not rise."""
 
     kind = "distance"
     START_UP, BLOCK, NUM_BLOCKS = 10, 5, 4  # rounds that are skipped; rounds per block; blocks that must rise
@@ -383,8 +383,17 @@ class DriftDetector(Detector):
         self._num_earlier = 0  # of the rounds before those
         self._highest = 0.0  # of the rounds before those
         self._last_round = -math.inf
+        self._lrs: dict[int, float] = {}  # by peer
+        self._num_since_lr_rose = math.inf  # distances
+
+    def forget_peer(self, peer_index: int) -> None:
+        self._lrs.pop(peer_index, None)
 
     def observe(self, record: Record) -> None:
+        if isinstance(record, Progress) and record.lr is not None:
+            if record.lr > self._lrs.get(record.peer_index, math.inf):  # the distance grows with it, as in a warm-up
+                self._num_since_lr_rose = 0
+            self._lrs[record.peer_index] = record.lr
         if not isinstance(record, SwarmRound) or record.num_peers < 2:
             return
         # The distance rises until each fragment has been averaged, so all of them together count as one round.
@@ -397,11 +406,13 @@ class DriftDetector(Detector):
             self._num_earlier += 1
             self._highest = max(self._highest, self._distances.popleft())
         self._distances.append(record.consensus_distance_before)
+        self._num_since_lr_rose += 1
         if self._num_earlier < self.START_UP:
             return
         values, known = [*self._distances], self.warning
         blocks = [math.fsum(values[i : i + self.BLOCK]) / self.BLOCK for i in range(0, len(values), self.BLOCK)]
         is_growing = all(a < b for a, b in pairwise(blocks)) and blocks[-1] > max(2 * blocks[0], self._highest)
+        is_growing &= self._num_since_lr_rose >= len(values)
         if is_growing and (known is None or known.is_over):
             rise = f"from {blocks[0]:.3g} to {blocks[-1]:.3g} in {len(values) * stride} rounds"
             text = f"the peers drift apart: the consensus distance rose {rise}; {self._suggest_fix()}"

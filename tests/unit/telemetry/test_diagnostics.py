@@ -280,9 +280,11 @@ def test_long_wait_for_slow_peer_suggests_train_epochs_once():
     assert swarm.active() == []
 
 
-def swarm_with_distances(distances, **gossip):
+def swarm_with_distances(distances, lrs=(), **gossip):
     swarm = Watched(**gossip)
     for number, distance in enumerate(distances):
+        if lrs:
+            swarm.see([replace(progress(0, H * number), lr=lrs[number])])
         when = {"wall_time": 1000.0 + number, "round": number, "local_step": H * number}
         spread = {"consensus_distance_before": distance, "consensus_distance": distance / 2, "contraction": 0.25}
         swarm.see([SwarmRound(peer_index=-1, num_peers=4, **when, **spread)])
@@ -310,6 +312,13 @@ def test_consensus_distance_warning_appears_on_growth_and_clears_on_decline():
 )
 def test_consensus_distance_of_healthy_run_does_not_warn(distances):
     assert swarm_with_distances(distances).warnings == []
+
+
+@pytest.mark.parametrize(("growth_after_warmup", "active"), [(1.0, []), (1.05, ["distance"])])
+def test_consensus_distance_may_grow_with_the_learning_rate(growth_after_warmup, active):
+    lrs = [min(1.0, number / 50) for number in range(80)]
+    swarm = swarm_with_distances([lr * growth_after_warmup ** max(0, n - 50) for n, lr in enumerate(lrs)], lrs)
+    assert (len(swarm.warnings), swarm.active()) == (len(active), active)
 
 
 GROUP = (0, 1, 2, 3)
