@@ -23,7 +23,7 @@ READY := .venv/.ready
 .PHONY: help setup demo test test-slow lint format unit swarm job versions oldest newest audit bench docs constraints clean
 
 help: ## list these commands
-	@awk -F ':.*## ' '/^[a-z]+:.*## / { printf "make %-11s %s\n", $$1, $$2 }' $(MAKEFILE_LIST)
+	@awk -F ':.*## ' '/^[a-z-]+:.*## / { printf "make %-11s %s\n", $$1, $$2 }' $(MAKEFILE_LIST)
 
 setup: $(READY) ## install everything into .venv, once and after a change of pyproject.toml or constraints.txt
 
