@@ -212,6 +212,8 @@ class RoundRunner:
             raise RoundAborted("alone", Cause(Code.NEW_REFERENCE))
         result.group = tuple(sorted(self._peer_indices(group.members).values()))
         result.causes += rounds.absent
+        if rounds.needs_packets:  # groupmates may have closed their connections, while this peer was suspended
+            self._poller.poll(0)
         self._signals.is_in_allreduce = True
         slices = self._slicer.split(sent, group, agreed, round=round.number)
         header = Header(group.id, round.weight_of(weight))
