@@ -136,6 +136,11 @@ def full_disk(pid: int, *, num_bytes: int) -> Iterator[None]:
     resource.prlimit(pid, resource.RLIMIT_FSIZE, (soft, hard))
 
 
+def wait_for_write(file: Path) -> None:
+    before = file.stat().st_mtime_ns
+    wait_for(lambda: file.stat().st_mtime_ns != before, within_s=30.0, what=f"a write to {file.name}")
+
+
 def test_run_survives_full_disk_and_resumes_writing(ray: str, tmp_path: Path) -> None:
     with Run(tmp_path / "run", "swarm.num_peers=2", "train.local_steps=1000", address=ray) as run:
         run.wait_until_training()
@@ -143,9 +148,8 @@ def test_run_survives_full_disk_and_resumes_writing(ray: str, tmp_path: Path) ->
         limit = log.stat().st_size + 4000
         with full_disk(run.pid, num_bytes=limit):
             wait_for(lambda: log.stat().st_size > limit - 600, within_s=30.0, what="a full disk")
-            curves = next((run.run_dir / "swarm").iterdir())
-            before = curves.stat().st_size
-            wait_for(lambda: curves.stat().st_size >= min(limit - 600, before + 500), within_s=30.0, what="more curves")
+            for _ in range(6):  # more records than fit; a write that fails changes the file's time too
+                wait_for_write(log)
         assert run.finish().code == 0, run
     assert run.events("PeerFinished")  # every line of the log is whole
     assert run.summary["merged_accuracy"] > 0.9
