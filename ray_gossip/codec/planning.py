@@ -51,6 +51,7 @@ class RoundConditions(NamedTuple):
     has_second_moments: bool = False
     step_s: float = 0.0  # this peer's usual step, by which groupmates know whether they are slow
     is_sampled: bool = True  # the round will be reported in full, so it needs sketches
+    is_every_step: bool = False  # `gossip.steps=auto` begins a round after every step, also if no step waits for it
 
 
 class GroupHistory(NamedTuple):
@@ -116,10 +117,11 @@ def plan_round(
     if reference is not None and reference.num_missing:
         first, count = reference.next_stripe, min(count, reference.num_missing)
 
-    # If each step waits for the mean of the whole swarm, all peers take the same steps from the same parameters.
-    is_in_step = is_ready and count == num_stripes and pace.bits > 0 and (spans_grid or num_axes == 1)
+    is_swarm_mean = is_ready and count == num_stripes and (spans_grid or num_axes == 1)
     may_listen = kind == "lasting" and gossip.overlap and not gossip.exact_every and gossip.alpha == 1
-    update = conditions.update if is_in_step and conditions.update else OptimizerUpdate()
+    may_listen &= pace.bits > 0 or conditions.is_every_step  # a listener's own rounds would shorten a longer interval
+    # If each step waits for the mean of the whole swarm, all peers take the same steps from the same parameters.
+    update = conditions.update if is_swarm_mean and pace.bits and conditions.update else OptimizerUpdate()
     wants_moments = pace.bits > 0 if gossip.average_second_moments is None else gossip.average_second_moments
     moments = 0, 0
     if conditions.has_second_moments and wants_moments and is_quantized:
@@ -133,7 +135,7 @@ def plan_round(
         num_stripes=count,
         bit_budget=wanted,
         step_s=conditions.step_s,
-        allows_listeners=is_in_step and may_listen,
+        allows_listeners=is_swarm_mean and may_listen,
         is_sampled=conditions.is_sampled,
         second_moments=moments,
         decay_factors=update.decay_factors,

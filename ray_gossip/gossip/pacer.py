@@ -137,6 +137,7 @@ class Pacer:
             has_second_moments=steps.has_second_moments(parameters),
             step_s=timer.usual_step_s - timer.usual_core_wait_s,
             is_sampled=is_sampled,
+            is_every_step=self._is_auto and timer.interval_before_round(timer.next_round) == 1,
         )
 
     def wait(self, pending: PendingRound, local_step: int) -> bool:

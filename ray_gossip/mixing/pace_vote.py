@@ -27,7 +27,7 @@ class RoundCost(NamedTuple):
     machine_s: float  # how long the machine's cores need for a step and a round of all its peers; 0 with a GPU
     slowest_work_s: float  # a lower bound on the `work_s` of the slowest member
     bit_s: float  # the most that a further bit would add to an all-reduce
-    slowest_step_s: float = 0.0  # in the group. Late rounds keep that pace, because nobody listens in them.
+    slowest_step_s: float = 0.0  # in the group
 
     @property
     def busy_s(self) -> float:
@@ -87,7 +87,8 @@ class PaceVoter:
             share = shares[min(pace.bits, 4)] + extra_share(pace) * (_HYSTERESIS if pace == self.pace else 1.0)
             wait_s[pace] = share * (running_s + work_s)
         interval = auto_interval(step_s=cost.step_s, work_s=cost.work_s, core_wait_s=cost.core_wait_s)
-        interval = max(interval, round(cost.slowest_step_s / cost.step_s))
+        if interval > 1:  # nobody listens in such rounds, so they keep the pace of the slowest member
+            interval = max(interval, round(cost.slowest_step_s / cost.step_s))
         self.pace = choices.choose(wait_s, step_s=running_s, work_s=work_s, interval=interval)
 
     def _estimate_from_waits(self, extra_share: float) -> dict[int, float]:

@@ -9,6 +9,7 @@ from torch import nn
 
 from benchmarks.support.real_peers import GossipPeer, start_swarm
 from ray_gossip import config
+from ray_gossip.mixing.pace_vote import PaceVoter
 from ray_gossip.training.loop_state import LoopState
 from ray_gossip.training.model_state import ModelState
 from tests.swarm.swarms import blocking, notices, values_of, wait_until
@@ -53,6 +54,23 @@ class AdamPeer(GossipPeer):
 
     def finish_round(self):
         self.engine.finish_round(self.step)
+
+
+class LatePeer(AdamPeer):
+    """Never waits for a round, as on a slow link, and sums what its optimizer changes."""
+
+    def __init__(self, *arguments):
+        super().__init__(*arguments)
+        PaceVoter.record_round = lambda *_: None
+        self.updates = torch.zeros(SIZE)
+        self.optimizer.register_step_pre_hook(lambda *_: self.add_weights(-1))
+        self.optimizer.register_step_post_hook(lambda *_: self.add_weights(1))
+
+    def add_weights(self, sign):
+        self.updates += sign * self.weights.detach()
+
+    def get_updates(self):
+        return self.updates
 
 
 def noisy_gradient(noise):
@@ -108,3 +126,20 @@ def test_defaults_wait_on_a_fast_link_and_a_slow_peer_listens():
         first, _, slow = peers.call_all(AdamPeer.get_values)
     assert (first - slow).abs().mean() < 2 * LR
     assert kept_share(slow) == pytest.approx(kept_share(first), rel=0.02)
+
+
+def test_slow_peer_listens_to_late_rounds_and_the_swarm_keeps_all_updates():
+    with start_swarm(config.load(overrides=["swarm.num_peers=3"]), SIZE, build=LatePeer) as peers:
+
+        def has_settled():
+            fast, _, slow = peers.call_all(LatePeer.train_until, time.monotonic() + 20 * STEP_S)
+            whole = [each for each in fast if (each.interval_steps, each.group) == (1, (0, 1, 2))]
+            return len(whole) >= max(12, 2.5 * len(slow))
+
+        wait_until(has_settled, 120.0)
+        peers.call_all(LatePeer.finish_round)
+        peers.call_all(LatePeer.finish_round)  # a peer that was first may have listened to the others' last round
+        assert len({each[0] for each in peers.call_all(references)}) == 1
+        values, updates = (torch.stack(peers.call_all(each)) for each in (LatePeer.get_values, LatePeer.get_updates))
+    assert (values.mean(dim=0) - values_of(0, SIZE) - updates.mean(dim=0)).abs().mean() < LR / 10
+    assert values.std(dim=0).mean() < 2 * LR

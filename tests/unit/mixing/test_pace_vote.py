@@ -57,11 +57,17 @@ def test_swarm_does_not_try_waiting_if_member_cannot_afford_round_at_every_step(
     assert set(votes(0.01, slowest_work_s=slowest_work_s)[1:]) == {bits}
 
 
-@pytest.mark.parametrize(("slowest_step_s", "is_waiting"), [(STEP_S, False), (10 * STEP_S, True)])
-def test_steps_keep_waiting_if_a_slow_member_would_make_means_very_late(slowest_step_s, is_waiting):
+@pytest.mark.parametrize(
+    ("work_steps", "slowest_steps", "is_waiting"),
+    [(0.02, 10, False), (0.4, 1, False), (0.4, 30, True)],
+    ids=["it listens", "nobody is slow", "late rounds are too rare for listening"],
+)
+def test_steps_keep_waiting_if_a_slow_member_would_make_means_very_late(work_steps, slowest_steps, is_waiting):
     voter = PaceVoter()
     for _ in range(16):
-        cost = RoundCost(Pace(4), 0.25 * STEP_S, STEP_S, 0.0, WORK_S, 0.0, 0.0, 0.0, slowest_step_s)
+        cost = RoundCost(
+            Pace(4), 0.25 * STEP_S, STEP_S, 0.0, work_steps * STEP_S, 0.0, 0.0, 0.0, slowest_steps * STEP_S
+        )
         voter.record_round(cost, PaceChoices(4, 1, False, False))
     assert bool(voter.pace.bits) == is_waiting
 
