@@ -95,7 +95,7 @@ class CheckpointCoordinator:
         # By step up to the resumed one: the peers that saved for it again.
         self._peers_by_repeated_step: dict[int, set[int]] = {}
         if manifest is not None:
-            assignments = assign_files_to_peers(manifest, num_peers=self._num_peers)
+            assignments = assign_files_to_peers(self.place, manifest, num_peers=self._num_peers)
             # This includes peers that start later.
             self._samples = {index: assignment.samples for index, assignment in enumerate(assignments)}
             self._requested_step = self.latest_step = self._resumed_step = manifest.mark

@@ -6,7 +6,7 @@ import functools
 import hashlib
 import json
 import re
-from collections.abc import Callable, Collection, Iterable, Iterator, Sequence
+from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
 from dataclasses import asdict, dataclass, field
 from typing import Annotated, Any
 
@@ -227,16 +227,21 @@ def prune_checkpoints(
 
 
 @dataclass(frozen=True, kw_only=True)
-class FileAssignment:
-    """The part of a checkpoint from which one peer resumes."""
+class ResumeSource:
+    """The checkpoint file from which a peer resumes."""
 
-    file: PeerFile
+    place: str  # the folder or URI of the checkpoints
+    checkpoint_step: int
+    name: str  # of the file
+    num_bytes: int  # of the file
     samples: int  # counted as already seen by this peer
     is_same_shard: bool  # it resumes its own file, and the number of peers is unchanged
-    sampler_files: tuple[str, ...]  # the files whose sampler positions it takes over
+    positions: Sequence[Mapping[str, Any]] | None = None  # of the swarm; None: they are in `sampler_files`
+    sampler_files: tuple[str, ...] = ()  # the files whose sampler positions it takes over
+    swarm_samples: int = 0  # that all peers had seen
 
 
-def assign_files_to_peers(manifest: Manifest, *, num_peers: int) -> list[FileAssignment]:
+def assign_files_to_peers(place: str, manifest: Manifest, *, num_peers: int) -> list[ResumeSource]:
     """Assigns the files of a checkpoint to any number of peers, so that each sample seen is counted once."""
     files = {peer.peer_index: peer for peer in manifest.peers}
     samples = [0] * num_peers
@@ -244,12 +249,18 @@ def assign_files_to_peers(manifest: Manifest, *, num_peers: int) -> list[FileAss
     for index, peer in files.items():
         samples[index % num_peers] += peer.samples
     others = sorted(files)
+    assigned = [files.get(index) or files[others[index % len(others)]] for index in range(num_peers)]
     return [
-        FileAssignment(
-            file=files.get(index) or files[others[index % len(others)]],
+        ResumeSource(
+            place=place,
+            checkpoint_step=manifest.mark,
+            name=file.name,
+            num_bytes=file.num_bytes,
             samples=samples[index],
             is_same_shard=index in files and num_peers == manifest.num_peers,
+            positions=manifest.positions,
             sampler_files=tuple(files[other].name for other in others if other % num_peers == index),
+            swarm_samples=manifest.samples,
         )
-        for index in range(num_peers)
+        for index, file in enumerate(assigned)
     ]

@@ -8,8 +8,7 @@ import secrets
 import threading
 import time
 from collections import deque
-from collections.abc import Callable, Mapping, Sequence
-from dataclasses import dataclass
+from collections.abc import Callable, Mapping
 from pathlib import Path
 from queue import Empty, SimpleQueue
 from typing import IO, Any, cast
@@ -17,6 +16,7 @@ from typing import IO, Any, cast
 import torch
 
 from ray_gossip.checkpoints.manifest import BUSY, checkpoint_folder
+from ray_gossip.checkpoints.manifest import ResumeSource as ResumeSource
 from ray_gossip.errors import RayGossipError, ResourceError, SwarmError, first_line
 from ray_gossip.events.records import Saved
 from ray_gossip.system import storage
@@ -149,21 +149,6 @@ class _HashingFile(io.RawIOBase):
         num_bytes = memoryview(data).nbytes
         self.num_bytes += num_bytes
         return num_bytes
-
-
-@dataclass(frozen=True, kw_only=True)
-class ResumeSource:
-    """The checkpoint file from which a peer resumes."""
-
-    place: str  # the folder or URI of the checkpoints
-    checkpoint_step: int
-    name: str  # of the file
-    num_bytes: int  # of the file
-    samples: int  # counted as already seen by this peer
-    is_same_shard: bool  # it resumes its own file, and the number of peers is unchanged
-    positions: Sequence[Mapping[str, Any]] | None = None  # of the swarm; None: they are in `sampler_files`
-    sampler_files: tuple[str, ...] = ()  # the files whose sampler positions it takes over
-    swarm_samples: int = 0  # that all peers had seen
 
 
 class CheckpointSaver:

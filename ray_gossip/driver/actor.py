@@ -21,6 +21,7 @@ import ray
 from ray import cloudpickle
 from ray.util import get_node_ip_address
 
+from ray_gossip.checkpoints.manifest import ResumeSource
 from ray_gossip.config import Config
 from ray_gossip.config.factory import Factories
 from ray_gossip.driver.fault_injection import apply_fault
@@ -81,7 +82,7 @@ class PeerActor:
         pickled_user_code: the result of `pack_user_code`.
         snapshot: the state to start from, if any.
         checkpoint_dir: the folder or URI to save checkpoints to, if any.
-        resumed: the fields of the `ResumeSource` checkpoint to load, if any.
+        resumed: the checkpoint file to load, if any.
         secret: the secret of the run, or None if anybody may join.
     """
 
@@ -97,7 +98,7 @@ class PeerActor:
         pickled_user_code: bytes,
         snapshot: bytes | None,
         checkpoint_dir: str | None,
-        resumed: Mapping[str, Any] | None,
+        resumed: ResumeSource | None,
         secret: Any,
     ) -> None:
         self._index = identity["peer_index"]
@@ -115,15 +116,13 @@ class PeerActor:
             apply_thread_count()
             pickled_factories = _unpack_user_code(pickled_user_code)
             from ray_gossip.access.identity import InitialPeer, ListenOptions
-            from ray_gossip.checkpoints.writer import ResumeSource
             from ray_gossip.host.worker import Worker, WorkerSpec
 
             role = InitialPeer(**identity, has_driver=True)
-            checkpoint = None if resumed is None else ResumeSource(**resumed)
             host = "127.0.0.1" if loopback else get_node_ip_address()
             host = interface_ip_address(config.swarm.interface) if config.swarm.interface else host
             self._worker = Worker(
-                WorkerSpec(config, role, pickled_factories, snapshot, checkpoint),
+                WorkerSpec(config, role, pickled_factories, snapshot, resumed),
                 listen=ListenOptions.from_ip_address(host, secret=secret),
                 initial_peers=lambda: _resolve_multiaddrs(initial_peers),
                 node=machine_id(),

@@ -14,6 +14,7 @@ from typing import Any
 
 from ray_gossip.checkpoints.manifest import (
     Manifest,
+    ResumeSource,
     assign_files_to_peers,
     latest_committed_step,
     latest_intact_manifest,
@@ -116,23 +117,10 @@ class ResumePoint:
     earlier_config: Path | None = None  # a copy of the run's config so far, if this start changes that
     notices: list[str] = field(default_factory=list)
 
-    def peer_resume_sources(self, num_peers: int) -> list[dict[str, Any]]:
-        """Returns the fields of `checkpoints.writer.ResumeSource` for each peer."""
-        if self.manifest is None:
+    def peer_resume_sources(self, num_peers: int) -> list[ResumeSource]:
+        if self.place is None or self.manifest is None:
             return []
-        common = {"place": self.place, "checkpoint_step": self.manifest.mark, "swarm_samples": self.manifest.samples}
-        return [
-            {
-                **common,
-                "name": assignment.file.name,
-                "num_bytes": assignment.file.num_bytes,
-                "samples": assignment.samples,
-                "is_same_shard": assignment.is_same_shard,
-                "positions": self.manifest.positions,
-                "sampler_files": assignment.sampler_files,
-            }
-            for assignment in assign_files_to_peers(self.manifest, num_peers=num_peers)
-        ]
+        return assign_files_to_peers(self.place, self.manifest, num_peers=num_peers)
 
     def initial_records(self, num_peers: int) -> Iterator[Record]:
         """Yields the records that a resumed run logs first."""
@@ -347,7 +335,8 @@ def _resume_point_in(
         archive_earlier_attempt(run_dir)
         return ResumePoint(notices=["there is no checkpoint to resume from: the run starts from scratch"])
     num_peers = config.swarm.num_peers
-    local_step = min(assignment.file.local_step for assignment in assign_files_to_peers(manifest, num_peers=num_peers))
+    loaded = {source.name for source in assign_files_to_peers(place, manifest, num_peers=num_peers)}
+    local_step = min(file.local_step for file in manifest.peers if file.name in loaded)
     if config.train.loop is None and config.train.local_steps is not None and local_step > config.train.local_steps:
         raise ConfigError(
             f"{terms.resume}: the run has done {local_step:,} local steps, more than train.local_steps="

@@ -25,6 +25,7 @@ from typing import IO, Any
 import ray
 
 from ray_gossip.access.auth_tokens import Secret
+from ray_gossip.checkpoints.manifest import ResumeSource
 from ray_gossip.config import Config
 from ray_gossip.config.factory import NAMED, Factories
 from ray_gossip.driver.actor import (
@@ -174,7 +175,7 @@ class Supervisor:
         placement: where the peers run. The supervisor reserves and releases it.
         snapshot: the state that all initial peers start from. None: they start with a new model.
         checkpoint_dir: the folder or URI to which the peers save checkpoints. None: they save none.
-        resumed: for each peer, the fields of the `ResumeSource` checkpoint that it loads. Empty for a new run.
+        resumed: for each peer, the checkpoint file that it loads. Empty for a new run.
         secret: what a peer must know to join. None: anybody may join.
         confirms_records: whether a record is safe once it is yielded. If not, peers keep it as long as they have room.
 
@@ -191,7 +192,7 @@ class Supervisor:
         factories: Factories = NAMED,
         snapshot: bytes | None = None,
         checkpoint_dir: str | None = None,
-        resumed: Sequence[Mapping[str, Any]] = (),
+        resumed: Sequence[ResumeSource] = (),
         faults: FaultInjector | None = None,
         secret: Secret | None = None,
         confirms_records: bool = True,
@@ -207,7 +208,7 @@ class Supervisor:
         self._resumed = resumed
         self._pickled_user_code: Any = pack_user_code(factories)
         self._peers = [
-            SupervisedPeer(index=index, samples=int(resumed[index]["samples"]) if resumed else 0)
+            SupervisedPeer(index=index, samples=resumed[index].samples if resumed else 0)
             for index in range(config.swarm.num_peers)
         ]
         self._first_peer: SupervisedPeer | None = None  # the initial peer through which the other initial peers join
@@ -247,7 +248,7 @@ class Supervisor:
         """
         yield from self._placement.reserve(time.monotonic() + self._config.swarm.start_s)
         # All peers read their checkpoints at the same time, usually from one server.
-        read_s = sum(part["num_bytes"] for part in self._resumed) / _CHECKPOINT_BYTES_PER_S
+        read_s = sum(part.num_bytes for part in self._resumed) / _CHECKPOINT_BYTES_PER_S
         deadline = time.monotonic() + self._config.swarm.start_s + read_s
         first = self._launch_initial_peers()
         while (

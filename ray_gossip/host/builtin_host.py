@@ -8,7 +8,7 @@ from typing import Any
 
 from ray_gossip import data, models
 from ray_gossip.access.identity import InitialPeer
-from ray_gossip.checkpoints.writer import ResumeSource
+from ray_gossip.checkpoints.manifest import ResumeSource
 from ray_gossip.config import Config
 from ray_gossip.config.factory import Factories
 from ray_gossip.data.description import DataDescription

@@ -13,7 +13,8 @@ from dataclasses import dataclass, replace
 from typing import NoReturn
 
 from ray_gossip.access.identity import InitialPeer, ListenOptions
-from ray_gossip.checkpoints.writer import CheckpointSaver, ResumeSource
+from ray_gossip.checkpoints.manifest import ResumeSource
+from ray_gossip.checkpoints.writer import CheckpointSaver
 from ray_gossip.config import Config
 from ray_gossip.config.factory import NAMED
 from ray_gossip.errors import SwarmError, to_masked_printable_line

@@ -156,12 +156,12 @@ def test_assigning_checkpoint_files_to_any_number_of_peers_keeps_total_sample_co
     manifest = Manifest(
         mark=5, run_id="", wall_time=0.0, model={}, num_peers=before, peers=files, other_samples=17 * lost
     )
-    assignments = assign_files_to_peers(manifest, num_peers=num_peers)
+    assignments = assign_files_to_peers("place", manifest, num_peers=num_peers)
     assert len(assignments) == num_peers
     assert sum(assignment.samples for assignment in assignments) == sum(samples) + 17 * lost
-    assert {assignment.file.peer_index for assignment in assignments} == set(range(min(len(samples), num_peers)))
+    assert {int(assignment.name) for assignment in assignments} == set(range(min(len(samples), num_peers)))
     for index, assignment in enumerate(assignments):
-        assert assignment.is_same_shard == (num_peers == before and assignment.file.peer_index == index)
+        assert assignment.is_same_shard == (num_peers == before and int(assignment.name) == index)
     if num_peers == before and not lost:
         assert [assignment.samples for assignment in assignments] == samples
 
