@@ -12,7 +12,7 @@ import sysconfig
 import threading
 import time
 import traceback
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Callable, Iterator
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Any, NamedTuple
@@ -21,6 +21,7 @@ import ray
 from ray import cloudpickle
 from ray.util import get_node_ip_address
 
+from ray_gossip.access.identity import InitialPeer, ListenOptions
 from ray_gossip.checkpoints.manifest import ResumeSource
 from ray_gossip.config import Config
 from ray_gossip.config.factory import Factories
@@ -75,7 +76,6 @@ class PeerActor:
     """Hosts one peer. Ray runs `__init__` on the main thread, which `engine=hivemind` needs in order to fork.
 
     Args:
-        identity: the fields of this peer's `InitialPeer`.
         initial_peers: the multiaddrs to dial, or a reference to those of the first peer. The reference is nested in a
             list so that Ray starts this actor without waiting for its value.
         loopback: listen on 127.0.0.1 only, because all peers are on one machine.
@@ -92,7 +92,7 @@ class PeerActor:
         self,
         config: Config,
         *,
-        identity: Mapping[str, Any],
+        role: InitialPeer,
         initial_peers: list[Any],
         loopback: bool,
         pickled_user_code: bytes,
@@ -101,7 +101,7 @@ class PeerActor:
         resumed: ResumeSource | None,
         secret: Any,
     ) -> None:
-        self._index = identity["peer_index"]
+        self._index = role.peer_index
         self._failure: PeerFailure | None = None
         self._pieces: Iterator[bytes] = iter(())
         self._outbox = Outbox(self._index)
@@ -115,10 +115,8 @@ class PeerActor:
         try:
             apply_thread_count()
             pickled_factories = _unpack_user_code(pickled_user_code)
-            from ray_gossip.access.identity import InitialPeer, ListenOptions
             from ray_gossip.host.worker import Worker, WorkerSpec
 
-            role = InitialPeer(**identity, has_driver=True)
             host = "127.0.0.1" if loopback else get_node_ip_address()
             host = interface_ip_address(config.swarm.interface) if config.swarm.interface else host
             self._worker = Worker(

@@ -25,6 +25,7 @@ from typing import IO, Any
 import ray
 
 from ray_gossip.access.auth_tokens import Secret
+from ray_gossip.access.identity import InitialPeer
 from ray_gossip.checkpoints.manifest import ResumeSource
 from ray_gossip.config import Config
 from ray_gossip.config.factory import NAMED, Factories
@@ -542,13 +543,14 @@ class Supervisor:
             peer.index,
             name=f"{self._run_id}/peer-{peer.index:02d}{suffix}",
             config=self._config,
-            identity={
-                "run_id": self._run_id,
-                "peer_index": peer.index,
-                "incarnation": peer.incarnation,
-                "samples": peer.samples,
-                "restarts_swarm": peer.restarts_swarm,
-            },
+            role=InitialPeer(
+                run_id=self._run_id,
+                peer_index=peer.index,
+                has_driver=True,
+                incarnation=peer.incarnation,
+                samples=peer.samples,
+                restarts_swarm=peer.restarts_swarm,
+            ),
             initial_peers=initial_peers,
             loopback=self._loopback,
             pickled_user_code=self._pickled_user_code,

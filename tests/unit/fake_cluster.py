@@ -57,7 +57,7 @@ class Actor:
 
     def __init__(self, cluster, index, arguments):
         self.index, self.arguments, self.created_at = index, arguments, cluster.now
-        self.incarnation = arguments["identity"]["incarnation"]
+        self.incarnation = arguments["role"].incarnation
         self.calls, self.outbox, self.failure = [], Outbox(index), None
         self.is_dead = self.is_running = self.has_ended = self.evaluation_hangs = False
         self.is_killed = self.is_hung = False

@@ -64,9 +64,9 @@ def test_moved_peer_restores_stale_snapshot_only_if_no_peer_is_training():
         cluster.run_for()
         first, second = cluster.actors.values()
         assert snapshot_given_to(first) == "snapshot of 0.1", "nobody has a newer one"
-        assert (first.arguments["identity"]["restarts_swarm"], first.arguments["initial_peers"]) == (True, [])
+        assert (first.arguments["role"].restarts_swarm, first.arguments["initial_peers"]) == (True, [])
         assert (second.incarnation, snapshot_given_to(second)) == (1, None)
-        assert not second.arguments["identity"]["restarts_swarm"]
+        assert not second.arguments["role"].restarts_swarm
 
         first.die()
         cluster.run_for()
