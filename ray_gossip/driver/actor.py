@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-import contextlib
+import math
 import os
 import pickle
 import re
@@ -262,10 +262,8 @@ def _unpack_user_code(pickled_user_code: bytes) -> bytes:
 def _resolve_multiaddrs(initial_peers: list[Any]) -> tuple[str, ...]:
     if all(isinstance(each, str) for each in initial_peers):
         return tuple(initial_peers)
-    multiaddrs: tuple[str, ...] = ()
-    with contextlib.suppress(ray.exceptions.RayError):  # the first peer has died
-        multiaddrs = ray.get(initial_peers[0])
-    if not multiaddrs:
+    multiaddrs = get_or_none(initial_peers[0])
+    if not multiaddrs:  # the first peer has died, or could not start
         raise SwarmError("the first peer, through which the others join, did not come up")
     return multiaddrs
 
@@ -293,8 +291,8 @@ def describe_peer_loss(error: ray.exceptions.RayError) -> str:
     return f"its {'node' if 'node has died' in text else 'process'} died\n{text}"
 
 
-def get_object_with_timeout(reference: Any, *, timeout_s: float, on_wait: Callable[[], None] = lambda: None) -> Any:
-    """Returns the value of a reference, or None if it is not computed in time. Its transfer has no time limit."""
+def get_or_none(reference: Any, *, timeout_s: float = math.inf, on_wait: Callable[[], None] = lambda: None) -> Any:
+    """Returns the value of a reference, or None if its call fails or is late. The transfer has no time limit."""
     deadline = time.monotonic() + timeout_s
     while not ray.wait([reference], timeout=_FETCH_POLL_S, fetch_local=False)[0]:
         on_wait()
@@ -302,12 +300,7 @@ def get_object_with_timeout(reference: Any, *, timeout_s: float, on_wait: Callab
             return None
     while not ray.wait([reference], timeout=_FETCH_POLL_S)[0]:
         on_wait()
-    return ray.get(reference)
-
-
-def copy_object_to_this_node(reference: Any) -> Any:
-    """Returns a reference to the same value that outlives the node it came from, or None if there is no value."""
-    with contextlib.suppress(ray.exceptions.RayError):  # the process died before it answered
-        value = ray.get(reference)
-        return None if value is None else ray.put(value)
-    return None
+    try:
+        return ray.get(reference)
+    except ray.exceptions.RayError:
+        return None

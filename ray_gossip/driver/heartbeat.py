@@ -9,9 +9,8 @@ from dataclasses import dataclass
 from typing import Any
 
 import psutil
-import ray
 
-from ray_gossip.driver.actor import ready_object_refs
+from ray_gossip.driver.actor import get_or_none, ready_object_refs
 from ray_gossip.driver.placement import Placement
 from ray_gossip.events.records import PeerStarted
 
@@ -84,10 +83,8 @@ class HeartbeatMonitor:
         if ping.status is None and ping.silent_s >= ping.inspect_at_s:
             ping.status = self._placement.process_status(ping.started)
         elif ping.status is not None and ready_object_refs([ping.status]):
-            try:
-                ping.is_stopped = ray.get(ping.status) == psutil.STATUS_STOPPED
-            except ray.exceptions.RayError:  # its node is gone, and the peer's stream will report that
-                ping.is_stopped = False
+            # The inspection fails if its node is gone, and the peer's stream will report that.
+            ping.is_stopped = get_or_none(ping.status) == psutil.STATUS_STOPPED
             ping.status = None
             ping.inspect_at_s = ping.silent_s + _INSPECT_EVERY_S
         if ping.is_stopped and ping.silent_s >= _STOPPED_TIMEOUT_S:

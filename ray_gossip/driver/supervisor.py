@@ -19,6 +19,7 @@ import math
 import time
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, replace
+from functools import partial
 from itertools import chain, repeat
 from typing import IO, Any
 
@@ -29,14 +30,7 @@ from ray_gossip.access.identity import InitialPeer
 from ray_gossip.checkpoints.manifest import ResumeSource
 from ray_gossip.config import Config
 from ray_gossip.config.factory import NAMED, Factories
-from ray_gossip.driver.actor import (
-    PeerFailure,
-    copy_object_to_this_node,
-    describe_peer_loss,
-    get_object_with_timeout,
-    pack_user_code,
-    ready_object_refs,
-)
+from ray_gossip.driver.actor import PeerFailure, describe_peer_loss, get_or_none, pack_user_code, ready_object_refs
 from ray_gossip.driver.fault_injection import FaultInjector
 from ray_gossip.driver.heartbeat import HeartbeatMonitor
 from ray_gossip.driver.placement import Placement
@@ -316,12 +310,9 @@ class Supervisor:
         for peer in self._peers_in_state(PeerLifecycle.TRAINING) or self._peers_in_state(
             PeerLifecycle.JOINING, PeerLifecycle.MOVING, PeerLifecycle.FINISHED
         ):
-            with contextlib.suppress(ray.exceptions.RayError):
-                snapshot: bytes | None = get_object_with_timeout(
-                    peer.actor.snapshot.remote(), timeout_s=self._config.swarm.final_s
-                )
-                if snapshot is not None:
-                    return snapshot
+            snapshot: bytes | None = get_or_none(peer.actor.snapshot.remote(), timeout_s=self._config.swarm.final_s)
+            if snapshot is not None:
+                return snapshot
         return None
 
     def write_model(
@@ -335,28 +326,22 @@ class Supervisor:
 
         Prefers the model that most peers hold. Calls `on_wait` every second while it waits.
         """
-        timeout_s = max(_MODEL_TIMEOUT_S, self._config.swarm.final_s)
+        fetch = partial(get_or_none, timeout_s=max(_MODEL_TIMEOUT_S, self._config.swarm.final_s), on_wait=on_wait)
         reports = [peer.finished_record for peer in self._peers if peer.finished_record and peer.actor is not None]
         for report in chain.from_iterable(group_by_final_model(reports)):
-            actor, finished = self._peers[report.peer_index].actor, None
-            for evaluates in (True, False):  # the model is worth having without its evaluation
-                with contextlib.suppress(ray.exceptions.RayError):
-                    finished = finished or get_object_with_timeout(
-                        actor.finish_model.remote(evaluates=evaluates), timeout_s=timeout_s, on_wait=on_wait
-                    )
+            actor = self._peers[report.peer_index].actor
+            finished = fetch(actor.finish_model.remote(evaluates=True))
+            if finished is None:  # the model is worth having without its evaluation
+                finished = fetch(actor.finish_model.remote(evaluates=False))
             if finished is None:
                 continue
-            next_piece = actor.next_model_chunk.remote
-            with contextlib.suppress(ray.exceptions.RayError):
-                file.seek(0)
-                file.truncate()
-                while piece := get_object_with_timeout(
-                    next_piece(is_first=not file.tell()), timeout_s=timeout_s, on_wait=on_wait
-                ):
-                    file.write(piece)
-                if piece is not None:  # None is a timeout; the end of the file is b""
-                    on_written(finished)
-                    return report
+            file.seek(0)
+            file.truncate()
+            while piece := fetch(actor.next_model_chunk.remote(is_first=not file.tell())):
+                file.write(piece)
+            if piece is not None:  # None is a failure or a timeout; the end of the file is b""
+                on_written(finished)
+                return report
         return None
 
     def stop(self, last_checkpoint_step: Callable[[int], int] | None = None) -> Iterator[Record | None]:
@@ -379,11 +364,9 @@ class Supervisor:
         actors = [peer.actor for peer in self._peers if peer.actor is not None]
         answers = [actor.stop.remote(saves=last_checkpoint_step is not None) for actor in actors]
         if last_checkpoint_step is not None:
-            reached = 0
-            for answer in ready_object_refs(answers, timeout_s=stop_s / 8):
-                with contextlib.suppress(ray.exceptions.RayError):  # its stream reports the loss
-                    reached = max(reached, ray.get(answer))
-            step = last_checkpoint_step(reached)
+            # The stream of a peer whose answer has failed reports the loss.
+            reached = [get_or_none(answer) or 0 for answer in ready_object_refs(answers, timeout_s=stop_s / 8)]
+            step = last_checkpoint_step(max(reached, default=0))
             for actor in actors:
                 actor.request_checkpoint.remote(step, is_last=True)
         yield from self._supervise(deadline=deadline)
@@ -687,7 +670,8 @@ class Supervisor:
         """Gives a new place to each moving peer whose snapshot has arrived or is overdue. A move costs no budget."""
         for peer in self._peers_in_state(PeerLifecycle.MOVING):
             if ready_object_refs([peer.pending]):
-                peer.snapshot = copy_object_to_this_node(peer.pending)
+                snapshot = get_or_none(peer.pending)  # its process may have died before it answered
+                peer.snapshot = None if snapshot is None else ray.put(snapshot)  # this copy outlives the peer's node
                 peer.snapshot_expires_at = time.monotonic() + _SNAPSHOT_FRESH_S
             elif time.monotonic() <= peer.deadline:
                 continue
