@@ -131,7 +131,7 @@ class Run:
                 self._log.save_file(LEASE_FILE, json.dumps(lease._asdict()).encode())
             if self._coordinator is not None:
                 stack.callback(self._coordinator.remove_files_saved_after_close)
-            stack.enter_context(self._supervisor)
+            stack.callback(self._supervisor.close)
             self._exit_stack = stack.pop_all()
         return self
 
@@ -339,7 +339,8 @@ class Run:
         restart = ResumePoint(manifest=manifest, place=place, notices=notices)
         self._log.rewind_curves(restart.last_tensorboard_steps())
         supervisor.close()
-        self._supervisor = self._exit_stack.enter_context(self._new_supervisor(restart))
+        self._supervisor = self._new_supervisor(restart)
+        self._exit_stack.callback(self._supervisor.close)
         return restart
 
     def _resume_instructions(self, coordinator: CheckpointCoordinator) -> Iterator[Record]:

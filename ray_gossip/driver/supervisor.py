@@ -162,7 +162,7 @@ class SupervisedPeer:
 
 
 class Supervisor:
-    """Runs the peers of one swarm. Use it as a context manager: leaving it stops every peer.
+    """Runs the peers of one swarm. Call `close` in any case: it stops every peer.
 
     Its iterators yield None when nothing has happened for a moment, so that the caller can do other work.
 
@@ -217,12 +217,6 @@ class Supervisor:
         self._final_checkpoint_step: Callable[[], int | None] | None = None
         self._stop_deadline: float | None = None  # None until the first request to stop
         self.has_permanent_error = False  # a peer was lost to an error that any new process would raise too
-
-    def __enter__(self) -> Supervisor:
-        return self
-
-    def __exit__(self, *_: object) -> None:
-        self.close()
 
     @property
     def has_finished(self) -> bool:
