@@ -201,7 +201,7 @@ class Supervisor:
         self._initial_snapshot = snapshot
         self._checkpoint_dir = checkpoint_dir
         self._resumed = resumed
-        self._pickled_user_code: Any = pack_user_code(factories)
+        self._pickled_user_code = ray.put(pack_user_code(factories))  # one copy in the object store serves all peers
         self._peers = [
             SupervisedPeer(index=index, samples=resumed[index].samples if resumed else 0)
             for index in range(config.swarm.num_peers)
@@ -266,7 +266,6 @@ class Supervisor:
             logged: the state of the run as the earlier driver has logged it.
         """
         self._placement.take_over()
-        self._pickled_user_code = ray.put(self._pickled_user_code)
         num_initial_peers = sum(not each.description.started.incarnation for each in live.values())
         records: list[Record] = []
         for index, found in live.items():
@@ -486,8 +485,6 @@ class Supervisor:
         first, *others = [self._peers[index] for index in self._placement.placed_peer_indices()]
         self._first_peer = first
         self._loopback = self._placement.is_single_node()
-        # One copy in the object store serves all peers.
-        self._pickled_user_code = ray.put(self._pickled_user_code)
         snapshot = ray.put(self._initial_snapshot)
         self._initial_snapshot = None
         self._launch_peer(first, initial_peers=[], snapshot=snapshot)
