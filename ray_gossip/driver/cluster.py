@@ -87,6 +87,11 @@ def live_nodes() -> list[dict[str, Any]]:
     return [node for node in ray.nodes() if node["Alive"]]
 
 
+def on_node(remote: Any, node_id: str) -> Any:
+    """Returns a task or an actor class that runs on this node, and fails if that is gone."""
+    return remote.options(scheduling_strategy=NodeAffinitySchedulingStrategy(node_id, soft=False))
+
+
 def live_node_resources() -> list[Node]:
     """Returns the resources of each live node."""
     return [{"CPU": 0.0, "GPU": 0.0, **node["Resources"]} for node in live_nodes()]
@@ -123,10 +128,7 @@ def describe_damage_using_nodes(place: str, manifest: Manifest) -> str:
     nodes = nodes[: min(len(manifest.peers), num_bytes // _BYTES_PER_TASK)]
     shares = [replace(manifest, peers=manifest.peers[number :: len(nodes)]) for number in range(len(nodes))]
     describe = ray.remote(num_cpus=0, max_retries=0)(describe_checkpoint_damage)
-    answers = [
-        describe.options(scheduling_strategy=NodeAffinitySchedulingStrategy(node, soft=False)).remote(place, share)
-        for node, share in zip(nodes, shares, strict=True)
-    ]
+    answers = [on_node(describe, node).remote(place, share) for node, share in zip(nodes, shares, strict=True)]
     for share, answer in zip(shares, answers, strict=True):
         with contextlib.suppress(ray.exceptions.RayError):
             if not ray.get(answer, timeout=num_bytes / len(shares) / _SLOW_READ_BYTES_PER_S):
@@ -158,8 +160,7 @@ class WorkerLaunchers:
         if not self._is_used:
             return
         for node in {*nodes} - self._commands.keys():
-            on_node = NodeAffinitySchedulingStrategy(node, soft=False)
-            self._commands[node] = _remote_launcher_command.options(scheduling_strategy=on_node).remote()
+            self._commands[node] = on_node(_remote_launcher_command, node).remote()
 
     def runtime_env(self, node: str) -> dict[str, Any]:
         """Returns the runtime environment for a worker on `node`, which is "" if Ray has not chosen one yet."""
@@ -179,9 +180,7 @@ def _launcher_command() -> str:
     return shlex.join([sys.executable, "-I", "-S", launcher.__file__, sys.executable])
 
 
-@ray.remote(num_cpus=0, max_retries=0)
-def _remote_launcher_command() -> str:
-    return _launcher_command()
+_remote_launcher_command = ray.remote(num_cpus=0, max_retries=0)(_launcher_command)
 
 
 # A local Ray

@@ -22,10 +22,9 @@ from pathlib import Path
 from typing import Any
 
 import ray
-from ray.util.scheduling_strategies import NodeAffinitySchedulingStrategy
 
 from ray_gossip.config import Config, SwarmConfig
-from ray_gossip.driver.cluster import live_nodes
+from ray_gossip.driver.cluster import live_nodes, on_node
 from ray_gossip.driver.lease import source_digest
 from ray_gossip.driver.resources import Node, list_gpus, num_peers_that_fit, peer_bundle
 from ray_gossip.errors import ConfigError, SwarmError, first_line, last_traceback_line
@@ -66,9 +65,7 @@ def check_storage(place: str, *, key: str = "--run-dir ") -> None:
         raise ConfigError(f"cannot write to {key}{place}: {first_line(error)}") from error
     try:
         hosts = {
-            _probe_storage.options(scheduling_strategy=_node_affinity(node)).remote(place, name): node[
-                "NodeManagerHostname"
-            ]
+            on_node(_probe_storage, node["NodeID"]).remote(place, name): node["NodeManagerHostname"]
             for node in (nodes if len(nodes) > 1 else ())
         }
         ready, late = ray.wait(list(hosts), num_returns=len(hosts), timeout=_CALL_TIMEOUT_S) if hosts else ([], [])
@@ -149,10 +146,7 @@ def examine_nodes(config: Config, *, check: Callable[[Config], list[str]]) -> di
     results = {name: NodeReport({"CPU": 0.0, "GPU": 0.0, **node["Resources"]}) for name, node in nodes.items()}
     # like peers, which stay on 127.0.0.1 if there is only one node
     hosts = {name: node["NodeManagerAddress"] if len(nodes) > 1 else "127.0.0.1" for name, node in nodes.items()}
-    actors = {
-        name: _NodeProbe.options(scheduling_strategy=_node_affinity(node)).remote()  # type: ignore[attr-defined]
-        for name, node in nodes.items()
-    }
+    actors = {name: on_node(_NodeProbe, node["NodeID"]).remote() for name, node in nodes.items()}
 
     @contextlib.contextmanager
     def drop_node_on_error(name: str) -> Iterator[None]:
@@ -324,7 +318,3 @@ def _nodes_by_name() -> dict[str, dict[str, Any]]:
         if len(named) == len(nodes):
             break
     return named
-
-
-def _node_affinity(node: Mapping[str, Any]) -> NodeAffinitySchedulingStrategy:
-    return NodeAffinitySchedulingStrategy(node["NodeID"], soft=False)
