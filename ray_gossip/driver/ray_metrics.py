@@ -5,9 +5,8 @@ from __future__ import annotations
 import time
 import zlib
 from collections.abc import Callable, Mapping
-from typing import TypeVar
 
-from ray.util.metrics import Counter, Gauge, Histogram, Metric
+from ray.util.metrics import Counter, Gauge, Histogram
 
 from ray_gossip.events.records import PeerLost, Record, RoundReport, RoundSummary
 from ray_gossip.telemetry import PeerState, SwarmState, mean_metrics
@@ -15,8 +14,6 @@ from ray_gossip.telemetry import PeerState, SwarmState, mean_metrics
 _EVERY_S = 2.0  # computing the gauges takes a while in a large swarm
 _MAX_LABEL = 255  # characters that Ray's exporter accepts
 _ROUND_BUCKETS_S = [0.05, 0.1, 0.2, 0.5, 1.0, 2.0, 5.0, 10.0, 20.0, 60.0]
-
-_AnyMetric = TypeVar("_AnyMetric", bound=Metric)
 
 
 class RayMetrics:
@@ -26,22 +23,15 @@ class RayMetrics:
     """
 
     def __init__(self, run_id: str) -> None:
-        def with_run_tag(metric: _AnyMetric) -> _AnyMetric:
-            metric.set_default_tags({"run": run_id})
-            return metric
-
         run = ("run",)
-        self._rounds = with_run_tag(Counter("gossip_rounds", "Rounds, once for each peer", tag_keys=("run", "outcome")))
-        self._round_s = with_run_tag(
-            Histogram("gossip_round_seconds", "Duration of averaged rounds", _ROUND_BUCKETS_S, run)
-        )
-        self._bytes = with_run_tag(Counter("gossip_sent_bytes", "Bytes that all peers sent in rounds", run))
-        self._lost = with_run_tag(Counter("gossip_lost_peers", "Lost peers", ("run", "replaced")))
-        self._measure = with_run_tag(Gauge("gossip_measure", "Mean over the live peers", ("run", "measure")))
-        self._gauges = {
-            with_run_tag(Gauge(f"gossip_{name}", description, run)): read
-            for (name, description), read in _GAUGES.items()
-        }
+        self._rounds = Counter("gossip_rounds", "Rounds, once for each peer", ("run", "outcome"))
+        self._round_s = Histogram("gossip_round_seconds", "Duration of averaged rounds", _ROUND_BUCKETS_S, run)
+        self._bytes = Counter("gossip_sent_bytes", "Bytes that all peers sent in rounds", run)
+        self._lost = Counter("gossip_lost_peers", "Lost peers", ("run", "replaced"))
+        self._measure = Gauge("gossip_measure", "Mean over the live peers", ("run", "measure"))
+        self._gauges = {Gauge(f"gossip_{name}", text, run): read for (name, text), read in _GAUGES.items()}
+        for metric in (self._rounds, self._round_s, self._bytes, self._lost, self._measure, *self._gauges):
+            metric.set_default_tags({"run": run_id})
         self._updated_at = -_EVERY_S
 
     def update_counters(self, record: Record) -> None:
