@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import functools
 import hashlib
 import json
 import re
@@ -10,10 +9,10 @@ from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, S
 from dataclasses import asdict, dataclass, field
 from typing import Annotated, Any
 
-from pydantic import Field, TypeAdapter, ValidationError
+from pydantic import Field, ValidationError
 
 from ray_gossip.errors import first_line
-from ray_gossip.events.records import Saved
+from ray_gossip.events.records import Saved, validate_dataclass
 from ray_gossip.system import storage
 
 BUSY = "the previous checkpoint is still being written: save less often"  # why a peer skipped a checkpoint
@@ -113,15 +112,10 @@ def list_manifests(place: str, *, notices: list[str] | None = None) -> list[Mani
     return found
 
 
-@functools.cache  # building it is slow, and the driver reads manifests at every checkpoint
-def _manifest_adapter() -> TypeAdapter[Manifest]:
-    return TypeAdapter(Manifest)
-
-
 def _read_manifest(place: str, step: int) -> Manifest:
     try:
         values = json.loads(storage.read(checkpoint_folder(place, step), _NAME))
-        manifest = _manifest_adapter().validate_python(values)
+        manifest = validate_dataclass(Manifest, values)
     except ValidationError as error:
         where = ".".join(map(str, error.errors()[0]["loc"]))
         raise ValueError(f"{where}: {error.errors()[0]['msg']}") from None
