@@ -164,14 +164,12 @@ class CheckpointSaver:
         self._every_steps = every_steps
         self._saved_steps = deque[int](maxlen=100)  # never written twice, because the file may be part of a checkpoint
         self._previous_local_step: int | None = None  # of the previous call of `after_step`
-        self._lock = threading.Lock()
-        self._requested_step: int | None = None  # a checkpoint step
+        self._requested_step = deque[int](maxlen=1)  # a checkpoint step; a later request replaces it
         self._final_request: SimpleQueue[int] = SimpleQueue()  # the checkpoint step for a stop
 
     def request_save(self, step: int) -> None:
         """Requests a save after the current local step. Thread-safe."""
-        with self._lock:
-            self._requested_step = step
+        self._requested_step.append(step)
 
     def request_final_save(self, step: int) -> None:
         """Names the checkpoint step that `save_final` waits for. Thread-safe."""
@@ -184,9 +182,7 @@ class CheckpointSaver:
             state: returns a copy of the peer's state, or raises ResourceError if there is no memory for one. That
                 error, and any that is not this package's, skips the checkpoint.
         """
-        with self._lock:
-            step = self._requested_step
-            self._requested_step = None
+        step = self._requested_step.pop() if self._requested_step else None
         before = self._previous_local_step
         self._previous_local_step = local_step
         if step is None and self._every_steps is not None:
