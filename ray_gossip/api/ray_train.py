@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import dataclasses
-from collections.abc import Iterable, Mapping
+from collections.abc import Iterable
 from pathlib import Path
 from typing import Any
 
@@ -65,7 +65,7 @@ def translate_failure_config(run: Any) -> dict[str, Any]:
     Raises:
         ConfigError: it sets a field that has no meaning for a swarm.
     """
-    failure = None if run is None else getattr(run, "failure_config", None)
+    failure = getattr(run, "failure_config", None)
     if failure is None:
         return {}
     _reject_unsupported_fields("failure_config", failure, ("max_failures",))
@@ -81,7 +81,7 @@ def translate_checkpoint_config(run: Any) -> dict[str, Any]:
     Raises:
         ConfigError: it sets a field that has no meaning for a swarm.
     """
-    given = None if run is None else getattr(run, "checkpoint_config", None)
+    given = getattr(run, "checkpoint_config", None)
     if given is None:
         return {}
     known = ("num_to_keep", "checkpoint_score_attribute", "checkpoint_score_order")
@@ -109,22 +109,20 @@ def run_dir_from_run_config(run: Any) -> Path | None:
         raise ConfigError(
             f"run_config.name={run.name} is not the name of a single folder: put its parent into storage_path"
         )
-    if place is not None and is_uri(place):
+    if is_uri(place):
         raise ConfigError(f"run_config.storage_path={place} is a URI, which only a sweep writes to; name a folder")
     return Path(place).expanduser() / str(run.name)  # Ray Train fills in both
 
 
 def has_generated_name(run: Any) -> bool:
     """Returns whether Ray Train has generated the name of this RunConfig."""
-    made_up = str(_field_defaults(type(run))["name"]).partition("-")[0]  # the rest is the time
+    made_up = str(type(run)().name).partition("-")[0]  # the rest is the time
     return str(run.name).partition("-")[0] == made_up
 
 
 def has_default_run_dir(run: Any) -> bool:
     """Returns whether the user gave neither a name nor a storage path."""
-    return run is None or (
-        has_generated_name(run) and _is_default_value(run.storage_path, _field_defaults(type(run))["storage_path"])
-    )
+    return run is None or (has_generated_name(run) and _is_default_value(run.storage_path, type(run)().storage_path))
 
 
 def _reject_unsupported_fields(called: str, config: Any, known: tuple[str, ...]) -> None:
@@ -132,17 +130,11 @@ def _reject_unsupported_fields(called: str, config: Any, known: tuple[str, ...])
     wanted = called.title().replace("_", "")
     if wanted not in {kind.__name__ for kind in type(config).__mro__}:
         raise ConfigError(f"{called} is a {type(config).__name__}, not Ray Train's {wanted}(...)")
-    default = _field_defaults(type(config))
+    default = type(config)()  # it also has the values that the class fills in
     for field in dataclasses.fields(config):
         value = getattr(config, field.name)
-        if field.name not in known and not _is_default_value(value, default.get(field.name)):
+        if field.name not in known and not _is_default_value(value, getattr(default, field.name)):
             raise ConfigError(f"{called}.{field.name}={value}: it has no meaning for a swarm; leave it out")
-
-
-def _field_defaults(kind: type) -> Mapping[str, Any]:
-    """Returns the default values of the fields, including those that the class fills in."""
-    made = kind()
-    return {field.name: getattr(made, field.name) for field in dataclasses.fields(made)}
 
 
 def _is_default_value(value: Any, default: Any) -> bool:
