@@ -275,9 +275,7 @@ def tune(sweep: Sweep, *, address: str | None, place: str | None, resume: bool, 
         KeyboardInterrupt: after a graceful stop. The sweep can be resumed.
     """
     place = place or f"runs/sweep-{new_run_id()}"
-    raise_first_fatal_finding(
-        preflight.check_sweep_dir(place, resume=resume, sweep_file=SWEEP_FILE, report_files=REPORT_FILES)
-    )
+    preflight.require_usable_sweep_dir(place, resume=resume, sweep_file=SWEEP_FILE, report_files=REPORT_FILES)
     place = escape_uri(place) if is_uri(place) else str(Path(place).absolute())  # Tune opens it by itself
     sweep.check_no_masked_secrets()
     points, notices = sweep.sample_points()

@@ -1,8 +1,8 @@
 """Checks a run before it starts. `train`, `tune`, `submit`, `peer` and `doctor` all use these checks.
 
-Each public check lazily yields findings, cheapest first. A run passes them to `raise_first_fatal_finding`, which stops
-at the first error; `doctor` prints them all. Only `check_cluster_capacity` and `check_checkpoint_place` import Ray and
-need a connected cluster.
+Each `check_*` function lazily yields findings, cheapest first. A run passes them to `raise_first_fatal_finding`, which
+stops at the first error; `doctor` prints them all. Only `check_cluster_capacity` and `check_checkpoint_place` import
+Ray and need a connected cluster.
 """
 
 from __future__ import annotations
@@ -116,16 +116,6 @@ def check_run_dir(
         yield finding if must_be_unused else finding.as_warning()
 
 
-def check_sweep_dir(place: str, *, resume: bool, sweep_file: str, report_files: Sequence[str]) -> Iterator[Finding]:
-    """Checks the same for the folder or URI of a sweep, which writes `sweep_file` first and `report_files` last."""
-    if storage.is_uri(place):
-        yield from run_check_and_yield_findings("here", storage.check_uri, place)
-    else:
-        yield from run_check_and_yield_findings("here", check_writable, Path(place))
-    if not resume:
-        yield from run_check_and_yield_findings("here", _require_unused_sweep_dir, place, sweep_file, report_files)
-
-
 def _require_unused_run_dir(run_dir: Path, terms: OptionNames, *, resume: bool, can_resume: bool) -> None:
     if not (run_dir / "events.jsonl").exists():
         _require_files_absent(run_dir, RUN_FILES, option=terms.run_dir)
@@ -134,7 +124,17 @@ def _require_unused_run_dir(run_dir: Path, terms: OptionNames, *, resume: bool, 
         raise ConfigError(f"{terms.run_dir} {run_dir} already holds a run: {fix}")
 
 
-def _require_unused_sweep_dir(place: str, sweep_file: str, report_files: Sequence[str]) -> None:
+def require_usable_sweep_dir(place: str, *, resume: bool, sweep_file: str, report_files: Sequence[str]) -> None:
+    """Raises ConfigError unless a sweep can write to this folder or URI, and overwrites nothing there.
+
+    A sweep writes `sweep_file` first and `report_files` last.
+    """
+    if storage.is_uri(place):
+        storage.check_uri(place)
+    else:
+        check_writable(Path(place))
+    if resume:
+        return
     try:
         storage.read(place, sweep_file)
     except OSError:
