@@ -23,7 +23,7 @@ from ray_gossip.checkpoints.manifest import (
 )
 from ray_gossip.checkpoints.position import NO_POSITION, merge_positions
 from ray_gossip.config import Config, mask_secrets
-from ray_gossip.errors import mask_secrets_for_printing
+from ray_gossip.errors import first_line, mask_secrets_for_printing
 from ray_gossip.events.pauses import Pauses
 from ray_gossip.events.records import Notice, Paused, PeerLeft, PeerLost, PeerStarted, Progress, Record, Saved
 from ray_gossip.system import storage
@@ -364,11 +364,7 @@ class CheckpointCoordinator:
             self.latest_step = step
             return self._prune_replaced_checkpoints(step)
         except OSError as error:
-            return [
-                Notice.create(
-                    f"checkpoint {step}: {mask_secrets_for_printing(error.strerror or str(error))}; training goes on"
-                )
-            ]
+            return [Notice.create(f"checkpoint {step}: {first_line(error)}; training goes on")]
 
     def _prune_replaced_checkpoints(self, new_step: int) -> list[Notice]:
         """Removes the checkpoints that a new one replaces. Returns a notice if it is unclear which is the best."""
