@@ -138,6 +138,5 @@ def _find_network_process(pid: int) -> psutil.Process | None:
 
 def _suspend_processes(pids: list[int], *, for_s: float, share: float) -> None:
     """Suspends processes from a separate program, because a suspended process cannot resume itself."""
-    if pids:
-        arguments = [str(Path(__file__).with_name("suspend.py")), str(for_s), str(share), *map(str, pids)]
-        subprocess.Popen([sys.executable, "-I", "-S", *arguments], start_new_session=True)
+    arguments = [str(Path(__file__).with_name("suspend.py")), str(for_s), str(share), *map(str, pids)]
+    subprocess.Popen([sys.executable, "-I", "-S", *arguments], start_new_session=True)
