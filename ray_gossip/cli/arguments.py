@@ -26,6 +26,7 @@ from ray_gossip.system.storage import is_ray_job, is_uri
 from ray_gossip.text import did_you_mean_suffix
 
 _Subparsers = Any  # what `add_subparsers` returns; argparse has no public name for it
+_Handler = Callable[[argparse.Namespace, GracefulStop], int]
 
 _MIN_NUMBER = 1e-6
 _MAX_NUMBER = 1e12
@@ -57,19 +58,16 @@ def parse_arguments(arguments: Sequence[str] | None) -> argparse.Namespace:
     )
     parser.add_argument("--version", action="version", version=f"ray-gossip {__version__}")
     subparsers = parser.add_subparsers(dest="command", required=True, metavar="COMMAND")
-    for add in (
-        _add_train_commands,
-        _add_tune_command,
-        _add_doctor_command,
-        _add_plan_command,
-        _add_submit_command,
-        _add_stop_command,
-        _add_peer_command,
-        _add_setup_commands,
-        _add_inspection_commands,
-        _add_result_commands,
-    ):
-        add(subparsers)
+    _add_train_commands(subparsers)
+    _add_tune_command(subparsers)
+    _add_doctor_command(subparsers)
+    _add_plan_command(subparsers)
+    _add_submit_command(subparsers)
+    _add_stop_command(subparsers)
+    _add_peer_command(subparsers)
+    _add_setup_commands(subparsers)
+    _add_inspection_commands(subparsers)
+    _add_result_commands(subparsers)
     # Config arguments may come before and after options, which argparse does not support.
     options, extra = parser.parse_known_args(arguments)
     if unknown := [argument for argument in extra if argument.startswith("-")]:
@@ -129,23 +127,22 @@ class _Parser(argparse.ArgumentParser):
 # Commands
 
 
-def _add_command(
-    subparsers: _Subparsers,
-    name: str,
-    handler: Callable[[argparse.Namespace, GracefulStop], int],
-    *,
-    config_help: str | None = _CONFIG_HELP,
-    **texts: str,
-) -> argparse.ArgumentParser:
-    """Adds a command, which takes a config unless `config_help` is None."""
+def _add_command(subparsers: _Subparsers, name: str, handler: _Handler, **texts: str) -> argparse.ArgumentParser:
     parser: argparse.ArgumentParser = subparsers.add_parser(name, **texts)
     parser.set_defaults(handler=handler)
-    if config_help is not None:
-        parser.add_argument("config", nargs="*", metavar="CONFIG.yaml | key=value", help=config_help)
-        group = parser.add_argument_group("options for config keys")
-        for key in commands.OPTION_KEYS:
-            option = f"--{key.replace('.', '_')}"
-            group.add_argument(option, option.replace("_", "-"), metavar="VALUE", help=f"same as {key}=VALUE")
+    return parser
+
+
+def _add_config_command(
+    subparsers: _Subparsers, name: str, handler: _Handler, *, config_help: str = _CONFIG_HELP, **texts: str
+) -> argparse.ArgumentParser:
+    """Adds a command that takes a config."""
+    parser = _add_command(subparsers, name, handler, **texts)
+    parser.add_argument("config", nargs="*", metavar="CONFIG.yaml | key=value", help=config_help)
+    group = parser.add_argument_group("options for config keys")
+    for key in commands.OPTION_KEYS:
+        option = f"--{key.replace('.', '_')}"
+        group.add_argument(option, option.replace("_", "-"), metavar="VALUE", help=f"same as {key}=VALUE")
     return parser
 
 
@@ -159,7 +156,7 @@ def _add_address_option(parser: argparse.ArgumentParser) -> None:
 
 
 def _add_train_commands(subparsers: _Subparsers) -> None:
-    train = _add_command(
+    train = _add_config_command(
         subparsers,
         "train",
         commands.handle_train,
@@ -167,7 +164,7 @@ def _add_train_commands(subparsers: _Subparsers) -> None:
         description="Train one swarm on the Ray cluster at RAY_ADDRESS, or on a local one if it is not set.",
         epilog="example: ray-gossip train configs/quickstart.yaml swarm.num_peers=8 optimizer.lr=0.1",
     )
-    chaos = _add_command(
+    chaos = _add_config_command(
         subparsers,
         "chaos",
         commands.handle_chaos,
@@ -190,7 +187,7 @@ def _add_train_commands(subparsers: _Subparsers) -> None:
 
 
 def _add_tune_command(subparsers: _Subparsers) -> None:
-    parser = _add_command(
+    parser = _add_config_command(
         subparsers,
         "tune",
         commands.handle_tune,
@@ -209,7 +206,7 @@ def _add_tune_command(subparsers: _Subparsers) -> None:
 
 
 def _add_doctor_command(subparsers: _Subparsers) -> None:
-    parser = _add_command(
+    parser = _add_config_command(
         subparsers,
         "doctor",
         commands.handle_doctor,
@@ -225,7 +222,7 @@ def _add_doctor_command(subparsers: _Subparsers) -> None:
 
 
 def _add_plan_command(subparsers: _Subparsers) -> None:
-    parser = _add_command(
+    parser = _add_config_command(
         subparsers,
         "plan",
         commands.handle_plan,
@@ -254,7 +251,7 @@ def _add_plan_command(subparsers: _Subparsers) -> None:
 
 
 def _add_submit_command(subparsers: _Subparsers) -> None:
-    parser = _add_command(
+    parser = _add_config_command(
         subparsers,
         "submit",
         commands.handle_submit,
@@ -282,7 +279,6 @@ def _add_stop_command(subparsers: _Subparsers) -> None:
         subparsers,
         "stop",
         commands.handle_stop,
-        config_help=None,
         help="stop peers that train without a driver",
         description="Save a checkpoint of the peers whose driver was killed, end them, and free their GPUs.",
     )
@@ -292,7 +288,7 @@ def _add_stop_command(subparsers: _Subparsers) -> None:
 
 
 def _add_peer_command(subparsers: _Subparsers) -> None:
-    parser = _add_command(
+    parser = _add_config_command(
         subparsers,
         "peer",
         commands.handle_peer,
@@ -324,7 +320,7 @@ def _add_peer_command(subparsers: _Subparsers) -> None:
 
 def _add_setup_commands(subparsers: _Subparsers) -> None:
     data = subparsers.add_parser("data", help="prepare data sets")
-    _add_command(
+    _add_config_command(
         data.add_subparsers(dest="action", required=True, metavar="ACTION"),
         "prepare",
         commands.handle_data_prepare,
@@ -337,7 +333,6 @@ def _add_setup_commands(subparsers: _Subparsers) -> None:
         subparsers,
         "init",
         commands.handle_init,
-        config_help=None,
         help="create a config and a training loop to start from",
         description="Create config.yaml and train.py, a working training loop for you to adapt.",
         epilog="example: ray-gossip init digits && cd digits && ray-gossip train config.yaml",
@@ -348,7 +343,6 @@ def _add_setup_commands(subparsers: _Subparsers) -> None:
         subparsers,
         "keys",
         commands.handle_keys,
-        config_help=None,
         help="list the config keys",
         description="List the config keys, each with its purpose, values and default, and when to change it.",
         epilog="example: ray-gossip keys gossip",
@@ -361,7 +355,6 @@ def _add_inspection_commands(subparsers: _Subparsers) -> None:
         subparsers,
         "status",
         commands.handle_status,
-        config_help=None,
         help="show the status of a run, or the ranking of a sweep",
         description="Show the status table of a running or finished run, or the ranking and verdict of a sweep.",
         epilog=_STATUS_EXIT_CODES,
@@ -370,7 +363,6 @@ def _add_inspection_commands(subparsers: _Subparsers) -> None:
         subparsers,
         "why",
         commands.handle_why,
-        config_help=None,
         help="explain why rounds did not average",
         description="Show a run's latest failed or incomplete rounds with their causes, which peers averaged with "
         "each other, and which settings to change.",
@@ -380,7 +372,6 @@ def _add_inspection_commands(subparsers: _Subparsers) -> None:
         subparsers,
         "checkpoints",
         commands.handle_checkpoints,
-        config_help=None,
         help="list, verify or export the checkpoints of a run",
         description="List a run's checkpoints, latest first, and read all their files to verify that --resume can use "
         "them. With --export, save the averaged model of one checkpoint instead.",
@@ -410,7 +401,6 @@ def _add_result_commands(subparsers: _Subparsers) -> None:
         subparsers,
         "fetch",
         commands.handle_fetch,
-        config_help=None,
         help="download the model and the curves of a run or a sweep",
         description="Download all files of a run or a sweep from its URI or its folder on a cluster, except the "
         "checkpoints. A second call updates the copy.",
@@ -424,7 +414,6 @@ def _add_result_commands(subparsers: _Subparsers) -> None:
         subparsers,
         "predict",
         commands.handle_predict,
-        config_help=None,
         help="classify images with the model of a run",
         description="Print a line for each image: its path, its class and the probability, separated by tabs.",
         epilog="example: ray-gossip predict runs/photos cat.jpg more-photos/",
@@ -436,7 +425,6 @@ def _add_result_commands(subparsers: _Subparsers) -> None:
         subparsers,
         "sample",
         commands.handle_sample,
-        config_help=None,
         help="continue a prompt with a trained GPT",
         description="Continue a prompt with the model of a run with model.name=gpt and data.name=text.",
         epilog='example: ray-gossip sample runs/gpt --prompt "The "',
