@@ -265,19 +265,7 @@ def handle_peer(options: Namespace, stop: GracefulStop) -> int:
     stop.exit_timeout_s = config.swarm.stop_s + 4.0
     from ray_gossip.cli import standalone
 
-    summary = standalone.run_peer(
-        config,
-        host_maddrs=options.host_maddr,
-        announce_maddrs=options.announce_maddr,
-        initial_peers=options.initial_peer,
-        identity_path=options.identity_path,
-        secret_file=options.secret_file,
-        run_dir=options.run_dir,
-        stream=_progress_stream(options),
-        join_command=shell_command(
-            ["ray-gossip", "peer", *map(configs.mask_secrets_in_cli_argument, options.config), "--initial_peer"]
-        ),
-    )
+    summary = standalone.run_peer(config, options, stream=_progress_stream(options))
     _print_json_if_requested(options, summary)
     return 0
 

@@ -8,6 +8,7 @@ import itertools
 import math
 import threading
 import time
+from argparse import Namespace
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from dataclasses import replace
 from pathlib import Path
@@ -16,7 +17,7 @@ from typing import TYPE_CHECKING, Any, TextIO
 from ray_gossip.access.auth_tokens import OPEN, Secret
 from ray_gossip.access.secret_file import OPTION, secret_for_swarm, store_secret
 from ray_gossip.api.launch import new_run_id
-from ray_gossip.config import Config, unused_setting_notices
+from ray_gossip.config import Config, mask_secrets_in_cli_argument, unused_setting_notices
 from ray_gossip.config.faults import FaultsConfig
 from ray_gossip.driver.preflight import check_standalone_peer, raise_first_fatal_finding
 from ray_gossip.errors import ConfigError, DivergedError, SwarmError, to_masked_printable_line
@@ -35,25 +36,12 @@ _BEAT_S = 1.0
 _LAST_RECORDS_S = 2.0  # the longest wait for the last records to reach a driver
 
 
-def run_peer(
-    config: Config,
-    *,
-    host_maddrs: Sequence[str] = (),
-    announce_maddrs: Sequence[str] = (),
-    initial_peers: Sequence[str] = (),
-    identity_path: Path | None = None,
-    secret_file: Path | None = None,
-    run_dir: Path | None = None,
-    stream: TextIO,
-    join_command: str,
-) -> dict[str, Any]:
-    """Starts a swarm or joins the one at `initial_peers`, trains while showing its progress on `stream`, and leaves.
+def run_peer(config: Config, options: Namespace, *, stream: TextIO) -> dict[str, Any]:
+    """Starts a swarm or joins the one at --initial_peer, trains while showing its progress on `stream`, and leaves.
 
     Args:
-        secret_file: holds the swarm's secret. None: take it from the environment, look it up by the address of a peer
-            of this user on this machine, or create one for a new swarm.
-        run_dir: a new folder for this run. None: `runs/<run id>-peer-<index>`.
-        join_command: the command by which other peers join, without the address.
+        options: those of `ray-gossip peer`. Without --secret_file, it takes the secret from the environment, looks it
+            up by the address of a peer of this user on this machine, or creates one for a new swarm.
 
     Returns:
         The contents of `summary.json`, which describes this peer only.
@@ -65,9 +53,10 @@ def run_peer(
     """
     started_at = time.time()
     config = single_peer_config(config)
-    _check_options(config, host_maddrs, announce_maddrs, initial_peers, identity_path)
+    _check_options(config, options)
+    initial_peers, secret_file = options.initial_peer, options.secret_file
     secret = secret_for_swarm(config.swarm, secret_file, initial_peers=initial_peers)
-    raise_first_fatal_finding(check_standalone_peer(config, run_dir or Path("runs") / new_run_id()))
+    raise_first_fatal_finding(check_standalone_peer(config, options.run_dir or Path("runs") / new_run_id()))
 
     import torch  # only after the checks that need no heavy library
 
@@ -79,23 +68,23 @@ def run_peer(
     if secret is None and role is not None and not config.swarm.open:
         secret = Secret.generate()
         secret_file = store_secret(secret, run_id=role.run_id)
-    hosts = tuple(host_maddrs) or ListenOptions.default_host_maddrs(
-        initial_peers, announced=announce_maddrs, interface=config.swarm.interface
+    hosts = tuple(options.host_maddr) or ListenOptions.default_host_maddrs(
+        initial_peers, announced=options.announce_maddr, interface=config.swarm.interface
     )
     worker = Worker(
         WorkerSpec(config, role),
-        listen=ListenOptions(hosts, tuple(announce_maddrs), identity_path, secret),
+        listen=ListenOptions(hosts, tuple(options.announce_maddr), options.identity_path, secret),
         initial_peers=lambda: initial_peers,
         node=machine_id(),
     )
     summary: dict[str, Any] | None = None
     run_id = worker.session.identity.swarm_settings.run_id
     index = worker.session.peer_index
-    run_dir = run_dir or _unused_folder_path(Path("runs") / f"{run_id}-peer-{index:02d}")
+    run_dir = options.run_dir or _unused_folder_path(Path("runs") / f"{run_id}-peer-{index:02d}")
     observer = Observer(config, peers=[index])
     try:
         hint = f"other users and machines also need {OPTION} with a copy of {secret_file}" if secret_file else ""
-        _print_addresses(worker, join_command, stream, hint=OPEN if secret is None else hint)
+        _print_addresses(worker, options.config, stream, hint=OPEN if secret is None else hint)
         with (
             open_progress_view(stream, elapsed_s=time.time() - started_at) as view,
             RunLog(run_dir, observer, run_id=run_id, started_at=started_at) as log,
@@ -137,23 +126,16 @@ def single_peer_config(config: Config) -> Config:
     return config.model_copy(update={"swarm": own, "faults": FaultsConfig()})
 
 
-def _check_options(
-    config: Config,
-    host_maddrs: Sequence[str],
-    announce_maddrs: Sequence[str],
-    initial_peers: Sequence[str],
-    identity_path: Path | None,
-) -> None:
+def _check_options(config: Config, options: Namespace) -> None:
     if config.train.loop is not None:
         raise ConfigError("train.loop needs a driver, `ray-gossip train`; or join(initial_peers=[...]) in a script")
-    options = {"--host_maddr": host_maddrs, "--announce_maddr": announce_maddrs, "--initial_peer": initial_peers}
-    for name, addresses in options.items():
-        for address in addresses:
-            check_multiaddr(name, address, names_peer=name == "--initial_peer")
-    for address in host_maddrs:
+    for name in ("host_maddr", "announce_maddr", "initial_peer"):
+        for address in getattr(options, name):
+            check_multiaddr(f"--{name}", address, names_peer=name == "initial_peer")
+    for address in options.host_maddr:
         check_address_free("--host_maddr", address)
-    if identity_path is not None:
-        check_identity_file("--identity_path", identity_path)
+    if options.identity_path is not None:
+        check_identity_file("--identity_path", options.identity_path)
     if config.engine != "gossip":
         raise ConfigError(f"engine={config.engine} cannot be joined by single peers: give engine=gossip")
 
@@ -207,21 +189,18 @@ def _unused_folder_path(folder: Path) -> Path:
     return next(each for each in names if not each.exists())
 
 
-def _print_addresses(worker: Worker, join_command: str, stream: TextIO, *, hint: str) -> None:
+def _print_addresses(worker: Worker, config_arguments: Sequence[str], stream: TextIO, *, hint: str) -> None:
     addresses = sorted(worker.multiaddrs(), key=_is_loopback)
     identity = worker.session.identity
+    masked = map(mask_secrets_in_cli_argument, config_arguments)
     lines = [
         f"peer {identity.peer_index} of run {identity.swarm_settings.run_id} listens on",
         *(f"  {each}" for each in addresses),
-    ]
-    lines += [
         "others join it with",
-        f"  {join_command} {shell_command(addresses[:1])}",
+        f"  {shell_command(['ray-gossip', 'peer', *masked, '--initial_peer', *addresses[:1]])}",
         *([hint] if hint else []),
-        "",
-        "",
     ]
-    stream.write("\n".join(map(to_masked_printable_line, lines)))
+    stream.write("\n".join(map(to_masked_printable_line, lines)) + "\n\n")
     stream.flush()
 
 
