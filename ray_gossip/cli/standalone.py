@@ -2,14 +2,12 @@
 
 from __future__ import annotations
 
-import contextlib
 import ipaddress
 import itertools
 import math
-import threading
 import time
 from argparse import Namespace
-from collections.abc import Callable, Iterable, Iterator, Sequence
+from collections.abc import Callable, Iterable, Sequence
 from dataclasses import replace
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, TextIO
@@ -24,6 +22,7 @@ from ray_gossip.errors import ConfigError, DivergedError, SwarmError, to_masked_
 from ray_gossip.events.records import Notice, PeerFinished, PeerLeft, PeerStarted, Record
 from ray_gossip.system.addresses import check_address_free, check_identity_file, check_multiaddr
 from ray_gossip.system.linux import machine_id
+from ray_gossip.system.repeating import repeat_in_thread
 from ray_gossip.telemetry import Observer, RunLog
 from ray_gossip.telemetry.console import open_progress_view
 from ray_gossip.telemetry.status_text import print_summary
@@ -88,7 +87,8 @@ def run_peer(config: Config, options: Namespace, *, stream: TextIO) -> dict[str,
         with (
             open_progress_view(stream, elapsed_s=time.time() - started_at) as view,
             RunLog(run_dir, observer, run_id=run_id, started_at=started_at) as log,
-            _run_heartbeat_thread(log),
+            # Shows `status` that this process is alive, even during a long evaluation or the wait for slower peers.
+            repeat_in_thread(log.heartbeat, name="beat", every_s=_BEAT_S),
         ):
 
             def write(records: Iterable[Record]) -> None:
@@ -163,24 +163,6 @@ def _send_records_to_driver(worker: Worker, records: Sequence[Record]) -> None:
     is_last = any(isinstance(record, (PeerFinished, PeerLeft)) for record in records)
     shortened = [replace(record, averaged=()) if isinstance(record, PeerStarted) else record for record in records]
     swarm_client.engine.send_to_driver(shortened, wait_s=_LAST_RECORDS_S if is_last else 0.0)
-
-
-@contextlib.contextmanager
-def _run_heartbeat_thread(log: RunLog) -> Iterator[None]:
-    """Shows `status` that this process is alive, even during a long evaluation or the wait for slower peers."""
-    is_over = threading.Event()
-
-    def beat() -> None:
-        while not is_over.wait(_BEAT_S):
-            log.heartbeat()
-
-    thread = threading.Thread(target=beat, name="beat", daemon=True)
-    thread.start()
-    try:
-        yield
-    finally:
-        is_over.set()
-        thread.join()
 
 
 def _unused_folder_path(folder: Path) -> Path:

@@ -13,7 +13,6 @@ import re
 import shutil
 import socket
 import tempfile
-import threading
 import time
 import zlib
 from collections.abc import Callable, Iterator
@@ -22,6 +21,7 @@ from typing import IO
 
 from ray_gossip.errors import ConfigError, RayGossipError, SwarmError, first_line, mask_secrets_for_printing
 from ray_gossip.system import storage
+from ray_gossip.system.repeating import repeat_in_thread
 from ray_gossip.system.storage import FileVersion
 
 _HEARTBEAT = ".driver"  # rewritten while a driver runs
@@ -96,22 +96,13 @@ class Mirror:
         with _reraise_as_config_error(f"cannot write to --run-dir {self.uri}"):
             self._check_no_other_driver(is_successor)
             self._send_heartbeat()
-        stopping = threading.Event()
-        threads = [
-            threading.Thread(target=_repeat, args=(action, longest_s, stopping), name="mirror", daemon=True)
-            for action, longest_s in ((self._send_heartbeat, _HEARTBEAT_S), (self._upload, _MAX_UPLOAD_INTERVAL_S))
-        ]
         with contextlib.ExitStack() as stack:
             stack.callback(storage.remove, self.uri, _HEARTBEAT)
-            threads[0].start()
-            stack.callback(threads[0].join)
-            stack.callback(stopping.set)
+            stack.enter_context(repeat_in_thread(self._send_heartbeat, name="mirror", every_s=_HEARTBEAT_S))
             self.download()
-            threads[1].start()
             stack.callback(self._upload_rest)
-            stack.callback(threads[1].join)
-            stack.callback(stopping.set)
-            yield
+            with repeat_in_thread(self._upload, name="mirror", every_s=_HEARTBEAT_S, up_to_s=_MAX_UPLOAD_INTERVAL_S):
+                yield
 
     def _check_no_other_driver(self, is_successor: bool) -> None:
         """Waits for a heartbeat to change, because a killed driver leaves it behind, and clocks may differ."""
@@ -239,13 +230,6 @@ def _local_files(folder: Path) -> dict[str, FileVersion]:
             if path.is_file():
                 files[str(path.relative_to(folder))] = FileVersion((stat := path.stat()).st_size, stat.st_mtime_ns)
     return files
-
-
-def _repeat(action: Callable[[], None], longest_s: float, stopping: threading.Event) -> None:
-    began_at = time.monotonic()
-    while not stopping.wait(min(longest_s, max(_HEARTBEAT_S, (time.monotonic() - began_at) / 20))):
-        with contextlib.suppress(OSError):  # an outage must not end the training; the last upload reports it
-            action()
 
 
 @contextlib.contextmanager
