@@ -33,7 +33,7 @@ from ray_gossip.system.environment import RAY, TUNE, set_default_env_vars
 from ray_gossip.system.interrupts import GracefulStop
 from ray_gossip.system.mirror import Mirror, fetch, print_files
 from ray_gossip.system.screen import failsafe_stream
-from ray_gossip.system.storage import basename, is_uri, path_outlives_ray_job, write_atomically
+from ray_gossip.system.storage import basename, is_uri, path_outlives_ray_job, reraise_as_config_error, write_atomically
 from ray_gossip.system.text_files import list_files, list_paths
 from ray_gossip.text import format_count, shell_command
 
@@ -300,14 +300,12 @@ def handle_init(options: Namespace, _: GracefulStop) -> int:
     folder: Path = options.folder
     paths = [folder / name for name in _TEMPLATES]
     templates = importlib.resources.files("ray_gossip.cli") / "templates"
-    try:
+    with reraise_as_config_error(f"cannot write to {folder}"):
         for path in paths:
             if path.exists():
                 raise ConfigError(f"{path} already exists: move it away, or name another folder")
         for path in paths:
             write_atomically(path, (templates / path.name).read_bytes())
-    except OSError as error:
-        raise ConfigError(f"cannot write to {folder}: {error.strerror}") from None
     cd = "" if folder == Path() else f"cd {shlex.quote(str(folder))} && "
     print(f"wrote {' and '.join(map(str, paths))}; next: {cd}ray-gossip train config.yaml")
     return 0

@@ -15,7 +15,7 @@ from typing import Any
 from ray_gossip import config as configs
 from ray_gossip.config import Config
 from ray_gossip.config.loading import MAX_BYTES
-from ray_gossip.errors import ConfigError, first_line
+from ray_gossip.errors import ConfigError
 from ray_gossip.system import storage
 
 SUBMITTED = "ray_gossip_submitted"  # the folder in which `submit` uploads a config that the job's own folder lacks
@@ -96,11 +96,11 @@ def _local_file(name: str) -> Path:
         return Path(name)
     folder = Path(tempfile.mkdtemp(prefix="ray-gossip-"))
     atexit.register(shutil.rmtree, folder, ignore_errors=True)
-    try:
-        with storage.open_for_reading(storage.dirname(name), storage.basename(name)) as source:
-            (file := folder / storage.basename(name)).write_bytes(source.read(MAX_BYTES + 1))
-    except OSError as error:
-        raise ConfigError(f"cannot read the config file {name}: {first_line(error)}") from None
+    with (
+        storage.reraise_as_config_error(f"cannot read the config file {name}"),
+        storage.open_for_reading(storage.dirname(name), storage.basename(name)) as source,
+    ):
+        (file := folder / storage.basename(name)).write_bytes(source.read(MAX_BYTES + 1))
     return file
 
 

@@ -31,7 +31,7 @@ from ray_gossip.errors import MASK, ConfigError, UserError, mask_secrets_for_pri
 from ray_gossip.events.causes import Cause, Code, describe_causes, general_cause_texts, has_expected_cause
 from ray_gossip.events.records import PeerLost, RoundReport, RoundSummary, RunResumed
 from ray_gossip.system.mirror import Mirror, location
-from ray_gossip.system.storage import is_uri, join_path
+from ray_gossip.system.storage import is_uri, join_path, reraise_as_config_error
 from ray_gossip.telemetry import ReplayedRun, Replayer, SwarmState, dump_json, read_run_config, replay_run
 from ray_gossip.telemetry.console import open_console, peer_table, warning_lines
 from ray_gossip.telemetry.diagnostics import advice_for_failed_rounds
@@ -235,10 +235,8 @@ def export_checkpoint(run_dir: Path, path: Path, *, step: int | None, stream: Te
         which = "checkpoint" if step is None else f"checkpoint {step}"
         command = shell_command(["ray-gossip", "checkpoints", str(run_dir)])
         raise UserError(f"{run_dir} has no valid {which}; {command} lists them")
-    try:
+    with reraise_as_config_error(f"--export {path}"):
         export_averaged_model(place, valid, path)
-    except OSError as error:
-        raise UserError(f"--export {path}: {error.strerror or error}") from error
     peers = format_count(len(valid.peers), "peer")
     stream.write(f"{to_masked_printable_line(str(path))}: the model of checkpoint {valid.mark}, the mean of {peers}\n")
     return HEALTHY

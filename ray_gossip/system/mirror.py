@@ -22,7 +22,7 @@ from typing import IO
 from ray_gossip.errors import ConfigError, RayGossipError, SwarmError, first_line, mask_secrets_for_printing
 from ray_gossip.system import storage
 from ray_gossip.system.repeating import repeat_in_thread
-from ray_gossip.system.storage import FileVersion
+from ray_gossip.system.storage import FileVersion, reraise_as_config_error
 
 _HEARTBEAT = ".driver"  # rewritten while a driver runs
 _HEARTBEAT_S = 5.0
@@ -76,7 +76,7 @@ class Mirror:
 
     def download(self) -> None:
         """Brings the copy up to date. Raises ConfigError."""
-        with _reraise_as_config_error(f"cannot read {self.uri}"):
+        with reraise_as_config_error(f"cannot read {self.uri}"):
             listed = storage.list_files(self.uri)
             wanted = {name: version for name, version in listed.items() if self._is_wanted(name)}
             _update_copy(self.uri, self.folder, wanted, self._downloaded)
@@ -93,7 +93,7 @@ class Mirror:
             ConfigError: the URI is not writable, or another driver writes to it.
             SwarmError: the last upload failed. The copy is kept then.
         """
-        with _reraise_as_config_error(f"cannot write to --run-dir {self.uri}"):
+        with reraise_as_config_error(f"cannot write to --run-dir {self.uri}"):
             self._check_no_other_driver(is_successor)
             self._send_heartbeat()
         with contextlib.ExitStack() as stack:
@@ -159,7 +159,7 @@ def fetch(uri: str, folder: Path, *, source: str | None = None) -> list[str]:
     """
     storage.check_uri(source := source or uri)
     origin = mask_secrets_for_printing(uri.partition("?")[0].rstrip("/"))
-    with _reraise_as_config_error(f"cannot fetch {uri} to {folder}"):
+    with reraise_as_config_error(f"cannot fetch {uri} to {folder}"):
         wanted = _files_to_fetch(source)
         saved: dict[str, dict[str, list[int]]] = {origin: {}}
         with contextlib.suppress(FileNotFoundError, ValueError):
@@ -188,7 +188,7 @@ def _files_to_fetch(place: str) -> dict[str, FileVersion]:
 
 def print_files(folder: str) -> None:
     """Prints the files that `fetch` copies as lines of JSON, because a dashboard hands out only the output of a job."""
-    with _reraise_as_config_error(f"cannot fetch {folder}"):
+    with reraise_as_config_error(f"cannot fetch {folder}"):
         for name, version in _files_to_fetch(str(Path(folder).absolute())).items():
             for chunk in storage.read_chunks(folder, name, 1 << 18):
                 print(json.dumps([name, version.mtime_ns, base64.b64encode(zlib.compress(chunk, 1)).decode()]))
@@ -197,7 +197,7 @@ def print_files(folder: str) -> None:
 
 def fetch_printed_files(output: IO[str], place: str, folder: Path) -> list[str]:
     """Does what `fetch` does, given the output of `print_files` for `place`. Skips the lines that Ray adds."""
-    with tempfile.TemporaryDirectory(prefix="ray-gossip-") as copy, _reraise_as_config_error(f"cannot fetch {place}"):
+    with tempfile.TemporaryDirectory(prefix="ray-gossip-") as copy, reraise_as_config_error(f"cannot fetch {place}"):
         for line in output:
             if line == _END_OF_FILES:
                 return fetch(place, folder, source=copy)
@@ -230,11 +230,3 @@ def _local_files(folder: Path) -> dict[str, FileVersion]:
             if path.is_file():
                 files[str(path.relative_to(folder))] = FileVersion((stat := path.stat()).st_size, stat.st_mtime_ns)
     return files
-
-
-@contextlib.contextmanager
-def _reraise_as_config_error(problem: str) -> Iterator[None]:
-    try:
-        yield
-    except OSError as error:
-        raise ConfigError(f"{problem}: {first_line(error)}") from None

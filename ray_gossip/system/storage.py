@@ -36,6 +36,15 @@ def check_write_guards() -> None:
         guard()
 
 
+@contextlib.contextmanager
+def reraise_as_config_error(problem: str) -> Iterator[None]:
+    """Turns an OSError into one line for the user: the problem, and its reason."""
+    try:
+        yield
+    except OSError as error:
+        raise ConfigError(f"{problem}: {first_line(error)}") from None
+
+
 class FileVersion(NamedTuple):
     """Changes whenever a file does."""
 
