@@ -3,11 +3,10 @@
 from __future__ import annotations
 
 import dataclasses
-import io
 import math
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, TextIO
+from typing import Any, TextIO
 
 from ray_gossip.cli.plan.measurement import measure_run
 from ray_gossip.cli.plan.prediction import MIN_ROUND_S, Conditions, Prediction, describe_peer, predict
@@ -15,14 +14,11 @@ from ray_gossip.config import Config, GossipConfig, unused_setting_notices
 from ray_gossip.driver.preflight import check_gossip_settings
 from ray_gossip.errors import ConfigError, to_masked_printable_line
 from ray_gossip.mixing import MOST_SIMULATED, schedule
-from ray_gossip.system.storage import write_atomically
+from ray_gossip.system.storage import open_atomic, reraise_as_config_error
 from ray_gossip.telemetry import read_run_config
 from ray_gossip.telemetry.diagnostics import fewer_bytes_advice
 from ray_gossip.telemetry.status_text import format_compression
 from ray_gossip.text import format_count
-
-if TYPE_CHECKING:
-    from matplotlib.figure import Figure
 
 _GROUP_SIZES = (2, 4, 8, 16)  # shown next to the configured one
 _MAX_PEERS = 10_000  # the config's limit
@@ -50,19 +46,18 @@ def print_plan(config: Config, conditions: Conditions, *, plot: Path | None, str
     """
     gossip = config.gossip
     if plot is not None:
-        _render_figure(_new_figure(), plot)  # checks the format before the slow simulation
-        if not plot.parent.is_dir():
-            raise ConfigError(f"--plot {plot}: there is no folder {plot.parent}")
+        _check_plot_path(plot)  # before the slow simulation
     yours = predict(gossip, _largest_group_size(config, conditions), conditions)
     possible = range(gossip.min_group_size, conditions.num_peers)
     sizes = [size for size in _GROUP_SIZES if size in possible and size != yours.group_size]
     grouped = gossip.model_copy(update={"schedule": "grid"}) if gossip.schedule == "all" else gossip
     others = [predict(grouped, size, conditions) for size in sizes]
+    columns = sorted([yours, *others], key=lambda each: each.group_size)
     warnings = list(_warning_lines(config, yours, conditions))
     notes = list(_note_lines(gossip, yours, conditions))
     if plot is not None:
-        _save_plot(plot, [yours, *others], yours, conditions)
-    _print_predictions(yours, others, conditions, stream)
+        _save_plot(plot, columns, yours, conditions)
+    _print_predictions(columns, yours, conditions, stream)
     if plot is not None:
         stream.write(f"saved the plot to {to_masked_printable_line(str(plot))}\n")
     for label, lines in (("note", notes), ("warning", warnings)):  # the last lines are the ones that users see
@@ -219,7 +214,7 @@ def _seconds_to_steps(seconds: float, conditions: Conditions) -> int:
     return math.ceil(seconds / conditions.step_s)
 
 
-def _print_predictions(yours: Prediction, others: Sequence[Prediction], conditions: Conditions, stream: TextIO) -> None:
+def _print_predictions(columns: list[Prediction], yours: Prediction, conditions: Conditions, stream: TextIO) -> None:
     lifetime = (
         "no peer is ever lost"
         if math.isinf(conditions.lifetime_s)
@@ -233,7 +228,6 @@ def _print_predictions(yours: Prediction, others: Sequence[Prediction], conditio
         f", and the optimizer is {'' if conditions.has_adam else 'not '}of Adam's kind (optimizer.name).\n"
         f"A peer has {_describe_processors(conditions)}. The costs of a round were {conditions.costs.source}.\n\n"
     )
-    columns = sorted([yours, *others], key=lambda each: each.group_size)
     rows = {
         "gossip.group_size": [f"{each.group_size}{' (yours)' if each is yours else ''}" for each in columns],
         **({"gossip.schedule": [each.schedule for each in columns]} if yours.schedule == "all" else {}),
@@ -281,7 +275,7 @@ def _describe_processors(conditions: Conditions) -> str:
         if conditions.num_shards > 1
         else "the whole model on each GPU"
     )
-    cores = f"{conditions.num_cores:g} core{'s' * (conditions.num_cores > 1)} (swarm.cpus_per_peer)"
+    cores = f"{format_count(conditions.num_cores, 'core')} (swarm.cpus_per_peer)"
     return f"{cores} and {gpus if conditions.has_gpu else 'no GPU'} (swarm.gpus_per_peer)"
 
 
@@ -316,16 +310,27 @@ def _format_rounds_to_consensus(each: Prediction) -> str:
     return "over 100" if each.mixing.rounds_to_agree is None else str(each.mixing.rounds_to_agree)
 
 
+def _check_plot_path(path: Path) -> None:
+    from matplotlib.backend_bases import FigureCanvasBase
+
+    formats = FigureCanvasBase.get_supported_filetypes()
+    if path.suffix[1:].lower() not in formats:
+        raise ConfigError(f"--plot {path}: the file name must end with one of .{', .'.join(formats)}")
+    if not path.parent.is_dir():
+        raise ConfigError(f"--plot {path}: there is no folder {path.parent}")
+
+
 def _save_plot(path: Path, columns: Sequence[Prediction], yours: Prediction, conditions: Conditions) -> None:
     """Plots the benefit and the cost of larger groups."""
-    columns = sorted(columns, key=lambda each: each.group_size)
+    from matplotlib.figure import Figure
+
     sizes = [each.group_size for each in columns]
     measures: dict[str, Callable[[Prediction], float]] = {
         "distance, in local steps": lambda each: each.distance[1],
         "seconds per round": lambda each: each.round_s,
         "rounds lost per lost peer": lambda each: each.rounds_lost,
     }
-    figure = _new_figure()
+    figure = Figure(figsize=(9, 3), layout="constrained")
     figure.suptitle(
         f"{conditions.num_peers:,} peers that average {_format_rounded_number(conditions.state_bytes / 1e6)} MB"
     )
@@ -338,23 +343,5 @@ def _save_plot(path: Path, columns: Sequence[Prediction], yours: Prediction, con
         axes.set_xticks(sizes, map(str, sizes), minor=False)
         axes.minorticks_off()
     axes.legend()
-    try:
-        write_atomically(path, _render_figure(figure, path))
-    except OSError as error:
-        raise ConfigError(f"--plot {path}: {error.strerror or error}") from None
-
-
-def _new_figure() -> Figure:
-    from matplotlib.figure import Figure
-
-    return Figure(figsize=(9, 3), layout="constrained")
-
-
-def _render_figure(figure: Figure, path: Path) -> bytes:
-    extension = path.suffix.removeprefix(".").lower()
-    formats = figure.canvas.get_supported_filetypes()
-    if extension not in formats:
-        raise ConfigError(f"--plot {path}: the file name must end with one of .{', .'.join(formats)}")
-    image = io.BytesIO()
-    figure.savefig(image, format=extension)
-    return image.getvalue()
+    with reraise_as_config_error(f"--plot {path}"), open_atomic(str(path.parent), path.name) as file:
+        figure.savefig(file, format=path.suffix[1:].lower())
