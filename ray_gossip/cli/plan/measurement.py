@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import itertools
 import math
-from collections import Counter, defaultdict
+from collections import Counter
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass
 from pathlib import Path
@@ -55,7 +55,7 @@ def measure_run(run_dir: Path, *, bytes_per_s: float, peers_per_node: int) -> Ru
     complete = [each for each in rounds if each.num_peers == num_peers and each.consensus_distance_before > 0]
     complete = [each for each in complete if each.round not in unusual] or complete
     contractions = [each.contraction or 0.0 for each in complete]
-    intervals = [interval for own in _group_reports_by_peer(reports) for interval in _round_intervals(own)]
+    intervals = [*_round_intervals(reports)]
     started = [each.averaged_bytes for each in records if isinstance(each, PeerStarted)]
     if not (complete and averaged and intervals and started):
         raise ConfigError(
@@ -115,18 +115,11 @@ def _peer_downtimes(records: Sequence[Record]) -> Iterator[tuple[int, float, flo
             yield index, last_report_at.get(index, record.wall_time), back_at
 
 
-def _group_reports_by_peer(reports: Sequence[RoundReport]) -> list[list[RoundReport]]:
-    by_peer = defaultdict(list)
-    for report in reports:
-        by_peer[report.peer_index].append(report)
-    return list(by_peer.values())
-
-
 def _round_intervals(reports: Sequence[RoundReport]) -> Iterator[tuple[float, float]]:
     """Yields the interval between two rounds, and the duration of a local step without waiting, for each report."""
-    for earlier, later in itertools.pairwise(reports):
+    for earlier, later in itertools.pairwise(sorted(reports, key=lambda report: report.peer_index)):
         num_steps = later.local_step - earlier.local_step
         num_rounds = later.round - earlier.round  # more than one if the reports are a sample
-        if num_rounds > 0 and num_steps > 0:
+        if earlier.peer_index == later.peer_index and num_rounds > 0 and num_steps > 0:
             interval_s = (later.wall_time - earlier.wall_time) / num_rounds
             yield interval_s, (interval_s - later.blocked_s) * num_rounds / num_steps
