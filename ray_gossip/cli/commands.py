@@ -155,7 +155,7 @@ def handle_doctor(options: Namespace, stop: GracefulStop) -> int:
 
 
 def handle_plan(options: Namespace, _: GracefulStop) -> int:
-    from ray_gossip.cli import plan as plans
+    from ray_gossip.cli.plan import prediction, report
     from ray_gossip.cli.status import latest_run_dir
     from ray_gossip.telemetry import dump_json
 
@@ -169,7 +169,7 @@ def handle_plan(options: Namespace, _: GracefulStop) -> int:
                 raise ConfigError(f"--{name.replace('_', '-')} is measured in a run: omit it or --run")
         if options.config:
             raise ConfigError(f"--run {options.run} has its own config: omit {options.config[0]}")
-        result = plans.compare_run_with_plan(
+        result = report.compare_run_with_plan(
             latest_run_dir(options.run),
             bytes_per_s=bytes_per_s,
             peers_per_node=options.peers_per_node,
@@ -179,9 +179,9 @@ def handle_plan(options: Namespace, _: GracefulStop) -> int:
     else:
         config = load_config(options.config, needs_secrets=False)
         num_peers = options.peers or config.swarm.num_peers
-        plans.check_can_predict(config, num_peers)
-        averaged = None if options.parameters else plans.build_averaged_state(config)
-        conditions = plans.Conditions(
+        report.check_can_predict(config, num_peers)
+        averaged = None if options.parameters else prediction.build_averaged_state(config)
+        conditions = prediction.Conditions(
             num_peers=num_peers,
             step_s=(options.step_ms or STEP_MS) / 1000,
             bytes_per_s=bytes_per_s,
@@ -189,8 +189,10 @@ def handle_plan(options: Namespace, _: GracefulStop) -> int:
             state_bytes=4 * (options.parameters if averaged is None else averaged.size),
             peers_per_node=options.peers_per_node,
         )
-        conditions = plans.describe_peer(config, conditions, is_sharded=options.sharded, averaged=averaged)
-        result = plans.print_plan(config, conditions, plot=options.plot, stream=stream)
+        from ray_gossip.cli.plan.costs import describe_peer  # loads torch
+
+        conditions = describe_peer(config, conditions, is_sharded=options.sharded, averaged=averaged)
+        result = report.print_plan(config, conditions, plot=options.plot, stream=stream)
     if options.json:
         print(dump_json(result), file=failsafe_stream(sys.stdout), flush=True)
     return 0

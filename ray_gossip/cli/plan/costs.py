@@ -1,4 +1,4 @@
-"""Measures on this machine what a round costs a peer, with the code that rounds run."""
+"""Measures on this machine what a round costs a peer, with the code that rounds run. It loads torch."""
 
 from __future__ import annotations
 
@@ -7,17 +7,30 @@ import threading
 import time
 import timeit
 from collections.abc import Callable
-from dataclasses import dataclass
-from typing import TYPE_CHECKING
+from dataclasses import replace
 
-from ray_gossip.config import GossipConfig
+import torch
+from cryptography.hazmat.primitives.ciphers.aead import AESGCM
+
+from ray_gossip.cli.plan.prediction import Conditions, Costs
+from ray_gossip.codec.codec import Codec
+from ray_gossip.codec.fused import FusedCodec
+from ray_gossip.codec.kernel_cache import CACHE
+from ray_gossip.codec.planning import RoundConditions
+from ray_gossip.codec.quantization import BLOCK, BlockLayout, block_bytes, quantize
+from ray_gossip.codec.round_result import RoundResult
+from ray_gossip.codec.slice_mean import MeanTask, average
+from ray_gossip.config import Config, GossipConfig
+from ray_gossip.errors import ConfigError
+from ray_gossip.link.shared_memory import SharedBuffers
 from ray_gossip.mixing.bit_budget import ENOUGH_BITS, MAX_STRIPES
+from ray_gossip.mixing.rescaling import NORMALIZING_OPTIMIZERS
+from ray_gossip.training.device import CPU, describe_device, standalone_device
+from ray_gossip.training.host_link import DeviceLink, HostLink
+from ray_gossip.training.loop_state import LoopState
+from ray_gossip.training.model_state import ModelState
+from ray_gossip.training.named_tensors import iter_named_tensors
 from ray_gossip.training.training_state import StateShape
-
-if TYPE_CHECKING:
-    import torch
-
-    from ray_gossip.training.model_state import ModelState
 
 _CPU_VALUES, _GPU_VALUES = 2**22, 2**27  # more than a cache holds
 _NUM_TRIES, _NUM_SHORT_TRIES = 3, 30
@@ -31,16 +44,34 @@ _SEND_BYTES, _FLOAT_SEND_BYTES = 96, 24
 _LAUNCHES_S = 50 * 12e-6  # what the launches of a round add to the same calls on the CPU: `benchmarks/large_models.py`
 
 
-@dataclass(frozen=True, kw_only=True)
-class Costs:
-    """Seconds of one core, or of one GPU."""
+def describe_peer(
+    config: Config, conditions: Conditions, *, is_sharded: bool = False, averaged: ModelState | None = None
+) -> Conditions:
+    """Returns the conditions with what the config says about a peer, and with the costs of its rounds.
 
-    fixed_s: float = 0.0  # of the training thread in each round: it grows with the tensors, but not with their size
-    scan_s: float = 0.0  # to read and to change a parameter, whether the round sends it or not
-    send_s: float = 0.0  # further, to quantize one and to apply its mean
-    mean_s: float = 0.0  # of a core in any case: to average a peer's slice, for each parameter that the round sends
-    byte_s: float = 0.0  # the same: to encrypt and send a byte, and to receive and decrypt one
-    source: str = ""  # says how they were found
+    Args:
+        averaged: see `measure_costs`.
+
+    Raises:
+        ConfigError: a sharded peer would have one rank.
+    """
+    if is_sharded and config.processes_per_peer == 1:
+        raise ConfigError("--sharded needs several ranks: set swarm.gpus_per_peer, or swarm.processes_per_peer")
+    has_gpu = config.swarm.gpus_per_peer > 0
+    return replace(
+        conditions,
+        has_adam=assumes_adam(config),
+        has_gpu=has_gpu,
+        num_cores=max(1, config.swarm.cpus_per_peer),
+        num_shards=config.processes_per_peer if is_sharded else 1,
+        costs=measure_costs(config.gossip, has_gpu=has_gpu, averaged=averaged),
+    )
+
+
+def assumes_adam(config: Config) -> bool:
+    """Returns whether rounds can rescale the optimizer's updates. One that the user's code builds counts as Adam."""
+    names = (None, *NORMALIZING_OPTIMIZERS, *config.gossip.normalized_optimizers)
+    return config.train.loop is not None or config.optimizer.name in names
 
 
 def measure_costs(gossip: GossipConfig, *, has_gpu: bool, averaged: ModelState | None = None) -> Costs:
@@ -49,10 +80,6 @@ def measure_costs(gossip: GossipConfig, *, has_gpu: bool, averaged: ModelState |
     Args:
         averaged: the state of the config's model, which is of no use afterwards. None: a model of one tensor.
     """
-
-    from ray_gossip.codec.kernel_cache import CACHE
-    from ray_gossip.training.device import CPU, describe_device, standalone_device
-
     bits = ENOUGH_BITS if gossip.is_quantized and gossip.compression == "auto" else gossip.bits
     device = standalone_device() if has_gpu else CPU
     remark = "" if CACHE.wait() else f", without the fused kernels ({CACHE.failure or 'they are still compiling'})"
@@ -78,17 +105,11 @@ def measure_costs(gossip: GossipConfig, *, has_gpu: bool, averaged: ModelState |
 
 
 def _build_vector(size: int, device: torch.device) -> torch.nn.Module:
-    import torch
-
     return torch.nn.ParameterList([torch.rand(size, dtype=torch.float32, device=device)])
 
 
 def _shrink(averaged: ModelState, device: torch.device) -> torch.nn.Module:
     """Returns the model with two values in each averaged tensor. A round then takes only its calls, and no memory."""
-    import torch
-
-    from ray_gossip.training.named_tensors import iter_named_tensors
-
     names = set(averaged.averaged_names())
     for found in iter_named_tensors(averaged.model):
         if found.name in names:
@@ -100,16 +121,6 @@ def _prepare_round(
     model: torch.nn.Module, bits: int, *, num_fragments: int = 1, is_fused: bool = True
 ) -> Callable[[], None]:
     """Returns a function that encodes and applies a round, and waits for the device."""
-    from ray_gossip.codec.codec import Codec
-    from ray_gossip.codec.fused import FusedCodec
-    from ray_gossip.codec.planning import RoundConditions
-    from ray_gossip.codec.quantization import BlockLayout
-    from ray_gossip.codec.round_result import RoundResult
-    from ray_gossip.link.shared_memory import SharedBuffers
-    from ray_gossip.training.host_link import DeviceLink, HostLink
-    from ray_gossip.training.loop_state import LoopState
-    from ray_gossip.training.model_state import ModelState
-
     compression = {32: "none", 16: "fp16"}.get(bits, f"{bits}bit")
     gossip = GossipConfig.model_validate({"compression": compression, "fragments": num_fragments})
     state = LoopState(model, averaged := ModelState(model))
@@ -132,11 +143,6 @@ def _prepare_round(
 
 def _measure_mean_s(bits: int) -> float:
     """Returns the seconds for the mean of a slice in a group of four, for each parameter of the model."""
-    import torch
-
-    from ray_gossip.codec.quantization import BLOCK, block_bytes, quantize
-    from ray_gossip.codec.slice_mean import MeanTask, average
-
     values = torch.randn(_CPU_VALUES, dtype=torch.float32).view(4, -1, MAX_STRIPES, BLOCK)
     blocks = torch.empty(*values.shape[:-1], block_bytes(bits), dtype=torch.uint8)
     quantize(values, bits, out=blocks)
@@ -149,8 +155,6 @@ def _measure_mean_s(bits: int) -> float:
 
 def _time_shortest(work: Callable[[], object], num_tries: int = _NUM_TRIES) -> float:
     """Returns the seconds of the fastest try on one core."""
-    import torch
-
     num_threads = torch.get_num_threads()
     torch.set_num_threads(1)
     try:
@@ -160,8 +164,6 @@ def _time_shortest(work: Callable[[], object], num_tries: int = _NUM_TRIES) -> f
 
 
 def _measure_byte_s() -> float:
-    from cryptography.hazmat.primitives.ciphers.aead import AESGCM
-
     cipher, nonce, source, plain = AESGCM(bytes(16)), bytes(12), bytes(_MESSAGE_BYTES), bytearray(_MESSAGE_BYTES)
     sent, received, seconds = bytearray(_MESSAGE_BYTES + 16), bytearray(_MESSAGE_BYTES + 16), []
 

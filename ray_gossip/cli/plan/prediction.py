@@ -3,11 +3,10 @@
 from __future__ import annotations
 
 import math
-from dataclasses import dataclass, replace
+from dataclasses import dataclass
 from functools import partial
 from typing import TYPE_CHECKING, NamedTuple
 
-from ray_gossip.cli.plan.costs import Costs, measure_costs
 from ray_gossip.codec.round_memory import count_references, device_memory_bytes, host_memory_bytes
 from ray_gossip.config import Config, GossipConfig
 from ray_gossip.errors import ConfigError, DataError
@@ -18,7 +17,6 @@ from ray_gossip.mixing.pace import (
     auto_interval,
     samples_if_late,
 )
-from ray_gossip.mixing.rescaling import NORMALIZING_OPTIMIZERS
 
 if TYPE_CHECKING:
     from ray_gossip.training.model_state import ModelState
@@ -56,10 +54,16 @@ def build_averaged_state(config: Config) -> ModelState:
     return build_model_state(config, model, build_optimizer(config.optimizer, model)[0])
 
 
-def assumes_adam(config: Config) -> bool:
-    """Returns whether rounds can rescale the optimizer's updates. One that the user's code builds counts as Adam."""
-    names = (None, *NORMALIZING_OPTIMIZERS, *config.gossip.normalized_optimizers)
-    return config.train.loop is not None or config.optimizer.name in names
+@dataclass(frozen=True, kw_only=True)
+class Costs:
+    """Seconds of one core, or of one GPU."""
+
+    fixed_s: float = 0.0  # of the training thread in each round: it grows with the tensors, but not with their size
+    scan_s: float = 0.0  # to read and to change a parameter, whether the round sends it or not
+    send_s: float = 0.0  # further, to quantize one and to apply its mean
+    mean_s: float = 0.0  # of a core in any case: to average a peer's slice, for each parameter that the round sends
+    byte_s: float = 0.0  # the same: to encrypt and send a byte, and to receive and decrypt one
+    source: str = ""  # says how they were found
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -200,30 +204,6 @@ def _choose_pace(gossip: GossipConfig, conditions: Conditions, mixing: Forecast)
         step_s=conditions.step_s,
         work_s=_work_s(share, conditions),
         interval=_interval_steps(gossip, 0.0, share, conditions),
-    )
-
-
-def describe_peer(
-    config: Config, conditions: Conditions, *, is_sharded: bool = False, averaged: ModelState | None = None
-) -> Conditions:
-    """Returns the conditions with what the config says about a peer, and with the costs of its rounds.
-
-    Args:
-        averaged: see `measure_costs`.
-
-    Raises:
-        ConfigError: a sharded peer would have one rank.
-    """
-    if is_sharded and config.processes_per_peer == 1:
-        raise ConfigError("--sharded needs several ranks: set swarm.gpus_per_peer, or swarm.processes_per_peer")
-    has_gpu = config.swarm.gpus_per_peer > 0
-    return replace(
-        conditions,
-        has_adam=assumes_adam(config),
-        has_gpu=has_gpu,
-        num_cores=max(1, config.swarm.cpus_per_peer),
-        num_shards=config.processes_per_peer if is_sharded else 1,
-        costs=measure_costs(config.gossip, has_gpu=has_gpu, averaged=averaged),
     )
 
 

@@ -9,7 +9,7 @@ from pathlib import Path
 from typing import Any, TextIO
 
 from ray_gossip.cli.plan.measurement import measure_run
-from ray_gossip.cli.plan.prediction import MIN_ROUND_S, Conditions, Prediction, describe_peer, predict
+from ray_gossip.cli.plan.prediction import MIN_ROUND_S, Conditions, Prediction, predict
 from ray_gossip.config import Config, GossipConfig, unused_setting_notices
 from ray_gossip.driver.preflight import check_gossip_settings
 from ray_gossip.errors import ConfigError, to_masked_printable_line
@@ -82,6 +82,8 @@ def compare_run_with_plan(
     actual = measure_run(run_dir, bytes_per_s=bytes_per_s, peers_per_node=peers_per_node)
     check_can_predict(config, actual.there.num_peers)
     group_size = _largest_group_size(config, actual.there)
+    from ray_gossip.cli.plan.costs import describe_peer  # loads torch
+
     conditions = describe_peer(config, actual.there, is_sharded=is_sharded)
     planned = predict(config.gossip, group_size, conditions, compression=actual.compression)
     # The cost of a lost peer depends on the duration of rounds, which varies by machine, so it uses the measured one.

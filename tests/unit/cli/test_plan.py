@@ -9,9 +9,10 @@ import numpy as np
 import pytest
 
 from ray_gossip import cli, config
-from ray_gossip.cli.plan import Conditions, predict, prediction
-from ray_gossip.cli.plan.costs import Costs, measure_costs
+from ray_gossip.cli.plan import prediction
+from ray_gossip.cli.plan.costs import measure_costs
 from ray_gossip.cli.plan.measurement import count_lost_rounds, measure_run
+from ray_gossip.cli.plan.prediction import Conditions, Costs, predict
 from ray_gossip.config import GossipConfig
 from ray_gossip.mixing import (
     OuterMomentum,
