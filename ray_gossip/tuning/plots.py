@@ -8,7 +8,13 @@ import warnings
 from collections.abc import Sequence
 from importlib.util import find_spec
 from itertools import count
-from typing import TYPE_CHECKING, Any, NamedTuple
+from typing import Any, NamedTuple
+
+from matplotlib import colormaps, rc_context
+from matplotlib.axes import Axes
+from matplotlib.cm import ScalarMappable
+from matplotlib.colors import Normalize
+from matplotlib.figure import Figure
 
 from ray_gossip.errors import to_masked_printable_line
 from ray_gossip.telemetry.run_log import figure_to_png
@@ -18,10 +24,6 @@ from ray_gossip.tuning.outcome import Outcome, Setting, label_with_values
 from ray_gossip.tuning.settings import COST_OBJECTIVES, is_maximized, is_user_metric, objective_metric_name
 from ray_gossip.tuning.space import Choice, Distribution, Range
 from ray_gossip.tuning.sweep import PLOT_FILES, RANKING_PLOT, Sweep, is_spared
-
-if TYPE_CHECKING:
-    from matplotlib.axes import Axes
-    from matplotlib.figure import Figure
 
 _MIN_TRIALS = 6  # with fewer trials, importances are noise
 _MAX_NAMED = 10  # settings in a legend, or in the plot of the ranking
@@ -83,11 +85,9 @@ def draw_plots(
     shown = [each for each in settings if each.mean.metrics]
     if not shown:
         return {}
-    import matplotlib
-
     measure = _quality_metric(sweep)
     varied = [trial for each in shown for trial in each.trials if trial.metrics and not is_spared(trial.point)]
-    with matplotlib.rc_context({"text.parse_math": False, "text.usetex": False}):  # users' names may contain $
+    with rc_context({"text.parse_math": False, "text.usetex": False}):  # users' names may contain $
         pictures = {
             PLOT_FILES[0]: _plot_quality_vs_cost("bytes_sent", measure, shown, front=front),
             PLOT_FILES[1]: _plot_quality_vs_cost("train_s", measure, shown, front=front),
@@ -101,8 +101,6 @@ def draw_plots(
 
 def _plot_ranking(sweep: Sweep, settings: Sequence[Setting], verdict: Sequence[str]) -> Figure:
     """Plots the seeds and the mean of the leading settings and the default, and DDP's mean as a line."""
-    from matplotlib.figure import Figure
-
     objective = sweep.settings.tune.objectives[0]
     finished = [each for each in settings if each.values(objective)]
     rows = [each for rank, each in enumerate(finished) if rank < _MAX_NAMED or each.is_default]
@@ -129,8 +127,6 @@ def _plot_ranking(sweep: Sweep, settings: Sequence[Setting], verdict: Sequence[s
 
 def draw_verdict(best: Setting, verdict: Sequence[str]) -> bytes:
     """Returns the best setting and the verdict as a PNG of the size of a card, since those show no text."""
-    from matplotlib.figure import Figure
-
     figure = Figure(figsize=(3.8, 2.2), dpi=100)
     style: dict[str, Any] = {"parse_math": False, "usetex": False, "va": "top"}
     label = shorten(label_with_values(best.label, best.point), 110)
@@ -167,9 +163,6 @@ def _plot_quality_vs_cost(
     metric: str, measure: _Measure, settings: Sequence[Setting], *, front: Sequence[str]
 ) -> Figure:
     """Plots each setting's quality over a cost: a line for the peers of one seed, and a dot for the averaged models."""
-    from matplotlib import colormaps
-    from matplotlib.figure import Figure
-
     figure = Figure(figsize=(9.0, 5.5), dpi=110, layout="constrained")
     axes = figure.subplots()
     label, unit = _AXES[metric]
@@ -214,11 +207,6 @@ def _plot_quality_vs_cost(
 
 def _plot_parallel_coordinates(sweep: Sweep, outcomes: Sequence[Outcome]) -> Figure:
     """Plots parallel coordinates: a line through each trial's values, coloured by the first objective."""
-    from matplotlib import colormaps
-    from matplotlib.cm import ScalarMappable
-    from matplotlib.colors import Normalize
-    from matplotlib.figure import Figure
-
     objective = sweep.settings.tune.objectives[0]
     values = {outcome.name: comparable_objective_value(objective, outcome.metrics) for outcome in outcomes}
     finite = [value for value in values.values() if math.isfinite(value)] or [0.0, 1.0]
@@ -228,14 +216,14 @@ def _plot_parallel_coordinates(sweep: Sweep, outcomes: Sequence[Outcome]) -> Fig
     axes = figure.subplots()
     for outcome in sorted(outcomes, key=lambda each: values[each.name]):
         value = values[outcome.name]
-        heights = [_axis_position(sweep, key, outcome.point[key]) for key in sweep.space]
+        heights = [_axis_position(distribution, outcome.point[key]) for key, distribution in sweep.space.items()]
         heights.append(float(scale(value)) if math.isfinite(value) and high > low else 0.5)
         finished = outcome.end == "finished"
         colour = colormaps["viridis"](scale(value)) if math.isfinite(value) else "0.8"
         axes.plot(heights, color=colour, linewidth=2.0 if finished else 1.0, linestyle="-" if finished else ":")
-    for position, key in enumerate(sweep.space):
+    for position, distribution in enumerate(sweep.space.values()):
         axes.axvline(position, color="0.3", linewidth=1.0)
-        for height, text in _axis_ticks(sweep, key):
+        for height, text in _axis_ticks(distribution):
             _draw_text_label(axes, position, height, text)
     axes.axvline(len(sweep.space), color="0.3", linewidth=1.0)
     axes.set_xticks(range(len(sweep.space) + 1), [*sweep.space, objective], fontsize=9)
@@ -249,8 +237,7 @@ def _plot_parallel_coordinates(sweep: Sweep, outcomes: Sequence[Outcome]) -> Fig
     return figure
 
 
-def _axis_position(sweep: Sweep, key: str, value: Any) -> float:
-    distribution = sweep.space[key]
+def _axis_position(distribution: Distribution, value: Any) -> float:
     if isinstance(distribution, Range):
         low, high = distribution.low, distribution.high
         if distribution.kind == "loguniform":
@@ -258,25 +245,17 @@ def _axis_position(sweep: Sweep, key: str, value: Any) -> float:
             high = math.log(high)
             value = math.log(value)
         return float((value - low) / (high - low))
-    distinct = _sorted_choices(distribution)
+    try:
+        distinct = sorted(distribution.values)
+    except TypeError:  # the values have no order
+        distinct = list(distribution.values)
     return distinct.index(value) / (len(distinct) - 1) if len(distinct) > 1 else 0.5
 
 
-def _axis_ticks(sweep: Sweep, key: str) -> list[tuple[float, str]]:
-    distribution = sweep.space[key]
+def _axis_ticks(distribution: Distribution) -> list[tuple[float, str]]:
     if isinstance(distribution, Range):
         return [(0.0, f"{distribution.low:g}"), (1.0, f"{distribution.high:g}")]
-    return [
-        (_axis_position(sweep, key, value), to_masked_printable_line(str(value)))
-        for value in _sorted_choices(distribution)
-    ]
-
-
-def _sorted_choices(choice: Choice) -> list[Any]:
-    try:
-        return sorted(choice.values)
-    except TypeError:  # the values have no order
-        return list(choice.values)
+    return [(_axis_position(distribution, each), to_masked_printable_line(str(each))) for each in distribution.values]
 
 
 def _draw_text_label(axes: Axes, position: float, height: float, text: str) -> None:

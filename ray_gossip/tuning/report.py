@@ -32,7 +32,6 @@ from ray_gossip.tuning.outcome import (
     pareto_front,
     rank_settings,
 )
-from ray_gossip.tuning.plots import draw_plots, draw_verdict, hyperparameter_importance
 from ray_gossip.tuning.settings import OBJECTIVES, is_maximized, objective_metric_name
 from ray_gossip.tuning.space import list_to_tuple
 from ray_gossip.tuning.sweep import (
@@ -82,6 +81,8 @@ def build_report(sweep: Sweep, outcomes: Sequence[Outcome], *, place: str) -> Re
 
 def write_report(sweep: Sweep, outcomes: Sequence[Outcome], *, place: str, folder: Path) -> Report:
     """Writes the report of the sweep in `place` into `folder`, and returns it."""
+    from ray_gossip.tuning.plots import draw_plots, draw_verdict, hyperparameter_importance  # loads matplotlib
+
     # Sweeps of earlier versions have stored their points with the secrets.
     outcomes = [replace(each, point=sweep.mask_secrets_in_point(each.point)) for each in outcomes]
     sweep = sweep.with_masked_secrets()
