@@ -7,14 +7,15 @@ Kernels before 5.3, such as RHEL 8's, lack pidfd_open.
 from __future__ import annotations
 
 import contextlib
+import ctypes
 import errno
 import os
 import threading
 import time
 import weakref
 from pathlib import Path
-from typing import Any
 
+_C_LIBRARY = ctypes.CDLL(None, use_errno=True)
 _CLOSE_ON_EXEC = 1  # MFD_CLOEXEC
 _PIDFD_OPEN = 434  # the same syscall number on every architecture
 _PR_SET_PDEATHSIG = 1  # linux/prctl.h
@@ -36,15 +37,14 @@ def create_memfd(name: str) -> int:
     """Returns a descriptor of anonymous memory, which is freed with its last descriptor. Raises OSError."""
     if hasattr(os, "memfd_create"):
         return os.memfd_create(name)
-    library = _c_library()
-    return _check_syscall_result(library.memfd_create(name.encode(), _CLOSE_ON_EXEC))
+    return _check_syscall_result(_C_LIBRARY.memfd_create(name.encode(), _CLOSE_ON_EXEC))
 
 
 def open_pidfd(pid: int) -> int:
     """Returns a pidfd, which becomes readable when the process ends. Raises ProcessLookupError or another OSError."""
     if hasattr(os, "pidfd_open"):
         return os.pidfd_open(pid)
-    return _check_syscall_result(_c_library().syscall(_PIDFD_OPEN, pid, 0))
+    return _check_syscall_result(_C_LIBRARY.syscall(_PIDFD_OPEN, pid, 0))
 
 
 def open_process_exit_fd(pid: int) -> int:
@@ -72,12 +72,12 @@ def open_process_exit_fd(pid: int) -> int:
 
 def request_signal_on_parent_death(number: int) -> None:
     """Makes the kernel send this signal to this process when the thread that started it ends, even by SIGKILL."""
-    _c_library().prctl(_PR_SET_PDEATHSIG, number)
+    _C_LIBRARY.prctl(_PR_SET_PDEATHSIG, number)
 
 
 def keep_freed_memory() -> None:
     """Makes malloc reuse buffers of some megabytes. It would return each to the kernel, and pay for its pages again."""
-    if mallopt := getattr(_c_library(), "mallopt", None):  # only glibc has it
+    if mallopt := getattr(_C_LIBRARY, "mallopt", None):  # only glibc has it
         mallopt(_M_MMAP_THRESHOLD, 2**23)
         mallopt(_M_TRIM_THRESHOLD, 2**25)
 
@@ -91,15 +91,7 @@ def _process_start_time(pid: int) -> str | None:
     return None if state in "ZX" else fields[18]
 
 
-def _c_library() -> Any:
-    import ctypes
-
-    return ctypes.CDLL(None, use_errno=True)
-
-
 def _check_syscall_result(descriptor: int) -> int:
-    import ctypes
-
     if descriptor < 0:
         number = ctypes.get_errno()
         raise OSError(number, os.strerror(number))
