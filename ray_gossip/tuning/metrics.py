@@ -86,9 +86,7 @@ def user_metric_names(result: Iterable[str]) -> list[str]:
 
 def displayed_metric_names(objectives: Iterable[Objective]) -> tuple[str, ...]:
     """Returns the metrics that HParams and the report show for a sweep with these objectives."""
-    return tuple(
-        dict.fromkeys([*METRICS, *(objective_metric_name(each) for each in objectives if is_user_metric(each))])
-    )
+    return tuple(dict.fromkeys([*METRICS, *map(objective_metric_name, objectives)]))
 
 
 class Scores:
@@ -214,12 +212,8 @@ class Scores:
 
     def _check_objectives_reported(self, reported: Metrics) -> None:
         for objective in self._reported:
-            if objective_metric_name(objective) not in reported:
-                known = (
-                    suggest_names(objective_metric_name(objective), reported)
-                    if reported
-                    else "the loop reported nothing"
-                )
+            if (name := objective_metric_name(objective)) not in reported:
+                known = suggest_names(name, reported) if reported else "the loop reported nothing"
                 raise ConfigError(f"tune.objectives={objective} was never reported; {known}")
 
 

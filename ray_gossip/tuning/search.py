@@ -26,7 +26,7 @@ from ray_gossip.tuning.metrics import HOPELESS, comparable_objective_value, disp
 from ray_gossip.tuning.outcome import End, Outcome, repeat_points
 from ray_gossip.tuning.settings import Objective, is_maximized, is_user_metric, objective_metric_name
 from ray_gossip.tuning.space import Choice, Distribution
-from ray_gossip.tuning.sweep import BASELINE, NO_BASELINE, REPEAT, Point, Sweep, is_spared
+from ray_gossip.tuning.sweep import REPEAT, Point, Sweep, is_spared
 
 _MAX_ATTEMPTS = 100  # the search ends after this many invalid suggestions in a row
 
@@ -85,7 +85,7 @@ class Points(Searcher):
                 self._learning.on_trial_complete(name, self._objective_values({}))
             else:
                 self._suggested[trial_id] = name
-                return {**point, **({BASELINE: NO_BASELINE} if self._sweep.settings.tune.baselines else {})}
+                return self._sweep.mark_as_non_baseline(point)
         self._learning = None
         return None
 

@@ -186,12 +186,11 @@ class SweepConfig(Config):
         if self.train.loop is not None:
             return self._check_user_loop_compatible()
         for objective in filter(is_user_metric, self.tune.objectives):
-            if objective_metric_name(objective) not in self.train.metric_names:
+            if (metric := objective_metric_name(objective)) not in self.train.metric_names:
                 known = [*OBJECTIVES, *(f"{objective[:3]}:{name}" for name in self.train.metric_names)]
                 raise ValueError(
-                    f"tune.objectives={objective}: there is no {objective_metric_name(objective)} "
-                    "in train.metrics; add it, or "
-                    f"name one of {', '.join(known)}"
+                    f"tune.objectives={objective}: there is no {metric} in train.metrics; add it, or name one of "
+                    f"{', '.join(known)}"
                 )
         affected = [objective for objective in self.tune.objectives if objective in ACCURACY_OBJECTIVES]
         if affected and self.train.loss == "mse":

@@ -83,7 +83,7 @@ class Range:
                 value = math.exp(math.log(self.low) + fraction * (math.log(self.high) - math.log(self.low)))
             case "randint":
                 return int(self.low) + int(fraction * (int(self.high) - int(self.low) + 1))
-        return min(max(value, self.low), self.high)
+        return self.clamp(value)
 
     def clamp(self, value: float) -> float:
         """Clamps a value to the range."""

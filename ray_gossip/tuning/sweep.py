@@ -268,7 +268,7 @@ class Sweep:
         else:
             found, skipped = self._without_equal_points(found)
             notices += skipped
-        return [*self.baseline_points(), *map(self._mark_as_non_baseline, found)], notices + self.side_effects(found)
+        return [*self.baseline_points(), *map(self.mark_as_non_baseline, found)], notices + self.side_effects(found)
 
     def _without_equal_points(self, points: Sequence[Point]) -> tuple[list[Point], list[str]]:
         """Returns one of each set of points whose trials cannot differ, and a notice if that leaves any out."""
@@ -409,7 +409,7 @@ class Sweep:
         settings = self.settings.model_copy(update=update | {"tune": tune})
         return Sweep(settings, self.base.model_copy(update=update), self.space)
 
-    def _mark_as_non_baseline(self, point: Point) -> Point:
+    def mark_as_non_baseline(self, point: Point) -> Point:
         return point | ({BASELINE: NO_BASELINE} if self.settings.tune.baselines else {})
 
 

@@ -64,7 +64,8 @@ class SwarmTrial(tune.Trainable):
         self._place = place
         self._folder_name = Path(self.logdir).name
         self._run_dir = Path(place, self._folder_name)  # for a URI, `_start_run` replaces it with a local copy
-        own_config = _without_checkpoint_place(sweep.config(config))
+        # A trial keeps its checkpoints in its own folder, where `Spent` removes them.
+        own_config = replace_values(sweep.config(config), {"checkpoint.place": None})
         self._tune = sweep.settings.tune
         self._config = scale_eval_interval(own_config, sweep.base, is_compared=self._tune.scheduler in STOPPING)
         self._num_ddp_ranks = sweep.base.swarm.num_peers if config.get(BASELINE) == "ddp" else 1
@@ -194,11 +195,6 @@ def scale_eval_interval(config: Config, base: Config, *, is_compared: bool = Fal
         return config
     eval_every = round(config.train.eval_every * base.samples_per_swarm_step / config.samples_per_swarm_step)
     return replace_values(config, {"train.eval_every": min(max(1, eval_every), UNLIMITED)})
-
-
-def _without_checkpoint_place(config: Config) -> Config:
-    """Unsets `checkpoint.place`: a trial keeps its checkpoints in its own folder, where `Spent` removes them."""
-    return config.model_copy(update={"checkpoint": config.checkpoint.model_copy(update={"place": None})})
 
 
 def resources(config: Config) -> tune.PlacementGroupFactory:

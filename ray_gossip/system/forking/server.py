@@ -128,7 +128,8 @@ def bind_socket_and_preload_modules(
     try:
         for module in modules:
             importlib.import_module(module)
-        others = [(each / "comm").read_text().strip() for each in _thread_proc_dirs() if each.name != str(os.getpid())]
+        threads = Path("/proc/self/task").iterdir()
+        others = [(each / "comm").read_text().strip() for each in threads if each.name != str(os.getpid())]
         if others and not has_threads:
             raise RuntimeError(f"these imports started threads that a fork would lose: {', '.join(others)}")
     except Exception as error:  # an import can raise anything
@@ -147,7 +148,3 @@ def daemonize(module: str, name: str, report: str) -> None:
         os.setsid()
         Path("/proc/self/comm").write_text(f"rg {module.rpartition('.')[2]}"[:15])  # what `ps -o comm` shows
         importlib.import_module(module).main(name.replace("@", "\0", 1), int(report))
-
-
-def _thread_proc_dirs() -> list[Path]:
-    return [*Path("/proc/self/task").iterdir()]
