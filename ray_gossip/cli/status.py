@@ -339,11 +339,8 @@ def explain_rounds(run_dir: Path, stream: TextIO, *, peer: int | None, round: in
         lines.append(f"the run {_describe_status(run)}")
     if round is None:
         lines += _advice_lines([report for report in chosen if report.outcome != "averaged"], run)
-    lines += (
-        ["", *(_describe_round(report, resumptions) for report in chosen[-_MAX_SHOWN_ROUNDS:])]
-        if chosen
-        else ["", _no_failed_rounds_message(peer, has_rounds=has_rounds)]
-    )
+    described = [_describe_round(report, resumptions) for report in chosen[-_MAX_SHOWN_ROUNDS:]]
+    lines += ["", *(described or [_no_failed_rounds_message(peer, has_rounds=has_rounds)])]
     console = open_console(stream)
     console.print("\n".join(map(to_masked_printable_line, lines)), soft_wrap=True)
     if peer is None and round is None and state.pair_counts:
@@ -459,11 +456,9 @@ def _describe_round(report: RoundReport, resumptions: Sequence[RunResumed]) -> s
 
 def _no_failed_rounds_message(peer: int | None, *, has_rounds: bool) -> str:
     whose = "" if peer is None else f" of peer {peer}"
-    return (
-        f"all rounds{whose} have averaged with a full group so far"
-        if has_rounds
-        else f"there has been no round{whose} so far"
-    )
+    if has_rounds:
+        return f"all rounds{whose} have averaged with a full group so far"
+    return f"there has been no round{whose} so far"
 
 
 def _pair_count_table(state: SwarmState) -> Table:

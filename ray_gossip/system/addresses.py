@@ -45,12 +45,9 @@ def check_multiaddr(option: str, address: str, *, names_peer: bool) -> None:
     if parts is None:
         raise ConfigError(f"{option} {address} is not a multiaddr; one looks like {example}")
     if not _is_valid_host(parts["kind"], parts["host"]):
-        has_underscore = parts["kind"].startswith("dns") and "_" in parts["host"]
-        fix = (
-            f"hivemind accepts no _, so use its IP address: {example}"
-            if has_underscore
-            else f"one looks like {example}"
-        )
+        fix = f"one looks like {example}"
+        if parts["kind"].startswith("dns") and "_" in parts["host"]:
+            fix = f"hivemind accepts no _, so use its IP address: {example}"
         raise ConfigError(f"{option} {address}: {parts['host']} is not a valid {_KINDS[parts['kind']]}; {fix}")
     lowest = 1 if names_peer else 0
     if not lowest <= int(parts["port"]) <= 65535:

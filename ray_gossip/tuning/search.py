@@ -135,11 +135,8 @@ def build_searcher(sweep: Sweep, points: list[Point]) -> Searcher:
     optuna.logging.set_verbosity(optuna.logging.ERROR)
     space = OptunaSearch.convert_search_space({key: _to_tune_domain(each) for key, each in sweep.space.items()})
     modes = ["max" if is_maximized(objective) else "min" for objective in settings.objectives]
-    return Points(
-        sweep,
-        points,
-        learning=OptunaSearch(space, metric=list(settings.objectives), mode=modes, seed=sweep.base.seed),
-    )
+    learning = OptunaSearch(space, metric=list(settings.objectives), mode=modes, seed=sweep.base.seed)
+    return Points(sweep, points, learning=learning)
 
 
 def build_scheduler(sweep: Sweep, *, max_steps: int, num_at_once: int, place: str) -> TrialScheduler:

@@ -149,13 +149,14 @@ def _local_output_folder(place: str) -> Iterator[Path]:
 def _build_tuner(trainable: Any, sweep: Sweep, points: list[Point], place: str) -> tune.Tuner:
     settings = sweep.settings.tune
     num_suggested = settings.num_samples if settings.searcher == "optuna" else 0
+    max_repeats = (NUM_LEADERS + 1 + len(settings.baselines)) * len(sweep.seeds)
     filesystem, path = filesystem_for_tune(place)
     return tune.Tuner(
         trainable,
         tune_config=tune.TuneConfig(
             search_alg=build_searcher(sweep, points),
             scheduler=_build_sweep_scheduler(sweep, points, place),
-            num_samples=len(points) + num_suggested + _max_repeats(sweep),  # the searcher may end sooner
+            num_samples=len(points) + num_suggested + max_repeats,  # the searcher may end sooner
             max_concurrent_trials=settings.max_concurrent,
             time_budget_s=settings.time_budget_s,
             trial_name_creator=_name,
@@ -213,26 +214,16 @@ def _build_trainable(sweep: Sweep, place: str) -> Any:
     )
 
 
-def _max_repeats(sweep: Sweep) -> int:
-    return (NUM_LEADERS + 1 + len(sweep.settings.tune.baselines)) * len(sweep.seeds)
-
-
 def _describe_capacity(sweep: Sweep, points: list[Point]) -> str:
     """Returns a message that says how many trials run at the same time."""
     fit = _concurrent_trial_counts(sweep, points)
     limit = sweep.settings.tune.max_concurrent
     most = format_count(max(fit), "trial")
     span = most if len(fit) == 1 else f"{min(fit)} to {most}"
-    turns = sweep.settings.tune.scheduler == "pbt" and min(fit) < len(points)
-    return (
-        f"the cluster holds {span} at once"
-        + (f", tune.max_concurrent={limit}" if limit else "")
-        + (
-            f"; the {len(points)} trials take turns of {format_count(sweep.settings.perturb_steps, 'step')}"
-            if turns
-            else ""
-        )
-    )
+    text = f"the cluster holds {span} at once" + (f", tune.max_concurrent={limit}" if limit else "")
+    if sweep.settings.tune.scheduler == "pbt" and min(fit) < len(points):
+        text += f"; the {len(points)} trials take turns of {format_count(sweep.settings.perturb_steps, 'step')}"
+    return text
 
 
 def _concurrent_trial_counts(sweep: Sweep, points: list[Point]) -> set[int]:

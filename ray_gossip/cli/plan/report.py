@@ -112,9 +112,9 @@ def compare_run_with_plan(
 
 def _largest_group_size(config: Config, conditions: Conditions) -> int:
     """Returns the size of the largest group."""
-    return (
-        conditions.num_peers if config.gossip.schedule == "all" else min(config.gossip.group_size, conditions.num_peers)
-    )
+    if config.gossip.schedule == "all":
+        return conditions.num_peers
+    return min(config.gossip.group_size, conditions.num_peers)
 
 
 def check_can_predict(config: Config, num_peers: int) -> None:
