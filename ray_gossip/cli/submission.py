@@ -18,7 +18,6 @@ import threading
 import time
 from collections.abc import Callable, Iterator, Sequence
 from concurrent.futures import Future
-from functools import partial
 from pathlib import Path
 from typing import Any, TextIO, TypeVar
 
@@ -105,7 +104,7 @@ def submit(
                 f"the job would lack {missing[0]}, because the upload leaves out other folders, runs/ and all in "
                 ".gitignore: move it, or give its absolute path on the cluster"
             )
-        client = _call_with_timeout(answer_s, partial(JobSubmissionClient, address))
+        client = _call_with_timeout(answer_s, JobSubmissionClient, address)
     place, shown = mask_secrets_for_printing(run_dir), mask_secrets_for_printing(address)
     how = shell_command(["ray-gossip", "fetch", place, *([] if is_uri(run_dir) else ["--address", shown])])
     stream.write(f"the results will be in {to_masked_printable_line(place)}; to download them: {how}\n")
@@ -124,9 +123,7 @@ def submit(
         late = "the job may still start, so look at `ray job list` before you submit it again"
         with _reraise_as_user_error(problem, address, late=late):
             timeout_s = 2 * answer_s + sum(sizes.values()) / _MIN_UPLOAD_BYTES_PER_S  # it also uploads ray_gossip
-            job_id = str(
-                _call_with_timeout(timeout_s, partial(client.submit_job, **job, metadata={"job": "ray_gossip"}))
-            )
+            job_id = str(_call_with_timeout(timeout_s, client.submit_job, **job, metadata={"job": "ray_gossip"}))
     ray = f"RAY_ADDRESS={shlex.quote(shown)} RAY_API_SERVER_ADDRESS={shlex.quote(shown)} ray"  # both override --address
     hints = (
         f"to look at it: {shell_command(['ray-gossip', 'status', job_id, '--address', shown])}; "
@@ -186,11 +183,11 @@ def _run_short_job(arguments: Sequence[str], address: str | None, log: TextIO) -
     address = _select_dashboard(address)
     environment = {"py_modules": [str(_PACKAGE)], "excludes": ["__pycache__"], "env_vars": {"COLUMNS": "120"}}
     with _reraise_as_user_error(f"cannot run {arguments[0]} on {address}", address):
-        client = _call_with_timeout(_ANSWER_S, partial(JobSubmissionClient, address))
-        submit_job = partial(client.submit_job, entrypoint=_entrypoint(arguments), runtime_env=environment)
-        job_id = _call_with_timeout(2 * _ANSWER_S, submit_job)
+        client = _call_with_timeout(_ANSWER_S, JobSubmissionClient, address)
+        entrypoint = _entrypoint(arguments)
+        job_id = _call_with_timeout(2 * _ANSWER_S, client.submit_job, entrypoint=entrypoint, runtime_env=environment)
         code = follow_job(client, job_id, log, retry_s=0.2, give_up_s=_ANSWER_S, mask=str)
-        _call_with_timeout(_ANSWER_S, partial(client.delete_job, job_id))
+        _call_with_timeout(_ANSWER_S, client.delete_job, job_id)
     return code
 
 
@@ -270,7 +267,7 @@ def follow_job(
         with contextlib.suppress(OSError, RuntimeError, ClientError, asyncio.TimeoutError):  # the next call decides
             asyncio.run(copy_log())
         try:
-            job = _call_with_timeout(answer_s, partial(client.get_job_info, job_id))
+            job = _call_with_timeout(answer_s, client.get_job_info, job_id)
         except (OSError, RuntimeError) as error:
             reason = to_masked_printable_line(str(error))
             if lost_at is None:
@@ -296,13 +293,13 @@ def follow_job(
     return 128 - code if code < 0 else code
 
 
-def _call_with_timeout(timeout_s: float, function: Callable[[], Result]) -> Result:
+def _call_with_timeout(timeout_s: float, function: Callable[..., Result], *arguments: Any, **options: Any) -> Result:
     """Returns what the function returns, or raises TimeoutError and abandons it. Ray's client has no timeouts."""
     result: Future[Result] = Future()
 
     def call() -> None:
         try:
-            result.set_result(function())
+            result.set_result(function(*arguments, **options))
         except BaseException as error:
             result.set_exception(error)
 
