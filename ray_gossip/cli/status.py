@@ -187,9 +187,8 @@ def show_sweep(place: str, stream: TextIO, *, as_json: bool, watch: bool) -> int
 
 def show_checkpoints(run_dir: Path, stream: TextIO) -> int:
     """Prints a line for each checkpoint, latest first, and returns the exit code."""
-    place = _checkpoint_place_or_raise(run_dir)
     notices: list[str] = []
-    with _reraise_read_errors_as_user_error(place):
+    with _reading_checkpoints(run_dir) as place:
         # a newer one may appear while these are read
         latest = latest_committed_step(place) if place is not None else None
         manifests = list_manifests(place, notices=notices) if place is not None else []
@@ -226,8 +225,7 @@ def export_checkpoint(run_dir: Path, path: Path, *, step: int | None, stream: Te
     from ray_gossip.checkpoints.export import check_export_path, export_averaged_model  # loads torch
 
     check_export_path(path)
-    place = _checkpoint_place_or_raise(run_dir)
-    with _reraise_read_errors_as_user_error(place):
+    with _reading_checkpoints(run_dir) as place:
         manifests = list_manifests(place) if place is not None else []
     candidates = [each for each in manifests if step in (None, each.mark)]
     valid = next((each for each in candidates if not describe_checkpoint_damage(place or "", each)), None)
@@ -242,21 +240,18 @@ def export_checkpoint(run_dir: Path, path: Path, *, step: int | None, stream: Te
     return HEALTHY
 
 
-def _checkpoint_place_or_raise(run_dir: Path) -> str | None:
-    """Returns where a run's checkpoints are. Raises ConfigError if its config.yaml lacks the password for that."""
+@contextlib.contextmanager
+def _reading_checkpoints(run_dir: Path) -> Iterator[str | None]:
+    """Yields where a run's checkpoints are. Raises UserError if config.yaml lacks their password, or a read fails."""
     config = read_run_config(run_dir)
-    if is_uri(place := config.checkpoint.place or "") and MASK in place:
+    if is_uri(saved := config.checkpoint.place or "") and MASK in saved:
         raise ConfigError(
-            f"checkpoint.place={place} needs a secret, which runs do not save: remove the credentials from it in "
+            f"checkpoint.place={saved} needs a secret, which runs do not save: remove the credentials from it in "
             f"{run_dir / 'config.yaml'}, and give them as environment variables"
         )
-    return checkpoint_place(config, run_dir)
-
-
-@contextlib.contextmanager
-def _reraise_read_errors_as_user_error(place: str | None) -> Iterator[None]:
+    place = checkpoint_place(config, run_dir)
     try:
-        yield
+        yield place
     except OSError as error:
         raise UserError(f"the checkpoints in {place} cannot be read: {to_masked_printable_line(str(error))}") from None
 

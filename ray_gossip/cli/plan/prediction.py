@@ -80,7 +80,7 @@ class Conditions:
     has_gpu: bool = False
     num_cores: float = 1  # of a peer
     num_shards: int = 1  # the ranks that share the work of quantizing
-    costs: Costs = Costs()  # noqa: RUF009 - it is frozen
+    costs: Costs = Costs()
 
 
 @dataclass(frozen=True, kw_only=True)
