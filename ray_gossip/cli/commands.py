@@ -362,7 +362,7 @@ def handle_stop(options: Namespace, _: GracefulStop) -> int:
         raise ConfigError(f"{place} is not the folder of one run: name the run to stop, such as {found}")
     if lease is not None:
         set_default_env_vars(RAY)
-        with _writable_run_dir(Namespace(run_dir=place if is_uri(place) else str(found), resume=True)) as run_dir:
+        with _writable_run_dir(Namespace(run_dir=place, resume=True)) as run_dir:
             launch.stop_live_peers(run_dir or found, lease, stream=stream)
         text = f"no peer of {place} trains any more"
     else:

@@ -142,8 +142,7 @@ def _local_output_folder(place: str) -> Iterator[Path]:
         try:
             yield Path(folder)
         finally:
-            if any(Path(folder).iterdir()):
-                storage.upload(Path(folder), place)
+            storage.upload(Path(folder), place)
 
 
 def _build_tuner(trainable: Any, sweep: Sweep, points: list[Point], place: str) -> tune.Tuner:
