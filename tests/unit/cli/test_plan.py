@@ -34,7 +34,7 @@ def cache_forecasts():
     """Most plans here simulate the same swarms, with the same seed. They must not depend on this machine's speed."""
     with pytest.MonkeyPatch.context() as patch:
         patch.setattr(prediction, "forecast", cache(forecast))
-        patch.setattr(prediction, "measure_costs", lambda gossip, **_: Costs())
+        patch.setattr("ray_gossip.cli.plan.costs.measure_costs", lambda gossip, **_: Costs())
         yield
 
 
