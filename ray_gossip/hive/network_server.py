@@ -135,11 +135,12 @@ class NetworkServer(Commands):
         self._dht: Any = None
         self._dht_watcher: DHTWatcher | None = None
         self._averager: GossipAverager | None = None
-        # asyncio and hivemind hold only weak references, so a waiting command would be garbage collected.
-        self._running: set[Future[None]] = set()
+        # asyncio and hivemind hold only weak references, so a waiting task would be garbage collected.
+        self._tasks: set[Future[None]] = set()
         self._requested_model: Future[StateTransfer] | None = None
-        self._tasks: list[asyncio.Task[None]] = []
         self._unsent: list[bytes] = []  # records for the driver
+        self._sending = asyncio.Lock()
+        self._replying = asyncio.Lock()
         self._sent_view = MembershipView()
         self._view_timer: asyncio.TimerHandle | None = None
         self._has_reported_refusal = False
@@ -149,9 +150,7 @@ class NetworkServer(Commands):
         while True:
             match self._wire.receive():
                 case Request() as request, _ if inspect.iscoroutinefunction(getattr(self, request.command)):
-                    running = asyncio.run_coroutine_threadsafe(self._run_async_command(request), self._loop)
-                    self._running.add(running)
-                    running.add_done_callback(self._running.discard)
+                    self._start_task(self._run_async_command(request))
                 case Request(number, command, arguments), files:
                     try:
                         reply = Reply(number, getattr(self, command)(*files, **arguments))
@@ -208,16 +207,18 @@ class NetworkServer(Commands):
         )
         self._membership = self._protocol.membership
         self._external_records = ExternalRecordBuffer(self._settings.num_peers)
-        started = Future[None]()
-        threading.Thread(target=self._run_loop, args=[started], name="event loop", daemon=True).start()
-        started.result(self._config.swarm.start_s)
+        loop_thread = ThreadPoolExecutor(1, "event loop")
+        self._loop = loop_thread.submit(switch_to_uvloop).result()
+        loop_thread.submit(self._loop.run_forever)
+        asyncio.run_coroutine_threadsafe(self._start_serving(), self._loop).result(self._config.swarm.start_s)
         link = RoundLink(self._memory, request_event, result_event)
         threading.Thread(target=self._serve_rounds, args=[link], name="data", daemon=True).start()
 
     def end(self) -> None:
         if self._averager is not None:
             with contextlib.suppress(*TIMEOUTS):
-                asyncio.run_coroutine_threadsafe(self._stop_rpc_server(self._averager), self._loop).result(_SHUTDOWN_S)
+                asyncio.run_coroutine_threadsafe(self._stop_serving(self._averager), self._loop).result(_SHUTDOWN_S)
+            self._loop.call_soon_threadsafe(self._loop.stop)
         if self._dht is not None:
             stop_dht(self._dht)
 
@@ -318,35 +319,19 @@ class NetworkServer(Commands):
         except Exception as error:
             self._exit_with_error(error)
 
-    def _run_loop(self, started: Future[None]) -> None:
-        self._loop = switch_to_uvloop()
-        self._loop.run_until_complete(self._serve(started))
-
-    async def _serve(self, started: Future[None]) -> None:
-        self._ended = asyncio.Event()
-        self._sending = asyncio.Lock()
-        self._replying = asyncio.Lock()
-        try:
-            await self._start_rpc_server()
-        except Exception as error:
-            started.set_exception(error)
-            return
-        started.set_result(None)
-        self._start_task(self._heartbeat_loop())
-        self._start_task(self._exit_if_child_hangs())
-        await self._ended.wait()
-        for task in self._tasks:
-            task.cancel()
-
     def _start_task(self, coroutine: Coroutine[None, None, None]) -> None:
-        def exit_on_error(task: asyncio.Task[None]) -> None:
+        """Runs a coroutine in the event loop. Safe in any thread."""
+
+        def on_done(task: Future[None]) -> None:
+            self._tasks.discard(task)
             if not task.cancelled() and (error := task.exception()) is not None:
-                self._exit_with_error(error)
+                self._exit_with_error(error)  # a daemon that has just died, or a bug
 
-        self._tasks.append(asyncio.create_task(coroutine))
-        self._tasks[-1].add_done_callback(exit_on_error)
+        task = asyncio.run_coroutine_threadsafe(coroutine, self._loop)
+        self._tasks.add(task)
+        task.add_done_callback(on_done)
 
-    async def _start_rpc_server(self) -> None:
+    async def _start_serving(self) -> None:
         self._p2p = await self._dht.replicate_p2p()
         config = self._config
         gossip = self._config.gossip
@@ -399,7 +384,7 @@ class NetworkServer(Commands):
             poller=poller,
             match=partial(find_group_with_hivemind, matchmaking, window_s=window_s),
         )
-        self._averager = GossipAverager(
+        averager = GossipAverager(
             messenger=self._messenger,
             connections=connections,
             matchmaking=matchmaking,
@@ -407,24 +392,24 @@ class NetworkServer(Commands):
             layout=self._shape.layout,
             request_model=self._request_model,
         )
-        await self._averager.add_p2p_handlers(self._p2p, namespace=run_id)
+        await averager.add_p2p_handlers(self._p2p, namespace=run_id)
         await connections.start()
+        self._averager = averager
+        self._start_task(self._heartbeat_loop())
+        self._start_task(self._exit_if_child_hangs())
 
-    async def _stop_rpc_server(self, averager: GossipAverager) -> None:
-        for command in list(self._running):
-            command.cancel()
+    async def _stop_serving(self, averager: GossipAverager) -> None:
+        for task in list(self._tasks):
+            task.cancel()
         with contextlib.suppress(OSError, P2PDaemonError):  # a dead daemon delivers no requests anyway
             await averager.remove_p2p_handlers(self._p2p, namespace=self._settings.run_id)
         self._connections.close()
-        self._ended.set()
 
     async def _run_async_command(self, request: Request) -> None:
         try:
             reply = Reply(request.number, await getattr(self, request.command)(**request.arguments))
         except SwarmError as error:
             reply = Reply(request.number, error=error)
-        except Exception as error:  # a daemon that has just died, or a bug
-            self._exit_with_error(error)
         self._messenger.advance()
         self._send_view()  # the caller may rely on the view that this command has produced
         if not isinstance(reply.value, (StateTransfer, list)):  # it is small, and a local step may be waiting for it
