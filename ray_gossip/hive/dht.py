@@ -1,7 +1,8 @@
-"""Starts and stops hivemind's DHT process, and ties forked children to their parent."""
+"""Starts, watches and stops hivemind's DHT process, and ties forked children to their parent."""
 
 from __future__ import annotations
 
+import asyncio
 import contextlib
 import gc
 import logging
@@ -15,7 +16,7 @@ import stat
 import tempfile
 import time
 import warnings
-from collections.abc import Iterator, Sequence
+from collections.abc import Awaitable, Callable, Iterator, Sequence
 from concurrent.futures import TimeoutError as FutureTimeoutError
 from multiprocessing.context import ForkProcess
 from multiprocessing.process import BaseProcess
@@ -34,6 +35,7 @@ from hivemind.utils import MAX_DHT_TIME_DISCREPANCY_SECONDS, get_dht_time
 from ray_gossip.access.identity import ListenOptions
 from ray_gossip.errors import SwarmError
 from ray_gossip.hive.auth import require_tokens, take_auth_refusal_messages
+from ray_gossip.link.shared_memory import SilenceTimer
 from ray_gossip.protocol.messages import MalformedMessageError, unpack_untrusted
 from ray_gossip.system.forking.launcher import socket_peer_credentials
 from ray_gossip.system.linux import open_process_exit_fd, request_signal_on_parent_death
@@ -44,6 +46,7 @@ _MAX_LIFETIME_S = 8 * 24 * 3600.0  # a claim to a peer index lasts a week
 _ED25519_KEY = b"\x08\x01\x12\x40"  # libp2p's protobuf of a private key: its type, then seed and public key
 _MAX_FOLDER_BYTES = 107 - len("/pymp-12345678/listener-12345678")  # a socket's path holds 107 bytes
 _CLOCKS = re.compile(r"local: (?P<local>[\d.]+), peer: (?P<peer>[\d.]+)")  # in hivemind's message, seconds since 1970
+_PING_EVERY_S = 5.0  # each check costs CPU time in three processes
 _guarded = False
 
 
@@ -276,17 +279,54 @@ class DHTWatcher:
 
     def __init__(self, dht: hivemind.DHT) -> None:
         daemons = [child.pid for child in psutil.Process(dht.pid).children() if child.name() == "p2pd"]
-        self._names = {open_process_exit_fd(dht.pid): "DHT process"} | {
-            open_process_exit_fd(pid): "libp2p daemon" for pid in daemons
+        self._deaths = {open_process_exit_fd(dht.pid): "the DHT process of this peer died"} | {
+            open_process_exit_fd(pid): "the libp2p daemon of this peer died" for pid in daemons
         }
 
     def wait_for_exit(self, *others: int, within_s: float | None = None) -> str:
-        """Returns the name of a dead process. It is empty after a timeout, or if one of `others` becomes readable."""
+        """Returns which process died, as a sentence. It is empty after a timeout, or if one of `others` is readable."""
         within_ms = None if within_s is None else 1000 * within_s
         ends = select.poll()
-        for end in (*self._names, *others):
+        for end in (*self._deaths, *others):
             ends.register(end, select.POLLIN)
-        return next((self._names.get(end, "") for end, _ in ends.poll(within_ms)), "")
+        return next((self._deaths.get(end, "") for end, _ in ends.poll(within_ms)), "")
+
+
+async def wait_for_hung_process(dht: hivemind.DHT, daemon: P2P, *, silent_s: float) -> str:
+    """Pings the DHT process and the daemon repeatedly. Returns the name of the first that is silent for `silent_s`.
+
+    Args:
+        silent_s: excludes time in which this process was suspended itself.
+    """
+    questions: dict[str, Callable[[], Awaitable[Any]]] = {
+        "DHT process": lambda: dht.run_coroutine(_noop_ping, return_future=True),
+        "libp2p daemon": lambda: daemon.get_visible_maddrs(latest=True),
+    }
+    answers = dict.fromkeys(questions, 0)
+    heartbeats = {name: SilenceTimer() for name in questions}
+
+    async def ping_forever(name: str) -> None:
+        while True:
+            with contextlib.suppress(Exception):  # a failed ping only counts as silence
+                await questions[name]()
+                answers[name] += 1
+            await asyncio.sleep(_PING_EVERY_S)
+
+    asking = [asyncio.create_task(ping_forever(name)) for name in questions]
+    try:
+        while True:
+            await asyncio.sleep(_PING_EVERY_S)
+            for name, heartbeat in heartbeats.items():
+                if heartbeat.silence_s(answers[name]) > silent_s:
+                    return name
+    finally:
+        for task in asking:
+            task.cancel()
+        await asyncio.gather(*asking, return_exceptions=True)
+
+
+async def _noop_ping(dht: hivemind.DHT, node: Any) -> None:
+    """Does nothing. It runs in the DHT process, to show that the process responds."""
 
 
 def _describe_start_error(error: Exception) -> str:

@@ -51,10 +51,10 @@ from ray_gossip.hive.dht import (
     silence_hivemind_logs,
     start_dht,
     stop_dht,
+    wait_for_hung_process,
     write_new_identity,
 )
 from ray_gossip.hive.discovery import Discovery
-from ray_gossip.hive.health import wait_for_hung_process
 from ray_gossip.hive.hivemind_matchmaking import WINDOW_S, find_group_with_hivemind
 from ray_gossip.hive.messenger import ANSWER_S, GONE, Messenger
 from ray_gossip.hive.peer_indices import claim_index
@@ -133,7 +133,6 @@ class NetworkServer(Commands):
         self._wire = wire
         self._folder = folder
         self._dht: Any = None
-        self._dht_watcher: DHTWatcher | None = None
         self._averager: GossipAverager | None = None
         # asyncio and hivemind hold only weak references, so a waiting task would be garbage collected.
         self._tasks: set[Future[None]] = set()
@@ -493,30 +492,26 @@ class NetworkServer(Commands):
 
     async def _exit_if_child_hangs(self) -> None:
         silent = await wait_for_hung_process(self._dht, self._p2p, silent_s=SILENT_S)
-        self._exit_with_root_cause(f"the {silent} of this peer has been hung for {SILENT_S:g} s")
+        self._exit(f"the {silent} of this peer has been hung for {SILENT_S:g} s")
 
     def _exit_if_process_dies(self, children: DHTWatcher) -> None:
         """Ends this process when the DHT process, the daemon or the training process dies."""
-        try:  # the socket may stay open, because children of the training process inherit it
+        with contextlib.suppress(ProcessLookupError):  # the training process is already gone
+            # The socket may stay open, because children of the training process inherit it.
             trainer = open_process_exit_fd(self._wire.remote_credentials[0])
-        except ProcessLookupError:
-            os._exit(0)
-        if not (dead := children.wait_for_exit(trainer)):
-            os._exit(0)
-        self._exit(f"the {dead} of this peer died")
+            if death := children.wait_for_exit(trainer):
+                self._exit(death)
+        os._exit(0)
 
     def _exit_with_error(self, error: BaseException) -> NoReturn:
         why = to_masked_printable_line(f"{type(error).__name__}: {error}".rstrip(": "))
         trace = "".join(traceback.format_exception(error))
-        self._exit_with_root_cause(f"the network process of this peer failed: {why}", trace)
+        self._exit(f"the network process of this peer failed: {why}", trace)
 
-    def _exit_with_root_cause(self, why: str, trace: str = "") -> NoReturn:
+    def _exit(self, why: str, trace: str = "") -> NoReturn:
         """Ends this process. If a child has just died, that is the real cause."""
-        dead = "" if self._dht_watcher is None else self._dht_watcher.wait_for_exit(within_s=_DYING_S)
-        if trace and not dead:
+        death = self._dht_watcher.wait_for_exit(within_s=_DYING_S)
+        if trace and not death:
             print(trace, file=sys.stderr, flush=True)
-        self._exit(f"the {dead} of this peer died" if dead else why)
-
-    def _exit(self, why: str) -> NoReturn:
-        self._send(ExitMessage(why))
+        self._send(ExitMessage(death or why))
         os._exit(1)

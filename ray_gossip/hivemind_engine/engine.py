@@ -244,8 +244,8 @@ class HivemindEngine:
         """Returns reports of the rounds that hivemind has ended since the last call."""
         self._gossip_engine.network.signals.record_step(0.0)
         self._gossip_engine.network.restart_if_dead_or_hung()
-        if dead := self._watcher.wait_for_exit(within_s=0.0):
-            raise SwarmError(f"the {dead} of this peer died")
+        if death := self._watcher.wait_for_exit(within_s=0.0):
+            raise SwarmError(death)
         if self._optimizer is None:
             return []
         if not self._optimizer.is_alive():

@@ -14,7 +14,7 @@ import numpy as np
 import pytest
 
 from ray_gossip.config import Config
-from ray_gossip.hive import health
+from ray_gossip.hive.dht import wait_for_hung_process
 from ray_gossip.hive.network_server import NetworkServer
 from ray_gossip.link.shared_memory import SharedSignals, SilenceTimer
 
@@ -77,7 +77,7 @@ def test_peer_copying_model_for_round_is_not_reported_busy(monkeypatch: pytest.M
 def test_process_is_unresponsive_only_if_all_health_checks_fail(
     failures: Container[int], silent: str | None, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(health, "_EVERY_S", 0.01)
+    monkeypatch.setattr("ray_gossip.hive.dht._PING_EVERY_S", 0.01)
     asked = itertools.count()
 
     async def get_visible_maddrs(latest: bool) -> None:
@@ -88,9 +88,7 @@ def test_process_is_unresponsive_only_if_all_health_checks_fail(
         dht = SimpleNamespace(run_coroutine=lambda *_, **__: asyncio.sleep(0))
         daemon = SimpleNamespace(get_visible_maddrs=get_visible_maddrs)
         with contextlib.suppress(asyncio.TimeoutError):
-            return await asyncio.wait_for(
-                health.wait_for_hung_process(cast(Any, dht), cast(Any, daemon), silent_s=0.2), 0.6
-            )
+            return await asyncio.wait_for(wait_for_hung_process(cast(Any, dht), cast(Any, daemon), silent_s=0.2), 0.6)
         return None
 
     assert asyncio.run(found()) == silent
