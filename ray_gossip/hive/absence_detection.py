@@ -8,11 +8,9 @@ from __future__ import annotations
 import math
 import time
 from collections.abc import Callable
-from typing import TYPE_CHECKING
 
-if TYPE_CHECKING:
-    from ray_gossip.access.identity import SwarmSettings
-    from ray_gossip.protocol.membership import Membership
+from ray_gossip.access.identity import SwarmSettings
+from ray_gossip.protocol.membership import Membership
 
 LONG_S = 120.0  # a shorter pause may be an evaluation, and leaves the parameters usable
 _MIN_MISSED_ROUNDS = 10  # rounds

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import functools
 import gc
 import logging
 import multiprocessing.util
@@ -18,8 +19,6 @@ import time
 import warnings
 from collections.abc import Awaitable, Callable, Iterator, Sequence
 from concurrent.futures import TimeoutError as FutureTimeoutError
-from multiprocessing.context import ForkProcess
-from multiprocessing.process import BaseProcess
 from pathlib import Path
 from typing import Any
 
@@ -47,9 +46,9 @@ _ED25519_KEY = b"\x08\x01\x12\x40"  # libp2p's protobuf of a private key: its ty
 _MAX_FOLDER_BYTES = 107 - len("/pymp-12345678/listener-12345678")  # a socket's path holds 107 bytes
 _CLOCKS = re.compile(r"local: (?P<local>[\d.]+), peer: (?P<peer>[\d.]+)")  # in hivemind's message, seconds since 1970
 _PING_EVERY_S = 5.0  # each check costs CPU time in three processes
-_guarded = False
 
 
+@functools.cache  # once is enough
 def install_fork_hooks() -> None:
     """Makes every child that is forked later die with this process and close the sockets that are open now.
 
@@ -57,10 +56,6 @@ def install_fork_hooks() -> None:
 
     Call it on the main thread before hivemind starts: the kernel ties the death signal to the forking *thread*.
     """
-    global _guarded
-    if _guarded:
-        return
-    _guarded = True
     # Restore torch's default of unnamed shared memory, which importing hivemind changes.
     torch.multiprocessing.set_sharing_strategy("file_descriptor")
     _shorten_socket_paths()
@@ -115,23 +110,6 @@ def use_batch_scheduling() -> Iterator[None]:
         yield
     finally:
         os.sched_setscheduler(0, usual, parameters)
-
-
-class ForkStartMixin:
-    """A mix-in that makes hivemind's averagers fork, whatever start method the program has chosen.
-
-    Their futures and tensors are inherited; pickling them to a spawned process is impossible.
-    """
-
-    _Popen = staticmethod(ForkProcess._Popen)
-    _after_fork = staticmethod(BaseProcess._after_fork)  # type: ignore[attr-defined]
-
-    def run_in_background(self, await_ready: bool = True, timeout: float | None = None) -> None:
-        """Starts the process like hivemind's method, but without making the parent ignore Ctrl-C."""
-        process: Any = self
-        process.start()
-        if await_ready:
-            process.wait_until_ready(timeout)
 
 
 def _list_open_sockets() -> dict[int, tuple[int, int]]:

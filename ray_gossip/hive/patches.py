@@ -23,11 +23,12 @@ from hivemind.p2p.p2p_daemon_bindings.control import ControlClient
 from hivemind.proto import averaging_pb2, dht_pb2
 from hivemind.utils.asyncio import achain, as_aiter
 
-from ray_gossip.hive.stream_patch import add_stream_handler, wait_until_caller_closes
+from ray_gossip.hive.stream_patch import add_stream_handler
 
 _MAX_MESSAGE_BYTES = 2**22  # per message; a part has 512 KB
 _MESSAGE_S = 60.0  # timeout from the first byte of a message to its last
 _MAX_FIND_KEYS, _MAX_STORE_KEYS = 64, 1000  # keys per DHT request; our peers send one, or four to a new node
+_LINGER_S = 5.0  # a caller that has not closed its stream by then is gone
 _MAX_PEER_IDS = 4096
 _MAX_ENDED_GROUPS = 200  # ended groups to remember; parts may still arrive for the last two
 # A setting of go-libp2p to dial from the listening port. Turning it off rules out hole punching through home routers.
@@ -196,7 +197,8 @@ class CleanShutdownMixin:
         first = await anext(stream)
         if first.group_id in self._ended_groups:
             yield averaging_pb2.AveragingData(code=averaging_pb2.BAD_GROUP_ID)
-            await wait_until_caller_closes()
+            # If this side closes the stream, libp2p's daemon drops data in flight in about one of 2,000 streams.
+            await asyncio.sleep(_LINGER_S)  # cancelled as soon as the caller closes it
             return
         averager: Any = super()
         async for message in averager.rpc_aggregate_part(achain(as_aiter(first), stream), context):

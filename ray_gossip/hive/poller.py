@@ -119,8 +119,8 @@ class Poller:
         self._handlers[file] = on_readable
         self._epoll.register(file, select.EPOLLIN)
 
-    def poll(self, timeout_s: float | None = None) -> bool:
-        """Waits for events, and handles them. Returns whether there were any."""
+    def poll(self, timeout_s: float | None = None) -> None:
+        """Waits for events, and handles them."""
         events, busy = self._epoll.poll(timeout_s, 16), []
         for file, mask in events:
             if (connection := self._by_file.get(file)) is None:
@@ -136,7 +136,6 @@ class Poller:
             reads = [self.threads.submit(each.channel.receive).result for each in busy[1:]]
             for connection, read in zip(busy, [None, *reads], strict=True):
                 self.read(connection, read)
-        return bool(events)
 
     def wait(self, future: Future[_Result]) -> _Result:
         """Returns the result of another thread's work, and reads the channels meanwhile."""

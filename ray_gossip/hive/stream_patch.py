@@ -16,17 +16,7 @@ from hivemind.p2p import P2P, P2PContext
 from hivemind.p2p.p2p_daemon_bindings.datastructures import StreamInfo
 from hivemind.proto.p2pd_pb2 import RPCError
 
-_LINGER_S = 5.0  # a caller that has not closed its stream by then is gone
 _RETRY_S = 0.1
-
-
-async def wait_until_caller_closes() -> None:
-    """Waits after the last answer until the caller closes the stream.
-
-    If the answering side closes it, libp2p's daemon sometimes drops data in flight (about one in 2,000 streams of 48
-    KB).
-    """
-    await asyncio.sleep(_LINGER_S)  # cancelled as soon as the stream is closed
 
 
 async def add_stream_handler(

@@ -17,6 +17,8 @@ import itertools
 import multiprocessing
 import time
 from collections.abc import Sequence
+from multiprocessing.context import ForkProcess
+from multiprocessing.process import BaseProcess
 from typing import Any, AsyncIterator, ClassVar  # noqa: UP035 - hivemind recognizes streaming RPCs by this type
 
 import hivemind
@@ -36,7 +38,6 @@ from ray_gossip.events.records import Record, RoundReport
 from ray_gossip.gossip.engine import GossipEngine
 from ray_gossip.hive.dht import (
     DHTWatcher,
-    ForkStartMixin,
     install_fork_hooks,
     silence_hivemind_logs,
     start_dht,
@@ -75,11 +76,14 @@ async def _count_message_bytes(
         yield message
 
 
-class _InstrumentedAverager(ForkStartMixin, CleanShutdownMixin, TrainingStateAverager):
+class _InstrumentedAverager(CleanShutdownMixin, TrainingStateAverager):
     """hivemind's averager, extended to report what each round received and sent."""
 
     _rpc_handlers = None
     _stub_type = None
+    # It forks, whatever start method the program has chosen: its futures and tensors cannot be pickled.
+    _Popen = staticmethod(ForkProcess._Popen)
+    _after_fork = staticmethod(BaseProcess._after_fork)  # type: ignore[attr-defined]
     bytes_sent: ClassVar = 0  # since the previous round; each process has one averager
 
     @classmethod
@@ -91,6 +95,12 @@ class _InstrumentedAverager(ForkStartMixin, CleanShutdownMixin, TrainingStateAve
         self.observed: multiprocessing.SimpleQueue[tuple[RoundResult, list[str], float]] = multiprocessing.SimpleQueue()
         self._round_numbers = itertools.count()
         super().__init__(**options)
+
+    def run_in_background(self, await_ready: bool = True, timeout: float | None = None) -> None:
+        """Starts the process like hivemind's method, but without making the parent ignore Ctrl-C."""
+        self.start()
+        if await_ready:
+            self.wait_until_ready(timeout)
 
     async def _step(self, *, step: StepControl, future_for_init: MPFuture[Any]) -> None:
         started = self._began = time.monotonic()

@@ -10,6 +10,7 @@ import gc
 import importlib.metadata
 import inspect
 from collections.abc import Callable
+from multiprocessing.context import ForkProcess
 from multiprocessing.process import BaseProcess
 from typing import Any
 
@@ -24,7 +25,6 @@ from hivemind.p2p.p2p_daemon_bindings.utils import ControlFailure
 from hivemind.proto import averaging_pb2
 from hivemind.utils import MPFuture
 
-from ray_gossip.hive.dht import ForkStartMixin
 from ray_gossip.hive.rpc_endpoints import GossipAverager
 from ray_gossip.hivemind_engine.engine import _InstrumentedAverager
 from tests.swarm.swarms import start_daemon
@@ -91,7 +91,7 @@ def test_hivemind_source_still_waits_for_group_registration_before_aggregating()
 
 def test_averager_is_process_with_overridable_start_method() -> None:
     assert issubclass(DecentralizedAverager, BaseProcess)
-    assert _InstrumentedAverager._Popen is ForkStartMixin._Popen
+    assert _InstrumentedAverager._Popen is ForkProcess._Popen
     assert issubclass(hivemind.DHT, BaseProcess)
 
 
