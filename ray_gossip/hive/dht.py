@@ -29,7 +29,7 @@ from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey
 from hivemind.dht.crypto import DHTRecord, RecordValidatorBase
 from hivemind.dht.protocol import ValidationError
 from hivemind.p2p import P2P, P2PDaemonError
-from hivemind.utils import MAX_DHT_TIME_DISCREPANCY_SECONDS, get_dht_time
+from hivemind.utils import MAX_DHT_TIME_DISCREPANCY_SECONDS, MPFuture, ValueWithExpiration, get_dht_time
 
 from ray_gossip.access.identity import ListenOptions
 from ray_gossip.errors import SwarmError
@@ -330,3 +330,21 @@ def stop_dht(dht: hivemind.DHT) -> None:
     dht.join(timeout=1.0)
     if dht.is_alive():
         dht.kill()
+
+
+def wait_for_dht(answer: MPFuture[Any], *, within_s: float) -> Any:
+    """Returns the result of a call to the DHT. It blocks, so do not call it in the event loop.
+
+    Raises:
+        SwarmError: the DHT does not answer in time. hivemind itself would wait forever.
+    """
+    try:
+        return answer.result(timeout=within_s)
+    except (FutureTimeoutError, TimeoutError):
+        raise SwarmError(f"the swarm's DHT did not answer within {within_s:g} s") from None
+
+
+def values_by_subkey(record: ValueWithExpiration[Any] | None) -> dict[Any, Any]:
+    """Returns the values of a record that has subkeys, and none of any other record. Any peer may have stored them."""
+    entries = record.value if record is not None and isinstance(record.value, dict) else {}
+    return {subkey: entry.value for subkey, entry in entries.items()}

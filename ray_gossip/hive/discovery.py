@@ -9,10 +9,13 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import json
 import random
+import re
 import time
 from collections.abc import Sequence
 from functools import partial
+from typing import Any
 
 import hivemind
 from hivemind.dht import DHTNode
@@ -20,15 +23,49 @@ from hivemind.p2p import PeerID
 from hivemind.utils import get_dht_time
 
 from ray_gossip.access.identity import SwarmSettings
+from ray_gossip.errors import SwarmError
+from ray_gossip.hive.dht import values_by_subkey, wait_for_dht
 from ray_gossip.hive.messenger import ANSWER_S, Messenger
 from ray_gossip.hive.peer_indices import RENEW_CLAIM_S, store_claim
-from ray_gossip.hive.swarm_settings import SETTINGS_TTL_S, SWARM_SETTINGS_KEY
 from ray_gossip.protocol.membership import Membership
 
+_SETTINGS_KEY = "ray_gossip.swarm_settings"  # a DHT serves one swarm
+_SETTINGS_TTL_S = 120.0
+_POLL_S = 0.2
+_RUN_ID = re.compile(r"[\w.-]{1,200}", re.ASCII)  # restricted, because it becomes a folder name
 _MAX_CONTACTS = 8  # seeds to try; peers that start together may all be seeds for a moment
-_RENEW_S = SETTINGS_TTL_S / 3
+_RENEW_S = _SETTINGS_TTL_S / 3
 _SETTLE_S = 3.0  # until a peer acts as a seed; when many start at once, each is among the first for a moment
 _CHECK_S = 1.0  # how often a peer checks whether it has become a seed
+
+
+def read_swarm_settings(dht: hivemind.DHT, *, within_s: float) -> SwarmSettings:
+    """Returns the settings of this DHT's swarm.
+
+    Raises:
+        SwarmError: there are none, the DHT does not answer, or they are from another version.
+    """
+    deadline = time.monotonic() + within_s
+    while True:
+        lookup = dht.get(_SETTINGS_KEY, latest=True, return_future=True)
+        if (record := wait_for_dht(lookup, within_s=max(_POLL_S, deadline - time.monotonic()))) is not None:
+            break
+        if time.monotonic() > deadline:
+            raise SwarmError(f"no swarm of ray_gossip was found behind this address within {within_s:g} s")
+        time.sleep(_POLL_S)
+    if (swarm_settings := _parse_swarm_settings(record.value)) is None:
+        raise SwarmError("the swarm behind this address speaks another version of ray_gossip: install that version")
+    return swarm_settings
+
+
+def _parse_swarm_settings(wire: Any) -> SwarmSettings | None:
+    with contextlib.suppress(TypeError, ValueError, RecursionError):
+        match json.loads(wire):
+            case [str(run_id), int(num_peers), bool(has_driver), dict(shared), SwarmSettings.protocol] if (
+                _RUN_ID.fullmatch(run_id)
+            ):
+                return SwarmSettings(run_id=run_id, num_peers=num_peers, has_driver=has_driver, shared=shared)
+    return None
 
 
 class Discovery:
@@ -93,7 +130,7 @@ class Discovery:
                 await self._contact_seeds()
                 publish_at = now + pause_s
                 pause_s = min(3 * pause_s, _RENEW_S)
-            elif now >= refreshed_at + SETTINGS_TTL_S:
+            elif now >= refreshed_at + _SETTINGS_TTL_S:
                 refreshed_at = now
                 await self._refresh_routing_table()
             if now >= claimed_at + RENEW_CLAIM_S and membership.own.peer_index >= self._settings.num_peers:
@@ -103,24 +140,23 @@ class Discovery:
 
     async def _publish(self) -> None:
         settings = self._settings.to_wire()
-        await self._dht.store(SWARM_SETTINGS_KEY, settings, get_dht_time() + SETTINGS_TTL_S, return_future=True)
+        await self._dht.store(_SETTINGS_KEY, settings, get_dht_time() + _SETTINGS_TTL_S, return_future=True)
         await self._dht.store(
             self._key,
             subkey=self._membership.own.peer_id,
             value=list(self._membership.own.addresses),
-            expiration_time=get_dht_time() + SETTINGS_TTL_S,
+            expiration_time=get_dht_time() + _SETTINGS_TTL_S,
             return_future=True,
         )
 
     async def _contact_seeds(self) -> bool:
         """Asks one seed that this peer does not know for its members. Returns whether it has reached any."""
-        record = await self._dht.get(self._key, latest=True, return_future=True)
-        entries = record.value if record is not None and isinstance(record.value, dict) else {}
+        seeds = values_by_subkey(await self._dht.get(self._key, latest=True, return_future=True))
         unknown = [
-            (peer_id, entry.value)
-            for peer_id, entry in random.sample(list(entries.items()), len(entries))
-            if isinstance(peer_id, str) and isinstance(entry.value, list) and all(map(_is_text, entry.value))
-            if entry.value and peer_id != self._membership.own.peer_id and not self._membership.record_of(peer_id)
+            (peer_id, addresses)
+            for peer_id, addresses in random.sample(list(seeds.items()), len(seeds))
+            if isinstance(peer_id, str) and isinstance(addresses, list) and all(map(_is_text, addresses))
+            if addresses and peer_id != self._membership.own.peer_id and not self._membership.record_of(peer_id)
         ]
         for peer_id, addresses in unknown[:_MAX_CONTACTS]:
             if await self._messenger.dial(peer_id, addresses):

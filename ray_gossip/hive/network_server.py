@@ -54,7 +54,7 @@ from ray_gossip.hive.dht import (
     wait_for_hung_process,
     write_new_identity,
 )
-from ray_gossip.hive.discovery import Discovery
+from ray_gossip.hive.discovery import Discovery, read_swarm_settings
 from ray_gossip.hive.hivemind_matchmaking import WINDOW_S, find_group_with_hivemind
 from ray_gossip.hive.messenger import ANSWER_S, GONE, Messenger
 from ray_gossip.hive.peer_indices import claim_index
@@ -62,7 +62,6 @@ from ray_gossip.hive.poller import Poller
 from ray_gossip.hive.rounds import RoundRunner
 from ray_gossip.hive.rpc_endpoints import GossipAverager
 from ray_gossip.hive.state_transfer import download_model
-from ray_gossip.hive.swarm_settings import read_swarm_settings
 from ray_gossip.link import ipc
 from ray_gossip.link.commands import Commands, SwarmEntry
 from ray_gossip.link.external_records import ExternalRecordBuffer

@@ -2,20 +2,51 @@
 
 import threading
 import time
+from concurrent.futures import Future
 from functools import partial
+from types import SimpleNamespace
+from unittest import mock
 
 import pytest
+from hivemind.utils import ValueWithExpiration
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from ray_gossip.errors import SwarmError
 from ray_gossip.hive import peer_indices
-from ray_gossip.hive.peer_indices import choose_index, next_unclaimed_index, reserved_index
+from ray_gossip.hive.peer_indices import claim_index, next_unclaimed_index, reserved_index
 from ray_gossip.protocol.members import MAX_PEER_INDEX
 
 
 def name(peer):
     return b"%03d" % peer
+
+
+@pytest.fixture(autouse=True, scope="module")
+def _claims_spread_at_once():
+    with mock.patch.object(peer_indices, "time", SimpleNamespace(monotonic=time.monotonic, sleep=lambda _: None)):
+        yield
+
+
+def answered(result):
+    future = Future()
+    future.set_result(result)
+    return future
+
+
+def choose_index(own, claims, claim, *, first, pause=lambda: None, within_s=60.0):
+    """Claims an index in a fake DHT, which reads with `claims`, and stores with `claim` and then `pause`."""
+
+    def get(key, **_):
+        entries = {peer: ValueWithExpiration(index, 0.0) for peer, index in claims().items()}
+        return answered(ValueWithExpiration(entries, 0.0))
+
+    def store(key, *, value, **_):
+        claim(value)
+        return answered(pause())
+
+    dht = SimpleNamespace(peer_id=SimpleNamespace(to_bytes=lambda: own), get=get, store=store)
+    return claim_index(dht, SimpleNamespace(run_id="a-run", num_peers=first), within_s=within_s)
 
 
 def claim_all(peers, start_with, *, first):
@@ -64,10 +95,7 @@ def test_peer_that_loses_every_claim_takes_its_reserved_index(peers, first):
     def claim_and_copy(peer, index):
         claimed.update({peer: index, copier: index})
 
-    ended = [
-        choose_index(peer, lambda: dict(claimed), partial(claim_and_copy, peer), first=first, pause=lambda: None)
-        for peer in honest
-    ]
+    ended = [choose_index(peer, lambda: dict(claimed), partial(claim_and_copy, peer), first=first) for peer in honest]
     assert len(set(ended)) == len(honest)
     assert ended == [reserved_index(peer) for peer in honest]
     assert max(ended) <= MAX_PEER_INDEX
@@ -75,17 +103,15 @@ def test_peer_that_loses_every_claim_takes_its_reserved_index(peers, first):
 
 def test_index_claim_times_out_if_no_index_is_free(monkeypatch):
     """Another peer has the same reserved index and a lower id."""
-    monkeypatch.setattr(peer_indices, "_SETTLE_S", 0.01)
     monkeypatch.setattr(peer_indices, "reserved_index", lambda _: MAX_PEER_INDEX)
     claimed = {}
-    deadline = time.monotonic() + 0.2
     with pytest.raises(SwarmError, match=r"no peer index was free within 0\.2 s"):
         choose_index(
             b"2",
             lambda: dict(claimed),
             lambda index: claimed.update({b"2": index, b"1": index}),
             first=4,
-            pause=lambda: peer_indices._wait_for_claim_to_spread(deadline, 0.2),
+            within_s=0.2,
         )
 
 

@@ -9,7 +9,7 @@ from hivemind.utils import ValueWithExpiration, get_dht_time
 from ray_gossip import config
 from ray_gossip.access.identity import SwarmSettings
 from ray_gossip.errors import ConfigError, SwarmError
-from ray_gossip.hive.swarm_settings import read_swarm_settings
+from ray_gossip.hive.discovery import read_swarm_settings
 
 
 def swarm_settings(*overrides):

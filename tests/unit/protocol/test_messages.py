@@ -17,7 +17,7 @@ from ray_gossip.access.identity import SwarmSettings
 from ray_gossip.errors import SwarmError
 from ray_gossip.events.causes import Cause, Code
 from ray_gossip.events.records import KINDS, Notice, RoundReport
-from ray_gossip.hive import peer_indices, swarm_settings
+from ray_gossip.hive import discovery, peer_indices
 from ray_gossip.hive.state_transfer import BadTransferError, receive_model
 from ray_gossip.link.external_records import ExternalRecordBuffer, pack_record, unpack_record_batch
 from ray_gossip.protocol.members import Member, PartialMean, SwarmProgress
@@ -284,14 +284,14 @@ def test_member_record_with_invalid_field_is_rejected(field, value):
 
 @given(ANYTHING | st.text() | ANYTHING.map(lambda value: json.dumps(value, default=str)))
 def test_arbitrary_values_do_not_parse_as_swarm_settings(wire):
-    assert swarm_settings._parse_swarm_settings(wire) is None
+    assert discovery._parse_swarm_settings(wire) is None
 
 
 def test_swarm_settings_with_invalid_run_id_protocol_or_nesting_are_ignored():
-    assert swarm_settings._parse_swarm_settings(json.dumps(["20261128-1", 4, True, {}, PROTOCOL]))
-    assert swarm_settings._parse_swarm_settings("[" * 100_000) is None
+    assert discovery._parse_swarm_settings(json.dumps(["20261128-1", 4, True, {}, PROTOCOL]))
+    assert discovery._parse_swarm_settings("[" * 100_000) is None
     for run_id, protocol in (("../../etc", [PROTOCOL]), ("a/b", [PROTOCOL]), ("a", []), ("a", [PROTOCOL + 1])):
-        assert swarm_settings._parse_swarm_settings(json.dumps([run_id, 4, True, {}, *protocol])) is None
+        assert discovery._parse_swarm_settings(json.dumps([run_id, 4, True, {}, *protocol])) is None
 
 
 async def messages_of(*sent):
