@@ -121,12 +121,19 @@ class ConnectionPool:
         for peer_id in list(self._poller.connections):
             self.disconnect(peer_id)
 
-    def _add_channel(self, peer_id: str, channel: Channel) -> None:
-        self._poller.disconnect(peer_id)
+    def _add_channel(self, peer_id: str, channel: Channel, *, is_successor: bool = False) -> None:
+        """Hands a peer's new connection to the poller, and starts or stops the retries of a direct one."""
+        if not is_successor:
+            self.disconnect(peer_id)  # this also ends the wait for that peer in `connect`
+        elif peer_id in self._streams:
+            self._close_when_silent(self._streams[peer_id])
         self._poller.add(peer_id, channel)
-        self._start_or_stop_direct_retries(peer_id, channel)
-        if peer_id in self._awaited:
-            self._awaited[peer_id].cancel()
+        if not channel.is_direct:
+            self._streams[peer_id] = channel
+            if peer_id not in self._retries:
+                self._retries[peer_id] = asyncio.create_task(self._retry_direct_connection(peer_id))
+        elif self._streams.pop(peer_id, None) is not None:
+            self._retries.pop(peer_id).cancel()
 
     # ---- the dialing side -----------------------------------------------------------------------------------------
 
@@ -168,15 +175,6 @@ class ConnectionPool:
 
     # ---- from a stream to a direct connection ---------------------------------------------------------------------
 
-    def _start_or_stop_direct_retries(self, peer_id: str, channel: Channel) -> None:
-        """Records a peer's new connection, and starts or stops the retries."""
-        if not channel.is_direct:
-            self._streams[peer_id] = channel
-            if peer_id not in self._retries:
-                self._retries[peer_id] = asyncio.create_task(self._retry_direct_connection(peer_id))
-        elif self._streams.pop(peer_id, None) is not None:
-            self._retries.pop(peer_id).cancel()
-
     async def _retry_direct_connection(self, peer_id: str) -> None:
         """Dials a successor for the stream to this peer, with growing pauses, until a direct connection is in use."""
         pause_s = _MIN_RETRY_S if self._own < peer_id else 1.5 * _MIN_RETRY_S  # the two ends take turns
@@ -188,16 +186,10 @@ class ConnectionPool:
                         self._dial_direct_connection(peer_id, is_successor=True), CONNECT_S
                     )
                     if channel is not None:
-                        self._add_successor_channel(peer_id, channel)
+                        self._add_channel(peer_id, channel, is_successor=True)
             elif pause_s == _MAX_RETRY_S:  # the peer is probably gone
                 del self._streams[peer_id], self._retries[peer_id]
             pause_s = min(2 * pause_s, _MAX_RETRY_S)
-
-    def _add_successor_channel(self, peer_id: str, channel: Channel) -> None:
-        if (stream := self._streams.get(peer_id)) is not None:
-            self._close_when_silent(stream)
-        self._poller.add(peer_id, channel)
-        self._start_or_stop_direct_retries(peer_id, channel)
 
     def _close_when_silent(self, stream: Channel, bytes_before: int = -1) -> None:
         if (num_bytes := stream.bytes_sent + stream.bytes_received) == bytes_before:
@@ -239,10 +231,10 @@ class ConnectionPool:
     async def _accept_direct_connection(
         self, peer_id: str, listening: socket.socket, ports: PortReserver, key: bytes, *, is_successor: bool
     ) -> None:
-        arrive = self._add_successor_channel if is_successor else self._add_channel
         try:
             with contextlib.suppress(OSError):
-                arrive(peer_id, await self._run_in_thread(accept, listening, key, CONNECT_S / 2))
+                channel = await self._run_in_thread(accept, listening, key, CONNECT_S / 2)
+                self._add_channel(peer_id, channel, is_successor=is_successor)
         finally:
             ports.release()
             if self._listening.get(peer_id) is listening:
