@@ -19,7 +19,6 @@ import random
 import secrets
 import socket
 from collections.abc import Callable, Collection
-from concurrent.futures import Executor
 from typing import Any
 
 from hivemind.p2p import P2P, P2PDaemonError, P2PHandlerError, PeerID
@@ -52,27 +51,18 @@ class ConnectionPool:
         name: the protocol name of the fallback streams, shared by the swarm and used for nothing else.
         stub: returns the RPC stub of a peer.
         ports: the value of `swarm.port_range`.
-        threads: run the blocking parts of opening a connection.
-        poller: gets the channels.
+        poller: gets the channels. Its threads run the blocking parts of opening a connection.
     """
 
     def __init__(
-        self,
-        p2p: P2P,
-        *,
-        name: str,
-        stub: Callable[[str], Any],
-        ports: tuple[int, int] | None,
-        threads: Executor,
-        poller: Poller,
+        self, p2p: P2P, *, name: str, stub: Callable[[str], Any], ports: tuple[int, int] | None, poller: Poller
     ) -> None:
-        self._poller = poller
-        self._p2p = p2p
+        self.poller = poller
+        self.p2p = p2p
         self._own = p2p.peer_id.to_base58()
         self._name = name
-        self._stub = stub
+        self.stub = stub
         self._ports = ports
-        self._threads = threads
         self._loop = asyncio.get_running_loop()
         self._awaited: dict[str, asyncio.Future[None]] = {}  # cancelled when the wait for a peer is over
         self._keys: dict[str, bytes] = {}  # by the id of the peer that asked to connect
@@ -83,7 +73,7 @@ class ConnectionPool:
 
     async def start(self) -> None:
         """Starts accepting fallback streams."""
-        await self._p2p.add_binary_stream_handler(self._name, self._accept_stream)
+        await self.p2p.add_binary_stream_handler(self._name, self._accept_stream)
 
     @property
     def indirect_peers(self) -> list[str]:
@@ -102,7 +92,7 @@ class ConnectionPool:
             if self._own < peer_id
             else self._loop.create_future()
             for peer_id in peer_ids
-            if peer_id not in self._poller.connections
+            if peer_id not in self.poller.connections
         }
         if self._awaited:
             await asyncio.wait(self._awaited.values(), timeout=within_s)
@@ -111,14 +101,14 @@ class ConnectionPool:
 
     def disconnect(self, peer_id: str) -> None:
         """Closes the connection to a peer. An all-reduce that waits for that peer fails at once."""
-        self._poller.disconnect(peer_id)
+        self.poller.disconnect(peer_id)
         if peer_id in self._awaited:
             self._awaited[peer_id].cancel()
 
     def close(self) -> None:
         for retry in self._retries.values():
             retry.cancel()
-        for peer_id in list(self._poller.connections):
+        for peer_id in list(self.poller.connections):
             self.disconnect(peer_id)
 
     def _add_channel(self, peer_id: str, channel: Channel, *, is_successor: bool = False) -> None:
@@ -127,7 +117,7 @@ class ConnectionPool:
             self.disconnect(peer_id)  # this also ends the wait for that peer in `connect`
         elif peer_id in self._streams:
             self._close_when_silent(self._streams[peer_id])
-        self._poller.add(peer_id, channel)
+        self.poller.add(peer_id, channel)
         if not channel.is_direct:
             self._streams[peer_id] = channel
             if peer_id not in self._retries:
@@ -145,7 +135,7 @@ class ConnectionPool:
         ):
             return channel
         reply = await self._send_connect_request(peer_id, ConnectRequest(""))
-        *_, writer = await self._p2p.call_binary_stream_handler(PeerID.from_base58(peer_id), self._name)
+        *_, writer = await self.p2p.call_binary_stream_handler(PeerID.from_base58(peer_id), self._name)
         writer.transport.pause_reading()  # the channel reads from here on
         writer.write(b"\0")  # the first write carries the token
         return await self._run_in_thread(handshake, await _detach_socket_from_event_loop(writer), reply.key, True)
@@ -163,12 +153,12 @@ class ConnectionPool:
         return None
 
     async def _send_connect_request(self, peer_id: str, request: ConnectRequest) -> ConnectReply:
-        answer = await self._stub(peer_id).rpc_connect(JoinRequest(gather=to_wire(request)))
+        answer = await self.stub(peer_id).rpc_connect(JoinRequest(gather=to_wire(request)))
         return from_wire(ConnectReply, b"".join(answer.gathered))
 
     async def _peer_ip_address(self, peer_id: str) -> str:
         """Returns an IP address at which this peer's daemon is connected to another one, or an empty string."""
-        connected = [peer for peer in await self._p2p.list_peers() if peer.peer_id.to_base58() == peer_id]
+        connected = [peer for peer in await self.p2p.list_peers() if peer.peer_id.to_base58() == peer_id]
         multiaddrs = [str(address).strip("/").split("/") for peer in connected for address in peer.addrs]
         addresses = [parts[1] for parts in multiaddrs if parts[0] in ("ip4", "ip6")]
         return random.choice(addresses) if addresses else ""  # a firewall may block only some
@@ -180,7 +170,7 @@ class ConnectionPool:
         pause_s = _MIN_RETRY_S if self._own < peer_id else 1.5 * _MIN_RETRY_S  # the two ends take turns
         while self._retries.get(peer_id) is asyncio.current_task():  # `wait_for` can swallow a cancellation
             await asyncio.sleep(pause_s)
-            if peer_id in self._poller.connections:
+            if peer_id in self.poller.connections:
                 with contextlib.suppress(*_ERRORS):
                     channel = await asyncio.wait_for(
                         self._dial_direct_connection(peer_id, is_successor=True), CONNECT_S
@@ -248,7 +238,7 @@ class ConnectionPool:
             self._add_channel(peer_id, await self._run_in_thread(handshake, connection, self._keys.pop(peer_id), False))
 
     async def _run_in_thread(self, function: Callable[..., Channel], *arguments: Any) -> Channel:
-        return await self._loop.run_in_executor(self._threads, function, *arguments)
+        return await self._loop.run_in_executor(self.poller.threads, function, *arguments)
 
 
 async def _detach_socket_from_event_loop(writer: asyncio.StreamWriter) -> socket.socket:

@@ -14,14 +14,12 @@ from ray_gossip.protocol.rounds import RoundAborted
 WINDOW_S = 5.0  # the default of `gossip.matchmaking_s`
 
 
-async def find_group_with_hivemind(
-    matchmaking: Matchmaking, generation: int, plan: RoundPlan, *, window_s: float
-) -> Group:
+async def find_group_with_hivemind(matchmaking: Matchmaking, generation: int, plan: RoundPlan) -> Group:
     """Finds a group for a round. Raises RoundAborted if there is none."""
-    deadline = get_dht_time() + 2 * window_s
+    window_s = matchmaking.min_matchmaking_time
     step = StepControl(
         scheduled_time=get_dht_time() + window_s,
-        deadline=deadline,
+        deadline=get_dht_time() + 2 * window_s,
         allow_retries=False,
         weight=1.0,
         data_for_gather=to_wire((plan, generation)),

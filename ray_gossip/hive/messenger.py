@@ -12,14 +12,13 @@ import contextlib
 import math
 import time
 from collections.abc import Callable, Sequence
-from typing import Any, NoReturn, TypeVar
+from typing import NoReturn, TypeVar
 
-from hivemind.p2p import P2P, P2PDaemonError, P2PHandlerError, PeerID
+from hivemind.p2p import P2PDaemonError, P2PHandlerError, PeerID
 from hivemind.proto.averaging_pb2 import JoinRequest
 from hivemind.utils.multiaddr import Multiaddr
 
 from ray_gossip.hive.connections import ConnectionPool
-from ray_gossip.hive.poller import Poller
 from ray_gossip.protocol.messages import MalformedMessageError, Note, is_question, packet_from_wire, packet_to_wire
 from ray_gossip.protocol.peer import PeerProtocol
 
@@ -36,7 +35,6 @@ class Messenger:
     """The host of a `PeerProtocol`. Call `advance` after any change to the protocol.
 
     Args:
-        stub: returns the RPC stub of a peer.
         on_change: called after the protocol has advanced.
         on_note: gets the sender and the payload of each note.
         on_error: gets an exception of the protocol, which the event loop or hivemind would only log.
@@ -45,21 +43,17 @@ class Messenger:
     def __init__(
         self,
         protocol: PeerProtocol,
-        p2p: P2P,
         connections: ConnectionPool,
-        poller: Poller,
         *,
-        stub: Callable[[str], Any],
         on_change: Callable[[], None],
         on_note: Callable[[str, bytes], None],
         on_error: Callable[[Exception], NoReturn],
     ) -> None:
         self._protocol = protocol
-        self._p2p = p2p
+        self._p2p = connections.p2p
         self._connections = connections
-        self._poller = poller
+        self._poller = connections.poller
         self._lock = protocol.membership.lock
-        self._stub = stub
         self._on_change = on_change
         self._on_note = on_note
         self._on_error = on_error
@@ -179,7 +173,7 @@ class Messenger:
         started = time.monotonic()
         with contextlib.suppress(*GONE, ValueError, asyncio.TimeoutError):  # ValueError: an invalid peer id
             if await self.dial(peer_id):
-                await self._stub(peer_id).rpc_packet(JoinRequest(gather=wire), timeout=ANSWER_S)
+                await self._connections.stub(peer_id).rpc_packet(JoinRequest(gather=wire), timeout=ANSWER_S)
                 self._dialed.add(peer_id)
                 self._protocol.membership.record_latency(time.monotonic() - started)
                 return

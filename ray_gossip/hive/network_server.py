@@ -20,7 +20,7 @@ import traceback
 from collections.abc import Coroutine
 from concurrent.futures import Future, ThreadPoolExecutor
 from dataclasses import replace
-from functools import lru_cache, partial
+from functools import lru_cache
 from pathlib import Path
 from types import TracebackType
 from typing import Any, NoReturn
@@ -55,7 +55,7 @@ from ray_gossip.hive.dht import (
     write_new_identity,
 )
 from ray_gossip.hive.discovery import Discovery, read_swarm_settings
-from ray_gossip.hive.hivemind_matchmaking import WINDOW_S, find_group_with_hivemind
+from ray_gossip.hive.hivemind_matchmaking import WINDOW_S
 from ray_gossip.hive.messenger import ANSWER_S, GONE, Messenger
 from ray_gossip.hive.peer_indices import claim_index
 from ray_gossip.hive.poller import Poller
@@ -335,22 +335,16 @@ class NetworkServer(Commands):
         gossip = self._config.gossip
         run_id = self._settings.run_id
         schema = f"{self._shape.size}.{self._shape.layout}".encode()
-        threads = ThreadPoolExecutor(_MAX_THREADS, "all-reduce")
-        poller = Poller(self._membership.own.peer_id, threads)
         self._connections = connections = ConnectionPool(
             self._p2p,
             name=f"{run_id}::rounds",
             stub=self._rpc_stub_for_peer,
             ports=config.swarm.port_range,
-            threads=threads,
-            poller=poller,
+            poller=Poller(self._membership.own.peer_id, ThreadPoolExecutor(_MAX_THREADS, "all-reduce")),
         )
         self._messenger: Messenger = Messenger(
             self._protocol,
-            self._p2p,
             connections,
-            poller,
-            stub=self._rpc_stub_for_peer,
             on_change=self._on_protocol_change,
             on_note=lambda sender, payload: self._send(ReceivedNote(sender, payload)),
             on_error=self._exit_with_error,
@@ -379,8 +373,7 @@ class NetworkServer(Commands):
             messenger=self._messenger,
             connections=connections,
             absence=AbsenceDetector(self._settings),
-            poller=poller,
-            match=partial(find_group_with_hivemind, matchmaking, window_s=window_s),
+            matchmaking=matchmaking,
         )
         averager = GossipAverager(
             messenger=self._messenger,

@@ -15,6 +15,7 @@ from typing import Any, NoReturn, TypeVar
 
 import numpy as np
 import torch
+from hivemind.averaging.matchmaking import Matchmaking
 from torch import Tensor
 
 from ray_gossip.codec.planning import agree_on_plan
@@ -30,9 +31,10 @@ from ray_gossip.hive.absence_detection import AbsenceDetector
 from ray_gossip.hive.allreduce import AdaptiveTimeout, AllReduce
 from ray_gossip.hive.channel import MessageKind
 from ray_gossip.hive.connections import CONNECT_S, ConnectionPool
+from ray_gossip.hive.hivemind_matchmaking import find_group_with_hivemind
 from ray_gossip.hive.listening import Listener
 from ray_gossip.hive.messenger import ANSWER_S, Messenger
-from ray_gossip.hive.poller import Connection, Poller
+from ray_gossip.hive.poller import Connection
 from ray_gossip.link.round_link import RoundLink, RoundRequest, ViewUpdate
 from ray_gossip.link.shared_memory import SharedBuffers, SharedSignals
 from ray_gossip.mixing import SKETCH_SIZE, Sketch
@@ -50,11 +52,7 @@ _Result = TypeVar("_Result")
 
 
 class RoundRunner:
-    """Runs rounds. Create it in the event loop, and call `serve` in the data thread. Both lock the protocol.
-
-    Args:
-        match: hivemind's own matchmaking, for `gossip.schedule=hivemind`. It gets this peer's generation and plan.
-    """
+    """Runs rounds. Create it in the event loop, and call `serve` in the data thread. Both lock the protocol."""
 
     def __init__(
         self,
@@ -65,9 +63,8 @@ class RoundRunner:
         protocol: PeerProtocol,
         messenger: Messenger,
         connections: ConnectionPool,
-        poller: Poller,
         absence: AbsenceDetector,
-        match: Callable[[int, RoundPlan], Coroutine[None, None, Group]],
+        matchmaking: Matchmaking,
     ) -> None:
         self._gossip = gossip
         self._layout = layout
@@ -79,9 +76,9 @@ class RoundRunner:
         self._lock = protocol.membership.lock
         self._messenger = messenger
         self._connections = connections
-        self._poller = poller
+        self._poller = poller = connections.poller
         self._absence = absence
-        self._find_group_with_hivemind = match
+        self._matchmaking = matchmaking  # for `gossip.schedule=hivemind`
         self._loop = asyncio.get_running_loop()
         self._slicer = MessageSlicer(gossip, layout, poller.own, memory.answer)
         self._deadline = AdaptiveTimeout(gossip.allreduce_s)
@@ -266,7 +263,7 @@ class RoundRunner:
                 self._is_forming_group = bool(round.stages)
             if not round.stages:
                 return self._run_in_event_loop(
-                    self._find_group_with_hivemind(self._membership.own.generation, round.plan)
+                    find_group_with_hivemind(self._matchmaking, self._membership.own.generation, round.plan)
                 )
             if (left_s := late_at - time.monotonic()) <= 0:
                 self._messenger.advance_soon()  # from now on, its timers watch the group

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable
 from concurrent.futures import Future
+from dataclasses import dataclass
 from typing import AsyncIterator  # noqa: UP035 - hivemind recognises a streaming RPC only by this one
 
 from hivemind.averaging.matchmaking import Matchmaking
@@ -17,55 +18,40 @@ from ray_gossip.link.external_records import ExternalRecordBuffer, unpack_record
 from ray_gossip.link.ipc import StateTransfer
 
 
+@dataclass(kw_only=True, eq=False)
 class GossipAverager(ServicerBase):
-    """The RPC endpoints. hivemind's protobufs only wrap the messages of `protocol/messages.py`.
+    """The RPC endpoints. hivemind's protobufs only wrap the messages of `protocol/messages.py`."""
 
-    Args:
-        external: None if the swarm has no driver.
-        layout: a digest of the tensors that this peer averages.
-        request_model: asks the training process for this peer's model.
-    """
-
-    def __init__(
-        self,
-        *,
-        messenger: Messenger,
-        connections: ConnectionPool,
-        matchmaking: Matchmaking,
-        external: ExternalRecordBuffer | None,
-        layout: str,
-        request_model: Callable[[], Future[StateTransfer]],
-    ) -> None:
-        self._messenger = messenger
-        self._connections = connections
-        self._matchmaking = matchmaking
-        self._external = external
-        self._layout = layout
-        self._request_model = request_model
-        self.shares_state = False  # not before this peer holds the swarm's model
+    messenger: Messenger
+    connections: ConnectionPool
+    matchmaking: Matchmaking
+    external: ExternalRecordBuffer | None  # None if the swarm has no driver
+    layout: str  # a digest of the tensors that this peer averages
+    request_model: Callable[[], Future[StateTransfer]]  # asks the training process for this peer's model
+    shares_state: bool = False  # not before this peer holds the swarm's model
 
     async def rpc_packet(self, request: JoinRequest, context: P2PContext) -> MessageFromLeader:
         """Passes a packet on to the protocol."""
-        self._messenger.receive(context.remote_id.to_base58(), request.gather)
+        self.messenger.receive(context.remote_id.to_base58(), request.gather)
         return MessageFromLeader(code=NO_CODE)
 
     async def rpc_connect(self, request: JoinRequest, context: P2PContext) -> MessageFromLeader:
         """Offers a direct connection to a groupmate."""
-        return await self._connections.handle_connect_request(request, context.remote_id.to_base58())
+        return await self.connections.handle_connect_request(request, context.remote_id.to_base58())
 
     async def rpc_join_group(self, request: JoinRequest, context: P2PContext) -> AsyncIterator[MessageFromLeader]:
         """Serves hivemind's matchmaking, for `gossip.schedule=hivemind`."""
-        async for message in self._matchmaking.rpc_join_group(request, context):
+        async for message in self.matchmaking.rpc_join_group(request, context):
             yield message
 
     async def rpc_download_state(self, request: DownloadRequest, context: P2PContext) -> AsyncIterator[DownloadData]:
         """Streams this peer's model to a joining peer."""
         if self.shares_state:
-            async for message in stream_model(self._request_model(), layout=self._layout):
+            async for message in stream_model(self.request_model(), layout=self.layout):
                 yield message
 
     async def rpc_tell(self, request: JoinRequest, context: P2PContext) -> MessageFromLeader:
         """Accepts records of an external peer for the driver."""
-        if self._external is not None:
-            self._external.add_records(context.remote_id.to_base58(), unpack_record_batch(request.gather))
+        if self.external is not None:
+            self.external.add_records(context.remote_id.to_base58(), unpack_record_batch(request.gather))
         return MessageFromLeader(code=NO_CODE)

@@ -66,7 +66,7 @@ def disconnect_daemons(folder: Path, peer_index: int) -> None:
         if self._own < peer_id:
             while not (folder / peer_id).exists():
                 await asyncio.sleep(0.01)
-            await self._p2p._client.disconnect(PeerID.from_base58(peer_id))
+            await self.p2p._client.disconnect(PeerID.from_base58(peer_id))
         return await take(self, peer_ids, **options)
 
     ConnectionPool.connect = disconnect_and_take  # type: ignore[method-assign]

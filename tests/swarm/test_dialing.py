@@ -5,6 +5,7 @@ import contextlib
 import random
 import socket
 import time
+from types import SimpleNamespace
 
 import pytest
 
@@ -18,7 +19,8 @@ from tests.swarm.swarms import start_daemon
 def messenger_on(daemon):
     own = Member(daemon.peer_id.to_base58(), 0)
     protocol = PeerProtocol(own, Config(), num_initial_peers=1, clock=time.monotonic, rng=random.Random(0))
-    return Messenger(protocol, daemon, None, None, stub=None, on_change=None, on_note=None, on_error=None)
+    connections = SimpleNamespace(p2p=daemon, poller=None)
+    return Messenger(protocol, connections, on_change=None, on_note=None, on_error=None)
 
 
 async def dial_at_refusing_address(address):
