@@ -12,11 +12,9 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import hashlib
-import itertools
 import math
 from collections.abc import AsyncIterator, Callable, Iterator, Mapping, Sequence
 from concurrent.futures import Future
-from dataclasses import replace
 from time import monotonic
 from typing import Any
 
@@ -56,11 +54,11 @@ async def stream_model(model: Future[StateTransfer], *, layout: str) -> AsyncIte
     while not (await asyncio.wait({copied}, timeout=_PROGRESS_S / 6))[0]:
         if model.running():
             yield averaging_pb2.DownloadData(metadata=_KEEP_ALIVE)
-    state_transfer = replace(copied.result(), layout=layout)
+    state_transfer = copied.result()
     head = TransferHeader(
         state_transfer.local_step,
         state_transfer.is_current,
-        state_transfer.layout,
+        layout,
         state_transfer.state.numel(),
         None if state_transfer.unaveraged_tensors is None else _describe_tensors(state_transfer.unaveraged_tensors),
         _describe_tensors(state_transfer.optimizer_state),
@@ -75,7 +73,7 @@ async def stream_model(model: Future[StateTransfer], *, layout: str) -> AsyncIte
         [state_transfer.state, state_transfer.averaging_state, *state_transfer.optimizer_state.values()],
         [*(state_transfer.unaveraged_tensors or {}).values()],
     ):
-        for chunk in itertools.chain.from_iterable(map(_split_into_chunks, tensors)):
+        for chunk in _split_into_chunks(tensors):
             payload = await loop.run_in_executor(None, tensor_to_bytes, chunk)
             digest.update(payload)
             yield averaging_pb2.DownloadData(tensor_part=runtime_pb2.Tensor(buffer=payload))
@@ -175,11 +173,11 @@ async def receive_model(
     digest = hashlib.blake2b(digest_size=_DIGEST_BYTES)
     began = monotonic()
     num_bytes = 0
-    for tensors in (
-        [state, averaging_state, *optimizer_state.values()],
-        *([] if is_known else [[*unaveraged.values()]]),
-    ):
-        for chunk in itertools.chain.from_iterable(map(_split_into_chunks, tensors)):
+    sections = [[state, averaging_state, *optimizer_state.values()]]  # a checksum follows each
+    if not is_known:
+        sections.append([*unaveraged.values()])
+    for tensors in sections:
+        for chunk in _split_into_chunks(tensors):
             payload = bytearray((await _wait_for_next_message(messages)).tensor_part.buffer)
             if len(payload) != chunk.nbytes:
                 raise BadTransferError(f"a part of its model has {len(payload)} bytes, not {chunk.nbytes}")
@@ -241,6 +239,8 @@ def _allocate_tensors(described: Sequence[TensorInfo]) -> dict[str, Tensor]:
     return {each.name: torch.empty(each.shape, dtype=getattr(torch, each.dtype)) for each in described}
 
 
-def _split_into_chunks(tensor: Tensor) -> Iterator[Tensor]:
-    """Returns the chunks of a contiguous tensor, in order."""
-    return iter(tensor.reshape(-1).split(max(1, _CHUNK_BYTES // tensor.element_size()))) if tensor.numel() else iter(())
+def _split_into_chunks(tensors: Sequence[Tensor]) -> Iterator[Tensor]:
+    """Yields the chunks of these tensors, in order. Those of a contiguous tensor are views."""
+    for tensor in tensors:
+        if tensor.numel():
+            yield from tensor.reshape(-1).split(max(1, _CHUNK_BYTES // tensor.element_size()))
