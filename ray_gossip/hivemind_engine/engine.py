@@ -55,19 +55,6 @@ _BYTES_PER_S = 100e6 / 8  # network speed, as in hivemind's example
 _REFRESH_S = {"min_refresh_period": 0.1, "default_refresh_period": 0.2, "max_refresh_period": 0.5}
 
 
-class _ByteCountingStub:
-    """Wraps a groupmate's stub and counts the bytes of the parts sent to it."""
-
-    def __init__(self, stub: Any) -> None:
-        self._stub = stub
-
-    def __getattr__(self, name: str) -> Any:
-        return getattr(self._stub, name)
-
-    async def rpc_aggregate_part(self, parts: AsyncIterator[averaging_pb2.AveragingData]) -> Any:
-        return await self._stub.rpc_aggregate_part(_count_message_bytes(parts))
-
-
 async def _count_message_bytes(
     messages: AsyncIterator[averaging_pb2.AveragingData],
 ) -> AsyncIterator[averaging_pb2.AveragingData]:
@@ -88,7 +75,11 @@ class _InstrumentedAverager(CleanShutdownMixin, TrainingStateAverager):
 
     @classmethod
     def get_stub(cls, p2p: P2P, peer: PeerID, *, namespace: str | None = None) -> Any:
-        return _ByteCountingStub(super().get_stub(p2p, peer, namespace=namespace))
+        """Returns a new stub of a groupmate, which counts the bytes of the parts sent to it."""
+        stub = super().get_stub(p2p, peer, namespace=namespace)
+        send_parts = stub.rpc_aggregate_part
+        stub.rpc_aggregate_part = lambda parts: send_parts(_count_message_bytes(parts))
+        return stub
 
     def __init__(self, **options: Any) -> None:
         # Each round's result, the peer ids of its group, and when it ended.
