@@ -36,6 +36,7 @@ from ray_gossip.training.sharded_state import ShardedState
 from ray_gossip.training.training_state import TrainingState
 
 _MAX_NAMES = 5  # tensors in a warning
+_STEP_WAIT_S = 2.0  # a joining peer waits this long for the donor's current step, and then gets the last snapshot
 
 
 def unaveraged_tensors_digest(unaveraged: Mapping[str, Tensor]) -> str:
@@ -52,51 +53,6 @@ def unaveraged_tensors_digest(unaveraged: Mapping[str, Tensor]) -> str:
         for piece in iter_tensor_bytes(tensor):
             digest.update(piece)
     return digest.hexdigest()
-
-
-class ModelRequestQueue:
-    """Passes requests for the model from serving threads to the training thread."""
-
-    def __init__(self) -> None:
-        self.lock = threading.Lock()  # guards the snapshot, so that no reader sees a half-written one
-        self._requests = deque[Future[StateTransfer]]()
-        self._wakeup = threading.Event()
-
-    def has_request(self, *, within_s: float = 0.0) -> bool:
-        """Returns whether a request is pending, or arrives within `within_s`."""
-        return bool(self._requests) or (within_s > 0 and self._wakeup.wait(within_s))
-
-    def answer_requests(self, copy: Callable[[], StateTransfer]) -> None:
-        """Answers all pending requests with one copy. Call it in the training thread, between two local steps.
-
-        If the copy fails, only the requests get the error: no other peer may end this peer's training.
-        """
-        self._wakeup.clear()
-        asked = [self._requests.popleft() for _ in range(len(self._requests))]
-        if waiting := [each for each in asked if each.set_running_or_notify_cancel()]:
-            try:
-                state_transfer = copy()
-            except BaseException as error:
-                for each in waiting:
-                    each.set_exception(error)
-                if not isinstance(error, Exception):  # Ctrl-C
-                    raise
-            else:
-                for each in waiting:
-                    each.set_result(state_transfer)
-
-    def request_model(self, *, within_s: float) -> StateTransfer | None:
-        """Returns the model after the current local step, or None if no step ends in time. Copying may take longer."""
-        model = Future[StateTransfer]()
-        self._requests.append(model)
-        self._wakeup.set()
-        try:
-            return model.result(within_s)
-        except (FutureTimeoutError, TimeoutError):
-            return None if model.cancel() else model.result()
-
-
-_STEP_WAIT_S = 2.0  # a joining peer waits this long for the donor's current step, and then gets the last snapshot
 
 
 class Snapshot:
@@ -117,7 +73,9 @@ class Snapshot:
         self.generation = BUILT_GENERATION  # of the weights; set it after the snapshot holds them
         self._get_averaging_state = averaging_state
         self._usual_step_s = usual_step_s
-        self._model_requests = ModelRequestQueue()
+        self._lock = threading.Lock()  # guards the snapshot, so that no reader sees a half-written one
+        self._requests = deque[Future[StateTransfer]]()  # for the model, from other threads to the training thread
+        self._wakeup = threading.Event()
         self._local_step = 0
         self._is_valid = False
         self._live_step = 0  # the latest local step
@@ -129,14 +87,14 @@ class Snapshot:
 
     def capture(self, local_step: int) -> None:
         """Copies the live state into the snapshot, which serves joining peers while training is paused."""
-        with self._model_requests.lock:
+        with self._lock:
             self.live_state.read_state(self.values)
             self._local_step = self._live_step = local_step
             self._is_valid = True
 
     def invalidate(self) -> None:
         """Records that a round uses the memory of the snapshot in another way."""
-        with self._model_requests.lock:
+        with self._lock:
             self._is_valid = False
 
     def load_transferred_model(self, state_transfer: StateTransfer) -> list[str]:
@@ -159,11 +117,23 @@ class Snapshot:
     def serve_model_requests(self, local_step: int, *, within_s: float = 0.0) -> None:
         """Copies the model for joining peers that are waiting or ask within `within_s`.
 
-        Call it in the training thread, between two local steps.
+        Call it in the training thread, between two local steps. If the copy fails, only the request gets the error: no
+        other peer may end this peer's training.
         """
         self._live_step = local_step
-        if self._model_requests.has_request(within_s=within_s):
-            self._model_requests.answer_requests(lambda: self._copy_live_state(local_step))
+        if within_s > 0 and self._wakeup.wait(within_s):
+            self._wakeup.clear()
+        while self._requests:
+            request = self._requests.popleft()
+            if request.set_running_or_notify_cancel():
+                try:
+                    state_transfer = self._copy_live_state(local_step)
+                except BaseException as error:
+                    request.set_exception(error)
+                    if not isinstance(error, Exception):  # Ctrl-C
+                        raise
+                else:
+                    request.set_result(state_transfer)
 
     def copy_for_transfer(self) -> StateTransfer:
         """Returns a copy of the model for a joining peer. Call it outside the training thread.
@@ -177,7 +147,7 @@ class Snapshot:
         budget = _MemoryBudget(self.values)
         if budget.num_bytes < 0:  # running out of memory would kill one donor after another
             raise SwarmError("its machine has no memory left for a copy of its model")
-        state_transfer = self._model_requests.request_model(within_s=max(_STEP_WAIT_S, 2 * self._usual_step_s()))
+        state_transfer = self._request_live_state(within_s=max(_STEP_WAIT_S, 2 * self._usual_step_s()))
         if state_transfer is None:
             unaveraged = self._copy_unaveraged_tensors(budget)
             marker = export_untransferable_marker("the donor did not finish a local step in time")
@@ -215,9 +185,19 @@ class Snapshot:
             )
         return warnings
 
+    def _request_live_state(self, *, within_s: float) -> StateTransfer | None:
+        """Returns the model after the current local step, or None if no step ends in time. Copying may take longer."""
+        request = Future[StateTransfer]()
+        self._requests.append(request)
+        self._wakeup.set()
+        try:
+            return request.result(within_s)
+        except (FutureTimeoutError, TimeoutError):
+            return None if request.cancel() else request.result()
+
     def _copy_without_training_thread(self) -> tuple[int, Tensor]:
         """Returns a local step and its state. If a step runs meanwhile, the copy may mix old and new values."""
-        with self._model_requests.lock:
+        with self._lock:
             if self._is_valid:
                 return self._local_step, self.values.clone()
         if self.live_state.is_sharded:

@@ -18,7 +18,7 @@ from torch import nn
 from ray_gossip.errors import SwarmError
 from ray_gossip.hive import state_transfer as transfer
 from ray_gossip.hive.state_transfer import BadTransferError, download_model, receive_model, stream_model
-from ray_gossip.joining.snapshot import ModelRequestQueue, Snapshot, unaveraged_tensors_digest
+from ray_gossip.joining.snapshot import Snapshot, unaveraged_tensors_digest
 from ray_gossip.link.ipc import StateTransfer
 from ray_gossip.protocol.messages import TensorInfo, TransferHeader, to_wire
 from ray_gossip.system import usage
@@ -211,17 +211,19 @@ def test_transfer_times_out_quickly_when_donor_training_process_is_suspended(mon
 
 
 def test_model_requests_are_answered_between_steps_or_time_out() -> None:
-    sharing, model = ModelRequestQueue(), a_model(10)
+    snapshot, model = Snapshot(torch.empty(10), averaging_state=list, usual_step_s=float), a_model(10)
+    snapshot._copy_live_state = lambda local_step: model
     with ThreadPoolExecutor(3) as pool:
-        asking = [pool.submit(sharing.request_model, within_s=10.0) for _ in range(3)]
-        assert sharing.has_request(within_s=10.0)
+        asking = [pool.submit(snapshot._request_live_state, within_s=10.0) for _ in range(3)]
+        assert snapshot._wakeup.wait(10.0)
         while not all(each.done() for each in asking):  # a later request is answered after the next step
-            sharing.answer_requests(lambda: model)
+            snapshot.serve_model_requests(1)
             time.sleep(0.01)
     assert [each.result() for each in asking] == [model] * 3
-    assert sharing.request_model(within_s=0.05) is None
-    sharing.answer_requests(lambda: pytest.fail("the model was copied although nobody waits for it"))
-    assert not sharing.has_request()
+    assert snapshot._request_live_state(within_s=0.05) is None
+    snapshot._copy_live_state = lambda local_step: pytest.fail("the model was copied although nobody waits for it")
+    snapshot.serve_model_requests(2)
+    assert not snapshot._requests
 
 
 def test_transfer_below_minimum_throughput_times_out(monkeypatch: pytest.MonkeyPatch) -> None:
