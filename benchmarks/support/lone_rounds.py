@@ -19,7 +19,6 @@ from ray_gossip.codec.quantization import BlockLayout
 from ray_gossip.codec.round_result import RoundResult
 from ray_gossip.events.records import Notice
 from ray_gossip.gossip.exchange import StateExchange
-from ray_gossip.joining.snapshot import Snapshot
 from ray_gossip.link.shared_memory import SharedBuffers
 from ray_gossip.mixing.pace import Pace
 from ray_gossip.training.loop_state import LoopState
@@ -45,8 +44,7 @@ class LonePeer:
         self.notices: list[Notice] = []
         self.codec = Codec(options.gossip, BlockLayout.from_shape(StateShape.from_model_state(averaged)))
         network: Any = SimpleNamespace(memory=self.memory, notices=self.notices, view=SimpleNamespace(present=()))
-        snapshot = Snapshot(self.memory.snapshot, averaging_state=list, usual_step_s=float)
-        self._exchange = StateExchange(options, network, snapshot, self.codec)
+        self._exchange = StateExchange(options, network, self.codec)
         self._exchange.attach(self.state)
         self._exchange.start(is_shared=True)
         self._is_sampled = is_sampled
@@ -63,7 +61,7 @@ class LonePeer:
         return self._exchange.encode(self._round, conditions)
 
     def apply(self) -> None:
-        self._exchange.end_round(RoundResult(round=self._round, outcome="averaged", plan=self.codec.planner.plan))
+        self._exchange.apply((), RoundResult(round=self._round, outcome="averaged", plan=self.codec.planner.plan))
         self._round += 1
 
     def run_round(self) -> None:

@@ -61,9 +61,10 @@ class GossipEngine:
         self.network = network
         layout = BlockLayout.from_shape(network.shape, config.gossip.fragments)
         self.codec = FusedCodec(config.gossip, layout)
+        self.exchange = StateExchange(config, network, self.codec)
         self.snapshot = Snapshot(
             network.memory.snapshot,
-            averaging_state=lambda: self.exchange.averaging_state(),
+            averaging_state=self.exchange.averaging_state,
             usual_step_s=lambda: self.pacer.timer.usual_step_s,
         )
         network.set_state_provider(self.snapshot.copy_for_transfer)
@@ -75,7 +76,6 @@ class GossipEngine:
         self._is_external = False
         self._external_records: Future[list[Record]] | None = None
         self._pending_round: PendingRound | None = None
-        self.exchange = StateExchange(config, network, self.snapshot, self.codec)
         self.pacer = Pacer(config.gossip, network, self.codec.planner)
         self.is_round_sampled: Callable[[int], bool] = lambda round: True
         self._mean_notices = MeanNotices(config.gossip, network, self.codec.planner)
@@ -113,6 +113,7 @@ class GossipEngine:
         round = pacer.begin_round(local_step)
         is_sampled = self.gossip.consensus_target is not None or self.is_round_sampled(round)
         pacer.begin_work()
+        self.snapshot.invalidate()
         wait_for_message = self.exchange.encode(round, pacer.describe_round(local_step, is_sampled=is_sampled))
         pacer.end_work()
         request = RoundRequest(
@@ -138,7 +139,7 @@ class GossipEngine:
             causes = (Cause(Code.WEIGHTS_REPLACED),)
             result = replace(result, outcome="failed", causes=causes, is_diverged=False, missed=())
         pacer.begin_work()
-        self.exchange.end_round(result)
+        self.exchange.apply(result.missed, result)
         pacer.end_work()
         if result.is_diverged:
             self._divergence_guard.restore_from_peer(f"at local step {began_at} its parameters are not finite")
@@ -296,7 +297,7 @@ class GossipEngine:
         if reference is not None and self.network.signals.last_listened_round >= self.pacer.timer.next_round:
             missed = self.network.call(Commands.take_missed_means, reference_id=reference.id)
             with contextlib.suppress(CallInterruptedError, *TIMEOUTS):  # the peer is then as far behind as a busy one
-                self.exchange.apply_missed_means(missed.result(timeout=min(within_s, _LEAVE_S)))
+                self.exchange.apply(missed.result(timeout=min(within_s, _LEAVE_S)))
         return reports
 
     def restore_from_peer(self, local_step: int, why: str) -> list[RoundReport]:

@@ -22,7 +22,6 @@ from ray_gossip.codec.round_memory import codec_memory_bytes, count_references, 
 from ray_gossip.codec.round_result import MissedMean, RoundResult
 from ray_gossip.config import Config, GossipConfig
 from ray_gossip.events.records import Notice
-from ray_gossip.joining.snapshot import Snapshot
 from ray_gossip.link.network_client import NetworkClient
 from ray_gossip.link.shared_memory import SharedBuffers
 from ray_gossip.system.usage import check_memory, check_memory_for_copy
@@ -174,11 +173,10 @@ class RankExchange:
 class StateExchange(RankExchange):
     """The exchange of rank 0. It carries one round at a time, and decides where rounds compute."""
 
-    def __init__(self, config: Config, network: NetworkClient, snapshot: Snapshot, codec: Codec) -> None:
+    def __init__(self, config: Config, network: NetworkClient, codec: Codec) -> None:
         super().__init__(config.gossip, codec, network.memory)
         self._num_peers = config.swarm.num_peers
         self._network = network
-        self._snapshot = snapshot
         self._device: torch.device | None = None  # of the model at the latest round
         self._num_rounds = 0
         self._recheck_at: int | None = None  # the round in which to try the device again, if it was refused
@@ -196,7 +194,6 @@ class StateExchange(RankExchange):
         """
         device = self._state.device
         self._num_rounds += 1
-        self._snapshot.invalidate()
         try:
             if device != self._device or self._num_rounds == self._recheck_at:
                 self._prepare_for_device(device)
@@ -211,12 +208,15 @@ class StateExchange(RankExchange):
             self._notify(f"its steps wait for the copies of each round, because {device} cannot pin shared memory")
         return self._link.mark_queued_work()
 
-    def end_round(self, result: RoundResult) -> None:
-        """Changes the state if the round has averaged."""
-        self._apply_or_fall_back(result.missed, result)
-
-    def apply_missed_means(self, missed: Sequence[MissedMean]) -> None:
-        self._apply_or_fall_back(missed, None)
+    def apply(self, missed: Sequence[MissedMean], result: RoundResult | None = None) -> None:
+        """Applies the missed means, and ends the round of `result`, which changes the state if it has averaged."""
+        common = self._codec.planner.references.get(COMMON)
+        try:
+            self._apply(missed, result)
+        except OutOfMemoryError as error:
+            # Only some rows have got the mean. The model tolerates that, but a partly updated reference is wrong.
+            self._codec.planner.references = {} if common is None else {COMMON: common}
+            self._fall_back_to_cpu(error)
 
     def _notify(self, text: str) -> None:
         self._network.notices.append(Notice.create(text))
@@ -234,15 +234,6 @@ class StateExchange(RankExchange):
         if not isinstance(self._link, DeviceLink):
             num_bytes = codec_memory_bytes(self._gossip, 4 * self._codec.shard.size, num_peers=self._count_peers())
             check_memory(num_bytes - self._codec.host_bytes, what=f"quantizing {4 * self._memory.size / 1e6:,.0f} MB")
-
-    def _apply_or_fall_back(self, missed: Sequence[MissedMean], result: RoundResult | None) -> None:
-        common = self._codec.planner.references.get(COMMON)
-        try:
-            self._apply(missed, result)
-        except OutOfMemoryError as error:
-            # Only some rows have got the mean. The model tolerates that, but a partly updated reference is wrong.
-            self._codec.planner.references = {} if common is None else {COMMON: common}
-            self._fall_back_to_cpu(error)
 
     def _fall_back_to_cpu(self, error: Exception) -> None:
         has_ranks = isinstance(self._state, LoopState) and self._state.ranks.size > 1  # which wait in a collective
