@@ -23,7 +23,7 @@ from ray_gossip.gossip.exchange import StateExchange
 from ray_gossip.gossip.mean_notices import MeanNotices
 from ray_gossip.gossip.pacer import Pacer
 from ray_gossip.gossip.round_timing import RoundTimer, round_timer_at_step
-from ray_gossip.joining.joiner import DivergenceGuard, SwarmJoiner
+from ray_gossip.joining.joiner import SwarmJoiner
 from ray_gossip.joining.snapshot import Snapshot
 from ray_gossip.link.commands import Commands
 from ray_gossip.link.external_records import pack_record
@@ -84,10 +84,7 @@ class GossipEngine:
         self.weight_loads: WeightLoads | None = None
         self.first_step = 0
         self._has_stepped = self._was_loaded_for_last_step = self._has_warned_of_load = False
-        self.joiner = SwarmJoiner(network, self.snapshot, self.exchange.load_averaging_state, swarm=config.swarm)
-        self._divergence_guard = DivergenceGuard(
-            self._replace_diverged_model, max_restores=config.train.max_restores, notices=self.notices
-        )
+        self.joiner = SwarmJoiner(network, self.snapshot, self.exchange.load_averaging_state, config)
 
     # ---- a round --------------------------------------------------------------------------------------------------
 
@@ -142,9 +139,9 @@ class GossipEngine:
         self.exchange.apply(result.missed, result)
         pacer.end_work()
         if result.is_diverged:
-            self._divergence_guard.restore_from_peer(f"at local step {began_at} its parameters are not finite")
+            self._replace_diverged_model(f"at local step {began_at} its parameters are not finite")
         if result.outcome == "averaged":
-            self._divergence_guard.record_averaged_round()
+            self.joiner.record_averaged_round()
         pacer.end_round(result, began_at=began_at, local_step=local_step)
         self._update_roster(result)
         report = result.to_report(
@@ -265,9 +262,7 @@ class GossipEngine:
             self.joiner.warn_if_stopped_early(local_step)
         self.snapshot.capture(local_step)
         if self.gossip.group_size > 1 and not is_finite(self.snapshot.values):
-            self._divergence_guard.restore_from_peer(
-                f"at local step {local_step}, its last, its parameters are not finite"
-            )
+            self._replace_diverged_model(f"at local step {local_step}, its last, its parameters are not finite")
         final = self._run_final_average(local_step)
         if final.has_mean:
             self.snapshot.live_state.write_state(self.network.memory.mean)
@@ -302,10 +297,10 @@ class GossipEngine:
 
     def restore_from_peer(self, local_step: int, why: str) -> list[RoundReport]:
         """Replaces this peer's diverged model by another peer's. Raises DivergedError if that is not possible."""
-        before = self._divergence_guard.num_restores
+        before = self.joiner.num_restores
         reports = self.finish_round(local_step)
-        if self._divergence_guard.num_restores == before:
-            self._divergence_guard.restore_from_peer(why)
+        if self.joiner.num_restores == before:
+            self._replace_diverged_model(why)
         return reports
 
     def send_to_driver(self, records: Sequence[Record], *, wait_s: float = 0.0) -> None:
@@ -360,10 +355,9 @@ class GossipEngine:
             self.joiner.set_generation(self.generation)
         return reports
 
-    def _replace_diverged_model(self) -> str:
-        donor = self.joiner.restore_from_peer()
+    def _replace_diverged_model(self, why: str) -> None:
+        self.joiner.restore_from_peer(why)
         self.exchange.start()
-        return donor
 
     def _start_round_timer(self, timer: RoundTimer) -> None:
         self._snapshot_samples = self.snapshot.live_state.samples

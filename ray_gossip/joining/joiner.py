@@ -9,7 +9,7 @@ from concurrent.futures import Future
 
 from torch import Tensor
 
-from ray_gossip.config import SwarmConfig
+from ray_gossip.config import Config
 from ray_gossip.errors import ConfigError, DivergedError, SwarmError
 from ray_gossip.events.records import Notice, NoticeCode
 from ray_gossip.joining.snapshot import Snapshot
@@ -35,21 +35,19 @@ class SwarmJoiner:
     """Connects one peer to its swarm and gives it the swarm's model."""
 
     def __init__(
-        self,
-        network: NetworkClient,
-        snapshot: Snapshot,
-        load_averaging_state: Callable[[Tensor], None],
-        *,
-        swarm: SwarmConfig,
+        self, network: NetworkClient, snapshot: Snapshot, load_averaging_state: Callable[[Tensor], None], config: Config
     ) -> None:
         self._network = network
         self._snapshot = snapshot
         self._load_averaging_state = load_averaging_state
-        self._swarm = swarm
+        self._swarm = config.swarm
         self._peer_index = network.own_member.peer_index
         self._data_digest = network.own_member.data
         self._has_joined = False
         self._warnings = set[str]()  # about downloads; each is shown once
+        self._max_restores = config.train.max_restores
+        self.num_restores = self._num_recent_restores = 0
+        self._restored_at = -math.inf  # time of the last restore
 
     def start_swarm(self, *, num_initial_peers: int, local_step: int, has_swarm_model: bool = False) -> int:
         """Starts a swarm; see `GossipEngine.join`. Returns the local step of the model that this peer holds now."""
@@ -160,7 +158,31 @@ class SwarmJoiner:
         """Loads the model of a swarm that has not started yet and returns its local step. Returns None if it has."""
         return None if self.have_rounds_begun() else self._download_from_any_peer(self._new_startup_deadline())
 
-    def restore_from_peer(self) -> str:
+    def record_averaged_round(self) -> None:
+        """Records a successful round, and resets the count of restores if the last one was long ago."""
+        if time.monotonic() - self._restored_at >= _FORGET_RESTORES_S:
+            self._num_recent_restores = 0
+
+    def restore_from_peer(self, why: str) -> None:
+        """Replaces this peer's diverged model by another peer's. The count of restores resets after an hour without one.
+
+        Raises:
+            DivergedError: it was restored too often, or no peer could provide a model.
+        """
+        limit = f"train.max_restores={self._max_restores}"
+        if self._num_recent_restores == self._max_restores:
+            raise DivergedError(f"{why}, after {limit}: {_DIVERGED}: lower optimizer.lr")
+        self.num_restores += 1
+        self._num_recent_restores += 1
+        try:
+            donor = self._download_from_advanced_peer()
+        except SwarmError as error:
+            raise DivergedError(f"{why}, and {error}: {_DIVERGED}: lower optimizer.lr") from None
+        self._restored_at = time.monotonic()
+        text = f"{_DIVERGED}: {why}; it goes on with the model of {donor}, {self._num_recent_restores} of {limit}"
+        self._add_notice(text, code="restored")
+
+    def _download_from_advanced_peer(self) -> str:
         """Replaces this peer's model by that of an advanced peer, and returns the name of that peer.
 
         Raises:
@@ -266,55 +288,3 @@ class SwarmJoiner:
 def _first_initial_peer(view: MembershipView) -> Member:
     """Returns the first peer that built its own model. A joining peer may be here before the swarm has started."""
     return next((member for member in view.present if member.began_as), view.present[0])
-
-
-class DivergenceGuard:
-    """Restores a diverged peer from another peer's model, a limited number of times.
-
-    Args:
-        restore: downloads a model and returns the donor's name.
-        max_restores: the number of restores allowed. The count resets after an hour without one.
-        notices: receives a notice for each restore.
-        clock: returns seconds.
-    """
-
-    def __init__(
-        self,
-        restore: Callable[[], str],
-        *,
-        max_restores: int,
-        notices: list[Notice],
-        clock: Callable[[], float] = time.monotonic,
-    ) -> None:
-        self._restore = restore
-        self._max_restores = max_restores
-        self._notices = notices
-        self._clock = clock
-        self.num_restores = self._num_recent = 0
-        self._restored_at = -math.inf  # time of the last restore
-
-    def record_averaged_round(self) -> None:
-        """Records a successful round, and resets the count if the last restore was long ago."""
-        if self._clock() - self._restored_at >= _FORGET_RESTORES_S:
-            self._num_recent = 0
-
-    def restore_from_peer(self, why: str) -> None:
-        """Replaces this peer's model by another peer's.
-
-        Raises:
-            DivergedError: it was restored too often, or no peer could provide a model.
-        """
-        if self._num_recent == self._max_restores:
-            raise DivergedError(
-                f"{why}, after train.max_restores={self._max_restores}: {_DIVERGED}: lower optimizer.lr"
-            )
-        self.num_restores += 1
-        self._num_recent += 1
-        try:
-            donor = self._restore()
-        except SwarmError as error:
-            raise DivergedError(f"{why}, and {error}: {_DIVERGED}: lower optimizer.lr") from None
-        self._restored_at = self._clock()
-        count = f"{self._num_recent} of train.max_restores={self._max_restores}"
-        text = f"{_DIVERGED}: {why}; it goes on with the model of {donor}, {count}"
-        self._notices.append(Notice.create(text, code="restored"))

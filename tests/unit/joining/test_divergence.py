@@ -1,12 +1,13 @@
 """Which training losses say that the training has gone wrong, and how often a peer is restored then."""
 
 import math
+from types import SimpleNamespace
 
 import pytest
 
 from ray_gossip.errors import DivergedError
-from ray_gossip.joining.joiner import DivergenceGuard
 from ray_gossip.training.loss_spikes import LossSpikeDetector
+from tests.unit.joining.test_joining import ScriptedNetwork, entry
 
 HOUR_S = 3600.0
 USUAL = [2.0] * 20
@@ -44,25 +45,25 @@ def test_spike_guard_learns_new_baseline_after_reset():
     assert not any(guard.describe_divergence(9.1) for _ in range(200))
 
 
-def test_max_restores_count_resets_after_one_healthy_hour():
-    now, notices = [0.0], []
-    guard = DivergenceGuard(lambda: "peer-01", max_restores=2, notices=notices, clock=lambda: now[0])
+def test_max_restores_count_resets_after_one_healthy_hour(monkeypatch):
+    now, network = [0.0], ScriptedNetwork()
+    joiner = entry(network, max_restores=2)
+    monkeypatch.setattr(joiner, "_download_from_advanced_peer", lambda: "peer-01")
+    monkeypatch.setattr("ray_gossip.joining.joiner.time", SimpleNamespace(monotonic=lambda: now[0]))
     for _ in range(10):
-        guard.restore_from_peer("its training loss is not finite")
+        joiner.restore_from_peer("its training loss is not finite")
         now[0] += HOUR_S
-        guard.record_averaged_round()
-    assert guard.num_restores == len(notices) == 10
+        joiner.record_averaged_round()
+    assert joiner.num_restores == len(network.notices) == 10
     for _ in range(2):
-        guard.restore_from_peer("its training loss is not finite")
+        joiner.restore_from_peer("its training loss is not finite")
         now[0] += HOUR_S - 1.0
-        guard.record_averaged_round()
+        joiner.record_averaged_round()
     now[0] += HOUR_S  # in which it has diverged all the time
     with pytest.raises(DivergedError, match=r"train\.max_restores=2"):
-        guard.restore_from_peer("its training loss is not finite")
+        joiner.restore_from_peer("its training loss is not finite")
 
 
 def test_divergence_raises_immediately_if_max_restores_is_zero():
     with pytest.raises(DivergedError, match=r"train\.max_restores=0"):
-        DivergenceGuard(lambda: "peer-01", max_restores=0, notices=[]).restore_from_peer(
-            "its training loss is not finite"
-        )
+        entry(ScriptedNetwork(), max_restores=0).restore_from_peer("its training loss is not finite")

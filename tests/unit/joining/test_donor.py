@@ -252,8 +252,8 @@ def test_missing_optimizer_state_is_reported_only_once():
     answers = [[member("B", 1)], own.download(Peer(None))]
     network = ScriptedNetwork(*answers, *answers)
     joining = entry(network, own.snapshot)
-    joining.restore_from_peer()
-    joining.restore_from_peer()
+    joining._download_from_advanced_peer()
+    joining._download_from_advanced_peer()
     assert [notice.text.startswith(NO_STATE) for notice in network.notices] == [True]
 
 

@@ -6,7 +6,7 @@ from types import SimpleNamespace
 import pytest
 import torch
 
-from ray_gossip.config import SwarmConfig
+from ray_gossip.config import parse
 from ray_gossip.errors import ConfigError, SwarmError
 from ray_gossip.joining.joiner import SwarmJoiner
 from ray_gossip.joining.snapshot import Snapshot
@@ -42,9 +42,10 @@ class ScriptedNetwork(FakeNetwork):
         return answered(answer)
 
 
-def entry(network, snapshot=None, *, peer_index=0, data=""):
+def entry(network, snapshot=None, *, peer_index=0, data="", max_restores=3):
     network.own_member = network.own_member._replace(peer_index=peer_index, data=data)
-    return SwarmJoiner(network, snapshot, lambda saved: None, swarm=SwarmConfig(start_s=START_S))
+    config = parse({"swarm": {"start_s": START_S}, "train": {"max_restores": max_restores}})
+    return SwarmJoiner(network, snapshot, lambda saved: None, config)
 
 
 def test_command_is_retried_after_network_process_dies():
@@ -145,7 +146,7 @@ def test_peer_restored_from_donor_discards_own_optimizer_state(gives_memory):
     given = StateTransfer(local_step=1, state=state_of(donor), optimizer_state=memory, unaveraged_tensors=None)
     snapshot = Snapshot(torch.empty(sick.averaged.size), averaging_state=list, usual_step_s=lambda: 0.0)
     snapshot.attach(sick)
-    assert entry(ScriptedNetwork([member("B", 1)], given, "done"), snapshot).restore_from_peer() == "peer-01"
+    assert entry(ScriptedNetwork([member("B", 1)], given, "done"), snapshot)._download_from_advanced_peer() == "peer-01"
     assert torch.equal(state_of(sick), state_of(donor))
     found = export_optimizer_state(sick.optimizer)
     assert bool(sick.optimizer.state) == gives_memory
