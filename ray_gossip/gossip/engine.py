@@ -220,9 +220,9 @@ class GossipEngine:
         Raises:
             SwarmError: see `join_running_swarm`.
         """
-        local_step = self.joiner.load_state_before_start()
-        if local_step is None:
+        if self.joiner.have_rounds_begun():
             return self.join_running_swarm()
+        local_step = self.joiner.download_from_any_peer()
         self.join(num_initial_peers=num_initial_peers, local_step=local_step, has_swarm_model=True)
         return self.first_step
 

@@ -132,7 +132,7 @@ class SwarmJoiner:
             progress = self._read_progress()
         self._check_same_dataset()
         if own_step is None:
-            local_step = self._download_from_any_peer(deadline)
+            local_step = self.download_from_any_peer(deadline)
         else:
             local_step = max(own_step, progress.max_local_step)  # the others tell their step when they begin a round
             self._snapshot.capture(local_step)
@@ -154,9 +154,13 @@ class SwarmJoiner:
     def have_rounds_begun(self) -> bool:
         return self._read_progress().latest_round >= 0
 
-    def load_state_before_start(self) -> int | None:
-        """Loads the model of a swarm that has not started yet and returns its local step. Returns None if it has."""
-        return None if self.have_rounds_begun() else self._download_from_any_peer(self._new_startup_deadline())
+    def download_from_any_peer(self, deadline: float | None = None) -> int:
+        """Downloads the model of any peer, by default within `swarm.start_s`. Returns its local step."""
+        deadline = deadline or self._new_startup_deadline()
+        digest = self._snapshot.unaveraged_digest()  # computed once, because it takes seconds for a large model
+        while not isinstance(answer := self._try_download_model(unaveraged_digest=digest), int):
+            self._pause_or_raise_timeout(deadline, answer)
+        return answer
 
     def record_averaged_round(self) -> None:
         """Records a successful round, and resets the count of restores if the last one was long ago."""
@@ -225,13 +229,6 @@ class SwarmJoiner:
                 raise ConfigError(
                     f"data: {member.name} has other samples, or in another order: every peer must read the same"
                 )
-
-    def _download_from_any_peer(self, deadline: float) -> int:
-        """Downloads the model of any peer, and returns its local step."""
-        digest = self._snapshot.unaveraged_digest()  # computed once, because it takes seconds for a large model
-        while not isinstance(answer := self._try_download_model(unaveraged_digest=digest), int):
-            self._pause_or_raise_timeout(deadline, answer)
-        return answer
 
     def _try_download_model(self, *, donor: str = "", unaveraged_digest: str = "") -> int | str:
         """Loads the model of `donor`, or of any peer. Returns its local step, or the reason for the failure."""

@@ -50,7 +50,7 @@ def entry(network, snapshot=None, *, peer_index=0, data="", max_restores=3):
 
 def test_command_is_retried_after_network_process_dies():
     running = SwarmProgress(latest_round=4)
-    assert entry(ScriptedNetwork(CallInterruptedError("it died"), running)).load_state_before_start() is None
+    assert entry(ScriptedNetwork(CallInterruptedError("it died"), running)).have_rounds_begun()
 
 
 class Models:
@@ -102,7 +102,7 @@ def test_initial_model_comes_from_next_peer_if_donor_dies(others):
 def test_join_times_out_if_network_process_does_not_answer(answers, error):
     started = time.monotonic()
     with pytest.raises(SwarmError, match=error):
-        entry(ScriptedNetwork(*answers)).load_state_before_start()
+        entry(ScriptedNetwork(*answers)).have_rounds_begun()
     assert START_S <= time.monotonic() - started < START_S + 5.0
 
 
