@@ -50,27 +50,14 @@ def fork_server_address() -> str:
     return f"\0ray_gossip.{hashlib.sha256(identity.encode()).hexdigest()[:24]}"
 
 
-class FolderCleanup:
-    """Removes the folders of ended network processes, whose DHT process and daemon may still write for a moment."""
-
-    def __init__(self) -> None:
-        self._deadlines: dict[str, float] = {}  # folder -> deadline
-
-    def add(self, folder: str) -> None:
-        self._deadlines[folder] = time.monotonic() + _REMOVE_S
-
-    def remove_all_with_retries(self) -> None:
-        """Retries until all folders are removed or their deadlines have passed."""
-        while self.try_remove_once():
-            time.sleep(_RETRY_S)
-
-    def try_remove_once(self) -> bool:
-        """Tries to remove each folder once. Returns whether any remain."""
-        for folder, until in [*self._deadlines.items()]:
-            shutil.rmtree(folder, ignore_errors=True)
-            if not os.path.lexists(folder) or time.monotonic() > until:
-                del self._deadlines[folder]
-        return bool(self._deadlines)
+def remove_peer_folder(folder: str) -> None:
+    """Removes the folder of an ended network process, whose DHT process and daemon may still write for a moment."""
+    deadline = time.monotonic() + _REMOVE_S
+    while True:
+        shutil.rmtree(folder, ignore_errors=True)
+        if not os.path.lexists(folder) or time.monotonic() > deadline:
+            return
+        time.sleep(_RETRY_S)
 
 
 class NetworkForkServer(ForkServer):
@@ -80,7 +67,6 @@ class NetworkForkServer(ForkServer):
         super().__init__(listener, idle_s=_IDLE_S)
         self._serve = serve
         self._folders: dict[int, str] = {}  # temporary folders by process id
-        self._folder_cleanup = FolderCleanup()
 
     def _fork(self, connection: socket.socket) -> Child | None:
         with connection:
@@ -116,10 +102,7 @@ class NetworkForkServer(ForkServer):
     def _on_child_exit(self, child: Child, code: int) -> None:
         folder = self._folders.pop(child.pid, None)
         if folder is not None:
-            self._folder_cleanup.add(folder)
-
-    def _run_periodic_maintenance(self) -> float | None:
-        return _RETRY_S if self._folder_cleanup.try_remove_once() else None
+            remove_peer_folder(folder)
 
 
 def import_lazily(name: str) -> None:

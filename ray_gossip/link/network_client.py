@@ -32,7 +32,7 @@ from ray_gossip.errors import SwarmError
 from ray_gossip.events.records import Notice
 from ray_gossip.link import ipc
 from ray_gossip.link.commands import Commands, SwarmEntry
-from ray_gossip.link.fork_server import FolderCleanup, fork_server_address
+from ray_gossip.link.fork_server import fork_server_address, remove_peer_folder
 from ray_gossip.link.ipc import ExitMessage, MessageSocket, ModelRequest, ReceivedNote, Reply, Request, StateTransfer
 from ray_gossip.link.round_link import PendingRound, RoundLink, RoundRequest, ViewUpdate
 from ray_gossip.link.shared_memory import SharedBuffers, SharedSignals, SilenceTimer
@@ -439,9 +439,7 @@ class NetworkProcess:
             wait_until_readable(pidfd, within_s=_END_S)
             os.close(pidfd)
             if self._folder is not None:  # the fork server removes it too, but may be gone
-                leftovers = FolderCleanup()
-                leftovers.add(self._folder)
-                leftovers.remove_all_with_retries()
+                remove_peer_folder(self._folder)
 
     def _receive_loop(self) -> None:
         why = "the network process of this peer died"
