@@ -312,15 +312,14 @@ class GossipEngine:
 
     def take_external_records(self) -> list[Record]:
         """Returns the records that external peers had sent by the previous call. Never blocks."""
-        records: list[Record] = []
-        if self._external_records is not None and self._external_records.done():
-            done = self._external_records
-            self._external_records = None
-            with contextlib.suppress(CallInterruptedError):
-                records = done.result()
-        if self._external_records is None:
-            self._external_records = self.network.call(Commands.take_external_records)
-        return records
+        previous = self._external_records
+        if previous is not None and not previous.done():
+            return []
+        self._external_records = self.network.call(Commands.take_external_records)
+        try:
+            return [] if previous is None else previous.result()
+        except CallInterruptedError:
+            return []
 
     def shutdown(self) -> None:
         """Announces the departure and ends the network process."""

@@ -149,7 +149,7 @@ class Pacer:
         elif self._gossip.overlap and self._is_auto:
             self._wait_for_device(pending, 1)  # the host can queue a mean only behind the steps that it has queued
             if staleness == 1 and timer.interval_before_round(timer.next_round) == 1:  # else a step hardly matters
-                self.blocked_s += self._wait_if_cheap(pending, step_s=timer.usual_step_s, is_cpu=self._is_cpu)
+                self.blocked_s += self._wait_if_cheap(pending)
         elif self._gossip.overlap:
             if not staleness:
                 return False
@@ -236,18 +236,16 @@ class Pacer:
         self._signals.record_activity()
         return time.monotonic() - started
 
-    def _wait_if_cheap(self, pending: PendingRound, *, step_s: float, is_cpu: bool) -> float:
-        """Waits at most one local step for a round that began one step ago, for `gossip.steps=auto`.
-
-        Args:
-            is_cpu: local steps run on the CPU. If threads outnumber its cores, other peers use the time.
-        """
+    def _wait_if_cheap(self, pending: PendingRound) -> float:
+        """Waits at most one local step for a round that began one step ago, for `gossip.steps=auto`."""
         if pending.wait() or not self._allreduce_s or self._num_rounds < self._resumes_at:
             return 0.0
+        step_s = self.timer.usual_step_s
         has_slower_groupmate = statistics.median(self._matchmaking_s) >= 1.25 * step_s
         if has_slower_groupmate or statistics.median(self._allreduce_s) >= 1.5 * step_s:
             return 0.0
-        price = max(0.0, 1.0 - self._core_wait_share / _SATURATED) if is_cpu else 1.0
+        # If steps run on the CPU and threads outnumber its cores, other peers use the time.
+        price = max(0.0, 1.0 - self._core_wait_share / _SATURATED) if self._is_cpu else 1.0
         self._wait_for_device(pending, 0)
         started = time.monotonic()
         pending.wait(step_s)

@@ -123,10 +123,7 @@ class MessageSocket:
         """
         try:
             head, files, _, _ = socket.recv_fds(self._socket, _HEAD.size, _MAX_FILES)
-            head += self._read_exactly(_HEAD.size - len(head)) if head else b""
-            if not head:
-                raise EOFError
-            (size,) = _HEAD.unpack(head)
+            (size,) = _HEAD.unpack(head + self._read_exactly(_HEAD.size - len(head)))
             message = pickle.loads(self._read_exactly(size))  # noqa: S301 - both ends have checked that the user is the same
         except TimeoutError:
             raise

@@ -27,12 +27,13 @@ def train(monkeypatch):
     def run(allreduce_steps, *, matchmaking_steps=0.0, is_saturated=False, is_cpu=True, stalls_every=10**6):
         clock.core_wait_share = 0.5 * is_saturated
         policy, stalenesses = pacer.Pacer(GossipConfig(), FakeNetwork(), planner=None), []
+        policy.timer.usual_step_s, policy._is_cpu = STEP_S, is_cpu
         for round in range(1, 1001):
             allreduce_s = STEP_S * (20 if round % stalls_every == 0 else allreduce_steps)
             clock.ends_at, staleness = clock.now + allreduce_s + matchmaking_steps * STEP_S, 0
             while True:
                 if staleness == 1:
-                    policy._wait_if_cheap(result, step_s=STEP_S, is_cpu=is_cpu)
+                    policy._wait_if_cheap(result)
                 if result.wait():
                     break
                 clock.now += STEP_S
