@@ -235,7 +235,7 @@ class VectorPeer(GossipPeer):
         exchange: Any = self.engine.exchange
         quantize_s, apply_s = list[float](), list[float]()
         exchange.encode = _timed(exchange.encode, device, quantize_s)
-        exchange.end_round = _timed(exchange.end_round, device, apply_s)
+        exchange.apply = _timed(exchange.apply, device, apply_s)
         generator = torch.Generator().manual_seed(0)
         mean = torch.zeros(len(self.state.values))
         for _ in range(MOVING_ROUNDS):
