@@ -168,7 +168,7 @@ class SwarmJoiner:
             self._num_recent_restores = 0
 
     def restore_from_peer(self, why: str) -> None:
-        """Replaces this peer's diverged model by another peer's. The count of restores resets after an hour without one.
+        """Replaces this peer's diverged model by another peer's. An hour without a restore resets their count.
 
         Raises:
             DivergedError: it was restored too often, or no peer could provide a model.
