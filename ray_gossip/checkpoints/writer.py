@@ -16,7 +16,6 @@ from typing import IO, Any, cast
 import torch
 
 from ray_gossip.checkpoints.manifest import BUSY, checkpoint_folder
-from ray_gossip.checkpoints.manifest import ResumeSource as ResumeSource
 from ray_gossip.errors import RayGossipError, ResourceError, SwarmError, first_line
 from ray_gossip.events.records import Saved
 from ray_gossip.system import storage

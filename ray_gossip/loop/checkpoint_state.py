@@ -11,7 +11,8 @@ from torch import Tensor, distributed, nn
 from torch.optim import Optimizer
 from torch.utils._python_dispatch import TorchDispatchMode
 
-from ray_gossip.checkpoints.writer import ResumeSource, load_peer_file
+from ray_gossip.checkpoints.manifest import ResumeSource
+from ray_gossip.checkpoints.writer import load_peer_file
 from ray_gossip.errors import ResourceError, UserError, error_message_as_one_line
 from ray_gossip.gossip.engine import GossipEngine
 from ray_gossip.system.tensor_memory import copy_state_to_cpu

@@ -19,7 +19,8 @@ import torch
 from torch import Tensor, nn
 
 from ray_gossip.access.identity import PeerIdentity
-from ray_gossip.checkpoints.writer import CheckpointSaver, ResumeSource
+from ray_gossip.checkpoints.manifest import ResumeSource
+from ray_gossip.checkpoints.writer import CheckpointSaver
 from ray_gossip.codec.round_result import FinalResult
 from ray_gossip.config import Config
 from ray_gossip.errors import UserError, to_masked_printable_line

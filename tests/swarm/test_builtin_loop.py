@@ -14,7 +14,7 @@ import torch
 from torch import nn
 
 from ray_gossip import config, data, models
-from ray_gossip.checkpoints.writer import ResumeSource
+from ray_gossip.checkpoints.manifest import ResumeSource
 from ray_gossip.config import Config
 from ray_gossip.errors import ConfigError
 from ray_gossip.events.records import Evaluation, Notice, PeerFinished, RoundReport, Saved

@@ -12,7 +12,7 @@ from torch import nn
 import ray_gossip
 from benchmarks.support.real_peers import START_S, RemotePeer, RemotePeerGroup
 from ray_gossip import config, data, models
-from ray_gossip.checkpoints.writer import ResumeSource
+from ray_gossip.checkpoints.manifest import ResumeSource
 from ray_gossip.codec import codec
 from ray_gossip.errors import ConfigError, UserError
 from ray_gossip.events.records import Evaluation, PeerFinished, PeerStarted, RoundReport, Saved

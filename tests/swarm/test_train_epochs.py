@@ -14,7 +14,7 @@ import torch
 from torch import nn
 
 from ray_gossip import config
-from ray_gossip.checkpoints.writer import ResumeSource
+from ray_gossip.checkpoints.manifest import ResumeSource
 from ray_gossip.data import Dataset
 from ray_gossip.events.records import Evaluation, PeerFinished, Progress, Saved
 from ray_gossip.host.worker import Worker

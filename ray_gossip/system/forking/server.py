@@ -50,12 +50,8 @@ class ForkServer(ABC):
     def serve(self) -> None:
         """Serves requests until the server has been idle for `idle_s`."""
         last_used = time.monotonic()
-        while True:
-            next_poll_s = self._run_periodic_maintenance()
-            if not self._children and next_poll_s is None and time.monotonic() - last_used >= self._idle_s:
-                return
-            wait_s = next_poll_s if next_poll_s is not None else None if self._children else self._idle_s
-            events = {descriptor for descriptor, _ in self._poll.poll(None if wait_s is None else 1000 * wait_s)}
+        while self._children or time.monotonic() - last_used < self._idle_s:
+            events = {descriptor for descriptor, _ in self._poll.poll(None if self._children else 1000 * self._idle_s)}
             for child in [each for each in self._children if {each.pidfd, each.owner_pidfd} & events]:
                 if child.pidfd not in events:
                     os.kill(child.pid, signal.SIGKILL)
@@ -87,10 +83,6 @@ class ForkServer(ABC):
     @abstractmethod
     def _on_child_exit(self, child: Child, code: int) -> None:
         """Called when a child has ended, with its exit code or the negative number of the signal."""
-
-    def _run_periodic_maintenance(self) -> float | None:
-        """Does periodic work. Returns the seconds until it should be called again, or None if nothing is left."""
-        return None
 
     def _register_client(self, client: int) -> None:
         """Registers a process. Once all registered ones have ended, the server exits without waiting `idle_s`."""
