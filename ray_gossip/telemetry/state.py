@@ -259,23 +259,23 @@ class SwarmState:
     causes: Counter[str]  # by the name of the code, counted as `rounds` are
     unaveraged_causes: Counter[str]  # by their general text, and only of the rounds that did not average
     rescaled_rounds: Counter[str]  # "plain" and "rescaled": the averaged rounds that were reported in full
-    plain_mean_notice: str  # the latest
+    plain_mean_notice: str = ""  # the latest
     round_totals: RoundTotals  # `diagnostics` writes them
-    has_summaries: bool  # peers report only a sample of their rounds in full
-    bytes_sent: int
-    samples: int  # since each peer's first report, or since the run was resumed
-    wall_s_before_resume: float  # the duration of the run before it was last resumed
-    last_round: SwarmRound | None
+    has_summaries: bool = False  # peers report only a sample of their rounds in full
+    bytes_sent: int = 0
+    samples: int = 0  # since each peer's first report, or since the run was resumed
+    wall_s_before_resume: float = 0.0  # the duration of the run before it was last resumed
+    last_round: SwarmRound | None = None
     warnings: dict[str, RunWarning]  # by kind, oldest first; `diagnostics` writes them
     losses: list[Loss]
     faults: list[Fault]
-    first_step_time: float | None  # the Unix time of the first local step of an initial peer
-    share_done: float | None  # of the swarm's work; None if each peer has its own amount
-    swarm_step: int | None  # the latest that a peer has reported; None if each peer has its own amount of work
-    work: SampleCounts | None  # `trained` and `skipped` are sums over all processes of the run
-    first_share: Progress | None  # the first record with a share, since the run was last resumed
-    _first_record_at: float  # of initial peers, since the run was last resumed
-    _last_record_at: float
+    first_step_time: float | None = None  # the Unix time of the first local step of an initial peer
+    share_done: float | None = None  # of the swarm's work; None if each peer has its own amount
+    swarm_step: int | None = None  # the latest that a peer has reported; None if each peer has its own amount of work
+    work: SampleCounts | None = None  # `trained` and `skipped` are sums over all processes of the run
+    first_share: Progress | None = None  # the first record with a share, since the run was last resumed
+    _first_record_at: float = math.inf  # of initial peers, since the run was last resumed
+    _last_record_at: float = -math.inf
 
     def __init__(self, *, peers: Iterable[int], total_steps: int | None, is_user_loop: bool | None = None) -> None:
         self.total_steps = total_steps
@@ -286,26 +286,13 @@ class SwarmState:
         self.causes = Counter()
         self.unaveraged_causes = Counter()
         self.rescaled_rounds = Counter()
-        self.plain_mean_notice = ""
         self.round_totals = RoundTotals()
-        self.has_summaries = False
-        self.bytes_sent = 0
-        self.samples = 0
-        self.wall_s_before_resume = 0.0
         self.pair_counts: Counter[tuple[int, int]] = Counter()  # (peer, groupmate) -> rounds averaged together
-        self.last_round = None
         self.warnings = {}
         self.losses = []
         self.faults = []
         self.events = deque[News](maxlen=_MAX_EVENTS)  # the latest events to show to the user, in order
         self.num_events = 0  # including those that `events` has dropped
-        self.first_step_time = None
-        self.share_done = None
-        self.swarm_step = None
-        self.work = None
-        self.first_share = None
-        self._first_record_at = math.inf
-        self._last_record_at = -math.inf
         self._mean_shift = MeanShift()
         self._open_rounds: dict[int, dict[int, RoundReport]] = {}  # round -> peer_index -> report
         self._matching_peers: dict[str, list[int]] = {}  # see `any_peer_matches`
