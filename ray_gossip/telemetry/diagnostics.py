@@ -100,6 +100,7 @@ class Detector:
 
     def forget_all_peers(self) -> None:
         """Drops the state of all peers, because the run is resumed."""
+        self.setup()
 
     def check_run_end(self, *, is_saved: bool) -> None:
         """Inspects the end of the run. May be called more than once."""
@@ -367,9 +368,6 @@ class OutlierDetector(Detector):
         self._is_far.pop(peer_index, None)
         self._far_peers.discard(peer_index)
 
-    def forget_all_peers(self) -> None:
-        self.setup()
-
 
 class DriftDetector(Detector):
     """The consensus distance grows for twenty rounds, to a new maximum, although the learning rate does not rise."""
@@ -388,6 +386,9 @@ class DriftDetector(Detector):
 
     def forget_peer(self, peer_index: int) -> None:
         self._lrs.pop(peer_index, None)
+
+    def forget_all_peers(self) -> None:
+        """Keeps the distances, which belong to the swarm."""
 
     def observe(self, record: Record) -> None:
         if isinstance(record, Progress) and record.lr is not None:
@@ -471,9 +472,6 @@ class HungTrainingDetector(Detector):
     def forget_peer(self, peer_index: int) -> None:
         self._hung.discard(peer_index)
 
-    def forget_all_peers(self) -> None:
-        self._hung.clear()
-
 
 class SlowestPeerDetector(Detector):
     """A peer has done its `train.local_steps`, and waits long for another. That is a notice, not a warning."""
@@ -501,9 +499,6 @@ class SlowestPeerDetector(Detector):
                     "peer takes train.local_steps steps: set train.epochs instead, and fast peers do more of the work"
                 )
                 self._notices.append(Notice.create(text))
-
-    def forget_all_peers(self) -> None:
-        self.setup()
 
 
 class DifferentInitialModelDetector(Detector):
@@ -548,9 +543,6 @@ class ResourceDetector(Detector):
 
     def forget_peer(self, peer_index: int) -> None:
         self._texts.pop(peer_index, None)
-
-    def forget_all_peers(self) -> None:
-        self._texts.clear()
 
 
 class LowMemoryDetector(ResourceDetector):
