@@ -279,7 +279,7 @@ class FailedRoundsDetector(RoundDetector):
         code = _most_common_cause_code([report.causes for report in bad])
         warning.text = text
         warning.count = total.num_bad_rounds
-        failed_ends = [end for _, end in _finished_initial_peers(self.state) if end.final_outcome != "averaged"]
+        failed_ends = [end for _, end in self.state.finished_initial_peers() if end.final_outcome != "averaged"]
         if code is not Code.OTHER and any(main_cause_code(end.final_causes) is code for end in failed_ends):
             warning.is_over = False
 
@@ -627,7 +627,7 @@ class FinalDisagreementDetector(Detector):
     kind = "agreement"
 
     def check_run_end(self, *, is_saved: bool) -> None:
-        finished = _finished_initial_peers(self.state)
+        finished = self.state.finished_initial_peers()
         models = [group for group in self.state.final_models() if group[0].sketch]
         if failed := [end for peer, end in finished if not self._has_completed_final_averaging(peer, end)]:
             first = failed[0]
@@ -664,7 +664,7 @@ class WorseAveragedModelDetector(Detector):
     MAX_DROP = 0.03  # of accuracy; healthy short runs dropped by up to 0.021 (ResNet-20 on the digits, 60 steps)
 
     def check_run_end(self, *, is_saved: bool) -> None:
-        peers = [peer for peer, _ in _finished_initial_peers(self.state)]
+        peers = [peer for peer, _ in self.state.finished_initial_peers()]
         merged = self.state.saved_model_evaluation()
         accuracies = [peer.accuracy for peer in peers if peer.accuracy is not None]
         if merged is None or merged.accuracy is None or len(accuracies) < 2:
@@ -766,12 +766,6 @@ def _cheaper_rounds_advice(gossip: GossipConfig) -> str:
 
 def _describe_round_duration(report: RoundReport) -> str:
     return f"a round takes {report.matchmaking_s:.2g} s to meet and {report.allreduce_s:.2g} s to average"
-
-
-def _finished_initial_peers(state: SwarmState) -> list[tuple[PeerState, PeerFinished]]:
-    """Returns the driver's finished peers. External peers are left out: they may finish early, and therefore alone."""
-    own = [peer for peer in state.peers.values() if peer.peer_index in state.initial_peers]
-    return [(peer, peer.finished) for peer in own if peer.finished and not peer.lost]
 
 
 def format_bytes(num_bytes: int) -> str:

@@ -467,13 +467,14 @@ class SwarmState:
             matching += [index for index, peer in self.peers.items() if predicate(peer)]
         return bool(matching)
 
-    def final_models(self) -> list[list[PeerFinished]]:
-        """Returns the final records of the driver's peers, as `group_by_final_model` groups them.
-
-        External peers are left out: they may finish early, and therefore alone.
-        """
+    def finished_initial_peers(self) -> list[tuple[PeerState, PeerFinished]]:
+        """Returns the driver's finished peers. External peers are left out: they may finish early, and so alone."""
         own = [peer for index, peer in self.peers.items() if index in self.initial_peers and not peer.lost]
-        return group_by_final_model(peer.finished for peer in own if peer.finished)
+        return [(peer, peer.finished) for peer in own if peer.finished]
+
+    def final_models(self) -> list[list[PeerFinished]]:
+        """Returns the final records of the driver's peers, as `group_by_final_model` groups them."""
+        return group_by_final_model(end for _, end in self.finished_initial_peers())
 
     def saved_model_evaluation(self) -> Evaluation | None:
         """Returns an evaluation of the averaged model by a peer that holds the model that the run saves."""
