@@ -280,9 +280,9 @@ class CurveBuilder:
             case Progress() | Evaluation() | Reported():
                 kind = _curve_group_of_record(record)
                 latest = self._collect_latest_records(kind, record)
-                values = _aggregate_over_peers(latest) | (
-                    self._swarm_totals_by_tag() if latest and kind == "train" else {}
-                )
+                values = _aggregate_over_peers(map(_peer_scalars_by_tag, latest))
+                if latest and kind == "train":
+                    values |= self._swarm_totals_by_tag()
                 return values, self._advance_plot_step(kind, [*map(self._state.step_of, latest)])
             case PeerFinished() if not self._state.any_peer_matches("unfinished", self._is_unfinished_initial_peer):
                 step = self._state.swarm_step or max(peer.local_step for peer in self._state.peers.values())
@@ -335,18 +335,9 @@ class CurveBuilder:
 
     def _final_scalars_by_tag(self) -> dict[str, float]:
         """Returns the last points: the totals, the final consensus distance, and the peers' final metrics."""
-        finished = [(peer, peer.finished) for peer in self._state.peers.values() if peer.finished]
-        ended: list[_Measure] = [peer.evaluation for peer, _ in finished if peer.evaluation]
-        ended += [
-            Reported(
-                peer_index=peer.peer_index,
-                wall_time=end.wall_time,
-                local_step=peer.local_step,
-                metrics=peer.reported,
-            )
-            for peer, end in finished
-            if peer.reported
-        ]
+        finished = [peer for peer in self._state.peers.values() if peer.finished]
+        ended = [_peer_scalars_by_tag(peer.evaluation) for peer in finished if peer.evaluation]
+        ended += [_reported_scalars_by_tag(peer.reported) for peer in finished]
         distance = self._state.final_consensus_distance
         last = {} if distance is None else {"swarm/consensus_distance": distance}
         return _aggregate_over_peers(ended) | self._swarm_totals_by_tag() | last
@@ -393,7 +384,7 @@ def _peer_scalars_by_tag(record: _Measure | RoundReport | Usage) -> dict[str, fl
         known = {"train/loss": record.loss, "train/lr": record.lr, "train/samples_per_s": record.samples_per_s}
         return {tag: value for tag, value in known.items() if value is not None}
     if isinstance(record, Reported):
-        return {_tag_for_reported_metric(name): value for name, value in record.metrics.items()}
+        return _reported_scalars_by_tag(record.metrics)
     if isinstance(record, Usage):
         return _usage_scalars_by_tag(record)
     if isinstance(record, Evaluation):
@@ -420,6 +411,10 @@ def _peer_scalars_by_tag(record: _Measure | RoundReport | Usage) -> dict[str, fl
     }
 
 
+def _reported_scalars_by_tag(metrics: Mapping[str, float]) -> dict[str, float]:
+    return {_tag_for_reported_metric(name): value for name, value in metrics.items()}
+
+
 def _tag_for_reported_metric(name: str) -> str:
     return f"{_REPORTED}/{name}" if name in _OWN_TAGS or name.startswith(_OWN_GROUPS) else name
 
@@ -442,10 +437,10 @@ def _overlap_fraction(record: RoundReport) -> float:
     return max(0.0, 1.0 - record.blocked_s / took_s) if took_s > 0 else 1.0
 
 
-def _aggregate_over_peers(records: Iterable[_Measure]) -> dict[str, float]:
+def _aggregate_over_peers(scalars_of_peers: Iterable[Mapping[str, float]]) -> dict[str, float]:
     by_tag: dict[str, list[float]] = defaultdict(list)
-    for record in records:
-        for tag, value in _peer_scalars_by_tag(record).items():
+    for scalars in scalars_of_peers:
+        for tag, value in scalars.items():
             if math.isfinite(value):
                 by_tag[tag].append(value)
     by_tag.pop("train/lr", None)
