@@ -227,27 +227,19 @@ def _reported_metric(name: str, peer: PeerState) -> float | None:
     return peer.reported.get(name)
 
 
-def format_event(news: News) -> str:
-    """Returns an event as one printable line."""
-    return to_masked_printable_line(_describe_event(news))
-
-
 def format_events(events: Sequence[News], *, previous: News | None = None) -> list[str]:
-    """Returns a line for each event. Peers that are lost to the same error one after another do not repeat it."""
+    """Returns a printable line for each event. Peers that are lost to the same error in a row do not repeat it."""
     lines = []
     for before, news in zip([previous, *events], events, strict=False):
-        if isinstance(news, PeerLost) and isinstance(before, PeerLost) and _has_same_loss_cause(news, before):
+        if isinstance(news, PeerLost) and isinstance(before, PeerLost) and _loss_cause(news) == _loss_cause(before):
             lines.append(f"peer {news.peer_index} is lost for the same reason")
         else:
-            lines.append(format_event(news))
+            lines.append(to_masked_printable_line(_describe_event(news)))
     return lines
 
 
-def _has_same_loss_cause(one: PeerLost, other: PeerLost) -> bool:
-    return (_abridge_to_first_line(one.cause), one.is_replaced) == (
-        _abridge_to_first_line(other.cause),
-        other.is_replaced,
-    )
+def _loss_cause(lost: PeerLost) -> str:
+    return _abridge_to_first_line(lost.cause) + ("; it will be replaced" if lost.is_replaced else "")
 
 
 def _describe_event(news: News) -> str:
@@ -266,8 +258,7 @@ def _describe_event(news: News) -> str:
             samples = format_count(news.num_samples, "sample")
             return f"peer {news.peer_index} is up on {news.node}: {news.device}, {model}, {samples}"
         case PeerLost():
-            suffix = "; it will be replaced" if news.is_replaced else ""
-            return f"peer {news.peer_index} is lost: {_abridge_to_first_line(news.cause)}{suffix}"
+            return f"peer {news.peer_index} is lost: {_loss_cause(news)}"
         case PeerLeft():
             suffix = "; it continues on another node" if news.is_replaced else ""
             return f"peer {news.peer_index} has left at local step {news.local_step}{suffix}"
