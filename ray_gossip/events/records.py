@@ -11,7 +11,7 @@ import functools
 import time
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
-from typing import Any, Literal, NamedTuple, TypeVar
+from typing import Any, Literal, NamedTuple, TypeVar, get_args
 
 from pydantic import TypeAdapter
 
@@ -19,7 +19,7 @@ from ray_gossip.events.causes import Causes, describe_causes
 
 T = TypeVar("T")
 Outcome = Literal["averaged", "partial", "alone", "failed"]
-OUTCOMES: tuple[Outcome, ...] = ("averaged", "partial", "alone", "failed")
+OUTCOMES: tuple[Outcome, ...] = get_args(Outcome)
 NoticeCode = Literal[
     "warning",  # the driver derives it from other records
     "restarted",  # a peer's network process is back
@@ -328,13 +328,7 @@ class Notice(Record):
         return cls(peer_index=peer_index, wall_time=time.time(), text=text, code=code, took_s=took_s)
 
 
-KINDS: dict[str, type[Record]] = {
-    kind.__name__: kind
-    for kind in (
-        *(PeerStarted, Progress, Evaluating, Evaluation, Reported, RoundReport, PeerDone, PeerFinished, Saved),
-        *(PeerLost, PeerLeft, Fault, RunResumed, Notice, Usage, RoundSummary, Paused),
-    )
-}
+KINDS: dict[str, type[Record]] = {kind.__name__: kind for kind in Record.__subclasses__()}  # all that are above
 
 
 _OMITTED_IF_EMPTY = ("causes", "final_causes", "indirect_peers", "incomplete", "groupmates")
