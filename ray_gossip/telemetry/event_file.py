@@ -58,21 +58,19 @@ class EventFile:
         name = f"events.out.tfevents.{now:010.0f}.{socket.gethostname()}.{os.getpid()}.{next(_NUMBERS):06}"
         self._journal = AppendOnlyFile(folder / name)
         self._records = RecordWriter(self._journal)
-        self._has_header = False
-        self._header = [Event(wall_time=now, file_version=_FILE_VERSION)]
+        self._unwritten_header = [Event(wall_time=now, file_version=_FILE_VERSION)]
         if last_valid_step is not None:
             session = SessionLog(status=SessionLog.START)
-            self._header.append(Event(wall_time=now, step=last_valid_step + 1, session_log=session))
+            self._unwritten_header.append(Event(wall_time=now, step=last_valid_step + 1, session_log=session))
 
     def add(self, *values: Any, step: int, wall_time: float) -> None:
         """Appends an event with each `Summary.Value`. If it raises OSError, none of them was written."""
         from tensorboard.compat.proto.event_pb2 import Event
         from tensorboard.compat.proto.summary_pb2 import Summary
 
-        if not self._has_header:
-            for header in self._header:
-                self._records.write(header.SerializeToString())
-            self._has_header = True
+        for header in self._unwritten_header:
+            self._records.write(header.SerializeToString())
+        self._unwritten_header.clear()
         event = Event(wall_time=wall_time, step=step, summary=Summary(value=values))
         self._records.write(event.SerializeToString())
 
