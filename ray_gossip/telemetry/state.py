@@ -61,22 +61,6 @@ def consensus_distance_from_sketches(sketches: Sequence[Sequence[float]]) -> flo
         return math.sqrt(spread_of_sketches(sketches))
 
 
-def summarize_round(reports: Sequence[RoundReport], *, wall_time: float) -> SwarmRound:
-    before = consensus_distance_from_sketches([report.sketch_before for report in reports])
-    # a round that did not average leaves the parameters unchanged, and has no second sketch
-    after = consensus_distance_from_sketches([report.sketch_after or report.sketch_before for report in reports])
-    return SwarmRound(
-        peer_index=-1,
-        wall_time=wall_time,
-        round=reports[0].round,
-        local_step=round(sum(report.local_step for report in reports) / len(reports)),
-        num_peers=len(reports),
-        consensus_distance_before=before,
-        consensus_distance=after,
-        contraction=(after / before) ** 2 if before > 0 else None,
-    )
-
-
 def without_sketches(report: RoundReport) -> RoundReport:
     """Returns a report that is cheap to keep: sketches take 16 KB."""
     return replace(report, sketch_before=(), sketch_after=(), sketch_rescaling=()) if report.sketch_before else report
@@ -234,11 +218,8 @@ class PeerState:
     @property
     def groupmates(self) -> tuple[int, ...]:
         """The peers with which it averaged in its last round."""
-        return (
-            tuple(index for index in self.last_round_report.group if index != self.peer_index)
-            if self.last_round_report
-            else ()
-        )
+        group = self.last_round_report.group if self.last_round_report else ()
+        return tuple(index for index in group if index != self.peer_index)
 
 
 class SwarmState:
@@ -587,12 +568,26 @@ class SwarmState:
         while self._open_rounds and not self._should_wait_for_round(number := min(self._open_rounds)):
             reports = [report for report in self._open_rounds.pop(number).values() if report.sketch_before]
             if self._are_representative(reports):
-                summary = summarize_round(reports, wall_time=wall_time)
-                shift = self._mean_shift.add_round(reports, distance=summary.consensus_distance_before)
-                step = None if self.swarm_step is None else median_low(map(self.step_of, reports))
-                self.last_round = replace(summary, mean_shift=shift, swarm_step=step)
+                self.last_round = self._summarize_round(reports, wall_time=wall_time)
                 complete.append(self.last_round)
         return complete
+
+    def _summarize_round(self, reports: Sequence[RoundReport], *, wall_time: float) -> SwarmRound:
+        before = consensus_distance_from_sketches([report.sketch_before for report in reports])
+        # a round that did not average leaves the parameters unchanged, and has no second sketch
+        after = consensus_distance_from_sketches([report.sketch_after or report.sketch_before for report in reports])
+        return SwarmRound(
+            peer_index=-1,
+            wall_time=wall_time,
+            round=reports[0].round,
+            local_step=round(sum(report.local_step for report in reports) / len(reports)),
+            num_peers=len(reports),
+            consensus_distance_before=before,
+            consensus_distance=after,
+            contraction=(after / before) ** 2 if before > 0 else None,
+            mean_shift=self._mean_shift.add_round(reports, distance=before),
+            swarm_step=None if self.swarm_step is None else median_low(map(self.step_of, reports)),
+        )
 
     def _should_wait_for_round(self, number: int) -> bool:
         num_reports = sum(map(len, self._open_rounds.values()))
