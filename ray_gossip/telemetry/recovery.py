@@ -85,9 +85,7 @@ class RecoveryTracker:
                 self._rounds["averaged"] += record.num_complete
                 for report in record.incomplete_rounds():
                     self.observe(report)
-            case PeerFinished():
-                self._finished_peers.add(record.peer_index)
-            case PeerLeft() if not record.is_replaced:  # an external peer, which is not expected back
+            case PeerFinished() | PeerLeft(is_replaced=False):  # the latter is external, and not expected back
                 self._finished_peers.add(record.peer_index)
             case PeerLost():
                 for each in self._unresolved_incidents(record.peer_index, is_fatal=True):
