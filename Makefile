@@ -15,11 +15,12 @@ UV := $(or $(shell command -v uv 2>/dev/null),.uv/bin/uv)
 # Tests start hundreds of processes, and each would compile the package for itself.
 unexport PYTHONDONTWRITEBYTECODE
 
+MAKEFLAGS += --no-print-directory
+
 BIN := .venv/bin
 READY := .venv/.ready
 
 .DEFAULT_GOAL := help
-.NOTPARALLEL:
 .PHONY: help setup demo test test-slow lint format unit swarm job versions oldest newest audit bench docs constraints clean
 
 help: ## list these commands
@@ -30,10 +31,13 @@ setup: $(READY) ## install everything into .venv, once and after a change of pyp
 demo: setup ## train a swarm of four peers on this machine, then say where to look
 	$(BIN)/ray-gossip train configs/quickstart.yaml $(ARGS)
 
-test: lint unit swarm job ## what every change must pass: lint, types, and each feature once; about 10 minutes on two cores
+# The linters use only one core. Tests of real processes have deadlines, so nothing runs beside them.
+test: setup ## what every change must pass: lint, types, and each feature once; 10 to 25 minutes on two cores
+	$(MAKE) --jobs=2 lint unit
+	$(MAKE) --jobs=1 swarm job
 
 test-slow: ## the tests that take long: kills, stalls, several nodes, every documented command; about 100 minutes on two cores
-	$(MAKE) --keep-going unit job swarm WHICH=slow
+	$(MAKE) --jobs=1 --keep-going unit job swarm WHICH=slow
 
 lint: setup ## ruff, mypy, and the links of the docs
 	$(BIN)/ruff check
