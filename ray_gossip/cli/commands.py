@@ -194,7 +194,7 @@ def handle_plan(options: Namespace, _: GracefulStop) -> int:
         conditions = describe_peer(config, conditions, is_sharded=options.sharded, averaged=averaged)
         result = report.print_plan(config, conditions, plot=options.plot, stream=stream)
     if options.json:
-        print(dump_json(result), file=failsafe_stream(sys.stdout), flush=True)
+        print(dump_json(result, ensure_ascii=True), file=failsafe_stream(sys.stdout), flush=True)
     return 0
 
 

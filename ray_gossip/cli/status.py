@@ -135,7 +135,7 @@ def show_status(run_dir: Path, stream: TextIO, *, watch: bool = False, refresh: 
 
 def show_status_as_json(run_dir: Path, stream: TextIO) -> int:
     run = replay_run(run_dir)
-    print(dump_json(status_as_json(run)), file=stream)
+    print(dump_json(status_as_json(run), ensure_ascii=True), file=stream)
     return status_exit_code(run)
 
 
@@ -151,7 +151,7 @@ def compare_runs(places: Sequence[str], stream: TextIO, *, as_json: bool) -> int
         results.append(dict(dotted_items({"status": statuses[-1]["stands"], **summary, "peers": peers})))
         configs.append(dict(dotted_items(mask_secrets(run.config.model_dump(mode="json")))))
     if as_json:
-        print(dump_json({"runs": statuses}), file=stream)
+        print(dump_json({"runs": statuses}, ensure_ascii=True), file=stream)
         return code
     rows = {"run": [status["run_dir"] for status in statuses]}
     rows |= {key: [format_value(each.get(key, "-")) for each in results] for result in results for key in result}
@@ -174,7 +174,7 @@ def show_sweep(place: str, stream: TextIO, *, as_json: bool, watch: bool) -> int
         is_live = "updated_at" in report
         is_abandoned = is_live and time.time() - report["updated_at"] > _SWEEP_SILENT_S
         if as_json:
-            print(dump_json(report), file=stream)
+            print(dump_json(report, ensure_ascii=True), file=stream)
         elif shown != (shown := (report["trials"], is_live)):
             print_report(report, stream=stream)
         if is_abandoned and not as_json:

@@ -358,12 +358,12 @@ def _reraise_as_swarm_error(path: Path) -> Iterator[None]:
         raise SwarmError(f"cannot write {path}: {error.strerror}") from error
 
 
-def dump_json(value: Any, *, indent: int | None = None) -> str:
-    """Returns strictly valid JSON, in which nan and infinity become null."""
+def dump_json(value: Any, *, indent: int | None = None, ensure_ascii: bool = False) -> str:
+    """Returns strictly valid JSON, in which nan and infinity become null. Any terminal can encode ASCII."""
     try:
-        return json.dumps(value, indent=indent, allow_nan=False, ensure_ascii=False)
+        return json.dumps(value, indent=indent, allow_nan=False, ensure_ascii=ensure_ascii)
     except ValueError:
-        return json.dumps(_replace_non_finite(value), indent=indent, allow_nan=False, ensure_ascii=False)
+        return json.dumps(_replace_non_finite(value), indent=indent, allow_nan=False, ensure_ascii=ensure_ascii)
 
 
 def _replace_non_finite(value: Any) -> Any:

@@ -1,13 +1,15 @@
 """A slow peer is named, and its curves share the swarm's x-axis."""
 
+import io
 import json
 from dataclasses import replace
 
 import pytest
 
 from ray_gossip import cli
+from ray_gossip.cli.status import show_status_as_json
 from ray_gossip.config import parse
-from ray_gossip.events.records import Reported, SampleCounts
+from ray_gossip.events.records import PeerStarted, Reported, SampleCounts
 from ray_gossip.telemetry import Observer, RunLog
 from tests.unit.telemetry_records import accumulated, curve, events, lost, progress, report, started
 
@@ -47,6 +49,14 @@ def test_slow_peer_is_named_in_log_status_why_and_tensorboard(tmp_path, capsys):
     assert cli.main(["status", str(tmp_path), "--json"]) == 0
     assert json.loads(capsys.readouterr().out)["slow_peers"] == [line]
     assert curve(log, "peer-03", "1. peers/peer-03 is slow (factor)")[-1] == (190, pytest.approx(6.0))
+
+
+def test_json_stays_valid_if_the_terminal_cannot_encode_a_name(tmp_path):
+    records = training([12, 12, 12, 2])
+    write(tmp_path, (replace(each, node="nœud-é") if isinstance(each, PeerStarted) else each for each in records))
+    show_status_as_json(tmp_path, stream := io.StringIO())
+    assert stream.getvalue().isascii()
+    assert "on nœud-é is slow" in json.loads(stream.getvalue())["slow_peers"][0]
 
 
 def test_slow_peer_is_named_if_the_others_wait_for_it(tmp_path):
