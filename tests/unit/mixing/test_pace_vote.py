@@ -58,16 +58,14 @@ def test_swarm_does_not_try_waiting_if_member_cannot_afford_round_at_every_step(
 
 
 @pytest.mark.parametrize(
-    ("work_steps", "slowest_steps", "is_waiting"),
-    [(0.02, 10, False), (0.4, 1, False), (0.4, 30, True)],
+    ("steps", "is_waiting"),  # of the wait, of the work on a round, and of the slowest member's step
+    [((0.25, 0.02, 10), False), ((0.1, 0.4, 1), False), ((0.1, 0.4, 30), True)],
     ids=["it listens", "nobody is slow", "late rounds are too rare for listening"],
 )
-def test_steps_keep_waiting_if_a_slow_member_would_make_means_very_late(work_steps, slowest_steps, is_waiting):
-    voter = PaceVoter()
+def test_steps_keep_waiting_if_a_slow_member_would_make_means_very_late(steps, is_waiting):
+    voter, (wait_s, work_s, slowest_step_s) = PaceVoter(), (each * STEP_S for each in steps)
     for _ in range(16):
-        cost = RoundCost(
-            Pace(4), 0.25 * STEP_S, STEP_S, 0.0, work_steps * STEP_S, 0.0, 0.0, 0.0, slowest_steps * STEP_S
-        )
+        cost = RoundCost(Pace(4), wait_s, STEP_S, 0.0, work_s, 0.0, 0.0, 0.0, slowest_step_s)
         voter.record_round(cost, PaceChoices(4, 1, False, False))
     assert bool(voter.pace.bits) == is_waiting
 
