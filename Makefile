@@ -32,11 +32,11 @@ demo: setup ## train a swarm of four peers on this machine, then say where to lo
 	$(BIN)/ray-gossip train configs/quickstart.yaml $(ARGS)
 
 # The linters use only one core. Tests of real processes have deadlines, so nothing runs beside them.
-test: setup ## what every change must pass: lint, types, and each feature once; 10 to 25 minutes on two cores
+test: setup ## what every change must pass: lint, types, and each feature once; 10 to 20 minutes on two cores
 	$(MAKE) --jobs=2 lint unit
 	$(MAKE) --jobs=1 swarm job
 
-test-slow: ## the tests that take long: kills, stalls, several nodes, every documented command; about 100 minutes on two cores
+test-slow: ## the tests that take long: kills, stalls, several nodes, every documented command; 80 to 120 minutes on two cores
 	$(MAKE) --jobs=1 --keep-going unit job swarm WHICH=slow
 
 lint: setup ## ruff, mypy, and the links of the docs

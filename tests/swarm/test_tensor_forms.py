@@ -51,7 +51,7 @@ def check_same_result(dtype, default_dtype, has_room):
     assert bool(peer.notices) != has_room
 
 
-@pytest.mark.parametrize("has_room", [True, False])
+@pytest.mark.parametrize("has_room", [True, pytest.param(False, marks=pytest.mark.slow)])
 @pytest.mark.parametrize("dtype", [torch.float32, torch.bfloat16], ids=str)
 def test_round_does_not_depend_on_memory_format(on_device, dtype, has_room):
     on_device(check_same_result, dtype, torch.float32, has_room)

@@ -2,7 +2,7 @@
 
 import pytest
 import torch
-from hypothesis import Phase, assume, example, given, settings
+from hypothesis import Phase, assume, given, settings
 from hypothesis import strategies as st
 
 from tests.unit.codec.local_swarm import LocalSwarm
@@ -45,7 +45,22 @@ def by_block(values):
     return values.view(*values.shape[:-1], -1, 64).norm(dim=-1)
 
 
-@settings(deadline=None, max_examples=60, derandomize=True, database=None, phases=[Phase.explicit, Phase.generate])
+EXAMPLES = {
+    "small updates in 16 bits": {},
+    "the same in changing groups": {"schedule": "random", "shape": (6, 3)},
+    "bfloat16": {"width": {"uncompressed_steps": 0.1}, "dtype": torch.bfloat16, "update": 2e-3},
+    "a mask": {"width": {"compression": "4bit"}, "mask": -1e9, "update": 1e-3, "is_shared": False},
+    "fragments on a ring": {"width": {"compression": "4bit"}, "schedule": "ring", "shape": (4, 2)},
+}
+
+
+@pytest.mark.parametrize("name", EXAMPLES)
+def test_mean_moves_by_mean_of_updates_and_noise_is_bounded_by_their_size(name):
+    check(**USUAL | EXAMPLES[name])
+
+
+@pytest.mark.slow
+@settings(deadline=None, max_examples=60, derandomize=True, database=None, phases=[Phase.generate])
 @given(
     width=st.sampled_from(WIDTHS),
     shape=st.sampled_from([(2, 2), (3, 16), (5, 16), (4, 2), (5, 2), (6, 3), (7, 4)]),  # peers, and the group size
@@ -57,15 +72,12 @@ def by_block(values):
     mask=st.sampled_from([None, -1e9, -1e30]),
     is_shared=st.booleans(),
 )
-@example(**USUAL).via("small updates in 16 bits")
-@example(**USUAL | {"schedule": "random", "shape": (6, 3)}).via("the same in changing groups")
-@example(**USUAL | {"width": {"uncompressed_steps": 0.1}, "dtype": torch.bfloat16, "update": 2e-3}).via("bfloat16")
-@example(**USUAL | {"width": {"compression": "4bit"}, "mask": -1e9, "update": 1e-3, "is_shared": False}).via("a mask")
-@example(**USUAL | {"width": {"compression": "4bit"}, "schedule": "ring", "shape": (4, 2)}).via("fragments on a ring")
-def test_mean_moves_by_mean_of_updates_and_noise_is_bounded_by_their_size(
-    width, shape, schedule, alpha, dtype, exponents, update, mask, is_shared
-):
-    assume(dtype == torch.float32 or update > 1e-3)  # a smaller update changes no bfloat16
+def test_drawn_swarms_keep_the_mean_and_bound_the_noise(**swarm):
+    assume(swarm["dtype"] == torch.float32 or swarm["update"] > 1e-3)  # a smaller update changes no bfloat16
+    check(**swarm)
+
+
+def check(width, shape, schedule, alpha, dtype, exponents, update, mask, is_shared):
     noise = torch.Generator().manual_seed(0)
     weights, trains = make_weights(exponents, mask, noise)
     num_peers, group_size = shape

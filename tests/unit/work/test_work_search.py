@@ -12,7 +12,7 @@ from ray_gossip.errors import SwarmError
 from ray_gossip.training.optimizer import lr_factor
 from tests.unit.work.simulated_sharing import World
 
-SEEDS = [*range(12), *(pytest.param(seed, marks=pytest.mark.slow) for seed in range(12, 150))]
+SEEDS = [*range(4), *(pytest.param(seed, marks=pytest.mark.slow) for seed in range(4, 150))]
 NUM_EPOCHS, BATCH_SIZE = 4, 4
 NEWS_S = 3.0  # the documented bound: what a lost peer has trained on in this time may be repeated
 
