@@ -175,6 +175,11 @@ class RoundPlanner:
     def needs_common_reference(self) -> bool:
         return self._gossip.needs_common_reference(self.num_axes)
 
+    @property
+    def is_building_reference(self) -> bool:
+        """Whether the round in flight sends weights, from which a lasting group builds a new reference."""
+        return self.plan.kind == "lasting" and (self.reference is None or self.reference.num_missing > 0)
+
     def choose(self, round: int, conditions: RoundConditions) -> RoundPlan:
         """Returns the plan of a round, which is in flight from now on."""
         self.round = round

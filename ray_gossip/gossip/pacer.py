@@ -226,13 +226,16 @@ class Pacer:
     def _wait_for_own_round(self, pending: PendingRound) -> float:
         """Waits for the round that has just begun, unless it takes far longer than usual."""
         self._wait_for_device(pending, 0)
-        started, limit_s = time.monotonic(), _MAX_WAIT_S
+        # A slow peer cannot listen while the reference is built, and those rounds are not rescaled anyway.
+        is_brief = self._planner.is_building_reference
+        started, limit_s = time.monotonic(), self.timer.usual_step_s if is_brief else _MAX_WAIT_S
         while not self._network.is_leaving and (left_s := started + limit_s - time.monotonic()) > 0:
             self._signals.record_activity(for_s=_POLL_S)
             if pending.wait(min(_POLL_S, left_s)):
                 break
-            round_s = sum(statistics.median(each or [0.0]) for each in (self._matchmaking_s, self._allreduce_s))
-            limit_s = max(_MAX_WAIT_S, _MAX_WAIT_FACTOR * (self.timer.usual_step_s + round_s))
+            if not is_brief:
+                round_s = sum(statistics.median(each or [0.0]) for each in (self._matchmaking_s, self._allreduce_s))
+                limit_s = max(_MAX_WAIT_S, _MAX_WAIT_FACTOR * (self.timer.usual_step_s + round_s))
         self._signals.record_activity()
         return time.monotonic() - started
 

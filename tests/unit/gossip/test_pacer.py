@@ -1,11 +1,13 @@
-"""When local steps wait for a late mean with `gossip.steps=auto`. The clock is simulated."""
+"""When local steps wait for a mean with `gossip.steps=auto`. The clock is simulated."""
 
 from types import SimpleNamespace
 
 import pytest
 
+from ray_gossip.codec.planning import Reference, RoundConditions, RoundPlanner
 from ray_gossip.config import GossipConfig
 from ray_gossip.gossip import pacer
+from ray_gossip.mixing.pace import Pace
 from tests.unit.fake_network import FakeNetwork, averaged_in
 
 STEP_S = 0.1
@@ -68,3 +70,20 @@ def test_rare_long_rounds_do_not_end_the_waiting(train):
 @pytest.mark.parametrize(("is_cpu", "staleness"), [(True, 1), (False, 2)])
 def test_waiting_is_free_on_saturated_cores_unless_a_gpu_idles(train, is_cpu, staleness):
     assert train(1.3, is_saturated=True, is_cpu=is_cpu)[0] == staleness
+
+
+@pytest.mark.parametrize(("reference", "num_steps"), [(Reference(1), 9), (Reference(1, num_missing=1), 1), (None, 1)])
+def test_step_does_not_wait_for_a_slow_groupmate_while_the_reference_is_built(monkeypatch, reference, num_steps):
+    clock = SimpleNamespace(now=0.0)
+
+    def wait(timeout_s=0.0):
+        clock.now = min(clock.now + timeout_s, 9 * STEP_S)
+        return clock.now >= 9 * STEP_S
+
+    monkeypatch.setattr(pacer, "time", SimpleNamespace(monotonic=lambda: clock.now, process_time=lambda: 0.0))
+    planner = RoundPlanner(GossipConfig(), num_stripes=2, num_parameters=10**6)
+    planner.num_axes, planner.references = 1, {0: reference} if reference else {}
+    planner.choose(0, RoundConditions(pace=Pace(4)))
+    policy = pacer.Pacer(GossipConfig(), FakeNetwork(), planner)
+    policy.timer.usual_step_s = STEP_S
+    assert policy._wait_for_own_round(SimpleNamespace(wait=wait)) == pytest.approx(num_steps * STEP_S)
