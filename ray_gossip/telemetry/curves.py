@@ -5,7 +5,7 @@ from __future__ import annotations
 import html
 import math
 import re
-from collections import defaultdict
+from collections import defaultdict, deque
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from dataclasses import replace
 from typing import Any, NamedTuple
@@ -168,6 +168,7 @@ def _tensorboard_summary_value(tag: str, plugin: str, content: bytes) -> Any:
 
 _Measure = Progress | Evaluation | Reported
 _OUTCOME: dict[Outcome, int] = {"averaged": 1, "alone": 0, "partial": -1, "failed": -2}
+_MAX_UNPLOTTED = 128  # records of one peer and kind
 _MAX_GAP_S = 10.0  # the longest gap between two plotted rounds, reached in long runs
 
 
@@ -185,8 +186,8 @@ class CurveBuilder:
     def __init__(self, state: SwarmState) -> None:
         self._state = state
         self._latest: dict[str, dict[int, _Measure]] = defaultdict(dict)  # by kind and peer
-        # by kind: peers that reported since the swarm's last point
-        self._updated: dict[str, set[int]] = defaultdict(set)
+        # By kind and peer: the records that came after the swarm's last point.
+        self._unplotted: dict[str, dict[int, deque[_Measure]]] = defaultdict(dict)
         self._plotted_at: dict[int, float] = {}  # by peer: the Unix time of its last plotted round
         self._last_step: dict[str, int] = defaultdict(int)
         self._num_warnings = 0
@@ -313,21 +314,27 @@ class CurveBuilder:
         return True
 
     def _collect_latest_records(self, kind: str, record: _Measure) -> Sequence[_Measure]:
-        """Returns the latest record of every peer once each training peer has sent a new one, and nothing before."""
+        """Returns every peer's record for the time of this one, once each training peer has sent a new one.
+
+        A driver that has fallen behind reads the peers one after the other. So later records wait for later points.
+        """
         if kind == "merged":  # one peer evaluates the averaged model; an external one may have ended early and alone
             return [record] if record.peer_index in self._state.initial_peers else ()
-        latest, updated = self._latest[kind], self._updated[kind]
+        latest, unplotted = self._latest[kind], self._unplotted[kind]
         latest[record.peer_index] = record
-        updated.add(record.peer_index)
+        unplotted.setdefault(record.peer_index, deque(maxlen=_MAX_UNPLOTTED)).append(record)
 
         def is_awaited(peer: PeerState) -> bool:
-            return peer.is_training and peer.peer_index not in updated
+            return peer.is_training and not unplotted.get(peer.peer_index)
 
         if self._state.any_peer_matches(f"awaited for {kind}", is_awaited):
             return ()
-        del self._updated[kind]
+        new: dict[int, _Measure] = {}
+        for index, records in unplotted.items():
+            while records and (index not in new or records[0].wall_time <= record.wall_time):
+                new[index] = records.popleft()
         live = [peer.peer_index for peer in self._state.live_peers() if peer.peer_index in latest]
-        return [latest[index] if index in updated else _with_zero_throughput(latest[index]) for index in live]
+        return [new.get(index) or _with_zero_throughput(latest[index]) for index in live]
 
     def _is_unfinished_initial_peer(self, peer: PeerState) -> bool:
         """External peers do not count: they may send their last record late, or never."""

@@ -88,3 +88,14 @@ def test_curves_of_all_peers_count_swarm_steps(tmp_path):
 def test_lost_peer_is_named_in_tensorboard(tmp_path):
     log = write(tmp_path, [*training([8] * 4, seconds=5), lost(2)])
     assert curve(log, "swarm", "1. peers/peer-02 died (live peers)") == [(39, 4), (40, 3)]
+
+
+def test_swarm_curve_has_no_gap_if_the_driver_reads_a_backlog_peer_by_peer(tmp_path):
+    def late_and_by_peer(record):
+        return (1005.5, record.peer_index) if 1005 < record.wall_time <= 1015 else (record.wall_time, 0)
+
+    records = [*training([12, 12, 12, 12])]
+    in_order = write(tmp_path / "in order", records)
+    delayed = write(tmp_path / "delayed", records[:4] + sorted(records[4:], key=late_and_by_peer))
+    assert len(curve(in_order, "swarm", "swarm/samples_per_s")) == 20
+    assert curve(delayed, "swarm", "swarm/samples_per_s") == curve(in_order, "swarm", "swarm/samples_per_s")
