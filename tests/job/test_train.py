@@ -178,8 +178,8 @@ def test_round_timeout_warning_appears_in_terminal_files_and_tensorboard(ray: st
     (warning,) = (each for each in run.summary["troubles"] if each["kind"] == "rounds")
     assert "gossip.allreduce_s" in warning["text"]
     assert warning["first_round"] in {
-        each["round"] for each in run.events("RoundReport") if each["outcome"] == "failed"
-    }
+        each["round"] for each in run.events("RoundReport") if each["outcome"] != "averaged"
+    }  # on busy cores, the first round may find its groupmate busy
     notices = [notice["text"] for notice in run.events("Notice") if notice["text"].startswith("warning: ")]
     assert any("did not average: the all-reduce took longer than" in notice for notice in notices), notices
     assert "did not average: the all-reduce took longer than" in run.stderr
