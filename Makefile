@@ -36,7 +36,7 @@ test: setup ## what every change must pass: lint, types, and each feature once; 
 	$(MAKE) --jobs=2 lint unit
 	$(MAKE) --jobs=1 swarm job
 
-test-slow: ## the tests that take long: kills, stalls, several nodes, every documented command; 80 to 120 minutes on two cores
+test-slow: ## the tests that take long: kills, stalls, several nodes, every documented command; 80 minutes or more on two cores
 	$(MAKE) --jobs=1 --keep-going unit job swarm WHICH=slow
 
 lint: setup ## ruff, mypy, and the links of the docs
