@@ -176,6 +176,9 @@ def test_weights_give_same_frequencies_and_repeats_as_weighted_sampler(peer):
     torch.manual_seed(0)
     data, weights = range(8000), [0, 1, 3, 6] * 2000
     plain = torch.cat(list(DataLoader(data, 100, sampler=WeightedRandomSampler(weights, len(data)))))
-    shared = torch.cat(list(peer.loader(data, 100, weights=weights).steps(80)))
-    assert (shared % 4).bincount().tolist() == pytest.approx((plain % 4).bincount().tolist(), rel=0.1)
+    shared = torch.cat(
+        list(peer.loader(data, 100, weights=weights, generator=torch.Generator().manual_seed(0)).steps(80))
+    )
+    for drawn in (plain, shared):
+        assert (drawn % 4).bincount().tolist() == pytest.approx([0, 800, 2400, 4800], rel=0.1)
     assert len(shared.unique()) == pytest.approx(len(plain.unique()), rel=0.03)
