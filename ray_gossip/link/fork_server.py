@@ -31,7 +31,8 @@ from ray_gossip.system.linux import open_process_exit_fd, pid_namespace
 from ray_gossip.system.usage import raise_open_file_limit
 
 _SERVER = "ray_gossip.hive.network_server"  # only the fork server imports it, and hivemind with it
-_IDLE_S = 0.5  # it exits after this long without a network process
+# It exits after this long without a network process. That outlasts the pause before the second attempt of a restart.
+_IDLE_S = 2.0
 _REMOVE_S, _RETRY_S = 5.0, 0.05  # how long and how often to retry removing a folder
 
 

@@ -11,6 +11,7 @@ import time
 from collections.abc import Callable, Mapping, Sequence
 from pathlib import Path
 
+import psutil
 import pytest
 import torch
 from hivemind.p2p import PeerID
@@ -231,6 +232,7 @@ def test_restarted_network_process_keeps_compression_reference_and_outer_momentu
 def test_peers_reconnect_after_all_network_processes_die_at_once(kind: str) -> None:
     with start_swarm(settings("swarm.num_peers=3", "gossip.group_size=4"), SIZE) as peers:
         pids = [network_processes(peer)[KINDS[kind]].pid for peer in peers]
+        fork_server = psutil.Process(peers[0].call(network_pid)).ppid()
 
         def kill_all() -> None:
             for pid in pids:
@@ -240,6 +242,7 @@ def test_peers_reconnect_after_all_network_processes_die_at_once(kind: str) -> N
         for peer in peers:
             (notified,) = peer.call(notices)
             assert f"{kind} of this peer died; another one took" in notified
+            assert psutil.Process(peer.call(network_pid)).ppid() == fork_server  # a new one would import for seconds
 
 
 def test_network_process_of_last_remaining_peer_is_replaced() -> None:
