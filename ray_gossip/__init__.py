@@ -3,6 +3,7 @@
 GossipTrainer(...).fit()     a whole run from Python
 join(model, ...)             a peer in a training loop of your own
 join_torchrun(model, ...)    a peer on each machine of a torchrun job
+LoopPeer                     what these two return
 load_model(run)              the model of a finished run, with its preprocessing and class names
 shard_of(dataset)            this peer's part of a data set, for a Lightning or Hugging Face trainer
 no_hang_timeout()            a block of a loop that may take longer than swarm.hang_s
@@ -19,7 +20,7 @@ from ray_gossip.errors import ConfigError, DataError, RayGossipError, ResourceEr
 if TYPE_CHECKING:
     from ray_gossip.api.gossip_trainer import GossipTrainer
     from ray_gossip.api.saved_model import load_model
-    from ray_gossip.loop import join, join_torchrun, shard_of
+    from ray_gossip.loop import LoopPeer, join, join_torchrun, shard_of
     from ray_gossip.loop.session import no_hang_timeout
 
 __version__ = "0.1.0"
@@ -27,6 +28,7 @@ __all__ = [
     "ConfigError",
     "DataError",
     "GossipTrainer",
+    "LoopPeer",
     "RayGossipError",
     "ResourceError",
     "SwarmError",
@@ -40,6 +42,7 @@ __all__ = [
 
 _HOMES = {
     "GossipTrainer": "ray_gossip.api.gossip_trainer",
+    "LoopPeer": "ray_gossip.loop",
     "join": "ray_gossip.loop",
     "join_torchrun": "ray_gossip.loop",
     "load_model": "ray_gossip.api.saved_model",
@@ -53,3 +56,8 @@ def __getattr__(name: str) -> Any:
     if name not in _HOMES:
         raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
     return getattr(importlib.import_module(_HOMES[name]), name)
+
+
+def __dir__() -> list[str]:
+    """Lists the public names for `help` and completion, including those that are not imported yet."""
+    return [*__all__, "__version__"]

@@ -1,5 +1,6 @@
 """What `import ray_gossip` offers, and that it stays light."""
 
+import pydoc
 import subprocess
 import sys
 
@@ -27,6 +28,12 @@ def test_exported_names_exist_and_package_runs_as_module():
     command = [sys.executable, "-m", "ray_gossip", "--version"]
     done = subprocess.run(command, capture_output=True, text=True, check=True, timeout=60.0)
     assert ray_gossip.__version__ in done.stdout
+
+
+def test_help_of_the_package_describes_lazily_imported_names():
+    text = pydoc.render_doc(ray_gossip, renderer=pydoc.plaintext)
+    assert "class GossipTrainer(" in text
+    assert "class LoopPeer(" in text
 
 
 def test_trainer_arguments_override_config_file(tmp_path):
