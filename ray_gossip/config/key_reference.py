@@ -37,9 +37,14 @@ _BOUNDS = {Ge: ("from", "ge"), Gt: ("above", "gt"), Le: ("to", "le"), Lt: ("to b
 
 
 def describe_keys(schema: type[BaseModel], prefix: str = "") -> str:
-    """Describes all keys that begin with `prefix`, the usual ones first. Raises ConfigError if there is none."""
+    """Describes all keys that begin with `prefix`, the usual ones first. Raises ConfigError if there is none.
+
+    A name without its section, such as `lr`, selects the keys of that name in all sections.
+    """
     fields = {key: field for key, field, _ in walk_keys(schema)}
     chosen = {key: field for key, field in fields.items() if key == prefix or _has_key_prefix(key, prefix)}
+    if not chosen:
+        chosen = {key: field for key, field in fields.items() if key.endswith(f".{prefix}")}
     if not chosen:
         sections = {key.partition(".")[0] for key in fields}
         raise ConfigError(

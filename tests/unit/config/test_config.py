@@ -225,6 +225,10 @@ def test_keys_of_a_section_begin_with_the_usual_ones():
     assert heads[:4] == ["# The usual keys", "checkpoint.every_s", "# The other keys", "checkpoint.every_steps"]
 
 
+def test_keys_are_found_without_their_section():
+    assert re.findall(r"^[\w.]+", describe_keys(SweepConfig, "steps"), re.MULTILINE) == ["gossip.steps", "train.steps"]
+
+
 def test_keys_command_filters_by_prefix(capsys, monkeypatch):
     monkeypatch.setenv("COLUMNS", "80")
     assert cli.main(["keys", "gossip.m"]) == 0
