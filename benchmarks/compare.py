@@ -115,7 +115,7 @@ def main() -> int:
     parser.add_argument("--width", type=int, default=Task.width, help="of the GPT")
     parser.add_argument("--layers", type=int, default=Task.layers, help="of the GPT")
     parser.add_argument("--lora", default="", help="a GPT-2 of the Hugging Face hub, whose adapters learn the text")
-    parser.add_argument("--skewed", action="store_true", help="an alphabet for each peer, or images sorted by label")
+    parser.add_argument("--skewed", action="store_true", help="each peer gets other classes, or swapped letters")
     parser.add_argument(
         "--diloco",
         type=_parse_diloco_setting,
@@ -135,6 +135,8 @@ def main() -> int:
         parser.error("a peer would get no sample: raise --batch_size")
     if options.text and options.data:
         parser.error("pass either --text or --data")
+    if options.text and not options.text.exists():
+        parser.error(f"there is no {options.text}: pass a text file as --text")
     if not options.text and (options.width, options.layers) != (Task.width, Task.layers):
         parser.error("--width and --layers describe the GPT: pass --text")
     torch.set_num_threads(1)  # the idle threads of an evaluation would spin during the next run
