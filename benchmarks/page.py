@@ -56,15 +56,16 @@ Seconds and MB are extrapolated from a shorter run on each link. Links without s
 
 DDP's loss at other numbers of samples is estimated from runs with 100, 75 and 50 % of the steps, linearly in the
 logarithm of the steps. So *s to DDP's loss* is an estimate: if DDP reaches a method's loss with 80 % of the samples,
-that method's seconds are divided by 0.8. The machine's speed varies by a fifth, so smaller differences mean little.
+that method's seconds are divided by 0.8. The machine's speed varies by up to 30 %, so smaller gaps mean little.
 
-DDP-bf16 and PowerSGD use the learning rate that was best for DDP. Three ranks were tried for each model.
+ray_gossip, DDP-bf16 and PowerSGD use the learning rate that was best for DDP. The tables list PowerSGD's ranks.
 All methods compress on the CPU here, which would be much faster on a GPU."""
 SECTIONS = {  # by the name of the JSON file: title, description, and the options that name the data
     PLOTTED: (
         "Language model",
         "The built-in GPT learns 1.1 MB of Shakespeare's plays with AdamW. A sample has 32 characters.\n"
-        "Learning rates were chosen on the first seed. With 0.003, DiLoCo has a lower mean loss over the seeds: 2.077.",
+        "Learning rates were chosen on the first seed. DiLoCo would do better over all seeds with a rate of 0.003:\n"
+        "its mean loss would be 2.077 instead of 2.108.",
         "--text FILE",
     ),
     "larger-model": (
@@ -85,7 +86,8 @@ RECIPES = """## Other recipes
 These runs learn CIFAR-10 where they have an accuracy, and otherwise the text. All methods have the same learning
 rate. With `--skewed`, the peers have very different data: each gets other classes of the images, or a copy of the
 text in which the letters are swapped in a way of its own.
-With `--lora`, adapters of rank 8 train in the attention of that pretrained model."""
+With `--lora`, adapters of rank 8 train in the attention of that pretrained model.
+The MB of ray_gossip depend on the bits that the peers chose in each run, which its JSON file lists."""
 
 
 def page(folder: Path) -> str:
