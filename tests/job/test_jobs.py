@@ -157,7 +157,10 @@ SHOWN = ("actors", "tasks", "workers", "jobs", "runtime_envs", "placement_groups
 def where_found(secrets: Sequence[bytes], head: Head, *folders: Path) -> list[str]:
     """Returns the files, command lines and Ray state lists that contain one of these secrets."""
     files = [path for folder in folders for path in folder.rglob("*") if path.is_file() and path.suffix != ".secret"]
-    contents = {path: path.read_bytes() for path in files}
+    contents = {}
+    for path in files:
+        with contextlib.suppress(FileNotFoundError):  # the live run has renamed a partial file
+            contents[path] = path.read_bytes()
     for path in Path("/proc").glob("[0-9]*/cmdline"):
         with contextlib.suppress(OSError):  # it has ended
             contents[path] = path.read_bytes()
