@@ -3,7 +3,7 @@
 GossipTrainer(...).fit()     a whole run from Python
 join(model, ...)             a peer in a training loop of your own
 join_torchrun(model, ...)    a peer on each machine of a torchrun job
-LoopPeer                     what these two return
+LoopPeer                     the class of such a peer
 load_model(run)              the model of a finished run, with its preprocessing and class names
 shard_of(dataset)            this peer's part of a data set, for a Lightning or Hugging Face trainer
 no_hang_timeout()            a block of a loop that may take longer than swarm.hang_s
