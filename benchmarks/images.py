@@ -106,7 +106,7 @@ def train_gossip(method: str, arguments: list[str], folder: Path) -> Row:
         "late": ["gossip.steps=1", "gossip.overlap=true", "gossip.compression=2bit"],
     }[method]
     command = [sys.executable, "-m", "ray_gossip", "train", *arguments, *overrides, "--run-dir", str(folder), "--json"]
-    summary = json.loads(subprocess.run(command, check=True, stdout=subprocess.PIPE).stdout)
+    summary = json.loads(subprocess.run(command, check=True, stdout=subprocess.PIPE).stdout.splitlines()[-1])
     events = map(json.loads, (folder / "events.jsonl").read_text().splitlines())
     rounds = [each for each in events if each.get("outcome") == "averaged" and each.get("interval_steps")]
     return {

@@ -7,8 +7,11 @@ import os
 from collections.abc import Iterator, Mapping
 
 RAY = {
-    # Ray prints a paragraph for each killed actor; the driver reports it in one line.
-    "RAY_DEDUP_LOGS_SKIP_REGEX": "^A worker died or was killed while executing a task",
+    # Ray prints a paragraph for each killed actor, and for each call that it retries. The driver reports the death.
+    "RAY_DEDUP_LOGS_SKIP_REGEX": (
+        "^A worker died or was killed while executing a task"
+        r"|^Task PeerActor\.\w+ failed\. There are infinite retries remaining"
+    ),
     # Otherwise a SIGTERM during the start of a local Ray takes 30 s.
     "RAY_GRACEFUL_SHUTDOWN_DRAIN_TIMEOUT_S": "0",
     # Otherwise the workers of a local Ray have a lower priority than every other process.

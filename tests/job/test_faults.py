@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import json
 from pathlib import Path
 
 import pytest
@@ -27,6 +28,10 @@ def chaos(ray: str, tmp_path_factory: pytest.TempPathFactory) -> Run:
     with Run(folder, *words, "swarm.num_peers=3", command="chaos", address=ray) as run:
         assert run.finish().code == 0, run
     return run
+
+
+def test_standard_output_holds_only_the_summary_after_a_kill(chaos):
+    assert json.loads(chaos.stdout)["run_id"] == chaos.summary["run_id"]
 
 
 def test_run_recovers_from_all_planned_faults(chaos: Run) -> None:
