@@ -9,6 +9,9 @@ of a local step without communication, which is measured first. The conditions a
     medium, narrow, slow, slower    an uncompressed round takes 2, 6, 16 or 64 local steps
     pairs                           as slow, with eight peers in groups of two
     eight, sixteen                  more peers share the same batch, without a limit
+    fours, random-pairs, alpha      as eight; in groups of four, in random pairs, or with gossip.alpha=0.9
+    fours-straggler                 as fours; the steps of one peer take five times as long
+    fours-jitter                    as fours; one step in twenty takes four times as long
     grid                            sixteen peers in groups of four
     straggler                       as fast; the steps of one peer take six times as long
     replaced                        as fast; one peer is killed after a quarter of the steps, and a new one joins
@@ -91,7 +94,7 @@ TIMING_MARKS = 4
 TIMING_STEPS = 30  # two marks of a timing run are at least as far apart as this many local steps take
 
 LR_RATIO, MAX_RATES = 1.5, 8  # between the learning rates that a search adds
-RECIPE = ("optimizer", "weight_decay", "beta2", "width", "layers", "lora", "skewed")  # fields of `Task`
+RECIPE = ("optimizer", "weight_decay", "beta2", "width", "layers", "lora", "skewed", "words")  # fields of `Task`
 
 Setting = dict[str, Any]
 
@@ -115,6 +118,7 @@ def main() -> int:
     parser.add_argument("--width", type=int, default=Task.width, help="of the GPT")
     parser.add_argument("--layers", type=int, default=Task.layers, help="of the GPT")
     parser.add_argument("--lora", default="", help="a GPT-2 of the Hugging Face hub, whose adapters learn the text")
+    parser.add_argument("--words", type=int, default=0, help="a vocabulary of so many words instead of the characters")
     parser.add_argument("--skewed", action="store_true", help="each peer gets other classes, or swapped letters")
     parser.add_argument(
         "--diloco",
@@ -139,6 +143,8 @@ def main() -> int:
         parser.error(f"there is no {options.text}: pass a text file as --text")
     if not options.text and (options.width, options.layers) != (Task.width, Task.layers):
         parser.error("--width and --layers describe the GPT: pass --text")
+    if options.words and (options.words < 2 or options.lora or not options.text):
+        parser.error("--words needs at least 2, and --text without --lora")
     torch.set_num_threads(1)  # the idle threads of an evaluation would spin during the next run
     signal.signal(signal.SIGTERM, lambda *_: sys.exit(128 + signal.SIGTERM))  # to remove the namespaces
     try:
@@ -269,9 +275,10 @@ class Comparison:
             self._task,
             world=condition.peers,
             batch_size=self._task.batch_size * self._task.world // condition.peers,
-            gossip={"group_size": condition.group_size} if condition.group_size else {},
+            gossip=condition.gossip,
             replaces_a_peer=condition.replaces_a_peer,
             stall=condition.stall,
+            jitter=condition.jitter,
         )
 
     def _link(self, name: str) -> Link | None:
@@ -282,7 +289,7 @@ class Comparison:
         if not condition.round_steps:
             return Link()
         if name not in self.results["links"]:
-            group_size = condition.group_size or condition.peers
+            group_size = condition.gossip.get("group_size", condition.peers)
             # In an all-reduce, each member sends all slices but its own, and then its mean to all others.
             megabits = 2 * (group_size - 1) / group_size * 32 * self.results["parameters"] / 1e6
             self.results["links"][name] = megabits / (condition.round_steps * self._measure_step_s(name))

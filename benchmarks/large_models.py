@@ -233,7 +233,7 @@ def check_launches(options: dict[str, Any], failures: list[str]) -> dict[str, An
     if (ratio := launches["GPT-2, bfloat16"] / launches["GPT-2, float32"]) > 1.5:
         failures.append(f"bfloat16 takes {ratio:.2f} times the launches of float32")
     print_table(
-        "a round in the training thread; GPT-2 rescales its mean and averages second moments",
+        "a round in the training thread; GPT-2 also averages second moments",
         ["", "kernels", "copies", "waits", "ms of the host"],
         [[name, *each.values()] for name, each in found.items()],
     )

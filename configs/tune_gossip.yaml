@@ -8,7 +8,7 @@ swarm:
   num_peers: 4
 gossip:
   group_size: 4
-  steps: 10  # auto would choose another pace for each trial, and alpha would also turn off listening
+  steps: 10  # auto would choose another pace for each trial
   overlap: false
   matchmaking_s: 0.05  # shorter than a pause of the slow peer, so groups often lack it, and min_group_size decides
 data:

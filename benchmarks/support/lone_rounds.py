@@ -21,8 +21,10 @@ from ray_gossip.events.records import Notice
 from ray_gossip.gossip.exchange import StateExchange
 from ray_gossip.link.shared_memory import SharedBuffers
 from ray_gossip.mixing.pace import Pace
+from ray_gossip.mixing.update_samples import COMPARE_EVERY
 from ray_gossip.training.loop_state import LoopState
 from ray_gossip.training.model_state import ModelState
+from ray_gossip.training.step_gain import Gains
 from ray_gossip.training.training_state import StateShape
 from tests import cuda_runtime
 
@@ -51,17 +53,15 @@ class LonePeer:
         self._round = 0
 
     def encode(self) -> Callable[[], None] | None:
-        update = self.state.optimizer_steps.describe_update(self.state.parameters)
         conditions = RoundConditions(
-            pace=Pace() if update is None else Pace(4, True),
-            update=update,
+            pace=Pace(4),
             has_second_moments=self.state.optimizer_steps.has_second_moments(self.state.parameters),
             is_sampled=self._is_sampled,
         )
         return self._exchange.encode(self._round, conditions)
 
     def apply(self) -> None:
-        self._exchange.apply((), RoundResult(round=self._round, outcome="averaged", plan=self.codec.planner.plan))
+        self._exchange.apply(RoundResult(round=self._round, outcome="averaged", plan=self.codec.planner.plan))
         self._round += 1
 
     def run_round(self) -> None:
@@ -90,6 +90,27 @@ def count_round(peer: LonePeer) -> dict[str, float]:
     if peer.notices:
         raise RuntimeError(peer.notices[0].text)
     return found
+
+
+def count_gain(model: nn.Module, optimizer: Optimizer) -> dict[str, float]:
+    """Returns the launches and the waits that the gain adds to an optimizer's step."""
+    state = LonePeer(model, optimizer).state
+    state.averaged.flat_tensors()  # as a round does
+
+    def count_step(gains: Gains | None) -> tuple[int, int]:
+        before = cuda_runtime.read_counts()
+        state.step_gain.begin_local_step(gains)
+        optimizer.step()
+        state.step_gain.sampler.take_updates(untrained=())
+        counts = cuda_runtime.read_counts().since(before)
+        return counts.kernels + counts.copies, counts.waits
+
+    plain_launches, plain_waits = count_step(None)
+    factors, powers = [1.5] * len(state.parameters), [1.0] * len(state.parameters)
+    steps = [count_step(Gains(factors, powers, step // COMPARE_EVERY)) for step in range(2 * COMPARE_EVERY)]
+    launches = [each - plain_launches for each, _ in steps[COMPARE_EVERY:]]
+    waits = sum(each - plain_waits for _, each in steps)
+    return {"mean": statistics.fmean(launches), "most": max(launches), "waits": waits}
 
 
 def count_resnet18_step() -> dict[str, float]:

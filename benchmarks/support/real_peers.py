@@ -47,6 +47,8 @@ def peer_processes(pid: int) -> list[psutil.Process]:
 class VectorState:
     """The smallest TrainingState: one vector."""
 
+    step_gain: Any = None  # it has no optimizer
+
     def __init__(self, values: torch.Tensor) -> None:
         self.values = values
         self.optimizer: Any = None

@@ -1,7 +1,7 @@
 """Runs the real state machines of `ray_gossip.protocol` on a simulated network and clock, for tests and benchmarks.
 
 The network delays, reorders and loses packets, and can be partitioned. Peers die, freeze, stall and join. They
-choose their plans as real peers do, and an all-reduce takes as long as its bytes need on the slowest member's link.
+plan and listen as real peers do, and an all-reduce takes as long as its bytes need on the slowest member's link.
 Only the training loop, the all-reduce and the DHT's list of seeds are imitated. The same seed gives the same run.
 """
 
@@ -15,19 +15,22 @@ from collections.abc import Callable, Collection
 from dataclasses import dataclass
 from typing import NamedTuple
 
-from ray_gossip.codec.planning import COMMON, Reference, RoundConditions, RoundPlanner, agree_on_plan
+from ray_gossip.codec.planning import COMMON, Reference, RoundConditions, RoundPlanner, agree_on_plan, axis_of_round
 from ray_gossip.codec.quantization import BlockLayout
 from ray_gossip.codec.round_memory import count_references
 from ray_gossip.codec.round_result import RoundResult
 from ray_gossip.config import Config
 from ray_gossip.events.causes import Cause, Causes, Code
 from ray_gossip.events.records import Outcome
+from ray_gossip.gossip.lag import LagTracker
 from ray_gossip.gossip.round_timing import RoundTimer
+from ray_gossip.hive.listening import Listener, TrainerTimes
 from ray_gossip.mixing.pace import Pace
 from ray_gossip.protocol.final_average import OUTCOMES_WITH_MEAN, FinalAverage, FinalOutcome
 from ray_gossip.protocol.group_formation import Group
 from ray_gossip.protocol.members import Member
 from ray_gossip.protocol.messages import (
+    NO_REFERENCE,
     Header,
     Packet,
     RoundPlan,
@@ -84,6 +87,16 @@ class _AllReduce(NamedTuple):
     weight: float
     on_end: Callable[[Model | None], None]
     num_bytes: int = 0  # of its message
+
+
+class _Request(NamedTuple):
+    """What the trainer remembers of its round."""
+
+    sent: float
+    local_step: int
+    began_at_s: float
+    budget_s: float
+    listening_ids: tuple[int, ...]
 
 
 class Simulation:
@@ -226,8 +239,17 @@ class SimulatedPeer:
         self._stepped_at = 0.0
         layout = simulation.layout
         self._planner = RoundPlanner(self._gossip, num_stripes=layout.num_stripes, num_parameters=layout.size)
-        self._round: Round | None = None
-        self._result: EndedRound | None = None  # of the round in flight
+        self._listener = Listener(self._gossip, layout, max(2**26, 12 * layout.size))
+        self._lag = LagTracker(layout.num_stripes)
+        self._round: Round | None = None  # in the network process
+        self._request: _Request | None = None  # the trainer's round, until the trainer has applied it
+        self._result: RoundResult | None = None  # of that round
+        self._has_listened = self._waits_for_listener = False
+        self._means: dict[int, float] = {}  # by round, until the trainer has applied them
+        self.weight = 0.0  # a model of one number for the rounds, to which each local step adds 1
+        self._reference_values: dict[int, float] = {}  # by axis
+        self.reference_log: list[tuple[int, float]] = []  # each id and value that a reference has had
+        self.listened: list[RoundResult] = []
         self.allreduce: _AllReduce | None = None
         self.rounds: list[EndedRound] = []
         self._final: FinalAverage | None = None
@@ -286,7 +308,7 @@ class SimulatedPeer:
     def finish(self) -> None:
         """Stops training, and runs the final average after the round in flight."""
         self.is_training = False
-        if self._round is not None and self._result is None:
+        if self._round is not None:
             self.after(0.1, self.finish)
         else:
             self.after(0.0, self._begin_final_average)
@@ -343,7 +365,7 @@ class SimulatedPeer:
 
     def _advance(self) -> None:
         simulation, membership = self._simulation, self.membership
-        next_at = self.protocol.advance()
+        next_at = min(self._listen_if_due(), self.protocol.advance())
         for peer_id, packet in membership.outbox:
             simulation.send(self, peer_id, packet)
         membership.outbox.clear()
@@ -355,8 +377,8 @@ class SimulatedPeer:
             self.after(max(0.0, next_at - simulation.now) + 1e-6, lambda: self._on_timer(next_at))
         if membership.is_replaced:
             self.die()
-        elif self.allreduce is None and self._round is not None and self._result is None:
-            self._advance_round()
+        elif self.allreduce is None and self._round is not None:
+            self._advance_round(self._round)
         elif self.allreduce is None and self._final is not None and self.outcome is None:
             self._advance_final_average(self._final)
 
@@ -372,42 +394,77 @@ class SimulatedPeer:
             self.allreduce = None
             part.on_end(mean)
 
-    def _advance_round(self) -> None:
-        def on_end(mean: Model | None) -> None:
-            outcome: Outcome = "failed" if mean is None else "averaged"
-            if mean is not None:
-                self.protocol.rounds.keep_group()
-            self._end_round(outcome, group, self.protocol.rounds.absent, agreed, simulation.now - began_at)
+    def _listen_if_due(self) -> float:
+        """Returns when to call it again."""
+        if self._round is not None or not self.is_training:
+            return math.inf
+        now, step_s = self._simulation.now, self._pace.usual_step_s
+        trainer = TrainerTimes(now - self._stepped_at, step_s, step_s, is_between_steps=False)
+        choice = self._listener.choose_round(self.protocol.rounds.calls, trainer)
+        if not isinstance(choice, Round):
+            return now + choice
+        self._has_listened = True
+        self._run_round(choice)
+        return math.inf
 
-        simulation, began_at = self._simulation, self._simulation.now
+    def _run_round(self, round: Round) -> None:
+        self._round = round
+        self.protocol.rounds.begin(round)
+        if standing := self.protocol.rounds.header(1.0):
+            header, group = standing
+            for member in group.members:
+                if member != self.peer_id:
+                    self._simulation.send_header(self, member, header)
+
+    def _advance_round(self, round: Round) -> None:
+        def on_end(mean: Model | None) -> None:
+            if mean is not None:
+                rounds.keep_group()
+                self._means[round.number] = mean.value
+            result.outcome, result.causes = "failed" if mean is None else "averaged", rounds.absent
+            result.allreduce_s = simulation.now - began_at
+            self._end_round(round, result)
+
+        simulation, rounds, began_at = self._simulation, self.protocol.rounds, self._simulation.now
+        result = RoundResult(round=round.number, outcome="alone", group=(self.index,))
         try:
-            group = self.protocol.rounds.group()
+            group = rounds.group()
         except RoundAborted as aborted:
-            self._end_round(aborted.outcome, None, aborted.causes)
+            result.outcome, result.causes = aborted.outcome, aborted.causes
+            self._end_round(round, result)
             return
         if group is None:
             return
-        agreed, fits = agree_on_plan(group, simulation.layout.num_stripes)
-        if fits:
-            num_bytes = simulation.layout.message_bytes(agreed)
-            simulation.join_allreduce(self, _AllReduce(group, self.model, 1.0, on_end, num_bytes))
-        else:
-            self._end_round("alone", None, (Cause(Code.NEW_REFERENCE),), agreed)
 
-    def _end_round(
-        self,
-        outcome: Outcome,
-        group: Group | None,
-        causes: Causes,
-        agreed: RoundPlan | None = None,
-        allreduce_s: float = 0.0,
-    ) -> None:
-        assert self._round is not None
+        result.plan, fits = agree_on_plan(group, simulation.layout.num_stripes)
+        if not fits:
+            result.causes = (Cause(Code.NEW_REFERENCE),)
+            self._end_round(round, result)
+        elif result.plan.is_listening:
+            rounds.keep_group()
+            self._end_round(round, result)
+        else:
+            result.group = tuple(sorted(simulation.peers[peer_id].index for peer_id in group.members))
+            counts = not round.plan.is_listening and (not round.plan.is_behind or result.plan.is_behind)
+            sent = Model(self._request.sent if self._request else 0.0, frozenset())
+            num_bytes = simulation.layout.message_bytes(result.plan)
+            simulation.join_allreduce(self, _AllReduce(group, sent, float(counts), on_end, num_bytes))
+
+    def _end_round(self, round: Round, result: RoundResult) -> None:
         self.protocol.rounds.end()
-        indices = sorted(self._simulation.peers[peer_id].index for peer_id in group.members) if group else [self.index]
-        self._result = EndedRound(
-            self._simulation.now, self._round.number, outcome, tuple(indices), causes, agreed, allreduce_s
-        )
+        self._round = None
+        if round.plan.is_listening:
+            self.listened.append(result)
+            self._listener.record_missed_round(result)
+            if self._waits_for_listener:
+                self._continue_training()
+            self.after(0.0, lambda: None)  # it may be called to the next round already
+            return
+
+        assert self._request is not None
+        result.is_early, result.is_behind, result.num_axes = round.is_early, round.plan.is_behind, round.num_axes
+        self._result, self._ended_at = result, self._simulation.now
+        self._listener.record_own_round(self._request.listening_ids, result)
         if not self._gossip.overlap:
             self._apply_round()
             self._begin_step()
@@ -433,9 +490,8 @@ class SimulatedPeer:
 
     def _busy_s(self, round: int) -> float:
         silent_s = self._simulation.now - self._stepped_at
-        return (
-            silent_s if self.is_training and self._gossip.overlap and silent_s > max(_BUSY_S, 4 * self.step_s) else 0.0
-        )
+        is_busy = self.is_training and self._gossip.overlap and silent_s > max(_BUSY_S, 4 * self.step_s)
+        return silent_s if is_busy and not self._listener.can_reach(round) else 0.0
 
     # ---- the training process -------------------------------------------------------------------------------------
 
@@ -465,48 +521,86 @@ class SimulatedPeer:
     def _after_step(self, step_s: float) -> None:
         if not self.is_training:
             return
-        pace, called = self._pace, self.membership.progress.latest_round
         self.local_step += 1
-        self._stepped_at = self._simulation.now
-        pace.record_step_duration(step_s)
+        self.weight += 1
+        self._pace.record_step_duration(step_s)
         if self._result is not None:
             self._apply_round()
-        if self._round is None and (pace.is_due(self._position) or called >= pace.next_round):
-            number = pace.begin_round(self._position, called=called)
-            self._budget_s = pace.allreduce_target_s
-            plan = self._planner.choose(number, RoundConditions(self._budget_s, self.pace))
-            self._round = Round(number=number, wait_s=pace.groupmate_wait_s, interval_s=pace.interval_s, plan=plan)
-            self.protocol.rounds.begin(self._round)
-            if standing := self.protocol.rounds.header(1.0):
-                header, group = standing
-                for member in group.members:
-                    if member != self.peer_id:
-                        self._simulation.send_header(self, member, header)
-        if self._gossip.overlap or self._round is None:
+        self._continue_training()
+
+    def _continue_training(self) -> None:
+        self._stepped_at = self._simulation.now
+        self._waits_for_listener = self._round is not None and self._round.plan.is_listening
+        if self._waits_for_listener or not self.is_training:
+            return
+        pace, called = self._pace, self.membership.progress.latest_round
+        if self._request is None and (self._has_listened or pace.is_due(self._position) or called >= pace.next_round):
+            self._apply_missed_rounds()
+            self._begin_round(pace.begin_round(self._position, called=called))
+        if self._gossip.overlap or self._request is None:
             self._begin_step()
 
-    def _apply_round(self) -> None:
-        assert self._round is not None
-        assert self._result is not None
-        ended = self._result._replace(budget_s=self._budget_s)
-        self.rounds.append(ended)
-        self._planner.end_round(
-            RoundResult(
-                round=ended.round,
-                outcome=ended.outcome,
-                causes=ended.causes,
-                allreduce_s=ended.allreduce_s,
-                plan=ended.plan,
-                num_axes=self._round.num_axes,
+    def _begin_round(self, number: int) -> None:
+        pace, planner, now = self._pace, self._planner, self._simulation.now
+        plan = planner.choose(number, RoundConditions(pace.allreduce_target_s, self.pace, interval_s=pace.interval_s))
+        self._origin = 0.0
+        if plan.is_lasting and plan.reference_id != NO_REFERENCE:
+            self._origin = self._reference_values.get(axis_of_round(self._gossip, number, planner.num_axes), 0.0)
+        self._request = _Request(
+            self.weight - self._origin, self.local_step, now, pace.allreduce_target_s, planner.listening_ids
+        )
+        behind_from = self._lag.behind_from(self.local_step, now)
+        self._run_round(
+            Round(
+                number=number,
+                wait_s=pace.groupmate_wait_s,
+                interval_s=pace.interval_s,
+                plan=plan,
+                behind_from=behind_from,
             )
         )
-        self._pace.record_round_work(0.0)
-        self._pace.update_auto_interval(has_averaged=ended.outcome == "averaged")
-        self._pace.end_round(
-            self._round.number,
-            interval_multiplier=1,
-            position=self._position,
-            is_early=self._round.is_early,
-            causes=self._result.causes,
+
+    def _apply_missed_rounds(self) -> None:
+        self._has_listened = False
+        for missed in self._listener.take_missed():
+            self._pace.skip_past(missed.result.round)
+            if self._planner.end_missed_round(missed):
+                value = self._reference_values.get(missed.axis, 0.0) + self._means[missed.result.round]
+                self._set_reference(missed.axis, value)
+        self._means.clear()
+
+    def _apply_round(self) -> None:
+        request, result, pace = self._request, self._result, self._pace
+        assert request is not None
+        assert result is not None
+        self._request = self._result = None
+        self.rounds.append(
+            EndedRound(
+                self._ended_at,
+                result.round,
+                result.outcome,
+                result.group,
+                result.causes,
+                result.plan,
+                result.allreduce_s,
+                request.budget_s,
+            )
         )
-        self._round = self._result = None
+
+        mean = self._means.get(result.round, request.sent)
+        self.weight += result.alpha(self._gossip) * (mean - request.sent)
+        if self._planner.end_round(result):
+            self._set_reference(axis_of_round(self._gossip, result.round, self._planner.num_axes), self._origin + mean)
+
+        pace.record_round_work(0.0)
+        pace.update_auto_interval(has_averaged=result.outcome == "averaged")
+        pace.end_round(
+            result.round, interval_multiplier=1, position=self._position, is_early=result.is_early, causes=result.causes
+        )
+        self._lag.record_round(
+            result, local_step=request.local_step, began_at_s=request.began_at_s, interval_steps=pace.interval_steps
+        )
+
+    def _set_reference(self, axis: int, value: float) -> None:
+        self._reference_values[axis] = value
+        self.reference_log.append((self._planner.references[axis].id, value))

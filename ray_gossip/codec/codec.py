@@ -18,7 +18,6 @@ from typing import NamedTuple
 
 import numpy as np
 import torch
-from numpy.typing import NDArray
 from torch import Tensor
 
 from ray_gossip.codec.planning import COMMON, Reference, RoundPlanner
@@ -33,7 +32,7 @@ from ray_gossip.codec.quantization import (
     quantize,
     values_at_a_time,
 )
-from ray_gossip.codec.round_result import RoundResult
+from ray_gossip.codec.round_result import MissedRound, RoundResult
 from ray_gossip.config import GossipConfig
 from ray_gossip.mixing.outer_momentum import outer_step
 from ray_gossip.protocol.messages import RoundPlan
@@ -54,32 +53,6 @@ class _Chunk(NamedTuple):
     values: range  # their positions in this rank's padded tensors, which may end within the last row
     message_rows: Sequence[slice]
     sampled: Tensor  # the indices of its blocks that are in the sketch's sample
-
-
-class _Factors:
-    """A factor for each tensor of a vector. Neighbouring tensors with equal factors are handled in one operation."""
-
-    def __init__(self, values: NDArray[np.float32], sizes: Sequence[int]) -> None:
-        runs = itertools.groupby(zip(values.tolist(), sizes, strict=True), key=lambda pair: pair[0])
-        merged = [(value, sum(size for _, size in run)) for value, run in runs]
-        self._values, self._positions = [value for value, _ in merged], Concatenation(size for _, size in merged)
-
-    def multiply(self, chunk: _Chunk, target: Tensor) -> None:
-        """Multiplies in a separate operation: a fused multiply-add would round differently on different devices."""
-        for value, spans in self._spans(chunk, skipped=1).items():
-            torch._foreach_mul_([target.view(-1)[span] for span in spans], value)
-
-    def add_multiples(self, chunk: _Chunk, target: Tensor, source: Tensor) -> None:
-        for value, spans in self._spans(chunk, skipped=0).items():
-            targets, sources = ([each.view(-1)[span] for span in spans] for each in (target, source))
-            torch._foreach_add_(targets, sources, alpha=value)
-
-    def _spans(self, chunk: _Chunk, *, skipped: float) -> dict[float, list[slice]]:
-        spans: dict[float, list[slice]] = {}
-        for index, _, span in self._positions.overlaps(chunk.values.start, chunk.values.stop):
-            if self._values[index] != skipped:
-                spans.setdefault(self._values[index], []).append(span)
-        return spans
 
 
 class Codec:
@@ -186,12 +159,7 @@ class Codec:
         layout, plan, reference, link = self.layout, self.planner.plan, self.planner.reference, self._link
         message, extremes, samples = layout.message(out, plan), [self._zero], []
         self._to_anchor = torch.empty_like(self._outer[0]) if self._outer else None
-        is_new = plan.spans_grid and reference is not None and reference.values is None
-        references, decay = None if reference is None else reference.values, None
-        if is_new:
-            references = self._new_blocks()
-        if plan.is_rescaled:  # rescaling must not enlarge weight decay
-            decay = _Factors(1 - _decay_factors(plan), self._tensors.padded_sizes)
+        references = None if reference is None else reference.values
         with state.flat_views() as views:
             vector = self._join(views)
             for chunk in self._chunks:
@@ -202,10 +170,6 @@ class Codec:
                     samples.append(blocks.view(-1, BLOCK).index_select(0, chunk.sampled))
                 if self._to_anchor is not None:
                     torch.sub(self._outer[0][chunk.rows], blocks, out=self._to_anchor[chunk.rows])
-                if references is not None and is_new:
-                    references[chunk.rows].copy_(blocks)
-                if references is not None and decay is not None:
-                    decay.add_multiples(chunk, blocks, references[chunk.rows])
                 values = layout.select_fragment(blocks, plan)
                 if references is not None:
                     values.sub_(origin := layout.select_fragment(references[chunk.rows], plan))
@@ -224,8 +188,6 @@ class Codec:
                 state.read_second_moments(span, moments)
                 link.to_host(moments, targets)
         self._write_summary(message, samples, zero_if_finite=torch.stack(extremes).mul_(0).sum())
-        if reference is not None:  # not earlier, so that a call which runs out of memory can be repeated
-            reference.values = references
         self._sent = out
 
     def end_round(self, result: RoundResult, state: TrainingState, answer: Tensor | None) -> None:
@@ -236,36 +198,39 @@ class Codec:
         """
         reference = self.planner.end_round(result)
         if result.plan is not None and answer is not None:
-            self._apply_mean(state, answer, result.plan, reference, self._gossip.is_exact_round(result.round))
+            self._apply_mean(state, answer, result.plan, reference, result.alpha(self._gossip))
         self._sent = self._to_anchor = None
 
-    def apply_missed_means(self, state: TrainingState, means: Sequence[tuple[RoundPlan, Tensor]]) -> None:
-        """Applies the means of the rounds in which this peer has listened, to its reference and its parameters."""
-        reference = self.planner.references[0]
-        assert reference.values is not None
-        reference.id = means[-1][0].reference_id
-        rounds = [(agreed, self.layout.message(answer, agreed), self._decay(agreed)) for agreed, answer in means]
+    def apply_missed_round(self, missed: MissedRound, answers: Tensor) -> None:
+        """Moves a reference by the mean of a round in which this peer has listened. `answers` is uint8 on the host."""
+        reference, agreed = self.planner.end_missed_round(missed), missed.result.plan
+        if reference is None or reference.values is None or agreed is None:
+            return
+        received = self.layout.message(answers[missed.offset :], agreed)
+        for chunk in self._chunks:
+            self._move_reference(reference.values[chunk.rows], self._read_mean(chunk, received, agreed), agreed)
+
+    def take_latest_mean(self, state: TrainingState, axis: int) -> None:
+        """Replaces the parameters by the reference of a lasting group."""
+        reference = self.planner.references.get(axis)
+        if reference is None or reference.values is None or reference.num_missing:
+            return
         with state.flat_views(write=True) as views:
             vector = self._join(views)
             for chunk in self._chunks:
-                moved = reference.values[chunk.rows]
-                delta = -moved
-                for agreed, received, decay in rounds:
-                    self._move_reference(chunk, moved, self._read_mean(chunk, received, agreed), agreed, decay)
-                vector.add(views, chunk.values, delta.add_(moved))
+                mean = reference.values[chunk.rows].view(-1)
+                vector.add(views, chunk.values, mean - vector.read(views, chunk.values, size=len(mean)))
 
     def _apply_mean(
-        self, state: TrainingState, answer: Tensor, agreed: RoundPlan, reference: Reference | None, is_exact: bool
+        self, state: TrainingState, answer: Tensor, agreed: RoundPlan, reference: Reference | None, alpha: float
     ) -> None:
         assert self._sent is not None
         layout, own, link = self.layout, self.planner.plan, self._link
         received, sent = layout.message(answer, agreed), layout.message(self._sent, own)
-        alpha = 1.0 if is_exact else self._gossip.alpha
+        is_exact = agreed.kind == "exact"
         if reference is not None and reference.values is None:
             reference.values = self._new_blocks()
-        references, decay, further_decay = None if reference is None else reference.values, self._decay(agreed), None
-        if agreed.is_rescaled:  # the group's weight decay replaces this peer's
-            further_decay = _Factors(_decay_factors(agreed) - _decay_factors(own), self._tensors.padded_sizes)
+        references = None if reference is None else reference.values
         with state.flat_views(write=True) as views:
             if span := range(*agreed.second_moments):
                 moments = (link.to_device(self._own_second_moments(each, span)) for each in (received, sent))
@@ -274,7 +239,7 @@ class Codec:
             for chunk in self._chunks:
                 mean = self._read_mean(chunk, received, agreed)
                 if references is not None:
-                    self._move_reference(chunk, references[chunk.rows], mean, agreed, decay)
+                    self._move_reference(references[chunk.rows], mean, agreed)
                 sent_blocks = link.to_device([sent.blocks[rows] for rows in chunk.message_rows])
                 delta = change = decode_change(mean, agreed, layout.select_fragment(sent_blocks, agreed), own.bits)
                 if agreed.num_stripes < layout.num_stripes:
@@ -284,8 +249,6 @@ class Codec:
                         self._take_outer_step(change[:, positions], (chunk.rows, stripes), is_exact=is_exact)
                     if delta is not change:
                         delta[:, stripes].copy_(change[:, positions])
-                if references is not None and further_decay is not None:
-                    further_decay.add_multiples(chunk, delta, references[chunk.rows])
                 vector.add(views, chunk.values, delta if alpha == 1 else delta.mul_(alpha))
             if self._others:
                 mean, before = link.to_device([received.others]), link.to_device([sent.others])
@@ -300,14 +263,7 @@ class Codec:
     def _read_mean(self, chunk: _Chunk, received: Message, agreed: RoundPlan) -> Tensor:
         return dequantize(self._link.to_device([received.blocks[rows] for rows in chunk.message_rows]), agreed.bits)
 
-    def _decay(self, agreed: RoundPlan) -> _Factors | None:
-        return _Factors(_decay_factors(agreed), self._tensors.padded_sizes) if agreed.is_rescaled else None
-
-    def _move_reference(
-        self, chunk: _Chunk, blocks: Tensor, mean: Tensor, agreed: RoundPlan, decay: _Factors | None
-    ) -> None:
-        if decay is not None:
-            decay.multiply(chunk, blocks)
+    def _move_reference(self, blocks: Tensor, mean: Tensor, agreed: RoundPlan) -> None:
         if agreed.num_stripes == self.layout.num_stripes:
             blocks.add_(mean)
             return
@@ -376,10 +332,6 @@ class Codec:
         for target, source in self.pair_views(blocks, parameters):
             target.copy_(source)
         return blocks
-
-
-def _decay_factors(plan: RoundPlan) -> NDArray[np.float32]:
-    return np.frombuffer(plan.decay_factors, np.float32)
 
 
 def _hold_back_masks(differences: Tensor, reference: Tensor) -> None:

@@ -15,12 +15,11 @@ from ray_gossip.codec.kernels import PIECE
 from ray_gossip.codec.planning import Reference
 from ray_gossip.codec.quantization import BlockLayout
 from ray_gossip.config import GossipConfig
-from ray_gossip.mixing.rescaling import MIN_SECOND_MOMENT
 from ray_gossip.protocol.messages import RoundPlan
 from ray_gossip.training.device import CPU
 from ray_gossip.training.flat_tensors import is_flat_float
 from ray_gossip.training.shard import Concatenation
-from ray_gossip.training.training_state import TrainingState
+from ray_gossip.training.training_state import MIN_SECOND_MOMENT, TrainingState
 
 _Table = tuple[bytes, int]  # rows of `PIECE`, and their number
 
@@ -52,12 +51,12 @@ class FusedCodec(Codec):
             super().encode(state, out)
 
     def _apply_mean(
-        self, state: TrainingState, answer: Tensor, agreed: RoundPlan, reference: Reference | None, is_exact: bool
+        self, state: TrainingState, answer: Tensor, agreed: RoundPlan, reference: Reference | None, alpha: float
     ) -> None:
-        kernels = None if is_exact or agreed.is_relative else self._usable_kernels(state)
+        kernels = None if agreed.kind == "exact" or agreed.is_relative else self._usable_kernels(state)
         values = None if reference is None else reference.values
-        if kernels is None or values is None or not self._apply_fused(kernels, state, answer, agreed, values):
-            super()._apply_mean(state, answer, agreed, reference, is_exact)
+        if kernels is None or values is None or not self._apply_fused(kernels, state, answer, agreed, values, alpha):
+            super()._apply_mean(state, answer, agreed, reference, alpha)
 
     def _usable_kernels(self, state: TrainingState) -> Kernels | None:
         kernels = CACHE.get(may_compile=True)
@@ -67,14 +66,13 @@ class FusedCodec(Codec):
     def _encode_fused(self, kernels: Kernels, state: TrainingState, out: Tensor, reference: Tensor) -> bool:
         """Returns False, and writes nothing, if the kernels cannot read the state."""
         plan = self.planner.plan
-        decays = self._checked_decays(plan) if plan.is_rescaled else None
         message = self.layout.message(out, plan)
         fragment, summary = self.layout.pack_fragment(message, plan), message.summary.data_ptr()
         sample = self._sketch.pack(self._sketch.stride if plan.is_sampled else 0)
         with state.flat_views() as views:
             if (tables := self._locate(views)) is None:
                 return False
-            kernels.encode(*tables.parameters, reference.data_ptr(), decays, fragment, summary, sample)
+            kernels.encode(*tables.parameters, reference.data_ptr(), fragment, summary, sample)
             if self.layout.size > self.layout.num_parameters:
                 kernels.read_statistics(*tables.statistics, message.others.data_ptr(), summary)
             if span := range(*plan.second_moments):
@@ -87,18 +85,17 @@ class FusedCodec(Codec):
         return True
 
     def _apply_fused(
-        self, kernels: Kernels, state: TrainingState, answer: Tensor, agreed: RoundPlan, reference: Tensor
+        self, kernels: Kernels, state: TrainingState, answer: Tensor, agreed: RoundPlan, reference: Tensor, alpha: float
     ) -> bool:
         """Returns False, and changes nothing, if the kernels cannot write the state."""
         assert self._sent is not None
-        layout, own, alpha = self.layout, self.planner.plan, self._gossip.alpha
+        layout, own = self.layout, self.planner.plan
         sent, received = layout.message(self._sent, own), layout.message(answer, agreed)
         fragments = layout.pack_fragment(sent, own), layout.pack_fragment(received, agreed)
-        decays = (self._checked_decays(own), self._checked_decays(agreed)) if agreed.is_rescaled else (None, None)
         with state.flat_views(write=True) as views:
             if (tables := self._locate(views)) is None:
                 return False
-            kernels.apply(*tables.parameters, reference.data_ptr(), *fragments, *decays, alpha)
+            kernels.apply(*tables.parameters, reference.data_ptr(), *fragments, alpha)
             if layout.size > layout.num_parameters:
                 kernels.update_statistics(*tables.statistics, sent.others.data_ptr(), received.others.data_ptr(), alpha)
             if span := range(*agreed.second_moments):
@@ -109,10 +106,6 @@ class FusedCodec(Codec):
                     addresses = sent.second_moments.data_ptr(), received.second_moments.data_ptr()
                     kernels.update_second_moments(*_locate_moments(moments), *addresses)
         return True
-
-    def _checked_decays(self, plan: RoundPlan) -> bytes:
-        assert len(plan.decay_factors) == 4 * len(self._tensors.sizes)
-        return plan.decay_factors
 
     def _locate(self, views: Sequence[Tensor]) -> _Tables | None:
         """Returns the tensors' addresses for the kernels. It keeps no views: those of a bfloat16 model are copies."""

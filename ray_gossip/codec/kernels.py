@@ -48,7 +48,7 @@ class _Piece(NamedTuple):
     address: Value
     begin: Value
     end: Value
-    tensor: Value  # the index of its decay factor, or -1
+    tensor: Value  # the index of a parameter, or -1
     correction: Value  # of the bias of second moments
 
     def locate(self, block: Value) -> Value:
@@ -59,12 +59,6 @@ class _Piece(NamedTuple):
         count = self.end - block * BLOCK
         for is_partial in switch(count < BLOCK, (0, 1)):
             yield ir.constant(range(BLOCK), "i32") < count.to("i32") if is_partial else None
-
-    def decay(self, factors: Address) -> Value:
-        factor = Variable(ir.constant(1))
-        with when((factors > 0) & (self.tensor >= 0)):
-            factor.value = load(factors + self.tensor * 4)
-        return factor.value
 
 
 class _Fragment:
@@ -101,7 +95,7 @@ class _Fragment:
 
 @dataclass
 class _Tile:
-    """A range of blocks, each with scratch memory for its values and for _LANES spare numbers."""
+    """A range of blocks, each with scratch memory for its values and for a spare number."""
 
     first: Value
     end: Value
@@ -134,14 +128,11 @@ class _Sketch:
         return ir.call("sqrt", self._squares.value.sum())
 
 
-def encode(
-    table: Address, count: Int, reference: Address, decays: Address, out: Address, summary: Address, sample: Address
-) -> None:
+def encode(table: Address, count: Int, reference: Address, out: Address, summary: Address, sample: Address) -> None:
     """Writes the parameters' difference from the reference to a fragment. A sample with a stride of 0 is empty."""
     message, sketch = _Fragment(out), _Sketch(sample, summary + 4)
     zero_if_finite = _zeros(_LANES)
     for piece in _pieces(table, count):
-        decayed_share = ir.constant(1) - piece.decay(decays)
         for block in _blocks(piece.begin, piece.end):
             target, values = message.locate(block), _zeros(BLOCK)
             for mask in piece.masks(block):
@@ -150,34 +141,20 @@ def encode(
             with when(sketch.stride > 0), when((block % sketch.stride).equals(0)):
                 sketch.add(block // sketch.stride, values.value)
             for bits in switch(ir.where(target > 0, message.bits, 0), _WIDTHS):
-                origin = _stream(reference + block * _FLOATS)
-                difference = ir.call("fmuladd", origin, decayed_share, values.value) - origin
+                difference = values.value - _stream(reference + block * _FLOATS)
                 _write_block(target, difference, _choose_spacing(difference, bits), bits)
     store(summary, sketch.norm() + zero_if_finite.value.sum())
 
 
-def apply(
-    table: Address,
-    count: Int,
-    reference: Address,
-    sent: Address,
-    answer: Address,
-    own_decays: Address,
-    decays: Address,
-    alpha: Float,
-) -> None:
+def apply(table: Address, count: Int, reference: Address, sent: Address, answer: Address, alpha: Float) -> None:
     """Moves the reference by the fragment `answer`, and the parameters by its difference from the fragment `sent`."""
     own, received = _Fragment(sent), _Fragment(answer)
     for piece in _pieces(table, count):
-        decay = piece.decay(decays)
-        further_decay = decay - piece.decay(own_decays)
         for block in _blocks(piece.begin, piece.end):
             with when(received.locate(block) > 0):
                 mean = received.read(block)
-                change = mean - own.read(block)
-                moved = _stream(reference + block * _FLOATS) * decay + mean  # rounds twice, as on every device
-                store(reference + block * _FLOATS, moved)
-                delta = ir.call("fmuladd", moved, further_decay, change) * alpha
+                delta = (mean - own.read(block)) * alpha
+                store(reference + block * _FLOATS, _stream(reference + block * _FLOATS) + mean)
                 with when(piece.tensor >= 0):  # the padding stays zero
                     for mask in piece.masks(block):
                         store(piece.locate(block), _stream(piece.locate(block), mask) + delta, mask)
@@ -218,18 +195,9 @@ def update_second_moments(table: Address, count: Int, sent: Address, mean: Addre
 
 
 def average_blocks(
-    table: Address,
-    count: Int,
-    divisor: Float,
-    out: Address,
-    num_blocks: Int,
-    residual: Address,
-    terms: Address,
-    factors: Address,
+    table: Address, count: Int, divisor: Float, out: Address, num_blocks: Int, residual: Address
 ) -> None:
-    """Writes the mean of the parts to a fragment. `factors` holds each block's limit, and gets its factor.
-
-    `terms` has two numbers for each block; see `mixing/rescaling.py`.
+    """Writes the mean of the parts to a fragment.
 
     It makes several short passes over a tile of blocks. Most end in a long chain of dependent instructions, which the
     processor overlaps with the next block. One long pass would wait for each chain, and run out of registers.
@@ -238,20 +206,11 @@ def average_blocks(
     for first in loop(0, num_blocks, _TILE):
         tile = _Tile(first, ir.minimum(first + _TILE, num_blocks), scratch)
         _sum_parts(table, count, tile)
-        for block, total, spare in tile:
-            factor = Variable(ir.constant(1))
-            with when(residual > 0):
-                _prefetch_block(residual + answer.model_block(block + _TILE) * _FLOATS)
-            with when(factors > 0):
-                ratio = load(spare, "float", _LANES).sum() / _dot(_floats(total), _floats(total)).sum() * divisor
-                ratio = ir.minimum(ir.maximum(ir.call("sqrt", ratio), 1), load(factors + block * 4))
-                factor.value = ratio / (load(terms + block * 8) + load(terms + block * 8 + 4) * ratio)
-                store(factors + block * 4, factor.value)
-            store(spare, factor.value * inverse)
         for bits in switch(answer.bits, _WIDTHS):
             for block, total, spare in tile:
-                values = Variable(_floats(total) * load(spare))
+                values = Variable(_floats(total) * inverse)
                 with when(residual > 0):
+                    _prefetch_block(residual + answer.model_block(block + _TILE) * _FLOATS)
                     values.value += _floats(residual + answer.model_block(block) * _FLOATS)
                 store(total, values.value)
                 store(spare, _choose_spacing(values.value, bits))
@@ -264,12 +223,12 @@ def average_blocks(
                     store(target, ir.call("fmuladd", levels, scale * -1, _floats(mean)))
 
 
-def average_floats(table: Address, count: Int, num_listeners: Int, out: Address, length: Int, itemsize: Int) -> None:
+def average_floats(table: Address, count: Int, out: Address, length: Int, itemsize: Int) -> None:
     """Writes the mean of parts of float32, or of second moments, in which 0 is a missing value. It sums in float64."""
     weights = Variable(ir.constant(0, "double"))
     for _, _, weight in _parts(table, count):
         weights.value += weight
-    inverse = count.to("double") / (weights.value * (count + num_listeners).to("double"))
+    inverse = ir.constant(1, "double") / weights.value
     for width in switch(itemsize, (2, 4)):
         for index, size in _runs(length):
             total, present = (Variable(ir.constant(0, "double").take([0] * size)) for _ in range(2))
@@ -295,14 +254,6 @@ def sketch_change(
     return sketch.norm()
 
 
-def sketch_rescaling(answer: Address, factors: Address, first: Int, end: Int, sample: Address, out: Address) -> None:
-    """Writes a sketch of what rescaling has added to an answer, for the sampled blocks from `first` to `end`."""
-    received, sketch = _Fragment(answer), _Sketch(sample, out)
-    for position in loop(first, end):
-        factor = load(factors + (position - first) * 4)
-        sketch.add(position, received.read(position * sketch.stride) * ((factor - 1) / factor))
-
-
 def largest_last_word(items: Address, num_bytes: Int, itemsize: Int, mask: Int) -> Value:
     """Returns the maximum of the masked last 16 bits of each item."""
     largest = Variable(ir.constant(0, "i64"))
@@ -313,24 +264,22 @@ def largest_last_word(items: Address, num_bytes: Int, itemsize: Int, mask: Int) 
 
 KERNELS: list[Callable[..., Value | None]] = [
     *(encode, read_statistics, read_second_moments),
-    *(average_blocks, average_floats, largest_last_word, sketch_change, sketch_rescaling),
+    *(average_blocks, average_floats, largest_last_word, sketch_change),
     *(apply, update_statistics, update_second_moments),
 ]
 
 
 def _sum_parts(table: Address, count: Int, tile: _Tile) -> None:
-    """Writes the weighted sum of each block, and into its spare lanes the weighted sum of its squares."""
+    """Writes the weighted sum of each block."""
     for _, total, _ in tile:
-        store(total, ir.constant([0] * (BLOCK + _LANES)))
+        store(total, ir.constant([0] * BLOCK))
     for address, part_bits, precise_weight in _parts(table, count):
         weight = precise_weight.to("float")
         for bits in switch(part_bits, _WIDTHS):
-            for block, total, squares in tile:
+            for block, total, _ in tile:
                 ir.prefetch(_locate_block(address, block + _TILE, bits))
                 levels, scale = _read_levels(_locate_block(address, block, bits), bits)
-                weighted, earlier = scale * weight, load(squares, "float", _LANES)
-                store(total, ir.call("fmuladd", levels, weighted, _floats(total)))
-                store(squares, ir.call("fmuladd", _dot(levels, levels), weighted * scale, earlier))
+                store(total, ir.call("fmuladd", levels, scale * weight, _floats(total)))
 
 
 def _read_levels(address: Value, bits: int) -> tuple[Value, Value]:

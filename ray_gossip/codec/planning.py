@@ -12,12 +12,11 @@ from dataclasses import dataclass
 from typing import TYPE_CHECKING, NamedTuple
 
 from ray_gossip.codec.quantization import MOMENT_PARTS
-from ray_gossip.codec.round_result import RoundResult
+from ray_gossip.codec.round_result import MissedRound, RoundResult
 from ray_gossip.config import GossipConfig
-from ray_gossip.events.causes import Code, cause_codes
+from ray_gossip.config.gossip import RARE_INTERVAL
 from ray_gossip.mixing.bit_budget import ENOUGH_BITS, BitBudget, choose_bits, min_bits
 from ray_gossip.mixing.pace import Pace
-from ray_gossip.mixing.rescaling import OptimizerUpdate, mean_decay_factors, mean_linear_shares
 from ray_gossip.protocol.group_formation import Group
 from ray_gossip.protocol.messages import NO_REFERENCE, ROUND_KINDS, RoundKind, RoundPlan
 
@@ -25,11 +24,9 @@ if TYPE_CHECKING:
     from torch import Tensor
 
 COMMON = -1  # in place of an axis, the key of the reference that the whole swarm shares
-_ALL_AXES = -2  # the key for rounds along all axes, whose reference is this peer's parameters after the previous round
 
 _GOLDEN_RATIO = (5**0.5 - 1) / 2  # its multiples spread the fragments evenly, whatever their sizes
 _MIN_BYTES = 4096  # sending less saves no time
-_MIXING_EVERY = 31  # one in this many rounds along all axes averages the weights; a prime, so that the axes take turns
 
 
 @dataclass
@@ -47,11 +44,9 @@ class RoundConditions(NamedTuple):
 
     within_s: float = 1.0  # how long an all-reduce may take with `gossip.compression=auto`, if no step waits for it
     pace: Pace = Pace()
-    update: OptimizerUpdate | None = None  # set if the message is a single optimizer step, which can be rescaled
     has_second_moments: bool = False
-    step_s: float = 0.0  # this peer's usual step, by which groupmates know whether they are slow
+    interval_s: float = 0.0  # between this peer's rounds, by which groupmates know whether they are slow
     is_sampled: bool = True  # the round will be reported in full, so it needs sketches
-    is_every_step: bool = False  # `gossip.steps=auto` begins a round after every step, also if no step waits for it
 
 
 class GroupHistory(NamedTuple):
@@ -72,75 +67,94 @@ def plan_round(
     num_stripes: int,
 ) -> RoundPlan:
     """Returns what a peer sends in a round. It has no side effects."""
-    pace, reference, num_axes = conditions.pace, history.reference, history.num_axes
-    spans_grid = pace.is_rescaled and num_axes > 1
-    kind: RoundKind
-    # Rounds that span the grid average only updates, so now and then one must average the parameters themselves.
-    if (is_exact := gossip.is_exact_round(round)) or (spans_grid and round % _MIXING_EVERY == 0):
-        kind = "exact" if is_exact else "weights"
-        return RoundPlan(kind, 32, NO_REFERENCE, 0, num_stripes, 32.0, is_sampled=conditions.is_sampled)
-    if spans_grid:
-        kind = "grid"
-    elif num_axes:
-        kind = "lasting"
-    else:
-        kind = "weights" if reference is None else "common"
+    interval_s, is_sampled = conditions.interval_s, conditions.is_sampled
+    if gossip.is_exact_round(round):
+        return RoundPlan("exact", 32, NO_REFERENCE, 0, num_stripes, 32.0, interval_s, is_sampled=is_sampled)
+    reference, own_turn = history.reference, round // max(1, history.num_axes)
+    kind: RoundKind = "lasting" if history.num_axes else "weights" if reference is None else "common"
 
-    # The bits.
     num_exact = round // gossip.exact_every if gossip.exact_every else 0  # they must not take one fragment's turns
-    turn = round - num_exact if gossip.fragments > 1 else round // max(1, num_axes)
-    is_quantized, is_ready = gossip.is_quantized, reference is not None and not reference.num_missing
-    is_auto = is_quantized and gossip.compression == "auto"
-    fewest = min_bits(is_lasting=num_axes > 0, has_reference=num_axes > 0 or is_ready)
-    budget = wanted = gossip.bits / gossip.fragments
-    if is_auto:
-        free = min(32.0, 8 * _MIN_BYTES / max(1, num_parameters))
-        wanted = history.own_budget.bits(conditions.within_s, turn=turn, fewest=fewest)
-        if num_stripes == 1:  # a larger model must be able to probe with one stripe
-            wanted = max(wanted, free)
-        # Use the budget that the group agreed on last round. A probe (wanted == 0) thus runs once, in the next round.
-        budget = wanted if history.group_budget is None else min(history.group_budget, wanted or 32.0)
-        if is_ready:  # more bits learn no faster; only building a reference needs all that the link can carry
-            budget = min(budget, max(pace.bits or ENOUGH_BITS, free, fewest))
-        if pace.bits:  # steps wait for these bits, however long they take
-            wanted, budget = max(wanted, pace.bits), max(budget, pace.bits, fewest)
-    if is_quantized:
-        bits, share = choose_bits(budget, fewest=max(fewest, 2 if is_auto else gossip.bits) if is_ready else 32)
-    else:
-        bits, share = gossip.bits if is_ready else 32, 1 / gossip.fragments
+    turn = round - num_exact if gossip.fragments > 1 else own_turn
+    bits, share, wanted_bits = _choose_bits(gossip, turn, conditions, history, num_parameters, num_stripes)
+    first, count = _choose_fragment(gossip, turn, history, share, num_stripes)
 
-    # The fragment. Taking the stripes in order needs a fixed fragment size, and groups that last for a whole cycle.
-    # Otherwise a stripe could always fall on the same group or on a lost round, so the golden ratio picks the start.
-    count = max(1, int(share * num_stripes + 1e-6))  # rounded down, to stay within the budget
-    is_spread = is_auto or (is_quantized and (not num_axes or reference is None))
-    first = int(turn * _GOLDEN_RATIO % 1 * num_stripes) if is_spread else turn * count % num_stripes
-    if reference is not None and reference.num_missing:
-        first, count = reference.next_stripe, min(count, reference.num_missing)
-
-    is_swarm_mean = is_ready and count == num_stripes and (spans_grid or num_axes == 1)
-    may_listen = kind == "lasting" and gossip.overlap and not gossip.exact_every and gossip.alpha == 1
-    may_listen &= pace.bits > 0 or conditions.is_every_step  # a listener's own rounds would shorten a longer interval
-    # If each step waits for the mean of the whole swarm, all peers take the same steps from the same parameters.
-    update = conditions.update if is_swarm_mean and pace.bits and conditions.update else OptimizerUpdate()
-    wants_moments = pace.bits > 0 if gossip.average_second_moments is None else gossip.average_second_moments
     moments = 0, 0
-    if conditions.has_second_moments and wants_moments and is_quantized:
-        moments_turn = round if spans_grid else round // max(1, num_axes)
-        moments = _choose_second_moments(moments_turn, bits * count / num_stripes, num_parameters)
+    if conditions.has_second_moments and _sends_second_moments(gossip, count / num_stripes):
+        moments = _choose_second_moments(own_turn, bits * count / num_stripes, num_parameters)
     return RoundPlan(
         kind=kind,
         bits=bits,
         reference_id=NO_REFERENCE if reference is None else reference.id,
-        first_stripe=0 if count == num_stripes else first,
+        first_stripe=first,
         num_stripes=count,
-        bit_budget=wanted,
-        step_s=conditions.step_s,
-        allows_listeners=is_swarm_mean and may_listen,
-        is_sampled=conditions.is_sampled,
+        bit_budget=wanted_bits,
+        interval_s=interval_s,
+        is_sampled=is_sampled,
         second_moments=moments,
-        decay_factors=update.decay_factors,
-        linear_shares=update.linear_shares,
     )
+
+
+def axis_of_round(gossip: GossipConfig, round: int, num_axes: int) -> int:
+    return round // gossip.fragments % num_axes if num_axes else COMMON
+
+
+def _choose_bits(
+    gossip: GossipConfig,
+    turn: int,
+    conditions: RoundConditions,
+    history: GroupHistory,
+    num_parameters: int,
+    num_stripes: int,
+) -> tuple[int, float, float]:
+    """Returns the bits of a value, the share of the parameters to send, and `RoundPlan.bit_budget`."""
+    is_ready = history.reference is not None and not history.reference.num_missing
+    fewest = min_bits(is_lasting=history.num_axes > 0, has_reference=history.num_axes > 0 or is_ready)
+    fixed = gossip.bits / gossip.fragments
+    if not gossip.is_quantized:
+        return gossip.bits if is_ready else 32, 1 / gossip.fragments, fixed
+    if gossip.compression != "auto":
+        return *choose_bits(fixed, fewest=max(fewest, gossip.bits) if is_ready else 32), fixed
+
+    free = min(32.0, 8 * _MIN_BYTES / max(1, num_parameters))
+    wanted = history.own_budget.bits(conditions.within_s, turn=turn, fewest=fewest)
+    if num_stripes == 1:  # a larger model must be able to probe with one stripe
+        wanted = max(wanted, free)
+
+    # Use the budget that the group agreed on last round. A probe (wanted == 0) thus runs once, in the next round.
+    budget = wanted if history.group_budget is None else min(history.group_budget, wanted or 32.0)
+    waiting_bits = conditions.pace.bits
+    if is_ready:  # more bits learn no faster; only building a reference needs all that the link can carry
+        budget = min(budget, max(waiting_bits or ENOUGH_BITS, free, fewest))
+    if waiting_bits:  # steps wait for these bits, however long they take
+        wanted, budget = max(wanted, waiting_bits), max(budget, waiting_bits, fewest)
+    return *choose_bits(budget, fewest=fewest if is_ready else 32), wanted
+
+
+def _choose_fragment(
+    gossip: GossipConfig, turn: int, history: GroupHistory, share: float, num_stripes: int
+) -> tuple[int, int]:
+    """Returns the first stripe, and the number of stripes.
+
+    Taking the stripes in order needs a fixed fragment size, and groups that last for a whole cycle. Otherwise a stripe
+    could always fall on the same group or on a lost round, so the golden ratio picks the start.
+    """
+    reference = history.reference
+    count = max(1, int(share * num_stripes + 1e-6))  # rounded down, to stay within the budget
+    if reference is not None and reference.num_missing:
+        first, count = reference.next_stripe, min(count, reference.num_missing)
+    elif gossip.is_quantized and (gossip.compression == "auto" or not history.num_axes or reference is None):
+        first = int(turn * _GOLDEN_RATIO % 1 * num_stripes)
+    else:
+        first = turn * count % num_stripes
+    return 0 if count == num_stripes else first, count
+
+
+def _sends_second_moments(gossip: GossipConfig, share: float) -> bool:
+    """Returns whether a round that sends this share of the parameters also sends second moments."""
+    if gossip.average_second_moments is not None:
+        return gossip.is_quantized and gossip.average_second_moments
+    # Otherwise each moment's turn would come so rarely that the bytes are better spent on the parameters.
+    return gossip.is_quantized and gossip.has_frequent_rounds and share > 1 / RARE_INTERVAL
 
 
 def _choose_second_moments(turn: int, bits: float, num_parameters: int) -> tuple[int, int]:
@@ -161,7 +175,7 @@ class RoundPlanner:
 
     def __init__(self, gossip: GossipConfig, *, num_stripes: int, num_parameters: int) -> None:
         self._gossip = gossip
-        self._num_stripes = num_stripes
+        self.num_stripes = num_stripes
         self._num_parameters = num_parameters
         self._budgets = defaultdict[int, BitBudget](BitBudget)  # by axis, or one slow link would slow the whole grid
         self._group_budgets: dict[int, float] = {}  # by axis: what its group has agreed on for its next round
@@ -180,18 +194,19 @@ class RoundPlanner:
         """Whether the round in flight sends weights, from which a lasting group builds a new reference."""
         return self.plan.kind == "lasting" and (self.reference is None or self.reference.num_missing > 0)
 
+    @property
+    def listening_ids(self) -> tuple[int, ...]:
+        """By axis, the id of the reference with which the network process may listen, or NO_REFERENCE."""
+        references = map(self.references.get, range(self.num_axes if self._gossip.allows_listening else 0))
+        return tuple([NO_REFERENCE if each is None or each.num_missing else each.id for each in references])
+
     def choose(self, round: int, conditions: RoundConditions) -> RoundPlan:
         """Returns the plan of a round, which is in flight from now on."""
         self.round = round
-        if conditions.pace.is_rescaled and self.num_axes > 1:  # the references of the axes would grow stale
-            self._axis = _ALL_AXES
-            self.references = {_ALL_AXES: self.references.get(_ALL_AXES) or Reference(0)}
-        else:
-            self._axis = self._axis_of_round(round)
-            self.references.pop(_ALL_AXES, None)
+        self._axis = axis_of_round(self._gossip, round, self.num_axes)
         axis, reference = self._axis, self.references.get(self._axis)
         history = GroupHistory(self.num_axes, reference, self._budgets[axis], self._group_budgets.get(axis))
-        self.plan = plan_round(self._gossip, round, conditions, history, self._num_parameters, self._num_stripes)
+        self.plan = plan_round(self._gossip, round, conditions, history, self._num_parameters, self.num_stripes)
         self.reference = None if self.plan.reference_id == NO_REFERENCE else reference
         return self.plan
 
@@ -199,15 +214,12 @@ class RoundPlanner:
         """Records the result of the round in flight. Returns the reference to which its mean must be added, if any."""
         if result.num_axes is not None and self._gossip.has_moving_references:
             self.num_axes = result.num_axes
-        axis, agreed, moved = self._axis_of_round(result.round), result.plan, None
-        if self._axis == _ALL_AXES:
-            if result.outcome == "averaged":
-                moved = self.references[_ALL_AXES] = self.reference or Reference(0)
-        elif agreed is not None:
+        axis, agreed, moved = axis_of_round(self._gossip, result.round, self.num_axes), result.plan, None
+        if agreed is not None:
             if not self._gossip.is_exact_round(result.round):
                 self._record_budget(axis, agreed, result)
             # A member that has not heard yet that the groups change must not cost the others their common reference.
-            if Code.NEW_REFERENCE in cause_codes(result.causes) and agreed.is_lasting == (axis != COMMON):
+            if result.needs_new_reference and agreed.is_lasting == (axis != COMMON):
                 self.references.pop(axis, None)
             elif result.outcome == "averaged" and agreed.is_lasting:
                 self.references.pop(self._axis, None)  # of another axis, if the grid has changed
@@ -219,22 +231,32 @@ class RoundPlanner:
         self.reference = None
         return moved
 
+    def end_missed_round(self, missed: MissedRound) -> Reference | None:
+        """Records a round in which this peer has listened. Returns the reference to which to add its mean, if any."""
+        reference, result = self.references.get(missed.axis), missed.result
+        if reference is None or reference.id != missed.reference_id or result.plan is None:
+            return None
+        if result.needs_new_reference:
+            del self.references[missed.axis]
+        if result.outcome != "averaged":
+            return None
+        self._record_budget(missed.axis, result.plan, result)
+        reference.id = result.plan.reference_id
+        return reference
+
     def _record_budget(self, axis: int, agreed: RoundPlan, result: RoundResult) -> None:
         self._group_budgets[axis] = agreed.bit_budget
         if result.outcome == "averaged":
             is_smallest = agreed.num_stripes == 1 and not (agreed.is_lasting and agreed.bits == 32)
-            bits = agreed.bits * agreed.num_stripes / self._num_stripes
+            bits = agreed.bits * agreed.num_stripes / self.num_stripes
             self._budgets[axis].record(bits=bits, seconds=result.allreduce_s, is_smallest=is_smallest)
 
     def _advance_reference(self, agreed: RoundPlan) -> Reference:
-        reference = self.reference or Reference(NO_REFERENCE, num_missing=self._num_stripes)
+        reference = self.reference or Reference(NO_REFERENCE, num_missing=self.num_stripes)
         reference.id = agreed.reference_id
         reference.num_missing = max(0, reference.num_missing - agreed.num_stripes)
-        reference.next_stripe = (agreed.first_stripe + agreed.num_stripes) % self._num_stripes
+        reference.next_stripe = (agreed.first_stripe + agreed.num_stripes) % self.num_stripes
         return reference
-
-    def _axis_of_round(self, round: int) -> int:
-        return round // self._gossip.fragments % self.num_axes if self.num_axes else COMMON
 
 
 def agree_on_plan(group: Group, num_stripes: int) -> tuple[RoundPlan, bool]:
@@ -244,40 +266,30 @@ def agree_on_plan(group: Group, num_stripes: int) -> tuple[RoundPlan, bool]:
     which the mean makes, if any.
     """
     plans = [group.plans[member] for member in sorted(group.plans)]
-    kinds, bits, ids, firsts, counts, budgets, steps_s, allow, listen, _, moments, *_ = zip(*plans, strict=True)
-    smallest = plans[counts.index(min(counts))]
-    fits = len(plans) == len(group.members) and len({*kinds}) == len({*ids}) == 1 and not all(listen)
-    fits &= kinds[0] == "lasting" or not any(listen)
-    for first, count in {*zip(firsts, counts, strict=True)}:
+    senders = [plan for plan in plans if not plan.is_listening] or plans
+    smallest = min(senders, key=lambda plan: plan.num_stripes)
+    kind = max({plan.kind for plan in plans}, key=ROUND_KINDS.index)  # it is lasting if any is
+
+    fits = len(plans) == len(group.members) and len({(plan.kind, plan.reference_id) for plan in plans}) == 1
+    fits &= kind == "lasting" or not any(plan.is_listening for plan in plans)
+    for first, count in {(plan.first_stripe, plan.num_stripes) for plan in senders}:
         fits &= first < num_stripes >= count and first == (0 if count == num_stripes else smallest.first_stripe)
-    kind, reference_id = max(kinds, key=ROUND_KINDS.index), NO_REFERENCE  # it is lasting if any is
+
+    reference_id = NO_REFERENCE
     if kind == "lasting":
-        reference_id = int.from_bytes(hashlib.blake2b(b"%d " % ids[0] + group.id, digest_size=7).digest(), "big")
-    elif kind == "grid":  # each member has its own
-        reference_id = 0
-    update = _mean_update(plans)
+        digest = hashlib.blake2b(b"%d " % plans[0].reference_id + group.id, digest_size=7).digest()
+        reference_id = int.from_bytes(digest, "big")
+    moments = {plan.second_moments for plan in senders}
     agreed = RoundPlan(
         kind=kind,
-        bits=min(bits),
+        bits=min([plan.bits for plan in plans]),
         reference_id=reference_id,
         first_stripe=smallest.first_stripe,
         num_stripes=smallest.num_stripes,
-        bit_budget=min(budgets),
-        step_s=max(steps_s),
-        allows_listeners=all(allow),
-        second_moments=moments[0] if len({*moments}) == 1 else (0, 0),
-        decay_factors=update.decay_factors,
-        linear_shares=update.linear_shares,
+        bit_budget=min([plan.bit_budget for plan in senders]),
+        interval_s=min([plan.interval_s for plan in senders]),
+        is_behind=all(plan.is_behind for plan in senders),
+        is_listening=senders[0].is_listening,
+        second_moments=moments.pop() if len(moments) == 1 else (0, 0),
     )
     return agreed, fits
-
-
-def _mean_update(plans: list[RoundPlan]) -> OptimizerUpdate:
-    """Returns the combined update of the members, or an empty update unless all ask for the rescaled mean."""
-    count = len(plans[0].linear_shares)
-    if not count or {(len(each.decay_factors), len(each.linear_shares)) for each in plans} != {(4 * count, count)}:
-        return OptimizerUpdate()
-    if not (updates := [OptimizerUpdate(*each[-2:]) for each in plans if not each.is_listening]):
-        return OptimizerUpdate()
-    shares = mean_linear_shares(tuple([each.linear_shares for each in updates]))
-    return OptimizerUpdate(mean_decay_factors(updates, len(plans) - len(updates)), shares)

@@ -183,7 +183,7 @@ class BlockLayout:
     Args:
         size: elements of the state, of which the first `num_parameters` are quantized.
         num_fragments: the value of `gossip.fragments`. It divides the number of stripes.
-        tensor_sizes: of the parameters. Each begins a block, because a block has one scale and one rescaling factor.
+        tensor_sizes: of the parameters. Each begins a block, because a block has one scale.
     """
 
     def __init__(
@@ -209,6 +209,12 @@ class BlockLayout:
         num_floats = 1 + SKETCH_SIZE + self.size - self.num_parameters
         num_moments = len(range(*plan.second_moments))
         return 4 * num_floats + self.num_rows * plan.num_stripes * block_bytes(plan.bits) + 2 * num_moments
+
+    def max_message_bytes(self, bits: int) -> int:
+        """Returns the room for any message with these bits."""
+        num_floats = 1 + SKETCH_SIZE + self.size - self.num_parameters
+        num_moments = self.num_parameters // MOMENT_PARTS + 1
+        return 4 * num_floats + self.num_rows * self.num_stripes * block_bytes(bits) + 2 * num_moments
 
     def message(self, memory: Tensor, plan: RoundPlan) -> Message:
         """Returns the message at the beginning of `memory`, uint8."""

@@ -24,15 +24,25 @@ def workspace_bytes(state_bytes: float) -> int:
     return min(640 * 2**20, int(5 * state_bytes))
 
 
-def device_memory_bytes(gossip: GossipConfig, shard_bytes: float, *, num_peers: int) -> int:
+def gain_memory_bytes(gossip: GossipConfig, state_bytes: float, *, has_adam: bool) -> int:
+    """Returns the size of the copy that lives during a step of Adam, or of another optimizer that gets a gain."""
+    return int(state_bytes) if has_adam and gossip.has_gain else 0
+
+
+def device_memory_bytes(gossip: GossipConfig, shard_bytes: float, *, num_peers: int, has_adam: bool = False) -> int:
     """Returns the most that rounds add to the peak of training on an accelerator that holds this much of the state."""
-    return codec_memory_bytes(gossip, shard_bytes, num_peers=num_peers) + workspace_bytes(shard_bytes)
+    passing_bytes = max(workspace_bytes(shard_bytes), gain_memory_bytes(gossip, shard_bytes, has_adam=has_adam))
+    return codec_memory_bytes(gossip, shard_bytes, num_peers=num_peers) + passing_bytes
 
 
-def host_memory_bytes(gossip: GossipConfig, state_bytes: float, *, num_peers: int, is_cpu: bool = True) -> int:
+def host_memory_bytes(
+    gossip: GossipConfig, state_bytes: float, *, num_peers: int, is_cpu: bool = True, has_adam: bool = False
+) -> int:
     """Returns about the most that a peer needs in host memory for a state of this size in float32."""
     codec_bytes = codec_memory_bytes(gossip, state_bytes, num_peers=num_peers)
     # A message and its answer are shared with the network process, which also has a second answer and the residuals.
     network_bytes = state_bytes * (3 + count_references(gossip, num_peers) / min(gossip.group_size, num_peers))
+    if is_cpu:
+        return int(network_bytes + codec_bytes + gain_memory_bytes(gossip, state_bytes, has_adam=has_adam))
     # The codec moves to an accelerator in the first round, before which only the message takes memory.
-    return int(network_bytes + codec_bytes if is_cpu else max(network_bytes, state_bytes + codec_bytes))
+    return int(max(network_bytes, state_bytes + codec_bytes))

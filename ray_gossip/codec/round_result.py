@@ -7,18 +7,21 @@ from collections.abc import Sequence
 from dataclasses import dataclass
 from typing import NamedTuple
 
-from ray_gossip.events.causes import MAX_DETAIL_CHARS, Cause, Causes, Code, describe_causes
+from ray_gossip.config import GossipConfig
+from ray_gossip.events.causes import MAX_DETAIL_CHARS, Cause, Causes, Code, cause_codes, describe_causes
 from ray_gossip.events.records import Outcome, RoundReport
+from ray_gossip.mixing.update_samples import Comparison
 from ray_gossip.protocol.final_average import OUTCOMES_WITH_MEAN
 from ray_gossip.protocol.messages import RoundPlan
 
 
-class MissedMean(NamedTuple):
+class MissedRound(NamedTuple):
     """A round in which the network process has listened."""
 
-    plan: RoundPlan
-    offset: int  # of its answer in `SharedBuffers.missed_answers`
-    bytes_sent: int
+    axis: int
+    reference_id: int  # before the round
+    result: RoundResult
+    offset: int  # of its answer in `SharedBuffers.missed_answers`, if it has averaged
 
 
 @dataclass(slots=True)
@@ -35,16 +38,17 @@ class RoundResult:
     delta_norm: float = 0.0
     sketch_before: tuple[float, ...] = ()
     sketch_after: tuple[float, ...] = ()
-    sketch_rescaling: tuple[float, ...] = ()
     interval_multiplier: int = 1  # set by consensus control; it applies to the next interval
     is_early: bool = False  # the peer skipped ahead to this round and was scheduled alone in it
     is_isolated: bool = False  # the peer has lost sight of all other members, of which there were several
     is_diverged: bool = False  # this peer's parameters were not finite before the round
     indirect_peers: tuple[int, ...] = ()  # members that this peer reaches only through a libp2p stream
     fragment_share: float | None = None  # of the parameters, if a quantized round has averaged
-    missed: tuple[MissedMean, ...] = ()  # means from listening; apply them first, even if this round has failed
+    is_overtaken: bool = False  # it did not run: the network process has listened, so the message is out of date
+    is_behind: bool = False  # see `RoundPlan`
+    is_only_sender: bool = False  # all other members have listened
+    comparisons: tuple[Comparison, ...] = ()  # of the members' updates, since the trainer's previous round
     cpu_s: float = 0.0  # of the network process, since the previous round
-    rescale_factor: float | None = None  # None for a plain mean
     num_axes: int | None = None  # see `num_lasting_groups`; None if this round does not tell
     plan: RoundPlan | None = None  # of the mean, if the group has formed
 
@@ -53,8 +57,23 @@ class RoundResult:
         """Returns the result of a round during which the network process died. It counts as failed."""
         return cls(round=round, outcome="failed", causes=(Cause(Code.RESTARTS, why[:MAX_DETAIL_CHARS]),))
 
+    @property
+    def needs_new_reference(self) -> bool:
+        return bool(self.causes) and Code.NEW_REFERENCE in cause_codes(self.causes)
+
+    def alpha(self, gossip: GossipConfig) -> float:
+        """Returns the share of the way that this peer moves to the mean."""
+        return 1.0 if self.is_behind or gossip.is_exact_round(self.round) else gossip.alpha
+
     def to_report(
-        self, *, peer_index: int, began_at: int, ended_at: int, interval_steps: int | None, blocked_s: float
+        self,
+        *,
+        peer_index: int,
+        began_at: int,
+        ended_at: int,
+        interval_steps: int | None,
+        blocked_s: float,
+        gain: float | None = None,
     ) -> RoundReport:
         """Returns the report of this round for the driver.
 
@@ -62,6 +81,7 @@ class RoundResult:
             began_at, ended_at: the local steps at which the round began and ended.
             interval_steps: local steps since the previous round began, or None for the first round.
             blocked_s: how long the round blocked local steps.
+            gain: the mean gain of the latest local step, if it had any.
         """
         return RoundReport(
             peer_index=peer_index,
@@ -81,11 +101,10 @@ class RoundResult:
             interval_steps=interval_steps,
             bits=self.plan.bits if self.plan and self.fragment_share and self.outcome == "averaged" else None,
             fragment_share=self.fragment_share,
-            rescale_factor=self.rescale_factor,
+            rescale_factor=gain if self.outcome == "averaged" else None,
             moved=self.delta_norm,
             sketch_before=self.sketch_before,
             sketch_after=self.sketch_after,
-            sketch_rescaling=self.sketch_rescaling,
         )
 
 

@@ -19,19 +19,14 @@ _BLOCKS_FOR_NORM = 64  # the sample of a round without sketches
 
 
 class RoundChange(NamedTuple):
-    """The group's mean minus a peer's parameters. Only a round that is reported in full has sketches of it."""
+    """The group's mean minus a peer's parameters. Only a round that is reported in full has a sketch of it."""
 
     norm: float
     sketch: NDArray[np.float64] | None = None
-    rescaling: NDArray[np.float32] | None = None  # a sketch of what this peer's factors have added to that mean
 
 
 class ChangeMeter:
-    """Measures one round at a time.
-
-    Attributes:
-        stride: every `stride`-th block is in the sample.
-    """
+    """Measures one round at a time."""
 
     def __init__(self, layout: BlockLayout) -> None:
         self._layout = layout
@@ -39,50 +34,20 @@ class ChangeMeter:
         self._small_sketch = BlockSketch(layout, CPU, max_blocks=max(_BLOCKS_FOR_NORM, 2 * layout.num_stripes))
         self._sums = np.empty(SKETCH_SIZE, np.float32)
         self._sums_address = self._sums.ctypes.data
-        self.stride = self._sketch.stride
 
-    def measure(
-        self,
-        sent: Tensor,
-        plan: RoundPlan,
-        answer: Tensor,
-        agreed: RoundPlan,
-        *,
-        factors: NDArray[np.float32],
-        first_factor: int,
-    ) -> RoundChange:
-        """Returns the change from the message `sent` to the message `answer`, both uint8.
-
-        Args:
-            factors: by which this peer has rescaled the sampled blocks of its own rows.
-            first_factor: the position of the first of those blocks in the sample.
-        """
+    def measure(self, sent: Tensor, plan: RoundPlan, answer: Tensor, agreed: RoundPlan) -> RoundChange:
+        """Returns the change from the message `sent` to the message `answer`, both uint8."""
         layout, sketch = self._layout, self._sketch if plan.is_sampled else self._small_sketch
-        has_rescaling = plan.is_sampled and agreed.is_rescaled and not agreed.spans_grid  # it sends all stripes
         if (kernels := CACHE.get()) is None:
-            own_factors = factors if has_rescaling else None
-            return self._measure_with_torch(sketch, sent, plan, answer, agreed, own_factors, first_factor)
+            return self._measure_with_torch(sketch, sent, plan, answer, agreed)
         own = layout.pack_fragment(layout.message(sent, plan), plan)
         received = layout.pack_fragment(layout.message(answer, agreed), agreed)
         sample, out = sketch.pack(sketch.stride), self._sums_address
         norm = kernels.sketch_change(own, received, agreed.is_relative, sample, sketch.num_sampled, out)
-        sums = self._sums.astype(np.float64) if plan.is_sampled else None
-        if not has_rescaling:
-            return RoundChange(norm, sums)
-        end = first_factor + len(factors)
-        assert 0 <= first_factor <= end <= sketch.num_sampled
-        kernels.sketch_rescaling(received, np.asarray(factors, np.float32).tobytes(), first_factor, end, sample, out)
-        return RoundChange(norm, sums, self._sums.copy())
+        return RoundChange(norm, self._sums.astype(np.float64) if plan.is_sampled else None)
 
     def _measure_with_torch(
-        self,
-        sketch: BlockSketch,
-        sent: Tensor,
-        plan: RoundPlan,
-        answer: Tensor,
-        agreed: RoundPlan,
-        factors: NDArray[np.float32] | None,
-        first_factor: int,
+        self, sketch: BlockSketch, sent: Tensor, plan: RoundPlan, answer: Tensor, agreed: RoundPlan
     ) -> RoundChange:
         layout, num_sampled = self._layout, sketch.num_sampled
         rows, stripes = np.divmod(np.arange(num_sampled) * sketch.stride, layout.num_stripes)
@@ -92,13 +57,9 @@ class ChangeMeter:
             positions = (stripes[is_sent] - plan.first_stripe) % layout.num_stripes
             return torch.from_numpy(layout.message(memory, plan).blocks.numpy()[rows[is_sent], positions])
 
-        change, rescaling = np.zeros((num_sampled, BLOCK), np.float32), None
+        change = np.zeros((num_sampled, BLOCK), np.float32)
         if is_sent.any():
             mean = dequantize(sample(answer, agreed), agreed.bits)
-            if factors is not None:
-                added_shares = np.zeros((num_sampled, 1), np.float32)
-                added_shares[first_factor:][: len(factors), 0] = 1 - 1 / factors
-                rescaling = sketch(mean * torch.from_numpy(added_shares))[1].numpy()
             change[is_sent] = decode_change(mean, agreed, sample(sent, plan), plan.bits).numpy()
         norm, sums = sketch(torch.from_numpy(change))
-        return RoundChange(float(norm), sums.numpy().astype(np.float64) if plan.is_sampled else None, rescaling)
+        return RoundChange(float(norm), sums.numpy().astype(np.float64) if plan.is_sampled else None)

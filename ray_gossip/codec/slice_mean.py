@@ -1,4 +1,4 @@
-"""The arithmetic of a slice's owner: it decodes the members' parts, averages and rescales them, and encodes the answer.
+"""The arithmetic of a slice's owner: it decodes the members' parts, averages them, and encodes the answer.
 
 A lasting group gets `round(mean(q) + e)`, where the *residual* e is what this rounding has left over so far. In any
 other group, member i gets `round(mean(q) - q_i)`. Either way, the error is relative to the change that the answer
@@ -7,7 +7,6 @@ causes.
 
 from __future__ import annotations
 
-import math
 from collections.abc import Sequence
 from typing import NamedTuple
 
@@ -31,21 +30,14 @@ class MeanTask(NamedTuple):
     part_bits: Sequence[int] = ()
     bits: int = 32  # of the answer
     is_relative: bool = False  # see `RoundPlan`
-    num_listeners: int = 0  # further members, whose updates count as zero
     stripe_ranges: Sequence[tuple[slice, slice]] = ()  # see `BlockLayout`
     residual: NDArray[np.float32] | None = None  # [the task's rows, all stripes, BLOCK]; the task updates it
-    # For the rescaled mean. Both count blocks from the first block of this piece.
-    terms: NDArray[np.float32] | None = None  # [blocks, 2]; see `rescaling_terms`. None: nothing is rescaled
-    sampled: slice = slice(None)  # the blocks whose rescaling factors the result reports
 
 
-class MeanResult(NamedTuple):
-    outliers: Sequence[int] = ()  # the parts that are far from the others
-    factors: NDArray[np.float32] = np.empty(0, np.float32)  # of the sampled blocks; each is at least 1
+def average(task: MeanTask, parts: Sequence[memoryview], answers: Sequence[NDArray[np.uint8]]) -> Sequence[int]:
+    """Writes the answers, and returns the parts that are far from the others. Several threads may call it at once.
 
-
-def average(task: MeanTask, parts: Sequence[memoryview], answers: Sequence[NDArray[np.uint8]]) -> MeanResult:
-    """Writes the answers. A plain mean is not finite if any part is not. Several threads may call it at once.
+    A plain mean is not finite if any part is not.
 
     Args:
         parts: the members' bytes, with any content. They may be read-only and unaligned.
@@ -55,22 +47,21 @@ def average(task: MeanTask, parts: Sequence[memoryview], answers: Sequence[NDArr
     kernels = CACHE.get()
     if kernels is None or task.robust != "none" or task.is_relative:
         return _average_with_torch(task, parts, answers)
-    return _average_fused(kernels, task, parts, answers[0])
+    _average_fused(kernels, task, parts, answers[0])
+    return ()
 
 
-def _average_fused(
-    kernels: Kernels, task: MeanTask, parts: Sequence[memoryview], answer: NDArray[np.uint8]
-) -> MeanResult:
+def _average_fused(kernels: Kernels, task: MeanTask, parts: Sequence[memoryview], answer: NDArray[np.uint8]) -> None:
     has_blocks, width, out = answer.ndim == 3, answer.shape[-1], address_of(answer.data)
     length, count, table = answer.size // width, len(parts), b""
     part_bits = task.part_bits if has_blocks else [32] * count
     for part, bits, weight in zip(parts, part_bits, task.weights, strict=True):
         assert part.nbytes == length * (block_bytes(bits) if has_blocks else width)
         table += PART.pack(address_of(part), bits, weight)
-    if task.bits == 32 == min(part_bits) and task.terms is None:
+    if task.bits == 32 == min(part_bits):
         itemsize = min(width, 4)
-        kernels.average_floats(table, count, task.num_listeners, out, answer.size // itemsize, itemsize)
-        return MeanResult()
+        kernels.average_floats(table, count, out, answer.size // itemsize, itemsize)
+        return
     assert width == block_bytes(task.bits)
     num_rows, num_stripes, _ = answer.shape
     residual, first_stripe, all_stripes = None, 0, num_stripes
@@ -79,21 +70,15 @@ def _average_fused(
         first_stripe, all_stripes = task.stripe_ranges[0][0].start, task.residual.shape[1]
         assert task.residual.nbytes >= 4 * BLOCK * num_rows * max(all_stripes, num_stripes)
     fragment = FRAGMENT.pack(out, task.bits, first_stripe, num_stripes, all_stripes)
-    divisor = sum(task.weights) * (1 + task.num_listeners / count)
-    factors = None if task.terms is None else _factor_limits(task, length)
-    limits = None if factors is None else address_of(factors.data)
-    terms = None if task.terms is None else address_of(task.terms.data)
-    kernels.average_blocks(table, count, divisor, fragment, length, residual, terms, limits)
-    return MeanResult() if factors is None else MeanResult((), factors[task.sampled])
+    kernels.average_blocks(table, count, sum(task.weights), fragment, length, residual)
 
 
 def _average_with_torch(
     task: MeanTask, parts: Sequence[memoryview], answers: Sequence[NDArray[np.uint8]]
-) -> MeanResult:
+) -> Sequence[int]:
     *shape, width = answers[0].shape
     widths = [*map(block_bytes, task.part_bits)] if shape[1:] else [width] * len(parts)
     arrays = [np.frombuffer(part, np.uint8).reshape(*shape, each) for part, each in zip(parts, widths, strict=True)]
-    factors = None if task.terms is None else _factor_limits(task, math.prod(shape))
     length, row_size = shape[0], len(parts) * (BLOCK * shape[1] if shape[1:] else 1)
     # Twice as many as usual, because most operations see only the mean.
     num_rows = max(1, length if task.robust != "none" else 2 * values_at_a_time(CPU) // row_size)
@@ -109,25 +94,13 @@ def _average_with_torch(
         else:
             mean, outliers = robust_mean(task.robust, values.flatten(1))
             mean = mean.view(values.shape[1:])
-        if factors is not None and task.terms is not None:
-            terms = torch.from_numpy(task.terms.reshape(*shape, 2)[rows])
-            _rescale(mean, values, task, terms, torch.from_numpy(factors.reshape(shape)[rows]))
         targets = [torch.from_numpy(each[rows]) for each in answers]
         if task.is_relative:
             _answer_each_member(mean, values, task, targets)
         else:
             residual = None if task.residual is None else torch.from_numpy(task.residual[rows])
             _answer_all_members(mean, task, targets[0], residual)
-    return MeanResult(outliers) if factors is None else MeanResult(outliers, factors[task.sampled])
-
-
-def _factor_limits(task: MeanTask, num_blocks: int) -> NDArray[np.float32]:
-    """Returns the upper limit of each block's rescaling factor: the square root of the group's size."""
-    assert task.terms is not None
-    assert task.terms.shape == (num_blocks, 2)  # kernels check no bounds
-    limits = np.empty(num_blocks, np.float32)
-    limits.fill(math.sqrt(len(task.weights) + task.num_listeners))
-    return limits
+    return outliers
 
 
 def _decode(parts: Sequence[NDArray[np.uint8]], bits: Sequence[int]) -> Tensor:
@@ -148,21 +121,7 @@ def _weighted_mean(values: Tensor, task: MeanTask, dtype: torch.dtype) -> Tensor
         total = torch.zeros_like(values[0], dtype=dtype)
         for part, weight in zip(values, task.weights, strict=True):
             total.add_(part, alpha=weight)
-    return total.div_(sum(task.weights) * (1 + task.num_listeners / len(task.weights))).float()
-
-
-def _rescale(mean: Tensor, updates: Tensor, task: MeanTask, terms: Tensor, factors: Tensor) -> None:
-    """Gives each block of the mean the length of the updates; see `mixing/rescaling.py`.
-
-    Args:
-        factors: on entry, the upper limit for each block. It is overwritten with the factors that were applied.
-    """
-    squares = _weighted_mean(torch.linalg.vector_norm(updates, dim=-1).square_(), task, torch.float32)
-    ratios = squares.sqrt_().div_(torch.linalg.vector_norm(mean, dim=-1))
-    # The ratio is NaN if a block has not changed (0 / 0), or if its squares overflow float32.
-    torch.minimum(ratios.nan_to_num_(nan=1.0).clamp_(min=1.0), factors, out=factors)
-    factors.div_(terms[..., 0] + terms[..., 1] * factors)
-    mean.mul_(factors[..., None])
+    return total.div_(sum(task.weights)).float()
 
 
 def _answer_all_members(mean: Tensor, task: MeanTask, answer: Tensor, residual: Tensor | None) -> None:

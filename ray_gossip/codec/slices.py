@@ -17,10 +17,8 @@ from numpy.typing import NDArray
 from torch import Tensor
 
 from ray_gossip.codec.quantization import BLOCK, BlockLayout, block_bytes, compute_reference_id, has_finite_values
-from ray_gossip.codec.sketch import ChangeMeter, RoundChange
 from ray_gossip.codec.slice_mean import MeanTask, average
 from ray_gossip.config import GossipConfig
-from ray_gossip.mixing.rescaling import rescaling_terms
 from ray_gossip.protocol.group_formation import Group
 from ray_gossip.protocol.messages import RoundPlan
 
@@ -88,7 +86,7 @@ class Slices:
         early: the members whose parts are small enough to travel with their headers, in a standing group.
         stripes: those of this peer's message that the group averages. None: all.
         tasks: for the quantized pieces of this peer's slice, by their first row.
-        factors: the rescaling factors that these tasks have returned.
+        behind: the members whose parts have the weight 0.
     """
 
     def __init__(self, cut: _Cut, owners: Sequence[str], own: str, *, robust: str, part_bits: dict[str, int]) -> None:
@@ -100,7 +98,7 @@ class Slices:
         self.early: Sequence[str] = ()
         self.stripes: NDArray[np.int64] | None = None
         self.tasks: dict[int, MeanTask] = {}
-        self.factors: dict[int, NDArray[np.float32]] = {}
+        self.behind: Sequence[str] = ()
         self._are_chunks_finite = True  # those of a large message are checked while they are in the cache
         self._outliers: list[str] = []  # once for each piece
 
@@ -133,6 +131,8 @@ class Slices:
     def average(self, index: int, parts: dict[str, memoryview], weights: Mapping[str, float]) -> dict[str, memoryview]:
         """Averages a chunk with the other members' parts, and returns each member's answer."""
         own, pieces = self._own, self.chunks[self._own][index]
+        if self.behind:
+            weights = {**weights, **dict.fromkeys(self.behind, 0.0)}
         ranked, members, bits = zip(
             *sorted([(weights[each], each, n) for each, n in self.part_bits.items()]), strict=True
         )
@@ -148,10 +148,8 @@ class Slices:
             task = MeanTask(self._robust, ranked, bits, *(self.tasks[piece.rows.start][3:] if piece.num_blocks else ()))
             if task.is_relative:
                 relative = {each: piece.answer if each == own else np.empty_like(piece.answer) for each in members}
-            outliers, factors = average(task, values, [*relative.values()] if task.is_relative else [piece.answer])
+            outliers = average(task, values, [*relative.values()] if task.is_relative else [piece.answer])
             self._outliers.extend(map(members.__getitem__, outliers))
-            if len(factors):
-                self.factors[piece.rows.start] = factors
             if not self.is_small and not has_finite_values(piece.answer):
                 self._are_chunks_finite = False
         if not relative:
@@ -197,18 +195,16 @@ class MessageSlicer:
         self._layout = layout
         self._own = own
         self.answer = answer
-        self._first_blocks = np.array(layout.tensors.padded.begins) // BLOCK  # of each tensor, and the end
-        self._first_blocks[-1] = layout.num_rows * layout.num_stripes
-        self._meter = ChangeMeter(layout)
         self._cuts: dict[tuple[object, ...], _Cut] = {}
         self._residuals: dict[tuple[object, ...], NDArray[np.float32]] = {}  # by reference and members, oldest first
         self._residual: NDArray[np.float32] | None = None  # of the all-reduce in flight
-        self._factors, self._first_row = np.empty(0, np.float32), 0  # of the latest rescaled one
 
     def early_parts(self, sent: Tensor, plan: RoundPlan, members: Sequence[str], *, round: int) -> dict[str, bytes]:
         """Returns the parts that travel with the headers, by owner. It assumes that the group will accept `plan`."""
+        if plan.is_listening:
+            return {}
         cut = self._cut_message(sent, plan, plan, len(members), plan.bits, round)
-        if plan.is_listening or not cut.is_small:
+        if not cut.is_small:
             return {}
         slices = zip(_owners(members, plan), cut.slices, strict=True)
         return {owner: b"".join([each.sent_bytes for each in pieces]) for owner, (pieces,) in slices}
@@ -216,9 +212,13 @@ class MessageSlicer:
     def split(self, sent: Tensor, group: Group, agreed: RoundPlan, *, round: int) -> Slices:
         """Returns the slices of the message `sent`, uint8."""
         layout, plan, owners = self._layout, group.plans[self._own], _owners(group.members, agreed)
+        if plan.is_listening:  # its answer stands in for a message
+            plan = agreed._replace(reference_id=plan.reference_id)
         bits = {member: each.bits for member, each in group.plans.items() if not each.is_listening}
         cut = self._cut_message(sent, plan, agreed, len(owners), max(bits.values()), round)
         slices = Slices(cut, owners, self._own, robust=self._gossip.robust, part_bits=bits)
+        if not agreed.is_behind:
+            slices.behind = [each for each in bits if group.plans[each].is_behind]
         if cut.is_small:
             shape, plans = (agreed.num_stripes, agreed.second_moments), group.plans
             slices.early = [each for each in bits if (plans[each].num_stripes, plans[each].second_moments) == shape]
@@ -235,25 +235,16 @@ class MessageSlicer:
             self._residual = None
         elif self._residual is None:
             self._residual = np.zeros((owned[-1].stop - owned[0].start, layout.num_stripes, BLOCK), np.float32)
-        terms = None
-        if len(agreed.linear_shares) == len(layout.tensors.sizes) and agreed.num_stripes == layout.num_stripes:
-            terms = rescaling_terms(tuple([group.plans[each].linear_shares for each in sorted(bits)]))
         for rows in owned:
-            slices.tasks[rows.start] = self._make_task(agreed, rows, owned[0].start, len(owners) - len(bits), terms)
+            slices.tasks[rows.start] = self._make_task(agreed, rows, owned[0].start)
         return slices
 
-    def finish(self, slices: Slices, agreed: RoundPlan, *, num_axes: int) -> float:
-        """Keeps the residual of a complete all-reduce. Returns the mean factor by which this peer has rescaled."""
+    def finish(self, slices: Slices, agreed: RoundPlan, *, num_axes: int) -> None:
+        """Keeps the residual of a complete all-reduce."""
         if self._residual is not None:
             self._residuals[(agreed.reference_id, *slices.chunks)] = self._residual
         while agreed.is_lasting and len(self._residuals) > num_axes:
             del self._residuals[next(iter(self._residuals))]
-        if not slices.factors:
-            self._factors = self._factors[:0]
-            return 1.0
-        self._first_row = min(slices.factors)
-        self._factors = np.concatenate([slices.factors[row] for row in sorted(slices.factors)])
-        return float(sum(self._factors.tolist()) / len(self._factors))
 
     def name_common_reference(self, agreed: RoundPlan) -> RoundPlan:
         """Makes the swarm's mean the common reference, if the answer holds all weights and not differences."""
@@ -264,26 +255,13 @@ class MessageSlicer:
         parts = [mean[each] for each in layout.tensors.runs(0, layout.num_parameters)]
         return agreed._replace(reference_id=compute_reference_id(*parts))
 
-    def measure_change(self, sent: Tensor, plan: RoundPlan, agreed: RoundPlan) -> RoundChange:
-        first = -(-self._first_row * self._layout.num_stripes // self._meter.stride)
-        return self._meter.measure(sent, plan, self.answer, agreed, factors=self._factors, first_factor=first)
-
-    def _make_task(
-        self, agreed: RoundPlan, rows: slice, first_row: int, num_listeners: int, terms: NDArray[np.float32] | None
-    ) -> MeanTask:
-        first, end = rows.start * self._layout.num_stripes, rows.stop * self._layout.num_stripes
-        if terms is not None:
-            begins = np.minimum(np.maximum(self._first_blocks, first), end)
-            terms = terms.repeat(begins[1:] - begins[:-1], axis=0)
+    def _make_task(self, agreed: RoundPlan, rows: slice, first_row: int) -> MeanTask:
         return MeanTask(
             self._gossip.robust,
             bits=agreed.bits,
             is_relative=agreed.is_relative,
-            num_listeners=num_listeners,
             stripe_ranges=[*self._layout.stripe_ranges(agreed)],
             residual=None if self._residual is None else self._residual[rows.start - first_row : rows.stop - first_row],
-            terms=terms,
-            sampled=slice(-first % self._meter.stride, None, self._meter.stride),
         )
 
     def _cut_message(

@@ -20,6 +20,7 @@ _BITS = {"none": 32, "fp16": 16, "int8": 8, "8bit": 8, "4bit": 4, "2bit": 2}  # 
 # Runs that were stored before these keys existed continue with these values: their learning rate suits the plain mean.
 PLAIN_MEAN = {"rescale": False, "average_second_moments": False}
 MAX_FRAGMENTS = 1000
+RARE_INTERVAL = 4  # steps between two means of a parameter, from which on a gain no longer helps
 MIN_ROBUST_GROUP = 3  # the smallest group in which a majority can outvote one peer
 _MIN_GROUP_SIZE_BY_RULE = {
     "none": 1,
@@ -41,8 +42,7 @@ class GossipConfig(Section):
     with more, the others lose their rounds while a member does not answer."""
     alpha: Annotated[float, Meaning(changeable=True, option=True)] = Field(1.0, gt=0, le=1)
     """The fraction of the way that a peer moves to its group's mean: with 0.25, a weight of 10 and a mean of 6 give 9.
-    Keep 1 unless the peers' models should stay different. A lower value also turns off `rescale`, and rounds then come
-    only as often as the slowest peer's steps."""
+    Keep 1 unless the peers' models should stay different."""
     steps: Annotated[Positive | Literal["auto"] | None, _OPTION] = "auto"
     """Local steps between two rounds of averaging. Keep auto: on a fast link every step waits for a round, and on a
     slow one rounds run in the background, one after the other. With a larger number, the swarm learns less from each
@@ -58,14 +58,15 @@ class GossipConfig(Section):
     """With schedule=local, every n-th round averages across nodes."""
     rescale: Annotated[bool, _PER_PEER] = True
     """Gives the mean of Adam's or Muon's updates the length that they have under DDP, so that DDP's learning rate fits.
-    It acts in quantized rounds for which every step waits, and never on SGD or an unknown optimizer."""
+    Each peer lengthens its own steps for that. It needs a round at least every third step, and never acts on SGD or an
+    unknown optimizer."""
     normalized_optimizers: Annotated[dict[str, str], _PER_PEER] = Field(default_factory=dict)
     """Further optimizers that `rescale` should treat like Adam, because their steps keep their size if all gradients
     are scaled. Map the name of each class to its weight decay per step, as a formula of the keys of its parameter
     groups, or 0. For example: {Lion: lr * weight_decay}."""
     average_second_moments: Annotated[bool | None, _PER_PEER] = None
-    """Quantized rounds also average Adam's second moments, which adds a fifth to their bytes. Peers with different data
-    need that. Unset: only in rounds for which steps wait; set true for such peers on a slow link."""
+    """Quantized rounds also average Adam's second moments, which adds a fifth to their bytes. Rare words and peers with
+    different data need that. Unset: unless rounds are rare or send small fragments."""
     weight_by_samples: bool = False
     """Weight each peer by its samples since its last round, which favours fast peers. Use it with `seconds`. Exact
     rounds ignore it."""
@@ -149,25 +150,20 @@ class GossipConfig(Section):
         return self.is_quantized and self.robust == "none"
 
     @property
-    def rescale_obstacle(self) -> str:
-        """The setting because of which no round can rescale its mean, such as `gossip.alpha=0.5`, or ""."""
-        is_in_the_way = {
-            "rescale": not self.rescale,
-            "outer": self.outer != "none",
-            "robust": self.robust != "none",
-            "seconds": self.seconds is not None,
-            "steps": not self.may_wait_at_every_step,
-            "fragments": self.fragments > 1,
-            "alpha": self.alpha != 1,
-            "compression": not self.is_quantized and self.compression != "auto",
-        }
-        return self._first_setting(is_in_the_way) or self.auto_compression_obstacle
+    def has_frequent_rounds(self) -> bool:
+        """Whether rounds may average each parameter at least every third step, without an outer optimizer."""
+        interval = self.fragments * (self.steps if isinstance(self.steps, int) else 1)
+        return interval < RARE_INTERVAL and self.outer == "none" and self.group_size > 1
 
     @property
-    def listening_obstacle(self) -> str:
-        """The setting because of which a slow peer cannot listen to quantized rounds, or ""."""
-        is_in_the_way = {"alpha": self.alpha != 1, "exact_every": self.exact_every > 0}
-        return self._first_setting(is_in_the_way)
+    def has_gain(self) -> bool:
+        """Whether peers may lengthen the steps of optimizers such as Adam."""
+        return self.rescale and self.has_frequent_rounds
+
+    @property
+    def allows_listening(self) -> bool:
+        """Whether a lasting group goes on without a late member's update. Its rounds would shorten a fixed interval."""
+        return self.overlap and self.steps in ("auto", 1) and self.outer == "none"
 
     @property
     def may_wait_at_every_step(self) -> bool:

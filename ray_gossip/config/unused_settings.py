@@ -72,12 +72,9 @@ def side_effect_notices(config: Config, *, has_driver: bool = True) -> list[str]
     if min(gossip.group_size, num_peers) == 1 or config.engine == "hivemind" or not gossip.may_wait_at_every_step:
         return notices
     is_sgd = has_driver and config.train.loop is None and config.optimizer.name == "SGD"
-    if gossip.rescale and gossip.rescale_obstacle and not is_sgd:
+    if gossip.rescale and not gossip.has_gain and not is_sgd:
         cost = "with Adam or Muon the swarm needs more samples than DDP"
-        notices.append(f"{gossip.rescale_obstacle} turns off gossip.rescale, so {cost}")
-    is_one_group = num_peers <= gossip.group_size or gossip.schedule == "all"
-    if gossip.listening_obstacle and is_one_group and gossip.overlap and gossip.has_moving_references:
-        notices.append(f"{gossip.listening_obstacle} turns off listening, so rounds keep the pace of the slowest peer")
+        notices.append(f"gossip.fragments={gossip.fragments} turns off gossip.rescale, so {cost}")
     return notices
 
 

@@ -25,7 +25,7 @@ NoticeCode = Literal[
     "restarted",  # a peer's network process is back
     "began_apart",  # a peer built a different model than the first peer, and loaded that peer's model
     "hung",  # a peer's loop shows no sign of life, and the config does not allow ending it
-    "plain_mean",  # most rounds do not rescale their mean, although the optimizer needs that
+    "plain_mean",  # most steps get no gain, although the optimizer needs that
     "restored",  # a peer diverged, and loaded a neighbour's model
 ]
 Kind = Literal["parameter", "statistic", "momentum"]  # of an averaged tensor
@@ -158,12 +158,10 @@ class RoundReport(Record):
     interval_steps: int | None = None  # local steps since this peer's previous round began; None if unknown
     bits: int | None = None  # for each parameter that was sent; None unless the round was quantized and averaged
     fragment_share: float | None = None  # of the parameters that were sent, 0..1; None if `bits` is
-    rescale_factor: float | None = None  # its mean over the blocks that this peer averaged; None for a plain mean
+    rescale_factor: float | None = None  # the mean gain of this peer's latest step; None if it had none
     moved: float | None = None  # L2 norm of the change to this peer's parameters; None if not measured
     sketch_before: tuple[float, ...] = ()  # projection of the snapshot (mixing.Sketch); empty when not taken
     sketch_after: tuple[float, ...] = ()  # projection of the parameters after the round
-    # Projection of what this peer's rescaling has added to the group's sum; empty on a grid, and for a plain mean.
-    sketch_rescaling: tuple[float, ...] = ()
 
 
 NUM_DETAILED_PEERS = 64  # the peers with lower indices have curves of their own, and count who averaged with whom

@@ -14,12 +14,13 @@ from torch import Tensor
 
 from ray_gossip.codec.fused import FusedCodec
 from ray_gossip.codec.quantization import BlockLayout
-from ray_gossip.codec.round_result import FinalResult, RoundResult
+from ray_gossip.codec.round_result import FinalResult, MissedRound, RoundResult
 from ray_gossip.config import Config
 from ray_gossip.errors import SwarmError
 from ray_gossip.events.causes import Cause, Code
 from ray_gossip.events.records import Notice, Record, RoundReport
 from ray_gossip.gossip.exchange import StateExchange
+from ray_gossip.gossip.gain_control import GainControl
 from ray_gossip.gossip.mean_notices import MeanNotices
 from ray_gossip.gossip.pacer import Pacer
 from ray_gossip.gossip.round_timing import RoundTimer, round_timer_at_step
@@ -62,9 +63,10 @@ class GossipEngine:
         layout = BlockLayout.from_shape(network.shape, config.gossip.fragments)
         self.codec = FusedCodec(config.gossip, layout)
         self.exchange = StateExchange(config, network, self.codec)
+        self.gain_control = GainControl(config.gossip, layout)
         self.snapshot = Snapshot(
             network.memory.snapshot,
-            averaging_state=self.exchange.averaging_state,
+            averaging_state=self._averaging_state,
             usual_step_s=lambda: self.pacer.timer.usual_step_s,
         )
         network.set_state_provider(self.snapshot.copy_for_transfer)
@@ -76,15 +78,16 @@ class GossipEngine:
         self._is_external = False
         self._external_records: Future[list[Record]] | None = None
         self._pending_round: PendingRound | None = None
+        self._missed_rounds: Future[list[MissedRound]] | None = None
         self.pacer = Pacer(config.gossip, network, self.codec.planner)
         self.is_round_sampled: Callable[[int], bool] = lambda round: True
-        self._mean_notices = MeanNotices(config.gossip, network, self.codec.planner)
+        self._mean_notices = MeanNotices(config.gossip, network, self.gain_control)
         self._snapshot_samples = 0
         self._has_waited_for_peers = False
         self.weight_loads: WeightLoads | None = None
         self.first_step = 0
         self._has_stepped = self._was_loaded_for_last_step = self._has_warned_of_load = False
-        self.joiner = SwarmJoiner(network, self.snapshot, self.exchange.load_averaging_state, config)
+        self.joiner = SwarmJoiner(network, self.snapshot, self.load_averaging_state, config)
 
     # ---- a round --------------------------------------------------------------------------------------------------
 
@@ -94,15 +97,48 @@ class GossipEngine:
         self.network.restart_if_dead_or_hung()
         reports = self._handle_load_before_step(local_step)
         self.snapshot.serve_model_requests(local_step)
+
         if self._pending_round is not None and self.pacer.wait(self._pending_round, local_step):
-            reports.append(self._complete_round(local_step))
-        if self._pending_round is None and self.pacer.is_due(local_step):
+            reports += self._complete_round(local_step)
+        while self._pending_round is None and self._prepare_round(local_step):
             self._pending_round = self._begin_round(local_step)
-            if self.pacer.wait(self._pending_round, local_step):
-                reports.append(self._complete_round(local_step))
-        self.snapshot.live_state.optimizer_steps.end_local_step()
+            if self.pacer.wait(self._pending_round, local_step) and (ended := self._complete_round(local_step)):
+                reports += ended
+                break  # otherwise it is still in flight, or was overtaken and begins again
+
+        state, num_peers = self.snapshot.live_state, len(self.network.view.training)
+        state.optimizer_steps.end_local_step()
+        self.gain_control.begin_local_step(state, num_peers=num_peers, next_round=self.pacer.timer.next_round)
         self.pacer.begin_step()
         return reports
+
+    def _prepare_round(self, local_step: int) -> bool:
+        """Returns whether a round should begin now. A peer that has listened first needs the means that it missed."""
+        is_due = self.pacer.is_due(local_step)
+        if not self._has_listened:
+            return is_due
+        missed = self._take_missed_rounds(within_s=self.pacer.wait_for_step())
+        if missed:
+            self.exchange.apply_missed(missed)
+        return missed is not None
+
+    @property
+    def _has_listened(self) -> bool:
+        return bool(self.network.signals.has_listened) or self._missed_rounds is not None
+
+    def _take_missed_rounds(self, *, within_s: float) -> list[MissedRound] | None:
+        """Ends the listening. Returns None if its last round is still running; a later call then gets the rounds."""
+        self._missed_rounds = self._missed_rounds or self.network.call(Commands.take_missed_rounds)
+        try:
+            missed = self._missed_rounds.result(timeout=within_s)
+        except TIMEOUTS:
+            return None
+        except CallInterruptedError:  # the means are lost, so the groups build new references
+            missed = []
+        self._missed_rounds = None
+        if missed:
+            self.pacer.timer.skip_past(missed[-1].result.round)
+        return missed
 
     def _begin_round(self, local_step: int) -> PendingRound:
         """Plans a round, encodes its message, and hands it to `RoundRunner.run_round` in the network process."""
@@ -111,7 +147,7 @@ class GossipEngine:
         is_sampled = self.gossip.consensus_target is not None or self.is_round_sampled(round)
         pacer.begin_work()
         self.snapshot.invalidate()
-        wait_for_message = self.exchange.encode(round, pacer.describe_round(local_step, is_sampled=is_sampled))
+        wait_for_message = self.exchange.encode(round, pacer.describe_round(is_sampled=is_sampled))
         pacer.end_work()
         request = RoundRequest(
             plan=self.codec.planner.plan,
@@ -120,12 +156,19 @@ class GossipEngine:
             weight=float(max(1, samples - self._snapshot_samples)) if self.gossip.weight_by_samples else 1.0,
             wait_s=pacer.timer.groupmate_wait_s,
             interval_s=pacer.timer.interval_s,
+            behind_from=pacer.lag.behind_from(local_step, time.monotonic()),
+            listening_ids=self.codec.planner.listening_ids,
+            update_sample=self.gain_control.take_sample(self.snapshot.live_state, round),
         )
         self._snapshot_samples = samples
         return self.network.start_round(request, wait_for_message)
 
-    def _complete_round(self, local_step: int, *, discards: bool = False) -> RoundReport:
-        """Waits for the round in flight and applies its result. With `discards`, the round counts as failed instead."""
+    def _complete_round(self, local_step: int, *, discards: bool = False) -> list[RoundReport]:
+        """Waits for the round in flight and applies its result. Returns its report, unless it was overtaken.
+
+        Args:
+            discards: the round counts as failed instead.
+        """
         assert self._pending_round is not None
         pacer, began_at, started = self.pacer, self._pending_round.request.local_step, time.monotonic()
         result = self.network.wait_for_round(self._pending_round)
@@ -134,25 +177,31 @@ class GossipEngine:
         self._pending_round = None
         if discards:
             causes = (Cause(Code.WEIGHTS_REPLACED),)
-            result = replace(result, outcome="failed", causes=causes, is_diverged=False, missed=())
+            result = replace(result, outcome="failed", causes=causes, is_diverged=False)
         pacer.begin_work()
-        self.exchange.apply(result.missed, result)
+        self.exchange.apply(result)
         pacer.end_work()
+        if result.is_overtaken:
+            return []
+
         if result.is_diverged:
             self._replace_diverged_model(f"at local step {began_at} its parameters are not finite")
         if result.outcome == "averaged":
             self.joiner.record_averaged_round()
         pacer.end_round(result, began_at=began_at, local_step=local_step)
+        self.gain_control.record_round(result)
         self._update_roster(result)
+
         report = result.to_report(
             peer_index=self.peer_index,
             began_at=began_at,
             ended_at=local_step,
             interval_steps=pacer.interval_steps,
             blocked_s=pacer.blocked_s,
+            gain=self.gain_control.mean_gain,
         )
         self._mean_notices.record_round(report, self.snapshot.live_state)
-        return report
+        return [report]
 
     # ---- from joining to leaving ------------------------------------------------------------------------------------
 
@@ -166,8 +215,15 @@ class GossipEngine:
         return max(LOADED_GENERATION, self.network.own_member.generation)
 
     def copy_averaging_state(self) -> Tensor:
-        """Returns the vector that `StateExchange.load_averaging_state` takes, in host memory."""
-        return concatenate_on_cpu(self.exchange.averaging_state())
+        """Returns the vector that `load_averaging_state` takes, in host memory."""
+        return concatenate_on_cpu(self._averaging_state())
+
+    def load_averaging_state(self, saved: Tensor) -> None:
+        """Continues with the gains, the outer momentum and the common reference of a checkpoint or another peer."""
+        self.exchange.load_averaging_state(self.gain_control.load_state(saved))
+
+    def _averaging_state(self) -> list[Tensor]:
+        return [*self.gain_control.saved_state(), *self.exchange.averaging_state()]
 
     def attach(self, state: TrainingState) -> None:
         """Sets the state to average. Call it after the model is on its device."""
@@ -287,12 +343,12 @@ class GossipEngine:
         if self._pending_round is not None:
             if within_s < math.inf and not self._pending_round.wait(within_s):
                 return []
-            reports.append(self._complete_round(local_step))
-        reference = self.codec.planner.references.get(0)
-        if reference is not None and self.network.signals.last_listened_round >= self.pacer.timer.next_round:
-            missed = self.network.call(Commands.take_missed_means, reference_id=reference.id)
-            with contextlib.suppress(CallInterruptedError, *TIMEOUTS):  # the peer is then as far behind as a busy one
-                self.exchange.apply(missed.result(timeout=min(within_s, _LEAVE_S)))
+            reports = self._complete_round(local_step)
+        if self._has_listened and (missed := self._take_missed_rounds(within_s=min(within_s, _LEAVE_S))):
+            # No further round may come, in which a peer that is far behind could catch up.
+            latest_round = self.network.signals.latest_round_started_by_groupmate
+            is_behind = latest_round >= self.pacer.lag.behind_from(local_step, time.monotonic())
+            self.exchange.apply_missed(missed, takes_mean=is_behind)
         return reports
 
     def restore_from_peer(self, local_step: int, why: str) -> list[RoundReport]:
@@ -345,7 +401,8 @@ class GossipEngine:
 
     def _restart_averaging(self, local_step: int) -> list[RoundReport]:
         """Discards the round in flight, the references and the outer momentum, after the loop has replaced weights."""
-        reports = [] if self._pending_round is None else [self._complete_round(local_step, discards=True)]
+        reports = [] if self._pending_round is None else self._complete_round(local_step, discards=True)
+        self.pacer.lag.reset()
         self.exchange.reset()
         self.snapshot.capture(local_step)
         self.exchange.start()

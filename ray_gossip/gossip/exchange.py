@@ -18,12 +18,13 @@ from torch import Tensor
 from ray_gossip.codec.codec import Codec
 from ray_gossip.codec.planning import COMMON, RoundConditions
 from ray_gossip.codec.quantization import BlockLayout
-from ray_gossip.codec.round_memory import codec_memory_bytes, count_references, workspace_bytes
-from ray_gossip.codec.round_result import MissedMean, RoundResult
+from ray_gossip.codec.round_memory import codec_memory_bytes, count_references, gain_memory_bytes, workspace_bytes
+from ray_gossip.codec.round_result import MissedRound, RoundResult
 from ray_gossip.config import Config, GossipConfig
 from ray_gossip.events.records import Notice
 from ray_gossip.link.network_client import NetworkClient
 from ray_gossip.link.shared_memory import SharedBuffers
+from ray_gossip.system.tensor_memory import local_tensor
 from ray_gossip.system.usage import check_memory, check_memory_for_copy
 from ray_gossip.training.host_link import DeviceLink, HostLink, HostLinkError, MemoryCheck, OutOfMemoryError
 from ray_gossip.training.loop_state import LoopState
@@ -133,13 +134,15 @@ class RankExchange:
         self._codec.encode(self._state, self._link_memory.message)
 
     @_in_all_ranks
-    def _apply(self, missed: Sequence[MissedMean], result: RoundResult | None) -> None:
-        memory = self._link_memory
-        if missed:
-            means = [(each.plan, memory.missed_answers[each.offset :]) for each in missed]
-            self._codec.apply_missed_means(self._state, means)
-        if result is not None:
-            self._codec.end_round(result, self._state, memory.answer if result.outcome == "averaged" else None)
+    def _apply(self, result: RoundResult) -> None:
+        self._codec.end_round(result, self._state, self._link_memory.answer if result.outcome == "averaged" else None)
+
+    @_in_all_ranks
+    def _apply_missed(self, rounds: Sequence[MissedRound], takes_mean: bool) -> None:
+        for missed in rounds:
+            self._codec.apply_missed_round(missed, self._link_memory.missed_answers)
+        if takes_mean and (axes := [each.axis for each in rounds if each.result.outcome == "averaged"]):
+            self._codec.take_latest_mean(self._state, axes[-1])
 
     @_in_all_ranks
     def _move_to_device(self, num_peers: int) -> str:
@@ -158,11 +161,18 @@ class RankExchange:
         lasting_bytes, passing_bytes = self._state.copy_memory_bytes()
         lasting_bytes += codec_memory_bytes(self._gossip, shard_bytes, num_peers=num_peers)
         passing_bytes += workspace_bytes(shard_bytes)
-        self.memory_check.require(device, lasting_bytes=lasting_bytes, passing_bytes=passing_bytes)
+        self.memory_check.require(
+            device, lasting_bytes=lasting_bytes, passing_bytes=passing_bytes, step_bytes=self._gain_bytes()
+        )
         self._link_memory = memory = SharedBuffers(
             self._memory.size, self._memory.num_tensors, file=os.dup(self._memory.file)
         )
         return DeviceLink(device, memory.whole, trial=memory.trial.chunk(self._ranks.size)[self._ranks.rank])
+
+    def _gain_bytes(self) -> int:
+        parameters = self._state.parameters
+        num_bytes = sum(local_tensor(each).nbytes for each in parameters)
+        return gain_memory_bytes(self._gossip, num_bytes, has_adam=self._state.optimizer_steps.normalizes(parameters))
 
     def _use_link(self, link: HostLink) -> None:
         self._link = link
@@ -208,11 +218,18 @@ class StateExchange(RankExchange):
             self._notify(f"its steps wait for the copies of each round, because {device} cannot pin shared memory")
         return self._link.mark_queued_work()
 
-    def apply(self, missed: Sequence[MissedMean], result: RoundResult | None = None) -> None:
-        """Applies the missed means, and ends the round of `result`, which changes the state if it has averaged."""
+    def apply(self, result: RoundResult) -> None:
+        """Ends the round in flight, which changes the state if it has averaged."""
+        self._apply_or_fall_back(self._apply, result)
+
+    def apply_missed(self, rounds: Sequence[MissedRound], *, takes_mean: bool = False) -> None:
+        """Brings the references up to date. With `takes_mean`, the latest mean also replaces the parameters."""
+        self._apply_or_fall_back(self._apply_missed, rounds, takes_mean)
+
+    def _apply_or_fall_back(self, apply: Callable[..., None], *arguments: Any) -> None:
         common = self._codec.planner.references.get(COMMON)
         try:
-            self._apply(missed, result)
+            apply(*arguments)
         except OutOfMemoryError as error:
             # Only some rows have got the mean. The model tolerates that, but a partly updated reference is wrong.
             self._codec.planner.references = {} if common is None else {COMMON: common}
@@ -233,6 +250,7 @@ class StateExchange(RankExchange):
         self._recheck_at = 2 * self._num_rounds + _RECHECK_ROUNDS if why else None
         if not isinstance(self._link, DeviceLink):
             num_bytes = codec_memory_bytes(self._gossip, 4 * self._codec.shard.size, num_peers=self._count_peers())
+            num_bytes += self._gain_bytes()
             check_memory(num_bytes - self._codec.host_bytes, what=f"quantizing {4 * self._memory.size / 1e6:,.0f} MB")
 
     def _fall_back_to_cpu(self, error: Exception) -> None:

@@ -1,38 +1,40 @@
-"""Tells the user whether rounds rescale their mean, and if they do not, why."""
+"""Tells the user whether steps are rescaled by a gain, and if they are not, why."""
 
 from __future__ import annotations
 
 import statistics
 
 from ray_gossip.codec.kernel_cache import CACHE
-from ray_gossip.codec.planning import RoundPlanner
 from ray_gossip.config import GossipConfig
 from ray_gossip.events.records import Notice, NoticeCode, RoundReport
+from ray_gossip.gossip.gain_control import GainControl
 from ray_gossip.link.network_client import NetworkClient
-from ray_gossip.training.mean_reasons import MIN_TENSOR_SIZE, MeanReasons
+from ray_gossip.mixing.update_samples import MIN_ROBUST_GROUPMATES
+from ray_gossip.training.mean_reasons import MeanReasons
 from ray_gossip.training.training_state import TrainingState
 
 _OBSERVED_ROUNDS = 64  # a notice describes what the majority of this many rounds did
 _OBSERVED_STEPS = 256  # or of the rounds in this many steps, so that a run with rare rounds hears it early too
-_FULL_FACTOR = 0.9  # times sqrt(group size); a lower rescaling factor means that the peers' updates partly agree
+_FULL_FACTOR = 0.9  # times sqrt(peers); a lower gain means that the peers' updates partly agree
 _SUITS = ", so the learning rate that suits DDP suits this run"
 _AGREEMENT = "; with momentum, steps are shorter than DDP's where a noisy gradient keeps its direction"
 _WEAK_DECAY = (
     "some steps have no gradient; if other peers have one then, weight decay is weaker than under DDP: give them a "
     "gradient of zeros, or use AdamW"
 )
-_PLAIN = "most rounds do not rescale their mean (gossip.rescale), so the swarm needs more samples than DDP: "
+_PLAIN = "most steps are not rescaled (gossip.rescale), so the swarm needs more samples than DDP: "
 
 
 class MeanNotices:
     """Makes the first peer say what most rounds do, once for each case."""
 
-    def __init__(self, gossip: GossipConfig, network: NetworkClient, planner: RoundPlanner) -> None:
+    def __init__(self, gossip: GossipConfig, network: NetworkClient, gain_control: GainControl) -> None:
         self._gossip = gossip
         self._network = network
-        self._planner = planner
+        self._gain_control = gain_control
         self._num_rounds = self._num_steps = 0  # since the latest decision
-        self._factors: list[float] = []  # each rescaled round's factor, divided by sqrt(group size)
+        self._factors: list[float] = []  # the gain at each round that had one, divided by sqrt(peers)
+        self._largest_group = 0
         self._told = set[str]()
 
     def record_round(self, report: RoundReport, state: TrainingState) -> None:
@@ -41,9 +43,12 @@ class MeanNotices:
         if CACHE.failure and CACHE.failure not in self._told:
             self._report_missing_kernels(CACHE.failure, report.peer_index)
         self._num_rounds += 1
+        self._largest_group = max(self._largest_group, len(report.group))
         self._num_steps += report.interval_steps or 0
         if report.rescale_factor:
-            self._factors.append(report.rescale_factor / len(report.group) ** 0.5)
+            self._factors.append(report.rescale_factor / max(1, len(self._network.view.training)) ** 0.5)
+            if state.step_gain.has_run_out_of_memory:
+                self._tell(f"its steps wait for a copy of the parameters on the host, because {state.device} is full")
         if self._num_rounds < _OBSERVED_ROUNDS and self._num_steps < _OBSERVED_STEPS:
             return
         training, gossip = self._network.view.training, self._gossip
@@ -51,14 +56,16 @@ class MeanNotices:
             training
             and training[0].peer_index == report.peer_index
             and gossip.rescale
-            and gossip.may_wait_at_every_step
+            and (gossip.has_gain or gossip.has_auto_interval)
+            and gossip.seconds is None
         ):
-            self._explain(MeanReasons(state, within_steps=max(self._num_rounds, self._num_steps) // 2))
+            within_steps = max(self._num_rounds, self._num_steps) // 2
+            self._explain(MeanReasons(state, within_steps=within_steps, repeated=self._gain_control.repeated))
         self._num_rounds, self._num_steps, self._factors = 0, 0, []
 
     def _explain(self, reasons: MeanReasons) -> None:
-        if reasons.rescaled and 2 * len(self._factors) < self._num_rounds:
-            self._tell(self._why_plain(), code="plain_mean")
+        if reasons.rescaled and (why_plain := self._why_plain()):
+            self._tell(_PLAIN + why_plain, code="plain_mean")
         elif reasons.rescaled:
             self._explain_rescaling(reasons)
         for reason, indices in reasons.plain.items():
@@ -67,14 +74,12 @@ class MeanNotices:
             self._tell(f"for {reasons.describe(reasons.weakly_decayed)}, {_WEAK_DECAY}", case=_WEAK_DECAY)
 
     def _explain_rescaling(self, reasons: MeanReasons) -> None:
-        text = f"rounds rescale the mean of the updates (gossip.rescale) for {reasons.describe(reasons.rescaled)}"
-        text += ", and the plain mean suits those of SGD" if reasons.linear else ""
+        text = f"peers rescale their steps (gossip.rescale) for {reasons.describe(reasons.rescaled)}"
+        text += ", and those of SGD need no rescaling" if reasons.linear else ""
         limits = [] if reasons.plain else [_SUITS + " if gossip.normalized_optimizers is right" * reasons.has_declared]
         is_off = self._gossip.average_second_moments is False
         names = "gossip.average_second_moments=false" if is_off else ", ".join(sorted(reasons.with_own_divisors))
         limits.append(f"; with {names}, steps may be shorter than DDP's if the peers' data differ")
-        if reasons.has_tiny_tensors:
-            limits.append(f"; tensors of fewer than {MIN_TENSOR_SIZE} values take somewhat shorter steps")
         if statistics.fmean(self._factors) < _FULL_FACTOR or _AGREEMENT in self._told:
             self._told.add(_AGREEMENT)  # keeps the text the same if the factor hovers around the threshold
             limits.append(_AGREEMENT)
@@ -94,17 +99,12 @@ class MeanNotices:
             self._network.notices.append(Notice.create(text))
 
     def _why_plain(self) -> str:
+        """Returns why most of the latest steps had no gain, or "" if they had one."""
         gossip = self._gossip
-        if gossip.rescale_obstacle:
-            return f"{_PLAIN}that does not work with {gossip.rescale_obstacle}"
-        if not self._planner.num_axes:
-            return f"{_PLAIN}the groups keep changing; set gossip.schedule=grid or all"
-        if self._planner.num_axes > 1 and (pace := self._network.view.pace).bits and not pace.is_rescaled:
-            return f"{_PLAIN}a round along all axes of the grid takes too long; raise gossip.group_size"
-        for member in self._network.view.training:
-            if member.pace.bits and not member.pace.is_rescaled:
-                return f"{_PLAIN}{member.name} has another gossip.rescale or optimizer; give all peers the same"
-        fix = "a larger batch or gradient accumulation makes waiting cheaper"
-        if gossip.average_second_moments is None:
-            fix += "; if the peers' data differ, set gossip.average_second_moments=true"
-        return f"{_PLAIN}a round takes too long for steps to wait for it; {fix}"
+        if not gossip.has_gain:
+            return f"gossip.fragments={gossip.fragments} averages each parameter too rarely"
+        if gossip.robust != "none" and self._largest_group <= MIN_ROBUST_GROUPMATES:
+            return f"with gossip.robust, that needs groups of {MIN_ROBUST_GROUPMATES + 1} or more"
+        if 2 * len(self._factors) < self._num_rounds:
+            return "a round takes too many steps; a larger batch or gradient accumulation makes steps longer"
+        return ""

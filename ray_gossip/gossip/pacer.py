@@ -18,6 +18,7 @@ import torch
 from ray_gossip.codec.planning import RoundConditions, RoundPlanner
 from ray_gossip.codec.round_result import RoundResult
 from ray_gossip.config import GossipConfig
+from ray_gossip.gossip.lag import LagTracker
 from ray_gossip.gossip.round_timing import RoundTimer, min_work_s
 from ray_gossip.link.network_client import NetworkClient
 from ray_gossip.link.round_link import PendingRound
@@ -57,11 +58,11 @@ class Pacer:
     def __init__(self, gossip: GossipConfig, network: NetworkClient, planner: RoundPlanner) -> None:
         self._gossip = gossip
         self._is_auto = gossip.has_auto_interval
-        self._may_rescale = not gossip.rescale_obstacle
         self._network = network
         self._signals = network.signals
         self._planner = planner
         self.timer = RoundTimer(gossip, position=0.0)
+        self.lag = LagTracker(planner.num_stripes)
         self._device, self._is_cpu = CPU, True
         self._step_stopwatch = DeviceStopwatch()
         self._work_stopwatch = DeviceStopwatch()
@@ -73,6 +74,7 @@ class Pacer:
         self.blocked_s = self._waited_s = 0.0  # `_waited_s`: the part spent waiting right after the round began
         self.interval_steps: int | None = None
         self._round_step: int | None = None  # the local step at which the latest round began
+        self._round_began_at_s = 0.0
         self._has_late_groupmates = False
         self._matchmaking_s = deque[float](maxlen=16)
         self._allreduce_s = deque[float](maxlen=16)
@@ -86,13 +88,12 @@ class Pacer:
 
         self._voter = PaceVoter()
         self._vote = self._pace = Pace()  # this peer's vote, and the pace of the latest round
-        self._is_normalized = False  # the optimizer normalizes its updates, as Adam does
-        self._averaged_at: int | None = None  # the latest round's step, if it waited and all parameters were averaged
         self._cpu_sample = time.process_time(), 0  # this process's CPU time and local step at the previous round
 
     def start(self, timer: RoundTimer) -> None:
         """Starts counting intervals, once this peer has joined."""
         self.timer = timer
+        self.lag.reset()
         self._set_device(self.state.device)
         self.begin_step()
         self._signals.record_step(0.0)  # waiting for the others must not count as being busy
@@ -111,11 +112,12 @@ class Pacer:
     def begin_round(self, local_step: int) -> int:
         """Returns the number of the round that begins now."""
         timer, signals = self.timer, self._signals
-        timer.next_round = max(timer.next_round, self._network.first_round, signals.last_listened_round + 1)
+        timer.next_round = max(timer.next_round, self._network.first_round)
         round = timer.begin_round(self.position(local_step), called=signals.latest_round_started_by_groupmate)
         signals.last_started_round = round  # before the encoding, or the others would consider this peer busy
         self.interval_steps = None if self._round_step is None else local_step - self._round_step
         self._round_step = local_step
+        self._round_began_at_s = time.monotonic()
         self.blocked_s = self._waited_s = 0.0
         self._has_late_groupmates = False
         self._pace = self._network.view.pace if timer.is_waiting else Pace()
@@ -123,22 +125,25 @@ class Pacer:
         self._is_timed = not is_brief or round % _TIMED_EVERY == 0
         return round
 
-    def describe_round(self, local_step: int, *, is_sampled: bool) -> RoundConditions:
-        timer, steps, parameters = self.timer, self.state.optimizer_steps, self.state.parameters
-        self._is_normalized = steps.normalizes(parameters)
-        # The mean of several updates gains nothing from rescaling, and may overshoot.
-        is_single = self._averaged_at == local_step - 1 or self._planner.num_axes > 1
-        # `describe_update` waits for the device, so call it only if this step waits for its round anyway.
-        update = steps.describe_update(parameters) if self._pace.is_rescaled else None
+    def describe_round(self, *, is_sampled: bool) -> RoundConditions:
+        timer = self.timer
         return RoundConditions(
             within_s=timer.allreduce_target_s,
             pace=self._pace,
-            update=update if is_single and self._may_rescale else None,
-            has_second_moments=steps.has_second_moments(parameters),
-            step_s=timer.usual_step_s - timer.usual_core_wait_s,
+            has_second_moments=self.state.optimizer_steps.has_second_moments(self.state.parameters),
+            interval_s=timer.interval_steps * (timer.usual_step_s - timer.usual_core_wait_s),
             is_sampled=is_sampled,
-            is_every_step=self._is_auto and timer.interval_before_round(timer.next_round) == 1,
         )
+
+    def wait_for_step(self) -> float:
+        """Waits until the device has finished its step, so that the peer listens for as long as it cannot send.
+
+        Returns:
+            How long the trainer may then wait for the round to which the peer is listening.
+        """
+        while self._step_stopwatch.is_behind(0):
+            time.sleep(_DEVICE_POLL_S)
+        return max(self.timer.usual_step_s, _MAX_WAIT_S if self.timer.is_waiting else _LATE_AFTER_S)
 
     def wait(self, pending: PendingRound, local_step: int) -> bool:
         """Waits for the round in flight as long as the pace allows. Returns whether the engine should apply it now."""
@@ -172,12 +177,15 @@ class Pacer:
             is_early=result.is_early,
             causes=result.causes,
         )
-        self._averaged_at = began_at if has_averaged and result.fragment_share == 1 and began_at == local_step else None
+        self.lag.record_round(
+            result, local_step=began_at, began_at_s=self._round_began_at_s, interval_steps=timer.interval_steps
+        )
         self._update_vote(result, began_at)
 
     # ---- stopwatches ----------------------------------------------------------------------------------------------
 
     def begin_step(self) -> None:
+        self._signals.is_between_steps = False
         self._step_stopwatch.start(self._device)
         self._core_wait_s = core_wait_s()
 
@@ -186,6 +194,7 @@ class Pacer:
         if (device := self.state.device) != self._device:
             self._set_device(device)
         self._step_stopwatch.stop(self._device)
+        self._signals.is_between_steps = self._is_cpu or not self._step_stopwatch.is_behind(0)
         waited_s = max(0.0, core_wait_s() - self._core_wait_s) if self._is_cpu else 0.0
         for step_s in self._step_stopwatch.take_laps():
             timer.record_step_duration(step_s, core_wait_s=waited_s)
@@ -226,7 +235,7 @@ class Pacer:
     def _wait_for_own_round(self, pending: PendingRound) -> float:
         """Waits for the round that has just begun, unless it takes far longer than usual."""
         self._wait_for_device(pending, 0)
-        # A slow peer cannot listen while the reference is built, and those rounds are not rescaled anyway.
+        # A slow peer cannot listen while the reference is built.
         is_brief = self._planner.is_building_reference
         started, limit_s = time.monotonic(), self.timer.usual_step_s if is_brief else _MAX_WAIT_S
         while not self._network.is_leaving and (left_s := started + limit_s - time.monotonic()) > 0:
@@ -295,13 +304,13 @@ class Pacer:
         (before_s, step), self._cpu_sample = self._cpu_sample, (time.process_time(), began_at)
         if result.outcome != "averaged" or result.plan is None or not self._gossip.may_wait_at_every_step:
             return
-        can_rescale = self._is_normalized and self._may_rescale and self._planner.num_axes > 0
         is_probe = result.plan.num_stripes == 1 and (result.fragment_share or 1) < 1  # it measures only latency
         if self._is_auto and timer.usual_step_s > 0 and not is_probe:
             cpu_s = (self._cpu_sample[0] - before_s) / max(1, began_at - step) + result.cpu_s
             peers_per_core = view.num_training_by_node[self._network.own_member.node] / len(os.sched_getaffinity(0))
-            choices = PaceChoices(len(view.training), self._planner.num_axes, can_rescale, self._fixed_bits is not None)
-            num_bits = self._count_bits(result, result.plan) * choices.num_stages(self._pace)
+            has_gain = self._gossip.has_gain and self.state.optimizer_steps.normalizes(self.state.parameters)
+            choices = PaceChoices(len(view.training), self._gossip.group_size, has_gain, self._fixed_bits is not None)
+            num_bits = self._count_bits(result, result.plan)
             # Peers that share cores take turns in an all-reduce. If that explains its time, the link is no limit.
             turns_s = result.cpu_s * peers_per_core if self._is_cpu else 0.0
             cost = RoundCost(
@@ -313,10 +322,9 @@ class Pacer:
                 machine_s=cpu_s * peers_per_core if self._is_cpu else 0.0,
                 slowest_work_s=min_work_s(view.min_interval_s),
                 bit_s=result.allreduce_s / num_bits if result.allreduce_s > turns_s else 0.0,
-                slowest_step_s=result.plan.step_s,
             )
             self._voter.record_round(cost, choices)
-        if (vote := self._voter.pace if self._is_auto else Pace(4, can_rescale)) != self._vote:
+        if (vote := self._voter.pace if self._is_auto else Pace(4)) != self._vote:
             self._vote = vote
             self._network.update_record(pace=vote)
 

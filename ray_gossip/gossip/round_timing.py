@@ -78,6 +78,11 @@ class RoundTimer:
         self.next_round = round + 1
         return round
 
+    def skip_past(self, round: int) -> None:
+        """Goes on after a round in which the network process has listened."""
+        self.next_round = max(self.next_round, round + 1)
+        self._came_late = False
+
     def end_round(
         self, round: int, *, interval_multiplier: int, position: float, is_early: bool = False, causes: Causes = ()
     ) -> None:
@@ -130,6 +135,11 @@ class RoundTimer:
         """The seconds from the beginning of the round in flight until the next one is due."""
         interval = self.interval_before_round(self.next_round)
         return interval * self.usual_step_s if self.is_counting_steps else interval
+
+    @property
+    def interval_steps(self) -> float:
+        """The same in local steps."""
+        return self.interval_s / self.usual_step_s if self.usual_step_s else 1.0
 
     @property
     def allreduce_target_s(self) -> float:

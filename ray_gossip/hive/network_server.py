@@ -36,7 +36,7 @@ from ray_gossip.access.identity import ListenOptions, PeerIdentity, PeerSlot
 from ray_gossip.access.secret_file import share_secret_with_local_peers
 from ray_gossip.codec.kernel_cache import CACHE
 from ray_gossip.codec.quantization import BlockLayout
-from ray_gossip.codec.round_result import FinalResult, MissedMean
+from ray_gossip.codec.round_result import FinalResult, MissedRound
 from ray_gossip.config import Config
 from ray_gossip.errors import SwarmError, to_masked_printable_line
 from ray_gossip.events.records import Notice, Record
@@ -222,8 +222,8 @@ class NetworkServer(Commands):
 
     # ---- commands in the event loop -------------------------------------------------------------------------------
 
-    async def take_missed_means(self, reference_id: int) -> tuple[MissedMean, ...]:
-        return await self._rounds.call(self._rounds.listener.take_missed, reference_id)
+    async def take_missed_rounds(self) -> list[MissedRound]:
+        return await self._rounds.call(self._rounds.take_missed_rounds)
 
     async def final_average(self, local_step: int, wait_s: float) -> FinalResult:
         return await self._rounds.run_final_average(local_step=local_step, wait_s=wait_s)
@@ -428,7 +428,8 @@ class NetworkServer(Commands):
         if not (busy_s := self._signals.trainer_busy_duration_s):
             return 0.0
         has_begun = round <= self._signals.last_started_round  # the trainer is copying its state
-        return busy_s if self._config.gossip.overlap and not has_begun and not self._rounds.listener.is_able else 0.0
+        will_come = has_begun or self._rounds.listener.can_reach(round)
+        return busy_s if self._config.gossip.overlap and not will_come else 0.0
 
     def _on_protocol_change(self) -> None:
         """Passes the swarm's latest round on to the training process, and soon its members."""

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-import contextlib
 import functools
 import math
 import os
@@ -20,33 +19,35 @@ from torch import Tensor
 
 from ray_gossip.codec.planning import agree_on_plan
 from ray_gossip.codec.quantization import BlockLayout, has_finite_values
-from ray_gossip.codec.round_result import FinalResult, RoundResult
+from ray_gossip.codec.round_result import FinalResult, MissedRound, RoundResult
+from ray_gossip.codec.sketch import ChangeMeter
 from ray_gossip.codec.slices import MessageSlicer, Slices
 from ray_gossip.config import GossipConfig
 from ray_gossip.config.gossip import MIN_ROBUST_GROUP
 from ray_gossip.errors import SwarmError
 from ray_gossip.events.causes import Cause, Causes, Code, attach_peer_indices_to_causes, cause_codes
-from ray_gossip.gossip.round_timing import MIN_WAIT_S, QUANTIZED_WAIT_STEPS
 from ray_gossip.hive.absence_detection import AbsenceDetector
 from ray_gossip.hive.allreduce import AdaptiveTimeout, AllReduce
 from ray_gossip.hive.channel import MessageKind
 from ray_gossip.hive.connections import CONNECT_S, ConnectionPool
 from ray_gossip.hive.hivemind_matchmaking import find_group_with_hivemind
-from ray_gossip.hive.listening import Listener
+from ray_gossip.hive.listening import Listener, TrainerTimes
 from ray_gossip.hive.messenger import ANSWER_S, Messenger
 from ray_gossip.hive.poller import Connection
 from ray_gossip.link.round_link import RoundLink, RoundRequest, ViewUpdate
 from ray_gossip.link.shared_memory import SharedBuffers, SharedSignals
 from ray_gossip.mixing import SKETCH_SIZE, Sketch
+from ray_gossip.mixing.update_samples import Comparison, SampleExchange
 from ray_gossip.protocol.consensus_control import parameter_summary
 from ray_gossip.protocol.final_average import OUTCOMES_WITH_MEAN, Step
 from ray_gossip.protocol.group_formation import FIRST_REPEAT_S, Group
 from ray_gossip.protocol.members import BUILT_GENERATION
-from ray_gossip.protocol.messages import Header, Proposal, RoundPlan, header_to_wire
+from ray_gossip.protocol.messages import Header, RoundPlan, header_to_wire
 from ray_gossip.protocol.peer import PeerProtocol
 from ray_gossip.protocol.rounds import Round, RoundAborted
 
 _SMALL_STATE = 2**21  # elements; up to this size, the data thread does the arithmetic itself, in milliseconds
+_MAX_COMPARISONS = 8  # that wait for the trainer; older ones would hardly count
 
 _Result = TypeVar("_Result")
 
@@ -82,11 +83,18 @@ class RoundRunner:
         self._loop = asyncio.get_running_loop()
         self._slicer = MessageSlicer(gossip, layout, poller.own, memory.answer)
         self._deadline = AdaptiveTimeout(gossip.allreduce_s)
-        self.listener = Listener(layout, memory.missed_answers, self._signals)
+        self._meter = ChangeMeter(layout)
+        self.listener = Listener(gossip, layout, len(memory.missed_answers))  # the lock guards it
+        self._samples = SampleExchange(
+            num_tensors=len(layout.tensors.sizes),
+            num_parameters=layout.num_parameters,
+            is_robust=gossip.robust != "none",
+        )
+        self._comparisons = deque[Comparison](maxlen=_MAX_COMPARISONS)
         self._jobs = deque[Callable[[], None]]()
         self._is_forming_group = False
         self._sent_view = self._membership.view
-        self._bytes_sent = 0  # in all rounds so far
+        self._bytes_sent = 0  # since the latest result
         self._cpu_s = time.process_time()
         self._heartbeat_event = os.eventfd(0)
         poller.watch(self._heartbeat_event, self._record_heartbeat)
@@ -95,7 +103,7 @@ class RoundRunner:
         poller.on_lost = lambda peer_id: self._loop.call_soon_threadsafe(messenger.on_connection_lost, peer_id)
 
     def serve(self, link: RoundLink) -> NoReturn:
-        """Runs the trainer's rounds, and listens to those for which it is too slow."""
+        """Runs the trainer's rounds, and listens to those for which it is not ready."""
         requests = deque[RoundRequest](maxlen=1)  # after a Ctrl-C, the trainer may have replaced one
         self._poller.watch(link.request_event, lambda: requests.append(link.take_request()))
         while True:
@@ -107,27 +115,28 @@ class RoundRunner:
                 link.reply(request.round, result, None if view is known else ViewUpdate.of(self._membership))
             elif self._jobs:
                 self._jobs.popleft()()
-            elif call := self._call_to_listen():
-                self._listen_to_round(call)
+            elif isinstance(choice := self._choose_round_to_listen(), Round):
+                self._listen_to_round(choice)
             else:
-                self._poller.poll()
+                self._poller.poll(None if choice == math.inf else choice)
 
     def run_round(self, request: RoundRequest) -> RoundResult:
         """Runs one round on the message in shared memory. If the outcome is `averaged`, the answer is there too."""
         membership, control, plan = self._membership, self._protocol.consensus_control, request.plan
-        if missed := self.listener.take_missed(plan.reference_id):
-            # The missed means move the parameters and the reference alike, so the encoded difference stays valid.
-            plan = plan._replace(reference_id=missed[-1].plan.reference_id)
-        sent_before = self._bytes_sent - sum([each.bytes_sent for each in missed])
+        self._samples.unsent = request.update_sample or self._samples.unsent
+        if self._signals.has_listened:
+            return RoundResult(round=request.round, outcome="alone", is_overtaken=True)
+
         norm = self._summary.item(0)  # finite only if the whole state is
         round = Round(
-            number=max(request.round, self._signals.last_listened_round + 1 if plan.is_lasting else 0),
+            number=request.round,
             wait_s=request.wait_s,
             interval_s=request.interval_s,
             plan=plan,
+            behind_from=request.behind_from,
             excuse=lambda number: self._reason_to_skip_round(number, is_finite=math.isfinite(norm)),
         )
-        result = RoundResult(round=round.number, outcome="averaged", group=(membership.own.peer_index,), missed=missed)
+        result = RoundResult(round=round.number, outcome="averaged", group=(membership.own.peer_index,))
         if plan.is_sampled:  # the sketch is NaN if the norm is
             result.sketch_before = result.sketch_after = tuple((self._summary[1:] + 0 * norm).tolist())
         with self._lock:
@@ -135,60 +144,55 @@ class RoundRunner:
             self._begin_round(round, self._memory.answer)
             if control is not None:
                 control.begin_round(round.number, parameter_summary(norm, np.array(result.sketch_before)))
+
         try:
             agreed = self._run_stages(round, request.weight, result)
+            result.round, result.is_behind = round.number, round.number >= round.behind_from
             self._describe_mean(plan, agreed, result)
             self._absence.reset(round.number, membership)
         except RoundAborted as ended:
             result.outcome, result.causes = ended.outcome, (*ended.causes, *result.causes)
+
+        result.round, result.is_early, result.num_axes = round.number, round.is_early, round.num_axes
         with self._lock:
             self._end_round()
+            self.listener.record_own_round(request.listening_ids, result)
             result.interval_multiplier = 1 if control is None else control.end_round()
             result.is_isolated, result.is_diverged = membership.is_isolated, not math.isfinite(norm)
         if control is not None:  # it may have changed this peer's record
             self._messenger.advance_soon(only_if_needed=True)
         if indirect := self._connections.indirect_peers:
             result.indirect_peers = tuple(sorted(self._peer_indices(filter(membership.is_present, indirect)).values()))
-        result.round, result.is_early, result.num_axes = round.number, round.is_early, round.num_axes
-        result.bytes_sent = self._bytes_sent - sent_before
+        result.comparisons = tuple(self._comparisons)
+        self._comparisons.clear()
+        result.bytes_sent, self._bytes_sent = self._bytes_sent, 0
         result.cpu_s = time.process_time() - self._cpu_s
         self._cpu_s += result.cpu_s
-        self.listener.record_own_round(result.plan if result.outcome == "averaged" else None)
         return result
 
     def _run_stages(self, round: Round, weight: float, result: RoundResult) -> RoundPlan:
         """Runs each stage on the mean of the previous one. Raises RoundAborted if no stage completes.
 
-        If a stage fails, an exact round ends, and a round along all axes goes on with the next stage. Both keep the
-        completed stages, as the groupmates do: undoing them would move the swarm's mean.
+        If a later stage fails, the round keeps the completed ones, as the groupmates do: undoing them would move the
+        swarm's mean.
         """
-        sent, answer, agreed, failures = self._memory.message, self._memory.answer, None, []
-        averaged_with = result.group
-        while True:
-            try:
-                agreed = round.plan = self._run_stage(round, sent, 1.0 if agreed else weight, result)
-                averaged_with = tuple(sorted({*averaged_with, *result.group}))
-            except RoundAborted as ended:
-                failures.append(ended)
-                if agreed is not None:  # the stage may have written a part of its answer
-                    self._compute(answer[: len(sent)].copy_, sent)
-            if round.position + 1 >= len(round.stages) or (failures and not round.plan.spans_grid):
-                break
-            if agreed is not None:
-                num_bytes = self._layout.message_bytes(agreed)
-                sent = self._compute(self._spare[:num_bytes].copy_, answer[:num_bytes])
+        agreed = self._run_stage(round, self._memory.message, weight, result)
+        while round.position + 1 < len(round.stages):
+            answer, averaged_with = self._memory.answer[: self._layout.message_bytes(agreed)], result.group
+            sent = self._compute(self._spare[: len(answer)].copy_, answer)
             with self._lock:
+                round.plan = agreed
                 self._protocol.rounds.begin_next_stage()
-        if agreed is None:
-            raise failures[0]
-        result.group = averaged_with
-        if failures:
-            not_exact = (
-                [] if round.plan.spans_grid else [Cause(Code.NOT_EXACT, f"{round.position} of {len(round.stages)}")]
-            )
-            result.causes = (*not_exact, *(cause for each in failures for cause in each.causes), *result.causes)
-            return agreed
-        is_swarm_mean = agreed.kind == "exact" or len(averaged_with) == len(self._membership.view.training)
+            try:
+                agreed = self._run_stage(round, sent, 1.0, result)
+            except RoundAborted as ended:
+                self._compute(answer.copy_, sent)  # the stage may have written a part of its answer
+                not_exact = Cause(Code.NOT_EXACT, f"{round.position} of {len(round.stages)}")
+                result.group, result.causes = averaged_with, (not_exact, *ended.causes, *result.causes)
+                return agreed
+            result.group = tuple(sorted({*averaged_with, *result.group}))
+
+        is_swarm_mean = agreed.kind == "exact" or len(result.group) == len(self._membership.view.training)
         if is_swarm_mean and not agreed.is_lasting and self._gossip.is_compressed:
             return self._compute(self._slicer.name_common_reference, agreed)
         return agreed
@@ -196,24 +200,33 @@ class RoundRunner:
     def _run_stage(self, round: Round, sent: Tensor, weight: float, result: RoundResult) -> RoundPlan:
         """Averages the message `sent` with the group of the current stage. Raises RoundAborted."""
         rounds, started = self._protocol.rounds, time.monotonic()
+        number, group_size = round.number, len(round.stages[0]) if round.stages else self._gossip.group_size
+        sample = self._samples.take_for_round(number, group_size=group_size)
         try:
-            proposed_id, proposed_to = self._propose_standing_group(round, sent, weight)
+            proposed_id, proposed_to = self._propose_standing_group(round, sent, weight, sample)
             group = self._wait_for_group(round)
         finally:
             result.matchmaking_s += (formed_at := time.monotonic()) - started
+
         if self._gossip.robust != "none" and len(group.members) < MIN_ROBUST_GROUP:
             raise RoundAborted("alone", Cause(Code.TOO_FEW, str(len(group.members))), *rounds.absent)
         agreed, fits = agree_on_plan(group, self._layout.num_stripes)
         result.plan = agreed
-        if not fits:
+        if not fits or self._layout.message_bytes(agreed) > len(self._slicer.answer):
             raise RoundAborted("alone", Cause(Code.NEW_REFERENCE))
+        if agreed.is_listening:  # nobody has sent anything, so the reference stays
+            rounds.keep_group()
+            raise RoundAborted("alone")
+
         result.group = tuple(sorted(self._peer_indices(group.members).values()))
         result.causes += rounds.absent
         if rounds.needs_packets:  # groupmates may have closed their connections, while this peer was suspended
             self._poller.poll(0)
         self._signals.is_in_allreduce = True
         slices = self._slicer.split(sent, group, agreed, round=round.number)
-        header = Header(group.id, round.weight_of(weight))
+        result.is_only_sender = len(slices.part_bits) == 1
+        # A round that has skipped ahead compares other values, if any.
+        header = Header(group.id, round.weight_of(weight), update_sample=sample if round.number == number else b"")
         try:
             result.causes += self._allreduce(slices, header, proposed_to if group.id == proposed_id else {}, agreed)
         except RoundAborted:
@@ -227,21 +240,21 @@ class RoundRunner:
             result.allreduce_s += took_s + early_s
             result.matchmaking_s -= early_s
         rounds.keep_group()
-        factor = self._slicer.finish(slices, agreed, num_axes=round.num_axes or 0)
-        if agreed.is_rescaled:
-            result.rescale_factor = (result.rescale_factor or 1.0) * factor
+        self._slicer.finish(slices, agreed, num_axes=round.num_axes or 0)
         return agreed
 
     # ---- the group ------------------------------------------------------------------------------------------------
 
-    def _propose_standing_group(self, round: Round, sent: Tensor, weight: float) -> tuple[bytes, dict[str, Connection]]:
+    def _propose_standing_group(
+        self, round: Round, sent: Tensor, weight: float, sample: bytes
+    ) -> tuple[bytes, dict[str, Connection]]:
         """Sends this peer's header if its group stands. Returns the group's id, and the connections that it took."""
         with self._lock:
             found = self._protocol.rounds.header(weight)
         if found is None:
             return b"", {}
         (header, group), taken = found, {}
-        wire = header_to_wire(header)
+        wire = header_to_wire(header._replace(update_sample=sample))
         parts = self._slicer.early_parts(sent, round.plan, group.members, round=round.number)
         for member in group.members:
             if (connection := self._poller.connections.get(member)) is not None:
@@ -279,7 +292,9 @@ class RoundRunner:
 
     def on_protocol_change(self) -> None:
         """Wakes the data thread if the change may concern it. Call it in the event loop."""
-        if self._is_forming_group or self._call_to_listen():
+        with self._lock:
+            is_called = any(self.listener.can_reach(call.stage.round) for call in self._protocol.rounds.calls)
+        if self._is_forming_group or is_called:
             self._poller.wake()
 
     def _begin_round(self, round: Round, answer: Tensor) -> None:
@@ -330,6 +345,8 @@ class RoundRunner:
             )
             if not slices.is_finite:
                 raise RoundAborted("failed", Cause(Code.MEAN_NOT_FINITE), *outliers)
+            if comparison := self._samples.compare(header.update_sample, allreduce.update_samples):
+                self._comparisons.append(comparison)
             return outliers
         if agreed is not None:
             with self._lock:
@@ -360,13 +377,11 @@ class RoundRunner:
         result.plan = agreed
         if agreed.is_lasting or (self._gossip.is_quantized and agreed.kind != "exact"):
             result.fragment_share = agreed.num_stripes / self._layout.num_stripes
-        alpha = 1.0 if agreed.kind == "exact" else self._gossip.alpha
-        change = self._slicer.measure_change(self._memory.message, plan, agreed)
+        alpha = result.alpha(self._gossip)
+        change = self._meter.measure(self._memory.message, plan, self._memory.answer, agreed)
         result.delta_norm = alpha * change.norm
         if change.sketch is not None:
             result.sketch_after = tuple((self._summary[1:] + alpha * change.sketch).tolist())
-        if change.rescaling is not None:
-            result.sketch_rescaling = tuple((len(result.group) * change.rescaling).tolist())
 
     def _peer_indices(self, members: Iterable[str]) -> dict[str, int]:
         return {each.peer_id: each.peer_index for each in map(self._membership.record_of, members) if each is not None}
@@ -376,26 +391,38 @@ class RoundRunner:
 
     # ---- listening ------------------------------------------------------------------------------------------------
 
-    def _call_to_listen(self) -> Proposal | None:
+    def take_missed_rounds(self) -> list[MissedRound]:
+        """See `Listener.take_missed`."""
+        self._signals.has_listened = False
         with self._lock:
-            call = self.listener.choose_call(self._protocol.rounds)
-        return call if call and self._membership.own.is_training else None
+            return self.listener.take_missed()
 
-    def _listen_to_round(self, call: Proposal) -> None:
-        """Takes part in a round without an update. It ignores a failure, which the trainer's next round handles."""
-        assert call.plan is not None
-        wait_s = max(MIN_WAIT_S, QUANTIZED_WAIT_STEPS * call.plan.step_s)
-        plan = call.plan._replace(is_listening=True, step_s=self._signals.running_step_s)
-        round = Round(number=call.stage.round, wait_s=wait_s, plan=plan)
-        sent_before, answer = self._bytes_sent, self.listener.free_memory
-        self._signals.last_listened_round = round.number
+    def _choose_round_to_listen(self) -> Round | float:
+        signals = self._signals
+        with self._lock:
+            if not (calls := self._protocol.rounds.calls) or not self._membership.own.is_training:
+                return math.inf
+            trainer = TrainerTimes(
+                signals.trainer_pause_s, signals.usual_step_s, signals.running_step_s, bool(signals.is_between_steps)
+            )
+            return self.listener.choose_round(calls, trainer)
+
+    def _listen_to_round(self, round: Round) -> None:
+        """Takes part in a round without an update."""
+        self._signals.has_listened = True
+        free = self.listener.free_bytes
+        answer = self._memory.missed_answers[free.start : free.stop]
         with self._lock:
             self._begin_round(round, answer)
-        with contextlib.suppress(RoundAborted):
-            agreed = self._run_stage(round, answer, 1.0, RoundResult(round=round.number, outcome="alone"))
-            self.listener.record_missed_round(agreed, bytes_sent=self._bytes_sent - sent_before)
+
+        result = RoundResult(round=round.number, outcome="averaged")
+        try:
+            self._run_stage(round, answer, 1.0, result)
+        except RoundAborted as ended:
+            result.outcome, result.causes = ended.outcome, ended.causes
         with self._lock:
             self._end_round()
+            self.listener.record_missed_round(result)
 
     # ---- the final average ----------------------------------------------------------------------------------------
 
@@ -403,7 +430,7 @@ class RoundRunner:
         """Averages the snapshot with all members. If the result `has_mean`, shared memory holds the mean."""
         if self._membership.is_replaced:
             raise _replaced_error()
-        sent_before, snapshot = self._bytes_sent, self._memory.snapshot
+        snapshot = self._memory.snapshot
         is_finite = await asyncio.to_thread(has_finite_values, snapshot[:, None].view(torch.uint8).numpy())
         await self.call(self._expect_final_steps)
         with self._lock:
@@ -431,12 +458,12 @@ class RoundRunner:
             causes=(*causes, *outliers),
             agreed=has_mean or (outcome == "alone" and not had_others),
             vanished_peers=tuple(member.name for member in self._membership.vanished),
-            bytes_sent=self._bytes_sent - sent_before,
+            bytes_sent=self._bytes_sent,
             sketch=tuple(sketch.tolist()),
         )
 
     def _expect_final_steps(self) -> None:
-        self.listener.record_own_round(None)  # it listens no more
+        self.take_missed_rounds()  # it listens no more
         self._poller.is_expecting = True
 
     def _run_final_step(self, step: Step) -> tuple[Causes, Causes]:

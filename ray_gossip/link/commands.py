@@ -6,7 +6,7 @@ from collections.abc import Sequence
 from typing import Any, NamedTuple, Protocol
 
 from ray_gossip.access.identity import ListenOptions, PeerIdentity, PeerSlot
-from ray_gossip.codec.round_result import FinalResult, MissedMean
+from ray_gossip.codec.round_result import FinalResult, MissedRound
 from ray_gossip.config import Config
 from ray_gossip.events.records import Record
 from ray_gossip.link.ipc import StateTransfer
@@ -41,8 +41,8 @@ class Commands(Protocol):
     def end(self) -> None:
         """Ends the round in flight, stops answering other peers, and leaves the DHT."""
 
-    async def take_missed_means(self, *, reference_id: int) -> tuple[MissedMean, ...]:
-        """Returns the means that the trainer has missed since it got this reference. The peer then listens no more."""
+    async def take_missed_rounds(self) -> list[MissedRound]:
+        """Returns the rounds in which the peer has listened. It listens no more until the trainer's next round."""
 
     async def final_average(self, *, local_step: int, wait_s: float) -> FinalResult:
         """Averages the snapshot with all members, and leaves the swarm; see `RoundRunner.run_final_average`."""

@@ -6,6 +6,7 @@ Both lie in shared memory, and an eventfd wakes the thread that needs them. No o
 from __future__ import annotations
 
 import dataclasses
+import math
 import operator
 import os
 import pickle
@@ -35,6 +36,9 @@ class RoundRequest(NamedTuple):
     weight: float
     wait_s: float  # see `Round`
     interval_s: float
+    behind_from: float = math.inf
+    listening_ids: tuple[int, ...] = ()  # see `RoundPlanner`
+    update_sample: bytes = b""  # a new one, for the next comparison
 
 
 class ViewUpdate(NamedTuple):

@@ -70,18 +70,19 @@ class SharedSignals:
     _usual_step_ns = _Signal(1)
     _running_step_ns = _Signal(2)
     last_started_round = _Signal(3)  # the network process gets the request only after the state is encoded
+    is_between_steps = _Signal(4)  # the trainer's device has finished a step, and not begun the next
     # The network process writes these.
-    latest_round_started_by_groupmate = _Signal(4)
-    last_listened_round = _Signal(5)  # in which the network process has taken part without the trainer
-    is_in_allreduce = _Signal(6)
-    last_heartbeat_ns = _Signal(7)
+    latest_round_started_by_groupmate = _Signal(5)
+    has_listened = _Signal(6)  # in a round that the trainer has not taken yet
+    is_in_allreduce = _Signal(7)
+    last_heartbeat_ns = _Signal(8)
 
     def __init__(self, values: NDArray[np.int64]) -> None:
         self._values = values.data  # read and written at every local step: as an array it would take longer
 
     def initialize(self) -> None:
         """Initializes the signals. The training process calls this before it shares them."""
-        self.last_started_round = self.latest_round_started_by_groupmate = self.last_listened_round = -1
+        self.last_started_round = self.latest_round_started_by_groupmate = -1
         self._active_until_ns = self.last_heartbeat_ns = time.monotonic_ns()
 
     # ---- used by the training process -----------------------------------------------------------------------------

@@ -42,7 +42,7 @@ class LoopCheckpointState:
     Attributes:
         local_step: the step at which the state was saved.
         user_state: what the loop added to the state. None for a new run.
-        averaging_state: the reference parameters and the outer momentum.
+        averaging_state: the gains, the reference parameters and the outer momentum.
         round: the latest round that had begun.
         generation: of the weights. None for the built-in loop, which never changes them by itself.
         check_memory: called with a number of bytes before they are copied. It may raise if memory is short.
@@ -129,7 +129,7 @@ class LoopCheckpointState:
 
     def restore_averaging_state(self, engine: GossipEngine) -> None:
         if self.averaging_state is not None:
-            engine.exchange.load_averaging_state(self.averaging_state)
+            engine.load_averaging_state(self.averaging_state)
             engine.network.first_round = self.round + 1
 
     def restore_rng_and_hook_optimizer(self) -> None:

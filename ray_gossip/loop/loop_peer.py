@@ -136,6 +136,9 @@ class LoopPeer:
         # Set if it joined a running swarm, until its first step checks the scheduler.
         self._late_join_step: int | None = None
         self.peer_index, self.multiaddrs = self._call_on_rank_zero(self._attach_engine)
+        state.optimizer_steps.declare(
+            self._call_on_rank_zero(lambda client: client.gossip_engine.gossip.normalized_optimizers)
+        )
         self._uneven_inputs = UnevenInputs(
             ddp_models if self._ranks.size > 1 else (), self._ranks, catch_up=self._sync_ranks_after_uneven_steps
         )
@@ -562,6 +565,8 @@ class LoopPeer:
         atexit.unregister(self.leave)
         if self._step_hook is not None:
             self._step_hook.remove()
+        self._state.optimizer_steps.forget_optimizers()
+        self._state.step_gain.begin_local_step(None)
         self._uneven_inputs.close()
         if os.getpid() != self._pid:
             return None
@@ -774,7 +779,10 @@ class LoopPeer:
         if self.swarm_client is not None:
             self.swarm_client.work.count_step(is_reported=self._counts_samples)
             self._warn_of_restarted_schedule(self.swarm_client)
-        self.local_step, reports = self._call_on_rank_zero(lambda client: client.after_step(self.local_step))
+        self.local_step, reports, gains = self._call_on_rank_zero(
+            lambda client: (*client.after_step(self.local_step), self._state.step_gain.gains)
+        )
+        self._state.step_gain.begin_local_step(gains)  # the ranks must take the same steps
         self._last_common_step = self.local_step
         self._stepped_at = time.monotonic()
         reports = [*self._pending_reports, *reports]

@@ -12,7 +12,7 @@ _MIN_ROUNDS, _RECENT_ROUNDS = 2, 16
 _MIN_WAITED_ROUNDS = 8  # rounds between two decisions while steps wait
 _MIN_MEMORY, _MAX_MEMORY = 64, 4096  # rounds for which a peer remembers that waiting was too costly
 _ROUND_CPU_S = 0.0015  # of the network process, however little it sends
-_WIDTHS = (4, 2)  # the bits for which waits are measured, in one stage
+_WIDTHS = (4, 2)  # the bits for which waits are measured
 _HYSTERESIS = 0.8  # discounts the present pace's cost, so that votes rarely change: each change goes to all members
 
 
@@ -27,7 +27,6 @@ class RoundCost(NamedTuple):
     machine_s: float  # how long the machine's cores need for a step and a round of all its peers; 0 with a GPU
     slowest_work_s: float  # a lower bound on the `work_s` of the slowest member
     bit_s: float  # the most that a further bit would add to an all-reduce
-    slowest_step_s: float = 0.0  # in the group
 
     @property
     def busy_s(self) -> float:
@@ -71,8 +70,8 @@ class PaceVoter:
         bit_share = statistics.median_low(each.bit_s for each in self._recent) / cost.busy_s
 
         def extra_share(pace: Pace) -> float:
-            """Estimates the cost of eight bits and further stages from the link's speed: waits are too noisy."""
-            return bit_share * (pace.bits * choices.num_stages(pace) - min(pace.bits, 4))
+            """Estimates the cost of eight bits from the link's speed: waits are too noisy."""
+            return bit_share * (pace.bits - min(pace.bits, 4))
 
         shares = (
             self._estimate_from_waits(extra_share(cost.pace)) if cost.pace.bits else self._estimate_from_late_rounds()
@@ -87,8 +86,6 @@ class PaceVoter:
             share = shares[min(pace.bits, 4)] + extra_share(pace) * (_HYSTERESIS if pace == self.pace else 1.0)
             wait_s[pace] = share * (running_s + work_s)
         interval = auto_interval(step_s=cost.step_s, work_s=cost.work_s, core_wait_s=cost.core_wait_s)
-        if interval > 1:  # nobody listens in such rounds, so they keep the pace of the slowest member
-            interval = max(interval, round(cost.slowest_step_s / cost.step_s))
         self.pace = choices.choose(wait_s, step_s=running_s, work_s=work_s, interval=interval)
 
     def _estimate_from_waits(self, extra_share: float) -> dict[int, float]:

@@ -31,8 +31,8 @@ _MAX_INT = 2**63  # TensorBoard accepts no larger integers
 _MAX_STRING_CHARS = 2**20
 _MAX_ITEMS = 100_000
 GROUP_ID_BYTES = 20  # as hivemind's
-_HEADER = struct.Struct(f"<{GROUP_ID_BYTES}sd")
-_PROPOSAL = struct.Struct("<8Q Iq BBqHHdd??? 3x")  # padded, so that float32 can follow
+_HEADER = struct.Struct(f"<{GROUP_ID_BYTES}sdI")
+_PROPOSAL = struct.Struct("<7Q Iq BBqHHdd??? 3x")  # padded, so that float32 can follow
 
 _Text = Annotated[str, Field(max_length=1000)]
 _Size = Annotated[int, Field(ge=0)]
@@ -85,7 +85,6 @@ RoundKind = Literal[
     "exact",  # the same along all axes of the grid, which gives the mean of the swarm
     "common",  # they send their differences from a reference of the whole swarm
     "lasting",  # they send their differences from the group's previous mean
-    "grid",  # they send their latest updates, along all axes of the grid
 ]
 ROUND_KINDS: tuple[RoundKind, ...] = get_args(RoundKind)
 
@@ -99,28 +98,16 @@ class RoundPlan(NamedTuple):
     first_stripe: Annotated[int, Field(ge=0, lt=MAX_FRAGMENTS)]  # of its fragment; 0 if that is everything
     num_stripes: Annotated[int, Field(ge=1, le=MAX_FRAGMENTS)]
     bit_budget: Annotated[float, Field(ge=0, le=32)]  # for each parameter, that it wants for the group's next round
-    step_s: Annotated[float, Field(ge=0, allow_inf_nan=False)] = 0.0  # the sender's usual step, or a group's longest
-    allows_listeners: bool = False  # members with much longer steps should listen; see `hive/listening.py`
-    is_listening: bool = False  # it sends nothing
+    interval_s: Annotated[float, Field(ge=0, allow_inf_nan=False)] = 0.0  # of the sender's rounds; a group's shortest
+    is_behind: bool = False  # it has the weight 0, unless all senders are behind; see `gossip/lag.py`
+    is_listening: bool = False  # it sends nothing, and has room for an answer of `bits`; see `hive/listening.py`
     is_sampled: bool = True  # its message holds the norm and a sketch of its parameters
     second_moments: tuple[Count, Count] = (0, 0)  # the range of the parameters whose second moments it sends
-    # The fields of `OptimizerUpdate`. They are set if the sender asks for the rescaled mean.
-    decay_factors: bytes = b""
-    linear_shares: bytes = b""
 
     @property
     def is_lasting(self) -> bool:
         """Whether the group will meet again, and its mean moves the reference."""
-        return self.kind in ("lasting", "grid")
-
-    @property
-    def is_rescaled(self) -> bool:
-        """Whether the mean gets the length of the members' updates; see `mixing/rescaling.py`."""
-        return bool(self.decay_factors)
-
-    @property
-    def spans_grid(self) -> bool:
-        return self.kind == "grid"
+        return self.kind == "lasting"
 
     @property
     def is_relative(self) -> bool:
@@ -210,6 +197,7 @@ class Header(NamedTuple):
     group_id: bytes  # GROUP_ID_BYTES
     weight: float
     proposal: Packet | None = None  # a `Proposal` without its list of members, which `group_id` identifies
+    update_sample: bytes = b""  # see `mixing/update_samples.py`
 
 
 class AbortMessage(NamedTuple):
@@ -274,40 +262,39 @@ def packet_from_wire(wire: bytes) -> Packet:
 
 def header_to_wire(header: Header) -> bytes:
     """Packs a header by hand, because msgpack and pydantic would take longer than the rest of a small round."""
-    wire = _HEADER.pack(header.group_id, header.weight)
+    sample = header.update_sample
+    wire = _HEADER.pack(header.group_id, header.weight, len(sample)) + sample + bytes(-len(sample) % 4)
     if header.proposal is None:
         return wire
     digest, progress, local_step, proposal = header.proposal
     assert isinstance(proposal, Proposal)
     assert proposal.plan is not None
-    kind, *numbers, moments, decay, shares = proposal.plan
-    counts = *progress, local_step, *proposal.stage, *moments, len(shares)
-    wire += _PROPOSAL.pack(*counts, digest, proposal.generation, ROUND_KINDS.index(kind), *numbers)
-    return wire + decay + shares + bytes(-len(shares) % 4)
+    kind, *numbers, moments = proposal.plan
+    counts = *progress, local_step, *proposal.stage, *moments
+    return wire + _PROPOSAL.pack(*counts, digest, proposal.generation, ROUND_KINDS.index(kind), *numbers)
 
 
 def header_from_wire(wire: memoryview) -> tuple[Header, memoryview]:
     """Returns a header, and the bytes that follow it. Raises MalformedMessageError."""
     try:
-        group_id, weight = _HEADER.unpack_from(wire)
+        group_id, weight, size = _HEADER.unpack_from(wire)
         if not 0 <= weight < math.inf:
             raise MalformedMessageError("its weight is out of range")
-        if len(wire) == _HEADER.size:
-            return Header(group_id, weight), wire[:0]
-        fields = _PROPOSAL.unpack_from(wire, _HEADER.size)
-        latest_round, max_step, local_step, round, position, begin, end, size, digest, generation, kind = fields[:11]
-        rest = wire[_HEADER.size + _PROPOSAL.size :]
-        update = bytes(rest[: 4 * size]), bytes(rest[4 * size : 5 * size])
-        plan = RoundPlan._make((ROUND_KINDS[kind], *fields[11:], (begin, end), *update))
+        sample, rest = bytes(wire[_HEADER.size :][:size]), wire[_HEADER.size + size + -size % 4 :]
+        if not rest:
+            return Header(group_id, weight, None, sample), rest
+        fields = _PROPOSAL.unpack_from(rest)
+        latest_round, max_step, local_step, round, position, begin, end, digest, generation, kind = fields[:10]
+        plan = RoundPlan._make((ROUND_KINDS[kind], *fields[10:], (begin, end)))
     except (struct.error, IndexError):
         raise MalformedMessageError("it is no header") from None
     has_fragment = plan.bits in BIT_WIDTHS and plan.first_stripe < MAX_FRAGMENTS >= plan.num_stripes > 0
-    has_counts = max(fields[:8]) < 2**53 and BUILT_GENERATION <= generation < 2**53
-    if not (has_fragment and has_counts and 0 <= plan.bit_budget <= 32 and 0 <= plan.step_s < math.inf):
+    has_counts = max(fields[:7]) < 2**53 and BUILT_GENERATION <= generation < 2**53
+    if not (has_fragment and has_counts and 0 <= plan.bit_budget <= 32 and 0 <= plan.interval_s < math.inf):
         raise MalformedMessageError("a number is out of range")
     proposal = Proposal(Stage(round, position), (), (), False, plan, generation)
     packet = Packet(digest, SwarmProgress(latest_round, max_step), local_step, proposal)
-    return Header(group_id, weight, packet), rest[5 * size + -size % 4 :]
+    return Header(group_id, weight, packet, sample), rest[_PROPOSAL.size :]
 
 
 def _validate(form: type[_Form], value: Any) -> _Form:

@@ -55,6 +55,7 @@ class Round:
     wait_s: float  # for groupmates that are late
     interval_s: float = 0.0  # until this peer's next round is due
     plan: RoundPlan
+    behind_from: float = math.inf  # see `LagTracker`
     # Returns why this peer cannot take part in a round.
     excuse: Callable[[int], Cause | None] = lambda round: None
 
@@ -102,7 +103,7 @@ class Rounds:
         self._formation: GroupFormation | None = None  # of the latest stage; it answers late peers
         self._early_proposals: dict[str, Proposal] = {}  # the latest proposal of each peer that is at a later stage
         self._slots: tuple[tuple[Member, ...], int, list[Member | None], int] | None = None  # a cache
-        self._schedule: dict[tuple[int, bool], tuple[list[list[Member]], int]] = {}  # of lasting groups, by axis
+        self._schedule: dict[int, tuple[list[list[Member]], int]] = {}  # of lasting groups, by axis
         self._num_axes = 1  # of that cache
         self._early_headers: dict[str, tuple[bytes, Proposal]] = {}  # like the early proposals, with their group's id
         self._standing = deque[frozenset[str]](maxlen=_MAX_AXES)  # the members of the groups that stand
@@ -267,7 +268,9 @@ class Rounds:
             return
         if self._gossip.exact_every and self._fits_any_round:  # it may have skipped
             round.plan = round.plan._replace(kind="exact" if self._gossip.is_exact_round(round.number) else "weights")
-        round.stages, round.num_axes = self._scheduled_groups(round.number, spans_grid=round.plan.spans_grid)
+        if round.number >= round.behind_from:
+            round.plan = round.plan._replace(is_behind=True)
+        round.stages, round.num_axes = self._scheduled_groups(round.number)
         membership.announces_rounds = not round.stages or len(round.stages[0]) < len(membership.view.training)
         if round.stages:
             self._begin_stage(round)
@@ -336,7 +339,7 @@ class Rounds:
 
     # ---- the schedule ---------------------------------------------------------------------------------------------
 
-    def _scheduled_groups(self, round: int, *, spans_grid: bool) -> tuple[list[list[Member]], int | None]:
+    def _scheduled_groups(self, round: int) -> tuple[list[list[Member]], int | None]:
         """Returns this peer's group for each stage of a round, and `Round.num_axes`."""
         gossip = self._gossip
         is_exact = gossip.is_exact_round(round)
@@ -346,7 +349,7 @@ class Rounds:
         is_single_group = len(slots) - slots.count(None) <= gossip.group_size
         if not is_single_group:
             self._claim_slot(Slot(own_slot, len(slots)))
-        if not is_exact and (known := self._schedule.get((round // gossip.fragments % self._num_axes, spans_grid))):
+        if not is_exact and (known := self._schedule.get(round // gossip.fragments % self._num_axes)):
             return known
         turns = [(gossip.schedule, round // gossip.fragments)]
         # Empty slots would make a grid inexact, cut a ring into pieces, and split a swarm that fits into one group.
@@ -360,9 +363,7 @@ class Rounds:
         elif gossip.is_quantized and gossip.schedule == "grid":
             slots = [*slots, *[None] * (padded_grid_size(len(slots), gossip.group_size) - len(slots))]
         num_axes = None if is_exact else num_lasting_groups(gossip.schedule, len(slots), gossip.group_size)
-        if num_axes and spans_grid:
-            turns = [(gossip.schedule, axis) for axis in range(num_axes)]
-        elif num_axes:  # lasting groups repeat, so they come from the cache
+        if num_axes:  # lasting groups repeat, so they come from the cache
             turns = [(schedule, turn % num_axes) for schedule, turn in turns]
         nodes = tuple(member and member.node for member in slots) if gossip.schedule == "local" else None
         groups = [
@@ -372,7 +373,7 @@ class Rounds:
         stages = [[member for slot in each[own_slot] if (member := slots[slot]) is not None] for each in groups]
         if num_axes:
             self._num_axes = num_axes
-            self._schedule[round // gossip.fragments % num_axes, spans_grid] = stages, num_axes
+            self._schedule[round // gossip.fragments % num_axes] = stages, num_axes
         return stages, num_axes
 
     def _slots_of_round(self, round: int) -> tuple[list[Member | None], int]:

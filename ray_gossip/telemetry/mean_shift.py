@@ -32,8 +32,7 @@ class MeanShift:
         round, peers = reports[0].round, frozenset(report.peer_index for report in reports)
         # A split round does move the mean, and the changes of a part of a group do not sum to zero.
         is_whole = all(each.outcome in ("averaged", "alone") and peers.issuperset(each.group) for each in reports)
-        is_rescaling_known = all(each.sketch_rescaling or not each.rescale_factor for each in reports)
-        if not is_whole or not np.isfinite(distance) or not is_rescaling_known:
+        if not is_whole or not np.isfinite(distance):
             self._last = None
             return None
         before = np.mean([report.sketch_before for report in reports], axis=0)
@@ -44,8 +43,7 @@ class MeanShift:
             self._by_rounds = np.zeros_like(after)
             self._num_whole_rounds = self._largest_distance = 0.0
         else:
-            rescaling = sum(np.array(report.sketch_rescaling or 0.0) for report in reports) / len(reports)
-            self._by_rounds += after - before - rescaling  # which counts as a part of the local steps
+            self._by_rounds += after - before
             self._num_whole_rounds += min(report.fragment_share or 1.0 for report in reports)
         self._last = (round, peers)
         self._largest_distance = max(self._largest_distance, distance)

@@ -63,7 +63,7 @@ def consensus_distance_from_sketches(sketches: Sequence[Sequence[float]]) -> flo
 
 def without_sketches(report: RoundReport) -> RoundReport:
     """Returns a report that is cheap to keep: sketches take 16 KB."""
-    return replace(report, sketch_before=(), sketch_after=(), sketch_rescaling=()) if report.sketch_before else report
+    return replace(report, sketch_before=(), sketch_after=()) if report.sketch_before else report
 
 
 def group_by_final_model(ends: Iterable[PeerFinished]) -> list[list[PeerFinished]]:

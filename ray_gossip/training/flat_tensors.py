@@ -106,22 +106,21 @@ class FlatTensors:
         for bucket in self._buckets:
             bucket.remainder = None
 
-    def take_remainders(self, earlier: FlatTensors) -> None:
-        """Continues with the remainders of the tensors that `earlier` has too. They may have moved since."""
+    def add_remainders(self, other: FlatTensors) -> None:
+        """Adds the remainders of the tensors that `other` has too. They may have moved since."""
         for bucket in self._buckets:
-            found = [earlier._find_remainder(self._tensors[index]) for index in bucket.indices]
-            if any(each is not None for each in found):
+            found = {index: other._find_remainder(self._tensors[index]) for index in bucket.indices}
+            sources = {index: each.to(bucket.device) for index, each in found.items() if each is not None}
+            if not sources:
+                continue
+            if bucket.remainder is None:
                 bucket.remainder = torch.zeros(sum(bucket.sizes), dtype=torch.float32, device=bucket.device)
-                for target, source in zip(bucket.remainder.split_with_sizes(bucket.sizes), found, strict=True):
-                    if source is not None:
-                        target.copy_(source)
+            with torch.inference_mode(bucket.remainder.is_inference()):  # a round may have run in that mode
+                torch._foreach_add_([bucket.remainder[bucket.spans[index]] for index in sources], [*sources.values()])
 
     def _find_remainder(self, tensor: Tensor) -> Tensor | None:
         bucket, index = self._bucket_of.get(id(tensor), (None, 0))
-        if bucket is None or bucket.remainder is None:
-            return None
-        begin = sum(bucket.sizes[: bucket.indices.index(index)])
-        return bucket.remainder[begin : begin + tensor.numel()]
+        return None if bucket is None or bucket.remainder is None else bucket.remainder[bucket.spans[index]]
 
 
 class JoinedVectors:
@@ -183,6 +182,8 @@ class _Bucket:
         self.device = CPU if is_on_host else tensors[0].device
         self.indices = indices
         self.sizes = [each.numel() for each in tensors]
+        bounds = itertools.pairwise(Concatenation(self.sizes).begins)
+        self.spans = dict(zip(indices, itertools.starmap(slice, bounds), strict=True))
         self.remainder: Tensor | None = None
         self._tensors = tensors
         self._dtype = tensors[0].dtype

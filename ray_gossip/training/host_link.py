@@ -40,12 +40,13 @@ class MemoryCheck:
         # The allocator's total of released memory, at the latest refusal.
         self._released_bytes: dict[torch.device, int] = {}
 
-    def require(self, device: torch.device, *, lasting_bytes: int, passing_bytes: int) -> None:
+    def require(self, device: torch.device, *, lasting_bytes: int, passing_bytes: int, step_bytes: int = 0) -> None:
         """Raises HostLinkError unless the device has this memory.
 
         Args:
             lasting_bytes: what the caller needs at all times.
             passing_bytes: what it needs further between two steps, when training leaves some unused.
+            step_bytes: the size of a copy of the parameters that it keeps during the optimizer's step.
         """
         module = torch.get_device_module(device)
         with _as_link_error(f"{device} does not report its memory"):
@@ -57,7 +58,11 @@ class MemoryCheck:
             held_bytes = module.memory_allocated(index) + _idle_private_bytes(module, index)
             peak_bytes = max(peak_bytes, held_bytes)
             free_bytes = module.mem_get_info(index)[0] + reserved_bytes - peak_bytes
-            self.needed_bytes = int(_MEMORY_MARGIN * (lasting_bytes + max(0, held_bytes + passing_bytes - peak_bytes)))
+            idle_bytes = peak_bytes - held_bytes
+            # In the optimizer's step, the gradients and its temporary tensors may each be as large as the copy.
+            idle_in_step_bytes = max(0, idle_bytes - 2 * step_bytes)
+            further_bytes = max(0, passing_bytes - idle_bytes, step_bytes - idle_in_step_bytes)
+            self.needed_bytes = int(_MEMORY_MARGIN * (lasting_bytes + further_bytes))
             if self.needed_bytes <= free_bytes:
                 return
             if hasattr(module, "memory_stats") and _has_native_allocator(module):

@@ -11,7 +11,6 @@ import torch
 from torch import Tensor, nn
 from torch.optim import Optimizer
 
-from ray_gossip.mixing.rescaling import MIN_SECOND_MOMENT
 from ray_gossip.system.fair_lock import FairLock
 from ray_gossip.system.tensor_memory import cpu_copy, is_plain, join_sparse_tensors, local_tensor, split_sparse_tensors
 from ray_gossip.training.eval_mode import has_train_and_eval_modes, optimizer_eval_mode
@@ -27,6 +26,8 @@ from ray_gossip.training.optimizer_state import (
 )
 from ray_gossip.training.optimizer_steps import OptimizerSteps
 from ray_gossip.training.ranks import RankGroup
+from ray_gossip.training.step_gain import StepGain
+from ray_gossip.training.training_state import MIN_SECOND_MOMENT
 
 
 class Piece(NamedTuple):
@@ -117,7 +118,8 @@ class LoopState:
         self.optimizer: Any = optimizer  # engine=hivemind replaces it by a wrapper
         self.own_optimizer = optimizer
         self._has_optimizer_modes = has_train_and_eval_modes(optimizer)
-        self.optimizer_steps = OptimizerSteps()  # the creator makes optimizers report to it
+        self.step_gain = StepGain(averaged, self.ranks)
+        self.optimizer_steps = OptimizerSteps(self.step_gain)  # the creator makes optimizers report to it
         # Changed by a round, and not yet sent to the other ranks.
         self._changed_moments: tuple[tuple[int, str], ...] = ()
         self.lock = FairLock()  # of the built-in loop, whose state other threads read between its steps
@@ -168,8 +170,6 @@ class LoopState:
         self.averaged.read_flat_state(out)
 
     def flat_views(self, *, write: bool = False) -> contextlib.AbstractContextManager[list[Tensor]]:
-        if write:
-            self.optimizer_steps.outside_changes.cancel_check()
         if self._has_optimizer_modes or self.ranks.is_connected:
             return self._flat_views_in_general(write=write)
         return _FlatViews(self.averaged.flat_tensors(), write)

@@ -181,6 +181,10 @@ class ModelState:
         """Drops the float32 remainders of bfloat16 parameters. Call it when the parameters are replaced."""
         self._flat.drop_remainders()
 
+    def add_remainders(self, flat: FlatTensors) -> None:
+        """Keeps what rounding has left out of a change to some parameters, until the next round."""
+        self._flat.add_remainders(flat)
+
     def flat_tensors(self) -> FlatTensors:
         """Returns the state's tensors, or this rank's parts of them. It is the same object while they are the same."""
         current = self.current_tensors()
@@ -188,7 +192,7 @@ class ModelState:
         if is_misplaced or not self._is_flat_checked:
             if is_misplaced or not self._flat.is_valid_for([*map(local_tensor, current)]):
                 flat = self.build_flat_tensors(is_on_host=self.keeps_copies_on_host)
-                flat.take_remainders(self._flat)
+                flat.add_remainders(self._flat)
                 self._flat = flat
             self._is_flat_checked = True
         return self._flat

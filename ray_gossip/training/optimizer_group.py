@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import functools
 import math
 import numbers
 import re
@@ -10,15 +9,17 @@ import weakref
 from collections.abc import Mapping
 from typing import Any, NamedTuple
 
+import numpy as np
 import torch
 from torch import Tensor
 from torch.optim import Optimizer
 
-from ray_gossip.mixing.rescaling import NORMALIZING_OPTIMIZERS
+from ray_gossip.mixing.gain import NORMALIZING_OPTIMIZERS
 
 _LINEAR_OPTIMIZERS = ("SGD", "ASGD")
 _ALWAYS_DECOUPLED = ("AdamW", "Adafactor", "Muon")
 _ADAM_KIN = (torch.optim.Adam, torch.optim.AdamW, torch.optim.NAdam, torch.optim.RAdam)
+_NO_GRADIENT = 1e-30  # a second moment below it belongs to a value that does not train
 
 
 class SecondMoment(NamedTuple):
@@ -40,13 +41,29 @@ class SecondMoment(NamedTuple):
 
 
 class Divisor(NamedTuple):
-    """A step divides by `(values / correction) ** power + eps`."""
+    """A step divides by `(values / (1 - beta2 ** step)) ** power + eps`. The first four may be tensors of a device."""
 
-    values: Tensor
-    eps: float
-    correction: float = 1.0
+    values: Any
+    eps: Any
+    beta2: Any = 0.0
+    step: Any = 1
     power: float = 0.5
     includes_eps: bool = False  # `values` already contain eps, so the step does not add it
+    is_rectified: bool = False  # as RAdam's
+
+    def linear_share(self) -> float:
+        """Returns the share of `eps` in the divisor, weighted by the squared updates. It needs values on the host."""
+        correction = 1 - self.beta2 ** max(1, self.step)
+        if self.is_rectified:
+            # It is SGD with momentum until its variance is tractable (Liu et al., https://arxiv.org/abs/1908.03265).
+            if 2 / (1 - self.beta2) - 1 - 2 * self.step * (1 - correction) / correction <= 5:
+                return 1.0
+            correction = 1.0
+
+        sizes = (self.values[np.isfinite(self.values) & (self.values > _NO_GRADIENT)] / correction) ** self.power
+        normalized = (1 - self.eps / sizes).clip(1e-6) if self.includes_eps else sizes / (sizes + self.eps)
+        weights = normalized**2
+        return float(1 - weights @ normalized / weights.sum()) if weights.any() else 0.0
 
 
 class OptimizerGroup:
@@ -70,17 +87,18 @@ class OptimizerGroup:
         self.is_linear = self.torch_name in _LINEAR_OPTIMIZERS
         is_known = self.torch_name in NORMALIZING_OPTIMIZERS
         self.is_declared = self.name in declared and not (is_known or self.is_linear)
-        is_decoupled = is_known and group.get("decoupled_weight_decay", self.torch_name in _ALWAYS_DECOUPLED)
-        decay = declared[self.name] if self.is_declared else "lr * weight_decay" if is_decoupled else "0"
-        self._decay_terms = re.findall(r"(/?) *([^\W\d]\w*)", decay)
+        decay = declared[self.name] if self.is_declared else _decay_formula(self.torch_name, group)
+        self._decay_terms = _parse_decay(decay)
+        parent = next(filter(None, map(_torch_name, type(optimizer).__mro__)), "")
+        self._inherited_terms = _parse_decay(
+            _decay_formula(parent, group) if parent in NORMALIZING_OPTIMIZERS else decay
+        )
         self.missing_key = next((key for _, key in self._decay_terms if not _is_number(group.get(key))), "")
         self.is_normalized = (is_known or self.is_declared) and not self.missing_key
         self.has_second_moments = isinstance(optimizer, _ADAM_KIN) and "betas" in group
-        self.options: dict[str, Any] = {}
+        self.options = {**group, "params": ()}
         self.stepped_at = -1  # the local step in which the group has last stepped
-        self.num_steps = 0  # optimizer steps within that local step
-        self.skipped_ids = set[int]()  # of the parameters that had no gradient
-        self.ever_skipped_ids = set[int]()
+        self.ever_skipped_ids = set[int]()  # of the parameters that had no gradient
         self.always_skipped_ids = {*self.parameter_ids}
 
     @property
@@ -93,25 +111,28 @@ class OptimizerGroup:
         return has_same_decay and self.parameter_ids == [*map(id, group["params"])]
 
     def record_step(self, group: Mapping[str, Any], local_step: int, ids_with_gradient: set[int]) -> None:
-        self.num_steps = self.num_steps + 1 if local_step == self.stepped_at else 1
         self.stepped_at = local_step
         self.options = {**group, "params": ()}
-        for _, key in self._decay_terms:  # a scheduler changes a tensor in place, and reading it would wait
-            if isinstance(group.get(key), Tensor):
-                self.options[key] = group[key].detach().clone()
-        self.skipped_ids = {id(each) for each in group["params"] if each.grad is None} - ids_with_gradient
-        self.ever_skipped_ids |= self.skipped_ids
-        self.always_skipped_ids &= self.skipped_ids
+        skipped_ids = {id(each) for each in group["params"] if each.grad is None} - ids_with_gradient
+        self.ever_skipped_ids |= skipped_ids
+        self.always_skipped_ids &= skipped_ids
 
-    def decay_factor(self, dtype: torch.dtype) -> float:
-        """Returns the factor by which the latest step has decayed the parameters. It may wait for the device."""
-        decay = float(bool(self._decay_terms))
-        for divides, key in self._decay_terms:
-            value = float(self.options[key])
-            decay *= 1 / value if divides and value else value
-        factor = min(1.0, max(0.0, 1 - decay))
-        # A fused step rounds the decay together with the update, so that all of it acts on average.
-        return factor if dtype.itemsize >= 4 or self.options.get("fused") else _factor_after_rounding(factor, dtype)
+    def decay_factor(self, group: Mapping[str, Any], *, is_inherited: bool) -> float | Tensor:
+        """Returns the factor by which the next step will decay the parameters. It does not wait for the device.
+
+        Args:
+            is_inherited: it is the step of a parent class, which the optimizer's own step calls.
+        """
+        terms = self._inherited_terms if is_inherited else self._decay_terms
+        decay: Any = float(bool(terms))
+        for divides, key in terms:
+            value = _as_scalar(group[key])
+            decay = decay * (value != 0) / (value + (value == 0)) if divides else decay * value
+        found_inf = getattr(self.optimizer(), "found_inf", None)  # a fused step then leaves the parameters alone
+        if found_inf is not None and (isinstance(decay, Tensor) or decay):
+            decay = decay * (_as_scalar(found_inf) == 0)
+        factor: float | Tensor = 1 - decay
+        return factor.float() if isinstance(factor, Tensor) else max(0.0, factor)
 
     def second_moment(self, parameter: Tensor) -> SecondMoment | None:
         """Returns a parameter's second moment, or None unless the optimizer stores it as Adam does."""
@@ -123,7 +144,7 @@ class OptimizerGroup:
         return None
 
     def divisor(self, parameter: Tensor) -> Divisor | None:
-        """Returns what the step divides by, or None if the role of `eps` is unknown. It may wait for the device."""
+        """Returns what the step divides by, or None if the role of `eps` is unknown."""
         state, eps = self._state_of(parameter), self.options.get("eps")
         if self.torch_name == "Adafactor" and state and eps:
             return Divisor(state.get("row_var", state.get("variance")), eps[0] or torch.finfo(parameter.dtype).eps)
@@ -131,14 +152,9 @@ class OptimizerGroup:
             return Divisor(state["sum"], initial, power=1.0, includes_eps=True)
         if eps is None or not _is_number(eps):
             return None
-        eps = float(eps)
         if (moment := self.second_moment(parameter)) is not None:
-            correction = moment.bias_correction()
-            if self.torch_name != "RAdam":
-                return Divisor(state.get("max_exp_avg_sq", moment.values), eps, correction)
-            # It is SGD with momentum until its variance is tractable (Liu et al., https://arxiv.org/abs/1908.03265).
-            length = 2 / (1 - float(moment.beta2)) - 1 - 2 * float(moment.step) * (1 - correction) / correction
-            return Divisor(moment.values, eps if length > 5 else 1e30)
+            values = state.get("max_exp_avg_sq", moment.values)
+            return Divisor(values, eps, moment.beta2, moment.step, is_rectified=self.torch_name == "RAdam")
         if self.torch_name == "Adamax" and state:
             return Divisor(state["exp_inf"], eps, power=1.0, includes_eps=True)
         squares = next((state[key] for key in ("square_avg", "exp_avg_sq", "sum") if key in state), None)
@@ -167,11 +183,19 @@ def _unwrap(step: Any) -> Any:
     return step.__wrapped__ if getattr(step, "hooked", False) and hasattr(step, "__wrapped__") else step
 
 
-@functools.lru_cache(16)
-def _factor_after_rounding(factor: float, dtype: torch.dtype) -> float:
-    """Returns the mean decay factor that remains after rounding to `dtype`. In bfloat16, a usual decay vanishes."""
-    values = torch.linspace(1, 2, 129, dtype=torch.float32, device="cpu")[:-1]
-    return float((values * factor).to(dtype).float().sum() / values.sum())
+def _decay_formula(torch_name: str, group: Mapping[str, Any]) -> str:
+    """Returns the decoupled weight decay of a class of torch.optim, as `gossip.normalized_optimizers` would give it."""
+    is_decoupled = group.get("decoupled_weight_decay", torch_name in _ALWAYS_DECOUPLED)
+    return "lr * weight_decay" if is_decoupled and torch_name in NORMALIZING_OPTIMIZERS else "0"
+
+
+def _parse_decay(formula: str) -> list[tuple[str, str]]:
+    """Returns each key of a formula, after "/" if it divides and "" if it multiplies."""
+    return re.findall(r"(/?) *([^\W\d]\w*)", formula)
+
+
+def _as_scalar(value: Any) -> float | Tensor:
+    return value.view(()) if isinstance(value, Tensor) and not value.is_cpu else float(value)
 
 
 def _is_number(value: object) -> bool:

@@ -5,8 +5,11 @@ from __future__ import annotations
 import bisect
 import itertools
 from collections.abc import Callable, Iterable, Iterator, Sequence
+from typing import Any
 
 from torch import Tensor
+
+from ray_gossip.system.tensor_memory import is_dtensor
 
 
 class Concatenation:
@@ -83,3 +86,14 @@ class Shard:
     def locate(self, begin: int, end: int) -> list[range]:
         """Returns where a range of its own vector lies in the whole one."""
         return [self.ranges[index][span] for index, span, _ in self._own.overlaps(begin, end)]
+
+
+def count_shards(tensor: Any) -> int:
+    """Returns into how many different shards a tensor is split. With HSDP, further ranks hold replicas of them."""
+    return int(tensor.device_mesh.shape[-1]) if is_dtensor(tensor) else 1
+
+
+def indices_of_shard(length: int, shard: int, num_shards: int) -> range:
+    """Returns what a shard holds of a dimension. The last ones may hold less, or nothing."""
+    size = -(-length // num_shards)
+    return range(min(length, shard * size), min(length, (shard + 1) * size))

@@ -18,7 +18,7 @@ from ray_gossip.system.tensor_memory import is_dtensor, local_tensor
 from ray_gossip.training.loop_state import Piece
 from ray_gossip.training.model_state import ModelState
 from ray_gossip.training.ranks import RankGroup
-from ray_gossip.training.shard import PaddedTensors
+from ray_gossip.training.shard import PaddedTensors, count_shards, indices_of_shard
 
 
 class _Span(NamedTuple):
@@ -100,17 +100,6 @@ class ShardPieces:
         _copy(views, given)
         self._ranks.all_reduce_sum(buffer)
         return views
-
-
-def count_shards(tensor: Any) -> int:
-    """Returns into how many different shards a tensor is split. With HSDP, further ranks hold replicas of them."""
-    return int(tensor.device_mesh.shape[-1]) if is_dtensor(tensor) else 1
-
-
-def indices_of_shard(length: int, shard: int, num_shards: int) -> range:
-    """Returns what a shard holds of a dimension. The last ones may hold less, or nothing."""
-    size = -(-length // num_shards)
-    return range(min(length, shard * size), min(length, (shard + 1) * size))
 
 
 def _held_ranges(averaged: ModelState) -> Iterator[tuple[int, int, range]]:

@@ -26,8 +26,8 @@ from ray_gossip.training.loop_state import LoopState, Piece
 from ray_gossip.training.model_state import ModelState, check_same_shape_and_dtype
 from ray_gossip.training.named_tensors import to_state_dict_key
 from ray_gossip.training.ranks import RankGroup
-from ray_gossip.training.shard import PaddedTensors, Shard
-from ray_gossip.training.shard_pieces import ShardPieces, count_shards, indices_of_shard
+from ray_gossip.training.shard import PaddedTensors, Shard, count_shards, indices_of_shard
+from ray_gossip.training.shard_pieces import ShardPieces
 
 
 class ShardedState(LoopState):

@@ -11,6 +11,9 @@ import torch
 
 from ray_gossip.training.model_state import ModelState
 from ray_gossip.training.optimizer_steps import OptimizerSteps
+from ray_gossip.training.step_gain import StepGain
+
+MIN_SECOND_MOMENT = 2.0**-110  # a smaller one is sent as this value, because 0 means that a member has none
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -39,6 +42,7 @@ class TrainingState(Protocol):
 
     optimizer: Any  # None if the engine has no access to it
     optimizer_steps: OptimizerSteps
+    step_gain: StepGain
 
     @property
     def samples(self) -> int:

@@ -12,7 +12,7 @@
 | `consensus_distance` | after the latest complete round before the final round |
 | `rounds_averaged`, `_partial`, `_alone`, `_failed` | rounds so far, counted once per peer |
 | `rounds_per_peer`, `rounds_missed_share` | the rounds in which a peer averaged, and the share of its other rounds |
-| `rounds_rescaled_share` | the share of the averaged rounds with a rescaled mean, among those reported in full |
+| `rounds_rescaled_share` | the share of the averaged rounds after a rescaled step, among those reported in full |
 | `round_bits`, `round_fragment_share` | what the latest quantized rounds have sent |
 | `samples_per_s`, `live_peers`, `active_warnings` | current values |
 | `lost_peers` | peers that currently have no replacement |

@@ -8,7 +8,7 @@ import torch
 from torch import distributed, nn
 
 import ray_gossip
-from benchmarks.support.lone_rounds import LonePeer, build_gpt2, build_resnet18, count_round
+from benchmarks.support.lone_rounds import LonePeer, build_gpt2, build_resnet18, count_gain, count_round
 from benchmarks.support.real_peers import START_S, RemotePeer, RemotePeerGroup
 from ray_gossip import config
 from ray_gossip.cli.plan.costs import measure_costs
@@ -154,6 +154,26 @@ def test_round_in_bfloat16_takes_few_more_launches(on_cuda):
     wide, narrow = (on_cuda(count_launches, build_gpt2, dtype) for dtype in (torch.float32, torch.bfloat16))
     assert narrow["kernels"] <= 1.5 * wide["kernels"]
     assert narrow["waits"] == wide["waits"] == 0
+
+
+def count_launches_of_gain(build, form):
+    return count_gain(*build(form))
+
+
+@pytest.mark.parametrize(
+    ("build", "form", "most"),
+    [
+        (build_resnet18, "channels_last", 0),
+        (build_gpt2, torch.float32, 20),
+        pytest.param(build_gpt2, torch.bfloat16, 100, marks=pytest.mark.slow),
+    ],
+    ids=["SGD", "AdamW", "AdamW in bfloat16"],
+)
+def test_gain_adds_few_launches_and_no_wait(on_cuda, build, form, most):
+    found = on_cuda(count_launches_of_gain, build, form)
+    print(found)
+    assert most / 4 <= found["most"] <= most
+    assert found["waits"] == 0
 
 
 def make_lone_peer():

@@ -54,7 +54,7 @@ class Loop:
             self.peer = ray_gossip.join(
                 whole, initial_peers=initial_peers, founders=founders, config=config, identity_path=identity_path
             )
-        usual = ("others join with this address", "turns off gossip.rescale")
+        usual = ("others join with this address",)
         self.told = [line for line in written.getvalue().splitlines() if not any(each in line for each in usual)]
 
     def weights(self) -> list[float]:

@@ -2,8 +2,9 @@
 
 from __future__ import annotations
 
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from pathlib import Path
+from typing import Any
 
 OURS, EARLIER, DDP, DILOCO, LOCAL_SGD = "ray_gossip", "earlier", "DDP", "DiLoCo", "LocalSGD"
 PLAIN = "plain mean"  # ray_gossip with these settings:
@@ -42,12 +43,13 @@ def find_method(name: str, *, extras: Path | None = None, earlier: Path | None =
 class Condition:
     round_steps: int = 0  # the local steps that an uncompressed round takes on the link; 0: no limit
     peers: int = 4
-    group_size: int | None = None
+    gossip: dict[str, Any] = field(default_factory=dict)
     replaces_a_peer: bool = False
     stall: float = 1.0  # see `Task`
+    jitter: float = 0.0
 
     def applies_to(self, method: str) -> bool:
-        return method not in SYNCHRONOUS or (self.group_size is None and not self.replaces_a_peer and self.stall == 1)
+        return method not in SYNCHRONOUS or self == Condition(self.round_steps, self.peers)
 
 
 CONDITIONS = {
@@ -56,10 +58,15 @@ CONDITIONS = {
     "narrow": Condition(round_steps=6),
     "slow": Condition(round_steps=16),
     "slower": Condition(round_steps=64),
-    "pairs": Condition(round_steps=16, peers=8, group_size=2),
+    "pairs": Condition(round_steps=16, peers=8, gossip={"group_size": 2}),
     "eight": Condition(peers=8),
+    "fours": Condition(peers=8, gossip={"group_size": 4}),
+    "fours-straggler": Condition(peers=8, gossip={"group_size": 4}, stall=5),
+    "fours-jitter": Condition(peers=8, gossip={"group_size": 4}, jitter=0.05),
+    "random-pairs": Condition(peers=8, gossip={"group_size": 2, "schedule": "random"}),
+    "alpha": Condition(peers=8, gossip={"alpha": 0.9}),
     "sixteen": Condition(peers=16),
-    "grid": Condition(peers=16, group_size=4),
+    "grid": Condition(peers=16, gossip={"group_size": 4}),
     "straggler": Condition(stall=6),
     "replaced": Condition(replaces_a_peer=True),
 }

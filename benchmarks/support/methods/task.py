@@ -5,6 +5,7 @@ from __future__ import annotations
 import json
 import math
 import os
+import random
 import signal
 import time
 from collections.abc import Iterator
@@ -21,6 +22,7 @@ from support.training import Paced
 
 WAIT_S, POLL_S = 600.0, 0.02
 KILLED_RANK = 1
+JITTER_FACTOR = 4
 # Shares of the steps. The joining process has a learning rate of 0 until LEARNS_FROM, so that the number of samples
 # does not depend on how long it takes to join.
 KILLED_AT, LEARNS_FROM = 0.25, 0.625
@@ -43,6 +45,8 @@ class Task:
     slowness: float = 1.0  # how many times longer the last rank sleeps
     replaces_a_peer: bool = False  # KILLED_RANK kills itself, and then rank `world` joins
     stall: float = 1.0  # how many times longer the last rank's steps are. It then keeps to the first one's schedule
+    jitter: float = 0.0  # the share of the steps that take JITTER_FACTOR times as long
+    words: int = 0  # the size of a vocabulary of words; 0: characters
     optimizer: str = ""  # sgd, adamw or muon; empty: AdamW for a text, and SGD for images
     weight_decay: float = 0.1  # of AdamW and Muon
     beta2: float = 0.95
@@ -125,6 +129,7 @@ class Training:
         self.optimizer, *self._further_optimizers = self._workload.build_optimizers(task)
         self.step = self.num_steps = 0
         self._samples = 0
+        self._dice = random.Random(1000 * task.seed + task.rank)
         self._mark_at_step = {math.ceil(task.steps * (mark + 1) / task.marks): mark for mark in range(task.marks)}
 
     def steps(self) -> Iterator[None]:
@@ -135,6 +140,8 @@ class Training:
             self.take_step(self.step + 1)
             if self.task.stall > 1:  # the first step also imports parts of torch
                 self._stall(time.monotonic() - began if self.num_steps > 1 else 0.0)
+            if self.num_steps > 1 and self._dice.random() < self.task.jitter:
+                time.sleep((JITTER_FACTOR - 1) * (time.monotonic() - began))
             yield
             if self.step in self._mark_at_step:
                 self._save(self._mark_at_step[self.step])

@@ -4,6 +4,8 @@ from __future__ import annotations
 
 import importlib.util
 import math
+import re
+from collections import Counter
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, NamedTuple
 
@@ -122,6 +124,15 @@ class Text(Workload):
         return network
 
 
+class Words(Text):
+    """Has a token for each frequent word or sign, and one for all others. Most rows of the embedding are rare."""
+
+    def _read_tokens(self, task: Task) -> Tensor:
+        words = re.findall(r"\w+|\S|\n", Path(task.text).read_text(encoding="utf-8", errors="replace").casefold())
+        frequent = {word: token for token, (word, _) in enumerate(Counter(words).most_common(task.words - 1))}
+        return torch.tensor([frequent.get(word, len(frequent)) for word in words])
+
+
 class LoRA(Text):
     """Adapters of rank 8 for the attention of a pretrained GPT-2, which keeps only the tokens of the text."""
 
@@ -179,7 +190,11 @@ class Images(Workload):
 
 
 def build_workload(task: Task) -> Workload:
-    return (LoRA if task.lora else Text if task.text else Images)(task)
+    if task.lora:
+        return LoRA(task)
+    if task.words:
+        return Words(task)
+    return Text(task) if task.text else Images(task)
 
 
 def loss_of(logits: Tensor, labels: Tensor) -> Tensor:

@@ -24,7 +24,7 @@ from ray_gossip.config import Config, GossipConfig
 from ray_gossip.errors import ConfigError
 from ray_gossip.link.shared_memory import SharedBuffers
 from ray_gossip.mixing.bit_budget import ENOUGH_BITS, MAX_STRIPES
-from ray_gossip.mixing.rescaling import NORMALIZING_OPTIMIZERS
+from ray_gossip.mixing.gain import NORMALIZING_OPTIMIZERS
 from ray_gossip.training.device import CPU, describe_device, standalone_device
 from ray_gossip.training.host_link import DeviceLink, HostLink
 from ray_gossip.training.loop_state import LoopState
@@ -69,7 +69,7 @@ def describe_peer(
 
 
 def assumes_adam(config: Config) -> bool:
-    """Returns whether rounds can rescale the optimizer's updates. One that the user's code builds counts as Adam."""
+    """Returns whether the optimizer's steps get a gain. One that the user's code builds counts as Adam."""
     names = (None, *NORMALIZING_OPTIMIZERS, *config.gossip.normalized_optimizers)
     return config.train.loop is not None or config.optimizer.name in names
 

@@ -15,7 +15,6 @@ from ray_gossip.mixing.pace import (
     Pace,
     PaceChoices,
     auto_interval,
-    samples_if_late,
 )
 
 if TYPE_CHECKING:
@@ -76,7 +75,7 @@ class Conditions:
     lifetime_s: float  # mean time until a peer is lost
     state_bytes: float  # size of the averaged state in float32
     peers_per_node: int = 8  # for the schedule `local`
-    has_adam: bool = False  # or another optimizer whose updates rounds rescale
+    has_adam: bool = False  # or another optimizer whose steps get a gain
     has_gpu: bool = False
     num_cores: float = 1  # of a peer
     num_shards: int = 1  # the ranks that share the work of quantizing
@@ -94,7 +93,6 @@ class Prediction:
     fragment_share: float  # of the parameters that a round sends, 0..1
     is_waiting: bool  # every step waits for its round
     num_references: int  # that a peer can keep, one for each group in which it meets again and again
-    num_stages: int  # the all-reduces of a round
     sent_bytes: float  # by a peer in a round
     work_s: float  # for which quantizing and applying a round interrupt the local steps
     round_s: float  # once a group has met
@@ -142,13 +140,12 @@ class _Round(NamedTuple):
 
     bits: int
     share: float  # of the parameters
-    num_stages: int
     sent_bytes: float
     transfer_s: float
 
     @property
     def seconds(self) -> float:
-        return self.num_stages * MIN_ROUND_S + self.transfer_s
+        return MIN_ROUND_S + self.transfer_s
 
 
 def _simulate_rounds(
@@ -178,12 +175,11 @@ def _simulate_rounds(
         known = RoundConditions(within_s=within_s, pace=pace, has_second_moments=conditions.has_adam)
         plan = planner.choose(number, known)
         bits, share = compression or (plan.bits, plan.num_stripes / num_stripes)
-        num_stages = planner.num_axes if plan.spans_grid else 1
         message_bytes = share * num_parameters * block_bytes(bits) / BLOCK + 4 * (size - num_parameters)
         message_bytes += 2 * len(range(*plan.second_moments))
-        sent_bytes = num_stages * mixing.part_sent * gossip.fragments * message_bytes
-        transfer_s = _transfer_s(sent_bytes, num_stages * share, conditions, num_groupmates=mixing.num_groupmates)
-        rounds.append(_Round(bits, share, num_stages, sent_bytes, transfer_s))
+        sent_bytes = mixing.part_sent * gossip.fragments * message_bytes
+        transfer_s = _transfer_s(sent_bytes, share, conditions, num_groupmates=mixing.num_groupmates)
+        rounds.append(_Round(bits, share, sent_bytes, transfer_s))
         planner.end_round(RoundResult(round=number, outcome="averaged", plan=plan, allreduce_s=rounds[-1].seconds))
     settled = sorted(rounds[-_SETTLED_TURNS * num_groups :])
     return settled[len(settled) // 2]
@@ -192,12 +188,14 @@ def _simulate_rounds(
 def _choose_pace(gossip: GossipConfig, conditions: Conditions, mixing: Forecast) -> Pace:
     """Returns the pace for which peers would vote."""
     num_axes = count_references(gossip, conditions.num_peers)
-    is_rescaled = conditions.has_adam and not gossip.rescale_obstacle and num_axes > 0
     if not gossip.may_wait_at_every_step:
         return Pace()
     if not gossip.has_auto_interval:
-        return Pace(4, is_rescaled)
-    choices = PaceChoices(conditions.num_peers, num_axes, is_rescaled, gossip.compression != "auto" or not num_axes)
+        return Pace(4)
+    has_gain = conditions.has_adam and gossip.has_gain
+    choices = PaceChoices(
+        conditions.num_peers, gossip.group_size, has_gain, gossip.compression != "auto" or not num_axes
+    )
     share = 1 / gossip.fragments
     return choices.choose(
         {pace: _simulate_rounds(gossip, conditions, mixing, pace).seconds for pace in choices.waiting_paces()},
@@ -234,7 +232,7 @@ def predict(
     num_references = count_references(resized, conditions.num_peers)
     pace = _choose_pace(resized, conditions, mixing)
     usual = _simulate_rounds(resized, conditions, mixing, pace, compression=compression)
-    bits, share, num_stages, sent_bytes, moving_s = usual
+    bits, share, sent_bytes, moving_s = usual
     if (num_fragments := round(1 / share)) != gossip.fragments:
         mixing = forecast_mixing(fragments=num_fragments)
     step_s, work_s = conditions.step_s, _work_s(share, conditions)
@@ -250,10 +248,12 @@ def predict(
         interval_s = max(gossip.seconds, work_s + round_s + (0.0 if gossip.overlap else step_s))
         between_s = max(step_s, interval_s - blocked_s)
     steps = between_s / step_s
-    samples = samples_if_late(steps / share, num_peers=conditions.num_peers, is_rescaled=conditions.has_adam)
+    choices = PaceChoices(
+        conditions.num_peers, round(mixing.num_groupmates) + 1, conditions.has_adam, has_fixed_bits=False
+    )
+    samples = choices.samples_if_late(steps / share)
     if pace.bits:
         # The rule gives eight bits an advantage over four, but no width learns faster than DDP.
-        choices = PaceChoices(conditions.num_peers, num_references, conditions.has_adam, has_fixed_bits=False)
         samples = max(1.0, choices.samples_if_waiting(pace._replace(bits=2) if bits == 2 else pace))
     num_peers, state_bytes = conditions.num_peers, conditions.state_bytes
     ddp_s = 2 * (1 - 1 / num_peers) * state_bytes / conditions.bytes_per_s
@@ -266,7 +266,6 @@ def predict(
         fragment_share=share,
         is_waiting=pace.bits > 0,
         num_references=num_references,
-        num_stages=num_stages,
         sent_bytes=sent_bytes,
         work_s=work_s,
         round_s=round_s,
@@ -279,8 +278,12 @@ def predict(
         samples_to_loss=samples,
         time_to_loss=samples * ddp_steps_kept * interval_s / between_s,
         rounds_lost=mixing.num_groupmates * round_s / interval_s,
-        host_bytes=host_memory_bytes(resized, state_bytes, num_peers=num_peers, is_cpu=not conditions.has_gpu)
+        host_bytes=host_memory_bytes(
+            resized, state_bytes, num_peers=num_peers, is_cpu=not conditions.has_gpu, has_adam=conditions.has_adam
+        )
         + int(state_bytes) * (conditions.num_shards > 1),  # a copy of the model
         gpu_bytes=conditions.has_gpu
-        * device_memory_bytes(resized, state_bytes / conditions.num_shards, num_peers=num_peers),
+        * device_memory_bytes(
+            resized, state_bytes / conditions.num_shards, num_peers=num_peers, has_adam=conditions.has_adam
+        ),
     )

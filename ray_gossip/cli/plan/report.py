@@ -238,7 +238,6 @@ def _print_predictions(columns: list[Prediction], yours: Prediction, conditions:
         "distance, in local steps": [_format_distance(each) for each in columns],
         "bits for each parameter": [str(each.bits) for each in columns],
         "parameters sent per round": [f"{each.fragment_share:.0%}" for each in columns],
-        "all-reduces per round": [str(each.num_stages) for each in columns],
         "MB sent per round": [_format_rounded_number(each.sent_bytes / 1e6) for each in columns],
         "seconds to encode and apply": [f"{each.work_s:,.3f}" for each in columns],
         "seconds per round": [f"{each.round_s:,.3f}" for each in columns],

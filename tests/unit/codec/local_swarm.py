@@ -9,12 +9,14 @@ from ray_gossip.codec.fused import FusedCodec
 from ray_gossip.codec.planning import RoundConditions, agree_on_plan
 from ray_gossip.codec.quantization import BlockLayout, max_message_bytes
 from ray_gossip.codec.round_memory import count_references
-from ray_gossip.codec.round_result import RoundResult
+from ray_gossip.codec.round_result import MissedRound, RoundResult
 from ray_gossip.codec.slices import MessageSlicer
 from ray_gossip.config import GossipConfig
 from ray_gossip.events.causes import Cause, Code
+from ray_gossip.gossip.gain_control import GainControl
 from ray_gossip.mixing.pace import Pace
 from ray_gossip.mixing.schedule import groups_for_round, padded_grid_size
+from ray_gossip.mixing.update_samples import SampleExchange
 from ray_gossip.protocol.group_formation import Group
 from ray_gossip.training.loop_state import LoopState
 from ray_gossip.training.model_state import ModelState
@@ -36,6 +38,10 @@ class LocalPeer:
         self.layout = BlockLayout.from_shape(StateShape.from_model_state(self.state.averaged), gossip.fragments)
         self.message, self.answer = torch.zeros(2, max_message_bytes(self.layout.size, len(model)), dtype=torch.uint8)
         self.codec = FusedCodec(gossip, self.layout)
+        self.gain_control = GainControl(gossip, self.layout)
+        self.samples = SampleExchange(
+            num_tensors=len(model), num_parameters=self.layout.num_parameters, is_robust=gossip.robust != "none"
+        )
         if saved is not None:
             self.codec.load_averaging_state(saved)
         self.codec.start(self.read(), num_axes=count_references(gossip, num_peers), is_shared=is_shared)
@@ -86,43 +92,50 @@ class LocalSwarm:
         )
         return [[index for index in group if index < num_peers] for group in groups]
 
-    def run_round(self, *, absent=(), failing=(), weights=None, meanwhile=lambda: None):
+    def run_round(self, *, absent=(), failing=(), listening=(), behind=(), weights=None, meanwhile=lambda: None):
         """Returns the result of each group.
 
         Args:
             failing: these peers send everything, but do not get the whole mean.
+            listening, behind: these peers have that flag in their plans.
             meanwhile: is called before the peers apply the results.
         """
         groups = [[each for each in group if each not in absent] for group in self.groups(self.round)]
-        groups = [group for group in groups if len(group) > 1]
-        results = [self._average(group, failing, weights) for group in groups]
+        groups = [group for group in groups if len(group) > 1 and {*group} - {*listening}]
+        results = [self._average(group, failing, listening, behind, weights) for group in groups]
+        for peer in self.peers:
+            peer.state.optimizer_steps.end_local_step()
+            peer.gain_control.begin_local_step(peer.state, num_peers=len(self.peers), next_round=self.round + 1)
         meanwhile()
         for group, result in zip(groups, results, strict=True):
             for index, peer in ((index, self.peers[index]) for index in group):
                 own = replace(result, outcome="failed") if index in failing and not result.causes else result
-                peer.codec.end_round(own, peer.state, peer.answer if own.outcome == "averaged" else None)
-        for peer in self.peers:
-            peer.state.optimizer_steps.end_local_step()
+                own = replace(own, is_behind=index in behind, comparisons=peer.comparisons)
+                peer.gain_control.record_round(own)
+                if index in listening:
+                    missed = MissedRound(self.round % own.num_axes, peer.codec.planner.plan.reference_id, own, 0)
+                    peer.codec.apply_missed_round(missed, peer.answer)
+                else:
+                    peer.codec.end_round(own, peer.state, peer.answer if own.outcome == "averaged" else None)
         self.round += 1
         return results
 
-    def _average(self, indices, failing, weights):
+    def _average(self, indices, failing, listening, behind, weights):
         peers, plans = {str(index): self.peers[index] for index in indices}, {}
         for name, peer in peers.items():
             steps = peer.state.optimizer_steps
-            update = steps.describe_update(peer.state.parameters) if self.pace.is_rescaled else None
             plans[name] = peer.codec.planner.choose(
                 self.round,
                 RoundConditions(
                     within_s=1.0,
                     pace=self.pace,
-                    update=update,
                     has_second_moments=steps.has_second_moments(peer.state.parameters),
                 ),
-            )
+            )._replace(is_listening=int(name) in listening, is_behind=int(name) in behind)
             peer.codec.encode(peer.state, peer.message)
             peer.slicer = peer.slicer or MessageSlicer(self.gossip, peer.layout, name, peer.answer)
             peer.slicer._own = name  # its index changes if a test removes a peer
+        self._compare_updates([*peers.values()])
         group = Group(f"{self.round} {indices}".encode(), tuple(peers), plans)
         num_stripes, num_axes = self.peers[0].layout.num_stripes, count_references(self.gossip, len(self.peers))
         agreed, fits = agree_on_plan(group, num_stripes)
@@ -136,7 +149,7 @@ class LocalSwarm:
                 if len(peers) == len(self.peers):
                     agreed = peer.slicer.name_common_reference(agreed)
                 if int(name) not in failing:
-                    peer.rescale_factor = peer.slicer.finish(slices[name], agreed, num_axes=num_axes)
+                    peer.slicer.finish(slices[name], agreed, num_axes=num_axes)
         share = agreed.num_stripes / num_stripes
         return RoundResult(
             round=self.round,
@@ -148,12 +161,20 @@ class LocalSwarm:
             num_axes=num_axes,
         )
 
+    def _compare_updates(self, peers):
+        for peer in peers:
+            peer.samples.unsent = peer.gain_control.take_sample(peer.state, self.round) or peer.samples.unsent
+        sent = {peer: peer.samples.take_for_round(self.round, group_size=len(peers)) for peer in peers}
+        for peer in peers:
+            comparison = peer.samples.compare(sent[peer], [sent[each] for each in peers if each is not peer])
+            peer.comparisons = (comparison,) if comparison else ()
+
 
 def all_reduce(slices, weights):
     for owner, own in slices.items():
         others = {name: each for name, each in slices.items() if name != owner}
         for index in range(len(own.chunks[owner])):
-            parts = {name: each.part(owner, index) for name, each in others.items()}
+            parts = {name: each.part(owner, index) for name, each in others.items() if name in own.part_bits}
             assert all(own.is_part(name, index, part) for name, part in parts.items())
             means = own.average(index, parts, weights)
             assert all(each.store_mean(owner, index, means[name]) for name, each in others.items())

@@ -116,6 +116,8 @@ class Recipe:
     heads: str = "all peers"
     signal: float = 0.0  # the lasting part of a gradient, over one peer's noise
     small_rate: float = 1.0  # of the second tensor, over that of the others
+    group_size: int = 16
+    is_late: bool = False  # each mean is applied after the next step
 
     @classmethod
     def draw(cls, seed):
@@ -135,6 +137,8 @@ class Recipe:
             setattr(recipe, key, rng.choice(oddities[key]))
         if any(name == "LBFGS" for name, _ in recipe.optimizers):  # on a slope without end, it diverges by itself
             recipe.signal = 0.0
+        recipe.group_size = rng.choice([16, max(2, recipe.num_peers // 2)])
+        recipe.is_late = rng.random() < 0.5
         return recipe
 
     def uses_heads(self, peer, step):

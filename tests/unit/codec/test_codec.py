@@ -7,6 +7,7 @@ import pytest
 import torch
 
 from ray_gossip.codec.planning import COMMON, RoundConditions, RoundPlanner
+from ray_gossip.codec.sketch import ChangeMeter
 from ray_gossip.config import GossipConfig
 from ray_gossip.mixing import OuterMomentum
 from ray_gossip.system.tensor_memory import concatenate_on_cpu
@@ -129,7 +130,7 @@ def test_reported_sketch_and_norm_match_the_applied_update(compression):
     peer, before = swarm.peers[0], swarm.values[0]
     (result,) = swarm.run_round()
     plan = peer.codec.planner.plan
-    norm, change, _ = peer.slicer.measure_change(peer.message, plan, result.plan)
+    norm, change = ChangeMeter(peer.layout).measure(peer.message, plan, peer.answer, result.plan)
     sketch_before = peer.layout.message(peer.message, plan).summary[1:].clone()
     peer.codec.encode(peer.state, peer.message)
     moved = (peer.layout.message(peer.message, plan).summary[1:] - sketch_before).numpy()

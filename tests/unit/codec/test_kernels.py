@@ -82,14 +82,11 @@ def whole_plan(layout, bits=4):
     return RoundPlan("lasting", bits, 1, 0, layout.num_stripes, 4.0)
 
 
-def draw_plans(draw, layout, num_tensors=1):
+def draw_plans(draw, layout):
     """Returns a member's plan and its group's, which may have fewer bits and a smaller fragment."""
     agreed, plan = (whole_plan(layout, bits) for bits in sorted(draw.choices([2, 4, *BIT_WIDTHS], k=2)))
     if layout.num_stripes == 1 or draw.random() < 0.5:
-        return [
-            each._replace(decay_factors=(1 - 0.01 * torch.rand(num_tensors)).numpy().tobytes())
-            for each in (plan, agreed)
-        ]
+        return plan, agreed
     first = draw.randrange(layout.num_stripes)
     counts = sorted(draw.choices(range(1, layout.num_stripes + 1), k=2), reverse=True)
     return [
@@ -130,7 +127,7 @@ def test_fused_peer_sends_and_applies_what_torch_peer_does(draw):
     for _ in range(3):
         span = draw.randrange(sum(sizes))
         moments = span, min(sum(sizes), span + sum(sizes) // 20)
-        plan, agreed = (each._replace(second_moments=moments) for each in draw_plans(draw, plain.layout, len(sizes)))
+        plan, agreed = (each._replace(second_moments=moments) for each in draw_plans(draw, plain.layout))
         found, expected = fused.encode(plan), plain.encode(plan)
         assert_same_but_for_ties(found.blocks, expected.blocks, plan.bits)
         torch.testing.assert_close(found.summary, expected.summary, rtol=1e-4, atol=1e-3)
@@ -187,22 +184,17 @@ def test_fused_mean_of_blocks_equals_that_of_torch(draw):
         weights=draw.choices([1.0, 0.3, 32.0], k=count),
         part_bits=part_bits,
         bits=agreed.bits,
-        num_listeners=draw.randrange(3),
         stripe_ranges=[*layout.stripe_ranges(agreed)],
-        terms=(0.2 + torch.rand(shape[0] * shape[1], 2)).numpy() if agreed.is_rescaled else None,
-        sampled=slice(1, None, 3),
     )
     earlier, answers, exact = 0.1 * torch.randn(num_rows, layout.num_stripes, BLOCK), [], []
     for context in (contextlib.nullcontext(), without_kernels()):
         residual, answer = earlier.clone(), torch.empty(*shape, block_bytes(agreed.bits), dtype=torch.uint8)
         with context:
-            result = average(
-                task._replace(residual=residual.numpy() if agreed.bits < 32 else None), parts, [answer.numpy()]
-            )
+            average(task._replace(residual=residual.numpy() if agreed.bits < 32 else None), parts, [answer.numpy()])
         for stripes, positions in task.stripe_ranges:
             residual[:, stripes] += dequantize(answer, agreed.bits)[:, positions]
         answers.append(answer)
-        exact.append((residual, result.factors))
+        exact.append(residual)
     assert_same_but_for_ties(*answers, agreed.bits)
     torch.testing.assert_close(*exact)
 
@@ -226,10 +218,9 @@ def test_part_that_is_not_finite_gives_answer_that_is_not_finite(bits, last_word
     parts = quantized(torch.randn(2, 5, 1, BLOCK), bits)
     parts.numpy().view(np.uint16)[1, 4, 0, -1] = last_word
     answer = np.zeros(parts.shape[1:], np.uint8)
-    usual = np.float32([[1, 0]] * 5)
-    for weight, terms in [(1.0, None), (1.0, usual), (0.0, usual)]:
-        task = MeanTask("none", [1.0, weight], [bits] * 2, bits, terms=terms)
-        assert (average(task, [*map(as_received, parts)], [answer]).factors >= 1).all()
+    for weight in (1.0, 0.0):
+        task = MeanTask("none", [1.0, weight], [bits] * 2, bits)
+        average(task, [*map(as_received, parts)], [answer])
         assert has_finite_values(answer[:4])
         assert not has_finite_values(answer)
 
@@ -239,12 +230,11 @@ def test_fused_measurement_of_change_equals_that_of_torch(draw):
     layout = BlockLayout(size, size)
     plan, agreed = draw_plans(draw, layout)
     plan = plan._replace(is_sampled=draw.random() < 0.7)
-    agreed = agreed._replace(kind=draw.choice(["lasting", "lasting", "common", "grid"]))
+    agreed = agreed._replace(kind=draw.choice(["lasting", "lasting", "common"]))
     meter, arguments = ChangeMeter(layout), (random_message(layout, plan), plan, random_message(layout, agreed), agreed)
-    factors = 1 + torch.rand(1 + size // 1000).numpy()
-    found = meter.measure(*arguments, factors=factors, first_factor=1)
+    found = meter.measure(*arguments)
     with without_kernels():
-        expected = meter.measure(*arguments, factors=factors, first_factor=1)
+        expected = meter.measure(*arguments)
     torch.testing.assert_close(found, expected, rtol=1e-4, atol=1e-3)
     assert (found.sketch is not None) == plan.is_sampled
     variance = 1 if agreed.is_relative else 2

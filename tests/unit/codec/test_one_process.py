@@ -21,20 +21,41 @@ def compare(recipe):
     scale = 0.5 if recipe.dtype == torch.float32 else 0.1  # bfloat16 would round the steps of large weights away
     start = [(scale * torch.randn(shape, generator=noise)).to(recipe.dtype) for shape in SHAPES]
     declared = {"normalized_optimizers": DECLARATIONS} if recipe.is_declared else {}
-    swarm = LocalSwarm(len(peers), start, pace=Pace(recipe.bits, True), compression=f"{recipe.bits}bit", **declared)
+    swarm = LocalSwarm(
+        len(peers),
+        start,
+        pace=Pace(recipe.bits),
+        group_size=recipe.group_size,
+        compression=f"{recipe.bits}bit",
+        **declared,
+    )
     ddp, first = Loop(recipe, [each.clone().requires_grad_() for each in start], peers), swarm.peers[0]
     states = [each.state for each in swarm.peers]
     loops = [Loop(recipe, each.parameters, [index], each.optimizer_steps.record) for index, each in enumerate(states)]
-    network = SimpleNamespace(view=SimpleNamespace(training=[Member(peer_id="0", peer_index=0)]), notices=[])
-    notices, trace = MeanNotices(swarm.gossip, network, first.codec.planner), []
-    for round in range(recipe.num_rounds):
+    members = [Member(peer_id=str(index), peer_index=index) for index in peers]
+    network = SimpleNamespace(view=SimpleNamespace(training=members), notices=[])
+    notices, trace = MeanNotices(swarm.gossip, network, first.gain_control), []
+
+    def take_steps():
         for _ in range(recipe.steps_per_round):
             noises = [torch.randn(len(peers), *shape, generator=noise) for shape in SHAPES]
             for loop in (ddp, *loops):
-                loop.step(noises, round)
-        (result,) = swarm.run_round()
-        result.group, result.rescale_factor = tuple(peers), first.rescale_factor if result.plan.is_rescaled else None
-        report = result.to_report(peer_index=0, began_at=round, ended_at=round, interval_steps=1, blocked_s=0.0)
+                loop.step(noises, swarm.round)
+
+    for round in range(recipe.num_rounds):
+        if recipe.is_late:
+            result, *_ = swarm.run_round(meanwhile=take_steps)
+        else:
+            take_steps()
+            result, *_ = swarm.run_round()
+        report = result.to_report(
+            peer_index=0,
+            began_at=round,
+            ended_at=round,
+            interval_steps=1,
+            blocked_s=0.0,
+            gain=first.gain_control.mean_gain,
+        )
         notices.record_round(report, first.state)
         if round >= recipe.num_rounds // 2:
             expected = torch.cat([each.detach().double().view(-1) for each in ddp.parameters])
@@ -86,6 +107,7 @@ def test_recipes_cover_all_optimizers_of_torch():
         Recipe([("RMSprop", {"alpha": 0.9, "eps": 0.0316, "momentum": 0.9}), ("Adam", {"eps": 0.003})]),
         Recipe([("LoggingAdamW", {}), ("SGD", {"lr": 0.1})], small_rate=0.01),
         Recipe([("OwnDecayAdamW", {}), ("Lion", {})], is_declared=True),
+        Recipe([("AdamW", {"weight_decay": 1.0})], num_peers=8, group_size=4, is_late=True),
         Recipe([("SAM", {})], num_peers=2, is_declared=True),
     ],
 )
@@ -96,8 +118,8 @@ def test_known_recipe_gets_the_steps_of_one_process_and_no_warning(recipe):
 
 
 @pytest.mark.parametrize("where", ["before", "closure", "hook", "after"])
-def test_only_the_tensor_that_the_loop_changes_gets_the_plain_mean(where):
-    steps, said = check(Recipe([("Adam", {})], num_peers=2, num_rounds=64, own_decay=where))
-    assert min(steps[:-1]) >= 0.85
-    assert "for 12 % of the parameters (4), rounds take the plain mean" in said
-    assert "changes them outside the step of Adam" in said
+@pytest.mark.parametrize("name", ["Adam", "Lion"])
+def test_gain_does_not_enlarge_what_the_loop_changes(name, where):
+    steps, said = check(Recipe([(name, {})], num_peers=2, own_decay=where, is_declared=True))
+    assert min(steps) >= 0.85
+    assert "suits this run" in said

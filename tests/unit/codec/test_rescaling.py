@@ -1,6 +1,4 @@
-"""The rescaled mean and common second moments, on the real arithmetic of rounds and with real optimizers."""
-
-from array import array
+"""The gain and common second moments, on the real arithmetic of rounds and with real optimizers."""
 
 import pytest
 import torch
@@ -8,7 +6,6 @@ import torch
 from ray_gossip.config import parse
 from ray_gossip.errors import ConfigError
 from ray_gossip.mixing.pace import Pace
-from ray_gossip.mixing.rescaling import UNUSED
 from ray_gossip.training.optimizer_steps import OptimizerSteps
 from tests.unit.codec.local_swarm import LocalSwarm
 from tests.unit.codec.recipes import OwnDecayAdamW
@@ -19,17 +16,28 @@ SIZE, LR = 8192, 0.01
 WIDTHS = [{"compression": "4bit"}, {"compression": "2bit"}, {"uncompressed_steps": 0.1}]
 
 
-def train(gradient, num_steps=40, *, weight_decay=0.0, kind=torch.optim.AdamW, failing=(), scales=(1,) * 4, **options):
+def train(
+    gradient,
+    num_steps=40,
+    *,
+    weight_decay=0.0,
+    kind=torch.optim.AdamW,
+    failing=(),
+    scales=(1,) * 4,
+    num_tensors=1,
+    **options,
+):
     """Returns the start, and the swarm after four peers have trained on `gradient(noise)`, each times its scale."""
     noise = torch.Generator().manual_seed(0)
     start = torch.randn(SIZE, generator=noise)
-    swarm = LocalSwarm(4, start, pace=Pace(4, options.get("rescale", True)), **options)
+    swarm = LocalSwarm(4, [*start.chunk(num_tensors)], pace=Pace(4), **options)
     for peer in swarm.peers:
         peer.state.optimizer = kind(peer.state.parameters, LR, weight_decay=weight_decay)
         peer.state.optimizer.register_step_post_hook(peer.state.optimizer_steps.record)
     for step in range(num_steps):
         for peer, scale in zip(swarm.peers, scales, strict=True):
-            peer.state.parameters[0].grad = gradient(noise) * scale
+            for parameter, part in zip(peer.state.parameters, gradient(noise).chunk(num_tensors), strict=True):
+                parameter.grad = part * scale
             peer.state.optimizer.step()
         swarm.run_round(failing=[0] if step in failing else [])
     return start, swarm
@@ -50,13 +58,21 @@ def noisy_and_clear(noise):
     return torch.randn(SIZE, generator=noise) + torch.tensor([0.1, 30.0]).repeat_interleave(SIZE // 2)
 
 
-@pytest.mark.parametrize("width", WIDTHS, ids=str)
+SETTINGS = [
+    {"group_size": 2, "alpha": 0.5},
+    {"group_size": 2, "schedule": "random"},
+    {"compression": "none", "robust": "clip"},
+    {"compression": "int8", "fragments": 2},
+]
+
+
+@pytest.mark.parametrize("width", WIDTHS + SETTINGS, ids=str)
 def test_swarm_moves_as_far_as_ddp_both_where_noise_dominates_and_where_peers_agree(width):
-    start, swarm = train(noisy_and_clear, **width)
-    _, plain = train(noisy_and_clear, rescale=False, **width)
+    start, swarm = train(noisy_and_clear, 60, num_tensors=2, **width)
+    _, plain = train(noisy_and_clear, 60, num_tensors=2, rescale=False, **width)
     ddp, rescaled, unscaled = (
         (each - start).view(2, -1).mean(dim=1)
-        for each in (train_alone(start, noisy_and_clear), swarm.values.mean(dim=0), plain.values.mean(dim=0))
+        for each in (train_alone(start, noisy_and_clear, 60), swarm.values.mean(dim=0), plain.values.mean(dim=0))
     )
     assert (rescaled / ddp).tolist() == pytest.approx([1, 1], abs=0.15)
     assert (unscaled / ddp).tolist() == pytest.approx([0.5, 1], abs=0.1)
@@ -88,7 +104,7 @@ def test_members_keep_equal_references_through_lost_round():
     assert (swarm.values - swarm.values[0]).abs().max() < LR
 
 
-@pytest.mark.parametrize("pace", [Pace(), Pace(4), Pace(4, True)], ids=str)
+@pytest.mark.parametrize("pace", [Pace(), Pace(4)], ids=str)
 @pytest.mark.parametrize("compression", ["2bit", "4bit", "8bit"])
 @pytest.mark.parametrize("is_set_later", [False, True])
 def test_mask_that_decays_does_not_shake_its_neighbours(compression, pace, is_set_later):
@@ -108,38 +124,6 @@ def test_mask_that_decays_does_not_shake_its_neighbours(compression, pace, is_se
         assert swarm.values[:, 1:].abs().max() < 3e-4 * step
     first, second = swarm.values[:, 64 if is_set_later else 1 :]
     assert (first - second).norm() < 0.1 * first.norm()
-
-
-def decays(update):
-    return array("f", update.decay_factors).tolist()
-
-
-def stepped(optimizer):
-    steps = OptimizerSteps()
-    optimizer.register_step_post_hook(steps.record)
-    optimizer.step()
-    return steps
-
-
-def test_only_decoupled_decay_of_parameter_with_gradient_counts():
-    parameters = [torch.ones(2, requires_grad=True) for _ in range(3)]
-    parameters[0].grad = torch.ones(2)
-    optimizer = torch.optim.AdamW(parameters[:2], 0.5, weight_decay=0.5)
-    update = stepped(optimizer).describe_update(parameters)
-    assert (decays(update), [*update.linear_shares]) == ([0.75, 1, 1], [0, UNUSED, UNUSED])
-    coupled = torch.optim.Adam(parameters, 0.5, weight_decay=0.5)
-    assert decays(stepped(coupled).describe_update(parameters)) == [1, 1, 1]
-
-
-def test_update_is_that_of_the_step_whatever_the_loop_does_before_the_round():
-    parameter = torch.ones(2, requires_grad=True)
-    parameter.grad = torch.ones(2)
-    steps = stepped(optimizer := torch.optim.AdamW([parameter], torch.tensor(0.5), weight_decay=0.5))
-    optimizer.zero_grad()
-    optimizer.param_groups[0]["lr"].fill_(0.1)
-    assert decays(steps.describe_update([parameter])) == [0.75]
-    steps.end_local_step()
-    assert steps.describe_update([parameter]).linear_shares[0] == UNUSED
 
 
 def second_moments(swarm):
@@ -198,10 +182,22 @@ def test_subclass_with_another_state_keeps_its_second_moments(make_state, monkey
     assert state.optimizer_steps.second_moment(state.parameters, 0) is None
 
 
-@pytest.mark.parametrize("setting", [{"alpha": 0.5}, {"steps": 4}, {"compression": "int8"}, {"fragments": 2}], ids=str)
-def test_setting_that_cannot_rescale_is_named(setting):
-    ((key, value),) = setting.items()
-    assert parse({"gossip": setting}).gossip.rescale_obstacle == f"gossip.{key}={value}"
+@pytest.mark.parametrize(
+    "setting", [{"steps": 4}, {"outer": "nesterov"}, {"fragments": 4}, {"uncompressed_steps": 200}], ids=str
+)
+def test_rare_rounds_and_outer_optimizer_get_no_gain(setting):
+    _, swarm = train(noisy_and_clear, **setting)
+    assert swarm.peers[0].state.step_gain.gains is None
+
+
+def test_gain_ends_when_rounds_stop_averaging_or_the_peer_is_alone():
+    _, swarm = train(noisy_and_clear, num_tensors=2)
+    for _ in range(20):
+        swarm.run_round(absent=[0])
+    assert [peer.gain_control.gains is None for peer in swarm.peers] == [True, False, False, False]
+    del swarm.peers[:3]
+    swarm.run_round()
+    assert swarm.peers[0].gain_control.gains is None
 
 
 def test_step_of_subclass_that_calls_its_parent_counts_once():
@@ -218,17 +214,3 @@ def test_step_of_subclass_that_calls_its_parent_counts_once():
 def test_wrong_declaration_gets_an_example(given):
     with pytest.raises(ConfigError, match=r"lr \* weight_decay"):
         parse({"gossip": {"normalized_optimizers": given}})
-
-
-def test_update_follows_a_loaded_state_and_a_tensor_as_eps_although_a_hook_drops_the_gradients():
-    parameters = [torch.ones(2, requires_grad=True)]
-    optimizer = torch.optim.NAdam(parameters)
-    optimizer.register_step_post_hook(lambda *_: optimizer.zero_grad())
-    steps = stepped(optimizer)
-    steps.end_local_step()
-    loaded = torch.optim.NAdam(parameters, 0.5, eps=torch.tensor(3.0), weight_decay=0.5, decoupled_weight_decay=True)
-    optimizer.load_state_dict(loaded.state_dict())
-    parameters[0].grad = torch.ones(2)
-    optimizer.step()
-    update = steps.describe_update(parameters)
-    assert (decays(update), [*update.linear_shares]) == ([0.75], [75])

@@ -318,14 +318,13 @@ def test_boolean_for_key_with_choices_lists_them(override, ending):
 @pytest.mark.parametrize(
     ("overrides", "features"),
     [
-        ("gossip.alpha=0.5", ["listening"]),
-        ("gossip.alpha=0.5 optimizer.name=AdamW", ["gossip.rescale", "listening"]),
-        ("gossip.alpha=0.5 train.loop=a:b gossip.group_size=2", ["gossip.rescale"]),
-        ("gossip.alpha=0.5 optimizer.name=AdamW gossip.rescale=false", ["listening"]),
-        ("gossip.alpha=0.5 optimizer.name=AdamW gossip.steps=20", []),
-        ("gossip.alpha=0.5 optimizer.name=AdamW swarm.num_peers=1", []),
-        ("gossip.exact_every=50 optimizer.name=AdamW", ["listening"]),
-        ("gossip.compression=fp16 optimizer.name=AdamW", ["gossip.rescale"]),
+        ("gossip.alpha=0.5 optimizer.name=AdamW gossip.group_size=2", []),
+        ("gossip.exact_every=50 optimizer.name=AdamW", []),
+        ("gossip.compression=fp16 optimizer.name=AdamW", []),
+        ("gossip.fragments=4 gossip.compression=4bit", []),
+        ("gossip.fragments=4 gossip.compression=4bit optimizer.name=AdamW", ["gossip.rescale"]),
+        ("gossip.fragments=4 gossip.compression=4bit train.loop=a:b gossip.rescale=false", []),
+        ("gossip.fragments=4 gossip.compression=4bit train.loop=a:b swarm.num_peers=1", []),
     ],
 )
 def test_notices_name_what_a_setting_turns_off(overrides, features):

@@ -6,25 +6,23 @@ import torch
 from ray_gossip.codec.kernel_cache import CACHE
 from ray_gossip.config import GossipConfig
 from ray_gossip.gossip.mean_notices import MeanNotices
-from ray_gossip.mixing.pace import Pace
 from ray_gossip.protocol.members import Member
 from ray_gossip.training.optimizer_steps import OptimizerSteps
 
 
-def notices_after(
-    num_rounds, *, interval, factor=None, num_unseen_steps=0, optimizer=torch.optim.AdamW, groupmate=None
-):
+def notices_after(num_rounds, *, interval, factor=None, num_unseen_steps=0, optimizer=torch.optim.AdamW, **gossip):
     state = SimpleNamespace(parameters=[torch.ones(2, requires_grad=True)], optimizer_steps=OptimizerSteps())
     state.parameter_names = ["weight"]
+    state.step_gain = SimpleNamespace(has_run_out_of_memory=False)
     state.parameters[0].sum().backward()
     optimizer = optimizer(state.parameters, lr=0.1)
     optimizer.step()
     state.optimizer_steps.record(optimizer)
     for _ in range(num_unseen_steps):
         state.optimizer_steps.end_local_step()
-    members = [Member(peer_id="a", peer_index=0), Member(peer_id="b", peer_index=1, pace=groupmate or Pace())]
+    members = [Member(peer_id="a", peer_index=0), Member(peer_id="b", peer_index=1)]
     network = SimpleNamespace(view=SimpleNamespace(training=members), notices=[])
-    notices = MeanNotices(GossipConfig(), network, SimpleNamespace(num_axes=1))
+    notices = MeanNotices(GossipConfig(**gossip), network, SimpleNamespace(repeated=()))
     report = SimpleNamespace(
         outcome="averaged", rescale_factor=factor, interval_steps=interval, peer_index=0, group=(0, 1)
     )
@@ -37,7 +35,7 @@ def notices_after(
 def test_plain_mean_is_named_once_also_if_rounds_are_rare(num_rounds, interval):
     assert not notices_after(num_rounds - 1, interval=interval)
     (text,) = notices_after(num_rounds, interval=interval)
-    assert "do not rescale their mean" in text
+    assert "most steps are not rescaled" in text
     assert notices_after(3 * num_rounds, interval=interval) == [text]
 
 
@@ -51,9 +49,9 @@ def test_plain_mean_of_sgd_needs_no_notice():
     assert not notices_after(64, interval=1, optimizer=torch.optim.SGD)
 
 
-def test_groupmate_that_waits_but_does_not_rescale_is_named():
-    (text,) = notices_after(64, interval=1, groupmate=Pace(4, is_rescaled=False))
-    assert "peer-01 has another gossip.rescale" in text
+def test_robust_group_that_is_too_small_for_a_gain_is_named():
+    (text,) = notices_after(64, interval=1, factor=1.0, robust="clip")
+    assert "needs groups of 4" in text
 
 
 @pytest.mark.parametrize(("optimizer", "is_named"), [(torch.optim.AdamW, False), (torch.optim.Adamax, True)])

@@ -28,7 +28,10 @@ def train(monkeypatch):
 
     def run(allreduce_steps, *, matchmaking_steps=0.0, is_saturated=False, is_cpu=True, stalls_every=10**6):
         clock.core_wait_share = 0.5 * is_saturated
-        policy, stalenesses = pacer.Pacer(GossipConfig(), FakeNetwork(), planner=None), []
+        policy, stalenesses = (
+            pacer.Pacer(GossipConfig(), FakeNetwork(), RoundPlanner(GossipConfig(), num_stripes=1, num_parameters=1)),
+            [],
+        )
         policy.timer.usual_step_s, policy._is_cpu = STEP_S, is_cpu
         for round in range(1, 1001):
             allreduce_s = STEP_S * (20 if round % stalls_every == 0 else allreduce_steps)

@@ -4,15 +4,13 @@ import itertools
 
 import pytest
 
-from ray_gossip.mixing.pace import Pace, PaceChoices
+from ray_gossip.mixing.pace import PaceChoices
 from ray_gossip.mixing.pace_vote import PaceVoter, RoundCost
 
 STEP_S, WORK_S = 0.1, 0.002
 
 
-def votes(
-    bit_steps, *, groupmate_steps=0.0, num_peers=4, is_rescaled=True, machine_s=0.0, slowest_work_s=0.0, voter=None
-):
+def votes(bit_steps, *, groupmate_steps=0.0, num_peers=4, has_gain=True, machine_s=0.0, slowest_work_s=0.0, voter=None):
     """Returns the votes after 2,000 rounds that follow them.
 
     Args:
@@ -25,7 +23,7 @@ def votes(
         cost = RoundCost(
             voter.pace, wait_steps * STEP_S, STEP_S, 0.0, WORK_S, machine_s, slowest_work_s, bit_steps * STEP_S
         )
-        voter.record_round(cost, PaceChoices(num_peers, 1, is_rescaled, False))
+        voter.record_round(cost, PaceChoices(num_peers, 16, has_gain, False))
         found.append(voter.pace.bits)
     return found
 
@@ -36,7 +34,7 @@ def test_steps_wait_for_as_many_bits_as_the_link_allows(bit_steps, bits):
 
 
 @pytest.mark.parametrize(
-    ("swarm", "is_waiting"), [({}, False), ({"num_peers": 64}, True), ({"num_peers": 64, "is_rescaled": False}, False)]
+    ("swarm", "is_waiting"), [({}, False), ({"num_peers": 64}, True), ({"num_peers": 64, "has_gain": False}, False)]
 )
 def test_waiting_is_worth_more_with_many_peers_if_it_lets_them_rescale(swarm, is_waiting):
     assert bool(votes(0.3, **swarm)[-1]) == is_waiting
@@ -57,38 +55,13 @@ def test_swarm_does_not_try_waiting_if_member_cannot_afford_round_at_every_step(
     assert set(votes(0.01, slowest_work_s=slowest_work_s)[1:]) == {bits}
 
 
-@pytest.mark.parametrize(
-    ("steps", "is_waiting"),  # of the wait, of the work on a round, and of the slowest member's step
-    [((0.25, 0.02, 10), False), ((0.1, 0.4, 1), False), ((0.1, 0.4, 30), True)],
-    ids=["it listens", "nobody is slow", "late rounds are too rare for listening"],
-)
-def test_steps_keep_waiting_if_a_slow_member_would_make_means_very_late(steps, is_waiting):
-    voter, (wait_s, work_s, slowest_step_s) = PaceVoter(), (each * STEP_S for each in steps)
-    for _ in range(16):
-        cost = RoundCost(Pace(4), wait_s, STEP_S, 0.0, work_s, 0.0, 0.0, 0.0, slowest_step_s)
-        voter.record_round(cost, PaceChoices(4, 1, False, False))
-    assert bool(voter.pace.bits) == is_waiting
-
-
 def test_faster_link_never_makes_steps_wait_for_fewer_bits():
-    for num_peers, is_rescaled in itertools.product([2, 4, 16, 1000], [True, False]):
+    for num_peers, has_gain in itertools.product([2, 4, 16, 1000], [True, False]):
         options = {"step_s": 1.0, "work_s": 0.05, "interval": 1}
-        choices = PaceChoices(num_peers, 1, is_rescaled, False)
+        choices = PaceChoices(num_peers, 16, has_gain, False)
         found = [
             choices.choose({pace: pace.bits / 1.2**rate for pace in choices.waiting_paces()}, **options).bits
             for rate in range(40)
         ]
         assert found == sorted(found)
-        assert (found[0], found[-1]) == (0, 8 if is_rescaled else 4)
-
-
-@pytest.mark.parametrize(
-    ("bit_steps", "pace"), [(0.001, Pace(8, True)), (0.01, Pace(4, True)), (0.036, Pace(4)), (0.07, Pace())]
-)
-def test_grid_waits_for_a_plain_round_if_all_axes_take_too_long(bit_steps, pace):
-    voter, choices, found = PaceVoter(), PaceChoices(8, 3, True, False), []
-    for _ in range(200):
-        wait_s = bit_steps * STEP_S * (voter.pace.bits * choices.num_stages(voter.pace) or 1)
-        voter.record_round(RoundCost(voter.pace, wait_s, STEP_S, 0.0, WORK_S, 0.0, 0.0, bit_steps * STEP_S), choices)
-        found.append(voter.pace)
-    assert {*found[20:]} == {pace}
+        assert (found[0], found[-1]) == (0, 8 if has_gain else 4)

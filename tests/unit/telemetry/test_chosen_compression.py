@@ -68,7 +68,5 @@ def test_warns_once_about_setting_that_disables_compression(overrides, obstacle,
     notices = unused_setting_notices(config)
     assert [f"does not compress with {obstacle};" in notice for notice in notices] == [True] * bool(obstacle)
     StderrReporter(config, peer_index=0)  # a loop without a driver
-    lines = capsys.readouterr().err.splitlines()  # its optimizer is unknown, so it also hears of the rescaled mean
-    assert [line for line in lines if "turns off gossip.rescale" not in line] == [
-        f"ray_gossip: {notice}" for notice in notices
-    ]
+    lines = capsys.readouterr().err.splitlines()
+    assert lines == [f"ray_gossip: {notice}" for notice in notices]

@@ -6,6 +6,7 @@ import pytest
 import torch
 
 from ray_gossip.codec import slice_mean
+from ray_gossip.codec.sketch import ChangeMeter
 from ray_gossip.mixing.pace import Pace
 from tests.unit.codec.local_swarm import LocalSwarm
 from tests.unit.telemetry.test_diagnostics import Watched
@@ -31,11 +32,9 @@ def train(swarm, num_rounds, *, disagreement=0.0):
             for index, peer in ((index, swarm.peers[index]) for index in group):
                 plan = peer.codec.planner.plan
                 before = peer.layout.message(peer.message, plan).summary[1:].double().numpy()
-                _, change, rescaling = peer.slicer.measure_change(peer.message, plan, result.plan)
+                _, change = ChangeMeter(peer.layout).measure(peer.message, plan, peer.answer, result.plan)
                 sketches = {"before": tuple(before.tolist()), "after": tuple((before + change).tolist())}
                 fields = {"group": tuple(group), "fragment_share": result.fragment_share}
-                if rescaling is not None:
-                    fields |= {"rescale_factor": peer.rescale_factor, "sketch_rescaling": (*4 * rescaling,)}
                 reports.append(replace(report(index, round, **sketches), **fields))
         yield reports
 
@@ -75,8 +74,8 @@ def test_rounds_that_keep_the_mean_give_no_warning(options, disagreement):
 
 
 @pytest.mark.parametrize("is_faulty", [False, True])
-def test_rescaled_rounds_give_warning_only_if_they_move_the_mean_by_more_than_their_factors(is_faulty, monkeypatch):
-    swarm = make_swarm(compression="4bit", pace=Pace(4, True), average_second_moments=False)
+def test_gain_counts_as_a_part_of_the_local_steps(is_faulty, monkeypatch):
+    swarm = make_swarm(compression="4bit", pace=Pace(4), average_second_moments=False)
     for peer in swarm.peers:
         peer.state.optimizer = torch.optim.AdamW(peer.state.parameters, 1e-4)
         peer.state.optimizer.register_step_post_hook(peer.state.optimizer_steps.record)

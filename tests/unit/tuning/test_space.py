@@ -272,10 +272,10 @@ def test_points_that_cannot_differ_run_once(key, values, words, kept):
 
 
 @pytest.mark.parametrize("searcher", ["random", "optuna"])
-def test_sweep_says_once_at_its_start_what_alpha_turns_off(searcher):
-    rescaling, listening = sweep(ALPHA, "optimizer.name=AdamW", f"tune.searcher={searcher}").sample_points()[1]
-    assert "turns off gossip.rescale" in rescaling
-    assert "turns off listening" in listening
+def test_sweep_says_once_at_its_start_what_a_setting_turns_off(searcher):
+    settings = "gossip.fragments=4", "gossip.compression=4bit", "optimizer.name=AdamW"
+    (notice,) = sweep(ALPHA, *settings, f"tune.searcher={searcher}").sample_points()[1]
+    assert "turns off gossip.rescale" in notice
 
 
 def test_shipped_gossip_sweep_varies_all_three_settings():

@@ -1,0 +1,87 @@
+"""Computes the *gain* by which a peer lengthens its Adam-like steps, so that their mean is as long as DDP's.
+
+Adam divides by the size of each peer's own noisy gradient. So the mean of N updates is shorter than the update of DDP:
+by sqrt(N) where noise dominates, and not at all where the peers agree. No learning rate suits both. With the
+*agreement* rho, the correlation of two peers' updates of a tensor, the gain of that tensor is
+
+    f = 1 / sqrt(rho + (1 - rho) / N)
+
+The agreement changes slowly, and any two peers can estimate it (`update_samples.py`). So the gain does not depend on
+who averages with whom, and rounds take the plain mean.
+
+References:
+    Maleki et al., Scaling Distributed Training with Adaptive Summation, https://arxiv.org/abs/2006.02924: a related
+    rule, which adds orthogonal updates and averages parallel ones.
+"""
+
+from __future__ import annotations
+
+import numpy as np
+from numpy.typing import NDArray
+
+from ray_gossip.config.gossip import RARE_INTERVAL
+from ray_gossip.mixing.update_samples import Comparison
+
+# Classes of torch.optim. Not Adagrad or Rprop: their step size depends on how often this peer has updated a tensor.
+NORMALIZING_OPTIMIZERS = ("Adam", "AdamW", "Adamax", "NAdam", "RAdam", "SparseAdam", "Adafactor", "Muon", "RMSprop")
+
+_MAX_PEERS = 64  # the estimate of the agreement has an error of about 1 / 64, so a larger N would only amplify that
+_FREQUENT_INTERVAL = 2
+# What a comparison leaves of the earlier ones. It sees hundreds of values for the agreement, but few peers for the use.
+_KEPT_AGREEMENT, _KEPT_USE = 0.7, 0.95
+
+Vector = NDArray[np.float32]  # [tensors]
+
+
+class GainEstimator:
+    """Turns comparisons with groupmates into gains. A tensor that was never compared has the gain 1.
+
+    Attributes:
+        state: float32 [5, tensors], for checkpoints and joining peers. The other arrays are views of it.
+        linear_shares: the share of `eps` in the optimizer's divisor. That share of an update is linear in the
+            gradient, as SGD's update is, and needs no gain.
+    """
+
+    def __init__(self, num_tensors: int) -> None:
+        self.state = np.zeros((len(Comparison._fields) + 1, num_tensors), np.float32)
+        self._sums = Comparison(*self.state[:-1])
+        self.linear_shares: Vector = self.state[-1]
+
+    def add(self, comparison: Comparison) -> None:
+        kept_agreement = np.where(comparison.is_compared, _KEPT_AGREEMENT, 1.0)
+        kept_use = np.where(comparison.used_by_one, _KEPT_USE, 1.0)
+        sums = self.state[:-1]
+        sums *= Comparison(kept_agreement, kept_agreement, kept_use, kept_use)
+        sums += comparison
+
+    def compute(self, num_peers: int, *, strength: float | Vector = 1.0) -> tuple[Vector, Vector]:
+        """Returns each tensor's gain, and how many times a step should apply its weight decay.
+
+        If only n of the N peers have a gradient for a tensor, DDP still takes a whole step and decays it. The mean
+        divides by N, so these n peers multiply both by N / n.
+
+        Args:
+            strength: from 0 for the optimizer's own step to 1 for the whole gain.
+        """
+        sums, num_peers = self._sums, min(num_peers, _MAX_PEERS)
+        agreement = _divide_or_one(sums.agreement, sums.is_compared)
+        num_users = 1 + (num_peers - 1) * _divide_or_one(sums.used_by_both, sums.used_by_one)
+        dilution = num_peers / num_users
+
+        mean_length = np.sqrt(agreement + (1 - agreement) / num_users) / dilution
+        linear_shares = self.linear_shares.clip(0, 1)
+        gains = 1 / ((1 - linear_shares) * mean_length + linear_shares)
+        return 1 + strength * (gains - 1), 1 + strength * (dilution - 1)
+
+
+def gain_strength(interval: float) -> float:
+    """Returns how much of the gain to apply, from 0 to 1, if averaging all parameters takes `interval` steps.
+
+    Longer steps also drive the peers apart faster. With rare rounds, that costs as much as the gain wins.
+    """
+    return min(1.0, max(0.0, (RARE_INTERVAL - interval) / (RARE_INTERVAL - _FREQUENT_INTERVAL)))
+
+
+def _divide_or_one(part: Vector, whole: Vector) -> Vector:
+    share: Vector = np.divide(part, whole, out=np.ones_like(part), where=whole > 0).clip(0, 1)
+    return share

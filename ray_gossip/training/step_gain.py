@@ -1,0 +1,217 @@
+"""Lengthens the steps of a peer's optimizers by their gains; see `mixing/gain.py`.
+
+    start = d x_before                    d: what the decoupled weight decay leaves, which the gain must not enlarge
+    x = start + f (x_after - start)
+
+The copy `start` lives only during the optimizer's step, when the activations are free.
+"""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Iterator, Sequence
+from typing import NamedTuple
+
+import torch
+from torch import Tensor
+from torch.optim import Optimizer
+
+from ray_gossip.config.gossip import RARE_INTERVAL
+from ray_gossip.system.tensor_memory import local_tensor
+from ray_gossip.training.device import is_capturing_graph, tensor_buckets_for_transfer
+from ray_gossip.training.flat_tensors import FlatTensors
+from ray_gossip.training.host_link import OutOfMemoryError
+from ray_gossip.training.model_state import ModelState
+from ray_gossip.training.optimizer_group import OptimizerGroup
+from ray_gossip.training.ranks import RankGroup
+from ray_gossip.training.update_sampler import UpdateSampler
+
+_BUCKET_SIZE = 2**25  # values that are converted to float32 at once
+_HAS_LERP_WITH_LIST = "ScalarList" in torch.ops.aten._foreach_lerp_.overloads()  # torch 2.4 lacks it
+
+
+class Gains(NamedTuple):
+    """What the steps of all ranks do until the next local step. Each sequence has a number for each parameter."""
+
+    factors: Sequence[float]
+    decay_powers: Sequence[float]  # see `GainEstimator.compute`
+    turn: int  # when it changes, each optimizer's next update is sampled
+    is_on_host: bool = False  # the device has no room for the copy
+
+
+class _Copy(NamedTuple):
+    """A parameter before a step."""
+
+    position: int  # among the state's parameters
+    parameter: Tensor
+    start: Tensor  # of this rank's part
+    group: OptimizerGroup
+    decay: float | Tensor
+    is_decayed: bool  # `start` includes the decay
+
+
+class StepGain:
+    """Applies the gains in one rank. It does not wait for the device, unless its copies are on the host.
+
+    Attributes:
+        gains: None leaves all steps as they are.
+        repeated: the positions of the parameters that have taken too many steps in this local step to get a gain.
+        has_run_out_of_memory: a copy did not fit on the device, so all later ones are on the host.
+    """
+
+    def __init__(self, averaged: ModelState, ranks: RankGroup) -> None:
+        self._averaged = averaged
+        self._ranks = ranks
+        self.sampler = UpdateSampler(averaged, ranks)
+        self.gains: Gains | None = None
+        self.repeated = set[int]()
+        self.has_run_out_of_memory = False
+        self._copies: dict[int, list[_Copy]] = {}  # by the id of an optimizer that is in its step
+        self._num_steps = Counter[int]()  # by the same id, in this local step
+
+    @property
+    def is_on_host(self) -> bool:
+        return self._averaged.keeps_copies_on_host or self.has_run_out_of_memory
+
+    def begin_local_step(self, gains: Gains | None) -> None:
+        self.gains = gains
+        self.repeated = set()
+        self._copies.clear()  # of a step that has raised
+        self._num_steps.clear()
+
+    @torch.no_grad()
+    def begin_step(
+        self, optimizer: Optimizer, groups: Sequence[OptimizerGroup], *, is_inherited: bool, has_gradients: bool = True
+    ) -> None:
+        """Copies the parameters that the step will update.
+
+        Args:
+            is_inherited: see `OptimizerGroup.decay_factor`.
+            has_gradients: False if a closure has yet to compute them.
+        """
+        self._copies.pop(id(optimizer), None)
+        if self.gains is None or is_capturing_graph():  # a graph would replay today's gains for ever
+            return
+        positions = {id(each): position for position, each in enumerate(self._averaged.checked_parameters)}
+        for outer_copies in self._copies.values():  # the step of a declared wrapper includes this one
+            for copy in outer_copies:
+                positions.pop(id(copy.parameter), None)
+
+        copies = []
+        for group, options in zip(groups, optimizer.param_groups, strict=True):
+            trained = [each for each in options["params"] if id(each) in positions and group.is_normalized]
+            if self._num_steps[id(optimizer)] + 1 >= RARE_INTERVAL:
+                self.repeated.update(positions[id(each)] for each in trained)
+                continue
+            trained = [each for each in trained if each.grad is not None or not has_gradients]
+            decay = group.decay_factor(options, is_inherited=is_inherited) if trained else 1.0
+            for alike in _group_by_kind(trained):
+                # Other steps round the decay by itself, as this copy does. A fused one rounds it with the update.
+                is_decayed = alike[0].itemsize >= 4 or not options.get("fused")
+                starts = self._copy([*map(local_tensor, alike)], decay if is_decayed else 1.0)
+                for parameter, start in zip(alike, starts, strict=True):
+                    copies.append(_Copy(positions[id(parameter)], parameter, start, group, decay, is_decayed))
+        self._copies[id(optimizer)] = copies
+
+    @torch.no_grad()
+    def enter_closure(self, optimizer: Optimizer) -> None:
+        """Keeps what changes until `leave_closure` out of the update."""
+        self._add_parameters_to_copies(optimizer, sign=-1)
+
+    @torch.no_grad()
+    def leave_closure(self, optimizer: Optimizer) -> None:
+        self._add_parameters_to_copies(optimizer, sign=1)
+        if copies := self._copies.get(id(optimizer)):
+            copies[:] = [each for each in copies if each.parameter.grad is not None]
+
+    @torch.no_grad()
+    def end_step(self, optimizer: Optimizer) -> None:
+        """Samples the update if that is due, and lengthens it."""
+        copies = self._copies.pop(id(optimizer), None)
+        if copies is None or self.gains is None:
+            return
+        self._num_steps[id(optimizer)] += 1
+        if self._num_steps[id(optimizer)] >= RARE_INTERVAL:
+            return
+        factors, decay_powers, turn, _ = self.gains
+        if self.sampler.is_update_due(optimizer, turn):
+            self.sampler.sample_updates(optimizer, turn, {each.position: each.start for each in copies})
+        elif self.sampler.is_divisor_due(optimizer):  # in another step, which spreads the launches
+            self.sampler.sample_divisors(optimizer, {each.position: each.group for each in copies})
+
+        for bucket in _split_into_buckets([each for each in copies if factors[each.position] != 1]):
+            self._lengthen(bucket, [factors[each.position] for each in bucket])
+        for copy in copies:
+            if (power := decay_powers[copy.position]) != 1:
+                local_tensor(copy.parameter).mul_(copy.decay ** (power - 1))
+
+    def _copy(self, tensors: list[Tensor], decay: float | Tensor) -> Sequence[Tensor]:
+        assert self.gains is not None
+        if isinstance(decay, Tensor):
+            decay = decay.to(tensors[0].device)
+        if not (self.is_on_host or self.gains.is_on_host):
+            try:
+                return torch._foreach_mul(tensors, decay)
+            except OutOfMemoryError:
+                self.has_run_out_of_memory = True
+        return [torch._foreach_mul([each], decay)[0].cpu() for each in tensors]
+
+    def _add_parameters_to_copies(self, optimizer: Optimizer, *, sign: int) -> None:
+        for bucket in _split_into_buckets(self._copies.get(id(optimizer), [])):
+            values = [local_tensor(each.parameter).to(each.start.device) for each in bucket]
+            torch._foreach_add_([each.start for each in bucket], values, alpha=sign)
+
+    def _lengthen(self, copies: list[_Copy], factors: list[float]) -> None:
+        tensors = [local_tensor(each.parameter) for each in copies]
+        starts = [each.start for each in copies]
+        if starts[0].device != tensors[0].device:
+            starts = [each.to(tensors[0].device) for each in starts]
+        if tensors[0].itemsize >= 4:
+            _extrapolate(tensors, starts, factors)
+            return
+
+        # In bfloat16, a gain of 1.4 would round back to the step itself. So the rest goes to the remainder.
+        flat, sizes = FlatTensors(tensors, num_parameters=len(tensors)), [each.numel() for each in tensors]
+        vectors = flat.read(will_write=True)
+        start = torch.cat([each.reshape(-1) for each in starts]).float()
+        if not copies[0].is_decayed:  # a value that has not changed has not decayed either
+            start = start.where(start == torch.cat(vectors), start * copies[0].decay)
+        _extrapolate(vectors, start.split_with_sizes(sizes), factors)
+        flat.write(vectors)
+        if self._ranks.rank == 0 or self.sampler.is_sharded:  # other ranks take no part in rounds
+            self._averaged.add_remainders(flat)
+
+
+def _extrapolate(tensors: list[Tensor], starts: Sequence[Tensor], factors: Sequence[float]) -> None:
+    """Sets each tensor to `start + factor * (tensor - start)`. It may overwrite `starts`."""
+    weights = [1 - each for each in factors]
+    if _HAS_LERP_WITH_LIST:
+        torch._foreach_lerp_(tensors, [*starts], weights)
+        return
+    torch._foreach_sub_([*starts], tensors)
+    torch._foreach_mul_([*starts], weights)
+    torch._foreach_add_(tensors, [*starts])
+
+
+def _group_by_kind(tensors: Sequence[Tensor]) -> list[list[Tensor]]:
+    """Returns lists of one device and dtype, which a `foreach` call handles in few launches."""
+    groups: dict[tuple[torch.device, torch.dtype], list[Tensor]] = {}
+    for tensor in tensors:
+        groups.setdefault((tensor.device, tensor.dtype), []).append(tensor)
+    return [*groups.values()]
+
+
+def _split_into_buckets(copies: Sequence[_Copy]) -> Iterator[list[_Copy]]:
+    """Yields the copies that are processed together. A bucket that needs temporary memory has a limited size."""
+    groups: dict[tuple[object, ...], list[_Copy]] = {}
+    for copy in copies:
+        key = copy.parameter.device, copy.start.is_cpu, copy.start.dtype, copy.is_decayed or copy.group
+        groups.setdefault(key, []).append(copy)
+    for alike in groups.values():
+        if alike[0].start.device != alike[0].parameter.device:
+            yield from ([each] for each in alike)
+        elif alike[0].start.itemsize < 4:
+            sizes = [each.start.numel() for each in alike]
+            yield from (alike[members] for members, _ in tensor_buckets_for_transfer(sizes, max_size=_BUCKET_SIZE))
+        else:
+            yield alike
