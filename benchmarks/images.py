@@ -6,9 +6,11 @@ accuracy is that of the saved model on the whole test split. The seconds run fro
     DDP         gloo, with no evaluation before the end
     default     ray_gossip with the config's settings
     killed      one peer is killed halfway, and replaced
+    gossip      groups of four, and one peer at a third of its speed
     late        two bits for each parameter, and the mean comes one step late, as `plan` expects for ResNet-18 on GPUs
 
-Targets: default and killed are within 0.5 points of DDP, and late within one. default takes at most 1.05 times as long.
+Targets: default and killed are within 0.5 points of DDP, and the others within one. default takes at most 1.05 times
+as long.
 
     python benchmarks/images.py configs/cifar10_cpu.yaml --seeds 0 1 --out images.json
 """
@@ -40,7 +42,7 @@ from ray_gossip.config import Config
 from ray_gossip.training.device import CPU
 from ray_gossip.training.optimizer import build_optimizer, lr_schedule
 
-MAX_GAPS = {"default": 0.005, "killed": 0.005, "late": 0.01}
+MAX_GAPS = {"default": 0.005, "killed": 0.005, "gossip": 0.01, "late": 0.01}
 MAX_TIME_RATIO = 1.05
 
 Row = dict[str, Any]
@@ -103,6 +105,7 @@ def train_gossip(method: str, arguments: list[str], folder: Path) -> Row:
     overrides = {
         "default": [],
         "killed": [f"faults.plan=[{{kind: kill, peer: 1, at_round: {count_steps(config, dataset) // 2}}}]"],
+        "gossip": ["gossip.group_size=4", "faults.plan=[{kind: slow, peer: 1, at_round: 0, for_s: 86400}]"],
         "late": ["gossip.steps=1", "gossip.overlap=true", "gossip.compression=2bit"],
     }[method]
     command = [sys.executable, "-m", "ray_gossip", "train", *arguments, *overrides, "--run-dir", str(folder), "--json"]

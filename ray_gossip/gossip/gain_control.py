@@ -95,6 +95,7 @@ class GainControl:
         sizes = self._layout.tensors.sizes
         strengths = np.full(len(sizes), strength, np.float32)
         strengths[[*self.repeated]] = 0
-        factors, decay_powers = self._estimator.compute(num_peers, strength=strengths)
+        intermittent = state.optimizer_steps.intermittent(state.parameters)
+        factors, decay_powers = self._estimator.compute(num_peers, strength=strengths, intermittent=intermittent)
         self.gains = Gains(factors.tolist(), decay_powers.tolist(), turn, state.step_gain.is_on_host)
         self.mean_gain = float(factors @ sizes / sum(sizes))

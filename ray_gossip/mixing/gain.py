@@ -16,6 +16,8 @@ References:
 
 from __future__ import annotations
 
+from collections.abc import Sequence
+
 import numpy as np
 from numpy.typing import NDArray
 
@@ -54,7 +56,9 @@ class GainEstimator:
         sums *= Comparison(kept_agreement, kept_agreement, kept_use, kept_use)
         sums += comparison
 
-    def compute(self, num_peers: int, *, strength: float | Vector = 1.0) -> tuple[Vector, Vector]:
+    def compute(
+        self, num_peers: int, *, strength: float | Vector = 1.0, intermittent: Sequence[int] = ()
+    ) -> tuple[Vector, Vector]:
         """Returns each tensor's gain, and how many times a step should apply its weight decay.
 
         If only n of the N peers have a gradient for a tensor, DDP still takes a whole step and decays it. The mean
@@ -62,10 +66,14 @@ class GainEstimator:
 
         Args:
             strength: from 0 for the optimizer's own step to 1 for the whole gain.
+            intermittent: the tensors that this peer uses in some steps only. Their n then varies by chance.
         """
         sums, num_peers = self._sums, min(num_peers, _MAX_PEERS)
         agreement = _divide_or_one(sums.agreement, sums.is_compared)
-        num_users = 1 + (num_peers - 1) * _divide_or_one(sums.used_by_both, sums.used_by_one)
+        use = _divide_or_one(sums.used_by_both, sums.used_by_one)  # by another peer, while this one uses it
+        num_users = 1 + (num_peers - 1) * use
+        for index in intermittent:  # the harmonic mean of 1 + Binomial(N - 1, use)
+            num_users[index] = num_peers / np.sum((1 - use[index]) ** np.arange(num_peers))
         dilution = num_peers / num_users
 
         mean_length = np.sqrt(agreement + (1 - agreement) / num_users) / dilution

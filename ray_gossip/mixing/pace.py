@@ -15,7 +15,7 @@ WORK_BUDGET = 0.25  # the time that quantizing and applying rounds may take, rel
 _SHORT_STEP_S = 0.004  # a round costs about two milliseconds of CPU time however little it sends
 # The samples that a swarm needs for a given loss, relative to waiting for four bits in one group:
 _SAMPLES_BY_BITS = {2: 1.12, 8: 0.95}  # eight bits help only with a gain
-_GROUPS_EXPONENT = 0.08  # of the number of groups
+_GROUPS_EXPONENT = 0.1  # of the number of groups
 _LATE_EXPONENT = 0.07  # of the number of peers, if means are late
 _DELAY_EXPONENT = 0.1  # of the steps that a late round takes
 _GAIN_EXPONENT = 0.13  # of the number of peers, if rounds are too rare for the gain

@@ -156,6 +156,11 @@ class OptimizerSteps:
         """Returns the positions of the parameters that no optimizer holds."""
         return [position for position, owner in enumerate(self._assign(parameters).owners) if owner is None]
 
+    def intermittent(self, parameters: Sequence[Tensor]) -> list[int]:
+        """Returns the positions of the parameters that have had a gradient in some steps, but not in all."""
+        ids = set[int]().union(*(each.ever_skipped_ids - each.always_skipped_ids for each in self._groups))
+        return [position for position, each in enumerate(parameters) if id(each) in ids]
+
     def describe_parameters(self, parameters: Sequence[Tensor], *, within_steps: int) -> list[ParameterStatus]:
         """Returns how each parameter was trained in the last `within_steps` local steps."""
         found, since = [], self._local_step - within_steps

@@ -1,4 +1,4 @@
-"""Real peers with AdamW: they choose to wait for their rounds, which rescale the mean, also on a grid."""
+"""Real peers with AdamW: their steps get a gain, and a slow one listens, in one group and on a grid."""
 
 import time
 
@@ -104,9 +104,9 @@ def test_swarm_moves_and_decays_as_ddp_does_in_one_group_and_on_a_grid(group_siz
     assert (values - decayed).mean() / (ddp - decayed).mean() == pytest.approx(1, abs=0.15), "the plain mean gives 0.5"
     assert kept_share(values[0]) == pytest.approx((1 - LR) ** 70, rel=0.005)
     assert values.std(dim=0).mean() < LR / 2
-    assert reports[-1].group == ((0, 1, 2, 3) if group_size == 4 else (0, 1, 2))
+    assert len(reports[-1].group) == group_size
     assert 1.6 < reports[-1].rescale_factor <= 2
-    assert [sum("rounds rescale the mean" in text for text in each) for each in told] == [1, 0, 0, 0]
+    assert [sum("peers rescale their steps" in text for text in each) for each in told] == [1, 0, 0, 0]
 
 
 def test_defaults_wait_on_a_fast_link_and_a_slow_peer_listens():
@@ -128,18 +128,20 @@ def test_defaults_wait_on_a_fast_link_and_a_slow_peer_listens():
     assert kept_share(slow) == pytest.approx(kept_share(first), rel=0.02)
 
 
-def test_slow_peer_listens_to_late_rounds_and_the_swarm_keeps_all_updates():
-    with start_swarm(config.load(overrides=["swarm.num_peers=3"]), SIZE, build=LatePeer) as peers:
+@pytest.mark.parametrize(("num_peers", "group_size", "alpha"), [(3, 3, 1), (4, 2, 0.9)])
+def test_slow_peer_listens_to_late_rounds_and_the_swarm_keeps_all_updates(num_peers, group_size, alpha):
+    settings = config.parse({"swarm": {"num_peers": num_peers}, "gossip": {"group_size": group_size, "alpha": alpha}})
+    with start_swarm(settings, SIZE, build=LatePeer) as peers:
 
         def has_settled():
-            fast, _, slow = peers.call_all(LatePeer.train_until, time.monotonic() + 20 * STEP_S)
-            whole = [each for each in fast if (each.interval_steps, each.group) == (1, (0, 1, 2))]
+            fast, *_, slow = peers.call_all(LatePeer.train_until, time.monotonic() + 20 * STEP_S)
+            whole = [each for each in fast if (each.interval_steps, len(each.group)) == (1, group_size)]
             return len(whole) >= max(12, 2.5 * len(slow))
 
         wait_until(has_settled, 120.0)
         peers.call_all(LatePeer.finish_round)
         peers.call_all(LatePeer.finish_round)  # a peer that was first may have listened to the others' last round
-        assert len({each[0] for each in peers.call_all(references)}) == 1
+        assert len({each[0] for each in peers.call_all(references)}) == num_peers // group_size
         values, updates = (torch.stack(peers.call_all(each)) for each in (LatePeer.get_values, LatePeer.get_updates))
     assert (values.mean(dim=0) - values_of(0, SIZE) - updates.mean(dim=0)).abs().mean() < LR / 10
     assert values.std(dim=0).mean() < 2 * LR

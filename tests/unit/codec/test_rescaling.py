@@ -68,11 +68,11 @@ SETTINGS = [
 
 @pytest.mark.parametrize("width", WIDTHS + SETTINGS, ids=str)
 def test_swarm_moves_as_far_as_ddp_both_where_noise_dominates_and_where_peers_agree(width):
-    start, swarm = train(noisy_and_clear, 60, num_tensors=2, **width)
-    _, plain = train(noisy_and_clear, 60, num_tensors=2, rescale=False, **width)
+    start, swarm = train(noisy_and_clear, 100, num_tensors=2, **width)
+    _, plain = train(noisy_and_clear, 100, num_tensors=2, rescale=False, **width)
     ddp, rescaled, unscaled = (
         (each - start).view(2, -1).mean(dim=1)
-        for each in (train_alone(start, noisy_and_clear, 60), swarm.values.mean(dim=0), plain.values.mean(dim=0))
+        for each in (train_alone(start, noisy_and_clear, 100), swarm.values.mean(dim=0), plain.values.mean(dim=0))
     )
     assert (rescaled / ddp).tolist() == pytest.approx([1, 1], abs=0.15)
     assert (unscaled / ddp).tolist() == pytest.approx([0.5, 1], abs=0.1)
@@ -182,12 +182,18 @@ def test_subclass_with_another_state_keeps_its_second_moments(make_state, monkey
     assert state.optimizer_steps.second_moment(state.parameters, 0) is None
 
 
-@pytest.mark.parametrize(
-    "setting", [{"steps": 4}, {"outer": "nesterov"}, {"fragments": 4}, {"uncompressed_steps": 200}], ids=str
-)
+@pytest.mark.parametrize("setting", [{"steps": 4}, {"outer": "nesterov"}, {"fragments": 4}], ids=str)
 def test_rare_rounds_and_outer_optimizer_get_no_gain(setting):
     _, swarm = train(noisy_and_clear, **setting)
     assert swarm.peers[0].state.step_gain.gains is None
+
+
+def test_gain_fades_with_small_fragments():
+    gains = [
+        train(lambda noise: torch.randn(SIZE, generator=noise), fragments=each)[1].peers[0].gain_control.mean_gain
+        for each in (2, 3)
+    ]
+    assert gains == pytest.approx([2, 1.5], abs=0.1)
 
 
 def test_gain_ends_when_rounds_stop_averaging_or_the_peer_is_alone():

@@ -28,16 +28,20 @@ def votes(bit_steps, *, groupmate_steps=0.0, num_peers=4, has_gain=True, machine
     return found
 
 
-@pytest.mark.parametrize(("bit_steps", "bits"), [(0.001, 8), (0.03, 4), (0.2, 2), (0.6, 0), (10, 0)])
+@pytest.mark.parametrize(("bit_steps", "bits"), [(0.001, 8), (0.03, 4), (0.07, 2), (0.2, 0), (10, 0)])
 def test_steps_wait_for_as_many_bits_as_the_link_allows(bit_steps, bits):
-    assert set(votes(bit_steps, num_peers=16)[20:]) == {bits}
+    assert set(votes(bit_steps, num_peers=64)[20:]) == {bits}
 
 
-@pytest.mark.parametrize(
-    ("swarm", "is_waiting"), [({}, False), ({"num_peers": 64}, True), ({"num_peers": 64, "has_gain": False}, False)]
-)
-def test_waiting_is_worth_more_with_many_peers_if_it_lets_them_rescale(swarm, is_waiting):
-    assert bool(votes(0.3, **swarm)[-1]) == is_waiting
+@pytest.mark.parametrize(("num_peers", "is_waiting"), [(4, False), (64, True)])
+def test_waiting_is_worth_more_with_many_peers(num_peers, is_waiting):
+    assert bool(votes(0.06, num_peers=num_peers)[-1]) == is_waiting
+
+
+def test_late_means_cost_adam_more_than_sgd_only_if_they_are_too_rare_for_the_gain():
+    adam, sgd = (PaceChoices(8, 16, has_gain, False) for has_gain in (True, False))
+    assert adam.samples_if_late(1) == sgd.samples_if_late(1)
+    assert adam.samples_if_late(4) > 1.25 * sgd.samples_if_late(4)
 
 
 def test_waiting_is_free_while_other_peers_use_the_cores():
