@@ -234,7 +234,7 @@ def check_launches(options: dict[str, Any], failures: list[str]) -> dict[str, An
         failures.append(f"bfloat16 takes {ratio:.2f} times the launches of float32")
     print_table(
         "a round in the training thread; GPT-2 also averages second moments",
-        ["", "kernels", "copies", "waits", "ms of the host"],
+        ["", "kernels", "thread blocks", "copies", "waits", "ms of the host"],
         [[name, *each.values()] for name, each in found.items()],
     )
     return found

@@ -140,5 +140,5 @@ def _count(work: Callable[[], None]) -> dict[str, float]:
         took_s, counts = time.thread_time() - started_s, cuda_runtime.read_counts().since(before)
         times_ms.append(1000 * took_s - counts.copy_ns / 1e6 + _LAUNCH_MS * (counts.kernels + counts.copies))
     total = cuda_runtime.read_counts().since(first)
-    means = {name: getattr(total, name) / _NUM_CALLS for name in ("kernels", "copies", "waits")}
+    means = {name: getattr(total, name) / _NUM_CALLS for name in ("kernels", "thread_blocks", "copies", "waits")}
     return means | {"host_ms": statistics.median(times_ms)}

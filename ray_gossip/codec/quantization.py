@@ -114,9 +114,9 @@ def dequantize(blocks: Tensor, bits: int) -> Tensor:
     if bits >= 8:
         levels = codes.view(_INTEGERS[bits]).float()
     elif not blocks.is_cpu:
-        levels = _levels_of_byte(bits, blocks.device).index_select(0, codes.int().view(-1))
+        return _look_up_levels(codes, bits) * _scales(blocks)  # torch multiplies float16 by bfloat16 in float32
     elif bits == 2:  # numpy looks up short rows faster
-        table = _levels_of_byte(bits, blocks.device).numpy().view("V16").ravel()
+        table = _levels_of_byte(bits, blocks.device, torch.float32).numpy().view("V16").ravel()
         levels = torch.from_numpy(table.take(codes.numpy(), mode="wrap").view(np.float32))
     else:
         words = codes.short()
@@ -124,12 +124,23 @@ def dequantize(blocks: Tensor, bits: int) -> Tensor:
     return levels.view(*blocks.shape[:-1], BLOCK).mul_(_scales(blocks))
 
 
+def _look_up_levels(codes: Tensor, bits: int) -> Tensor:
+    """Returns the levels of packed codes on an accelerator, float16 [..., BLOCK].
+
+    One integer of a flat table holds all levels of a byte. For a table with rows of 16 bytes, torch would launch a CUDA
+    thread block for each index.
+    """
+    table = _levels_of_byte(bits, codes.device, torch.float16).view(-1).view(torch.int64 if bits == 2 else torch.int32)
+    levels = table.index_select(0, codes.int().view(-1))
+    return levels.view(torch.float16).view(*codes.shape[:-1], BLOCK)
+
+
 @functools.cache
-def _levels_of_byte(bits: int, device: torch.device) -> Tensor:
-    """Returns float32 [256, codes in a byte]. The device computes it, because a copy from the host would wait."""
+def _levels_of_byte(bits: int, device: torch.device, dtype: torch.dtype) -> Tensor:
+    """Returns [256, codes in a byte]. The device computes it, because a copy from the host would wait."""
     shifts = torch.arange(0, 8, bits, dtype=torch.int32, device=device)
     codes: Tensor = (torch.arange(256, dtype=torch.int32, device=device)[:, None] >> shifts) & (2**bits - 1)
-    return codes.float().sub_(2 ** (bits - 1) - 1)
+    return codes.to(dtype).sub_(2 ** (bits - 1) - 1)
 
 
 def decode_change(answer: Tensor, agreed: RoundPlan, sent: Tensor, sent_bits: int) -> Tensor:

@@ -35,6 +35,7 @@ class Counts(NamedTuple):
     """What a process has done so far. Waits without new work between them count as one."""
 
     kernels: int
+    thread_blocks: int  # of torch's own kernels, without those of cuBLAS and NCCL
     copies: int  # from and to the host
     collectives: int
     waits: int  # of the main thread, including blocking copies

@@ -23,8 +23,8 @@ constexpr int kMultiprocessors = 108, kMajor = 8, kSharedBytes = 48 << 10;  // o
 
 // In the order of `Counts` in __init__.py.
 enum Count {
-  kKernels, kCopies, kCollectives, kWaits, kBackgroundWaits, kBytesToHost, kBytesToDevice, kCopyNs, kPinned,
-  kContexts, kEnd
+  kKernels, kThreadBlocks, kCopies, kCollectives, kWaits, kBackgroundWaits, kBytesToHost, kBytesToDevice, kCopyNs,
+  kPinned, kContexts, kEnd
 };
 std::atomic<long> counts[kEnd];
 std::atomic<bool> skips_pinned_writes;
@@ -291,13 +291,18 @@ int cudaEventDestroy(Event* event) {
 // Kernels
 
 SUCCEEDS(__cudaGetKernel)
-SUCCEEDS(__cudaPushCallConfiguration)
 SUCCEEDS(__cudaPopCallConfiguration)
 USES_DEVICE(cudaFuncSetAttribute)
 ENQUEUES(kKernels, __cudaLaunchKernel)
 ENQUEUES(kKernels, cudaLaunchKernel)
 ENQUEUES(kKernels, cudaLaunchKernelExC)
 int cudaOccupancyMaxActiveBlocksPerMultiprocessorWithFlags(int* num_blocks) { return answer(num_blocks, 2); }
+
+// Each launch of the form kernel<<<grid, ...>>> calls this first.
+int __cudaPushCallConfiguration(dim3 grid) {
+  counts[kThreadBlocks] += long{grid.x} * grid.y * grid.z;
+  return cudaSuccess;
+}
 
 int cudaFuncGetAttributes(cudaFuncAttributes* out) {
   *out = {};

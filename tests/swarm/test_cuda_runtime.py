@@ -12,6 +12,7 @@ from benchmarks.support.lone_rounds import LonePeer, build_gpt2, build_resnet18,
 from benchmarks.support.real_peers import START_S, RemotePeer, RemotePeerGroup
 from ray_gossip import config
 from ray_gossip.cli.plan.costs import measure_costs
+from ray_gossip.codec.quantization import BLOCK, block_bytes, dequantize, quantize
 from ray_gossip.config import GossipConfig
 from ray_gossip.events.records import Notice, PeerFinished, PeerStarted, RoundReport
 from ray_gossip.training.host_link import MemoryCheck
@@ -147,6 +148,26 @@ def test_round_of_resnet_with_channels_last_takes_few_launches(on_cuda):
     found = on_cuda(count_launches, build_resnet18, "channels_last")
     assert found["kernels"] + found["copies"] <= 60
     assert found["waits"] == 0
+
+
+def count_values_per_thread_block(bits):
+    """Returns the mean over the kernels that encode a message, and over those that decode it."""
+    values = torch.empty(1024, 32, BLOCK, device="cuda")
+    message = torch.empty(1024, 32, block_bytes(bits), dtype=torch.uint8, device="cuda")
+    dequantize(message, bits)  # builds its table
+
+    means = []
+    for work in (lambda: quantize(values, bits, out=message), lambda: dequantize(message, bits)):
+        before = cuda_runtime.read_counts()
+        work()
+        counts = cuda_runtime.read_counts().since(before)
+        means.append(values.numel() * counts.kernels / counts.thread_blocks)
+    return means
+
+
+@pytest.mark.parametrize("bits", [2, 4, 8, 16])
+def test_thread_blocks_of_every_width_work_on_many_values(on_cuda, bits):
+    assert min(on_cuda(count_values_per_thread_block, bits)) >= 256
 
 
 @pytest.mark.slow
