@@ -92,7 +92,7 @@ class KernelCache:
             last_line = errors.decode(errors="replace").strip().rpartition("\n")[2]
             raise RuntimeError(f"the compiler failed: {last_line or f'exit code {self._compiler.returncode}'}")
         if may_compile:
-            self._compiler = _start_compiler(self._file.parent)
+            self._compiler = _start_compiler(self._file)
         return None
 
 
@@ -100,6 +100,7 @@ CACHE = KernelCache()
 
 
 def _file_name() -> str:
+    """Returns a name for the code of these sources on this kind of CPU. Different nodes may share the folder."""
     import llvmlite
 
     with Path("/proc/cpuinfo").open() as lines:
@@ -117,18 +118,28 @@ def _check_private(path: Path, status: os.stat_result) -> None:
 
 
 def _read_code(path: Path) -> bytes | None:
-    """Returns None if the file is missing or damaged. LLVM would end the process on a damaged one."""
+    """Returns None if the file is missing, damaged, or made for another name. Such code could end the process."""
     if not path.exists():
         return None
     with path.open("rb") as file:
         _check_private(path, os.fstat(file.fileno()))  # the folder may have been replaced since its check
         digest, code = file.read(_DIGEST_BYTES), file.read()
-    return code if hashlib.sha256(code).digest() == digest else None
+    return code if _compute_digest(path, code) == digest else None
 
 
-def _start_compiler(folder: Path) -> subprocess.Popen[bytes] | None:
+def _write_code(path: Path, code: bytes) -> None:
+    partial = path.with_suffix(".partial")  # a node with another CPU may write its own code at the same time
+    partial.write_bytes(_compute_digest(path, code) + code)
+    partial.replace(path)
+
+
+def _compute_digest(path: Path, code: bytes) -> bytes:
+    return hashlib.sha256(path.name.encode() + code).digest()
+
+
+def _start_compiler(path: Path) -> subprocess.Popen[bytes] | None:
     """Starts the compiler, or returns None if one is running. A compiler holds the lock file as its standard input."""
-    with (folder / "lock").open("w") as lock:
+    with path.with_suffix(".lock").open("w") as lock:
         try:
             fcntl.flock(lock, fcntl.LOCK_EX | fcntl.LOCK_NB)
         except BlockingIOError:
@@ -136,7 +147,7 @@ def _start_compiler(folder: Path) -> subprocess.Popen[bytes] | None:
         paths = [str(Path(each).absolute()) for each in (str(Path(__file__).parents[2]), *sys.path)]
         compiler = subprocess.Popen(
             [sys.executable, "-m", __name__, str(os.getpid())],
-            cwd=folder,
+            cwd=path.parent,
             env=os.environ | {"PYTHONPATH": os.pathsep.join(paths)},
             stdin=lock,
             stdout=subprocess.DEVNULL,
@@ -210,10 +221,9 @@ def _run_compiler(parent: int) -> None:
 
     threading.Thread(target=exit_with_parent, daemon=True).start()
     os.nice(_NICENESS)
-    code, partial = _compile(_target_machine()), Path("partial")
+    code = _compile(_target_machine())
     _load(code)  # if that crashes, it does so here and not in a peer
-    partial.write_bytes(hashlib.sha256(code).digest() + code)
-    partial.replace(_file_name())
+    _write_code(Path(_file_name()), code)
 
 
 if __name__ == "__main__":

@@ -12,6 +12,7 @@ import psutil
 import pytest
 
 import ray_gossip
+from ray_gossip.codec import kernel_cache
 from ray_gossip.codec.kernel_cache import FOLDER_VARIABLE, KernelCache
 from ray_gossip.system.linux import open_process_exit_fd
 
@@ -63,6 +64,27 @@ def test_damaged_file_is_compiled_again(warm):
     cache = KernelCache(warm)
     assert cache.get() is None
     assert cache.wait()
+
+
+def test_nodes_with_different_cpus_write_to_one_folder_at_once(tmp_path, monkeypatch):
+    def replace_after_other_node(partial, target):
+        monkeypatch.undo()
+        kernel_cache._write_code(tmp_path / "arm.bin", b"for arm")
+        partial.replace(target)
+
+    monkeypatch.setattr(Path, "replace", replace_after_other_node)
+    kernel_cache._write_code(tmp_path / "x86.bin", b"for x86")
+    stored = {file.name: file.read_bytes()[-7:] for file in tmp_path.iterdir()}
+    assert stored == {"arm.bin": b"for arm", "x86.bin": b"for x86"}
+
+
+def test_code_of_another_cpu_is_not_loaded_under_this_cpus_name(warm, monkeypatch):
+    (file,) = warm.glob("*.bin")
+    other_node = os.uname_result([*os.uname()[:4], "riscv64"])
+    monkeypatch.setattr(os, "uname", lambda: other_node)
+    file.rename(warm / kernel_cache._file_name())
+    cache = KernelCache(warm)
+    assert (cache.get(), cache.failure) == (None, None)
 
 
 @pytest.mark.parametrize("flaw", ["folder", "file", "link", "owner"])
