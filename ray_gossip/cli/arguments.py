@@ -237,12 +237,15 @@ def _add_plan_command(subparsers: _Subparsers) -> None:
     parser.add_argument("--parameters", type=_parse_count, metavar="N", help=text)
     for option, default, unit, text in (
         ("--step-ms", commands.STEP_MS, "MS", "duration of a local step"),
-        ("--bandwidth", commands.MBIT_PER_S, "MBIT_PER_S", "bandwidth of each peer's link"),
+        ("--bandwidth", commands.MBIT_PER_S, "MBIT_PER_S", "bandwidth of each node's link"),
         ("--mtbf", commands.MTBF_HOURS, "HOURS", "mean time between failures of one peer"),
     ):
         parser.add_argument(option, type=_parse_positive_number, metavar=unit, help=f"{text} (default: {default:g})")
-    text = "peers on each node, for gossip.schedule=local (default: 8)"
-    parser.add_argument("--peers-per-node", type=_parse_count, default=8, metavar="N", help=text)
+    text = (
+        "peers on each node, which share its link "
+        f"(default: 1; {commands.LOCAL_PEERS_PER_NODE} with gossip.schedule=local; with --run, the run's)"
+    )
+    parser.add_argument("--peers-per-node", type=_parse_count, metavar="N", help=text)
     parser.add_argument("--sharded", action="store_true", help="the model is sharded among the ranks of each peer")
     parser.add_argument("--plot", type=Path, metavar="FILE", help="save a plot as .png or .svg")
     text = "compare this run, or the latest run in this folder, with its prediction"

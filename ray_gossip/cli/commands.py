@@ -39,6 +39,7 @@ from ray_gossip.text import format_count, shell_command
 
 FAULTS_PER_HOUR = 125.0  # the default of `chaos`, and the rate at which fault injection was benchmarked
 STEP_MS, MBIT_PER_S, MTBF_HOURS = 100.0, 1000.0, 100.0  # the defaults of `plan`
+LOCAL_PEERS_PER_NODE = 8  # its default for gossip.schedule=local, which needs several
 OPTION_KEYS = [key for key, meaning in configs.flags_by_key(Config).items() if meaning.option]
 
 _MAX_FAULTS_PER_PEER_HOUR = 3600
@@ -181,13 +182,14 @@ def handle_plan(options: Namespace, _: GracefulStop) -> int:
         num_peers = options.peers or config.swarm.num_peers
         report.check_can_predict(config, num_peers)
         averaged = None if options.parameters else prediction.build_averaged_state(config)
+        default_per_node = LOCAL_PEERS_PER_NODE if config.gossip.schedule == "local" else 1
         conditions = prediction.Conditions(
             num_peers=num_peers,
             step_s=(options.step_ms or STEP_MS) / 1000,
             bytes_per_s=bytes_per_s,
             lifetime_s=3600 * (options.mtbf or MTBF_HOURS),
             state_bytes=4 * (options.parameters if averaged is None else averaged.size),
-            peers_per_node=options.peers_per_node,
+            peers_per_node=options.peers_per_node or default_per_node,
         )
         from ray_gossip.cli.plan.costs import describe_peer  # loads torch
 

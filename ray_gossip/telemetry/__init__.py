@@ -11,8 +11,8 @@ It runs in the driver.
       summary.json      the results, written at the end
 
 `observer` owns the current state of a run. `state` folds records into it, `diagnostics` warns of problems,
-`slow_peers` names those, and `recovery` follows injected faults. `curves` and `summary` read the state. Only `run_log`
-writes to the disk.
+`slow_peers` names those, `shared_links` advises one peer for each node, and `recovery` follows injected faults.
+`curves` and `summary` read the state. Only `run_log` writes to the disk.
 """
 
 from ray_gossip.telemetry.earlier_runs import archive_earlier_attempt, has_untrained_run, remove_untrained_run

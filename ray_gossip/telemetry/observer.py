@@ -9,6 +9,7 @@ from ray_gossip.config import Config
 from ray_gossip.events.records import Notice, PeerFinished, PeerLost, Record
 from ray_gossip.telemetry.diagnostics import Diagnostics
 from ray_gossip.telemetry.recovery import RecoveryTracker
+from ray_gossip.telemetry.shared_links import SharedLinkTracker
 from ray_gossip.telemetry.slow_peers import SlowPeerTracker
 from ray_gossip.telemetry.state import SwarmState
 
@@ -28,6 +29,7 @@ class Observer:
         self._recovery = RecoveryTracker() if config.faults.is_enabled else None
         self._diagnostics = Diagnostics(self.state, config.gossip)
         self._slow_peers = SlowPeerTracker(self.state)
+        self._shared_links = SharedLinkTracker(self.state, config)
 
     def observe(self, record: Record) -> list[Record]:
         """Folds a record into the state. Returns the records to write: itself, completed rounds and new warnings."""
@@ -42,6 +44,7 @@ class Observer:
             *records,
             *self._apply_notices(notice for each in records for notice in self._diagnostics.observe(each)),
             *self._apply_notices(self._slow_peers.observe(record)),
+            *self._apply_notices(self._shared_links.observe(record)),
         ]
 
     @property

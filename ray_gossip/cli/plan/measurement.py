@@ -36,8 +36,11 @@ class RunMeasurements:
     rounds_alone: int  # rounds of other peers that found no group because a peer was lost
 
 
-def measure_run(run_dir: Path, *, bytes_per_s: float, peers_per_node: int) -> RunMeasurements:
+def measure_run(run_dir: Path, *, bytes_per_s: float, peers_per_node: int | None) -> RunMeasurements:
     """Reads a run's folder.
+
+    Args:
+        peers_per_node: None: as many as the run had on its fullest node.
 
     Raises:
         ConfigError: the folder holds no run, or the run has too few rounds.
@@ -65,6 +68,7 @@ def measure_run(run_dir: Path, *, bytes_per_s: float, peers_per_node: int) -> Ru
     num_lost = sum(isinstance(each, PeerLost) for each in records)
     lost = count_lost_rounds(records)
     lived_s = num_peers * (records[-1].wall_time - records[0].wall_time)
+    nodes = {each.peer_index: each.node for each in records if isinstance(each, PeerStarted)}
     return RunMeasurements(
         there=Conditions(
             num_peers=num_peers,
@@ -72,7 +76,7 @@ def measure_run(run_dir: Path, *, bytes_per_s: float, peers_per_node: int) -> Ru
             bytes_per_s=bytes_per_s,
             lifetime_s=lived_s / num_lost if num_lost else float("inf"),
             state_bytes=max(started),  # a user's loop reports 0 until it has a model
-            peers_per_node=peers_per_node,
+            peers_per_node=peers_per_node or max(Counter(nodes.values()).values()),
         ),
         contraction=mean(contractions),
         contraction_error=stdev(contractions) / math.sqrt(len(contractions)) if len(contractions) > 1 else math.inf,

@@ -5,8 +5,10 @@ from __future__ import annotations
 import math
 from dataclasses import dataclass
 from functools import partial
+from statistics import fmean
 from typing import TYPE_CHECKING, NamedTuple
 
+from ray_gossip.cli.plan.links import ddp_link_bytes, link_loads
 from ray_gossip.codec.round_memory import count_references, device_memory_bytes, host_memory_bytes
 from ray_gossip.config import Config, GossipConfig
 from ray_gossip.errors import ConfigError, DataError
@@ -71,21 +73,26 @@ class Conditions:
 
     num_peers: int  # 2 or more
     step_s: float  # duration of a local step
-    bytes_per_s: float  # of a peer's link, each way
+    bytes_per_s: float  # of a node's link, each way
     lifetime_s: float  # mean time until a peer is lost
     state_bytes: float  # size of the averaged state in float32
-    peers_per_node: int = 8  # for the schedule `local`
+    peers_per_node: int = 1  # they share its link
     has_adam: bool = False  # or another optimizer whose steps get a gain
     has_gpu: bool = False
     num_cores: float = 1  # of a peer
     num_shards: int = 1  # the ranks that share the work of quantizing
     costs: Costs = Costs()
 
+    @property
+    def num_nodes(self) -> int:
+        return math.ceil(self.num_peers / self.peers_per_node)
+
 
 @dataclass(frozen=True, kw_only=True)
 class Prediction:
     """The prediction for one group size."""
 
+    num_peers: int
     schedule: str
     group_size: int
     mixing: Forecast
@@ -94,6 +101,8 @@ class Prediction:
     is_waiting: bool  # every step waits for its round
     num_references: int  # that a peer can keep, one for each group in which it meets again and again
     sent_bytes: float  # by a peer in a round
+    link_bytes: float  # that leave the busiest node in a round, on average
+    ddp_link_bytes: float  # that leave a node in a step of DDP
     work_s: float  # for which quantizing and applying a round interrupt the local steps
     round_s: float  # once a group has met
     is_link_bound: bool  # otherwise the peer's cores limit that
@@ -121,10 +130,23 @@ def _network_cpu_s(sent_bytes: float, share: float, conditions: Conditions) -> f
     return sent_bytes * conditions.costs.byte_s + mean_s
 
 
-def _transfer_s(sent_bytes: float, share: float, conditions: Conditions, *, num_groupmates: float) -> float:
+def _link_loads(gossip: GossipConfig, conditions: Conditions) -> tuple[float, ...]:
+    return link_loads(
+        gossip.schedule,
+        num_peers=conditions.num_peers,
+        group_size=gossip.group_size,
+        peers_per_node=conditions.peers_per_node,
+        cross_every=gossip.cross_every,
+    )
+
+
+def _transfer_s(
+    sent_bytes: float, share: float, conditions: Conditions, *, num_groupmates: float, loads: tuple[float, ...]
+) -> float:
     """The link and the cores work at the same time. A groupmate has a thread for each direction."""
     num_threads = min(conditions.num_cores, 2 * max(1.0, num_groupmates))
-    return max(sent_bytes / conditions.bytes_per_s, _network_cpu_s(sent_bytes, share, conditions) / num_threads)
+    cores_s = _network_cpu_s(sent_bytes, share, conditions) / num_threads
+    return fmean(max(cores_s, load * sent_bytes / conditions.bytes_per_s) for load in loads)
 
 
 def _interval_steps(gossip: GossipConfig, round_s: float, share: float, conditions: Conditions) -> int:
@@ -169,6 +191,7 @@ def _simulate_rounds(
     planner.num_axes = count_references(gossip, conditions.num_peers)
     axes = [COMMON] if planner.needs_common_reference else range(planner.num_axes)
     planner.references = {axis: Reference(0) for axis in axes}
+    loads = _link_loads(gossip, conditions)
     rounds, share, num_groups = [], 1.0, max(1, planner.num_axes)
     for number in range(_SETTLING_TURNS * num_groups):
         within_s = conditions.step_s * max(1, _interval_steps(gossip, 0.0, share, conditions) / 2)
@@ -178,7 +201,7 @@ def _simulate_rounds(
         message_bytes = share * num_parameters * block_bytes(bits) / BLOCK + 4 * (size - num_parameters)
         message_bytes += 2 * len(range(*plan.second_moments))
         sent_bytes = mixing.part_sent * gossip.fragments * message_bytes
-        transfer_s = _transfer_s(sent_bytes, share, conditions, num_groupmates=mixing.num_groupmates)
+        transfer_s = _transfer_s(sent_bytes, share, conditions, num_groupmates=mixing.num_groupmates, loads=loads)
         rounds.append(_Round(bits, share, sent_bytes, transfer_s))
         planner.end_round(RoundResult(round=number, outcome="averaged", plan=plan, allreduce_s=rounds[-1].seconds))
     settled = sorted(rounds[-_SETTLED_TURNS * num_groups :])
@@ -256,9 +279,12 @@ def predict(
         # The rule gives eight bits an advantage over four, but no width learns faster than DDP.
         samples = max(1.0, choices.samples_if_waiting(pace._replace(bits=2) if bits == 2 else pace))
     num_peers, state_bytes = conditions.num_peers, conditions.state_bytes
-    ddp_s = 2 * (1 - 1 / num_peers) * state_bytes / conditions.bytes_per_s
+    loads = _link_loads(resized, conditions)
+    ddp_bytes = ddp_link_bytes(state_bytes, num_nodes=conditions.num_nodes)
+    ddp_s = ddp_bytes / conditions.bytes_per_s
     ddp_steps_kept = step_s / (step_s + max(0.0, ddp_s - _BACKWARD_SHARE * step_s))
     return Prediction(
+        num_peers=num_peers,
         schedule=gossip.schedule,
         group_size=group_size,
         mixing=mixing,
@@ -267,9 +293,11 @@ def predict(
         is_waiting=pace.bits > 0,
         num_references=num_references,
         sent_bytes=sent_bytes,
+        link_bytes=fmean(loads) * sent_bytes,
+        ddp_link_bytes=ddp_bytes,
         work_s=work_s,
         round_s=round_s,
-        is_link_bound=moving_s <= sent_bytes / conditions.bytes_per_s,
+        is_link_bound=moving_s <= max(loads) * sent_bytes / conditions.bytes_per_s,
         interval_s=interval_s,
         steps_between=steps,
         distance=(mixing.fresh.distance * math.sqrt(steps), mixing.lasting.distance * steps),

@@ -17,6 +17,7 @@ from ray_gossip.mixing import MOST_SIMULATED, schedule
 from ray_gossip.system.storage import open_atomic, reraise_as_config_error
 from ray_gossip.telemetry import read_run_config
 from ray_gossip.telemetry.diagnostics import fewer_bytes_advice
+from ray_gossip.telemetry.shared_links import can_merge_peers, peer_per_node_advice
 from ray_gossip.telemetry.status_text import format_compression
 from ray_gossip.text import format_count
 
@@ -32,14 +33,15 @@ _IGNORED_KEYS = ("exact_every", "consensus_target", "warmup_rounds", "robust", "
 
 
 def print_plan(config: Config, conditions: Conditions, *, plot: Path | None, stream: TextIO) -> dict[str, Any]:
-    """Prints the prediction for this config and for other group sizes.
+    """Prints the prediction for this config, for other group sizes, and for one peer on each node.
 
     Args:
         conditions: must have passed `check_can_predict`.
         plot: an image file in a format that matplotlib supports, such as .png or .svg.
 
     Returns:
-        A dict with `conditions`, `yours`, `others` and `advice`. It may hold infinite values, which JSON lacks.
+        A dict with `conditions`, `yours`, `others`, `peer_per_node` and `advice`. It may hold infinite values, which
+        JSON lacks.
 
     Raises:
         ConfigError: the plot cannot be written.
@@ -53,11 +55,18 @@ def print_plan(config: Config, conditions: Conditions, *, plot: Path | None, str
     grouped = gossip.model_copy(update={"schedule": "grid"}) if gossip.schedule == "all" else gossip
     others = [predict(grouped, size, conditions) for size in sizes]
     columns = sorted([yours, *others], key=lambda each: each.group_size)
+    per_node = _predict_peer_per_node(config, conditions)
+
     warnings = list(_warning_lines(config, yours, conditions))
     notes = list(_note_lines(gossip, yours, conditions))
+    if per_node is not None and yours.time_to_loss > _NEGLIGIBLE_SLOWDOWN * per_node.time_to_loss:
+        advice = peer_per_node_advice(config, num_nodes=conditions.num_nodes, peers_per_node=conditions.peers_per_node)
+        ratio = per_node.time_to_loss / yours.time_to_loss
+        notes.append(f"one peer for each node would reach a loss in {ratio:.0%} of this swarm's time: {advice}")
+
     if plot is not None:
         _save_plot(plot, columns, yours, conditions)
-    _print_predictions(columns, yours, conditions, stream)
+    _print_predictions(columns if per_node is None else [*columns, per_node], yours, conditions, stream)
     if plot is not None:
         stream.write(f"saved the plot to {to_masked_printable_line(str(plot))}\n")
     for label, lines in (("note", notes), ("warning", warnings)):  # the last lines are the ones that users see
@@ -66,12 +75,33 @@ def print_plan(config: Config, conditions: Conditions, *, plot: Path | None, str
         "conditions": dataclasses.asdict(conditions),
         "yours": dataclasses.asdict(yours),
         "others": [dataclasses.asdict(each) for each in others],
+        "peer_per_node": None if per_node is None else dataclasses.asdict(per_node),
         "advice": [*warnings, *notes],
     }
 
 
+def _predict_peer_per_node(config: Config, conditions: Conditions) -> Prediction | None:
+    """Returns the prediction if the peers of each node became the ranks of one peer, or None if they cannot."""
+    per_node = conditions.peers_per_node
+    if not can_merge_peers(config, num_peers=conditions.num_peers, peers_per_node=per_node):
+        return None
+
+    merged = dataclasses.replace(
+        conditions,
+        num_peers=conditions.num_nodes,
+        peers_per_node=1,
+        num_cores=max(1, config.swarm.cpus_per_peer * per_node),
+        num_shards=conditions.num_shards * per_node if conditions.num_shards > 1 else 1,
+        lifetime_s=conditions.lifetime_s / per_node,  # a peer is lost with any of its ranks
+    )
+    gossip = config.gossip
+    if gossip.schedule == "local":
+        gossip = gossip.model_copy(update={"schedule": "grid"})
+    return predict(gossip, _largest_group_size(config, merged), merged)
+
+
 def compare_run_with_plan(
-    run_dir: Path, *, bytes_per_s: float, peers_per_node: int, stream: TextIO, is_sharded: bool = False
+    run_dir: Path, *, bytes_per_s: float, peers_per_node: int | None, stream: TextIO, is_sharded: bool = False
 ) -> dict[str, Any]:
     """Prints a run's measurements next to their predictions, and returns both.
 
@@ -175,7 +205,7 @@ def _note_lines(gossip: GossipConfig, yours: Prediction, conditions: Conditions)
         fix = ": raise swarm.cpus_per_peer" if conditions.num_cores < 2 * yours.mixing.num_groupmates else ""
         yield f"the peers' processors limit the rounds, and not the link{fix}"
     limited_s = yours.sent_bytes / max(1.0, yours.mixing.num_groupmates) / _CONNECTION_BYTES_PER_S
-    if limited_s > _NEGLIGIBLE_SLOWDOWN * yours.round_s:
+    if yours.link_bytes and limited_s > _NEGLIGIBLE_SLOWDOWN * yours.round_s:
         yield (
             "a peer sends to each groupmate over one TCP connection, which EC2 limits to 5 or 10 Gbit/s: at 5, a round "
             f"takes {limited_s / yours.round_s:.1f} times as long as shown; larger groups use more connections"
@@ -228,17 +258,23 @@ def _print_predictions(columns: list[Prediction], yours: Prediction, conditions:
         "MB; assuming that a local step takes "
         f"{_format_rounded_number(1000 * conditions.step_s)} ms, a link carries {bandwidth} Mbit/s, {lifetime}"
         f", and the optimizer is {'' if conditions.has_adam else 'not '}of Adam's kind (optimizer.name).\n"
+        f"{_describe_nodes(conditions)} (--peers-per-node).\n"
         f"A peer has {_describe_processors(conditions)}. The costs of a round were {conditions.costs.source}.\n\n"
     )
+    has_peer_per_node = columns[-1].num_peers != yours.num_peers
+    has_other_schedule = any(each.schedule != yours.schedule for each in columns)
     rows = {
+        **({"swarm.num_peers": [f"{each.num_peers:,}" for each in columns]} if has_peer_per_node else {}),
         "gossip.group_size": [f"{each.group_size}{' (yours)' if each is yours else ''}" for each in columns],
-        **({"gossip.schedule": [each.schedule for each in columns]} if yours.schedule == "all" else {}),
+        **({"gossip.schedule": [each.schedule for each in columns]} if has_other_schedule else {}),
         "rounds to consensus": [_format_rounds_to_consensus(each) for each in columns],
         "spread left after a round": [_format_contraction(each) for each in columns],
         "distance, in local steps": [_format_distance(each) for each in columns],
         "bits for each parameter": [str(each.bits) for each in columns],
         "parameters sent per round": [f"{each.fragment_share:.0%}" for each in columns],
         "MB sent per round": [_format_rounded_number(each.sent_bytes / 1e6) for each in columns],
+        "MB on a link per round": [_format_rounded_number(each.link_bytes / 1e6) for each in columns],
+        "DDP's MB on a link per step": [_format_rounded_number(each.ddp_link_bytes / 1e6) for each in columns],
         "seconds to encode and apply": [f"{each.work_s:,.3f}" for each in columns],
         "seconds per round": [f"{each.round_s:,.3f}" for each in columns],
         "seconds between rounds": [f"{each.interval_s:,.3f}" for each in columns],
@@ -261,6 +297,7 @@ def _print_predictions(columns: list[Prediction], yours: Prediction, conditions:
         "Distance: before a round, in lengths of a local step. Similar data give the lower number.\n"
         "MB sent: by each peer, which receives as much. In a group of M, it sends 2 (M - 1) / M times the size of the\n"
         "parameters in each all-reduce, at the bits shown. Scales add a quarter bit, and Adam's moments a fifth.\n"
+        "MB on a link: what leaves the busiest node, on average. DDP reduces within each node first.\n"
         "Throughput: relative to a swarm that neither averages nor loses peers. DDP sends float32 at the link's full\n"
         "rate during the backward pass, and loses no peer.\n"
         "Samples: late or coarse rounds need more, as fitted to a small GPT. The time follows from both.\n"
@@ -268,6 +305,16 @@ def _print_predictions(columns: list[Prediction], yours: Prediction, conditions:
     )
     if conditions.num_shards > 1:
         stream.write("On the host, it includes a copy of the model, but neither frozen parameters nor checkpoints.\n")
+    if has_peer_per_node:
+        stream.write("The last column has one peer for each node, whose ranks average their gradients as DDP does.\n")
+
+
+def _describe_nodes(conditions: Conditions) -> str:
+    if conditions.peers_per_node == 1:
+        return "Each peer has a node and a link of its own"
+    if conditions.num_nodes == 1:
+        return "All peers are on one node, so they use no link"
+    return f"On each of {conditions.num_nodes:,} nodes, {conditions.peers_per_node:,} peers share one link"
 
 
 def _describe_processors(conditions: Conditions) -> str:

@@ -330,3 +330,48 @@ def test_plan_explains_traffic_and_memory_of_sharded_peer(capsys):
     assert [float(cell) for cell in row.split()[-2:]] == [4 * 2 * (size - 1) / size for size in (2, 4)]
     assert "MB sent: by each peer, which receives as much. In a group of M, it sends 2 (M - 1) / M times" in out
     assert [line.split()[-1] for line in out.splitlines() if line.startswith("GB of")] == ["0.016", "0.01"]
+
+
+RESNET_BYTES = 4 * 11.2e6
+RESNET = ("--parameters", "11.2M", "--step-ms", "12", "swarm.gpus_per_peer=1", "swarm.cpus_per_peer=2")
+TWO_NODES = ("--peers", "16", "--peers-per-node", "8", "gossip.group_size=8")
+
+
+def test_ddp_reduces_within_a_node_first(capsys):
+    found = planned(capsys, *RESNET, *TWO_NODES, "--bandwidth", "50000")["yours"]
+    assert found["ddp_link_bytes"] == RESNET_BYTES
+    assert found["ddp_steps_kept"] == 1.0  # its 7 ms fit into the backward pass
+    assert found["time_to_loss"] > 1
+
+
+@pytest.mark.parametrize(
+    ("words", "num_messages"),
+    [
+        (["gossip.schedule=all"], 8),  # eight peers send half of their message, and as many bytes of means
+        ([], 8 / 2),  # one of the two axes stays within the nodes
+        (["gossip.schedule=local", "gossip.cross_every=4"], 8 / 4),
+        (["--peers-per-node", "1"], 2 * 7 / 8),
+        (["--peers-per-node", "16"], 0),
+    ],
+)
+def test_peers_of_a_node_share_its_link(words, num_messages, capsys):
+    found = planned(capsys, *RESNET, *TWO_NODES, "gossip.steps=20", *words)["yours"]
+    assert found["link_bytes"] == pytest.approx(num_messages * RESNET_BYTES)
+    assert found["round_s"] == pytest.approx(prediction.MIN_ROUND_S + 8 * found["link_bytes"] / 1e9)
+
+
+def test_plan_shows_and_advises_one_peer_for_each_node(capsys):
+    found = planned(capsys, *RESNET, *TWO_NODES)
+    (advice,) = (line for line in found["advice"] if line.startswith("one peer for each node"))
+    advised = planned(capsys, *RESNET, *advice.partition(": set ")[2].split(), "--mtbf", "12.5")
+    assert advised["yours"] == found["peer_per_node"]
+    assert advised["peer_per_node"] is None
+
+    assert cli.main(["plan", *RESNET, *TWO_NODES]) == 0
+    (row,) = (line for line in capsys.readouterr().out.splitlines() if line.startswith("swarm.num_peers"))
+    assert row.split()[1:] == ["16", "16", "16", "2"]
+
+
+def test_measuring_run_counts_the_peers_on_a_node(tmp_path):
+    found = measure_run(a_run(tmp_path / "run", averaged_bytes=(0, 20_000)), bytes_per_s=1e9, peers_per_node=None)
+    assert found.there.peers_per_node == 2
