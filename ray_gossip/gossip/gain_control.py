@@ -32,7 +32,7 @@ class GainControl:
     def __init__(self, gossip: GossipConfig, layout: BlockLayout) -> None:
         self._is_enabled = gossip.has_gain
         self._layout = layout
-        self._estimator = GainEstimator(len(layout.tensors.sizes))
+        self.estimator = GainEstimator(len(layout.tensors.sizes))
         self._averaged_shares = deque([0.0], maxlen=_RECENT_STEPS)  # of the parameters, in each local step
         self._sent_turn = -1
         self._computed_for: object = None  # what `gains` follows from, besides the estimator
@@ -49,7 +49,7 @@ class GainControl:
 
     def record_round(self, result: RoundResult) -> None:
         for comparison in result.comparisons:
-            self._estimator.add(comparison)
+            self.estimator.add(comparison)
             self._computed_for = None
         if result.outcome == "averaged" and result.plan is not None and not result.is_only_sender:
             self._averaged_shares[-1] += result.plan.num_stripes / self._layout.num_stripes
@@ -62,7 +62,7 @@ class GainControl:
         strength = gain_strength(len(shares) / sum(shares) if any(shares) else math.inf)
         shares.append(0.0)
         for position, share in step_gain.sampler.take_linear_shares().items():
-            self._estimator.linear_shares[position] = share
+            self.estimator.linear_shares[position] = share
 
         # The step before the previous round is sampled, so that the sample has left the device when it is due.
         turn = (next_round + 1) // COMPARE_EVERY
@@ -75,14 +75,14 @@ class GainControl:
 
     def saved_state(self) -> list[Tensor]:
         """Returns the parts of a vector to save: their number of values, negated, and the values. Empty with SGD."""
-        values = self._estimator.state.ravel()
+        values = self.estimator.state.ravel()
         return [torch.from_numpy(np.insert(values, 0, -len(values)))] if values.any() else []
 
     def load_state(self, saved: Tensor) -> Tensor:
         """Loads the `saved_state` with which a vector may begin, and returns the rest of that vector."""
         if not len(saved) or not -len(saved) < saved[0] < 0:
             return saved
-        state, end = self._estimator.state, 1 - int(saved[0])
+        state, end = self.estimator.state, 1 - int(saved[0])
         if end - 1 == state.size and saved[:end].isfinite().all():
             state[:] = saved[1:end].view(state.shape).numpy()
             self._computed_for = None
@@ -96,6 +96,6 @@ class GainControl:
         strengths = np.full(len(sizes), strength, np.float32)
         strengths[[*self.repeated]] = 0
         intermittent = state.optimizer_steps.intermittent(state.parameters)
-        factors, decay_powers = self._estimator.compute(num_peers, strength=strengths, intermittent=intermittent)
+        factors, decay_powers = self.estimator.compute(num_peers, strength=strengths, intermittent=intermittent)
         self.gains = Gains(factors.tolist(), decay_powers.tolist(), turn, state.step_gain.is_on_host)
         self.mean_gain = float(factors @ sizes / sum(sizes))

@@ -34,7 +34,6 @@ class MeanNotices:
         self._gain_control = gain_control
         self._num_rounds = self._num_steps = 0  # since the latest decision
         self._factors: list[float] = []  # the gain at each round that had one, divided by sqrt(peers)
-        self._largest_group = 0
         self._told = set[str]()
 
     def record_round(self, report: RoundReport, state: TrainingState) -> None:
@@ -43,7 +42,6 @@ class MeanNotices:
         if CACHE.failure and CACHE.failure not in self._told:
             self._report_missing_kernels(CACHE.failure, report.peer_index)
         self._num_rounds += 1
-        self._largest_group = max(self._largest_group, len(report.group))
         self._num_steps += report.interval_steps or 0
         if report.rescale_factor:
             self._factors.append(report.rescale_factor / max(1, len(self._network.view.training)) ** 0.5)
@@ -103,8 +101,10 @@ class MeanNotices:
         gossip = self._gossip
         if not gossip.has_gain:
             return f"gossip.fragments={gossip.fragments} averages each parameter too rarely"
-        if gossip.robust != "none" and self._largest_group <= MIN_ROBUST_GROUPMATES:
-            return f"with gossip.robust, that needs groups of {MIN_ROBUST_GROUPMATES + 1} or more"
         if 2 * len(self._factors) < self._num_rounds:
             return "a round takes too many steps; a larger batch or gradient accumulation makes steps longer"
-        return ""
+        if self._gain_control.estimator.has_compared:
+            return ""
+        if gossip.robust != "none":
+            return f"with gossip.robust, that needs groups of {MIN_ROBUST_GROUPMATES + 1} or more"
+        return "its groupmates have another gossip.rescale or optimizer; give all peers the same"

@@ -200,8 +200,8 @@ class RoundRunner:
     def _run_stage(self, round: Round, sent: Tensor, weight: float, result: RoundResult) -> RoundPlan:
         """Averages the message `sent` with the group of the current stage. Raises RoundAborted."""
         rounds, started = self._protocol.rounds, time.monotonic()
-        number, group_size = round.number, len(round.stages[0]) if round.stages else self._gossip.group_size
-        sample = self._samples.take_for_round(number, group_size=group_size)
+        group_size = len(round.stages[0]) if round.stages else self._gossip.group_size
+        sample = self._samples.take_for_round(round.number, group_size=group_size)
         try:
             proposed_id, proposed_to = self._propose_standing_group(round, sent, weight, sample)
             group = self._wait_for_group(round)
@@ -225,8 +225,7 @@ class RoundRunner:
         self._signals.is_in_allreduce = True
         slices = self._slicer.split(sent, group, agreed, round=round.number)
         result.is_only_sender = len(slices.part_bits) == 1
-        # A round that has skipped ahead compares other values, if any.
-        header = Header(group.id, round.weight_of(weight), update_sample=sample if round.number == number else b"")
+        header = Header(group.id, round.weight_of(weight), update_sample=sample)
         try:
             result.causes += self._allreduce(slices, header, proposed_to if group.id == proposed_id else {}, agreed)
         except RoundAborted:

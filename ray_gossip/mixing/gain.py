@@ -49,6 +49,10 @@ class GainEstimator:
         self._sums = Comparison(*self.state[:-1])
         self.linear_shares: Vector = self.state[-1]
 
+    @property
+    def has_compared(self) -> bool:
+        return bool(self._sums.used_by_one.any())
+
     def add(self, comparison: Comparison) -> None:
         kept_agreement = np.where(comparison.is_compared, _KEPT_AGREEMENT, 1.0)
         kept_use = np.where(comparison.used_by_one, _KEPT_USE, 1.0)
@@ -79,7 +83,7 @@ class GainEstimator:
         mean_length = np.sqrt(agreement + (1 - agreement) / num_users) / dilution
         linear_shares = self.linear_shares.clip(0, 1)
         gains = 1 / ((1 - linear_shares) * mean_length + linear_shares)
-        return 1 + strength * (gains - 1), 1 + strength * (dilution - 1)
+        return 1 + strength * (gains - 1), (1 + strength * (dilution - 1)).astype(np.float32)
 
 
 def gain_strength(interval: float) -> float:

@@ -1,6 +1,7 @@
 """Estimates how far the peers' updates agree, from a sample of each tensor that travels in an all-reduce's header.
 
-A packed sample has a float32 scale for each tensor, followed by the same number of int8 values for each tensor.
+A packed sample has a float32 scale for each tensor, followed by the same number of int8 values for each tensor. In a
+header, it follows the number of its round, which has chosen these values.
 """
 
 from __future__ import annotations
@@ -14,6 +15,7 @@ from numpy.typing import NDArray
 COMPARE_EVERY = 5  # rounds; a prime, so that the axes of a grid take turns
 MIN_ROBUST_GROUPMATES = 3  # the fewest whose median one liar cannot set
 
+_ROUND_BYTES = 8
 _UNUSED = -1.0  # in place of a scale: the tensor has had no gradient. NaN: nothing is known of it
 _MIN_WIDTH, _MAX_WIDTH = 32, 512  # values of a tensor
 _MAX_VALUES = 2**18  # of all tensors
@@ -69,13 +71,18 @@ class SampleExchange:
         width = max(_MIN_WIDTH, self._num_values // max(1, group_size - 1))
         # The columns are spread over the tensor, and change with the round. A narrower sample has the first of them.
         columns = (round + 317 * np.arange(min(width, codes.shape[1]))) % codes.shape[1]
-        return scales.tobytes() + codes[:, columns].tobytes()
+        return round.to_bytes(_ROUND_BYTES, "little") + scales.tobytes() + codes[:, columns].tobytes()
 
     def compare(self, own: bytes, others: Sequence[bytes]) -> Comparison | None:
         """Returns what the samples say, or None if there are too few. Those of others may hold any bytes."""
-        samples = [self._unpack(each) for each in (own, *others) if self._is_sample(each)]
+        if not others:
+            return None
+        round = (own or max(others))[:_ROUND_BYTES]  # a member that has skipped ahead may send that of another round
+        packed = [each[_ROUND_BYTES:] for each in (own, *others) if each.startswith(round)]
+        samples = [self._unpack(each) for each in packed if self._is_sample(each)]
         if len(samples) < 2 or (self._is_robust and (not own or len(samples) <= MIN_ROBUST_GROUPMATES)):
             return None
+
         width = min(codes.shape[1] for _, codes in samples)
         scales = np.stack([scales for scales, _ in samples], axis=1)  # [tensors, members]
         is_known = np.isfinite(scales)

@@ -93,8 +93,8 @@ def check_own_loop(is_scaled):
     size = sum(each.numel() for each in make_model().parameters())
     for counts, outcome, contexts in found:
         assert (counts.waits, outcome, contexts) == (0, "averaged", [3]), found
-        # The mean, and its own message.
-        assert 8 * counts.bytes_to_device / num_rounds / size == pytest.approx(2 * 4.25, rel=0.1)
+        # The mean and its own message, each with a twentieth of the second moments.
+        assert 8 * counts.bytes_to_device / num_rounds / size == pytest.approx(2 * (4.25 + 16 / 20), rel=0.1)
 
 
 @pytest.mark.parametrize("is_scaled", [pytest.param(False, marks=pytest.mark.slow), True])

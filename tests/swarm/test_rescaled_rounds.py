@@ -7,12 +7,12 @@ import pytest
 import torch
 from torch import nn
 
-from benchmarks.support.real_peers import GossipPeer, start_swarm
+from benchmarks.support.real_peers import START_S, GossipPeer, RemotePeer, start_swarm
 from ray_gossip import config
 from ray_gossip.mixing.pace_vote import PaceVoter
 from ray_gossip.training.loop_state import LoopState
 from ray_gossip.training.model_state import ModelState
-from tests.swarm.swarms import blocking, notices, values_of, wait_until
+from tests.swarm.swarms import blocking, notices, values_of, wait_until, without
 from tests.swarm.test_quantized_rounds import references
 
 SIZE, LR = 40_000, 0.01
@@ -124,8 +124,9 @@ def test_defaults_wait_on_a_fast_link_and_a_slow_peer_listens():
         peers.call_all(AdamPeer.finish_round)
         assert len({each[0] for each in peers.call_all(references)}) == 1
         first, _, slow = peers.call_all(AdamPeer.get_values)
-    assert (first - slow).abs().mean() < 2 * LR
-    assert kept_share(slow) == pytest.approx(kept_share(first), rel=0.02)
+    # A listener keeps its weights, so it lags by at most the five steps that the others take during one of its own.
+    assert (first - slow).abs().mean() < 5 * LR
+    assert kept_share(slow) == pytest.approx(kept_share(first), rel=5 * LR)
 
 
 @pytest.mark.parametrize(("num_peers", "group_size", "alpha"), [(3, 3, 1), (4, 2, 0.9)])
@@ -144,4 +145,68 @@ def test_slow_peer_listens_to_late_rounds_and_the_swarm_keeps_all_updates(num_pe
         assert len({each[0] for each in peers.call_all(references)}) == num_peers // group_size
         values, updates = (torch.stack(peers.call_all(each)) for each in (LatePeer.get_values, LatePeer.get_updates))
     assert (values.mean(dim=0) - values_of(0, SIZE) - updates.mean(dim=0)).abs().mean() < LR / 10
-    assert values.std(dim=0).mean() < 2 * LR
+    assert values.std(dim=0).mean() < 5 * LR
+
+
+def estimated_gain(peer):
+    return float(peer.engine.gain_control.estimator.compute(2)[0][0])
+
+
+def take_saved_gain(peer):
+    saved = peer.engine.copy_averaging_state()
+    peer.engine.gain_control.estimator.state[:] = 0
+    peer.engine.load_averaging_state(saved)
+    return estimated_gain(peer)
+
+
+def serve_model(peer):
+    peer.engine.snapshot.serve_model_requests(peer.step, within_s=10.0)
+
+
+def join_and_get_gain(peer):
+    peer.engine.join_running_swarm()
+    return estimated_gain(peer)
+
+
+def test_peer_that_joins_or_resumes_gets_the_gains():
+    settings = blocking(2, "gossip.compression=int8")
+    with start_swarm(settings, SIZE, build=AdamPeer) as peers:
+        for _ in range(12):
+            peers.call_all(AdamPeer.train, 1)
+        gain = peers[0].call(estimated_gain)
+        assert peers[0].call(take_saved_gain) == gain > 1.25
+        late = RemotePeer(AdamPeer, settings, 2, SIZE, peers[0].call(GossipPeer.multiaddrs))
+        try:
+            late.receive(START_S)
+            late.send(join_and_get_gain)
+            peers.call_all(serve_model)
+            assert late.receive(START_S) == pytest.approx(gain, rel=1e-3)
+        finally:
+            late.close()
+
+
+def count_steps(peer, num_steps):
+    """Adds 1 to the weights in each step. Returns the lowest mean that they have had after a step."""
+    lowest = float("inf")
+    for _ in range(num_steps):
+        time.sleep(0.03)
+        peer.state.values += 1
+        peer.step += 1
+        peer.engine.after_step(peer.step)
+        lowest = min(lowest, float(peer.state.values.mean()))
+    return lowest
+
+
+def finish_and_get_mean(peer):
+    peer.engine.finish_round(peer.step)
+    return float(peer.state.values.mean())
+
+
+@pytest.mark.parametrize("num_last_steps", [40, 0])
+def test_peer_that_returns_after_most_of_the_run_sets_nobody_back(num_last_steps):
+    settings = config.load(overrides=["swarm.num_peers=3", "gossip.alpha=0.5"])
+    with start_swarm(settings, SIZE) as peers:
+        peers.call_all(count_steps, 20)
+        without(peers, 2).call_all(count_steps, 200)
+        assert min(peers.call_all(count_steps, num_last_steps)[:2]) > 210, "the plain mean gives 153"
+        assert peers.call_all(finish_and_get_mean) == pytest.approx([220 + num_last_steps] * 3, abs=15)

@@ -18,8 +18,10 @@ from ray_gossip.mixing.pace_vote import PaceVoter
 from ray_gossip.training.device import HostCopy
 from ray_gossip.training.drift import DriftCheck
 from ray_gossip.training.host_link import DeviceLink
+from ray_gossip.training.loop_state import LoopState
 from ray_gossip.training.model_state import ModelState
 from ray_gossip.training.overflows import OverflowFilter
+from ray_gossip.training.step_gain import Gains
 from tests import simulated_device
 from tests.swarm.test_simulated_device import keep_fork_server, make_trainer
 from tests.swarm.workers import RUN_S, only, run, start_workers
@@ -109,7 +111,32 @@ def check_recipe_does_not_wait():
         assert math.isfinite(trainer.evaluate().loss)
 
 
+def train_with_gain(device, *, is_on_host=False):
+    """Returns the weights, the sample of an update, the shares of eps, and the waits for the device."""
+    model = nn.ParameterList([torch.linspace(-1, 1, 900), torch.ones(5, dtype=torch.bfloat16)]).to(device)
+    state, optimizer = LoopState(model, ModelState(model)), torch.optim.AdamW(model.parameters(), 0.1, eps=0.5)
+    state.optimizer_steps.record(optimizer)
+    state.averaged.flat_tensors()
+    torch.sim.counts.clear()
+    for _ in range(3):
+        state.step_gain.begin_local_step(Gains([2.0, 1.3], [1.0, 1.0], 0, is_on_host))
+        for parameter in model:
+            parameter.grad = parameter.detach().clone()
+        optimizer.step()
+    num_waits, sampler = torch.sim.counts["waits"], state.step_gain.sampler
+    state.read_state(weights := torch.empty(905))
+    return weights.tolist(), sampler.take_updates(untrained=()), sampler.take_linear_shares(), num_waits
+
+
+def check_gain_equals_that_of_the_cpu_and_does_not_wait():
+    expected = train_with_gain("cpu")
+    assert all(expected[:3])
+    assert train_with_gain("sim") == expected
+    assert train_with_gain("sim", is_on_host=True)[:3] == expected[:3]
+
+
 COPY_CHECKS = [
+    check_gain_equals_that_of_the_cpu_and_does_not_wait,
     check_recipe_does_not_wait,
     check_overflows_are_read_one_step_late,
     check_link_copies_to_host_after_queued_work,

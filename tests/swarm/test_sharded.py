@@ -22,6 +22,7 @@ from ray_gossip.training.optimizer_state import reset_optimizer_state
 from ray_gossip.training.ranks import RankGroup
 from ray_gossip.training.shard import PaddedTensors
 from ray_gossip.training.sharded_state import ShardedState
+from ray_gossip.training.step_gain import Gains
 from tests import simulated_device
 from tests.flat_state import add_delta
 from tests.torchrun import run_ranks
@@ -96,6 +97,16 @@ def plain_donor():
     return LoopState(model, ModelState(model), optimizer)
 
 
+def take_step_with_gains(state):
+    """Returns the sample of that step."""
+    count = len(state.averaged.checked_parameters)
+    state.optimizer_steps.record(state.optimizer)
+    state.step_gain.begin_local_step(Gains(torch.linspace(1.1, 2, count).tolist(), [1.0] * count, turn=0))
+    train_step(state.model, state.optimizer, seed=7)
+    packed = torch.frombuffer(bytearray(state.step_gain.sampler.take_updates(untrained=())), dtype=torch.int8)
+    return packed[: 4 * count].view(torch.float32)[:, None] * packed[4 * count :].view(count, -1)
+
+
 def exchange_with_plain_model(mesh):
     """Does to a sharded model what the engine does. Returns pairs of what it then holds, and what a plain one does."""
     mesh = DeviceMesh("cpu", mesh, mesh_dim_names=("replicate", "shard"))
@@ -113,8 +124,8 @@ def exchange_with_plain_model(mesh):
     pairs["received"] = whole_state(model), copy.deepcopy(donor.model.state_dict())
     pairs["warnings"] = warnings
     pairs["digest"] = in_rank_zero(ShardedState.digest), donor.digest()
-    for each in ((model, optimizer), (donor.model, donor.optimizer)):
-        train_step(*each, seed=7)
+    samples = [take_step_with_gains(each) for each in (state, donor)]
+    torch.testing.assert_close(*samples, rtol=0, atol=1e-3)
     pairs["next step"] = whole_state(model), copy.deepcopy(donor.model.state_dict())
 
     sent, expected = in_rank_zero(transfer_from), transfer_from(donor)
@@ -173,6 +184,7 @@ def train_in_lockstep(model, compression, *, interval=INTERVAL, num_steps=STEPS)
     return {
         "second moments": torch.cat([getattr(each, "full_tensor", each.clone)().flatten() for each in moments]),
         "rescaled": sum(bool(report.rescale_factor) for report in reports),
+        "gain": reports[-1].rescale_factor,
         "losses": losses,
         "rounds": peer.rounds["averaged"],
         "outcome": outcome,
@@ -339,6 +351,7 @@ def test_loss_of_sharded_peers_follows_that_of_ddp_peers(job):
 def test_all_ranks_of_all_peers_get_common_second_moments_in_rescaled_rounds(ranks, kind):
     moments = [rank[kind]["second moments"] for rank in ranks]
     assert ranks[0][kind]["rescaled"] == 2 * STEPS - 1
+    assert 1.05 < ranks[0][kind]["gain"] == pytest.approx(ranks[0]["rescaled ddp"]["gain"], rel=0.02)
     assert torch.equal(moments[0], moments[1])
     assert torch.equal(moments[2], moments[3])
     apart = ranks[0]["ddp"]["second moments"] / ranks[2]["ddp"]["second moments"]

@@ -67,14 +67,15 @@ SETTINGS = [
 
 
 @pytest.mark.parametrize("width", WIDTHS + SETTINGS, ids=str)
-def test_swarm_moves_as_far_as_ddp_both_where_noise_dominates_and_where_peers_agree(width):
-    start, swarm = train(noisy_and_clear, 100, num_tensors=2, **width)
-    _, plain = train(noisy_and_clear, 100, num_tensors=2, rescale=False, **width)
+def test_gain_lengthens_steps_where_noise_dominates_and_not_where_peers_agree(width):
+    start, swarm = train(noisy_and_clear, 60, num_tensors=2, **width)
+    _, plain = train(noisy_and_clear, 60, num_tensors=2, rescale=False, **width)
     ddp, rescaled, unscaled = (
         (each - start).view(2, -1).mean(dim=1)
-        for each in (train_alone(start, noisy_and_clear, 100), swarm.values.mean(dim=0), plain.values.mean(dim=0))
+        for each in (train_alone(start, noisy_and_clear, 60), swarm.values.mean(dim=0), plain.values.mean(dim=0))
     )
-    assert (rescaled / ddp).tolist() == pytest.approx([1, 1], abs=0.15)
+    # Momentum leaves 1/19 of the noise's variance, so the agreement is 0.16, and the gain 1.64 where DDP has 1.97.
+    assert (rescaled / ddp).tolist() == pytest.approx([0.83, 1], abs=0.04)
     assert (unscaled / ddp).tolist() == pytest.approx([0.5, 1], abs=0.1)
 
 

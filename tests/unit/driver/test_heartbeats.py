@@ -65,11 +65,11 @@ def test_peer_copying_model_for_round_is_not_reported_busy(monkeypatch: pytest.M
     signals.last_started_round = 7
     later = time.monotonic_ns() + 10**10
     monkeypatch.setattr(time, "monotonic_ns", lambda: later)
-    listener = SimpleNamespace(is_able=False)
+    listener = SimpleNamespace(can_reach=lambda round: False)
     server: Any = SimpleNamespace(_signals=signals, _config=Config(), _rounds=SimpleNamespace(listener=listener))
     assert NetworkServer._busy_s(server, 7) == 0.0
     assert NetworkServer._busy_s(server, 8) == pytest.approx(10.0, abs=1.0)
-    listener.is_able = True
+    listener.can_reach = lambda round: True
     assert NetworkServer._busy_s(server, 8) == 0.0, "it listens instead"
 
 

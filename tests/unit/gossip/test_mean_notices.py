@@ -10,7 +10,9 @@ from ray_gossip.protocol.members import Member
 from ray_gossip.training.optimizer_steps import OptimizerSteps
 
 
-def notices_after(num_rounds, *, interval, factor=None, num_unseen_steps=0, optimizer=torch.optim.AdamW, **gossip):
+def notices_after(
+    num_rounds, *, interval, factor=None, num_unseen_steps=0, optimizer=torch.optim.AdamW, has_compared=True, **gossip
+):
     state = SimpleNamespace(parameters=[torch.ones(2, requires_grad=True)], optimizer_steps=OptimizerSteps())
     state.parameter_names = ["weight"]
     state.step_gain = SimpleNamespace(has_run_out_of_memory=False)
@@ -22,7 +24,11 @@ def notices_after(num_rounds, *, interval, factor=None, num_unseen_steps=0, opti
         state.optimizer_steps.end_local_step()
     members = [Member(peer_id="a", peer_index=0), Member(peer_id="b", peer_index=1)]
     network = SimpleNamespace(view=SimpleNamespace(training=members), notices=[])
-    notices = MeanNotices(GossipConfig(**gossip), network, SimpleNamespace(repeated=()))
+    notices = MeanNotices(
+        GossipConfig(**gossip),
+        network,
+        SimpleNamespace(repeated=(), estimator=SimpleNamespace(has_compared=has_compared)),
+    )
     report = SimpleNamespace(
         outcome="averaged", rescale_factor=factor, interval_steps=interval, peer_index=0, group=(0, 1)
     )
@@ -49,9 +55,10 @@ def test_plain_mean_of_sgd_needs_no_notice():
     assert not notices_after(64, interval=1, optimizer=torch.optim.SGD)
 
 
-def test_robust_group_that_is_too_small_for_a_gain_is_named():
-    (text,) = notices_after(64, interval=1, factor=1.0, robust="clip")
-    assert "needs groups of 4" in text
+@pytest.mark.parametrize(("robust", "reason"), [("clip", "needs groups of 4"), ("none", "another gossip.rescale")])
+def test_peer_that_has_nobody_to_compare_with_says_why(robust, reason):
+    (text,) = notices_after(64, interval=1, factor=1.0, has_compared=False, robust=robust)
+    assert reason in text
 
 
 @pytest.mark.parametrize(("optimizer", "is_named"), [(torch.optim.AdamW, False), (torch.optim.Adamax, True)])

@@ -49,8 +49,8 @@ def test_any_bytes_give_bounded_gains(is_robust):
     rng, estimator = np.random.default_rng(0), GainEstimator(4)
     exchange = SampleExchange(num_tensors=4, num_parameters=10**6, is_robust=is_robust)
     for _ in range(300):
-        others = [rng.bytes(each) for each in rng.choice([0, 3, 16, 144, 400, 400, 10**4], size=5)]
-        if comparison := exchange.compare(rng.bytes(400), others):
+        others = [bytes(8) + rng.bytes(each) for each in rng.choice([0, 3, 16, 144, 400, 400, 10**4], size=5)]
+        if comparison := exchange.compare(bytes(8) + rng.bytes(400), others):
             estimator.add(comparison)
         assert all(1 - 1e-6 <= each <= NUM_PEERS for each in np.concatenate(estimator.compute(NUM_PEERS)))
     assert estimator.state.any()

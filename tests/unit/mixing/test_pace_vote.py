@@ -28,7 +28,7 @@ def votes(bit_steps, *, groupmate_steps=0.0, num_peers=4, has_gain=True, machine
     return found
 
 
-@pytest.mark.parametrize(("bit_steps", "bits"), [(0.001, 8), (0.03, 4), (0.07, 2), (0.2, 0), (10, 0)])
+@pytest.mark.parametrize(("bit_steps", "bits"), [(0.001, 8), (0.03, 4), (0.088, 2), (0.2, 0), (10, 0)])
 def test_steps_wait_for_as_many_bits_as_the_link_allows(bit_steps, bits):
     assert set(votes(bit_steps, num_peers=64)[20:]) == {bits}
 

@@ -118,8 +118,10 @@ def test_arbitrary_bytes_parse_as_message_or_raise_malformed(valid, data):
         assert from_wire(type(valid), to_wire(message)) == message
 
 
-HEADER_PLAN = RoundPlan("grid", 4, -1, 3, 5, 0.5, 0.25, True, False, True, (7, 9), bytes(range(8)), b"ab")
-HEADER = Header(bytes(GROUP_ID_BYTES), 3.0, Packet(2**32 - 1, PROGRESS, 120, Proposal(Stage(7, 1), plan=HEADER_PLAN)))
+HEADER_PLAN = RoundPlan("lasting", 4, -1, 3, 5, 0.5, 0.25, True, False, True, (7, 9))
+HEADER = Header(
+    bytes(GROUP_ID_BYTES), 3.0, Packet(2**32 - 1, PROGRESS, 120, Proposal(Stage(7, 1), plan=HEADER_PLAN)), b"sample"
+)
 
 
 def test_header_round_trips_and_leaves_the_part_aligned():
@@ -136,7 +138,7 @@ def test_altered_header_is_malformed_or_passes_the_checks_of_a_packet():
         except MalformedMessageError:
             continue
         assert 0 <= header.weight < math.inf
-        assert packet_from_wire(packet_to_wire(header.proposal)) == header.proposal
+        assert header.proposal is None or packet_from_wire(packet_to_wire(header.proposal)) == header.proposal
 
 
 def test_packet_of_each_kind_round_trips_through_serialization():

@@ -130,8 +130,8 @@ def test_quantized_rounds_keep_their_groups_on_incomplete_grid(compression, grou
 
 
 def test_quantized_rounds_wait_for_slow_peer_and_run_in_order():
-    """Either would cost the group its reference parameters."""
-    simulation, peers = start(4, step_s=[2.0, 2.0, 2.5, 20.0], steps=1, compression="2bit")
+    """Either would cost the group its reference parameters. Nobody listens at this interval."""
+    simulation, peers = start(4, step_s=[2.0, 2.0, 2.5, 20.0], steps=2, compression="2bit")
     simulation.run(300.0)
     for peer in peers:
         assert [each.round for each in peer.rounds] == [*range(len(peer.rounds))]

@@ -32,11 +32,12 @@ def test_lasting_groups_form_without_packets(num_peers, schedule, stands):
     assert [each.outcome for each in rounds_since(peers[0], began)][:10] == ["averaged"] * 10
 
 
-def test_late_member_costs_packets_but_no_round():
-    simulation, peers = start(4, step_s=[STEP_S] * 4, steps="auto")
+@pytest.mark.parametrize(("steps", "listens"), [("auto", True), (2, False)])
+def test_late_member_costs_no_round_and_packets_only_if_it_cannot_listen(steps, listens):
+    simulation, peers = start(4, step_s=[STEP_S] * 4, steps=steps, compression="4bit")
     simulation.run(5.0)
     peers[2].stall(1.0)
-    assert count_proposal_packets(simulation, 2.0) > 0
+    assert (count_proposal_packets(simulation, 2.0) == 0) == listens
     assert count_proposal_packets(simulation, 2.0) == 0
     assert {(each.outcome, each.group) for peer in peers for each in peer.rounds} == {("averaged", (0, 1, 2, 3))}
 

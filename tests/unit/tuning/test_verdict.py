@@ -141,9 +141,10 @@ def test_optuna_does_not_repeat_a_finished_trial():
 
 
 def test_verdict_names_side_effect_of_only_some_settings():
-    last = report_of(["space.gossip.alpha.grid=[0.5, 1]"], noisy(0))["verdict"][-1]
-    assert last.startswith("the ranking includes a side effect: gossip.alpha=0.5 turns off listening")
-    assert len(report_of([RATES, "gossip.alpha=0.5"], noisy(0))["verdict"]) == 1
+    adam = ["optimizer.name=AdamW", "gossip.compression=4bit"]
+    last = report_of([*adam, "space.gossip.fragments.grid=[4, 1]"], noisy(0))["verdict"][-1]
+    assert last.startswith("the ranking includes a side effect: gossip.fragments=4 turns off gossip.rescale")
+    assert len(report_of([RATES, *adam, "gossip.fragments=4"], noisy(0))["verdict"]) == 1
 
 
 @pytest.mark.parametrize(
