@@ -1,7 +1,8 @@
 """Cuts a message into one *slice* for each member of a group, and averages this peer's slice.
 
 A message has three sections: statistics, quantized blocks and second moments. A *piece* is a range of one section. A
-slice travels in *chunks*: a small slice is one chunk with all its pieces, and a large one has a chunk for each piece.
+slice travels in *chunks*: a small slice is one chunk with all its pieces. A large slice has a chunk for each piece,
+but short pieces of statistics and second moments travel with its first blocks.
 """
 
 from __future__ import annotations
@@ -55,17 +56,36 @@ def _cut(sections: Sequence[tuple[Tensor, Tensor]], num_members: int, *, bits: i
     for (sent, answer), size in zip(arrays, row_bytes, strict=True):
         for pieces, owned in zip(slices, _split_evenly(slice(0, len(answer)), num_members), strict=True):
             num_rows = owned.stop - owned.start
-            count = max(1, num_rows * size // _MIN_CHUNK_BYTES)
-            if not is_robust:  # a robust mean needs a whole chunk in memory at once
-                count = min(count, max(_CHUNKS_PER_SLICE, -(-num_rows * size // _MAX_CHUNK_BYTES)))
+            count = count_pieces(num_rows * size, is_robust=is_robust)
             for rows in _split_evenly(owned, min(num_rows, count)) if num_rows else ():
                 own, mean = sent[rows], answer[rows]
                 num_blocks = len(mean) * mean.shape[1] if mean.ndim == 3 else 0
                 pieces.append(_Piece(rows, num_blocks, own, mean, own.data.cast("B"), mean.data.cast("B")))
     is_small = num_bytes <= num_members * _MIN_CHUNK_BYTES
     # An empty slice is one empty chunk, whose mean shows that its owner has taken part.
-    chunks = [[pieces] if is_small or not pieces else [[each] for each in pieces] for pieces in slices]
+    chunks = [[pieces] if is_small or not pieces else _group_into_chunks(pieces) for pieces in slices]
     return _Cut(chunks, num_bytes, is_small, [answer for _, answer in arrays])
+
+
+def count_pieces(num_bytes: int, *, is_robust: bool = False) -> int:
+    """Returns into how many pieces a slice cuts this many bytes of one section."""
+    most = max(1, num_bytes // _MIN_CHUNK_BYTES)
+    if is_robust:  # a robust mean needs a whole chunk in memory at once
+        return most
+    return min(most, max(_CHUNKS_PER_SLICE, -(-num_bytes // _MAX_CHUNK_BYTES)))
+
+
+def _group_into_chunks(pieces: list[_Piece]) -> list[list[_Piece]]:
+    """Returns the chunks of a large slice. A short piece is not worth two more messages for each groupmate."""
+    first_blocks = next((piece for piece in pieces if piece.num_blocks), pieces[0])
+    chunks: list[list[_Piece]] = [[]]
+    for piece in pieces:
+        is_short = not piece.num_blocks and len(piece.answer_bytes) < _MIN_CHUNK_BYTES
+        if piece is first_blocks or is_short:
+            chunks[0].append(piece)
+        else:
+            chunks.append([piece])
+    return chunks
 
 
 def _as_rows(section: Tensor) -> NDArray[np.uint8]:
@@ -78,7 +98,7 @@ def _split_evenly(span: slice, count: int) -> list[slice]:
 
 
 class Slices:
-    """The values of one all-reduce. Several threads may average different chunks at once.
+    """The values of one all-reduce. Several threads may average and store different chunks at once.
 
     Attributes:
         chunks: the chunks of each slice, by the peer id of the member that averages it.
@@ -166,9 +186,13 @@ class Slices:
         for piece in self.chunks[owner][index]:
             if len(mean) < (size := len(piece.answer_bytes)):
                 return False
-            piece.answer_bytes[:], mean = mean[:size], mean[size:]
-            if not self.is_small and not has_finite_values(piece.answer):
-                self._are_chunks_finite = False
+            if self.is_small:
+                piece.answer_bytes[:] = mean[:size]
+            else:  # numpy takes longer to call, but releases the GIL
+                np.copyto(np.asarray(piece.answer_bytes), mean[:size])
+                if not has_finite_values(piece.answer):
+                    self._are_chunks_finite = False
+            mean = mean[size:]
         return not mean
 
     def _sent_bytes(self, piece: _Piece) -> memoryview:

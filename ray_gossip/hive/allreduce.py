@@ -16,6 +16,7 @@ import time
 from collections import deque
 from collections.abc import Callable, Collection, Mapping
 from concurrent.futures import Future
+from functools import partial
 
 from ray_gossip.codec.slices import Slices
 from ray_gossip.events.causes import MAX_DETAIL_CHARS, Cause, Code
@@ -123,6 +124,10 @@ class AllReduce:
                 if now > min(moved_at + silent_s, began + longest_s) and not self._advance():
                     self._blame_silent_members()
                     break
+
+        for mate in self._mates:
+            if mate.inbox is not None:
+                mate.inbox.on_chunk = None  # the answer must not change any more
         if self.is_complete:
             timeout.record(time.monotonic() - began, self._slices.num_bytes)
         else:
@@ -160,17 +165,23 @@ class AllReduce:
         return self.is_complete or bool(self._observed_failures or self._verdicts)
 
     def _receive(self, mate: _Groupmate) -> None:
+        if mate.inbox is None:
+            mate.inbox = self._take_inbox(mate.peer_id)
+            if mate.inbox is not None and not self._slices.is_small:
+                mate.inbox.on_chunk = partial(self._store_chunk, mate)
+        while mate.inbox is not None and mate.inbox.messages:
+            self._store_chunk(mate, *mate.inbox.messages.popleft())
+
+    def _store_chunk(self, mate: _Groupmate, kind: int, payload: memoryview) -> None:
+        """Stores a member's next part or mean. Several threads may do so at once, for different members."""
         slices, member = self._slices, mate.peer_id
-        inbox = mate.inbox = mate.inbox or self._take_inbox(member)
-        while inbox is not None and inbox.messages:
-            kind, payload = inbox.messages.popleft()
-            if kind == MessageKind.MEAN and slices.store_mean(member, mate.num_means_received, payload):
-                mate.num_means_received += 1
-            elif kind == MessageKind.PART and slices.is_part(member, mate.num_parts_received, payload):
-                self._parts[mate.num_parts_received][member] = payload
-                mate.num_parts_received += 1
-            else:
-                self._blame(member, Code.BAD_PART)
+        if kind == MessageKind.MEAN and slices.store_mean(member, mate.num_means_received, payload):
+            mate.num_means_received += 1
+        elif kind == MessageKind.PART and slices.is_part(member, mate.num_parts_received, payload):
+            self._parts[mate.num_parts_received][member] = payload
+            mate.num_parts_received += 1
+        else:
+            self._blame(member, Code.BAD_PART)
 
     def _take_inbox(self, member: str) -> Inbox | None:
         """Returns what a member sends for this all-reduce, once its header is there."""
@@ -211,23 +222,38 @@ class AllReduce:
             if not mate.sending.done():
                 return False
             mate.sending.result()
-        while not mate.connection.channel.unsent:
-            if mate.num_parts_sent < min(mate.num_chunks, mate.num_means_received + self._window):
-                message = MessageKind.PART, self._slices.part(mate.peer_id, mate.num_parts_sent)
-                mate.num_parts_sent += 1
-            elif mate.num_means_sent in self._means:
-                message = MessageKind.MEAN, self._means[mate.num_means_sent].pop(mate.peer_id)
-                mate.num_means_sent += 1
-            elif mate.num_means_sent == len(self._parts) and mate.num_means_received == mate.num_chunks:
-                return True
-            else:
-                break
-            if not self._slices.is_small:
-                mate.sending = self._submit(self._send, mate, *message)
-                return False
-            self._send(mate, *message)
+            mate.sending = None
+
+        if self._slices.is_small:
+            self._send_chunks(mate)
+        elif self._next_kind(mate) is not None:
+            mate.sending = self._submit(self._send_chunks, mate)
+            return False
+
+        has_sent_all = mate.num_parts_sent == mate.num_chunks and mate.num_means_sent == len(self._parts)
+        if has_sent_all and mate.num_means_received == mate.num_chunks and not mate.connection.channel.unsent:
+            return True
         self._check_connection(mate)
         return False
+
+    def _next_kind(self, mate: _Groupmate) -> MessageKind | None:
+        """Returns whether a part or a mean can go to this member now, or None."""
+        if mate.connection.channel.unsent:
+            return None
+        if mate.num_parts_sent < min(mate.num_chunks, mate.num_means_received + self._window):
+            return MessageKind.PART
+        return MessageKind.MEAN if mate.num_means_sent in self._means else None
+
+    def _send_chunks(self, mate: _Groupmate) -> None:
+        """Sends all chunks that can go, because each handover to a worker costs the data thread time."""
+        while (kind := self._next_kind(mate)) is not None:
+            if kind == MessageKind.PART:
+                payload = self._slices.part(mate.peer_id, mate.num_parts_sent)
+                mate.num_parts_sent += 1
+            else:
+                payload = self._means[mate.num_means_sent].pop(mate.peer_id)
+                mate.num_means_sent += 1
+            self._send(mate, kind, payload)
 
     def _send(self, mate: _Groupmate, kind: MessageKind, payload: Buffer) -> None:
         mate.bytes_sent += mate.connection.channel.send(kind, payload)

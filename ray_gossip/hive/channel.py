@@ -24,7 +24,7 @@ from cryptography.exceptions import InvalidTag
 from cryptography.hazmat.primitives.ciphers.aead import AESGCM
 
 KEY_BYTES = 16
-MAX_MESSAGE_BYTES = 2**22  # has room for the largest chunk: 2 MB, plus one row of blocks
+MAX_MESSAGE_BYTES = 2**22  # has room for the largest chunk: 2 MB, plus one row of blocks and two short pieces
 _HEAD = struct.Struct("!BI")  # kind, number of encrypted bytes that follow
 _HEAD_BYTES = _HEAD.size
 _TAG_BYTES = 16  # the authentication tag that encryption adds

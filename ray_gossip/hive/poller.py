@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import contextlib
+import functools
 import os
 import select
 import threading
@@ -52,6 +53,8 @@ class Inbox:
     header: Header
     early_part: memoryview
     messages: deque[tuple[int, memoryview]]
+    # If set, it gets the next parts and means in place of `messages`, in the thread that has decrypted them.
+    on_chunk: Callable[[int, memoryview], None] | None = None
 
     @property
     def has_begun(self) -> bool:
@@ -126,15 +129,18 @@ class Poller:
             if (connection := self._by_file.get(file)) is None:
                 self._handlers[file]()
                 continue
-            if mask & select.EPOLLOUT:
-                connection.channel.flush()
             if connection.is_busy:
                 busy.append(connection)
-            else:
-                self.read(connection)
-        if busy:  # several cores decrypt
-            reads = [self.threads.submit(each.channel.receive).result for each in busy[1:]]
-            for connection, read in zip(busy, [None, *reads], strict=True):
+                continue
+            if mask & select.EPOLLOUT:
+                connection.channel.flush()
+            self.read(connection)
+
+        # Several cores work, and this thread waits for all. So no chunk is stored after its all-reduce has ended.
+        if busy:
+            own_read = functools.partial(_move_chunks, busy[0])
+            reads = [self.threads.submit(_move_chunks, each).result for each in busy[1:]]
+            for connection, read in zip(busy, [own_read, *reads], strict=True):
                 self.read(connection, read)
 
     def wait(self, future: Future[_Result]) -> _Result:
@@ -212,3 +218,16 @@ class Poller:
             connection.has_ended = True
             del self._by_file[connection.channel.fileno()]
             self._epoll.unregister(connection.channel)
+
+
+def _move_chunks(connection: Connection) -> list[tuple[int, memoryview]]:
+    """Writes and reads a busy connection, in any thread. Returns the messages that are left for the data thread."""
+    channel, inbox = connection.channel, connection.inbox
+    if channel.unsent:
+        channel.flush()
+    messages = channel.receive() or channel.receive()  # the first read of a chunk gets only its beginning
+
+    if inbox is not None and inbox.on_chunk is not None and not inbox.messages:  # chunks must keep their order
+        while messages and messages[0][0] in (MessageKind.PART, MessageKind.MEAN):
+            inbox.on_chunk(*messages.pop(0))
+    return messages

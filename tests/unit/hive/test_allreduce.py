@@ -3,6 +3,7 @@
 import contextlib
 import itertools
 import socket
+import threading
 from concurrent.futures import ThreadPoolExecutor
 
 import numpy as np
@@ -11,12 +12,15 @@ import torch
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from ray_gossip.codec.slices import Slices
+from ray_gossip.codec.quantization import BlockLayout, dequantize, quantize
+from ray_gossip.codec.slices import MessageSlicer, Slices
+from ray_gossip.config import GossipConfig
 from ray_gossip.events.causes import Cause, Code
 from ray_gossip.hive.allreduce import AdaptiveTimeout, AllReduce
 from ray_gossip.hive.channel import Channel, MessageKind
 from ray_gossip.hive.poller import Poller
-from ray_gossip.protocol.messages import GROUP_ID_BYTES, AbortMessage, Header, header_to_wire, to_wire
+from ray_gossip.protocol.group_formation import Group
+from ray_gossip.protocol.messages import GROUP_ID_BYTES, AbortMessage, Header, RoundPlan, header_to_wire, to_wire
 
 CAP_S, SOON_S = 60.0, 5.0
 GROUP_ID = b"g" * GROUP_ID_BYTES
@@ -38,22 +42,25 @@ def connect(names):
 
 
 @contextlib.contextmanager
-def group(states, *, weights=None, robust="none", unlinked=()):
+def group(states, *, weights=None, robust="none", unlinked=(), make_slices=None):
     """Yields an `AllReduce` for each state, by member. Each has the attribute `mean`."""
     names = tuple(states)
     channels = connect(names)
     allreduces = {}
     for name, state in states.items():
-        mean = torch.full(state.shape, torch.nan)
         poller = Poller(name, THREADS)
         poller.is_expecting = True
         for other, channel in channels[name].items():
             if (name, other) not in unlinked:
                 poller.add(other, channel)
-        slices = Slices.of_floats(torch.from_numpy(state), names, name, out=mean, robust=robust)
+        if make_slices is not None:
+            slices, mean = make_slices(name)
+        else:
+            mean = torch.full(state.shape, torch.nan)
+            slices = Slices.of_floats(torch.from_numpy(state), names, name, out=mean, robust=robust)
         own = Header(GROUP_ID, 1.0 if weights is None else weights[name])
         allreduces[name] = AllReduce(poller, slices, own, poller.connections)
-        vars(allreduces[name]).update(mean=mean.numpy(), slices=slices, channels=channels[name])
+        vars(allreduces[name]).update(mean=mean.numpy(), slices=slices, channels=channels[name], poller=poller)
     yield allreduces
     for channel in (channel for of_one in channels.values() for channel in of_one.values()):
         channel.close()
@@ -204,6 +211,60 @@ def test_member_unreachable_from_one_peer_is_blamed_by_all():
     with three_members(unlinked=[(FIRST, THIRD)]) as members:
         run([members[FIRST], members[SECOND]], silent_s=1.0)
         assert members[FIRST].failures == members[SECOND].failures == {THIRD: Cause(Code.LOST)}
+
+
+# The work of the data thread.
+
+
+@pytest.mark.parametrize(("num_floats", "pieces_by_chunk"), [(1001, [3, 1]), (400_000, [1] * 5)])
+def test_statistics_and_second_moments_travel_in_the_first_chunk_if_short(num_floats, pieces_by_chunk):
+    names, layout = (FIRST, SECOND, THIRD), BlockLayout(3_000_000 + num_floats, 3_000_000)
+    plan = RoundPlan("lasting", 4, 1, 0, layout.num_stripes, 4.0, second_moments=(0, num_floats))
+    members = Group(GROUP_ID, names, dict.fromkeys(names, plan))
+
+    def slice_message(name):
+        sent, answer = (torch.zeros(layout.message_bytes(plan), dtype=torch.uint8) for _ in range(2))
+        message, value = layout.message(sent, plan), 1.0 + names.index(name)
+        message.others.fill_(value)
+        message.second_moments.fill_(10 * value)
+        quantize(torch.full((*message.blocks.shape[:2], 64), -value), 4, out=message.blocks)
+        return MessageSlicer(GossipConfig(), layout, name, answer).split(sent, members, plan, round=0), answer
+
+    with group(dict.fromkeys(names), make_slices=slice_message) as allreduces:
+        run(allreduces.values())
+    for each in allreduces.values():
+        assert each.is_complete
+        assert [len(chunk) for chunk in each.slices.chunks[FIRST]] == pieces_by_chunk
+        mean = layout.message(torch.from_numpy(each.mean), plan)
+        assert (mean.others.unique().tolist(), mean.second_moments.unique().tolist()) == ([2.0], [20.0])
+        assert dequantize(mean.blocks, 4).unique().tolist() == [pytest.approx(-2.0, rel=0.15)]
+
+
+def test_thread_that_decrypts_a_mean_stores_it():
+    with three_members() as members:
+        poller, threads = members[FIRST].poller, []
+        for name in (SECOND, THIRD):
+            members[name].channels[FIRST].send(*header())
+        poller.poll(SOON_S)
+
+        for name in (SECOND, THIRD):
+            poller.connections[name].is_busy = True
+            poller.inboxes[name].on_chunk = lambda *_: threads.append(threading.get_ident())
+            members[name].channels[FIRST].send(MessageKind.MEAN, bytes(100_000))
+        poller.poll(SOON_S)
+    assert len(set(threads)) == 2
+
+
+def test_mean_that_arrives_after_a_member_gave_up_is_not_stored():
+    with three_members() as members:
+        channel = members[SECOND].channels[FIRST]
+        play([header(), (MessageKind.PART, ONE_NUMBER)], channel)
+        running = THREADS.submit(run, [members[FIRST]])
+        while MessageKind.VOID not in dict(channel.receive()):
+            pass
+        channel.send(MessageKind.MEAN, BLOCK)
+        running.result()
+    assert np.isnan(members[FIRST].mean).all()
 
 
 # The deadline.
