@@ -61,10 +61,15 @@ def _cut(sections: Sequence[tuple[Tensor, Tensor]], num_members: int, *, bits: i
                 own, mean = sent[rows], answer[rows]
                 num_blocks = len(mean) * mean.shape[1] if mean.ndim == 3 else 0
                 pieces.append(_Piece(rows, num_blocks, own, mean, own.data.cast("B"), mean.data.cast("B")))
-    is_small = num_bytes <= num_members * _MIN_CHUNK_BYTES
+    is_small = is_small_slice(num_bytes / num_members)
     # An empty slice is one empty chunk, whose mean shows that its owner has taken part.
     chunks = [[pieces] if is_small or not pieces else _group_into_chunks(pieces) for pieces in slices]
     return _Cut(chunks, num_bytes, is_small, [answer for _, answer in arrays])
+
+
+def is_small_slice(num_bytes: float) -> bool:
+    """Returns whether slices of this size are one chunk each, for which the data thread does all work itself."""
+    return num_bytes <= _MIN_CHUNK_BYTES
 
 
 def count_pieces(num_bytes: int, *, is_robust: bool = False) -> int:

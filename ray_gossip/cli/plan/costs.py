@@ -36,6 +36,10 @@ _CPU_VALUES, _GPU_VALUES = 2**22, 2**27  # more than a cache holds
 _NUM_TRIES, _NUM_SHORT_TRIES = 3, 30
 _MESSAGE_BYTES, _NUM_MESSAGES = 2**21, 8
 
+# From the short loops that are timed here to real all-reduces, as fitted to `benchmarks/data_thread.py`:
+_ALLREDUCE_SLOWDOWN = 1.75  # their data is not in the cache, and their threads compete
+_CHUNK_COST_BYTES = 2**17  # the calls for a chunk take as long as moving this many bytes
+
 # Without a GPU to measure: the bytes that the operations of a round read and write for each parameter, and usual rates
 # of an A100's memory and of PCIe 4.
 _GPU_BYTES_PER_S, _PCIE_BYTES_PER_S = 1.5e12, 25e9
@@ -101,7 +105,15 @@ def measure_costs(gossip: GossipConfig, *, has_gpu: bool, averaged: ModelState |
         scan_s = max(0.0, whole_s - send_s)
         source = f"measured here, on {'one core' if device == CPU else describe_device(device)}"
     mean_s, byte_s = _measure_mean_s(bits), _measure_byte_s()
-    return Costs(fixed_s=fixed_s, scan_s=scan_s, send_s=send_s, mean_s=mean_s, byte_s=byte_s, source=source + remark)
+    return Costs(
+        fixed_s=fixed_s,
+        scan_s=scan_s,
+        send_s=send_s,
+        mean_s=_ALLREDUCE_SLOWDOWN * mean_s,
+        byte_s=_ALLREDUCE_SLOWDOWN * byte_s,
+        chunk_s=_CHUNK_COST_BYTES * byte_s,
+        source=source + remark,
+    )
 
 
 def _build_vector(size: int, device: torch.device) -> torch.nn.Module:

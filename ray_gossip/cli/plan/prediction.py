@@ -55,6 +55,14 @@ def build_averaged_state(config: Config) -> ModelState:
     return build_model_state(config, model, build_optimizer(config.optimizer, model)[0])
 
 
+class CpuTime(NamedTuple):
+    """What an all-reduce costs a peer's network process."""
+
+    total_s: float
+    serial_s: float  # the part in the data thread, which further cores cannot share
+    num_threads: float  # that can work at once
+
+
 @dataclass(frozen=True, kw_only=True)
 class Costs:
     """Seconds of one core, or of one GPU."""
@@ -64,7 +72,24 @@ class Costs:
     send_s: float = 0.0  # further, to quantize one and to apply its mean
     mean_s: float = 0.0  # of a core in any case: to average a peer's slice, for each parameter that the round sends
     byte_s: float = 0.0  # the same: to encrypt and send a byte, and to receive and decrypt one
+    chunk_s: float = 0.0  # of the data thread: to send and to receive a chunk, whatever its size
     source: str = ""  # says how they were found
+
+    def allreduce_time(self, sent_bytes: float, *, num_values: float, num_groupmates: float) -> CpuTime:
+        """Returns the time to average this many parameters. `benchmarks/data_thread.py` checks it."""
+        from ray_gossip.codec.slices import count_pieces, is_small_slice  # loads torch
+
+        num_streams = 2 * max(1.0, num_groupmates)  # each groupmate gets parts and means
+        slice_bytes = int(sent_bytes / num_streams)
+        chunks_s = num_streams * count_pieces(slice_bytes) * self.chunk_s
+        bytes_s = sent_bytes * self.byte_s
+        total_s = chunks_s + bytes_s + num_values * self.mean_s
+        if is_small_slice(slice_bytes):
+            return CpuTime(total_s, serial_s=total_s, num_threads=1)
+
+        # Each direction of a connection has a thread, and the data thread is one of those that read.
+        num_threads = num_streams
+        return CpuTime(total_s, serial_s=chunks_s + bytes_s / num_threads, num_threads=num_threads)
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -100,12 +125,15 @@ class Prediction:
     fragment_share: float  # of the parameters that a round sends, 0..1
     is_waiting: bool  # every step waits for its round
     num_references: int  # that a peer can keep, one for each group in which it meets again and again
+    num_stages: int = 1  # the all-reduces of a round; `--json` prints it
     sent_bytes: float  # by a peer in a round
     link_bytes: float  # that leave the busiest node in a round, on average
     ddp_link_bytes: float  # that leave a node in a step of DDP
     work_s: float  # for which quantizing and applying a round interrupt the local steps
     round_s: float  # once a group has met
     is_link_bound: bool  # otherwise the peer's cores limit that
+    cpu_s: float  # of an all-reduce, in all threads of a peer
+    serial_s: float  # the part of it that further cores cannot share
     interval_s: float  # between the starts of two rounds
     steps_between: float  # local steps
     distance: tuple[float, float]  # between peers before a round, in step lengths, for similar and dissimilar data
@@ -124,12 +152,6 @@ def _work_s(share: float, conditions: Conditions) -> float:
     return costs.fixed_s + conditions.state_bytes / 4 / conditions.num_shards * (costs.scan_s + share * costs.send_s)
 
 
-def _network_cpu_s(sent_bytes: float, share: float, conditions: Conditions) -> float:
-    """Returns the CPU time of an all-reduce, with the mean of the slice."""
-    mean_s = share * conditions.state_bytes / 4 * conditions.costs.mean_s
-    return sent_bytes * conditions.costs.byte_s + mean_s
-
-
 def _link_loads(gossip: GossipConfig, conditions: Conditions) -> tuple[float, ...]:
     return link_loads(
         gossip.schedule,
@@ -140,12 +162,9 @@ def _link_loads(gossip: GossipConfig, conditions: Conditions) -> tuple[float, ..
     )
 
 
-def _transfer_s(
-    sent_bytes: float, share: float, conditions: Conditions, *, num_groupmates: float, loads: tuple[float, ...]
-) -> float:
-    """The link and the cores work at the same time. A groupmate has a thread for each direction."""
-    num_threads = min(conditions.num_cores, 2 * max(1.0, num_groupmates))
-    cores_s = _network_cpu_s(sent_bytes, share, conditions) / num_threads
+def _transfer_s(sent_bytes: float, cpu: CpuTime, loads: tuple[float, ...], conditions: Conditions) -> float:
+    """Returns the mean duration of an all-reduce. The link and the cores work at the same time."""
+    cores_s = max(cpu.serial_s, cpu.total_s / min(conditions.num_cores, cpu.num_threads))
     return fmean(max(cores_s, load * sent_bytes / conditions.bytes_per_s) for load in loads)
 
 
@@ -164,6 +183,7 @@ class _Round(NamedTuple):
     share: float  # of the parameters
     sent_bytes: float
     transfer_s: float
+    cpu: CpuTime
 
     @property
     def seconds(self) -> float:
@@ -201,8 +221,8 @@ def _simulate_rounds(
         message_bytes = share * num_parameters * block_bytes(bits) / BLOCK + 4 * (size - num_parameters)
         message_bytes += 2 * len(range(*plan.second_moments))
         sent_bytes = mixing.part_sent * gossip.fragments * message_bytes
-        transfer_s = _transfer_s(sent_bytes, share, conditions, num_groupmates=mixing.num_groupmates, loads=loads)
-        rounds.append(_Round(bits, share, sent_bytes, transfer_s))
+        cpu = conditions.costs.allreduce_time(sent_bytes, num_values=share * size, num_groupmates=mixing.num_groupmates)
+        rounds.append(_Round(bits, share, sent_bytes, _transfer_s(sent_bytes, cpu, loads, conditions), cpu))
         planner.end_round(RoundResult(round=number, outcome="averaged", plan=plan, allreduce_s=rounds[-1].seconds))
     settled = sorted(rounds[-_SETTLED_TURNS * num_groups :])
     return settled[len(settled) // 2]
@@ -255,14 +275,14 @@ def predict(
     num_references = count_references(resized, conditions.num_peers)
     pace = _choose_pace(resized, conditions, mixing)
     usual = _simulate_rounds(resized, conditions, mixing, pace, compression=compression)
-    bits, share, sent_bytes, moving_s = usual
+    bits, share, sent_bytes, moving_s, cpu = usual
     if (num_fragments := round(1 / share)) != gossip.fragments:
         mixing = forecast_mixing(fragments=num_fragments)
     step_s, work_s = conditions.step_s, _work_s(share, conditions)
     round_s = usual.seconds
     between_s = gossip.seconds or _interval_steps(gossip, round_s, share, conditions) * step_s
     # Local steps wait for a late round. On CPUs they also lose the time that the all-reduce takes on their cores.
-    stolen_s = 0.0 if conditions.has_gpu else _network_cpu_s(sent_bytes, share, conditions) / conditions.num_cores
+    stolen_s = 0.0 if conditions.has_gpu else cpu.total_s / conditions.num_cores
     blocked_s = work_s + (max(stolen_s, round_s - between_s) if gossip.overlap else round_s)
     if pace.bits:
         between_s, blocked_s = step_s, work_s + round_s
@@ -298,6 +318,8 @@ def predict(
         work_s=work_s,
         round_s=round_s,
         is_link_bound=moving_s <= max(loads) * sent_bytes / conditions.bytes_per_s,
+        cpu_s=cpu.total_s,
+        serial_s=cpu.serial_s,
         interval_s=interval_s,
         steps_between=steps,
         distance=(mixing.fresh.distance * math.sqrt(steps), mixing.lasting.distance * steps),

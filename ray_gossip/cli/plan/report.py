@@ -202,7 +202,9 @@ def _note_lines(gossip: GossipConfig, yours: Prediction, conditions: Conditions)
             "beyond what was measured: the swarm may need far more samples than shown"
         )
     if not yours.is_link_bound and yours.round_s > _NEGLIGIBLE_S:
-        fix = ": raise swarm.cpus_per_peer" if conditions.num_cores < 2 * yours.mixing.num_groupmates else ""
+        has_spare_threads = conditions.num_cores < 2 * yours.mixing.num_groupmates
+        is_serial = yours.serial_s >= yours.cpu_s / conditions.num_cores
+        fix = ": raise swarm.cpus_per_peer" if has_spare_threads and not is_serial else ""
         yield f"the peers' processors limit the rounds, and not the link{fix}"
     limited_s = yours.sent_bytes / max(1.0, yours.mixing.num_groupmates) / _CONNECTION_BYTES_PER_S
     if yours.link_bytes and limited_s > _NEGLIGIBLE_SLOWDOWN * yours.round_s:
@@ -301,7 +303,7 @@ def _print_predictions(columns: list[Prediction], yours: Prediction, conditions:
         "Throughput: relative to a swarm that neither averages nor loses peers. DDP sends float32 at the link's full\n"
         "rate during the backward pass, and loses no peer.\n"
         "Samples: late or coarse rounds need more, as fitted to a small GPT. The time follows from both.\n"
-        "Memory: the most that averaging needs beside training.\n"
+        "Memory: the most that averaging needs beside training, with the copy for the gain of Adam's steps.\n"
     )
     if conditions.num_shards > 1:
         stream.write("On the host, it includes a copy of the model, but neither frozen parameters nor checkpoints.\n")

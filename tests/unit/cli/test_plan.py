@@ -375,3 +375,33 @@ def test_plan_shows_and_advises_one_peer_for_each_node(capsys):
 def test_measuring_run_counts_the_peers_on_a_node(tmp_path):
     found = measure_run(a_run(tmp_path / "run", averaged_bytes=(0, 20_000)), bytes_per_s=1e9, peers_per_node=None)
     assert found.there.peers_per_node == 2
+
+
+def resnet_round(state_bytes=RESNET_BYTES, *, num_cores):
+    conditions = Conditions(num_peers=8, step_s=0.1, bytes_per_s=1e12, lifetime_s=math.inf, state_bytes=state_bytes)
+    conditions = replace(conditions, num_cores=num_cores, costs=Costs(byte_s=1e-9, chunk_s=1e-4))
+    return predict(GossipConfig(compression="4bit"), 8, conditions)
+
+
+def test_further_cores_do_not_shorten_the_work_of_the_data_thread():
+    one, eight, many = (resnet_round(num_cores=count) for count in (1, 8, 64))
+    chunks_s, bytes_s = 7 * 4 * 1e-4, one.sent_bytes * 1e-9  # two parts and two means for each groupmate
+    assert one.round_s == pytest.approx(prediction.MIN_ROUND_S + chunks_s + bytes_s)
+    assert eight.round_s == many.round_s == pytest.approx(prediction.MIN_ROUND_S + chunks_s + bytes_s / 14)
+
+
+def test_small_round_runs_on_one_core():
+    assert resnet_round(4e6, num_cores=8).round_s == resnet_round(4e6, num_cores=1).round_s
+
+
+def test_plan_counts_the_copy_for_the_gain():
+    assert large_model().gpu_bytes == 2 * 28e9 / 8  # the reference and the copy of a shard
+    assert large_model(has_adam=False).gpu_bytes < 1.2 * 28e9 / 8
+    assert large_model(has_gpu=False).host_bytes - large_model(has_gpu=False, has_adam=False).host_bytes == 28e9
+
+
+@pytest.mark.parametrize(("gigabits", "moment_bits"), [(7, 16 / 40), (0.5, 0)])
+def test_late_rounds_count_second_moments_unless_fragments_are_small(gigabits, moment_bits):
+    found = large_model(bytes_per_s=gigabits * 1e9 / 8)
+    assert (found.is_waiting, found.bits) == (False, 2)
+    assert found.sent_bytes == pytest.approx(1.5 * 7e9 * (2.25 * found.fragment_share + moment_bits) / 8)
