@@ -227,7 +227,8 @@ def test_plan_chooses_most_bits_that_fit_into_a_step(gossip, fitting_bits, bits,
 
 
 @pytest.mark.parametrize(
-    ("megabits", "has_adam", "is_waiting"), [(400, False, True), (40, False, False), (40, True, True), (4, True, False)]
+    ("megabits", "has_adam", "is_waiting"),
+    [(400, False, True), (40, False, False), (400, True, True), (40, True, False), (4, True, False)],
 )
 def test_plan_lets_steps_wait_where_running_peers_would(megabits, has_adam, is_waiting):
     conditions = Conditions(
@@ -298,14 +299,14 @@ def large_model(**changes):
 
 
 def test_plan_counts_the_work_of_each_rank_and_of_the_cores():
-    found = large_model()
+    found = large_model(step_s=20.0)
     assert found.work_s == pytest.approx(7e9 / 8 * 2e-10)
     assert found.is_waiting
     assert not found.is_link_bound
     cpu_s = found.sent_bytes * 1e-9 + 7e9 * 7e-11
     assert found.round_s == pytest.approx(prediction.MIN_ROUND_S + cpu_s / 6)  # two threads for each groupmate
-    assert found.steps_kept == pytest.approx(5.0 / (5.0 + found.work_s + found.round_s))
-    assert large_model(num_shards=1).work_s == pytest.approx(8 * found.work_s)
+    assert found.steps_kept == pytest.approx(20.0 / (20.0 + found.work_s + found.round_s))
+    assert large_model(step_s=20.0, num_shards=1).work_s == pytest.approx(8 * found.work_s)
 
 
 def test_plan_prefers_ddp_only_on_a_link_that_hides_its_all_reduce():
