@@ -138,9 +138,9 @@ class Poller:
 
         # Several cores work, and this thread waits for all. So no chunk is stored after its all-reduce has ended.
         if busy:
-            own_read = functools.partial(_move_chunks, busy[0])
-            reads = [self.threads.submit(_move_chunks, each).result for each in busy[1:]]
-            for connection, read in zip(busy, [own_read, *reads], strict=True):
+            reads: list[Callable[[], list[tuple[int, memoryview]]]] = [functools.partial(_move_chunks, busy[0])]
+            reads += [self.threads.submit(_move_chunks, each).result for each in busy[1:]]
+            for connection, read in zip(busy, reads, strict=True):
                 self.read(connection, read)
 
     def wait(self, future: Future[_Result]) -> _Result:
