@@ -225,7 +225,8 @@ class MessageSlicer:
         self._own = own
         self.answer = answer
         self._cuts: dict[tuple[object, ...], _Cut] = {}
-        self._residuals: dict[tuple[object, ...], NDArray[np.float32]] = {}  # by reference and members, oldest first
+        # By reference and members, oldest first. Each has the number of the members that have applied its mean.
+        self._residuals: dict[tuple[object, ...], tuple[NDArray[np.float32], int]] = {}
         self._residual: NDArray[np.float32] | None = None  # of the all-reduce in flight
 
     def early_parts(self, sent: Tensor, plan: RoundPlan, members: Sequence[str], *, round: int) -> dict[str, bytes]:
@@ -259,11 +260,13 @@ class MessageSlicer:
             layout.message(self.answer, agreed).others.copy_(layout.message(sent, plan).others)
 
         owned = [each.rows for chunk in slices.chunks[self._own] for each in chunk if each.num_blocks]
-        self._residual = self._residuals.pop((plan.reference_id, *owners), None)
+        self._residual, num_senders = self._residuals.pop((plan.reference_id, *owners), (None, 0))
         if not (owned and agreed.is_lasting and agreed.bits < 32):
             self._residual = None
         elif self._residual is None:
             self._residual = np.zeros((owned[-1].stop - owned[0].start, layout.num_stripes, BLOCK), np.float32)
+        elif num_senders != len(bits):  # only senders apply a mean, and together they must make up for the whole error
+            self._residual *= num_senders / len(bits)
         for rows in owned:
             slices.tasks[rows.start] = self._make_task(agreed, rows, owned[0].start)
         return slices
@@ -271,7 +274,7 @@ class MessageSlicer:
     def finish(self, slices: Slices, agreed: RoundPlan, *, num_axes: int) -> None:
         """Keeps the residual of a complete all-reduce."""
         if self._residual is not None:
-            self._residuals[(agreed.reference_id, *slices.chunks)] = self._residual
+            self._residuals[(agreed.reference_id, *slices.chunks)] = self._residual, len(slices.part_bits)
         while agreed.is_lasting and len(self._residuals) > num_axes:
             del self._residuals[next(iter(self._residuals))]
 

@@ -10,7 +10,7 @@ build a new reference when it returns.
 from __future__ import annotations
 
 import math
-from collections import deque
+from collections import Counter
 from collections.abc import Sequence
 from typing import NamedTuple
 
@@ -18,6 +18,7 @@ from ray_gossip.codec.planning import axis_of_round
 from ray_gossip.codec.quantization import BlockLayout
 from ray_gossip.codec.round_result import MissedRound, RoundResult
 from ray_gossip.config import GossipConfig
+from ray_gossip.events.causes import Code, cause_codes
 from ray_gossip.gossip.round_timing import MIN_WAIT_S, QUANTIZED_WAIT_STEPS
 from ray_gossip.mixing.bit_budget import BIT_WIDTHS
 from ray_gossip.protocol.messages import NO_REFERENCE, Proposal, RoundPlan
@@ -27,7 +28,7 @@ from ray_gossip.protocol.rounds import Round
 # its interval, plus these seconds.
 _PATIENCE, _PATIENCE_S = 0.3, 0.005
 _CORE_WAIT_FACTOR = 2.0  # peers that share cores finish their steps at uneven times, and use each other's waits
-_RECENT_OWN_ROUNDS = 4
+_ALONE = -2  # in place of a reference id: this peer has no groupmate on that axis. No plan of another peer fits it
 
 
 class TrainerTimes(NamedTuple):
@@ -56,16 +57,19 @@ class Listener:
         self._reference_ids: list[int] = []  # by axis; empty while this peer does not listen
         self._next_round = 0
         self._usual_bits = BIT_WIDTHS[-1]
-        self._own_axes = deque[int](maxlen=_RECENT_OWN_ROUNDS)  # of the trainer's latest rounds
+        self._lone_axes = set[int]()
+        self._num_own_rounds = 0
+        self._sent_at = Counter[int]()  # by axis: that number, when the trainer has last sent along it
         self._missed: list[MissedRound] = []
 
     def can_reach(self, round: int) -> bool:
         """Returns whether this peer can listen to all rounds up to this one."""
-        ids = self._reference_ids
-        if not 0 <= round - self._next_round < len(ids) or not self._has_room(self._usual_bits):
+        if not 0 <= round - self._next_round < len(self._reference_ids) or not self._has_room(self._usual_bits):
             return False
         rounds = range(self._next_round, round + 1)
-        return all(ids[self._axis(each)] != NO_REFERENCE and not self._gossip.is_exact_round(each) for each in rounds)
+        return all(
+            self._reference_id(each) != NO_REFERENCE and not self._gossip.is_exact_round(each) for each in rounds
+        )
 
     def choose_round(self, calls: Sequence[Proposal], trainer: TrainerTimes) -> Round | float:
         """Returns the round to listen to now, or else the seconds after which to ask again, which may be infinite.
@@ -84,7 +88,7 @@ class Listener:
         plan = RoundPlan(
             kind="lasting",
             bits=next(filter(self._has_room, BIT_WIDTHS)),
-            reference_id=self._reference_ids[self._axis(self._next_round)],
+            reference_id=self._reference_id(self._next_round),
             first_stripe=0,
             num_stripes=self._layout.num_stripes,
             bit_budget=32.0,
@@ -97,7 +101,8 @@ class Listener:
         """Records a round of the trainer, and the `RoundPlanner.listening_ids` from before that round."""
         self._reference_ids = [*reference_ids] if result.num_axes in (None, len(reference_ids)) else []
         if self._reference_ids:
-            self._own_axes.append(self._axis(result.round))
+            self._num_own_rounds += 1
+            self._sent_at[self._axis(result.round)] = self._num_own_rounds
             self._follow(result)
 
     def record_missed_round(self, result: RoundResult) -> None:
@@ -122,8 +127,9 @@ class Listener:
         patience_s = _PATIENCE * interval_s + _PATIENCE_S
         is_slow = trainer.running_step_s > interval_s + patience_s
         # A slow row of the grid could always be ready for the same axis, and so never average with a fast peer.
-        if len(self._own_axes) == _RECENT_OWN_ROUNDS and self._axis(self._next_round) not in self._own_axes:
-            patience_s += (len(self._reference_ids) - 1) * interval_s
+        axis, num_axes = self._axis(self._next_round), len(self._reference_ids)
+        if self._num_own_rounds - self._sent_at[axis] >= 2 * num_axes and axis not in self._lone_axes:
+            patience_s += (num_axes - 1) * interval_s
 
         left_s = trainer.usual_step_s - trainer.pause_s
         if is_slow and left_s > patience_s:
@@ -134,12 +140,19 @@ class Listener:
         """Changes the id of a reference as the trainer will."""
         self._next_round = result.round + 1
         axis, agreed = self._axis(result.round), result.plan
+        self._lone_axes.discard(axis)
+        if result.causes and Code.SCHEDULED_ALONE in cause_codes(result.causes):
+            self._lone_axes.add(axis)
         if result.needs_new_reference:
             self._reference_ids[axis] = NO_REFERENCE
         has_moved = result.outcome == "averaged" and self._reference_ids[axis] != NO_REFERENCE
         if has_moved and agreed is not None and agreed.is_lasting:
             self._reference_ids[axis] = agreed.reference_id
             self._usual_bits = agreed.bits
+
+    def _reference_id(self, round: int) -> int:
+        axis = self._axis(round)
+        return _ALONE if axis in self._lone_axes else self._reference_ids[axis]
 
     def _axis(self, round: int) -> int:
         return axis_of_round(self._gossip, round, len(self._reference_ids))

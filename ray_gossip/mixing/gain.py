@@ -16,7 +16,7 @@ References:
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Mapping
 
 import numpy as np
 from numpy.typing import NDArray
@@ -61,7 +61,7 @@ class GainEstimator:
         sums += comparison
 
     def compute(
-        self, num_peers: int, *, strength: float | Vector = 1.0, intermittent: Sequence[int] = ()
+        self, num_peers: int, *, strength: float | Vector = 1.0, intermittent: Mapping[int, float] | None = None
     ) -> tuple[Vector, Vector]:
         """Returns each tensor's gain, and how many times a step should apply its weight decay.
 
@@ -70,8 +70,10 @@ class GainEstimator:
 
         Args:
             strength: from 0 for the optimizer's own step to 1 for the whole gain.
-            intermittent: the tensors that this peer uses in some steps only. Their n then varies by chance.
+            intermittent: the tensors that this peer uses in some steps only, so that their n varies by chance. Each has
+                its `OptimizerGroup.divisor_bias`.
         """
+        intermittent = intermittent or {}
         sums, num_peers = self._sums, min(num_peers, _MAX_PEERS)
         agreement = _divide_or_one(sums.agreement, sums.is_compared)
         use = _divide_or_one(sums.used_by_both, sums.used_by_one)  # by another peer, while this one uses it
@@ -81,6 +83,8 @@ class GainEstimator:
         dilution = num_peers / num_users
 
         mean_length = np.sqrt(agreement + (1 - agreement) / num_users) / dilution
+        for index, bias in intermittent.items():  # DDP has updated the tensor more often, and so has less bias
+            mean_length[index] *= np.sqrt((1 - bias ** float(dilution[index])) / (1 - bias))
         linear_shares = self.linear_shares.clip(0, 1)
         gains = 1 / ((1 - linear_shares) * mean_length + linear_shares)
         return 1 + strength * (gains - 1), (1 + strength * (dilution - 1)).astype(np.float32)

@@ -19,6 +19,7 @@ from ray_gossip.mixing.gain import NORMALIZING_OPTIMIZERS
 _LINEAR_OPTIMIZERS = ("SGD", "ASGD")
 _ALWAYS_DECOUPLED = ("AdamW", "Adafactor", "Muon")
 _ADAM_KIN = (torch.optim.Adam, torch.optim.AdamW, torch.optim.NAdam, torch.optim.RAdam)
+_MAX_BIAS = 1 - 1e-9  # the gain divides by the rest
 _NO_GRADIENT = 1e-30  # a second moment below it belongs to a value that does not train
 
 
@@ -159,6 +160,13 @@ class OptimizerGroup:
             return Divisor(state["exp_inf"], eps, power=1.0, includes_eps=True)
         squares = next((state[key] for key in ("square_avg", "exp_avg_sq", "sum") if key in state), None)
         return Divisor(squares, eps) if squares is not None and _is_like(squares, parameter) else None
+
+    def divisor_bias(self, parameter: Tensor) -> float:
+        """Returns the weight that the initial zeros still have in RMSprop's divisor. The others correct that bias."""
+        step = self._state_of(parameter).get("step")
+        if self.torch_name != "RMSprop" or step is None or not getattr(step, "is_cpu", True):
+            return 0.0
+        return min(math.pow(self.options["alpha"], step), _MAX_BIAS)
 
     def _state_of(self, parameter: Tensor) -> Any:
         return getattr(self.optimizer(), "state", {}).get(parameter, {})

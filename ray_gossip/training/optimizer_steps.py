@@ -156,10 +156,13 @@ class OptimizerSteps:
         """Returns the positions of the parameters that no optimizer holds."""
         return [position for position, owner in enumerate(self._assign(parameters).owners) if owner is None]
 
-    def intermittent(self, parameters: Sequence[Tensor]) -> list[int]:
-        """Returns the positions of the parameters that have had a gradient in some steps, but not in all."""
-        ids = set[int]().union(*(each.ever_skipped_ids - each.always_skipped_ids for each in self._groups))
-        return [position for position, each in enumerate(parameters) if id(each) in ids]
+    def intermittent(self, parameters: Sequence[Tensor]) -> dict[int, float]:
+        """Returns `divisor_bias` by position, for the parameters that have had a gradient in some steps only."""
+        found = {}
+        for position, (parameter, group) in enumerate(zip(parameters, self._assign(parameters).owners, strict=True)):
+            if group and id(parameter) in group.ever_skipped_ids and id(parameter) not in group.always_skipped_ids:
+                found[position] = group.divisor_bias(parameter)
+        return found
 
     def describe_parameters(self, parameters: Sequence[Tensor], *, within_steps: int) -> list[ParameterStatus]:
         """Returns how each parameter was trained in the last `within_steps` local steps."""

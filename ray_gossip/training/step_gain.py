@@ -27,7 +27,7 @@ from ray_gossip.training.ranks import RankGroup
 from ray_gossip.training.update_sampler import UpdateSampler
 
 _BUCKET_SIZE = 2**25  # values that are converted to float32 at once
-_HAS_LERP_WITH_LIST = "ScalarList" in torch.ops.aten._foreach_lerp_.overloads()  # torch 2.4 lacks it
+_HAS_LERP_WITH_LIST = hasattr(torch.ops.aten._foreach_lerp_, "ScalarList")  # torch 2.4 lacks it
 
 
 class Gains(NamedTuple):

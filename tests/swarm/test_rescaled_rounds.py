@@ -69,6 +69,13 @@ class LatePeer(AdamPeer):
     def add_weights(self, sign):
         self.updates += sign * self.weights.detach()
 
+    def idle(self, num_steps):
+        """Runs rounds without updates, which deliver what rounding has held back."""
+        for _ in range(num_steps):
+            time.sleep(STEP_S)
+            self.step += 1
+            self.engine.after_step(self.step)
+
     def get_updates(self):
         return self.updates
 
@@ -140,12 +147,13 @@ def test_slow_peer_listens_to_late_rounds_and_the_swarm_keeps_all_updates(num_pe
             return len(whole) >= max(12, 2.5 * len(slow))
 
         wait_until(has_settled, 120.0)
+        peers.call_all(LatePeer.idle, 10)
         peers.call_all(LatePeer.finish_round)
         peers.call_all(LatePeer.finish_round)  # a peer that was first may have listened to the others' last round
         assert len({each[0] for each in peers.call_all(references)}) == num_peers // group_size
         values, updates = (torch.stack(peers.call_all(each)) for each in (LatePeer.get_values, LatePeer.get_updates))
     assert (values.mean(dim=0) - values_of(0, SIZE) - updates.mean(dim=0)).abs().mean() < LR / 10
-    assert values.std(dim=0).mean() < 5 * LR
+    assert values.std(dim=0).mean() < 2 * LR
 
 
 def estimated_gain(peer):

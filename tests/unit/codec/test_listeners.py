@@ -28,7 +28,9 @@ def test_listeners_keep_their_weights_the_swarm_its_mean_and_groups_their_refere
         assert {each.outcome for each in swarm.run_round(listening=listening)} == {"averaged"}
         assert torch.equal(swarm.values[listening], before)
 
-    assert (swarm.values.mean(dim=0) - total / 8).norm() < 0.03 * (total / 8).norm()
+    for _ in range(30):  # delivers what rounding has held back
+        swarm.run_round()
+    assert (swarm.values.mean(dim=0) - total / 8).norm() < 0.01 * (total / 8).norm()
     by_id = defaultdict(set)
     for reference in (each for peer in swarm.peers for each in peer.references.values()):
         by_id[reference.id].add(reference.values.numpy().tobytes())

@@ -80,7 +80,9 @@ def check(recipe):
         assert step >= 0.85 or is_told, found
         # Shorter steps lead to another norm.
         may_differ = is_told and (step < 0.85 or recipe.signal > 0)
-        assert norm == pytest.approx(1, abs=0.05) or may_differ, found
+        # The only user of a tensor decays it for all. With late means, it does so from weights ahead of theirs.
+        is_ahead = recipe.is_late and recipe.heads == "one peer" and index in HEADS
+        assert norm == pytest.approx(1, abs=0.1 if is_ahead else 0.05) or may_differ, found
     assert not (plain and "suits this run" in said)
     return steps, said
 

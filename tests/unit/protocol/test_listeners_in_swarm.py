@@ -56,7 +56,9 @@ def test_peer_that_returns_after_half_the_run_sets_nobody_back(pause, gossip):
         assert peer.weight == pytest.approx(others[0].local_step, abs=12), "the plain mean would lose 50 steps"
 
 
-@pytest.mark.parametrize("seed", [pytest.param(each, marks=[pytest.mark.slow] * (each > 3)) for each in range(48)])
+@pytest.mark.parametrize(
+    "seed", [pytest.param(each, marks=[pytest.mark.slow] * (each not in (0, 1, 2, 15))) for each in range(48)]
+)
 def test_references_never_split_while_listeners_die_hang_and_return(seed):
     rng = random.Random(seed)
     num_peers, group_size, num_axes = [(5, 16, 1), (9, 3, 2), (8, 4, 2), (8, 2, 3)][seed % 4]
