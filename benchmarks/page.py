@@ -41,6 +41,9 @@ other measurements. The JSON files beside this page have further figures of each
 | fast | four peers, no limit |
 | medium, narrow, slow, slower | an uncompressed round takes 2, 6, 16 or 64 local steps |
 | eight | eight peers share the same batch, without a limit |
+| fours, random-pairs, alpha | as eight; in groups of four, in random pairs, or with `gossip.alpha=0.9` |
+| fours-straggler | as fours; the steps of one peer take five times as long, so the swarm sees a tenth fewer samples |
+| fours-jitter | as fours; one step in twenty takes four times as long |
 | straggler | as fast; the steps of one peer take six times as long, so the swarm sees fewer samples |
 | replaced | as fast; one peer is killed after a quarter of the steps, and a new one joins |
 
@@ -61,6 +64,11 @@ that method's seconds are divided by 0.8. The machine's speed varies by up to 30
 ray_gossip, DDP-bf16 and PowerSGD use the learning rate that was best for DDP. The tables list PowerSGD's ranks.
 All methods compress on the CPU here, which would be much faster on a GPU."""
 SECTIONS = {  # by the name of the JSON file: title, description, and the options that name the data
+    "gossip": (
+        "Small groups",
+        "The built-in GPT learns Shakespeare's plays with AdamW, and each peer averages with only a few others.",
+        "--text FILE",
+    ),
     PLOTTED: (
         "Language model",
         "The built-in GPT learns 1.1 MB of Shakespeare's plays with AdamW. A sample has 32 characters.\n"

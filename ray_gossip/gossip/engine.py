@@ -82,7 +82,7 @@ class GossipEngine:
         self.pacer = Pacer(config.gossip, network, self.codec.planner)
         self.is_round_sampled: Callable[[int], bool] = lambda round: True
         self._mean_notices = MeanNotices(config.gossip, network, self.gain_control)
-        self._snapshot_samples = 0
+        self._snapshot_samples = self._earlier_samples = 0  # when the latest round began, and the one before
         self._has_waited_for_peers = False
         self.weight_loads: WeightLoads | None = None
         self.first_step = 0
@@ -160,7 +160,7 @@ class GossipEngine:
             listening_ids=self.codec.planner.listening_ids,
             update_sample=self.gain_control.take_sample(self.snapshot.live_state, round),
         )
-        self._snapshot_samples = samples
+        self._earlier_samples, self._snapshot_samples = self._snapshot_samples, samples
         return self.network.start_round(request, wait_for_message)
 
     def _complete_round(self, local_step: int, *, discards: bool = False) -> list[RoundReport]:
@@ -182,6 +182,8 @@ class GossipEngine:
         self.exchange.apply(result)
         pacer.end_work()
         if result.is_overtaken:
+            self._snapshot_samples = self._earlier_samples
+            pacer.withdraw_round()
             return []
 
         if result.is_diverged:

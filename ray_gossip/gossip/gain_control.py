@@ -93,7 +93,7 @@ class GainControl:
             self.gains = self.mean_gain = None
             return
         sizes = self._layout.tensors.sizes
-        strengths = np.full(len(sizes), strength, np.float32)
+        strengths = strength * np.array(state.optimizer_steps.are_normalized(state.parameters), np.float32)
         strengths[[*self.repeated]] = 0
         intermittent = state.optimizer_steps.intermittent(state.parameters)
         factors, decay_powers = self.estimator.compute(num_peers, strength=strengths, intermittent=intermittent)

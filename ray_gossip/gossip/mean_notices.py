@@ -107,4 +107,4 @@ class MeanNotices:
             return ""
         if gossip.robust != "none":
             return f"with gossip.robust, that needs groups of {MIN_ROBUST_GROUPMATES + 1} or more"
-        return "its groupmates have another gossip.rescale or optimizer; give all peers the same"
+        return "no updates could be compared: they are almost all zero, or its groupmates have another gossip.rescale"

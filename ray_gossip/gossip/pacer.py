@@ -125,6 +125,11 @@ class Pacer:
         self._is_timed = not is_brief or round % _TIMED_EVERY == 0
         return round
 
+    def withdraw_round(self) -> None:
+        """Counts the next interval from the round before the latest, which was overtaken."""
+        if self._round_step is not None and self.interval_steps is not None:
+            self._round_step -= self.interval_steps
+
     def describe_round(self, *, is_sampled: bool) -> RoundConditions:
         timer = self.timer
         return RoundConditions(

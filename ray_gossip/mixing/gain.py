@@ -36,7 +36,7 @@ Vector = NDArray[np.float32]  # [tensors]
 
 
 class GainEstimator:
-    """Turns comparisons with groupmates into gains. A tensor that was never compared has the gain 1.
+    """Turns comparisons with groupmates into gains. They are 1 until the first comparison.
 
     Attributes:
         state: float32 [5, tensors], for checkpoints and joining peers. The other arrays are views of it.
@@ -51,7 +51,7 @@ class GainEstimator:
 
     @property
     def has_compared(self) -> bool:
-        return bool(self._sums.used_by_one.any())
+        return bool(self._sums.is_compared.any())
 
     def add(self, comparison: Comparison) -> None:
         kept_agreement = np.where(comparison.is_compared, _KEPT_AGREEMENT, 1.0)
@@ -76,6 +76,10 @@ class GainEstimator:
         intermittent = intermittent or {}
         sums, num_peers = self._sums, min(num_peers, _MAX_PEERS)
         agreement = _divide_or_one(sums.agreement, sums.is_compared)
+        is_compared = sums.is_compared > 0
+        if is_compared.any():  # samples can miss the few rows or steps in which a tensor trains
+            agreement[~is_compared] = agreement[is_compared].mean()
+
         use = _divide_or_one(sums.used_by_both, sums.used_by_one)  # by another peer, while this one uses it
         num_users = 1 + (num_peers - 1) * use
         for index in intermittent:  # the harmonic mean of 1 + Binomial(N - 1, use)

@@ -14,11 +14,11 @@ WORK_BUDGET = 0.25  # the time that quantizing and applying rounds may take, rel
 
 _SHORT_STEP_S = 0.004  # a round costs about two milliseconds of CPU time however little it sends
 # The samples that a swarm needs for a given loss, relative to waiting for four bits in one group:
-_SAMPLES_BY_BITS = {2: 1.12, 8: 0.95}  # eight bits help only with a gain
+_SAMPLES_BY_BITS = {2: 1.08, 8: 0.98}  # eight bits help only with a gain
 _GROUPS_EXPONENT = 0.1  # of the number of groups
-_LATE_EXPONENT = 0.07  # of the number of peers, if means are late
+# Of the number of peers, if means are late: with SGD, with the whole gain, and if rounds are too rare for the gain.
+_SGD_EXPONENT, _GAIN_EXPONENT, _RARE_EXPONENT = 0.07, 0.1, 0.2
 _DELAY_EXPONENT = 0.1  # of the steps that a late round takes
-_GAIN_EXPONENT = 0.13  # of the number of peers, if rounds are too rare for the gain
 _MAX_PEERS = 64  # nothing was measured beyond
 
 
@@ -63,9 +63,9 @@ class PaceChoices(NamedTuple):
 
     def samples_if_late(self, delay: float) -> float:
         """Returns the samples that reach a given loss if it takes `delay` steps to average all parameters."""
-        exponent = _LATE_EXPONENT
+        exponent = _SGD_EXPONENT
         if self.has_gain:
-            exponent += _GAIN_EXPONENT * (1 - gain_strength(delay))
+            exponent = _RARE_EXPONENT + gain_strength(delay) * (_GAIN_EXPONENT - _RARE_EXPONENT)
         lateness = min(self.num_peers, _MAX_PEERS) ** exponent * delay**_DELAY_EXPONENT
         return float(self.samples_if_waiting(Pace(4)) * lateness)
 

@@ -64,13 +64,13 @@ class _StepHooks:
             self._after = optimizer.register_step_post_hook(_without_compiler(self._after_step))
             cast(Any, optimizer._optimizer_step_post_hooks).move_to_end(self._after.id, last=False)
         # torch calls the hooks again if a subclass calls its parent's step.
-        begin_step = partial(gain.begin_step, optimizer, self.current_groups(optimizer), is_inherited=self._is_in_step)
-        self._is_in_step = True
+        is_inherited, self._is_in_step = self._is_in_step, True
+        begin_step = partial(gain.begin_step, optimizer, self.current_groups(optimizer), is_inherited=is_inherited)
         if not callable(closure):
             begin_step()
             return None
 
-        if self._groups[0].is_declared:  # it may change the parameters before it calls the closure, as SAM does
+        if self._groups[0].is_declared and not is_inherited:  # it may change parameters before the closure, as SAM does
             begin_step(has_gradients=False)
             closure = _surround(closure, lambda: gain.enter_closure(optimizer), lambda: gain.leave_closure(optimizer))
         else:  # torch's optimizers call it first, so the copy can wait until the activations are free
@@ -155,6 +155,10 @@ class OptimizerSteps:
     def untrained(self, parameters: Sequence[Tensor]) -> list[int]:
         """Returns the positions of the parameters that no optimizer holds."""
         return [position for position, owner in enumerate(self._assign(parameters).owners) if owner is None]
+
+    def are_normalized(self, parameters: Sequence[Tensor]) -> list[bool]:
+        """Returns for each parameter whether its steps can get a gain."""
+        return [any(group.is_normalized for group in holders) for holders in self._assign(parameters).holders]
 
     def intermittent(self, parameters: Sequence[Tensor]) -> dict[int, float]:
         """Returns `divisor_bias` by position, for the parameters that have had a gradient in some steps only."""

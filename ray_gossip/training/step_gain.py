@@ -66,8 +66,10 @@ class StepGain:
         self.gains: Gains | None = None
         self.repeated = set[int]()
         self.has_run_out_of_memory = False
+        self._parameters: list[Tensor] = []
+        self._positions: dict[int, int] = {}
         self._copies: dict[int, list[_Copy]] = {}  # by the id of an optimizer that is in its step
-        self._num_steps = Counter[int]()  # by the same id, in this local step
+        self._num_steps = Counter[Optimizer]()  # in this local step
 
     @property
     def is_on_host(self) -> bool:
@@ -92,20 +94,23 @@ class StepGain:
         self._copies.pop(id(optimizer), None)
         if self.gains is None or is_capturing_graph():  # a graph would replay today's gains for ever
             return
-        positions = {id(each): position for position, each in enumerate(self._averaged.checked_parameters)}
-        for outer_copies in self._copies.values():  # the step of a declared wrapper includes this one
-            for copy in outer_copies:
-                positions.pop(id(copy.parameter), None)
+        positions = self._positions_by_id()
+        # The step of a declared wrapper includes this one.
+        wrapped = {id(copy.parameter) for outer_copies in self._copies.values() for copy in outer_copies}
 
         copies = []
         for group, options in zip(groups, optimizer.param_groups, strict=True):
             trained = [each for each in options["params"] if id(each) in positions and group.is_normalized]
-            if self._num_steps[id(optimizer)] + 1 >= RARE_INTERVAL:
+            if self._num_steps[optimizer] + 1 >= RARE_INTERVAL:
                 self.repeated.update(positions[id(each)] for each in trained)
                 continue
-            trained = [each for each in trained if each.grad is not None or not has_gradients]
-            decay = group.decay_factor(options, is_inherited=is_inherited) if trained else 1.0
-            for alike in _group_by_kind(trained):
+            trained = [
+                each for each in trained if id(each) not in wrapped and (each.grad is not None or not has_gradients)
+            ]
+            for alike, num_listings in _group_by_kind(trained):
+                decay = group.decay_factor(options, is_inherited=is_inherited)
+                if num_listings > 1:  # torch only warns of that, and decays the parameter each time
+                    decay = decay**num_listings
                 # Other steps round the decay by itself, as this copy does. A fused one rounds it with the update.
                 is_decayed = alike[0].itemsize >= 4 or not options.get("fused")
                 starts = self._copy([*map(local_tensor, alike)], decay if is_decayed else 1.0)
@@ -130,8 +135,8 @@ class StepGain:
         copies = self._copies.pop(id(optimizer), None)
         if copies is None or self.gains is None:
             return
-        self._num_steps[id(optimizer)] += 1
-        if self._num_steps[id(optimizer)] >= RARE_INTERVAL:
+        self._num_steps[optimizer] += 1
+        if self._num_steps[optimizer] >= RARE_INTERVAL:
             return
         factors, decay_powers, turn, _ = self.gains
         if self.sampler.is_update_due(optimizer, turn):
@@ -144,6 +149,12 @@ class StepGain:
         for copy in copies:
             if (power := decay_powers[copy.position]) != 1:
                 local_tensor(copy.parameter).mul_(copy.decay ** (power - 1))
+
+    def _positions_by_id(self) -> dict[int, int]:
+        if self._parameters is not self._averaged.checked_parameters:
+            self._parameters = self._averaged.checked_parameters
+            self._positions = {id(each): position for position, each in enumerate(self._parameters)}
+        return self._positions
 
     def _copy(self, tensors: list[Tensor], decay: float | Tensor) -> Sequence[Tensor]:
         assert self.gains is not None
@@ -193,12 +204,13 @@ def _extrapolate(tensors: list[Tensor], starts: Sequence[Tensor], factors: Seque
     torch._foreach_add_(tensors, [*starts])
 
 
-def _group_by_kind(tensors: Sequence[Tensor]) -> list[list[Tensor]]:
-    """Returns lists of one device and dtype, which a `foreach` call handles in few launches."""
-    groups: dict[tuple[torch.device, torch.dtype], list[Tensor]] = {}
-    for tensor in tensors:
-        groups.setdefault((tensor.device, tensor.dtype), []).append(tensor)
-    return [*groups.values()]
+def _group_by_kind(tensors: Sequence[Tensor]) -> list[tuple[list[Tensor], int]]:
+    """Returns distinct tensors of one device and dtype, for one `foreach` call, and how often each was listed."""
+    counts = Counter(map(id, tensors))
+    groups: dict[tuple[torch.device, torch.dtype, int], list[Tensor]] = {}
+    for key, tensor in {id(each): each for each in tensors}.items():
+        groups.setdefault((tensor.device, tensor.dtype, counts[key]), []).append(tensor)
+    return [(alike, count) for (_, _, count), alike in groups.items()]
 
 
 def _split_into_buckets(copies: Sequence[_Copy]) -> Iterator[list[_Copy]]:

@@ -9,9 +9,9 @@ from __future__ import annotations
 import functools
 import itertools
 import math
-from collections import Counter
 from collections.abc import Collection, Mapping, Sequence
 from typing import Any, NamedTuple
+from weakref import WeakKeyDictionary, WeakSet
 
 import numpy as np
 import torch
@@ -39,7 +39,7 @@ class _Updates(NamedTuple):
 
 
 class _Divisors(NamedTuple):
-    by_position: dict[int, Divisor]  # each tensor in them is replaced by its slice of `values`
+    by_position: dict[int, dict[str, Any]]  # the fields of a `Divisor`, with a slice of `values` for each tensor
     values: HostCopy
 
 
@@ -51,19 +51,18 @@ class UpdateSampler:
         self._ranks = ranks
         self._width = sample_width(len(averaged.checked_parameters))
         self.is_sharded = any(map(is_dtensor, averaged.checked_parameters))
-        # By the id of an optimizer:
-        self._turns: dict[int, int] = {}
-        self._num_samples = Counter[int]()
-        self._due_divisors = set[int]()
-        self._updates: dict[int, _Updates] = {}
-        self._divisors: dict[int, _Divisors] = {}
+        self._turns = WeakKeyDictionary[Optimizer, int]()
+        self._num_samples = WeakKeyDictionary[Optimizer, int]()
+        self._due_divisors = WeakSet[Optimizer]()
+        self._updates = WeakKeyDictionary[Optimizer, _Updates]()
+        self._divisors = WeakKeyDictionary[Optimizer, _Divisors]()
 
     def is_update_due(self, optimizer: Optimizer, turn: int) -> bool:
         has_part = self._ranks.rank == 0 or self.is_sharded
-        return has_part and self._turns.get(id(optimizer)) != turn and not self.is_divisor_due(optimizer)
+        return has_part and self._turns.get(optimizer) != turn and not self.is_divisor_due(optimizer)
 
     def is_divisor_due(self, optimizer: Optimizer) -> bool:
-        return id(optimizer) in self._due_divisors
+        return optimizer in self._due_divisors
 
     def sample_updates(self, optimizer: Optimizer, turn: int, starts: Mapping[int, Tensor]) -> None:
         """Queues a sample of the step that has just ended. A collective call if the model is sharded.
@@ -71,11 +70,11 @@ class UpdateSampler:
         Args:
             starts: this rank's parts of the parameters before their update, by position.
         """
-        key, parameters = id(optimizer), [self._averaged.checked_parameters[each] for each in starts]
-        self._turns[key] = turn
-        self._num_samples[key] += 1
-        if self._num_samples[key] <= _FIRST_SAMPLES or self._num_samples[key] % _DIVISOR_EVERY == 0:
-            self._due_divisors.add(key)
+        parameters = [self._averaged.checked_parameters[each] for each in starts]
+        self._turns[optimizer] = turn
+        count = self._num_samples[optimizer] = self._num_samples.get(optimizer, 0) + 1
+        if count <= _FIRST_SAMPLES or count % _DIVISOR_EVERY == 0:
+            self._due_divisors.add(optimizer)
 
         values = None
         if parameters:
@@ -83,26 +82,29 @@ class UpdateSampler:
             values = HostCopy(self._join_shards(parts, 2 * parameters) if self.is_sharded else self._join(parts))
         sizes = [len(_sampled_range(each.numel(), self._width)) for each in parameters]
         held_ids = {id(each) for group in optimizer.param_groups for each in group["params"]}
-        self._updates[key] = _Updates([*starts], sizes, values, held_ids)
+        self._updates[optimizer] = _Updates([*starts], sizes, values, held_ids)
 
     def sample_divisors(self, optimizer: Optimizer, groups: Mapping[int, OptimizerGroup]) -> None:
         """Queues a sample of what the step has divided these parameters' updates by."""
-        self._due_divisors.discard(id(optimizer))
-        by_position, tensors, end = {}, [], 0
+        self._due_divisors.discard(optimizer)
+        by_position = {}
         for position, group in groups.items() if self._ranks.rank == 0 else ():
             divisor = group.divisor(self._averaged.checked_parameters[position])
-            if divisor is None or not is_plain(local_tensor(divisor.values)):
+            if divisor is not None and is_plain(local_tensor(divisor.values)):
+                by_position[position] = divisor._asdict()
+
+        tensors, end = [], 0
+        for name, fields in itertools.product(Divisor._fields, by_position.values()):  # neighbours share their dtype
+            if not isinstance(value := fields[name], Tensor):
                 continue
-            for name, value in divisor._asdict().items():
-                if name == "values" or (isinstance(value, Tensor) and not value.is_cpu):
-                    tensors.append(local_tensor(value))
-                    begin, end = end, end + len(_sampled_range(tensors[-1].numel(), self._width))
-                    divisor = divisor._replace(**{name: slice(begin, end)})  # type: ignore[arg-type]
-                elif isinstance(value, Tensor):
-                    divisor = divisor._replace(**{name: value.item()})  # type: ignore[arg-type]
-            by_position[position] = divisor
+            if value.is_cpu and name != "values":
+                fields[name] = value.item()
+            else:
+                tensors.append(local_tensor(value))
+                fields[name] = slice(end, end + len(_sampled_range(tensors[-1].numel(), self._width)))
+                end = fields[name].stop
         if tensors:
-            self._divisors[id(optimizer)] = _Divisors(by_position, HostCopy(self._join(tensors)))
+            self._divisors[optimizer] = _Divisors(by_position, HostCopy(self._join(tensors)))
 
     def take_updates(self, *, untrained: Collection[int]) -> bytes:
         """Returns the packed samples that have reached the host, or nothing.
@@ -133,8 +135,8 @@ class UpdateSampler:
         for key in [key for key, each in self._divisors.items() if each.values.has_arrived]:
             by_position, copy = self._divisors.pop(key)
             values = copy.result().double().numpy()
-            for position, divisor in by_position.items():
-                on_host = Divisor._make(values[each] if isinstance(each, slice) else each for each in divisor)
+            for position, fields in by_position.items():
+                on_host = Divisor._make(values[each] if isinstance(each, slice) else each for each in fields.values())
                 shares[position] = on_host.linear_share()
         return shares
 

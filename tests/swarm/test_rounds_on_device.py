@@ -282,7 +282,8 @@ class Loop:
     def train(self):
         reports = []
         deadline = time.monotonic() + RUN_S
-        while self.peer.rounds["averaged"] < 26:  # 16 of them build the reference
+        # 16 rounds build the reference. The second peer stays to the end, because either may listen to some.
+        while self.peer.world_size > 1 if self.peer.peer_index else self.peer.rounds["averaged"] < 26:
             assert time.monotonic() < deadline
             self.optimizer.zero_grad()
             self.model(self.inputs).square().mean().backward()
@@ -292,7 +293,7 @@ class Loop:
         return reports
 
 
-def assert_no_waits(name, counts_by_step, reports):
+def assert_no_waits(name, counts_by_step, reports, max_share=1 / 12):
     """Checks the steps after the end of the first two-bit round, up to the beginning of the last."""
     first, *_, last = (report for report in reports if report.bits == 2)
     first_step = first.local_step + first.staleness_steps
@@ -302,7 +303,7 @@ def assert_no_waits(name, counts_by_step, reports):
     print(f"{name}: {last.local_step - first_step} steps, {dict(counts)}, 1/{1 / share:.1f} to the host in a round")
     assert num_rounds >= 3, reports
     assert counts["waits"] == counts["races"] == 0, counts
-    assert share <= 1 / 12, counts
+    assert share <= max_share, counts
 
 
 def check_own_loop_does_not_wait():
@@ -316,7 +317,8 @@ def check_own_loop_does_not_wait():
         peers[1].receive(START_S)
         peers[1].send(Loop.train)
         reports = peers[0].receive(RUN_S)
-        assert_no_waits("join", peers[0].call(get_counts_by_step), reports)
+        # Adam's second moments add a fifth, and a round that was overtaken is encoded again.
+        assert_no_waits("join", peers[0].call(get_counts_by_step), reports, max_share=1 / 6)
     finally:
         RemotePeerGroup(peers).__exit__(None, None, None)
 

@@ -189,6 +189,12 @@ def test_rare_rounds_and_outer_optimizer_get_no_gain(setting):
     assert swarm.peers[0].state.step_gain.gains is None
 
 
+def test_tensor_whose_sample_misses_its_updates_gets_the_gain_of_the_others():
+    trains = (torch.arange(SIZE) == 1) | (torch.arange(SIZE) >= SIZE // 2)
+    _, swarm = train(lambda noise: torch.randn(SIZE, generator=noise) * trains, num_tensors=2)
+    assert swarm.peers[0].gain_control.gains.factors == pytest.approx([2, 2], abs=0.15)
+
+
 def test_gain_fades_with_small_fragments():
     gains = [
         train(lambda noise: torch.randn(SIZE, generator=noise), fragments=each)[1].peers[0].gain_control.mean_gain

@@ -28,35 +28,35 @@ def votes(bit_steps, *, groupmate_steps=0.0, num_peers=4, has_gain=True, machine
     return found
 
 
-@pytest.mark.parametrize(("bit_steps", "bits"), [(0.001, 8), (0.03, 4), (0.088, 2), (0.2, 0), (10, 0)])
+@pytest.mark.parametrize(("bit_steps", "bits"), [(0.001, 8), (0.03, 4), (0.1, 2), (0.6, 0), (10, 0)])
 def test_steps_wait_for_as_many_bits_as_the_link_allows(bit_steps, bits):
-    assert set(votes(bit_steps, num_peers=64)[20:]) == {bits}
+    assert set(votes(bit_steps, num_peers=16)[20:]) == {bits}
 
 
 @pytest.mark.parametrize(("num_peers", "is_waiting"), [(4, False), (64, True)])
 def test_waiting_is_worth_more_with_many_peers(num_peers, is_waiting):
-    assert bool(votes(0.06, num_peers=num_peers)[-1]) == is_waiting
+    assert bool(votes(0.1, num_peers=num_peers)[-1]) == is_waiting
 
 
-def test_late_means_cost_adam_more_than_sgd_only_if_they_are_too_rare_for_the_gain():
+def test_late_means_cost_adam_much_more_than_sgd_only_if_they_are_too_rare_for_the_gain():
     adam, sgd = (PaceChoices(8, 16, has_gain, False) for has_gain in (True, False))
-    assert adam.samples_if_late(1) == sgd.samples_if_late(1)
+    assert adam.samples_if_late(1) < 1.1 * sgd.samples_if_late(1)
     assert adam.samples_if_late(4) > 1.25 * sgd.samples_if_late(4)
 
 
 def test_waiting_is_free_while_other_peers_use_the_cores():
-    assert votes(0.01, groupmate_steps=1.0, machine_s=3 * STEP_S)[-1] == 8
+    assert votes(0.003, groupmate_steps=1.0, machine_s=3 * STEP_S)[-1] == 8
 
 
 def test_swarm_seldom_tries_again_what_has_proved_too_costly_but_finds_out_when_that_changes():
     voter = PaceVoter()
-    assert sum(map(bool, votes(0.01, groupmate_steps=3.0, voter=voter))) < 60
-    assert votes(0.01, voter=voter)[-1] == 8
+    assert sum(map(bool, votes(0.003, groupmate_steps=3.0, voter=voter))) < 60
+    assert votes(0.003, voter=voter)[-1] == 8
 
 
 @pytest.mark.parametrize(("slowest_work_s", "bits"), [(WORK_S, 8), (3 * STEP_S, 0)])
 def test_swarm_does_not_try_waiting_if_member_cannot_afford_round_at_every_step(slowest_work_s, bits):
-    assert set(votes(0.01, slowest_work_s=slowest_work_s)[1:]) == {bits}
+    assert set(votes(0.003, slowest_work_s=slowest_work_s)[1:]) == {bits}
 
 
 def test_faster_link_never_makes_steps_wait_for_fewer_bits():

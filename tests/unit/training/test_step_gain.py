@@ -128,3 +128,24 @@ def test_share_of_a_tensor_as_eps_is_measured():
         trained.weights.grad = torch.ones_like(trained.weights)
         trained.optimizer.step()
     assert trained.state.step_gain.sampler.take_linear_shares() == {0: pytest.approx(0.75)}
+
+
+def test_parameter_that_is_listed_twice_gets_the_gain_once():
+    trained, expected = Trained(foreach=False), with_higher_rate(foreach=False)
+    for each in (trained, expected):
+        each.optimizer.param_groups[0]["params"].append(each.weights)
+    torch.testing.assert_close(trained.step(), expected.step())
+
+
+class PassesClosure(torch.optim.AdamW):
+    def step(self, closure=None):
+        return super().step(closure)
+
+
+def test_subclass_that_passes_the_closure_on_keeps_its_changes():
+    expected, trained = with_higher_rate(), Trained(PassesClosure)
+    trained.state.optimizer_steps.declare({"PassesClosure": "lr * weight_decay"})
+    trained.state.optimizer_steps.record(trained.optimizer)
+    for each in (trained, expected):
+        each.optimizer.step(lambda each=each: each.weights.data.sub_(0.1))
+    torch.testing.assert_close(trained.weights, expected.weights)
