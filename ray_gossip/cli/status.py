@@ -55,6 +55,7 @@ _REFRESH_S = 1.0  # how often a watched run is read
 _SWEEP_SILENT_S = 300.0  # without a new report, after which the driver of a sweep counts as gone
 _READ_FILES = ("events.jsonl", "config.yaml", "summary.json", "state.json", "checkpoints.json", "lease.json")
 _COMPARED = ("merged_accuracy", "merged_loss", "merged_metrics", "samples_trained", "wall_s", "bytes_sent", "rounds")
+_MIN_PAIR_COUNT, _MIN_READY_SHARE = 100, 0.75  # reports that are on their way explain smaller differences
 _MAX_PEERS = 16  # in the table of who averaged with whom
 _MAX_LOST = 16  # peers that get a line each
 _MAX_READ_ROUNDS = 2000  # the latest ones, from which `why` takes its advice
@@ -328,6 +329,7 @@ def explain_rounds(run_dir: Path, stream: TextIO, *, peer: int | None, round: in
         suffix = "; resolved" if warning.is_over else ""
         lines.append(f"warning: {warning.text}{suffix}")
     lines += [*state.plain_mean_lines(), *state.slow_peer_lines(), *_lost_peer_lines(state)]
+    lines += _listening_lines(state)
     lines += indirect_connection_lines(state.indirect_connections())
     lines += _unreadable_events_warning(run)
     if run.is_abandoned or (run.summary is not None and run.summary["model"] is None):
@@ -454,6 +456,19 @@ def _no_failed_rounds_message(peer: int | None, *, has_rounds: bool) -> str:
     if has_rounds:
         return f"all rounds{whose} have averaged with a full group so far"
     return f"there has been no round{whose} so far"
+
+
+def _listening_lines(state: SwarmState) -> list[str]:
+    """Names the peers that often listen. Such a round counts for the groupmates, but not for the listener."""
+    own, of_groupmates = Counter[int](), Counter[int]()
+    for (peer, groupmate), count in state.pair_counts.items():
+        own[peer] += count
+        of_groupmates[groupmate] += count
+    return [
+        f"peer {peer} was not ready for about {1 - own[peer] / count:.0%} of its rounds, and only listened to them"
+        for peer, count in sorted(of_groupmates.items())
+        if count >= _MIN_PAIR_COUNT and 0 < own[peer] < _MIN_READY_SHARE * count
+    ][:_MAX_PEERS]
 
 
 def _pair_count_table(state: SwarmState) -> Table:

@@ -37,6 +37,7 @@ from ray_gossip.training.weight_loads import WeightLoads
 
 _LEAVE_S = 3.0  # to announce a departure
 _IDLE_POLL_S = 1.0  # how often a peer that has finished checks for requests of its model
+_LAG_NOTICE = "it has missed many rounds, so it takes its group's mean and drops its own latest steps"
 LOAD_WARNING = (
     "the loop has loaded weights during training, and averaging with peers that have not yet done so undoes a part of "
     "that: if all peers load, call peer.start_generation(1) after loading, 2 the next time, and so on"
@@ -86,6 +87,7 @@ class GossipEngine:
         self._has_waited_for_peers = False
         self.weight_loads: WeightLoads | None = None
         self.first_step = 0
+        self._has_told_of_lag = False
         self._has_stepped = self._was_loaded_for_last_step = self._has_warned_of_load = False
         self.joiner = SwarmJoiner(network, self.snapshot, self.load_averaging_state, config)
 
@@ -190,6 +192,9 @@ class GossipEngine:
             self._replace_diverged_model(f"at local step {began_at} its parameters are not finite")
         if result.outcome == "averaged":
             self.joiner.record_averaged_round()
+        if result.is_behind and not self._has_told_of_lag:
+            self._has_told_of_lag = True
+            self.notices.append(Notice.create(_LAG_NOTICE))
         pacer.end_round(result, began_at=began_at, local_step=local_step)
         self.gain_control.record_round(result)
         self._update_roster(result)

@@ -89,7 +89,8 @@ def _measure(peer: PeerState, window: _Window, counts_samples: bool) -> bool:
     if end is None or end.local_step - start.local_step < _MIN_STEPS or end.wall_time <= start.wall_time:
         return False
     elapsed_s = end.wall_time - start.wall_time
-    blocked_s = window.blocked_s / max(1, window.num_reports) * (peer.round - window.first_round)
+    num_rounds = min(peer.round - window.first_round, end.local_step - start.local_step)  # it has listened to the rest
+    blocked_s = window.blocked_s / max(1, window.num_reports) * num_rounds
     work = end.samples - start.samples if counts_samples else end.local_step - start.local_step
     window.wait = min(_MAX_WAIT, blocked_s / elapsed_s)
     window.speed = work / (elapsed_s * (1 - window.wait))

@@ -312,3 +312,11 @@ def test_status_compares_results_and_differing_keys(tmp_path: Path, run: Command
     assert [each["is_well"] for each in runs] == [True, False]
     assert "--watch shows one run" in run("status", str(other), "--watch", code=2)
     assert "holds no run" in run("status", str(tmp_path / "absent"), code=2)
+
+
+def test_why_names_a_peer_that_often_listens(tmp_path: Path, run: Command) -> None:
+    rounds = [(peer, number) for number in range(120) for peer in (0, 1) if peer == 0 or number % 3 == 0]
+    write(tmp_path, [replace(report(*each), group=(0, 1)) for each in rounds], ends=False)
+    text = run("why")
+    assert "peer 1 was not ready for about 67% of its rounds" in text
+    assert "peer 0 was not ready" not in text

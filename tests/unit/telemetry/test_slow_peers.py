@@ -51,6 +51,12 @@ def test_slow_peer_is_named_in_log_status_why_and_tensorboard(tmp_path, capsys):
     assert curve(log, "peer-03", "1. peers/peer-03 is slow (factor)")[-1] == (190, pytest.approx(6.0))
 
 
+def test_rounds_to_which_a_slow_peer_listens_do_not_count_as_its_waits(tmp_path):
+    records = training([12, 12, 12, 2], waits=(0, 0, 0, 0.05))
+    write(tmp_path, (replace(each, round=12 * each.round) if hasattr(each, "round") else each for each in records))
+    assert any(each.get("text", "").startswith("peer 3 on node-a is slow") for each in events(tmp_path))
+
+
 def test_json_stays_valid_if_the_terminal_cannot_encode_a_name(tmp_path):
     records = training([12, 12, 12, 2])
     write(tmp_path, (replace(each, node="nœud-é") if isinstance(each, PeerStarted) else each for each in records))

@@ -1,0 +1,33 @@
+# ray-gossip tune configs/tune_groups.yaml data.args.path=input.txt
+#
+# Eight peers train a small GPT on your text, with three group sizes and two values of alpha. All other gossip settings
+# are the defaults. It needs no GPU. docs/groups.md has a result.
+swarm:
+  num_peers: 8
+  cpus_per_peer: 0.25
+data:
+  name: text
+  args: {length: 32}
+  batch_size: 8
+model:
+  name: gpt
+  args: {width: 64, num_layers: 2}
+optimizer:
+  name: AdamW
+  lr: 0.0045
+  args: {betas: [0.9, 0.95]}
+  weight_decay: 0.1
+  warmup_steps: 40
+train:
+  steps: 300
+  eval_every: 300
+  eval_samples: 100
+  clip_norm: 1.0
+space:
+  gossip.group_size: {grid: [2, 4, 8]}
+  gossip.alpha: {grid: [0.5, 1.0]}
+tune:
+  objectives: [merged_loss, bytes_sent]
+  baselines: [ddp]
+  seeds: 1
+  max_concurrent: 1  # the load of another trial would change the pace
