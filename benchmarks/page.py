@@ -62,7 +62,10 @@ logarithm of the steps. So *s to DDP's loss* is an estimate: if DDP reaches a me
 that method's seconds are divided by 0.8. The machine's speed varies by up to 30 %, so smaller gaps mean little.
 
 ray_gossip, DDP-bf16 and PowerSGD use the learning rate that was best for DDP. The tables list PowerSGD's ranks.
-All methods compress on the CPU here, which would be much faster on a GPU."""
+All methods compress on the CPU here, which would be much faster on a GPU.
+
+The small groups, and the last two recipes, were measured with the [gain](../protocol.md#the-gain). All other rows of
+ray_gossip are from commit 1c57b015 or earlier, in which rounds rescaled the mean, and only while steps waited."""
 SECTIONS = {  # by the name of the JSON file: title, description, and the options that name the data
     "gossip": (
         "Small groups",
