@@ -33,6 +33,7 @@ _MAX_ITEMS = 100_000
 GROUP_ID_BYTES = 20  # as hivemind's
 _HEADER = struct.Struct(f"<{GROUP_ID_BYTES}sdI")
 _PROPOSAL = struct.Struct("<7Q Iq BBqHHdd??? 3x")  # padded, so that float32 can follow
+HEADER_BYTES = _HEADER.size + _PROPOSAL.size  # in a standing group, without a sample of updates
 
 _Text = Annotated[str, Field(max_length=1000)]
 _Size = Annotated[int, Field(ge=0)]

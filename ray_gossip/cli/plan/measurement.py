@@ -14,6 +14,7 @@ from ray_gossip.cli.plan.prediction import Conditions
 from ray_gossip.errors import ConfigError
 from ray_gossip.events.causes import peer_indices_in_causes
 from ray_gossip.events.records import Outcome, PeerLost, PeerStarted, Progress, Record, RoundReport, RoundSummary
+from ray_gossip.protocol.messages import HEADER_BYTES
 from ray_gossip.telemetry import SwarmRound, read_records
 
 _NUM_SKIPPED_ROUNDS = 3  # skipped, because peers start with the same model and have little to mix at first
@@ -28,7 +29,7 @@ class RunMeasurements:
     contraction: float  # factor by which a round reduces the squared spread
     contraction_error: float  # standard error: rounds vary by a third, and more if peers differ in speed
     compression: tuple[int, float] | None  # the usual bits and fragment share; None if rounds were not quantized
-    sent_bytes: float  # by a peer in a round that averaged with that compression
+    sent_bytes: float  # median, by a peer in a round that averaged with that compression; without headers, as planned
     round_s: float  # median, once a group has met
     interval_s: float  # median
     num_lost: int  # peers
@@ -81,7 +82,8 @@ def measure_run(run_dir: Path, *, bytes_per_s: float, peers_per_node: int | None
         contraction=mean(contractions),
         contraction_error=stdev(contractions) / math.sqrt(len(contractions)) if len(contractions) > 1 else math.inf,
         compression=compression,
-        sent_bytes=mean(report.bytes_sent for report in averaged),
+        # A report also counts the bytes of the rounds to which its peer has listened, so the mean would be too high.
+        sent_bytes=median(report.bytes_sent - HEADER_BYTES * len(report.group[1:]) for report in averaged),
         round_s=median(report.allreduce_s for report in averaged),
         interval_s=median(seconds for seconds, _ in intervals),
         num_lost=num_lost,
