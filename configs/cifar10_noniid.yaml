@@ -10,10 +10,6 @@ swarm:
   num_peers: 8
   cpus_per_peer: 2
   gpus_per_peer: 1
-gossip:  # keeps all peers at the same step, so that each class keeps its weight; docs/training.md explains it
-  steps: 1
-  overlap: false
-  compression: 8bit
 data:
   name: cifar10
   root: ~/data

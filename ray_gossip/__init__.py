@@ -1,6 +1,7 @@
 """Gossip training: Ray actors host hivemind peers; no parameter server, no global barrier.
 
 GossipTrainer(...).fit()     a whole run from Python
+GossipDataParallel(model)    in place of DistributedDataParallel
 join(model, ...)             a peer in a training loop of your own
 join_torchrun(model, ...)    a peer on each machine of a torchrun job
 LoopPeer                     the class of such a peer
@@ -20,13 +21,14 @@ from ray_gossip.errors import ConfigError, DataError, RayGossipError, ResourceEr
 if TYPE_CHECKING:
     from ray_gossip.api.gossip_trainer import GossipTrainer
     from ray_gossip.api.saved_model import load_model
-    from ray_gossip.loop import LoopPeer, join, join_torchrun, shard_of
+    from ray_gossip.loop import GossipDataParallel, LoopPeer, join, join_torchrun, shard_of
     from ray_gossip.loop.session import no_hang_timeout
 
 __version__ = "0.1.0"
 __all__ = [
     "ConfigError",
     "DataError",
+    "GossipDataParallel",
     "GossipTrainer",
     "LoopPeer",
     "RayGossipError",
@@ -41,6 +43,7 @@ __all__ = [
 ]
 
 _HOMES = {
+    "GossipDataParallel": "ray_gossip.loop",
     "GossipTrainer": "ray_gossip.api.gossip_trainer",
     "LoopPeer": "ray_gossip.loop",
     "join": "ray_gossip.loop",

@@ -28,7 +28,7 @@ from ray_gossip.hive.listening import Listener, TrainerTimes
 from ray_gossip.mixing.pace import Pace
 from ray_gossip.protocol.final_average import OUTCOMES_WITH_MEAN, FinalAverage, FinalOutcome
 from ray_gossip.protocol.group_formation import Group
-from ray_gossip.protocol.members import Member
+from ray_gossip.protocol.members import Member, ModelAge
 from ray_gossip.protocol.messages import (
     NO_REFERENCE,
     Header,
@@ -252,6 +252,7 @@ class SimulatedPeer:
         self.listened: list[RoundResult] = []
         self.allreduce: _AllReduce | None = None
         self.rounds: list[EndedRound] = []
+        self.age = ModelAge()
         self._final: FinalAverage | None = None
         self._mean = self.model
         self.outcome: FinalOutcome | None = None  # of the final average
@@ -472,7 +473,7 @@ class SimulatedPeer:
     def _begin_final_average(self) -> None:
         self._mean = self.model
         wait_s = self._simulation.config.swarm.final_s
-        self._final = self.protocol.begin_final_average(wait_s=wait_s, transfer_s=ALLREDUCE_TIMEOUT_S)
+        self._final = self.protocol.begin_final_average(wait_s=wait_s, transfer_s=ALLREDUCE_TIMEOUT_S, age=self.age)
 
     def _advance_final_average(self, final: FinalAverage) -> None:
         def on_end(mean: Model | None) -> None:

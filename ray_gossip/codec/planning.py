@@ -290,6 +290,10 @@ def agree_on_plan(group: Group, num_stripes: int) -> tuple[RoundPlan, bool]:
         interval_s=min([plan.interval_s for plan in senders]),
         is_behind=all(plan.is_behind for plan in senders),
         is_listening=senders[0].is_listening,
+        age=max([plan.age for plan in senders]),
+        step=max([plan.step for plan in senders]),
+        interval_steps=max([plan.interval_steps for plan in senders]),
+        step_s=max([plan.step_s for plan in senders]),
         second_moments=moments.pop() if len(moments) == 1 else (0, 0),
     )
     return agreed, fits

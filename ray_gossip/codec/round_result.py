@@ -3,8 +3,8 @@
 from __future__ import annotations
 
 import time
-from collections.abc import Sequence
-from dataclasses import dataclass
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass, field
 from typing import NamedTuple
 
 from ray_gossip.config import GossipConfig
@@ -117,6 +117,7 @@ class FinalResult:
     causes: Causes
     agreed: bool  # all present peers now hold the same parameters
     vanished_peers: tuple[str, ...]  # names of peers that vanished recently without leaving; the mean lacks them
+    outdated_peers: Mapping[int, int] = field(default_factory=dict)  # see `FinalAverage.outdated_peers`
     bytes_sent: int
     sketch: tuple[float, ...]
 

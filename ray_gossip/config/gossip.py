@@ -48,8 +48,15 @@ class GossipConfig(Section):
     slow one rounds run in the background, one after the other. With a larger number, the swarm learns less from each
     sample. Any number turns off compression=auto. With `outer`, auto means 20."""
     seconds: Annotated[Seconds | None, _OPTION] = None
-    """Seconds between rounds, instead of `steps`, if the network is the limit. With either key, fast peers do not wait
-    for slow ones."""
+    """Seconds between rounds, instead of `steps`, if the network is the limit. Fast peers then take more steps
+    between two rounds than slow ones."""
+    equal_steps: Annotated[bool | None, _PER_PEER] = None
+    """Fast peers wait for slow ones, so that all are at the same step, as under DDP. Unset: with steps=auto, among the
+    initial peers and their replacements, unless they share their work on the same data. Set false for a loop that ends
+    by the clock."""
+    max_pause_s: Annotated[Seconds, _PER_PEER] = 600.0
+    """With equal steps, the seconds that the others wait for a live peer that takes no step. Then they train on, and
+    wait only briefly in its later pauses. Raise it if one peer evaluates or saves for longer."""
     schedule: Annotated[Literal["grid", "random", "ring", "all", "local", "hivemind"], _OPTION] = "grid"
     """How groups are formed. grid: peers average along the rows, columns and further axes of a grid in turn. random:
     new groups in each round; best when peers come and go. ring: neighbours; mixes slowly. all: one group. local: within
@@ -165,6 +172,16 @@ class GossipConfig(Section):
         """Whether a lasting group goes on without a late member's update. Its rounds would shorten a fixed interval."""
         return self.overlap and self.steps in ("auto", 1) and self.outer == "none"
 
+    def wants_equal_steps(self, *, has_fixed_share: bool) -> bool:
+        """Returns whether a peer keeps step with the others.
+
+        Args:
+            has_fixed_share: it is one of several initial peers, and no other peer can do its work.
+        """
+        if self.equal_steps is not None:
+            return self.equal_steps
+        return has_fixed_share and self.has_auto_interval and self.schedule != "hivemind"
+
     @property
     def may_wait_at_every_step(self) -> bool:
         return self.has_auto_interval or (self.steps == 1 and not self.overlap and self.outer == "none")
@@ -240,6 +257,9 @@ class GossipConfig(Section):
     def _check_consistent(self) -> GossipConfig:
         if self.steps is None and self.seconds is None:
             raise ValueError("neither steps nor seconds is set; set one of them")
+        if self.equal_steps and (self.seconds is not None or self.schedule == "hivemind"):
+            other = "schedule=hivemind" if self.seconds is None else "seconds"
+            raise ValueError(f"equal_steps=true needs rounds at fixed steps, unlike {other}; leave one of them out")
         if self.group_size > 1 and self.min_group_size > self.group_size:
             raise ValueError(
                 f"min_group_size={self.min_group_size} is above group_size={self.group_size}, so no group could "

@@ -23,13 +23,13 @@ _UNSUPPORTED_BY_HIVEMIND = [
     "consensus_target",
     "outer",
     "robust",
+    "equal_steps",
 ]
 
 
 def unused_setting_notices(config: Config) -> list[str]:
     """Returns a notice for each setting that has no effect, or does not fit the length of the run."""
     notices = [*_unused_data_setting_notices(config.data), *_short_run_notices(config), *side_effect_notices(config)]
-    notices += _skewed_data_notices(config)
     if config.model.name in ("cnn", "mlp", "gpt") and config.model.norm != "batch":
         notices.append(f"model.norm={config.model.norm} is skipped: it is for the resnets, not {config.model.name}")
     if config.model.library and config.model.norm != "batch":
@@ -85,17 +85,6 @@ def _compression_notices(config: Config) -> list[str]:
     if not obstacle or gossip.steps != "auto" or gossip.group_size == 1 or config.engine == "hivemind":
         return []
     return [f"gossip.compression=auto does not compress with {obstacle}; on a slow network, set it to fp16 or int8"]
-
-
-def _skewed_data_notices(config: Config) -> Iterator[str]:
-    data, gossip = config.data, config.gossip
-    is_skewed = data.shards == "label_sorted" or (data.shards == "dirichlet" and data.dirichlet_alpha <= 1)
-    has_rounds = min(gossip.group_size, config.swarm.num_peers) > 1 and config.engine == "gossip"
-    if is_skewed and has_rounds and gossip.overlap and config.train.loop is None:
-        yield (
-            f"data.shards={data.shards} gives the peers different classes, so a peer that gets ahead of the others "
-            "costs accuracy; on a fast link, set gossip.steps=1 gossip.overlap=false gossip.compression=8bit"
-        )
 
 
 def _short_run_notices(config: Config) -> Iterator[str]:

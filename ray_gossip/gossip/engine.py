@@ -30,7 +30,7 @@ from ray_gossip.link.commands import Commands
 from ray_gossip.link.external_records import pack_record
 from ray_gossip.link.network_client import TIMEOUTS, CallInterruptedError, NetworkClient
 from ray_gossip.link.round_link import PendingRound, RoundRequest
-from ray_gossip.protocol.members import LOADED_GENERATION, MembershipView, Roster
+from ray_gossip.protocol.members import LOADED_GENERATION, MembershipView, ModelAge, Roster
 from ray_gossip.system.tensor_memory import concatenate_on_cpu, is_finite
 from ray_gossip.training.training_state import TrainingState
 from ray_gossip.training.weight_loads import WeightLoads
@@ -74,6 +74,8 @@ class GossipEngine:
         self.roster: Roster | None = None  # confirmed by two rounds in a row; None until the peer has joined
         self.notices = network.notices
         self._swarm_settings = network.identity.swarm_settings
+        self._is_guest = self._swarm_settings.has_driver and self.peer_index >= self._swarm_settings.num_peers
+        self._runs_rounds = config.engine == "gossip"
         self._last_roster = Roster()
         self._confirmed_view: MembershipView | None = None  # `roster` is up to date while this is the view
         self._is_external = False
@@ -81,10 +83,11 @@ class GossipEngine:
         self._pending_round: PendingRound | None = None
         self._missed_rounds: Future[list[MissedRound]] | None = None
         self.pacer = Pacer(config.gossip, network, self.codec.planner)
+        self.equal_steps = self.pacer.equal_steps
+        self.has_finished_shared_work = False
         self.is_round_sampled: Callable[[int], bool] = lambda round: True
         self._mean_notices = MeanNotices(config.gossip, network, self.gain_control)
         self._snapshot_samples = self._earlier_samples = 0  # when the latest round began, and the one before
-        self._has_waited_for_peers = False
         self.weight_loads: WeightLoads | None = None
         self.first_step = 0
         self._has_told_of_lag = False
@@ -96,6 +99,7 @@ class GossipEngine:
     def after_step(self, local_step: int) -> list[RoundReport]:
         """Advances averaging after a local step. Returns reports of the rounds that have ended."""
         self.pacer.end_step()
+        self.equal_steps.before_rounds(self.pacer.timer.usual_step_s)
         self.network.restart_if_dead_or_hung()
         reports = self._handle_load_before_step(local_step)
         self.snapshot.serve_model_requests(local_step)
@@ -111,6 +115,7 @@ class GossipEngine:
         state, num_peers = self.snapshot.live_state, len(self.network.view.training)
         state.optimizer_steps.end_local_step()
         self.gain_control.begin_local_step(state, num_peers=num_peers, next_round=self.pacer.timer.next_round)
+        self.equal_steps.after_rounds(local_step)
         self.pacer.begin_step()
         return reports
 
@@ -152,7 +157,7 @@ class GossipEngine:
         wait_for_message = self.exchange.encode(round, pacer.describe_round(is_sampled=is_sampled))
         pacer.end_work()
         request = RoundRequest(
-            plan=self.codec.planner.plan,
+            plan=pacer.add_steps_to_plan(self.codec.planner.plan, local_step),
             round=round,
             local_step=local_step,
             weight=float(max(1, samples - self._snapshot_samples)) if self.gossip.weight_by_samples else 1.0,
@@ -173,6 +178,7 @@ class GossipEngine:
         """
         assert self._pending_round is not None
         pacer, began_at, started = self.pacer, self._pending_round.request.local_step, time.monotonic()
+        self._await_slower_groupmates(self._pending_round, local_step)
         result = self.network.wait_for_round(self._pending_round)
         pacer.blocked_s += time.monotonic() - started
         # Clear it only after the wait: Ctrl-C in a notebook ends the wait, but the round still reads its message.
@@ -209,6 +215,13 @@ class GossipEngine:
         )
         self._mean_notices.record_round(report, self.snapshot.live_state)
         return [report]
+
+    def _await_slower_groupmates(self, pending: PendingRound, local_step: int) -> None:
+        """Prepares a wait for the end of a round. A groupmate at the same step may never begin that round."""
+        if self.equal_steps.is_enabled and not pending.wait():
+            will_come = self.equal_steps.wait_for_groupmates(pending, local_step)
+            if not will_come or self.network.is_leaving:
+                self.equal_steps.release_others()  # the round then has its usual deadline
 
     # ---- from joining to leaving ------------------------------------------------------------------------------------
 
@@ -306,7 +319,6 @@ class GossipEngine:
             return
         if self._pending_round is None:  # a round in flight keeps its message in the snapshot's memory
             self.snapshot.capture(local_step)
-        self._has_waited_for_peers = True
         has_told = False
         while not over.is_set():
             self.network.restart_if_dead_or_hung()
@@ -321,8 +333,6 @@ class GossipEngine:
     def run_final_round(self, local_step: int) -> FinalResult:
         """Averages with all peers, and leaves the swarm. Waits at most `swarm.final_s` for those that still train."""
         reports = self.finish_round(local_step)
-        if self._has_waited_for_peers:
-            self.joiner.warn_if_stopped_early(local_step)
         self.snapshot.capture(local_step)
         if self.gossip.group_size > 1 and not is_finite(self.snapshot.values):
             self._replace_diverged_model(f"at local step {local_step}, its last, its parameters are not finite")
@@ -334,13 +344,25 @@ class GossipEngine:
     def _run_final_average(self, local_step: int) -> FinalResult:
         """Runs the final average, and repeats it if the network process dies: the others wait for the new process."""
         deadline = time.monotonic() + self.swarm.final_s
+        age = self._final_age(local_step)
         had_others = len(self.network.view.present) > 1
         while True:
             self.network.wait_for_restart(self.swarm.start_s)
             wait_s = max(_IDLE_POLL_S, deadline - time.monotonic())
             with contextlib.suppress(CallInterruptedError):  # too many restarts raise SwarmError
-                final = self.network.wait(self.network.final_average(local_step=local_step, wait_s=wait_s))
+                final = self.network.wait(self.network.final_average(local_step=local_step, wait_s=wait_s, age=age))
                 return replace(final, agreed=final.has_mean or (final.agreed and not had_others))
+
+    def _final_age(self, local_step: int) -> ModelAge:
+        # All models count if they meet only now, or if one peer must not be able to outvote the others.
+        if self.gossip.group_size == 1 or self.gossip.robust != "none" or not self._runs_rounds:
+            return ModelAge()
+        return self.pacer.lag.final_age(
+            local_step,
+            usual_step_s=self.pacer.timer.usual_step_s,
+            has_shared_work=self.has_finished_shared_work,
+            is_guest=self._is_guest,
+        )
 
     def finish_round(self, local_step: int, *, within_s: float = math.inf) -> list[RoundReport]:
         """Waits for the round in flight and returns its report, or nothing if there is no round or it times out."""
@@ -357,6 +379,11 @@ class GossipEngine:
             is_behind = latest_round >= self.pacer.lag.behind_from(local_step, time.monotonic())
             self.exchange.apply_missed(missed, takes_mean=is_behind)
         return reports
+
+    def wait_for_round(self) -> None:
+        """Gives groupmates a moment to get this peer's last message, before it leaves without the final average."""
+        if self._pending_round is not None:
+            self._pending_round.wait(_LEAVE_S)
 
     def restore_from_peer(self, local_step: int, why: str) -> list[RoundReport]:
         """Replaces this peer's diverged model by another peer's. Raises DivergedError if that is not possible."""
@@ -413,8 +440,7 @@ class GossipEngine:
         self.exchange.reset()
         self.snapshot.capture(local_step)
         self.exchange.start()
-        is_guest = self._swarm_settings.has_driver and self.peer_index >= self._swarm_settings.num_peers
-        if not (self._has_stepped or self._is_external or is_guest):  # a later peer's checkpoint may be old
+        if not (self._has_stepped or self._is_external or self._is_guest):  # a later peer's checkpoint may be old
             self.joiner.set_generation(self.generation)
         return reports
 

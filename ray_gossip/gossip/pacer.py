@@ -3,11 +3,13 @@
 `mixing/pace.py` decides whether each step waits for its own round. If not, the mean comes at least one step late, and
 each further step costs more accuracy. So with `gossip.steps=auto` a peer waits after the next step, as long as that
 costs at most a tenth of its time. Such waits also keep groupmates in step. With a fixed interval it waits when the next
-round is due, so that the interval holds on a slow network.
+round is due, so that the interval holds on a slow network. Peers that keep their steps equal do the same, with an
+interval that fits the network.
 """
 
 from __future__ import annotations
 
+import math
 import os
 import statistics
 import time
@@ -18,6 +20,7 @@ import torch
 from ray_gossip.codec.planning import RoundConditions, RoundPlanner
 from ray_gossip.codec.round_result import RoundResult
 from ray_gossip.config import GossipConfig
+from ray_gossip.gossip.equal_steps import EqualSteps
 from ray_gossip.gossip.lag import LagTracker
 from ray_gossip.gossip.round_timing import RoundTimer, min_work_s
 from ray_gossip.link.network_client import NetworkClient
@@ -40,6 +43,7 @@ _ALLREDUCE_WAIT_FACTOR = 2.0  # times the usual all-reduce, because one may hang
 _FIRST_ALLREDUCE_WAIT_S = 5.0  # until the first all-reduce has finished
 _MAX_WAIT_S, _MAX_WAIT_FACTOR = 1.5, 4.0  # a step waits for its round at most 1.5 s, or 4 usual steps and rounds
 _BRIEF_WORK_S, _FIRST_ROUNDS, _TIMED_EVERY = 0.002, 16, 7  # time only some brief rounds: timing adds a quarter
+_TOLERATED_STEPS = 0.5  # with equal steps, peers wait this long for a mean before they lengthen the interval
 _LATE_AFTER_S = 0.05  # a groupmate that has not arrived by then counts as late
 _POLL_S, _DEVICE_POLL_S = 0.5, 0.001
 
@@ -63,6 +67,7 @@ class Pacer:
         self._planner = planner
         self.timer = RoundTimer(gossip, position=0.0)
         self.lag = LagTracker(planner.num_stripes)
+        self.equal_steps = EqualSteps(gossip, network)
         self._device, self._is_cpu = CPU, True
         self._step_stopwatch = DeviceStopwatch()
         self._work_stopwatch = DeviceStopwatch()
@@ -78,6 +83,7 @@ class Pacer:
         self._has_late_groupmates = False
         self._matchmaking_s = deque[float](maxlen=16)
         self._allreduce_s = deque[float](maxlen=16)
+        self._slowest_step_s = 0.0  # among the groupmates with which this peer keeps step
 
         # The budget of `_wait_if_cheap`:
         self._num_rounds = 0
@@ -94,6 +100,7 @@ class Pacer:
         """Starts counting intervals, once this peer has joined."""
         self.timer = timer
         self.lag.reset()
+        self.equal_steps.due_at = None
         self._set_device(self.state.device)
         self.begin_step()
         self._signals.record_step(0.0)  # waiting for the others must not count as being busy
@@ -106,6 +113,8 @@ class Pacer:
         """Returns whether a round is due, or a groupmate has called this peer to one."""
         timer = self.timer
         timer.is_waiting = timer.interval_multiplier == 1 and self._network.view.pace.bits > 0
+        if (due_at := self.equal_steps.due_at) is not None:
+            return local_step >= due_at
         is_called = self._signals.latest_round_started_by_groupmate >= timer.next_round
         return self._gossip.group_size > 1 and (is_called or timer.is_due(self.position(local_step)))
 
@@ -130,10 +139,22 @@ class Pacer:
         if self._round_step is not None and self.interval_steps is not None:
             self._round_step -= self.interval_steps
 
+    def add_steps_to_plan(self, plan: RoundPlan, local_step: int) -> RoundPlan:
+        """Returns the plan of the round that has just begun, with what groupmates must know of this peer's steps."""
+        plan, timer = plan._replace(age=self.lag.age(local_step)), self.timer
+        if not self.equal_steps.is_enabled:
+            return plan
+        interval = int(timer.interval_before_round(timer.next_round))
+        if self._is_auto and self._gossip.overlap and not timer.is_waiting and self._allreduce_s and timer.usual_step_s:
+            step_s = max(timer.usual_step_s, self._slowest_step_s)
+            interval = max(interval, math.ceil(statistics.median_low(self._allreduce_s) / step_s - _TOLERATED_STEPS))
+        plan = plan._replace(step_s=timer.usual_step_s)
+        return self.equal_steps.begin_round(plan, local_step, interval)
+
     def describe_round(self, *, is_sampled: bool) -> RoundConditions:
         timer = self.timer
         return RoundConditions(
-            within_s=timer.allreduce_target_s,
+            within_s=max(timer.allreduce_target_s, self._slowest_step_s),
             pace=self._pace,
             has_second_moments=self.state.optimizer_steps.has_second_moments(self.state.parameters),
             interval_s=timer.interval_steps * (timer.usual_step_s - timer.usual_core_wait_s),
@@ -153,7 +174,9 @@ class Pacer:
     def wait(self, pending: PendingRound, local_step: int) -> bool:
         """Waits for the round in flight as long as the pace allows. Returns whether the engine should apply it now."""
         timer, staleness = self.timer, local_step - pending.request.local_step
-        if timer.is_waiting and not staleness:
+        if self.equal_steps.is_enabled:
+            self.blocked_s += self._wait_with_equal_steps(pending, local_step)
+        elif timer.is_waiting and not staleness:
             self._waited_s = self._wait_for_own_round(pending)
             self.blocked_s += self._waited_s
         elif self._gossip.overlap and self._is_auto:
@@ -185,6 +208,9 @@ class Pacer:
         self.lag.record_round(
             result, local_step=began_at, began_at_s=self._round_began_at_s, interval_steps=timer.interval_steps
         )
+        if self.equal_steps.is_enabled and result.plan is not None:
+            self._slowest_step_s = result.plan.step_s
+        self.equal_steps.end_round(result.plan, began_at=began_at)
         self._update_vote(result, began_at)
 
     # ---- stopwatches ----------------------------------------------------------------------------------------------
@@ -237,6 +263,25 @@ class Pacer:
 
     # ---- waits: each returns the seconds of training that were lost -------------------------------------------------
 
+    def _wait_with_equal_steps(self, pending: PendingRound, local_step: int) -> float:
+        """Waits for slower groupmates and for the mean: at once if steps wait, or else when the next round is due."""
+        is_own_round = self.timer.is_waiting and local_step == pending.request.local_step
+        if self._gossip.overlap and not is_own_round and not self.is_due(local_step):
+            self._wait_for_device(pending, 1)
+            return 0.0
+
+        self._wait_for_device(pending, 0)
+        started = time.monotonic()
+        if self.equal_steps.wait_for_groupmates(pending, local_step):
+            if is_own_round:
+                self._wait_for_own_round(pending)
+            else:
+                self._wait_for_allreduce(pending)
+        waited_s = time.monotonic() - started
+        if is_own_round:
+            self._waited_s = waited_s
+        return waited_s
+
     def _wait_for_own_round(self, pending: PendingRound) -> float:
         """Waits for the round that has just begun, unless it takes far longer than usual."""
         self._wait_for_device(pending, 0)
@@ -277,7 +322,7 @@ class Pacer:
         return lost_s
 
     def _wait_for_allreduce(self, pending: PendingRound) -> float:
-        """Waits for a running all-reduce, for a fixed interval. It never waits for late groupmates."""
+        """Waits for a running all-reduce, once the next round is due. It never waits for late groupmates."""
         usual_s = statistics.median(self._allreduce_s) if self._allreduce_s else None
         started = time.monotonic()
         deadline = started - self.blocked_s + (_ALLREDUCE_WAIT_FACTOR * usual_s if usual_s else _FIRST_ALLREDUCE_WAIT_S)
@@ -318,10 +363,12 @@ class Pacer:
             num_bits = self._count_bits(result, result.plan)
             # Peers that share cores take turns in an all-reduce. If that explains its time, the link is no limit.
             turns_s = result.cpu_s * peers_per_core if self._is_cpu else 0.0
+            # With equal steps, the run lasts as long as its slowest peer needs, so waiting for that peer is free.
+            free_s = min(self._waited_s, result.matchmaking_s) if self.equal_steps.is_enabled else 0.0
             cost = RoundCost(
                 pace=self._pace,
-                wait_s=self._waited_s if self._pace.bits else result.allreduce_s / num_bits,
-                step_s=timer.usual_step_s,
+                wait_s=self._waited_s - free_s if self._pace.bits else result.allreduce_s / num_bits,
+                step_s=max(timer.usual_step_s, self._slowest_step_s),
                 core_wait_s=timer.usual_core_wait_s,
                 work_s=timer.usual_work_s,
                 machine_s=cpu_s * peers_per_core if self._is_cpu else 0.0,

@@ -40,6 +40,7 @@ from ray_gossip.codec.round_result import FinalResult, MissedRound
 from ray_gossip.config import Config
 from ray_gossip.errors import SwarmError, to_masked_printable_line
 from ray_gossip.events.records import Notice, Record
+from ray_gossip.gossip.equal_steps import WaitingNote
 from ray_gossip.hive.absence_detection import AbsenceDetector
 from ray_gossip.hive.auth import take_auth_refusal_messages
 from ray_gossip.hive.connections import ConnectionPool
@@ -69,7 +70,7 @@ from ray_gossip.link.ipc import ExitMessage, MessageSocket, ModelRequest, Receiv
 from ray_gossip.link.network_client import TIMEOUTS
 from ray_gossip.link.round_link import RoundLink, ViewUpdate
 from ray_gossip.link.shared_memory import SharedBuffers, SharedSignals
-from ray_gossip.protocol.members import MAX_ADDRESSES, Member, MembershipView, SwarmProgress
+from ray_gossip.protocol.members import MAX_ADDRESSES, Member, MembershipView, ModelAge, SwarmProgress
 from ray_gossip.protocol.messages import Note, to_wire
 from ray_gossip.protocol.peer import PeerProtocol
 from ray_gossip.system.linux import keep_freed_memory, open_process_exit_fd
@@ -225,8 +226,8 @@ class NetworkServer(Commands):
     async def take_missed_rounds(self) -> list[MissedRound]:
         return await self._rounds.call(self._rounds.take_missed_rounds)
 
-    async def final_average(self, local_step: int, wait_s: float) -> FinalResult:
-        return await self._rounds.run_final_average(local_step=local_step, wait_s=wait_s)
+    async def final_average(self, local_step: int, wait_s: float, age: ModelAge) -> FinalResult:
+        return await self._rounds.run_final_average(local_step=local_step, wait_s=wait_s, age=age)
 
     async def join(self, *, known: tuple[Member, ...] = (), **fields: Any) -> None:
         is_new = not self._membership.has_joined
@@ -346,7 +347,7 @@ class NetworkServer(Commands):
             self._protocol,
             connections,
             on_change=self._on_protocol_change,
-            on_note=lambda sender, payload: self._send(ReceivedNote(sender, payload)),
+            on_note=self._on_note,
             on_error=self._exit_with_error,
         )
         self._discovery = Discovery(
@@ -430,6 +431,16 @@ class NetworkServer(Commands):
         has_begun = round <= self._signals.last_started_round  # the trainer is copying its state
         will_come = has_begun or self._rounds.listener.can_reach(round)
         return busy_s if self._config.gossip.overlap and not will_come else 0.0
+
+    def _on_note(self, sender: str, payload: bytes) -> None:
+        """Passes a note on to the training process. Ends the sender's wait if the trainer has paused for too long."""
+        if (note := WaitingNote.from_wire(payload)) is not None:
+            if 0 < self._membership.own.max_pause_s <= min(note.waited_s, self._signals.trainer_pause_s):
+                self._membership.update(max_pause_s=0.0)
+                self._signals.num_long_pauses += 1
+            if self._wire.is_congested:  # the training process is frozen, and sending would soon block this one
+                return
+        self._send(ReceivedNote(sender, payload))
 
     def _on_protocol_change(self) -> None:
         """Passes the swarm's latest round on to the training process, and soon its members."""

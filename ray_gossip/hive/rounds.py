@@ -35,13 +35,13 @@ from ray_gossip.hive.listening import Listener, TrainerTimes
 from ray_gossip.hive.messenger import ANSWER_S, Messenger
 from ray_gossip.hive.poller import Connection
 from ray_gossip.link.round_link import RoundLink, RoundRequest, ViewUpdate
-from ray_gossip.link.shared_memory import SharedBuffers, SharedSignals
+from ray_gossip.link.shared_memory import NOBODY, SharedBuffers, SharedSignals
 from ray_gossip.mixing import SKETCH_SIZE, Sketch
 from ray_gossip.mixing.update_samples import Comparison, SampleExchange
 from ray_gossip.protocol.consensus_control import parameter_summary
 from ray_gossip.protocol.final_average import OUTCOMES_WITH_MEAN, Step
 from ray_gossip.protocol.group_formation import FIRST_REPEAT_S, Group
-from ray_gossip.protocol.members import BUILT_GENERATION
+from ray_gossip.protocol.members import BUILT_GENERATION, ModelAge
 from ray_gossip.protocol.messages import Header, RoundPlan, header_to_wire
 from ray_gossip.protocol.peer import PeerProtocol
 from ray_gossip.protocol.rounds import Round, RoundAborted
@@ -223,6 +223,7 @@ class RoundRunner:
         if rounds.needs_packets:  # groupmates may have closed their connections, while this peer was suspended
             self._poller.poll(0)
         self._signals.is_in_allreduce = True
+        self._signals.awaited_peer = NOBODY
         slices = self._slicer.split(sent, group, agreed, round=round.number)
         result.is_only_sender = len(slices.part_bits) == 1
         header = Header(group.id, round.weight_of(weight), update_sample=sample)
@@ -273,6 +274,8 @@ class RoundRunner:
                 if (group := self._protocol.rounds.group()) is not None:
                     return group
                 self._is_forming_group = bool(round.stages)
+                awaited = self._protocol.rounds.awaited
+                self._signals.awaited_peer = NOBODY if awaited is None else awaited.peer_index
             if not round.stages:
                 return self._run_in_event_loop(
                     find_group_with_hivemind(self._matchmaking, self._membership.own.generation, round.plan)
@@ -397,9 +400,9 @@ class RoundRunner:
             return self.listener.take_missed()
 
     def _choose_round_to_listen(self) -> Round | float:
-        signals = self._signals
+        signals, own = self._signals, self._membership.own
         with self._lock:
-            if not (calls := self._protocol.rounds.calls) or not self._membership.own.is_training:
+            if not own.is_training or own.has_equal_steps or not (calls := self._protocol.rounds.calls):
                 return math.inf
             trainer = TrainerTimes(
                 signals.trainer_pause_s, signals.usual_step_s, signals.running_step_s, bool(signals.is_between_steps)
@@ -425,7 +428,7 @@ class RoundRunner:
 
     # ---- the final average ----------------------------------------------------------------------------------------
 
-    async def run_final_average(self, *, local_step: int, wait_s: float) -> FinalResult:
+    async def run_final_average(self, *, local_step: int, wait_s: float, age: ModelAge) -> FinalResult:
         """Averages the snapshot with all members. If the result `has_mean`, shared memory holds the mean."""
         if self._membership.is_replaced:
             raise _replaced_error()
@@ -435,7 +438,7 @@ class RoundRunner:
         with self._lock:
             self._membership.record_progress(local_step=local_step)
             transfer_s = self._gossip.allreduce_timeout_s(2 * snapshot.nbytes)
-            final = self._protocol.begin_final_average(wait_s=wait_s, transfer_s=transfer_s)
+            final = self._protocol.begin_final_average(wait_s=wait_s, transfer_s=transfer_s, age=age)
             if not is_finite:
                 final.give_up(Cause(Code.NOT_SENT), Cause(Code.NOT_FINITE))
         outliers: list[Cause] = []
@@ -457,6 +460,7 @@ class RoundRunner:
             causes=(*causes, *outliers),
             agreed=has_mean or (outcome == "alone" and not had_others),
             vanished_peers=tuple(member.name for member in self._membership.vanished),
+            outdated_peers=final.outdated_peers if has_mean else {},
             bytes_sent=self._bytes_sent,
             sketch=tuple(sketch.tolist()),
         )

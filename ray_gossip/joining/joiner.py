@@ -208,20 +208,6 @@ class SwarmJoiner:
                 raise SwarmError(why)
             time.sleep(_POLL_S)
 
-    def warn_if_stopped_early(self, local_step: int) -> None:
-        """Warns if this peer stopped before half of the others' training, for example by early stopping.
-
-        The mean of such distant models may be useless, and nothing evaluates it in a user's loop.
-        """
-        latest_round, max_local_step = self._read_progress()
-        # A peer that is only slower has fewer local steps, but just as many rounds.
-        if 2 * local_step < max_local_step and 2 * (self._network.last_started_round + 1) <= latest_round:
-            self._add_notice(
-                f"it stopped at local step {local_step}, while others went on to "
-                f"{max_local_step}: its model has the "
-                "same weight in the final average and may spoil it; let all peers stop together"
-            )
-
     def _check_same_dataset(self) -> None:
         """Raises ConfigError if another peer has different samples or a different order, since shards would overlap."""
         for member in self._network.view.present if self._data_digest else ():

@@ -10,7 +10,7 @@ from ray_gossip.codec.round_result import FinalResult, MissedRound
 from ray_gossip.config import Config
 from ray_gossip.events.records import Record
 from ray_gossip.link.ipc import StateTransfer
-from ray_gossip.protocol.members import Member, SwarmProgress
+from ray_gossip.protocol.members import Member, ModelAge, SwarmProgress
 from ray_gossip.training.training_state import StateShape
 
 
@@ -44,7 +44,7 @@ class Commands(Protocol):
     async def take_missed_rounds(self) -> list[MissedRound]:
         """Returns the rounds in which the peer has listened. It listens no more until the trainer's next round."""
 
-    async def final_average(self, *, local_step: int, wait_s: float) -> FinalResult:
+    async def final_average(self, *, local_step: int, wait_s: float, age: ModelAge) -> FinalResult:
         """Averages the snapshot with all members, and leaves the swarm; see `RoundRunner.run_final_average`."""
 
     async def join(self, /, *, known: tuple[Member, ...] = (), **fields: Any) -> None:

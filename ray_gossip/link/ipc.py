@@ -5,6 +5,7 @@ from __future__ import annotations
 import contextlib
 import os
 import pickle
+import select
 import socket
 import struct
 import threading
@@ -95,6 +96,13 @@ class MessageSocket:
     def remote_credentials(self) -> tuple[int, int]:
         """Process id and user id of the other side."""
         return socket_peer_credentials(self._socket)
+
+    @property
+    def is_congested(self) -> bool:
+        """Whether unread messages fill a quarter of the socket's buffer, from which on Linux calls it not writable."""
+        poll = select.poll()
+        poll.register(self._socket, select.POLLOUT)
+        return not poll.poll(0)
 
     def send(self, message: Any, *files: int) -> None:
         """Sends a message. Blocks while the other side does not read.

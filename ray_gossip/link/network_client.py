@@ -35,8 +35,8 @@ from ray_gossip.link.commands import Commands, SwarmEntry
 from ray_gossip.link.fork_server import fork_server_address, remove_peer_folder
 from ray_gossip.link.ipc import ExitMessage, MessageSocket, ModelRequest, ReceivedNote, Reply, Request, StateTransfer
 from ray_gossip.link.round_link import PendingRound, RoundLink, RoundRequest, ViewUpdate
-from ray_gossip.link.shared_memory import SharedBuffers, SharedSignals, SilenceTimer
-from ray_gossip.protocol.members import Member, MembershipView
+from ray_gossip.link.shared_memory import NOT_KNOWN_YET, SharedBuffers, SharedSignals, SilenceTimer
+from ray_gossip.protocol.members import Member, MembershipView, ModelAge
 from ray_gossip.system import usage
 from ray_gossip.system.addresses import PortReserver
 from ray_gossip.system.forking.launcher import send_signal, start_server, wait_until_readable
@@ -174,6 +174,7 @@ class NetworkClient:
         """Starts a round. If a device is still writing its message, another thread waits for that."""
         assert self._process.link is not None
         pending = PendingRound(self._process.link, request, self._on_event)
+        self.signals.awaited_peer = NOT_KNOWN_YET
         if self._is_restarting.is_set():
             pending.outcome = RoundResult.from_interruption(request.round, _RESTARTING)
         elif wait_for_message is None:
@@ -246,9 +247,9 @@ class NetworkClient:
         self.own_member = self.own_member._replace(**fields)
         return self.call(Commands.update_record, **fields)
 
-    def final_average(self, *, local_step: int, wait_s: float) -> Future[FinalResult]:
+    def final_average(self, *, local_step: int, wait_s: float, age: ModelAge) -> Future[FinalResult]:
         self.own_member = self.own_member._replace(is_done=True)
-        return self.call(Commands.final_average, local_step=local_step, wait_s=wait_s)
+        return self.call(Commands.final_average, local_step=local_step, wait_s=wait_s, age=age)
 
     def enable_model_downloads(self) -> Future[None]:
         self._shares_state = True

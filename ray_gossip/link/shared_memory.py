@@ -19,6 +19,12 @@ from ray_gossip.system.usage import check_memory
 _BUSY_S = 2.0  # a trainer is busy if it has taken no step for this long, and for _BUSY_STEPS usual steps
 _BUSY_STEPS = 4
 _MAX_GAP_S = 5.0  # the gap between two checks counts as at most this much silence
+NOBODY, NOT_KNOWN_YET = -1, -2  # in place of a peer index
+
+
+def busy_after_s(usual_step_s: float) -> float:
+    """Returns the pause after which a trainer counts as busy."""
+    return max(_BUSY_S, _BUSY_STEPS * usual_step_s)
 
 
 class SilenceTimer:
@@ -76,6 +82,8 @@ class SharedSignals:
     has_listened = _Signal(6)  # in a round that the trainer has not taken yet
     is_in_allreduce = _Signal(7)
     last_heartbeat_ns = _Signal(8)
+    awaited_peer = _Signal(9)  # the index of `GroupFormation.awaited`; the trainer resets it before each round
+    num_long_pauses = _Signal(10)  # in which the others have stopped waiting for the trainer
 
     def __init__(self, values: NDArray[np.int64]) -> None:
         self._values = values.data  # read and written at every local step: as an array it would take longer
@@ -112,7 +120,7 @@ class SharedSignals:
     def trainer_busy_duration_s(self) -> float:
         """The trainer's pause if that is long enough to count as busy, as in an evaluation. Otherwise 0."""
         pause_s = self.trainer_pause_s
-        return pause_s if pause_s > _BUSY_S and pause_s > _BUSY_STEPS * self.usual_step_s else 0.0
+        return pause_s if pause_s > busy_after_s(self.usual_step_s) else 0.0
 
     @property
     def running_step_s(self) -> float:

@@ -191,7 +191,8 @@ def join_without_driver(
             listen = _build_listen_options(initial_peers, host_maddrs, announce_maddrs, identity_path, settings)
             if secret is None:
                 secret, secret_hint = _resolve_secret(settings, secret_file, initial_peers, place)
-            earlier = _end_earlier_peer_of_same_model(model)  # only now that the arguments are known to be valid
+            # Only now that the arguments are known to be valid. A DDP script may wrap several models.
+            earlier = _end_earlier_peer_of_same_model(model, warns_of_others=invitations is None)
             client = _start_swarm_client(settings, state, replace(listen, secret=secret), initial_peers, place)
             if invitations is not None:  # the job's peers get the secret with their invitation
                 secret_hint = secret_hint if secret is None else ""
@@ -218,6 +219,8 @@ def join_without_driver(
             client.output.notify(line)
         engine = client.gossip_engine
         has_dialed_swarm = initial_peers and invitations is None
+        is_starting = founders > 1 and (not has_dialed_swarm or engine.joiner.can_become_initial_peer())
+        client.choose_equal_steps(has_fixed_share=is_starting, is_starting=is_starting)
         if has_dialed_swarm and not (saved.local_step and engine.joiner.can_become_initial_peer()):
             return engine.join_and_load_model(num_initial_peers=founders)
         return start_swarm(engine, saved, num_initial_peers=founders)
@@ -240,6 +243,7 @@ def start_swarm(
     outer = wrapper or engine  # engine=hivemind wraps the gossip engine
     # A peer that is late for the start downloads the model, because its untrained one would set the others back.
     if saved.user_state is None and engine.joiner.has_swarm_already_started():
+        engine.equal_steps.release_others()
         local_step = outer.join_running_swarm()
         text = f"the other peers started without it, so it continues from their model at local step {local_step}"
         engine.notices.append(Notice.create(text))
@@ -258,7 +262,7 @@ def _watching_user_loop(peer: LoopPeer, optimizer: Optimizer | None) -> Iterator
     """Installs the hooks that watch a user's optimizers and weight loads, around the peer's entry into the swarm."""
     for name in ("step", "saw", "report", "checkpoint"):  # a compiled training step may call them
         setattr(peer, name, torch.compiler.disable(getattr(peer, name)))  # not as decorators: it imports the compiler
-    observe_other_optimizers(peer, optimizer, LoopPeer._record_optimizer_step)
+    observe_other_optimizers(peer, optimizer, LoopPeer._on_other_optimizer_step)
     yield
     peer._watch_weight_loads()
     if peer.swarm_client is not None:
@@ -356,6 +360,10 @@ def enter_session_swarm(
     """
 
     def enter(client: SwarmClient) -> int:
+        config, num_peers = session.config, session.identity.swarm_settings.num_peers
+        is_initial = num_peers > 1 and session.peer_index < num_peers
+        shares_work = config.train.loop is None and config.shares_samples  # a user's loop says so with `peer.loader`
+        client.choose_equal_steps(has_fixed_share=is_initial and not shares_work, is_starting=not is_late)
         if is_late:
             saved.restore_averaging_state(client.gossip_engine)
             peer.local_step = client.engine.join_running_swarm(own_step=saved.local_step if is_current else None)
@@ -472,7 +480,7 @@ def _startup_messages(client: SwarmClient, config: Config, secret_hint: str, *, 
     return lines
 
 
-def _end_earlier_peer_of_same_model(model: nn.Module) -> WeakSet[LoopPeer]:
+def _end_earlier_peer_of_same_model(model: nn.Module, *, warns_of_others: bool = True) -> WeakSet[LoopPeer]:
     """Ends an earlier peer that trains the same parameters, because both would add their rounds' results to them.
 
     Returns:
@@ -490,10 +498,11 @@ def _end_earlier_peer_of_same_model(model: nn.Module) -> WeakSet[LoopPeer]:
                 print_notice(f"peer {peer.peer_index} of this process has left, because its model joins again")
         elif is_member:
             others.add(peer)
-            print_notice(
-                f"peer {peer.peer_index} of this process is still a member, with another model; to end it, unless both "
-                "are meant: for each in peer.earlier: each.leave(agree=False)"
-            )
+    for peer in others if warns_of_others else ():
+        print_notice(
+            f"peer {peer.peer_index} of this process is still a member, with another model; to end it, unless both "
+            "are meant: for each in peer.earlier: each.leave(agree=False)"
+        )
     return others
 
 

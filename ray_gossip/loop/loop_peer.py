@@ -24,8 +24,10 @@ from ray_gossip.codec.round_result import FinalResult
 from ray_gossip.errors import UserError
 from ray_gossip.events.records import Outcome, Progress, RoundReport, SampleCounts
 from ray_gossip.loop.checkpoint_state import LoopCheckpointState
+from ray_gossip.loop.collectives import count_job_collectives
+from ray_gossip.loop.found_optimizers import FoundOptimizers
 from ray_gossip.loop.session import Session, check_not_a_shard, note_sign_of_life
-from ray_gossip.loop.stderr_reporter import NO_STEPS, exit_messages
+from ray_gossip.loop.stderr_reporter import NO_STEPS
 from ray_gossip.loop.swarm_client import SwarmClient
 from ray_gossip.loop.uneven_inputs import UnevenInputs
 from ray_gossip.training.device import is_capturing_graph, standalone_device
@@ -148,10 +150,11 @@ class LoopPeer:
         self._empty_steps = EmptyStepFilter(self._ranks if state.is_sharded else None)
         self._overflows = OverflowFilter()
         self._weight_loads: WeightLoads | None = None
+        self._found_optimizers: FoundOptimizers | None = None  # set if the steps of any optimizer count
         self._step_hook = None
         if optimizer is not None:  # torch.compile(optimizer.step) would trace through the hook, and all of the engine
             self._step_hook = optimizer.register_step_post_hook(torch.compiler.disable(self._on_optimizer_step))
-        atexit.register(self.leave, agree=False)  # else the others would wait for a loop that has failed
+        atexit.register(self._leave_at_exit)  # else the others would wait for a loop that has failed
 
     @property
     def rank(self) -> int:
@@ -162,6 +165,14 @@ class LoopPeer:
     def world_size(self) -> int:
         """The number of peers that are in the swarm, including this one."""
         return max(1, len(self.status.present))
+
+    @property
+    def is_leader(self) -> bool:
+        """Whether this is rank 0 of the first live peer. Save there, so that a run saves even if a machine has died.
+
+        The next peer takes over about ten seconds after a death. After `leave`, the answer is final.
+        """
+        return self.swarm_client is not None and self.swarm_client.is_leader
 
     @property
     def samples(self) -> int:
@@ -247,6 +258,8 @@ class LoopPeer:
             SwarmError: the network process of this peer keeps dying.
             UserError: this process was forked from the one that joined, or the optimizer counts the steps.
         """
+        if self._found_optimizers is not None and self._found_optimizers.has_any:
+            raise UserError("GossipDataParallel counts the optimizer's steps: leave peer.step() out")
         if self._step_hook is not None:
             raise UserError("join(optimizer=...) counts the optimizer's steps: leave peer.step() out, or the optimizer")
         if samples is not None:
@@ -320,6 +333,7 @@ class LoopPeer:
         if self.swarm_client is not None:
             with self._ranks.forward_errors_to_other_ranks():
                 loader.join_work(self.swarm_client.work)
+            self.swarm_client.choose_equal_steps(has_fixed_share=False)
         return exempt_from_accelerate(loader)
 
     def eval_loader(
@@ -365,6 +379,7 @@ class LoopPeer:
             return exempt_from_accelerate(RankSampler(None, self._ranks, on_epoch=self._refresh_status))
         with self._ranks.forward_errors_to_other_ranks():
             sampler = self._new_sampler(self.swarm_client, dataset, shuffle=shuffle)
+        self.swarm_client.choose_equal_steps(has_fixed_share=False)
         if self._ranks.size == 1:
             return exempt_from_accelerate(sampler)
         return exempt_from_accelerate(RankSampler(sampler, self._ranks, on_epoch=self._refresh_status))
@@ -562,7 +577,7 @@ class LoopPeer:
             return None
         self.has_left = True
         self.has_stepped_or_left.set()
-        atexit.unregister(self.leave)
+        atexit.unregister(self._leave_at_exit)
         if self._step_hook is not None:
             self._step_hook.remove()
         self._state.optimizer_steps.forget_optimizers()
@@ -597,6 +612,17 @@ class LoopPeer:
             with self._state.optimizer_eval_mode():  # only now, because the network process has released its memory
                 self._session.store_final_model(self.model, self.status.present)
         return self.final.outcome if self.final is not None else None
+
+    def _leave_at_exit(self) -> None:
+        """Leaves without the final average: nobody could use it, and the script may be exiting with an error."""
+        client = self.swarm_client
+        if client is not None and not self.has_left and os.getpid() == self._pid and self._is_safe_to_read_model():
+            client.gossip_engine.wait_for_round()
+            if not self.has_stepped_or_left.is_set():
+                self._notify(NO_STEPS)
+            if not isinstance(client.output, Session):
+                client.output.report_end(None, self.rounds)
+        self.leave(agree=False)
 
     def _finish_round(self) -> None:
         """Applies the round in flight, after the last step. It is the first part of `leave`."""
@@ -678,6 +704,8 @@ class LoopPeer:
 
     def _attach_engine(self, client: SwarmClient) -> tuple[int, tuple[str, ...]]:
         client.engine.attach(self._state)
+        equal_steps = client.gossip_engine.equal_steps
+        equal_steps.count_collectives = partial(count_job_collectives, num_peer_ranks=self._ranks.size)
         return client.network.identity.peer_index, client.network.identity.multiaddrs
 
     def _new_sampler(self, client: SwarmClient, dataset: Sized, *, shuffle: bool) -> PeerSampler:
@@ -731,6 +759,15 @@ class LoopPeer:
     def _on_optimizer_step(self, optimizer: Optimizer, *_: Any) -> None:
         has_updated = not self._empty_steps.is_empty(optimizer) and not self._overflows.is_skipped(optimizer)
         if has_updated and self._record_optimizer_step(optimizer):
+            self._advance_step()
+
+    def _on_other_optimizer_step(self, optimizer: Optimizer) -> None:
+        """Handles a step of an optimizer that the loop has not passed to `join`."""
+        found = self._found_optimizers
+        if found is None or not found.trains_model(optimizer):
+            self._record_optimizer_step(optimizer)
+        elif found.has_updated(optimizer) and self._record_optimizer_step(optimizer) and found.ends_step(optimizer):
+            self._state.set_optimizer(optimizer)
             self._advance_step()
 
     def _record_optimizer_step(self, optimizer: Optimizer) -> bool:
@@ -810,6 +847,5 @@ class LoopPeer:
     def _run_final_round(self, client: SwarmClient) -> FinalResult:
         final = client.run_final_round(self.local_step)
         if not isinstance(client.output, Session):  # a driver prints a summary
-            for text in exit_messages(final, client.status().rounds, has_met=client.output.has_seen_other_peer):
-                client.output.notify(text)
+            client.output.report_end(final, client.status().rounds)
         return final

@@ -18,7 +18,7 @@ from ray_gossip.telemetry import Observer, format_peers
 
 _FIRST_ROUNDS, _SAMPLE_S = 32, 1.0  # the detectors see the first 32 rounds, then one complete round a second
 _LONE_ROUNDS = 5
-HOW_TO_MEET = "give all but the first one initial_peers, the address that it prints"
+_HOW_TO_MEET = "give all but the first one initial_peers, the address that it prints"
 NO_STEPS = (
     "this peer has counted no local step: if its loop trains, pass optimizer= to join, or call peer.step() after each "
     "step, also after each replay of a CUDA graph"
@@ -34,6 +34,7 @@ class StderrReporter:
 
     def __init__(self, config: Config, peer_index: int) -> None:
         self.has_seen_other_peer = False
+        self.how_to_meet = _HOW_TO_MEET  # the advice for a peer that is alone
         self._index = peer_index
         self._observer = Observer(config, peers=[peer_index])
         self._present: tuple[int, ...] = ()  # the peer indices that were last printed
@@ -55,9 +56,20 @@ class StderrReporter:
         self._num_rounds += len(reports)
         if not self.has_seen_other_peer and not self._has_said_alone and self._num_rounds >= _LONE_ROUNDS:
             self._has_said_alone = True
-            self.notify(f"{_LONE_ROUNDS} rounds, and no other peer is here yet; {HOW_TO_MEET}")
+            self.notify(f"{_LONE_ROUNDS} rounds, and no other peer is here yet; {self.how_to_meet}")
         if roster is not None and roster.present != self._present:
             self._print_membership_changes(roster.present)
+
+    def report_end(self, final: FinalResult | None, rounds: Mapping[Outcome, int]) -> None:
+        """Prints the number of rounds by outcome, and what went wrong in the final round, if there was one."""
+        counted = ", ".join(f"{rounds[outcome]} {outcome}" for outcome in OUTCOMES if rounds.get(outcome))
+        if rounds.get("alone"):
+            counted += f" ({WHAT_ALONE_MEANS})"
+        if self.has_seen_other_peer and counted:
+            self.notify(f"rounds of this peer: {counted}")
+        if final is not None:
+            for text in _final_round_warnings(final, has_met=self.has_seen_other_peer, how_to_meet=self.how_to_meet):
+                self.notify(text)
 
     def notify(self, text: str) -> None:
         print_notice(text)
@@ -86,23 +98,12 @@ class StderrReporter:
         self._present = present
 
 
-def exit_messages(final: FinalResult, rounds: Mapping[Outcome, int], *, has_met: bool) -> list[str]:
-    """Returns the last lines to print: the number of rounds by outcome, and what went wrong in the final round."""
-    counted = ", ".join(f"{rounds[outcome]} {outcome}" for outcome in OUTCOMES if rounds.get(outcome))
-    if rounds.get("alone"):
-        counted += f" ({WHAT_ALONE_MEANS})"
-    return [
-        *([f"rounds of this peer: {counted}"] if has_met and counted else []),
-        *_final_round_warnings(final, has_met=has_met),
-    ]
-
-
-def _final_round_warnings(final: FinalResult, *, has_met: bool) -> list[str]:
+def _final_round_warnings(final: FinalResult, *, has_met: bool, how_to_meet: str) -> list[str]:
     silent = [final.vanished_peers_warning] if final.vanished_peers else []
     if final.outcome == "averaged":
         return [*([f"the final average lacks some of the swarm: {final.cause}"] if final.cause else []), *silent]
     if not (has_met or final.vanished_peers or cause_codes(final.causes) != {Code.NO_OTHERS}):
-        return [f"no other peer was ever here, so that nothing was averaged; {HOW_TO_MEET}"]
+        return [f"no other peer was ever here, so that nothing was averaged; {how_to_meet}"]
     cause = f" ({final.cause})" if final.cause else ""
     model = "the mean of the remaining peers" if final.has_mean else "this peer's own"
     return [

@@ -13,10 +13,11 @@ from ray_gossip.config import Config
 from ray_gossip.errors import SwarmError
 from ray_gossip.events.causes import NEEDS_SWARM_MODEL, Code
 from ray_gossip.events.records import Notice, Outcome, PeerDone, RoundReport
+from ray_gossip.gossip import equal_steps
 from ray_gossip.gossip.engine import GossipEngine
 from ray_gossip.link.network_client import NetworkClient
 from ray_gossip.loop.engine_interface import Engine
-from ray_gossip.loop.session import Session
+from ray_gossip.loop.session import Session, note_sign_of_life
 from ray_gossip.loop.stderr_reporter import StderrReporter
 from ray_gossip.telemetry import format_peers
 from ray_gossip.telemetry.state import without_sketches
@@ -26,6 +27,8 @@ from ray_gossip.training.training_state import StateShape
 from ray_gossip.work.peer_work import PeerWork
 from ray_gossip.work.sharing_thread import SharingThread
 from ray_gossip.work.streams import NOTE_PREFIX, StreamOrders
+
+_LAST_STEPS = 32  # a peer may take this many after rank 0 has ended as planned
 
 
 class SwarmStatus(NamedTuple):
@@ -77,8 +80,12 @@ class SwarmClient:
         self.drift_check: DriftCheck | None = None  # once the peer has the swarm's model
         self.stream_orders = StreamOrders() if session is None else session.stream_orders
         network.on_note = self._on_note
+        self.gossip_engine.equal_steps.while_waiting = self._serve_while_waiting_for_step
         self._rounds = Counter[Outcome]()
         self._bytes_sent = 0
+        self.is_in_torch_job = False  # the peers are the machines or processes of one process group
+        self._num_steps_as_leader = 0
+        self._has_told_of_leader = False
 
     def status(self) -> SwarmStatus:
         roster = self.gossip_engine.roster
@@ -93,6 +100,13 @@ class SwarmClient:
         )
 
     @property
+    def is_leader(self) -> bool:
+        """Whether no peer with a lower index is alive, or has left with the final average."""
+        own = self.gossip_engine.peer_index
+        candidates = (each.peer_index for each in self.network.view.members if not each.left or each.mean)
+        return next(candidates, own) >= own
+
+    @property
     def swarm_progress(self) -> float | None:
         return None if self._work is None else self._work.progress
 
@@ -100,6 +114,14 @@ class SwarmClient:
     def work(self) -> PeerWork:
         assert self._work is not None
         return self._work
+
+    def choose_equal_steps(self, *, has_fixed_share: bool, is_starting: bool = False) -> None:
+        """Decides whether this peer keeps step with the others; see `GossipConfig.wants_equal_steps`."""
+        engine = self.gossip_engine
+        if engine is self.engine and engine.gossip.wants_equal_steps(has_fixed_share=has_fixed_share):
+            engine.equal_steps.enable(is_starting=is_starting)
+        else:
+            engine.equal_steps.disable()
 
     def start_sharing(self, *, is_first_start: bool, **options: Any) -> None:
         """Begins to answer the notes of other peers. A peer without a loader does too, because it owns blocks.
@@ -136,6 +158,7 @@ class SwarmClient:
             StopRequested: the driver has asked the loop to end.
         """
         self.network.restart_if_dead_or_hung()
+        self.gossip_engine.equal_steps.release_others()
         self.gossip_engine.snapshot.serve_model_requests(local_step)
         if (session := self._session) is None:
             return
@@ -157,6 +180,9 @@ class SwarmClient:
             self._session.raise_if_stopping()
             if self._session.is_report_due():
                 self._report_progress(self._session)
+        self._num_steps_as_leader += self.is_in_torch_job and self.is_leader
+        if self._num_steps_as_leader == _LAST_STEPS:
+            self._warn_if_first_peer_is_gone()
         with self._between_steps:
             reports = self.engine.after_step(local_step)
         local_step = rejoin_if_absent(self.engine, local_step, reports)
@@ -175,6 +201,7 @@ class SwarmClient:
         if self._session is not None:
             self._report_progress(self._session)
         self.forward_reports(self.engine.finish_round(local_step, within_s=within_s))
+        self.gossip_engine.equal_steps.disable()
 
     def wait_for_driver_peers(self, local_step: int) -> None:
         """Waits until the driver says that all its peers are done, and saves this peer when it saves them.
@@ -203,9 +230,12 @@ class SwarmClient:
             self.output.notify(
                 f"waiting for {format_peers(training)} to finish, for at most {wait_s:g} s (swarm.final_s)"
             )
+        self.gossip_engine.has_finished_shared_work = self.swarm_progress == 1
         final = self.engine.run_final_round(local_step)
         self._bytes_sent += final.bytes_sent
         self.forward_reports(final.reports)
+        self._explain_final_average(final)
+        self._warn_if_first_peer_is_gone()
         return final
 
     def forward_reports(self, reports: Sequence[RoundReport] = ()) -> None:
@@ -223,8 +253,30 @@ class SwarmClient:
             for text in self.drift_check.find_drift_if_due() if only_if_due else self.drift_check.find_drift():
                 self.output.notify(text)
 
+    def _explain_final_average(self, final: FinalResult) -> None:
+        if final.outdated_peers and (self._session is None or self.is_leader):
+            self.output.notify(
+                f"the final average leaves out {format_peers(final.outdated_peers.keys())}, which missed up to "
+                f"{max(final.outdated_peers.values())} steps at the end: all peers get the mean of the later models"
+            )
+
+    def _warn_if_first_peer_is_gone(self) -> None:
+        if self.is_in_torch_job and self.gossip_engine.peer_index and not self._has_told_of_leader and self.is_leader:
+            self._has_told_of_leader = True
+            self.output.notify(
+                "rank 0 has gone, and this peer is the leader now: if the script saves only in rank 0, it saves "
+                "nothing more; save where peer.is_leader is true"
+            )
+
+    def _serve_while_waiting_for_step(self, local_step: int) -> None:
+        self.gossip_engine.snapshot.serve_model_requests(local_step)
+        self.forward_reports()
+        note_sign_of_life()
+
     def _on_note(self, sender: str, payload: bytes) -> None:
-        if payload.startswith(NOTE_PREFIX):
+        if payload.startswith(equal_steps.NOTE_PREFIX):
+            self.gossip_engine.equal_steps.on_note(sender, payload)
+        elif payload.startswith(NOTE_PREFIX):
             self.stream_orders.on_note(payload)
         elif self._sharing_thread is not None:
             self._sharing_thread.queue_note(sender, payload)

@@ -2,38 +2,22 @@
 
 from __future__ import annotations
 
-import ipaddress
-import itertools
-import json
 import os
-from collections.abc import Mapping, Sequence
-from typing import Any, Literal, NamedTuple, cast
+from collections.abc import Mapping
+from typing import Any, Literal
 
 from torch import distributed, nn
-from torch.distributed import PrefixStore, Store, rendezvous  # type: ignore[attr-defined]
-from torch.nn.parallel import DistributedDataParallel
+from torch.distributed import rendezvous  # type: ignore[attr-defined]
 from torch.optim import Optimizer
 
-from ray_gossip.access.secret_file import FILE, TEXT
-from ray_gossip.config import to_config
-from ray_gossip.errors import UserError, to_masked_printable_line
-from ray_gossip.loop.invitations import Invitations
-from ray_gossip.loop.join_swarm import join_without_driver
+from ray_gossip.errors import UserError
 from ray_gossip.loop.loop_peer import LoopPeer
 from ray_gossip.loop.session import current_session
-from ray_gossip.system.addresses import any_port_multiaddr, local_ip_for_multiaddr
+from ray_gossip.loop.torch_job import PeerDataParallel, TorchJob, check_model_and_peer_per
 from ray_gossip.training.device import CPU, collective_backend, set_current_device
 from ray_gossip.training.sharded_state import is_sharded
 
 _VARIABLES = ("RANK", "LOCAL_RANK", "LOCAL_WORLD_SIZE", "GROUP_RANK", "GROUP_WORLD_SIZE", "MASTER_ADDR", "MASTER_PORT")
-_calls = itertools.count()  # each call has its own keys in the store
-
-
-class _Machine(NamedTuple):
-    """The processes that one torchrun has started."""
-
-    ranks: list[int]
-    address: str  # the IP address by which it reaches MASTER_ADDR
 
 
 def join_torchrun(
@@ -77,65 +61,26 @@ def join_torchrun(
         set_current_device(device)  # NCCL puts barriers and pickled objects there
         distributed.init_process_group(collective_backend(device))
 
-    store = _open_torchrun_store()
-    machines = _wait_for_all_machines(store)
-    peers = [machine.ranks for machine in machines]
-    if peer_per == "process":
-        peers = [[rank] for ranks in peers for rank in ranks]
-    peer_index = next(index for index, ranks in enumerate(peers) if distributed.get_rank() in ranks)
-
-    group = _new_peer_process_group(peers, peer_index)
-    _limit_sync_batch_norm_to_peer(model, group)
+    store, _, _ = next(rendezvous("env://"))
+    job = TorchJob(store, peer_per)
+    job.limit_sync_batch_norm_to_peer(model)
     if is_sharded(model):
-        options["process_group"] = group
+        options["process_group"] = job.peer_group
     elif peer_per == "machine":
-        model = DistributedDataParallel(model, process_group=group, **ddp_kwargs)
-
-    options.setdefault("founders", len(peers))
-    if options.get("initial_peers"):
-        return model, join_without_driver(model, optimizer=optimizer, **options)
-    if len(machines) > 1 and not (options.get("announce_maddrs") or to_config(options.get("config")).swarm.interface):
-        addresses = [machine.address for machine in machines]
-        own = _ip_reachable_by_other_machines(addresses[int(os.environ["GROUP_RANK"])], addresses)
-        options.setdefault("host_maddrs", [any_port_multiaddr(own)])
-    invitations = Invitations(store, peer_index=peer_index, num_peers=len(peers), sends_secret=not _has_secret(options))
-    try:
-        return model, join_without_driver(model, optimizer=optimizer, invitations=invitations, **options)
-    except Exception as error:
-        if distributed.get_rank() == 0:
-            invitations.cancel(to_masked_printable_line(str(error)))
-        raise
-
-
-def _ip_reachable_by_other_machines(own: str, addresses: Sequence[str]) -> str:
-    """Returns the IP address of this machine that the others reach, given those by which each reaches MASTER_ADDR.
-
-    On the machine that MASTER_ADDR names, the name often resolves to a loopback address.
-    """
-    remote = [address for address in addresses if not ipaddress.ip_address(address).is_loopback]
-    if own in remote or not remote:
-        return own
-    return _local_ip_for_host(remote[0])
+        model = PeerDataParallel(model, process_group=job.peer_group, **ddp_kwargs)
+    return model, job.join(model, optimizer=optimizer, **options)
 
 
 def _check_join_arguments(
     model: nn.Module, peer_per: str, ddp_kwargs: Mapping[str, Any], options: Mapping[str, Any]
 ) -> None:
-    if peer_per not in ("machine", "process"):
-        raise UserError(f'peer_per={peer_per!r}: give "machine" or "process"')
+    check_model_and_peer_per(model, peer_per, fix="pass the plain model, and the wrapper's arguments as ddp_kwargs")
     if peer_per == "process" and ddp_kwargs:
         raise UserError('peer_per="process" uses no DistributedDataParallel: leave out ddp_kwargs')
-    if ddp_kwargs and isinstance(model, nn.Module) and is_sharded(model):
+    if ddp_kwargs and is_sharded(model):
         raise UserError("a sharded model uses no DistributedDataParallel: leave out ddp_kwargs")
     if "process_group" in options or "process_group" in ddp_kwargs:
         raise UserError("join_torchrun creates the process group of each peer: leave out process_group, or call join")
-    if not isinstance(model, nn.Module):
-        raise UserError(f"the model is {type(model).__name__}, not a torch.nn.Module: give the model itself")
-    if any(isinstance(module, DistributedDataParallel) for module in model.modules()):
-        raise UserError(
-            "the model is a DistributedDataParallel already, but join_torchrun wraps it for each machine: pass the "
-            "plain model, and the wrapper's arguments as ddp_kwargs"
-        )
 
 
 def _check_started_by_torchrun() -> None:
@@ -144,49 +89,5 @@ def _check_started_by_torchrun() -> None:
     if missing := [name for name in _VARIABLES if not os.environ.get(name)]:
         raise UserError(
             f"this process was not started by torchrun ({missing[0]} is not set): start the script with torchrun, or "
-            "call ray_gossip.join instead"
+            "call ray_gossip.join; with mp.spawn or SLURM, use ray_gossip.GossipDataParallel"
         )
-
-
-def _open_torchrun_store() -> Store:
-    """Returns a part of torchrun's store that no earlier call or attempt of this job has used."""
-    store, _, _ = next(rendezvous("env://"))
-    attempt = os.environ.get("TORCHELASTIC_RESTART_COUNT", "0")
-    return PrefixStore(f"ray_gossip/{attempt}/{next(_calls)}", store)
-
-
-def _wait_for_all_machines(store: Store) -> list[_Machine]:
-    """Waits for all machines of the job, and returns them in the order of their ranks."""
-    if int(os.environ["LOCAL_RANK"]) == 0:
-        first = int(os.environ["RANK"])
-        ranks = list(range(first, first + int(os.environ["LOCAL_WORLD_SIZE"])))
-        own = _Machine(ranks, _local_ip_for_host(os.environ["MASTER_ADDR"]))
-        store.set(f"machine/{os.environ['GROUP_RANK']}", json.dumps(own))
-    num_machines = int(os.environ["GROUP_WORLD_SIZE"])
-    return [_Machine(*json.loads(store.get(f"machine/{index}"))) for index in range(num_machines)]
-
-
-def _local_ip_for_host(host: str) -> str:
-    return local_ip_for_multiaddr(f"/dns/{host}/tcp/1")  # any port has the same route
-
-
-def _new_peer_process_group(peers: list[list[int]], peer_index: int) -> distributed.ProcessGroup:
-    """Returns the process group of this peer. All ranks of the job call it."""
-    groups = [distributed.new_group(ranks) for ranks in peers]
-    if len(peers[peer_index]) == 1 and any(len(ranks) > 1 for ranks in peers):
-        # `join` creates one more group in each larger peer. torch names a group by the number of earlier ones, so a
-        # later `new_group` of the script would hang unless this process has created as many.
-        distributed.new_group(peers[peer_index], backend="gloo", use_local_synchronization=True)
-    return cast(distributed.ProcessGroup, groups[peer_index])
-
-
-def _limit_sync_batch_norm_to_peer(model: nn.Module, group: distributed.ProcessGroup) -> None:
-    """Keeps SyncBatchNorm from waiting for other peers in every forward pass."""
-    for module in model.modules():
-        if isinstance(module, nn.SyncBatchNorm) and module.process_group in (None, distributed.group.WORLD):
-            module.process_group = group
-
-
-def _has_secret(options: Mapping[str, Any]) -> bool:
-    """Returns whether the user has given a secret."""
-    return options.get("secret_file") is not None or any(os.environ.get(name) for name in (TEXT, FILE))

@@ -19,6 +19,7 @@ OTHER_OPTIMIZER_WARNING = (
     "whose steps alone are counted: no round begins; join without one, and call peer.step() after each step"
 )
 _WARN_AFTER_WRAPPED_STEPS = 8
+_WARN_AFTER_FIRST_STEPS = 16  # a GAN takes several optimizer steps for one local step
 WRAPPER_WARNING = (
     "the optimizer that was given to join wraps another one and runs no step hooks, so no round begins: join without "
     "optimizer=, and call peer.step() after each step"
@@ -57,8 +58,21 @@ class _UncountedStepDetector:
                 self._warn(WRAPPER_WARNING if is_wrapped else OTHER_OPTIMIZER_WARNING)
 
 
+class _MissingStepDetector:
+    """Notices that optimizers step while the peer has not counted a single local step."""
+
+    def __init__(self, warn: Callable[[str], None]) -> None:
+        self._warn = warn
+        self._num_steps = 0
+
+    def on_optimizer_step(self, peer: LoopPeer, optimizer: Optimizer) -> None:
+        self._num_steps += 1
+        if self._num_steps == _WARN_AFTER_FIRST_STEPS and not peer.has_stepped_or_left.is_set():
+            self._warn(NO_STEPS)
+
+
 def warn_of_uncounted_steps(peer: LoopPeer, optimizer: Optimizer | None, warn: Callable[[str], None]) -> None:
-    """Calls `warn` once if no step is counted for long after joining, and once if another optimizer trains the model.
+    """Calls `warn` if no step is counted after joining, and once if another optimizer trains the model.
 
     That may be a new optimizer for a second stage, or one that `optimizer` wraps.
     """
@@ -71,3 +85,5 @@ def warn_of_uncounted_steps(peer: LoopPeer, optimizer: Optimizer | None, warn: C
     threading.Thread(target=wait_for_first_step, name="first step", daemon=True).start()
     if optimizer is not None:
         observe_other_optimizers(peer, optimizer, _UncountedStepDetector(peer, optimizer, warn).on_optimizer_step)
+    else:
+        observe_other_optimizers(peer, None, _MissingStepDetector(warn).on_optimizer_step)

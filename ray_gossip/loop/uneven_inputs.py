@@ -18,9 +18,9 @@ from torch.distributed.algorithms.join import JoinHook
 from torch.nn.parallel import DistributedDataParallel
 from torch.utils.hooks import RemovableHandle
 
+from ray_gossip.training.hidden_state import hide_attribute, hide_hook
 from ray_gossip.training.ranks import RankGroup
 
-# The hooks look their watcher up here, so that a model can still be pickled and copied.
 _watchers: WeakKeyDictionary[DistributedDataParallel, UnevenInputs] = WeakKeyDictionary()
 
 
@@ -49,6 +49,7 @@ class UnevenInputs:
         for model in models:
             _watchers[model] = self
             vars(model)["join_hook"] = functools.partial(_make_ddp_join_hook_with_watcher, model)
+            hide_attribute(model, "join_hook")
 
     def is_step_taken_by_all_ranks(self) -> bool:
         """Returns whether all ranks take this step. Call it in each rank that does."""
@@ -70,6 +71,7 @@ class UnevenInputs:
         """Starts to announce the forward passes of a model that enters a `Join`."""
         if model not in self._forward_hooks:
             self._forward_hooks[model] = model.register_forward_pre_hook(_announce_forward_pass)
+            hide_hook(model._forward_pre_hooks, self._forward_hooks[model].id)
 
     def announce(self, event: _Event) -> None:
         """Does not wait for the answer: a rank in `Join` gives it only after a forward pass has begun."""

@@ -4,7 +4,7 @@ Each member publishes in its record which *partial mean* it holds, at first its 
 is a pure function of these records (`next_step`):
 
 - **Up.** When each subcell of a cell has a member that holds its mean, these members compute the cell's weighted mean.
-  Only the latest generation of the weights counts.
+  Only the latest generation of the weights counts, and of that only the models that have not missed much training.
 - **Down.** When a member holds the mean of the whole swarm, it sends it to one member of each subcell that lacks it.
 - **End.** When all members hold that mean, each applies it and leaves.
 
@@ -24,7 +24,7 @@ from typing import NamedTuple
 from ray_gossip.events.causes import Cause, Causes, Code
 from ray_gossip.events.records import Outcome
 from ray_gossip.protocol.group_formation import Group
-from ray_gossip.protocol.members import Member, MembershipView, PartialMean
+from ray_gossip.protocol.members import Member, MembershipView, ModelAge, PartialMean
 from ray_gossip.protocol.membership import DEAD_S, Membership
 from ray_gossip.protocol.messages import GROUP_ID_BYTES, FinalProposal, Message
 from ray_gossip.protocol.tree import Cell, cell_containing, split_cell
@@ -40,7 +40,7 @@ class Step(NamedTuple):
     """One all-reduce of the final average."""
 
     members: tuple[Member, ...]
-    weights: tuple[int, ...]  # 0 for an earlier generation; on the way down, all but one are 0
+    weights: tuple[int, ...]  # 0 for an earlier generation or an outdated model; on the way down, all but one are 0
     id: int  # it changes with the members' records, so a repeated step has a new one
     result: PartialMean
 
@@ -86,10 +86,12 @@ def _plan_step_up(level: int, cells: list[Cell]) -> Step | None:
     if len(holders) < len(cells):
         return None
     means = [holder.mean for holder in holders if holder.mean is not None]
-    generation = max(mean.generation for mean in means)
-    weights = tuple(mean.weight if mean.generation == generation else 0 for mean in means)
+    generation, age = max((mean.generation, mean.age) for mean in means)
+    weights = tuple(
+        0 if mean.generation < generation or mean.age.is_outdated_by(age) else mean.weight for mean in means
+    )
     step_id = _step_id(holders)
-    return Step(holders, weights, step_id, PartialMean(level, sum(weights), step_id, generation))
+    return Step(holders, weights, step_id, PartialMean(level, sum(weights), step_id, generation, age))
 
 
 def _plan_step_down(holder: Member, members: Cell, cells: list[Cell]) -> Step | None:
@@ -115,13 +117,14 @@ class FinalAverage:
         transfer_s: the longest time that other members' all-reduce may take.
     """
 
-    def __init__(self, membership: Membership, *, wait_s: float, transfer_s: float) -> None:
+    def __init__(self, membership: Membership, *, wait_s: float, transfer_s: float, age: ModelAge) -> None:
         self._membership = membership
         self._wait_s = wait_s
         self._patience_s = wait_s + 2 * DEAD_S + _MAX_FAILURES * transfer_s
         self._began_at = self._progressed_at = membership.clock()
         self._had_others = membership.is_isolated
         self._members: dict[str, Member] = {}  # all that were present at some time
+        self._ages: dict[int, ModelAge] = {}  # of their own models, by peer index
         self._is_overdue = False
         self._view: MembershipView | None = None  # from which `_planned` was computed
         self._planned: Step | None = None
@@ -134,8 +137,14 @@ class FinalAverage:
 
         self.step: Step | None = None  # set while all members of the planned step are ready, or run it
         self.result: FinalOutcome | None = None
-        self._own_model = PartialMean(level=0, weight=1, id=0, generation=membership.own.generation)
+        self._own_model = PartialMean(level=0, weight=1, id=0, generation=membership.own.generation, age=age)
         membership.update(status="alive", is_done=True, is_overdue=False, mean=self._own_model)
+
+    @property
+    def outdated_peers(self) -> dict[int, int]:
+        """By peer index, the steps by which the models that were left out lag behind the latest one."""
+        latest = (self._membership.own.mean or self._own_model).age
+        return {index: latest.steps - age.steps for index, age in self._ages.items() if age.is_outdated_by(latest)}
 
     def end_step(self, failure: Causes = ()) -> None:
         """Records that the all-reduce of `step` has completed, or why it has not."""
@@ -201,6 +210,8 @@ class FinalAverage:
             if known is not None and known.mean != member.mean:
                 self._progressed_at = now
             self._members[member.peer_id] = member
+            if member.mean is not None and member.mean.level == 0:
+                self._ages[member.peer_index] = member.mean.age
             self._is_overdue |= member.is_overdue
         members = [each for each in view.present if each.layout == own.layout and (each.mean or not self._is_overdue)]
         if _find_mean_holder(members) and all(member.mean == own.mean for member in members):

@@ -106,6 +106,20 @@ class GroupFormation:
             return max(self._latest_absent_round, self.stage.round + 1)
         return None
 
+    @property
+    def awaited(self) -> Member | None:
+        """A missing member for which this peer waits beyond the deadline, because both keep their steps equal."""
+        membership = self._membership
+        if self.has_ended or not membership.own.has_equal_steps:
+            return None
+        now, silent_s = membership.clock(), _SUSPECT_S + 4 * membership.latency_s
+        for peer_id in self._remaining:
+            if peer_id not in self._proposals and now - self._asked_at.get(peer_id, now) < silent_s:
+                record = membership.record_of(peer_id)
+                if record is not None and record.has_equal_steps:
+                    return record
+        return None
+
     def proposal(self, *, wants_answer: bool = False) -> Proposal:
         members = tuple(map(short_id, (self._own.peer_id, *self._remaining)))
         return Proposal(self.stage, members, self.absent, wants_answer, self._plan, self._own.generation)
@@ -239,6 +253,8 @@ class GroupFormation:
                 self._remove(peer_id, Cause(Code.HAS_LEFT if record.left else Code.IS_DONE))
             elif record.layout != self._own.layout:
                 self._remove(peer_id, Cause(Code.OTHER_MODEL))
+        if self.awaited is not None:
+            self._deadline = max(self._deadline, now + _AGREE_S)
         if now >= self._deadline:
             self._deadline = now + _AGREE_S + 2 * self._membership.latency_s
             missing = [peer_id for peer_id in self._remaining if peer_id not in self._proposals]

@@ -27,6 +27,19 @@ Generation = Annotated[int, Field(ge=BUILT_GENERATION, lt=2**53)]
 _Text = Annotated[str, Field(max_length=300)]
 
 
+class ModelAge(NamedTuple):
+    """How much training a model holds when its peer finishes, and how far it may lag to count in the final average."""
+
+    steps: Count = 0  # the longest chain of local steps, of any peers, that leads to it
+    local_step: Count = 0
+    max_lag: Count = 0
+    max_lag_if_stopped_early: Count = 0
+
+    def is_outdated_by(self, latest: ModelAge) -> bool:
+        lag = latest.steps - self.steps
+        return lag > self.max_lag or min(lag, latest.local_step - self.local_step) > self.max_lag_if_stopped_early
+
+
 class PartialMean(NamedTuple):
     """The model that a member holds during the final average."""
 
@@ -34,6 +47,7 @@ class PartialMean(NamedTuple):
     weight: Annotated[int, Field(ge=1, le=MAX_PEER_INDEX)]  # the number of models in it
     id: int  # above level 0, equal ids mean equal bits
     generation: Generation = BUILT_GENERATION  # of the models in it
+    age: ModelAge = ModelAge()  # of the latest model in it
 
 
 class Slot(NamedTuple):
@@ -65,6 +79,7 @@ class Member(NamedTuple):
     slot: Slot | None = None  # None: its peer index, among as many slots as there are initial peers
     min_interval_s: Annotated[float, Field(ge=0, le=MAX_MIN_INTERVAL_S)] = 0.0  # that its work on rounds requires
     pace: Pace = Pace()  # its vote on whether steps wait for their rounds
+    max_pause_s: Annotated[float, Field(ge=0)] = 0.0  # for which others wait to keep their steps equal to its own
 
     @property
     def name(self) -> str:
@@ -73,6 +88,11 @@ class Member(NamedTuple):
     @property
     def left(self) -> bool:
         return self.status == "left"
+
+    @property
+    def has_equal_steps(self) -> bool:
+        """Whether it keeps step with other such members; see `gossip/equal_steps.py`."""
+        return self.max_pause_s > 0
 
     @property
     def is_training(self) -> bool:

@@ -32,7 +32,7 @@ _MAX_STRING_CHARS = 2**20
 _MAX_ITEMS = 100_000
 GROUP_ID_BYTES = 20  # as hivemind's
 _HEADER = struct.Struct(f"<{GROUP_ID_BYTES}sdI")
-_PROPOSAL = struct.Struct("<7Q Iq BBqHHdd??? 3x")  # padded, so that float32 can follow
+_PROPOSAL = struct.Struct("<7Q Iq BBqHHdd???QQIf 3x")  # padded, so that float32 can follow
 HEADER_BYTES = _HEADER.size + _PROPOSAL.size  # in a standing group, without a sample of updates
 
 _Text = Annotated[str, Field(max_length=1000)]
@@ -103,6 +103,11 @@ class RoundPlan(NamedTuple):
     is_behind: bool = False  # it has the weight 0, unless all senders are behind; see `gossip/lag.py`
     is_listening: bool = False  # it sends nothing, and has room for an answer of `bits`; see `hive/listening.py`
     is_sampled: bool = True  # its message holds the norm and a sketch of its parameters
+    age: Count = 0  # of its model; see `ModelAge.steps`
+    # These three are 0 without equal steps (`gossip/equal_steps.py`). A group agrees on the largest of each.
+    step: Count = 0
+    interval_steps: Annotated[int, Field(ge=0, lt=2**32)] = 0  # until the next round
+    step_s: Annotated[float, Field(ge=0, allow_inf_nan=False)] = 0.0
     second_moments: tuple[Count, Count] = (0, 0)  # the range of the parameters whose second moments it sends
 
     @property
@@ -290,8 +295,9 @@ def header_from_wire(wire: memoryview) -> tuple[Header, memoryview]:
     except (struct.error, IndexError):
         raise MalformedMessageError("it is no header") from None
     has_fragment = plan.bits in BIT_WIDTHS and plan.first_stripe < MAX_FRAGMENTS >= plan.num_stripes > 0
-    has_counts = max(fields[:7]) < 2**53 and BUILT_GENERATION <= generation < 2**53
-    if not (has_fragment and has_counts and 0 <= plan.bit_budget <= 32 and 0 <= plan.interval_s < math.inf):
+    has_counts = max(*fields[:7], plan.age, plan.step) < 2**53 and BUILT_GENERATION <= generation < 2**53
+    has_times = 0 <= plan.interval_s < math.inf and 0 <= plan.step_s < math.inf
+    if not (has_fragment and has_counts and has_times and 0 <= plan.bit_budget <= 32):
         raise MalformedMessageError("a number is out of range")
     proposal = Proposal(Stage(round, position), (), (), False, plan, generation)
     packet = Packet(digest, SwarmProgress(latest_round, max_step), local_step, proposal)

@@ -14,7 +14,7 @@ from collections.abc import Callable
 from ray_gossip.config import Config
 from ray_gossip.protocol.consensus_control import ConsensusControl
 from ray_gossip.protocol.final_average import FinalAverage
-from ray_gossip.protocol.members import Member
+from ray_gossip.protocol.members import Member, ModelAge
 from ray_gossip.protocol.membership import Membership
 from ray_gossip.protocol.messages import Header, Packet, ParameterSummary, Proposal
 from ray_gossip.protocol.rounds import Rounds
@@ -46,8 +46,8 @@ class PeerProtocol:
         self.consensus_control = None if target is None else ConsensusControl(self.membership, target)
         self.final_average: FinalAverage | None = None
 
-    def begin_final_average(self, *, wait_s: float, transfer_s: float) -> FinalAverage:
-        self.final_average = FinalAverage(self.membership, wait_s=wait_s, transfer_s=transfer_s)
+    def begin_final_average(self, *, wait_s: float, transfer_s: float, age: ModelAge) -> FinalAverage:
+        self.final_average = FinalAverage(self.membership, wait_s=wait_s, transfer_s=transfer_s, age=age)
         return self.final_average
 
     def receive(self, sender: str, packet: Packet) -> None:

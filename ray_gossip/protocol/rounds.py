@@ -168,6 +168,11 @@ class Rounds:
         return self._round is not None and not (self._round.stands and self._formation and self._formation.stands)
 
     @property
+    def awaited(self) -> Member | None:
+        """See `GroupFormation.awaited`."""
+        return self._formation.awaited if self._formation is not None else None
+
+    @property
     def absent(self) -> Causes:
         """Why members of the current stage's scheduled group are missing."""
         return self._formation.absent if self._formation is not None else ()
@@ -219,7 +224,8 @@ class Rounds:
         """Tells the sender of an early proposal if this peer will not come. Returns whether it has done so."""
         own = self._membership.own
         is_called = proposal.stage.round <= self._membership.progress.latest_round
-        busy_s = self._busy_s(proposal.stage.round) if is_called and self._round is None else 0.0
+        may_refuse = is_called and self._round is None and not own.has_equal_steps
+        busy_s = self._busy_s(proposal.stage.round) if may_refuse else 0.0
         if busy_s or not own.is_training:
             cause = Cause(Code.BUSY, f"{busy_s:.0f}") if own.is_training else Cause(Code.IS_DONE)
             absent = (cause._replace(peer_index=own.peer_index),)

@@ -502,8 +502,8 @@ class SwarmState:
         """Returns the peer, its machine and what it costs."""
         assert peer.slowdown is not None
         assert peer.started is not None
-        if peer.is_waited_for:
-            cost = "the others wait for it most of the time; remove it, or keep the defaults of gossip.*"
+        if peer.is_waited_for and self.share_done is not None:
+            cost = "the others wait for it most of the time; remove it, or use the default gossip.* and data.shards"
         elif self.share_done is not None:
             lost = (1 - 1 / peer.slowdown) / max(1, len(self.live_peers()))
             cost = f"the others do its work, which costs the swarm {100 * lost:.2g}% of its speed"

@@ -115,9 +115,7 @@ class LoopState:
         self.model = model
         self.averaged = averaged
         self.ranks = ranks or RankGroup()
-        self.optimizer: Any = optimizer  # engine=hivemind replaces it by a wrapper
-        self.own_optimizer = optimizer
-        self._has_optimizer_modes = has_train_and_eval_modes(optimizer)
+        self.set_optimizer(optimizer)
         self.step_gain = StepGain(averaged, self.ranks)
         self.optimizer_steps = OptimizerSteps(self.step_gain)  # the creator makes optimizers report to it
         # Changed by a round, and not yet sent to the other ranks.
@@ -126,6 +124,11 @@ class LoopState:
         self._num_counted = 0
         self._has_taken_rest = False  # another peer's unaveraged tensors were loaded, and the other ranks lack them
         self.ranks.on_notification = self._broadcast_averaged_tensors
+
+    def set_optimizer(self, optimizer: Optimizer | None) -> None:
+        self.optimizer: Any = optimizer  # engine=hivemind replaces it by a wrapper
+        self.own_optimizer = optimizer
+        self._has_optimizer_modes = has_train_and_eval_modes(optimizer)
 
     @property
     def samples(self) -> int:

@@ -16,6 +16,8 @@ _WRAPPERS = {
     "OptimizedModule": "_orig_mod",  # of torch.compile
     "DataParallel": "module",
     "DistributedDataParallel": "module",
+    "PeerDataParallel": "module",
+    "GossipDataParallel": "module",
     "_FabricModule": "module",  # of Lightning Fabric
 }
 _PREFIXES = ("_orig_mod.", "module.")  # that the wrappers add to the keys of a state_dict

@@ -11,6 +11,7 @@ from torch.optim import Optimizer
 
 from ray_gossip.system.tensor_memory import is_plain, local_tensor
 from ray_gossip.training.drift import summarize_tensor
+from ray_gossip.training.hidden_state import hide_hook
 from ray_gossip.training.model_state import ModelState
 from ray_gossip.training.ranks import RankGroup
 from ray_gossip.training.sharded_state import ShardedState
@@ -45,6 +46,7 @@ class WeightLoads:
             if names := [name for name, each in module.named_parameters(recurse=False) if id(each) in watched]:
                 self._hooks.append(hook := _LoadHook(self, module, names))
                 module._load_state_dict_pre_hooks[id(hook)] = hook  # a scripted module refuses the method for it
+                hide_hook(module._load_state_dict_pre_hooks, id(hook))
 
     def take_change(self) -> bool:
         """Returns whether loading has changed the weights since the last call. A swap that was undone has not."""
@@ -97,10 +99,6 @@ class _LoadHook:
             parameter, loaded = getattr(self.module, name, None), state.get(prefix + name)
             if isinstance(parameter, Tensor) and isinstance(loaded, Tensor):
                 self._loads.record_load(parameter, loaded)
-
-    def __reduce__(self) -> tuple[Any, ...]:
-        """Gives a copy or a pickle of the model a hook that does nothing, and loads without this package."""
-        return getattr, ("", "format")
 
 
 class EmptyStepFilter:

@@ -72,3 +72,12 @@ def test_wrapper_that_runs_no_hooks_is_named_after_a_few_steps(capsys):
         for _ in range(10):
             inner.step()
         assert uncounted_steps.WRAPPER_WARNING in capsys.readouterr().err
+
+
+def test_peer_warns_after_a_few_steps_of_an_optimizer_that_was_not_passed(capsys):
+    model = nn.Linear(2, 1)
+    with ray_gossip.join(model):
+        optimizer = torch.optim.SGD(model.parameters(), lr=0.1)
+        for _ in range(40):
+            optimizer.step()
+        assert capsys.readouterr().err.count(NO_STEPS) == 1

@@ -153,18 +153,6 @@ def test_peer_restored_from_donor_discards_own_optimizer_state(gives_memory):
     assert all(torch.equal(found[name], memory[name]) for name in memory)
 
 
-@pytest.mark.parametrize(
-    ("others_step", "others_round", "warns"),
-    [(1000, 99, True), (180, 17, False), (1000, 9, False)],
-    ids=["stopped long before the others", "stopped a little earlier", "was slower"],
-)
-def test_peer_warns_when_stopping_long_before_other_peers(others_step, others_round, warns):
-    ending = entry(ScriptedNetwork(SwarmProgress(others_round, others_step)))
-    ending._network.signals.last_started_round = 9
-    ending.warn_if_stopped_early(100)
-    assert any("1000" in notice.text for notice in ending._network.notices) == warns
-
-
 def test_join_fails_when_no_other_peer_is_present():
     with pytest.raises(SwarmError, match=r"^no running swarm was found"):
         entry(ScriptedNetwork(MembershipView((member("A", 0),)), *[SwarmProgress()] * 1000)).join_running_swarm()

@@ -47,6 +47,9 @@ USES = [
     Use("torch.utils", "_pytree", "unit/work/test_loader.py"),
     Use("DataLoader", "_iterator", "unit/work/test_loader.py"),
     Use("DistributedDataParallel", "_join_config", "swarm/test_uneven_inputs.py"),
+    Use("Module", "_forward_pre_hooks", "swarm/test_data_parallel.py"),
+    Use("distributed_c10d", "_world _get_default_store", "swarm/test_data_parallel.py"),
+    Use("ProcessGroup", "_get_sequence_number_for_group", "swarm/test_ddp_comparison.py"),
     Use("DTensor", "_local_tensor", "swarm/test_sharded.py"),
     Use("torch", "_foreach_lerp_", "unit/training/test_recipe.py"),
     # torchvision 0.29

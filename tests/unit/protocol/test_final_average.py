@@ -8,6 +8,7 @@ from benchmarks.support.final_faults import FAULTS, run_final_average_with_fault
 from benchmarks.support.simulation import ALLREDUCE_TIMEOUT_S, SimulatedPeer
 from ray_gossip.events.causes import Code
 from ray_gossip.protocol.final_average import ARITY
+from ray_gossip.protocol.members import ModelAge
 from tests.unit.protocol.swarms import named, start
 
 
@@ -69,6 +70,18 @@ def test_all_peers_end_with_mean_of_latest_generation(num_peers, latest):
     mean = statistics.fmean(peers[index].model.value for index in latest)
     finish(simulation, peers)
     assert_one_model(peers, mean)
+
+
+@pytest.mark.parametrize(("num_peers", "latest"), [(2, [1]), (4, [0, 2]), (20, [3, 4]), (20, [0, 19])])
+def test_all_peers_end_with_mean_of_models_that_are_not_outdated(num_peers, latest):
+    simulation, peers = start(num_peers, steps=1000)
+    for index, peer in enumerate(peers):
+        steps = 500 + index if index in latest else 400
+        peer.age = ModelAge(steps, local_step=500, max_lag=64, max_lag_if_stopped_early=25)
+    mean = statistics.fmean(peers[index].model.value for index in latest)
+    finish(simulation, peers)
+    assert_one_model(peers, mean)
+    assert peers[0].protocol.final_average.outdated_peers.keys() == {*range(num_peers)} - {*latest}
 
 
 @pytest.mark.parametrize("victim", [0, 16, 19])

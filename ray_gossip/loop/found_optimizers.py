@@ -1,0 +1,82 @@
+"""Finds the optimizers that train a model, and tells which of their steps end a local step."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass, field
+from weakref import WeakKeyDictionary
+
+from torch import distributed, nn
+from torch.optim import Optimizer
+
+from ray_gossip.errors import UserError
+from ray_gossip.training.overflows import OverflowFilter
+from ray_gossip.training.weight_loads import EmptyStepFilter
+
+
+@dataclass(eq=False)
+class _History:
+    """What the steps of one optimizer have shown."""
+
+    empty_steps: EmptyStepFilter = field(default_factory=lambda: EmptyStepFilter(None))
+    overflows: OverflowFilter = field(default_factory=OverflowFilter)
+    was_followed: bool = False  # by another optimizer in the same local step
+    was_awaited_in_vain: bool = False  # that other optimizer has not always come
+
+
+class FoundOptimizers:
+    """Counts one local step for each turn of a script's optimizers, such as Muon for matrices and AdamW for the rest.
+
+    A turn is over when an optimizer steps again. The round should follow the last step of a turn, so it learns their
+    order from the earlier turns. The result depends only on the order of the steps, so all ranks agree on it.
+
+    Args:
+        num_peer_ranks: the ranks that average their gradients.
+    """
+
+    def __init__(self, model: nn.Module, *, num_peer_ranks: int) -> None:
+        self._parameter_ids = {id(parameter) for parameter in model.parameters()}
+        self._num_peer_ranks = num_peer_ranks
+        self._histories = WeakKeyDictionary[Optimizer, _History]()
+        self._turn: list[_History] = []
+        self._is_turn_counted = False
+
+    @property
+    def has_any(self) -> bool:
+        return bool(self._turn)
+
+    def trains_model(self, optimizer: Optimizer) -> bool:
+        """Returns whether an optimizer holds any parameter of the model. Raises UserError if it spans several peers."""
+        if optimizer in self._histories:
+            return True
+        if not any(id(each) in self._parameter_ids for group in optimizer.param_groups for each in group["params"]):
+            return False
+
+        group = getattr(optimizer, "process_group", None)
+        if isinstance(group, distributed.ProcessGroup) and group.size() > self._num_peer_ranks:
+            raise UserError(
+                f"{type(optimizer).__name__} shares its work among ranks of several peers, whose gradients differ: "
+                "give it process_group=model.process_group"
+            )
+        self._histories[optimizer] = _History()
+        return True
+
+    def has_updated(self, optimizer: Optimizer) -> bool:
+        """Returns False for a step that only creates the optimizer's state, or that an overflow has cancelled."""
+        history = self._histories[optimizer]
+        return not history.empty_steps.is_empty(optimizer) and not history.overflows.is_skipped(optimizer)
+
+    def ends_step(self, optimizer: Optimizer) -> bool:
+        """Records a step of an optimizer, and returns whether a local step ends with it."""
+        history = self._histories[optimizer]
+        if history in self._turn:
+            self._turn[-1].was_awaited_in_vain |= not self._is_turn_counted
+            self._turn = []
+            self._is_turn_counted = False
+        elif self._turn:
+            self._turn[-1].was_followed = True
+        self._turn.append(history)
+
+        if self._is_turn_counted or (history.was_followed and not history.was_awaited_in_vain):
+            return False
+        self._is_turn_counted = True
+        return True

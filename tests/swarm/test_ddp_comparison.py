@@ -1,0 +1,159 @@
+"""One script with drawn habits runs under real DDP and under `GossipDataParallel`. Only the wrapper differs.
+
+Each rank has its own kind of data, so a rank that runs ahead or ends alone spoils the model.
+"""
+
+import contextlib
+import copy
+import io
+import random
+import time
+from functools import partial
+from typing import NamedTuple
+
+import pytest
+import torch
+from torch import distributed, nn
+from torch.nn.parallel import DistributedDataParallel
+
+from ray_gossip import GossipDataParallel
+from tests.swarm.torch_jobs import run_job
+
+NUM_EPOCHS, NUM_STEPS, STEP_S = 3, 60, 0.02
+NOISE = 0.02  # of the loss
+
+
+class Habits(NamedTuple):
+    machines: tuple[int, ...] = (3,)
+    pause_s: float = 0.0  # of rank 0, after each epoch
+    slowdown: float = 1.0  # of the last rank
+    barrier: str = "none"  # or before, or after that pause
+    reduces_every: int = 0  # steps
+    accumulate: int = 1
+    has_scheduler: bool = True
+    has_ema: bool = False
+    optimizers: str = "AdamW"  # or SGD, or both at once, or one after the other
+    num_missing_steps: int = 0  # in each epoch of rank 1
+    overflows: bool = False  # in two steps of the last rank, which a GradScaler skips
+    seed: int = 0
+
+
+def draw_habits(seed):
+    choose = random.Random(seed).choice
+    is_uneven = choose([False, False, True])  # DDP allows no collectives of the script within its join block
+    return Habits(
+        machines=choose([(2,), (3,), (4,), (2, 2)]),
+        pause_s=choose([0.0, 3.0]),
+        slowdown=choose([1.0, 1.5, 3.0]),
+        barrier=choose(["none", "before", "after"]),
+        reduces_every=0 if is_uneven else choose([0, 1, 7]),
+        accumulate=choose([1, 2]),
+        has_scheduler=choose([True, True, False]),
+        has_ema=choose([False, True]),
+        optimizers=choose(["AdamW", "SGD", "both", "stages"]),
+        num_missing_steps=choose([1, 3]) * is_uneven,
+        overflows=choose([False, True]),
+        seed=seed,
+    )
+
+
+def loss_on_data_of(rank, model, size, generator):
+    fixed = torch.Generator().manual_seed(0)
+    teacher, preferences = torch.randn(32, 8, generator=fixed), torch.randn(4, 8, generator=fixed)
+    inputs = torch.randn(size, 32, generator=generator)
+    labels = torch.multinomial((0.6 * inputs @ teacher + 2 * preferences[rank]).softmax(1), 1, generator=generator)
+    return nn.functional.cross_entropy(model(inputs), labels[:, 0])
+
+
+def build_optimizers(kind, model, epoch):
+    sgd, adamw = partial(torch.optim.SGD, lr=0.03, momentum=0.9), partial(torch.optim.AdamW, lr=2e-3)
+    if kind == "both":
+        return [adamw(model.module[0].parameters()), sgd(model.module[2].parameters())]
+    return [(sgd if kind == "SGD" or epoch else adamw)(model.parameters())]
+
+
+def script(rank, wrapper, habits):
+    """Returns the losses of the model that rank 0 has saved within its loop, and of the final one."""
+    size, generator = distributed.get_world_size(), torch.Generator().manual_seed(100 * habits.seed + rank + 1)
+    torch.manual_seed(rank)
+    model = wrapper(nn.Sequential(nn.Linear(32, 128), nn.ReLU(), nn.Linear(128, 8)))
+    saved = copy.deepcopy(model.module) if habits.has_ema else model.module
+    scaler = torch.amp.GradScaler("cpu", enabled=habits.overflows)
+
+    def take_step(step):
+        time.sleep(STEP_S * (habits.slowdown if rank == size - 1 else 1))
+        model.zero_grad()
+        for part in range(1, habits.accumulate + 1):
+            with model.no_sync() if part < habits.accumulate else contextlib.nullcontext():
+                loss = loss_on_data_of(rank, model, 32, generator) / habits.accumulate
+                overflows = habits.overflows and rank == size - 1 and step in (5, 30)
+                scaler.scale(loss * (torch.inf if overflows else 1)).backward()
+        for optimizer in optimizers:
+            scaler.step(optimizer)
+        scaler.update()
+        for scheduler in schedulers if habits.has_scheduler else ():
+            scheduler.step()
+        for average, parameter in zip(saved.parameters(), model.parameters(), strict=True):
+            average.data.lerp_(parameter.data, 0.1)
+        if habits.reduces_every and step % habits.reduces_every == 0:
+            distributed.all_reduce(loss.detach())
+
+    for epoch in range(NUM_EPOCHS):
+        if epoch == 0 or (epoch == 1 and habits.optimizers == "stages"):
+            optimizers = build_optimizers(habits.optimizers, model, epoch)
+            num_left = (NUM_EPOCHS - epoch) * NUM_STEPS
+            schedulers = [torch.optim.lr_scheduler.CosineAnnealingLR(each, num_left) for each in optimizers]
+        with model.join(enable=habits.num_missing_steps > 0):
+            for step in range(NUM_STEPS - habits.num_missing_steps * (rank == 1)):
+                take_step(step)
+
+        if habits.barrier == "before":
+            distributed.barrier()
+        if rank == 0:
+            torch.save(saved, file := io.BytesIO())
+            time.sleep(habits.pause_s)
+        if habits.barrier == "after":
+            distributed.barrier()
+    distributed.destroy_process_group()
+
+    models = [model.module]
+    if rank == 0:
+        models.append(torch.load(io.BytesIO(file.getvalue()), weights_only=False))
+    generator.manual_seed(0)
+    return [sum(loss_on_data_of(each, one, 5000, generator).item() for each in range(size)) / size for one in models]
+
+
+def compare_with_ddp(habits, **options):
+    """Returns the ratios of the losses to DDP's, and what the ranks have printed."""
+    ddp = run_job(script, DistributedDataParallel, habits._replace(pause_s=0, slowdown=1), machines=habits.machines)
+    ours = run_job(script, partial(GossipDataParallel, **options), habits, machines=habits.machines)
+    assert len({rank.result[0] for rank in ours}) == 1
+    ratios = [own / other for own, other in zip(ours[0].result, ddp[0].result, strict=True)]
+    printed = "".join(rank.stderr for rank in ours)
+    print(habits, ddp[0].result, ratios, printed, sep="\n")
+    return ratios, printed
+
+
+def test_script_with_pauses_slow_rank_and_skipped_steps_has_loss_of_ddp():
+    habits = Habits(pause_s=2.5, slowdown=2, reduces_every=7, optimizers="both", overflows=True)
+    assert compare_with_ddp(habits)[0] == pytest.approx([1, 1], abs=NOISE)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("seed", range(16))
+def test_script_with_drawn_habits_has_loss_of_ddp(seed):
+    assert compare_with_ddp(draw_habits(seed))[0] == pytest.approx([1, 1], abs=NOISE)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("gossip", [{"group_size": 2}, {"group_size": 2, "schedule": "random"}, {"overlap": False}])
+def test_script_with_collectives_has_loss_of_ddp_with_other_settings(gossip):
+    habits = Habits(machines=(4,), pause_s=3, slowdown=2, barrier="before", reduces_every=1, overflows=True)
+    assert compare_with_ddp(habits, config={"gossip": gossip})[0] == pytest.approx([1, 1], abs=NOISE)
+
+
+@pytest.mark.slow
+def test_without_equal_steps_loss_is_worse_and_run_says_what_it_did():
+    ratios, printed = compare_with_ddp(Habits(slowdown=5), config={"gossip": {"equal_steps": False}})
+    assert ratios[0] > 1 + NOISE
+    assert "the final average leaves out peers 0, 1" in printed

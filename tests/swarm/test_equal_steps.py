@@ -1,0 +1,151 @@
+"""Peers with a fixed share of the work keep step, but neither a death nor a hang stops them for long."""
+
+import os
+import signal
+import subprocess
+import time
+
+import pytest
+import torch
+from torch import distributed, nn
+
+from ray_gossip import GossipDataParallel
+from tests.swarm.swarms import wait_until
+from tests.swarm.torch_jobs import run_job
+
+MAX_LEAD = 40  # steps; under load, an interval may have 16
+
+
+def start(**gossip):
+    """Returns the peer, and a function that takes a step which adds 1 to the only weight."""
+    layer = nn.Linear(1, 1, bias=False)
+    nn.init.zeros_(layer.weight)
+    model = GossipDataParallel(layer, config={"gossip": gossip})
+    optimizer = torch.optim.SGD(model.parameters(), lr=1.0)
+
+    def step(seconds=0.02):
+        time.sleep(seconds)
+        optimizer.zero_grad()
+        model(-torch.ones(1)).backward()
+        optimizer.step()
+        return time.monotonic()
+
+    return model.peer, step
+
+
+def longest_steps_s(times):
+    return torch.tensor(times, dtype=torch.float64).diff().sort(descending=True).values.tolist()
+
+
+def lead(first, second):
+    """Returns by how many steps the first peer was ahead when it finished."""
+    return sum(each > first[-1] for each in second)
+
+
+def train_with_slow_peer(rank, gossip):
+    peer, step = start(**gossip)
+    times = [step(0.06 if rank else 0.01) for _ in range(120)]
+    peer.leave()
+    return times
+
+
+@pytest.mark.parametrize(
+    ("gossip", "keeps_step"),
+    [
+        ({}, True),
+        pytest.param({"steps": 5, "equal_steps": True}, True, marks=pytest.mark.slow),
+        pytest.param({"steps": 5}, False, marks=pytest.mark.slow),
+        pytest.param({"equal_steps": False}, False, marks=pytest.mark.slow),
+    ],
+)
+def test_fast_peer_waits_for_slow_one(gossip, keeps_step):
+    fast, slow = run_job(train_with_slow_peer, gossip)
+    assert (lead(fast.result, slow.result) < MAX_LEAD) == keeps_step
+
+
+def train_until_death(rank, is_silent):
+    peer, step = start()
+    times = [step() for _ in range(40)]
+    was_leader = peer.is_leader
+    if rank == 0:
+        if is_silent:  # a machine that vanishes closes no connection
+            os.kill(peer.swarm_client.network.pid, signal.SIGSTOP)
+            time.sleep(15)
+        os.kill(peer.swarm_client.network.pid, signal.SIGKILL)
+        os.kill(os.getpid(), signal.SIGKILL)
+    times += [step() for _ in range(100)]
+    distributed.destroy_process_group()
+    return times, was_leader, peer.is_leader
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("is_silent", [False, True])
+def test_survivors_train_on_before_death_is_declared_and_first_becomes_leader(is_silent):
+    _, first, second = run_job(train_until_death, is_silent, machines=(3,))
+    print(longest_steps_s(first.result[0])[:5])
+    assert longest_steps_s(first.result[0])[0] < 6
+    assert [first.result[1:], second.result[1:]] == [(False, True), (False, False)]
+    assert first.stderr.count("rank 0 has gone") == 1
+
+
+def train_with_hangs(rank):
+    peer, step = start(max_pause_s=6)
+    times = []
+    for index in range(900):
+        if rank and index in (30, 330):
+            subprocess.run(["sh", "-c", "kill -STOP $PPID; sleep 8; kill -CONT $PPID"], check=True)
+        times.append(step())
+    peer.leave()
+    return times
+
+
+@pytest.mark.slow
+def test_hung_peer_holds_others_up_once_and_then_catches_up():
+    healthy, hung = run_job(train_with_hangs)
+    first_s, second_s, *_ = longest_steps_s(healthy.result)
+    print(first_s, second_s, lead(healthy.result, hung.result))
+    assert second_s < 6 <= first_s < 8
+    assert healthy.stderr.count("it has waited 6 s for peer-01, and trains on") == 1
+    assert hung.stderr.count("takes extra steps to catch up") == 1
+    assert lead(healthy.result, hung.result) < MAX_LEAD
+
+
+def train_unevenly_between_barriers(rank, folder):
+    peer, step = start(**({"max_pause_s": 8} if folder else {}))
+    times = []
+    for epoch in range(3):
+        times += [step() for _ in range(20 if rank else 50)]
+        if folder is None:
+            distributed.barrier()
+        else:
+            (folder / f"{epoch}-{rank}").touch()
+            wait_until((folder / f"{epoch}-{1 - rank}").exists)
+    peer.leave()
+    return times
+
+
+def test_different_numbers_of_steps_between_barriers_need_no_timeout():
+    longer, _ = run_job(train_unevenly_between_barriers, None)
+    assert len(longer.result) == 150
+    assert "it has waited" not in longer.stderr
+
+
+@pytest.mark.slow
+def test_barrier_that_torch_does_not_see_costs_the_timeout_once(tmp_path):
+    longer, _ = run_job(train_unevenly_between_barriers, tmp_path)
+    first_s, second_s, *_ = longest_steps_s(longer.result)
+    assert second_s < 8 <= first_s
+
+
+def stop_early(rank):
+    peer, step = start()
+    for _ in range(120 if rank else 40):
+        step(0.01)
+    before = peer.model.weight.item()
+    return before, peer.leave(), peer.model.weight.item()
+
+
+def test_peer_that_stops_early_gets_latest_model_and_both_say_so():
+    early, late = run_job(stop_early)
+    assert early.result[1:] == late.result[1:] == ("averaged", late.result[0])
+    assert all("the final average leaves out peer 0" in each.stderr for each in (early, late))
