@@ -24,6 +24,7 @@ _CONTENTS = {
         "fault-tolerance",
         "images",
         "own-model",
+        "from-ddp",
         "own-loop",
         "optimizers",
         "integrations",

@@ -51,9 +51,9 @@ class GossipConfig(Section):
     """Seconds between rounds, instead of `steps`, if the network is the limit. Fast peers then take more steps
     between two rounds than slow ones."""
     equal_steps: Annotated[bool | None, _PER_PEER] = None
-    """Fast peers wait for slow ones, so that all are at the same step, as under DDP. Unset: with steps=auto, among the
-    initial peers and their replacements, unless they share their work on the same data. Set false for a loop that ends
-    by the clock."""
+    """Fast peers wait for slow ones, to stay at the same step, as under DDP. Unset: with steps=auto and without
+    matchmaking_s, among the initial peers and their replacements, unless they share their work on the same data. Set
+    false for a loop that ends by the clock."""
     max_pause_s: Annotated[Seconds, _PER_PEER] = 600.0
     """With equal steps, the seconds that the others wait for a live peer that takes no step. Then they train on, and
     wait only briefly in its later pauses. Raise it if one peer evaluates or saves for longer."""
@@ -180,7 +180,7 @@ class GossipConfig(Section):
         """
         if self.equal_steps is not None:
             return self.equal_steps
-        return has_fixed_share and self.has_auto_interval and self.schedule != "hivemind"
+        return has_fixed_share and self.has_auto_interval and self.matchmaking_s is None and self.schedule != "hivemind"
 
     @property
     def may_wait_at_every_step(self) -> bool:

@@ -219,9 +219,11 @@ def join_without_driver(
             client.output.notify(line)
         engine = client.gossip_engine
         has_dialed_swarm = initial_peers and invitations is None
-        is_starting = founders > 1 and (not has_dialed_swarm or engine.joiner.can_become_initial_peer())
-        client.choose_equal_steps(has_fixed_share=is_starting, is_starting=is_starting)
-        if has_dialed_swarm and not (saved.local_step and engine.joiner.can_become_initial_peer()):
+        is_initial = not has_dialed_swarm or engine.joiner.can_become_initial_peer()
+        # A script may pass `founders` in its first peer only.
+        starts_with_others = founders > 1 or any(each.has_equal_steps for each in client.network.view.present)
+        client.choose_equal_steps(has_fixed_share=is_initial and starts_with_others, is_starting=is_initial)
+        if has_dialed_swarm and not (saved.local_step and is_initial):
             return engine.join_and_load_model(num_initial_peers=founders)
         return start_swarm(engine, saved, num_initial_peers=founders)
 

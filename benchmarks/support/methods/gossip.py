@@ -10,6 +10,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 import ray_gossip
+from ray_gossip.config import GossipConfig
 from support.methods.task import Task, Training
 
 if TYPE_CHECKING:
@@ -21,9 +22,13 @@ def main() -> None:
     training = Training(task)
     if task.is_joining:
         task.wait_for("killed")
+    gossip = task.gossip
+    # These conditions stand for peers that share their work, and so need not wait for each other.
+    if (task.stall > 1 or task.jitter) and "equal_steps" in GossipConfig.model_fields:
+        gossip = gossip | {"equal_steps": False}
     peer = ray_gossip.join(
         training.model,
-        config={"gossip": task.gossip},
+        config={"gossip": gossip},
         founders=1 if task.is_joining else task.world,
         initial_peers=json.loads(task.wait_for("address")) if task.rank else [],  # from rank 0's output
         host_maddrs=[f"/ip4/{task.ip_address}/tcp/0"],
