@@ -48,6 +48,9 @@ class GainEstimator:
         self.state = np.zeros((len(Comparison._fields) + 1, num_tensors), np.float32)
         self._sums = Comparison(*self.state[:-1])
         self.linear_shares: Vector = self.state[-1]
+        # The share of the peers that use each tensor. It only steadies `state`, so it is not saved.
+        self._use_rates = np.zeros(num_tensors, np.float32)
+        self._num_comparisons = 0
 
     @property
     def has_compared(self) -> bool:
@@ -59,6 +62,10 @@ class GainEstimator:
         sums = self.state[:-1]
         sums *= Comparison(kept_agreement, kept_agreement, kept_use, kept_use)
         sums += comparison
+
+        self._num_comparisons += 1
+        weight = max(1 / self._num_comparisons, 1 - _KEPT_USE)
+        self._use_rates += weight * (comparison.used_by_one - self._use_rates)
 
     def compute(
         self, num_peers: int, *, strength: float | Vector = 1.0, intermittent: Mapping[int, float] | None = None
@@ -80,18 +87,34 @@ class GainEstimator:
         if is_compared.any():  # samples can miss the few rows or steps in which a tensor trains
             agreement[~is_compared] = agreement[is_compared].mean()
 
-        use = _divide_or_one(sums.used_by_both, sums.used_by_one)  # by another peer, while this one uses it
-        num_users = 1 + (num_peers - 1) * use
+        use = self._estimate_use([*intermittent])
+        users_with_this_peer = 1 + (num_peers - 1) * use  # the mean of n over the steps in which this peer is a user
+        num_users = users_with_this_peer.copy()  # and over those in which any peer is
         for index in intermittent:  # the harmonic mean of 1 + Binomial(N - 1, use)
             num_users[index] = num_peers / np.sum((1 - use[index]) ** np.arange(num_peers))
         dilution = num_peers / num_users
 
-        mean_length = np.sqrt(agreement + (1 - agreement) / num_users) / dilution
+        # Gradients that agree add up to n times their size, so DDP's second moment grows with the mean of n squared.
+        spread = users_with_this_peer / num_users  # E[n^2] / E[n]^2
+        mean_length = np.sqrt(agreement * spread + (1 - agreement) / num_users) / dilution
         for index, bias in intermittent.items():  # DDP has updated the tensor more often, and so has less bias
             mean_length[index] *= np.sqrt((1 - bias ** float(dilution[index])) / (1 - bias))
         linear_shares = self.linear_shares.clip(0, 1)
         gains = 1 / ((1 - linear_shares) * mean_length + linear_shares)
         return 1 + strength * (gains - 1), (1 + strength * (dilution - 1)).astype(np.float32)
+
+    def _estimate_use(self, intermittent: list[int]) -> Vector:
+        """Returns the chance that another peer uses a tensor in a step in which this peer does.
+
+        Two peers seldom use a rare tensor at once, so the count of such pairs is noisy, and a low count makes steps too
+        long. The rate of use is steadier, but it equals that chance only for peers that are alike and independent. So
+        it raises a lower estimate halfway. The limit keeps the estimate at 0 for peers that take turns.
+        """
+        use = _divide_or_one(self._sums.used_by_both, self._sums.used_by_one)
+        from_pairs = use[intermittent]
+        from_rates = self._use_rates[intermittent].clip(from_pairs, 2 * from_pairs)
+        use[intermittent] = (from_pairs + from_rates) / 2
+        return use
 
 
 def gain_strength(interval: float) -> float:

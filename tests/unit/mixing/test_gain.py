@@ -4,7 +4,7 @@ import numpy as np
 import pytest
 
 from ray_gossip.mixing.gain import GainEstimator
-from ray_gossip.mixing.update_samples import COMPARE_EVERY, SampleExchange, pack_sample, sample_width
+from ray_gossip.mixing.update_samples import COMPARE_EVERY, Comparison, SampleExchange, pack_sample, sample_width
 
 AGREEMENTS, NUM_PEERS = np.array([0.0, 0.1, 0.5, 1.0]), 8
 EXPECTED = (AGREEMENTS + (1 - AGREEMENTS) / NUM_PEERS) ** -0.5
@@ -54,3 +54,18 @@ def test_any_bytes_give_bounded_gains(is_robust):
             estimator.add(comparison)
         assert all(1 - 1e-6 <= each <= NUM_PEERS for each in np.concatenate(estimator.compute(NUM_PEERS)))
     assert estimator.state.any()
+
+
+@pytest.mark.parametrize("agreement", [0.0, 1.0])
+@pytest.mark.parametrize("pattern", ["by chance", "in turns", "together"])
+def test_gain_of_rarely_used_tensor_follows_the_second_moment_of_ddp(pattern, agreement):
+    by_chance = np.random.default_rng(0).binomial(8, 0.2, 2000)
+    counts = np.array({"by chance": by_chance, "in turns": [1] * 20, "together": [8, 0, 0] * 20}[pattern])
+    estimator, gains = GainEstimator(1), []
+    for count in counts:
+        estimator.add(Comparison(*np.float32([[agreement], [1], [count * (count - 1) / 56], [count / 8]])))
+        gains.append(estimator.compute(8, intermittent={0: 0.0})[0])
+
+    users = counts[counts > 0]
+    second_moment = np.mean(agreement * users**2 + (1 - agreement) * users) / 8**2
+    assert np.mean(gains) == pytest.approx(second_moment**-0.5, rel=0.04)
