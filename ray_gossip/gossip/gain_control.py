@@ -95,7 +95,11 @@ class GainControl:
         sizes = self._layout.tensors.sizes
         strengths = strength * np.array(state.optimizer_steps.are_normalized(state.parameters), np.float32)
         strengths[[*self.repeated]] = 0
-        intermittent = state.optimizer_steps.intermittent(state.parameters)
-        factors, decay_powers = self.estimator.compute(num_peers, strength=strengths, intermittent=intermittent)
+        factors, decay_powers = self.estimator.compute(
+            num_peers,
+            strength=strengths,
+            intermittent=state.optimizer_steps.intermittent(state.parameters),
+            with_eps_under_root=state.optimizer_steps.with_eps_under_root(state.parameters),
+        )
         self.gains = Gains(factors.tolist(), decay_powers.tolist(), turn, state.step_gain.is_on_host)
         self.mean_gain = float(factors @ sizes / sum(sizes))

@@ -16,7 +16,7 @@ References:
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 
 import numpy as np
 from numpy.typing import NDArray
@@ -68,7 +68,12 @@ class GainEstimator:
         self._use_rates += weight * (comparison.used_by_one - self._use_rates)
 
     def compute(
-        self, num_peers: int, *, strength: float | Vector = 1.0, intermittent: Mapping[int, float] | None = None
+        self,
+        num_peers: int,
+        *,
+        strength: float | Vector = 1.0,
+        intermittent: Mapping[int, float] | None = None,
+        with_eps_under_root: Sequence[int] = (),
     ) -> tuple[Vector, Vector]:
         """Returns each tensor's gain, and how many times a step should apply its weight decay.
 
@@ -79,6 +84,7 @@ class GainEstimator:
             strength: from 0 for the optimizer's own step to 1 for the whole gain.
             intermittent: the tensors that this peer uses in some steps only, so that their n varies by chance. Each has
                 its `OptimizerGroup.divisor_bias`.
+            with_eps_under_root: the tensors whose linear share is a share of the divisor's square.
         """
         intermittent = intermittent or {}
         sums, num_peers = self._sums, min(num_peers, _MAX_PEERS)
@@ -99,8 +105,11 @@ class GainEstimator:
         mean_length = np.sqrt(agreement * spread + (1 - agreement) / num_users) / dilution
         for index, bias in intermittent.items():  # DDP has updated the tensor more often, and so has less bias
             mean_length[index] *= np.sqrt((1 - bias ** float(dilution[index])) / (1 - bias))
+
         linear_shares = self.linear_shares.clip(0, 1)
         gains = 1 / ((1 - linear_shares) * mean_length + linear_shares)
+        for index in with_eps_under_root:
+            gains[index] = ((1 - linear_shares[index]) * mean_length[index] ** 2 + linear_shares[index]) ** -0.5
         return 1 + strength * (gains - 1), (1 + strength * (dilution - 1)).astype(np.float32)
 
     def _estimate_use(self, intermittent: list[int]) -> Vector:

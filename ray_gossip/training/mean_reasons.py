@@ -72,6 +72,8 @@ def _why_plain(status: ParameterStatus, *, is_repeated: bool) -> str:
         return ""
     if group.missing_key:
         cause = f"the groups of {group.name} have no number {group.missing_key}; correct gossip.normalized_optimizers"
+    elif group.rule.obstacle:
+        cause = f"{group.package}'s {group.name} {group.rule.obstacle} (docs/optimizers.md)"
     elif not group.is_normalized:
         cause = (
             f"the step of {group.package}'s {group.name} is unknown; if it normalizes as Adam and Lion do, declare "

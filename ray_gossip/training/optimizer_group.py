@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import functools
 import math
 import numbers
 import re
@@ -14,11 +15,11 @@ import torch
 from torch import Tensor
 from torch.optim import Optimizer
 
-from ray_gossip.mixing.gain import NORMALIZING_OPTIMIZERS
+from ray_gossip.training.known_optimizers import StepRule, find_step_rule, library_name
 
-_LINEAR_OPTIMIZERS = ("SGD", "ASGD")
-_ALWAYS_DECOUPLED = ("AdamW", "Adafactor", "Muon")
-_ADAM_KIN = (torch.optim.Adam, torch.optim.AdamW, torch.optim.NAdam, torch.optim.RAdam)
+_RMSPROP_TF, _ADABELIEF = "timm.optim.RMSpropTF", "timm.optim.AdaBelief"
+_RECTIFIED = ("torch.optim.RAdam", "timm.optim.RAdamLegacy")
+_FORGOTTEN_START = 1e-14  # less than the squares of gradients
 _MAX_BIAS = 1 - 1e-9  # the gain divides by the rest
 _NO_GRADIENT = 1e-30  # a second moment below it belongs to a value that does not train
 
@@ -51,9 +52,15 @@ class Divisor(NamedTuple):
     power: float = 0.5
     includes_eps: bool = False  # `values` already contain eps, so the step does not add it
     is_rectified: bool = False  # as RAdam's
+    floor: float | None = None  # if set, it divides by `sqrt(values + eps)`, and this much of `values` is no gradient
 
     def linear_share(self) -> float:
         """Returns the share of `eps` in the divisor, weighted by the squared updates. It needs values on the host."""
+        if self.floor is not None:  # the share in the divisor's square
+            squares = self.values[np.isfinite(self.values) & (self.values > _NO_GRADIENT)]
+            shares = (squares - self.floor).clip(0) / (squares + self.eps)
+            return float(1 - shares @ shares / shares.sum()) if shares.any() else 1.0
+
         correction = 1 - self.beta2 ** max(1, self.step)
         if self.is_rectified:
             # It is SGD with momentum until its variance is tractable (Liu et al., https://arxiv.org/abs/1908.03265).
@@ -77,6 +84,7 @@ class OptimizerGroup:
         is_normalized: its steps keep their size if all gradients are scaled, as Adam's do with a small `eps`.
         is_linear: the plain mean of its updates is DDP's update.
         missing_key: a key that the declared formula of the weight decay names, but the group lacks. Usually empty.
+        has_eps_under_root: its `Divisor` has a `floor`.
     """
 
     def __init__(self, optimizer: Optimizer, group: Mapping[str, Any], declared: Mapping[str, str]) -> None:
@@ -84,19 +92,20 @@ class OptimizerGroup:
         self.name = type(optimizer).__name__
         self.package = type(optimizer).__module__.partition(".")[0]
         self.parameter_ids = [*map(id, group["params"])]
-        self.torch_name = _torch_name(type(optimizer))
-        self.is_linear = self.torch_name in _LINEAR_OPTIMIZERS
-        is_known = self.torch_name in NORMALIZING_OPTIMIZERS
-        self.is_declared = self.name in declared and not (is_known or self.is_linear)
-        decay = declared[self.name] if self.is_declared else _decay_formula(self.torch_name, group)
-        self._decay_terms = _parse_decay(decay)
-        parent = next(filter(None, map(_torch_name, type(optimizer).__mro__)), "")
-        self._inherited_terms = _parse_decay(
-            _decay_formula(parent, group) if parent in NORMALIZING_OPTIMIZERS else decay
-        )
-        self.missing_key = next((key for _, key in self._decay_terms if not _is_number(group.get(key))), "")
-        self.is_normalized = (is_known or self.is_declared) and not self.missing_key
-        self.has_second_moments = isinstance(optimizer, _ADAM_KIN) and "betas" in group
+
+        self._library_name = library_name(type(optimizer))
+        self._known_rule = find_step_rule(self._library_name, group)
+        self.is_declared = self.name in declared and self._known_rule.kind == "other"
+        self.rule = StepRule("normalized", declared[self.name]) if self.is_declared else self._known_rule
+        parent_rule = find_step_rule(next(filter(None, map(library_name, type(optimizer).__mro__)), ""), group)
+        self.inherited_rule = parent_rule if parent_rule.kind == "normalized" else self.rule
+
+        self.missing_key = next((key for _, key in _parse_decay(self.rule.decay) if not _is_number(group.get(key))), "")
+        self.is_linear = self.rule.kind == "linear"
+        self.is_normalized = self.rule.kind == "normalized" and not self.missing_key
+        self.has_second_moments = parent_rule.has_second_moments and "betas" in group
+        self.has_eps_under_root = self._library_name in (_RMSPROP_TF, _ADABELIEF)
+
         self.options = {**group, "params": ()}
         self.stepped_at = -1  # the local step in which the group has last stepped
         self.ever_skipped_ids = set[int]()  # of the parameters that had no gradient
@@ -104,12 +113,14 @@ class OptimizerGroup:
 
     @property
     def has_coupled_decay(self) -> bool:
-        return not self._decay_terms and bool(self.options.get("weight_decay"))
+        is_decoupled = _parse_decay(self.rule.decay) or self.rule.tensor_decay
+        return not is_decoupled and bool(self.options.get("weight_decay"))
 
     def describes(self, group: Mapping[str, Any]) -> bool:
         """Returns whether this is still that group. `load_state_dict` may change its kind of decay."""
         has_same_decay = group.get("decoupled_weight_decay") == self.options.get("decoupled_weight_decay")
-        return has_same_decay and self.parameter_ids == [*map(id, group["params"])]
+        has_same_rule = find_step_rule(self._library_name, group) == self._known_rule
+        return has_same_decay and has_same_rule and self.parameter_ids == [*map(id, group["params"])]
 
     def record_step(self, group: Mapping[str, Any], local_step: int, ids_with_gradient: set[int]) -> None:
         self.stepped_at = local_step
@@ -118,13 +129,9 @@ class OptimizerGroup:
         self.ever_skipped_ids |= skipped_ids
         self.always_skipped_ids &= skipped_ids
 
-    def decay_factor(self, group: Mapping[str, Any], *, is_inherited: bool) -> float | Tensor:
-        """Returns the factor by which the next step will decay the parameters. It does not wait for the device.
-
-        Args:
-            is_inherited: it is the step of a parent class, which the optimizer's own step calls.
-        """
-        terms = self._inherited_terms if is_inherited else self._decay_terms
+    def decay_factor(self, group: Mapping[str, Any], rule: StepRule) -> float | Tensor:
+        """Returns the factor by which the next step will decay the parameters. It does not wait for the device."""
+        terms = _parse_decay(rule.decay)
         decay: Any = float(bool(terms))
         for divides, key in terms:
             value = _as_scalar(group[key])
@@ -147,16 +154,18 @@ class OptimizerGroup:
     def divisor(self, parameter: Tensor) -> Divisor | None:
         """Returns what the step divides by, or None if the role of `eps` is unknown."""
         state, eps = self._state_of(parameter), self.options.get("eps")
-        if self.torch_name == "Adafactor" and state and eps:
+        if self._library_name == "torch.optim.Adafactor" and state and eps:
             return Divisor(state.get("row_var", state.get("variance")), eps[0] or torch.finfo(parameter.dtype).eps)
-        if self.torch_name == "Adagrad" and (initial := self.options["initial_accumulator_value"]):
+        if self._library_name == "torch.optim.Adagrad" and (initial := self.options["initial_accumulator_value"]):
             return Divisor(state["sum"], initial, power=1.0, includes_eps=True)
         if eps is None or not _is_number(eps):
             return None
+        if state and (divisor := self._timm_divisor(state, eps)) is not None:
+            return divisor
         if (moment := self.second_moment(parameter)) is not None:
             values = state.get("max_exp_avg_sq", moment.values)
-            return Divisor(values, eps, moment.beta2, moment.step, is_rectified=self.torch_name == "RAdam")
-        if self.torch_name == "Adamax" and state:
+            return Divisor(values, eps, moment.beta2, moment.step, is_rectified=self._library_name in _RECTIFIED)
+        if self._library_name == "torch.optim.Adamax" and state:
             return Divisor(state["exp_inf"], eps, power=1.0, includes_eps=True)
         squares = next((state[key] for key in ("square_avg", "exp_avg_sq", "sum") if key in state), None)
         return Divisor(squares, eps) if squares is not None and _is_like(squares, parameter) else None
@@ -164,39 +173,35 @@ class OptimizerGroup:
     def divisor_bias(self, parameter: Tensor) -> float:
         """Returns the weight that the initial zeros still have in RMSprop's divisor. The others correct that bias."""
         step = self._state_of(parameter).get("step")
-        if self.torch_name != "RMSprop" or step is None or not getattr(step, "is_cpu", True):
+        if self._library_name != "torch.optim.RMSprop" or step is None or not getattr(step, "is_cpu", True):
             return 0.0
         return min(math.pow(self.options["alpha"], step), _MAX_BIAS)
+
+    def is_divisor_settling(self, parameter: Tensor) -> bool:
+        """Returns whether RMSpropTF's divisor still falls from its initial ones, so that the gain changes fast."""
+        if self._library_name != _RMSPROP_TF:
+            return False
+        return math.pow(self.options["alpha"], self._state_of(parameter).get("step", 0)) > _FORGOTTEN_START
+
+    def _timm_divisor(self, state: Mapping[str, Any], eps: Any) -> Divisor | None:
+        """Returns the divisor of those optimizers of timm that do not store it as Adam does."""
+        name, options = self._library_name, self.options
+        if name == _RMSPROP_TF:
+            return Divisor(state["square_avg"], eps, floor=math.pow(options["alpha"], state["step"]))
+        if name == _ADABELIEF:  # each step adds eps to the stored values
+            beta2 = options["betas"][1]
+            return Divisor(state["exp_avg_var"], 0.0, floor=eps * (1 - beta2 ** state["step"]) / (1 - beta2))
+        if name in ("timm.optim.Lamb", "timm.optim.Adan") and options.get("bias_correction", True):
+            return Divisor(state["exp_avg_sq"], eps, options["betas"][-1], options.get("step", 1))
+        if name == "timm.optim.Adopt":  # it needs no bias correction, and eps is a lower bound
+            return Divisor(state["exp_avg_sq"], eps, includes_eps=True)
+        return None
 
     def _state_of(self, parameter: Tensor) -> Any:
         return getattr(self.optimizer(), "state", {}).get(parameter, {})
 
 
-def _torch_name(optimizer_class: type) -> str:
-    """Returns the name of the torch.optim class whose `step` this class uses, or "" if it has its own."""
-    for each in optimizer_class.__mro__:
-        if getattr(torch.optim, each.__name__, None) is each:
-            return str(each.__name__)
-        if "_init_group" in vars(each) or _unwrap(vars(each).get("step")) not in (None, *_inherited_steps(each)):
-            break
-    return ""
-
-
-def _inherited_steps(optimizer_class: type) -> list[object]:
-    """Returns the `step` of each base class. torch copies one into a subclass, where it looks like an override."""
-    return [_unwrap(vars(each).get("step")) for each in optimizer_class.__mro__[1:]]
-
-
-def _unwrap(step: Any) -> Any:
-    return step.__wrapped__ if getattr(step, "hooked", False) and hasattr(step, "__wrapped__") else step
-
-
-def _decay_formula(torch_name: str, group: Mapping[str, Any]) -> str:
-    """Returns the decoupled weight decay of a class of torch.optim, as `gossip.normalized_optimizers` would give it."""
-    is_decoupled = group.get("decoupled_weight_decay", torch_name in _ALWAYS_DECOUPLED)
-    return "lr * weight_decay" if is_decoupled and torch_name in NORMALIZING_OPTIMIZERS else "0"
-
-
+@functools.cache
 def _parse_decay(formula: str) -> list[tuple[str, str]]:
     """Returns each key of a formula, after "/" if it divides and "" if it multiplies."""
     return re.findall(r"(/?) *([^\W\d]\w*)", formula)

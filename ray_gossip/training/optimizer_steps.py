@@ -160,6 +160,11 @@ class OptimizerSteps:
         """Returns for each parameter whether its steps can get a gain."""
         return [any(group.is_normalized for group in holders) for holders in self._assign(parameters).holders]
 
+    def with_eps_under_root(self, parameters: Sequence[Tensor]) -> list[int]:
+        """Returns the positions of the parameters whose groups have `has_eps_under_root`."""
+        owners = self._assign(parameters).owners
+        return [position for position, owner in enumerate(owners) if owner and owner.has_eps_under_root]
+
     def intermittent(self, parameters: Sequence[Tensor]) -> dict[int, float]:
         """Returns `divisor_bias` by position, for the parameters that have had a gradient in some steps only."""
         found = {}

@@ -21,6 +21,7 @@ from ray_gossip.system.tensor_memory import local_tensor
 from ray_gossip.training.device import is_capturing_graph, tensor_buckets_for_transfer
 from ray_gossip.training.flat_tensors import FlatTensors
 from ray_gossip.training.host_link import OutOfMemoryError
+from ray_gossip.training.known_optimizers import Options, StepRule
 from ray_gossip.training.model_state import ModelState
 from ray_gossip.training.optimizer_group import OptimizerGroup
 from ray_gossip.training.ranks import RankGroup
@@ -46,7 +47,9 @@ class _Copy(NamedTuple):
     parameter: Tensor
     start: Tensor  # of this rank's part
     group: OptimizerGroup
-    decay: float | Tensor
+    options: Options
+    rule: StepRule
+    decay: float | Tensor  # with `rule.tensor_decay`, it is 1 until the step has ended
     is_decayed: bool  # `start` includes the decay
 
 
@@ -88,7 +91,7 @@ class StepGain:
         """Copies the parameters that the step will update.
 
         Args:
-            is_inherited: see `OptimizerGroup.decay_factor`.
+            is_inherited: it is the step of a parent class, which the optimizer's own step calls.
             has_gradients: False if a closure has yet to compute them.
         """
         self._copies.pop(id(optimizer), None)
@@ -107,15 +110,17 @@ class StepGain:
             trained = [
                 each for each in trained if id(each) not in wrapped and (each.grad is not None or not has_gradients)
             ]
+            rule = group.inherited_rule if is_inherited else group.rule
             for alike, num_listings in _group_by_kind(trained):
-                decay = group.decay_factor(options, is_inherited=is_inherited)
+                decay = group.decay_factor(options, rule)
                 if num_listings > 1:  # torch only warns of that, and decays the parameter each time
                     decay = decay**num_listings
                 # Other steps round the decay by itself, as this copy does. A fused one rounds it with the update.
-                is_decayed = alike[0].itemsize >= 4 or not options.get("fused")
+                is_decayed = alike[0].itemsize >= 4 or not (options.get("fused") or rule.rounds_once)
                 starts = self._copy([*map(local_tensor, alike)], decay if is_decayed else 1.0)
                 for parameter, start in zip(alike, starts, strict=True):
-                    copies.append(_Copy(positions[id(parameter)], parameter, start, group, decay, is_decayed))
+                    position = positions[id(parameter)]
+                    copies.append(_Copy(position, parameter, start, group, options, rule, decay, is_decayed))
         self._copies[id(optimizer)] = copies
 
     @torch.no_grad()
@@ -138,9 +143,13 @@ class StepGain:
         self._num_steps[optimizer] += 1
         if self._num_steps[optimizer] >= RARE_INTERVAL:
             return
+        copies = [_with_tensor_decay(each, optimizer) for each in copies]
+
         factors, decay_powers, turn, _ = self.gains
         if self.sampler.is_update_due(optimizer, turn):
-            self.sampler.sample_updates(optimizer, turn, {each.position: each.start for each in copies})
+            starts = {each.position: each.start for each in copies}
+            is_settling = any(each.group.is_divisor_settling(each.parameter) for each in copies)
+            self.sampler.sample_updates(optimizer, turn, starts, is_divisor_settling=is_settling)
         elif self.sampler.is_divisor_due(optimizer):  # in another step, which spreads the launches
             self.sampler.sample_divisors(optimizer, {each.position: each.group for each in copies})
 
@@ -193,6 +202,16 @@ class StepGain:
             self._averaged.add_remainders(flat)
 
 
+def _with_tensor_decay(copy: _Copy, optimizer: Optimizer) -> _Copy:
+    """Applies a decay that is known only after the step."""
+    if copy.rule.tensor_decay is None or not (state := optimizer.state.get(copy.parameter)):
+        return copy
+    decay = 1 - copy.rule.tensor_decay(copy.parameter, state, copy.options)
+    if copy.is_decayed:
+        copy.start.mul_(decay.to(copy.start.device) if isinstance(decay, Tensor) else decay)
+    return copy._replace(decay=decay)
+
+
 def _extrapolate(tensors: list[Tensor], starts: Sequence[Tensor], factors: Sequence[float]) -> None:
     """Sets each tensor to `start + factor * (tensor - start)`. It may overwrite `starts`."""
     weights = [1 - each for each in factors]
@@ -217,7 +236,7 @@ def _split_into_buckets(copies: Sequence[_Copy]) -> Iterator[list[_Copy]]:
     """Yields the copies that are processed together. A bucket that needs temporary memory has a limited size."""
     groups: dict[tuple[object, ...], list[_Copy]] = {}
     for copy in copies:
-        key = copy.parameter.device, copy.start.is_cpu, copy.start.dtype, copy.is_decayed or copy.group
+        key = copy.parameter.device, copy.start.is_cpu, copy.start.dtype, copy.is_decayed or id(copy.decay)
         groups.setdefault(key, []).append(copy)
     for alike in groups.values():
         if alike[0].start.device != alike[0].parameter.device:

@@ -64,16 +64,19 @@ class UpdateSampler:
     def is_divisor_due(self, optimizer: Optimizer) -> bool:
         return optimizer in self._due_divisors
 
-    def sample_updates(self, optimizer: Optimizer, turn: int, starts: Mapping[int, Tensor]) -> None:
+    def sample_updates(
+        self, optimizer: Optimizer, turn: int, starts: Mapping[int, Tensor], *, is_divisor_settling: bool = False
+    ) -> None:
         """Queues a sample of the step that has just ended. A collective call if the model is sharded.
 
         Args:
             starts: this rank's parts of the parameters before their update, by position.
+            is_divisor_settling: see `OptimizerGroup`.
         """
         parameters = [self._averaged.checked_parameters[each] for each in starts]
         self._turns[optimizer] = turn
         count = self._num_samples[optimizer] = self._num_samples.get(optimizer, 0) + 1
-        if count <= _FIRST_SAMPLES or count % _DIVISOR_EVERY == 0:
+        if is_divisor_settling or count <= _FIRST_SAMPLES or count % _DIVISOR_EVERY == 0:
             self._due_divisors.add(optimizer)
 
         values = None

@@ -1,6 +1,7 @@
 """Draws training recipes as people write them, for the comparison with one process."""
 
 import itertools
+import pkgutil
 import random
 from dataclasses import dataclass
 
@@ -158,8 +159,9 @@ class Loop:
             lr = arguments.get("lr", LR)
             groups = [{"params": [parameters[index] for index in indices if index != 1 or name == "LBFGS"]}]
             if 1 in indices and name != "LBFGS":
-                groups.append({"params": [parameters[1]], "lr": lr * recipe.small_rate})
-            self.optimizers.append((OWN | vars(optim))[name](groups, **arguments | {"lr": lr}))
+                groups.append({"params": [parameters[1]], "lr": lr and lr * recipe.small_rate})
+            kind = pkgutil.resolve_name(name) if "." in name else (OWN | vars(optim))[name]
+            self.optimizers.append(kind(groups, **arguments | {"lr": lr}))
         hooked = [getattr(each, "inner", each) for each in self.optimizers]
         hooked[-1].register_step_post_hook(lambda *_: self.shrink("hook"))
         for each in [*hooked, *(each.base for each in hooked if isinstance(each, SAM))] if observer else ():
