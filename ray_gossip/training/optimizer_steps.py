@@ -80,7 +80,8 @@ class _StepHooks:
     def _after_step(self, optimizer: Optimizer, *_: Any) -> None:
         assert self._gain is not None
         self._is_in_step = False
-        self._gain.end_step(optimizer)
+        with torch.autocast("cpu", enabled=False):  # under float16 autocast, `torch.cat` refuses bfloat16
+            self._gain.end_step(optimizer)
         cast(Any, optimizer._optimizer_step_pre_hooks).move_to_end(self._before.id)
 
 

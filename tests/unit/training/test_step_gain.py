@@ -149,3 +149,14 @@ def test_subclass_that_passes_the_closure_on_keeps_its_changes():
     for each in (trained, expected):
         each.optimizer.step(lambda each=each: each.weights.data.sub_(0.1))
     torch.testing.assert_close(trained.weights, expected.weights)
+
+
+@pytest.mark.parametrize("fused", [False, True])
+def test_bfloat16_step_inside_float16_autocast(fused):
+    trained, expected = (Trained(dtype=torch.bfloat16, fused=fused) for _ in range(2))
+    for _ in range(2):  # the first step samples the update, and the second the divisor
+        trained.state.step_gain.begin_local_step(trained.gains)
+        with torch.autocast("cpu", torch.float16):
+            trained.optimizer.step(trained.backward)
+        expected.step()
+    assert torch.equal(trained.weights, expected.weights)
