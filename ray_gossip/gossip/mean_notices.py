@@ -47,19 +47,35 @@ class MeanNotices:
             self._factors.append(report.rescale_factor / max(1, len(self._network.view.training)) ** 0.5)
             if state.step_gain.has_run_out_of_memory:
                 self._tell(f"its steps wait for a copy of the parameters on the host, because {state.device} is full")
+
+        is_speaker = self._is_speaker(report.peer_index)
+        if is_speaker:
+            state.optimizer_steps.watch_for_clip()
         if self._num_rounds < _OBSERVED_ROUNDS and self._num_steps < _OBSERVED_STEPS:
             return
-        training, gossip = self._network.view.training, self._gossip
-        if (
-            training
-            and training[0].peer_index == report.peer_index
-            and gossip.rescale
-            and (gossip.has_gain or gossip.has_auto_interval)
-            and gossip.seconds is None
-        ):
+
+        if is_speaker:
+            self._report_active_clip(state)
             within_steps = max(self._num_rounds, self._num_steps) // 2
             self._explain(MeanReasons(state, within_steps=within_steps, repeated=self._gain_control.repeated))
         self._num_rounds, self._num_steps, self._factors = 0, 0, []
+
+    def _is_speaker(self, peer_index: int) -> bool:
+        """Returns whether this is the first peer of a run whose settings aim at DDP's steps."""
+        training, gossip = self._network.view.training, self._gossip
+        aims_at_ddp = gossip.rescale and (gossip.has_gain or gossip.has_auto_interval) and gossip.seconds is None
+        return aims_at_ddp and bool(training) and training[0].peer_index == peer_index
+
+    def _report_active_clip(self, state: TrainingState) -> None:
+        limit = state.optimizer_steps.active_clip_limit(state.parameters)
+        num_peers = len(self._network.view.training)
+        if limit is None or num_peers < 2:
+            return
+        text = (
+            f"most gradients are clipped to the norm {limit:.3g}; if that is DDP's limit, SGD's steps may be shorter "
+            f"than DDP's: use up to {num_peers**0.5:.2g} times DDP's limit (docs/optimizers.md)"
+        )
+        self._tell(text, case="clip")
 
     def _explain(self, reasons: MeanReasons) -> None:
         if reasons.rescaled and (why_plain := self._why_plain()):

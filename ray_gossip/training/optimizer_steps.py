@@ -14,6 +14,7 @@ from torch import Tensor
 from torch.optim import Optimizer
 from torch.utils.hooks import RemovableHandle
 
+from ray_gossip.training.clip_detector import ClipDetector
 from ray_gossip.training.optimizer_group import OptimizerGroup, SecondMoment
 from ray_gossip.training.step_gain import StepGain
 
@@ -32,6 +33,7 @@ class _StepHooks:
         self.has_begun_step = True
         # Noted before a step without a closure, because the step or a hook may drop the gradients.
         self.ids_with_gradient = set[int]()
+        self.clip_detector: ClipDetector | None = None
         self._declared = declared
         self._gain = gain
         self._groups: list[OptimizerGroup] = []
@@ -56,6 +58,13 @@ class _StepHooks:
         closure = args[1] if args[1:] else kwargs.get("closure")
         groups = () if callable(closure) else optimizer.param_groups
         self.ids_with_gradient = {id(each) for group in groups for each in group["params"] if each.grad is not None}
+
+        detector = self.clip_detector
+        if detector is not None and all(each.is_linear for each in self._groups) and detector.count_step():
+            if callable(closure):
+                return _with_closure(args, kwargs, _surround(closure, lambda: None, lambda: detector.sample(optimizer)))
+            detector.sample(optimizer)
+
         gain = self._gain
         if gain is None or gain.gains is None or not any(each.is_normalized for each in self._groups):
             return None
@@ -75,7 +84,7 @@ class _StepHooks:
             closure = _surround(closure, lambda: gain.enter_closure(optimizer), lambda: gain.leave_closure(optimizer))
         else:  # torch's optimizers call it first, so the copy can wait until the activations are free
             closure = _surround(closure, lambda: None, lambda: begin_step())
-        return ((args[0], closure, *args[2:]), kwargs) if args[1:] else (args, kwargs | {"closure": closure})
+        return _with_closure(args, kwargs, closure)
 
     def _after_step(self, optimizer: Optimizer, *_: Any) -> None:
         assert self._gain is not None
@@ -153,6 +162,17 @@ class OptimizerSteps:
     def end_local_step(self) -> None:
         self._local_step += 1
 
+    def watch_for_clip(self) -> None:
+        """Makes the linear optimizers that have stepped so far sample their gradients, for `active_clip_limit`."""
+        for hooks in self._hooks.values():
+            hooks.clip_detector = hooks.clip_detector or ClipDetector()
+
+    def active_clip_limit(self, parameters: Sequence[Tensor]) -> float | None:
+        """Returns the norm to which the gradients of a linear optimizer are clipped in most steps, or None."""
+        owners = {group.optimizer() for group in self._assign(parameters).distinct_owners}
+        detectors = [hooks.clip_detector for optimizer, hooks in self._hooks.items() if optimizer in owners]
+        return max(filter(None, (each.active_limit() for each in detectors if each)), default=None)
+
     def untrained(self, parameters: Sequence[Tensor]) -> list[int]:
         """Returns the positions of the parameters that no optimizer holds."""
         return [position for position, owner in enumerate(self._assign(parameters).owners) if owner is None]
@@ -201,6 +221,11 @@ class OptimizerSteps:
         if parameters is not self._assignment.parameters or groups != self._assignment.groups:
             self._assignment = _Assignment(parameters, groups)
         return self._assignment
+
+
+def _with_closure(args: tuple[Any, ...], kwargs: dict[str, Any], closure: Callable[..., Any]) -> Any:
+    """Returns the arguments of a step with another closure."""
+    return ((args[0], closure, *args[2:]), kwargs) if args[1:] else (args, kwargs | {"closure": closure})
 
 
 def _surround(closure: Callable[..., Any], before: Callable[[], None], after: Callable[[], None]) -> Callable[..., Any]:

@@ -197,6 +197,33 @@ def test_gain_adds_few_launches_and_no_wait(on_cuda, build, form, most):
     assert found["waits"] == 0
 
 
+def count_watching_for_clip():
+    """Returns the launches that it adds to 61 steps of SGD after the first samples, and all waits."""
+    model, optimizer = build_resnet18("channels_last")
+    state = LonePeer(model, optimizer).state
+
+    def count_steps(num_steps):
+        before = cuda_runtime.read_counts()
+        for _ in range(num_steps):
+            optimizer.step()
+        state.optimizer_steps.active_clip_limit(state.parameters)
+        counts = cuda_runtime.read_counts().since(before)
+        return counts.kernels + counts.copies, counts.waits
+
+    plain_launches, _ = count_steps(61)
+    state.optimizer_steps.watch_for_clip()
+    _, first_waits = count_steps(61)
+    launches, waits = count_steps(61)
+    return launches - plain_launches, first_waits + waits
+
+
+def test_watching_for_a_clip_adds_few_launches_and_no_wait(on_cuda):
+    launches, waits = on_cuda(count_watching_for_clip)
+    print(launches)
+    assert 0 < launches <= 10
+    assert waits == 0
+
+
 def make_lone_peer():
     """Returns a peer with 20 million parameters in bfloat16, on a device that has had no peak."""
     gc.collect()

@@ -119,6 +119,7 @@ class Recipe:
     small_rate: float = 1.0  # of the second tensor, over that of the others
     group_size: int = 16
     is_late: bool = False  # each mean is applied after the next step
+    clip_norms: tuple = ()  # the limits of DDP and of a peer. One peer's gradient has a norm of 0.74
 
     @classmethod
     def draw(cls, seed):
@@ -188,4 +189,7 @@ class Loop:
                 gradient = (errors.sum(dim=0) * (0.01 / len(self.peers))).to(parameter.dtype)
                 parameter.grad = gradient.to_sparse() if isinstance(optimizer, optim.SparseAdam) else gradient
                 loss += errors.square().sum()
+        if self.recipe.clip_norms:
+            of_ddp, of_peer = self.recipe.clip_norms
+            torch.nn.utils.clip_grad_norm_(self.parameters, of_ddp if self.peers[1:] else of_peer)
         return loss

@@ -84,6 +84,7 @@ def check(recipe):
         is_ahead = recipe.is_late and recipe.heads == "one peer" and index in HEADS
         assert norm == pytest.approx(1, abs=0.1 if is_ahead else 0.05) or may_differ, found
     assert not (plain and "suits this run" in said)
+    assert recipe.clip_norms or "clipped" not in said
     return steps, said
 
 
@@ -125,3 +126,19 @@ def test_gain_does_not_enlarge_what_the_loop_changes(name, where):
     steps, said = check(Recipe([(name, {})], num_peers=2, own_decay=where, is_declared=True))
     assert min(steps) >= 0.85
     assert "suits this run" in said
+
+
+CLIPPED_SGD = [("SGD", {"lr": 0.1, "momentum": 0.9, "weight_decay": 5e-4})]
+
+
+def test_clip_that_shortens_the_steps_of_sgd_is_named():
+    steps, *_, said = compare(Recipe(CLIPPED_SGD, clip_norms=(0.25, 0.25)))
+    assert max(steps) < 0.85
+    assert "clipped to the norm 0.25" in said
+    assert "up to 2 times DDP's limit" in said
+
+
+@pytest.mark.parametrize("limit", [0.25, 0.5], ids=["DDP clips too", "only peers clip"])
+def test_advised_limit_gives_sgd_the_steps_of_one_process(limit):
+    steps, _ = check(Recipe(CLIPPED_SGD, clip_norms=(limit, 2 * limit)))
+    assert steps == pytest.approx([1] * len(SHAPES), abs=0.05)
