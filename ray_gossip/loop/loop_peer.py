@@ -30,7 +30,7 @@ from ray_gossip.loop.session import Session, check_not_a_shard, note_sign_of_lif
 from ray_gossip.loop.stderr_reporter import NO_STEPS
 from ray_gossip.loop.swarm_client import SwarmClient
 from ray_gossip.loop.uneven_inputs import UnevenInputs
-from ray_gossip.training.device import is_capturing_graph, standalone_device
+from ray_gossip.training.device import is_capturing_graph, standalone_device, without_cpu_autocast
 from ray_gossip.training.drift import DriftCheck
 from ray_gossip.training.evaluation import training_batch_norm_layers
 from ray_gossip.training.loop_state import LoopState
@@ -666,9 +666,10 @@ class LoopPeer:
 
     def _call_on_rank_zero(self, action: Callable[[SwarmClient], _Result], *, name: str = "") -> _Result:
         """Runs an action in rank 0, and gives all ranks its result and its changes to the model. Not for scripts."""
-        result, self.status = self._ranks.call_on_rank_zero(
-            self.swarm_client, lambda client: (action(client), client.status()), name=name
-        )
+        with without_cpu_autocast():
+            result, self.status = self._ranks.call_on_rank_zero(
+                self.swarm_client, lambda client: (action(client), client.status()), name=name
+            )
         self.rounds = self.status.rounds
         self.bytes_sent = self.status.bytes_sent
         return result

@@ -17,6 +17,7 @@ from ray_gossip.gossip import equal_steps
 from ray_gossip.gossip.engine import GossipEngine
 from ray_gossip.link.network_client import NetworkClient
 from ray_gossip.loop.engine_interface import Engine
+from ray_gossip.loop.saving_notices import SavingNotices
 from ray_gossip.loop.session import Session, note_sign_of_life
 from ray_gossip.loop.stderr_reporter import StderrReporter
 from ray_gossip.telemetry import format_peers
@@ -27,8 +28,6 @@ from ray_gossip.training.training_state import StateShape
 from ray_gossip.work.peer_work import PeerWork
 from ray_gossip.work.sharing_thread import SharingThread
 from ray_gossip.work.streams import NOTE_PREFIX, StreamOrders
-
-_LAST_STEPS = 32  # a peer may take this many after rank 0 has ended as planned
 
 
 class SwarmStatus(NamedTuple):
@@ -83,9 +82,7 @@ class SwarmClient:
         self.gossip_engine.equal_steps.while_waiting = self._serve_while_waiting_for_step
         self._rounds = Counter[Outcome]()
         self._bytes_sent = 0
-        self.is_in_torch_job = False  # the peers are the machines or processes of one process group
-        self._num_steps_as_leader = 0
-        self._has_told_of_leader = False
+        self.saving_notices: SavingNotices | None = None  # for the peers of one torch job
 
     def status(self) -> SwarmStatus:
         roster = self.gossip_engine.roster
@@ -180,13 +177,12 @@ class SwarmClient:
             self._session.raise_if_stopping()
             if self._session.is_report_due():
                 self._report_progress(self._session)
-        self._num_steps_as_leader += self.is_in_torch_job and self.is_leader
-        if self._num_steps_as_leader == _LAST_STEPS:
-            self._warn_if_first_peer_is_gone()
         with self._between_steps:
             reports = self.engine.after_step(local_step)
         local_step = rejoin_if_absent(self.engine, local_step, reports)
         self.forward_reports(reports)
+        if self.saving_notices is not None:
+            self.saving_notices.record_step(reports, is_leader=self.is_leader)
         self.warn_of_drift(only_if_due=True)
         self._compare_stream_orders()
         # The sketches are for the driver: a loop that keeps its reports would keep 16 KB of each.
@@ -235,7 +231,8 @@ class SwarmClient:
         self._bytes_sent += final.bytes_sent
         self.forward_reports(final.reports)
         self._explain_final_average(final)
-        self._warn_if_first_peer_is_gone()
+        if self.saving_notices is not None and self.is_leader:
+            self.saving_notices.announce_leader()
         return final
 
     def forward_reports(self, reports: Sequence[RoundReport] = ()) -> None:
@@ -258,14 +255,6 @@ class SwarmClient:
             self.output.notify(
                 f"the final average leaves out {format_peers(final.outdated_peers.keys())}, which missed up to "
                 f"{max(final.outdated_peers.values())} steps at the end: all peers get the mean of the later models"
-            )
-
-    def _warn_if_first_peer_is_gone(self) -> None:
-        if self.is_in_torch_job and self.gossip_engine.peer_index and not self._has_told_of_leader and self.is_leader:
-            self._has_told_of_leader = True
-            self.output.notify(
-                "rank 0 has gone, and this peer is the leader now: if the script saves only in rank 0, it saves "
-                "nothing more; save where peer.is_leader is true"
             )
 
     def _serve_while_waiting_for_step(self, local_step: int) -> None:

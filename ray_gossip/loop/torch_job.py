@@ -19,6 +19,7 @@ from ray_gossip.errors import UserError, to_masked_printable_line
 from ray_gossip.loop.invitations import Invitations
 from ray_gossip.loop.join_swarm import join_without_driver
 from ray_gossip.loop.loop_peer import LoopPeer
+from ray_gossip.loop.saving_notices import SavingNotices
 from ray_gossip.loop.stderr_reporter import StderrReporter
 from ray_gossip.system.addresses import any_port_multiaddr, local_ip_for_multiaddr
 from ray_gossip.system.linux import machine_id
@@ -99,7 +100,7 @@ class TorchJob:
             raise
 
         if (client := peer.swarm_client) is not None:
-            client.is_in_torch_job = True
+            client.saving_notices = SavingNotices(peer.peer_index, client.output.notify)
             if len(self.peers) == 1 and isinstance(client.output, StderrReporter):
                 client.output.how_to_meet = _ONE_MACHINE_ADVICE if len(self.peers[0]) > 1 else _ONE_PROCESS_ADVICE
         return peer

@@ -13,7 +13,7 @@ import torch
 from torch.optim import Optimizer
 
 from ray_gossip.system.tensor_memory import is_plain
-from ray_gossip.training.device import HostCopy, is_capturing_graph
+from ray_gossip.training.device import HostCopy, is_capturing_graph, without_cpu_autocast
 
 _NUM_SAMPLES, _MIN_CLIPPED = 16, 12
 _FIRST_INTERVAL, _INTERVAL = 3, 61  # steps; the first samples must be ready for the first notice
@@ -44,7 +44,7 @@ class ClipDetector:
             return
         self._tolerance = max(_TOLERANCE, *(2 * torch.finfo(each.dtype).eps for each in present))
 
-        with torch.autocast("cpu", enabled=False):  # under float16 autocast, `torch.stack` refuses bfloat16
+        with without_cpu_autocast():
             norms = torch._foreach_norm(present)
             zero, remaining = torch.zeros_like(norms[0]), iter(norms)
             padded = [zero if each is None else next(remaining).to(zero.device) for each in gradients]

@@ -106,6 +106,11 @@ def check_precision(config: Config, device: torch.device) -> None:
         raise ConfigError(f"train.precision=bf16, but {describe_device(device)} has no bfloat16: use fp16")
 
 
+def without_cpu_autocast() -> AbstractContextManager[Any]:
+    """Suspends a script's autocast on the CPU, under which `torch.cat` refuses the other type of 16 bits."""
+    return torch.autocast("cpu", enabled=False) if torch.is_autocast_enabled("cpu") else nullcontext()
+
+
 def autocast(config: Config, device: torch.device) -> AbstractContextManager[Any]:
     """Returns the context of `train.precision` for a forward pass. The loss and the parameters stay float32."""
     dtype = {"bf16": torch.bfloat16, "fp16": torch.float16}.get(config.train.precision)

@@ -15,6 +15,7 @@ from torch.optim import Optimizer
 from torch.utils.hooks import RemovableHandle
 
 from ray_gossip.training.clip_detector import ClipDetector
+from ray_gossip.training.device import without_cpu_autocast
 from ray_gossip.training.optimizer_group import OptimizerGroup, SecondMoment
 from ray_gossip.training.step_gain import StepGain
 
@@ -89,7 +90,7 @@ class _StepHooks:
     def _after_step(self, optimizer: Optimizer, *_: Any) -> None:
         assert self._gain is not None
         self._is_in_step = False
-        with torch.autocast("cpu", enabled=False):  # under float16 autocast, `torch.cat` refuses bfloat16
+        with without_cpu_autocast():
             self._gain.end_step(optimizer)
         cast(Any, optimizer._optimizer_step_pre_hooks).move_to_end(self._before.id)
 

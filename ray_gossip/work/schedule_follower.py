@@ -62,7 +62,7 @@ class ScheduleFollower:
         if not isinstance(scheduler, LRScheduler) or isinstance(scheduler, ReduceLROnPlateau):
             raise UserError(
                 f"follow_progress needs a scheduler of torch.optim.lr_scheduler that counts steps, not a "
-                f"{type(scheduler).__name__}"
+                f"{type(scheduler).__name__}: step it yourself, with peer.swarm_progress if it takes a step number"
             )
         if total_steps is None:  # of OneCycleLR and CosineAnnealingLR; `total_iters` is often only a warmup
             total_steps = getattr(scheduler, "total_steps", None) or getattr(scheduler, "T_max", None)

@@ -81,3 +81,11 @@ def test_peer_warns_after_a_few_steps_of_an_optimizer_that_was_not_passed(capsys
         for _ in range(40):
             optimizer.step()
         assert capsys.readouterr().err.count(NO_STEPS) == 1
+
+
+def test_rounds_of_a_bfloat16_model_run_under_float16_autocast():
+    model = nn.Linear(2, 1).bfloat16()
+    with ray_gossip.join(model) as peer, torch.autocast("cpu", dtype=torch.float16):
+        for _ in range(4):
+            peer.step()
+    assert peer.rounds["alone"]

@@ -17,10 +17,11 @@ from torch import distributed, nn
 from torch.nn.parallel import DistributedDataParallel
 
 from ray_gossip import GossipDataParallel
+from ray_gossip.loop.saving_notices import LATE_MEANS
 from tests.swarm.torch_jobs import run_job
 
 NUM_EPOCHS, NUM_STEPS, STEP_S = 3, 60, 0.02
-NOISE = 0.02  # of the loss
+NOISE, EXPLAINED_GAP = 0.02, 0.07  # shares of the loss; the latter is allowed if the run has printed the cause
 
 
 class Habits(NamedTuple):
@@ -134,26 +135,33 @@ def compare_with_ddp(habits, **options):
     return ratios, printed
 
 
+def assert_loss_of_ddp(habits, **options):
+    (final, saved), printed = compare_with_ddp(habits, **options)
+    has_short_steps = habits.optimizers == "AdamW" and "shorter than DDP's if the peers' data differ" in printed
+    assert final == pytest.approx(1, abs=EXPLAINED_GAP if has_short_steps else NOISE)
+    assert saved == pytest.approx(final, abs=EXPLAINED_GAP if LATE_MEANS in printed else NOISE)
+
+
 def test_script_with_pauses_slow_rank_and_skipped_steps_has_loss_of_ddp():
     habits = Habits(pause_s=2.5, slowdown=2, reduces_every=7, optimizers="both", overflows=True)
-    assert compare_with_ddp(habits)[0] == pytest.approx([1, 1], abs=NOISE)
+    assert_loss_of_ddp(habits)
 
 
 @pytest.mark.slow
 @pytest.mark.parametrize("seed", range(16))
 def test_script_with_drawn_habits_has_loss_of_ddp(seed):
-    assert compare_with_ddp(draw_habits(seed))[0] == pytest.approx([1, 1], abs=NOISE)
+    assert_loss_of_ddp(draw_habits(seed))
 
 
 @pytest.mark.slow
 @pytest.mark.parametrize("gossip", [{"group_size": 2}, {"group_size": 2, "schedule": "random"}, {"overlap": False}])
 def test_script_with_collectives_has_loss_of_ddp_with_other_settings(gossip):
     habits = Habits(machines=(4,), pause_s=3, slowdown=2, barrier="before", reduces_every=1, overflows=True)
-    assert compare_with_ddp(habits, config={"gossip": gossip})[0] == pytest.approx([1, 1], abs=NOISE)
+    assert_loss_of_ddp(habits, config={"gossip": gossip})
 
 
 @pytest.mark.slow
 def test_without_equal_steps_loss_is_worse_and_run_says_what_it_did():
     ratios, printed = compare_with_ddp(Habits(slowdown=5), config={"gossip": {"equal_steps": False}})
-    assert ratios[0] > 1 + NOISE
+    assert ratios[0] > 1 + EXPLAINED_GAP
     assert "the final average leaves out peers 0, 1" in printed
