@@ -104,8 +104,6 @@ def _final_round_warnings(final: FinalResult, *, has_met: bool, how_to_meet: str
         return [*([f"the final average lacks some of the swarm: {final.cause}"] if final.cause else []), *silent]
     if not (has_met or final.vanished_peers or cause_codes(final.causes) != {Code.NO_OTHERS}):
         return [f"no other peer was ever here, so that nothing was averaged; {how_to_meet}"]
-    if final.outcome == "alone" and final.vanished_peers and cause_codes(final.causes) == {Code.NO_OTHERS}:
-        return [f"it has finished alone, after the loss of {', '.join(final.vanished_peers)}; the model is its own"]
     cause = f" ({final.cause})" if final.cause else ""
     model = "the mean of the remaining peers" if final.has_mean else "this peer's own"
     return [
