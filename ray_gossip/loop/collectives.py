@@ -21,5 +21,5 @@ def count_job_collectives(*, num_peer_ranks: int) -> int:
     for group, ranks in groups:
         if len(ranks) == world_size > num_peer_ranks:
             with contextlib.suppress(RuntimeError):  # another backend, such as MPI
-                count += group._get_sequence_number_for_group()  # type: ignore[attr-defined]
+                count += group._get_sequence_number_for_group()  # type: ignore[union-attr]
     return count
