@@ -98,6 +98,7 @@ def rewind(loop, step_s):
     "gossip", [{}, {"compression": "2bit"}, {"steps": 2, "compression": "int8", "outer": "nesterov"}], ids=str
 )
 def test_nothing_of_discarded_change_returns_after_rewind_at_different_times(gossip, tmp_path):
+    gossip = gossip | {"equal_steps": False}  # these loops end by the clock
     with founders(tmp_path, *[{"config": {"gossip": gossip}}] * 3) as loops:
         for distance, num_averaged, printed in loops.call_with_per_peer_argument(rewind, [0.02, 0.03, 0.08]):
             assert distance == 0.0

@@ -17,7 +17,7 @@ from torch.utils.data import DataLoader
 
 import ray_gossip
 
-CONFIG = {"gossip": {"steps": 5}, "swarm": {"final_s": 60}}
+CONFIG = {"gossip": {"steps": 5, "equal_steps": True}, "swarm": {"final_s": 60}}
 
 
 def main() -> None:
