@@ -129,11 +129,8 @@ CONFIGS = Path(__file__).parents[3] / "configs"
         (["data.cutout=2"], ["data.cutout"]),
         (["data.cutout=2", "data.augment=standard"], []),
         (["data.dirichlet_alpha=0.1"], ["data.dirichlet_alpha"]),
-        (["data.shards=label_sorted"], ["data.shards"]),
-        (["data.shards=dirichlet", "data.dirichlet_alpha=0.1"], ["data.shards"]),
-        (["data.shards=dirichlet", "data.dirichlet_alpha=100"], []),
-        (["data.shards=label_sorted", "gossip.steps=1", "gossip.overlap=false", "gossip.compression=8bit"], []),
-        (["data.shards=label_sorted", "swarm.num_peers=1"], []),
+        (["data.shards=label_sorted"], []),
+        (["data.shards=dirichlet", "data.dirichlet_alpha=0.1"], []),
         (["data.name=cifar10", "data.root=/d", "data.cache=/c"], ["data.cache"]),
         (["model.norm=group"], ["model.norm"]),
         (["model.norm=group", "model.name=resnet20"], []),
@@ -235,6 +232,7 @@ def test_keys_command_filters_by_prefix(capsys, monkeypatch):
     shown = capsys.readouterr().out.splitlines()
     assert [line.partition("=")[0].split()[0] for line in shown if line[:1].strip()] == [
         "gossip.min_group_size",
+        "gossip.max_pause_s",
         "gossip.matchmaking_s",
     ]
     assert max(map(len, shown)) <= 80

@@ -6,8 +6,9 @@ from types import SimpleNamespace
 import pytest
 import torch
 
-from ray_gossip.config import parse
+from ray_gossip.config import GossipConfig, parse
 from ray_gossip.errors import ConfigError, SwarmError
+from ray_gossip.gossip.equal_steps import EqualSteps
 from ray_gossip.joining.joiner import SwarmJoiner
 from ray_gossip.joining.snapshot import Snapshot
 from ray_gossip.link.ipc import StateTransfer
@@ -173,6 +174,7 @@ def test_initial_peer_that_misses_start_joins_running_swarm(round, begins_at):
         joiner=entry(ScriptedNetwork(SwarmProgress(latest_round=round))),
         join=lambda **_: None,
         first_step=0,
+        equal_steps=EqualSteps(GossipConfig(), ScriptedNetwork()),
         join_running_swarm=lambda: 70,
         notices=[],
         network=ScriptedNetwork(),

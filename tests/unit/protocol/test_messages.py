@@ -118,7 +118,7 @@ def test_arbitrary_bytes_parse_as_message_or_raise_malformed(valid, data):
         assert from_wire(type(valid), to_wire(message)) == message
 
 
-HEADER_PLAN = RoundPlan("lasting", 4, -1, 3, 5, 0.5, 0.25, True, False, True, (7, 9))
+HEADER_PLAN = RoundPlan("lasting", 4, -1, 3, 5, 0.5, 0.25, True, False, True, 40, 30, 2, 0.125, (7, 9))
 HEADER = Header(
     bytes(GROUP_ID_BYTES), 3.0, Packet(2**32 - 1, PROGRESS, 120, Proposal(Stage(7, 1), plan=HEADER_PLAN)), b"sample"
 )
