@@ -26,6 +26,7 @@ _CHANGEABLE = Meaning(changeable=True)
 
 FOLDER_IMAGE_SIZE = 224
 
+Deviation = Annotated[float, Field(ge=1e-6)]
 ShardSize = Annotated[float, Field(ge=1e-6, le=1e6)]
 
 _SIZES = {  # number of training samples, and image size in pixels
@@ -53,6 +54,13 @@ class DataConfig(Section):
     folder of images for each class, or such folders in train/ and val/. ~ is each node's home."""
     image_size: Annotated[int | None, _SHARED] = Field(None, ge=8, le=4096)
     """Resize images to a square of this many pixels. Unset: 224 for name=folder, otherwise their own size."""
+    fit: Annotated[Literal["crop", "pad", "stretch"], _SHARED] = "crop"
+    """How an image becomes a square. crop: it loses its ends. pad: it gets black bars. stretch: it is distorted."""
+    mean: Annotated[tuple[float, ...] | None, _SHARED] = Field(None, min_length=1)
+    """With `std`, normalizes pixels in 0..1: one value for each channel, or one for all, such as [0.5]. Unset: what
+    the model expects, otherwise the data set's own (for name=folder, ImageNet's)."""
+    std: Annotated[tuple[Deviation, ...] | None, _SHARED] = Field(None, min_length=1)
+    """The standard deviation that belongs to `mean`."""
     eval_crop: Annotated[float, _SHARED] = Field(1.0, ge=0.1, le=1)
     """The share of an image's shorter side that evaluation sees, around its centre. ImageNet's recipes take 0.875."""
     val_share: Annotated[float, _SHARED] = Field(0.1, gt=0, lt=1)
@@ -177,6 +185,10 @@ class DataConfig(Section):
             raise ValueError(f"name={self.name} is read from disk: set data.root to the folder that holds it")
         if (self.shards == "by_size") != bool(self.shard_sizes):
             raise ValueError("shards=by_size and shard_sizes=[...] need each other; set both, or neither")
+        if (self.mean is None) != (self.std is None):
+            raise ValueError("mean=[...] and std=[...] need each other; set both, or neither")
+        if self.mean is not None and max(self.mean) > 1:
+            raise ValueError(f"mean={list(self.mean)} is for pixels in 0..1; divide mean and std by 255")
         if self.name in _SIZES:
             self._check_augmentation_fits_images(*_SIZES[self.name])
         return self

@@ -34,6 +34,7 @@ from ray_gossip.data.dataset import IGNORED, Dataset, OnProgress, Scale, count_n
 from ray_gossip.data.images import TensorImages
 from ray_gossip.data.shards import class_counts, deal
 from ray_gossip.errors import ConfigError, DataError
+from ray_gossip.text import format_count
 
 __all__ = [
     "IGNORED",
@@ -72,6 +73,7 @@ def load(config: DataConfig, *, factory: Factory | None = None, on_progress: OnP
         dataset = _load_from_factory(config, config.factory, factory)
     else:  # imported only now, because importing torchvision takes longer than everything else
         dataset = import_module(f"ray_gossip.data.{config.name}").load(config, on_progress=on_progress)
+    dataset = _with_configured_scale(dataset, config)
     return _keep_images_on_host_if_needed(dataset, config) if dataset.images is None else dataset
 
 
@@ -88,6 +90,26 @@ def _load_from_factory(config: DataConfig, name: str, factory: Factory | None) -
     if config.augment == "auto" and dataset.has_images:
         notices.append("the images of data.factory get no random crops or flips: set data.augment to standard or none")
     return replace(dataset, notices=(*dataset.notices, *notices)) if notices else dataset
+
+
+def _with_configured_scale(dataset: Dataset, config: DataConfig) -> Dataset:
+    if config.mean is None or config.std is None:
+        return dataset
+    if dataset.scale is None and not (dataset.has_images and dataset.train_inputs.dtype == torch.uint8):
+        raise ConfigError(
+            f"data.mean and data.std are for images in uint8, but samples are {list(dataset.in_shape)} "
+            f"{dataset.train_inputs.dtype}: leave them out"
+        )
+    num_channels = dataset.in_shape[0]
+
+    def for_each_channel(key: str, values: tuple[float, ...]) -> tuple[float, ...]:
+        if len(values) not in (1, num_channels):
+            channels = format_count(num_channels, "channel")
+            raise ConfigError(f"data.{key}={list(values)}: the images have {channels}; give one value for each")
+        return values * (num_channels // len(values))
+
+    scale = Scale(mean=for_each_channel("mean", config.mean), std=for_each_channel("std", config.std))
+    return replace(dataset, scale=scale)
 
 
 def _keep_images_on_host_if_needed(dataset: Dataset, config: DataConfig) -> Dataset:

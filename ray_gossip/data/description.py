@@ -28,6 +28,7 @@ class DataDescription:
     class_names: tuple[str, ...] = ()  # empty for regression
     scale: Scale | None = None  # None: it is unknown how an image becomes an input
     eval_crop: float = 1.0
+    fit: str = "crop"
     input_type: str = "float32"
 
     @classmethod
@@ -38,6 +39,7 @@ class DataDescription:
             class_names=dataset.class_names or tuple(map(str, range(dataset.num_classes or 0))),
             scale=digits.recover_scale(dataset) if config.name == "digits" else dataset.scale,
             eval_crop=config.eval_crop,
+            fit=config.fit,
             input_type=str(dataset.shapes["input_type"]).removeprefix("torch."),
         )
 
