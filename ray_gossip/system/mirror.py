@@ -33,7 +33,7 @@ _FETCHED = ".fetched.json"  # the origin of a fetched folder, and the versions o
 _END_OF_FILES = "end of files\n"
 _RUN_FILES = re.compile(
     r"(attempt-\d+/)?(events\.jsonl|config(-\d+)?\.yaml|(summary|state|checkpoints|model|lease)\.json|model\.pt"
-    r"|(swarm|peer-\d+)/.*)"
+    r"|(swarm|logs|peer-\d+)/.*)"
 )
 _NOT_FETCHED = re.compile(r"(.*/)?(checkpoints/.*|checkpoint_\d+/.*|\..*)")
 

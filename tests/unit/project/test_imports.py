@@ -20,6 +20,7 @@ errors
 events
 system
 config
+images
 mixing data checkpoints
 training
 models protocol access
