@@ -13,6 +13,7 @@ from ray_gossip.checkpoints.manifest import Manifest
 from ray_gossip.checkpoints.writer import load_peer_file
 from ray_gossip.errors import UserError
 from ray_gossip.system import storage
+from ray_gossip.system.state_dicts import metadata_of, with_metadata
 
 SUFFIXES = (".pt", ".safetensors")
 
@@ -36,7 +37,8 @@ def averaged_state_dict(place: str, manifest: Manifest) -> dict[str, Tensor]:
         other = _evaluated_weights(load_peer_file(place, manifest.mark, peer.name))
         for name, total in sums.items():
             total += other[name]
-    return state_dict | {name: (total / len(manifest.peers)).to(state_dict[name].dtype) for name, total in sums.items()}
+    means = {name: (total / len(manifest.peers)).to(state_dict[name].dtype) for name, total in sums.items()}
+    return with_metadata(state_dict | means, metadata_of(state["model"]))
 
 
 def _evaluated_weights(state: dict[str, Any]) -> dict[str, Tensor]:

@@ -15,9 +15,10 @@ from ray_gossip.checkpoints.manifest import ResumeSource
 from ray_gossip.checkpoints.writer import load_peer_file
 from ray_gossip.errors import ResourceError, UserError, error_message_as_one_line
 from ray_gossip.gossip.engine import GossipEngine
+from ray_gossip.system.state_dicts import metadata_of, with_metadata
 from ray_gossip.system.tensor_memory import copy_state_to_cpu
 from ray_gossip.training.checkpoint_state import random_states, set_random_states
-from ray_gossip.training.named_tensors import strip_wrapper_prefix
+from ray_gossip.training.named_tensors import load_saved_state, strip_wrapper_prefix
 from ray_gossip.training.optimizer_state import (
     match_parameter_strides,
     move_state_to_parameter_device,
@@ -233,7 +234,7 @@ class LoopCheckpointState:
             raise ValueError(f"random numbers of {', '.join(random) or 'nothing'}")
         if is_sharded(self._model):
             state = self._select_own_shards(state)
-        self._model.load_state_dict(strip_wrapper_prefix(state["model"], self._model))
+        load_saved_state(self._model, state["model"])
         if self._optimizer is not None and state["optimizer"] is not None:
             _check_same_optimizer(self._optimizer, state["optimizer_kind"], state["optimizer"])
             self._optimizer.load_state_dict(state["optimizer"])
@@ -248,7 +249,8 @@ class LoopCheckpointState:
         """Returns the state with this rank's parts of the whole tensors that it holds."""
         live = self._model.state_dict()
         model = strip_wrapper_prefix(state["model"], self._model)
-        own = {**state, "model": {name: shard_like(value, live.get(name)) for name, value in model.items()}}
+        tensors = {name: shard_like(value, live.get(name)) for name, value in model.items()}
+        own = {**state, "model": with_metadata(tensors, metadata_of(model))}
         own["own"] = copy_state_to_cpu(state["own"])  # the loop keeps it, and the mapped file will be deleted
         if self._optimizer is not None and state["optimizer"] is not None:
             _check_same_optimizer(self._optimizer, state["optimizer_kind"], state["optimizer"])

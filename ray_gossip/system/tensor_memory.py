@@ -13,6 +13,8 @@ import numpy as np
 import torch
 from torch import Tensor
 
+from ray_gossip.system.state_dicts import metadata_of, with_metadata
+
 _CHUNK_ELEMENTS = 2**24  # elements, 64 MB
 _PIECE_BYTES = 2**23  # hashed or compared at a time
 _SPARSE_PARTS = {  # the methods that return the arguments of each layout's constructor
@@ -176,7 +178,7 @@ def join_sparse_tensors(split: Mapping[str, Tensor], *, like: Mapping[str, Tenso
 def copy_state_to_cpu(
     value: Any, *, check: Callable[[int], None] = lambda _: None, gather: Callable[[Tensor], Tensor] | None = None
 ) -> Any:
-    """Returns a deep copy of a state on the CPU. Tied tensors stay tied.
+    """Returns a deep copy of a state on the CPU. Tied tensors stay tied, and a state_dict keeps its metadata.
 
     Mappings become dicts, except for the Counter of a scheduler. Sequences become lists, and numpy scalars Python's.
 
@@ -212,7 +214,8 @@ def _copy_recursively(value: Any, memo: dict[Any, tuple[Tensor, Tensor]], copy: 
     if isinstance(value, Counter):
         return Counter(value)
     if isinstance(value, Mapping):
-        return {key: _copy_recursively(each, memo, copy) for key, each in value.items()}
+        copies = {key: _copy_recursively(each, memo, copy) for key, each in value.items()}
+        return with_metadata(copies, metadata_of(value))
     if isinstance(value, (list, tuple)):
         return [_copy_recursively(each, memo, copy) for each in value]
     return value

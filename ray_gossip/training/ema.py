@@ -50,7 +50,9 @@ class ExponentialMovingAverage:
     def module(self) -> nn.Module:
         """Returns a model with the averages, and with the current values of all other tensors."""
         averages = self._select(self._copy, remove_duplicate=False)
-        self._copy.load_state_dict({name: averages.get(name, each) for name, each in self._model.state_dict().items()})
+        state = self._model.state_dict()
+        state.update({name: each for name, each in averages.items() if name in state})  # in place, for its metadata
+        self._copy.load_state_dict(state)
         return self._copy
 
     def state_dict(self) -> dict[str, Any]:

@@ -9,6 +9,8 @@ import torch
 from torch import Tensor, nn
 from torch.nn.modules.batchnorm import _NormBase
 
+from ray_gossip.system.state_dicts import select_prefix, with_default_metadata
+
 _STATISTICS = ("running_mean", "running_var")
 _MOVED_BY_A_FORWARD_PASS = (*_STATISTICS, "num_batches_tracked")
 # The attribute that holds the model, by class name: some of these libraries may not be imported.
@@ -94,5 +96,10 @@ def strip_wrapper_prefix(state: Mapping[str, Any], model: nn.Module) -> Mapping[
         prefix = next((each for each in _PREFIXES if all(name.startswith(each) for name in state)), None)
         if prefix is None:
             break
-        state = {name.removeprefix(prefix): value for name, value in state.items()}
+        state = select_prefix(state, prefix)
     return state
+
+
+def load_saved_state(model: nn.Module, state: Mapping[str, Any]) -> None:
+    """Loads a state_dict that a run has saved. Earlier versions saved it without its metadata."""
+    model.load_state_dict(with_default_metadata(strip_wrapper_prefix(state, model), model.state_dict()))

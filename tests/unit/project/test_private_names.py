@@ -52,6 +52,7 @@ USES = [
     Use("ProcessGroup", "_get_sequence_number_for_group", "swarm/test_ddp_comparison.py"),
     Use("DTensor", "_local_tensor", "swarm/test_sharded.py"),
     Use("torch", "_foreach_lerp_", "unit/training/test_recipe.py"),
+    Use("Module.state_dict", "_metadata", "unit/training/test_saved_weights.py"),
     # torchvision 0.29
     Use("transforms.autoaugment", "_apply_op _augmentation_space", "unit/data/test_host_augment.py"),
     # datasets 5.2
