@@ -30,6 +30,7 @@ NoticeCode = Literal[
 ]
 Kind = Literal["parameter", "statistic", "momentum"]  # of an averaged tensor
 Statistics = Literal["none", "averaged", "recalibrated"]  # the averaged model's BatchNorm statistics, if any
+ConfusionCounts = tuple[tuple[int, int, int], ...]  # a true class, a predicted one, and how often, unless never
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -104,6 +105,24 @@ class Progress(Record):
     share_done: float | None = None  # of the swarm's work, 0..1; None if each peer has its own amount
     work: SampleCounts | None = None  # None if `share_done` is
     swarm_step: int | None = None  # the work that the swarm has done, in swarm steps; None if `share_done` is
+    data_wait_share: float | None = None  # of the time, 0..1, in which the device waited for a batch; None if unknown
+
+
+@dataclass(frozen=True, kw_only=True)
+class DataWait(Record):
+    """A peer's steps wait for their batches. Repeated while that lasts, and once when it has ended."""
+
+    share: float  # of the recent time, 0..1
+    advice: str  # how to load faster; empty if the shortage has ended
+
+
+@dataclass(frozen=True, kw_only=True)
+class BatchPreview(Record):
+    """The first images of a training batch, after their augmentation."""
+
+    labels: tuple[tuple[str, ...], ...]  # of each image: its class, or two with their shares after mixup or CutMix
+    size: tuple[int, int]  # height and width
+    pixels: bytes = field(default=b"", repr=False)  # [num_images, height, width, 3] uint8; not in events.jsonl
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -117,6 +136,14 @@ class Evaluation(Record):
     metrics: Mapping[str, float] = field(default_factory=dict)  # the user's own metrics
     num_samples: int | None = None  # the value of `train.eval_samples`, if that applies
     batch_norm: Statistics = "none"  # where the averaged model's statistics come from
+
+
+@dataclass(frozen=True, kw_only=True)
+class Confusion(Record):
+    """The confusion matrix of the averaged model on the test split."""
+
+    class_names: tuple[str, ...]
+    counts: ConfusionCounts
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -336,11 +363,13 @@ def to_json(record: Record, *, with_sketches: bool = False) -> dict[str, Any]:
     """Returns a record as a JSON object, in which `event` names its type.
 
     Sketches and positions are left out by default, because only the driver's memory needs them. Optional fields that
-    are None are left out too, because null stands for a number that is not finite.
+    are None are left out too, because null stands for a number that is not finite. So are pixels.
     """
     fields: dict[str, Any] = {"event": type(record).__name__}
     for each in dataclasses.fields(record):  # `dataclasses.asdict` would copy every number of a sketch
         name, value = each.name, getattr(record, each.name)
+        if name == "pixels":
+            continue
         is_unknown = each.default is value is None or (name in _OMITTED_IF_EMPTY and not value)
         if not is_unknown and (with_sketches or not name.startswith(("sketch", "positions"))):
             fields[name] = tuple(map(dataclasses.asdict, value)) if name == "averaged" else value

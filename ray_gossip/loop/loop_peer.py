@@ -329,6 +329,7 @@ class LoopPeer:
             ranks=self._ranks,
             call=lambda name, action: self._call_on_rank_zero(lambda _: action(), name=name),
             while_working=self._follow_work,
+            while_loading=self._state.data_waits.measure,
         )
         if self.swarm_client is not None:
             with self._ranks.forward_errors_to_other_ranks():
@@ -661,6 +662,7 @@ class LoopPeer:
                 share_done=self.swarm_progress,
                 work=work,
                 swarm_step=self._swarm_step,
+                data_wait_share=self._state.data_waits.take_share(),
             )
         ]
 
@@ -817,6 +819,8 @@ class LoopPeer:
         if self.swarm_client is not None:
             self.swarm_client.work.count_step(is_reported=self._counts_samples)
             self._warn_of_restarted_schedule(self.swarm_client)
+            if (data_wait := self._state.data_waits.take_record(self.peer_index)) is not None:
+                self.swarm_client.output.queue_records(data_wait)
         self.local_step, reports, gains = self._call_on_rank_zero(
             lambda client: (*client.after_step(self.local_step), self._state.step_gain.gains)
         )

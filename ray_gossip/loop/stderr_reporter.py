@@ -85,6 +85,10 @@ class StderrReporter:
             return
         records: list[Record] = [summarize_rounds(self._counted), report] if self._counted else [report]
         self._counted, self._observed_at = [], report.wall_time
+        self.queue_records(*records)
+
+    def queue_records(self, *records: Record) -> None:
+        """Takes records as a `Session` does, and prints the warnings that they lead to."""
         for record in records:
             for notice in self._observer.observe(record):
                 if isinstance(notice, Notice):

@@ -24,6 +24,7 @@ from ray_gossip.events.causes import (
 )
 from ray_gossip.events.records import (
     LOW_MEMORY_FRACTION,
+    DataWait,
     Notice,
     PeerDone,
     PeerFinished,
@@ -526,6 +527,31 @@ class DivergedPeerDetector(Detector):
 # ---- machines --------------------------------------------------------------------------------------------------------
 
 
+class DataWaitDetector(Detector):
+    """Steps wait for their batches. Each peer measures that itself: see `training/data_waits.py`."""
+
+    kind = "data"
+
+    def setup(self) -> None:
+        self._latest: dict[int, DataWait] = {}  # by peer index
+
+    def observe(self, record: Record) -> None:
+        if isinstance(record, DataWait):
+            self._latest[record.peer_index] = record
+            self.warn_or_resolve(self._describe_worst_peer())
+
+    def forget_peer(self, peer_index: int) -> None:
+        if self._latest.pop(peer_index, None):
+            self.warn_or_resolve(self._describe_worst_peer())
+
+    def _describe_worst_peer(self) -> str:
+        waiting = [each for each in self._latest.values() if each.advice]
+        if not waiting:
+            return ""
+        worst = max(waiting, key=lambda each: each.share)
+        return f"peer-{worst.peer_index:02d} waits for data {worst.share:.0%} of the time: {worst.advice}"
+
+
 class ResourceDetector(Detector):
     """Finds a resource that runs short on the machine of any peer."""
 
@@ -693,6 +719,7 @@ DETECTORS: tuple[type[Detector], ...] = (
     MeanShiftDetector,
     DifferentInitialModelDetector,
     DivergedPeerDetector,
+    DataWaitDetector,
     LowMemoryDetector,
     LowDiskDetector,
     LowSharedMemoryDetector,

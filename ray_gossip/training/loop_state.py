@@ -13,6 +13,7 @@ from torch.optim import Optimizer
 
 from ray_gossip.system.fair_lock import FairLock
 from ray_gossip.system.tensor_memory import cpu_copy, is_plain, join_sparse_tensors, local_tensor, split_sparse_tensors
+from ray_gossip.training.data_waits import DataWaitMeter
 from ray_gossip.training.eval_mode import has_train_and_eval_modes, optimizer_eval_mode
 from ray_gossip.training.flat_tensors import FlatTensors, is_flat_float
 from ray_gossip.training.model_state import ModelState
@@ -121,6 +122,7 @@ class LoopState:
         # Changed by a round, and not yet sent to the other ranks.
         self._changed_moments: tuple[tuple[int, str], ...] = ()
         self.lock = FairLock()  # of the built-in loop, whose state other threads read between its steps
+        self.data_waits = DataWaitMeter(lambda: averaged.device)
         self._num_counted = 0
         self._has_taken_rest = False  # another peer's unaveraged tensors were loaded, and the other ranks lack them
         self.ranks.on_notification = self._broadcast_averaged_tensors

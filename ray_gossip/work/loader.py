@@ -101,6 +101,7 @@ class PeerLoader(_Loader):
         call: runs an action in rank 0, and returns its result in all ranks. It must not refer to the loader, whose
             persistent workers would then live until the garbage collector runs.
         while_working: a context that is open during each loop over `epochs` or `steps`.
+        while_loading: a context that is open while the loop waits for a batch. It gets the advice for long waits.
     """
 
     def __init__(
@@ -121,6 +122,7 @@ class PeerLoader(_Loader):
         ranks: RankGroup,
         call: Callable[[str, Callable[[], Any]], Any],
         while_working: Callable[[PeerLoader], AbstractContextManager[Any]] = nullcontext,
+        while_loading: Callable[[str], AbstractContextManager[Any]] = nullcontext,
     ) -> None:
         super().__init__("peer.loader", dataset, batch_size, device, options)
         check_amount("peer.loader(accumulate={})", accumulate, is_whole=True, minimum=1)
@@ -153,6 +155,7 @@ class PeerLoader(_Loader):
         self._ranks = ranks
         self._call_on_rank_zero = call
         self._while_working = while_working
+        self._while_loading = while_loading
         self._pass_state = "none"  # or open, or over
         self._num_iterations = 0
         self._epochs = range(0)  # of a call of `epochs` that asks for whole ones
@@ -337,11 +340,20 @@ class PeerLoader(_Loader):
         for _ in range(delivery.num_lost):
             reader.discard()
         try:
-            batch = move_to_device(reader.read(), self.device)
+            with self._while_loading(self._advice_for_slow_data()):
+                batch = move_to_device(reader.read(), self.device)
         except Exception as error:
             self._agree_on_failure(_describe_error(error))
             raise
         return FAILED_IN_OTHER_RANK if self._agree_on_failure("") else batch
+
+    def _advice_for_slow_data(self) -> str:
+        advice = (
+            f"raise the loader's num_workers={self.num_workers}, with a core for each (on Ray: swarm.cpus_per_peer)"
+        )
+        if self.num_workers and not self.persistent_workers:
+            return f"{advice}; if epochs are short, set persistent_workers=True"
+        return advice
 
     def _agree_on_failure(self, error: str) -> bool:
         """Returns whether any rank has failed to load the latest batch, and tells the queue if so."""

@@ -128,3 +128,16 @@ def test_slow_peer_trains_less_and_validates_its_equal_share():
     assert len(fast) > 2 * len(slow) > 0
     assert (fast_share, slow_share) == ([*range(0, 200, 2)], [*range(1, 200, 2)])
     assert fast_warnings == slow_warnings == []
+
+
+def test_script_is_told_once_that_its_loader_is_slow(start, monkeypatch):
+    def collate_slowly(samples):
+        time.sleep(0.1)
+        return torch.tensor(samples)
+
+    monkeypatch.setattr("ray_gossip.training.data_waits._WINDOW_S", 0.3)
+    script = start()
+    script.train_on(script.peer.loader(range(100), batch_size=4, collate_fn=collate_slowly).steps(12))
+    (warning,) = (each for each in script.warnings() if "waits for data" in each)
+    assert "raise the loader's num_workers=0" in warning
+    assert script.peer.progress()[0].data_wait_share > 0.1
