@@ -23,6 +23,7 @@ _CONTENTS = {
         "training",
         "fault-tolerance",
         "images",
+        "models",
         "own-model",
         "from-ddp",
         "own-loop",

@@ -18,9 +18,10 @@ from ray_gossip.config import Config
 from ray_gossip.config.factory import Factory
 from ray_gossip.data.description import DataDescription
 from ray_gossip.errors import ConfigError, UserError, first_line, to_masked_printable_line
+from ray_gossip.models.inputs import update_pretrained_cfg
 from ray_gossip.system import storage
 from ray_gossip.telemetry.replay import read_run_config
-from ray_gossip.training.named_tensors import strip_wrapper_prefix, unwrap_model
+from ray_gossip.training.named_tensors import load_saved_state, unwrap_model
 
 
 def load_model(run: Path | str, *, factory: Factory | None = None) -> Any:
@@ -36,7 +37,8 @@ def load_model(run: Path | str, *, factory: Factory | None = None) -> Any:
 
     Returns:
         A `torch.nn.Module` with two more attributes. `preprocess(image)` turns a path or a PIL image into an input,
-        without the batch dimension. `class_names` has the name of each output.
+        without the batch dimension. `class_names` has the name of each output. In a model of timm, `pretrained_cfg`
+        describes the same inputs.
 
     Raises:
         UserError: the run has no model, or the model cannot be built.
@@ -59,7 +61,8 @@ def load_model(run: Path | str, *, factory: Factory | None = None) -> Any:
     with _importing(config, "model.factory", config.model.factory if factory is None else None):
         model = unwrap_model(models.build(config.model, **description.shapes, seed=config.seed, factory=factory))
     with _reading(place, "model.pt"):
-        model.load_state_dict(strip_wrapper_prefix(state, model))
+        load_saved_state(model, state)
+    update_pretrained_cfg(model, description)
     if hasattr(model, "preprocess") or hasattr(model, "class_names"):  # its forward pass may use them
         model = nn.Sequential(model)
     vars(model).update(preprocess=description.preprocess, class_names=list(description.class_names))

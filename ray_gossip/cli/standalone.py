@@ -19,7 +19,7 @@ from ray_gossip.config import Config, mask_secrets_in_cli_argument, unused_setti
 from ray_gossip.config.faults import FaultsConfig
 from ray_gossip.driver.preflight import check_standalone_peer, raise_first_fatal_finding
 from ray_gossip.errors import ConfigError, DivergedError, SwarmError, to_masked_printable_line
-from ray_gossip.events.records import Notice, PeerFinished, PeerLeft, PeerStarted, Record
+from ray_gossip.events.records import BatchPreview, Confusion, Notice, PeerFinished, PeerLeft, PeerStarted, Record
 from ray_gossip.system.addresses import check_address_free, check_identity_file, check_multiaddr
 from ray_gossip.system.linux import machine_id
 from ray_gossip.system.repeating import repeat_in_thread
@@ -161,6 +161,7 @@ def _send_records_to_driver(worker: Worker, records: Sequence[Record]) -> None:
     swarm_client = worker.joined_peer.swarm_client
     assert swarm_client is not None
     is_last = any(isinstance(record, (PeerFinished, PeerLeft)) for record in records)
+    records = [each for each in records if not isinstance(each, (BatchPreview, Confusion))]  # too large to relay
     shortened = [replace(record, averaged=()) if isinstance(record, PeerStarted) else record for record in records]
     swarm_client.engine.send_to_driver(shortened, wait_s=_LAST_RECORDS_S if is_last else 0.0)
 

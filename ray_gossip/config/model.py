@@ -40,8 +40,11 @@ class ModelConfig(Section):
     """Keyword arguments of `factory`, or of a model of torchvision or timm. For name=gpt: width (64; a multiple of
     16) and num_layers (2)."""
     weights: Annotated[Path | None, Meaning()] = None
-    """A state_dict file (.pt or .safetensors) to start from, on every node. A head for another number of classes is
-    left out. Unset: random from `seed`."""
+    """A file of weights (.pt or .safetensors) to start from, on every node. The run loads the tensors that fit, and
+    names the others. Unset: random from `seed`."""
+    freeze: bool | tuple[str, ...] = False
+    """What training leaves unchanged, with its BatchNorm statistics. true: all but the head. Or a list of modules and
+    parameters, by name or pattern: [conv1, bn1, layer1.*]."""
     norm: Literal["batch", "group"] = "batch"
     """The normalization of the resnets. Use group for batches below 16 and very skewed shards."""
 
@@ -64,6 +67,15 @@ class ModelConfig(Section):
         if name is not None and name not in _BUILT_IN and not re.fullmatch(r"(torchvision|timm)/[\w.-]{1,200}", name):
             raise ValueError(f"{masked_repr(name)} is none of {', '.join(_BUILT_IN)}, torchvision/NAME or timm/NAME")
         return name
+
+    @field_validator("freeze", mode="before")
+    @classmethod
+    def _check_freeze(cls, parts: Any) -> Any:
+        if isinstance(parts, bool):
+            return parts
+        if not isinstance(parts, (list, tuple)) or not all(type(each) in (str, int) for each in parts):
+            raise ValueError("write true for all but the head, or a list of names such as [conv1, layer1, '0.1']")
+        return tuple(map(str, parts))  # the modules of a Sequential have numbers
 
     @model_validator(mode="before")
     @classmethod

@@ -6,6 +6,8 @@ import time
 from dataclasses import replace
 from typing import Any
 
+from torch import Tensor
+
 from ray_gossip import data, models
 from ray_gossip.access.identity import InitialPeer
 from ray_gossip.checkpoints.manifest import ResumeSource
@@ -19,8 +21,9 @@ from ray_gossip.loop.checkpoint_state import LoopCheckpointState
 from ray_gossip.loop.join_swarm import connect_session, create_session_peer, enter_session_swarm
 from ray_gossip.loop.session import Session, StopRequested
 from ray_gossip.loop.swarm_client import SwarmClient
-from ray_gossip.models.libraries import with_pretrained_scale
+from ray_gossip.models.inputs import with_expected_scale
 from ray_gossip.models.weights import load_weights
+from ray_gossip.training.batch_preview import can_preview, preview_batch
 from ray_gossip.training.checkpoint_state import parse_snapshot, seed_random_generators, serialize_snapshot
 from ray_gossip.training.device import is_gpu_initialized
 from ray_gossip.training.optimizer import build_optimizer
@@ -54,8 +57,7 @@ class BuiltinLoop:
         self._snapshot = snapshot
         self._has_snapshot = snapshot is not None
         self._is_late = role is None or (role.incarnation > 0 and not role.restarts_swarm)
-        self._dataset = dataset = with_pretrained_scale(data.load(config.data, factory=factories.data), config.model)
-        self._notices = list(dataset.notices)  # the same in all peers
+        dataset = data.load(config.data, factory=factories.data)
         is_new = not self._is_late and snapshot is None and resumed is None
         self._model = models.build(
             config.model,
@@ -64,6 +66,8 @@ class BuiltinLoop:
             factory=factories.model,
             loads_pretrained=is_new and config.model.weights is None,
         )
+        self._dataset = with_expected_scale(dataset, config, self._model)
+        self._notices = list(self._dataset.notices)  # the same in all peers
         if is_new and config.model.weights is not None:
             self._notices += load_weights(self._model, config.model.weights)
         self._optimizer = build_optimizer(config.optimizer, self._model)
@@ -113,6 +117,8 @@ class BuiltinLoop:
         )
         session.state_step = peer.local_step
         self._show_first_notices()
+        if self._speaks_for_run and can_preview(self._dataset):
+            self._trainer.on_next_batch = self._report_batch
         try:
             last_step = train(self._trainer, peer, session)
         except StopRequested:
@@ -177,6 +183,10 @@ class BuiltinLoop:
             session.notify(f"{reserved}, but torch finds no GPU here: it trains on the CPU")
         elif num_gpus > session.ranks.size:
             session.notify(f"it trains on {session.ranks.size} of its {num_gpus:g} GPUs, one per process")
+
+    def _report_batch(self, inputs: Tensor, labels: Tensor, own_weight: float) -> None:
+        session = self._session
+        session.queue_records(preview_batch(self._dataset, inputs, labels, own_weight, peer_index=session.peer_index))
 
     def _take_progress_and_check_loss(self) -> list[Progress]:
         """Adds the loss to the peer's progress. If it has spiked, takes over the model of another peer."""

@@ -9,7 +9,7 @@ from typing import Literal
 from torch.optim.lr_scheduler import LambdaLR
 
 from ray_gossip.errors import DivergedError, OverflowsError, UserError
-from ray_gossip.events.records import Evaluating, Evaluation, Statistics
+from ray_gossip.events.records import Confusion, Evaluating, Evaluation, Statistics
 from ray_gossip.host.builtin_work import BuiltinWork
 from ray_gossip.loop.loop_peer import LoopPeer
 from ray_gossip.loop.session import Session
@@ -111,6 +111,9 @@ def _evaluate(
                 peer_index=index, wall_time=time.time(), local_step=step, model=model, batch_norm=batch_norm, **result
             )
         )
+        if model == "merged" and (counts := trainer.confusion_counts):
+            names = trainer.dataset.class_names or tuple(map(str, range(trainer.dataset.num_outputs)))
+            session.queue_records(Confusion(peer_index=index, wall_time=time.time(), class_names=names, counts=counts))
     _show_notices(trainer, session)
 
 

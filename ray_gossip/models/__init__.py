@@ -8,6 +8,7 @@ from __future__ import annotations
 import math
 from collections.abc import Callable
 from importlib import import_module
+from typing import Any
 
 import torch
 from torch import nn
@@ -17,6 +18,7 @@ from ray_gossip.config import ModelConfig
 from ray_gossip.config.factory import Factory, call_factory, import_callable
 from ray_gossip.errors import ConfigError, UserError
 from ray_gossip.models import libraries
+from ray_gossip.models.freezing import freeze
 from ray_gossip.models.gpt import GPT
 from ray_gossip.models.resnet7 import ResNet7
 from ray_gossip.training.eval_mode import eval_mode
@@ -56,16 +58,28 @@ def build(
         torch.default_generator.manual_seed(seed)
         if config.factory is None:
             with torch.device("cpu"):
-                return _build_builtin_model(config, in_shape, num_outputs, loads_pretrained=loads_pretrained)
-        classes = {} if num_classes is None else {"num_classes": num_classes}
-        offered = {"in_shape": in_shape, "num_outputs": num_outputs, **classes}
-        factory = factory or import_callable("model.factory", config.factory)
-        args = {"num_classes": num_outputs} | config.args if config.factory_hides_num_classes else config.args
-        with torch.device("cpu"):  # after the import, which may call torch.set_default_device
-            model: nn.Module = call_factory(
-                "model.factory", config.factory, factory, returns=nn.Module, args=args, offered=offered
-            )
-            _initialize_lazy_modules(model, torch.zeros(2, *in_shape, dtype=input_type))
+                model = _build_builtin_model(config, in_shape, num_outputs, loads_pretrained=loads_pretrained)
+        else:
+            classes = {} if num_classes is None else {"num_classes": num_classes}
+            offered = {"in_shape": in_shape, "num_outputs": num_outputs, **classes}
+            model = _build_users_model(config, factory, offered, input_type)
+    freeze(model, config.freeze, num_outputs=num_outputs)
+    return model
+
+
+def _build_users_model(
+    config: ModelConfig, factory: Factory | None, offered: dict[str, Any], input_type: torch.dtype
+) -> nn.Module:
+    """Calls the factory with those of the `offered` arguments that it takes, and checks its model."""
+    assert config.factory is not None
+    factory = factory or import_callable("model.factory", config.factory)
+    args = {"num_classes": offered["num_outputs"]} | config.args if config.factory_hides_num_classes else config.args
+    with torch.device("cpu"):  # after the import, which may call torch.set_default_device
+        model: nn.Module = call_factory(
+            "model.factory", config.factory, factory, returns=nn.Module, args=args, offered=offered
+        )
+        _initialize_lazy_modules(model, torch.zeros(2, *offered["in_shape"], dtype=input_type))
+
     for name, tensor in [*model.named_parameters(), *model.named_buffers()]:
         if tensor.device.type != "cpu":
             raise ConfigError(f"model.factory={config.factory}: {name} is on {tensor.device}, not on the CPU")

@@ -4,16 +4,14 @@ from __future__ import annotations
 
 import contextlib
 from collections.abc import Iterator
-from dataclasses import replace
-from statistics import fmean
 from typing import Any
 
 from torch import nn
 
 from ray_gossip.config import ModelConfig
-from ray_gossip.data import Dataset, Scale
+from ray_gossip.data import Scale
 from ray_gossip.errors import ConfigError, UserError, first_line
-from ray_gossip.models.weights import load_all_but_head
+from ray_gossip.models.fitting import load_what_fits
 from ray_gossip.text import did_you_mean_suffix
 
 _WITH_AUXILIARY_HEADS = ("googlenet", "inception_v3")
@@ -28,51 +26,57 @@ def check_name(config: ModelConfig) -> None:
         suggestion = did_you_mean_suffix(architecture, known)
         raise ConfigError(f"model.name={config.name}: {config.library} has no such classifier{suggestion}")
     if config.pretrained:
-        _pretrained_scale(config)
+        pretrained_scale(config)
 
 
 def build(config: ModelConfig, *, in_shape: tuple[int, ...], num_outputs: int, loads_pretrained: bool) -> nn.Module:
     """Builds a model with `num_outputs`. Raises ConfigError."""
     check_name(config)
-    library, name = _import_library(config), _name_in_library(config)
+    build_model = _build_timm_model if config.library == "timm" else _build_torchvision_model
     is_loaded = config.pretrained and loads_pretrained
-    options: dict[str, Any] = {"num_classes": num_outputs}
-    model: nn.Module
     with _report_errors(config, is_download=is_loaded):
-        if config.library == "timm":
-            if getattr(library.models.get_pretrained_cfg(name), "fixed_input_size", False):
-                options["img_size"] = in_shape[1:]
-            model = library.create_model(
-                name, pretrained=is_loaded, **options | {"in_chans": in_shape[0]} | config.args
-            )
-            return model
-        architecture = name.partition(".")[0]
-        if architecture in _WITH_AUXILIARY_HEADS:
-            options |= {"aux_logits": False, "init_weights": True, "transform_input": config.pretrained}
-        model = library.get_model(architecture, **options | config.args)
-        if is_loaded:  # torchvision loads weights only into a model with their own classes
-            state = library.get_model(architecture, weights=_torchvision_weights(config), progress=False).state_dict()
-            load_all_but_head(model, {key: state[key] for key in model.state_dict()})
+        return build_model(config, in_shape, num_outputs, is_loaded=is_loaded)
+
+
+def _build_timm_model(
+    config: ModelConfig, in_shape: tuple[int, ...], num_outputs: int, *, is_loaded: bool
+) -> nn.Module:
+    timm, name = _import_library(config), _name_in_library(config)
+    options: dict[str, Any] = {"num_classes": num_outputs, "in_chans": in_shape[0]}
+    if getattr(timm.models.get_pretrained_cfg(name), "fixed_input_size", False):
+        options["img_size"] = in_shape[1:]
+    model: nn.Module = timm.create_model(name, pretrained=is_loaded, **options | config.args)
     return model
 
 
-def with_pretrained_scale(dataset: Dataset, config: ModelConfig) -> Dataset:
-    """Returns the data set with the normalization that the pretrained weights expect, if there are any."""
-    if not config.pretrained:
-        return dataset
-    check_name(config)
-    scale = _pretrained_scale(config)
-    if dataset.scale is None:
-        notice = (
-            f"model.name={config.name} expects images in 0..1 normalized by {scale}, and gets the data's own values"
+def _build_torchvision_model(
+    config: ModelConfig, in_shape: tuple[int, ...], num_outputs: int, *, is_loaded: bool
+) -> nn.Module:
+    library, architecture = _import_library(config), _name_in_library(config).partition(".")[0]
+    if in_shape[0] != 3:
+        raise ConfigError(
+            f"model.name={config.name} is for RGB images, but samples are {list(in_shape)}: take a model of timm"
         )
-        return replace(dataset, notices=(*dataset.notices, notice))
-    if (num_channels := dataset.in_shape[0]) != len(scale.mean):
-        scale = Scale(mean=(fmean(scale.mean),) * num_channels, std=(fmean(scale.std),) * num_channels)
-    return replace(dataset, scale=scale)
+
+    options: dict[str, Any] = {"num_classes": num_outputs}
+    if architecture in _WITH_AUXILIARY_HEADS:
+        options |= {"aux_logits": False, "init_weights": True, "transform_input": config.pretrained}
+    elif architecture.startswith("vit_"):
+        options["image_size"] = in_shape[1]
+    elif architecture.startswith("maxvit_"):
+        options["input_size"] = in_shape[1:]
+    model: nn.Module = library.get_model(architecture, **options | config.args)
+
+    if is_loaded:  # torchvision loads weights only into a model with their own classes and size
+        published = library.get_model(architecture, weights=_torchvision_weights(config), progress=False)
+        missing = load_what_fits(model, published.state_dict()).missing
+        if len({key.rpartition(".")[0] for key in missing if not key.lower().startswith("aux")}) > 1:  # not only a head
+            raise ConfigError(f"model.name={config.name}: its weights do not fit {missing[0]}; check model.args")
+    return model
 
 
-def _pretrained_scale(config: ModelConfig) -> Scale:
+def pretrained_scale(config: ModelConfig) -> Scale:
+    """Returns the normalization that the published weights expect. Raises ConfigError if there are none."""
     with _report_errors(config):
         if config.library == "torchvision":
             expected = _torchvision_weights(config).transforms()
@@ -115,7 +119,7 @@ def _report_errors(config: ModelConfig, *, is_download: bool = False) -> Iterato
     except UserError:
         raise
     except Exception as error:  # each library and its HTTP client have their own types
-        fix = "check the name and model.args"
+        fix = "check the name, model.args and data.image_size"
         if is_download:
             fix += f"; a node without internet needs the weights in the cache of {config.library}"
         raise ConfigError(f"model.name={config.name}: {first_line(error)}; {fix}") from error

@@ -171,6 +171,9 @@ def read_run_config(run_dir: Path) -> Config:
         model = config.model
         if "pretrained" not in model.model_fields_set and model.factory_hides_num_classes:  # it got no classes then
             values["model.args"] = {"num_classes": None if "timm" in str(model.factory) else 1000} | model.args
+        is_earlier = "freeze" not in model.model_fields_set
+        if is_earlier and model.factory and config.data.name == "folder":  # it got ImageNet's normalization then
+            values |= {"data.mean": [0.485, 0.456, 0.406], "data.std": [0.229, 0.224, 0.225]}
         return replace_values(config, values)
     except ConfigError as error:
         raise ConfigError(f"{file} cannot be read by this version: {error}") from None

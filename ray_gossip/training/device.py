@@ -14,7 +14,7 @@ from contextlib import AbstractContextManager, nullcontext
 from typing import Any
 
 import torch
-from torch import Tensor, distributed
+from torch import Tensor, distributed, nn
 
 from ray_gossip.config import Config
 from ray_gossip.data import Dataset
@@ -165,6 +165,13 @@ def choose_memory_format(config: Config, dataset: Dataset, device: torch.device)
     """Returns channels_last for built-in image models on a GPU. A user's model may call `view`, which fails on it."""
     is_fast = device.type != "cpu" and dataset.has_images and config.model.factory is None
     return torch.channels_last if is_fast else torch.contiguous_format
+
+
+def convert_to_channels_last(model: nn.Module) -> None:
+    """Converts the tensors with four dimensions. `model.to(memory_format=...)` raises for those with five."""
+    for tensor in [*model.parameters(), *model.buffers()]:
+        if tensor.dim() == 4:
+            tensor.data = tensor.data.to(memory_format=torch.channels_last)
 
 
 _LOAD = 2**26  # elements, 256 MB

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import math
-from collections import defaultdict
+from collections import Counter, defaultdict
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from functools import partial
 from itertools import islice
@@ -15,7 +15,7 @@ from torch.nn.modules.batchnorm import _BatchNorm
 
 from ray_gossip.config import Config
 from ray_gossip.data import Batch, Dataset, Normaliser, batches_of
-from ray_gossip.events.records import Statistics
+from ray_gossip.events.records import ConfusionCounts, Statistics
 from ray_gossip.training.criterion import BatchSum, Criterion, EvaluationResult, map_tensors, mean_over_batches
 from ray_gossip.training.device import autocast
 from ray_gossip.training.eval_mode import eval_mode
@@ -88,6 +88,13 @@ class Evaluator:
         self._batch_size = max(3, min(_BATCH_SIZE, _BATCH_ELEMENTS // elements))
         self._has_named_unreadable = False
         self._output_bytes = 0  # of one sample
+        self._predictions: list[Tensor] = []  # of the latest evaluation: label and predicted class, [batch_size, 2]
+
+    @property
+    def confusion_counts(self) -> ConfusionCounts:
+        """Those of the latest evaluation. Empty unless each sample has one class, and the model gives logits."""
+        counts = Counter((label, predicted) for each in self._predictions for label, predicted in each.cpu().tolist())
+        return tuple((*pair, count) for pair, count in sorted(counts.items()))
 
     def batches(self, split: Split, indices: Tensor) -> Iterator[Batch]:
         """Yields these samples in batches on the device, without augmentation, and without unreadable images.
@@ -110,8 +117,11 @@ class Evaluator:
         indices = _evenly_spaced_indices(len(self._dataset.test_labels), num_samples)
         stride, num_done = self._metric_stride(len(indices)), 0
         sums, kept_outputs, kept_labels = defaultdict[str, list[BatchSum]](list), [], []
+        self._predictions.clear()
         with eval_mode(model):
             for outputs, labels in self._forward(model, "test", indices):
+                if labels.dim() == 1 and self._criterion.can_compute_accuracy(outputs, labels):
+                    self._predictions.append(torch.stack([labels, outputs.argmax(dim=1)], dim=1))
                 for name, batch_sum in self._criterion.batch_loss_and_accuracy_sums(outputs, labels.clone()).items():
                     sums[name].append(batch_sum)
                 if self._criterion.has_metrics:

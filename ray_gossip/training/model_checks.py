@@ -74,6 +74,8 @@ def _setting_notices(config: Config, dataset: Dataset, model: nn.Module) -> list
             "the model is in evaluation mode and stays there: dropout is off, statistics stand still; "
             "call .train() in model.factory if that is not meant"
         )
+    if config.model.freeze and name is not None and not config.model.pretrained and config.model.weights is None:
+        notices.append("model.freeze keeps random weights: set model.pretrained=true, or model.weights")
     if config.train.top_k is not None and config.train.top_k >= dataset.num_outputs:
         notices.append(f"{config.train.top_k_name} is always 1 with {dataset.labels_are}: lower train.top_k")
     if config.data.batch_size == 1 and training_batch_norm_layers(model):

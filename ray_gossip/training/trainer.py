@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import contextlib
+import json
 from collections.abc import Callable, Iterator, Mapping
 from functools import cached_property
 from typing import Any
@@ -13,18 +14,16 @@ from torch.nn.parallel import DistributedDataParallel
 from torch.optim import Optimizer
 
 from ray_gossip.config import Config
-from ray_gossip.data import Batches, Dataset, batches_of, deal
+from ray_gossip.data import Batch, Batches, Dataset, batches_of, deal
 from ray_gossip.data.mixup import check_can_mix, mix_batch
 from ray_gossip.errors import ConfigError, DataError
-from ray_gossip.events.records import Statistics
+from ray_gossip.events.records import ConfusionCounts, Statistics
 from ray_gossip.system.tensor_memory import copy_state_to_cpu
 from ray_gossip.training.criterion import Criterion, EvaluationResult
-from ray_gossip.training.device import autocast, check_precision, choose_memory_format
+from ray_gossip.training.device import autocast, check_precision, choose_memory_format, convert_to_channels_last
 from ray_gossip.training.ema import ExponentialMovingAverage
 from ray_gossip.training.eval_mode import has_train_and_eval_modes, set_optimizer_train_mode
-from ray_gossip.training.evaluation import (
-    Evaluator,
-)
+from ray_gossip.training.evaluation import Evaluator
 from ray_gossip.training.loop_state import LoopState
 from ray_gossip.training.loss_spikes import LossSpikeDetector
 from ray_gossip.training.losses import RunningLoss
@@ -54,6 +53,7 @@ class Trainer(LoopState):
 
     Attributes:
         notices: sentences for the user, such as about settings that were skipped.
+        on_next_batch: if set, it is called once, with the inputs, the labels and the weight that `mix_batch` gives.
 
     Raises:
         ConfigError: the model, the loss and the data set do not fit together.
@@ -81,7 +81,7 @@ class Trainer(LoopState):
         own_optimizer.register_step_post_hook(self.optimizer_steps.record)
         self._layout = choose_memory_format(config, dataset, device)
         if self._layout == torch.channels_last:
-            self.model = self.model.to(memory_format=self._layout)
+            convert_to_channels_last(self.model)
         move_state_to_parameter_device(self.optimizer)  # some, such as Adagrad, have state before the first step
         match_parameter_strides(self.optimizer)
         set_optimizer_train_mode(self.optimizer)
@@ -96,6 +96,7 @@ class Trainer(LoopState):
         self._forward_model: Callable[[Tensor], Tensor] = torch.compile(self.model) if config.train.compile else model
         self._no_sync: Callable[[], contextlib.AbstractContextManager[None]] = contextlib.nullcontext
         self._stepper = OptimizerStepper(config.train, device_type=device.type)
+        self.on_next_batch: Callable[[Tensor, Tensor, float], None] | None = None
         self.losses = RunningLoss()
         self.spike_detector = LossSpikeDetector(config.train.loss_spike)
         self._evaluator = Evaluator(
@@ -163,8 +164,12 @@ class Trainer(LoopState):
 
     def _forward_backward(self) -> Tensor:
         """Accumulates the gradients of the next batch, and returns its loss."""
-        inputs, labels = next(self.batches)
+        inputs, labels = self._next_batch()
         inputs, own_weight = mix_batch(inputs, self._config.data, self.batches.batch_seed)
+        if self.on_next_batch is not None:
+            self.on_next_batch(inputs, labels, own_weight)
+            self.on_next_batch = None
+
         with autocast(self._config, inputs.device):
             outputs = self._forward_model(inputs)
         loss = self._criterion.loss(outputs, labels)
@@ -172,6 +177,16 @@ class Trainer(LoopState):
             loss = own_weight * loss + (1 - own_weight) * self._criterion.loss(outputs, labels.roll(1, 0))
         self._stepper.backward(loss)
         return loss.detach()
+
+    def _next_batch(self) -> Batch:
+        if self.dataset.images is None:  # the device holds the samples, so there is nothing to wait for
+            return next(self.batches)
+        with self.data_waits.measure(self._advice_for_slow_data):
+            return next(self.batches)
+
+    @cached_property
+    def _advice_for_slow_data(self) -> str:
+        return f"raise swarm.cpus_per_peer={self._config.swarm.cpus_per_peer:g}, so that more cores prepare its images"
 
     def update_ema(self) -> None:
         if self._ema is not None:
@@ -189,6 +204,11 @@ class Trainer(LoopState):
         with self.optimizer_eval_mode():
             num_samples = None if is_final else self._config.train.eval_samples
             return self._evaluator.evaluate(self._evaluated_model(), num_samples, on_batch)
+
+    @property
+    def confusion_counts(self) -> ConfusionCounts:
+        """Those of the latest evaluation."""
+        return self._evaluator.confusion_counts
 
     def finalize_batch_norm(self) -> Statistics:
         with self.optimizer_eval_mode():
@@ -219,6 +239,7 @@ class Trainer(LoopState):
             "dealt_to": list(self.sharded_among),
             "data_digest": self._data_digest,
             "class_names": list(self.dataset.class_names),
+            "freeze": json.dumps(self._config.model.freeze),
         }
 
     def load_state_dict(self, found: Mapping[str, Any]) -> None:
@@ -234,6 +255,8 @@ class Trainer(LoopState):
                 )
         if found.get("data_digest", self._data_digest) != self._data_digest:
             self.notices.append("the data has changed since the checkpoint: the run goes on with the new data")
+        if (freeze := found.get("freeze", "false")) != json.dumps(self._config.model.freeze):
+            raise ValueError(f"it had model.freeze={freeze}; keep that, or start a new run with model.weights")
         counts = found.get("groups", [{}] * len(self.optimizer.param_groups))
         if len(counts) != len(self.optimizer.param_groups):
             raise ValueError("it has other parameter groups; keep optimizer.decay_norms_and_biases as it was")
@@ -257,7 +280,8 @@ class Trainer(LoopState):
     def model_state_dict(self) -> dict[str, Any]:
         """Returns a copy of the model's state_dict on the CPU, which loads with weights_only=True."""
         with self.optimizer_eval_mode():
-            return dict(copy_state_to_cpu(self._evaluated_model().state_dict()))
+            state: dict[str, Any] = copy_state_to_cpu(self._evaluated_model().state_dict())
+        return state
 
     def _evaluated_model(self) -> nn.Module:
         return self.model if self._ema is None else self._ema.module()

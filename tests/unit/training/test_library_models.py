@@ -7,9 +7,9 @@ import torchvision
 from torch import nn
 
 from ray_gossip import models
-from ray_gossip.config import ModelConfig
+from ray_gossip.config import ModelConfig, parse
 from ray_gossip.errors import ConfigError
-from ray_gossip.models.libraries import with_pretrained_scale
+from ray_gossip.models.inputs import with_expected_scale
 from ray_gossip.models.weights import load_weights
 from tests.unit.training.test_trainer import in_colour
 
@@ -47,12 +47,14 @@ def test_timm_weights_load_without_their_head(tmp_path):
     assert differing(build(name="timm/test_resnet", pretrained=True, args=args), state) == ["fc.weight", "fc.bias"]
 
 
-@pytest.mark.parametrize(
-    ("name", "mean"), [("timm/vit_tiny_patch16_224", 0.5), ("torchvision/resnet50.imagenet1k_v1", 0.485)]
-)
+@pytest.mark.parametrize(("name", "mean"), [("timm/test_vit", 0.5), ("torchvision/resnet50.imagenet1k_v1", 0.485)])
 def test_images_are_normalized_as_the_weights_expect(name, mean):
-    assert with_pretrained_scale(in_colour(), ModelConfig(name=name, pretrained=True)).scale.mean[0] == mean
-    assert with_pretrained_scale(in_colour(), ModelConfig(name=name)).scale == in_colour().scale
+    def scale(**keys):
+        return with_expected_scale(in_colour(), parse({"model": {"name": name, **keys}}), model).scale
+
+    model = build(name=name)
+    assert scale(pretrained=True).mean[0] == mean
+    assert scale() == in_colour().scale
 
 
 @pytest.mark.parametrize(

@@ -133,9 +133,7 @@ def test_weights_file_is_loaded_only_into_matching_model(tmp_path, suffix):
     torch.save(wrapped, path) if suffix == ".pt" else save_file(wrapped, path)
     load_weights(new, path)
     assert all(map(torch.equal, new.state_dict().values(), trained.state_dict().values()))
-    with pytest.raises(
-        ConfigError, match=r"^model\.weights=.* does not fit this model: .*\"1\.weight\".*\"0\.weight\""
-    ):
+    with pytest.raises(ConfigError, match=r"^model\.weights=.* does not fit this model: .*\"1\.weight\".*\"0\.bias\""):
         load_weights(build("mlp"), path)
 
 
