@@ -41,7 +41,7 @@ from support.target_swarm import (
 
 from ray_gossip.access.auth_tokens import TOKEN_BYTES, Secret, TokenAuthenticator
 from ray_gossip.hive.auth import TokenClient
-from ray_gossip.hive.dht import silence_hivemind_logs
+from ray_gossip.hive.dht import configure_hivemind_logs
 
 ANSWER_S = 3.0  # a rejected stream sends nothing, so the client has to time out
 CONCURRENCY = 8
@@ -89,7 +89,7 @@ class Client:
     """A libp2p node that knows the members' addresses and the run id."""
 
     def __init__(self, kind: str, multiaddrs: Sequence[str], secret: Secret) -> None:
-        silence_hivemind_logs()
+        configure_hivemind_logs()
         self._loop = asyncio.new_event_loop()
         self._loop.run_until_complete(self._connect(kind, multiaddrs, secret))
 

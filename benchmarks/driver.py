@@ -46,6 +46,7 @@ from ray_gossip.driver.run import Run
 from ray_gossip.events.causes import Cause, Code, describe_causes
 from ray_gossip.events.records import PeerStarted, Progress, Record, RoundReport, RoundSummary, Usage
 from ray_gossip.mixing import SKETCH_SIZE
+from ray_gossip.system.output_capture import Chunk
 from ray_gossip.telemetry import Observer, RunLog, restore_observer
 from ray_gossip.telemetry.console import LiveView
 
@@ -141,6 +142,9 @@ class MadeUpPeers:
     async def answer(self, method: str, index: int) -> PeerStarted | None:
         return started_record(index) if method == "peer_started_record" else None
 
+    async def read_output(self) -> list[Chunk]:
+        return []
+
     async def read_reports(self, index: int, start: int) -> tuple[Reports, None]:
         peer, outbox = self._peers[index], self._outboxes[index]
         share = 1.0 if start else (index + 1) / len(self._peers)  # spreads the peers' reports over time
@@ -163,14 +167,20 @@ class OneActorPlacement(Placement):
     def is_placed(self, index: int) -> bool:
         return True
 
+    def node_id_of_bundle(self, index: int) -> str:
+        return ""
+
     def create_actor(self, index: int, *, name: str, **arguments: Any) -> Any:
         def call(method: str, *start: int, **_: Any) -> Any:
             if method == "read_reports":
                 return self._actor.read_reports.remote(index, *start)
+            if method == "read_output":
+                return self._actor.read_output.remote()
             return self._actor.answer.remote(method, index)
 
-        methods = ("multiaddrs", "peer_started_record", "run", "read_reports", "ping", "shutdown")
-        return SimpleNamespace(**{method: SimpleNamespace(remote=partial(call, method)) for method in methods})
+        methods = ("multiaddrs", "peer_started_record", "run", "read_reports", "read_output", "ping", "shutdown")
+        calls = {method: SimpleNamespace(remote=partial(call, method)) for method in methods}
+        return SimpleNamespace(_actor_id=name.encode(), **calls)
 
     def process_status(self, peer: PeerStarted) -> Any:
         return self._actor.answer.remote("process_status", peer.peer_index)

@@ -17,7 +17,7 @@ from ray_gossip.access.identity import ListenOptions, PeerSlot, SwarmSettings
 from ray_gossip.config import Config
 from ray_gossip.events.records import RoundReport
 from ray_gossip.gossip.engine import GossipEngine
-from ray_gossip.hive.dht import install_fork_hooks, silence_hivemind_logs, start_dht
+from ray_gossip.hive.dht import configure_hivemind_logs, install_fork_hooks, start_dht
 from ray_gossip.hivemind_engine.engine import HivemindEngine
 from ray_gossip.link.network_client import NetworkClient
 from ray_gossip.loop.engine_interface import Engine
@@ -131,7 +131,7 @@ class ReusablePeer(Peer):
         super().__init__(peer_index, initial_peers)
         if not initial_peers:
             install_fork_hooks()
-            silence_hivemind_logs()
+            configure_hivemind_logs()
             self._dht = start_dht(initial_peers=[], listen=ListenOptions(), start_s=WAIT_S)
             self.initial_peers = [str(address) for address in self._dht.get_visible_maddrs()]
 

@@ -19,7 +19,7 @@ from collections import OrderedDict
 from collections.abc import Callable
 from dataclasses import dataclass
 
-from ray_gossip.errors import UserError
+from ray_gossip.errors import UserError, remember_secret
 
 PEER_FOLDERS = "ray_gossip-"  # prefix of the folders in /tmp that hold a network process's sockets and the secret
 _BYTES = 32
@@ -48,6 +48,11 @@ class Secret:
     def __post_init__(self) -> None:
         if len(self.value) != _BYTES:
             raise UserError(f"a secret has {2 * _BYTES} hexadecimal digits")
+        remember_secret(self.to_hex())
+        remember_secret(repr(self.value)[2:-1])
+
+    def __reduce__(self) -> tuple[type[Secret], tuple[bytes]]:
+        return Secret, (self.value,)  # so that the process that unpickles it masks it too
 
     def __repr__(self) -> str:
         return "Secret(...)"

@@ -21,6 +21,7 @@ from ray_gossip.cli import commands
 from ray_gossip.cli.restarts import run_with_restarts
 from ray_gossip.errors import SwarmError, UserError, to_masked_printable_line
 from ray_gossip.system.interrupts import GracefulStop
+from ray_gossip.system.log import LEVEL_VARIABLE, configure_logger
 from ray_gossip.system.screen import failsafe_stream, flush_or_redirect_to_devnull
 from ray_gossip.system.storage import is_ray_job, is_uri
 from ray_gossip.text import did_you_mean_suffix
@@ -67,6 +68,7 @@ def parse_arguments(arguments: Sequence[str] | None) -> argparse.Namespace:
     _add_peer_command(subparsers)
     _add_setup_commands(subparsers)
     _add_inspection_commands(subparsers)
+    _add_logs_command(subparsers)
     _add_result_commands(subparsers)
     # Config arguments may come before and after options, which argparse does not support.
     options, extra = parser.parse_known_args(arguments)
@@ -90,6 +92,7 @@ def parse_arguments(arguments: Sequence[str] | None) -> argparse.Namespace:
 def _run_command(options: argparse.Namespace) -> int:
     stop = GracefulStop(always_handle=os.environ.get("RAY_JOB_STOP_SIGNAL"))
     try:
+        configure_logger()
         with stop:
             code: int = options.handler(options, stop)
             return code
@@ -397,6 +400,25 @@ def _add_inspection_commands(subparsers: _Subparsers) -> None:
     checkpoints.add_argument("--export", type=Path, metavar="FILE", help=text)
     text = "the checkpoint to export (default: the latest valid one)"
     checkpoints.add_argument("--checkpoint", type=int, metavar="N", help=text)
+
+
+def _add_logs_command(subparsers: _Subparsers) -> None:
+    parser = _add_command(
+        subparsers,
+        "logs",
+        commands.handle_logs,
+        help="show what the peers of a run have printed and logged",
+        description="Show the output of all peers, and ray_gossip's own log, in the order of time. For more detail, "
+        f"start the run with {LEVEL_VARIABLE}=debug.",
+        epilog="example: ray-gossip logs runs/digits --peer 1 --follow",
+    )
+    text = (
+        "folder or URI of a run, or a folder of several runs to use the latest; or the id of a Ray job (default: runs)"
+    )
+    parser.add_argument("run_dir", nargs="?", type=_parse_folder_or_uri, default="runs", metavar="RUN_DIR", help=text)
+    parser.add_argument("--peer", type=int, metavar="N", help="show only this peer")
+    parser.add_argument("-f", "--follow", action="store_true", help="also show new lines, until the run ends")
+    _add_address_option(parser)
 
 
 def _add_result_commands(subparsers: _Subparsers) -> None:

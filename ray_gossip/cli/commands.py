@@ -384,6 +384,18 @@ def handle_why(options: Namespace, _: GracefulStop) -> int:
         return status.explain_rounds(run_dir, failsafe_stream(sys.stdout), peer=options.peer, round=options.round)
 
 
+def handle_logs(options: Namespace, _: GracefulStop) -> int:
+    from ray_gossip.cli.logs import show_logs
+
+    place, is_on_cluster = _find_results(options)
+    if is_on_cluster:
+        given = [] if options.peer is None else [f"--peer={options.peer}"]
+        given += ["--follow"] if options.follow else []
+        return _run_on_cluster(["logs", place, *given], options)
+    show_logs(place, failsafe_stream(sys.stdout), peer=options.peer, follow=options.follow)
+    return 0
+
+
 def handle_checkpoints(options: Namespace, _: GracefulStop) -> int:
     from ray_gossip.cli import status
 

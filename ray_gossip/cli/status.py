@@ -90,15 +90,19 @@ def latest_sweep(place: str) -> str | None:
 
 
 @contextlib.contextmanager
-def open_run(place: str) -> Iterator[tuple[Path, Callable[[], None]]]:
-    """Yields the folder of a run, which for a URI is a copy, and a function that waits for its next state."""
+def open_run(place: str, *, also: Callable[[str], bool] = lambda _: False) -> Iterator[tuple[Path, Callable[[], None]]]:
+    """Yields the folder of a run, which for a URI is a copy, and a function that waits for its next state.
+
+    Args:
+        also: whether a copy needs the file with this relative path, besides those of the run's status.
+    """
     if not is_uri(place):
         run_dir = latest_run_dir(Path(place))
         if holds_sweep(place):
             print(to_masked_printable_line(f"{run_dir}, the latest trial of this sweep:"), file=sys.stderr)
         yield run_dir, _wait
         return
-    with Mirror(place, _READ_FILES.__contains__) as mirror:
+    with Mirror(place, lambda name: name in _READ_FILES or also(name)) as mirror:
 
         def refresh() -> None:
             time.sleep(5 * _REFRESH_S)

@@ -5,7 +5,6 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import inspect
-import io
 import itertools
 import logging
 import math
@@ -39,6 +38,7 @@ from ray_gossip.errors import (
     mask_secrets_for_printing,
     to_masked_printable_line,
 )
+from ray_gossip.system.log import level_environment
 from ray_gossip.system.mirror import fetch_printed_files
 from ray_gossip.system.storage import is_uri, write_atomically
 from ray_gossip.text import format_count, shell_command
@@ -162,10 +162,12 @@ def find_job(job_id: str, *, address: str | None) -> tuple[str, str]:
 
 
 def run_on_cluster(arguments: Sequence[str], *, address: str | None, stream: TextIO) -> int:
-    """Runs a short command of `ray-gossip` on the head node, copies its output, and returns its exit code."""
-    code = _run_short_job(arguments, address, log := io.StringIO())
-    stream.write(mask_secrets_for_printing(_RAY_LOG_LINE.sub("", log.getvalue())))
-    return code
+    """Runs a command of `ray-gossip` on the head node, copies its output, and returns its exit code."""
+
+    def mask(text: str) -> str:  # Ray sends whole lines
+        return mask_secrets_for_printing(_RAY_LOG_LINE.sub("", text))
+
+    return _run_short_job(arguments, address, stream, mask=mask)
 
 
 def fetch_from_cluster(place: str, folder: Path, *, address: str | None) -> list[str]:
@@ -179,14 +181,21 @@ def fetch_from_cluster(place: str, folder: Path, *, address: str | None) -> list
         return fetch_printed_files(log, place, folder)
 
 
-def _run_short_job(arguments: Sequence[str], address: str | None, log: TextIO) -> int:
+def _run_short_job(
+    arguments: Sequence[str], address: str | None, log: TextIO, *, mask: Callable[[str], str] = str
+) -> int:
     address = _select_dashboard(address)
     environment = {"py_modules": [str(_PACKAGE)], "excludes": ["__pycache__"], "env_vars": {"COLUMNS": "120"}}
     with _reraise_as_user_error(f"cannot run {arguments[0]} on {address}", address):
         client = _call_with_timeout(_ANSWER_S, JobSubmissionClient, address)
         entrypoint = _entrypoint(arguments)
         job_id = _call_with_timeout(2 * _ANSWER_S, client.submit_job, entrypoint=entrypoint, runtime_env=environment)
-        code = follow_job(client, job_id, log, retry_s=0.2, give_up_s=_ANSWER_S, mask=str)
+        try:
+            code = follow_job(client, job_id, log, retry_s=0.2, give_up_s=_ANSWER_S, mask=mask)
+        except KeyboardInterrupt:
+            if "--follow" in arguments:  # it would last as long as the run
+                _call_with_timeout(_ANSWER_S, client.stop_job, job_id)
+            raise
         _call_with_timeout(_ANSWER_S, client.delete_job, job_id)
     return code
 
@@ -313,7 +322,7 @@ def _call_with_timeout(timeout_s: float, function: Callable[..., Result], *argum
 
 def _runtime_env(stop_s: float) -> dict[str, Any]:
     stop_wait_s = max(_MIN_STOP_WAIT_S, math.ceil(stop_s) + 10)  # Ray itself needs a few seconds
-    variables = {**ENVIRONMENT["env_vars"], "RAY_JOB_STOP_WAIT_TIME_S": str(stop_wait_s)}
+    variables = {**ENVIRONMENT["env_vars"], **level_environment(), "RAY_JOB_STOP_WAIT_TIME_S": str(stop_wait_s)}
     environment = {**ENVIRONMENT, "env_vars": variables, "working_dir": "."}
     if _PACKAGE.parent != Path.cwd():
         environment["py_modules"] = [str(_PACKAGE)]

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import contextlib
+import logging
 import math
 import os
 import pickle
@@ -12,7 +14,7 @@ import sysconfig
 import threading
 import time
 import traceback
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Mapping
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Any, NamedTuple
@@ -33,6 +35,10 @@ from ray_gossip.system.addresses import interface_ip_address
 from ray_gossip.system.forking.workers import apply_thread_count
 from ray_gossip.system.interrupts import terminate_after_grace_period
 from ray_gossip.system.linux import machine_id
+from ray_gossip.system.log import configure_logger
+from ray_gossip.system.output_capture import Chunk, Request, capture_output, read_captured_output
+
+logger = logging.getLogger(__name__)
 
 _RAY_SHOWS_ALL_GPUS = "RAY_EXPERIMENTAL_NOSET_CUDA_VISIBLE_DEVICES"  # all peers of a node would use its first GPU
 _FETCH_POLL_S = 1.0
@@ -71,7 +77,9 @@ class PeerDescription(NamedTuple):
 
 # A call in the group "control" may wait for the final round. Only a stuck process delays the group "heartbeat".
 # Ray repeats a call whose connection was reset, until the actor is dead or the driver gives up after `swarm.silent_s`.
-@ray.remote(concurrency_groups={"control": 2, "heartbeat": 1, "reports": 3}, max_restarts=0, max_task_retries=-1)
+@ray.remote(
+    concurrency_groups={"control": 2, "heartbeat": 1, "reports": 3, "output": 1}, max_restarts=0, max_task_retries=-1
+)
 class PeerActor:
     """Hosts one peer. Ray runs `__init__` on the main thread, which `engine=hivemind` needs in order to fork.
 
@@ -84,6 +92,7 @@ class PeerActor:
         checkpoint_dir: the folder or URI to save checkpoints to, if any.
         resumed: the checkpoint file to load, if any.
         secret: the secret of the run, or None if anybody may join.
+        environment: variables to set, for all processes of the peer.
     """
 
     _index = -1  # Ray calls __repr__ even if the arguments never arrived
@@ -100,6 +109,7 @@ class PeerActor:
         checkpoint_dir: str | None,
         resumed: ResumeSource | None,
         secret: Any,
+        environment: Mapping[str, str],
     ) -> None:
         self._index = role.peer_index
         self._failure: PeerFailure | None = None
@@ -112,7 +122,11 @@ class PeerActor:
             os.environ["CUDA_VISIBLE_DEVICES"] = ""
         elif os.environ.get(_RAY_SHOWS_ALL_GPUS):
             os.environ["CUDA_VISIBLE_DEVICES"] = ",".join(map(str, ray.get_gpu_ids()))
+        os.environ.update(environment)
+        self._output_prefix = output_prefix(ray.get_runtime_context().get_actor_id() or "")
         try:
+            capture_output(self._output_prefix)
+            configure_logger()
             apply_thread_count()
             pickled_factories = _unpack_user_code(pickled_user_code)
             from ray_gossip.host.worker import Worker, WorkerSpec
@@ -128,7 +142,7 @@ class PeerActor:
             )
             signal.signal(signal.SIGTERM, self._on_sigterm)
         except Exception as error:
-            self._failure = PeerFailure.from_exception(error)
+            self._record_failure(error)
 
     def __repr__(self) -> str:
         return f"peer-{self._index:02d}"
@@ -161,6 +175,10 @@ class PeerActor:
         """Returns what `Outbox.read` does. With the last reports comes the error that has ended the peer, if any."""
         reports = self._outbox.read(start, num_confirmed=num_confirmed, timeout_s=_READ_TIMEOUT_S)
         return reports, self._failure if reports.is_last else None
+
+    @ray.method(concurrency_group="output")
+    def read_output(self, requests: Mapping[str, Request]) -> list[Chunk]:
+        return read_captured_output(self._output_prefix, requests)
 
     def describe(self) -> PeerDescription | None:
         """Returns None if the peer could not start."""
@@ -219,12 +237,25 @@ class PeerActor:
             for records in self._worker.run(num_initial_peers=num_initial_peers):
                 self._outbox.put(records)
         except BaseException as error:  # a user's loop may call sys.exit
-            self._failure = PeerFailure.from_exception(error)
+            self._record_failure(error)
         self._outbox.close()
+
+    def _record_failure(self, error: BaseException) -> None:
+        self._failure = PeerFailure.from_exception(error)
+        if isinstance(error, RayGossipError):  # its one line tells the user all
+            logger.error("this peer ends", exc_info=error)
+        else:  # the loop may have replaced or closed `sys.stderr`
+            with contextlib.suppress(OSError):  # a full disk; the driver gets the failure anyway
+                os.write(2, f"{self._failure.traceback}\n".encode(errors="backslashreplace"))
 
     def _on_sigterm(self, *_: object) -> None:
         terminate_after_grace_period()
         self._worker.leave()
+
+
+def output_prefix(actor_id: str) -> str:
+    """Returns where this node keeps an actor's output: among Ray's logs, so whatever removes those removes it too."""
+    return f"{ray._private.worker.global_worker.node.get_logs_dir_path()}/ray_gossip-{actor_id}"
 
 
 def pack_user_code(factories: Factories) -> bytes:

@@ -31,6 +31,7 @@ from ray_gossip.driver.resources import Node, local_machine_resources
 from ray_gossip.errors import UserError, first_line
 from ray_gossip.system.environment import RAY, temporary_default_env_vars
 from ray_gossip.system.forking import launcher
+from ray_gossip.system.log import level_environment
 
 _DIAL_TIMEOUT_S = 5.0
 _NUM_START_ATTEMPTS = 3
@@ -217,7 +218,7 @@ def local_ray() -> Iterator[None]:
                     include_dashboard=False,
                     object_store_memory=_OBJECT_STORE_BYTES,
                     logging_level="ERROR",
-                    log_to_driver=False,  # peers report through records
+                    log_to_driver=False,  # see `output.py`
                     _temp_dir=temp_dir,
                 )
         except BaseException as error:
@@ -377,5 +378,7 @@ def _job_runtime_env() -> dict[str, Any]:
     Ray rejects a variable that both the job and `ray.init` set, so the job's value wins. `ray job submit` drops that
     value unless the job itself reserves resources.
     """
-    (niceness,) = _NORMAL_PRIORITY["env_vars"]
-    return {} if niceness in os.environ.get("RAY_JOB_CONFIG_JSON_ENV_VAR", "") else _NORMAL_PRIORITY
+    of_job = os.environ.get("RAY_JOB_CONFIG_JSON_ENV_VAR", "")
+    wanted = _NORMAL_PRIORITY["env_vars"] | level_environment()
+    variables = {name: value for name, value in wanted.items() if name not in of_job}
+    return {"env_vars": variables} if variables else {}

@@ -141,6 +141,11 @@ class Placement:
         node = self._actor_nodes.get(index) or placement_group_table(group)["bundles_to_node_id"].get(0)
         return node or None
 
+    def node_id_of_bundle(self, index: int) -> str:
+        """Returns the id of the node that has this peer's bundle now, or ""."""
+        group, bundle_index = self._group_and_bundle_index(index)
+        return str(placement_group_table(group)["bundles_to_node_id"][bundle_index])
+
     def draining_nodes(self) -> frozenset[str]:
         """Returns the ids of the nodes that are being drained, as of Ray's last answer.
 
@@ -260,10 +265,9 @@ class Placement:
     def _scheduling_options(self, index: int) -> dict[str, Any]:
         """Returns the Ray options that put an actor or a task into this peer's bundle."""
         group, bundle_index = self._group_and_bundle_index(index)
-        node = placement_group_table(group)["bundles_to_node_id"][bundle_index]
         return {
             "scheduling_strategy": PlacementGroupSchedulingStrategy(group, bundle_index),
-            "runtime_env": self._worker_launchers.runtime_env(node),
+            "runtime_env": self._worker_launchers.runtime_env(self.node_id_of_bundle(index)),
         }
 
 

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import logging
 import math
 import time
 from collections.abc import Callable, Iterable, Iterator, Mapping
@@ -13,6 +14,7 @@ from pathlib import Path
 import ray
 from ray.util.placement_group import PlacementGroup
 
+from ray_gossip import __version__
 from ray_gossip.access.auth_tokens import OPEN, Secret
 from ray_gossip.access.secret_file import OPTION, delete_secret_file, store_secret
 from ray_gossip.checkpoints.coordinator import CheckpointCoordinator
@@ -20,6 +22,7 @@ from ray_gossip.config import Config, keys_with_masked_secrets, masked_config, u
 from ray_gossip.config.factory import NAMED, Factories
 from ray_gossip.driver.fault_injection import FaultInjector
 from ray_gossip.driver.lease import Lease
+from ray_gossip.driver.output import OutputCollector
 from ray_gossip.driver.placement import Placement
 from ray_gossip.driver.preflight import check_gossip_settings
 from ray_gossip.driver.ray_metrics import RayMetrics
@@ -27,16 +30,33 @@ from ray_gossip.driver.resume import COMMAND_LINE, OptionNames, ResumePoint, lat
 from ray_gossip.driver.supervisor import Supervisor
 from ray_gossip.driver.takeover import LivePeer
 from ray_gossip.errors import SwarmError, UserError, to_masked_printable_line
-from ray_gossip.events.records import Notice, PeerFinished, Progress, Record, RoundReport, RoundSummary, Saved, Usage
+from ray_gossip.events.records import (
+    Notice,
+    PeerFinished,
+    PeerLost,
+    Progress,
+    Record,
+    RoundReport,
+    RoundSummary,
+    Saved,
+    Usage,
+)
 from ray_gossip.system.interrupts import delay_interrupt
+from ray_gossip.system.log import configure_logger
 from ray_gossip.system.mirror import location
 from ray_gossip.system.storage import is_uri
-from ray_gossip.telemetry import Observer, RunLog, Summary, SwarmState, mean_metrics, restore_observer
+from ray_gossip.telemetry import News, Observer, RunLog, Summary, SwarmState, mean_metrics, restore_observer
 from ray_gossip.telemetry.lease_file import LEASE_FILE, LeaseFile, lease_name
+from ray_gossip.telemetry.log_files import DriverLogHandler
+from ray_gossip.telemetry.status_text import format_events
 from ray_gossip.text import format_count, shell_command
+
+logger = logging.getLogger(__name__)
 
 _NEW_RUN = ResumePoint()
 _ROUTINE_RECORDS = (Progress, RoundReport, RoundSummary, Usage)
+_LAST_OUTPUT_S = 30.0  # the node of a dead peer must start a worker to read it
+_LAST_OUTPUT_AT_STOP_S = 2.0  # a stop that the user asks for has a deadline
 _TICK_S = 0.1  # between two turns of the work that looks at every peer
 
 
@@ -99,6 +119,7 @@ class Run:
         )
         secret = Secret.generate() if lease is None else Secret(lease.handover["secret"])
         self._secret = None if config.swarm.open else secret
+        self.output = OutputCollector(run_dir, num_peers=config.swarm.num_peers)
         self._supervisor = self._new_supervisor(resume_point, snapshot=start)
         self._metrics = RayMetrics(run_id)
         self._ticked_at = -math.inf
@@ -123,6 +144,10 @@ class Run:
     def __enter__(self) -> Run:
         with ExitStack() as stack:  # closes the log if the next step fails
             stack.enter_context(self._log)
+            configure_logger(handler=DriverLogHandler(self.run_dir))
+            stack.callback(configure_logger)
+            stack.callback(self.output.close)
+            logger.info("driving run %s with ray_gossip %s and Ray %s", self._run_id, __version__, ray.__version__)
             if self._lease is None:
                 (self.run_dir / LEASE_FILE).unlink(missing_ok=True)
             else:
@@ -135,8 +160,10 @@ class Run:
             self._exit_stack = stack.pop_all()
         return self
 
-    def __exit__(self, *_: object) -> None:
-        self._exit_stack.close()
+    def __exit__(self, _: object, error: BaseException | None, __: object) -> None:
+        with self._exit_stack:
+            if isinstance(error, Exception):
+                logger.error("the run has failed", exc_info=error)
 
     @property
     def state(self) -> SwarmState:
@@ -166,6 +193,7 @@ class Run:
             if (restart := self._restart_if_all_peers_were_lost()) is None:
                 break
             yield from self._log_and_yield_records(chain(restart.notices_as_records(), self._start_peers()))
+        yield from self._drain_output(_LAST_OUTPUT_S)
         if num_left := self._faults.num_pending_planned_faults:
             text = f"{num_left} of {format_count(len(self.config.faults.plan), 'fault')} of faults.plan did not happen"
             yield from self._log_and_yield_records([Notice.create(text)])
@@ -230,6 +258,8 @@ class Run:
                 causes = [peer.lost.cause.splitlines() for peer in self.state.peers.values() if peer.lost]
                 why = f": {to_masked_printable_line(causes[0][0])}" if causes and causes[0] else ""
                 raise SwarmError(f"every peer was lost{why}; more is in {self.run_dir / 'events.jsonl'}")
+        for _ in self._drain_output(_LAST_OUTPUT_AT_STOP_S):  # of the last evaluation
+            pass
         preferred = self.state.final_models()[0]
         if preferred[0].sketch and all(end.peer_index != source.peer_index for end in preferred):
             text = "the saved model is this peer's, because the peers with the most common one did not deliver it"
@@ -258,6 +288,8 @@ class Run:
                 chain([Notice.create(why)] if why else [], last_records, instructions)
             ):
                 show()
+            for _ in self._drain_output(_LAST_OUTPUT_AT_STOP_S if why else _LAST_OUTPUT_S):
+                show()
         except BaseException:
             self._supervisor.abort()
             raise
@@ -273,6 +305,11 @@ class Run:
         if self.config.engine == "gossip":
             warnings = [OPEN] if self.config.swarm.open else []
             yield from map(Notice.create, [*warnings, self._join_instructions()])
+
+    def _drain_output(self, timeout_s: float) -> Iterator[None]:
+        for _ in self.output.drain(timeout_s=timeout_s):
+            self._report_driver_alive()
+            yield
 
     def _cancel_grace_period(self) -> None:
         if self._lease is not None:
@@ -302,6 +339,7 @@ class Run:
             checkpoint_dir=self._checkpoint_dir,
             resumed=resume_point.peer_resume_sources(self.config.swarm.num_peers),
             faults=self._faults,
+            output=self.output,
             secret=self._secret,
             confirms_records=self._lease is None or not is_uri(location(self.run_dir)),  # uploads come later
         )
@@ -389,6 +427,7 @@ class Run:
                 continue
             self._ticked_at = time.monotonic()
             self._report_driver_alive()
+            self.output.poll()
             if self._coordinator is not None:
                 self._coordinator.poll()
             yield record
@@ -401,6 +440,10 @@ class Run:
     def _log_record(self, record: Record) -> None:
         with delay_interrupt():  # the supervisor does not read a record twice
             self._log.write(record)
+        if isinstance(record, News):
+            logger.log(
+                logging.WARNING if isinstance(record, PeerLost) else logging.INFO, "%s", *format_events([record])
+            )
         self._metrics.update_counters(record)
         for notice in self._coordinator.observe(record) if self._coordinator is not None else ():
             self._log.write(notice)

@@ -15,6 +15,7 @@ from __future__ import annotations
 import contextlib
 import enum
 import heapq
+import logging
 import math
 import time
 from collections.abc import Callable, Iterator, Mapping, Sequence
@@ -33,6 +34,7 @@ from ray_gossip.config.factory import NAMED, Factories
 from ray_gossip.driver.actor import PeerFailure, describe_peer_loss, get_or_none, pack_user_code, ready_object_refs
 from ray_gossip.driver.fault_injection import FaultInjector
 from ray_gossip.driver.heartbeat import HeartbeatMonitor
+from ray_gossip.driver.output import OutputCollector
 from ray_gossip.driver.placement import Placement
 from ray_gossip.driver.takeover import LivePeer
 from ray_gossip.errors import SwarmError, UserError, mask_secrets_for_printing
@@ -50,9 +52,12 @@ from ray_gossip.events.records import (
     RoundReport,
     RoundSummary,
 )
+from ray_gossip.system.log import level_environment
 from ray_gossip.system.storage import check_write_guards
 from ray_gossip.telemetry.state import PeerState, SwarmState, group_by_final_model
 from ray_gossip.text import format_count
+
+logger = logging.getLogger(__name__)
 
 STABLE_S = 60.0  # training for this long resets a peer's count of consecutive replacements
 _FREE_REPLACEMENT_S = 3600.0  # after training for this long, a loss does not count against the budget of the run
@@ -173,6 +178,7 @@ class Supervisor:
         resumed: for each peer, the checkpoint file that it loads. Empty for a new run.
         secret: what a peer must know to join. None: anybody may join.
         confirms_records: whether a record is safe once it is yielded. If not, peers keep it as long as they have room.
+        output: collects what the peers print. None: nobody does.
 
     Raises:
         UserError: `factories` cannot be pickled.
@@ -191,6 +197,7 @@ class Supervisor:
         faults: FaultInjector | None = None,
         secret: Secret | None = None,
         confirms_records: bool = True,
+        output: OutputCollector | None = None,
     ) -> None:
         self._config = config
         self._run_id = run_id
@@ -198,6 +205,7 @@ class Supervisor:
         self._faults = faults
         self._secret = secret
         self._confirms_records = confirms_records
+        self._output = output
         self._initial_snapshot = snapshot
         self._checkpoint_dir = checkpoint_dir
         self._resumed = resumed
@@ -442,6 +450,7 @@ class Supervisor:
         self._loopback = found.description.loopback
         peer.state = PeerLifecycle.JOINING
         peer.actor = found.actor
+        self._collect_output(peer)
         peer.incarnation = started.incarnation
         peer.num_read = found.num_logged
         peer.samples = started.samples
@@ -513,6 +522,7 @@ class Supervisor:
 
     def _launch_peer(self, peer: SupervisedPeer, *, initial_peers: list[Any], snapshot: Any) -> None:
         suffix = f".{peer.incarnation}" if peer.incarnation else ""  # Ray may not have released the old name yet
+        logger.info("starting process %d of peer %d", peer.incarnation + 1, peer.index)
         actor = self._placement.create_actor(
             peer.index,
             name=f"{self._run_id}/peer-{peer.index:02d}{suffix}",
@@ -533,13 +543,19 @@ class Supervisor:
             # A replacement takes the model of a live peer, which is newer than the checkpoint.
             resumed=self._resumed[peer.index] if self._resumed and not peer.incarnation else None,
             secret=self._secret,
+            environment=level_environment(),
         )
         self._pauses.current.pop(peer.index, None)
         peer.state = PeerLifecycle.STARTING
         peer.actor = actor
+        self._collect_output(peer)
         peer.num_read = 0
         peer.pending = actor.peer_started_record.remote()
         peer.deadline = time.monotonic() + self._config.swarm.start_s
+
+    def _collect_output(self, peer: SupervisedPeer) -> None:
+        if self._output is not None:
+            self._output.watch(peer.actor, peer_index=peer.index, node_id=self._placement.node_id_of_bundle(peer.index))
 
     def _handle_start_result(self, peer: SupervisedPeer) -> PeerStarted | PeerLost:
         try:

@@ -23,6 +23,7 @@ from ray_gossip.gossip.exchange import StateExchange
 from ray_gossip.gossip.gain_control import GainControl
 from ray_gossip.gossip.mean_notices import MeanNotices
 from ray_gossip.gossip.pacer import Pacer
+from ray_gossip.gossip.round_log import RoundLog
 from ray_gossip.gossip.round_timing import RoundTimer, round_timer_at_step
 from ray_gossip.joining.joiner import SwarmJoiner
 from ray_gossip.joining.snapshot import Snapshot
@@ -86,6 +87,7 @@ class GossipEngine:
         self.equal_steps = self.pacer.equal_steps
         self.has_finished_shared_work = False
         self.is_round_sampled: Callable[[int], bool] = lambda round: True
+        self._round_log = RoundLog()
         self._mean_notices = MeanNotices(config.gossip, network, self.gain_control)
         self._snapshot_samples = self._earlier_samples = 0  # when the latest round began, and the one before
         self.weight_loads: WeightLoads | None = None
@@ -213,6 +215,7 @@ class GossipEngine:
             blocked_s=pacer.blocked_s,
             gain=self.gain_control.mean_gain,
         )
+        self._round_log.record_round(report)
         self._mean_notices.record_round(report, self.snapshot.live_state)
         return [report]
 

@@ -11,6 +11,7 @@ keeps the mean, although the others give up. docs/protocol.md says how far that 
 
 from __future__ import annotations
 
+import logging
 import os
 import time
 from collections import deque
@@ -23,6 +24,8 @@ from ray_gossip.events.causes import MAX_DETAIL_CHARS, Cause, Code
 from ray_gossip.hive.channel import Buffer, MessageKind
 from ray_gossip.hive.poller import Connection, Inbox, Poller
 from ray_gossip.protocol.messages import AbortMessage, Header, header_to_wire, to_wire
+
+logger = logging.getLogger(__name__)
 
 _POLL_S = 0.25  # how often to check for progress
 _VERDICT_S = 0.5  # to exchange verdicts after this peer has given up
@@ -214,6 +217,7 @@ class AllReduce:
         try:
             self._means[index] = self._slices.average(index, parts, self._weights)
         except Exception as error:  # the others must learn that this peer cannot continue
+            logger.warning("could not average a slice", exc_info=True)
             self._blame(self._own, Code.DECODING_FAILED, f"{type(error).__name__}: {error}"[:MAX_DETAIL_CHARS])
 
     def _send_what_is_ready(self, mate: _Groupmate) -> bool:

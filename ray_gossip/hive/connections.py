@@ -14,6 +14,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import ipaddress
+import logging
 import os
 import random
 import secrets
@@ -35,6 +36,9 @@ from ray_gossip.protocol.messages import (
     to_wire,
 )
 from ray_gossip.system.addresses import PortReserver
+from ray_gossip.system.log import suppress_and_log
+
+logger = logging.getLogger(__name__)
 
 _DIAL_S = 2.0  # a firewall may drop the attempt silently
 CONNECT_S = 10.0  # for the whole setup in a round, and for each of its steps
@@ -84,7 +88,7 @@ class ConnectionPool:
         """Gives the poller a channel to each of these peers that can be reached."""
 
         async def open_and_add(peer_id: str) -> None:
-            with contextlib.suppress(*_ERRORS):
+            with suppress_and_log(logger, f"connect to {peer_id}", *_ERRORS):
                 self._add_channel(peer_id, await self._open_channel(peer_id))
 
         self._awaited = {
@@ -148,7 +152,7 @@ class ConnectionPool:
             address = await self._peer_ip_address(peer_id)
         reply = await self._send_connect_request(peer_id, ConnectRequest(address, is_successor))
         if reply.port:
-            with contextlib.suppress(OSError):
+            with suppress_and_log(logger, f"dial {address} port {reply.port}", OSError):
                 return await self._run_in_thread(dial, address, reply.port, reply.key, _DIAL_S)
         return None
 
@@ -171,7 +175,7 @@ class ConnectionPool:
         while self._retries.get(peer_id) is asyncio.current_task():  # `wait_for` can swallow a cancellation
             await asyncio.sleep(pause_s)
             if peer_id in self.poller.connections:
-                with contextlib.suppress(*_ERRORS):
+                with suppress_and_log(logger, "open a direct connection", *_ERRORS):
                     channel = await asyncio.wait_for(
                         self._dial_direct_connection(peer_id, is_successor=True), CONNECT_S
                     )
@@ -198,7 +202,7 @@ class ConnectionPool:
         if (before := self._listening.pop(peer_id, None)) is not None:  # a repeated request replaces the earlier one
             with contextlib.suppress(OSError):
                 before.shutdown(socket.SHUT_RDWR)
-        with contextlib.suppress(OSError, ValueError, SwarmError):
+        with suppress_and_log(logger, f"listen on {address}", OSError, ValueError, SwarmError):
             listening, ports = self._open_listener(address)
             port, self._listening[peer_id] = listening.getsockname()[1], listening
             task = asyncio.create_task(
@@ -234,7 +238,7 @@ class ConnectionPool:
         peer_id = stream.peer_id.to_base58()
         await asyncio.wait_for(reader.readexactly(1), CONNECT_S)
         connection = await _detach_socket_from_event_loop(writer)
-        with contextlib.suppress(OSError, KeyError):
+        with suppress_and_log(logger, f"shake hands with {peer_id}", OSError, KeyError):
             self._add_channel(peer_id, await self._run_in_thread(handshake, connection, self._keys.pop(peer_id), False))
 
     async def _run_in_thread(self, function: Callable[..., Channel], *arguments: Any) -> Channel:

@@ -38,7 +38,10 @@ from ray_gossip.link.shared_memory import SilenceTimer
 from ray_gossip.protocol.messages import MalformedMessageError, unpack_untrusted
 from ray_gossip.system.forking.launcher import socket_peer_credentials
 from ray_gossip.system.linux import open_process_exit_fd, request_signal_on_parent_death
+from ray_gossip.system.log import configure_logger, suppress_and_log
 from ray_gossip.system.usage import raise_open_file_limit
+
+logger = logging.getLogger(__name__)
 
 _MAX_RECORD_BYTES = 64 * 1024  # our largest record, the swarm settings, has a few thousand
 _MAX_LIFETIME_S = 8 * 24 * 3600.0  # a claim to a peer index lasts a week
@@ -143,10 +146,11 @@ def _socket_identity(descriptor: int) -> tuple[int, int] | None:
     return (status.st_dev, status.st_ino) if stat.S_ISSOCK(status.st_mode) else None
 
 
-def silence_hivemind_logs() -> None:
-    """Silences the logs of hivemind and asyncio. Round reports and notices carry what users need to know."""
-    logging.getLogger("hivemind").setLevel(logging.CRITICAL)
-    logging.getLogger("asyncio").setLevel(logging.CRITICAL)
+def configure_hivemind_logs() -> None:
+    """Sends the logs of hivemind and asyncio where ours goes."""
+    hivemind.utils.logging.use_hivemind_log_handler("nowhere")
+    for name in ("hivemind", "asyncio"):
+        configure_logger(name, default_level=logging.WARNING)
     warnings.filterwarnings("ignore", module="hivemind")  # deprecations that only its authors can fix
 
 
@@ -285,7 +289,7 @@ async def wait_for_hung_process(dht: hivemind.DHT, daemon: P2P, *, silent_s: flo
 
     async def ping_forever(name: str) -> None:
         while True:
-            with contextlib.suppress(Exception):  # a failed ping only counts as silence
+            with suppress_and_log(logger, f"ping the {name}", Exception):  # that only counts as silence
                 await questions[name]()
                 answers[name] += 1
             await asyncio.sleep(_PING_EVERY_S)

@@ -8,7 +8,7 @@ earlier call to the same peer is under way, and the protocol slows down with the
 from __future__ import annotations
 
 import asyncio
-import contextlib
+import logging
 import math
 import time
 from collections.abc import Callable, Sequence
@@ -21,6 +21,9 @@ from hivemind.utils.multiaddr import Multiaddr
 from ray_gossip.hive.connections import ConnectionPool
 from ray_gossip.protocol.messages import MalformedMessageError, Note, is_question, packet_from_wire, packet_to_wire
 from ray_gossip.protocol.peer import PeerProtocol
+from ray_gossip.system.log import suppress_and_log
+
+logger = logging.getLogger(__name__)
 
 Result = TypeVar("Result")
 
@@ -70,7 +73,8 @@ class Messenger:
             packet = packet_from_wire(wire)
             with self._lock:
                 self._protocol.receive(sender, packet)
-        except MalformedMessageError:
+        except MalformedMessageError as error:
+            logger.debug("ignoring a malformed message: %s", error)
             return
         except Exception as error:
             self._on_error(error)
@@ -156,7 +160,8 @@ class Messenger:
             if await _do_all_refuse(addresses) and all(each.peer_id != target for each in await self._p2p.list_peers()):
                 return False
             await asyncio.wait_for(self._p2p._client.connect(target, multiaddrs), ANSWER_S)
-        except (*GONE, OSError, asyncio.TimeoutError, ValueError, LookupError):  # the last two: an invalid address
+        except (*GONE, OSError, asyncio.TimeoutError, ValueError, LookupError) as error:  # the address may be bad
+            logger.info("could not dial %s: %r", peer_id, error)
             return False
         if len(self._dialed) == _MAX_DIALED:
             self._dialed.clear()
@@ -171,7 +176,7 @@ class Messenger:
 
     async def _send_through_daemon(self, peer_id: str, wire: bytes) -> None:
         started = time.monotonic()
-        with contextlib.suppress(*GONE, ValueError, asyncio.TimeoutError):  # ValueError: an invalid peer id
+        with suppress_and_log(logger, f"reach {peer_id}", *GONE, ValueError, asyncio.TimeoutError):
             if await self.dial(peer_id):
                 await self._connections.stub(peer_id).rpc_packet(JoinRequest(gather=wire), timeout=ANSWER_S)
                 self._dialed.add(peer_id)

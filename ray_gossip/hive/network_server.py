@@ -9,6 +9,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import inspect
+import logging
 import os
 import pickle
 import random
@@ -46,10 +47,10 @@ from ray_gossip.hive.auth import take_auth_refusal_messages
 from ray_gossip.hive.connections import ConnectionPool
 from ray_gossip.hive.dht import (
     DHTWatcher,
+    configure_hivemind_logs,
     install_fork_hooks,
     set_os_scheduler_to_sched_batch,
     set_temp_dir,
-    silence_hivemind_logs,
     start_dht,
     stop_dht,
     wait_for_hung_process,
@@ -74,7 +75,10 @@ from ray_gossip.protocol.members import MAX_ADDRESSES, Member, MembershipView, M
 from ray_gossip.protocol.messages import Note, to_wire
 from ray_gossip.protocol.peer import PeerProtocol
 from ray_gossip.system.linux import keep_freed_memory, open_process_exit_fd
+from ray_gossip.system.log import configure_logger, suppress_and_log
 from ray_gossip.training.training_state import StateShape
+
+logger = logging.getLogger(__name__)
 
 SILENT_S = 15.0  # a DHT process or daemon that is silent this long is hung
 _TICK_S = 1.0  # between two heartbeats
@@ -95,7 +99,10 @@ def serve(wire: MessageSocket, *, folder: str | None = None) -> None:
     """
     if folder is not None:
         set_temp_dir(folder)
-    for stderr in wire.receive()[1]:
+    environment, files = wire.receive()
+    os.environ.update(environment)
+    configure_logger()
+    for stderr in files:
         os.dup2(stderr, 1)
         os.dup2(stderr, 2)
         os.close(stderr)
@@ -109,7 +116,7 @@ def serve(wire: MessageSocket, *, folder: str | None = None) -> None:
     # Get new locks. Those of the fork server are shared, so a process killed while holding one would block all others.
     MPFuture.reset_backend()
     install_fork_hooks()
-    silence_hivemind_logs()
+    configure_hivemind_logs()
     with contextlib.suppress(EOFError, OSError):  # the training process is gone
         wire.send((os.getpid(), folder))
         NetworkServer(wire, folder=folder).run()
@@ -298,7 +305,9 @@ class NetworkServer(Commands):
                     and member.peer_index < self._settings.num_peers
                     and await self._messenger.dial(member.peer_id)
                 ):
-                    with contextlib.suppress(*GONE, asyncio.TimeoutError):
+                    with suppress_and_log(
+                        logger, f"send records to peer {member.peer_index}", *GONE, asyncio.TimeoutError
+                    ):
                         await self._rpc_stub_for_peer(member.peer_id).rpc_tell(
                             JoinRequest(gather=to_wire(records)), timeout=ANSWER_S
                         )
@@ -517,5 +526,6 @@ class NetworkServer(Commands):
         death = self._dht_watcher.wait_for_exit(within_s=_DYING_S)
         if trace and not death:
             print(trace, file=sys.stderr, flush=True)
+        logger.error("the network process exits: %s", death or why)
         self._send(ExitMessage(death or why))
         os._exit(1)

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import contextlib
 import functools
+import logging
 import os
 import select
 import threading
@@ -23,6 +24,8 @@ from ray_gossip.protocol.messages import (
     header_from_wire,
     to_wire,
 )
+
+logger = logging.getLogger(__name__)
 
 _MAX_PACKET_BYTES = 4096
 _MAX_QUEUED = 256  # messages of one peer; an all-reduce sends far fewer ahead
@@ -167,7 +170,8 @@ class Poller:
                     connection.inbox.messages.append((kind, payload))
                 else:
                     raise MalformedMessageError("it belongs to no all-reduce")
-        except OSError:
+        except OSError as error:
+            logger.info("the connection to %s has ended: %r", peer_id, error)
             return self._end(connection)
         except MalformedMessageError:
             return self._end(connection, AbortMessage(peer_id, Cause(Code.BAD_PART)))

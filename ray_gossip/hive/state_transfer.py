@@ -12,6 +12,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import hashlib
+import logging
 import math
 from collections.abc import AsyncIterator, Callable, Iterator, Mapping, Sequence
 from concurrent.futures import Future
@@ -29,6 +30,8 @@ from ray_gossip.link.ipc import StateTransfer
 from ray_gossip.protocol.messages import MalformedMessageError, TensorInfo, TransferHeader, from_wire, to_wire
 from ray_gossip.system import usage
 from ray_gossip.system.tensor_memory import tensor_to_bytes
+
+logger = logging.getLogger(__name__)
 
 _CHUNK_BYTES = 2**19
 _DIGEST_BYTES = 16
@@ -106,6 +109,7 @@ async def download_model(
             continue
         except (*GONE, asyncio.TimeoutError, EOFError, BadTransferError) as error:
             why = _describe_download_error(error)
+            logger.info("could not download the model of %s: %r", peer_id, error)
             continue
         if state_transfer is not None:
             return state_transfer

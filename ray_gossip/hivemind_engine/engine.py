@@ -38,8 +38,8 @@ from ray_gossip.events.records import Record, RoundReport
 from ray_gossip.gossip.engine import GossipEngine
 from ray_gossip.hive.dht import (
     DHTWatcher,
+    configure_hivemind_logs,
     install_fork_hooks,
-    silence_hivemind_logs,
     start_dht,
     stop_dht,
 )
@@ -165,7 +165,7 @@ class HivemindEngine:
         self.peer_index = identity.peer_index
         self.peers_with_data_shard: tuple[int, ...] | None = None  # hivemind does not expose them
         install_fork_hooks()
-        silence_hivemind_logs()
+        configure_hivemind_logs()
         self._ports = PortReserver(config.swarm.port_range)
         listen = ListenOptions(
             (f"{identity.multiaddrs[0].partition('/tcp/')[0]}/tcp/0",), secret=identity.secret

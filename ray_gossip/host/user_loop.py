@@ -3,13 +3,15 @@
 from __future__ import annotations
 
 import inspect
+import sys
 import traceback
 from typing import Any
 
 from ray_gossip.config import Config
 from ray_gossip.config.factory import Factories, bind_loop_arguments, import_callable
-from ray_gossip.errors import SwarmError, UserError, to_masked_printable_line
+from ray_gossip.errors import SwarmError, UserError, mask_secrets_for_printing, to_masked_printable_line
 from ray_gossip.loop.session import Session, StopRequested
+from ray_gossip.system.screen import failsafe_stream
 from ray_gossip.system.tensor_memory import copy_state_to_cpu
 from ray_gossip.training.sharded_state import is_sharded
 
@@ -49,6 +51,7 @@ class UserLoop:
             if session.peer is None or session.peer.final is None or session.ranks.rank > 0:
                 session.report_progress()
                 raise
+            print(mask_secrets_for_printing(traceback.format_exc()), end="", file=failsafe_stream(sys.stderr))
             raised = to_masked_printable_line(f"{type(error).__name__}: {error}".rstrip(": "))
             session.notify(f"its training is done and its model is kept; after that its script raised {raised}")
         if session.peer is None:

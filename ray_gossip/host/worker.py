@@ -37,6 +37,7 @@ from ray_gossip.link.network_client import NetworkClient
 from ray_gossip.loop.loop_peer import LoopPeer
 from ray_gossip.loop.round_sampling import RoundSampler
 from ray_gossip.loop.session import Session, StopRequested, use_session
+from ray_gossip.system.log import configure_logger
 from ray_gossip.system.usage import UsageMeter
 from ray_gossip.training.checkpoint_state import serialize_in_chunks
 from ray_gossip.training.device import peak_memory_bytes, reserved_device, set_current_device
@@ -361,6 +362,7 @@ class Worker:
 def follower_main() -> None:
     """Runs the same loop as rank 0. This is the main function of a peer's other ranks."""
     with follower_context() as follower:
+        configure_logger()
         spec: WorkerSpec = follower.spec
         device = reserved_device(spec.config, rank=follower.rank)
         set_current_device(device)  # before any code of the user, which would else run on the GPU of rank 0

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import contextlib
 import itertools
+import logging
 import math
 import os
 import random
@@ -41,7 +42,10 @@ from ray_gossip.system import usage
 from ray_gossip.system.addresses import PortReserver
 from ray_gossip.system.forking.launcher import send_signal, start_server, wait_until_readable
 from ray_gossip.system.linux import create_memfd, open_process_exit_fd
+from ray_gossip.system.log import configure_logger, log_environment
 from ray_gossip.training.training_state import StateShape
+
+logger = logging.getLogger(__name__)
 
 Result = TypeVar("Result")
 _P = ParamSpec("_P")
@@ -91,6 +95,7 @@ class NetworkClient:
         place: PeerSlot | None = None,
         shared: tuple[str, ...] = ("",),
     ) -> None:
+        configure_logger()
         self.notices: list[Notice] = []  # for the user; the caller removes those that it has shown
         self.first_round = -1  # set in a resumed run, else -1
         self.lost_initial_peers: frozenset[int] = frozenset()  # indices of initial peers that will not come
@@ -121,6 +126,7 @@ class NetworkClient:
 
         entry = SwarmEntry(self._initial_peers, place, shared, config.swarm.start_s)
         self._process, self.identity = self._start_first_process(entry)
+        logger.info("peer %d listens at %s", self.identity.peer_index, ", ".join(self.identity.multiaddrs))
 
     @property
     def pid(self) -> int:
@@ -228,7 +234,9 @@ class NetworkClient:
             case ViewUpdate(taken_at_s, members) if members:  # a new process knows nobody at first
                 with self._view_lock:
                     if taken_at_s >= self._view_taken_at_s:
+                        earlier = self.view
                         self.view, self._view_taken_at_s = MembershipView(members), taken_at_s
+                        _log_changes(earlier, self.view)
             case Notice():
                 self.notices.append(event)
 
@@ -237,6 +245,7 @@ class NetworkClient:
     def join(self, from_round: int, *, began_as: str = "") -> Future[None]:
         self.own_member = self.own_member._replace(from_round=from_round, began_as=began_as)
         self._has_joined = True
+        logger.info("joining the swarm from round %d on", from_round)
         return self.call(Commands.join, from_round=from_round, began_as=began_as)
 
     def record_progress(self, local_step: int, *, is_done: bool = False) -> Future[None]:
@@ -290,6 +299,7 @@ class NetworkClient:
                 return process, self._join_dht(process, entry)
             except SwarmError as error:  # also when the DHT process or the daemon dies
                 process.kill()
+                logger.warning("the network process could not join the DHT: %s", error)
                 latest = error
                 if time.monotonic() > deadline:
                     break
@@ -311,6 +321,7 @@ class NetworkClient:
         started = time.monotonic()
         latest = why
         has_notified = False
+        logger.warning("restarting the network process: %s", why)
         self._process.kill()
         for attempt, pause_s in enumerate(_PAUSES_S):
             if not has_notified and time.monotonic() - started > _NOTIFY_S:
@@ -325,6 +336,7 @@ class NetworkClient:
             try:
                 process, identity = self._start_replacement_process(self._addresses_to_dial() if dials else ())
             except Exception as error:  # an exception in this thread would never reach the training thread
+                logger.warning("could not restart the network process", exc_info=True)
                 latest = str(error) or type(error).__name__
                 continue
             with self._lock:
@@ -335,6 +347,7 @@ class NetworkClient:
             self.identity = replace(self.identity, peer_id=identity.peer_id, multiaddrs=identity.multiaddrs)
             self._heartbeat = SilenceTimer()
             took_s = time.monotonic() - started
+            logger.info("the new network process %d is up after %.1f s", process.pid, took_s)
             text = f"{why}; another one took its place after {took_s:.1f} s"
             self.notices.append(Notice.create(text, code="restarted", took_s=took_s))
             break
@@ -379,6 +392,18 @@ class NetworkClient:
         others = [member for member in self.view.present if member.peer_id != self.identity.peer_id]
         sample = random.sample(others, min(_MAX_DIALED, len(others)))
         return [f"{address}/p2p/{each.peer_id}" for each in sample for address in each.addresses] or self._initial_peers
+
+
+def _log_changes(earlier: MembershipView, view: MembershipView) -> None:
+    if not logger.isEnabledFor(logging.INFO):
+        return
+    before = {member.peer_index for member in earlier.present}
+    now = {member.peer_index for member in view.present}
+    if now != before:
+        logger.info("members: %d; new: %s; gone: %s", len(now), sorted(now - before), sorted(before - now))
+    if view.pace != earlier.pace:
+        bits = view.pace.bits
+        logger.info("pace: %s", f"each step waits for a round of {bits} bits" if bits else "steps do not wait")
 
 
 def _result_within(future: Future[Result], within_s: float) -> Result:
@@ -513,7 +538,8 @@ def _spawn_network_process() -> tuple[MessageSocket, int, str | None]:
             raise SwarmError("another user is listening on the socket of this user's fork server")
         connection.settimeout(_IMPORT_S)
         try:
-            wire.send(None, *([2] if connection.fileno() > 2 else []))  # standard error, unless that is closed
+            stderr = [2] if connection.fileno() > 2 else []  # it may be closed
+            wire.send(log_environment(), *stderr)
             (pid, folder), _ = wire.receive()
         except TimeoutError:  # the fork server hangs; its children survive the kill
             os.kill(wire.remote_credentials[0], signal.SIGKILL)

@@ -19,6 +19,8 @@ _C_LIBRARY = ctypes.CDLL(None, use_errno=True)
 _CLOSE_ON_EXEC = 1  # MFD_CLOEXEC
 _PIDFD_OPEN = 434  # the same syscall number on every architecture
 _PR_SET_PDEATHSIG = 1  # linux/prctl.h
+_PUNCH_HOLE = 3  # FALLOC_FL_PUNCH_HOLE | FALLOC_FL_KEEP_SIZE
+_UNBUFFERED = 2  # _IONBF
 _POLL_S = 0.2
 _M_TRIM_THRESHOLD, _M_MMAP_THRESHOLD = -1, -3
 
@@ -80,6 +82,16 @@ def keep_freed_memory() -> None:
     if mallopt := getattr(_C_LIBRARY, "mallopt", None):  # only glibc has it
         mallopt(_M_MMAP_THRESHOLD, 2**23)
         mallopt(_M_TRIM_THRESHOLD, 2**25)
+
+
+def free_start_of_file(file: int, num_bytes: int) -> None:
+    """Frees the disk space of a file's first bytes, which then read as zeros. Raises OSError."""
+    _check_syscall_result(_C_LIBRARY.fallocate(file, _PUNCH_HOLE, ctypes.c_int64(0), ctypes.c_int64(num_bytes)))
+
+
+def unbuffer_native_stdout() -> None:
+    """Makes `printf` write at once. Its buffer would be lost when the process is killed."""
+    _C_LIBRARY.setvbuf(ctypes.c_void_p.in_dll(_C_LIBRARY, "stdout"), None, _UNBUFFERED, ctypes.c_size_t(0))
 
 
 def _process_start_time(pid: int) -> str | None:

@@ -3,9 +3,14 @@
 from __future__ import annotations
 
 import contextlib
+import logging
 import threading
 import time
 from collections.abc import Callable, Iterator
+
+from ray_gossip.system.log import suppress_and_log
+
+logger = logging.getLogger(__name__)
 
 
 @contextlib.contextmanager
@@ -15,7 +20,8 @@ def repeat_in_thread(action: Callable[[], None], *, name: str, every_s: float, u
 
     def repeat() -> None:
         while not is_over.wait(max(every_s, min(up_to_s, (time.monotonic() - began_at) / 20))):
-            with contextlib.suppress(OSError):  # an outage must not end the training; the last write reports it
+            # An outage must not end the training. The last write reports it.
+            with suppress_and_log(logger, f"do the periodic work of the {name}", OSError):
                 action()
 
     thread = threading.Thread(target=repeat, name=name, daemon=True)

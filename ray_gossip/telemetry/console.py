@@ -59,6 +59,9 @@ class ProgressView(Protocol):
     def update(self, state: SwarmState) -> None:
         """Shows the state, now or soon. It is cheap: call it after every record, and also when none arrives."""
 
+    def print_output(self, lines: Sequence[str]) -> None:
+        """Prints lines that peers have printed."""
+
 
 def open_console(stream: TextIO) -> Console:
     """Returns a console that prints text as it is, also if it looks like `[markup]` or an `:emoji:`."""
@@ -147,6 +150,10 @@ class PlainView:
             self._last_status = self._clock()
             self._print_status(state)
 
+    def print_output(self, lines: Sequence[str]) -> None:
+        for line in lines:
+            self._print(self._timestamp() + line)
+
     def _print_status(self, state: SwarmState) -> None:
         timestamp = self._timestamp()
         self._print(timestamp + format_status_line(state, width=LINE_WIDTH - len(timestamp)))
@@ -203,6 +210,10 @@ class LiveView:
         if self._clock() - self._drawn_at >= 1 / _REFRESH_PER_S:
             self._drawn_at = self._clock()
             self._draw(state)
+
+    def print_output(self, lines: Sequence[str]) -> None:
+        if lines:  # in one call, because each repaints the table
+            self._console.print(Text("\n".join(lines)), soft_wrap=True)
 
     def _print(self, events: Sequence[tuple[News, str]]) -> None:
         for news, line in events:

@@ -32,7 +32,7 @@ def patch_network_processes(change: Callable[[], None]) -> None:
             network_server.serve(MessageSocket(theirs))
         theirs.close()
         wire = MessageSocket(ours)
-        wire.send(None, 2)
+        wire.send({}, 2)
         wire.receive()
         return wire, pid, None
 

@@ -25,7 +25,7 @@ from ray_gossip.codec.round_result import FinalResult
 from ray_gossip.config import Config
 from ray_gossip.events.records import RoundReport
 from ray_gossip.hive.auth import TokenClient
-from ray_gossip.hive.dht import install_fork_hooks, silence_hivemind_logs, start_dht
+from ray_gossip.hive.dht import configure_hivemind_logs, install_fork_hooks, start_dht
 
 
 @dataclass(frozen=True)
@@ -58,7 +58,7 @@ def start_node(initial_peers: Sequence[str], listen: ListenOptions, *, may_be_ta
     """Starts a bare DHT node in this process."""
     install_fork_hooks()
     MPFuture.reset_backend()  # a killed peer of another test may hold an inherited lock
-    silence_hivemind_logs()
+    configure_hivemind_logs()
     return start_dht(initial_peers=initial_peers, listen=listen, start_s=30.0, may_be_taken=may_be_taken)
 
 

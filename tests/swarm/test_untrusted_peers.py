@@ -21,7 +21,7 @@ from hivemind.proto import averaging_pb2, dht_pb2
 from benchmarks.support.real_peers import GossipPeer, RemotePeer, RemotePeerGroup, start_swarm
 from ray_gossip.access.secret_file import TEXT
 from ray_gossip.events.records import Notice
-from ray_gossip.hive.dht import silence_hivemind_logs
+from ray_gossip.hive.dht import configure_hivemind_logs
 from ray_gossip.hive.rpc_endpoints import GossipAverager
 from ray_gossip.link.external_records import pack_record
 from ray_gossip.protocol.members import SwarmProgress
@@ -37,7 +37,7 @@ class Caller:
     """A libp2p node that knows a peer's address, and maybe a secret."""
 
     def __init__(self, addresses: Sequence[str], secret: str | None) -> None:
-        silence_hivemind_logs()
+        configure_hivemind_logs()
         self._loop = asyncio.new_event_loop()
         self._callee = PeerID.from_base58(addresses[0].rpartition("/")[2])
         self._p2p = self._loop.run_until_complete(start_daemon(initial_peers=list(addresses)))

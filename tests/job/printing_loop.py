@@ -1,0 +1,53 @@
+"""Loops that print in every way."""
+
+import ctypes
+import logging
+import os
+import resource
+import time
+import warnings
+from pathlib import Path
+
+import torch
+from torch.utils.data import DataLoader
+
+import ray_gossip
+
+
+def buggy(config):
+    peer = ray_gossip.join(torch.nn.Linear(4, 1))
+    print(f"hello from {peer.peer_index}, rank {os.environ.get('RANK', 0)}, with {config['uri']}")
+    warnings.warn("all peers warn", stacklevel=1)
+    list(DataLoader([0], num_workers=1, collate_fn=lambda _: print("a worker prints")))
+    for _ in range(20):
+        time.sleep(0.02)
+        peer.step()
+    if peer.peer_index == 1:
+        logging.getLogger("mine").error("only one peer logs")
+        config["misspelled"]
+
+
+def flooding(config):
+    """Peer 1 prints 10 MB a second for three seconds, then a progress bar and binary data, and crashes."""
+    peer = ray_gossip.join(torch.nn.Linear(4, 1))
+    for _ in range(150):
+        if peer.peer_index == 1:
+            print(("x" * 99 + "\n") * 2000, end="")
+        time.sleep(0.02)
+        peer.step()
+    if peer.peer_index == 1:
+        os.write(2, b"\r1%\r50%\r100%\n\xff\x00\n")
+        ctypes.CDLL(None).printf(b"last words")
+        resource.setrlimit(resource.RLIMIT_CORE, (0, 0))
+        ctypes.string_at(0)
+
+
+def counting(config):
+    """Counts until the file `end` exists, and then prints its content."""
+    peer = ray_gossip.join(torch.nn.Linear(4, 1))
+    end = Path(config["end"])
+    while not end.exists():
+        print(f"count {peer.local_step}")
+        time.sleep(0.05)
+        peer.step()
+    print(f"counted {peer.local_step}, and read {end.read_text()}")
