@@ -12,6 +12,7 @@ from pathlib import Path
 from ray_gossip.access.auth_tokens import PEER_FOLDERS, Secret
 from ray_gossip.config import SwarmConfig
 from ray_gossip.errors import UserError
+from ray_gossip.system.folders import node_temp_folder
 
 OPTION = "--secret_file"
 TEXT = "RAY_GOSSIP_SECRET"
@@ -102,7 +103,7 @@ def _find_local_peer_secret(multiaddrs: Iterable[str]) -> Secret | None:
     """
     found = dict[int, Secret]()
     for peer_id in (address.rpartition("/")[2] for address in multiaddrs):
-        for path in Path("/tmp").glob(f"{PEER_FOLDERS}*/{peer_id}.secret"):
+        for path in Path(node_temp_folder()).glob(f"{PEER_FOLDERS}*/{peer_id}.secret"):
             if _is_private(path.parent):  # so that another user cannot plant one
                 with contextlib.suppress(OSError, UserError):  # the peer has just ended, or its disk was full
                     found[path.stat().st_mtime_ns] = Secret.parse(path.read_text())

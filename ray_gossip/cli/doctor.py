@@ -84,6 +84,9 @@ def check_nodes(config: Config, nodes: Mapping[str, NodeReport]) -> Iterator[Fin
         if node.listen_error:
             fix = "install hivemind for this machine's architecture, in a folder from which programs may be executed"
             yield Finding(name, node.listen_error, fix)
+        elif node.network_process_error and num_peers_that_fit(peer_bundle(swarm), node.resources):
+            fix = "check the installation there, and what its container or sandbox forbids"
+            yield Finding(name, f"no peer can start: {node.network_process_error}", fix)
         yield from _check_node_reachable(name, nodes, ports=swarm.port_range)
         yield from _check_interface(name, node)
         yield from _check_clock_offset(name, node.clock_offset_s)

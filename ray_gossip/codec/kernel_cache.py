@@ -6,6 +6,7 @@ Nothing here waits for the compiler, except `wait`. Rounds ask for the kernels e
 from __future__ import annotations
 
 import atexit
+import contextlib
 import ctypes
 import fcntl
 import hashlib
@@ -23,6 +24,7 @@ from typing import Any
 
 from ray_gossip.codec import kernels
 from ray_gossip.system import vector_ir
+from ray_gossip.system.folders import node_temp_folder
 from ray_gossip.system.linux import open_process_exit_fd
 
 FOLDER_VARIABLE = "RAY_GOSSIP_KERNEL_CACHE"
@@ -82,7 +84,8 @@ class KernelCache:
             return None
         errors = b"" if self._compiler is None else self._compiler.communicate()[1]
         if self._file is None:
-            folder = self._folder or Path(os.environ.get(FOLDER_VARIABLE) or f"/tmp/ray_gossip_kernels_{os.geteuid()}")
+            default = f"{node_temp_folder()}/ray_gossip_kernels_{os.geteuid()}"
+            folder = self._folder or Path(os.environ.get(FOLDER_VARIABLE) or default)
             self._file = folder.absolute() / _file_name()
         self._file.parent.mkdir(mode=0o700, parents=True, exist_ok=True)
         _check_private(self._file.parent, self._file.parent.lstat())
@@ -220,7 +223,8 @@ def _run_compiler(parent: int) -> None:
         os._exit(1)
 
     threading.Thread(target=exit_with_parent, daemon=True).start()
-    os.nice(_NICENESS)
+    with contextlib.suppress(OSError):  # a sandbox may refuse it
+        os.nice(_NICENESS)
     code = _compile(_target_machine())
     _load(code)  # if that crashes, it does so here and not in a peer
     _write_code(Path(_file_name()), code)

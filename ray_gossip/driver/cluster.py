@@ -30,6 +30,7 @@ from ray_gossip.checkpoints.manifest import Manifest, describe_checkpoint_damage
 from ray_gossip.driver.resources import Node, local_machine_resources
 from ray_gossip.errors import UserError, first_line
 from ray_gossip.system.environment import RAY, temporary_default_env_vars
+from ray_gossip.system.folders import node_temp_folder
 from ray_gossip.system.forking import launcher
 from ray_gossip.system.log import level_environment
 
@@ -251,7 +252,7 @@ def _contact_no_other_host() -> Iterator[None]:
 
 
 def _ray_temp_dir() -> str | None:
-    """Returns a folder whose path is short enough for Ray's sockets, or None if Ray's default is."""
+    """Returns a writable folder whose path is short enough for Ray's sockets, or None if Ray's default is one."""
     suffix = f"/ray/session_2026-11-26_00-59-43_934724_{os.getpid()}/sockets/plasma_store"
     max_bytes = _MAX_SOCKET_PATH_BYTES - len(suffix)
     chosen = os.environ.get("RAY_TMPDIR")
@@ -259,8 +260,9 @@ def _ray_temp_dir() -> str | None:
         raise UserError(
             f"RAY_TMPDIR={chosen} is too long for Ray's sockets: name a folder of at most {max_bytes} bytes"
         )
-    is_too_long = len(os.fsencode(os.environ.get("TMPDIR", ""))) > max_bytes
-    return "/tmp/ray" if chosen is None and is_too_long else None
+    default = os.environ.get("TMPDIR", "/tmp")
+    is_usable = len(os.fsencode(default)) <= max_bytes and os.access(default, os.W_OK)
+    return None if chosen is not None or is_usable else f"{node_temp_folder()}/ray"
 
 
 @contextlib.contextmanager

@@ -23,11 +23,13 @@ from typing import Any
 
 import ray
 
+from ray_gossip.access.auth_tokens import Secret
+from ray_gossip.access.identity import InitialPeer, ListenOptions
 from ray_gossip.config import Config, SwarmConfig
 from ray_gossip.driver.cluster import live_nodes, on_node
 from ray_gossip.driver.lease import source_digest
 from ray_gossip.driver.resources import Node, list_gpus, num_peers_that_fit, peer_bundle
-from ray_gossip.errors import ConfigError, SwarmError, first_line, last_traceback_line
+from ray_gossip.errors import ConfigError, SwarmError, error_message_as_one_line, first_line, last_traceback_line
 from ray_gossip.system import storage
 from ray_gossip.system.addresses import (
     Interface,
@@ -36,6 +38,7 @@ from ray_gossip.system.addresses import (
     interface_ip_address,
     list_interfaces,
 )
+from ray_gossip.system.folders import node_temp_folder
 from ray_gossip.system.usage import free_and_total_memory
 
 MISSING = "missing"  # the version of a package that is not installed
@@ -111,7 +114,7 @@ class NodeFacts:
     versions: Mapping[str, str]
     memory_free: int  # bytes
     shared_free: int  # bytes in /dev/shm
-    temporary_free: int  # bytes in /tmp
+    temporary_free: int  # bytes in /tmp, or in the folder that stands in for it
     most_open_files: int
     num_gpus: int | None  # that torch can use; None if the run needs none on this node
     mistakes: Sequence[str]  # the result of the `check` of `examine_nodes`
@@ -128,6 +131,7 @@ class NodeReport:
     address: tuple[str, int] | None = None  # host and port on which it listened
     listen_error: str = ""
     interface_error: str = ""
+    network_process_error: str = ""
     dial_errors: Mapping[str, str] | None = None  # for each listening node: why this node cannot reach it, or ""
     clock_offset_s: float = 0.0  # positive if it is ahead of the driver
     facts: NodeFacts | None = None
@@ -137,7 +141,7 @@ class NodeReport:
 def examine_nodes(config: Config, *, check: Callable[[Config], list[str]]) -> dict[str, NodeReport]:
     """Examines every live node, and returns the results by node name.
 
-    Each node listens as a peer would, dials all others, and reports its clock and its facts.
+    Each node listens as a peer would, dials all others, reports its clock and its facts, and starts a network process.
 
     Args:
         check: runs on each node and returns the problems that it finds there.
@@ -189,6 +193,9 @@ def examine_nodes(config: Config, *, check: Callable[[Config], list[str]]) -> di
             host, _ = addresses.get(name, ("", 0))
             results[name].interface = next((each for each in facts.interfaces if each.ip_address == host), None)
         call_on_all_nodes(lambda name: actors[name].close.remote())
+        problems = call_on_all_nodes(lambda name: actors[name].try_network_process.remote(), timeout_s=_FACTS_TIMEOUT_S)
+        for name, problem in problems.items():
+            results[name].network_process_error = problem
     finally:
         for actor in actors.values():
             ray.kill(actor)
@@ -234,13 +241,26 @@ class _NodeProbe:
             versions=package_versions(),
             memory_free=free_and_total_memory()[0],
             shared_free=_free_disk_bytes("/dev/shm"),
-            temporary_free=_free_disk_bytes("/tmp"),
+            temporary_free=_free_disk_bytes(node_temp_folder()),
             most_open_files=resource.getrlimit(resource.RLIMIT_NOFILE)[1],
             num_gpus=None if gpus is None else len(gpus),
             mistakes=check(config),
             gpus_without_bfloat16=[gpu.name for gpu in gpus or () if not gpu.has_bfloat16],
             interfaces=list_interfaces(),
         )
+
+    def try_network_process(self) -> str:
+        """Starts and ends a network process with its DHT, on loopback. Returns why that has failed, or ""."""
+        config = Config()
+        slot = InitialPeer(run_id="doctor", peer_index=0, has_driver=False).to_peer_slot(config)
+        listen = ListenOptions.from_ip_address("127.0.0.1", secret=Secret.generate())
+        try:
+            from ray_gossip.link.network_client import NetworkClient  # imports torch
+
+            NetworkClient(config, listen=listen, initial_peers=(), place=slot).shutdown()
+        except (ImportError, OSError, SwarmError) as error:
+            return error_message_as_one_line(error)
+        return ""
 
     def close(self) -> None:
         self._exit_stack.close()
@@ -254,7 +274,10 @@ def _run_libp2p_daemon(host: str, ports: tuple[int, int] | None) -> Iterator[int
         raise SwarmError("hivemind is not installed")
     program = Path(package.origin).parent / "hivemind_cli" / "p2pd"
     claimed = PortReserver(ports)
-    with tempfile.TemporaryDirectory(prefix="ray_gossip-", dir="/tmp") as folder, contextlib.ExitStack() as stack:
+    with (
+        tempfile.TemporaryDirectory(prefix="ray_gossip-", dir=node_temp_folder()) as folder,
+        contextlib.ExitStack() as stack,
+    ):
         stack.callback(claimed.release)
         address = claimed.reserve_port(any_port_multiaddr(host))
         command = [str(program), "-listen", f"/unix{folder}/control", "-hostAddrs", address]

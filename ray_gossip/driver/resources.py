@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import json
 import math
-import os
 import shutil
 import subprocess
 import sys
@@ -14,6 +13,7 @@ from typing import NamedTuple
 
 from ray_gossip.config import SwarmConfig
 from ray_gossip.errors import ResourceError
+from ray_gossip.system.usage import count_cores
 from ray_gossip.text import format_count
 
 Node = Mapping[str, float]  # Ray's resources of one node; without the key "GPU", its GPUs are not known yet
@@ -51,7 +51,7 @@ def local_machine_resources() -> Node:
     """Returns the resources of a local Ray. Omits "GPU" if there may be any, because counting them initializes CUDA."""
     drivers = ("/proc/driver/nvidia", "/dev/kfd", "/dev/dxg")  # NVIDIA, AMD, WSL2
     may_have_gpus = any(Path(driver).exists() for driver in drivers) or shutil.which("nvidia-smi") is not None
-    return {"CPU": float(len(os.sched_getaffinity(0))), **({} if may_have_gpus else {"GPU": 0.0})}
+    return {"CPU": float(count_cores()), **({} if may_have_gpus else {"GPU": 0.0})}
 
 
 def list_gpus(environment: Mapping[str, str] | None = None) -> list[Gpu]:

@@ -10,7 +10,6 @@ interval that fits the network.
 from __future__ import annotations
 
 import math
-import os
 import statistics
 import time
 from collections import deque
@@ -30,6 +29,7 @@ from ray_gossip.mixing.pace import Pace, PaceChoices
 from ray_gossip.mixing.pace_vote import PaceVoter, RoundCost
 from ray_gossip.protocol.messages import RoundPlan
 from ray_gossip.system.linux import core_wait_s
+from ray_gossip.system.usage import count_cores
 from ray_gossip.training.device import CPU, DeviceStopwatch
 from ray_gossip.training.training_state import TrainingState
 
@@ -357,7 +357,7 @@ class Pacer:
         is_probe = result.plan.num_stripes == 1 and (result.fragment_share or 1) < 1  # it measures only latency
         if self._is_auto and timer.usual_step_s > 0 and not is_probe:
             cpu_s = (self._cpu_sample[0] - before_s) / max(1, began_at - step) + result.cpu_s
-            peers_per_core = view.num_training_by_node[self._network.own_member.node] / len(os.sched_getaffinity(0))
+            peers_per_core = view.num_training_by_node[self._network.own_member.node] / count_cores()
             has_gain = self._gossip.has_gain and self.state.optimizer_steps.normalizes(self.state.parameters)
             choices = PaceChoices(len(view.training), self._gossip.group_size, has_gain, self._fixed_bits is not None)
             num_bits = self._count_bits(result, result.plan)

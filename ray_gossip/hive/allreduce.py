@@ -12,7 +12,6 @@ keeps the mean, although the others give up. docs/protocol.md says how far that 
 from __future__ import annotations
 
 import logging
-import os
 import time
 from collections import deque
 from collections.abc import Callable, Collection, Mapping
@@ -24,6 +23,7 @@ from ray_gossip.events.causes import MAX_DETAIL_CHARS, Cause, Code
 from ray_gossip.hive.channel import Buffer, MessageKind
 from ray_gossip.hive.poller import Connection, Inbox, Poller
 from ray_gossip.protocol.messages import AbortMessage, Header, header_to_wire, to_wire
+from ray_gossip.system.usage import count_cores
 
 logger = logging.getLogger(__name__)
 
@@ -207,7 +207,7 @@ class AllReduce:
             else:
                 while self._averaging and self._averaging[0].done():
                     self._averaging.popleft()
-                if len(self._averaging) >= len(os.sched_getaffinity(0)):
+                if len(self._averaging) >= count_cores():
                     return
                 self._averaging.append(self._submit(self._average, self._num_averaged))
             self._num_averaged += 1

@@ -36,6 +36,7 @@ from ray_gossip.errors import SwarmError
 from ray_gossip.hive.auth import require_tokens, take_auth_refusal_messages
 from ray_gossip.link.shared_memory import SilenceTimer
 from ray_gossip.protocol.messages import MalformedMessageError, unpack_untrusted
+from ray_gossip.system.folders import node_temp_folder
 from ray_gossip.system.forking.launcher import socket_peer_credentials
 from ray_gossip.system.linux import open_process_exit_fd, request_signal_on_parent_death
 from ray_gossip.system.log import configure_logger, suppress_and_log
@@ -61,7 +62,7 @@ def install_fork_hooks() -> None:
     """
     # Restore torch's default of unnamed shared memory, which importing hivemind changes.
     torch.multiprocessing.set_sharing_strategy("file_descriptor")
-    _shorten_socket_paths()
+    _choose_socket_folders()
     raise_open_file_limit()  # that takes one file per tensor, and engine=hivemind shares a whole model
     parent = os.getpid()
     inherited = _list_open_sockets()
@@ -82,37 +83,46 @@ def install_fork_hooks() -> None:
     os.register_at_fork(after_in_child=after_fork_in_child)
 
 
-def _shorten_socket_paths() -> None:
-    """Moves the sockets of multiprocessing to /tmp if their paths would be too long. Python 3.15 does this itself."""
+def _choose_socket_folders() -> None:
+    """Moves hivemind's sockets if /tmp is read-only, and those of multiprocessing if their paths would be too long."""
+    if P2P._UNIX_SOCKET_PREFIX == "/unix/tmp/hivemind-":  # hivemind's default, unless `set_temp_dir` was called
+        P2P._UNIX_SOCKET_PREFIX = f"/unix{node_temp_folder()}/hivemind-"
     usual = tempfile.gettempdir()
     if len(os.fsencode(usual)) > _MAX_FOLDER_BYTES:
-        tempfile.tempdir = "/tmp"
+        tempfile.tempdir = node_temp_folder()
         try:
             multiprocessing.util.get_temp_dir()  # creates the folder for this process and its children
         finally:
             tempfile.tempdir = usual
 
 
-def set_os_scheduler_to_sched_batch() -> None:
-    """Switches this thread, and the threads and processes that it starts, to SCHED_BATCH.
+def set_os_scheduler_to_sched_batch() -> bool:
+    """Switches this thread, and the threads and processes that it starts, to SCHED_BATCH. Returns whether it has.
 
     They keep their share of the cores, but never preempt a process that has just woken, such as a trainer whose GPU has
     finished. A higher niceness would do that too, but would starve them under load.
     """
-    if os.sched_getscheduler(0) == os.SCHED_OTHER:  # respect a policy that the user has chosen
-        os.sched_setscheduler(0, os.SCHED_BATCH, os.sched_getparam(0))
+    return _switch_scheduler(os.SCHED_OTHER, os.SCHED_BATCH)  # respects a policy that the user has chosen
+
+
+def _switch_scheduler(old: int, new: int) -> bool:
+    """Returns whether it has switched. A policy is only a hint, which a sandbox may refuse."""
+    with suppress_and_log(logger, "set the scheduling policy", OSError):
+        if os.sched_getscheduler(0) == old:
+            os.sched_setscheduler(0, new, os.sched_getparam(0))
+            return True
+    return False
 
 
 @contextlib.contextmanager
 def use_batch_scheduling() -> Iterator[None]:
     """Applies `set_os_scheduler_to_sched_batch` to the threads and processes that start inside the block."""
-    usual = os.sched_getscheduler(0)
-    parameters = os.sched_getparam(0)
-    set_os_scheduler_to_sched_batch()
+    has_switched = set_os_scheduler_to_sched_batch()
     try:
         yield
     finally:
-        os.sched_setscheduler(0, usual, parameters)
+        if has_switched:
+            _switch_scheduler(os.SCHED_BATCH, os.SCHED_OTHER)
 
 
 def _list_open_sockets() -> dict[int, tuple[int, int]]:

@@ -24,10 +24,11 @@ from typing import Any
 
 from ray_gossip.access.auth_tokens import PEER_FOLDERS
 from ray_gossip.access.identity import network_process_name
-from ray_gossip.link.ipc import MessageSocket
+from ray_gossip.link.ipc import ExitMessage, MessageSocket
+from ray_gossip.system.folders import node_temp_folder
 from ray_gossip.system.forking.launcher import latest_package_source_mtime_ns, socket_peer_credentials
 from ray_gossip.system.forking.server import Child, ForkServer, bind_socket_and_preload_modules
-from ray_gossip.system.linux import open_process_exit_fd, pid_namespace
+from ray_gossip.system.linux import open_process_exit_fd, pid_namespace, set_process_name
 from ray_gossip.system.usage import raise_open_file_limit
 
 _SERVER = "ray_gossip.hive.network_server"  # only the fork server imports it, and hivemind with it
@@ -78,8 +79,8 @@ class NetworkForkServer(ForkServer):
                 parent_ended = open_process_exit_fd(parent)
             except ProcessLookupError:  # it has died meanwhile
                 return None
-            try:  # in /tmp, because the path of a socket is limited to 107 characters
-                folder = tempfile.mkdtemp(prefix=f"{PEER_FOLDERS}{parent}-", dir="/tmp")
+            try:
+                folder = tempfile.mkdtemp(prefix=f"{PEER_FOLDERS}{parent}-", dir=node_temp_folder())
             except OSError:  # a full disk must not end the fork server; the network process reports the error
                 folder = None
             pid = os.fork()
@@ -87,12 +88,15 @@ class NetworkForkServer(ForkServer):
                 try:
                     self._close_inherited_fds()
                     os.close(parent_ended)
-                    Path("/proc/self/comm").write_text(network_process_name(parent))
+                    set_process_name(network_process_name(parent))
                     with contextlib.suppress(OSError):  # it has died meanwhile
                         # each task of a job may have its own cores
                         os.sched_setaffinity(0, os.sched_getaffinity(parent))
                     self._serve(MessageSocket(connection), folder=folder)
-                except BaseException:
+                except BaseException as error:
+                    with contextlib.suppress(OSError):  # the training process is gone
+                        why = f"the network process of this peer failed: {type(error).__name__}: {error}"
+                        MessageSocket(connection).send(ExitMessage(why))
                     traceback.print_exc()
                 finally:
                     os._exit(1)

@@ -523,14 +523,15 @@ class NetworkProcess:
 def _spawn_network_process() -> tuple[MessageSocket, int, str | None]:
     """Has the fork server fork a network process. Returns the wire to it, its id, and its temporary folder."""
     name = fork_server_address()
-    why = "its fork server kept exiting"
+    why = "it or its fork server kept exiting without an error"
     for _ in range(5):
         connection = socket.socket(socket.AF_UNIX, socket.SOCK_STREAM)
         try:
             connection.connect(name)
         except OSError:
             connection.close()
-            if why := _start_fork_server(name):  # another attempt would fail in the same way
+            if problem := _start_fork_server(name):  # another attempt would fail in the same way
+                why = problem
                 break
             continue
         wire = MessageSocket(connection)
@@ -540,15 +541,20 @@ def _spawn_network_process() -> tuple[MessageSocket, int, str | None]:
         try:
             stderr = [2] if connection.fileno() > 2 else []  # it may be closed
             wire.send(log_environment(), *stderr)
-            (pid, folder), _ = wire.receive()
+            greeting, _ = wire.receive()
         except TimeoutError:  # the fork server hangs; its children survive the kill
+            why = f"its fork server has not answered for {_IMPORT_S:g} s"
             os.kill(wire.remote_credentials[0], signal.SIGKILL)
             wire.close()
             continue
         except (EOFError, OSError):  # it has just exited because it was idle
             wire.close()
             continue
+        if isinstance(greeting, ExitMessage):
+            wire.close()
+            raise SwarmError(greeting.why)
         connection.settimeout(None)
+        pid, folder = greeting
         return wire, pid, folder
     raise SwarmError(
         f"the network process of this peer did not start: {why}; does `python -c 'import hivemind'` work there?"

@@ -1,4 +1,4 @@
-"""Checks and locks the folders that a user names, before anything starts."""
+"""Checks and locks the folders that a user names, before anything starts, and finds one for temporary files."""
 
 from __future__ import annotations
 
@@ -14,6 +14,19 @@ from ray_gossip.errors import ConfigError
 
 _PROBE_BYTES = 65_536  # more than a run's first files, to detect a full disk
 _MAX_NAME_BYTES, _MAX_PATH_BYTES = 255, 2500  # Linux allows paths of 4,096 bytes; the rest is for files in the folder
+_MAX_TEMP_FOLDER_BYTES = 40  # the path of a socket holds 107 bytes, and a peer's folder and hivemind need the rest
+
+
+def node_temp_folder() -> str:
+    """Returns a folder for sockets, and for files that the peers of a node share.
+
+    That is /tmp unless it is read-only, because TMPDIR may differ between jobs, or be on a file server.
+    """
+    for folder in ("/tmp", os.environ.get("TMPDIR", ""), "/dev/shm"):
+        is_short = len(os.fsencode(folder)) <= _MAX_TEMP_FOLDER_BYTES
+        if folder.startswith("/") and is_short and os.access(folder, os.W_OK | os.X_OK):
+            return folder
+    return "/tmp"  # so that the error names the usual folder
 
 
 def is_valid_path(name: str | Path) -> bool:

@@ -9,11 +9,16 @@ from __future__ import annotations
 import contextlib
 import ctypes
 import errno
+import logging
 import os
 import threading
 import time
 import weakref
 from pathlib import Path
+
+from ray_gossip.system.log import suppress_and_log
+
+logger = logging.getLogger(__name__)
 
 _C_LIBRARY = ctypes.CDLL(None, use_errno=True)
 _CLOSE_ON_EXEC = 1  # MFD_CLOEXEC
@@ -50,12 +55,13 @@ def open_pidfd(pid: int) -> int:
 
 
 def open_process_exit_fd(pid: int) -> int:
-    """Like `open_pidfd`, but falls back to a pipe and a polling thread on kernels without pidfd_open."""
+    """Like `open_pidfd`, but falls back to a pipe and a polling thread where pidfd_open is missing or refused."""
     try:
         return open_pidfd(pid)
-    except OSError as error:
-        if error.errno != errno.ENOSYS:
-            raise
+    except ProcessLookupError:
+        raise
+    except OSError as error:  # a sandbox may answer with any error
+        logger.debug("polling process %d, because pidfd_open has failed: %r", pid, error)
     if not Path(f"/proc/{pid}").exists():
         raise ProcessLookupError(errno.ESRCH, os.strerror(errno.ESRCH))
     started = _process_start_time(pid)
@@ -75,6 +81,12 @@ def open_process_exit_fd(pid: int) -> int:
 def request_signal_on_parent_death(number: int) -> None:
     """Makes the kernel send this signal to this process when the thread that started it ends, even by SIGKILL."""
     _C_LIBRARY.prctl(_PR_SET_PDEATHSIG, number)
+
+
+def set_process_name(name: str) -> None:
+    """Sets what `ps -o comm` shows, where that is allowed."""
+    with suppress_and_log(logger, "name this process", OSError):
+        Path("/proc/self/comm").write_text(name[:15])
 
 
 def keep_freed_memory() -> None:
@@ -115,7 +127,7 @@ class _SchedulerStatistics:
 
     def __init__(self) -> None:
         self.file = -1
-        with contextlib.suppress(FileNotFoundError):  # some kernels lack it
+        with contextlib.suppress(OSError):  # some kernels lack it, and a sandbox may hide it
             self.file = os.open("/proc/thread-self/schedstat", os.O_RDONLY)
             weakref.finalize(self, os.close, self.file).atexit = False  # a peer may leave at exit
 

@@ -1,14 +1,16 @@
-"""Measures the memory, disk space and files that a peer uses, and what is left on its machine."""
+"""Measures the memory, disk space and files that a peer uses, what is left on its machine, and its cores."""
 
 from __future__ import annotations
 
 import contextlib
+import functools
 import math
+import os
 import resource
 import shutil
 import threading
 import time
-from collections.abc import Callable, Iterable, Iterator
+from collections.abc import Callable, Iterable
 from pathlib import Path
 
 import psutil
@@ -23,6 +25,7 @@ _LARGE_TENSOR_BYTES = 2**24  # smaller tensors are copied without checking the m
 _SHARED_MEMORY = Path("/dev/shm")
 _CGROUP_ROOT = Path("/sys/fs/cgroup")
 _OWN_CGROUPS = Path("/proc/self/cgroup")
+_CPU_QUOTA_FILES = (("", ["cpu.max"]), ("cpu", ["cpu.cfs_quota_us", "cpu.cfs_period_us"]))  # of cgroup v2 and v1
 # For cgroup v2 and v1: the controller, the files of limit and usage, and the page cache's keys in memory.stat.
 _CGROUP_FILES = (
     ("", "memory.max", "memory.current", ("inactive_file", "active_file")),
@@ -101,22 +104,38 @@ class _DiskSpaceMonitor:
         self._free_bytes = _free_disk_bytes(self._folder)
 
 
-def _own_and_ancestor_cgroups() -> Iterator[tuple[Path, str, str, tuple[str, ...]]]:
-    """Yields this process's cgroup and its ancestors, whose limits apply in a container or a batch job."""
+def _own_and_ancestor_cgroups(controller: str) -> list[Path]:
+    """Returns this process's cgroup and its ancestors, whose limits apply in a container or a batch job."""
     own = _OWN_CGROUPS.read_text().splitlines()
-    for controller, limit, current, caches in _CGROUP_FILES:
-        path = next((line.split(":", 2)[2] for line in own if controller in line.split(":", 2)[1].split(",")), "/")
-        inside = _CGROUP_ROOT / controller / path.strip("/")
-        for group in [inside, *inside.parents]:
-            if group.is_relative_to(_CGROUP_ROOT / controller):
-                yield group, limit, current, caches
+    path = next((line.split(":", 2)[2] for line in own if controller in line.split(":", 2)[1].split(",")), "/")
+    inside = _CGROUP_ROOT / controller / path.strip("/")
+    return [group for group in [inside, *inside.parents] if group.is_relative_to(_CGROUP_ROOT / controller)]
+
+
+def count_cores() -> int:
+    """Returns how many cores this process can keep busy. A container sees all of them, but may have a quota."""
+    return math.ceil(min(len(os.sched_getaffinity(0)), _cpu_quota()))
+
+
+@functools.cache  # each round counts the cores
+def _cpu_quota() -> float:
+    """Returns the lowest quota of this process's cgroups, in cores."""
+    cores = math.inf
+    for controller, names in _CPU_QUOTA_FILES:
+        for folder in _own_and_ancestor_cgroups(controller):
+            with contextlib.suppress(OSError, ValueError):  # the other cgroup version, or "max" for no limit
+                quota, period = (int(word) for name in names for word in (folder / name).read_text().split())
+                if quota > 0:
+                    cores = min(cores, quota / period)
+    return cores
 
 
 def free_and_total_memory() -> tuple[int, int]:
     """Returns the free and the total bytes of memory, within the limits of this process's cgroups."""
     machine = psutil.virtual_memory()
     free, total = machine.available, machine.total
-    for folder, limit, current, caches in _own_and_ancestor_cgroups():
+    groups = [(folder, files) for files in _CGROUP_FILES for folder in _own_and_ancestor_cgroups(files[0])]
+    for folder, (_, limit, current, caches) in groups:
         with contextlib.suppress(OSError, ValueError):  # the other cgroup version, or "max" for no limit
             allowed = int((folder / limit).read_text())
             lines = dict(line.split() for line in (folder / "memory.stat").read_text().splitlines())

@@ -20,11 +20,11 @@ class _Program(ctypes.Structure):
     _fields_ = (("length", ctypes.c_ushort), ("instructions", ctypes.c_char_p))
 
 
-def refuse(numbers: tuple[int, ...]) -> None:
+def refuse(numbers: tuple[int, ...], error: int = errno.ENOSYS) -> None:
     """These system calls, from now on, in this process and in all that it starts."""
     code = [(_LOAD, 0, 0, 0)]  # the number of the call
     code += [(_IS_EQUAL, len(numbers) - index, 0, number) for index, number in enumerate(numbers)]
-    code += [(_RETURN, 0, 0, _ALLOW), (_RETURN, 0, 0, _ERROR | errno.ENOSYS)]
+    code += [(_RETURN, 0, 0, _ALLOW), (_RETURN, 0, 0, _ERROR | error)]
     packed = b"".join(struct.pack("HBBI", *each) for each in code)
     library = ctypes.CDLL(None, use_errno=True)
     if library.prctl(_NO_NEW_PRIVILEGES, 1, 0, 0, 0) or library.prctl(

@@ -19,6 +19,7 @@ from typing import Any
 import psutil
 import pytest
 
+from ray_gossip.errors import SwarmError
 from ray_gossip.hive.network_server import NetworkServer
 from ray_gossip.link import fork_server
 from ray_gossip.link import network_client as client
@@ -139,3 +140,9 @@ def test_network_process_folder_is_removed_after_fork_server_is_killed(monkeypat
         end(process)
         assert not folder.exists()
         assert not psutil.pid_exists(process.pid) or psutil.Process(process.pid).status() == psutil.STATUS_ZOMBIE
+
+
+def test_error_of_starting_network_process_reaches_the_training_process(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setenv("RAY_GOSSIP_LOG_FILE", "/missing/log")
+    with pytest.raises(SwarmError, match=r"network process of this peer failed: FileNotFoundError.*/missing/log"):
+        client.NetworkProcess()

@@ -111,7 +111,7 @@ def send_signal(process: int, number: int, *, pid: int = 0) -> None:
             signal.pidfd_send_signal(process, number)
             return
         except OSError as error:
-            if error.errno not in (errno.ENOSYS, errno.EBADF):
+            if error.errno == errno.ESRCH:  # otherwise this is a pipe, or the call is missing or refused
                 raise
     fields = dict(line.split(":") for line in Path(f"/proc/self/fdinfo/{process}").read_text().splitlines())
     pid = int(fields["Pid"]) if "Pid" in fields else 0 if wait_until_readable(process, within_s=0.0) else pid

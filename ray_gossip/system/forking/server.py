@@ -20,7 +20,7 @@ from dataclasses import dataclass
 from pathlib import Path
 
 from ray_gossip.system.forking.launcher import READY, TAKEN
-from ray_gossip.system.linux import open_pidfd
+from ray_gossip.system.linux import open_pidfd, set_process_name
 
 
 @dataclass(frozen=True)
@@ -138,5 +138,5 @@ def daemonize(module: str, name: str, report: str) -> None:
     """Runs the `main` of `module` in a detached process. `name` has "@" in place of its leading NUL."""
     if os.fork() == 0:
         os.setsid()
-        Path("/proc/self/comm").write_text(f"rg {module.rpartition('.')[2]}"[:15])  # what `ps -o comm` shows
+        set_process_name(f"rg {module.rpartition('.')[2]}")
         importlib.import_module(module).main(name.replace("@", "\0", 1), int(report))

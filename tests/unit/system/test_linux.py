@@ -57,9 +57,10 @@ def test_pidfd_supports_waiting_for_and_signaling_process():
     os.close(file)
 
 
-def test_process_exit_is_detected_on_kernels_without_pidfd(monkeypatch):
+@pytest.mark.parametrize("number", [errno.ENOSYS, errno.EPERM])
+def test_process_exit_is_detected_where_pidfd_is_missing_or_refused(monkeypatch, number):
     def none(pid):
-        raise OSError(errno.ENOSYS, os.strerror(errno.ENOSYS))
+        raise OSError(number, os.strerror(number))
 
     monkeypatch.setattr(linux, "open_pidfd", none)
     with sleeping() as process:

@@ -99,6 +99,26 @@ def test_available_memory_respects_nested_cgroup_limit(tmp_path, monkeypatch):
         (root / job / limit).unlink()
 
 
+@pytest.mark.parametrize(
+    ("files", "num_cores"),
+    [
+        ({"job/cpu.max": "max 100000"}, 64),
+        ({"cpu.max": "250000 100000", "job/cpu.max": "800000 100000"}, 3),
+        ({"cpu/job/cpu.cfs_quota_us": "-1", "cpu/job/cpu.cfs_period_us": "100000"}, 64),
+        ({"cpu/job/cpu.cfs_quota_us": "50000", "cpu/job/cpu.cfs_period_us": "100000"}, 1),
+    ],
+)
+def test_cores_are_counted_within_the_cgroups_quota(tmp_path, monkeypatch, files, num_cores):
+    monkeypatch.setattr(usages, "_CGROUP_ROOT", tmp_path)
+    monkeypatch.setattr(usages, "_OWN_CGROUPS", tmp_path / "own")
+    monkeypatch.setattr(usages, "_cpu_quota", usages._cpu_quota.__wrapped__)
+    monkeypatch.setattr("os.sched_getaffinity", lambda _: range(64))
+    for name, text in {"own": "1:cpu,cpuacct:/job\n0::/job", **files}.items():
+        (tmp_path / name).parent.mkdir(parents=True, exist_ok=True)
+        (tmp_path / name).write_text(f"{text}\n")
+    assert usages.count_cores() == num_cores
+
+
 def test_open_file_limit_is_raised_to_hard_limit():
     words = (
         "import resource; from ray_gossip.system.usage import raise_open_file_limit; "
