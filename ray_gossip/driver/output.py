@@ -141,22 +141,22 @@ class OutputCollector:
             logger.warning("could not read the output of peer %d: %s", source.peer_index, last_traceback_line(error))
 
         source.answer = None
-        for chunk in chunks:
-            self._write_and_show(source, chunk)
+        if lines := [line for chunk in chunks for line in self._read_and_show(source, chunk)]:
+            self._writers[source.peer_index].append(sorted(lines, key=lambda line: line.partition(" ")[0]))
         if source.actor is None:
             del self._sources[actor_id]
         return len(chunks)
 
-    def _write_and_show(self, source: _Source, chunk: Chunk) -> None:
+    def _read_and_show(self, source: _Source, chunk: Chunk) -> list[str]:
+        """Returns the lines for the peer's log, each with its time."""
         lines = source.readers[chunk.stream].read_lines(chunk, is_last=source.is_last)
-        if not lines:
-            return
         index = source.peer_index
-        prefix = f"{format_time(chunk.wall_time)} {chunk.stream} "
-        has_times = chunk.stream == "log"  # except in the line that counts dropped bytes
-        self._writers[index].append(line if has_times and line[:1].isdigit() else prefix + line for line in lines)
         is_chosen = index == self._chosen_peer
         self.shown.add(lines, peer_index=index, stream=chunk.stream, is_chosen=is_chosen, is_last=source.is_last)
+
+        prefix = f"{format_time(chunk.wall_time)} {chunk.stream} "
+        has_times = chunk.stream == "log"  # except in the line that counts dropped bytes
+        return [line if has_times and line[:1].isdigit() else prefix + line for line in lines]
 
     def _save_positions(self) -> None:
         saved = {

@@ -526,6 +526,5 @@ class NetworkServer(Commands):
         death = self._dht_watcher.wait_for_exit(within_s=_DYING_S)
         if trace and not death:
             print(trace, file=sys.stderr, flush=True)
-        logger.error("the network process exits: %s", death or why)
         self._send(ExitMessage(death or why))
         os._exit(1)

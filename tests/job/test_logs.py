@@ -16,7 +16,7 @@ URI = "train.loop_args.uri=s3://me:hunter2@bucket"
 
 
 def loop(name):
-    return ("swarm.num_peers=2", f"train.loop=tests.job.printing_loop:{name}")
+    return ("swarm.num_peers=2", "swarm.final_s=3", f"train.loop=tests.job.printing_loop:{name}")
 
 
 def test_bug_in_one_peer_is_found_from_the_drivers_output(ray, tmp_path):
