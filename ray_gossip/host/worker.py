@@ -20,6 +20,7 @@ from ray_gossip.config.factory import NAMED
 from ray_gossip.errors import SwarmError, to_masked_printable_line
 from ray_gossip.events.causes import Cause, Code, describe_causes
 from ray_gossip.events.records import (
+    Confusion,
     Evaluating,
     Evaluation,
     FinishedModel,
@@ -235,7 +236,7 @@ class Worker:
             self._loop.finish_model()
         else:
             self.session.notify("evaluating the averaged model failed or took too long: it is saved as it is")
-        records = [each for each in self._take_records() if isinstance(each, (Evaluation, Notice))]
+        records = [each for each in self._take_records() if isinstance(each, (Evaluation, Confusion, Notice))]
         return FinishedModel(self._loop.describe_data(), records)
 
     def serialized_model_chunks(self) -> Iterator[bytes]:
