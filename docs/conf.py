@@ -33,6 +33,7 @@ _CONTENTS = {
         "sweeps",
         "groups",
         "cluster",
+        "debugging",
         "peers",
     ],
     "Reference": ["keys", "curves", "glossary", "limits", "security", "evidence", "benchmarks/README"],

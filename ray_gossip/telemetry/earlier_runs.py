@@ -12,6 +12,7 @@ from ray_gossip.config import mask_secrets, parse_config_text, write_yaml
 from ray_gossip.errors import ConfigError
 from ray_gossip.events.records import KINDS, Evaluation, PeerFinished, Progress, Reported, RoundReport
 from ray_gossip.system.storage import write_atomically
+from ray_gossip.telemetry.log_files import LOG_PATTERNS
 from ray_gossip.telemetry.saved_state import STATE_FILE
 
 _TRAINING_EVENTS = {kind.__name__ for kind in (Progress, Evaluation, Reported, RoundReport, PeerFinished)}
@@ -47,7 +48,7 @@ def has_untrained_run(run_dir: Path) -> bool:
 def remove_untrained_run(run_dir: Path) -> None:
     """Removes the files of a run that ended before its first step, if there is one. Other files are kept."""
     if has_untrained_run(run_dir):
-        files = _find_files_of_run(run_dir, (*_CURVES, *_FILES))
+        files = _find_files_of_run(run_dir, (*_CURVES, *LOG_PATTERNS, *_FILES))
         for file in files:
             file.unlink()
         _remove_empty_parents(run_dir, files)
@@ -59,7 +60,9 @@ def archive_earlier_attempt(run_dir: Path, *, with_checkpoints: bool = False) ->
     Args:
         with_checkpoints: move its checkpoints too, because a new run refuses a folder that has some.
     """
-    earlier = _find_files_of_run(run_dir, (*([_CHECKPOINTS] if with_checkpoints else []), *_CURVES, *_FILES))
+    earlier = _find_files_of_run(
+        run_dir, (*([_CHECKPOINTS] if with_checkpoints else []), *_CURVES, *LOG_PATTERNS, *_FILES)
+    )
     if not earlier:
         return
     folders = (run_dir / f"attempt-{number}" for number in count(1))

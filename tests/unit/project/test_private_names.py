@@ -73,6 +73,7 @@ USES = [
     Use("ray: node.Node.start_api_server, ray_constants", "_private", "job/test_places.py"),
     Use("ray: services.ConsolePopen", "_private", "job/test_stopping.py"),
     Use("ray: runtime_env.packaging", "_private _dir_travel _get_excludes", "unit/cli/test_submission.py"),
+    Use("ray: ActorHandle, worker.global_worker.node.get_logs_dir_path", "_actor_id _private", "job/test_logs.py"),
     Use("TrialScheduler", "_metric", SCHEDULER_TESTS),
     Use("PopulationBasedTraining", "_trial_state _get_new_config", SCHEDULER_TESTS),
     Use("MedianStoppingRule", "_stopped_trials", SCHEDULER_TESTS),
