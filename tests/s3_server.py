@@ -8,7 +8,7 @@ import logging
 import re
 import threading
 import time
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from typing import Any
 
 from moto.core import DEFAULT_ACCOUNT_ID
@@ -29,6 +29,7 @@ class S3Server:
         self.delay_s = 0.0  # of each request
         self.requests: list[str] = []
         self.denied: list[str] = []
+        self.before_next_get: list[Callable[[], object]] = []
         self._moto = DomainDispatcherApplication(create_backend_app)
         self._backend = s3_backends[DEFAULT_ACCOUNT_ID]["aws"]
         self._backend.reset()
@@ -39,6 +40,8 @@ class S3Server:
         request = Request(environ, populate_request=False)
         self.requests.append(f"{request.method} {request.full_path}")
         time.sleep(self.delay_s)
+        if request.method == "GET" and self.before_next_get:
+            self.before_next_get.pop()()
         environ["wsgi.input"] = io.BytesIO(body := request.get_data())
         keys = [request.path.removeprefix(f"/{BUCKET}").lstrip("/") or request.args.get("prefix", "")]
         if "delete" in request.args:

@@ -12,10 +12,11 @@ import os
 import re
 import secrets
 import shutil
+import threading
 from collections.abc import Callable, Iterable, Iterator
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
-from typing import IO, Any, NamedTuple, cast
+from typing import IO, Any, NamedTuple, TypeVar, cast
 from urllib.parse import quote, unquote
 
 from ray_gossip.errors import ConfigError, first_line
@@ -25,7 +26,12 @@ _CHUNK_BYTES = 1 << 20
 _REQUEST_BYTES, _NUM_REQUESTS = 8 << 20, 8  # a request waits tens of milliseconds, so several large ones run at once
 _MAX_MOVED_BYTES = 4 * 10**9  # an object store moves at most 5 GB
 _SCHEME = re.compile(r"[A-Za-z][A-Za-z0-9+.-]+:/")  # one slash, because Path collapses the two
+_BUCKET_AND_KEY = re.compile(r"((?:s3|gs|gcs)://[^/]+)(.*)")
+_LOGIN_VARIABLES = ("AWS_", "GOOGLE_")  # prefixes; a client reads these only when it is created
+_MAX_BUFFERED_BYTES = 32 << 20  # of a file that is uploaded from memory
+_NUM_READS = 5  # of a file that keeps being replaced
 
+T = TypeVar("T")
 
 write_guards: list[Callable[[], None]] = []  # see `check_write_guards`
 
@@ -43,6 +49,10 @@ def reraise_as_config_error(problem: str) -> Iterator[None]:
         yield
     except OSError as error:
         raise ConfigError(f"{problem}: {first_line(error)}") from None
+
+
+class FileReplacedError(OSError):
+    """An object was replaced while it was read, so the bytes may be cut off, or from two versions."""
 
 
 class FileVersion(NamedTuple):
@@ -141,7 +151,7 @@ def write(place: str, name: str, content: bytes) -> None:
 
 def _write_object(place: str, name: str, content: bytes) -> None:
     filesystem, path = _filesystem_and_path(place)
-    with filesystem.open_output_stream(f"{path}/{name}") as stream:
+    with filesystem.open_output_stream(f"{path}/{name}", compression=None) as stream:
         stream.write(content)
 
 
@@ -181,7 +191,8 @@ def _open_atomic_uri(place: str, name: str, temporary_name: str) -> Iterator[IO[
     # include all large ones, are written directly.
     written = target if is_new and filesystem.type_name in _OBJECT_STORES else f"{path}/{temporary_name}"
     try:
-        with filesystem.open_output_stream(written) as stream:  # closing keeps the content, even after an error
+        # Closing keeps the content, even after an error.
+        with filesystem.open_output_stream(written, compression=None) as stream:
             yield stream
         if written != target:
             check_write_guards()
@@ -218,12 +229,38 @@ def exists(place: str, name: str) -> bool:
     return name in list_entries(place)
 
 
-def open_for_reading(place: str, name: str) -> IO[bytes]:
-    """Returns a file that can seek. Raises OSError."""
+@contextlib.contextmanager
+def open_for_reading(place: str, name: str) -> Iterator[IO[bytes]]:
+    """Opens a file that can seek. Raises OSError, and at the end of the context possibly FileReplacedError."""
     if not is_uri(place):
-        return Path(place, name).open("rb")
+        with Path(place, name).open("rb") as file:
+            yield file
+        return
+
     filesystem, path = _filesystem_and_path(place)
-    return io.BufferedReader(filesystem.open_input_file(f"{path}/{name}"), _REQUEST_BYTES)
+    opened = filesystem.open_input_file(f"{path}/{name}")
+    version = (opened.size(), opened.metadata())  # the metadata has the ETag
+
+    def check_version() -> None:
+        if filesystem.type_name in _OBJECT_STORES:  # each request gets the latest version, unlike an open file
+            with filesystem.open_input_file(f"{path}/{name}") as latest:
+                if (latest.size(), latest.metadata()) != version:
+                    raise FileReplacedError(f"{name} was replaced while it was read; try again")
+
+    with io.BufferedReader(opened, _REQUEST_BYTES) as buffered:
+        try:
+            yield buffered
+        except Exception:
+            check_version()  # a replacement may be the cause
+            raise
+    check_version()
+
+
+def _repeat_if_replaced(read_file: Callable[[], T]) -> T:
+    for _ in range(_NUM_READS - 1):
+        with contextlib.suppress(FileReplacedError):
+            return read_file()
+    return read_file()
 
 
 def read_chunks(place: str, name: str, num_bytes: int) -> Iterator[bytes]:
@@ -252,7 +289,7 @@ def remove_folder(place: str) -> None:
 
 def read(place: str, name: str) -> bytes:
     """Returns the content of a file. Raises OSError."""
-    return b"".join(read_chunks(place, name, _CHUNK_BYTES))
+    return _repeat_if_replaced(lambda: b"".join(read_chunks(place, name, _CHUNK_BYTES)))
 
 
 def remove(place: str, name: str) -> None:
@@ -286,13 +323,20 @@ def copy_files(source: str, target: str, names: Iterable[str]) -> None:
 
     def copy(name: str) -> None:
         below, _, base = name.rpartition("/")
-        if is_uri(target) and Path(source, name).stat().st_size > _MAX_MOVED_BYTES:
-            remove(target, name)  # so that it is written directly
-        with open_atomic(join_path(target, below) if below else target, base) as destination:
+        place = join_path(target, below) if below else target
+        if is_uri(target):
+            num_bytes = Path(source, name).stat().st_size
+            if num_bytes <= _MAX_BUFFERED_BYTES:
+                write(place, base, Path(source, name).read_bytes())
+                return
+            if num_bytes > _MAX_MOVED_BYTES:
+                remove(target, name)  # so that it is written directly
+
+        with open_atomic(place, base) as destination:
             destination.writelines(read_chunks(source, name, _CHUNK_BYTES))
 
     with ThreadPoolExecutor(_NUM_REQUESTS) as pool:  # each download of a large file holds 75 MB
-        [*pool.map(copy, names)]
+        [*pool.map(lambda name: _repeat_if_replaced(lambda: copy(name)), names)]
 
 
 def _split_off_uri_query(place: str) -> tuple[str, str]:
@@ -305,8 +349,46 @@ def _filesystem_and_path(uri: str) -> tuple[Any, str]:
     import pyarrow
     from pyarrow import fs
 
+    address, query = _split_off_uri_query(escape_uri(uri))
     try:
-        filesystem, path = fs.FileSystem.from_uri(escape_uri(uri))
+        if in_bucket := _BUCKET_AND_KEY.fullmatch(address):
+            clients = _clients_by_pid.setdefault(os.getpid(), _BucketClients())
+            filesystem, bucket = clients.get(in_bucket[1] + query)
+            path = bucket + unquote(in_bucket[2])
+        else:
+            filesystem, path = fs.FileSystem.from_uri(escape_uri(uri))
     except pyarrow.ArrowException as error:
         raise OSError(str(error)) from error
     return filesystem, path.rstrip("/")
+
+
+class _BucketClients:
+    """Keeps one client for each bucket, because a new one logs in, looks up the region and connects again."""
+
+    def __init__(self) -> None:
+        self._clients: dict[tuple[str, ...], tuple[Any, str]] = {}
+        self._lock = threading.Lock()
+
+    def get(self, bucket_uri: str) -> tuple[Any, str]:
+        """Returns the client, and the bucket's name."""
+        login = sorted(f"{name}={value}" for name, value in os.environ.items() if name.startswith(_LOGIN_VARIABLES))
+        key = (bucket_uri, *login)
+        with self._lock:
+            if key not in self._clients:
+                self._clients[key] = self._connect(bucket_uri)
+            return self._clients[key]
+
+    @staticmethod
+    def _connect(bucket_uri: str) -> tuple[Any, str]:
+        import pyarrow
+        from pyarrow import fs
+
+        if bucket_uri.startswith("s3:"):
+            separator = "&" if "?" in bucket_uri else "?"
+            # A small object then takes one request instead of three. Older versions of pyarrow lack the option.
+            with contextlib.suppress(pyarrow.ArrowInvalid):
+                return cast(tuple[Any, str], fs.FileSystem.from_uri(f"{bucket_uri}{separator}allow_delayed_open=true"))
+        return cast(tuple[Any, str], fs.FileSystem.from_uri(bucket_uri))
+
+
+_clients_by_pid: dict[int, _BucketClients] = {}  # a forked process must not use or close its parent's connections
