@@ -19,6 +19,7 @@ MAKEFLAGS += --no-print-directory
 
 BIN := .venv/bin
 READY := .venv/.ready
+TRACKERS := .venv/.trackers
 
 .DEFAULT_GOAL := help
 .PHONY: help setup demo test test-slow lint format unit swarm job versions oldest newest audit bench docs constraints clean
@@ -26,9 +27,9 @@ READY := .venv/.ready
 help: ## list these commands
 	@awk -F ':.*## ' '/^[a-z-]+:.*## / { printf "make %-11s %s\n", $$1, $$2 }' $(MAKEFILE_LIST)
 
-setup: $(READY) ## install everything into .venv, once and after a change of pyproject.toml or constraints.txt
+setup: $(TRACKERS) ## install everything into .venv, once and after a change of pyproject.toml or constraints.txt
 
-demo: setup ## train a swarm of four peers on this machine, then say where to look
+demo: $(READY) ## train a swarm of four peers on this machine, then say where to look
 	$(BIN)/ray-gossip train configs/quickstart.yaml $(ARGS)
 
 # The linters use only one core. Tests of real processes have deadlines, so nothing runs beside them.
@@ -92,7 +93,7 @@ bench: setup ## compare with DDP on the digits, in a few minutes; as root, ARGS=
 		--out runs/compare-$(shell date +%Y%m%d-%H%M%S).json $(ARGS)
 
 constraints: | $(UV) ## pin what pyproject.toml newly needs; what is pinned stays so
-	$(UV) pip compile --quiet --universal --python-version 3.10 --extra dev \
+	$(UV) pip compile --quiet --universal --python-version 3.10 --all-extras \
 		--no-annotate --no-header --no-emit-index-url pyproject.toml -o constraints.txt
 
 clean: ## remove what make made; runs/ is yours and stays
@@ -104,6 +105,11 @@ $(READY): pyproject.toml constraints.txt | $(UV)
 	@echo "installing into .venv: this takes several minutes the first time, with long pauses in the output"
 	@# bytecode at once: else each of a swarm's processes compiles torch, hivemind and Ray for itself (5.8 s against 2.5 s)
 	$(UV) pip install --compile-bytecode --python $(BIN)/python -c constraints.txt -e '.[dev]'
+	@touch $@
+
+# The tests need MLflow and W&B. The demo does not, so it is spared their download.
+$(TRACKERS): $(READY)
+	$(UV) pip install --compile-bytecode --python $(BIN)/python -c constraints.txt -e '.[mlflow,wandb]'
 	@touch $@
 
 # Python's own venv where it is whole, else (Debian without python3-venv) pip into a plain folder.

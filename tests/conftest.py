@@ -30,6 +30,12 @@ os.environ.setdefault(TEXT, secrets.token_hex(32))
 # For s3://..., Amazon's client in pyarrow would look for a metadata service, which answers on Amazon's machines alone.
 os.environ.setdefault("AWS_EC2_METADATA_DISABLED", "true")
 
+# The trackers must reach neither their makers nor the servers of whoever runs the tests.
+for name in [name for name in os.environ if name.startswith(("MLFLOW_", "WANDB_"))]:
+    del os.environ[name]
+os.environ.update(MLFLOW_DISABLE_TELEMETRY="true", MLFLOW_MODEL_CATALOG_URI="", DO_NOT_TRACK="true")
+os.environ.update(WANDB_MODE="offline", WANDB_ERROR_REPORTING="false")
+
 
 @pytest.hookimpl(wrapper=True)
 def pytest_collection() -> Iterator[None]:

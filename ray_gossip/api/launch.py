@@ -27,14 +27,17 @@ from ray_gossip.driver.resume import (
     summary_if_finished,
 )
 from ray_gossip.errors import ConfigError, mask_secrets_for_printing
+from ray_gossip.events.records import Record
 from ray_gossip.system.folders import lock_run_dir
 from ray_gossip.system.interrupts import reraise_swallowed_keyboard_interrupt
 from ray_gossip.system.mirror import location
 from ray_gossip.system.storage import escape_uri, is_uri
-from ray_gossip.telemetry import Summary, read_run_config, replay_run
+from ray_gossip.telemetry import Summary, SwarmState, read_run_config, replay_run
 from ray_gossip.telemetry.console import ProgressView, open_progress_view
 from ray_gossip.telemetry.lease_file import LEASE_FILE, LeaseFile, moved_from, read_lease_file
 from ray_gossip.telemetry.status_text import print_summary
+from ray_gossip.telemetry.trackers.tracker import check_trackers
+from ray_gossip.telemetry.trackers.uploads import upload_finished_run
 from ray_gossip.text import format_count
 from ray_gossip.tuning.sweep import REPORT_FILES, SWEEP_FILE, Sweep
 
@@ -44,6 +47,8 @@ if TYPE_CHECKING:
 
 
 _RECOVERY_TIMEOUT_S = 60.0  # how long a timed run waits for the swarm to recover from the last injected fault
+
+_OnRecord = Callable[[Record, SwarmState], None]
 
 
 def new_run_id() -> str:
@@ -63,6 +68,7 @@ def train(
     resume: bool = False,
     duration_s: float | None = None,
     terms: OptionNames = COMMAND_LINE,
+    on_record: _OnRecord | None = None,
 ) -> Summary:
     """Trains one swarm, writes its results to `run_dir`, and shows its progress on `stream`.
 
@@ -78,6 +84,7 @@ def train(
         duration_s: stop gracefully after this much training, once the swarm has recovered from injected faults. If
             None, stop after `train.epochs` or `train.local_steps`.
         terms: how messages name `resume` and `run_dir`.
+        on_record: called with each record that the run yields, and the state after it.
 
     Returns:
         The content of `summary.json`.
@@ -92,9 +99,11 @@ def train(
     shown = mask_secrets_for_printing(location(run_dir))
     if resume and (summary := summary_if_finished(config, run_dir, terms)) is not None:
         stream.write(f"the run in {shown} has finished: there is nothing to resume\n")
+        _update_trackers(config, run_dir, summary, stream=stream)
         print_summary(summary, run_dir, stream=stream)
         return summary
     check_no_masked_secrets(config)
+    check_trackers(config.tracking)
     check_best_by_metric_is_measured(config)
     raise_first_fatal_finding(preflight.check_run_dir(run_dir, resume=resume, terms=terms))
     check_not_moved(run_dir)
@@ -137,14 +146,28 @@ def train(
                         options["lease"] = stack.enter_context(lease)
                     options |= {"group": group, "factories": factories, "resume_point": start, "terms": terms}
                     run = Run(config, run_dir=run_dir, **options)
+                stack.callback(view.update, run.state)  # a tracker's last notice comes when the run closes
                 with run:
-                    summary = _run_to_end(run, view, trial, duration_s)
+                    summary = _run_to_end(run, view, trial, duration_s, on_record)
                     if trial is not None:
-                        trial.report_final_result(run.state, summary)
+                        trial.report_final_result(run.state, summary, run_dir)
                     return summary
         finally:
             if run is not None and run.summary is not None:
                 print_summary(run.summary, run_dir, stream=stream)
+
+
+def _update_trackers(config: Config, run_dir: Path, summary: Summary, *, stream: TextIO) -> None:
+    """Sends a finished run to the config's trackers, which may have been down, or turned off."""
+    if not config.tracking.to:
+        return
+    check_no_masked_secrets({"tracking": config.tracking.model_dump()})
+    check_trackers(config.tracking)
+
+    print(f"updating {' and '.join(config.tracking.to)}", file=stream, flush=True)
+    as_trained = read_run_config(run_dir).model_copy(update={"tracking": config.tracking})
+    for line in upload_finished_run(as_trained, run_dir, summary):
+        print(line, file=stream, flush=True)
 
 
 def check_not_moved(run_dir: Path) -> None:
@@ -229,16 +252,21 @@ def _prepare_checkpoints(
     return None if warnings else place, start
 
 
-def _run_to_end(run: Run, view: ProgressView, trial: WithinTrial | None, duration_s: float | None) -> Summary:
+def _run_to_end(
+    run: Run, view: ProgressView, trial: WithinTrial | None, duration_s: float | None, on_record: _OnRecord | None
+) -> Summary:
     """Trains and updates the view until the run ends. Stops the peers gracefully on any exception."""
 
     def show() -> None:
+        view.print_output(run.output.shown.take_lines())
         view.update(run.state)
 
     try:
-        for _ in run.train_and_yield_records():
+        for record in run.train_and_yield_records():
             reraise_swallowed_keyboard_interrupt()
             show()
+            if on_record is not None and record is not None:
+                on_record(record, run.state)
             if trial is not None:
                 trial.report_if_new_metrics(run.state)
             if duration_s is not None and _should_end_timed_run(run, duration_s):
@@ -278,6 +306,7 @@ def tune(sweep: Sweep, *, address: str | None, place: str | None, resume: bool, 
     preflight.require_usable_sweep_dir(place, resume=resume, sweep_file=SWEEP_FILE, report_files=REPORT_FILES)
     place = escape_uri(place) if is_uri(place) else str(Path(place).absolute())  # Tune opens it by itself
     sweep.check_no_masked_secrets()
+    check_trackers(sweep.base.tracking)
     points, notices = sweep.sample_points()
     for objective in sweep.settings.tune.objectives:
         if (usual := objective_with_usual_direction(objective)) != objective:

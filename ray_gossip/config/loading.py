@@ -433,6 +433,15 @@ def dump(config: Config) -> str:
     return write_yaml(mask_secrets(tree))
 
 
+def dotted_items(tree: Mapping[str, Any], prefix: str = "") -> Iterator[tuple[str, Any]]:
+    """Yields the leaves of nested dicts, each with a key such as `gossip.steps`."""
+    for name, value in tree.items():
+        if isinstance(value, dict):
+            yield from dotted_items(value, f"{prefix}{name}.")
+        else:
+            yield f"{prefix}{name}", value
+
+
 def mask_secrets_in_cli_argument(argument: str) -> str:
     """Returns an argument of a command line for printing, with the secrets in its value masked."""
     key, equals, text = argument.partition("=")

@@ -16,6 +16,7 @@ from ray_gossip.config.model import ModelConfig
 from ray_gossip.config.optimizer import OptimizerConfig
 from ray_gossip.config.section import Meaning, Section
 from ray_gossip.config.swarm import SwarmConfig
+from ray_gossip.config.tracking import TrackingConfig
 from ray_gossip.config.train import TrainConfig
 from ray_gossip.errors import ConfigError
 
@@ -43,6 +44,7 @@ class Config(Section):
     train: TrainConfig = TrainConfig()
     checkpoint: CheckpointConfig = CheckpointConfig()
     faults: FaultsConfig = FaultsConfig()
+    tracking: TrackingConfig = TrackingConfig()
 
     def model_post_init(self, context: Any, /) -> None:
         self._remember_secrets()
@@ -53,7 +55,7 @@ class Config(Section):
 
     def _remember_secrets(self) -> None:
         arguments = [self.data.args, self.model.args, self.optimizer.args, self.train.loop_args]
-        remember_secrets([*arguments, self.checkpoint.place])
+        remember_secrets([*arguments, self.checkpoint.place, self.tracking.mlflow_uri])
 
     @property
     def max_replacements(self) -> int:

@@ -32,7 +32,7 @@ from ray_gossip.config import (
     to_config,
 )
 from ray_gossip.config.factory import GPT_NAMES
-from ray_gossip.config.loading import load, load_onto, with_absolute_paths
+from ray_gossip.config.loading import dotted_items, load, load_onto, with_absolute_paths
 from ray_gossip.config.section import UNLIMITED
 from ray_gossip.config.train import LENGTH_KEYS
 from ray_gossip.errors import ConfigError, mask_secrets_for_printing
@@ -59,7 +59,7 @@ class OptionNames:
             return f"run {shell_command(['ray-gossip', 'submit', self.run_dir, location(run_dir), self.resume])}"
         if self == COMMAND_LINE:
             return f"repeat the training command with {shell_command([self.run_dir, location(run_dir), self.resume])}"
-        return f"give GossipTrainer {self.run_dir}={str(run_dir)!r} and {self.resume}"
+        return f"give GossipTrainer {self.run_dir}={location(run_dir)!r} and {self.resume}"
 
 
 COMMAND_LINE = OptionNames(resume="--resume", run_dir="--run-dir")
@@ -193,14 +193,6 @@ def describe_config_changes(config: Config, run_dir: Path) -> list[str]:
     ]
 
 
-def dotted_items(tree: Mapping[str, Any], prefix: str = "") -> Iterator[tuple[str, Any]]:
-    for name, value in tree.items():
-        if isinstance(value, dict):
-            yield from dotted_items(value, f"{prefix}{name}.")
-        else:
-            yield f"{prefix}{name}", value
-
-
 def summary_if_finished(config: Config, run_dir: Path, terms: OptionNames = COMMAND_LINE) -> Summary | None:
     """Returns the summary of a finished run, or None if it has not finished or `config` extends it.
 
@@ -263,7 +255,7 @@ def prepare_starting_point(
     ):
         start = _resume_point_in(source, run_ids, config, run_dir, terms)
     else:
-        notice = f"{terms.resume}: {run_dir} holds no run, so a new one starts there"
+        notice = f"{terms.resume}: {location(run_dir)} holds no run, so a new one starts there"
         start = ResumePoint(notices=[notice] if resume else [])
         # In a shared place nothing would be overwritten, but the user may have forgotten to resume. Tune has not.
         if source is not None and (shared is None or (trial_path is None and shared.belongs_to_same_run_dir(source))):

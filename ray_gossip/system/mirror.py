@@ -24,6 +24,8 @@ from ray_gossip.system import storage
 from ray_gossip.system.repeating import repeat_in_thread
 from ray_gossip.system.storage import FileVersion, reraise_as_config_error
 
+LAST_UPLOAD_S = 40.0  # the time that a stop allows for uploading the rest
+
 _HEARTBEAT = ".driver"  # rewritten while a driver runs
 _HEARTBEAT_S = 5.0
 _MAX_UPLOAD_INTERVAL_S = 60.0  # the interval grows with the age of a run, because requests cost money
@@ -32,8 +34,8 @@ _LAST = "summary.json"  # it tells readers that the other files are complete
 _FETCHED = ".fetched.json"  # the origin of a fetched folder, and the versions of its files
 _END_OF_FILES = "end of files\n"
 _RUN_FILES = re.compile(
-    r"(attempt-\d+/)?(events\.jsonl|config(-\d+)?\.yaml|(summary|state|checkpoints|model|lease)\.json|model\.pt"
-    r"|(swarm|logs|peer-\d+)/.*)"
+    r"(attempt-\d+/)?(events\.jsonl|config(-\d+)?\.yaml|(summary|state|checkpoints|model|lease|tracker-\w+)\.json"
+    r"|model\.pt|(swarm|logs|peer-\d+)/.*)"
 )
 _NOT_FETCHED = re.compile(r"(.*/)?(checkpoints/.*|checkpoint_\d+/.*|\..*)")
 
@@ -86,15 +88,18 @@ class Mirror:
         self._uploaded = {name: (version, 0.0) for name, version in _local_files(self.folder).items()}
 
     @contextlib.contextmanager
-    def writing(self, *, is_successor: bool = False) -> Iterator[None]:
+    def writing(self, *, is_successor: bool = False, option: str = "--run-dir") -> Iterator[None]:
         """Downloads the files, and uploads changes regularly and at the end. A successor waits for its predecessor.
+
+        Args:
+            option: how messages name the URI.
 
         Raises:
             ConfigError: the URI is not writable, or another driver writes to it.
             SwarmError: the last upload failed. The copy is kept then.
         """
-        with reraise_as_config_error(f"cannot write to --run-dir {self.uri}"):
-            self._check_no_other_driver(is_successor)
+        with reraise_as_config_error(f"cannot write to {option} {self.uri}"):
+            self._check_no_other_driver(is_successor, option)
             self._send_heartbeat()
         with contextlib.ExitStack() as stack:
             stack.callback(storage.remove, self.uri, _HEARTBEAT)
@@ -104,7 +109,7 @@ class Mirror:
             with repeat_in_thread(self._upload, name="mirror", every_s=_HEARTBEAT_S, up_to_s=_MAX_UPLOAD_INTERVAL_S):
                 yield
 
-    def _check_no_other_driver(self, is_successor: bool) -> None:
+    def _check_no_other_driver(self, is_successor: bool, option: str) -> None:
         """Waits for a heartbeat to change, because a killed driver leaves it behind, and clocks may differ."""
         with contextlib.suppress(FileNotFoundError):
             first = storage.read(self.uri, _HEARTBEAT)
@@ -113,7 +118,7 @@ class Mirror:
                 if storage.read(self.uri, _HEARTBEAT) != first and not is_successor:
                     owner = first.decode(errors="replace").partition("\n")[0]
                     raise ConfigError(
-                        f"--run-dir {self.uri} is in use by {owner}; stop that run, or name another folder"
+                        f"{option} {self.uri} is in use by {owner}; stop that run, or name another folder"
                     )
 
     def _send_heartbeat(self) -> None:

@@ -50,7 +50,7 @@ _SWARM_OVERVIEW = {
 }
 _MAX_ALERTS = 3  # curves that name a slow or lost peer; more would push the others off the screen
 _OWN_GROUPS = (f"{PEERS}/", f"{ROUNDS}/", f"{BANDS}/", f"{_REPORTED}/", "round/", "swarm/", "usage/")
-_OWN_TAGS = ("train/lr", "train/samples_per_s", "config", "summary")
+_OWN_TAGS = ("train/lr", "train/samples_per_s", "train/data_wait_share", "config", "summary")
 
 
 def mean_min_max_tags(tag: str) -> tuple[str, str, str]:
@@ -388,7 +388,12 @@ def _with_zero_throughput(record: _Measure) -> _Measure:
 
 def _peer_scalars_by_tag(record: _Measure | RoundReport | Usage) -> dict[str, float]:
     if isinstance(record, Progress):
-        known = {"train/loss": record.loss, "train/lr": record.lr, "train/samples_per_s": record.samples_per_s}
+        known = {
+            "train/loss": record.loss,
+            "train/lr": record.lr,
+            "train/samples_per_s": record.samples_per_s,
+            "train/data_wait_share": record.data_wait_share,
+        }
         return {tag: value for tag, value in known.items() if value is not None}
     if isinstance(record, Reported):
         return _reported_scalars_by_tag(record.metrics)

@@ -1,4 +1,4 @@
-"""Writes TensorBoard's event files. TensorBoard is imported on first use, because that is slow."""
+"""Writes and reads TensorBoard's event files. TensorBoard is imported on first use, because that is slow."""
 
 from __future__ import annotations
 
@@ -7,8 +7,9 @@ import os
 import socket
 import struct
 import time
+from collections.abc import Iterator, Mapping
 from pathlib import Path
-from typing import Any
+from typing import Any, NamedTuple
 
 from ray_gossip.system.storage import AppendOnlyFile
 
@@ -26,18 +27,41 @@ def image_value(tag: str, png: bytes) -> Any:
     )
 
 
-def latest_point_times(folder: Path) -> dict[str, float]:
-    """Returns the time of the latest point of each tag. TensorBoard's reader would take minutes for its checksums."""
+class ScalarEvent(NamedTuple):
+    """One point of each of several curves, as an event file stores it."""
+
+    values: Mapping[str, float]  # by tag
+    step: int
+    wall_time: float
+
+
+def read_scalar_events(path: Path, *, start: int = 0) -> Iterator[tuple[ScalarEvent, int]]:
+    """Yields the complete events from this byte on, each with the position of its end.
+
+    TensorBoard's own reader would take minutes for its checksums.
+    """
     from tensorboard.compat.proto.event_pb2 import Event
 
+    with path.open("rb") as file:
+        file.seek(start)
+        while len(header := file.read(12)) == 12:  # an event's length in 8 bytes; each part has a checksum of 4
+            num_bytes = int.from_bytes(header[:8], "little")
+            content = file.read(num_bytes + 4)
+            if len(content) < num_bytes + 4:
+                return
+
+            event = Event.FromString(content[:-4])
+            values = {each.tag: each.simple_value for each in event.summary.value if each.HasField("simple_value")}
+            if values:
+                yield ScalarEvent(values, event.step, event.wall_time), file.tell()
+
+
+def latest_point_times(folder: Path) -> dict[str, float]:
+    """Returns the time of the latest point of each tag."""
     times: dict[str, float] = {}
     for path in sorted(folder.glob("events.out.tfevents.*")):
-        with path.open("rb") as file:
-            while len(header := file.read(12)) == 12:  # an event's length in 8 bytes; each part has a checksum of 4
-                num_bytes = int.from_bytes(header[:8], "little")
-                if len(content := file.read(num_bytes + 4)) == num_bytes + 4:
-                    event = Event.FromString(content[:-4])
-                    times |= {value.tag: event.wall_time for value in event.summary.value}
+        for event, _ in read_scalar_events(path):
+            times |= dict.fromkeys(event.values, event.wall_time)
     return times
 
 

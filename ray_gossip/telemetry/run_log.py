@@ -8,6 +8,7 @@ import json
 import logging
 import math
 import os
+import sys
 import time
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from contextlib import ExitStack, contextmanager
@@ -26,12 +27,15 @@ from ray_gossip.telemetry.curves import (
     custom_scalars_layout,
     summary_text_panel,
 )
+from ray_gossip.telemetry.data_pictures import draw_pictures
 from ray_gossip.telemetry.event_file import EventFile, image_value, latest_point_times
 from ray_gossip.telemetry.lease_file import LEASE_FILE
 from ray_gossip.telemetry.observer import Observer
 from ray_gossip.telemetry.replay import read_records
 from ray_gossip.telemetry.saved_state import STATE_FILE, load_state, save_state
 from ray_gossip.telemetry.summary import Summary, summarize
+from ray_gossip.telemetry.trackers.tracker import Status
+from ray_gossip.telemetry.trackers.uploads import SHORT_WAIT_S, Upload, finish_uploads, prepare_uploads
 
 if TYPE_CHECKING:
     from matplotlib.figure import Figure
@@ -101,6 +105,7 @@ def figure_to_png(figure: Figure) -> bytes:
 
 # The files that a run overwrites in its folder.
 RUN_FILES = ("events.jsonl", "config.yaml", "summary.json", "model.pt", "model.json", STATE_FILE, LEASE_FILE)
+MODEL_FILES = ("model.pt", "model.json", "config.yaml")  # those that `load_model` reads
 
 _KEEP_ALL: Mapping[str, int] = {}
 _HEARTBEAT_S = 5.0
@@ -110,7 +115,7 @@ _IMAGE_INTERVAL_SHARE = 0.05  # the same, as a fraction of the run's duration so
 
 
 class RunLog:
-    """Passes records to an observer, and writes the results to a run's folder.
+    """Passes records to an observer, and writes the results to a run's folder, from which its trackers are fed.
 
     Use it as a context manager: entering creates the folder, and exiting closes all files. A record is in
     `events.jsonl` when `write` returns, even if the driver is killed afterwards. While the disk is full, records are
@@ -149,6 +154,8 @@ class RunLog:
         self._saved_position = 0  # in events.jsonl, when the state was last saved
         self._saved_warnings: list[str] = []  # the kinds of those that were active then
         self._warnings_checked_at = self._opened_at
+        self._uploads: list[Upload] = []
+        self._summary: Summary = {}
 
     def __enter__(self) -> RunLog:
         with _reraise_as_swarm_error(self.run_dir):
@@ -159,10 +166,15 @@ class RunLog:
             self._events = AppendOnlyFile(self.run_dir / "events.jsonl")
         self._files.callback(self._events.close)
         self._add_panels(custom_scalars_layout(self._config), config_text_panel(self._config))
+
+        self._uploads = prepare_uploads(self._config, self.run_dir, identity=f"{self.run_id} {self._started_at}")
+        for upload in self._uploads:
+            upload.start()
         return self
 
     def __exit__(self, *_: object) -> None:
         with self._files:
+            self._files.callback(self._finish_uploads, error=sys.exc_info()[1])
             self._add_pair_count_image()
         self._is_closed = True
 
@@ -189,7 +201,30 @@ class RunLog:
             self._add_pair_count_image()
         if isinstance(record, (PeerStarted, PeerLost)) and not self._has_class_count_image:
             self._add_class_count_image()
+        if record.peer_index in self._state.initial_peers:
+            for tag, png in draw_pictures(record).items():
+                self._add_panels(image_value(tag, png))
+
+        self._log_tracker_notices()
         self._save_state_if_due(now)
+
+    def _log_tracker_notices(self) -> None:
+        for upload in self._uploads:
+            for text in upload.take_notices():
+                self._append_records(self._observer.observe(_without_secrets(Notice.create(text))))
+
+    def _finish_uploads(self, *, error: BaseException | None) -> None:
+        status: Status = "stopped"
+        if self._summary.get("model"):
+            status = "finished"
+        elif isinstance(error, Exception):
+            status = "failed"
+
+        wait_s = self._config.tracking.wait_s
+        if isinstance(error, (KeyboardInterrupt, SystemExit)):  # a stop has a deadline
+            wait_s = min(wait_s, SHORT_WAIT_S)
+        finish_uploads(self._uploads, status, self._summary, within_s=wait_s)
+        self._log_tracker_notices()
 
     def _save_state_if_due(self, now: float) -> None:
         """Saves the state when the log has grown, and from then on also when warnings change: readers take those."""
@@ -258,10 +293,10 @@ class RunLog:
         )
         text = dump_json(summary, indent=2)
         self.save_file("summary.json", f"{text}\n".encode(errors=_ESCAPED))
-        written: Summary = json.loads(text)
+        self._summary = json.loads(text)
         if not self._is_closed:
-            self._add_panels(summary_text_panel(written))
-        return written
+            self._add_panels(summary_text_panel(self._summary))
+        return self._summary
 
     def save_file(self, name: str, content: bytes | Iterable[bytes]) -> Path:
         """Writes a file into the run's folder atomically, and returns its path.

@@ -32,6 +32,7 @@ from ray_gossip.system import storage
 from ray_gossip.system.folders import lock_run_dir
 from ray_gossip.system.interrupts import is_duplicate_signal
 from ray_gossip.system.tune_storage import filesystem_for_tune
+from ray_gossip.telemetry.trackers.tracker import tracker_environment
 from ray_gossip.text import format_count, shell_command
 from ray_gossip.tuning.earlier import EarlierResults
 from ray_gossip.tuning.hparams import HParamsLogger, write_hparams_columns
@@ -207,8 +208,9 @@ def _build_callbacks(sweep: Sweep, place: str) -> list[tune.Callback]:
 def _build_trainable(sweep: Sweep, place: str) -> Any:
     modules = [str(Path(folder).absolute()) for folder in sys.path]  # "" is the current folder
     sweep = Sweep(sweep.settings, with_absolute_paths(sweep.base), sweep.space)  # a trial has its node's current folder
+    environment = tracker_environment(sweep.base.tracking)
     return tune.with_resources(
-        tune.with_parameters(SwarmTrial, sweep=sweep, place=place, modules=modules),
+        tune.with_parameters(SwarmTrial, sweep=sweep, place=place, modules=modules, environment=environment),
         lambda point: resources(sweep.config(point)),
     )
 

@@ -4,8 +4,10 @@ from __future__ import annotations
 
 import json
 import math
+import os
 import secrets
 import sys
+import tempfile
 import time
 import warnings
 from collections import Counter
@@ -29,6 +31,7 @@ from ray_gossip.events.records import Record
 from ray_gossip.system import storage
 from ray_gossip.system.mirror import Mirror
 from ray_gossip.telemetry import Summary, SwarmState, archive_earlier_attempt
+from ray_gossip.telemetry.run_log import MODEL_FILES
 from ray_gossip.tuning import earlier
 from ray_gossip.tuning.metrics import HOPELESS, Metrics, Scores
 from ray_gossip.tuning.settings import STOPPING
@@ -43,13 +46,22 @@ _RESTORED_METRICS = ("local_step", "peer_accuracy", "peer_loss", "train_s", "sec
 class SwarmTrial(tune.Trainable):
     """Runs one swarm. Returns a result after each evaluation of its peers, and every few seconds."""
 
-    def setup(self, config: dict[str, Any], *, sweep: Sweep, place: str, modules: list[str]) -> None:
+    def setup(
+        self,
+        config: dict[str, Any],
+        *,
+        sweep: Sweep,
+        place: str,
+        modules: list[str],
+        environment: dict[str, str] | None = None,
+    ) -> None:
         """Prepares the trial. The swarm starts in the first `step`.
 
         Args:
             config: the point of the sweep's space.
             place: the sweep's folder, or a URI.
             modules: the module search path of the sweep's driver, e.g. for `model.factory`.
+            environment: that driver's variables for the trackers.
         """
         self._run: Run | None = None
         self._error: RayGossipError | None = None  # raised in the next step
@@ -61,11 +73,14 @@ class SwarmTrial(tune.Trainable):
         self._local_step: int  # of the latest evaluation that was reported
         self._began_at: float  # by the monotonic clock
         sys.path += [folder for folder in modules if folder not in sys.path]
+        os.environ.update(environment or {})
         self._place = place
         self._folder_name = Path(self.logdir).name
         self._run_dir = Path(place, self._folder_name)  # for a URI, `_start_run` replaces it with a local copy
         # A trial keeps its checkpoints in its own folder, where `Spent` removes them.
         own_config = replace_values(sweep.config(config), {"checkpoint.place": None})
+        if own_config.tracking.to and own_config.tracking.group is None:
+            own_config = replace_values(own_config, {"tracking.group": storage.basename(place)})
         self._tune = sweep.settings.tune
         self._config = scale_eval_interval(own_config, sweep.base, is_compared=self._tune.scheduler in STOPPING)
         self._num_ddp_ranks = sweep.base.swarm.num_peers if config.get(BASELINE) == "ddp" else 1
@@ -108,7 +123,7 @@ class SwarmTrial(tune.Trainable):
                 self._metrics = self._scores.compute_trial_metrics(local_step=self._local_step)
                 return dict(self._metrics)  # a copy, because Tune adds keys
         summary = run.finish()
-        if storage.is_uri(self._place):  # upload now, because Tune gives `cleanup` only a few seconds
+        if storage.is_uri(self._place) or self._config.tracking.to:  # upload now: Tune gives `cleanup` little time
             self._open.close()
         step = max(self._local_step, self._latest_evaluated_step())
         return {**self._scores.compute_trial_metrics(local_step=step, summary=summary), "done": True}
@@ -276,9 +291,13 @@ class WithinTrial:
             self._num_sent = {index: num + 1 for index, num in self._num_sent.items()}
             tune.report(self._metrics(state))
 
-    def report_final_result(self, state: SwarmState, summary: Summary) -> None:
-        """Sends the last result, which includes the metrics of the averaged model."""
-        tune.report(self._metrics(state, summary))
+    def report_final_result(self, state: SwarmState, summary: Summary, run_dir: Path) -> None:
+        """Sends the last result, with the metrics of the averaged model, and that model as its checkpoint."""
+        with tempfile.TemporaryDirectory(prefix="ray-gossip-") as folder:
+            for name in MODEL_FILES:
+                if (run_dir / name).exists():
+                    Path(folder, name).symlink_to((run_dir / name).absolute())  # Tune copies the content
+            tune.report(self._metrics(state, summary), checkpoint=tune.Checkpoint.from_directory(folder))
 
     def _metrics(self, state: SwarmState, summary: Summary | None = None) -> dict[str, Any]:
         self._scores = self._scores or Scores(state, target_accuracy=None)

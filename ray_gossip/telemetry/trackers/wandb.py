@@ -1,0 +1,47 @@
+"""Sends a run to Weights & Biases."""
+
+from __future__ import annotations
+
+import os
+from collections.abc import Mapping, Sequence
+from pathlib import Path
+from typing import Any
+
+from ray_gossip.config.tracking import TrackingConfig
+from ray_gossip.telemetry.event_file import ScalarEvent
+from ray_gossip.telemetry.trackers.tracker import DEFAULT_PROJECT, Entry, Status, Tracker
+
+_STEP = "swarm/step"  # the x-axis; W&B's own step may never go back, but one peer's steps lag behind another's
+_EXIT_CODES = {"finished": 0, "stopped": 255, "failed": 1}  # 255 is what W&B itself reports after Ctrl-C
+
+
+class WandbTracker(Tracker):
+    def __init__(self, entry: Entry, settings: TrackingConfig) -> None:
+        os.environ.pop("WANDB_SERVICE", None)  # that of the user's script, which ends it when it likes
+        import wandb
+
+        self._run = wandb.init(
+            id=entry.key,
+            resume="allow",
+            name=entry.name,
+            project=settings.project or os.environ.get("WANDB_PROJECT") or DEFAULT_PROJECT,
+            group=settings.group,
+            config=dict(entry.config),
+            dir=os.environ.get("WANDB_DIR") or entry.run_dir,
+            # These would describe the sender process, not the peers.
+            settings=wandb.Settings(
+                console="off", disable_git=True, x_disable_meta=True, x_disable_stats=True, symlink=False
+            ),
+        )
+        self._run.define_metric("*", step_metric=_STEP)
+
+        self.entry_id = self._run.path
+        self.location = self._run.url or f"offline, in wandb/{Path(self._run.dir).parent.name}"
+
+    def add_points(self, events: Sequence[ScalarEvent]) -> None:
+        for event in events:
+            self._run.log({**event.values, _STEP: event.step, "_timestamp": event.wall_time})
+
+    def finish(self, status: Status, summary: Mapping[str, Any]) -> None:
+        self._run.summary.update({f"summary/{key}": value for key, value in summary.items()})
+        self._run.finish(exit_code=_EXIT_CODES[status])

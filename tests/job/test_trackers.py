@@ -1,0 +1,106 @@
+"""Real runs and sweeps report to a real MLflow server, and to W&B in its offline mode."""
+
+import signal
+import time
+
+import pytest
+
+from tests.job.runs import RUN_S, Run
+from tests.job.test_takeover import notices, wait_for_training
+from tests.job.waiting import wait_for
+from tests.trackers import files_with, serve_mlflow, tensorboard_points, wandb_points, wandb_records
+
+pytestmark = pytest.mark.slow
+
+PASSWORD = "a-password-of-the-server"
+
+
+@pytest.fixture(scope="module")
+def mlflow(tmp_path_factory):
+    with serve_mlflow(tmp_path_factory.mktemp("mlflow")) as server:
+        yield server
+
+
+def slow_until(file, *, project):
+    model = ["model.factory=tests.job.networks:Hurried", f"model.args={{order: {file}, step_s: 0.3}}"]
+    return [*model, "swarm.num_peers=2", "train.local_steps=500", "tracking.wait_s=120", f"tracking.project={project}"]
+
+
+def wait_for_points(mlflow, project):
+    wait_for(lambda: any("train/loss" in run["metrics"] for run in mlflow.runs(project)), within_s=RUN_S, what="points")
+
+
+def test_trackers_have_tensorboards_points_after_takeover(ray, mlflow, tmp_path, monkeypatch):
+    monkeypatch.setenv("XDG_STATE_HOME", str(tmp_path / "state"))
+    run_dir, uri = tmp_path / "digits", mlflow.uri.replace("//", f"//me:{PASSWORD}@")
+    words = [
+        *slow_until(tmp_path / "hurry", project="takeover"),
+        "tracking.to=[mlflow, wandb]",
+        f"tracking.mlflow_uri={uri}",
+    ]
+    with Run(run_dir, *words, address=ray) as first:
+        first.wait_until_training()
+        wait_for_points(mlflow, "takeover")
+        (secret,) = (path.read_text().strip() for path in (tmp_path / "state").rglob("*.secret"))
+        first.send(signal.SIGKILL)
+        first.finish()
+    with Run(run_dir, *words, "--resume", address=ray) as second:
+        wait_for_training(run_dir, takeovers=1)
+        (tmp_path / "hurry").touch()
+        assert second.finish().code == 0, second
+
+    (entry,) = mlflow.runs("takeover")
+    mlflow.assert_has_points_of(run_dir, entry)
+    assert (entry["status"], entry["run_name"], entry["params"]["swarm.num_peers"]) == ("FINISHED", "digits", "2")
+    assert entry["metrics"]["summary/merged_accuracy"] == second.summary["merged_accuracy"]
+    assert entry["run_id"] in second.stderr
+
+    assert {*wandb_points(run_dir)} == {*tensorboard_points(run_dir)}  # the kill may have repeated one batch
+    assert len({each.run_id for each in wandb_records(run_dir, "run")}) == 1
+    for text in (secret, PASSWORD):
+        assert files_with(text, run_dir, mlflow.folder) == []
+        assert text not in first.stderr + second.stderr
+
+
+def test_each_trial_of_sweep_is_an_entry(ray, mlflow, tmp_path, monkeypatch):
+    monkeypatch.setenv("MLFLOW_TRACKING_URI", mlflow.uri)  # the cluster has started without these
+    monkeypatch.setenv("MLFLOW_EXPERIMENT_NAME", "sweep")
+    words = ["swarm.num_peers=1", "train.local_steps=30", "space.optimizer.lr.grid=[0.01, 0.1]", "tune.seeds=1"]
+    with Run(
+        tmp_path / "rates", *words, "tracking.to=mlflow", "tracking.wait_s=120", command="tune", address=ray
+    ) as run:
+        assert run.finish().code == 0, run
+
+    entries = mlflow.runs("sweep")
+    assert sorted(each["params"]["optimizer.lr"] for each in entries) == ["0.01", "0.1"]
+    for entry in entries:
+        assert (entry["status"], entry["tags"]["group"]) == ("FINISHED", "rates")
+        mlflow.assert_has_points_of(tmp_path / entry["run_name"], entry)
+
+
+def test_run_outlives_its_server_and_resume_sends_the_rest(ray, mlflow, tmp_path):
+    run_dir = tmp_path / "run"
+    words = [
+        *slow_until(tmp_path / "hurry", project="outage"),
+        "tracking.to=mlflow",
+        f"tracking.mlflow_uri={mlflow.uri}",
+    ]
+    with Run(run_dir, *words, address=ray) as run:
+        wait_for_points(mlflow, "outage")
+        mlflow.kill()
+        wait_for(lambda: "mlflow has failed" in notices(run_dir), within_s=60.0, what="the notice")
+        (tmp_path / "hurry").touch()
+        assert run.finish().code == 0, run
+
+    exit_s = time.time() - (run_dir / "summary.json").stat().st_mtime
+    print(f"{run.stderr}\nexited {exit_s:.1f} s after its summary")
+    assert exit_s < 30.0, "it has waited for the server"
+    assert run.stderr.count("mlflow has failed") == 1
+    assert run.summary["final_outcome"] == ["averaged", "averaged"]
+
+    mlflow.start()
+    with Run(run_dir, "--resume", address=ray) as again:
+        assert again.finish().code == 0, again
+    (entry,) = mlflow.runs("outage")
+    mlflow.assert_has_points_of(run_dir, entry)
+    assert entry["status"] == "FINISHED"

@@ -1,0 +1,138 @@
+"""Made-up records go through the real log and senders, to an offline W&B and to servers on loopback."""
+
+import math
+import socket
+import sys
+import time
+from dataclasses import replace
+
+import psutil
+import pytest
+
+from ray_gossip import cli
+from ray_gossip.config import load
+from ray_gossip.telemetry import Observer, RunLog
+from tests.job.waiting import wait_for
+from tests.trackers import files_with, serve_mlflow, tensorboard_points, wandb_points, wandb_records, wandb_values
+from tests.unit.telemetry_records import events, progress, reported, started
+
+PASSWORD = "a-password-of-the-bucket"
+ODD_NAMES = ("acc@1", "acc_1", "../up", "a//b/", "/", "größe (m²)", "x" * 300, "x" * 301, "step")
+
+
+def open_log(run_dir, *overrides):
+    keys = ["swarm.num_peers=2", "tracking.wait_s=120", f"checkpoint.place=s3://me:{PASSWORD}@bucket/a"]
+    return RunLog(run_dir, Observer(load(None, [*keys, *overrides])), run_id="a")
+
+
+def train(log, steps):
+    for peer in range(2):
+        log.write(started(peer))
+    for step in steps:
+        for peer in range(2):
+            log.write(progress(peer, step, loss=1 / step, wall_time=1000.0 + step))
+    metrics = {name: float(number) for number, name in enumerate(ODD_NAMES)} | {"diverged": math.nan}
+    log.write(replace(reported(0, steps[-1], 0.5), metrics=metrics))
+
+
+def stop_and_resume(run_dir, *overrides):
+    with open_log(run_dir, *overrides) as log:
+        train(log, range(1, 200))
+        log.write_summary()
+    with open_log(run_dir, *overrides, "optimizer.lr=0.25") as log:
+        train(log, range(200, 220))
+        log.write_summary(model=log.save_file("model.pt", b""))
+
+
+def warnings(run_dir):
+    return [each["text"] for each in events(run_dir) if "training is not affected" in each.get("text", "")]
+
+
+def senders():
+    children = [each for each in psutil.Process().children() if each.status() != psutil.STATUS_ZOMBIE]
+    return [each for each in children if "trackers.sender" in " ".join(each.cmdline())]
+
+
+def test_resumed_run_continues_its_entry_in_wandb(tmp_path, monkeypatch):
+    monkeypatch.setenv("WANDB_CACHE_DIR", str(tmp_path / "cache"))
+    stop_and_resume(tmp_path, "tracking.to=wandb")
+
+    assert warnings(tmp_path) == []
+    assert wandb_points(tmp_path) == tensorboard_points(tmp_path)
+    first, second = wandb_records(tmp_path, "run")
+    assert (first.run_id, first.display_name) == (second.run_id, tmp_path.name)
+    assert wandb_values(second.config.update)["optimizer.lr"] == 0.25
+    summary = wandb_values(item for each in wandb_records(tmp_path, "summary") for item in each.update)
+    assert summary["summary/num_peers"] == 2
+    assert [each.exit_code for each in wandb_records(tmp_path, "exit")] == [255, 0]
+    assert files_with(PASSWORD, tmp_path) == []
+
+
+def test_server_that_never_answers_costs_only_the_last_wait(tmp_path):
+    with socket.create_server(("127.0.0.1", 0)) as server:
+        server.settimeout(120.0)
+        uri = f"tracking.mlflow_uri=http://127.0.0.1:{server.getsockname()[1]}"
+        with open_log(tmp_path, "tracking.to=mlflow", uri, "tracking.wait_s=0.5") as log:
+            connection, _ = server.accept()
+            began_at = time.monotonic()
+            train(log, range(1, 200))
+        connection.close()
+
+    assert time.monotonic() - began_at < 10.0  # MLflow's own timeout is two minutes
+    assert [text.partition(";")[0] for text in warnings(tmp_path)] == ["mlflow is slow"]
+    assert senders() == []
+
+
+@pytest.mark.parametrize(
+    ("overrides", "line"),
+    [
+        (["tracking.to=mlflow"], "but has none: set tracking.mlflow_uri or MLFLOW_TRACKING_URI"),
+        (["tracking.to=mlflow", "tracking.mlflow_uri=host:5000"], "such as http://HOST:5000, but has host:5000"),
+        (["tracking.to=wandb"], "pip install '.[wandb]'"),
+        (["tracking.to=mlflwo"], "mlflow"),
+    ],
+)
+@pytest.mark.parametrize("command", [["train"], ["tune", "space.seed.grid=[1]"]])
+def test_mistake_is_one_line_before_anything_starts(command, overrides, line, tmp_path, monkeypatch, capsys):
+    monkeypatch.setitem(sys.modules, "wandb", None)  # as if it were not installed
+    assert cli.main([*command, *overrides, "--run-dir", str(tmp_path / "run")]) == 2
+    (error,) = capsys.readouterr().err.splitlines()
+    assert line in error
+    assert not (tmp_path / "run").exists()
+
+
+@pytest.fixture(scope="module")
+def mlflow(tmp_path_factory):
+    with serve_mlflow(tmp_path_factory.mktemp("mlflow")) as server:
+        yield server
+
+
+@pytest.mark.slow
+def test_resumed_run_continues_its_entry_in_mlflow(mlflow, tmp_path, monkeypatch):
+    monkeypatch.setenv("MLFLOW_TRACKING_URI", mlflow.uri.replace("//", f"//me:{PASSWORD}@"))
+    stop_and_resume(tmp_path, "tracking.to=mlflow", "optimizer.lr=0.5")
+
+    assert warnings(tmp_path) == []
+    (run,) = mlflow.runs("ray_gossip")
+    mlflow.assert_has_points_of(tmp_path, run)
+    assert (run["status"], run["metrics"]["summary/num_peers"]) == ("FINISHED", 2)
+    assert (run["params"]["optimizer.lr"], run["tags"]["resumed/optimizer.lr"]) == ("0.5", "0.25")
+    assert files_with(PASSWORD, tmp_path, mlflow.folder) == []
+
+
+@pytest.mark.slow
+def test_killed_sender_is_replaced_and_failure_is_recorded(mlflow, tmp_path):
+    def kill_sender_and_fail():
+        with open_log(tmp_path, "tracking.to=mlflow", f"tracking.mlflow_uri={mlflow.uri}", "tracking.project=7") as log:
+            train(log, range(1, 20))
+            wait_for(lambda: mlflow.runs("7"), within_s=60.0, what="the entry")
+            senders()[0].kill()
+            log.write(reported(0, 20, 0.5))
+            wait_for(lambda: "peer-00/accuracy" in mlflow.runs("7")[0]["metrics"], within_s=60.0, what="a new sender")
+            raise ArithmeticError
+
+    with pytest.raises(ArithmeticError):
+        kill_sender_and_fail()
+    (run,) = mlflow.runs("7")
+    mlflow.assert_has_points_of(tmp_path, run)
+    assert run["status"] == "FAILED"
