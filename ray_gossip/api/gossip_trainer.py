@@ -7,11 +7,12 @@ import inspect
 import os
 import sys
 from collections.abc import Iterator, Mapping
-from dataclasses import dataclass
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
+from ray_gossip.api.callbacks import RunContext, UserCallbacks
 from ray_gossip.api.ray_train import (
+    callbacks_from_run_config,
     has_default_run_dir,
     has_generated_name,
     reject_unsupported_arguments,
@@ -20,45 +21,20 @@ from ray_gossip.api.ray_train import (
     translate_failure_config,
     translate_scaling_config,
 )
+from ray_gossip.api.result import Checkpoint, Result
+from ray_gossip.api.script_runs import ScriptRuns
 from ray_gossip.config import Config, parse, to_config
 from ray_gossip.config.factory import Factories, Factory, bind_loop_arguments, qualified_name
 from ray_gossip.config.masking import remember_secrets
 from ray_gossip.errors import ConfigError, ResourceError
 from ray_gossip.system.interrupts import exit_on_sigterm
+from ray_gossip.system.mirror import LAST_UPLOAD_S, Mirror
 from ray_gossip.system.screen import failsafe_stream
-from ray_gossip.system.storage import is_uri, path_outlives_ray_job
+from ray_gossip.system.storage import dirname, is_uri, join_path, path_outlives_ray_job
+from ray_gossip.telemetry import Summary
 
 if TYPE_CHECKING:
     from ray_gossip.tuning.trial import WithinTrial
-
-
-@dataclass(frozen=True)
-class Checkpoint:
-    """The averaged model of a run, in a folder that holds `model.pt`."""
-
-    path: Path
-
-    @contextlib.contextmanager
-    def as_directory(self) -> Iterator[Path]:
-        """Yields the folder. Unlike in Ray Train, it remains after the context exits."""
-        yield self.path
-
-    def state_dict(self) -> dict[str, Any]:
-        """Loads the model's tensors on the CPU, for `load_state_dict`."""
-        import torch
-
-        state: dict[str, Any] = torch.load(self.path / "model.pt", map_location="cpu", weights_only=True)
-        return state
-
-
-@dataclass(frozen=True, kw_only=True)
-class Result:
-    """The result of a run."""
-
-    metrics: dict[str, Any]  # the content of summary.json: merged_accuracy, peer_accuracy, rounds, samples_per_s, ...
-    path: Path  # the run's folder: TensorBoard, events.jsonl, config.yaml, ...
-    checkpoint: Checkpoint
-    error: None = None  # as in Ray's results; `fit` raises instead
 
 
 def _is_callable_but_not_module(value: object) -> bool:
@@ -79,16 +55,16 @@ class GossipTrainer:
         train_loop_config: the argument of that function. Default: {}.
         scaling_config: Ray Train's ScalingConfig: the number of peers and their resources. Overrides the config's
             `swarm` section.
-        run_config: Ray Train's RunConfig. Its name and storage_path give the folder of the results.
+        run_config: Ray Train's RunConfig. Its name and storage_path give the folder or URI of the results.
             FailureConfig(max_failures=...) limits how often a peer is replaced, for loops that continue from
             `peer.local_step`. CheckpointConfig selects the checkpoints to keep, for loops that call `peer.checkpoint`:
-            the latest num_to_keep, and the best.
+            the latest num_to_keep, and the best. Its callbacks are called in a thread of this process.
         model: a function that builds the model, or its name as package.module:function. Overrides `model.name`; see
             `ray_gossip.config.ModelConfig.factory`.
         data: the same for the data set; see `ray_gossip.config.DataConfig.factory`.
         config: all other settings: a Config, a mapping such as {"gossip": {"group_size": 4}}, or a YAML file.
         num_peers, cpus_per_peer, gpus_per_peer: override the config's `swarm` section.
-        run_dir: a new folder for the results. Default: runs/<run id>.
+        run_dir: a new folder or URI for the results. Default: runs/<run id>.
         resume: resume the run in `run_dir` from its latest checkpoint, or start it if there is none, so that the same
             script can be run again after a failure. Settings that are not given keep their saved values; a Config gives
             them all.
@@ -119,16 +95,16 @@ class GossipTrainer:
     ) -> None:
         reject_unsupported_arguments(of_torch_trainer)
         remember_secrets(train_loop_config)  # it is not part of the config if it holds more than plain data
-        if run_dir is not None and is_uri(run_dir):
-            raise ConfigError(f"run_dir={run_dir} is a URI, which only the command line takes; name a folder")
         named = run_dir_from_run_config(run_config)
-        self._run_dir = named if run_dir is None else Path(run_dir).expanduser()
+        self._run_dir = named if run_dir is None else _to_folder_or_uri(run_dir)
+        remember_secrets(self._run_dir)
+        self._callbacks = callbacks_from_run_config(run_config)
+
         self._notices: list[str] = []
         if resume and self._run_dir is not None and not isinstance(config, Config):
-            from ray_gossip.driver.resume import config_for_resume
-
             source = config if config is None or isinstance(config, Mapping) else Path(config)
-            config, self._notices = config_for_resume(self._run_dir, source or {})
+            config, self._notices = _resumed_config(self._run_dir, source or {})
+
         values = to_config(config).model_dump()
         values["swarm"] |= translate_scaling_config(scaling_config) | translate_failure_config(run_config)
         values["checkpoint"] |= translate_checkpoint_config(run_config)
@@ -163,7 +139,8 @@ class GossipTrainer:
         self._verbose = verbose
         self._has_default_folder = run_dir is None and has_default_run_dir(run_config)
         self._has_generated_name = run_dir is None and named is not None and has_generated_name(run_config)
-        self._has_scaling_config = scaling_config is not None
+        self._run_config = run_config
+        self._scaling_config = scaling_config
 
     def fit(self) -> Result:
         """Trains until the run ends.
@@ -173,42 +150,84 @@ class GossipTrainer:
             SwarmError: the run could not continue. What it wrote so far is readable in its folder.
             KeyboardInterrupt, SystemExit: after a graceful stop by Ctrl-C or SIGTERM.
         """
+        from ray_gossip.api.launch import new_run_id
+
+        if (folder := self.config.module_path) is not None and (folder := str(Path(folder).absolute())) not in sys.path:
+            sys.path.append(folder)
+
+        run_id = new_run_id()
+        trial = _current_trial(resume=self._resume)
+        if trial is not None and self._has_default_folder:
+            place: Path | str = trial.run_dir
+        else:
+            place = self._resolve_run_dir(run_id) or Path("runs", run_id)
+        path = place.absolute() if isinstance(place, Path) else place
+
+        is_restart = self._register_for_restarts(str(path))
+
+        context = RunContext(
+            run_id=run_id,
+            run_config=self._run_config,
+            train_loop_config=self._factories.loop_config,
+            scaling_config=self._scaling_config,
+        )
+        with UserCallbacks(self._callbacks, context, num_peers=self.config.swarm.num_peers) as callbacks:
+            summary = self._train(place, trial=trial, resume=self._resume or is_restart, callbacks=callbacks)
+            metrics = {**summary["reported"], **summary}
+            if isinstance(path, Path):
+                metrics |= {key: str(Path(summary[key]).absolute()) for key in ("run_dir", "model") if summary[key]}
+            result = Result(metrics=metrics, path=path, checkpoint=Checkpoint(path))
+            callbacks.report_result(result)
+        return result
+
+    def _train(
+        self, place: Path | str, *, trial: WithinTrial | None, resume: bool, callbacks: UserCallbacks
+    ) -> Summary:
+        """Returns the summary, once all files are at `place`."""
         from ray_gossip.api import launch
         from ray_gossip.driver.cluster import connected_cluster_address
         from ray_gossip.driver.resume import PYTHON
 
-        if (folder := self.config.module_path) is not None and (folder := str(Path(folder).absolute())) not in sys.path:
-            sys.path.append(folder)
-        trial = _current_trial(resume=self._resume)
         address = connected_cluster_address() or os.environ.get("RAY_ADDRESS")
+        stop_s = self.config.swarm.stop_s + (LAST_UPLOAD_S if is_uri(place) else 0.0)
         with contextlib.ExitStack() as stack:
-            stack.enter_context(exit_on_sigterm(within_s=self.config.swarm.stop_s + 4.0))
-            if self._has_scaling_config:
+            stack.enter_context(exit_on_sigterm(within_s=stop_s + 4.0))
+            if self._scaling_config is not None:
                 stack.enter_context(_add_scaling_config_hint_to_errors())
+
             stream = failsafe_stream(sys.stdout) if self._verbose else stack.enter_context(Path(os.devnull).open("w"))
-            if trial is not None and self._has_default_folder:
-                run_dir: Path | None = trial.run_dir
-            else:
-                run_dir = self._resolve_run_dir(launch.new_run_id())
-            if trial is None and not path_outlives_ray_job(run_dir):
+            if trial is None and not path_outlives_ray_job(place):
                 stream.write("the results are in this job's working directory, which Ray deletes: give run_dir\n")
             stream.write("".join(f"{notice}\n" for notice in self._notices))
-            summary = launch.train(
+
+            if isinstance(place, str):
+                mirror = stack.enter_context(Mirror(place))
+                stack.enter_context(mirror.writing(option=PYTHON.run_dir))
+                place = mirror.folder
+            return launch.train(
                 self.config,
                 address=None if address in (None, "", "local") else address,
-                run_dir=run_dir,
+                run_dir=place,
                 trial=trial,
-                resume=self._resume,
+                resume=resume,
                 stream=stream,
                 factories=self._factories,
                 terms=PYTHON,
+                on_record=callbacks.observe,
             )
-        path = Path(summary["run_dir"]).absolute()
-        places = {key: str(Path(summary[key]).absolute()) for key in ("run_dir", "model") if summary[key]}
-        return Result(metrics={**summary["reported"], **summary, **places}, path=path, checkpoint=Checkpoint(path))
 
-    def _resolve_run_dir(self, run_id: str) -> Path | None:
-        """Returns the folder of the results.
+    def _register_for_restarts(self, place: str) -> bool:
+        """Tells `python -m ray_gossip.run` of this run. Returns whether the script began it before it was killed."""
+        runs = ScriptRuns.current
+        if runs is None:
+            return False
+        if self._run_dir is None or self._has_generated_name:
+            raise ConfigError("a restarted script must find its run again: give run_dir, or RunConfig(name=...)")
+        runs.add(place)
+        return place in runs.of_earlier_attempts
+
+    def _resolve_run_dir(self, run_id: str) -> Path | str | None:
+        """Returns the folder or URI of the results.
 
         The run id replaces a name that Ray Train generated, because such a name differs between processes and is the
         same for two runs that share a RunConfig.
@@ -217,7 +236,29 @@ class GossipTrainer:
             return self._run_dir
         if self._resume:
             raise ConfigError("resume=True needs the name of the run to resume: give RunConfig(name=...)")
+        if isinstance(self._run_dir, str):
+            return join_path(dirname(self._run_dir), run_id)
         return self._run_dir.with_name(run_id)
+
+
+def _to_folder_or_uri(run_dir: Path | str) -> Path | str:
+    """Returns a folder as a Path, and a URI as a string."""
+    if not is_uri(run_dir):
+        return Path(run_dir).expanduser()
+    if not isinstance(run_dir, str):
+        raise ConfigError(f"run_dir={run_dir} is a URI in a Path, which drops one of its slashes: give a string")
+    return run_dir
+
+
+def _resumed_config(place: Path | str, source: Mapping[str, Any] | Path) -> tuple[Config, list[str]]:
+    """Returns the saved config of a run with the given settings applied, and notices."""
+    from ray_gossip.driver.resume import config_for_resume
+
+    if isinstance(place, Path):
+        return config_for_resume(place, source)
+    with Mirror(place, lambda name: name in ("config.yaml", "events.jsonl", "summary.json")) as mirror:
+        mirror.download()
+        return config_for_resume(mirror.folder, source)
 
 
 @contextlib.contextmanager

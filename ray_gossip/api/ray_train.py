@@ -6,10 +6,11 @@ import dataclasses
 from collections.abc import Iterable
 from pathlib import Path
 from typing import Any
+from urllib.parse import quote
 
 from ray_gossip.config.section import UNLIMITED
 from ray_gossip.errors import ConfigError
-from ray_gossip.system.storage import is_uri
+from ray_gossip.system.storage import is_uri, join_path
 
 _TORCH_TRAINER_ONLY = {  # argument -> what to do instead
     "datasets": "give them in train_loop_config, materialized, and have each peer read its share: "
@@ -92,15 +93,34 @@ def translate_checkpoint_config(run: Any) -> dict[str, Any]:
     return keys
 
 
-def run_dir_from_run_config(run: Any) -> Path | None:
-    """Returns the folder that a RunConfig names, or None without a RunConfig.
+def callbacks_from_run_config(run: Any) -> list[Any]:
+    """Returns the callbacks to call. Raises ConfigError for one that is no `UserCallback`."""
+    callbacks = getattr(run, "callbacks", None) or []
+    for callback in callbacks:
+        if "UserCallback" not in {kind.__name__ for kind in type(callback).__mro__}:
+            raise ConfigError(
+                f"run_config.callbacks has a {type(callback).__name__}, which is no ray.train.UserCallback: leave it "
+                "out; for MLflow or W&B, set tracking.to"
+            )
+    # In a trial, `fit` reports to Tune by itself, so that one would double each result.
+    return [callback for callback in callbacks if type(callback).__name__ != "TuneReportCallback"]
+
+
+def run_dir_from_run_config(run: Any) -> Path | str | None:
+    """Returns the folder or the URI that a RunConfig names, or None without a RunConfig.
 
     Raises:
         ConfigError: it sets a field that has no meaning for a swarm.
     """
     if run is None:
         return None
-    _reject_unsupported_fields("run_config", run, ("name", "storage_path", "failure_config", "checkpoint_config"))
+    if getattr(run, "storage_filesystem", None) is not None:
+        raise ConfigError(
+            "run_config.storage_filesystem is not supported: give storage_path as a URI, such as "
+            "s3://bucket/runs?endpoint_override=HOST:9000"
+        )
+    known = ("name", "storage_path", "failure_config", "checkpoint_config", "callbacks")
+    _reject_unsupported_fields("run_config", run, known)
     place = run.storage_path
     for key, value in (("name", run.name), ("storage_path", place)):
         if not isinstance(value, (str, Path)):
@@ -110,7 +130,7 @@ def run_dir_from_run_config(run: Any) -> Path | None:
             f"run_config.name={run.name} is not the name of a single folder: put its parent into storage_path"
         )
     if is_uri(place):
-        raise ConfigError(f"run_config.storage_path={place} is a URI, which only a sweep writes to; name a folder")
+        return join_path(str(place), quote(str(run.name)))
     return Path(place).expanduser() / str(run.name)  # Ray Train fills in both
 
 

@@ -9,6 +9,7 @@ import sys
 import time
 from argparse import Namespace
 from collections.abc import Callable
+from functools import partial
 
 from ray_gossip.cli.commands import handle_stop
 from ray_gossip.system.linux import request_signal_on_parent_death
@@ -22,12 +23,34 @@ _FORWARD_AFTER_S = 0.5  # most senders signal both processes, and a second signa
 
 
 def run_with_restarts(run_command: Callable[[Namespace], int], options: Namespace) -> int:
-    """Returns the exit code of the last driver. One that exits by itself, or was told to stop, is not restarted."""
+    """Runs `train` or `tune`, and after a restart with --resume. Returns the exit code."""
+
+    def drive(is_restart: bool) -> int:
+        options.resume = options.resume or is_restart
+        return run_command(options)
+
+    def stop_peers() -> None:
+        if options.command == "train":
+            run_command(Namespace(handler=handle_stop, run_dir=options.run_dir, address=None))
+
+    return restart_while_killed(drive, stop_peers=stop_peers, is_resumed=options.resume)
+
+
+def restart_while_killed(
+    drive: Callable[[bool], int], *, stop_peers: Callable[[], None], is_resumed: bool = False
+) -> int:
+    """Returns the exit code of the last driver. One that exits by itself, or was told to stop, is not restarted.
+
+    Args:
+        drive: runs in a child process, and returns its exit code. Its argument says whether this is a restart.
+        stop_peers: called after a stop that may not have reached the peers.
+        is_resumed: the first driver too may have to take over peers.
+    """
     mask = signal.pthread_sigmask(signal.SIG_BLOCK, _STOP_SIGNALS)  # so that none is lost between two drivers
     num_restarts = 0
     while True:
         began_at = time.monotonic()
-        code, is_stopped = _run_driver(run_command, options)
+        code, is_stopped = _run_driver(partial(drive, num_restarts > 0))
         num_restarts = 1 if time.monotonic() - began_at > _STABLE_S else num_restarts + 1
         if code >= 0 or is_stopped:
             break
@@ -35,14 +58,14 @@ def run_with_restarts(run_command: Callable[[Namespace], int], options: Namespac
         print(f"ray-gossip: the driver died of signal {-code}: {then}", file=failsafe_stream(sys.stderr), flush=True)
         if num_restarts > _MAX_RESTARTS:
             break
-        options.resume = True
-    if is_stopped and (code < 0 or options.resume) and options.command == "train":  # it may not have reached the peers
-        run_command(Namespace(handler=handle_stop, run_dir=options.run_dir, address=None))
+        is_resumed = True
+    if is_stopped and (code < 0 or is_resumed):
+        stop_peers()
     signal.pthread_sigmask(signal.SIG_SETMASK, mask)
     return code if code >= 0 else 128 - code
 
 
-def _run_driver(run_command: Callable[[Namespace], int], options: Namespace) -> tuple[int, bool]:
+def _run_driver(run: Callable[[], int]) -> tuple[int, bool]:
     """Returns the driver's exit code, which is -n if it died of signal n, and whether it was told to stop."""
     read_end, write_end = os.pipe2(os.O_NONBLOCK | os.O_CLOEXEC)
 
@@ -51,7 +74,7 @@ def _run_driver(run_command: Callable[[Namespace], int], options: Namespace) -> 
         signal.set_wakeup_fd(write_end)  # Python writes the number of each signal there
         signal.signal(signal.SIGINT, signal.default_int_handler)  # a job may inherit that it is ignored
         signal.pthread_sigmask(signal.SIG_UNBLOCK, _STOP_SIGNALS)
-        sys.exit(run_command(options))
+        sys.exit(run())
 
     driver = multiprocessing.get_context("fork").Process(target=drive, name="driver")
     driver.start()

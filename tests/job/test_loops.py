@@ -113,7 +113,8 @@ def test_trainer_inside_ray_tuner_logs_hparams_and_peer_curves(ray: str, folder:
     assert (float(lr), float(accuracy) > 0.9) == (0.1, True)
     trials = sorted(path.parent for path in (folder / "out" / "sweep").glob("*/summary.json"))
     assert len(trials) == 2
-    assert Path(best) in trials
+    assert Path(best).parent in trials
+    assert Path(best, "model.pt").read_bytes() == Path(best).with_name("model.pt").read_bytes()
     for trial in trials:
         results = [json.loads(line) for line in (trial / "result.json").read_text().splitlines()]
         assert len(results) == 21  # each report of all peers, and the end

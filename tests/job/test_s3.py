@@ -6,6 +6,7 @@ import contextlib
 import json
 import random
 import signal
+import sys
 import time
 from pathlib import Path
 
@@ -14,7 +15,7 @@ import pytest
 from ray_gossip.system import storage
 from tests.job.clusters import start_cluster
 from tests.job.networks import PACED
-from tests.job.runs import RUN_S, Run, finish
+from tests.job.runs import ROOT, RUN_S, Run, finish, finish_in
 from tests.job.waiting import wait_for
 
 pytestmark = pytest.mark.slow
@@ -82,6 +83,72 @@ def test_every_reader_makes_large_requests(s3, tmp_path, num_bytes, num_reads):
     assert sum(request.startswith("GET") for request in s3.requests) == 3 * num_reads
 
 
+def test_eleven_files_take_one_login_and_eleven_requests(s3, tmp_path, monkeypatch):
+    login = {"Version": 1, "AccessKeyId": "a", "SecretAccessKey": "b", "Expiration": "2099-01-01T00:00:00Z"}
+    (tmp_path / "login.sh").write_text(f"echo login >> {tmp_path}/logins; echo '{json.dumps(login)}'")
+    (tmp_path / "config").write_text(f"[default]\nregion = us-east-1\ncredential_process = sh {tmp_path}/login.sh\n")
+    for name in ("AWS_ACCESS_KEY_ID", "AWS_SECRET_ACCESS_KEY"):
+        monkeypatch.delenv(name)
+    for number in range(11):
+        storage.write(str(tmp_path / "run" / f"peer {number}"), "ü.gz", b"x")
+
+    s3.requests.clear()
+    code = f"from ray_gossip.system.storage import *; upload(Path('{tmp_path}/run'), '{HOME}/a b')"
+    done = finish_in(ROOT, [sys.executable, "-c", code], environment={"AWS_CONFIG_FILE": str(tmp_path / "config")})
+    assert done.returncode == 0, done
+    assert ((tmp_path / "logins").read_text(), len(s3.requests)) == ("login\n", 11)
+    monkeypatch.undo()
+    assert storage.read(f"{HOME}/a%20b", "peer 3/ü.gz") == b"x"
+
+
+@pytest.mark.parametrize("new", [b"much longer", b"s", b""])
+def test_file_that_is_replaced_during_read_comes_back_whole(s3, tmp_path, new):
+    def replace_during_next_read():
+        storage.write(HOME, "state", b"old")
+        s3.before_next_get.append(lambda: storage.write(HOME, "state", new))
+
+    replace_during_next_read()
+    assert storage.read(HOME, "state") == new
+
+    replace_during_next_read()
+    storage.copy_files(HOME, str(tmp_path), ["state"])
+    assert (tmp_path / "state").read_bytes() == new
+
+    replace_during_next_read()
+    with pytest.raises(storage.FileReplacedError), storage.open_for_reading(HOME, "state") as file:
+        file.read()
+
+
+TRAINER = """
+import sys, torch
+from ray.train import RunConfig, UserCallback
+from ray_gossip import GossipTrainer, load_model
+
+calls = []
+
+class Recorder(UserCallback):
+    def after_report(self, run_context, metrics, checkpoint):
+        calls.append((["accuracy" in each for each in metrics], checkpoint and len(checkpoint.state_dict())))
+
+run_config = RunConfig(name="trainer", storage_path=sys.argv[1], callbacks=[Recorder()])
+first = GossipTrainer(config={"train": {"local_steps": 60, "eval_every": 30}}, num_peers=2, run_config=run_config).fit()
+assert calls == [([True, True], None)] * 2 + [([True, True], len(first.checkpoint.state_dict()))], calls
+
+result = GossipTrainer(config={"train": {"local_steps": 200}}, run_dir=first.path, resume=True).fit()
+with result.checkpoint.as_directory() as folder:
+    for place in (result.path, folder):
+        torch.testing.assert_close(load_model(place).state_dict(), result.checkpoint.state_dict())
+"""
+
+
+def test_trainer_runs_resumes_and_loads_its_model(address, tmp_path):
+    done = finish_in(ROOT, [sys.executable, "-c", TRAINER, HOME], environment={"RAY_ADDRESS": address})
+    print(done.stdout)
+    assert done.returncode == 0, done.stderr
+    assert finish("fetch", f"{HOME}/trainer", "--to", str(tmp_path)).returncode == 0
+    assert_resumed_and_finished(tmp_path)
+
+
 def test_run_is_stopped_resumed_and_fetched(address, tmp_path):
     uri = f"{HOME}/run"
     with Run(uri, *slow_until(tmp_path / "hurry"), address=address) as run:
@@ -107,7 +174,7 @@ def test_sweep_resumes_its_trial_and_shows_the_current_report(address, tmp_path,
     updates = []
     with Run(uri, "--resume", command="tune", address=address) as again:
         while again.running:
-            with contextlib.suppress(OSError, ValueError):  # it is removed at the end, or replaced during the read
+            with contextlib.suppress(OSError):  # it is removed at the end
                 updates.append(json.loads(storage.read(uri, "report-so-far.json"))["updated_at"])
             time.sleep(0.5)
         assert again.finish().code == 0, again

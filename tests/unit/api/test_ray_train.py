@@ -55,6 +55,7 @@ def test_run_config_maps_to_run_dir() -> None:
     assert run_dir_from_run_config(None) is None
     assert run_dir_from_run_config(RunConfig(name="a")) == Path.home() / "ray_results" / "a"
     assert run_dir_from_run_config(RunConfig(name="a", storage_path="/data")) == Path("/data/a")
+    assert run_dir_from_run_config(RunConfig(name="a?", storage_path="s3://b/?region=x")) == "s3://b/a%3F?region=x"
 
 
 @pytest.mark.parametrize(("most", "replacements"), [(0, 0), (2, 2), (-1, 1_000_000_000)])
@@ -100,7 +101,6 @@ def test_config_records_loop_name_and_only_serializable_loop_args() -> None:
             {"scaling_config": ScalingConfig(num_workers=(1, 4))},
             r"swarm\.min_peers needs swarm\.max_replacements: peers come in while the swarm runs",
         ),
-        ({"run_config": RunConfig(name="a", storage_path="s3://b")}, r"is a URI, which only a sweep writes to"),
         ({"run_config": RunConfig(name="a"), "run_dir": "b"}, "keep one of them"),
         ({"model": "a:b"}, "model=a:b is for runs without a loop of their own"),
         ({"datasets": {"train": None}}, r"has no datasets: give them in train_loop_config, .* peer\.shard_of"),

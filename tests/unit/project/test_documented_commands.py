@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import ast
+import importlib.util
 import re
 import shlex
 import shutil
@@ -52,6 +53,8 @@ def test_documented_command_is_valid(command: Command, folder: Path) -> None:
             assert variable.startswith("RAY_API_SERVER_ADDRESS=")
         case ["ray", "job", "stop", *options]:
             assert len(options) == 3
+        case ["ray", "job", "submit", *_, "python", "-m", module, _]:
+            assert importlib.util.find_spec(module) is not None
         case ["ray", "job", "submit", *options]:
             entrypoint = options[options.index("--") + 1 :]
             assert entrypoint[:2] == ["python", "jobs/train.py"]

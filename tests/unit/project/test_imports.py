@@ -37,7 +37,7 @@ driver
 tuning
 api
 cli
-__main__
+__main__ run
 """
 
 HOMES = {
@@ -46,6 +46,8 @@ HOMES = {
     "optuna": {"tuning"},
     "pyarrow": {"system"},
     "tensorboard": {"telemetry", "tuning"},
+    "mlflow": {"telemetry"},
+    "wandb": {"telemetry"},
     "torchvision": {"data", "models"},
     "timm": {"models"},
     "sklearn": {"data", "cli"},  # the template of `ray-gossip init`

@@ -147,10 +147,9 @@ def test_storage_reads_and_writes_at_uri_with_query_string(tmp_path):
     assert storage.read(storage.join_path(place, "swarm"), "curves") == b"swarm/curves"
 
 
-@pytest.mark.parametrize("run_dir", ["s3://bucket/run", Path("s3://bucket/run"), "file:///tmp/run"])
-def test_trainer_rejects_uri_as_run_dir(run_dir):
-    with pytest.raises(ConfigError, match=r"run_dir=.* is a URI, which only the command line takes; name a folder"):
-        GossipTrainer(run_dir=run_dir)
+def test_trainer_rejects_uri_in_a_path():
+    with pytest.raises(ConfigError, match=r"run_dir=s3:/bucket/run is a URI in a Path, .* give a string"):
+        GossipTrainer(run_dir=Path("s3://bucket/run"))
 
 
 def test_replaced_driver_exits_before_it_writes_to_s3(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:

@@ -27,4 +27,4 @@ if __name__ == "__main__":
         run_config=RunConfig(name="sweep", storage_path=sys.argv[1]),
     )
     best = tuner.fit().get_best_result()
-    print("best", best.config["lr"], best.metrics["accuracy"], best.path)
+    print("best", best.config["lr"], best.metrics["accuracy"], best.checkpoint.path)
