@@ -14,6 +14,7 @@ from torch.distributed import destroy_process_group
 from torch.nn.parallel import DistributedDataParallel
 
 from ray_gossip import GossipDataParallel, UserError
+from tests import simulated_device
 from tests.swarm.torch_jobs import DEADLINE_S, run_job
 
 SPAWNED = """
@@ -138,3 +139,33 @@ def test_spawned_processes_gossip_and_leave_when_script_ends(start_method, tmp_p
     assert ended.stderr.count("each process is a peer") == 1
     assert ended.stderr.count("rounds of this peer") == 2
     assert "Traceback" not in ended.stderr
+
+
+UNDER_SLURM = """
+import os, sys, torch, ray_gossip
+
+rank, size = int(os.environ["SLURM_PROCID"]), int(os.environ["SLURM_NTASKS"])
+torch.distributed.init_process_group("simccl", init_method=f"file://{sys.argv[1]}", rank=rank, world_size=size)
+model = ray_gossip.GossipDataParallel(torch.nn.Linear(4, 1).to("sim"))
+optimizer = torch.optim.AdamW(model.parameters(), lr=0.05)
+torch.manual_seed(rank)
+for _ in range(100):
+    inputs = torch.randn(16, 4).to("sim")
+    optimizer.zero_grad()
+    (model(inputs) - inputs.sum(1, keepdim=True)).square().mean().backward()
+    optimizer.step()
+torch.distributed.destroy_process_group()
+print(*model.module.weight.cpu()[0].tolist())
+"""
+
+
+@pytest.mark.slow
+def test_tasks_of_slurm_train_on_a_device_whose_collectives_refuse_the_cpu(tmp_path):
+    command = ["timeout", f"{DEADLINE_S}", sys.executable, "-c", UNDER_SLURM, str(tmp_path / "store")]
+    environment = simulated_device.environment() | {"SLURM_NTASKS": "2", "GLOO_SOCKET_IFNAME": "lo"}
+    tasks = [
+        subprocess.Popen(command, env=environment | {"SLURM_PROCID": rank}, stdout=subprocess.PIPE) for rank in "01"
+    ]
+    first, second = ([*map(float, task.communicate()[0].split())] for task in tasks)
+    assert [task.returncode for task in tasks] == [0, 0]
+    assert first == second == pytest.approx([1.0] * 4, abs=0.05)
