@@ -252,7 +252,8 @@ def _add_plan_command(subparsers: _Subparsers) -> None:
     parser.add_argument("--sharded", action="store_true", help="the model is sharded among the ranks of each peer")
     parser.add_argument("--plot", type=Path, metavar="FILE", help="save a plot as .png or .svg")
     text = "compare this run, or the latest run in this folder, with its prediction"
-    parser.add_argument("--run", type=_parse_folder, metavar="RUN_DIR", help=text)
+    parser.add_argument("--run", type=_parse_folder_or_uri, metavar="RUN_DIR", help=text)
+    _add_address_option(parser)
     _add_json_option(parser, "all results as JSON")
 
 
@@ -276,7 +277,7 @@ def _add_submit_command(subparsers: _Subparsers) -> None:
     text = "resume the run or sweep in --run-dir, or start it if there is none"
     parser.add_argument("--resume", action="store_true", help=text)
     _add_address_option(parser)
-    parser.add_argument("--job-id", metavar="ID", help="name of the job (default: chosen by Ray)")
+    parser.add_argument("--job-id", metavar="ID", help="name of the job and its retries (default: chosen by Ray)")
     parser.add_argument("--no-wait", action="store_true", help="return as soon as the job is submitted")
 
 
@@ -285,8 +286,8 @@ def _add_stop_command(subparsers: _Subparsers) -> None:
         subparsers,
         "stop",
         commands.handle_stop,
-        help="stop peers that train without a driver",
-        description="Save a checkpoint of the peers whose driver was killed, end them, and free their GPUs.",
+        help="stop a job, or peers that train without a driver",
+        description="Save a checkpoint of a job, or of peers whose driver was killed, and free their GPUs.",
     )
     text = "folder or URI of the run, or the id of its Ray job"
     parser.add_argument("run_dir", type=_parse_folder_or_uri, metavar="RUN_DIR", help=text)
@@ -384,12 +385,10 @@ def _add_inspection_commands(subparsers: _Subparsers) -> None:
         epilog="exit codes: 0 the latest is valid, 2 no run found, 3 no checkpoint, or the latest is damaged",
     )
     for parser in (status, why, checkpoints):
-        job = "" if parser is checkpoints else "; or the id of a Ray job"
-        text = f"folder or URI of a run, or a folder of several runs to use the latest{job} (default: runs)"
+        text = "folder, URI or job id of a run, or a folder of several runs to use the latest (default: runs)"
         parser.add_argument(
             "run_dir", nargs="?", type=_parse_folder_or_uri, default="runs", metavar="RUN_DIR", help=text
         )
-    for parser in (status, why):
         _add_address_option(parser)
     status.add_argument("others", nargs="*", type=_parse_folder_or_uri, metavar="OTHER", help="runs to compare it with")
     status.add_argument("--watch", action="store_true", help="refresh every second until the run ends")
@@ -398,6 +397,7 @@ def _add_inspection_commands(subparsers: _Subparsers) -> None:
     why.add_argument("--round", type=int, metavar="R", help="show only this round, even if it averaged")
     text = "save the mean of the peers' models as a state_dict in a new .pt or .safetensors file"
     checkpoints.add_argument("--export", type=Path, metavar="FILE", help=text)
+    checkpoints.add_argument("--print-files", action="store_true", help=argparse.SUPPRESS)  # as for fetch
     text = "the checkpoint to export (default: the latest valid one)"
     checkpoints.add_argument("--checkpoint", type=int, metavar="N", help=text)
 
@@ -443,7 +443,8 @@ def _add_result_commands(subparsers: _Subparsers) -> None:
         description="Print a line for each image: its path, its class and the probability, separated by tabs.",
         epilog="example: ray-gossip predict runs/photos cat.jpg more-photos/",
     )
-    predict.add_argument("run", metavar="RUN_DIR", help="the folder or URI of a finished run")
+    predict.add_argument("run", metavar="RUN_DIR", help="folder, URI or job id of a finished run")
+    _add_address_option(predict)
     predict.add_argument("images", nargs="+", metavar="IMAGE", help="an image, or a folder of images")
 
     sample = _add_command(
@@ -454,7 +455,9 @@ def _add_result_commands(subparsers: _Subparsers) -> None:
         description="Continue a prompt with the model of a run with model.name=gpt and data.name=text.",
         epilog='example: ray-gossip sample runs/gpt --prompt "The "',
     )
-    sample.add_argument("model", type=_parse_folder, metavar="RUN_DIR", help="the folder of the run, or its model.pt")
+    text = "folder, URI or job id of the run, or its model.pt"
+    sample.add_argument("model", type=_parse_folder_or_uri, metavar="RUN_DIR", help=text)
+    _add_address_option(sample)
     sample.add_argument("--prompt", default="", help="the text to continue")
     text = "length of the continuation (default: 500)"
     sample.add_argument("--num-bytes", "--num_bytes", type=_parse_count, default=500, metavar="N", help=text)

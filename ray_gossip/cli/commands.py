@@ -12,6 +12,7 @@ import json
 import os
 import shlex
 import sys
+import tempfile
 from argparse import Namespace
 from collections.abc import Iterator, Mapping, Sequence
 from functools import partial
@@ -170,13 +171,14 @@ def handle_plan(options: Namespace, _: GracefulStop) -> int:
                 raise ConfigError(f"--{name.replace('_', '-')} is measured in a run: omit it or --run")
         if options.config:
             raise ConfigError(f"--run {options.run} has its own config: omit {options.config[0]}")
-        result = report.compare_run_with_plan(
-            latest_run_dir(options.run),
-            bytes_per_s=bytes_per_s,
-            peers_per_node=options.peers_per_node,
-            is_sharded=options.sharded,
-            stream=stream,
-        )
+        with _local_copy(options, options.run) as run_dir:
+            result = report.compare_run_with_plan(
+                latest_run_dir(run_dir),
+                bytes_per_s=bytes_per_s,
+                peers_per_node=options.peers_per_node,
+                is_sharded=options.sharded,
+                stream=stream,
+            )
     else:
         config = load_config(options.config, needs_secrets=False)
         num_peers = options.peers or config.swarm.num_peers
@@ -351,15 +353,21 @@ def handle_status(options: Namespace, _: GracefulStop) -> int:
 def handle_stop(options: Namespace, _: GracefulStop) -> int:
     from ray_gossip.api import launch
     from ray_gossip.cli import status
+    from ray_gossip.telemetry import replay_run
     from ray_gossip.telemetry.lease_file import read_lease_file
 
-    place, is_on_cluster = _find_results(options)
-    if is_on_cluster or options.address is not None or place != options.run_dir:  # only the dashboard may be in reach
-        return _run_on_cluster(["stop", place], options)
-    stream = failsafe_stream(sys.stdout)
+    place, stream = options.run_dir, failsafe_stream(sys.stdout)
+    if options.address is not None or _is_job_id(place):  # only the dashboard may be in reach
+        from ray_gossip.cli import submission
+
+        if submission.stop_job(place, address=options.address, stream=stream):
+            return 0
+        return _run_on_cluster(["stop", _find_results(options)[0]], options)
+
     with status.open_run(place) as (found, _refresh):
         launch.check_not_moved(found)
         lease = read_lease_file(found)
+        run = replay_run(found)
     if not is_uri(place) and found != Path(place):  # the latest run below it may not be the one without a driver
         raise ConfigError(f"{place} is not the folder of one run: name the run to stop, such as {found}")
     if lease is not None:
@@ -367,8 +375,10 @@ def handle_stop(options: Namespace, _: GracefulStop) -> int:
         with _writable_run_dir(Namespace(run_dir=place, resume=True)) as run_dir:
             launch.stop_live_peers(run_dir or found, lease, stream=stream)
         text = f"no peer of {place} trains any more"
+    elif run.summary is not None or run.is_abandoned:
+        text = f"no peer of {place} trains: the run has ended already"
     else:
-        text = f"no peer of {place} trains without a driver; to stop a driver, use Ctrl-C, kill or ray job stop"
+        text = f"no peer of {place} trains without a driver; to stop its driver, use Ctrl-C or kill, or name its job"
     print(to_masked_printable_line(text), file=stream)
     return 0
 
@@ -400,10 +410,34 @@ def handle_checkpoints(options: Namespace, _: GracefulStop) -> int:
     from ray_gossip.cli import status
 
     stream = failsafe_stream(sys.stdout)
-    with status.open_run(options.run_dir) as (run_dir, _refresh):
-        if options.export is not None:
-            return status.export_checkpoint(run_dir, options.export, step=options.checkpoint, stream=stream)
-        return status.show_checkpoints(run_dir, stream)
+    place, is_on_cluster = _find_results(options)
+    if is_on_cluster:
+        return (
+            _export_from_cluster(place, options) if options.export else _run_on_cluster(["checkpoints", place], options)
+        )
+
+    with status.open_run(place) as (run_dir, _refresh):
+        if options.export is None:
+            return status.show_checkpoints(run_dir, stream)
+        if options.print_files:
+            with tempfile.TemporaryDirectory() as folder:
+                line = status.export_checkpoint(run_dir, Path(folder, options.export), step=options.checkpoint)
+                print_files(folder, is_run=False)
+        else:
+            line = f"{options.export}: {status.export_checkpoint(run_dir, options.export, step=options.checkpoint)}"
+    print(to_masked_printable_line(line), file=stream)
+    return 0
+
+
+def _export_from_cluster(place: str, options: Namespace) -> int:
+    from ray_gossip.checkpoints.export import check_export_path
+    from ray_gossip.cli.submission import export_from_cluster
+
+    check_export_path(options.export)
+    step = [] if options.checkpoint is None else [f"--checkpoint={options.checkpoint}"]
+    description = export_from_cluster(["checkpoints", place, *step], options.export, address=options.address)
+    print(to_masked_printable_line(f"{options.export}: {description}"), file=failsafe_stream(sys.stdout))
+    return 0
 
 
 def handle_fetch(options: Namespace, _: GracefulStop) -> int:
@@ -414,19 +448,15 @@ def handle_fetch(options: Namespace, _: GracefulStop) -> int:
         return 0
     place, is_on_cluster = _find_results(options)
     folder: Path = options.to or Path("runs") / basename(place)
-    if is_on_cluster:
-        from ray_gossip.cli.submission import fetch_from_cluster
-
-        names = fetch_from_cluster(place, folder, address=options.address)
-    elif is_uri(place):
-        names = fetch(place, folder)
-    else:
+    if not is_on_cluster and not is_uri(place):
         raise ConfigError(f"{place} is a folder: if it is on a cluster, add --address, or name its job")
+    names = _download(place, folder, address=options.address)
     lines = [("fetched", f"{format_count(len(names), 'file')} to {folder}")]
     lines += file_lines(str(folder), has_model="model.pt" in names)[1:]
     if "events.jsonl" in names and "model.pt" not in names:
-        export = shell_command(["ray-gossip", "checkpoints", place, "--export", "model.pt"])
-        lines.append(("model", f"none, because the run has not finished; {export} saves that of a checkpoint"))
+        address = [] if options.address is None else ["--address", options.address]
+        export = shell_command(["ray-gossip", "checkpoints", options.run_dir, *address, "--export", "model.pt"])
+        lines.append(("model", f"none, because the run has not finished; for that of a checkpoint, run {export}"))
     failsafe_stream(sys.stdout).write(format_labelled_lines(lines))
     return 0
 
@@ -441,7 +471,8 @@ def handle_sample(options: Namespace, _: GracefulStop) -> int:
         torch.seed()
     else:
         torch.manual_seed(options.seed % 2**64)
-    model = gpt.load_model(options.model / "model.pt" if options.model.is_dir() else options.model)
+    with _local_copy(options, options.model) as path:
+        model = gpt.load_model(path / "model.pt" if path.is_dir() else path)
     text = gpt.sample(model, options.prompt, num_bytes=options.num_bytes, temperature=options.temperature)
     print(text, file=failsafe_stream(sys.stdout))
     return 0
@@ -451,13 +482,42 @@ def handle_predict(options: Namespace, _: GracefulStop) -> int:
     from ray_gossip.cli.predict import predict
 
     stream, error_stream = failsafe_stream(sys.stdout), failsafe_stream(sys.stderr)
-    return predict(options.run, options.images, stream=stream, error_stream=error_stream)
+    # `load_model` reads only two files of a URI.
+    with contextlib.nullcontext(options.run) if is_uri(options.run) else _local_copy(options, options.run) as run:
+        return predict(str(run), options.images, stream=stream, error_stream=error_stream)
+
+
+@contextlib.contextmanager
+def _local_copy(options: Namespace, name: str) -> Iterator[Path]:
+    """Yields a path of this machine as it is, and otherwise a temporary copy of the run that a name stands for."""
+    place, is_on_cluster = _find_results(options, name)
+    if not is_on_cluster and not is_uri(place):
+        yield Path(place)
+        return
+
+    with tempfile.TemporaryDirectory(prefix="ray-gossip-") as parent:
+        folder = Path(parent, basename(place))
+        _download(place, folder, address=options.address)
+        yield folder
+
+
+def _download(place: str, folder: Path, *, address: str | None) -> list[str]:
+    """Copies a run from a URI, or from a folder on the cluster. Returns the names of its files."""
+    if is_uri(place):
+        return fetch(place, folder)
+    from ray_gossip.cli.submission import fetch_from_cluster
+
+    return fetch_from_cluster(place, folder, address=address)
+
+
+def _is_job_id(name: str) -> bool:
+    return not (is_uri(name) or "/" in name or name == "runs" or name.endswith(".pt") or os.path.lexists(name))
 
 
 def _find_results(options: Namespace, other: str | None = None) -> tuple[str, bool]:
     """Returns the folder or URI that a folder, a URI or a job's id stands for, and whether only the cluster sees it."""
     name: str = other or options.run_dir
-    if is_uri(name) or "/" in name or name == "runs" or os.path.lexists(name):
+    if not _is_job_id(name):
         return name, options.address is not None and not is_uri(name)
     from ray_gossip.cli import submission
 

@@ -31,6 +31,7 @@ from ray_gossip.errors import MASK, ConfigError, UserError, mask_secrets_for_pri
 from ray_gossip.events.causes import Cause, Code, describe_causes, general_cause_texts, has_expected_cause
 from ray_gossip.events.records import PeerLost, RoundReport, RoundSummary, RunResumed
 from ray_gossip.system.mirror import Mirror, location
+from ray_gossip.system.ray_job import run_command
 from ray_gossip.system.storage import is_uri, join_path, reraise_as_config_error
 from ray_gossip.telemetry import ReplayedRun, Replayer, SwarmState, dump_json, read_run_config, replay_run
 from ray_gossip.telemetry.console import open_console, peer_table, warning_lines
@@ -42,9 +43,10 @@ from ray_gossip.telemetry.status_text import (
     format_round_outcomes,
     format_time_left,
     indirect_connection_lines,
+    result_lines,
 )
 from ray_gossip.telemetry.summary import mean_metrics
-from ray_gossip.text import format_count, shell_command
+from ray_gossip.text import format_count
 from ray_gossip.tuning.outcome import format_value
 from ray_gossip.tuning.sweep import LIVE_REPORT_FILE, REPORT_FILE, holds_sweep
 
@@ -218,8 +220,8 @@ def show_checkpoints(run_dir: Path, stream: TextIO) -> int:
     return HEALTHY if is_valid else UNHEALTHY
 
 
-def export_checkpoint(run_dir: Path, path: Path, *, step: int | None, stream: TextIO) -> int:
-    """Saves the averaged model of a checkpoint to a new file, and returns the exit code.
+def export_checkpoint(run_dir: Path, path: Path, *, step: int | None) -> str:
+    """Saves the averaged model of a checkpoint to a new file, and returns a description of it.
 
     Args:
         step: the step of the checkpoint. If None, uses the latest valid one.
@@ -236,13 +238,11 @@ def export_checkpoint(run_dir: Path, path: Path, *, step: int | None, stream: Te
     valid = next((each for each in candidates if not describe_checkpoint_damage(place or "", each)), None)
     if place is None or valid is None:
         which = "checkpoint" if step is None else f"checkpoint {step}"
-        command = shell_command(["ray-gossip", "checkpoints", str(run_dir)])
+        command = run_command("checkpoints", location(run_dir))
         raise UserError(f"{run_dir} has no valid {which}; {command} lists them")
     with reraise_as_config_error(f"--export {path}"):
         export_averaged_model(place, valid, path)
-    peers = format_count(len(valid.peers), "peer")
-    stream.write(f"{to_masked_printable_line(str(path))}: the model of checkpoint {valid.mark}, the mean of {peers}\n")
-    return HEALTHY
+    return f"the model of checkpoint {valid.mark}, the mean of {format_count(len(valid.peers), 'peer')}"
 
 
 @contextlib.contextmanager
@@ -281,6 +281,7 @@ def status_as_json(run: ReplayedRun) -> dict[str, Any]:
         "grace_left_s": run.grace_left_s if run.is_abandoned else None,
         "num_unread": run.num_unreadable_lines,
         "share_done": state.share_done,
+        **{key: (run.summary or {}).get(key) for key in ("merged_accuracy", "merged_loss")},
         "rounds": dict(state.rounds),
         "causes": dict(state.causes.most_common()),
         "consensus_distance": run.summary["consensus_distance"] if run.summary else state.consensus_distance,
@@ -389,7 +390,7 @@ def _find_rounds(run_dir: Path, *, peer: int | None, round: int | None) -> tuple
 def _advice_lines(unaveraged: Sequence[RoundReport], run: ReplayedRun) -> list[str]:
     to_fix = [report for report in unaveraged if not has_expected_cause(report.causes)]
     if to_fix:
-        return [f"most common avoidable cause: {advice_for_failed_rounds(to_fix, run.config.gossip)}"]
+        return [f"most common avoidable cause: {advice_for_failed_rounds(to_fix, run.config.gossip, run.state)}"]
     state = run.state
     if unaveraged and not (state.active_warnings() or state.slow_peer_lines() or state.plain_mean_lines()):
         causes = Counter(text for report in unaveraged for text in general_cause_texts(report.causes))
@@ -403,6 +404,7 @@ def _render_status(run: ReplayedRun) -> Sequence[Table | Text]:
     return [
         peer_table(state),
         *map(Text, averaging_lines(state)),
+        *(Text(to_masked_printable_line(line)) for line in _result_or_invitation_lines(run)),
         *map(Text, _unreadable_events_warning(run)),
         *map(Text, indirect_connection_lines(state.indirect_connections())),
         *lost,
@@ -412,6 +414,12 @@ def _render_status(run: ReplayedRun) -> Sequence[Table | Text]:
     ]
 
 
+def _result_or_invitation_lines(run: ReplayedRun) -> list[str]:
+    if run.summary is not None:
+        return [f"{name}: {text}" for name, text in result_lines(run.summary)] if run.summary["model"] else []
+    return [run.state.invitation] if run.state.invitation and not run.is_abandoned else []
+
+
 def _unreadable_events_warning(run: ReplayedRun) -> list[str]:
     count = run.num_unreadable_lines
     return [f"skipped {format_count(count, 'unreadable line')} of events.jsonl"] if count else []
@@ -419,13 +427,15 @@ def _unreadable_events_warning(run: ReplayedRun) -> list[str]:
 
 def _describe_status(run: ReplayedRun) -> str:
     if run.summary is None and not run.is_abandoned:
+        if run.state.queue_notice:
+            return f"is {run.state.queue_notice}"
         share = run.state.share_done
         progress = [] if share is None else [f"{int(100 * share)}% done", *format_time_left(run.state)]
         return "; ".join(["is running", *progress, f"last update {run.silent_s:.0f} s ago"])
     if run.grace_left_s:
-        stop = shell_command(["ray-gossip", "stop", mask_secrets_for_printing(location(run.run_dir))])
+        stop = run_command("stop", location(run.run_dir))
         return (
-            f"has had no driver for {run.silent_s:.0f} s; its peers train without one for at most "
+            f"has had no driver for {run.silent_s:.0f} s, so the state of its peers is unknown; they may train for "
             f"{run.grace_left_s:.0f} s more: take them over with --resume, or end them with {stop}"
         )
     if run.summary is None:

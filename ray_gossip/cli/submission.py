@@ -11,6 +11,7 @@ import math
 import os
 import re
 import shlex
+import shutil
 import sys
 import tempfile
 import threading
@@ -18,14 +19,14 @@ import time
 from collections.abc import Callable, Iterator, Sequence
 from concurrent.futures import Future
 from pathlib import Path
-from typing import Any, TextIO, TypeVar
+from typing import IO, Any, TextIO, TypeVar
 
 from aiohttp import ClientError
 from ray._private.runtime_env import packaging
 from ray.dashboard.modules import dashboard_sdk
 from ray.dashboard.modules.job import sdk
 from ray.exceptions import RayError
-from ray.job_submission import JobStatus, JobSubmissionClient
+from ray.job_submission import JobDetails, JobStatus, JobSubmissionClient
 
 import ray_gossip
 from ray_gossip.cli.config_arguments import SUBMITTED
@@ -39,8 +40,9 @@ from ray_gossip.errors import (
     to_masked_printable_line,
 )
 from ray_gossip.system.log import level_environment
-from ray_gossip.system.mirror import fetch_printed_files
-from ray_gossip.system.storage import is_uri, write_atomically
+from ray_gossip.system.mirror import fetch_printed_files, save_printed_files
+from ray_gossip.system.ray_job import DASHBOARD_KEY, announced_run_dirs
+from ray_gossip.system.storage import is_uri, reraise_as_config_error, write_atomically
 from ray_gossip.text import format_count, shell_command
 
 _DEFAULT_DASHBOARD = "http://127.0.0.1:8265"
@@ -49,6 +51,7 @@ _PACKAGE = Path(ray_gossip.__file__).parent
 _RAY_LOG_LINE = re.compile(r"^(Running entrypoint for job .*|.* -- Runtime env is setting up\.)\n", re.MULTILINE)
 _MAX_UPLOAD_BYTES = 100 * 1024**2  # the dashboard's limit for a request, although Ray's messages say 512 MiB
 _ZIP_ENTRY_BYTES = 76  # per file, plus its name twice and its content, which Ray does not compress
+_NAME_KEY = "job_name"  # in a job's metadata: the --job-id, which all its attempts share
 _ANSWER_S = 30.0  # the deadline of a request to the dashboard
 _MIN_UPLOAD_BYTES_PER_S = 100e3  # an upload gets this much more time
 _MIN_STOP_WAIT_S = 60  # between the stop signal and the kill of a job
@@ -82,7 +85,7 @@ def submit(
 
     Args:
         address: the cluster's dashboard. Default: RAY_API_SERVER_ADDRESS, or else the one on this machine.
-        job_id: if None, Ray chooses one.
+        job_id: if None, Ray chooses one. If that job has ended, the new one gets a number, and the name stands for it.
         wait: copy the job's output to `stream` until it ends. Ctrl-C stops that, but not the job.
         config_file: is uploaded separately if the folder's upload lacks it.
         needed_files: that upload must have them.
@@ -105,6 +108,10 @@ def submit(
                 ".gitignore: move it, or give its absolute path on the cluster"
             )
         client = _call_with_timeout(answer_s, JobSubmissionClient, address)
+        metadata = {"job": "ray_gossip", DASHBOARD_KEY: mask_secrets_for_printing(address)}
+        if job_id is not None:
+            metadata[_NAME_KEY] = job_id
+            job_id = _unused_job_id(job_id, _call_with_timeout(answer_s, client.list_jobs), address)
     place, shown = mask_secrets_for_printing(run_dir), mask_secrets_for_printing(address)
     how = shell_command(["ray-gossip", "fetch", place, *([] if is_uri(run_dir) else ["--address", shown])])
     stream.write(f"the results will be in {to_masked_printable_line(place)}; to download them: {how}\n")
@@ -123,14 +130,14 @@ def submit(
         late = "the job may still start, so look at `ray job list` before you submit it again"
         with _reraise_as_user_error(problem, address, late=late):
             timeout_s = 2 * answer_s + sum(sizes.values()) / _MIN_UPLOAD_BYTES_PER_S  # it also uploads ray_gossip
-            job_id = str(_call_with_timeout(timeout_s, client.submit_job, **job, metadata={"job": "ray_gossip"}))
-    ray = f"RAY_ADDRESS={shlex.quote(shown)} RAY_API_SERVER_ADDRESS={shlex.quote(shown)} ray"  # both override --address
+            job_id = str(_call_with_timeout(timeout_s, client.submit_job, **job, metadata=metadata))
     hints = (
-        f"to look at it: {shell_command(['ray-gossip', 'status', job_id, '--address', shown])}; "
-        f"to follow it: {ray} job logs --follow {shlex.quote(job_id)}; "
-        f"to stop it so that it can be resumed: {ray} job stop {shlex.quote(job_id)}"
+        f"its state:    {_job_command('status', job_id, address)}\n"
+        f"its log:      {_ray_logs_command(job_id, address)} --follow\n"
+        f"peers' logs:  {_job_command('logs', job_id, address)} --follow\n"
+        f"to stop it:   {_job_command('stop', job_id, address)}\n"
     )
-    stream.write(f"submitted; {hints}\n")
+    stream.write(f"submitted as job {to_masked_printable_line(job_id)}\n{hints}")
     stream.flush()
     if not wait:
         return 0
@@ -143,22 +150,87 @@ def submit(
     try:
         return follow_job(client, job_id, stream, answer_s=answer_s, mask=mask)
     except KeyboardInterrupt:
-        stream.write(f"\nthe job continues; {hints}\n")
+        stream.write(f"\nthe job continues\n{hints}")
         return 130
 
 
 def find_job(job_id: str, *, address: str | None) -> tuple[str, str]:
-    """Returns the --run-dir of a job, and a line about its state. Raises UserError."""
+    """Returns the folder or URI of a job's results, and a line about its state. Raises UserError."""
     address = _select_dashboard(address)
     with _reraise_as_user_error(f"{job_id} is no folder here, and no job that {address} can show", address):
-        job = _call_with_timeout(_ANSWER_S, lambda: JobSubmissionClient(address).get_job_info(job_id))
-        words = [*shlex.split(job.entrypoint), ""]
+        client = _call_with_timeout(_ANSWER_S, JobSubmissionClient, address)
+        job = _latest_attempt(job_id, _call_with_timeout(_ANSWER_S, client.list_jobs))
+        if job is None:
+            raise UserError(f"{job_id} is no folder here, and no job that {address} can show: name one of them")
+        place = _run_dir_of_job(client, job)
+
+    line = f"job {job.submission_id}: {job.status.value.lower()}"
+    if job.status == JobStatus.FAILED:
+        line += f"; to see why, run {_ray_logs_command(str(job.submission_id), address)}"
+    if place is None:
+        raise UserError(f"job {job_id} has begun no run, and its command has no --run-dir; {line}")
+    return place, to_masked_printable_line(line)
+
+
+def stop_job(name: str, *, address: str | None, stream: TextIO) -> bool:
+    """Stops the live job with this id, folder or URI, and copies its last output. Returns False if there is none."""
+    address = _select_dashboard(address)
+    with _reraise_as_user_error(f"cannot look for the job of {name} on {address}", address):
+        client = _call_with_timeout(_ANSWER_S, JobSubmissionClient, address)
+        jobs = _call_with_timeout(_ANSWER_S, client.list_jobs)
+        live = [job for job in jobs if job.submission_id and not job.status.is_terminal()]
+        if "/" in name:
+            writers = (job for job in live if (_run_dir_of_job(client, job) or "-").rstrip("/") == name.rstrip("/"))
+            job = next(writers, None)
+        else:
+            job = _latest_attempt(name, live)
+        if job is None:
+            return False
+
+        job_id = str(job.submission_id)
+        earlier_output = _call_with_timeout(_ANSWER_S, client.get_job_logs, job_id)
+        _call_with_timeout(_ANSWER_S, client.stop_job, job_id)
+    follow_job(client, job_id, stream, retry_s=0.5, num_shown=len(earlier_output))
+    return True
+
+
+def _latest_attempt(name: str, jobs: Sequence[JobDetails]) -> JobDetails | None:
+    submitted = [job for job in jobs if job.submission_id]
+    attempts = [
+        job for job in submitted if name in (job.submission_id, job.job_id, (job.metadata or {}).get(_NAME_KEY))
+    ]
+    return max(attempts, key=lambda job: job.start_time or 0, default=None)
+
+
+def _unused_job_id(name: str, jobs: Sequence[JobDetails], address: str) -> str:
+    """Returns `name`, or for a retry `name-2` and so on. Ray reuses an id only if the earlier job is deleted."""
+    latest = _latest_attempt(name, jobs)
+    if latest is not None and not latest.status.is_terminal():
+        stop = _job_command("stop", name, address)
+        raise UserError(f"job {name} is still running: give another --job-id, or run {stop}")
+    taken = {job.submission_id for job in jobs}
+    candidates = itertools.chain([name], (f"{name}-{number}" for number in itertools.count(2)))
+    return next(each for each in candidates if each not in taken)
+
+
+def _run_dir_of_job(client: JobSubmissionClient, job: JobDetails) -> str | None:
+    try:
+        words = shlex.split(job.entrypoint)
+    except ValueError:  # a shell allows more, such as a quote in a comment
+        words = []
     places = [after for word, after in itertools.pairwise(words) if word == "--run-dir"]
     places += [word.partition("=")[2] for word in words if word.startswith("--run-dir=")]
-    if not places:
-        raise UserError(f"the command of job {job_id} has no --run-dir: name the folder of its run instead")
-    logs = f"; {shell_command(['ray', 'job', 'logs', job_id])} says why" if job.status == JobStatus.FAILED else ""
-    return places[-1], to_masked_printable_line(f"job {job_id}: {job.status.value.lower()}{logs}")
+    places = places or announced_run_dirs(_call_with_timeout(_ANSWER_S, client.get_job_logs, job.submission_id))
+    return places[-1] if places else None
+
+
+def _job_command(name: str, job_id: str, address: str) -> str:
+    return shell_command(["ray-gossip", name, job_id, "--address", mask_secrets_for_printing(address)])
+
+
+def _ray_logs_command(job_id: str, address: str) -> str:
+    shown = shlex.quote(mask_secrets_for_printing(address))  # both variables override Ray's --address
+    return f"RAY_ADDRESS={shown} RAY_API_SERVER_ADDRESS={shown} {shell_command(['ray', 'job', 'logs', job_id])}"
 
 
 def run_on_cluster(arguments: Sequence[str], *, address: str | None, stream: TextIO) -> int:
@@ -172,13 +244,32 @@ def run_on_cluster(arguments: Sequence[str], *, address: str | None, stream: Tex
 
 def fetch_from_cluster(place: str, folder: Path, *, address: str | None) -> list[str]:
     """Does what `fetch` does, for a folder that the head node sees. Raises UserError."""
+    with _printed_files(["fetch", place], address) as log:
+        return fetch_printed_files(log, place, folder)
+
+
+def export_from_cluster(arguments: Sequence[str], path: Path, *, address: str | None) -> str:
+    """Runs `checkpoints --export` on the head node, and saves its file here. Returns what it says of that file."""
+    with (
+        _printed_files([*arguments, f"--export={path.name}"], address) as log,
+        tempfile.TemporaryDirectory() as folder,
+        reraise_as_config_error(f"--export {path}"),
+    ):
+        save_printed_files(log, Path(folder))
+        path.parent.mkdir(parents=True, exist_ok=True)
+        shutil.move(Path(folder, path.name), path)
+        return next(log, "").strip()
+
+
+@contextlib.contextmanager
+def _printed_files(arguments: Sequence[str], address: str | None) -> Iterator[IO[str]]:
     with tempfile.TemporaryFile("w+", encoding="utf-8") as log:
-        code = _run_short_job(["fetch", place, "--print-files"], address, log)
+        code = _run_short_job([*arguments, "--print-files"], address, log)
         log.seek(0)
         if code:
             last_line = "".join(log.readlines()[-1:])[:500].strip()
             raise UserError(f"on the cluster: {last_line.removeprefix('ray-gossip: ')}")
-        return fetch_printed_files(log, place, folder)
+        yield log
 
 
 def _run_short_job(
@@ -189,7 +280,10 @@ def _run_short_job(
     with _reraise_as_user_error(f"cannot run {arguments[0]} on {address}", address):
         client = _call_with_timeout(_ANSWER_S, JobSubmissionClient, address)
         entrypoint = _entrypoint(arguments)
-        job_id = _call_with_timeout(2 * _ANSWER_S, client.submit_job, entrypoint=entrypoint, runtime_env=environment)
+        metadata = {DASHBOARD_KEY: mask_secrets_for_printing(address)}
+        job_id = _call_with_timeout(
+            2 * _ANSWER_S, client.submit_job, entrypoint=entrypoint, runtime_env=environment, metadata=metadata
+        )
         try:
             code = follow_job(client, job_id, log, retry_s=0.2, give_up_s=_ANSWER_S, mask=mask)
         except KeyboardInterrupt:
@@ -249,6 +343,7 @@ def follow_job(
     give_up_s: float = 600.0,
     answer_s: float = _ANSWER_S,
     mask: Callable[[str], str] = mask_secrets_for_printing,
+    num_shown: int = 0,
 ) -> int:
     """Copies a job's output to `stream` until the job ends, reconnecting as needed. Returns the job's exit code.
 
@@ -258,8 +353,8 @@ def follow_job(
         give_up_s: raise SwarmError if the cluster is unreachable for this long.
         answer_s: the deadline of a request for the job's status.
         mask: removes secrets from the output.
+        num_shown: how many characters of it to skip.
     """
-    num_shown = 0  # characters
 
     async def copy_log() -> None:
         nonlocal num_shown

@@ -22,6 +22,8 @@ Outcome = Literal["averaged", "partial", "alone", "failed"]
 OUTCOMES: tuple[Outcome, ...] = get_args(Outcome)
 NoticeCode = Literal[
     "warning",  # the driver derives it from other records
+    "invitation",  # how another peer joins; only `ray-gossip status` shows it
+    "queued",  # the run waits for room on the cluster
     "restarted",  # a peer's network process is back
     "began_apart",  # a peer built a different model than the first peer, and loaded that peer's model
     "hung",  # a peer's loop shows no sign of life, and the config does not allow ending it

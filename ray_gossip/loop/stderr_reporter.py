@@ -108,6 +108,8 @@ def _final_round_warnings(final: FinalResult, *, has_met: bool, how_to_meet: str
         return [*([f"the final average lacks some of the swarm: {final.cause}"] if final.cause else []), *silent]
     if not (has_met or final.vanished_peers or cause_codes(final.causes) != {Code.NO_OTHERS}):
         return [f"no other peer was ever here, so that nothing was averaged; {how_to_meet}"]
+    if cause_codes(final.causes) == {Code.NO_OTHERS} and not final.has_mean:
+        return ["no other peer was left at the end, so the model is this peer's own", *silent]
     cause = f" ({final.cause})" if final.cause else ""
     model = "the mean of the remaining peers" if final.has_mean else "this peer's own"
     return [

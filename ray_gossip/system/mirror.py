@@ -191,30 +191,41 @@ def _files_to_fetch(place: str) -> dict[str, FileVersion]:
     return wanted
 
 
-def print_files(folder: str) -> None:
-    """Prints the files that `fetch` copies as lines of JSON, because a dashboard hands out only the output of a job."""
+def print_files(folder: str, *, is_run: bool = True) -> None:
+    """Prints the files of a folder as lines of JSON, because a dashboard hands out only the output of a job.
+
+    Args:
+        is_run: print only those that `fetch` copies.
+    """
+    list_files = _files_to_fetch if is_run else storage.list_files
     with reraise_as_config_error(f"cannot fetch {folder}"):
-        for name, version in _files_to_fetch(str(Path(folder).absolute())).items():
+        for name, version in list_files(str(Path(folder).absolute())).items():
             for chunk in storage.read_chunks(folder, name, 1 << 18):
                 print(json.dumps([name, version.mtime_ns, base64.b64encode(zlib.compress(chunk, 1)).decode()]))
     print(_END_OF_FILES, end="")
 
 
 def fetch_printed_files(output: IO[str], place: str, folder: Path) -> list[str]:
-    """Does what `fetch` does, given the output of `print_files` for `place`. Skips the lines that Ray adds."""
+    """Does what `fetch` does, given the output of `print_files` for `place`."""
     with tempfile.TemporaryDirectory(prefix="ray-gossip-") as copy, reraise_as_config_error(f"cannot fetch {place}"):
-        for line in output:
-            if line == _END_OF_FILES:
-                return fetch(place, folder, source=copy)
-            if line.startswith('["') and line.endswith('"]\n'):
-                name, mtime_ns, chunk = json.loads(line)
-                if not {"", ".."}.isdisjoint(name.split("/")):
-                    raise OSError(f"{name} is outside of it")
-                (path := Path(copy, name)).parent.mkdir(parents=True, exist_ok=True)
-                with path.open("ab") as file:
-                    file.write(zlib.decompress(base64.b64decode(chunk)))
-                os.utime(path, ns=(mtime_ns, mtime_ns))
-        raise OSError("the download was cut off; try again")
+        save_printed_files(output, Path(copy))
+        return fetch(place, folder, source=copy)
+
+
+def save_printed_files(output: IO[str], folder: Path) -> None:
+    """Reads the output of `print_files` into an empty folder. Skips the lines that Ray adds. Raises OSError."""
+    for line in output:
+        if line == _END_OF_FILES:
+            return
+        if line.startswith('["') and line.endswith('"]\n'):
+            name, mtime_ns, chunk = json.loads(line)
+            if not {"", ".."}.isdisjoint(name.split("/")):
+                raise OSError(f"{name} is outside of it")
+            (path := folder / name).parent.mkdir(parents=True, exist_ok=True)
+            with path.open("ab") as file:
+                file.write(zlib.decompress(base64.b64decode(chunk)))
+            os.utime(path, ns=(mtime_ns, mtime_ns))
+    raise OSError("the download was cut off; try again")
 
 
 def _update_copy(uri: str, folder: Path, wanted: dict[str, FileVersion], known: dict[str, FileVersion]) -> None:

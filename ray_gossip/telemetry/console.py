@@ -146,7 +146,7 @@ class PlainView:
         self._state = state
         for _, line in self._events.take_new_events(state):
             self._print(self._timestamp() + line)
-        if self._clock() - self._last_status >= _STATUS_LINE_S:
+        if self._clock() - self._last_status >= _STATUS_LINE_S and not state.queue_notice:  # that may take hours
             self._last_status = self._clock()
             self._print_status(state)
 

@@ -255,7 +255,7 @@ class FailedRoundsDetector(RoundDetector):
     def warning_text(self) -> str:
         return (
             f"{self.tally.warning_prefix} did not average: "
-            f"{advice_for_failed_rounds(self.tally.bad_rounds, self.gossip)}"
+            f"{advice_for_failed_rounds(self.tally.bad_rounds, self.gossip, self.state)}"
         )
 
     def count_round(self, report: RoundReport, *, is_bad: bool) -> None:
@@ -273,7 +273,7 @@ class FailedRoundsDetector(RoundDetector):
         bad = total.latest_bad_reports
         if self.warning is None and not (total.num_bad_rounds >= _MIN_ROUNDS and total.are_most_rounds_bad):
             return
-        text = f"{total.warning_prefix}: {advice_for_failed_rounds(bad, self.gossip)}"
+        text = f"{total.warning_prefix}: {advice_for_failed_rounds(bad, self.gossip, self.state)}"
         if self.warning is None:
             self.warn(text, first_round=total.first_bad_round, is_over=not total.has_mostly_bad_last_rounds)
         warning = self.state.warnings[self.kind]
@@ -426,9 +426,9 @@ class DriftDetector(Detector):
     def _suggest_fix(self) -> str:
         gossip = self.gossip
         keys = ["gossip.outer_lr or gossip.outer_momentum"] if gossip.outer != "none" else []
-        keys += ["optimizer.lr"] if gossip.has_auto_interval else ["optimizer.lr", _interval_config_key(gossip)]
+        keys += ["optimizer.lr", _interval_config_key(gossip)] if _can_shorten_interval(gossip) else ["optimizer.lr"]
         fix = f"lower {', '.join(keys)}" + (f", or raise gossip.alpha={gossip.alpha:g}" if gossip.alpha < 1 else "")
-        if gossip.is_quantized and not gossip.average_second_moments:
+        if gossip.is_quantized and not gossip.average_second_moments and not self.state.is_sgd:
             fix += "; with Adam and different data for each peer, set gossip.average_second_moments=true"
         return fix
 
@@ -699,7 +699,7 @@ class WorseAveragedModelDetector(Detector):
         num_samples = min(peer.evaluation.num_samples or math.inf for peer in peers if peer.evaluation)
         sampling_error = math.sqrt(mean * (1 - mean) / num_samples)  # the peers may see only a part of the test split
         if merged.accuracy < mean - self.MAX_DROP - 2 * sampling_error:
-            key = "optimizer.lr" if self.gossip.has_auto_interval else _interval_config_key(self.gossip)
+            key = _interval_config_key(self.gossip) if _can_shorten_interval(self.gossip) else "optimizer.lr"
             also = ", or raise train.recalibrate_samples" if merged.batch_norm != "none" else ""
             self.warn(
                 f"the averaged model is worse than the peers: accuracy {merged.accuracy:.3f}, their mean {mean:.3f}; "
@@ -733,7 +733,9 @@ DETECTORS: tuple[type[Detector], ...] = (
 # ---- advice ----------------------------------------------------------------------------------------------------------
 
 
-def advice_for_failed_rounds(reports: Sequence[RoundReport], gossip: GossipConfig) -> str:
+def advice_for_failed_rounds(
+    reports: Sequence[RoundReport], gossip: GossipConfig, state: SwarmState | None = None
+) -> str:
     """Returns the most common cause of these rounds, quoted from the latest round that has it, and its fix."""
     code = _most_common_cause_code([report.causes for report in reports])
     latest = next(report for report in reversed(reports) if main_cause_code(report.causes) is code)
@@ -741,6 +743,8 @@ def advice_for_failed_rounds(reports: Sequence[RoundReport], gossip: GossipConfi
     advice = code.info.advice or "peers are out of step, or the network is slow: {interval}"
     if Code.NO_GROUP in cause_codes(latest.causes) and gossip.min_group_size > 2 and not code.info.is_lasting:
         advice = f"lower gossip.min_group_size={gossip.min_group_size}"
+    if code in (Code.UNREACHABLE, Code.LOST) and state is not None:
+        advice = _explain_missing_groupmates(latest, state) or advice
     wait_s = gossip.matchmaking_s
     fewer_bytes = fewer_bytes_advice(gossip)
     fix = advice.format(
@@ -752,6 +756,16 @@ def advice_for_failed_rounds(reports: Sequence[RoundReport], gossip: GossipConfi
         else f"peers are overloaded: {_longer_interval_advice(gossip)}",
     )
     return f"{quoted or 'no cause is known'}; {fix}"
+
+
+def _explain_missing_groupmates(report: RoundReport, state: SwarmState) -> str:
+    """Returns "" if closed ports may be why a round could not reach them."""
+    named = {cause.peer_index for cause in report.causes if cause.code in (Code.UNREACHABLE, Code.LOST)}
+    if named <= {loss.peer_index for loss in state.losses}:
+        return "it was lost, and the others train on"
+    if all(index is not None and state.pair_counts[report.peer_index, index] for index in named):
+        return "it took part in earlier rounds, so it has died or lost its network: look at its machine"
+    return ""
 
 
 def advice_for_final_round(final_causes: Sequence[Causes]) -> str:
@@ -768,6 +782,10 @@ def _most_common_cause_code(rounds: Sequence[Causes]) -> Code:
 
 def _interval_config_key(gossip: GossipConfig) -> str:
     return "gossip.steps" if gossip.seconds is None else "gossip.seconds"
+
+
+def _can_shorten_interval(gossip: GossipConfig) -> bool:
+    return not gossip.has_auto_interval and gossip.steps != 1
 
 
 def _longer_interval_advice(gossip: GossipConfig) -> str:

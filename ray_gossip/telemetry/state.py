@@ -255,11 +255,14 @@ class SwarmState:
     swarm_step: int | None = None  # the latest that a peer has reported; None if each peer has its own amount of work
     work: SampleCounts | None = None  # `trained` and `skipped` are sums over all processes of the run
     first_share: Progress | None = None  # the first record with a share, since the run was last resumed
+    invitation: str = ""  # how another peer joins
+    queue_notice: str = ""  # what the run waits for, until a peer has started
     _first_record_at: float = math.inf  # of initial peers, since the run was last resumed
     _last_record_at: float = -math.inf
 
     def __init__(self, *, peers: Iterable[int], total_steps: int | None, is_user_loop: bool | None = None) -> None:
         self.total_steps = total_steps
+        self.is_sgd = False  # the run is known to use SGD, so advice about Adam does not apply
         self.is_user_loop = total_steps is None if is_user_loop is None else is_user_loop
         self.peers = {index: self._new_peer(index) for index in peers}
         self.initial_peers = frozenset(self.peers)
@@ -311,6 +314,9 @@ class SwarmState:
         if isinstance(record, RunResumed):
             self._reset_for_resume(record.num_peers)
             return []
+        if isinstance(record, Notice) and record.code == "invitation":
+            self.invitation = record.text
+            return []
         if record.peer_index in self.initial_peers:  # clocks of external peers may be wrong
             self._first_record_at = min(self._first_record_at, record.wall_time)
             self._last_record_at = max(self._last_record_at, record.wall_time)
@@ -321,7 +327,9 @@ class SwarmState:
             self.faults.append(record)
         elif isinstance(record, Notice):
             self.plain_mean_notice = record.text if record.code == "plain_mean" else self.plain_mean_notice
+            self.queue_notice = record.text if record.code == "queued" else self.queue_notice
         else:
+            self.queue_notice = ""
             if record.peer_index not in self.peers:
                 self.peers[record.peer_index] = self._new_peer(record.peer_index)
             self._apply_peer_record(record, self.peers[record.peer_index])
@@ -520,7 +528,8 @@ class SwarmState:
         """Returns the sorted pairs of peers that had no direct connection as of their latest rounds."""
         reports = [peer.last_round_report for peer in self.peers.values() if peer.last_round_report and not peer.lost]
         pairs = {frozenset((report.peer_index, other)) for report in reports for other in report.indirect_peers}
-        return sorted(sorted(pair) for pair in pairs if len(pair) == 2)
+        lost = {index for index, peer in self.peers.items() if peer.lost}
+        return sorted(sorted(pair) for pair in pairs if len(pair) == 2 and lost.isdisjoint(pair))
 
     def compression(self) -> tuple[int, float] | tuple[None, None]:
         """Returns the usual bits and fragment share of the latest rounds, or None twice if none was quantized."""

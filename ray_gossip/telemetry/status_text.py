@@ -14,7 +14,7 @@ from rich.cells import cell_len
 from ray_gossip.errors import to_masked_printable_line
 from ray_gossip.events.records import Fault, Notice, PeerLeft, PeerLost, PeerStarted
 from ray_gossip.system.mirror import location
-from ray_gossip.system.storage import is_uri
+from ray_gossip.system.ray_job import is_remote, run_command
 from ray_gossip.telemetry import News, PeerState, SwarmState, format_peers
 from ray_gossip.telemetry.summary import main_metric_names
 from ray_gossip.text import format_count, shell_command
@@ -22,6 +22,7 @@ from ray_gossip.text import format_count, shell_command
 LINE_WIDTH = 120  # of a status line, in columns
 _MAX_TIME_LEFT_S = 1e7  # a longer run is meant to be stopped by the user or by a timer
 _METRIC_SIZES = ((3, 32), (2, 32), (2, 20), (2, 10), (1, 10))  # a status line takes the first number and width that fit
+_HEALTHY_SHARE = 0.8  # of the rounds average; in any run, a few at its start and its end do not
 _MAX_PAIRS = 8  # named in a line; the rest are counted
 _MAX_REPORTED = 20  # reported metrics in the summary
 _FAULTS = {
@@ -279,13 +280,15 @@ def print_summary(summary: Mapping[str, Any], run_dir: Path, *, stream: TextIO) 
     if not summary["model"] and not summary["reported"] and summary["time_to_first_step_s"] is None:
         return
     rounds = ", ".join(f"{count} {outcome}" for outcome, count in summary["rounds"].items())
-    lines = _result_lines(summary)
+    lines = result_lines(summary)
     if summary.get("samples_asked"):  # earlier versions stored none
         counts = "{samples_trained:,} trained on, of {samples_asked:,} asked for"
         counts += "; {samples_repeated:,} repeated, {samples_skipped:,} " + ("skipped" if summary["model"] else "left")
         lines.append(("samples", counts.format_map(summary)))
     lines.append(("rounds", rounds))
-    if cause := summary.get("most_frequent_cause"):  # earlier versions stored none
+    has_many_misses = summary["rounds"]["averaged"] < _HEALTHY_SHARE * sum(summary["rounds"].values())
+    has_problem = has_many_misses or summary["troubles"] or summary["peers_lost"]
+    if has_problem and (cause := summary.get("most_frequent_cause")):  # earlier versions stored none
         lines.append(("cause", cause))
     lines += [("warning", each["text"] + ("; resolved" if each["is_over"] else "")) for each in summary["troubles"]]
     lines += [("network", text) for text in indirect_connection_lines(summary.get("indirect_connections", ()))]
@@ -318,9 +321,9 @@ def format_labelled_lines(lines: Sequence[tuple[str, str]]) -> str:
 
 def file_lines(place: str, *, has_model: bool) -> list[tuple[str, str]]:
     """Returns the label and text of lines that say where the files of a run are, and how to open them."""
-    lines = [("files", f"{place}: summary.json, events.jsonl, config.yaml")]
-    if is_uri(place):
-        return [*lines, ("download", shell_command(["ray-gossip", "fetch", place]))]
+    lines = [("files", f"{place}: {'model.pt, ' if has_model else ''}summary.json, events.jsonl, config.yaml")]
+    if is_remote(place):
+        return [*lines, ("download", run_command("fetch", place))]
     run_dir = Path(place)
     all_runs = run_dir.parent if run_dir.parent.name == "runs" else run_dir
     model = f"torch.load({json.dumps(str(run_dir / 'model.pt'), ensure_ascii=False)}, weights_only=True)"
@@ -330,7 +333,7 @@ def file_lines(place: str, *, has_model: bool) -> list[tuple[str, str]]:
     return [*lines, ("model", model)] if has_model else lines
 
 
-def _result_lines(summary: Mapping[str, Any]) -> list[tuple[str, str]]:
+def result_lines(summary: Mapping[str, Any]) -> list[tuple[str, str]]:
     """Returns the label and text of the reported metrics, or else of the evaluation, if there is either."""
     if values := [f"{name} {format_number(value, '.4g')}" for name, value in summary["reported"].items()]:
         more = [f"{len(values) - _MAX_REPORTED} more in summary.json"] if len(values) > _MAX_REPORTED else []

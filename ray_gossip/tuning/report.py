@@ -18,6 +18,7 @@ from rich.text import Text
 from ray_gossip import config as configs
 from ray_gossip.errors import ConfigError, first_line, mask_secrets_for_printing, to_masked_printable_line
 from ray_gossip.system import storage
+from ray_gossip.system.ray_job import is_remote, run_command, submit_command
 from ray_gossip.system.storage import write_atomically
 from ray_gossip.telemetry import dump_json
 from ray_gossip.telemetry.event_file import EventFile, image_value
@@ -148,11 +149,14 @@ def print_report(report: Report, *, stream: TextIO) -> None:
     if "updated_at" in report:
         lines.append(("running", f"last update {max(0.0, time.time() - report['updated_at']):.0f} s ago"))
     else:
-        best = shell_command(["ray-gossip", "train", storage.join_path(folder, "best.yaml")])
+        config = storage.join_path(folder, "best.yaml")
+        best = shell_command(["ray-gossip", "train", config])
+        if storage.is_ray_job():
+            best = submit_command(config, "--run-dir", storage.join_path(folder, "best"))
         lines += [] if report["best"] is None else [("best", best)]
         lines.append(("files", f"{folder}: {', '.join((REPORT_FILE, RANKING_PLOT, *PLOT_FILES))}"))
-    if storage.is_uri(folder):
-        lines.append(("download", shell_command(["ray-gossip", "fetch", folder])))
+    if is_remote(folder):
+        lines.append(("download", run_command("fetch", folder)))
     else:
         lines.append(("curves", shell_command(["tensorboard", "--logdir", folder])))
         lines.append(("by trial", shell_command(["tensorboard", "--logdir", storage.join_path(folder, "curves")])))

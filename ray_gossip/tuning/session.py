@@ -27,10 +27,11 @@ from ray_gossip.driver.cluster import connect_or_start_ray, live_node_resources
 from ray_gossip.driver.node_checks import check_storage
 from ray_gossip.driver.preflight import check_cluster_capacity, raise_first_fatal_finding
 from ray_gossip.driver.resources import num_swarms_that_fit
-from ray_gossip.errors import ConfigError, mask_secrets_for_printing, to_masked_printable_line
+from ray_gossip.errors import ConfigError, to_masked_printable_line
 from ray_gossip.system import storage
 from ray_gossip.system.folders import lock_run_dir
 from ray_gossip.system.interrupts import is_duplicate_signal
+from ray_gossip.system.ray_job import is_remote, run_command
 from ray_gossip.system.tune_storage import filesystem_for_tune
 from ray_gossip.telemetry.trackers.tracker import tracker_environment
 from ray_gossip.text import format_count, shell_command
@@ -103,10 +104,8 @@ def run_sweep(
         if sweep.seeds:
             seeds = ", ".join(map(str, sweep.seeds))
             LOG.info("at the end, the leaders, the default and any baselines run with the seeds %s (tune.seeds)", seeds)
-        command = ["ray-gossip", "status"] if storage.is_uri(place) else ["tensorboard", "--logdir"]
-        LOG.info(
-            "%s; %s", _describe_capacity(sweep, points), shell_command([*command, mask_secrets_for_printing(place)])
-        )
+        watch = run_command("status", place) if is_remote(place) else shell_command(["tensorboard", "--logdir", place])
+        LOG.info("%s; %s", _describe_capacity(sweep, points), watch)
         interrupt = _GracefulInterrupt()
         with interrupt, warnings.catch_warnings():
             # advice for scheduler=pbt: it does not apply, because starting the swarm dominates

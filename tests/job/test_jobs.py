@@ -9,6 +9,7 @@ import os
 import random
 import re
 import secrets
+import shlex
 import signal
 import socket
 import subprocess
@@ -217,8 +218,8 @@ def test_sweep_shares_cluster_with_training_job_and_stops_gracefully(head: Head,
     command = [*COMMAND, "status", "mine", "--json", f"--address={head.dashboard}"]
     status = finish_in(tmp_path / "mine", command, environment=head.environment)  # it runs on the cluster
     assert (status.stderr, json.loads(status.stdout)["stands"]) == ("job mine: succeeded\n", "has ended"), status
-    again = head.our_submit(*own, "--job-id=mine", folder=tmp_path / "mine")
-    assert again.stderr == "ray-gossip: the cluster already has a job mine: give another --job-id, or none\n"
+    again = head.our_submit(*own, "--job-id=sweep", folder=tmp_path / "mine")
+    assert again.stderr.startswith("ray-gossip: job sweep is still running: give another --job-id, or run ray-gossip")
     assert "accuracy  averaged model 0.9" in done.stdout
     assert json.loads((run / "summary.json").read_text())["merged_accuracy"] > 0.9
     assert len([*head.secrets.glob("*.secret")]) == 1, "a finished run removes its secret"
@@ -254,6 +255,51 @@ def test_fetch_copies_a_folder_of_the_cluster(head: Head, tmp_path: Path) -> Non
     assert len(json.loads(run("status", "a", str(there), "--json").stdout)["runs"]) == 2
     error = f"ray-gossip: on the cluster: {laptop} holds no run and no sweep: name the --run-dir of one\n"
     assert run("fetch", str(laptop)).stderr == error
+
+
+def test_printed_commands_stop_export_resume_and_fetch_a_job(head: Head, tmp_path: Path) -> None:
+    there, laptop = tmp_path / "a run", tmp_path / "laptop"
+    laptop.mkdir()
+
+    def paste(name: str, output: str, *more: str) -> str:
+        line = re.findall(f"ray-gossip ({name} .*)", output)[-1]
+        assert head.dashboard in line
+        done = finish_in(laptop, [*COMMAND, *shlex.split(line), *more], environment=head.environment)
+        assert done.returncode == 0, done
+        return done.stdout
+
+    words = (*PACED, "swarm.num_peers=2", "train.local_steps=1000000", f"--run-dir={there}")
+    submitted = head.our_submit(*words, "--job-id=day", "--no-wait", folder=laptop).stdout
+    wait_for(lambda: events(there, "SwarmRound"), within_s=JOB_S, what=lambda: head.job_log("day"))
+    stopped = paste("stop", submitted)
+    (step,) = re.findall(r"checkpoint (\d+) is saved", stopped)
+    assert "tensorboard" not in stopped, "the laptop does not see that folder"
+
+    exported = paste("checkpoints", paste("fetch", stopped))
+    assert exported == f"model.pt: the model of checkpoint {step}, the mean of 2 peers\n"
+    assert (laptop / "model.pt").stat().st_size
+
+    resumed = paste("submit", stopped, f"train.local_steps={int(step) + 20}", "--job-id=day")
+    assert "submitted as job day-2" in resumed
+    assert "accuracy: averaged model 0." in paste("status", submitted)
+    assert "has ended already" in paste("stop", submitted)
+
+
+def test_three_jobs_on_a_cluster_that_holds_one_all_finish(head: Head, tmp_path: Path) -> None:
+    words = ("swarm.num_peers=2", "swarm.cpus_per_peer=4", "train.local_steps=400", *PACED)
+    jobs = {"first": (), "second": (), "third": ("swarm.num_peers=3", "swarm.min_peers=2")}
+    (tmp_path / "laptop").mkdir()
+    for name, more in jobs.items():
+        options = (f"--run-dir={tmp_path / name}", f"--job-id={name}", "--no-wait")
+        assert head.our_submit(*words, *more, *options, folder=tmp_path / "laptop").returncode == 0
+
+    def states() -> set[str]:
+        return {json.loads(head.ask(f"/api/jobs/{name}"))["status"] for name in jobs}
+
+    wait_for(lambda: not states() & {"PENDING", "RUNNING"}, within_s=2 * JOB_S, what="the three jobs")
+    logs = "".join(map(head.job_log, jobs))
+    assert states() == {"SUCCEEDED"}, logs
+    assert "other jobs hold the resources" in logs
 
 
 def test_submit_forwards_exit_code_and_error_of_failed_job(head: Head, tmp_path: Path) -> None:

@@ -292,7 +292,7 @@ def test_surviving_peer_reports_lost_peer_after_final_round(start: Start) -> Non
     first.call(Loop.stop)
     outcome, told = first.call(Loop.leave_and_tell)
     assert outcome == "alone"
-    assert "no agreement in the end: the final round was alone (no other member in the swarm)" in told
+    assert "no other peer was left at the end, so the model is this peer's own" in told
     assert "the final average lacks peer-01, which vanished shortly before it" in told
     assert re.search(r"^ray_gossip: rounds of this peer: [1-9]\d* averaged\b", told, re.MULTILINE)
 

@@ -40,6 +40,8 @@ class Handler(BaseHTTPRequestHandler):
         self.rfile.read(int(self.headers.get("Content-Length", 0)))
         if self.command == "POST":
             content = {"job_id": "my job", "submission_id": "my job"}
+        elif self.path == "/api/jobs/":
+            content = []
         else:
             content = {"ray_version": ray.__version__}
         self.send_response(404 if self.requestline.startswith("GET /api/packages") else 200)
@@ -105,8 +107,6 @@ def test_printed_stop_command_quotes_arguments_and_masks_password(dashboard: Das
         submission.submit("train", [], run_dir="/a", address=address, job_id="my job", wait=False, stream=stream) == 0
     )
     shown = dashboard.address.replace("//", "//me:***@")
-    assert shlex.split(stream.getvalue().partition("can be resumed: ")[2]) == [
-        f"RAY_ADDRESS={shown}",
-        f"RAY_API_SERVER_ADDRESS={shown}",
-        *("ray", "job", "stop", "my job"),
-    ]
+    stop = shlex.split(stream.getvalue().partition("to stop it: ")[2])
+    assert stop == ["ray-gossip", "stop", "my job", "--address", shown]
+    assert ":abc@" not in stream.getvalue()

@@ -590,3 +590,22 @@ def test_summary_and_why_name_most_frequent_cause_of_unaveraged_rounds(tmp_path,
     assert f"\ncause     {text} (41 of 65 rounds that did not average)\n" in stream.getvalue()
     cli.main(["why", str(tmp_path)])
     assert f"the most frequent: {text}" in capsys.readouterr().out
+
+
+def test_advice_names_ports_only_for_a_live_peer_that_was_never_reached():
+    failed = replace(report(0, 1), outcome="alone", causes=(Cause(Code.UNREACHABLE, peer_index=1),))
+    swarm = Watched()
+    assert "open all ports" in advice_for_failed_rounds([failed], GossipConfig(), swarm.state)
+    swarm.round(0, group=(0, 1))
+    assert "has died or lost its network" in advice_for_failed_rounds([failed], GossipConfig(), swarm.state)
+    swarm.see([lost(1)])
+    assert "it was lost" in advice_for_failed_rounds([failed], GossipConfig(), swarm.state)
+
+
+def test_drift_advice_fits_an_interval_of_one_and_sgd():
+    swarm = Watched(steps=1, compression="4bit", average_second_moments=False)
+    swarm.state.is_sgd = True
+    for number in range(40):
+        for each in rounds_of(range(2), number, gap=1):
+            swarm.see([replace(each, sketch_before=(each.peer_index * (number + 1.0),))])
+    assert swarm.state.warnings["distance"].text.endswith("; lower optimizer.lr")
