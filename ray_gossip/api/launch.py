@@ -31,6 +31,7 @@ from ray_gossip.events.records import Record
 from ray_gossip.system.folders import lock_run_dir
 from ray_gossip.system.interrupts import reraise_swallowed_keyboard_interrupt
 from ray_gossip.system.mirror import location
+from ray_gossip.system.ray_job import announce_run_dir
 from ray_gossip.system.storage import escape_uri, is_uri
 from ray_gossip.telemetry import Summary, SwarmState, read_run_config, replay_run
 from ray_gossip.telemetry.console import ProgressView, open_progress_view
@@ -97,6 +98,8 @@ def train(
     started_at, run_id = time.time(), new_run_id()
     run_dir = run_dir or Path("runs") / run_id
     shown = mask_secrets_for_printing(location(run_dir))
+    if terms != COMMAND_LINE and trial is None:
+        announce_run_dir(location(run_dir.absolute()))
     if resume and (summary := summary_if_finished(config, run_dir, terms)) is not None:
         stream.write(f"the run in {shown} has finished: there is nothing to resume\n")
         _update_trackers(config, run_dir, summary, stream=stream)
@@ -139,10 +142,10 @@ def train(
                         config, run_dir, run_id=run_id, resume=resume, terms=terms, trial=trial
                     )
                     options: dict[str, Any] = {"run_id": run_id, "started_at": started_at, "checkpoints": checkpoints}
-                    if may_detach and (grace_s := config.swarm.driver_grace_s):
+                    if may_detach and config.swarm.driver_grace_s:
                         step = -1 if start.manifest is None else start.manifest.mark
                         secret = Secret.generate().value
-                        lease = Lease.create(run_dir, grace_s=grace_s, secret=secret, resumed_step=step, **options)
+                        lease = Lease.create(run_dir, config, secret=secret, resumed_step=step, **options)
                         options["lease"] = stack.enter_context(lease)
                     options |= {"group": group, "factories": factories, "resume_point": start, "terms": terms}
                     run = Run(config, run_dir=run_dir, **options)

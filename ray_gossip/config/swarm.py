@@ -46,6 +46,9 @@ class SwarmConfig(Section):
     none is free. Unset: any free ports."""
     start_s: Seconds = 180.0
     """Deadline in seconds for the swarm to come up. Raise it when many peers share few cores."""
+    queue_s: Seconds | None = None
+    """Seconds that a run waits while other jobs hold the resources that it needs. Unset: until they are free, but
+    swarm.start_s if its own driver may hold them."""
     silent_s: Seconds = 60.0
     """A peer counts as lost when its process does not respond for this many seconds. Long local steps and evaluations
     do not count as silence. Raise it if machines freeze for a minute and then recover."""
@@ -62,7 +65,8 @@ class SwarmConfig(Section):
     """Total number of replacements in a run. Losing a peer that has trained for an hour does not count."""
     driver_grace_s: float = Field(300.0, ge=0, le=86_400)
     """Seconds for which the peers train on if their driver is killed, so that `--resume` can take them over. Then they
-    end. 0: they end with the driver, as they always do in a sweep and on a Ray that the run has started itself."""
+    save a checkpoint, and end. 0: they end with the driver, as they always do in a sweep and on a Ray that the run has
+    started itself."""
     open: bool = False
     """Let anybody who can reach a peer join, and so read and change the model. Otherwise joining needs the run's
     secret, which the driver keeps in a file that only its user can read."""

@@ -10,7 +10,6 @@ import pickle
 import re
 import signal
 import sys
-import sysconfig
 import threading
 import time
 import traceback
@@ -37,11 +36,13 @@ from ray_gossip.system.interrupts import terminate_after_grace_period
 from ray_gossip.system.linux import machine_id
 from ray_gossip.system.log import configure_logger
 from ray_gossip.system.output_capture import Chunk, Request, capture_output, read_captured_output
+from ray_gossip.system.user_modules import Sources, is_user_file
 
 logger = logging.getLogger(__name__)
 
 _RAY_SHOWS_ALL_GPUS = "RAY_EXPERIMENTAL_NOSET_CUDA_VISIBLE_DEVICES"  # all peers of a node would use its first GPU
 _FETCH_POLL_S = 1.0
+_SOURCES_TIMEOUT_S = 30.0
 _READ_TIMEOUT_S = 20.0  # frees the thread that waits for a driver that has died
 
 
@@ -73,6 +74,7 @@ class PeerDescription(NamedTuple):
     latest: Reports  # its latest record of each kind
     is_running: bool  # a driver has called `run`
     loopback: bool
+    sources: Sources | None = None  # of the user's modules; earlier versions tell none
 
 
 # A call in the group "control" may wait for the final round. Only a stuck process delays the group "heartbeat".
@@ -93,6 +95,7 @@ class PeerActor:
         resumed: the checkpoint file to load, if any.
         secret: the secret of the run, or None if anybody may join.
         environment: variables to set, for all processes of the peer.
+        live_actors: some peers that train. This one runs their version of the user's modules.
     """
 
     _index = -1  # Ray calls __repr__ even if the arguments never arrived
@@ -110,6 +113,7 @@ class PeerActor:
         resumed: ResumeSource | None,
         secret: Any,
         environment: Mapping[str, str],
+        live_actors: list[Any],
     ) -> None:
         self._index = role.peer_index
         self._failure: PeerFailure | None = None
@@ -117,6 +121,7 @@ class PeerActor:
         self._outbox = Outbox(self._index)
         self._is_running = False
         self._loopback = loopback
+        self._sources: Sources = {}
         del sys.argv[1:]  # a user's script would parse Ray's arguments as its own
         if not config.swarm.gpus_per_peer:  # Ray shows all GPUs to such an actor, and trainers would use them
             os.environ["CUDA_VISIBLE_DEVICES"] = ""
@@ -129,12 +134,13 @@ class PeerActor:
             configure_logger()
             apply_thread_count()
             pickled_factories = _unpack_user_code(pickled_user_code)
+            self._sources = _sources_of_live_peers(live_actors)
             from ray_gossip.host.worker import Worker, WorkerSpec
 
             host = "127.0.0.1" if loopback else get_node_ip_address()
             host = interface_ip_address(config.swarm.interface) if config.swarm.interface else host
             self._worker = Worker(
-                WorkerSpec(config, role, pickled_factories, snapshot, resumed),
+                WorkerSpec(config, role, pickled_factories, snapshot, resumed, sources=self._sources),
                 listen=ListenOptions.from_ip_address(host, secret=secret),
                 initial_peers=lambda: _resolve_multiaddrs(initial_peers),
                 node=machine_id(),
@@ -159,6 +165,11 @@ class PeerActor:
     @ray.method(concurrency_group="heartbeat")
     def ping(self) -> None:
         """Does nothing. The answer shows that this process runs."""
+
+    @ray.method(concurrency_group="heartbeat")
+    def sources(self) -> Sources:
+        """Returns the user's modules as this peer has imported them."""
+        return dict(self._sources)
 
     @ray.method(concurrency_group="heartbeat", max_task_retries=0)
     def inject_fault(self, kind: str, for_s: float) -> None:
@@ -185,7 +196,8 @@ class PeerActor:
         if self._failure and not self._is_running:
             return None
         started = self._worker.peer_started_record()
-        return PeerDescription(started, self._outbox.latest_of_each_kind(), self._is_running, self._loopback)
+        latest = self._outbox.latest_of_each_kind()
+        return PeerDescription(started, latest, self._is_running, self._loopback, dict(self._sources))
 
     @ray.method(concurrency_group="control")
     def request_checkpoint(self, step: int, *, is_last: bool = False) -> None:
@@ -258,7 +270,7 @@ def output_prefix(actor_id: str) -> str:
     return f"{ray._private.worker.global_worker.node.get_logs_dir_path()}/ray_gossip-{actor_id}"
 
 
-def pack_user_code(factories: Factories) -> bytes:
+def pack_user_code(factories: Factories, pickle_factories: Callable[[Factories], bytes] | None = None) -> bytes:
     """Pickles the user's functions, together with the driver's `sys.path` and working directory.
 
     Raises:
@@ -270,7 +282,7 @@ def pack_user_code(factories: Factories) -> bytes:
         raise UserError("the working directory no longer exists: change to another one") from None
     import_path = [str(Path(folder).absolute()) for folder in sys.path]  # "" stands for the working directory
     try:
-        return cloudpickle.dumps((import_path, working_dir, cloudpickle.dumps(factories)))
+        return cloudpickle.dumps((import_path, working_dir, (pickle_factories or cloudpickle.dumps)(factories)))
     except (TypeError, AttributeError, pickle.PicklingError) as error:
         raise UserError(
             f"cannot send model, data, train_loop_per_worker or train_loop_config to the peers: {error}"
@@ -290,6 +302,21 @@ def _unpack_user_code(pickled_user_code: bytes) -> bytes:
     return bytes(pickled_factories)
 
 
+def _sources_of_live_peers(actors: list[Any]) -> Sources:
+    """Returns the first answer, or no sources without actors."""
+    pending = [actor.sources.remote() for actor in actors]
+    while pending:
+        ready, pending = ray.wait(pending, timeout=_SOURCES_TIMEOUT_S)
+        if not ready:
+            break
+        sources: Sources | None = get_or_none(ready[0])
+        if sources is not None:
+            return sources
+    if actors:
+        raise SwarmError("none of the peers that it would join answers")
+    return {}
+
+
 def _resolve_multiaddrs(initial_peers: list[Any]) -> tuple[str, ...]:
     if all(isinstance(each, str) for each in initial_peers):
         return tuple(initial_peers)
@@ -301,10 +328,8 @@ def _resolve_multiaddrs(initial_peers: list[Any]) -> tuple[str, ...]:
 
 def _user_code_location(error: BaseException) -> str:
     """Returns " (file, line n)" for the innermost frame of the user's code, or "" if the traceback has none."""
-    libraries = [Path(__file__).parents[1], *map(sysconfig.get_path, ("stdlib", "purelib", "platlib"))]
-    not_user_code = ("<", *(f"{folder}{os.sep}" for folder in libraries))
     frames = traceback.extract_tb(error.__traceback__)
-    frames_of_user = [frame for frame in frames if not frame.filename.startswith(not_user_code)]
+    frames_of_user = [frame for frame in frames if is_user_file(frame.filename)]
     return f" ({frames_of_user[-1].filename}, line {frames_of_user[-1].lineno})" if frames_of_user else ""
 
 

@@ -85,6 +85,17 @@ def cluster_outlives_driver() -> bool:
     return not ray._private.worker.global_worker.node.is_head()
 
 
+def may_driver_hold_resources() -> bool:
+    """Returns whether this process is a task or an actor, has a Ray of its own, or is a job that reserves resources."""
+    is_worker = ray.get_runtime_context().get_task_id() is not None
+    return is_worker or not cluster_outlives_driver() or _does_job_reserve_resources()
+
+
+def _does_job_reserve_resources() -> bool:
+    (niceness,) = _NORMAL_PRIORITY["env_vars"]  # `ray job submit` drops this variable from all other jobs
+    return niceness in os.environ.get("RAY_JOB_CONFIG_JSON_ENV_VAR", "")
+
+
 def live_nodes() -> list[dict[str, Any]]:
     return [node for node in ray.nodes() if node["Alive"]]
 
@@ -377,8 +388,7 @@ def _silence_stderr() -> Iterator[None]:
 def _job_runtime_env() -> dict[str, Any]:
     """Returns the runtime environment for this job's workers, including trials.
 
-    Ray rejects a variable that both the job and `ray.init` set, so the job's value wins. `ray job submit` drops that
-    value unless the job itself reserves resources.
+    Ray rejects a variable that both the job and `ray.init` set, so the job's value wins.
     """
     of_job = os.environ.get("RAY_JOB_CONFIG_JSON_ENV_VAR", "")
     wanted = _NORMAL_PRIORITY["env_vars"] | level_environment()

@@ -4,6 +4,8 @@ A small detached actor keeps the lease, and the driver renews it every second. A
 process has ended, or after `_EXPIRY_S` without a renewal. The holder relies on a renewal for only half of that time,
 and asks again before it changes anything later. So a driver that was suspended and replaced does no harm.
 
+The actor also keeps what must outlive the first driver: the user's pickled functions, and copies of their Ray objects.
+
 The names of a run's actors and placement groups begin with its run id, which is how all of them are found.
 """
 
@@ -11,6 +13,7 @@ from __future__ import annotations
 
 import contextlib
 import hashlib
+import logging
 import os
 import socket
 import sys
@@ -21,10 +24,15 @@ from typing import Any
 
 import psutil
 import ray
+from ray import cloudpickle
 from ray.util.placement_group import PlacementGroup, placement_group_table, remove_placement_group
 from ray.util.scheduling_strategies import NodeAffinitySchedulingStrategy
 
-from ray_gossip.errors import ConfigError, last_traceback_line
+from ray_gossip.config import Config
+from ray_gossip.config.factory import NAMED, Factories
+from ray_gossip.driver.last_checkpoint import save_last_checkpoint
+from ray_gossip.driver.ray_objects import check_node_can_hold_copies, pickle_with_objects
+from ray_gossip.errors import ConfigError, ResourceError, last_traceback_line
 from ray_gossip.system import storage
 from ray_gossip.system.linux import machine_id, pid_namespace
 from ray_gossip.system.screen import failsafe_stream
@@ -41,9 +49,12 @@ _Driver = tuple[str, int, int, str]  # its machine's id, pid namespace, pid and 
 class LeaseActor:
     """Keeps a lease. If Ray restarts it, the next renewal tells it the holder again."""
 
-    def __init__(self, handover: dict[str, Any], grace_s: float) -> None:
+    def __init__(self, handover: dict[str, Any], config: Config) -> None:
         self._handover = handover
-        self._grace_s = grace_s
+        self._config = config
+        self._grace_s = config.swarm.driver_grace_s
+        self._pickled_factories: bytes | None = None
+        self._objects: list[Any] = []
         self._number = 0  # of the holder; a later driver has a higher one
         self._holder: _Driver | None = None
         self._renewed_at = time.monotonic()
@@ -70,6 +81,17 @@ class LeaseActor:
     def last_renewal(self) -> tuple[float, _Driver | None]:
         return self._renewed_at, self._holder
 
+    def copy_object(self, value: Any) -> Any:
+        """Returns a reference to a copy that lives as long as the run."""
+        self._objects.append(ray.put(value))
+        return self._objects[-1]
+
+    def keep_factories(self, pickled: bytes) -> None:
+        self._pickled_factories = pickled
+
+    def kept_factories(self) -> bytes | None:
+        return self._pickled_factories
+
     def _has_holder_ended(self) -> bool:
         """Returns False if that is not known, because the holder is on another machine."""
         holder = self._holder
@@ -84,8 +106,22 @@ class LeaseActor:
             time.sleep(_RENEW_S)
             with self._lock, contextlib.suppress(ray.exceptions.RayError):  # a busy GCS is asked again
                 is_grace_over = self._has_expired() and time.monotonic() - self._renewed_at > self._grace_s
+                if is_grace_over and self._grace_s:  # a new driver waits for the lock, and then resumes
+                    self._save_last_checkpoint()
                 if is_grace_over or (self._has_holder_ended() and not find_actors(f"{run_id}/peer-")):
                     _remove_run(run_id)
+
+    def _save_last_checkpoint(self) -> None:
+        run_id, place, step = (self._handover[name] for name in ("run_id", "checkpoints", "resumed_step"))
+        if place is None:
+            return
+        log = logging.getLogger(__name__)
+        actors = [*find_actors(f"{run_id}/peer-").values()]
+        try:
+            for notice in save_last_checkpoint(self._config, actors, place=place, run_id=run_id, resumed_step=step):
+                log.warning(notice.text)
+        except Exception as error:  # the GPUs must be freed in any case
+            log.warning("the peers end without a last checkpoint: %s", last_traceback_line(error))
 
 
 class Lease:
@@ -94,10 +130,12 @@ class Lease:
     Attributes:
         handover: what the first driver has left for later ones. It has only built-in types, so that another version
             can read it.
+        notices: what will not outlive this driver.
     """
 
     def __init__(self, actor: Any, number: int, handover: dict[str, Any]) -> None:
         self.handover = handover
+        self.notices: list[str] = []
         self._actor = actor
         self._number = number
         self._renewed_at = time.monotonic()
@@ -106,12 +144,13 @@ class Lease:
         self._thread = threading.Thread(target=self._renew_regularly, name="lease", daemon=True)
 
     @classmethod
-    def create(cls, run_dir: Path, *, grace_s: float, **handover: Any) -> Lease:
+    def create(cls, run_dir: Path, config: Config, **handover: Any) -> Lease:
         handover["source_digest"] = source_digest()
+        handover["script_digest"] = _script_digest()
         near_driver = NodeAffinitySchedulingStrategy(ray.get_runtime_context().get_node_id(), soft=True)
         name = f"{handover['run_id']}/{lease_name(run_dir)}"
         actor_class = LeaseActor.options(name=name, scheduling_strategy=near_driver, **DETACHED)  # type: ignore[attr-defined]
-        return cls(actor_class.remote(handover, grace_s), 0, handover)
+        return cls(actor_class.remote(handover, config), 0, handover)
 
     @classmethod
     def acquire(cls, run_dir: Path) -> Lease | None:
@@ -147,6 +186,34 @@ class Lease:
         if not has_takeover_failed:  # otherwise the peers have saved nothing, so they wait for another attempt
             _remove_run(self.handover["run_id"])
         self._thread.join()
+
+    def pickle_factories(self, factories: Factories) -> bytes:
+        """Returns the functions of the run's first driver, so that all peers run one version of them."""
+        is_other_version = self._number > 0 and self.handover["source_digest"] != source_digest()
+        if factories is NAMED or is_other_version:  # whose peers are only stopped
+            return cloudpickle.dumps(factories)
+        kept: bytes | None = ray.get(self._actor.kept_factories.remote())
+        if kept is not None:
+            return kept
+
+        pickled, references = pickle_with_objects(factories, copies={})
+        if references:
+            try:
+                check_node_can_hold_copies(references)
+                # One at a time, so that renewals get through.
+                copies = {each: ray.get(self._actor.copy_object.remote(each)) for each in references}
+            except (ResourceError, ray.exceptions.RayError) as error:
+                why = last_traceback_line(error)
+                self.notices.append(f"the Ray objects in train_loop_config are lost if this driver is killed: {why}")
+                return pickled
+            pickled, _ = pickle_with_objects(factories, copies=copies)
+        ray.get(self._actor.keep_factories.remote(pickled))
+        return pickled
+
+    def may_script_differ(self) -> bool:
+        """Returns whether this driver's script may differ from the first driver's. That of a notebook is unknown."""
+        digest = _script_digest()
+        return digest is None or digest != self.handover.get("script_digest", digest)
 
     def cancel_grace_period(self) -> None:
         """Makes the peers end with this driver from now on."""
@@ -185,6 +252,11 @@ def source_digest() -> str:
     for path in sorted(package.rglob("*.py")):
         digest.update(f"{path.relative_to(package)}".encode() + path.read_bytes())
     return digest.hexdigest()
+
+
+def _script_digest() -> str | None:
+    script = Path(getattr(sys.modules["__main__"], "__file__", None) or "")
+    return hashlib.sha256(script.read_bytes()).hexdigest() if script.is_file() else None
 
 
 def find_actors(part: str) -> dict[str, Any]:

@@ -7,7 +7,7 @@ import math
 import random
 import secrets
 import time
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Iterator, Mapping
 from functools import cached_property
 from typing import Any
 
@@ -25,7 +25,7 @@ from ray.util.scheduling_strategies import PlacementGroupSchedulingStrategy
 
 from ray_gossip.config import SwarmConfig
 from ray_gossip.driver.actor import PeerActor
-from ray_gossip.driver.cluster import WorkerLaunchers, cluster_status, live_node_resources
+from ray_gossip.driver.cluster import WorkerLaunchers, cluster_status, live_node_resources, may_driver_hold_resources
 from ray_gossip.driver.lease import DETACHED, find_placement_groups
 from ray_gossip.driver.resources import describe_bundle, num_swarms_that_fit, peer_bundle
 from ray_gossip.errors import SwarmError
@@ -41,7 +41,7 @@ _STATUS_TIMEOUT_S = 1
 _NO_ROOM_CACHE_S = 0.3  # asking Ray about every waiting peer in every iteration would slow the driver down
 _MAX_NO_ROOM_CALLS_PER_S = 50  # for all waiting peers together
 _LATE_BUNDLES_S = 1.0  # once there are enough bundles, the wait for more: nodes tend to arrive together
-_NOTICE_AFTER_S = 3.0  # a cluster that has room answers sooner
+_NOTICE_AFTER_S = 2.0  # a cluster that has room answers sooner
 _DRAIN_POLL_S = 1.0
 
 
@@ -78,18 +78,17 @@ class Placement:
     def _worker_launchers(self) -> WorkerLaunchers:
         return WorkerLaunchers(is_used=self._swarm.preload, preloads_dynamo=self._is_user_loop)
 
-    def reserve(self, deadline: float) -> Iterator[Notice | None]:
+    def reserve(self) -> Iterator[Notice | None]:
         """Waits until Ray has reserved a bundle for every peer, or for at least `swarm.min_peers`.
 
         Raises:
-            SwarmError: the deadline, a time of the monotonic clock, has passed.
+            SwarmError: it has waited for too long.
         """
         if self._shared_group is not None:
             return
+        yield from self._reserve_required_bundles()
         if self._swarm.num_required_peers < self._swarm.num_peers:
-            yield from self._reserve_bundles_for_min_peers(deadline)
-        else:
-            yield from self._reserve_all_bundles(deadline)
+            yield from self._request_further_bundles()
 
     def take_over(self) -> None:
         """Uses the bundles of an earlier driver, instead of `reserve`. Requests those that are missing."""
@@ -185,28 +184,28 @@ class Placement:
         """Sends SIGKILL to this peer's process from a task on its node. Does not block."""
         _kill_process.options(**self._scheduling_options(peer.peer_index)).remote(peer.pid, peer.pid_namespace)
 
-    def _reserve_all_bundles(self, deadline: float) -> Iterator[Notice | None]:
-        """Reserves all bundles as one group, then swaps that for one group for each peer on the same nodes.
+    def _reserve_required_bundles(self) -> Iterator[Notice | None]:
+        """Reserves the bundles as one group, then swaps that for one group for each peer on the same nodes.
 
         The first step is all or nothing, so that two runs never hold one half each, and follows `swarm.placement`.
         """
-        swarm = self._swarm
-        while len(self._groups) < swarm.num_peers:
-            together = placement_group([peer_bundle(swarm)] * swarm.num_peers, strategy=swarm.placement)
+        swarm, num_peers = self._swarm, self._swarm.num_required_peers
+        wait = _WaitForRoom(swarm)
+        while not self._groups:
+            together = placement_group([peer_bundle(swarm)] * num_peers, strategy=swarm.placement)
             try:
-                yield from self._wait_until(together.wait, deadline)
+                while not together.wait(_RESERVE_POLL_S):
+                    yield wait.check()
                 node_ids = placement_group_table(together)["bundles_to_node_id"]
                 self._worker_launchers.prefetch_launcher_commands(node_ids.values())
             finally:
                 remove_placement_group(together)
-            self._groups = {
-                index: self._new_placement_group(index, node_ids[index]) for index in range(swarm.num_peers)
-            }
+
+            self._groups = {index: self._new_placement_group(index, node_ids[index]) for index in range(num_peers)}
             if not self._wait_for_bundles_placed(node_ids):  # another job took the resources in between
                 self.release()
+                yield wait.check()
                 time.sleep(random.uniform(0.0, _RETAKE_TIMEOUT_S))
-                if time.monotonic() >= deadline:
-                    yield from self._wait_until(lambda _: False, deadline)  # raises the timeout
 
     def _wait_for_bundles_placed(self, node_ids: Mapping[int, str]) -> bool:
         """Returns whether all bundles are placed. Only STRICT_SPREAD insists on these nodes."""
@@ -215,42 +214,18 @@ class Placement:
         is_strict = self._swarm.placement == "STRICT_SPREAD"
         return not is_strict or all(self.node_id_of_peer(index) == node_ids[index] for index in self._groups)
 
-    def _reserve_bundles_for_min_peers(self, deadline: float) -> Iterator[Notice | None]:
-        """Requests all bundles and waits for `swarm.min_peers` of them. An autoscaler sees the rest as demand."""
+    def _request_further_bundles(self) -> Iterator[Notice]:
+        """Requests the bundles beyond `swarm.min_peers`. An autoscaler sees those without room as demand."""
         swarm = self._swarm
-        self._groups = {index: self._new_placement_group(index) for index in range(swarm.num_peers)}
+        for index in range(swarm.num_required_peers, swarm.num_peers):
+            self._groups[index] = self._new_placement_group(index)
 
-        def are_enough_peers_placed(timeout_s: float) -> bool:
-            if len(self.placed_peer_indices()) < swarm.num_required_peers:
-                time.sleep(timeout_s)
-            return len(self.placed_peer_indices()) >= swarm.num_required_peers
-
-        yield from self._wait_until(are_enough_peers_placed, deadline)
         if len(self.placed_peer_indices()) < swarm.num_peers:
             time.sleep(_LATE_BUNDLES_S)
         if (num_placed := len(self.placed_peer_indices())) < swarm.num_peers:
             yield Notice.create(
                 f"there is room for {num_placed} of {swarm.num_peers} peers: the others will join later"
             )
-
-    def _wait_until(self, is_ready: Callable[[int], bool], deadline: float) -> Iterator[Notice | None]:
-        """Polls `is_ready(timeout_s)`, and tells the user what the run is waiting for."""
-        swarm = self._swarm
-        wanted = f"{format_count(swarm.num_required_peers, 'peer')} with {describe_bundle(peer_bundle(swarm))} per peer"
-        if num_swarms_that_fit(swarm.model_copy(update={"num_peers": swarm.num_required_peers}), live_node_resources()):
-            why = "other jobs hold the resources"
-            fix = "wait for them, or ask for less"
-        else:
-            why = "the autoscaler has yet to add nodes"
-            fix = "ask for less, or raise swarm.start_s"
-        notice_at = time.monotonic() + _NOTICE_AFTER_S
-        while not is_ready(_RESERVE_POLL_S):
-            if time.monotonic() >= deadline:
-                raise SwarmError(f"Ray found no room for {wanted} within swarm.start_s={swarm.start_s:g}: {why}; {fix}")
-            if time.monotonic() >= notice_at:
-                notice_at = math.inf
-                yield Notice.create(f"waiting for Ray to find room for {wanted}: {why}")
-            yield None
 
     def _new_placement_group(self, index: int, preferred_node: str | None = None) -> PlacementGroup:
         options: dict[str, Any] = {"strategy": "STRICT_PACK", "_soft_target_node_id": preferred_node}
@@ -269,6 +244,42 @@ class Placement:
             "scheduling_strategy": PlacementGroupSchedulingStrategy(group, bundle_index),
             "runtime_env": self._worker_launchers.runtime_env(self.node_id_of_bundle(index)),
         }
+
+
+class _WaitForRoom:
+    """Says what a run waits for, and limits that wait: for other jobs to end, or for the cluster to grow."""
+
+    def __init__(self, swarm: SwarmConfig) -> None:
+        self._swarm = swarm.model_copy(update={"num_peers": swarm.num_required_peers})
+        self._cause = ""
+        self._since = time.monotonic()
+        self._has_told = False
+
+    def check(self) -> Notice | None:
+        """Returns a notice once for each cause. Raises SwarmError if that cause has lasted too long."""
+        swarm = self._swarm
+        if not num_swarms_that_fit(swarm, live_node_resources()):
+            cause, key = "the autoscaler has yet to add nodes", "start_s"
+        elif swarm.queue_s is None and may_driver_hold_resources():
+            cause, key = "other work or this run's own driver holds the resources", "start_s"
+        else:
+            cause, key = "other jobs hold the resources", "queue_s"
+        if cause != self._cause:
+            self._cause = cause
+            self._since = time.monotonic()
+            self._has_told = False
+
+        wanted = f"{format_count(swarm.num_peers, 'peer')} with {describe_bundle(peer_bundle(swarm))} per peer"
+        waited_s, limit_s = time.monotonic() - self._since, getattr(swarm, key)
+        if limit_s is not None and waited_s >= limit_s:
+            raise SwarmError(
+                f"Ray found no room for {wanted} within swarm.{key}={limit_s:g}: {cause}; ask for less, or raise "
+                f"swarm.{key}"
+            )
+        if self._has_told or waited_s < _NOTICE_AFTER_S:
+            return None
+        self._has_told = True
+        return Notice.create(f"waiting for Ray to find room for {wanted}: {cause}", code="queued")
 
 
 @ray.remote(num_cpus=0, max_retries=0)

@@ -45,6 +45,7 @@ from ray_gossip.system.interrupts import delay_interrupt
 from ray_gossip.system.log import configure_logger
 from ray_gossip.system.mirror import location
 from ray_gossip.system.storage import is_uri
+from ray_gossip.system.user_modules import changed_modules
 from ray_gossip.telemetry import News, Observer, RunLog, Summary, SwarmState, mean_metrics, restore_observer
 from ray_gossip.telemetry.lease_file import LEASE_FILE, LeaseFile, lease_name
 from ray_gossip.telemetry.log_files import DriverLogHandler
@@ -185,6 +186,7 @@ class Run:
         else:
             start = self._resume_point
             remarks = [*unused_setting_notices(self.config), *map(str, check_gossip_settings(self.config))]
+            remarks += self._lease.notices if self._lease is not None else []
             first = [*start.initial_records(self.config.swarm.num_peers), *start.notices_as_records()]
             yield from self._log_and_yield_records(chain(first, map(Notice.create, remarks), self._start_peers()))
         final_checkpoint_step = None if self._coordinator is None else self._coordinator.checkpoint_step_for_finish
@@ -208,7 +210,7 @@ class Run:
             if isinstance(record, PeerFinished):  # the log lacks its sketch
                 self.state.apply_record(record)
         peers = format_count(len(self._live_peers), "live peer")
-        notices = [Notice.create(f"a new driver has taken over {peers}; live peers do not see changes to your code")]
+        notices = [Notice.create(f"a new driver has taken over {peers}"), *self._notice_changed_code()]
         if (coordinator := self._coordinator) is not None:
             coordinator.take_over(self._lease.handover["resumed_step"])
             states = [(peer.started, peer.progress, peer.lost, peer.left) for peer in self.state.peers.values()]
@@ -296,6 +298,18 @@ class Run:
         finally:
             self.summary = self._log.write_summary()
 
+    def _notice_changed_code(self) -> Iterator[Notice]:
+        assert self._live_peers
+        assert self._lease is not None
+        changed = changed_modules(next(iter(self._live_peers.values())).description.sources or {})
+        if self._terms != COMMAND_LINE and self._lease.may_script_differ():
+            changed.append("this script")
+        if changed:
+            yield Notice.create(
+                f"the peers and their replacements keep the code that they began with: to run your changes to "
+                f"{', '.join(changed)}, stop the run, and resume it"
+            )
+
     def _start_peers(self) -> Iterator[Record | None]:
         try:
             yield from self._supervisor.start()
@@ -303,8 +317,9 @@ class Run:
             self._undo_untried_config()
             raise
         if self.config.engine == "gossip":
-            warnings = [OPEN] if self.config.swarm.open else []
-            yield from map(Notice.create, [*warnings, self._join_instructions()])
+            if self.config.swarm.open:
+                yield Notice.create(OPEN)
+            yield Notice.create(self._join_instructions(), code="invitation")
 
     def _drain_output(self, timeout_s: float) -> Iterator[None]:
         for _ in self.output.drain(timeout_s=timeout_s):
@@ -335,6 +350,7 @@ class Run:
                 detached_as=None if self._lease is None else self._run_id,
             ),
             factories=self._factories,
+            pickle_factories=None if self._lease is None else self._lease.pickle_factories,
             snapshot=snapshot,
             checkpoint_dir=self._checkpoint_dir,
             resumed=resume_point.peer_resume_sources(self.config.swarm.num_peers),
@@ -410,13 +426,13 @@ class Run:
         secret_file = self._store_secret()
         if self.config.train.loop is not None:
             argument = f", secret_file={str(secret_file)!r}" if secret_file is not None else ""
-            return f"optional: another loop can join with ray_gossip.join(model, initial_peers=[{address!r}]{argument})"
+            return f"another loop can join with ray_gossip.join(model, initial_peers=[{address!r}]{argument})"
         command = ["ray-gossip", "peer", str((self.run_dir / "config.yaml").absolute())]
         # config.yaml has no secrets.
         command += [f"{key}=..." for key in keys_with_masked_secrets(masked_config(self.config))]
         command += ["--initial_peer", address]
         command += [OPTION, str(secret_file)] if secret_file is not None else []
-        return f"optional: add a peer from another shell with: {shell_command(command)}"
+        return f"to add a peer, run on the driver's machine: {shell_command(command)}"
 
     def _log_and_yield_records(self, records: Iterable[Record | None]) -> Iterator[Record | None]:
         """Logs and yields records, and does the driver's periodic work between them."""

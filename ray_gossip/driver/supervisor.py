@@ -173,6 +173,7 @@ class Supervisor:
 
     Args:
         placement: where the peers run. The supervisor reserves and releases it.
+        pickle_factories: replaces cloudpickle for the user's functions.
         snapshot: the state that all initial peers start from. None: they start with a new model.
         checkpoint_dir: the folder or URI to which the peers save checkpoints. None: they save none.
         resumed: for each peer, the checkpoint file that it loads. Empty for a new run.
@@ -191,6 +192,7 @@ class Supervisor:
         run_id: str,
         placement: Placement,
         factories: Factories = NAMED,
+        pickle_factories: Callable[[Factories], bytes] | None = None,
         snapshot: bytes | None = None,
         checkpoint_dir: str | None = None,
         resumed: Sequence[ResumeSource] = (),
@@ -209,7 +211,7 @@ class Supervisor:
         self._initial_snapshot = snapshot
         self._checkpoint_dir = checkpoint_dir
         self._resumed = resumed
-        self._pickled_user_code = ray.put(pack_user_code(factories))  # one copy in the object store serves all peers
+        self._pickled_user_code = ray.put(pack_user_code(factories, pickle_factories))  # one copy serves all peers
         self._peers = [
             SupervisedPeer(index=index, samples=resumed[index].samples if resumed else 0)
             for index in range(config.swarm.num_peers)
@@ -243,7 +245,7 @@ class Supervisor:
             SwarmError: no peer came up within `swarm.start_s`.
             UserError: no peer came up, for a reason that the user can fix.
         """
-        yield from self._placement.reserve(time.monotonic() + self._config.swarm.start_s)
+        yield from self._placement.reserve()
         # All peers read their checkpoints at the same time, usually from one server.
         read_s = sum(part.num_bytes for part in self._resumed) / _CHECKPOINT_BYTES_PER_S
         deadline = time.monotonic() + self._config.swarm.start_s + read_s
@@ -544,6 +546,7 @@ class Supervisor:
             resumed=self._resumed[peer.index] if self._resumed and not peer.incarnation else None,
             secret=self._secret,
             environment=level_environment(),
+            live_actors=[each.actor for each in self._peers_in_state(PeerLifecycle.TRAINING)[:_NUM_CONTACTS]],
         )
         self._pauses.current.pop(peer.index, None)
         peer.state = PeerLifecycle.STARTING

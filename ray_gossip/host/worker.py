@@ -40,6 +40,7 @@ from ray_gossip.loop.round_sampling import RoundSampler
 from ray_gossip.loop.session import Session, StopRequested, use_session
 from ray_gossip.system.log import configure_logger
 from ray_gossip.system.usage import UsageMeter
+from ray_gossip.system.user_modules import Sources, pin_user_modules
 from ray_gossip.training.checkpoint_state import serialize_in_chunks
 from ray_gossip.training.device import peak_memory_bytes, reserved_device, set_current_device
 
@@ -57,6 +58,7 @@ class WorkerSpec:
         pickled_factories: the user's functions, if they were passed from Python instead of named in the config.
         snapshot: the state to start from, for the built-in loop.
         resumed: the checkpoint to resume from.
+        sources: see `pin_user_modules`. None: the user's modules are imported as usual.
     """
 
     config: Config
@@ -64,8 +66,11 @@ class WorkerSpec:
     pickled_factories: bytes | None = None
     snapshot: bytes | None = None
     resumed: ResumeSource | None = None
+    sources: Sources | None = None
 
     def build_loop(self) -> BuiltinLoop | UserLoop:
+        if self.sources is not None:
+            pin_user_modules(self.sources)
         pickled = self.pickled_factories
         factories = NAMED if pickled is None else pickle.loads(pickled)  # noqa: S301 - from the driver
         if self.config.train.loop is not None:

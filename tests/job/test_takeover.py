@@ -15,6 +15,7 @@ from pathlib import Path
 import pytest
 from tensorboard.backend.event_processing.event_accumulator import EventAccumulator
 
+from ray_gossip.checkpoints.manifest import list_manifests
 from tests.job.logged_loop import NUM_EPOCHS, NUM_SAMPLES, held_out_accuracy
 from tests.job.networks import PACED
 from tests.job.nodes import start_node
@@ -153,8 +154,62 @@ def test_resume_takes_over_peers_of_builtin_loop(ray, tmp_path):
         assert second.finish().code == 130, second
     assert len({each["pid"] for each in second.events("PeerStarted")}) == 2
     assert "is saved" in notices(tmp_path)
+    assert "your changes" not in notices(tmp_path)
     check_log_and_curves(tmp_path)
     wait_until_gone(first.processes, within_s=10.0)
+
+
+EDITED_SCRIPT = """
+import os, pathlib, time, ray, ray_gossip
+
+def train(config):
+    import torch, helper
+    model = torch.nn.Linear(512, 1)
+    optimizer = torch.optim.SGD(model.parameters(), lr=1e-3)
+    peer = ray_gossip.join(model, optimizer=optimizer)
+    while True:
+        for batch in peer.shard_of(config["train"]).iter_torch_batches(batch_size=32):
+            optimizer.zero_grad()
+            model(batch["data"].float() / 640).square().mean().backward()
+            optimizer.step()
+            with open(f"{os.getpid()}.steps", "a") as log:
+                print(f'["old", "{helper.VERSION}"]', file=log)
+            time.sleep(0.05)
+
+os.chdir(pathlib.Path(__file__).parent)
+ray.init()
+data = {"train": ray.data.range_tensor(640, shape=(512,), override_num_blocks=4).materialize()}
+config = {"swarm": {"num_peers": 2, "max_replacements": 3}}
+ray_gossip.GossipTrainer(train, train_loop_config=data, config=config, run_dir="run", resume=True).fit()
+"""
+
+
+@pytest.mark.slow
+def test_swarm_keeps_its_ray_dataset_and_its_code_through_takeover_and_replacement(ray, tmp_path):
+    def start(version):
+        (tmp_path / "script.py").write_text(EDITED_SCRIPT.replace("old", version))
+        (tmp_path / "helper.py").write_text(f"VERSION = {version!r}")
+        return Run(tmp_path / "run", program=[sys.executable, str(tmp_path / "script.py")], address=ray, forked=False)
+
+    def wait_for_steps(count, *, num_processes):
+        def have_stepped():
+            return sum(len(each) >= count for each in read_steps(tmp_path)) == num_processes
+
+        wait_for(have_stepped, within_s=90.0, what=lambda: str(events(tmp_path / "run", "PeerLost")))
+
+    with start("old") as first:
+        wait_for_steps(5, num_processes=2)
+        first.send(signal.SIGKILL)
+        first.finish()
+    wait_for_steps(max(map(len, read_steps(tmp_path))) + 40, num_processes=2)
+    with start("edited") as second:
+        wait_for_training(tmp_path / "run", takeovers=1)
+        os.kill(second.events("PeerStarted")[0]["pid"], signal.SIGKILL)
+        wait_for_steps(20, num_processes=3)
+        second.send(signal.SIGTERM)
+        second.finish()
+    assert {version for steps in read_steps(tmp_path) for step in steps for version in step} == {"old"}
+    assert "to run your changes to helper, this script, stop the run" in notices(tmp_path / "run")
 
 
 @pytest.mark.slow
@@ -194,7 +249,7 @@ class TestOnThreeNodes:
         time.sleep(20.0)
         status = command("status", run_dir)
         assert status.returncode == 4
-        assert "its peers train without one for at most 2" in status.stdout
+        assert "they may train for 2" in status.stdout
         assert f"set RAY_ADDRESS={head.address}" in command("train", "--run-dir", run_dir, "--resume").stderr
         with drive(head, run_dir, "--resume") as run:
             wait_for_training(run_dir, takeovers=1)
@@ -246,9 +301,9 @@ class TestOnThreeNodes:
             assert (last := start("--resume").finish()).code == 0, last
         check_undisturbed(tmp_path)
 
-    def test_peers_end_after_grace_period_and_resume_starts_from_checkpoint(self, head, tmp_path):
-        with drive(head, tmp_path, *ENDLESS, "swarm.driver_grace_s=8", "checkpoint.every_s=2") as run:
-            run.wait_for("Saved", count=4)
+    def test_peers_save_and_end_after_grace_period(self, head, tmp_path):
+        with drive(head, tmp_path, *ENDLESS, "swarm.driver_grace_s=8") as run:
+            run.wait_until_training()
             run.look()
             run.send(signal.SIGKILL)
             run.finish()
@@ -256,6 +311,9 @@ class TestOnThreeNodes:
         assert peer_processes(tmp_path)
         wait_until_free(head)
         wait_until_gone(run.processes, within_s=10.0)
+        (saved,) = list_manifests(str(tmp_path / "checkpoints"))
+        assert len(saved.peers) == 2
+        assert saved.local_step > max(each["local_step"] for each in events(tmp_path, "Progress"))
         with drive(head, tmp_path, "--resume") as run:
             wait_for_training(tmp_path)
             run.send(signal.SIGTERM)

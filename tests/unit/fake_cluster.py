@@ -194,7 +194,7 @@ class Cluster:
 
     # The Placement.
 
-    def reserve(self, deadline):
+    def reserve(self):
         return ()
 
     def take_over(self):

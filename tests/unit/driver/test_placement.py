@@ -11,7 +11,7 @@ from ray_gossip.config import load, parse
 from ray_gossip.driver import placement
 from ray_gossip.driver.placement import Placement
 from ray_gossip.driver.resources import check_swarm_fits, local_machine_resources, num_swarms_that_fit
-from ray_gossip.errors import ConfigError, ResourceError
+from ray_gossip.errors import ConfigError, ResourceError, SwarmError
 
 
 @pytest.mark.parametrize(
@@ -117,9 +117,39 @@ def test_reservation_is_retried_after_losing_race_to_another_job(monkeypatch):
     swarm = parse({"swarm": {"num_peers": 3, "cpus_per_peer": 1}}).swarm
     places = Placement(swarm, None)
     monkeypatch.setattr(placement, "WorkerLaunchers", NoLaunchers)
-    list(places.reserve(time.monotonic() + 20.0))
+    monkeypatch.setattr(placement, "may_driver_hold_resources", lambda: False)
+    list(places.reserve())
     assert (len(places._groups), cluster.room) == (3, 0)
     assert all(group.is_there for group in places._groups.values())
+
+
+@pytest.mark.parametrize(
+    ("num_cpus", "is_holder", "keys", "error"),
+    [
+        (3, False, {}, None),
+        (3, False, {"min_peers": 2}, None),
+        (3, False, {"queue_s": 0.1}, "swarm.queue_s=0.1: other jobs hold"),
+        (3, True, {}, "swarm.start_s=0.1: other work or this run's own driver"),
+        (1, False, {}, "swarm.start_s=0.1: the autoscaler"),
+    ],
+)
+def test_run_waits_for_other_jobs_and_holds_nothing_meanwhile(monkeypatch, num_cpus, is_holder, keys, error):
+    cluster = Cluster(1, others=iter([]))
+    monkeypatch.setattr(placement, "placement_group", cluster.placement_group)
+    monkeypatch.setattr(placement, "remove_placement_group", cluster.remove)
+    monkeypatch.setattr(placement, "live_node_resources", lambda: [{"CPU": num_cpus, "GPU": 0.0}])
+    monkeypatch.setattr(placement, "may_driver_hold_resources", lambda: is_holder)
+    monkeypatch.setattr(placement, "_RESERVE_POLL_S", 0.02)
+    monkeypatch.setattr(placement, "_NOTICE_AFTER_S", 0.0)
+    waiting = Placement(swarm(num_peers=3, start_s=0.1, **keys).swarm, None).reserve()
+    assert "waiting for Ray to find room" in next(waiting).text
+    if error:
+        with pytest.raises(SwarmError, match=error):
+            list(waiting)
+    else:
+        assert [next(waiting) for _ in range(10)] == [None] * 10
+        assert cluster.room == 1
+        waiting.close()
 
 
 H100 = {"CPU": 16.0, "GPU": 8.0, "accelerator_type:H100": 1.0, "fast_network": 4.0}
