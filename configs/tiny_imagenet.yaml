@@ -8,7 +8,7 @@
 # If data.root is on a slow disk: data.cache=/local/disk.
 swarm:
   num_peers: 8
-  cpus_per_peer: 2
+  cpus_per_peer: 2 # for steps and rounds; the GPU crops the images. With data.auto_augment, take 4
   gpus_per_peer: 1
   start_s: 600
 data:

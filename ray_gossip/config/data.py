@@ -25,8 +25,10 @@ _SHARED = Meaning(shared=True)
 _CHANGEABLE = Meaning(changeable=True)
 
 FOLDER_IMAGE_SIZE = 224
+CLASS_PLACEHOLDER = "CLASS"  # in `train_split` and `val_split`
 
 Deviation = Annotated[float, Field(ge=1e-6)]
+NamePattern = Annotated[str, Field(min_length=1, coerce_numbers_to_str=True)]  # YAML reads 2019 as a number
 ShardSize = Annotated[float, Field(ge=1e-6, le=1e6)]
 
 _SIZES = {  # number of training samples, and image size in pixels
@@ -52,6 +54,15 @@ class DataConfig(Section):
     root: Annotated[Path | None, Meaning(option=True)] = None
     """The folder that holds cifar-10-batches-py or tiny-imagenet-200 on every node. For name=folder, it holds a
     folder of images for each class, or such folders in train/ and val/. ~ is each node's home."""
+    train_split: NamePattern | None = None
+    """For name=folder, the path within `root` that holds the training classes, such as trainset, train.X* or a dot.
+    CLASS stands for the folder of a class, as in CLASS/Train. Unset: the run finds the splits, or says why not."""
+    val_split: NamePattern | None = None
+    """Likewise the test split. Unset beside `train_split`: the run holds out `val_share`."""
+    skip: tuple[NamePattern, ...] = ()
+    """The names of files and folders that name=folder leaves out at any depth, such as [unsorted, thumb_*]."""
+    skip_masks: bool = True
+    """Whether name=folder leaves out files such as masks/1.png and 1_mask.png, if their class has an image 1."""
     image_size: Annotated[int | None, _SHARED] = Field(None, ge=8, le=4096)
     """Resize images to a square of this many pixels. Unset: 224 for name=folder, otherwise their own size."""
     fit: Annotated[Literal["crop", "pad", "stretch"], _SHARED] = "crop"
@@ -66,11 +77,17 @@ class DataConfig(Section):
     val_share: Annotated[float, _SHARED] = Field(0.1, gt=0, lt=1)
     """The share of each class that name=folder holds out as the test split, if there is no val/."""
     cache_mb: float = Field(1000.0, ge=0, le=1e9)
-    """Megabytes of decoded images that each process of name=folder keeps in memory."""
+    """Megabytes of decoded images that the workers of each training process keep in memory, for name=folder."""
+    disk_cache_gb: float = Field(20.0, ge=0, le=1e6)
+    """Gigabytes in `cache` for shrunk copies of large images, which the peers and runs of a node share. 0: off."""
+    workers: int | None = Field(None, ge=1, le=255)
+    """Processes that decode and augment images for each training process. Unset: its share of `swarm.cpus_per_peer`,
+    but at least eight, and at most the machine's cores. Raise it for a slow network disk."""
     download: bool = False
     """Download the data set into `root` if it is missing."""
     cache: Path | None = None
-    """The folder for decoded Tiny ImageNet (1.4 GB), if `root` is slow or read-only. Unset: `root`."""
+    """The folder for decoded Tiny ImageNet (1.4 GB), if `root` is slow or read-only. Unset: `root`. For name=folder,
+    it holds shrunk images, and should be on a local disk. Unset there: $TMPDIR or /var/tmp."""
     prepare_s: Seconds = 900.0
     """Seconds that a peer waits while another process downloads or decodes the data. `ray-gossip data prepare` does
     that ahead of time."""
@@ -166,6 +183,20 @@ class DataConfig(Section):
             raise ValueError(f"there is no home folder {folder.parts[0]} here; give the full path") from None
         return folder
 
+    @field_validator("train_split", "val_split")
+    @classmethod
+    def _check_split_is_within_root(cls, pattern: str | None) -> str | None:
+        if pattern is not None and (pattern.startswith(("/", "~/")) or ".." in Path(pattern).parts):
+            raise ValueError(f"give a path relative to data.root and within it, not {masked_repr(pattern)}")
+        return pattern
+
+    @field_validator("skip")
+    @classmethod
+    def _check_skip_has_names(cls, names: tuple[str, ...]) -> tuple[str, ...]:
+        if any("/" in name for name in names):
+            raise ValueError("give the names of files or folders, without a /")
+        return names
+
     @field_serializer("root", "cache", when_used="json-unless-none")
     def _keep_folder_of_job_relative(self, folder: Path) -> str:
         """A saved config must not point into a job's working directory, which Ray deletes."""
@@ -185,6 +216,8 @@ class DataConfig(Section):
             raise ValueError(f"name={self.name} is read from disk: set data.root to the folder that holds it")
         if (self.shards == "by_size") != bool(self.shard_sizes):
             raise ValueError("shards=by_size and shard_sizes=[...] need each other; set both, or neither")
+        if self.val_split is not None and self.train_split is None:
+            raise ValueError(f"val_split={self.val_split} names only one split; set train_split too")
         if (self.mean is None) != (self.std is None):
             raise ValueError("mean=[...] and std=[...] need each other; set both, or neither")
         if self.mean is not None and max(self.mean) > 1:

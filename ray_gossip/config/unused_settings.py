@@ -11,6 +11,7 @@ from ray_gossip.config.optimizer import OptimizerConfig
 from ray_gossip.config.schema import Config
 from ray_gossip.text import format_count
 
+_FOLDER_KEYS = ["train_split", "val_split", "skip", "skip_masks", "val_share", "cache_mb", "disk_cache_gb"]
 _UNSUPPORTED_BY_HIVEMIND = [
     "schedule",
     "cross_every",
@@ -111,14 +112,15 @@ def _unused_data_setting_notices(data: DataConfig) -> list[str]:
     is_folder = data.name == "folder"
     origin = "name=folder reads data.root" if is_folder else origin
     other_augment = f"data.augment is {data.resolved_augment}" if augments else "images are not augmented"
+    is_cached = is_folder or data.name == "tiny_imagenet"
     used = {
-        "val_share": (is_folder, "it is for name=folder"),
-        "cache_mb": (is_folder, "it is for name=folder"),
+        **dict.fromkeys(_FOLDER_KEYS, (is_folder, "it is for name=folder")),
+        "fit": (is_folder or data.image_size is not None, "it needs data.image_size"),
         "min_crop_area": (data.resolved_augment == "resized_crop", other_augment),
         "flip": (augments, other_augment),
         "root": (data.is_downloadable or is_folder or data.factory is not None, origin),
         "download": (data.is_downloadable, origin),
-        "cache": (data.name == "tiny_imagenet", f"name={data.name} is not decoded" if data.num_train else origin),
+        "cache": (is_cached, f"name={data.name} is not decoded" if data.num_train else origin),
         "crop_padding": (data.resolved_augment == "standard", other_augment),
         "cutout": (augments, other_augment),
         "dirichlet_alpha": (data.shards == "dirichlet", f"shards={data.shards}"),

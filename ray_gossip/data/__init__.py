@@ -3,15 +3,16 @@
 It runs in the training process.
 
 There is no DataLoader: a peer keeps its shard on its device as one tensor, and a batch is a few operations on it.
-Images that must be decoded or resized stay on the host, where threads prepare the next batches.
+Images that must be decoded or resized stay on the host, where the workers of `images/` prepare the next batches.
 
     dataset.py        `Dataset`: labelled samples in tensors
     digits.py  cifar10.py  tiny_imagenet.py  folder.py  text.py     the built-in data sets
     node_cache.py     downloads and decodes a data set once per node
     shards.py         splits the training samples among peers
     augment.py        crops, flips, masks and normalises whole batches
-    images.py         decodes and resizes single images on the host
-    host_augment.py   augments those
+    resized_crops.py  takes random resized crops of whole batches
+    images.py         the images that stay on the host
+    host_augment.py   reads batches of those ahead
     mixup.py          mixup and CutMix
     description.py    what a saved model must know of its data
     batches.py        endless batches from one shard
@@ -28,12 +29,13 @@ import torch
 
 from ray_gossip.config import DataConfig
 from ray_gossip.config.factory import Factory, call_factory, import_callable, signature_or_none
-from ray_gossip.data.augment import Augmentation, Normaliser, augmentation
+from ray_gossip.data.augment import Normaliser, augmentation
 from ray_gossip.data.batches import Batch, Batches, batches_of
 from ray_gossip.data.dataset import IGNORED, Dataset, OnProgress, Scale, count_not_finite, describe_not_finite
-from ray_gossip.data.images import TensorImages
+from ray_gossip.data.images import TensorImages, describe_cropping
 from ray_gossip.data.shards import class_counts, deal
 from ray_gossip.errors import ConfigError, DataError
+from ray_gossip.images.transforms import Augmentation
 from ray_gossip.text import format_count
 
 __all__ = [
@@ -53,6 +55,8 @@ __all__ = [
     "describe_not_finite",
     "load",
 ]
+
+_MAX_DEVICE_BYTES = 2 * 10**9  # of images that get their resized crops on the device; Tiny ImageNet has 1.2 GB
 
 
 def load(config: DataConfig, *, factory: Factory | None = None, on_progress: OnProgress | None = None) -> Dataset:
@@ -115,14 +119,17 @@ def _with_configured_scale(dataset: Dataset, config: DataConfig) -> Dataset:
 def _keep_images_on_host_if_needed(dataset: Dataset, config: DataConfig) -> Dataset:
     """Returns the data set with `images` if a setting treats each image by itself."""
     size = dataset.in_shape[1:] if config.image_size is None else (config.image_size, config.image_size)
-    needs_host = {
+    moves_pixels = {
         "image_size": size != dataset.in_shape[1:],
         "eval_crop": config.eval_crop < 1,
         "augment": config.augment == "resized_crop",
         "auto_augment": config.auto_augment != "none",
     }
-    if (key := next(filter(needs_host.get, needs_host), None)) is None:
+    keys = [key for key, is_set in moves_pixels.items() if is_set]
+    if not keys:
         return dataset
+
+    key = keys[0]
     train, test = dataset.train_inputs, dataset.test_inputs
     if dataset.scale is None or train.dtype != torch.uint8 or dataset.in_shape[0] not in (1, 3):
         raise ConfigError(
@@ -131,7 +138,16 @@ def _keep_images_on_host_if_needed(dataset: Dataset, config: DataConfig) -> Data
         )
     if len(dataset.label_shape) > 1:
         raise ConfigError(f"data.{key} moves pixels, but not their labels {list(dataset.label_shape)}: leave it out")
-    shape = (dataset.in_shape[0], *size)
-    images = TensorImages(train, test, shape, eval_crop=config.eval_crop, digest=dataset.digest())
+    if keys == ["augment"] and train.nbytes <= _MAX_DEVICE_BYTES:
+        return dataset
+
+    images = TensorImages(train, test, (dataset.in_shape[0], *size), config, digest=dataset.digest())
     numbers = torch.arange(len(train) + len(test), device="cpu")
-    return replace(dataset, train_inputs=numbers[: len(train)], test_inputs=numbers[len(train) :], images=images)
+    notices = describe_cropping([dataset.in_shape[1:]], config) if config.image_size else []
+    return replace(
+        dataset,
+        train_inputs=numbers[: len(train)],
+        test_inputs=numbers[len(train) :],
+        images=images,
+        notices=(*dataset.notices, *notices),
+    )

@@ -6,8 +6,6 @@ the same batches for a seed, and no batch waits for a transfer.
 
 from __future__ import annotations
 
-from dataclasses import dataclass
-
 import torch
 from torch import Tensor
 from torch.nn import functional as F
@@ -15,22 +13,7 @@ from torch.nn import functional as F
 from ray_gossip.config import DataConfig
 from ray_gossip.data.dataset import Scale
 from ray_gossip.errors import ConfigError
-
-
-@dataclass(frozen=True, kw_only=True)
-class Augmentation:
-    """The augmentation of training images. The default is none."""
-
-    padding: int = 0  # black pixels added on each side before a random crop to the original size
-    flip: bool = False  # flips an image horizontally with probability 0.5
-    cutout: int = 0  # size in pixels of a random square that is set to the mean colour
-    # Only `HostAugmenter` applies these two.
-    min_crop_area: float | None = None  # of a random resized crop; None: no such crop
-    auto_augment: str = "none"  # the value of `data.auto_augment`
-
-    @property
-    def is_active(self) -> bool:
-        return self.padding > 0 or self.flip or self.cutout > 0
+from ray_gossip.images.transforms import Augmentation
 
 
 def augmentation(config: DataConfig, *, in_shape: tuple[int, ...]) -> Augmentation:

@@ -10,10 +10,12 @@ import torch
 from torch import Tensor
 
 from ray_gossip.config import DataConfig
-from ray_gossip.data.augment import Augmentation, Augmenter, Normaliser, UnaugmentedInputs, augmentation, copy_to_device
+from ray_gossip.data.augment import Augmenter, Normaliser, UnaugmentedInputs, augmentation, copy_to_device
 from ray_gossip.data.dataset import Dataset, Scale
 from ray_gossip.data.host_augment import HostAugmenter
 from ray_gossip.data.images import Images
+from ray_gossip.data.resized_crops import ResizedCropper
+from ray_gossip.images.transforms import Augmentation
 from ray_gossip.system.tensor_memory import tensor_to_bytes
 
 Batch = tuple[Tensor, Tensor]  # inputs [batch_size, *in_shape], labels [batch_size, *label_shape]
@@ -93,9 +95,11 @@ class Batches(Iterator[Batch]):
         self._later: list[Tensor] = []  # like `_upcoming`, for the following calls of `set_next_samples`
         self._is_drawing_epochs = True
         normalise = Normaliser(scale, device=device, layout=layout)
-        self._inputs: Augmenter | UnaugmentedInputs | HostAugmenter
+        self._inputs: Augmenter | ResizedCropper | UnaugmentedInputs | HostAugmenter
         if images is not None:
             self._inputs = HostAugmenter(images, inputs, augmentation or Augmentation(), normalise, device=device)
+        elif augmentation is not None and augmentation.min_crop_area is not None:
+            self._inputs = ResizedCropper(inputs, augmentation, normalise, device=device)
         elif augmentation is not None and augmentation.is_active:
             self._inputs = Augmenter(inputs, augmentation, normalise, device=device)
         else:
@@ -126,7 +130,7 @@ class Batches(Iterator[Batch]):
         self._upcoming = self._upcoming[:, size:]
         self.samples += size
         if not isinstance(self._inputs, HostAugmenter):
-            return self._inputs(batch[0], batch[1:]), self._labels[batch[0]]
+            return self._inputs(batch[0], batch[1:]), self._labels.index_select(0, batch[0])
         num_next = size * self.num_prefetched
         ahead = torch.cat([self._upcoming[:, :num_next], *self._later], dim=1)[:, :num_next]
         self._inputs.prefetch([batch, *(each[:, self._part] for each in torch.split(ahead, size, dim=1))])
@@ -168,5 +172,5 @@ class Batches(Iterator[Batch]):
         return torch.Generator().manual_seed(seed)
 
     def _add_augmentation(self, indices: Tensor, generator: torch.Generator) -> Tensor:
-        draws = torch.stack([indices, *self._inputs.draw_random_parameters(len(indices), generator)])
+        draws = torch.vstack([indices, *self._inputs.draw_random_parameters(len(indices), generator)])
         return copy_to_device(draws, self._labels.device)

@@ -7,6 +7,7 @@ from dataclasses import asdict, dataclass
 from pathlib import Path
 from typing import Any
 
+import numpy as np
 import torch
 from PIL import Image
 from torch import Tensor
@@ -15,8 +16,9 @@ from ray_gossip.config import DataConfig
 from ray_gossip.data import digits
 from ray_gossip.data.augment import Normaliser
 from ray_gossip.data.dataset import Dataset, Scale
-from ray_gossip.data.images import convert_image, crop_center, open_image, stack_images
 from ray_gossip.errors import ConfigError
+from ray_gossip.images.decoding import convert_image, decode
+from ray_gossip.images.transforms import Framing
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -79,6 +81,7 @@ class DataDescription:
                 "the data of this run was not grey or RGB images with a scale: prepare inputs as its data set did, and "
                 "pass them to ray_gossip.load_model(RUN)"
             )
-        opened = convert_image(image, shape) if isinstance(image, Image.Image) else open_image(image, shape)
-        pixels = stack_images([crop_center(opened, shape, self.eval_crop)], shape)
+        opened = convert_image(image, shape) if isinstance(image, Image.Image) else decode(image, shape).image
+        framed = Framing(shape, self.fit, self.eval_crop).frame(opened)
+        pixels = torch.from_numpy(np.atleast_3d(np.array(framed))).permute(2, 0, 1)[None]
         return Normaliser(self.scale, device=pixels.device)(pixels)[0]

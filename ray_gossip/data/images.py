@@ -1,91 +1,118 @@
-"""Images that the host reads and resizes one by one: files, or the rows of tensors."""
+"""Images that stay on the host, where workers prepare them one by one: files, or the rows of tensors."""
 
 from __future__ import annotations
 
 import bisect
 import os
-import threading
+import time
 from abc import ABC, abstractmethod
-from collections.abc import Sequence
-from concurrent.futures import ThreadPoolExecutor
+from collections.abc import Callable, Sequence
+from functools import cached_property
 from pathlib import Path
+from statistics import median
 
 import numpy as np
 import torch
 from numpy.typing import NDArray
-from PIL import Image, ImageOps, UnidentifiedImageError
+from PIL import Image
 from torch import Tensor
 
-from ray_gossip.errors import DataError, first_line
+from ray_gossip.config import DataConfig
+from ray_gossip.config.data import FOLDER_IMAGE_SIZE
+from ray_gossip.errors import DataError
+from ray_gossip.images.decoding import decode
+from ray_gossip.images.disk_cache import cache_folder, used_bytes
+from ray_gossip.images.pool import Request, WorkerPool
+from ray_gossip.images.transforms import Augmentation, Framing
+from ray_gossip.images.worker import Caches, Planes, Report, Source
+from ray_gossip.system.usage import count_cores
+from ray_gossip.text import format_count
 
-MAX_PIXELS = 89_000_000  # that are decoded of one image; Pillow warns above that
-_FORMATS = ("JPEG", "PNG", "WEBP", "AVIF", "BMP", "GIF", "TIFF", "PPM", "JPEG2000")  # others may run programs
-_CACHE_ENTRY_BYTES = 300  # beside the pixels
-_IS_STRETCHED = "is_stretched"  # a key of `Image.info`
-_MAX_THREADS = 16
+_MIN_WORKERS, _MAX_WORKERS = 8, 64  # by default; a peer may use idle cores that it has not reserved
+_IMAGES_PER_WORKER = 16  # in a batch of `read_all`
+_FIRST_PROGRESS_S = 30.0  # each later line about the cache waits twice as long
+_MUCH_CROPPED = 0.4  # of an image: 3:2 loses 0.33, and 16:9 loses 0.44
+_MANY_IMAGES = 0.25
 
 
 class Images(ABC):
-    """The numbered images of a data set.
+    """The numbered images of a data set, for one thread at a time.
 
     Args:
         shape: the (channels, height, width) in which the model gets them.
-        eval_crop: the value of `data.eval_crop`.
         digest: is equal in peers that have the same images.
 
     Attributes:
-        notices: a sentence for each image that was skipped. The caller removes those that it has shown.
+        notices: sentences for the user, as for each image that was skipped. The caller removes those that it has shown.
     """
 
-    def __init__(self, shape: tuple[int, ...], *, eval_crop: float, digest: str) -> None:
+    _caches = Caches()
+
+    def __init__(self, num_images: int, shape: tuple[int, ...], config: DataConfig, *, digest: str) -> None:
         self.shape = shape
-        self.eval_crop = eval_crop
         self.digest = digest
         self.notices: list[str] = []
-        # Pillow releases the GIL while it decodes and resizes, and forking a Ray worker is unsafe.
-        self.num_threads = min(_MAX_THREADS, len(os.sched_getaffinity(0)))
-        self.threads = ThreadPoolExecutor(self.num_threads, thread_name_prefix="images")
+        self._num_images = num_images
+        self._config = config
 
-    @abstractmethod
-    def read(self, number: int) -> Image.Image | None:
-        """Returns an image in its own size, or None if it cannot be read. Safe in any thread."""
+    @cached_property
+    def num_workers(self) -> int:
+        # torch has a thread for each core that is reserved for this process.
+        num_wanted = max(_MIN_WORKERS, torch.get_num_threads())
+        return self._config.workers or min(num_wanted, _MAX_WORKERS, count_cores())
+
+    def submit(self, numbers: Sequence[int], seeds: Sequence[int], augmentation: Augmentation) -> Request:
+        """Starts to prepare a batch for `collect`."""
+        return self._pool.submit(numbers, seeds, augmentation, self._source)
+
+    def collect(self, request: Request, *, pin_memory: bool = False) -> tuple[Tensor, list[int]]:
+        """Waits for a batch, [batch_size, height, width, channels] uint8. Returns it, and its unreadable rows."""
+        channels, height, width = self.shape
+        shape = len(request.numbers), height, width, channels
+        pixels = torch.empty(shape, dtype=torch.uint8, device="cpu", pin_memory=pin_memory)
+        self._pool.collect(request, pixels.numpy())
+        return pixels, [row for report in request.reports for row in report.unreadable]
 
     def read_for_evaluation(self, numbers: Tensor) -> tuple[Tensor, list[int]]:
         """Returns the readable images, [num_images, *shape] uint8, and their positions among `numbers`."""
+        pixels, unreadable = self.collect(self.submit(numbers.tolist(), [0] * len(numbers), Augmentation()))
+        readable = [row for row in range(len(numbers)) if row not in unreadable]
+        return (pixels[readable] if unreadable else pixels).permute(0, 3, 1, 2), readable
 
-        def read(number: int) -> Image.Image | None:
-            image = self.read(number)
-            return None if image is None else crop_center(image, self.shape, self.eval_crop)
+    @cached_property
+    def _pool(self) -> WorkerPool:
+        framing = Framing(self.shape, self._config.fit, self._config.eval_crop)
+        return WorkerPool(framing, self._caches, num_images=self._num_images, num_workers=self.num_workers)
 
-        images = enumerate(self.threads.map(read, numbers.tolist()))
-        readable = {position: image for position, image in images if image is not None}
-        return stack_images([*readable.values()], self.shape), [*readable]
+    @abstractmethod
+    def _source(self, number: int) -> Source:
+        """Returns what a worker needs to read an image."""
 
 
 class TensorImages(Images):
     """The images of a training split and then those of a test split, [num_images, channels, height, width] uint8."""
 
-    def __init__(self, train: Tensor, test: Tensor, shape: tuple[int, ...], *, eval_crop: float, digest: str) -> None:
-        super().__init__(shape, eval_crop=eval_crop, digest=digest)
+    def __init__(self, train: Tensor, test: Tensor, shape: tuple[int, ...], config: DataConfig, *, digest: str) -> None:
+        super().__init__(len(train) + len(test), shape, config, digest=digest)
         self._train = train.numpy()
         self._test = test.numpy()
 
-    def read(self, number: int) -> Image.Image:
-        pixels = self._train[number] if number < len(self._train) else self._test[number - len(self._train)]
-        return Image.fromarray(pixels[0] if len(pixels) == 1 else pixels.transpose(1, 2, 0))
+    def _source(self, number: int) -> Source:
+        planes = self._train[number] if number < len(self._train) else self._test[number - len(self._train)]
+        _, height, width = planes.shape
+        return Planes((width, height), [plane.tobytes() for plane in planes])
 
 
 class FileList:
-    """A compact list of paths. Each takes the bytes of its name plus eight, a fraction of a Python string."""
+    """A compact list of paths. Each takes its name plus eight bytes, a fraction of a Python string."""
 
     def __init__(self) -> None:
         self._starts = [0]  # the first number of each folder, and the total
-        self._folders: list[tuple[Path, bytes, NDArray[np.int64]]] = []  # its joined names, and their offsets
+        self._folders: list[tuple[Path, str, NDArray[np.int64]]] = []  # its joined names, and their offsets
 
     def add(self, folder: Path, names: Sequence[str]) -> range:
         """Appends files of a folder, and returns their numbers."""
-        offsets = np.cumsum([0, *(len(os.fsencode(name)) for name in names)])
-        self._folders.append((folder, os.fsencode("".join(names)), offsets))
+        self._folders.append((folder, "".join(names), np.cumsum([0, *map(len, names)])))
         self._starts.append(len(self) + len(names))
         return range(*self._starts[-2:])
 
@@ -100,92 +127,104 @@ class FileList:
         index = bisect.bisect_right(self._starts, number) - 1
         folder, names, offsets = self._folders[index]
         position = number - self._starts[index]
-        return folder, os.fsdecode(names[offsets[position] : offsets[position + 1]])
+        return folder, names[offsets.item(position) : offsets.item(position + 1)]
 
 
 class FileImages(Images):
-    """Decodes files when they are needed.
+    """Files, which are decoded when they are needed. One that is unreadable is tried again in the next epoch.
 
-    It caches images until `cache_bytes` is full, and never evicts one. Each epoch reads each image once, so no image is
-    more worth caching than another.
+    Attributes:
+        num_shrunk: the images that this process has added to the node's cache.
     """
 
-    def __init__(self, files: FileList, size: int, *, cache_bytes: float, eval_crop: float, digest: str) -> None:
-        super().__init__((3, size, size), eval_crop=eval_crop, digest=digest)
+    def __init__(self, files: FileList, config: DataConfig, *, digest: str) -> None:
+        size = config.image_size or FOLDER_IMAGE_SIZE
+        super().__init__(len(files), (3, size, size), config, digest=digest)
         self.files = files
-        self._free_bytes = cache_bytes
-        self._cache: dict[int, tuple[tuple[int, int], bytes]] = {}
-        self._unreadable: set[int] = set()
-        self._has_stretched = False
-        self._lock = threading.Lock()
+        self.num_shrunk = 0
+        self._caches = Caches(
+            memory_bytes=1e6 * config.cache_mb,
+            disk_bytes=1e9 * config.disk_cache_gb,
+            folder=cache_folder(config.cache),
+            name=str(config.root),
+        )
+        self._topics: set[str] = set()  # of the notices so far
+        self._progress_at = 0.0
+        self._progress_interval_s = _FIRST_PROGRESS_S
+
+    def collect(self, request: Request, *, pin_memory: bool = False) -> tuple[Tensor, list[int]]:
+        batch = super().collect(request, pin_memory=pin_memory)
+        for report in request.reports:
+            self._add_notices(report)
+            if report.num_shrunk:
+                self._report_progress()
+        return batch
 
     def read(self, number: int) -> Image.Image | None:
-        if (cached := self._cache.get(number)) is not None:
-            return Image.frombytes("RGB", *cached)
+        """Decodes one image in this process, without cropping it. Returns None if it cannot be read."""
+        path = self._source(number)
         try:
-            image = open_image(self.files[number], self.shape)
-        except DataError as error:  # the next epoch tries again, because a network disk may be back
-            with self._lock:
-                if number not in self._unreadable:
-                    self._unreadable.add(number)
-                    self.notices.append(f"skipping {error}")
+            decoded = decode(path, self.shape)
+        except DataError as error:
+            self._add_notices(Report(unreadable={0: str(error)}))
             return None
-        if image.info.get(_IS_STRETCHED) and not self._has_stretched:
-            self._has_stretched = True
-            self.notices.append(
-                f"each grey image of 16 or 32 bits, such as {self.files[number]}, is stretched from its darkest to its "
-                "brightest pixel: convert them to eight bits if their absolute brightness matters"
+        self._add_notices(Report(stretched=path if decoded.is_stretched else None))
+        return decoded.image
+
+    def read_all(self, numbers: Tensor, augmentation: Augmentation, on_progress: Callable[[int, int], None]) -> int:
+        """Reads each of these images, which fills the node's cache. Returns how many are readable."""
+        num_done = num_unreadable = 0
+        for part in torch.split(numbers, _IMAGES_PER_WORKER * self.num_workers):
+            request = self.submit(part.tolist(), [0] * len(part), augmentation)
+            self._pool.wait(request)
+            for report in request.reports:
+                self._add_notices(report)
+                num_unreadable += len(report.unreadable)
+            num_done += len(part)
+            on_progress(num_done, len(numbers))
+        return num_done - num_unreadable
+
+    def describe_cache(self) -> str:
+        folder = self._caches.folder
+        return (
+            f"{format_count(self.num_shrunk, 'large image')} shrunk into {folder}, which holds "
+            f"{used_bytes(folder) / 1e9:.2f} GB of data.disk_cache_gb={self._config.disk_cache_gb:g}"
+        )
+
+    def _source(self, number: int) -> str:
+        folder, name = self.files.locate(number)
+        return f"{folder}{os.sep}{name}"
+
+    def _add_notices(self, report: Report) -> None:
+        self.num_shrunk += report.num_shrunk
+        notices = {reason: f"skipping {reason}" for reason in report.unreadable.values()}
+        if report.stretched:
+            notices["stretching"] = (
+                f"each grey or dark image of 16 or 32 bits, such as {report.stretched}, is stretched from its darkest "
+                "to its brightest value: convert them to eight bits if their absolute brightness matters"
             )
-        num_bytes = 3 * image.width * image.height + _CACHE_ENTRY_BYTES
-        with self._lock:
-            if num_bytes <= self._free_bytes and number not in self._cache:
-                self._free_bytes -= num_bytes
-                self._cache[number] = (image.size, image.tobytes())
-        return image
+        if report.cache_failure:
+            notices["cache"] = (
+                f"{self._caches.folder} takes no more shrunk images ({report.cache_failure}), so the others are "
+                "slow in every epoch: change data.disk_cache_gb or data.cache"
+            )
+        self.notices += [text for topic, text in notices.items() if topic not in self._topics]
+        self._topics.update(notices)
+
+    def _report_progress(self) -> None:
+        if time.monotonic() >= self._progress_at:
+            self.notices.append(f"the first epoch is slower: so far {self.describe_cache()}")
+            self._progress_at = time.monotonic() + self._progress_interval_s
+            self._progress_interval_s *= 2
 
 
-def open_image(path: Path | str, shape: tuple[int, ...]) -> Image.Image:
-    """Decodes a file as `convert_image` describes. Raises DataError, whose text begins with the path."""
-    Image.init()
-    formats = [each for each in _FORMATS if each in Image.OPEN]
-    try:
-        # Given a path, Pillow maps an uncompressed TIFF, and then turns it wrongly.
-        with Path(path).open("rb") as file, Image.open(file, formats=formats) as image:
-            side = 2 * max(shape[1:])
-            image.draft(None, (side, side))  # a JPEG decodes several times faster at a fraction of its size
-            if image.width * image.height > MAX_PIXELS:
-                raise ValueError(f"{image.width}x{image.height} is above the limit of {MAX_PIXELS:,} pixels")
-            return convert_image(image, shape)
-    except UnidentifiedImageError:
-        raise DataError(f"{path}: it is damaged, or none of {', '.join(_FORMATS)}") from None
-    except Exception as error:  # Pillow raises many types for a damaged file
-        raise DataError(f"{path}: {first_line(error)}") from None
-
-
-def convert_image(image: Image.Image, shape: tuple[int, ...]) -> Image.Image:
-    """Returns an image as a viewer shows it: upright, on white, in eight bits, with the channels of `shape`.
-
-    A large one shrinks, but keeps twice the size of `shape`, so that a crop of it is still sharp.
-    """
-    image = ImageOps.exif_transpose(image)
-    if image.mode.startswith(("I", "F")):  # `convert` would clip them at 255, and the file does not say their range
-        values = np.nan_to_num(np.asarray(image, np.float64), posinf=0, neginf=0)
-        image = Image.fromarray(((values - values.min()) * (255 / (np.ptp(values) or 1))).round().astype(np.uint8))
-        image.info[_IS_STRETCHED] = True
-    if image.mode in ("RGBA", "LA", "PA") or "transparency" in image.info:
-        image = Image.alpha_composite(Image.new("RGBA", image.size, "white"), image.convert("RGBA"))
-    image = image.convert("RGB")
-    factor = min(image.size) // (2 * max(shape[1:]))
-    image = image.reduce(factor) if factor > 1 else image
-    return image.convert("L") if shape[0] == 1 else image
-
-
-def crop_center(image: Image.Image, shape: tuple[int, ...], share: float) -> Image.Image:
-    """Returns the centre of an image in the size of `shape`. It spans this share of the image's shorter side."""
-    return ImageOps.fit(image, (shape[2], shape[1]), Image.Resampling.BILINEAR, bleed=(1 - share) / 2)
-
-
-def stack_images(images: Sequence[Image.Image], shape: tuple[int, ...]) -> Tensor:
-    """Returns [num_images, *shape] uint8."""
-    pixels = np.frombuffer(bytearray().join(each.tobytes() for each in images), np.uint8)
-    return torch.from_numpy(pixels.reshape(len(images), shape[1], shape[2], shape[0])).permute(0, 3, 1, 2)
+def describe_cropping(sizes: Sequence[tuple[int, ...]], config: DataConfig) -> list[str]:
+    """Returns a notice if many images of these sizes lose much when they are cropped to a square."""
+    losses = [1 - min(size) / max(size) for size in sizes]
+    large = [each for each in losses if each > _MUCH_CROPPED]
+    if config.fit != "crop" or len(large) <= _MANY_IMAGES * len(losses):
+        return []
+    return [
+        f"about {len(large) / len(losses):.0%} of the images are so long that the crop to a square cuts off "
+        f"{median(large):.0%}: if their ends matter, set data.fit=pad or data.fit=stretch"
+    ]

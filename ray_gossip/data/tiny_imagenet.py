@@ -28,6 +28,7 @@ from ray_gossip.data.dataset import IMAGENET_SCALE, Dataset, OnProgress
 from ray_gossip.data.description import DataDescription
 from ray_gossip.data.node_cache import DecodeJob, Images, data_root, download, load_or_build_cache
 from ray_gossip.errors import DataError
+from ray_gossip.system.usage import count_cores
 from ray_gossip.text import format_count
 
 URL = "http://cs231n.stanford.edu/tiny-imagenet-200.zip"
@@ -188,7 +189,7 @@ def _decode(files: list[Path], images: Images, *, on_progress: OnProgress | None
     def decode(index: int) -> None:
         images[index] = _read_pixels(files[index]).transpose(2, 0, 1)
 
-    with ThreadPoolExecutor(len(os.sched_getaffinity(0)), thread_name_prefix="decode") as pool:
+    with ThreadPoolExecutor(count_cores(), thread_name_prefix="decode") as pool:
         try:
             for done, _ in enumerate(pool.map(decode, range(len(files))), start=1):
                 if on_progress and (done % _REPORT_EVERY == 0 or done == len(files)):

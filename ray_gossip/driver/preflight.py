@@ -24,10 +24,10 @@ from ray_gossip.driver.user_code_checks import (
     check_user_code_in_subprocess,
 )
 from ray_gossip.errors import ConfigError, DataError, UserError, to_masked_printable_line
+from ray_gossip.images.layout import find_class_folders
 from ray_gossip.mixing import schedule
 from ray_gossip.system import storage
 from ray_gossip.system.folders import check_writable
-from ray_gossip.system.image_folders import find_class_folders
 from ray_gossip.system.text_files import list_paths, read_text
 from ray_gossip.telemetry import RUN_FILES, has_untrained_run
 
@@ -246,8 +246,8 @@ def _check_input_files(config: Config) -> Iterator[Finding]:
             f"data.root={folder.parent}, or set data.download=true"
         )
         yield Finding("here", problem, error=DataError(problem))
-    if config.data.name == "folder" and config.data.root is not None:
-        yield from run_check_and_yield_findings("here", find_class_folders, config.data.root.expanduser())
+    if config.data.name == "folder":
+        yield from run_check_and_yield_findings("here", find_class_folders, config.data)
     weights = config.model.weights
     if weights is not None and not weights.expanduser().is_file():
         problem = f"model.weights={weights}: there is no such file"

@@ -36,7 +36,7 @@ def test_concurrent_prepare_commands_succeed_after_killed_attempt(tmp_path: Path
 
     together = [prepare(tmp_path) for _ in range(2)]
     outputs = [process.communicate(timeout=allowed(DEADLINE_S)) for process in together]
-    assert outputs == [(READY, "")] * 2
+    assert [(out.splitlines(keepends=True)[-1], error) for out, error in outputs] == [(READY, "")] * 2
     assert [process.returncode for process in together] == [0, 0]
     assert sorted(path.name for path in tmp_path.iterdir()) == [
         ".tiny-imagenet-200.lock",

@@ -8,6 +8,7 @@ import torch
 from torch import distributed, nn
 
 import ray_gossip
+from benchmarks.support.device_batches import measure_batches
 from benchmarks.support.lone_rounds import LonePeer, build_gpt2, build_resnet18, count_gain, count_round
 from benchmarks.support.real_peers import START_S, RemotePeer, RemotePeerGroup
 from ray_gossip import config
@@ -301,3 +302,13 @@ def test_sharded_peers_average_and_each_rank_touches_only_its_device():
         assert num_rounds >= 3
         assert (outcome, counts.contexts) == ("averaged", [rank])
         assert counts.collectives >= 16
+
+
+def check_resized_crops():
+    on_device, by_workers = measure_batches(num_batches=5), measure_batches("data.auto_augment=rand", num_batches=5)
+    assert on_device.waits == by_workers.waits == 0
+    assert on_device.bytes_to_device < 3 * 64 * 64 < by_workers.bytes_to_device
+
+
+def test_tiny_imagenet_is_cropped_on_the_device_and_no_batch_waits(on_cuda):
+    on_cuda(check_resized_crops)

@@ -101,9 +101,9 @@ def check_overflows_are_read_one_step_late():
 
 
 def check_recipe_does_not_wait():
-    for policy in ("none", "trivial"):
+    for setting in ("data.augment=standard", "data.augment=resized_crop", "data.auto_augment=trivial"):
         trainer = image_trainer(
-            *RECIPE, f"data.auto_augment={policy}", "data.batch_size=4", device=torch.device("sim", 0)
+            *RECIPE, "data.auto_augment=none", setting, "data.batch_size=4", device=torch.device("sim", 0)
         )
         torch.sim.counts.clear()
         train(trainer, 8)

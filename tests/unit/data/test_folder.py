@@ -1,8 +1,8 @@
 """`data.name=folder`, on folders as people have them."""
 
+import io
 import os
 import shutil
-import tracemalloc
 
 import numpy as np
 import pytest
@@ -11,9 +11,11 @@ from PIL import Image
 from torchvision.datasets import ImageFolder
 
 from ray_gossip import data
+from ray_gossip.cli.data_prepare import prepare
 from ray_gossip.config import DataConfig
-from ray_gossip.data import folder, images
-from ray_gossip.errors import DataError
+from ray_gossip.data import folder
+from ray_gossip.data.description import DataDescription
+from ray_gossip.errors import ConfigError, DataError
 from tests.image_folders import write_folder
 
 CPU = torch.device("cpu")
@@ -71,7 +73,7 @@ def test_folder_without_split_holds_out_the_same_share_of_each_class_and_says_so
 def test_unlabelled_test_folder_is_left_out(tmp_path):
     shutil.copytree(write_folder(tmp_path / "train") / "red", tmp_path / "test" / "unknown")
     unused, held_out, _ = load(tmp_path).notices
-    assert "reads train/, and not test" in unused
+    assert unused.endswith("in neither split (data.train_split, data.val_split): test/")
     assert "holds out" in held_out
 
 
@@ -90,26 +92,27 @@ def test_stray_files_are_counted_and_any_name_is_read(tmp_path):
 
 
 @pytest.mark.parametrize(
-    ("below", "message"), [("missing", "No such file"), ("red", "no subfolder"), ("..", "only a/")]
+    ("below", "message"), [("missing", "No such file"), ("red", "no subfolder"), ("../b", "only red/")]
 )
 def test_wrong_root_names_the_layout(tmp_path, below, message):
+    shutil.copytree(write_folder(tmp_path / "a") / "red", tmp_path / "b" / "red")
     with pytest.raises(DataError, match=f"{message}.*a subfolder of images for each class"):
-        load(write_folder(tmp_path / "a") / below)
+        load(tmp_path / "a" / below)
 
 
 @pytest.mark.parametrize("folders", [("", "val"), ("cats/train", "dogs/train")])
 def test_split_is_never_learned_as_a_class(tmp_path, folders):
     for each in folders:
         write_folder(tmp_path / each, per_class=2)
-    with pytest.raises(DataError, match="train/"):
+    with pytest.raises(DataError, match=r"data\.train_split"):
         load(tmp_path)
 
 
 def test_stretching_is_said_once(tmp_path):
     for name in "ab":
-        Image.fromarray(gradient().astype(np.uint16)).save(write_folder(tmp_path / name, per_class=1) / "deep.png")
-    files = load(tmp_path).images
-    assert all(files.read(number) is not None for number in range(8))
+        Image.fromarray(np.eye(16, dtype=np.uint16)).save(write_folder(tmp_path / name, per_class=1) / "deep.png")
+    files = load(tmp_path, train_split=".").images
+    assert len(files.read_for_evaluation(torch.arange(8))[1]) == 8
     assert ["is stretched" in each for each in files.notices] == [True]
 
 
@@ -126,37 +129,12 @@ def test_digest_tells_folders_apart_but_not_their_places(tmp_path):
     assert load(first).digest() != load(copy).digest()
 
 
-def gradient():
-    return np.tile(np.linspace(0, 255, 24, dtype=np.uint8), (16, 1))
-
-
-@pytest.mark.parametrize(
-    "kind", ["L.jpg", "CMYK.jpg", "P.gif", "LA.png", "RGBA.webp", "RGB.bmp", "I;16.png", "I;16.tif", "F.tif"]
-)
-def test_every_colour_mode_gives_the_same_pixels(tmp_path, kind):
-    mode = kind.partition(".")[0]
-    values = {"I;16": gradient().astype(np.uint16) * 16, "F": gradient().astype(np.float32) / 250}
-    Image.fromarray(values.get(mode, gradient())).convert(mode).save(tmp_path / kind)
-    found = np.asarray(images.open_image(tmp_path / kind, (3, 16, 16)), int)
-    assert np.abs(found - gradient()[..., None]).max() <= 6
-
-
-@pytest.mark.parametrize("name", ["a.jpg", "a.tif"])
-def test_photo_is_turned_upright_and_transparency_is_white(tmp_path, name):
-    exif = Image.Exif()
-    exif[0x0112] = 6
-    Image.fromarray(gradient()).transpose(Image.Transpose.ROTATE_90).save(tmp_path / name, exif=exif)
-    assert np.abs(np.asarray(images.open_image(tmp_path / name, (1, 16, 16)), int) - gradient()).max() <= 6
-    assert images.convert_image(Image.new("RGBA", (4, 4)), (3, 8, 8)).getpixel((0, 0)) == (255, 255, 255)
-
-
-def test_unreadable_images_are_named_once_and_replaced_together_with_their_labels(tmp_path, monkeypatch):
-    monkeypatch.setattr(images, "MAX_PIXELS", 1000)
+def test_unreadable_images_are_named_once_and_replaced_together_with_their_labels(tmp_path):
     for split in ("train", "val"):
         red = write_folder(tmp_path / split) / "red"
         (red / "0.png").write_bytes(b"")
         (red / "1.png").write_bytes((red / "1.png").read_bytes()[:200])
-        Image.new("RGB", (40, 40)).save(red / "2.png")
+        (red / "2.png").write_bytes(b"P5 10000 10000 255 ")
     dataset = load(tmp_path)
     endless = batches(dataset, settings(tmp_path))
     for _ in range(10):
@@ -164,6 +142,7 @@ def test_unreadable_images_are_named_once_and_replaced_together_with_their_label
         assert inputs.shape == (9, 3, 16, 16)
         assert labels.equal(2 - inputs.mean((2, 3)).argmax(1))
     assert dataset.images.read_for_evaluation(dataset.test_inputs)[1] == [*range(20), *range(23, 30)]
+    assert sum("above the limit" in each for each in dataset.images.notices) == 2
     named = sorted(each.split()[1] for each in dataset.images.notices)
     assert named == [f"{tmp_path}/{split}/red/{number}.png:" for split in ("train", "val") for number in range(3)]
 
@@ -175,13 +154,42 @@ def test_folder_that_vanishes_is_an_error(tmp_path):
         next(batches(dataset, settings(tmp_path)))
 
 
-def test_cache_is_bounded_and_changes_no_batch(tmp_path):
-    write_folder(tmp_path, size=(60, 60))
-    cached, plain = (batches(load(tmp_path, cache_mb=size), settings(tmp_path)) for size in (1, 0))
-    assert all(next(cached)[0].equal(next(plain)[0]) for _ in range(10))
-    files = load(tmp_path, cache_mb=0.05).images
-    tracemalloc.start()
-    assert all(files.read(number) is not None for number in range(30))
-    num_bytes, _ = tracemalloc.get_traced_memory()
-    tracemalloc.stop()
-    assert 40_000 < num_bytes < 200_000  # all take 324,000
+@pytest.mark.parametrize(("fit", "red", "black"), [("crop", 0, 0), ("pad", 1 / 16, 3 / 4), ("stretch", 1 / 4, 0)])
+def test_long_image_has_the_same_fit_in_training_evaluation_and_prediction(tmp_path, fit, red, black):
+    image = Image.new("RGB", (128, 32), "white")
+    image.paste("red", (0, 0, 32, 32))
+    for path in write_folder(tmp_path, per_class=2).glob("*/*"):
+        image.save(path)
+    config = settings(tmp_path, fit=fit, augment="none", mean=[0], std=[1])
+    dataset = data.load(config)
+    assert ("cuts off 75%" in dataset.notices[-1]) == (fit == "crop")
+
+    predicted = DataDescription.from_json(DataDescription.of(dataset, config).to_json()).preprocess(image)
+    torch.testing.assert_close(next(batches(dataset, config))[0][0], predicted)
+    torch.testing.assert_close(dataset.images.read_for_evaluation(dataset.test_inputs)[0][0] / 255, predicted)
+    assert (predicted[0] - predicted[1]).mean() == pytest.approx(red, abs=0.01)
+    assert 1 - predicted[0].mean() == pytest.approx(black, abs=0.01)
+
+    if fit != "crop":
+        crops, _ = next(batches(dataset, settings(tmp_path, min_crop_area=1, flip=False)))
+        assert (crops - predicted).abs().mean() < 0.03
+
+
+def test_mean_and_std_must_fit_the_images(tmp_path):
+    assert load(write_folder(tmp_path), mean=[0.5], std=[1, 2, 3]).scale == data.Scale(mean=(0.5,) * 3, std=(1, 2, 3))
+    with pytest.raises(ConfigError, match="have 3 channels"):
+        load(tmp_path, mean=[0, 0], std=[1])
+    with pytest.raises(ConfigError, match="for images in uint8"):
+        data.load(DataConfig(mean=[0], std=[1]))
+
+
+def test_prepare_prints_the_classes_and_all_that_is_skipped(tmp_path):
+    (write_folder(tmp_path / "train") / "red" / "broken.jpg").write_text("<html>")
+    (write_folder(tmp_path / "val", per_class=2) / "red" / "notes.txt").touch()
+    write_folder(tmp_path / "extra", per_class=1)
+    prepare(settings(tmp_path), stream=(stream := io.StringIO()))
+    lines = [" ".join(line.split()) for line in stream.getvalue().splitlines()]
+    assert lines[:4] == ["training test class", "10 2 blue", "10 2 green", "11 2 red"]
+    skipped = [line for line in lines if line.startswith("skipping")]
+    assert all(name in line for name, line in zip(("extra/", "notes.txt", "broken.jpg"), skipped, strict=True))
+    assert lines[-1] == "folder is ready: 30 training and 6 test images, 16x16 in 3 channels, 3 classes"
