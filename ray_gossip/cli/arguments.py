@@ -333,7 +333,7 @@ def _add_setup_commands(subparsers: _Subparsers) -> None:
         commands.handle_data_prepare,
         help="check and decode a data set ahead of time",
         description="Check a config's data set, download it if data.download=true, and decode it if needed, so that no "
-        "peer has to wait for it. Run this on every node.",
+        "peer has to wait for it. It prints the classes with their counts, and what is skipped. Run this on every node.",
         epilog="example: ray-gossip data prepare configs/tiny_imagenet.yaml data.root=/data",
     )
     init = _add_command(

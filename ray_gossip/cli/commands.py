@@ -32,7 +32,7 @@ from ray_gossip.config.section import UNLIMITED
 from ray_gossip.errors import ConfigError, to_masked_printable_line
 from ray_gossip.system.environment import RAY, TUNE, set_default_env_vars
 from ray_gossip.system.interrupts import GracefulStop
-from ray_gossip.system.mirror import Mirror, fetch, print_files
+from ray_gossip.system.mirror import LAST_UPLOAD_S, Mirror, fetch, print_files
 from ray_gossip.system.screen import failsafe_stream
 from ray_gossip.system.storage import basename, is_uri, path_outlives_ray_job, reraise_as_config_error, write_atomically
 from ray_gossip.system.text_files import list_files, list_paths
@@ -44,7 +44,6 @@ LOCAL_PEERS_PER_NODE = 8  # its default for gossip.schedule=local, which needs s
 OPTION_KEYS = [key for key, meaning in configs.flags_by_key(Config).items() if meaning.option]
 
 _MAX_FAULTS_PER_PEER_HOUR = 3600
-_UPLOAD_S = 40.0  # at a stop, for the files of a run whose folder is a URI
 _TEMPLATES = ("config.yaml", "train.py")
 
 
@@ -263,7 +262,7 @@ def _files_to_upload(config: Config) -> list[Path]:
 
 def _stop_s(config: Config, place: str | None) -> float:
     """Returns the time that a graceful stop may take."""
-    return config.swarm.stop_s + (_UPLOAD_S if place is not None and is_uri(place) else 0.0)
+    return config.swarm.stop_s + (LAST_UPLOAD_S if place is not None and is_uri(place) else 0.0)
 
 
 def handle_peer(options: Namespace, stop: GracefulStop) -> int:
@@ -278,28 +277,9 @@ def handle_peer(options: Namespace, stop: GracefulStop) -> int:
 
 def handle_data_prepare(options: Namespace, _: GracefulStop) -> int:
     config = load_config(options.config)
-    from rich.console import Console
-    from rich.progress import Progress
+    from ray_gossip.cli.data_prepare import prepare
 
-    from ray_gossip import data
-
-    with Progress(console=Console(stderr=True), transient=True, disable=not sys.stderr.isatty()) as bar:
-        task = bar.add_task("decoding", total=None)
-        dataset = data.load(config.data, on_progress=lambda done, total: bar.update(task, completed=done, total=total))
-    for notice in dataset.notices:
-        print(to_masked_printable_line(notice), file=failsafe_stream(sys.stdout))
-    if dataset.has_images:
-        channels, height, width = dataset.in_shape
-        kind = "images"
-        shape = f"{height}x{width} in {format_count(channels, 'channel')}"
-    else:
-        kind, shape = "samples", f"shape {list(dataset.in_shape)}"
-    print(
-        f"{config.data.name or config.data.factory} is ready: {dataset.num_train:,} training and "
-        f"{len(dataset.test_labels):,} test {kind}, {shape}, {dataset.labels_are}",
-        file=failsafe_stream(sys.stdout),
-    )
-    return 0
+    return prepare(config.data, stream=failsafe_stream(sys.stdout))
 
 
 def handle_init(options: Namespace, _: GracefulStop) -> int:

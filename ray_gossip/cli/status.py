@@ -26,7 +26,8 @@ from ray_gossip.checkpoints.manifest import (
     list_manifests,
 )
 from ray_gossip.config import mask_secrets
-from ray_gossip.driver.resume import checkpoint_place, dotted_items
+from ray_gossip.config.loading import dotted_items
+from ray_gossip.driver.resume import checkpoint_place
 from ray_gossip.errors import MASK, ConfigError, UserError, mask_secrets_for_printing, to_masked_printable_line
 from ray_gossip.events.causes import Cause, Code, describe_causes, general_cause_texts, has_expected_cause
 from ray_gossip.events.records import PeerLost, RoundReport, RoundSummary, RunResumed
