@@ -31,6 +31,7 @@ _CONTENTS = {
         "integrations",
         "multi-gpu",
         "sweeps",
+        "trackers",
         "groups",
         "cluster",
         "debugging",

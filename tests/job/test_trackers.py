@@ -31,6 +31,7 @@ def wait_for_points(mlflow, project):
 
 
 def test_trackers_have_tensorboards_points_after_takeover(ray, mlflow, tmp_path, monkeypatch):
+    monkeypatch.setenv("RAY_GOSSIP_LOG_LEVEL", "debug")
     monkeypatch.setenv("XDG_STATE_HOME", str(tmp_path / "state"))
     run_dir, uri = tmp_path / "digits", mlflow.uri.replace("//", f"//me:{PASSWORD}@")
     words = [
