@@ -42,7 +42,9 @@ def write_hparams_columns(folder: Path, sweep: Sweep) -> None:
         hparams.HParam(_column_name(key), _hparam_domain(sweep.space.get(key), seen))
         for key, seen in _values_by_column(sweep).items()
     ]
-    names = displayed_metric_names(sweep.settings.tune.objectives)
+    objectives = sweep.settings.tune.objectives
+    first = [*map(objective_metric_name, objectives), "bytes_sent", "train_s"]  # TensorBoard shows only five at first
+    names = dict.fromkeys([*first, *displayed_metric_names(objectives)])
     never: tuple[str, ...] = () if sweep.settings.tune.target_accuracy else ("seconds_to_target", "bytes_to_target")
     never += () if sweep.base.train.loop is None else _BUILT_IN_LOOP_METRICS
     metrics = [hparams.Metric(f"{_RESULT}{name}", display_name=name) for name in names if name not in never]
@@ -54,7 +56,12 @@ def write_hparams_columns(folder: Path, sweep: Sweep) -> None:
 def _values_by_column(sweep: Sweep) -> dict[str, list[Any]]:
     """Returns the values that the trials may have in each column; of a range, its ends."""
     points = [*sweep.baseline_points(), *filter(None, [sweep.default_point() if sweep.seeds else None])]
-    keys = dict.fromkeys([*sweep.space, *(key for point in points for key in point), *(["seed"] * bool(sweep.seeds))])
+    keys = [*sweep.space]  # without the other keys that a baseline sets: its name stands for them
+    if points:
+        keys.append(BASELINE)
+    if sweep.seeds and "seed" not in keys:
+        keys.append("seed")
+
     values = {key: [*sweep.space[key].values_to_validate()] if key in sweep.space else [] for key in keys}
     for point in [*points, *({"seed": seed} for seed in sweep.seeds), {}]:
         for key, value in sweep.values_at({BASELINE: NO_BASELINE} | point, keys).items():
@@ -89,7 +96,9 @@ class HParamsLogger(LoggerCallback):
         if file is None:
             trial.init_local_path()
             file = self._files[trial.trial_id] = RewritableEventFile(Path(trial.local_path, FILE))
-        name = f"{trial} baseline {point[BASELINE]}" if point.get(BASELINE, NO_BASELINE) != NO_BASELINE else str(trial)
+        name = str(trial)
+        if point.get(BASELINE, NO_BASELINE) != NO_BASELINE:  # TensorBoard cuts a name after about 17 characters
+            name = f"{name.removeprefix('trial-')} {point[BASELINE]}"
         # The earlier hyperparameters and end are dropped, because TensorBoard uses the first ones.
         file.rewrite(_summary_event(hparams.hparams_pb(values, trial_id=name)), keep_prefix=_RESULT)
         folder = Path(trial.local_path).with_name("curves") / _run_name(trial)

@@ -5,6 +5,7 @@ from __future__ import annotations
 import contextlib
 import json
 import math
+import textwrap
 import time
 from collections.abc import Sequence
 from dataclasses import replace
@@ -93,7 +94,7 @@ def write_report(sweep: Sweep, outcomes: Sequence[Outcome], *, place: str, folde
     report: Report = json.loads(text)
     settings = rank_settings(sweep, outcomes)
     if (best := _best_setting(settings)) is not None:
-        write_atomically(folder / "best.yaml", _best_config_yaml(sweep, best).encode())
+        write_atomically(folder / "best.yaml", _best_config_yaml(sweep, best, report["verdict"]).encode())
         with contextlib.closing(EventFile(folder)) as file:
             card = image_value(f"{OVERVIEW}/best setting", draw_verdict(best, report["verdict"]))
             file.add(card, step=len(outcomes), wall_time=time.time())
@@ -118,11 +119,14 @@ def _best_setting(settings: Sequence[Setting]) -> Setting | None:
     return next((each for each in settings if each.baseline != "ddp" and each.mean.has_trained_without_failing), None)
 
 
-def _best_config_yaml(sweep: Sweep, best: Setting) -> str:
-    heading = (
-        "# The best setting of a sweep. Train or submit it from the folder in which the sweep was started.\n#\n"
-        f"# {format_point(best.point)}\n"
-    )
+def _best_config_yaml(sweep: Sweep, best: Setting, verdict: Sequence[str]) -> str:
+    lines = ["The verdict of the sweep:"]
+    for sentence in verdict:
+        lines += textwrap.wrap(to_masked_printable_line(sentence), 118, initial_indent="- ", subsequent_indent="  ")
+    lines.append(f"This is its first setting: {format_point(best.point)}")
+    lines.append("Train or submit it from the folder in which the sweep was started.")
+
+    heading = "".join(f"# {line}\n" for line in lines)
     return heading + configs.dump(sweep.config(best.point))
 
 
@@ -140,7 +144,8 @@ def print_report(report: Report, *, stream: TextIO) -> None:
     lines = [*(("verdict", line) for line in report["verdict"]), ("trials", f"{counts or 'none'}{legend}")]
     if any(each["baseline"] == "ddp" for each in report["settings"]):
         note = "DDP has the default's learning rate; its bytes are calculated, and its seconds are unknown"
-        lines.append(("DDP", f"the gap is a setting's {report['gap_metric']} minus DDP's; {note}"))
+        gap = f"the gap is a setting's {report['gap_metric']} minus DDP's, paired by seed"
+        lines.append(("DDP", f"{gap}, so only the seeds of both count; {note}"))
     if report["importance"]:
         shares = ", ".join(f"{key} {share:.0%}" for key, share in report["importance"].items())
         lines.append(("impact", f"{shares} of the variance of {report['objectives'][0]}"))

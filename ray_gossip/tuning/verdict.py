@@ -18,6 +18,7 @@ from ray_gossip.tuning.sweep import Point, Sweep
 _SIGNIFICANCE = 0.05  # the chance that a sweep whose settings do not differ names a better one
 # Trials have averaged unequally if their rounds differ by both of these. The start and the end of a run cost a few.
 _ROUNDS_FACTOR, _ROUNDS_GAP = 1.25, 5
+_BYTES_FACTOR = 1.5  # a verdict names the traffic of two settings if it differs by this much
 _KEYS_WITHOUT_COST = (  # they change neither the time of a step nor that of a round
     "seed",
     "optimizer.lr",
@@ -166,9 +167,23 @@ def _describe(best: Setting, other: Setting, settings: Sequence[Setting], object
         text = f"{one} is {'better' if found.gain > 0 else 'worse'} than {two} {gap}, which is beyond the noise {noise}"
     if num_failed := sum(trial.end == "failed" for trial in other.by_seed.values()):
         text += f"; {two} has failed with {format_count(num_failed, 'seed')}"
-    if other.baseline == "ddp" and (sent := other.mean.metrics.get("bytes_sent")):
-        text += f"; it sends {100 * best.mean.metrics['bytes_sent'] / sent:.3g}% of DDP's bytes"
-    return text
+    return text + _describe_traffic(best, other)
+
+
+def _describe_traffic(best: Setting, other: Setting) -> str:
+    """Returns the end of a sentence that compares two settings, or "" if their bytes are alike or unknown."""
+    sent, sent_by_other = (each.mean.metrics.get("bytes_sent", math.nan) for each in (best, other))
+    if not sent_by_other > 0:
+        return ""
+
+    ratio = sent / sent_by_other
+    if other.baseline == "ddp":
+        return f"; it sends {100 * ratio:.3g}% of DDP's bytes"
+    if ratio >= _BYTES_FACTOR:
+        return f"; it sends {ratio:.1f} times the bytes"
+    if ratio <= 1 / _BYTES_FACTOR:
+        return f"; it sends {100 * ratio:.3g}% of the bytes"
+    return ""
 
 
 def _name(setting: Setting) -> str:

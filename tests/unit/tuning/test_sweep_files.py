@@ -98,7 +98,8 @@ def test_plots_do_not_parse_dollar_signs_as_math():
 )
 def test_swept_values_round_trip_through_best_and_sweep_yaml(value, tmp_path):
     sweep = loop_sweep(f"space.{KEY}.grid={json.dumps([value, 'b'])}")
-    (tmp_path / "best.yaml").write_text(_best_config_yaml(sweep, *rank_settings(sweep, [outcome_with("loss", value)])))
+    (best,) = rank_settings(sweep, [outcome_with("loss", value)])
+    (tmp_path / "best.yaml").write_text(_best_config_yaml(sweep, best, verdict=[f"{value} is ahead"]))
     (tmp_path / "sweep.yaml").write_text(sweep.dump())
     assert configs.load(tmp_path / "best.yaml") == configs.replace_values(sweep.base, {KEY: value})
     assert sweeps.load_saved_sweep(str(tmp_path)) == sweep

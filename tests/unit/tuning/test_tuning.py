@@ -53,6 +53,9 @@ class ATrial:
             checkpoint_manager=SimpleNamespace(checkpoint_config=SimpleNamespace(num_to_keep=None))
         )
 
+    def __str__(self):
+        return self.trial_id
+
     def is_finished(self):
         return self.status == "TERMINATED"
 
@@ -369,8 +372,17 @@ def test_hparams_have_a_value_of_one_type_in_every_column(tmp_path):
     board.Reload()
     session = board.PluginRunToTagToContent(metadata.PLUGIN_NAME)["trial-002"][metadata.SESSION_START_INFO_TAG]
     values = metadata.parse_session_start_info_plugin_data(session).hparams
-    assert {*values} == {"gossip.steps", "swarm.num_peers", "train.accumulate", "trial.baseline", "seed"}
-    assert (values["gossip.steps"].string_value, values["swarm.num_peers"].number_value) == ("20", 4)
+    assert {*values} == {"gossip.steps", "trial.baseline", "seed"}
+    assert (values["gossip.steps"].string_value, values["seed"].number_value) == ("20", 0)
+
+
+def test_hparams_begin_with_objective_and_costs(tmp_path):
+    write_hparams_columns(tmp_path, a_sweep("space.gossip.steps.grid=[auto, 20]", "tune.objectives=merged_loss"))
+    board = EventMultiplexer().AddRunsFromDirectory(str(tmp_path))
+    board.Reload()
+    content = board.PluginRunToTagToContent(metadata.PLUGIN_NAME)["."][metadata.EXPERIMENT_TAG]
+    metrics = metadata.parse_experiment_plugin_data(content).metric_infos
+    assert [each.display_name for each in metrics[:3]] == ["merged_loss", "bytes_sent", "train_s"]
 
 
 def test_hparams_name_the_ddp_baseline_and_leave_out_its_seconds(tmp_path):
@@ -382,7 +394,7 @@ def test_hparams_name_the_ddp_baseline_and_leave_out_its_seconds(tmp_path):
     board = EventMultiplexer().AddRunsFromDirectory(str(tmp_path))
     board.Reload()
     session = board.PluginRunToTagToContent(metadata.PLUGIN_NAME)["trial-001"][metadata.SESSION_START_INFO_TAG]
-    assert metadata.parse_session_start_info_plugin_data(session).group_name == f"{trial} baseline ddp"
+    assert metadata.parse_session_start_info_plugin_data(session).group_name == "001 ddp"
     assert {*board.PluginRunToTagToContent("scalars")["trial-001"]} == {"trial/local_step", "trial/peer_accuracy"}
 
 

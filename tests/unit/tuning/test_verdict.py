@@ -89,6 +89,20 @@ def test_swept_seeds_are_ranked_by_their_mean_and_best_config_keeps_its_own(tmp_
         assert "the default is ahead of lr=0.1 by 0.04 in merged_accuracy, which is within" in capsys.readouterr().out
 
 
+def test_best_config_begins_with_verdict_that_names_noise_and_bytes(tmp_path, capsys):
+    sweep = sweeps.load(None, ["space.optimizer.lr.grid=[0.1]", "tune.baselines=ddp"])
+    outcomes = run_sweep(sweep, lambda each: 0.9 + (each.optimizer.lr == 0.1) * (0.02, -0.01, 0.005)[each.seed])
+    for outcome in outcomes:
+        outcome.metrics["bytes_sent"] *= 8 if outcome.point["optimizer.lr"] == 0.1 else 1
+    print_report(write_report(sweep, outcomes, place=str(tmp_path), folder=tmp_path), stream=sys.stdout)
+
+    title, first, *_ = (tmp_path / "best.yaml").read_text().replace("\n#   ", " ").splitlines()
+    assert title == "# The verdict of the sweep:"
+    assert first.startswith("# - lr=0.1 is ahead of the default by 0.005 in merged_accuracy, which is within the noise")
+    assert first.endswith("it sends 8.0 times the bytes")
+    assert "paired by seed" in capsys.readouterr().out
+
+
 def test_single_seed_gives_no_verdict():
     first, second = report_of([RATES, "tune.seeds=1"], lambda each: each.optimizer.lr)["verdict"]
     assert first == "lr=0.09 is ahead of lr=0.08 by 0.01 in merged_accuracy, but one seed cannot tell that from noise"
