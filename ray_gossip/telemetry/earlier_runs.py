@@ -22,6 +22,7 @@ _FILES = (
     "model.pt",
     "model.json",
     STATE_FILE,
+    "tracker-*.json",
     "events.jsonl",
 )  # the log identifies a run: it is last
 _CURVES = ("swarm/events.out.tfevents.*", "peer-[0-9]*/events.out.tfevents.*")

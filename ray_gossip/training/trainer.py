@@ -186,7 +186,14 @@ class Trainer(LoopState):
 
     @cached_property
     def _advice_for_slow_data(self) -> str:
-        return f"raise swarm.cpus_per_peer={self._config.swarm.cpus_per_peer:g}, so that more cores prepare its images"
+        data = self._config.data
+        keys = f"swarm.cpus_per_peer={self._config.swarm.cpus_per_peer:g}"
+        if data.workers is not None:
+            keys = f"data.workers={data.workers} and {keys}"
+        advice = f"raise {keys}, so that more cores prepare its images"
+        if data.name == "folder":
+            return f"{advice}; large photos are slow in the first epoch, unless `ray-gossip data prepare` has run"
+        return advice
 
     def update_ema(self) -> None:
         if self._ema is not None:

@@ -53,8 +53,6 @@ USES = [
     Use("DTensor", "_local_tensor", "swarm/test_sharded.py"),
     Use("torch", "_foreach_lerp_", "unit/training/test_recipe.py"),
     Use("Module.state_dict", "_metadata", "unit/training/test_saved_weights.py"),
-    # torchvision 0.29
-    Use("transforms.autoaugment", "_apply_op _augmentation_space", "unit/data/test_host_augment.py"),
     # datasets 5.2
     Use("IterableDataset", "_ex_iterable", "unit/work/test_streams.py"),
     # Lightning 2.6
@@ -78,6 +76,8 @@ USES = [
     Use("PopulationBasedTraining", "_trial_state _get_new_config", SCHEDULER_TESTS),
     Use("MedianStoppingRule", "_stopped_trials", SCHEDULER_TESTS),
     Use("Tuner, TunerInternal", "_local_tuner _tune_config", "job/test_sweep_folder.py"),
+    # Python 3.11
+    Use("atexit", "_run_exitfuncs", "job/test_script_job.py"),
 ]
 
 
