@@ -172,5 +172,5 @@ class Batches(Iterator[Batch]):
         return torch.Generator().manual_seed(seed)
 
     def _add_augmentation(self, indices: Tensor, generator: torch.Generator) -> Tensor:
-        draws = torch.vstack([indices, *self._inputs.draw_random_parameters(len(indices), generator)])
+        draws = torch.stack([indices, *self._inputs.draw_random_parameters(len(indices), generator)])
         return copy_to_device(draws, self._labels.device)

@@ -10,6 +10,9 @@ from torch.nn import functional as F
 from ray_gossip.data.augment import Normaliser, apply_cutout
 from ray_gossip.images.transforms import CROP_ATTEMPTS, MAX_CROP_RATIO, Augmentation
 
+# Each sample takes one of this many crops, which are drawn in advance. Drawing anew costs the host a quarter more.
+_NUM_CROPS = 2**17
+
 
 class ResizedCropper:
     """Holds a shard's images on the device, and returns batches of random crops in the size of the images.
@@ -30,38 +33,15 @@ class ResizedCropper:
         self._rows = _sampling_points(self._height)[:, :, None].to(device)
         columns = _sampling_points(self._width)[:, None, :]
         self._columns = torch.cat([columns, columns.flip(2)]).to(device)
+        self._crops = draw_crops(self._height, self._width, augmentation).to(device)
 
     def draw_random_parameters(self, num_images: int, generator: torch.Generator) -> list[Tensor]:
-        """Draws a crop's height, width, top and left, the flip, cutout's row and column: [7, num_images] int64."""
-        settings = self._augmentation
-        assert settings.min_crop_area is not None
-        # On the few numbers of one batch, numpy is several times faster than torch.
-        uniform = torch.rand(2 * CROP_ATTEMPTS + 5, num_images, generator=generator, device="cpu").numpy()
-        for_areas, for_ratios, for_places = uniform[:CROP_ATTEMPTS], uniform[CROP_ATTEMPTS:-5], uniform[-5:]
-
-        # Each image takes its first attempt that fits, or else the largest crop that has an allowed ratio.
-        areas = self._height * self._width * (1 - (1 - settings.min_crop_area) * for_areas)
-        ratios = MAX_CROP_RATIO ** (2 * for_ratios - 1)
-        heights, widths = np.rint(np.sqrt(areas / ratios)), np.rint(np.sqrt(areas * ratios))
-        fits = (heights * widths > 0) & (heights <= self._height) & (widths <= self._width)
-        first = fits.argmax(0), np.arange(num_images)
-        height = np.where(fits[first], heights[first], min(self._height, round(self._width * MAX_CROP_RATIO)))
-        width = np.where(fits[first], widths[first], min(self._width, round(self._height * MAX_CROP_RATIO)))
-
-        largest = (
-            self._height - height,
-            self._width - width,
-            int(settings.flip),
-            self._height - settings.cutout,
-            self._width - settings.cutout,
-        )
-        places = [share * (bound + 1) for share, bound in zip(for_places.astype(np.float64), largest, strict=True)]
-        return [torch.from_numpy(np.array([height, width, *places], np.int64))]
+        """Draws the number of a crop for each image."""
+        return [torch.randint(_NUM_CROPS, (num_images,), generator=generator, device="cpu")]
 
     def __call__(self, indices: Tensor, draws: Tensor) -> Tensor:
-        """Returns the images at `indices`, [batch_size] int64, augmented by `draws`, [7, batch_size] int64."""
-        height, width, top, left, flipped, cutout_y, cutout_x = draws.unbind()
-        # The host takes much longer to launch an indexing with [] than an index_select.
+        """Returns the images at `indices`, [batch_size] int64, augmented by `draws`, [1, batch_size] int64."""
+        height, width, top, left, flipped, cutout_y, cutout_x = self._crops.index_select(1, draws[0]).unbind()
         rows = self._rows.index_select(0, height)
         columns = self._columns.index_select(0, width.add(flipped, alpha=self._width + 1))
         rows.add_(top.view(-1, 1, 1), alpha=2 / self._height)
@@ -73,6 +53,27 @@ class ResizedCropper:
         if self._augmentation.cutout:
             apply_cutout(crops, cutout_y, cutout_x, size=self._augmentation.cutout)
         return crops
+
+
+def draw_crops(height: int, width: int, settings: Augmentation) -> Tensor:
+    """Returns [7, num_crops] int64: a crop's height, width, top and left, its flip, and cutout's row and column."""
+    assert settings.min_crop_area is not None
+    random = np.random.RandomState(0)  # unlike a Generator, it draws the same in every version of numpy
+
+    # A crop is an attempt that fits, or else the largest one that has an allowed ratio.
+    heights = np.full(_NUM_CROPS, min(height, round(width * MAX_CROP_RATIO)))
+    widths = np.full(_NUM_CROPS, min(width, round(height * MAX_CROP_RATIO)))
+    for _ in range(CROP_ATTEMPTS):
+        areas = height * width * random.uniform(settings.min_crop_area, 1, _NUM_CROPS)
+        ratios = MAX_CROP_RATIO ** random.uniform(-1, 1, _NUM_CROPS)
+        new_heights, new_widths = np.rint(np.sqrt([areas / ratios, areas * ratios]))
+        fits = (new_heights * new_widths > 0) & (new_heights <= height) & (new_widths <= width)
+        heights[fits] = new_heights[fits]
+        widths[fits] = new_widths[fits]
+
+    largest = height - heights, width - widths, int(settings.flip), height - settings.cutout, width - settings.cutout
+    places = [random.randint(np.asarray(bound) + 1, size=_NUM_CROPS) for bound in largest]
+    return torch.from_numpy(np.stack([heights, widths, *places]))
 
 
 def _sampling_points(size: int) -> Tensor:

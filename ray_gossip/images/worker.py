@@ -8,6 +8,7 @@ from __future__ import annotations
 import contextlib
 import io
 import math
+import mmap
 import os
 import signal
 import threading
@@ -31,8 +32,6 @@ _CACHE_VERSION = 1  # raise it if the same file would get other pixels
 _LARGE_PIXELS, _LARGE_FACTOR = 500_000, 3
 _JPEG_QUALITY = 95
 _MEMORY_ENTRY_BYTES = 400  # beside the pixels
-
-_Pixels = tuple[str, tuple[int, int], bytes]  # the arguments of `Image.frombytes`
 
 
 class Planes(NamedTuple):
@@ -75,13 +74,41 @@ class Report:
     cache_failure: str | None = None
 
 
+class _MemoryCache:
+    """Keeps RGB images until it is full. They share one mapping, because on the heap they took twice their size."""
+
+    def __init__(self, max_bytes: float) -> None:
+        self._free_bytes = max_bytes
+        self._pixels = mmap.mmap(-1, mmap.PAGESIZE, flags=mmap.MAP_PRIVATE)
+        self._places: dict[str, tuple[int, int, int]] = {}  # each an offset, a width and a height
+
+    def read(self, key: str) -> Image.Image | None:
+        if key not in self._places:
+            return None
+        offset, width, height = self._places[key]
+        return Image.frombytes("RGB", (width, height), self._pixels[offset : offset + 3 * width * height])
+
+    def write(self, key: str, image: Image.Image) -> bool:
+        """Returns whether there was room."""
+        num_bytes = 3 * image.width * image.height + _MEMORY_ENTRY_BYTES
+        if num_bytes > self._free_bytes:
+            return False
+        self._free_bytes -= num_bytes
+
+        offset = self._pixels.tell()
+        if offset + num_bytes > len(self._pixels):
+            self._pixels.resize(2 * (offset + num_bytes))  # unused pages take no memory
+        self._pixels.write(image.tobytes())
+        self._places[key] = offset, image.width, image.height
+        return True
+
+
 class _Reader:
     """Reads files as far as that is the same in every epoch, and caches the results."""
 
     def __init__(self, framing: Framing, caches: Caches) -> None:
         self._framing = framing
-        self._free_bytes = caches.memory_bytes
-        self._memory: dict[str, tuple[int, _Pixels]] = {}  # with the time of the file's last change
+        self._memory = _MemoryCache(caches.memory_bytes)
         name = f"{caches.name} {framing} {_CACHE_VERSION}"
         self._disk = DiskCache(caches.folder, name, max_bytes=caches.disk_bytes) if caches.disk_bytes else None
 
@@ -95,15 +122,12 @@ class _Reader:
             raise DataError(f"{source}: {first_line(error)}") from None
 
         key = f"{for_crops} {source}"
-        changed_at, pixels = self._memory.get(key, (None, None))
-        if pixels is not None and changed_at == status.st_ctime_ns:
-            return Image.frombytes(*pixels)
+        version = f"{status.st_ctime_ns} {key}"
+        if (kept := self._memory.read(version)) is not None:
+            return kept
 
         image = self._read_file(source, key, status, report, for_crops)
-        num_bytes = 3 * image.width * image.height + _MEMORY_ENTRY_BYTES
-        if num_bytes <= self._free_bytes:
-            self._free_bytes -= num_bytes
-            self._memory[key] = status.st_ctime_ns, (image.mode, image.size, image.tobytes())
+        if self._memory.write(version, image):
             report.in_memory.append(row)
         return image
 

@@ -15,7 +15,7 @@ from torchvision.transforms import v2
 from ray_gossip import data
 from ray_gossip.config import DataConfig
 from ray_gossip.data.mixup import mix_batch
-from ray_gossip.data.resized_crops import ResizedCropper
+from ray_gossip.data.resized_crops import ResizedCropper, draw_crops
 from ray_gossip.errors import ConfigError
 from ray_gossip.images.transforms import OPERATIONS, apply_operation, auto_augment, draw_crop
 from tests.unit.training.test_trainer import in_colour
@@ -70,8 +70,9 @@ def test_crops_of_whole_batches_have_the_boxes_and_pixels_of_random_resized_crop
     images = torch.randint(256, (50, 3, *size), dtype=torch.uint8)
     settings = data.Augmentation(min_crop_area=min_area, flip=True)
     cropper = ResizedCropper(images, settings, data.Normaliser(None, device=CPU), device=CPU)
-    draws = torch.vstack(cropper.draw_random_parameters(3000, torch.Generator().manual_seed(1)))
-    boxes, flips = draws[[2, 3, 0, 1]].T.tolist(), draws[4]
+    draws = torch.stack(cropper.draw_random_parameters(3000, torch.Generator().manual_seed(1)))
+    crops = draw_crops(*size, settings)[:, draws[0]]
+    boxes, flips = crops[[2, 3, 0, 1]].T.tolist(), crops[4]
     original = [transforms.RandomResizedCrop.get_params(images, (min_area, 1), (3 / 4, 4 / 3)) for _ in boxes]
     assert_same_distribution(
         *([(*box, box[2] * box[3], box[2] / box[3]) for box in each] for each in (boxes, original))
