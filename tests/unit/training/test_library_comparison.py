@@ -6,7 +6,7 @@ import pytest
 import timm
 import torch
 import torchvision
-from PIL import Image
+from torchvision.datasets.folder import default_loader
 from torchvision.models import get_model, get_model_builder, get_model_weights
 
 from ray_gossip import config, data, load_model, models
@@ -50,7 +50,7 @@ def build_plain(name, *, num_classes, size=None):
         return timm.create_model(architecture, num_classes=num_classes, img_size=size if is_fixed else None)
     options = dict(TORCHVISION_OPTIONS.get(architecture, {}))
     if size and options:
-        options["aux_logits"] = False
+        options |= {"aux_logits": False, "transform_input": True}  # the published weights need the latter
     if size and architecture.startswith("vit"):
         options["image_size"] = size
     return get_model(architecture, num_classes=num_classes, **options)
@@ -78,6 +78,13 @@ def take_step(trainer):
     trainer.update_ema()
 
 
+@torch.no_grad()
+def logits_of(model, inputs, is_training):
+    torch.manual_seed(0)
+    model.train(is_training)
+    return model(inputs)
+
+
 @pytest.mark.parametrize(
     "name",
     [
@@ -90,10 +97,11 @@ def test_model_trains_resumes_and_predicts_as_in_its_library(name, tmp_path, mon
     monkeypatch.setattr("ray_gossip.training.trainer.choose_memory_format", lambda *_: torch.channels_last)  # of a GPU
     size = next((size for part, size in SIZES.items() if part in name), 64)
     photos = write_folder(tmp_path / "photos", per_class=2, size=(size + 20, size + 20))
+    has_weights = name.startswith("torchvision/") or timm.is_model_pretrained(name.removeprefix("timm/"))
     settings = config.parse(
         {
             "data": {"name": "folder", "root": photos, "image_size": size, "batch_size": 2},
-            "model": {"name": name, "pretrained": True},  # for the normalization; nothing is downloaded
+            "model": {"name": name, "pretrained": has_weights},  # for the normalization; nothing is downloaded
             "optimizer": {"lr": 1e-4, "momentum": 0.0},
             "train": {"ema_decay": 0.9},
         }
@@ -120,10 +128,10 @@ def test_model_trains_resumes_and_predicts_as_in_its_library(name, tmp_path, mon
     (tmp_path / "model.json").write_bytes(DataDescription.of(resumed.dataset, settings.data).to_json())
     loaded, plain = load_model(tmp_path), build_plain(name, num_classes=3, size=size)
     plain.load_state_dict(torch.load(file, weights_only=True))
-    plain.eval()
     file.unlink()  # they would add up to gigabytes
 
-    with Image.open(photos / "red/0.png") as image, torch.no_grad():
-        inputs, plain_inputs = loaded.preprocess(image), plain_preprocessing(name, loaded, size)(image)
-        torch.testing.assert_close(inputs, plain_inputs)
-        torch.testing.assert_close(loaded(inputs[None]), plain(plain_inputs[None]), rtol=1e-3, atol=1e-4)
+    files, preprocess = sorted(photos.glob("*/0.png")), plain_preprocessing(name, loaded, size)
+    inputs = torch.stack([preprocess(default_loader(each)) for each in files])
+    torch.testing.assert_close(torch.stack([*map(loaded.preprocess, files)]), inputs)
+    for is_training in (False, True):  # with untrained statistics, the logits hardly depend on the image
+        assert logits_of(loaded, inputs, is_training).equal(logits_of(plain, inputs, is_training))
