@@ -99,11 +99,11 @@ def tensorboard_points(run_dir: Path) -> list[Point]:
     """Returns all points as TensorBoard's own reader finds them, under the names that trackers give them."""
     points = []
     for path in [*run_dir.glob("swarm/*.tfevents.*"), *run_dir.glob("peer-*/*.tfevents.*")]:
-        prefix = "" if path.parent.name == "swarm" else f"{path.parent.name}/"
+        suffix = "" if path.parent.name == "swarm" else f"/{path.parent.name}"
         for event in LegacyEventFileLoader(str(path)).Load():
             scalars = [value for value in event.summary.value if value.HasField("simple_value")]
             at = (event.step, round(1000 * event.wall_time))
-            points += [(prefix + value.tag, *at, str(value.simple_value)) for value in scalars]
+            points += [(value.tag + suffix, *at, str(value.simple_value)) for value in scalars]
     assert points
     return sorted(points)
 

@@ -39,7 +39,8 @@ class MlflowTracker(Tracker):
         self._client = MlflowClient(uri)
         run = self._find_or_create_run(entry, settings)
         self.entry_id = run.info.run_id
-        self.location = f"{uri.rstrip('/')}/#/experiments/{run.info.experiment_id}/runs/{self.entry_id}"
+        server = re.sub(r"//[^/]*@", "//", uri.rstrip("/"))  # a masked password would break the link
+        self.location = f"{server}/#/experiments/{run.info.experiment_id}/runs/{self.entry_id}"
 
         self._client.update_run(self.entry_id, status="RUNNING")
         self._add_config(entry.config, run.data)

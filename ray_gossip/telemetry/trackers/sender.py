@@ -87,9 +87,9 @@ def _read_batch(run_dir: Path, sent_bytes: dict[str, int]) -> tuple[list[ScalarE
     num_points = 0
     for path in [*sorted(run_dir.glob("swarm/*.tfevents.*")), *sorted(run_dir.glob("peer-*/*.tfevents.*"))]:
         name = str(path.relative_to(run_dir))
-        prefix = "" if path.parent.name == "swarm" else f"{path.parent.name}/"
+        suffix = "" if path.parent.name == "swarm" else f"/{path.parent.name}"  # so that peers stand side by side
         for event, end in read_scalar_events(path, start=sent_bytes.get(name, 0)):
-            events.append(event._replace(values={prefix + tag: value for tag, value in event.values.items()}))
+            events.append(event._replace(values={tag + suffix: value for tag, value in event.values.items()}))
             sent_bytes[name] = end
             num_points += len(event.values)
             if num_points >= _BATCH_POINTS:

@@ -128,7 +128,7 @@ def test_killed_sender_is_replaced_and_failure_is_recorded(mlflow, tmp_path):
             wait_for(lambda: mlflow.runs("7"), within_s=60.0, what="the entry")
             senders()[0].kill()
             log.write(reported(0, 20, 0.5))
-            wait_for(lambda: "peer-00/accuracy" in mlflow.runs("7")[0]["metrics"], within_s=60.0, what="a new sender")
+            wait_for(lambda: "accuracy/peer-00" in mlflow.runs("7")[0]["metrics"], within_s=60.0, what="a new sender")
             raise ArithmeticError
 
     with pytest.raises(ArithmeticError):
@@ -136,3 +136,27 @@ def test_killed_sender_is_replaced_and_failure_is_recorded(mlflow, tmp_path):
     (run,) = mlflow.runs("7")
     mlflow.assert_has_points_of(tmp_path, run)
     assert run["status"] == "FAILED"
+
+
+@pytest.mark.slow
+def test_outage_is_reported_once_and_resume_of_finished_run_sends_the_rest(mlflow, tmp_path):
+    with open_log(
+        tmp_path, "tracking.to=mlflow", f"tracking.mlflow_uri={mlflow.uri}", "tracking.project=outage"
+    ) as log:
+        train(log, range(1, 20))
+        wait_for(lambda: any(run["metrics"] for run in mlflow.runs("outage")), within_s=60.0, what="points")
+        mlflow.kill()
+        killed_at = time.monotonic()
+        train(log, range(20, 40))
+        log.write_summary(model=log.save_file("model.pt", b""))
+
+    took_s = time.monotonic() - killed_at
+    print(f"closed {took_s:.1f} s after the kill: {warnings(tmp_path)}")
+    assert took_s < 10.0
+    assert len(warnings(tmp_path)) == 1
+
+    mlflow.start()
+    assert cli.main(["train", "--resume", "--run-dir", str(tmp_path)]) == 0
+    (run,) = mlflow.runs("outage")
+    mlflow.assert_has_points_of(tmp_path, run)
+    assert run["status"] == "FINISHED"

@@ -53,9 +53,6 @@ class ATrial:
             checkpoint_manager=SimpleNamespace(checkpoint_config=SimpleNamespace(num_to_keep=None))
         )
 
-    def __str__(self):
-        return self.trial_id
-
     def is_finished(self):
         return self.status == "TERMINATED"
 
