@@ -56,12 +56,12 @@ class HostAugmenter:
     def read(self, batch: Tensor) -> tuple[Tensor, list[int]]:
         """Returns a prefetched batch on the device, and its indices: another image replaces an unreadable one."""
         request = self._requests[batch.numpy().tobytes()]
-        pixels, unreadable = self._images.collect(request, pin_memory=self._device.type != "cpu")
+        pixels, unreadable = self._images.collect(request)
         indices = batch[0].tolist()
         for row in unreadable:
             indices[row], pixels[row] = self._read_replacement(int(batch[1, row]))
 
-        inputs = self._normalise(pixels.to(self._device, non_blocking=True).permute(0, 3, 1, 2))
+        inputs = self._normalise(copy_to_device(pixels, self._device).permute(0, 3, 1, 2))
         if size := self._augmentation.cutout:
             _, height, width = self._images.shape
             seeds = copy_to_device(batch[1], self._device)

@@ -65,11 +65,11 @@ class Images(ABC):
         """Starts to prepare a batch for `collect`."""
         return self._pool.submit(numbers, seeds, augmentation, self._source)
 
-    def collect(self, request: Request, *, pin_memory: bool = False) -> tuple[Tensor, list[int]]:
+    def collect(self, request: Request) -> tuple[Tensor, list[int]]:
         """Waits for a batch, [batch_size, height, width, channels] uint8. Returns it, and its unreadable rows."""
         channels, height, width = self.shape
         shape = len(request.numbers), height, width, channels
-        pixels = torch.empty(shape, dtype=torch.uint8, device="cpu", pin_memory=pin_memory)
+        pixels = torch.empty(shape, dtype=torch.uint8, device="cpu")
         self._pool.collect(request, pixels.numpy())
         return pixels, [row for report in request.reports for row in report.unreadable]
 
@@ -152,8 +152,8 @@ class FileImages(Images):
         self._progress_at = 0.0
         self._progress_interval_s = _FIRST_PROGRESS_S
 
-    def collect(self, request: Request, *, pin_memory: bool = False) -> tuple[Tensor, list[int]]:
-        batch = super().collect(request, pin_memory=pin_memory)
+    def collect(self, request: Request) -> tuple[Tensor, list[int]]:
+        batch = super().collect(request)
         for report in request.reports:
             self._add_notices(report)
             if report.num_shrunk:
