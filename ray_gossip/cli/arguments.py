@@ -333,7 +333,7 @@ def _add_setup_commands(subparsers: _Subparsers) -> None:
         commands.handle_data_prepare,
         help="check and decode a data set ahead of time",
         description="Check a config's data set, download it if data.download=true, and decode it if needed, so that no "
-        "peer has to wait for it. It prints the classes with their counts, and what is skipped. Run this on every node.",
+        "peer has to wait for it. It prints the size of each class, and what is skipped. Run this on every node.",
         epilog="example: ray-gossip data prepare configs/tiny_imagenet.yaml data.root=/data",
     )
     init = _add_command(
@@ -418,6 +418,7 @@ def _add_logs_command(subparsers: _Subparsers) -> None:
     parser.add_argument("run_dir", nargs="?", type=_parse_folder_or_uri, default="runs", metavar="RUN_DIR", help=text)
     parser.add_argument("--peer", type=int, metavar="N", help="show only this peer")
     parser.add_argument("-f", "--follow", action="store_true", help="also show new lines, until the run ends")
+    parser.add_argument("--submitted-at", type=float, help=argparse.SUPPRESS)  # what logs runs on a cluster
     _add_address_option(parser)
 
 

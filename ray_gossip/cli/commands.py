@@ -375,13 +375,22 @@ def handle_why(options: Namespace, _: GracefulStop) -> int:
 
 
 def handle_logs(options: Namespace, _: GracefulStop) -> int:
-    from ray_gossip.cli.logs import show_logs
+    from ray_gossip.cli.logs import show_logs, wait_for_driver
 
     place, is_on_cluster = _find_results(options)
+    submitted_at: float | None = options.submitted_at
+    if options.follow and _is_job_id(options.run_dir):
+        from ray_gossip.cli import submission
+
+        submitted_at = submission.live_job_start_time(options.run_dir, address=options.address)
+
     if is_on_cluster:
         given = [] if options.peer is None else [f"--peer={options.peer}"]
         given += ["--follow"] if options.follow else []
+        given += [] if submitted_at is None else [f"--submitted-at={submitted_at}"]
         return _run_on_cluster(["logs", place, *given], options)
+    if submitted_at is not None:
+        wait_for_driver(place, submitted_at=submitted_at)
     show_logs(place, failsafe_stream(sys.stdout), peer=options.peer, follow=options.follow)
     return 0
 

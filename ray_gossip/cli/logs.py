@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import heapq
-import sys
 import time
 from collections import Counter
 from collections.abc import Iterator, Mapping
@@ -11,8 +10,8 @@ from pathlib import Path
 from typing import TextIO
 
 from ray_gossip.cli.status import open_run
-from ray_gossip.errors import ConfigError, to_masked_printable_line
-from ray_gossip.system.storage import list_entries, reraise_as_config_error
+from ray_gossip.errors import ConfigError
+from ray_gossip.system.storage import is_uri, join_path, list_files, reraise_as_config_error
 from ray_gossip.telemetry import Replayer
 from ray_gossip.telemetry.log_files import LOG_FOLDER, PART_NAME, find_logs, peer_log_name
 from ray_gossip.telemetry.peer_output import escape_control_characters
@@ -37,8 +36,6 @@ def show_logs(place: str, stream: TextIO, *, peer: int | None, follow: bool) -> 
         part = PART_NAME.fullmatch(path.removeprefix(f"{LOG_FOLDER}/"))
         return part is not None and chosen in ("*", part["log"])
 
-    if follow:
-        _wait_for_run(place)
     with open_run(place, also=is_wanted) as (run_dir, refresh):
         replayer = Replayer(run_dir)
         num_peers = replayer.read().config.swarm.num_peers
@@ -60,21 +57,14 @@ def show_logs(place: str, stream: TextIO, *, peer: int | None, follow: bool) -> 
         raise ConfigError(f"{place} has no log{whose}: nothing was logged yet, or no driver of this version wrote it")
 
 
-def _wait_for_run(place: str) -> None:
-    """Waits a while for a run to appear, unless the place holds something else."""
-    deadline = time.monotonic() + _START_S
-    has_said_so = False
+def wait_for_driver(place: str, *, submitted_at: float) -> None:
+    """Waits a while for the driver of a new job. Until it logs, the place holds no run, or one that has ended."""
+    folder = join_path(place if is_uri(place) else str(Path(place).absolute()), LOG_FOLDER)
     with reraise_as_config_error(f"cannot read {place}"):
-        while time.monotonic() < deadline and all(map(_precedes_run, list_entries(place))):
-            if not has_said_so:
-                has_said_so = True
-                print(to_masked_printable_line(f"waiting for a run in {place}"), file=sys.stderr, flush=True)
+        while time.time() < submitted_at + _START_S:
+            if any(version.mtime_ns / 1e9 > submitted_at for version in list_files(folder).values()):
+                return
             time.sleep(1.0)
-
-
-def _precedes_run(name: str) -> bool:
-    """Returns whether a driver writes this file or folder before `events.jsonl`."""
-    return name.startswith((".", "checkpoints", "config.yaml"))
 
 
 def _read_new_lines(name: str, parts: Mapping[int, Path], positions: Counter[Path]) -> Iterator[str]:

@@ -172,6 +172,16 @@ def find_job(job_id: str, *, address: str | None) -> tuple[str, str]:
     return place, to_masked_printable_line(line)
 
 
+def live_job_start_time(job_id: str, *, address: str | None) -> float | None:
+    """Returns when a job was submitted, or None if it has ended. Raises UserError."""
+    address = _select_dashboard(address)
+    with _reraise_as_user_error(f"cannot look for job {job_id} on {address}", address):
+        job = _latest_attempt(job_id, _call_with_timeout(_ANSWER_S, lambda: JobSubmissionClient(address).list_jobs()))
+    if job is None or job.start_time is None or job.status.is_terminal():
+        return None
+    return float(job.start_time) / 1000
+
+
 def stop_job(name: str, *, address: str | None, stream: TextIO) -> bool:
     """Stops the live job with this id, folder or URI, and copies its last output. Returns False if there is none."""
     address = _select_dashboard(address)

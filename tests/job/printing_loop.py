@@ -15,8 +15,9 @@ import ray_gossip
 
 
 def buggy(config):
+    print(f"rank {os.environ.get('RANK', 0)} begins")
     peer = ray_gossip.join(torch.nn.Linear(4, 1))
-    print(f"hello from {peer.peer_index}, rank {os.environ.get('RANK', 0)}, with {config['uri']}")
+    print(f"hello from {peer.peer_index}, with {config['uri']}")
     warnings.warn("all peers warn", stacklevel=1)
     list(DataLoader([0], num_workers=1, collate_fn=lambda _: print("a worker prints")))
     for _ in range(20):

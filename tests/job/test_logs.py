@@ -22,7 +22,7 @@ def loop(name):
 def test_bug_in_one_peer_is_found_from_the_drivers_output(ray, tmp_path):
     run = train(tmp_path, *loop("buggy"), URI, address=ray)
     assert json.loads(run.stdout)["model"]
-    assert "(peer 0) hello from 0, rank 0, with s3://me:***@bucket\n" in run.stderr
+    assert "(peer 0) hello from 0, with s3://me:***@bucket\n" in run.stderr
     assert "hello from 1" not in run.stderr
     for text in ("UserWarning: all peers warn", "a worker prints", "(peer 1) only one peer logs", "Traceback"):
         assert run.stderr.count(text) == 1, run
@@ -43,7 +43,7 @@ def test_output_of_all_ranks_is_printed_above_the_live_table(ray, tmp_path):
     with Run(tmp_path, *words, address=ray, terminal=True) as run:
         assert run.finish().code == 0, run
     for rank in (0, 1):
-        assert f"hello from 0, rank {rank}" in run.stdout
+        assert f"rank {rank} begins" in run.stdout
     assert re.search(r"\x1b\[2K\(peer 0\) ", run.stdout), "the table is erased first"
 
 
