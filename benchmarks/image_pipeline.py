@@ -205,6 +205,7 @@ def fine_tune(root: Path, overrides: list[str], *, seed: int, has_cache: bool) -
         if has_cache and not any(Path(cache).iterdir()):
             sys.exit(f"{root} has no image that is large enough for the cache")
     assert accuracy is not None
+    print(f"seed {seed}, {'with' if has_cache else 'without'} the cache: {accuracy:.3f}", flush=True)
     return accuracy
 
 
