@@ -5,6 +5,7 @@ import shutil
 
 import pytest
 import torch
+from tensorboard.backend.event_processing.event_accumulator import EventAccumulator
 from torch.nn import functional as F
 
 from ray_gossip import load_model
@@ -37,6 +38,10 @@ def test_folder_trains_with_the_whole_recipe_and_one_peer_scores_the_saved_model
     assert [each["peer_index"] for each in run.events("Evaluation") if each["model"] == "merged"] == [0]
     assert any("broken.jpg" in each["text"] for each in run.events("Notice"))
     assert_summary_describes_saved_model(run.summary, tmp_path / "photos/val")
+    assert [each["counts"] for each in run.events("Confusion")] == [[[0, 0, 10], [1, 1, 10], [2, 2, 10]]]
+    tags = EventAccumulator(str(tmp_path / "run/swarm")).Reload().Tags()
+    assert {"data/batch", "merged/confusion_matrix"} <= set(tags["images"])
+    assert "train/data_wait_share" in tags["scalars"]
     lines = finish("predict", str(tmp_path / "run"), str(tmp_path / "photos/val/green")).stdout.splitlines()
     assert [line.split("\t")[1] for line in lines] == ["green"] * 10
 
@@ -46,6 +51,7 @@ def test_another_peer_scores_the_model_if_the_first_is_lost(tmp_path, keys, ray)
     kill = ["faults.plan=[{kind: kill, peer: 0, at_s: 1}]", "swarm.max_replacements=0", "train.epochs=60"]
     run = train(tmp_path / "run", *keys, *kill, "swarm.num_peers=3", address=ray)
     assert [each["peer_index"] for each in run.events("Evaluation") if each["model"] == "merged"] == [1]
+    assert [each["peer_index"] for each in run.events("Confusion")] == [1]
     assert_summary_describes_saved_model(run.summary, tmp_path / "photos/val")
 
 
