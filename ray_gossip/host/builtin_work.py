@@ -11,7 +11,8 @@ from ray_gossip.loop.session import Session
 from ray_gossip.loop.swarm_client import SwarmClient
 from ray_gossip.text import format_count
 from ray_gossip.training.trainer import Trainer, select_shard
-from ray_gossip.work.batch_queue import BatchQueue, batch_layout
+from ray_gossip.work.batch_queue import BatchQueue, Delivery, batch_layout
+from ray_gossip.work.step_counter import StepCounter
 
 _ROUNDING = 1e-6  # of a step; a progress of exactly k steps must not round down to k - 1
 
@@ -46,12 +47,18 @@ class BuiltinWork:
     def _shared_steps(self) -> Iterator[int]:
         depth = 1 + self._trainer.batches.num_prefetched * self._config.shares_samples
         upcoming: list[list[int]] = []
-        while (delivery := self._peer._call_on_rank_zero(lambda _: self._queue.next_batch(depth))) is not None:
+        while (delivery := self._peer._call_on_rank_zero(lambda _: self._next_batch(depth))) is not None:
             upcoming = [*upcoming[1 + delivery.num_lost :], *delivery.upcoming]
             if self._config.shares_samples:
                 self._trainer.batches.set_next_samples(*upcoming)
             step = int((self._peer.status.progress or 0.0) * self.num_steps + _ROUNDING)
             yield min(step, self.last_step - 1)
+
+    def _next_batch(self, depth: int) -> Delivery | None:
+        if not isinstance(self._queue, StepCounter):
+            return self._queue.next_batch(depth)
+        num_peers = len(self._peer.status.peers_with_data_shard or ()) or self._config.swarm.num_peers
+        return Delivery([], num_lost=0, is_last=False) if self._queue.begin_step(num_peers) else None
 
     def _begin_shared_work(self, client: SwarmClient) -> float:
         """Returns the length of the work, in steps of the peers with which the run began."""
@@ -60,12 +67,20 @@ class BuiltinWork:
         num_peers = self._session.identity.swarm_settings.num_peers  # the config of a joining peer need not name them
         layout = batch_layout(num_train, seed=config.seed, shuffle=True, step_size=step_size, num_peers=num_peers)
         began_with_local_steps = not client.work.state_dicts()
-        self._queue = queue = client.work.add(layout, partial(BatchQueue, batch_size=step_size))
+        has_fixed_share = not config.shares_samples and client.gossip_engine.equal_steps.is_enabled
+        kind = StepCounter if has_fixed_share else BatchQueue
+        self._queue = queue = client.work.add(layout, partial(kind, batch_size=step_size))
+
         swarm_step_size = queue.share.layout.step_size or layout.step_size
         steps = config.train.steps
         num_samples = config.train.num_samples(num_train) if steps is None else steps * swarm_step_size
         queue.begin(num_samples, num_done=resumed.swarm_samples if resumed and began_with_local_steps else 0)
         queue.begin_single_pass()
+        if isinstance(queue, StepCounter):  # the ledger may hold the first steps of faster peers already
+            if resumed:
+                queue.count_from(resumed.swarm_samples)
+            else:
+                queue.count_from(None if self._peer.local_step else 0)
         return num_samples / swarm_step_size
 
     def _reshard_if_members_changed(self) -> None:

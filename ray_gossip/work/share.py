@@ -39,6 +39,7 @@ class Share:
 
     Attributes:
         span: the range of samples that the latest call of `begin` has asked for; see `checkpoints/position.py`.
+        num_counted: the samples of `span` that are done, if a `StepCounter` knows them better than the ledger.
     """
 
     def __init__(
@@ -54,6 +55,7 @@ class Share:
         self.proposed = proposed
         self.sharing = sharing
         self.span: range | None = None
+        self.num_counted: int | None = None
         self.began_at = -math.inf
         self.is_in_use = False  # the loop is within a loader's `epochs` or `steps`
         self.on_end = on_end
@@ -91,6 +93,8 @@ class Share:
         """The share of `span` that the swarm has done, from 0 to 1. It never falls."""
         if (span := self.span) is None:
             return None
+        if self.num_counted is not None:
+            return self.num_counted / len(span)
         num_left = sum(max(0, min(span.stop, piece.stop) - piece.start) for piece in self._remainders)
         known = self.sharing.num_done(self.ledger, span.stop)
         if not span or max(known - num_left, self.ledger.left_until) >= span.stop:

@@ -6,6 +6,7 @@ import io
 import math
 import time
 from collections import Counter
+from dataclasses import replace
 from itertools import pairwise
 from pathlib import Path
 
@@ -127,6 +128,32 @@ def test_peers_with_skewed_shards_keep_their_data_and_share_amount_of_work(tmp_p
     assert not set(fast) & set(slow)
     assert len(fast) > 2 * len(slow)
     assert 0 <= len(fast) + len(slow) - 4 * NUM_SAMPLES < 2 * BATCH_SIZE
+
+
+def test_peers_with_skewed_shards_have_one_learning_rate_and_end_together(tmp_path):
+    options = settings(tmp_path, 3, "train.epochs=2", "data.shards=label_sorted", "gossip.steps=auto")
+    with start_workers(options) as peers:
+        results = peers.call_all(run)
+    assert [only(PeerFinished, records)[0].local_step for records in results] == [34, 34, 34]
+    assert [only(Progress, records)[-1].share_done for records in results] == [1, 1, 1]
+    rates = {(each.local_step, each.lr) for records in results for each in only(Progress, records)}
+    assert len(rates) == len(dict(rates)) > 10
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("at_start", [0, 480])
+def test_peer_with_skewed_shard_does_the_work_of_one_that_leaves_also_after_resuming(tmp_path, at_start):
+    keys = ("train.epochs=4", "data.shards=label_sorted", "gossip.steps=auto", "checkpoint.every_steps=30")
+    resumed = None
+    if at_start:
+        with start_workers(settings(tmp_path, 2, *keys, "train.epochs=1.5"), checkpoint_dir=str(tmp_path)) as peers:
+            saved = [only(Saved, records)[0] for records in peers.call_all(run)]
+        resumed = replace(resume_source(tmp_path, *saved), swarm_samples=sum(each.samples for each in saved))
+    num_earlier = len(seen(tmp_path))
+    with start_workers(settings(tmp_path, 2, *keys, "model.args.leaving=1"), resumed=resumed) as peers:
+        peers.call_all(run)
+    # It counts the other's steps until rounds have confirmed the departure.
+    assert at_start + len(seen(tmp_path)) - num_earlier == pytest.approx(4 * NUM_SAMPLES, rel=0.05)
 
 
 @pytest.mark.slow
