@@ -77,6 +77,11 @@ class Config(Section):
         return self.swarm.num_peers * self.processes_per_peer * self.train.accumulate * self.data.batch_size
 
     @property
+    def has_skewed_shards(self) -> bool:
+        """Whether the built-in loop gives different classes to different peers."""
+        return self.train.loop is None and self.data.shards in ("dirichlet", "label_sorted")
+
+    @property
     def shares_samples(self) -> bool:
         """Whether any peer may train on any sample. Skewed shards stand for data that cannot move."""
         return self.train.local_steps is None and self.data.shards == "iid"

@@ -83,7 +83,7 @@ class GossipEngine:
         self._external_records: Future[list[Record]] | None = None
         self._pending_round: PendingRound | None = None
         self._missed_rounds: Future[list[MissedRound]] | None = None
-        self.pacer = Pacer(config.gossip, network, self.codec.planner)
+        self.pacer = Pacer(config.gossip, network, self.codec.planner, has_skewed_shards=config.has_skewed_shards)
         self.equal_steps = self.pacer.equal_steps
         self.has_finished_shared_work = False
         self.is_round_sampled: Callable[[int], bool] = lambda round: True

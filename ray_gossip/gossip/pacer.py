@@ -59,7 +59,10 @@ class Pacer:
 
     state: TrainingState
 
-    def __init__(self, gossip: GossipConfig, network: NetworkClient, planner: RoundPlanner) -> None:
+    def __init__(
+        self, gossip: GossipConfig, network: NetworkClient, planner: RoundPlanner, *, has_skewed_shards: bool = False
+    ) -> None:
+        self._has_skewed_shards = has_skewed_shards
         self._gossip = gossip
         self._is_auto = gossip.has_auto_interval
         self._network = network
@@ -359,7 +362,13 @@ class Pacer:
             cpu_s = (self._cpu_sample[0] - before_s) / max(1, began_at - step) + result.cpu_s
             peers_per_core = view.num_training_by_node[self._network.own_member.node] / count_cores()
             has_gain = self._gossip.has_gain and self.state.optimizer_steps.normalizes(self.state.parameters)
-            choices = PaceChoices(len(view.training), self._gossip.group_size, has_gain, self._fixed_bits is not None)
+            choices = PaceChoices(
+                len(view.training),
+                self._gossip.group_size,
+                has_gain,
+                self._fixed_bits is not None,
+                self._has_skewed_shards,
+            )
             num_bits = self._count_bits(result, result.plan)
             # Peers that share cores take turns in an all-reduce. If that explains its time, the link is no limit.
             turns_s = result.cpu_s * peers_per_core if self._is_cpu else 0.0

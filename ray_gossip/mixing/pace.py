@@ -15,6 +15,9 @@ WORK_BUDGET = 0.25  # the time that quantizing and applying rounds may take, rel
 _SHORT_STEP_S = 0.004  # a round costs about two milliseconds of CPU time however little it sends
 # The samples that a swarm needs for a given loss, relative to waiting for four bits in one group:
 _SAMPLES_BY_BITS = {2: 1.08, 8: 0.98}  # eight bits help only with a gain
+# What rounding leaves in a peer tells the model which classes that peer holds, and the model learns to rely on it. That
+# costs accuracy, not only samples, so eight bits may double the time.
+_SKEWED_SAMPLES_BY_BITS = _SAMPLES_BY_BITS | {8: 0.5}
 _GROUPS_EXPONENT = 0.1  # of the number of groups
 # Of the number of peers, if means are late: with SGD, with the whole gain, and if rounds are too rare for the gain.
 _SGD_EXPONENT, _GAIN_EXPONENT, _RARE_EXPONENT = 0.07, 0.1, 0.2
@@ -49,17 +52,19 @@ class PaceChoices(NamedTuple):
     group_size: int
     has_gain: bool  # its optimizer needs a gain, and gets it while rounds are frequent
     has_fixed_bits: bool  # the config sets the bits, and a pace of four bits stands for that setting
+    has_skewed_shards: bool = False  # the peers are known to hold different classes
 
     def waiting_paces(self) -> list[Pace]:
         """Returns the paces at which steps wait."""
         if self.has_fixed_bits:
             return [Pace(4)]
-        return [Pace(8), Pace(4), Pace(2)] if self.has_gain else [Pace(4), Pace(2)]
+        return [Pace(8), Pace(4), Pace(2)] if self.has_gain or self.has_skewed_shards else [Pace(4), Pace(2)]
 
     def samples_if_waiting(self, pace: Pace) -> float:
         """Returns the samples that reach a given loss if every step waits for its round."""
         num_groups = max(1.0, min(self.num_peers, _MAX_PEERS) / self.group_size)
-        return float(_SAMPLES_BY_BITS.get(pace.bits, 1.0) * num_groups ** (_GROUPS_EXPONENT if self.has_gain else 0))
+        by_bits = _SKEWED_SAMPLES_BY_BITS if self.has_skewed_shards else _SAMPLES_BY_BITS
+        return float(by_bits.get(pace.bits, 1.0) * num_groups ** (_GROUPS_EXPONENT if self.has_gain else 0))
 
     def samples_if_late(self, delay: float) -> float:
         """Returns the samples that reach a given loss if it takes `delay` steps to average all parameters."""
