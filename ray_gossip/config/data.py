@@ -39,6 +39,14 @@ _SIZES = {  # number of training samples, and image size in pixels
 _FOLDERS = {"cifar10": "cifar-10-batches-py", "tiny_imagenet": "tiny-imagenet-200"}  # names in the published archives
 
 
+def earlier_folder_values(*, has_model_factory: bool) -> dict[str, Any]:
+    """Returns how a run or sweep has read name=folder, if it was stored before these keys existed."""
+    values: dict[str, Any] = {"find_splits_by": "name", "skip_masks": False}
+    if has_model_factory:
+        values |= {"mean": (0.485, 0.456, 0.406), "std": (0.229, 0.224, 0.225)}
+    return values
+
+
 class DataConfig(Section):
     """The data set, its batches, and how it is sharded."""
 
@@ -54,6 +62,9 @@ class DataConfig(Section):
     root: Annotated[Path | None, Meaning(option=True)] = None
     """The folder that holds cifar-10-batches-py or tiny-imagenet-200 on every node. For name=folder, it holds a
     folder of images for each class, or such folders in train/ and val/. ~ is each node's home."""
+    find_splits_by: Literal["structure", "name"] = "structure"
+    """How name=folder finds its splits. structure: it refuses a folder that has two readings. name: only folders such
+    as train/ and val/ in `root` are splits, and without them each folder is a class."""
     train_split: NamePattern | None = None
     """For name=folder, the path within `root` that holds the training classes, such as trainset, train.X* or a dot.
     CLASS stands for the folder of a class, as in CLASS/Train. Unset: the run finds the splits, or says why not."""

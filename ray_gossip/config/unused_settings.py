@@ -11,7 +11,16 @@ from ray_gossip.config.optimizer import OptimizerConfig
 from ray_gossip.config.schema import Config
 from ray_gossip.text import format_count
 
-_FOLDER_KEYS = ["train_split", "val_split", "skip", "skip_masks", "val_share", "cache_mb", "disk_cache_gb"]
+_FOLDER_KEYS = [
+    "find_splits_by",
+    "train_split",
+    "val_split",
+    "skip",
+    "skip_masks",
+    "val_share",
+    "cache_mb",
+    "disk_cache_gb",
+]
 _UNSUPPORTED_BY_HIVEMIND = [
     "schedule",
     "cross_every",

@@ -6,6 +6,7 @@ say which split is which. If a tree has two plausible readings, it is refused, a
 
 from __future__ import annotations
 
+import re
 from collections import Counter
 from collections.abc import Collection, Iterable, Sequence
 from pathlib import Path, PurePosixPath
@@ -37,10 +38,12 @@ def find_class_folders(config: DataConfig) -> ClassFolders:
     assert config.root is not None
     root = Folder(config.root.expanduser(), skip=config.skip)
     with report_unreadable_folder():
-        if config.train_split is None:
-            train, test = _find_layout(root)
-        else:
+        if config.train_split is not None:
             train, test = _read_named_splits(root, config.train_split, config.val_split)
+        elif config.find_splits_by == "name":
+            train, test = _find_splits_by_name(root)
+        else:
+            train, test = _find_layout(root)
         notices = _describe_unread(root, [*_all_folders(train), *_all_folders(test)])
         if config.train_split is None and (shared := _shared_subfolders(_all_folders(train))):
             notices.append(
@@ -91,6 +94,27 @@ def _match_pattern(root: Folder, key: str, pattern: str) -> _Classes:
             f"{list_some([*root.children]) or 'no folder of images'}"
         )
     return _group_by_class(matches)
+
+
+def _find_splits_by_name(root: Folder) -> tuple[_Classes, _Classes]:
+    """Stored runs resume by this rule, so it must not change."""
+    top = root.children
+
+    def find(*words: str) -> list[Folder]:
+        exact = [top[name] for word in words for name in top if word == name.lower()]
+        similar = [top[name] for word in words for name in top if word in re.findall("[a-z]+", name.lower())]
+        return exact + similar if len(top) <= 4 else exact
+
+    trains, tests = find("train", "training"), find("val", "valid", "validation", "test", "testing")
+    has_splits = bool(trains) and (bool(tests) or len(trains[0].children) > 1)
+    parent = trains[0] if has_splits else root
+    if len(parent.children) < 2:
+        raise DataError(f"data.root: {parent.path} has fewer than two folders of images; {LAYOUT}")
+
+    known = {name.casefold() for name in parent.children}
+    candidates = [each.children for each in tests if has_splits and each is not parent]
+    test = next((each for each in candidates if len(each) > 1 or known & {*map(str.casefold, each)}), {})
+    return _group_by_class(parent.children.items()), _group_by_class(test.items())
 
 
 def _find_layout(root: Folder) -> tuple[_Classes, _Classes]:

@@ -17,6 +17,7 @@ from pathlib import Path
 from typing import IO, Any
 
 from ray_gossip.config import Config, load, replace_values
+from ray_gossip.config.data import earlier_folder_values
 from ray_gossip.config.gossip import PLAIN_MEAN
 from ray_gossip.errors import ConfigError
 from ray_gossip.events import causes
@@ -171,9 +172,9 @@ def read_run_config(run_dir: Path) -> Config:
         model = config.model
         if "pretrained" not in model.model_fields_set and model.factory_hides_num_classes:  # it got no classes then
             values["model.args"] = {"num_classes": None if "timm" in str(model.factory) else 1000} | model.args
-        is_earlier = "freeze" not in model.model_fields_set
-        if is_earlier and model.factory and config.data.name == "folder":  # it got ImageNet's normalization then
-            values |= {"data.mean": [0.485, 0.456, 0.406], "data.std": [0.229, 0.224, 0.225]}
+        if config.data.name == "folder" and "find_splits_by" not in config.data.model_fields_set:
+            earlier = earlier_folder_values(has_model_factory=bool(model.factory))
+            values |= {f"data.{key}": value for key, value in earlier.items()}
         return replace_values(config, values)
     except ConfigError as error:
         raise ConfigError(f"{file} cannot be read by this version: {error}") from None

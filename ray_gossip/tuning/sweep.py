@@ -17,6 +17,7 @@ from typing import Any
 
 from ray_gossip import config as configs
 from ray_gossip.config import Config, SwarmConfig, flags_by_key
+from ray_gossip.config.data import earlier_folder_values
 from ray_gossip.config.gossip import PLAIN_MEAN
 from ray_gossip.config.loading import EXCLUSIVE_KEYS, with_absolute_paths
 from ray_gossip.config.unused_settings import side_effect_notices
@@ -403,6 +404,9 @@ class Sweep:
             if key not in gossip.model_fields_set and getattr(saved.base.gossip, key) == value
         }
         update: dict[str, Any] = {"gossip": gossip.model_copy(update=kept), "module_path": saved.base.module_path}
+        if saved.base.data.find_splits_by == "name":
+            unset = earlier_folder_values(has_model_factory=True).keys() - self.base.data.model_fields_set
+            update["data"] = self.base.data.model_copy(update={key: getattr(saved.base.data, key) for key in unset})
         tune = self.settings.tune
         if "seeds" not in tune.model_fields_set and saved.settings.tune.seeds == 1:
             tune = tune.model_copy(update=WITHOUT_REPEATS)
@@ -487,6 +491,8 @@ def load_saved_sweep(place: str | None) -> Sweep:
     tree = configs.parse_config_text(content, called=f"{place}/{SWEEP_FILE}")
     if isinstance(tree.get("gossip"), dict):  # a sweep stores all keys that its version has
         tree["gossip"] = PLAIN_MEAN | tree["gossip"]
+    if isinstance(data := tree.get("data"), dict) and data.get("name") == "folder" and "find_splits_by" not in data:
+        tree["data"] = earlier_folder_values(has_model_factory=bool((tree.get("model") or {}).get("factory"))) | data
     if isinstance(tree.get("tune"), dict):
         tree["tune"] = WITHOUT_REPEATS | tree["tune"]
     return _parse_sweep(tree)
