@@ -65,6 +65,7 @@ def describe_peer(
     return replace(
         conditions,
         has_adam=assumes_adam(config),
+        has_skewed_shards=config.has_skewed_shards,
         has_gpu=has_gpu,
         num_cores=max(1, config.swarm.cpus_per_peer),
         num_shards=config.processes_per_peer if is_sharded else 1,

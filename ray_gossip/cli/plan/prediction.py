@@ -103,6 +103,7 @@ class Conditions:
     state_bytes: float  # size of the averaged state in float32
     peers_per_node: int = 1  # they share its link
     has_adam: bool = False  # or another optimizer whose steps get a gain
+    has_skewed_shards: bool = False
     has_gpu: bool = False
     num_cores: float = 1  # of a peer
     num_shards: int = 1  # the ranks that share the work of quantizing
@@ -237,7 +238,11 @@ def _choose_pace(gossip: GossipConfig, conditions: Conditions, mixing: Forecast)
         return Pace(4)
     has_gain = conditions.has_adam and gossip.has_gain
     choices = PaceChoices(
-        conditions.num_peers, gossip.group_size, has_gain, gossip.compression != "auto" or not num_axes
+        conditions.num_peers,
+        gossip.group_size,
+        has_gain,
+        gossip.compression != "auto" or not num_axes,
+        conditions.has_skewed_shards,
     )
     share = 1 / gossip.fragments
     return choices.choose(

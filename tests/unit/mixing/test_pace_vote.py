@@ -69,3 +69,10 @@ def test_faster_link_never_makes_steps_wait_for_fewer_bits():
         ]
         assert found == sorted(found)
         assert (found[0], found[-1]) == (0, 8 if has_gain else 4)
+
+
+@pytest.mark.parametrize(("is_skewed", "bit_s", "bits"), [(False, 0.01, 4), (True, 0.01, 8), (True, 1.0, 0)])
+def test_skewed_shards_get_eight_bits_unless_the_link_is_slow(is_skewed, bit_s, bits):
+    choices = PaceChoices(8, 8, has_gain=False, has_fixed_bits=False, has_skewed_shards=is_skewed)
+    wait_s = {pace: pace.bits * bit_s for pace in choices.waiting_paces()}
+    assert choices.choose(wait_s, step_s=1.0, work_s=0.0, interval=1).bits == bits
