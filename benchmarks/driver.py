@@ -161,7 +161,7 @@ class OneActorPlacement(Placement):
         super().__init__(config.swarm, None)
         self._actor = actor
 
-    def reserve(self, deadline: float) -> Iterator[None]:
+    def reserve(self) -> Iterator[None]:
         return iter(())
 
     def is_placed(self, index: int) -> bool:

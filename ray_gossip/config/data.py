@@ -194,6 +194,10 @@ class DataConfig(Section):
             raise ValueError(f"there is no home folder {folder.parts[0]} here; give the full path") from None
         return folder
 
+    def __setstate__(self, state: dict[Any, Any]) -> None:
+        earlier = earlier_folder_values(has_model_factory=False) if state["__dict__"].get("name") == "folder" else {}
+        super().__setstate__({**state, "__dict__": earlier | state["__dict__"]})
+
     @field_validator("train_split", "val_split")
     @classmethod
     def _check_split_is_within_root(cls, pattern: str | None) -> str | None:
