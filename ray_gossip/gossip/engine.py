@@ -38,6 +38,11 @@ from ray_gossip.training.weight_loads import WeightLoads
 
 _LEAVE_S = 3.0  # to announce a departure
 _IDLE_POLL_S = 1.0  # how often a peer that has finished checks for requests of its model
+_NUM_COMPARED = 10_000  # values, which tell whether the final average has changed a model
+_MIXED_NOTICE = (
+    "the final average has mixed the weights that this peer loaded after its last step with those of the others: to "
+    "keep them, call peer.leave() before you load them"
+)
 _LAG_NOTICE = "it has missed many rounds, so it takes its group's mean and drops its own latest steps"
 LOAD_WARNING = (
     "the loop has loaded weights during training, and averaging with peers that have not yet done so undoes a part of "
@@ -92,6 +97,7 @@ class GossipEngine:
         self._snapshot_samples = self._earlier_samples = 0  # when the latest round began, and the one before
         self.weight_loads: WeightLoads | None = None
         self.first_step = 0
+        self._loaded_after_step: int | None = None
         self._has_told_of_lag = False
         self._has_stepped = self._was_loaded_for_last_step = self._has_warned_of_load = False
         self.joiner = SwarmJoiner(network, self.snapshot, self.load_averaging_state, config)
@@ -339,8 +345,13 @@ class GossipEngine:
         self.snapshot.capture(local_step)
         if self.gossip.group_size > 1 and not is_finite(self.snapshot.values):
             self._replace_diverged_model(f"at local step {local_step}, its last, its parameters are not finite")
+
+        sample = slice(None, None, 1 + len(self.snapshot.values) // _NUM_COMPARED)
+        loaded = self.snapshot.values[sample].clone() if self._loaded_after_step == local_step else None
         final = self._run_final_average(local_step)
         if final.has_mean:
+            if loaded is not None and not loaded.allclose(self.network.memory.mean[sample]):
+                self.notices.append(Notice.create(_MIXED_NOTICE))
             self.snapshot.live_state.write_state(self.network.memory.mean)
         return replace(final, reports=reports)
 
@@ -370,6 +381,7 @@ class GossipEngine:
     def finish_round(self, local_step: int, *, within_s: float = math.inf) -> list[RoundReport]:
         """Waits for the round in flight and returns its report, or nothing if there is no round or it times out."""
         if self._take_load():  # the loop has loaded weights after its last step, such as its best ones
+            self._loaded_after_step = local_step
             return self._restart_averaging(local_step)
         reports = []
         if self._pending_round is not None:

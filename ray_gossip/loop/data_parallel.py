@@ -138,14 +138,26 @@ def _install_exit_hooks() -> None:
     @functools.wraps(original)
     def destroy_process_group(group: distributed.ProcessGroup | None = None) -> None:
         while _peers and (group is None or group is distributed.group.WORLD):
-            has_failed = sys.exc_info()[1] is not None or hasattr(sys, "last_value")  # the latter at exit
-            _peers.pop(0).leave(agree=not has_failed)
+            peer, failure = _peers.pop(0), _current_failure()
+            if failure is not None and not peer.has_left:
+                print_notice(
+                    f"this peer leaves without the final average, because of a {type(failure).__name__}: if that is "
+                    "the regular end of training, call model.peer.leave() first"
+                )
+            peer.leave(agree=failure is None)
         original(group)
 
     for module in list(sys.modules.values()):
         if type(module) is ModuleType and vars(module).get("destroy_process_group") is original:
             vars(module)["destroy_process_group"] = destroy_process_group
     multiprocessing.util.Finalize(None, _leave_at_exit, exitpriority=0)  # a forked process runs no `atexit`
+
+
+def _current_failure() -> BaseException | None:
+    """Returns the exception that the script handles or has died of, unless it is a regular way to end a loop."""
+    error = sys.exc_info()[1] or getattr(sys, "last_value", None)  # the latter at exit
+    is_regular = isinstance(error, StopIteration) or (isinstance(error, SystemExit) and not error.code)
+    return None if is_regular else error
 
 
 def _leave_at_exit() -> None:

@@ -17,6 +17,8 @@ from ray_gossip.training.weight_loads import EmptyStepFilter
 class _History:
     """What the steps of one optimizer have shown."""
 
+    parameter_ids: set[int]
+    has_stepped: bool = False
     empty_steps: EmptyStepFilter = field(default_factory=lambda: EmptyStepFilter(None))
     overflows: OverflowFilter = field(default_factory=OverflowFilter)
     was_followed: bool = False  # by another optimizer in the same local step
@@ -57,7 +59,8 @@ class FoundOptimizers:
                 f"{type(optimizer).__name__} shares its work among ranks of several peers, whose gradients differ: "
                 "give it process_group=model.process_group"
             )
-        self._histories[optimizer] = _History()
+        held = {id(each) for group in optimizer.param_groups for each in group["params"]}
+        self._histories[optimizer] = _History(held)
         return True
 
     def has_updated(self, optimizer: Optimizer) -> bool:
@@ -68,7 +71,11 @@ class FoundOptimizers:
     def ends_step(self, optimizer: Optimizer) -> bool:
         """Records a step of an optimizer, and returns whether a local step ends with it."""
         history = self._histories[optimizer]
-        if history in self._turn:
+        is_successor = not history.has_stepped and any(
+            each.parameter_ids == history.parameter_ids for each in self._turn
+        )
+        history.has_stepped = True
+        if history in self._turn or is_successor:  # a script may build a new optimizer for each phase, or each step
             self._turn[-1].was_awaited_in_vain |= not self._is_turn_counted
             self._turn = []
             self._is_turn_counted = False

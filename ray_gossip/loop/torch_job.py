@@ -103,6 +103,8 @@ class TorchJob:
             client.saving_notices = SavingNotices(peer.peer_index, client.output.notify)
             if len(self.peers) == 1 and isinstance(client.output, StderrReporter):
                 client.output.how_to_meet = _ONE_MACHINE_ADVICE if len(self.peers[0]) > 1 else _ONE_PROCESS_ADVICE
+            elif isinstance(client.output, StderrReporter):
+                client.output.has_seen_other_peer |= len(client.network.view.present) > 1
         return peer
 
     def _all_gather(self, name: str, value: str) -> list[str]:

@@ -89,6 +89,28 @@ def test_two_wrapped_models_are_both_averaged():
     assert [steps for steps, _ in first.result] == [40, 20]
 
 
+def train_in_unusual_ways(rank):
+    layer = nn.Linear(2, 2)
+    model = GossipDataParallel(layer)
+    best = copy.deepcopy(layer.state_dict())
+    for _ in range(10):
+        model(torch.full((2,), float(rank))).sum().backward()
+        torch.optim.SGD(model.parameters(), lr=0.01).step()
+    if rank == 0:
+        layer.load_state_dict(best)
+    try:
+        sys.exit(0)
+    except SystemExit:
+        destroy_process_group()
+    return model.peer.local_step, model.peer.final.outcome
+
+
+def test_new_optimizers_a_late_load_and_a_clean_exit_lose_nothing_silently():
+    first, second = run_job(train_in_unusual_ways)
+    assert first.result == second.result == (10, "averaged")
+    assert "has mixed the weights that this peer loaded" in first.stderr
+
+
 def use_what_spans_peers(rank):
     from torch.distributed.algorithms.ddp_comm_hooks.default_hooks import fp16_compress_hook
     from torch.distributed.optim import ZeroRedundancyOptimizer
