@@ -342,7 +342,10 @@ def handle_stop(options: Namespace, _: GracefulStop) -> int:
 
         if submission.stop_job(place, address=options.address, stream=stream):
             return 0
-        return _run_on_cluster(["stop", _find_results(options)[0]], options)
+        place, _is_on_cluster = _find_results(options)
+        if place != options.run_dir and submission.stop_job(place, address=options.address, stream=stream):
+            return 0  # a job of another name had resumed the run
+        return _run_on_cluster(["stop", place], options)
 
     with status.open_run(place) as (found, _refresh):
         launch.check_not_moved(found)

@@ -41,7 +41,7 @@ from ray_gossip.errors import (
 )
 from ray_gossip.system.log import level_environment
 from ray_gossip.system.mirror import fetch_printed_files, save_printed_files
-from ray_gossip.system.ray_job import DASHBOARD_KEY, announced_run_dirs
+from ray_gossip.system.ray_job import DASHBOARD_KEY, NAME_KEY, announced_run_dirs
 from ray_gossip.system.storage import is_uri, reraise_as_config_error, write_atomically
 from ray_gossip.text import format_count, shell_command
 
@@ -51,7 +51,6 @@ _PACKAGE = Path(ray_gossip.__file__).parent
 _RAY_LOG_LINE = re.compile(r"^(Running entrypoint for job .*|.* -- Runtime env is setting up\.)\n", re.MULTILINE)
 _MAX_UPLOAD_BYTES = 100 * 1024**2  # the dashboard's limit for a request, although Ray's messages say 512 MiB
 _ZIP_ENTRY_BYTES = 76  # per file, plus its name twice and its content, which Ray does not compress
-_NAME_KEY = "job_name"  # in a job's metadata: the --job-id, which all its attempts share
 _ANSWER_S = 30.0  # the deadline of a request to the dashboard
 _MIN_UPLOAD_BYTES_PER_S = 100e3  # an upload gets this much more time
 _MIN_STOP_WAIT_S = 60  # between the stop signal and the kill of a job
@@ -110,7 +109,7 @@ def submit(
         client = _call_with_timeout(answer_s, JobSubmissionClient, address)
         metadata = {"job": "ray_gossip", DASHBOARD_KEY: mask_secrets_for_printing(address)}
         if job_id is not None:
-            metadata[_NAME_KEY] = job_id
+            metadata[NAME_KEY] = job_id
             job_id = _unused_job_id(job_id, _call_with_timeout(answer_s, client.list_jobs), address)
     place, shown = mask_secrets_for_printing(run_dir), mask_secrets_for_printing(address)
     how = shell_command(["ray-gossip", "fetch", place, *([] if is_uri(run_dir) else ["--address", shown])])
@@ -165,6 +164,8 @@ def find_job(job_id: str, *, address: str | None) -> tuple[str, str]:
         place = _run_dir_of_job(client, job)
 
     line = f"job {job.submission_id}: {job.status.value.lower()}"
+    if job.driver_exit_code == 2:  # a UserError
+        line += " before training, so its folder may show an earlier job"
     if job.status == JobStatus.FAILED:
         line += f"; to see why, run {_ray_logs_command(str(job.submission_id), address)}"
     if place is None:
@@ -206,9 +207,7 @@ def stop_job(name: str, *, address: str | None, stream: TextIO) -> bool:
 
 def _latest_attempt(name: str, jobs: Sequence[JobDetails]) -> JobDetails | None:
     submitted = [job for job in jobs if job.submission_id]
-    attempts = [
-        job for job in submitted if name in (job.submission_id, job.job_id, (job.metadata or {}).get(_NAME_KEY))
-    ]
+    attempts = [job for job in submitted if name in (job.submission_id, job.job_id, (job.metadata or {}).get(NAME_KEY))]
     return max(attempts, key=lambda job: job.start_time or 0, default=None)
 
 

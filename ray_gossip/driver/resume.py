@@ -38,7 +38,7 @@ from ray_gossip.config.train import LENGTH_KEYS
 from ray_gossip.errors import ConfigError, mask_secrets_for_printing
 from ray_gossip.events.records import Notice, Record, RunResumed
 from ray_gossip.system.mirror import location
-from ray_gossip.system.ray_job import submit_command
+from ray_gossip.system.ray_job import resume_command
 from ray_gossip.system.storage import is_ray_job, is_uri, join_path
 from ray_gossip.telemetry import Summary, archive_earlier_attempt, read_run_config, remove_untrained_run
 from ray_gossip.telemetry.earlier_runs import has_untrained_run, keep_earlier_config
@@ -57,7 +57,7 @@ class OptionNames:
 
     def resume_instructions(self, run_dir: Path) -> str:
         if self == COMMAND_LINE and is_ray_job():
-            return f"run {submit_command(self.run_dir, location(run_dir), self.resume)}"
+            return f"run {resume_command(location(run_dir))}"
         if self == COMMAND_LINE:
             return f"repeat the training command with {shell_command([self.run_dir, location(run_dir), self.resume])}"
         return f"give GossipTrainer {self.run_dir}={location(run_dir)!r} and {self.resume}"

@@ -13,6 +13,7 @@ from ray_gossip.system.storage import is_ray_job, is_uri
 from ray_gossip.text import shell_command
 
 DASHBOARD_KEY = "dashboard"  # in a job's metadata: the address to which ray-gossip has submitted it
+NAME_KEY = "ray_gossip_job_id"  # likewise its --job-id, which all its attempts share
 _RUN_DIR_LINE = "ray-gossip: the results of this job are in "
 
 
@@ -33,6 +34,12 @@ def run_command(name: str, place: str, *options: str) -> str:
 def submit_command(*arguments: str) -> str:
     """Returns the command that submits another job to this job's cluster."""
     return shell_command(["ray-gossip", "submit", *arguments, *_address_option()])
+
+
+def resume_command(place: str) -> str:
+    """Returns the command that continues this job, under the same name."""
+    name = _metadata().get(NAME_KEY)
+    return submit_command("--run-dir", place, "--resume", *(["--job-id", name] if name else []))
 
 
 def announce_run_dir(place: str) -> None:

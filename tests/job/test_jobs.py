@@ -279,7 +279,7 @@ def test_printed_commands_stop_export_resume_and_fetch_a_job(head: Head, tmp_pat
     assert exported == f"model.pt: the model of checkpoint {step}, the mean of 2 peers\n"
     assert (laptop / "model.pt").stat().st_size
 
-    resumed = paste("submit", stopped, f"train.local_steps={int(step) + 20}", "--job-id=day")
+    resumed = paste("submit", stopped, f"train.local_steps={int(step) + 20}")
     assert "submitted as job day-2" in resumed
     assert "accuracy: averaged model 0." in paste("status", submitted)
     assert "has ended already" in paste("stop", submitted)
