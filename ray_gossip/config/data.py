@@ -27,7 +27,8 @@ _CHANGEABLE = Meaning(changeable=True)
 FOLDER_IMAGE_SIZE = 224
 CLASS_PLACEHOLDER = "CLASS"  # in `train_split` and `val_split`
 
-Deviation = Annotated[float, Field(ge=1e-6)]
+Mean = Annotated[float, Field(ge=-1000, le=1000)]  # a validator explains values for pixels in 0..255
+Deviation = Annotated[float, Field(ge=1e-6, le=1000)]
 NamePattern = Annotated[str, Field(min_length=1, coerce_numbers_to_str=True)]  # YAML reads 2019 as a number
 ShardSize = Annotated[float, Field(ge=1e-6, le=1e6)]
 
@@ -78,7 +79,7 @@ class DataConfig(Section):
     """Resize images to a square of this many pixels. Unset: 224 for name=folder, otherwise their own size."""
     fit: Annotated[Literal["crop", "pad", "stretch"], _SHARED] = "crop"
     """How an image becomes a square. crop: it loses its ends. pad: it gets black bars. stretch: it is distorted."""
-    mean: Annotated[tuple[float, ...] | None, _SHARED] = Field(None, min_length=1)
+    mean: Annotated[tuple[Mean, ...] | None, _SHARED] = Field(None, min_length=1)
     """With `std`, normalizes pixels in 0..1: one value for each channel, or one for all, such as [0.5]. Unset: what
     the model expects, otherwise the data set's own (for name=folder, ImageNet's)."""
     std: Annotated[tuple[Deviation, ...] | None, _SHARED] = Field(None, min_length=1)

@@ -107,5 +107,5 @@ def test_weights_of_a_run_with_another_normalization_get_a_notice(folder_config,
 def test_run_of_an_earlier_version_resumes_with_its_normalization(folder_config, tmp_path):
     (file := tmp_path / "config.yaml").write_text(config.dump(folder_config(FACTORY)))
     assert scale_and_notices(read_run_config(tmp_path))[0] == HALVES
-    file.write_text(file.read_text().replace("  freeze: false\n", ""))
+    file.write_text(file.read_text().replace("  find_splits_by: structure\n", ""))
     assert scale_and_notices(read_run_config(tmp_path)) == (IMAGENET_SCALE, ())
