@@ -12,6 +12,8 @@ from ray_gossip.errors import UserError
 from ray_gossip.training.overflows import OverflowFilter
 from ray_gossip.training.weight_loads import EmptyStepFilter
 
+_MAX_ALIKE = 3  # optimizers of the same parameters in one turn, such as one and its wrappers
+
 
 @dataclass(eq=False)
 class _History:
@@ -41,6 +43,7 @@ class FoundOptimizers:
         self._histories = WeakKeyDictionary[Optimizer, _History]()
         self._turn: list[_History] = []
         self._is_turn_counted = False
+        self._are_rebuilt = False  # the script builds a new optimizer for each step
 
     @property
     def has_any(self) -> bool:
@@ -71,11 +74,10 @@ class FoundOptimizers:
     def ends_step(self, optimizer: Optimizer) -> bool:
         """Records a step of an optimizer, and returns whether a local step ends with it."""
         history = self._histories[optimizer]
-        is_successor = not history.has_stepped and any(
-            each.parameter_ids == history.parameter_ids for each in self._turn
-        )
-        history.has_stepped = True
-        if history in self._turn or is_successor:  # a script may build a new optimizer for each phase, or each step
+        num_alike = sum(each.parameter_ids == history.parameter_ids for each in self._turn)
+        is_new, history.has_stepped = not history.has_stepped, True
+        self._are_rebuilt |= is_new and num_alike >= _MAX_ALIKE
+        if history in self._turn or (self._are_rebuilt and is_new and num_alike):
             self._turn[-1].was_awaited_in_vain |= not self._is_turn_counted
             self._turn = []
             self._is_turn_counted = False

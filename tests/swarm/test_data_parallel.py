@@ -107,7 +107,7 @@ def train_in_unusual_ways(rank):
 
 def test_new_optimizers_a_late_load_and_a_clean_exit_lose_nothing_silently():
     first, second = run_job(train_in_unusual_ways)
-    assert first.result == second.result == (10, "averaged")
+    assert first.result == second.result == (8, "averaged"), "its first three optimizers look like one turn"
     assert "has mixed the weights that this peer loaded" in first.stderr
 
 
