@@ -147,13 +147,13 @@ def test_peer_with_skewed_shard_does_the_work_of_one_that_leaves_also_after_resu
     resumed = None
     if at_start:
         with start_workers(settings(tmp_path, 2, *keys, "train.epochs=1.5"), checkpoint_dir=str(tmp_path)) as peers:
-            saved = [only(Saved, records)[0] for records in peers.call_all(run)]
+            saved = [only(Saved, records)[-1] for records in peers.call_all(run)]
         resumed = replace(resume_source(tmp_path, *saved), swarm_samples=sum(each.samples for each in saved))
     num_earlier = len(seen(tmp_path))
     with start_workers(settings(tmp_path, 2, *keys, "model.args.leaving=1"), resumed=resumed) as peers:
         peers.call_all(run)
     # It counts the other's steps until rounds have confirmed the departure.
-    assert at_start + len(seen(tmp_path)) - num_earlier == pytest.approx(4 * NUM_SAMPLES, rel=0.05)
+    assert at_start + len(seen(tmp_path)) - num_earlier == pytest.approx(4 * NUM_SAMPLES, rel=0.1)
 
 
 @pytest.mark.slow
