@@ -39,9 +39,9 @@ from support.target_swarm import (
     train_during,
 )
 
-from ray_gossip.access.auth_tokens import TOKEN_BYTES, Secret, TokenAuthenticator
-from ray_gossip.hive.auth import TokenClient
-from ray_gossip.hive.dht import configure_hivemind_logs
+from ray_gossip.swarm.access.auth_tokens import TOKEN_BYTES, Secret, TokenAuthenticator
+from ray_gossip.swarm.network.auth import TokenClient
+from ray_gossip.swarm.network.dht import configure_hivemind_logs
 
 ANSWER_S = 3.0  # a rejected stream sends nothing, so the client has to time out
 CONCURRENCY = 8

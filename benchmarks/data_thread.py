@@ -25,14 +25,14 @@ import torch
 from support.report import conclude, make_parser, print_table
 
 from ray_gossip.cli.plan.costs import measure_costs
-from ray_gossip.codec.quantization import BlockLayout
-from ray_gossip.codec.slices import MessageSlicer
 from ray_gossip.config import GossipConfig
-from ray_gossip.hive.allreduce import AdaptiveTimeout, AllReduce
-from ray_gossip.hive.channel import KEY_BYTES, Channel
-from ray_gossip.hive.poller import Poller
-from ray_gossip.protocol.group_formation import Group
-from ray_gossip.protocol.messages import GROUP_ID_BYTES, Header, RoundPlan
+from ray_gossip.swarm.codec.quantization import BlockLayout
+from ray_gossip.swarm.codec.slices import MessageSlicer
+from ray_gossip.swarm.network.allreduce import AdaptiveTimeout, AllReduce
+from ray_gossip.swarm.network.channel import KEY_BYTES, Channel
+from ray_gossip.swarm.network.poller import Poller
+from ray_gossip.swarm.protocol.group_formation import Group
+from ray_gossip.swarm.protocol.messages import GROUP_ID_BYTES, Header, RoundPlan
 from ray_gossip.system.linux import keep_freed_memory
 
 NUM_STATISTICS = 9600

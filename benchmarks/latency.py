@@ -19,8 +19,8 @@ from support.peers import Peer, Summary, call_all, start_peers, train_all
 from support.real_peers import VectorState
 from support.report import conclude, make_parser, print_table
 
-from ray_gossip.access.identity import ListenOptions
 from ray_gossip.config import parse
+from ray_gossip.swarm.access.identity import ListenOptions
 
 NUM_PEERS, SIZE, STEP_S = 4, 100_000, 0.05
 LINKS = {

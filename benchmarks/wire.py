@@ -108,7 +108,7 @@ def main() -> int:
     parser.add_argument("--links", type=float, nargs="*", default=[0], help="Mbit/s; 0 means no limit")
     parser.add_argument("--baseline", type=Path, metavar="FOLDER")
     options = parser.parse_args()
-    from ray_gossip.codec.kernel_cache import CACHE  # a baseline's peers import this file too
+    from ray_gossip.swarm.codec.kernel_cache import CACHE  # a baseline's peers import this file too
 
     CACHE.wait()
     versions = {"ours": None} | ({"baseline": options.baseline} if options.baseline else {})

@@ -16,8 +16,8 @@ import uvloop
 from hypothesis import settings
 from xdist.scheduler import LoadScopeScheduling
 
-from ray_gossip.access.secret_file import TEXT
-from ray_gossip.codec.kernel_cache import CACHE
+from ray_gossip.swarm.access.secret_file import TEXT
+from ray_gossip.swarm.codec.kernel_cache import CACHE
 
 # no deadline: a machine under load is normal; the same examples in each run: what fails here fails elsewhere
 settings.register_profile("ray_gossip", deadline=None, derandomize=True, max_examples=50)

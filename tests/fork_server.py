@@ -5,7 +5,7 @@ from __future__ import annotations
 import contextlib
 from collections.abc import Iterator
 
-from ray_gossip.link.network_client import NetworkProcess
+from ray_gossip.swarm.link.network_client import NetworkProcess
 
 
 @contextlib.contextmanager

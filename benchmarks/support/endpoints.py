@@ -13,10 +13,10 @@ from hivemind.proto import averaging_pb2, dht_pb2
 from hivemind.utils import MSGPackSerializer, get_dht_time
 
 from ray_gossip.events.records import Notice
-from ray_gossip.hive.rpc_endpoints import GossipAverager
-from ray_gossip.link.external_records import pack_record
-from ray_gossip.protocol.members import SwarmProgress
-from ray_gossip.protocol.messages import ConnectRequest, Packet, Records, packet_to_wire, to_wire
+from ray_gossip.swarm.link.external_records import pack_record
+from ray_gossip.swarm.network.rpc_endpoints import GossipAverager
+from ray_gossip.swarm.protocol.members import SwarmProgress
+from ray_gossip.swarm.protocol.messages import ConnectRequest, Packet, Records, packet_to_wire, to_wire
 from support.target_swarm import RUN_ID
 
 Endpoint = Callable[[P2P, PeerID], Awaitable[Any]]

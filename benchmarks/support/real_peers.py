@@ -18,12 +18,12 @@ from typing import Any, Literal
 import psutil
 import torch
 
-from ray_gossip.access.identity import ListenOptions, PeerSlot, SwarmSettings, network_process_name
-from ray_gossip.access.secret_file import read_secret
 from ray_gossip.config import Config
 from ray_gossip.events.records import RoundReport
-from ray_gossip.gossip.engine import GossipEngine
-from ray_gossip.link.network_client import NetworkClient
+from ray_gossip.swarm.access.identity import ListenOptions, PeerSlot, SwarmSettings, network_process_name
+from ray_gossip.swarm.access.secret_file import read_secret
+from ray_gossip.swarm.gossip.engine import GossipEngine
+from ray_gossip.swarm.link.network_client import NetworkClient
 from ray_gossip.training.optimizer_steps import OptimizerSteps
 from ray_gossip.training.training_state import StateShape
 
@@ -109,7 +109,7 @@ class RemotePeer:
         self, build: Callable[..., Any], *arguments: Any, start_method: Literal["fork", "spawn"] = "fork"
     ) -> None:
         context = multiprocessing.get_context("forkserver")
-        context.set_forkserver_preload(["ray_gossip.gossip.engine", __name__])  # its path may lack this module
+        context.set_forkserver_preload(["ray_gossip.swarm.gossip.engine", __name__])  # its path may lack this module
         self._connection, theirs = context.Pipe()
         self.process = context.Process(target=_serve, args=(theirs, build, arguments, start_method))
         self.process.start()

@@ -1,4 +1,4 @@
-"""Runs the real state machines of `ray_gossip.protocol` on a simulated network and clock, for tests and benchmarks.
+"""Runs the real state machines of `ray_gossip.swarm.protocol` on a simulated network and clock, for tests and benchmarks.
 
 The network delays, reorders and loses packets, and can be partitioned. Peers die, freeze, stall and join. They
 plan and listen as real peers do, and an all-reduce takes as long as its bytes need on the slowest member's link.
@@ -15,21 +15,28 @@ from collections.abc import Callable, Collection
 from dataclasses import dataclass
 from typing import NamedTuple
 
-from ray_gossip.codec.planning import COMMON, Reference, RoundConditions, RoundPlanner, agree_on_plan, axis_of_round
-from ray_gossip.codec.quantization import BlockLayout
-from ray_gossip.codec.round_memory import count_references
-from ray_gossip.codec.round_result import RoundResult
 from ray_gossip.config import Config
 from ray_gossip.events.causes import Cause, Causes, Code
 from ray_gossip.events.records import Outcome
-from ray_gossip.gossip.lag import LagTracker
-from ray_gossip.gossip.round_timing import RoundTimer
-from ray_gossip.hive.listening import Listener, TrainerTimes
 from ray_gossip.mixing.pace import Pace
-from ray_gossip.protocol.final_average import OUTCOMES_WITH_MEAN, FinalAverage, FinalOutcome
-from ray_gossip.protocol.group_formation import Group
-from ray_gossip.protocol.members import Member, ModelAge
-from ray_gossip.protocol.messages import (
+from ray_gossip.swarm.codec.planning import (
+    COMMON,
+    Reference,
+    RoundConditions,
+    RoundPlanner,
+    agree_on_plan,
+    axis_of_round,
+)
+from ray_gossip.swarm.codec.quantization import BlockLayout
+from ray_gossip.swarm.codec.round_memory import count_references
+from ray_gossip.swarm.codec.round_result import RoundResult
+from ray_gossip.swarm.gossip.lag import LagTracker
+from ray_gossip.swarm.gossip.round_timing import RoundTimer
+from ray_gossip.swarm.network.listening import Listener, TrainerTimes
+from ray_gossip.swarm.protocol.final_average import OUTCOMES_WITH_MEAN, FinalAverage, FinalOutcome
+from ray_gossip.swarm.protocol.group_formation import Group
+from ray_gossip.swarm.protocol.members import Member, ModelAge
+from ray_gossip.swarm.protocol.messages import (
     NO_REFERENCE,
     Header,
     Packet,
@@ -39,8 +46,8 @@ from ray_gossip.protocol.messages import (
     packet_from_wire,
     packet_to_wire,
 )
-from ray_gossip.protocol.peer import PeerProtocol
-from ray_gossip.protocol.rounds import Round, RoundAborted
+from ray_gossip.swarm.protocol.peer import PeerProtocol
+from ray_gossip.swarm.protocol.rounds import Round, RoundAborted
 
 ALLREDUCE_S = 0.05  # however little it sends
 ALLREDUCE_TIMEOUT_S = 5.0

@@ -9,9 +9,9 @@ from typing import Any
 import torch
 from hivemind.p2p import P2P
 
-from ray_gossip.access.auth_tokens import Secret
-from ray_gossip.access.identity import ListenOptions
 from ray_gossip.config import parse
+from ray_gossip.swarm.access.auth_tokens import Secret
+from ray_gossip.swarm.access.identity import ListenOptions
 from support.peers import WAIT_S, Peer, Phase, call_all, train_all
 from support.real_peers import RemotePeer, RemotePeerGroup, VectorState
 

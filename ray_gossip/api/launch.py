@@ -10,7 +10,6 @@ from contextlib import AbstractContextManager, ExitStack, nullcontext
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, TextIO
 
-from ray_gossip.access.auth_tokens import Secret
 from ray_gossip.checkpoints.best import check_best_by_metric_is_measured, objective_with_usual_direction
 from ray_gossip.config import Config, check_no_masked_secrets
 from ray_gossip.config.factory import NAMED, Factories
@@ -28,6 +27,7 @@ from ray_gossip.driver.resume import (
 )
 from ray_gossip.errors import ConfigError, mask_secrets_for_printing
 from ray_gossip.events.records import Record
+from ray_gossip.swarm.access.auth_tokens import Secret
 from ray_gossip.system.folders import lock_run_dir
 from ray_gossip.system.interrupts import reraise_swallowed_keyboard_interrupt
 from ray_gossip.system.mirror import location

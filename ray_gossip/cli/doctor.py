@@ -16,8 +16,6 @@ from dataclasses import asdict, replace
 from pathlib import Path
 from typing import Any, TextIO
 
-from ray_gossip.access.auth_tokens import Secret
-from ray_gossip.access.secret_file import delete_secret_file, secret_for_swarm, store_secret
 from ray_gossip.checkpoints.best import check_best_by_metric_is_measured
 from ray_gossip.config import Config
 from ray_gossip.driver import preflight
@@ -26,6 +24,8 @@ from ray_gossip.driver.node_checks import MISSING, NodeFacts, NodeReport, examin
 from ray_gossip.driver.preflight import Finding
 from ray_gossip.driver.resources import num_peers_that_fit, peer_bundle
 from ray_gossip.driver.resume import checkpoint_place
+from ray_gossip.swarm.access.auth_tokens import Secret
+from ray_gossip.swarm.access.secret_file import delete_secret_file, secret_for_swarm, store_secret
 from ray_gossip.system.storage import is_uri
 from ray_gossip.telemetry.diagnostics import format_bytes
 from ray_gossip.text import format_count

@@ -12,14 +12,14 @@ from dataclasses import replace
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, TextIO
 
-from ray_gossip.access.auth_tokens import OPEN, Secret
-from ray_gossip.access.secret_file import OPTION, secret_for_swarm, store_secret
 from ray_gossip.api.launch import new_run_id
 from ray_gossip.config import Config, mask_secrets_in_cli_argument, unused_setting_notices
 from ray_gossip.config.faults import FaultsConfig
 from ray_gossip.driver.preflight import check_standalone_peer, raise_first_fatal_finding
 from ray_gossip.errors import ConfigError, DivergedError, SwarmError, to_masked_printable_line
 from ray_gossip.events.records import BatchPreview, Confusion, Notice, PeerFinished, PeerLeft, PeerStarted, Record
+from ray_gossip.swarm.access.auth_tokens import OPEN, Secret
+from ray_gossip.swarm.access.secret_file import OPTION, secret_for_swarm, store_secret
 from ray_gossip.system.addresses import check_address_free, check_identity_file, check_multiaddr
 from ray_gossip.system.linux import machine_id
 from ray_gossip.system.repeating import repeat_in_thread
@@ -59,8 +59,8 @@ def run_peer(config: Config, options: Namespace, *, stream: TextIO) -> dict[str,
 
     import torch  # only after the checks that need no heavy library
 
-    from ray_gossip.access.identity import InitialPeer, ListenOptions
     from ray_gossip.host.worker import Worker, WorkerSpec
+    from ray_gossip.swarm.access.identity import InitialPeer, ListenOptions
 
     torch.set_num_threads(max(1, int(config.swarm.cpus_per_peer)))  # as Ray does, since peers may share this machine
     role = None if initial_peers else InitialPeer(run_id=new_run_id(), peer_index=0, has_driver=False)

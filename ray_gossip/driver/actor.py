@@ -22,7 +22,6 @@ import ray
 from ray import cloudpickle
 from ray.util import get_node_ip_address
 
-from ray_gossip.access.identity import InitialPeer, ListenOptions
 from ray_gossip.checkpoints.manifest import ResumeSource
 from ray_gossip.config import Config
 from ray_gossip.config.factory import Factories
@@ -30,6 +29,7 @@ from ray_gossip.driver.fault_injection import apply_fault
 from ray_gossip.driver.outbox import Outbox, Reports
 from ray_gossip.errors import DivergedError, RayGossipError, SwarmError, UserError, to_masked_printable_line
 from ray_gossip.events.records import FinishedModel, PeerStarted
+from ray_gossip.swarm.access.identity import InitialPeer, ListenOptions
 from ray_gossip.system.addresses import interface_ip_address
 from ray_gossip.system.forking.workers import apply_thread_count
 from ray_gossip.system.interrupts import terminate_after_grace_period

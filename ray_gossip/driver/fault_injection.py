@@ -15,9 +15,9 @@ from pathlib import Path
 
 import psutil
 
-from ray_gossip.access.identity import network_process_name
 from ray_gossip.config import TIMED_FAULTS, FaultsConfig
 from ray_gossip.events.records import Fault
+from ray_gossip.swarm.access.identity import network_process_name
 
 _FATAL_KINDS = ("kill", "stop")  # the peer is lost
 _SLOW_SHARE = 2 / 3  # of the time, a slow peer is suspended

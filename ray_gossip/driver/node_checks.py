@@ -23,13 +23,13 @@ from typing import Any
 
 import ray
 
-from ray_gossip.access.auth_tokens import Secret
-from ray_gossip.access.identity import InitialPeer, ListenOptions
 from ray_gossip.config import Config, SwarmConfig
 from ray_gossip.driver.cluster import live_nodes, on_node
 from ray_gossip.driver.lease import source_digest
 from ray_gossip.driver.resources import Node, list_gpus, num_peers_that_fit, peer_bundle
 from ray_gossip.errors import ConfigError, SwarmError, error_message_as_one_line, first_line, last_traceback_line
+from ray_gossip.swarm.access.auth_tokens import Secret
+from ray_gossip.swarm.access.identity import InitialPeer, ListenOptions
 from ray_gossip.system import storage
 from ray_gossip.system.addresses import (
     Interface,
@@ -255,7 +255,7 @@ class _NodeProbe:
         slot = InitialPeer(run_id="doctor", peer_index=0, has_driver=False).to_peer_slot(config)
         listen = ListenOptions.from_ip_address("127.0.0.1", secret=Secret.generate())
         try:
-            from ray_gossip.link.network_client import NetworkClient  # imports torch
+            from ray_gossip.swarm.link.network_client import NetworkClient  # imports torch
 
             NetworkClient(config, listen=listen, initial_peers=(), place=slot).shutdown()
         except (ImportError, OSError, SwarmError) as error:

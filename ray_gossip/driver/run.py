@@ -15,8 +15,6 @@ import ray
 from ray.util.placement_group import PlacementGroup
 
 from ray_gossip import __version__
-from ray_gossip.access.auth_tokens import OPEN, Secret
-from ray_gossip.access.secret_file import OPTION, delete_secret_file, store_secret
 from ray_gossip.checkpoints.coordinator import CheckpointCoordinator
 from ray_gossip.config import Config, keys_with_masked_secrets, masked_config, unused_setting_notices
 from ray_gossip.config.factory import NAMED, Factories
@@ -41,6 +39,8 @@ from ray_gossip.events.records import (
     Saved,
     Usage,
 )
+from ray_gossip.swarm.access.auth_tokens import OPEN, Secret
+from ray_gossip.swarm.access.secret_file import OPTION, delete_secret_file, store_secret
 from ray_gossip.system.interrupts import delay_interrupt
 from ray_gossip.system.log import configure_logger
 from ray_gossip.system.mirror import location

@@ -26,8 +26,6 @@ from typing import IO, Any
 
 import ray
 
-from ray_gossip.access.auth_tokens import Secret
-from ray_gossip.access.identity import InitialPeer
 from ray_gossip.checkpoints.manifest import ResumeSource
 from ray_gossip.config import Config
 from ray_gossip.config.factory import NAMED, Factories
@@ -52,6 +50,8 @@ from ray_gossip.events.records import (
     RoundReport,
     RoundSummary,
 )
+from ray_gossip.swarm.access.auth_tokens import Secret
+from ray_gossip.swarm.access.identity import InitialPeer
 from ray_gossip.system.log import level_environment
 from ray_gossip.system.storage import check_write_guards
 from ray_gossip.telemetry.state import PeerState, SwarmState, group_by_final_model

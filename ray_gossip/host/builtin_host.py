@@ -9,7 +9,6 @@ from typing import Any
 from torch import Tensor
 
 from ray_gossip import data, models
-from ray_gossip.access.identity import InitialPeer
 from ray_gossip.checkpoints.manifest import ResumeSource
 from ray_gossip.config import Config
 from ray_gossip.config.factory import Factories
@@ -23,6 +22,7 @@ from ray_gossip.loop.session import Session, StopRequested
 from ray_gossip.loop.swarm_client import SwarmClient
 from ray_gossip.models.inputs import with_expected_scale
 from ray_gossip.models.weights import load_weights
+from ray_gossip.swarm.access.identity import InitialPeer
 from ray_gossip.training.batch_preview import can_preview, preview_batch
 from ray_gossip.training.checkpoint_state import parse_snapshot, seed_random_generators, serialize_snapshot
 from ray_gossip.training.device import is_gpu_initialized

@@ -12,7 +12,6 @@ from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass, replace
 from typing import NoReturn
 
-from ray_gossip.access.identity import InitialPeer, ListenOptions
 from ray_gossip.checkpoints.manifest import ResumeSource
 from ray_gossip.checkpoints.writer import CheckpointSaver
 from ray_gossip.config import Config
@@ -34,10 +33,11 @@ from ray_gossip.host.builtin_host import BuiltinLoop
 from ray_gossip.host.followers import FollowerProcesses, follower_context
 from ray_gossip.host.user_loop import UserLoop
 from ray_gossip.host.watchdog import Watchdog, format_thread_stacks, hang_limit_s
-from ray_gossip.link.network_client import NetworkClient
 from ray_gossip.loop.loop_peer import LoopPeer
 from ray_gossip.loop.round_sampling import RoundSampler
 from ray_gossip.loop.session import Session, StopRequested, use_session
+from ray_gossip.swarm.access.identity import InitialPeer, ListenOptions
+from ray_gossip.swarm.link.network_client import NetworkClient
 from ray_gossip.system.log import configure_logger
 from ray_gossip.system.usage import UsageMeter
 from ray_gossip.system.user_modules import Sources, pin_user_modules

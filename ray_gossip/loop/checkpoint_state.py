@@ -14,7 +14,7 @@ from torch.utils._python_dispatch import TorchDispatchMode
 from ray_gossip.checkpoints.manifest import ResumeSource
 from ray_gossip.checkpoints.writer import load_peer_file
 from ray_gossip.errors import ResourceError, UserError, error_message_as_one_line
-from ray_gossip.gossip.engine import GossipEngine
+from ray_gossip.swarm.gossip.engine import GossipEngine
 from ray_gossip.system.state_dicts import metadata_of, with_metadata
 from ray_gossip.system.tensor_memory import copy_state_to_cpu
 from ray_gossip.training.checkpoint_state import random_states, set_random_states

@@ -6,8 +6,8 @@ import threading
 from collections.abc import Iterator, Sequence
 from typing import Protocol
 
-from ray_gossip.codec.round_result import FinalResult
 from ray_gossip.events.records import Notice, Record, RoundReport
+from ray_gossip.swarm.codec.round_result import FinalResult
 from ray_gossip.training.training_state import TrainingState
 
 

@@ -8,9 +8,9 @@ from typing import Any, NamedTuple
 
 from torch.distributed import Store  # type: ignore[attr-defined]
 
-from ray_gossip.access.auth_tokens import Secret
-from ray_gossip.access.identity import PeerIdentity, PeerSlot, SwarmSettings
 from ray_gossip.errors import SwarmError
+from ray_gossip.swarm.access.auth_tokens import Secret
+from ray_gossip.swarm.access.identity import PeerIdentity, PeerSlot, SwarmSettings
 
 
 class Invitation(NamedTuple):

@@ -18,16 +18,10 @@ from torch.nn.parallel import DistributedDataParallel
 from torch.optim import Optimizer
 
 from ray_gossip import models
-from ray_gossip.access.auth_tokens import OPEN, Secret
-from ray_gossip.access.identity import ListenOptions, PeerSlot, SwarmSettings
-from ray_gossip.access.secret_file import secret_for_swarm, store_secret
-from ray_gossip.codec.round_memory import host_memory_bytes
 from ray_gossip.config import Config, replace_values, to_config
 from ray_gossip.config.gossip import PLAIN_MEAN
 from ray_gossip.errors import UserError
 from ray_gossip.events.records import Notice
-from ray_gossip.gossip.engine import GossipEngine
-from ray_gossip.link.network_client import NetworkClient
 from ray_gossip.loop.checkpoint_state import LoopCheckpointState
 from ray_gossip.loop.engine_interface import Engine
 from ray_gossip.loop.invitations import Invitations
@@ -37,6 +31,12 @@ from ray_gossip.loop.stderr_reporter import print_notice
 from ray_gossip.loop.step_observers import observe_other_optimizers
 from ray_gossip.loop.swarm_client import SwarmClient
 from ray_gossip.loop.uncounted_steps import trainable_parameter_ids, warn_of_uncounted_steps
+from ray_gossip.swarm.access.auth_tokens import OPEN, Secret
+from ray_gossip.swarm.access.identity import ListenOptions, PeerSlot, SwarmSettings
+from ray_gossip.swarm.access.secret_file import secret_for_swarm, store_secret
+from ray_gossip.swarm.codec.round_memory import host_memory_bytes
+from ray_gossip.swarm.gossip.engine import GossipEngine
+from ray_gossip.swarm.link.network_client import NetworkClient
 from ray_gossip.system.addresses import check_identity_file, check_multiaddr
 from ray_gossip.system.linux import machine_id
 from ray_gossip.system.usage import check_memory_for_copy

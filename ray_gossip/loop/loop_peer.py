@@ -20,7 +20,6 @@ from torch.optim import Optimizer
 from torch.optim.lr_scheduler import LRScheduler
 
 from ray_gossip.checkpoints.writer import WITHOUT_FILE
-from ray_gossip.codec.round_result import FinalResult
 from ray_gossip.errors import UserError
 from ray_gossip.events.records import Outcome, Progress, RoundReport, SampleCounts
 from ray_gossip.loop.checkpoint_state import LoopCheckpointState
@@ -30,6 +29,7 @@ from ray_gossip.loop.session import Session, check_not_a_shard, note_sign_of_lif
 from ray_gossip.loop.stderr_reporter import NO_STEPS
 from ray_gossip.loop.swarm_client import SwarmClient
 from ray_gossip.loop.uneven_inputs import UnevenInputs
+from ray_gossip.swarm.codec.round_result import FinalResult
 from ray_gossip.training.device import is_capturing_graph, standalone_device, without_cpu_autocast
 from ray_gossip.training.drift import DriftCheck
 from ray_gossip.training.evaluation import training_batch_norm_layers

@@ -18,10 +18,8 @@ from typing import Any, Protocol
 import torch
 from torch import Tensor, nn
 
-from ray_gossip.access.identity import PeerIdentity
 from ray_gossip.checkpoints.manifest import ResumeSource
 from ray_gossip.checkpoints.writer import CheckpointSaver
-from ray_gossip.codec.round_result import FinalResult
 from ray_gossip.config import Config
 from ray_gossip.errors import UserError, to_masked_printable_line
 from ray_gossip.events.records import (
@@ -34,8 +32,10 @@ from ray_gossip.events.records import (
     RoundReport,
     SampleCounts,
 )
-from ray_gossip.link.network_client import NetworkClient
-from ray_gossip.protocol.members import Roster
+from ray_gossip.swarm.access.identity import PeerIdentity
+from ray_gossip.swarm.codec.round_result import FinalResult
+from ray_gossip.swarm.link.network_client import NetworkClient
+from ray_gossip.swarm.protocol.members import Roster
 from ray_gossip.system.linux import pid_namespace
 from ray_gossip.system.tensor_memory import copy_state_to_cpu
 from ray_gossip.training.device import describe_device

@@ -5,14 +5,14 @@ from __future__ import annotations
 import sys
 from collections.abc import Mapping, Sequence
 
-from ray_gossip.codec.round_result import FinalResult
 from ray_gossip.config import Config
 from ray_gossip.config.unused_settings import side_effect_notices
 from ray_gossip.errors import to_masked_printable_line
 from ray_gossip.events.causes import WHAT_ALONE_MEANS, Code, cause_codes
 from ray_gossip.events.records import OUTCOMES, Notice, Outcome, Record, RoundReport
 from ray_gossip.loop.round_sampling import summarize_rounds
-from ray_gossip.protocol.members import Roster
+from ray_gossip.swarm.codec.round_result import FinalResult
+from ray_gossip.swarm.protocol.members import Roster
 from ray_gossip.system.screen import failsafe_stream
 from ray_gossip.telemetry import Observer, format_peers
 

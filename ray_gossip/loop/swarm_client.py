@@ -8,18 +8,18 @@ from collections import Counter
 from collections.abc import Sequence
 from typing import Any, NamedTuple
 
-from ray_gossip.codec.round_result import FinalResult
 from ray_gossip.config import Config
 from ray_gossip.errors import SwarmError
 from ray_gossip.events.causes import NEEDS_SWARM_MODEL, Code
 from ray_gossip.events.records import Notice, Outcome, PeerDone, RoundReport
-from ray_gossip.gossip import equal_steps
-from ray_gossip.gossip.engine import GossipEngine
-from ray_gossip.link.network_client import NetworkClient
 from ray_gossip.loop.engine_interface import Engine
 from ray_gossip.loop.saving_notices import SavingNotices
 from ray_gossip.loop.session import Session, note_sign_of_life
 from ray_gossip.loop.stderr_reporter import StderrReporter
+from ray_gossip.swarm.codec.round_result import FinalResult
+from ray_gossip.swarm.gossip import equal_steps
+from ray_gossip.swarm.gossip.engine import GossipEngine
+from ray_gossip.swarm.link.network_client import NetworkClient
 from ray_gossip.telemetry import format_peers
 from ray_gossip.telemetry.state import without_sketches
 from ray_gossip.training.drift import DriftCheck
@@ -71,7 +71,7 @@ class SwarmClient:
         self.gossip_engine.is_round_sampled = lambda round: session is not None and session.is_round_sampled(round)
         self.engine: Engine = self.gossip_engine
         if config.engine == "hivemind":
-            from ray_gossip.hivemind_engine.engine import HivemindEngine
+            from ray_gossip.swarm.hivemind_engine.engine import HivemindEngine
 
             self.engine = HivemindEngine(config, self.gossip_engine)
         self._work: PeerWork | None = None  # once the peer has entered the swarm

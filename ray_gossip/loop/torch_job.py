@@ -13,7 +13,6 @@ from torch import distributed, nn
 from torch.distributed import PrefixStore, Store  # type: ignore[attr-defined]
 from torch.nn.parallel import DistributedDataParallel
 
-from ray_gossip.access.secret_file import FILE, TEXT
 from ray_gossip.config import to_config
 from ray_gossip.errors import UserError, to_masked_printable_line
 from ray_gossip.loop.invitations import Invitations
@@ -21,6 +20,7 @@ from ray_gossip.loop.join_swarm import join_without_driver
 from ray_gossip.loop.loop_peer import LoopPeer
 from ray_gossip.loop.saving_notices import SavingNotices
 from ray_gossip.loop.stderr_reporter import StderrReporter
+from ray_gossip.swarm.access.secret_file import FILE, TEXT
 from ray_gossip.system.addresses import any_port_multiaddr, local_ip_for_multiaddr
 from ray_gossip.system.linux import machine_id
 from ray_gossip.training.hidden_state import hide_attribute

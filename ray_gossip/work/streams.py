@@ -17,7 +17,7 @@ from torch.utils.data import IterableDataset, get_worker_info
 from torch.utils.data._utils import worker as torch_worker
 
 from ray_gossip.errors import UserError
-from ray_gossip.link.network_client import NetworkClient
+from ray_gossip.swarm.link.network_client import NetworkClient
 from ray_gossip.text import format_count
 
 Item = TypeVar("Item")

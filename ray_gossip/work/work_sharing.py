@@ -34,7 +34,7 @@ from pydantic import Field, TypeAdapter
 
 from ray_gossip.checkpoints.position import BlockSet, Count, EpochLayout, Position, SavedPosition
 from ray_gossip.errors import SwarmError, UserError
-from ray_gossip.protocol.members import Member, MembershipView, PeerId
+from ray_gossip.swarm.protocol.members import Member, MembershipView, PeerId
 from ray_gossip.work.ledger import (
     MAX_LEASE_S,
     OWNER_PERIOD,

@@ -9,7 +9,7 @@ from collections.abc import Iterable, Iterator
 from dataclasses import dataclass, field
 from pathlib import Path
 
-from ray_gossip.access.identity import network_process_name
+from ray_gossip.swarm.access.identity import network_process_name
 from tests.job.forked import WORKERS
 from tests.job.waiting import wait_for
 

@@ -88,7 +88,7 @@ def test_job_is_followed_across_a_takeover_without_gaps_or_secrets(head, tmp_pat
         counts = [int(each) for each in re.findall(rf"{peer} stdout count (\d+)", text)]
         assert list(dict.fromkeys(counts)) == list(range(total))
         assert len(counts) - total < 40, "only a kill between two writes repeats lines: those of one read"
-        for logger in ("ray_gossip.gossip", "hivemind"):
+        for logger in ("ray_gossip.swarm.gossip", "hivemind"):
             assert f"{peer} DEBUG {logger}" in text
     stored = "".join(path.read_text() for path in (run_dir / "logs").iterdir())
     assert secret not in stored + head.job_log("counting")

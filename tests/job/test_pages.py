@@ -22,7 +22,7 @@ from pathlib import Path
 import pytest
 import torch
 
-from ray_gossip.access.secret_file import TEXT
+from ray_gossip.swarm.access.secret_file import TEXT
 from tests.job.runs import RUN_S, finish_in
 from tests.job.scripts import changed
 from tests.job.test_board import get

@@ -15,7 +15,7 @@ from typing import Any
 import pytest
 import torch
 
-from ray_gossip.access.secret_file import TEXT
+from ray_gossip.swarm.access.secret_file import TEXT
 from tests.job.networks import PACED
 from tests.job.processes import family, wait_until_gone
 from tests.job.runs import COMMAND, Run, finish

@@ -13,10 +13,10 @@ from typing import Any
 
 from benchmarks.support.real_peers import GossipPeer
 from ray_gossip.config import Config
-from ray_gossip.hive import network_server
-from ray_gossip.hive.rounds import RoundRunner
-from ray_gossip.link import network_client
-from ray_gossip.link.ipc import MessageSocket
+from ray_gossip.swarm.link import network_client
+from ray_gossip.swarm.link.ipc import MessageSocket
+from ray_gossip.swarm.network import network_server
+from ray_gossip.swarm.network.rounds import RoundRunner
 
 
 def patch_network_processes(change: Callable[[], None]) -> None:

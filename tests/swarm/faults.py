@@ -12,13 +12,13 @@ from typing import Any
 import torch
 
 from benchmarks.support.real_peers import GossipPeer
-from ray_gossip.codec import slices
-from ray_gossip.codec.slice_mean import average
 from ray_gossip.config import Config
-from ray_gossip.hive import allreduce, rounds
-from ray_gossip.hive.allreduce import AllReduce
-from ray_gossip.hive.channel import MessageKind
-from ray_gossip.protocol.messages import header_to_wire
+from ray_gossip.swarm.codec import slices
+from ray_gossip.swarm.codec.slice_mean import average
+from ray_gossip.swarm.network import allreduce, rounds
+from ray_gossip.swarm.network.allreduce import AllReduce
+from ray_gossip.swarm.network.channel import MessageKind
+from ray_gossip.swarm.protocol.messages import header_to_wire
 from tests.swarm.changed import patch_network_processes
 
 

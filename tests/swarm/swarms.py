@@ -19,13 +19,13 @@ from hivemind.utils import MPFuture
 
 from benchmarks.support.real_peers import GossipPeer, RemotePeer, RemotePeerGroup
 from ray_gossip import config
-from ray_gossip.access.auth_tokens import Secret, TokenAuthenticator
-from ray_gossip.access.identity import ListenOptions
-from ray_gossip.codec.round_result import FinalResult
 from ray_gossip.config import Config
 from ray_gossip.events.records import RoundReport
-from ray_gossip.hive.auth import TokenClient
-from ray_gossip.hive.dht import configure_hivemind_logs, install_fork_hooks, start_dht
+from ray_gossip.swarm.access.auth_tokens import Secret, TokenAuthenticator
+from ray_gossip.swarm.access.identity import ListenOptions
+from ray_gossip.swarm.codec.round_result import FinalResult
+from ray_gossip.swarm.network.auth import TokenClient
+from ray_gossip.swarm.network.dht import configure_hivemind_logs, install_fork_hooks, start_dht
 
 
 @dataclass(frozen=True)

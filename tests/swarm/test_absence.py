@@ -8,7 +8,7 @@ from collections.abc import Sequence
 import pytest
 
 from benchmarks.support.real_peers import RemotePeer, peer_processes
-from ray_gossip.hive import absence_detection
+from ray_gossip.swarm.network import absence_detection
 from tests.swarm.changed import patch_network_processes
 from tests.swarm.swarms import stopped, wait_until
 from tests.swarm.test_loop import Loop, multiaddrs

@@ -16,8 +16,8 @@ from hivemind.p2p import PeerID
 
 from benchmarks.support.real_peers import GossipPeer, RemotePeerGroup, start_swarm
 from ray_gossip.errors import ConfigError
-from ray_gossip.hive import connections
-from ray_gossip.hive.connections import ConnectionPool
+from ray_gossip.swarm.network import connections
+from ray_gossip.swarm.network.connections import ConnectionPool
 from ray_gossip.system.addresses import check_address_free
 from tests.swarm.changed import PatchedPeer
 from tests.swarm.swarms import blocking, distance_from_mean, fill, gossip, network_pid, wait_until

@@ -13,9 +13,9 @@ from benchmarks.support.lone_rounds import LonePeer, build_gpt2, build_resnet18,
 from benchmarks.support.real_peers import START_S, RemotePeer, RemotePeerGroup
 from ray_gossip import config
 from ray_gossip.cli.plan.costs import measure_costs
-from ray_gossip.codec.quantization import BLOCK, block_bytes, dequantize, quantize
 from ray_gossip.config import GossipConfig
 from ray_gossip.events.records import Notice, PeerFinished, PeerStarted, RoundReport
+from ray_gossip.swarm.codec.quantization import BLOCK, block_bytes, dequantize, quantize
 from ray_gossip.training.host_link import MemoryCheck
 from ray_gossip.training.model_state import ModelState
 from tests import cuda_runtime, simulated_device
@@ -259,7 +259,7 @@ def check_full_device_falls_back_to_cpu():
 def check_only_repeated_peak_keeps_rounds_on_cpu():
     peer = make_lone_peer()
     with pytest.MonkeyPatch.context() as patch:
-        patch.setattr("ray_gossip.gossip.exchange._RECHECK_ROUNDS", 0)  # it checks in the rounds 1, 2 and 4
+        patch.setattr("ray_gossip.swarm.gossip.exchange._RECHECK_ROUNDS", 0)  # it checks in the rounds 1, 2 and 4
         for has_peak in (True, True, False, False):
             assert len(peer.notices) <= 1
             if has_peak:

@@ -18,9 +18,9 @@ from hivemind.dht.routing import DHTID
 from hivemind.utils import get_dht_time
 
 from benchmarks.support.real_peers import RemotePeer, RemotePeerGroup
-from ray_gossip.access.identity import ListenOptions
 from ray_gossip.errors import SwarmError
-from ray_gossip.hive.dht import stop_dht
+from ray_gossip.swarm.access.identity import ListenOptions
+from ray_gossip.swarm.network.dht import stop_dht
 from tests.swarm.swarms import start_node
 
 pytestmark = pytest.mark.slow

@@ -10,9 +10,9 @@ from types import SimpleNamespace
 import pytest
 
 from ray_gossip.config import Config
-from ray_gossip.hive.messenger import Messenger
-from ray_gossip.protocol.members import Member
-from ray_gossip.protocol.peer import PeerProtocol
+from ray_gossip.swarm.network.messenger import Messenger
+from ray_gossip.swarm.protocol.members import Member
+from ray_gossip.swarm.protocol.peer import PeerProtocol
 from tests.swarm.swarms import start_daemon
 
 

@@ -7,7 +7,7 @@ import pytest
 import torch
 
 from benchmarks.support.real_peers import GossipPeer, start_swarm
-from ray_gossip.hive.network_server import NetworkServer
+from ray_gossip.swarm.network.network_server import NetworkServer
 from tests.swarm.changed import patch_network_processes
 from tests.swarm.swarms import blocking, finish
 

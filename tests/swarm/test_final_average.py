@@ -14,12 +14,12 @@ from typing import Any
 import pytest
 
 from benchmarks.support.real_peers import GossipPeer, RemotePeerGroup, start_swarm
-from ray_gossip.codec.round_result import FinalResult
-from ray_gossip.hive import rounds
-from ray_gossip.hive.allreduce import AllReduce
-from ray_gossip.hive.channel import Channel, MessageKind
-from ray_gossip.hive.connections import CONNECT_S, ConnectionPool
-from ray_gossip.protocol import final_average
+from ray_gossip.swarm.codec.round_result import FinalResult
+from ray_gossip.swarm.network import rounds
+from ray_gossip.swarm.network.allreduce import AllReduce
+from ray_gossip.swarm.network.channel import Channel, MessageKind
+from ray_gossip.swarm.network.connections import CONNECT_S, ConnectionPool
+from ray_gossip.swarm.protocol import final_average
 from tests.swarm.changed import PatchedPeer, die
 from tests.swarm.swarms import blocking, distance_from_mean, fill, finish, kill, num_members, wait_until, without
 

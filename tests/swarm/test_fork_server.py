@@ -20,10 +20,10 @@ import psutil
 import pytest
 
 from ray_gossip.errors import SwarmError
-from ray_gossip.hive.network_server import NetworkServer
-from ray_gossip.link import fork_server
-from ray_gossip.link import network_client as client
-from ray_gossip.link.ipc import MessageSocket
+from ray_gossip.swarm.link import fork_server
+from ray_gossip.swarm.link import network_client as client
+from ray_gossip.swarm.link.ipc import MessageSocket
+from ray_gossip.swarm.network.network_server import NetworkServer
 
 pytestmark = pytest.mark.slow
 

@@ -25,8 +25,8 @@ from hivemind.p2p.p2p_daemon_bindings.utils import ControlFailure
 from hivemind.proto import averaging_pb2
 from hivemind.utils import MPFuture
 
-from ray_gossip.hive.rpc_endpoints import GossipAverager
-from ray_gossip.hivemind_engine.engine import _InstrumentedAverager
+from ray_gossip.swarm.hivemind_engine.engine import _InstrumentedAverager
+from ray_gossip.swarm.network.rpc_endpoints import GossipAverager
 from tests.swarm.swarms import start_daemon
 
 RELAY = "/libp2p/circuit/relay/0.2.0/hop"

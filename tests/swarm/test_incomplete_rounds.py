@@ -12,8 +12,8 @@ from benchmarks.support.real_peers import GossipPeer, RemotePeerGroup, start_swa
 from ray_gossip.config import Config
 from ray_gossip.events.causes import Code, cause_codes
 from ray_gossip.events.records import RoundReport
-from ray_gossip.hive import rounds
-from ray_gossip.hive.allreduce import AllReduce
+from ray_gossip.swarm.network import rounds
+from ray_gossip.swarm.network.allreduce import AllReduce
 from tests.swarm.changed import patch_network_processes
 from tests.swarm.swarms import at_one_round, blocking, gossip
 

@@ -11,7 +11,7 @@ from collections.abc import Iterable, Iterator
 import pytest
 
 from benchmarks.support.real_peers import RemotePeerGroup, start_swarm
-from ray_gossip.protocol.membership import DEAD_S
+from ray_gossip.swarm.protocol.membership import DEAD_S
 from tests.swarm.faults import Fault, FaultyPeer, Moment, Part
 from tests.swarm.swarms import (
     Ended,

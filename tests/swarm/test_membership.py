@@ -17,7 +17,7 @@ from benchmarks.support.real_peers import START_S, GossipPeer, RemotePeer, Remot
 from ray_gossip import config
 from ray_gossip.config import Config
 from ray_gossip.events.records import PeerStarted, RoundReport
-from ray_gossip.hive.network_server import NetworkServer
+from ray_gossip.swarm.network.network_server import NetworkServer
 from tests.swarm.changed import patch_network_processes
 from tests.swarm.swarms import (
     at_one_round,

@@ -17,15 +17,15 @@ import torch
 from hivemind.p2p import PeerID
 from hivemind.proto import averaging_pb2
 
-import ray_gossip.hive.network_server
-import ray_gossip.link.network_client
+import ray_gossip.swarm.link.network_client
+import ray_gossip.swarm.network.network_server
 from benchmarks.support.real_peers import START_S, GossipPeer, RemotePeer, RemotePeerGroup, start_swarm
 from ray_gossip import config
-from ray_gossip.access.secret_file import TEXT
-from ray_gossip.codec.round_result import FinalResult
 from ray_gossip.config import Config
 from ray_gossip.events.records import RoundReport
-from ray_gossip.hive.rpc_endpoints import GossipAverager
+from ray_gossip.swarm.access.secret_file import TEXT
+from ray_gossip.swarm.codec.round_result import FinalResult
+from ray_gossip.swarm.network.rpc_endpoints import GossipAverager
 from tests.swarm.changed import die, fail_in, patch_network_processes
 from tests.swarm.swarms import (
     blocking,
@@ -74,10 +74,10 @@ class ImpatientPeer(GossipPeer):
     """A peer that considers a process hung after three seconds instead of fifteen."""
 
     def __init__(self, config: Config, peer_index: int, size: int, initial_peers: Sequence[str]) -> None:
-        ray_gossip.link.network_client._HUNG_S = 3.0
+        ray_gossip.swarm.link.network_client._HUNG_S = 3.0
 
         def impatient() -> None:
-            ray_gossip.hive.network_server.SILENT_S = 3.0
+            ray_gossip.swarm.network.network_server.SILENT_S = 3.0
 
         patch_network_processes(impatient)
         super().__init__(config, peer_index, size, initial_peers)

@@ -4,8 +4,8 @@ import pytest
 import torch
 from torch import distributed, nn
 
-from ray_gossip.joining.snapshot import Snapshot
-from ray_gossip.link.ipc import StateTransfer
+from ray_gossip.swarm.joining.snapshot import Snapshot
+from ray_gossip.swarm.link.ipc import StateTransfer
 from ray_gossip.system.tensor_memory import cpu_copy, split_sparse_tensors, tensor_to_bytes
 from ray_gossip.training import ranks as ranks_module
 from ray_gossip.training.loop_state import LoopState

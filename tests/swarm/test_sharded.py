@@ -11,10 +11,10 @@ from torch.distributed.algorithms._checkpoint.checkpoint_wrapper import checkpoi
 from torch.distributed.device_mesh import DeviceMesh
 
 import ray_gossip
-from ray_gossip.codec.codec import Codec
 from ray_gossip.errors import RayGossipError
-from ray_gossip.joining.snapshot import Snapshot
 from ray_gossip.loop import loop_peer
+from ray_gossip.swarm.codec.codec import Codec
+from ray_gossip.swarm.joining.snapshot import Snapshot
 from ray_gossip.system import usage
 from ray_gossip.training.loop_state import LoopState
 from ray_gossip.training.model_state import ModelState

@@ -13,10 +13,10 @@ import ray_gossip
 from benchmarks.support.real_peers import START_S, RemotePeer, RemotePeerGroup
 from ray_gossip import config, data, models
 from ray_gossip.checkpoints.manifest import ResumeSource
-from ray_gossip.codec import codec
 from ray_gossip.errors import ConfigError, UserError
 from ray_gossip.events.records import Evaluation, PeerFinished, PeerStarted, RoundReport, Saved
 from ray_gossip.host.worker import Worker
+from ray_gossip.swarm.codec import codec
 from ray_gossip.training.drift import DriftCheck
 from ray_gossip.training.model_state import ModelState
 from ray_gossip.training.trainer import Trainer

@@ -10,7 +10,7 @@ import pytest
 import torch
 
 from benchmarks.support.real_peers import GossipPeer, start_swarm
-from ray_gossip.hive.channel import Channel, MessageKind
+from ray_gossip.swarm.network.channel import Channel, MessageKind
 from tests.swarm.changed import die, patch_network_processes
 from tests.swarm.swarms import at_one_round, blocking, gossip
 

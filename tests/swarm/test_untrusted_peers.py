@@ -19,13 +19,13 @@ from hivemind.p2p import P2P, PeerID
 from hivemind.proto import averaging_pb2, dht_pb2
 
 from benchmarks.support.real_peers import GossipPeer, RemotePeer, RemotePeerGroup, start_swarm
-from ray_gossip.access.secret_file import TEXT
 from ray_gossip.events.records import Notice
-from ray_gossip.hive.dht import configure_hivemind_logs
-from ray_gossip.hive.rpc_endpoints import GossipAverager
-from ray_gossip.link.external_records import pack_record
-from ray_gossip.protocol.members import SwarmProgress
-from ray_gossip.protocol.messages import Packet, Records, packet_to_wire
+from ray_gossip.swarm.access.secret_file import TEXT
+from ray_gossip.swarm.link.external_records import pack_record
+from ray_gossip.swarm.network.dht import configure_hivemind_logs
+from ray_gossip.swarm.network.rpc_endpoints import GossipAverager
+from ray_gossip.swarm.protocol.members import SwarmProgress
+from ray_gossip.swarm.protocol.messages import Packet, Records, packet_to_wire
 from tests.swarm.swarms import blocking, gossip, let_in, notices, start_daemon
 from tests.swarm.test_membership import SIZE
 

@@ -15,7 +15,7 @@ from torch.distributed.checkpoint.state_dict import get_state_dict, set_state_di
 import ray_gossip
 from benchmarks.support.real_peers import RemotePeer, RemotePeerGroup
 from ray_gossip.errors import UserError
-from ray_gossip.gossip.engine import LOAD_WARNING
+from ray_gossip.swarm.gossip.engine import LOAD_WARNING
 from tests.torchrun import run_ranks
 
 pytestmark = pytest.mark.slow

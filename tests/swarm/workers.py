@@ -3,8 +3,8 @@
 import torch
 
 from benchmarks.support.real_peers import RemotePeer, RemotePeerGroup
-from ray_gossip.access.identity import InitialPeer, ListenOptions
 from ray_gossip.host.worker import Worker, WorkerSpec
+from ray_gossip.swarm.access.identity import InitialPeer, ListenOptions
 
 RUN_S = 180.0  # several processes import torch on a busy machine
 

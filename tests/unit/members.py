@@ -3,9 +3,9 @@
 import random
 
 from ray_gossip.config import parse
-from ray_gossip.protocol.members import Member
-from ray_gossip.protocol.messages import NO_REFERENCE, RoundPlan
-from ray_gossip.protocol.peer import PeerProtocol
+from ray_gossip.swarm.protocol.members import Member
+from ray_gossip.swarm.protocol.messages import NO_REFERENCE, RoundPlan
+from ray_gossip.swarm.protocol.peer import PeerProtocol
 
 WEIGHTS_PLAN = RoundPlan("weights", 32, NO_REFERENCE, first_stripe=0, num_stripes=1, bit_budget=32.0)
 

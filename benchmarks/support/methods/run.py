@@ -20,7 +20,7 @@ from typing import Any
 import psutil
 import torch
 
-from ray_gossip.access.secret_file import TEXT
+from ray_gossip.swarm.access.secret_file import TEXT
 from support.links import Link, Links, Place
 from support.methods import forks
 from support.methods.catalogue import Method

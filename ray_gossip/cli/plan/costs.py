@@ -13,18 +13,18 @@ import torch
 from cryptography.hazmat.primitives.ciphers.aead import AESGCM
 
 from ray_gossip.cli.plan.prediction import Conditions, Costs
-from ray_gossip.codec.codec import Codec
-from ray_gossip.codec.fused import FusedCodec
-from ray_gossip.codec.kernel_cache import CACHE
-from ray_gossip.codec.planning import RoundConditions
-from ray_gossip.codec.quantization import BLOCK, BlockLayout, block_bytes, quantize
-from ray_gossip.codec.round_result import RoundResult
-from ray_gossip.codec.slice_mean import MeanTask, average
 from ray_gossip.config import Config, GossipConfig
 from ray_gossip.errors import ConfigError
-from ray_gossip.link.shared_memory import SharedBuffers
 from ray_gossip.mixing.bit_budget import ENOUGH_BITS, MAX_STRIPES
 from ray_gossip.mixing.gain import NORMALIZING_OPTIMIZERS
+from ray_gossip.swarm.codec.codec import Codec
+from ray_gossip.swarm.codec.fused import FusedCodec
+from ray_gossip.swarm.codec.kernel_cache import CACHE
+from ray_gossip.swarm.codec.planning import RoundConditions
+from ray_gossip.swarm.codec.quantization import BLOCK, BlockLayout, block_bytes, quantize
+from ray_gossip.swarm.codec.round_result import RoundResult
+from ray_gossip.swarm.codec.slice_mean import MeanTask, average
+from ray_gossip.swarm.link.shared_memory import SharedBuffers
 from ray_gossip.training.device import CPU, describe_device, standalone_device
 from ray_gossip.training.host_link import DeviceLink, HostLink
 from ray_gossip.training.loop_state import LoopState

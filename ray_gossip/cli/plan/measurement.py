@@ -14,7 +14,7 @@ from ray_gossip.cli.plan.prediction import Conditions
 from ray_gossip.errors import ConfigError
 from ray_gossip.events.causes import peer_indices_in_causes
 from ray_gossip.events.records import Outcome, PeerLost, PeerStarted, Progress, Record, RoundReport, RoundSummary
-from ray_gossip.protocol.messages import HEADER_BYTES
+from ray_gossip.swarm.protocol.messages import HEADER_BYTES
 from ray_gossip.telemetry import SwarmRound, read_records
 
 _NUM_SKIPPED_ROUNDS = 3  # skipped, because peers start with the same model and have little to mix at first

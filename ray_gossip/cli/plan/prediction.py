@@ -9,7 +9,6 @@ from statistics import fmean
 from typing import TYPE_CHECKING, NamedTuple
 
 from ray_gossip.cli.plan.links import ddp_link_bytes, link_loads
-from ray_gossip.codec.round_memory import count_references, device_memory_bytes, host_memory_bytes
 from ray_gossip.config import Config, GossipConfig
 from ray_gossip.errors import ConfigError, DataError
 from ray_gossip.mixing import Forecast, OuterMomentum, forecast
@@ -18,6 +17,7 @@ from ray_gossip.mixing.pace import (
     PaceChoices,
     auto_interval,
 )
+from ray_gossip.swarm.codec.round_memory import count_references, device_memory_bytes, host_memory_bytes
 
 if TYPE_CHECKING:
     from ray_gossip.training.model_state import ModelState
@@ -77,7 +77,7 @@ class Costs:
 
     def allreduce_time(self, sent_bytes: float, *, num_values: float, num_groupmates: float) -> CpuTime:
         """Returns the time to average this many parameters. `benchmarks/data_thread.py` checks it."""
-        from ray_gossip.codec.slices import count_pieces, is_small_slice  # loads torch
+        from ray_gossip.swarm.codec.slices import count_pieces, is_small_slice  # loads torch
 
         num_streams = 2 * max(1.0, num_groupmates)  # each groupmate gets parts and means
         slice_bytes = int(sent_bytes / num_streams)
@@ -200,9 +200,9 @@ def _simulate_rounds(
     compression: tuple[int, float] | None = None,
 ) -> _Round:
     """Returns the round on which the planner of a real peer settles, if each takes its predicted time."""
-    from ray_gossip.codec.planning import COMMON, Reference, RoundConditions, RoundPlanner  # loads torch
-    from ray_gossip.codec.quantization import BLOCK, BlockLayout, block_bytes
-    from ray_gossip.codec.round_result import RoundResult
+    from ray_gossip.swarm.codec.planning import COMMON, Reference, RoundConditions, RoundPlanner  # loads torch
+    from ray_gossip.swarm.codec.quantization import BLOCK, BlockLayout, block_bytes
+    from ray_gossip.swarm.codec.round_result import RoundResult
 
     size = math.ceil(conditions.state_bytes / 4)
     num_parameters = size // 2 if gossip.average_momentum else size  # momentum is not compressed

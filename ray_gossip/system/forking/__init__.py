@@ -1,6 +1,6 @@
 """Fork servers: processes that import the heavy libraries once and fork other processes on request.
 
-    server.py     the base class; `link/fork_server.py` also builds on it, for network processes
+    server.py     the base class; `swarm/link/fork_server.py` also builds on it, for network processes
     workers.py    the fork server of Ray workers
     launcher.py   the program that Ray starts in place of a worker; it also starts the servers
 

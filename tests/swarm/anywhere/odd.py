@@ -15,7 +15,7 @@ import psutil
 from torch import nn
 
 import ray_gossip
-from ray_gossip.link import network_client
+from ray_gossip.swarm.link import network_client
 
 if __name__ == "__main__":
     own = mock.patch.object(network_client, "fork_server_address", return_value=f"\0ray_gossip.{os.getpid()}")

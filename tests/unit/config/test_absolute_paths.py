@@ -2,10 +2,10 @@
 
 import pytest
 
-from ray_gossip.access.identity import SwarmSettings
 from ray_gossip.config import load, replace_values
 from ray_gossip.config.loading import with_absolute_paths
 from ray_gossip.errors import ConfigError
+from ray_gossip.swarm.access.identity import SwarmSettings
 
 
 @pytest.fixture

@@ -14,9 +14,9 @@ import numpy as np
 import pytest
 
 from ray_gossip.config import Config
-from ray_gossip.hive.dht import wait_for_hung_process
-from ray_gossip.hive.network_server import NetworkServer
-from ray_gossip.link.shared_memory import SharedSignals, SilenceTimer
+from ray_gossip.swarm.link.shared_memory import SharedSignals, SilenceTimer
+from ray_gossip.swarm.network.dht import wait_for_hung_process
+from ray_gossip.swarm.network.network_server import NetworkServer
 
 
 class Clock:
@@ -77,7 +77,7 @@ def test_peer_copying_model_for_round_is_not_reported_busy(monkeypatch: pytest.M
 def test_process_is_unresponsive_only_if_all_health_checks_fail(
     failures: Container[int], silent: str | None, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("ray_gossip.hive.dht._PING_EVERY_S", 0.01)
+    monkeypatch.setattr("ray_gossip.swarm.network.dht._PING_EVERY_S", 0.01)
     asked = itertools.count()
 
     async def get_visible_maddrs(latest: bool) -> None:

@@ -2,8 +2,8 @@
 
 from types import SimpleNamespace
 
-from ray_gossip.access.auth_tokens import Secret
 from ray_gossip.driver.output import OutputCollector
+from ray_gossip.swarm.access.auth_tokens import Secret
 from ray_gossip.system.output_capture import read_captured_output
 from tests.unit.fake_cluster import Reference, fake_cluster
 

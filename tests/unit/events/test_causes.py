@@ -15,7 +15,7 @@ from ray_gossip.events.causes import (
     parse_causes,
 )
 from ray_gossip.events.records import to_json
-from ray_gossip.link.external_records import pack_record, unpack_record
+from ray_gossip.swarm.link.external_records import pack_record, unpack_record
 from ray_gossip.telemetry import read_records
 from tests.unit.telemetry_records import finished, report
 

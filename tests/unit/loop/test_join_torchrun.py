@@ -11,11 +11,11 @@ from torch import distributed, nn
 from torch.nn.parallel import DistributedDataParallel
 
 import ray_gossip
-from ray_gossip.access.auth_tokens import Secret
-from ray_gossip.access.identity import PeerIdentity, PeerSlot, SwarmSettings
 from ray_gossip.config import Config
 from ray_gossip.errors import SwarmError, UserError
 from ray_gossip.loop.invitations import Invitations
+from ray_gossip.swarm.access.auth_tokens import Secret
+from ray_gossip.swarm.access.identity import PeerIdentity, PeerSlot, SwarmSettings
 
 SETTINGS = SwarmSettings.from_config(Config(), run_id="run", has_driver=False)
 FIRST = PeerIdentity(

@@ -13,7 +13,7 @@ from torch import nn
 from ray_gossip.config import Config
 from ray_gossip.loop.session import metrics_to_scalars
 from ray_gossip.loop.stderr_reporter import StderrReporter
-from ray_gossip.protocol.members import Roster
+from ray_gossip.swarm.protocol.members import Roster
 
 
 def test_peer_joins_and_departures_are_printed_once(capsys: pytest.CaptureFixture[str]) -> None:

@@ -7,7 +7,7 @@ import torch
 from ray_gossip.config import Config
 from ray_gossip.config.key_reference import USUAL_KEYS, describe_keys
 from tests.pages import ROOT
-from tests.unit.codec.local_swarm import LocalSwarm
+from tests.unit.swarm.codec.local_swarm import LocalSwarm
 
 
 def test_page_of_keys_lists_the_usual_keys_with_their_defaults():

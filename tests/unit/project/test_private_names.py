@@ -23,7 +23,7 @@ class Use(NamedTuple):
     noticed_by: str  # the files or folders below tests/ that fail when the names change
 
 
-HIVEMIND_TESTS = "swarm unit/hive/test_patches.py"
+HIVEMIND_TESTS = "swarm unit/swarm/network/test_patches.py"
 MODEL_TESTS = "unit/training/test_model_state.py unit/training/test_modes.py"
 SCHEDULER_TESTS = "unit/tuning/test_tuning.py job/test_population.py"
 USES = [
@@ -35,9 +35,9 @@ USES = [
     Use("P2P", "_make_process_args _add_protobuf_stream_handler", HIVEMIND_TESTS),
     # torch 2.14. `training/optimizer.py` also relies on how optimizers call the compiler; test_eager.py notices that.
     Use("torch", "_foreach_add_ _foreach_copy_", MODEL_TESTS),
-    Use("torch", "_foreach_mul_", "unit/codec/test_rescaling.py"),
-    Use("torch", "_foreach_norm", "unit/codec/test_one_process.py"),
-    Use("Optimizer", "_optimizer_step_pre_hooks _optimizer_step_post_hooks", "unit/codec/test_one_process.py"),
+    Use("torch", "_foreach_mul_", "unit/swarm/codec/test_rescaling.py"),
+    Use("torch", "_foreach_norm", "unit/swarm/codec/test_one_process.py"),
+    Use("Optimizer", "_optimizer_step_pre_hooks _optimizer_step_post_hooks", "unit/swarm/codec/test_one_process.py"),
     Use("torch.nn", "_BatchNorm _NormBase", MODEL_TESTS),
     Use("Module", "_parameters _buffers _modules _non_persistent_buffers_set", MODEL_TESTS),
     Use("Module", "_load_state_dict_pre_hooks", "unit/training/test_weight_loads.py"),

@@ -12,9 +12,9 @@ from hivemind.utils.multiaddr import Multiaddr
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from ray_gossip.access.identity import ListenOptions
 from ray_gossip.config import parse
 from ray_gossip.errors import ConfigError, SwarmError
+from ray_gossip.swarm.access.identity import ListenOptions
 from ray_gossip.system.addresses import PortReserver, check_address_free, check_identity_file, check_multiaddr
 from ray_gossip.system.folders import check_writable
 
@@ -160,7 +160,7 @@ def test_joining_peer_listens_on_interface_facing_initial_peers(monkeypatch):
         ListenOptions.default_host_maddrs([]) == ListenOptions.default_host_maddrs([local]) == ("/ip4/127.0.0.1/tcp/0",)
     )
     monkeypatch.setattr(
-        "ray_gossip.access.identity.local_ip_for_multiaddr", {local: "127.0.0.1", remote: "192.0.2.7"}.get
+        "ray_gossip.swarm.access.identity.local_ip_for_multiaddr", {local: "127.0.0.1", remote: "192.0.2.7"}.get
     )
     assert ListenOptions.default_host_maddrs([local, remote]) == ("/ip4/192.0.2.7/tcp/0",)
 

@@ -10,7 +10,7 @@ import subprocess
 
 import pytest
 
-from ray_gossip.link.shared_memory import SharedBuffers
+from ray_gossip.swarm.link.shared_memory import SharedBuffers
 from ray_gossip.system import linux
 from ray_gossip.system.forking.launcher import send_signal, wait_until_readable
 from ray_gossip.system.linux import create_memfd, open_pidfd, open_process_exit_fd

@@ -4,8 +4,8 @@ import logging
 
 import pytest
 
-from ray_gossip.access.auth_tokens import Secret
 from ray_gossip.cli.arguments import main
+from ray_gossip.swarm.access.auth_tokens import Secret
 from ray_gossip.system.log import FILE_VARIABLE, LEVEL_VARIABLE, configure_logger, suppress_and_log
 
 

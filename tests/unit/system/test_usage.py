@@ -10,7 +10,7 @@ import pytest
 
 from ray_gossip.config import GossipConfig
 from ray_gossip.errors import ResourceError
-from ray_gossip.link.shared_memory import SharedBuffers
+from ray_gossip.swarm.link.shared_memory import SharedBuffers
 from ray_gossip.system import usage as usages
 from ray_gossip.system.usage import UsageMeter, check_memory, free_and_total_memory
 from ray_gossip.telemetry import SwarmState

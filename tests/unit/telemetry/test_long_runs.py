@@ -16,8 +16,8 @@ from ray_gossip.cli.status import status_as_json
 from ray_gossip.config import parse
 from ray_gossip.events.causes import Cause, Code, describe_causes
 from ray_gossip.events.records import NUM_DETAILED_PEERS, Fault, RoundReport, RoundSummary, RunResumed
-from ray_gossip.link.external_records import pack_record, unpack_record
 from ray_gossip.loop.round_sampling import RoundSampler
+from ray_gossip.swarm.link.external_records import pack_record, unpack_record
 from ray_gossip.telemetry import Observer, RunLog, SwarmRound, SwarmState, replay_run, restore_observer
 from ray_gossip.telemetry.console import peer_table
 from ray_gossip.telemetry.recovery import RecoveryTracker

@@ -5,10 +5,10 @@ from dataclasses import replace
 import pytest
 import torch
 
-from ray_gossip.codec import slice_mean
-from ray_gossip.codec.sketch import ChangeMeter
 from ray_gossip.mixing.pace import Pace
-from tests.unit.codec.local_swarm import LocalSwarm
+from ray_gossip.swarm.codec import slice_mean
+from ray_gossip.swarm.codec.sketch import ChangeMeter
+from tests.unit.swarm.codec.local_swarm import LocalSwarm
 from tests.unit.telemetry.test_diagnostics import Watched
 from tests.unit.telemetry_records import report
 

@@ -8,7 +8,7 @@ from collections import Counter
 from functools import partial
 from itertools import count, islice
 
-from ray_gossip.protocol.members import Member, MembershipView
+from ray_gossip.swarm.protocol.members import Member, MembershipView
 from ray_gossip.work.batch_queue import BatchQueue, batch_layout
 from ray_gossip.work.peer_work import PeerWork
 from ray_gossip.work.sampler import PeerSampler, sampler_layout

@@ -1,0 +1,340 @@
+"""A peer's side of a round: it sends its rounded difference from reference parameters, and applies the group's mean.
+
+    q_i = round(x_i - r)       r: the reference, bit for bit the same in all members; 0 if they send float32
+    x_i += alpha (mean(q) - q_i)
+
+The changes of a group sum to zero, and what rounding leaves out stays in `x_i - r` and is sent later. A round that
+fails changes nothing. `planning.py` says which r a round uses, and `slice_mean.py` computes the mean.
+
+The arithmetic takes a few rows at a time, and messages stay in host memory. So a device holds little but references.
+"""
+
+from __future__ import annotations
+
+import functools
+import itertools
+from collections.abc import Iterator, Sequence
+from typing import NamedTuple
+
+import numpy as np
+import torch
+from torch import Tensor
+
+from ray_gossip.config import GossipConfig
+from ray_gossip.mixing.outer_momentum import outer_step
+from ray_gossip.swarm.codec.planning import COMMON, Reference, RoundPlanner
+from ray_gossip.swarm.codec.quantization import (
+    BLOCK,
+    BlockLayout,
+    BlockSketch,
+    Message,
+    compute_reference_id,
+    decode_change,
+    dequantize,
+    quantize,
+    values_at_a_time,
+)
+from ray_gossip.swarm.codec.round_result import MissedRound, RoundResult
+from ray_gossip.swarm.protocol.messages import RoundPlan
+from ray_gossip.training.device import CPU
+from ray_gossip.training.flat_tensors import JoinedVectors
+from ray_gossip.training.host_link import HostLink
+from ray_gossip.training.shard import Concatenation, PaddedTensors, Shard
+from ray_gossip.training.training_state import TrainingState
+
+_MASK = 2.0**16  # a mask, such as -1e9 on a logit, is below -_MASK times the smallest value of its block
+_MASK_PERIOD, _MASK_PAUSE = 61, 45  # masks are held back in 45 of 61 rounds; the rest send them, in case they train
+
+
+class _Chunk(NamedTuple):
+    """Rows that are processed together."""
+
+    rows: slice  # among the rows that this rank holds
+    values: range  # their positions in this rank's padded tensors, which may end within the last row
+    message_rows: Sequence[slice]
+    sampled: Tensor  # the indices of its blocks that are in the sketch's sample
+
+
+class Codec:
+    """Encodes the state for a round, and applies the result. Neither waits for the device.
+
+    Its *averaging state* is what checkpoints and joining peers get: outer momentum and the common reference. Each rank
+    of a sharded peer has its own codec. They get the same calls, and work on different rows of the same messages.
+    """
+
+    def __init__(self, gossip: GossipConfig, layout: BlockLayout) -> None:
+        self._gossip = gossip
+        self.layout = layout
+        self.planner = RoundPlanner(gossip, num_stripes=layout.num_stripes, num_parameters=layout.num_parameters)
+        self._outer: list[Tensor] = []  # the anchor and the velocity of `mixing.OuterMomentum`
+        self._has_masks = False
+        # Of the round in flight:
+        self._sent: Tensor | None = None
+        self._to_anchor: Tensor | None = None  # the anchor minus the parameters
+        self.set_shard(Shard([range(layout.num_parameters)]))
+
+    @property
+    def host_bytes(self) -> int:
+        """The host memory that its references and outer momentum take."""
+        arrays = [*self._outer, *(each.values for each in self.planner.references.values())]
+        return sum(each.nbytes for each in arrays if each is not None and each.is_cpu)
+
+    def set_shard(self, shard: Shard) -> None:
+        """Restricts the codec to one rank's rows of the parameters. Call it before `start` or any loading."""
+        self.shard = shard
+        layout, ends = self.layout, map(shard.count_before, self.layout.tensors.packed.begins)
+        self._tensors = PaddedTensors((end - begin for begin, end in itertools.pairwise(ends)), BLOCK)  # its parts
+        size = self._tensors.padded.size
+        self._shape = (-(-size // layout.row_size), layout.num_stripes, BLOCK)
+        self._others = range(size, size + shard.is_first * (layout.size - layout.num_parameters))
+        self.move_to(HostLink())
+
+    @torch.inference_mode(False)  # or rounds outside that mode could not change its tensors
+    def move_to(self, link: HostLink) -> None:
+        """Makes the link's device that of the arithmetic. It waits for the copies."""
+        self._link, self._device = link, link.device
+        self._vector: JoinedVectors | None = None
+        self._zero = torch.zeros((), dtype=torch.float32, device=link.device)
+        self._sketch = BlockSketch(self.layout, link.device)
+        self._chunks, self._sample_positions = self._cut_into_chunks()
+        self._outer = [each.to(link.device) for each in self._outer]
+        for reference in self.planner.references.values():
+            reference.values = None if reference.values is None else reference.values.to(link.device)
+
+    def start(self, state: Tensor, *, num_axes: int, is_shared: bool = False) -> None:
+        """Initializes any missing reference and outer momentum with `state`, float32 [size] in host memory.
+
+        Args:
+            is_shared: all peers begin with this state, so lasting groups need not build their references.
+        """
+        planner, parameters = self.planner, state[: self.layout.num_parameters]
+        planner.num_axes = num_axes
+        self._has_masks = bool(parameters.min() < -_MASK)
+        if self._gossip.outer != "none" and not self._outer:
+            self._outer = [self._to_blocks(parameters), self._new_blocks()]
+        compute_id = functools.cache(lambda: compute_reference_id(parameters))
+        for axis in [*[COMMON] * planner.needs_common_reference, *range(num_axes if is_shared else 0)]:
+            if axis not in planner.references:
+                planner.references[axis] = Reference(compute_id(), self._to_blocks(parameters))
+
+    def reset(self) -> None:
+        """Drops the references and the outer momentum of a replaced model. Call `start` before the next round."""
+        self.planner.references, self._outer = {}, []
+
+    def saved_arrays(self) -> list[Tensor]:
+        """Returns the arrays of the averaging state, in blocks."""
+        common = self.planner.references.get(COMMON)
+        return [*self._outer, *([] if common is None or common.values is None else [common.values])]
+
+    def averaging_state(self) -> list[Tensor]:
+        """Returns the parts of a vector to save: a flag (the last array is a reference), then arrays [shard.size]."""
+        arrays, runs = self.saved_arrays(), self._tensors.runs(0, self.shard.size)
+        flag = torch.full((1,), float(COMMON in self.planner.references), dtype=torch.float32, device=CPU)
+        return [flag, *(each.view(-1)[run] for each in arrays for run in runs)] if arrays else []
+
+    def pair_views(self, blocks: Tensor, parameters: Tensor) -> Iterator[tuple[Tensor, Tensor]]:
+        """Yields the same values as views of this rank's blocks, and of a vector of all parameters."""
+        for span in self.shard.ranges:
+            runs = self._tensors.runs(self.shard.count_before(span.start), self.shard.count_before(span.stop))
+            own = [blocks.view(-1)[run] for run in runs]
+            yield from zip(own, parameters[span.start : span.stop].split_with_sizes([*map(len, own)]), strict=True)
+
+    def load_averaging_state(self, saved: Tensor) -> None:
+        """Continues from the parts of a whole saved vector that fit the config. Call `start` before the next round."""
+        common = self.planner.references.get(COMMON)
+        self.planner.references, self._outer = {} if common is None else {COMMON: common}, []
+        if len(saved) <= 1 or (len(saved) - 1) % self.layout.num_parameters:
+            return
+        arrays = torch.split(saved[1:], self.layout.num_parameters)
+        if len(arrays) >= 2 and self._gossip.outer != "none":
+            self._outer = [*map(self._to_blocks, arrays[:2])]
+        if saved[0] and self._gossip.is_compressed:
+            self.planner.references[COMMON] = Reference(compute_reference_id(arrays[-1]), self._to_blocks(arrays[-1]))
+
+    def encode(self, state: TrainingState, out: Tensor) -> None:
+        """Writes the message for `planner.plan` to `out`, uint8, which must stay unchanged until `end_round`.
+
+        It is complete when the device has finished the work that is queued now.
+        """
+        layout, plan, reference, link = self.layout, self.planner.plan, self.planner.reference, self._link
+        message, extremes, samples = layout.message(out, plan), [self._zero], []
+        self._to_anchor = torch.empty_like(self._outer[0]) if self._outer else None
+        references = None if reference is None else reference.values
+        with state.flat_views() as views:
+            vector = self._join(views)
+            for chunk in self._chunks:
+                size = (chunk.rows.stop - chunk.rows.start) * layout.row_size
+                blocks = vector.read(views, chunk.values, size=size).view(-1, *self._shape[1:])
+                extremes += blocks.aminmax()
+                if plan.is_sampled:
+                    samples.append(blocks.view(-1, BLOCK).index_select(0, chunk.sampled))
+                if self._to_anchor is not None:
+                    torch.sub(self._outer[0][chunk.rows], blocks, out=self._to_anchor[chunk.rows])
+                values = layout.select_fragment(blocks, plan)
+                if references is not None:
+                    values.sub_(origin := layout.select_fragment(references[chunk.rows], plan))
+                    if self._has_masks and plan.bits < 32 and self.planner.round % _MASK_PERIOD < _MASK_PAUSE:
+                        _hold_back_masks(values, origin)
+                encoded = values.new_empty((values.shape[0], *message.blocks.shape[1:]), dtype=torch.uint8)
+                quantize(values, plan.bits, out=encoded)
+                link.to_host(encoded, [message.blocks[rows] for rows in chunk.message_rows])
+            if self._others:
+                others = vector.read(views, self._others)
+                extremes += others.aminmax()
+                link.to_host(others, [message.others])
+            if span := range(*plan.second_moments):
+                targets = self._own_second_moments(message, span)
+                moments = torch.empty(sum(map(len, targets)), dtype=torch.bfloat16, device=self._device)
+                state.read_second_moments(span, moments)
+                link.to_host(moments, targets)
+        self._write_summary(message, samples, zero_if_finite=torch.stack(extremes).mul_(0).sum())
+        self._sent = out
+
+    def end_round(self, result: RoundResult, state: TrainingState, answer: Tensor | None) -> None:
+        """Applies a round's result, and remembers what its group has agreed on.
+
+        Args:
+            answer: uint8 in host memory, the message with the mean. None unless the round has averaged.
+        """
+        reference = self.planner.end_round(result)
+        if result.plan is not None and answer is not None:
+            self._apply_mean(state, answer, result.plan, reference, result.alpha(self._gossip))
+        self._sent = self._to_anchor = None
+
+    def apply_missed_round(self, missed: MissedRound, answers: Tensor) -> None:
+        """Moves a reference by the mean of a round in which this peer has listened. `answers` is uint8 on the host."""
+        reference, agreed = self.planner.end_missed_round(missed), missed.result.plan
+        if reference is None or reference.values is None or agreed is None:
+            return
+        received = self.layout.message(answers[missed.offset :], agreed)
+        for chunk in self._chunks:
+            self._move_reference(reference.values[chunk.rows], self._read_mean(chunk, received, agreed), agreed)
+
+    def take_latest_mean(self, state: TrainingState, axis: int) -> None:
+        """Replaces the parameters by the reference of a lasting group."""
+        reference = self.planner.references.get(axis)
+        if reference is None or reference.values is None or reference.num_missing:
+            return
+        with state.flat_views(write=True) as views:
+            vector = self._join(views)
+            for chunk in self._chunks:
+                mean = reference.values[chunk.rows].view(-1)
+                vector.add(views, chunk.values, mean - vector.read(views, chunk.values, size=len(mean)))
+
+    def _apply_mean(
+        self, state: TrainingState, answer: Tensor, agreed: RoundPlan, reference: Reference | None, alpha: float
+    ) -> None:
+        assert self._sent is not None
+        layout, own, link = self.layout, self.planner.plan, self._link
+        received, sent = layout.message(answer, agreed), layout.message(self._sent, own)
+        is_exact = agreed.kind == "exact"
+        if reference is not None and reference.values is None:
+            reference.values = self._new_blocks()
+        references = None if reference is None else reference.values
+        with state.flat_views(write=True) as views:
+            if span := range(*agreed.second_moments):
+                moments = (link.to_device(self._own_second_moments(each, span)) for each in (received, sent))
+                state.update_second_moments(span, *moments)
+            vector = self._join(views)
+            for chunk in self._chunks:
+                mean = self._read_mean(chunk, received, agreed)
+                if references is not None:
+                    self._move_reference(references[chunk.rows], mean, agreed)
+                sent_blocks = link.to_device([sent.blocks[rows] for rows in chunk.message_rows])
+                delta = change = decode_change(mean, agreed, layout.select_fragment(sent_blocks, agreed), own.bits)
+                if agreed.num_stripes < layout.num_stripes:
+                    delta = change.new_zeros((len(change), *self._shape[1:]))
+                for stripes, positions in layout.stripe_ranges(agreed):
+                    if self._to_anchor is not None:
+                        self._take_outer_step(change[:, positions], (chunk.rows, stripes), is_exact=is_exact)
+                    if delta is not change:
+                        delta[:, stripes].copy_(change[:, positions])
+                vector.add(views, chunk.values, delta if alpha == 1 else delta.mul_(alpha))
+            if self._others:
+                mean, before = link.to_device([received.others]), link.to_device([sent.others])
+                vector.add(views, self._others, mean - before if alpha == 1 else (mean - before).mul_(alpha))
+
+    def _join(self, views: Sequence[Tensor]) -> JoinedVectors:
+        if self._vector is None:
+            begins = [*map(self._tensors.pad, Concatenation(each.numel() for each in views).begins[:-1])]
+            self._vector = JoinedVectors(views, begins, self._device, max_padding=self.layout.row_size)
+        return self._vector
+
+    def _read_mean(self, chunk: _Chunk, received: Message, agreed: RoundPlan) -> Tensor:
+        return dequantize(self._link.to_device([received.blocks[rows] for rows in chunk.message_rows]), agreed.bits)
+
+    def _move_reference(self, blocks: Tensor, mean: Tensor, agreed: RoundPlan) -> None:
+        if agreed.num_stripes == self.layout.num_stripes:
+            blocks.add_(mean)
+            return
+        for stripes, positions in self.layout.stripe_ranges(agreed):
+            blocks[:, stripes].add_(mean[:, positions])
+
+    def _take_outer_step(self, change: Tensor, at: tuple[slice, slice], *, is_exact: bool) -> None:
+        """Replaces `change` by the move to the outer optimizer's new anchor. An exact round moves to its mean."""
+        assert self._to_anchor is not None
+        gossip, to_anchor, (anchor, velocity) = self._gossip, self._to_anchor[at], (each[at] for each in self._outer)
+        step = to_anchor - change
+        if not is_exact:
+            is_nesterov = gossip.outer == "nesterov"
+            step = outer_step(step, velocity, lr=gossip.outer_lr, momentum=gossip.outer_momentum, nesterov=is_nesterov)
+            torch.sub(to_anchor, step, out=change)
+        anchor.sub_(step)
+
+    def _own_second_moments(self, message: Message, span: range) -> list[Tensor]:
+        ranges = self.shard.locate(self.shard.count_before(span.start), self.shard.count_before(span.stop))
+        parts = [message.second_moments[each.start - span.start : each.stop - span.start] for each in ranges]
+        return parts or [message.second_moments[:0]]
+
+    def _write_summary(self, message: Message, samples: Sequence[Tensor], *, zero_if_finite: Tensor) -> None:
+        """Writes the norm and the sketch. Call it last: its sum over the ranks also waits for their copies."""
+        summary = zero_if_finite[None]
+        if is_sampled := self.planner.plan.is_sampled:
+            sample = torch.cat([*samples]) if samples else self._zero.new_zeros(0, BLOCK)
+            if sample.shape[0] < (num_sampled := self._sketch.num_sampled):  # other ranks have the rest
+                sample = sample.new_zeros(num_sampled, BLOCK).index_copy_(0, self._sample_positions, sample)
+            norm, sketch = self._sketch(sample)
+            summary = torch.cat([summary.addcmul_(norm, norm), sketch])
+        summary = self.shard.sum_over_ranks(summary)
+        if is_sampled:
+            summary[:1].sqrt_()
+        if self.shard.is_first:
+            self._link.to_host(summary, [message.summary[: summary.numel()]])
+
+    def _cut_into_chunks(self) -> tuple[list[_Chunk], Tensor]:
+        """Returns the chunks, and the positions of their sampled blocks in the whole sample."""
+        row_size, num_stripes, stride = self.layout.row_size, self.layout.num_stripes, self._sketch.stride
+        chunks, positions = [], [np.zeros(0, np.int64)]
+        size = max(1, values_at_a_time(self._device) // row_size) * row_size
+        pad = self.layout.tensors.pad
+        padded = Shard([range(pad(each.start), pad(each.stop)) for each in self.shard.ranges])
+        for begin in range(0, padded.size, size):
+            values = range(begin, min(padded.size, begin + size))
+            ranges = padded.locate(values.start, values.stop)
+            message_rows = [slice(each.start // row_size, -(-each.stop // row_size)) for each in ranges]
+            blocks = np.concatenate(
+                [np.arange(rows.start * num_stripes, rows.stop * num_stripes) for rows in message_rows]
+            )
+            (sampled,) = np.nonzero(blocks % stride == 0)
+            positions.append(blocks[sampled] // stride)
+            rows = slice(begin // row_size, -(-values.stop // row_size))
+            chunks.append(_Chunk(rows, values, message_rows, torch.from_numpy(sampled).to(self._device)))
+        return chunks, torch.from_numpy(np.concatenate(positions)).to(self._device)
+
+    @torch.inference_mode(False)
+    def _new_blocks(self) -> Tensor:
+        """Returns blocks of -0.0. Unlike 0.0 + x, -0.0 + x always has the bits of x, on which reference ids depend."""
+        return torch.full(self._shape, -0.0, dtype=torch.float32, device=self._device)
+
+    def _to_blocks(self, parameters: Tensor) -> Tensor:
+        """Returns this rank's rows of all parameters."""
+        blocks = self._new_blocks()
+        for target, source in self.pair_views(blocks, parameters):
+            target.copy_(source)
+        return blocks
+
+
+def _hold_back_masks(differences: Tensor, reference: Tensor) -> None:
+    """Sets the differences of masks to zero. A mask's weight decay is so large that its block would round to zero."""
+    limits = reference.abs().amin(dim=-1, keepdim=True).clamp_(min=1).mul_(-_MASK)
+    differences.mul_(reference >= limits)

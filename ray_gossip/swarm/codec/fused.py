@@ -1,0 +1,140 @@
+"""A codec that runs the usual rounds of a model in host memory with the kernels of `kernels.py`."""
+
+from __future__ import annotations
+
+import ctypes
+from collections.abc import Sequence
+from typing import NamedTuple
+
+import torch
+from torch import Tensor
+
+from ray_gossip.config import GossipConfig
+from ray_gossip.swarm.codec.codec import Codec
+from ray_gossip.swarm.codec.kernel_cache import CACHE, Kernels
+from ray_gossip.swarm.codec.kernels import PIECE
+from ray_gossip.swarm.codec.planning import Reference
+from ray_gossip.swarm.codec.quantization import BlockLayout
+from ray_gossip.swarm.protocol.messages import RoundPlan
+from ray_gossip.training.device import CPU
+from ray_gossip.training.flat_tensors import is_flat_float
+from ray_gossip.training.shard import Concatenation
+from ray_gossip.training.training_state import MIN_SECOND_MOMENT, TrainingState
+
+_Table = tuple[bytes, int]  # rows of `PIECE`, and their number
+
+
+class _Tables(NamedTuple):
+    parameters: _Table  # with the padding
+    statistics: _Table
+
+
+class FusedCodec(Codec):
+    """Uses the CPU kernels where it can. It falls back to `Codec` for other rounds, and while they are compiled.
+
+    They cover rounds with a reference and without outer momentum, in a peer that is not sharded. Unlike torch, they do
+    not advance autograd's version counters. The optimizer's step before a round does.
+    """
+
+    def __init__(self, gossip: GossipConfig, layout: BlockLayout) -> None:
+        super().__init__(gossip, layout)
+        num_padded = layout.num_rows * layout.row_size - layout.tensors.padded.size
+        self._padding = torch.zeros(num_padded, dtype=torch.float32, device=CPU)
+        self._tables: _Tables | None = None
+        self._tables_key: object = None
+        CACHE.get(may_compile=True)  # also for a model on a GPU, whose network process computes the mean
+
+    def encode(self, state: TrainingState, out: Tensor) -> None:
+        reference, kernels = self.planner.reference, self._usable_kernels(state)
+        values = None if reference is None or self._has_masks else reference.values
+        if kernels is None or values is None or not self._encode_fused(kernels, state, out, values):
+            super().encode(state, out)
+
+    def _apply_mean(
+        self, state: TrainingState, answer: Tensor, agreed: RoundPlan, reference: Reference | None, alpha: float
+    ) -> None:
+        kernels = None if agreed.kind == "exact" or agreed.is_relative else self._usable_kernels(state)
+        values = None if reference is None else reference.values
+        if kernels is None or values is None or not self._apply_fused(kernels, state, answer, agreed, values, alpha):
+            super()._apply_mean(state, answer, agreed, reference, alpha)
+
+    def _usable_kernels(self, state: TrainingState) -> Kernels | None:
+        kernels = CACHE.get(may_compile=True)
+        is_covered = self._device == CPU and not self._outer and not state.is_sharded and state.device == CPU
+        return kernels if is_covered else None
+
+    def _encode_fused(self, kernels: Kernels, state: TrainingState, out: Tensor, reference: Tensor) -> bool:
+        """Returns False, and writes nothing, if the kernels cannot read the state."""
+        plan = self.planner.plan
+        message = self.layout.message(out, plan)
+        fragment, summary = self.layout.pack_fragment(message, plan), message.summary.data_ptr()
+        sample = self._sketch.pack(self._sketch.stride if plan.is_sampled else 0)
+        with state.flat_views() as views:
+            if (tables := self._locate(views)) is None:
+                return False
+            kernels.encode(*tables.parameters, reference.data_ptr(), fragment, summary, sample)
+            if self.layout.size > self.layout.num_parameters:
+                kernels.read_statistics(*tables.statistics, message.others.data_ptr(), summary)
+            if span := range(*plan.second_moments):
+                if (moments := state.second_moment_views(span)) is None:
+                    state.read_second_moments(span, message.second_moments)
+                else:
+                    ctypes.memset(address := message.second_moments.data_ptr(), 0, 2 * len(span))
+                    kernels.read_second_moments(*_locate_moments(moments), address, MIN_SECOND_MOMENT)
+        self._sent = out
+        return True
+
+    def _apply_fused(
+        self, kernels: Kernels, state: TrainingState, answer: Tensor, agreed: RoundPlan, reference: Tensor, alpha: float
+    ) -> bool:
+        """Returns False, and changes nothing, if the kernels cannot write the state."""
+        assert self._sent is not None
+        layout, own = self.layout, self.planner.plan
+        sent, received = layout.message(self._sent, own), layout.message(answer, agreed)
+        fragments = layout.pack_fragment(sent, own), layout.pack_fragment(received, agreed)
+        with state.flat_views(write=True) as views:
+            if (tables := self._locate(views)) is None:
+                return False
+            kernels.apply(*tables.parameters, reference.data_ptr(), *fragments, alpha)
+            if layout.size > layout.num_parameters:
+                kernels.update_statistics(*tables.statistics, sent.others.data_ptr(), received.others.data_ptr(), alpha)
+            if span := range(*agreed.second_moments):
+                assert agreed.second_moments == own.second_moments
+                if (moments := state.second_moment_views(span)) is None:
+                    state.update_second_moments(span, received.second_moments, sent.second_moments)
+                else:
+                    addresses = sent.second_moments.data_ptr(), received.second_moments.data_ptr()
+                    kernels.update_second_moments(*_locate_moments(moments), *addresses)
+        return True
+
+    def _locate(self, views: Sequence[Tensor]) -> _Tables | None:
+        """Returns the tensors' addresses for the kernels. It keeps no views: those of a bfloat16 model are copies."""
+        key = [*map(Tensor.data_ptr, views)]
+        if key != self._tables_key:
+            is_readable = all(each.is_cpu and is_flat_float(each) for each in views)
+            self._tables = self._build_tables(views) if is_readable else None
+            self._tables_key = key
+        return self._tables
+
+    def _build_tables(self, views: Sequence[Tensor]) -> _Tables:
+        num_parameters, positions = self.layout.num_parameters, Concatenation(each.numel() for each in views)
+        tensors, end = self._tensors, self._tensors.padded.size
+        assert (positions.begins[: len(tensors.sizes) + 1], positions.size) == (tensors.packed.begins, self.layout.size)
+        parameters = [
+            PIECE.pack(views[index].data_ptr(), begin, begin + tensors.sizes[index], index, 1)
+            for index, begin in enumerate(tensors.padded.begins[:-1])
+        ]
+        padding = PIECE.pack(self._padding.data_ptr(), end, end + len(self._padding), -1, 1)
+        statistics = [
+            PIECE.pack(views[index].data_ptr() + 4 * own.start, place.start, place.stop, -1, 1)
+            for index, own, place in positions.overlaps(num_parameters, positions.size)
+        ]
+        return _Tables(_join([*parameters, padding]), _join(statistics))
+
+
+def _locate_moments(moments: Sequence[tuple[Tensor, float, int]]) -> _Table:
+    return _join([PIECE.pack(view.data_ptr(), begin, begin + view.numel(), -1, bias) for view, bias, begin in moments])
+
+
+def _join(rows: Sequence[bytes]) -> _Table:
+    return b"".join(rows), len(rows)

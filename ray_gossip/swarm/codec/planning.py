@@ -1,0 +1,299 @@
+"""Chooses the plan of each round: its reference parameters, its bits and its fragment.
+
+It touches no tensor, so the simulated swarm runs it too. docs/protocol.md gives the rules and their reasons.
+"""
+
+from __future__ import annotations
+
+import hashlib
+import math
+from collections import defaultdict
+from dataclasses import dataclass
+from typing import TYPE_CHECKING, NamedTuple
+
+from ray_gossip.config import GossipConfig
+from ray_gossip.config.gossip import RARE_INTERVAL
+from ray_gossip.mixing.bit_budget import ENOUGH_BITS, BitBudget, choose_bits, min_bits
+from ray_gossip.mixing.pace import Pace
+from ray_gossip.swarm.codec.quantization import MOMENT_PARTS
+from ray_gossip.swarm.codec.round_result import MissedRound, RoundResult
+from ray_gossip.swarm.protocol.group_formation import Group
+from ray_gossip.swarm.protocol.messages import NO_REFERENCE, ROUND_KINDS, RoundKind, RoundPlan
+
+if TYPE_CHECKING:
+    from torch import Tensor
+
+COMMON = -1  # in place of an axis, the key of the reference that the whole swarm shares
+
+_GOLDEN_RATIO = (5**0.5 - 1) / 2  # its multiples spread the fragments evenly, whatever their sizes
+_MIN_BYTES = 4096  # sending less saves no time
+
+
+@dataclass
+class Reference:
+    """The parameters from which the members of a group send their differences."""
+
+    id: int  # equal only for equal values
+    values: Tensor | None = None  # float32, in the shape of the layout; None while all are 0
+    num_missing: int = 0  # stripes that hold no mean yet
+    next_stripe: int = 0  # the first of them
+
+
+class RoundConditions(NamedTuple):
+    """What the training process knows when a round begins."""
+
+    within_s: float = 1.0  # how long an all-reduce may take with `gossip.compression=auto`, if no step waits for it
+    pace: Pace = Pace()
+    has_second_moments: bool = False
+    interval_s: float = 0.0  # between this peer's rounds, by which groupmates know whether they are slow
+    is_sampled: bool = True  # the round will be reported in full, so it needs sketches
+
+
+class GroupHistory(NamedTuple):
+    """What earlier rounds have left for a peer's next group."""
+
+    num_axes: int  # see `RoundPlanner`
+    reference: Reference | None
+    own_budget: BitBudget
+    group_budget: float | None  # bits for each parameter, as the group agreed in its previous round
+
+
+def plan_round(
+    gossip: GossipConfig,
+    round: int,
+    conditions: RoundConditions,
+    history: GroupHistory,
+    num_parameters: int,
+    num_stripes: int,
+) -> RoundPlan:
+    """Returns what a peer sends in a round. It has no side effects."""
+    interval_s, is_sampled = conditions.interval_s, conditions.is_sampled
+    if gossip.is_exact_round(round):
+        return RoundPlan("exact", 32, NO_REFERENCE, 0, num_stripes, 32.0, interval_s, is_sampled=is_sampled)
+    reference, own_turn = history.reference, round // max(1, history.num_axes)
+    kind: RoundKind = "lasting" if history.num_axes else "weights" if reference is None else "common"
+
+    num_exact = round // gossip.exact_every if gossip.exact_every else 0  # they must not take one fragment's turns
+    turn = round - num_exact if gossip.fragments > 1 else own_turn
+    bits, share, wanted_bits = _choose_bits(gossip, turn, conditions, history, num_parameters, num_stripes)
+    first, count = _choose_fragment(gossip, turn, history, share, num_stripes)
+
+    moments = 0, 0
+    if conditions.has_second_moments and _sends_second_moments(gossip, count / num_stripes):
+        moments = _choose_second_moments(own_turn, bits * count / num_stripes, num_parameters)
+    return RoundPlan(
+        kind=kind,
+        bits=bits,
+        reference_id=NO_REFERENCE if reference is None else reference.id,
+        first_stripe=first,
+        num_stripes=count,
+        bit_budget=wanted_bits,
+        interval_s=interval_s,
+        is_sampled=is_sampled,
+        second_moments=moments,
+    )
+
+
+def axis_of_round(gossip: GossipConfig, round: int, num_axes: int) -> int:
+    return round // gossip.fragments % num_axes if num_axes else COMMON
+
+
+def _choose_bits(
+    gossip: GossipConfig,
+    turn: int,
+    conditions: RoundConditions,
+    history: GroupHistory,
+    num_parameters: int,
+    num_stripes: int,
+) -> tuple[int, float, float]:
+    """Returns the bits of a value, the share of the parameters to send, and `RoundPlan.bit_budget`."""
+    is_ready = history.reference is not None and not history.reference.num_missing
+    fewest = min_bits(is_lasting=history.num_axes > 0, has_reference=history.num_axes > 0 or is_ready)
+    fixed = gossip.bits / gossip.fragments
+    if not gossip.is_quantized:
+        return gossip.bits if is_ready else 32, 1 / gossip.fragments, fixed
+    if gossip.compression != "auto":
+        return *choose_bits(fixed, fewest=max(fewest, gossip.bits) if is_ready else 32), fixed
+
+    free = min(32.0, 8 * _MIN_BYTES / max(1, num_parameters))
+    wanted = history.own_budget.bits(conditions.within_s, turn=turn, fewest=fewest)
+    if num_stripes == 1:  # a larger model must be able to probe with one stripe
+        wanted = max(wanted, free)
+
+    # Use the budget that the group agreed on last round. A probe (wanted == 0) thus runs once, in the next round.
+    budget = wanted if history.group_budget is None else min(history.group_budget, wanted or 32.0)
+    waiting_bits = conditions.pace.bits
+    if is_ready:  # more bits learn no faster; only building a reference needs all that the link can carry
+        budget = min(budget, max(waiting_bits or ENOUGH_BITS, free, fewest))
+    if waiting_bits:  # steps wait for these bits, however long they take
+        wanted, budget = max(wanted, waiting_bits), max(budget, waiting_bits, fewest)
+    return *choose_bits(budget, fewest=fewest if is_ready else 32), wanted
+
+
+def _choose_fragment(
+    gossip: GossipConfig, turn: int, history: GroupHistory, share: float, num_stripes: int
+) -> tuple[int, int]:
+    """Returns the first stripe, and the number of stripes.
+
+    Taking the stripes in order needs a fixed fragment size, and groups that last for a whole cycle. Otherwise a stripe
+    could always fall on the same group or on a lost round, so the golden ratio picks the start.
+    """
+    reference = history.reference
+    count = max(1, int(share * num_stripes + 1e-6))  # rounded down, to stay within the budget
+    if reference is not None and reference.num_missing:
+        first, count = reference.next_stripe, min(count, reference.num_missing)
+    elif gossip.is_quantized and (gossip.compression == "auto" or not history.num_axes or reference is None):
+        first = int(turn * _GOLDEN_RATIO % 1 * num_stripes)
+    else:
+        first = turn * count % num_stripes
+    return 0 if count == num_stripes else first, count
+
+
+def _sends_second_moments(gossip: GossipConfig, share: float) -> bool:
+    """Returns whether a round that sends this share of the parameters also sends second moments."""
+    if gossip.average_second_moments is not None:
+        return gossip.is_quantized and gossip.average_second_moments
+    # Otherwise each moment's turn would come so rarely that the bytes are better spent on the parameters.
+    return gossip.is_quantized and gossip.has_frequent_rounds and share > 1 / RARE_INTERVAL
+
+
+def _choose_second_moments(turn: int, bits: float, num_parameters: int) -> tuple[int, int]:
+    """Returns the range of second moments to send, about a fifth of the round's bytes. Similar `bits` give the same."""
+    num_parts = MOMENT_PARTS * 2 ** round(math.log2(ENOUGH_BITS / min(ENOUGH_BITS, bits)))
+    part = turn % num_parts
+    return num_parameters * part // num_parts, num_parameters * (part + 1) // num_parts
+
+
+class RoundPlanner:
+    """Keeps what one peer's groups have agreed on, and chooses the plans that follow from it.
+
+    Attributes:
+        num_axes: the number of lasting groups in which this peer meets in turn. 0: its groups keep changing.
+        references: by the axis of the grid, or COMMON.
+        round, plan, reference: of the round in flight.
+    """
+
+    def __init__(self, gossip: GossipConfig, *, num_stripes: int, num_parameters: int) -> None:
+        self._gossip = gossip
+        self.num_stripes = num_stripes
+        self._num_parameters = num_parameters
+        self._budgets = defaultdict[int, BitBudget](BitBudget)  # by axis, or one slow link would slow the whole grid
+        self._group_budgets: dict[int, float] = {}  # by axis: what its group has agreed on for its next round
+        self._axis = COMMON
+        self.num_axes = self.round = 0
+        self.references: dict[int, Reference] = {}
+        self.plan = RoundPlan("weights", 32, NO_REFERENCE, 0, num_stripes, 32.0)
+        self.reference: Reference | None = None
+
+    @property
+    def needs_common_reference(self) -> bool:
+        return self._gossip.needs_common_reference(self.num_axes)
+
+    @property
+    def is_building_reference(self) -> bool:
+        """Whether the round in flight sends weights, from which a lasting group builds a new reference."""
+        return self.plan.kind == "lasting" and (self.reference is None or self.reference.num_missing > 0)
+
+    @property
+    def listening_ids(self) -> tuple[int, ...]:
+        """By axis, the id of the reference with which the network process may listen, or NO_REFERENCE."""
+        references = map(self.references.get, range(self.num_axes if self._gossip.allows_listening else 0))
+        return tuple([NO_REFERENCE if each is None or each.num_missing else each.id for each in references])
+
+    def choose(self, round: int, conditions: RoundConditions) -> RoundPlan:
+        """Returns the plan of a round, which is in flight from now on."""
+        self.round = round
+        self._axis = axis_of_round(self._gossip, round, self.num_axes)
+        axis, reference = self._axis, self.references.get(self._axis)
+        history = GroupHistory(self.num_axes, reference, self._budgets[axis], self._group_budgets.get(axis))
+        self.plan = plan_round(self._gossip, round, conditions, history, self._num_parameters, self.num_stripes)
+        self.reference = None if self.plan.reference_id == NO_REFERENCE else reference
+        return self.plan
+
+    def end_round(self, result: RoundResult) -> Reference | None:
+        """Records the result of the round in flight. Returns the reference to which its mean must be added, if any."""
+        if result.num_axes is not None and self._gossip.has_moving_references:
+            self.num_axes = result.num_axes
+        axis, agreed, moved = axis_of_round(self._gossip, result.round, self.num_axes), result.plan, None
+        if agreed is not None:
+            if not self._gossip.is_exact_round(result.round):
+                self._record_budget(axis, agreed, result)
+            # A member that has not heard yet that the groups change must not cost the others their common reference.
+            if result.needs_new_reference and agreed.is_lasting == (axis != COMMON):
+                self.references.pop(axis, None)
+            elif result.outcome == "averaged" and agreed.is_lasting:
+                self.references.pop(self._axis, None)  # of another axis, if the grid has changed
+                if axis != COMMON:
+                    moved = self.references[axis] = self._advance_reference(agreed)
+            elif result.outcome == "averaged" and agreed.reference_id != NO_REFERENCE and self.needs_common_reference:
+                moved = self.references[COMMON] = Reference(agreed.reference_id)
+        self.references = {axis: each for axis, each in self.references.items() if axis < self.num_axes}
+        self.reference = None
+        return moved
+
+    def end_missed_round(self, missed: MissedRound) -> Reference | None:
+        """Records a round in which this peer has listened. Returns the reference to which to add its mean, if any."""
+        reference, result = self.references.get(missed.axis), missed.result
+        if reference is None or reference.id != missed.reference_id or result.plan is None:
+            return None
+        if result.needs_new_reference:
+            del self.references[missed.axis]
+        if result.outcome != "averaged":
+            return None
+        self._record_budget(missed.axis, result.plan, result)
+        reference.id = result.plan.reference_id
+        return reference
+
+    def _record_budget(self, axis: int, agreed: RoundPlan, result: RoundResult) -> None:
+        self._group_budgets[axis] = agreed.bit_budget
+        if result.outcome == "averaged":
+            is_smallest = agreed.num_stripes == 1 and not (agreed.is_lasting and agreed.bits == 32)
+            bits = agreed.bits * agreed.num_stripes / self.num_stripes
+            self._budgets[axis].record(bits=bits, seconds=result.allreduce_s, is_smallest=is_smallest)
+
+    def _advance_reference(self, agreed: RoundPlan) -> Reference:
+        reference = self.reference or Reference(NO_REFERENCE, num_missing=self.num_stripes)
+        reference.id = agreed.reference_id
+        reference.num_missing = max(0, reference.num_missing - agreed.num_stripes)
+        reference.next_stripe = (agreed.first_stripe + agreed.num_stripes) % self.num_stripes
+        return reference
+
+
+def agree_on_plan(group: Group, num_stripes: int) -> tuple[RoundPlan, bool]:
+    """Returns the plan of a group's mean, and whether the messages of all its members fit together.
+
+    The mean has the fewest bits and the smallest fragment of any member. Its reference id is that of the reference
+    which the mean makes, if any.
+    """
+    plans = [group.plans[member] for member in sorted(group.plans)]
+    senders = [plan for plan in plans if not plan.is_listening] or plans
+    smallest = min(senders, key=lambda plan: plan.num_stripes)
+    kind = max({plan.kind for plan in plans}, key=ROUND_KINDS.index)  # it is lasting if any is
+
+    fits = len(plans) == len(group.members) and len({(plan.kind, plan.reference_id) for plan in plans}) == 1
+    fits &= kind == "lasting" or not any(plan.is_listening for plan in plans)
+    for first, count in {(plan.first_stripe, plan.num_stripes) for plan in senders}:
+        fits &= first < num_stripes >= count and first == (0 if count == num_stripes else smallest.first_stripe)
+
+    reference_id = NO_REFERENCE
+    if kind == "lasting":
+        digest = hashlib.blake2b(b"%d " % plans[0].reference_id + group.id, digest_size=7).digest()
+        reference_id = int.from_bytes(digest, "big")
+    moments = {plan.second_moments for plan in senders}
+    agreed = RoundPlan(
+        kind=kind,
+        bits=min([plan.bits for plan in plans]),
+        reference_id=reference_id,
+        first_stripe=smallest.first_stripe,
+        num_stripes=smallest.num_stripes,
+        bit_budget=min([plan.bit_budget for plan in senders]),
+        interval_s=min([plan.interval_s for plan in senders]),
+        is_behind=all(plan.is_behind for plan in senders),
+        is_listening=senders[0].is_listening,
+        age=max([plan.age for plan in senders]),
+        step=max([plan.step for plan in senders]),
+        interval_steps=max([plan.interval_steps for plan in senders]),
+        step_s=max([plan.step_s for plan in senders]),
+        second_moments=moments.pop() if len(moments) == 1 else (0, 0),
+    )
+    return agreed, fits

@@ -1,0 +1,137 @@
+"""The result of a round, as the network process reports it to the training process."""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass, field
+from typing import NamedTuple
+
+from ray_gossip.config import GossipConfig
+from ray_gossip.events.causes import MAX_DETAIL_CHARS, Cause, Causes, Code, cause_codes, describe_causes
+from ray_gossip.events.records import Outcome, RoundReport
+from ray_gossip.mixing.update_samples import Comparison
+from ray_gossip.swarm.protocol.final_average import OUTCOMES_WITH_MEAN
+from ray_gossip.swarm.protocol.messages import RoundPlan
+
+
+class MissedRound(NamedTuple):
+    """A round in which the network process has listened."""
+
+    axis: int
+    reference_id: int  # before the round
+    result: RoundResult
+    offset: int  # of its answer in `SharedBuffers.missed_answers`, if it has averaged
+
+
+@dataclass(slots=True)
+class RoundResult:
+    """The result of a round, which is filled in while the round runs. The answer is in shared memory."""
+
+    round: int  # later than the round that was begun if this peer had to catch up
+    outcome: Outcome
+    causes: Causes = ()  # includes groupmates without which the round went on
+    group: tuple[int, ...] = ()  # peer indices
+    matchmaking_s: float = 0.0
+    allreduce_s: float = 0.0
+    bytes_sent: int = 0
+    delta_norm: float = 0.0
+    sketch_before: tuple[float, ...] = ()
+    sketch_after: tuple[float, ...] = ()
+    interval_multiplier: int = 1  # set by consensus control; it applies to the next interval
+    is_early: bool = False  # the peer skipped ahead to this round and was scheduled alone in it
+    is_isolated: bool = False  # the peer has lost sight of all other members, of which there were several
+    is_diverged: bool = False  # this peer's parameters were not finite before the round
+    indirect_peers: tuple[int, ...] = ()  # members that this peer reaches only through a libp2p stream
+    fragment_share: float | None = None  # of the parameters, if a quantized round has averaged
+    is_overtaken: bool = False  # it did not run: the network process has listened, so the message is out of date
+    is_behind: bool = False  # see `RoundPlan`
+    is_only_sender: bool = False  # all other members have listened
+    comparisons: tuple[Comparison, ...] = ()  # of the members' updates, since the trainer's previous round
+    cpu_s: float = 0.0  # of the network process, since the previous round
+    num_axes: int | None = None  # see `num_lasting_groups`; None if this round does not tell
+    plan: RoundPlan | None = None  # of the mean, if the group has formed
+
+    @classmethod
+    def from_interruption(cls, round: int, why: str) -> RoundResult:
+        """Returns the result of a round during which the network process died. It counts as failed."""
+        return cls(round=round, outcome="failed", causes=(Cause(Code.RESTARTS, why[:MAX_DETAIL_CHARS]),))
+
+    @property
+    def needs_new_reference(self) -> bool:
+        return bool(self.causes) and Code.NEW_REFERENCE in cause_codes(self.causes)
+
+    def alpha(self, gossip: GossipConfig) -> float:
+        """Returns the share of the way that this peer moves to the mean."""
+        return 1.0 if self.is_behind or gossip.is_exact_round(self.round) else gossip.alpha
+
+    def to_report(
+        self,
+        *,
+        peer_index: int,
+        began_at: int,
+        ended_at: int,
+        interval_steps: int | None,
+        blocked_s: float,
+        gain: float | None = None,
+    ) -> RoundReport:
+        """Returns the report of this round for the driver.
+
+        Args:
+            began_at, ended_at: the local steps at which the round began and ended.
+            interval_steps: local steps since the previous round began, or None for the first round.
+            blocked_s: how long the round blocked local steps.
+            gain: the mean gain of the latest local step, if it had any.
+        """
+        return RoundReport(
+            peer_index=peer_index,
+            wall_time=time.time(),
+            round=self.round,
+            outcome=self.outcome,
+            cause=describe_causes(self.causes) if self.causes else "",
+            causes=self.causes,
+            group=self.group,
+            local_step=began_at,
+            staleness_steps=ended_at - began_at,
+            matchmaking_s=self.matchmaking_s,
+            allreduce_s=self.allreduce_s,
+            blocked_s=blocked_s,
+            bytes_sent=self.bytes_sent,
+            indirect_peers=self.indirect_peers,
+            interval_steps=interval_steps,
+            bits=self.plan.bits if self.plan and self.fragment_share and self.outcome == "averaged" else None,
+            fragment_share=self.fragment_share,
+            rescale_factor=gain if self.outcome == "averaged" else None,
+            moved=self.delta_norm,
+            sketch_before=self.sketch_before,
+            sketch_after=self.sketch_after,
+        )
+
+
+@dataclass(frozen=True, kw_only=True)
+class FinalResult:
+    """The result of the final average, and the reports of rounds that were still in flight before it."""
+
+    reports: Sequence[RoundReport] = ()
+    outcome: Outcome
+    causes: Causes
+    agreed: bool  # all present peers now hold the same parameters
+    vanished_peers: tuple[str, ...]  # names of peers that vanished recently without leaving; the mean lacks them
+    outdated_peers: Mapping[int, int] = field(default_factory=dict)  # see `FinalAverage.outdated_peers`
+    bytes_sent: int
+    sketch: tuple[float, ...]
+
+    @property
+    def has_mean(self) -> bool:
+        """Whether the peer has applied a mean. It is `partial` if most of the swarm was lost in the final round."""
+        return self.outcome in OUTCOMES_WITH_MEAN
+
+    @property
+    def cause(self) -> str:
+        """`causes` as one line of text."""
+        return describe_causes(self.causes)
+
+    @property
+    def vanished_peers_warning(self) -> str:
+        """A sentence about the `vanished_peers` peers, which may be dead or about to return."""
+        return f"the final average lacks {', '.join(self.vanished_peers)}, which vanished shortly before it"

@@ -1,0 +1,149 @@
+"""The arithmetic of a slice's owner: it decodes the members' parts, averages them, and encodes the answer.
+
+A lasting group gets `round(mean(q) + e)`, where the *residual* e is what this rounding has left over so far. In any
+other group, member i gets `round(mean(q) - q_i)`. Either way, the error is relative to the change that the answer
+causes.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from typing import NamedTuple
+
+import numpy as np
+import torch
+from numpy.typing import NDArray
+from torch import Tensor
+
+from ray_gossip.swarm.codec.kernel_cache import CACHE, Kernels
+from ray_gossip.swarm.codec.kernels import FRAGMENT, PART, TINY
+from ray_gossip.swarm.codec.quantization import BLOCK, address_of, block_bytes, dequantize, quantize, values_at_a_time
+from ray_gossip.swarm.codec.robust_mean import robust_mean
+from ray_gossip.training.device import CPU
+
+
+class MeanTask(NamedTuple):
+    """How to average one piece of a slice. The defaults are for values that are not quantized."""
+
+    robust: str  # the value of `gossip.robust`
+    weights: Sequence[float] = ()  # of the parts
+    part_bits: Sequence[int] = ()
+    bits: int = 32  # of the answer
+    is_relative: bool = False  # see `RoundPlan`
+    stripe_ranges: Sequence[tuple[slice, slice]] = ()  # see `BlockLayout`
+    residual: NDArray[np.float32] | None = None  # [the task's rows, all stripes, BLOCK]; the task updates it
+
+
+def average(task: MeanTask, parts: Sequence[memoryview], answers: Sequence[NDArray[np.uint8]]) -> Sequence[int]:
+    """Writes the answers, and returns the parts that are far from the others. Several threads may call it at once.
+
+    A plain mean is not finite if any part is not.
+
+    Args:
+        parts: the members' bytes, with any content. They may be read-only and unaligned.
+        answers: contiguous [rows, stripes, block_bytes], or [values, 4] for float32, or [values, 2] for bfloat16. One
+            for each part if the task `is_relative`, and otherwise one for all.
+    """
+    kernels = CACHE.get()
+    if kernels is None or task.robust != "none" or task.is_relative:
+        return _average_with_torch(task, parts, answers)
+    _average_fused(kernels, task, parts, answers[0])
+    return ()
+
+
+def _average_fused(kernels: Kernels, task: MeanTask, parts: Sequence[memoryview], answer: NDArray[np.uint8]) -> None:
+    has_blocks, width, out = answer.ndim == 3, answer.shape[-1], address_of(answer.data)
+    length, count, table = answer.size // width, len(parts), b""
+    part_bits = task.part_bits if has_blocks else [32] * count
+    for part, bits, weight in zip(parts, part_bits, task.weights, strict=True):
+        assert part.nbytes == length * (block_bytes(bits) if has_blocks else width)
+        table += PART.pack(address_of(part), bits, weight)
+    if task.bits == 32 == min(part_bits):
+        itemsize = min(width, 4)
+        kernels.average_floats(table, count, out, answer.size // itemsize, itemsize)
+        return
+    assert width == block_bytes(task.bits)
+    num_rows, num_stripes, _ = answer.shape
+    residual, first_stripe, all_stripes = None, 0, num_stripes
+    if task.residual is not None:
+        residual = address_of(task.residual.data)
+        first_stripe, all_stripes = task.stripe_ranges[0][0].start, task.residual.shape[1]
+        assert task.residual.nbytes >= 4 * BLOCK * num_rows * max(all_stripes, num_stripes)
+    fragment = FRAGMENT.pack(out, task.bits, first_stripe, num_stripes, all_stripes)
+    kernels.average_blocks(table, count, sum(task.weights), fragment, length, residual)
+
+
+def _average_with_torch(
+    task: MeanTask, parts: Sequence[memoryview], answers: Sequence[NDArray[np.uint8]]
+) -> Sequence[int]:
+    *shape, width = answers[0].shape
+    widths = [*map(block_bytes, task.part_bits)] if shape[1:] else [width] * len(parts)
+    arrays = [np.frombuffer(part, np.uint8).reshape(*shape, each) for part, each in zip(parts, widths, strict=True)]
+    length, row_size = shape[0], len(parts) * (BLOCK * shape[1] if shape[1:] else 1)
+    # Twice as many as usual, because most operations see only the mean.
+    num_rows = max(1, length if task.robust != "none" else 2 * values_at_a_time(CPU) // row_size)
+    outliers: Sequence[int] = ()
+    for begin in range(0, length, num_rows):
+        rows = slice(begin, begin + num_rows)
+        values = _decode([each[rows] for each in arrays], task.part_bits)
+        if task.robust == "none" and width == 2:  # in second moments, 0 is a missing value
+            present = _weighted_mean((values != 0).float(), task, torch.float64)
+            mean = _weighted_mean(values, task, torch.float64).div_(present.clamp_(min=TINY))
+        elif task.robust == "none":
+            mean = _weighted_mean(values, task, torch.float64 if task.bits == 32 else torch.float32)
+        else:
+            mean, outliers = robust_mean(task.robust, values.flatten(1))
+            mean = mean.view(values.shape[1:])
+        targets = [torch.from_numpy(each[rows]) for each in answers]
+        if task.is_relative:
+            _answer_each_member(mean, values, task, targets)
+        else:
+            residual = None if task.residual is None else torch.from_numpy(task.residual[rows])
+            _answer_all_members(mean, task, targets[0], residual)
+    return outliers
+
+
+def _decode(parts: Sequence[NDArray[np.uint8]], bits: Sequence[int]) -> Tensor:
+    """Returns float32 [members, ...]. It copies the parts, because torch needs aligned and writable memory."""
+    if parts[0].ndim == 2:
+        dtype = torch.bfloat16 if parts[0].shape[1] == 2 else torch.float32
+        return torch.from_numpy(np.stack(parts)).view(dtype).float()
+    if len({*bits}) == 1:
+        return dequantize(torch.from_numpy(np.stack(parts)), bits[0])
+    return torch.stack([*map(dequantize, (torch.from_numpy(each.copy()) for each in parts), bits)])
+
+
+def _weighted_mean(values: Tensor, task: MeanTask, dtype: torch.dtype) -> Tensor:
+    """Returns the mean over the members. In float64, equal values stay as they are, and their order has no effect."""
+    if {*task.weights} == {1.0}:
+        total = values.sum(dim=0, dtype=dtype)
+    else:
+        total = torch.zeros_like(values[0], dtype=dtype)
+        for part, weight in zip(values, task.weights, strict=True):
+            total.add_(part, alpha=weight)
+    return total.div_(sum(task.weights)).float()
+
+
+def _answer_all_members(mean: Tensor, task: MeanTask, answer: Tensor, residual: Tensor | None) -> None:
+    if answer.shape[1:] == (2,):
+        answer.view(torch.bfloat16).copy_(mean)
+        return
+    if residual is None:
+        quantize(mean, task.bits, out=answer)
+        return
+    for stripes, positions in task.stripe_ranges:
+        mean[:, positions].add_(residual[:, stripes])
+    quantize(mean, task.bits, out=answer)
+    rounded = dequantize(answer, task.bits)
+    for stripes, positions in task.stripe_ranges:
+        torch.sub(mean[:, positions], rounded[:, positions], out=residual[:, stripes])
+
+
+def _answer_each_member(mean: Tensor, values: Tensor, task: MeanTask, answers: Sequence[Tensor]) -> None:
+    """Passes each rounding error on to the next member, or a change that only one member has would be lost."""
+    carry = torch.zeros_like(mean)
+    for part, weight, answer in zip(values, task.weights, answers, strict=True):
+        change = torch.sub(mean, part).add_(carry, alpha=1 / (weight or 1))
+        quantize(change, task.bits, out=answer)
+        if task.robust == "none":  # the error of an outlier's answer is as large as that outlier
+            carry = change.sub_(dequantize(answer, task.bits)).mul_(weight)

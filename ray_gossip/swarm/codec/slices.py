@@ -1,0 +1,322 @@
+"""Cuts a message into one *slice* for each member of a group, and averages this peer's slice.
+
+A message has three sections: statistics, quantized blocks and second moments. A *piece* is a range of one section. A
+slice travels in *chunks*: a small slice is one chunk with all its pieces. A large slice has a chunk for each piece,
+but short pieces of statistics and second moments travel with its first blocks.
+"""
+
+from __future__ import annotations
+
+import itertools
+from collections import Counter
+from collections.abc import Mapping, Sequence
+from typing import NamedTuple
+
+import numpy as np
+import torch
+from numpy.typing import NDArray
+from torch import Tensor
+
+from ray_gossip.config import GossipConfig
+from ray_gossip.swarm.codec.quantization import BLOCK, BlockLayout, block_bytes, compute_reference_id, has_finite_values
+from ray_gossip.swarm.codec.slice_mean import MeanTask, average
+from ray_gossip.swarm.protocol.group_formation import Group
+from ray_gossip.swarm.protocol.messages import RoundPlan
+
+_MIN_CHUNK_BYTES, _MAX_CHUNK_BYTES = 2**18, 2**21  # each chunk has a fixed cost
+_CHUNKS_PER_SLICE = 4  # so that the means of the first are ready when the parts of the last have arrived
+_MAX_CACHED_CUTS = 16
+
+
+class _Piece(NamedTuple):
+    rows: slice  # of its section
+    num_blocks: int  # 0 unless it is quantized
+    sent: NDArray[np.uint8]  # [rows, stripes, block_bytes], or [values, 4] for float32, or [values, 2] for bfloat16
+    answer: NDArray[np.uint8]
+    sent_bytes: memoryview  # the same memory, flat
+    answer_bytes: memoryview
+
+    def part_bytes(self, bits: int) -> int:
+        return self.num_blocks * block_bytes(bits) or len(self.answer_bytes)
+
+
+class _Cut(NamedTuple):
+    slices: list[list[list[_Piece]]]  # by owner and chunk
+    num_bytes: int
+    is_small: bool
+    answers: list[NDArray[np.uint8]]  # the whole sections
+
+
+def _cut(sections: Sequence[tuple[Tensor, Tensor]], num_members: int, *, bits: int, is_robust: bool) -> _Cut:
+    """Cuts the message and the answer into slices. `bits` is the group's maximum, so all members cut alike."""
+    arrays = [[_as_rows(sent), _as_rows(answer)] for sent, answer in sections if len(answer)]
+    row_bytes = [each.shape[1] * (block_bytes(bits) if each.ndim == 3 else 1) for _, each in arrays]
+    num_bytes = sum(len(answer) * size for (_, answer), size in zip(arrays, row_bytes, strict=True))
+    slices: list[list[_Piece]] = [[] for _ in range(num_members)]
+    for (sent, answer), size in zip(arrays, row_bytes, strict=True):
+        for pieces, owned in zip(slices, _split_evenly(slice(0, len(answer)), num_members), strict=True):
+            num_rows = owned.stop - owned.start
+            count = count_pieces(num_rows * size, is_robust=is_robust)
+            for rows in _split_evenly(owned, min(num_rows, count)) if num_rows else ():
+                own, mean = sent[rows], answer[rows]
+                num_blocks = len(mean) * mean.shape[1] if mean.ndim == 3 else 0
+                pieces.append(_Piece(rows, num_blocks, own, mean, own.data.cast("B"), mean.data.cast("B")))
+    is_small = is_small_slice(num_bytes / num_members)
+    # An empty slice is one empty chunk, whose mean shows that its owner has taken part.
+    chunks = [[pieces] if is_small or not pieces else _group_into_chunks(pieces) for pieces in slices]
+    return _Cut(chunks, num_bytes, is_small, [answer for _, answer in arrays])
+
+
+def is_small_slice(num_bytes: float) -> bool:
+    """Returns whether slices of this size are one chunk each, for which the data thread does all work itself."""
+    return num_bytes <= _MIN_CHUNK_BYTES
+
+
+def count_pieces(num_bytes: int, *, is_robust: bool = False) -> int:
+    """Returns into how many pieces a slice cuts this many bytes of one section."""
+    most = max(1, num_bytes // _MIN_CHUNK_BYTES)
+    if is_robust:  # a robust mean needs a whole chunk in memory at once
+        return most
+    return min(most, max(_CHUNKS_PER_SLICE, -(-num_bytes // _MAX_CHUNK_BYTES)))
+
+
+def _group_into_chunks(pieces: list[_Piece]) -> list[list[_Piece]]:
+    """Returns the chunks of a large slice. A short piece is not worth two more messages for each groupmate."""
+    first_blocks = next((piece for piece in pieces if piece.num_blocks), pieces[0])
+    chunks: list[list[_Piece]] = [[]]
+    for piece in pieces:
+        is_short = not piece.num_blocks and len(piece.answer_bytes) < _MIN_CHUNK_BYTES
+        if piece is first_blocks or is_short:
+            chunks[0].append(piece)
+        else:
+            chunks.append([piece])
+    return chunks
+
+
+def _as_rows(section: Tensor) -> NDArray[np.uint8]:
+    return section.numpy() if section.dim() == 3 else section.view(torch.uint8).numpy().reshape(-1, section.itemsize)
+
+
+def _split_evenly(span: slice, count: int) -> list[slice]:
+    cuts = (span.start + (span.stop - span.start) * index // count for index in range(count + 1))
+    return [*itertools.starmap(slice, itertools.pairwise(cuts))]
+
+
+class Slices:
+    """The values of one all-reduce. Several threads may average and store different chunks at once.
+
+    Attributes:
+        chunks: the chunks of each slice, by the peer id of the member that averages it.
+        part_bits: the bits for each parameter that each member sends. Listeners send nothing, and are left out.
+        early: the members whose parts are small enough to travel with their headers, in a standing group.
+        stripes: those of this peer's message that the group averages. None: all.
+        tasks: for the quantized pieces of this peer's slice, by their first row.
+        behind: the members whose parts have the weight 0.
+    """
+
+    def __init__(self, cut: _Cut, owners: Sequence[str], own: str, *, robust: str, part_bits: dict[str, int]) -> None:
+        self._own = own
+        self._robust = robust
+        self.chunks = dict(zip(owners, cut.slices, strict=True))
+        _, self.num_bytes, self.is_small, self._answers = cut
+        self.part_bits = part_bits
+        self.early: Sequence[str] = ()
+        self.stripes: NDArray[np.int64] | None = None
+        self.tasks: dict[int, MeanTask] = {}
+        self.behind: Sequence[str] = ()
+        self._are_chunks_finite = True  # those of a large message are checked while they are in the cache
+        self._outliers: list[str] = []  # once for each piece
+
+    @classmethod
+    def of_floats(cls, values: Tensor, members: Sequence[str], own: str, *, out: Tensor, robust: str) -> Slices:
+        """Returns the slices of float32 [size], whose mean goes to `out`."""
+        cut = _cut([(values, out)], len(members), bits=32, is_robust=robust != "none")
+        return cls(cut, members, own, robust=robust, part_bits=dict.fromkeys(members, 32))
+
+    @property
+    def is_finite(self) -> bool:
+        """Whether all values of the mean are finite. Read it after the all-reduce is complete."""
+        return all(map(has_finite_values, self._answers)) if self.is_small else self._are_chunks_finite
+
+    @property
+    def outliers(self) -> list[str]:
+        """The members that are far from the others in most pieces of this peer's slice."""
+        counts = Counter(self._outliers).items() if self._outliers else ()
+        return [member for member, count in counts if 2 * count > sum(map(len, self.chunks[self._own]))]
+
+    def part(self, owner: str, index: int) -> memoryview:
+        """Returns this peer's values for a chunk."""
+        return _join([*map(self._sent_bytes, self.chunks[owner][index])])
+
+    def is_part(self, member: str, index: int, part: memoryview) -> bool:
+        """Returns whether a member owes a part of this length for a chunk of this peer's slice."""
+        chunks, bits = self.chunks[self._own], self.part_bits.get(member, 0)
+        return bits > 0 and index < len(chunks) and len(part) == sum([each.part_bytes(bits) for each in chunks[index]])
+
+    def average(self, index: int, parts: dict[str, memoryview], weights: Mapping[str, float]) -> dict[str, memoryview]:
+        """Averages a chunk with the other members' parts, and returns each member's answer."""
+        own, pieces = self._own, self.chunks[self._own][index]
+        if self.behind:
+            weights = {**weights, **dict.fromkeys(self.behind, 0.0)}
+        ranked, members, bits = zip(
+            *sorted([(weights[each], each, n) for each, n in self.part_bits.items()]), strict=True
+        )
+        relative: dict[str, NDArray[np.uint8]] = {}  # by member, for the only quantized piece of a chunk
+        for piece in pieces:
+            values = []
+            for member, width in zip(members, bits, strict=True):
+                if member == own:
+                    values.append(self._sent_bytes(piece))
+                else:
+                    values.append(parts[member][: piece.part_bytes(width)])
+                    parts[member] = parts[member][len(values[-1]) :]
+            task = MeanTask(self._robust, ranked, bits, *(self.tasks[piece.rows.start][3:] if piece.num_blocks else ()))
+            if task.is_relative:
+                relative = {each: piece.answer if each == own else np.empty_like(piece.answer) for each in members}
+            outliers = average(task, values, [*relative.values()] if task.is_relative else [piece.answer])
+            self._outliers.extend(map(members.__getitem__, outliers))
+            if not self.is_small and not has_finite_values(piece.answer):
+                self._are_chunks_finite = False
+        if not relative:
+            return dict.fromkeys(self.chunks, _join([each.answer_bytes for each in pieces]))
+        return {
+            member: _join([answer.data.cast("B") if each.num_blocks else each.answer_bytes for each in pieces])
+            for member, answer in relative.items()
+        }
+
+    def store_mean(self, owner: str, index: int, mean: memoryview) -> bool:
+        """Copies the mean of a chunk into the answer. Returns whether it has the right length."""
+        if index >= len(self.chunks[owner]):
+            return False
+        for piece in self.chunks[owner][index]:
+            if len(mean) < (size := len(piece.answer_bytes)):
+                return False
+            if self.is_small:
+                piece.answer_bytes[:] = mean[:size]
+            else:  # numpy takes longer to call, but releases the GIL
+                np.copyto(np.asarray(piece.answer_bytes), mean[:size])
+                if not has_finite_values(piece.answer):
+                    self._are_chunks_finite = False
+            mean = mean[size:]
+        return not mean
+
+    def _sent_bytes(self, piece: _Piece) -> memoryview:
+        if self.stripes is None or not piece.num_blocks:
+            return piece.sent_bytes
+        return piece.sent.take(self.stripes, axis=1).data.cast("B")
+
+
+def _join(pieces: list[memoryview]) -> memoryview:
+    return pieces[0] if len(pieces) == 1 else memoryview(b"".join(pieces))
+
+
+class MessageSlicer:
+    """Turns this peer's messages into slices, and keeps the residuals of its own.
+
+    A residual is the rounding error of the last mean. It is small, so a failed round or a new group just drops it.
+
+    Attributes:
+        answer: uint8, the memory that receives the next answer.
+    """
+
+    def __init__(self, gossip: GossipConfig, layout: BlockLayout, own: str, answer: Tensor) -> None:
+        self._gossip = gossip
+        self._layout = layout
+        self._own = own
+        self.answer = answer
+        self._cuts: dict[tuple[object, ...], _Cut] = {}
+        # By reference and members, oldest first. Each has the number of the members that have applied its mean.
+        self._residuals: dict[tuple[object, ...], tuple[NDArray[np.float32], int]] = {}
+        self._residual: NDArray[np.float32] | None = None  # of the all-reduce in flight
+
+    def early_parts(self, sent: Tensor, plan: RoundPlan, members: Sequence[str], *, round: int) -> dict[str, bytes]:
+        """Returns the parts that travel with the headers, by owner. It assumes that the group will accept `plan`."""
+        if plan.is_listening:
+            return {}
+        cut = self._cut_message(sent, plan, plan, len(members), plan.bits, round)
+        if not cut.is_small:
+            return {}
+        slices = zip(_owners(members, plan), cut.slices, strict=True)
+        return {owner: b"".join([each.sent_bytes for each in pieces]) for owner, (pieces,) in slices}
+
+    def split(self, sent: Tensor, group: Group, agreed: RoundPlan, *, round: int) -> Slices:
+        """Returns the slices of the message `sent`, uint8."""
+        layout, plan, owners = self._layout, group.plans[self._own], _owners(group.members, agreed)
+        if plan.is_listening:  # its answer stands in for a message
+            plan = agreed._replace(reference_id=plan.reference_id)
+        bits = {member: each.bits for member, each in group.plans.items() if not each.is_listening}
+        cut = self._cut_message(sent, plan, agreed, len(owners), max(bits.values()), round)
+        slices = Slices(cut, owners, self._own, robust=self._gossip.robust, part_bits=bits)
+        if not agreed.is_behind:
+            slices.behind = [each for each in bits if group.plans[each].is_behind]
+        if cut.is_small:
+            shape, plans = (agreed.num_stripes, agreed.second_moments), group.plans
+            slices.early = [each for each in bits if (plans[each].num_stripes, plans[each].second_moments) == shape]
+        if plan.num_stripes > agreed.num_stripes:
+            slices.stripes = (
+                agreed.first_stripe - plan.first_stripe + np.arange(agreed.num_stripes)
+            ) % plan.num_stripes
+        if self._gossip.fragments > 1:  # the round leaves most statistics as they are
+            layout.message(self.answer, agreed).others.copy_(layout.message(sent, plan).others)
+
+        owned = [each.rows for chunk in slices.chunks[self._own] for each in chunk if each.num_blocks]
+        self._residual, num_senders = self._residuals.pop((plan.reference_id, *owners), (None, 0))
+        if not (owned and agreed.is_lasting and agreed.bits < 32):
+            self._residual = None
+        elif self._residual is None:
+            self._residual = np.zeros((owned[-1].stop - owned[0].start, layout.num_stripes, BLOCK), np.float32)
+        elif num_senders != len(bits):  # only senders apply a mean, and together they must make up for the whole error
+            self._residual *= num_senders / len(bits)
+        for rows in owned:
+            slices.tasks[rows.start] = self._make_task(agreed, rows, owned[0].start)
+        return slices
+
+    def finish(self, slices: Slices, agreed: RoundPlan, *, num_axes: int) -> None:
+        """Keeps the residual of a complete all-reduce."""
+        if self._residual is not None:
+            self._residuals[(agreed.reference_id, *slices.chunks)] = self._residual, len(slices.part_bits)
+        while agreed.is_lasting and len(self._residuals) > num_axes:
+            del self._residuals[next(iter(self._residuals))]
+
+    def name_common_reference(self, agreed: RoundPlan) -> RoundPlan:
+        """Makes the swarm's mean the common reference, if the answer holds all weights and not differences."""
+        layout = self._layout
+        if agreed.kind not in ("weights", "exact") or agreed.num_stripes < layout.num_stripes:
+            return agreed
+        mean = layout.message(self.answer, agreed).blocks.view(-1).view(torch.float32)
+        parts = [mean[each] for each in layout.tensors.runs(0, layout.num_parameters)]
+        return agreed._replace(reference_id=compute_reference_id(*parts))
+
+    def _make_task(self, agreed: RoundPlan, rows: slice, first_row: int) -> MeanTask:
+        return MeanTask(
+            self._gossip.robust,
+            bits=agreed.bits,
+            is_relative=agreed.is_relative,
+            stripe_ranges=[*self._layout.stripe_ranges(agreed)],
+            residual=None if self._residual is None else self._residual[rows.start - first_row : rows.stop - first_row],
+        )
+
+    def _cut_message(
+        self, sent: Tensor, plan: RoundPlan, agreed: RoundPlan, num_members: int, bits: int, round: int
+    ) -> _Cut:
+        num_fragments = 1 if agreed.kind == "exact" else self._gossip.fragments
+        fragment, num_moments = round % num_fragments, len(range(*agreed.second_moments))
+        shapes = plan.bits, plan.num_stripes, agreed.bits, agreed.num_stripes, num_moments, fragment, num_fragments
+        key = sent.data_ptr(), self.answer.data_ptr(), num_members, bits, shapes
+        if key not in self._cuts:
+            if len(self._cuts) >= _MAX_CACHED_CUTS:
+                self._cuts.clear()
+            message, answer = self._layout.message(sent, plan), self._layout.message(self.answer, agreed)
+            span = _split_evenly(slice(0, len(message.others)), num_fragments)[fragment]
+            sections = [
+                (message.others[span], answer.others[span]),
+                (message.blocks, answer.blocks),
+                (message.second_moments, answer.second_moments),
+            ]
+            self._cuts[key] = _cut(sections, num_members, bits=bits, is_robust=self._gossip.robust != "none")
+        return self._cuts[key]
+
+
+def _owners(members: Sequence[str], plan: RoundPlan) -> Sequence[str]:
+    """Returns the members in the order of their slices. A lasting group keeps its order, so residuals stay valid."""
+    return sorted(members) if plan.is_lasting else members

@@ -1,0 +1,485 @@
+"""The training side of the `gossip` engine: it begins rounds and applies their results."""
+
+from __future__ import annotations
+
+import contextlib
+import math
+import threading
+import time
+from collections.abc import Callable, Iterator, Sequence
+from concurrent.futures import Future
+from dataclasses import replace
+
+from torch import Tensor
+
+from ray_gossip.config import Config
+from ray_gossip.errors import SwarmError
+from ray_gossip.events.causes import Cause, Code
+from ray_gossip.events.records import Notice, Record, RoundReport
+from ray_gossip.swarm.codec.fused import FusedCodec
+from ray_gossip.swarm.codec.quantization import BlockLayout
+from ray_gossip.swarm.codec.round_result import FinalResult, MissedRound, RoundResult
+from ray_gossip.swarm.gossip.exchange import StateExchange
+from ray_gossip.swarm.gossip.gain_control import GainControl
+from ray_gossip.swarm.gossip.mean_notices import MeanNotices
+from ray_gossip.swarm.gossip.pacer import Pacer
+from ray_gossip.swarm.gossip.round_log import RoundLog
+from ray_gossip.swarm.gossip.round_timing import RoundTimer, round_timer_at_step
+from ray_gossip.swarm.joining.joiner import SwarmJoiner
+from ray_gossip.swarm.joining.snapshot import Snapshot
+from ray_gossip.swarm.link.commands import Commands
+from ray_gossip.swarm.link.external_records import pack_record
+from ray_gossip.swarm.link.network_client import TIMEOUTS, CallInterruptedError, NetworkClient
+from ray_gossip.swarm.link.round_link import PendingRound, RoundRequest
+from ray_gossip.swarm.protocol.members import LOADED_GENERATION, MembershipView, ModelAge, Roster
+from ray_gossip.system.tensor_memory import concatenate_on_cpu, is_finite
+from ray_gossip.training.training_state import TrainingState
+from ray_gossip.training.weight_loads import WeightLoads
+
+_LEAVE_S = 3.0  # to announce a departure
+_IDLE_POLL_S = 1.0  # how often a peer that has finished checks for requests of its model
+_NUM_COMPARED = 10_000  # values, which tell whether the final average has changed a model
+_MIXED_NOTICE = (
+    "the final average has mixed the weights that this peer loaded after its last step with those of the others: to "
+    "keep them, call peer.leave() before you load them"
+)
+_LAG_NOTICE = "it has missed many rounds, so it takes its group's mean and drops its own latest steps"
+LOAD_WARNING = (
+    "the loop has loaded weights during training, and averaging with peers that have not yet done so undoes a part of "
+    "that: if all peers load, call peer.start_generation(1) after loading, 2 the next time, and so on"
+)
+
+
+class GossipEngine:
+    """Begins a round when one is due, and applies its result. The round itself runs in the network process.
+
+    Args:
+        network: already opened for the shape of the state.
+
+    Attributes:
+        is_round_sampled: returns whether a round will be reported in full, and so needs sketches of the parameters.
+        weight_loads: set for a user's loop, which may load weights at any time.
+        first_step: the local step at which training starts. A peer that takes over a saved model takes its step too.
+    """
+
+    def __init__(self, config: Config, network: NetworkClient) -> None:
+        self.gossip = config.gossip
+        self.swarm = config.swarm
+        self.peer_index = network.identity.peer_index
+        self.network = network
+        layout = BlockLayout.from_shape(network.shape, config.gossip.fragments)
+        self.codec = FusedCodec(config.gossip, layout)
+        self.exchange = StateExchange(config, network, self.codec)
+        self.gain_control = GainControl(config.gossip, layout)
+        self.snapshot = Snapshot(
+            network.memory.snapshot,
+            averaging_state=self._averaging_state,
+            usual_step_s=lambda: self.pacer.timer.usual_step_s,
+        )
+        network.set_state_provider(self.snapshot.copy_for_transfer)
+        self.roster: Roster | None = None  # confirmed by two rounds in a row; None until the peer has joined
+        self.notices = network.notices
+        self._swarm_settings = network.identity.swarm_settings
+        self._is_guest = self._swarm_settings.has_driver and self.peer_index >= self._swarm_settings.num_peers
+        self._runs_rounds = config.engine == "gossip"
+        self._last_roster = Roster()
+        self._confirmed_view: MembershipView | None = None  # `roster` is up to date while this is the view
+        self._is_external = False
+        self._external_records: Future[list[Record]] | None = None
+        self._pending_round: PendingRound | None = None
+        self._missed_rounds: Future[list[MissedRound]] | None = None
+        self.pacer = Pacer(config.gossip, network, self.codec.planner, has_skewed_shards=config.has_skewed_shards)
+        self.equal_steps = self.pacer.equal_steps
+        self.has_finished_shared_work = False
+        self.is_round_sampled: Callable[[int], bool] = lambda round: True
+        self._round_log = RoundLog()
+        self._mean_notices = MeanNotices(config.gossip, network, self.gain_control)
+        self._snapshot_samples = self._earlier_samples = 0  # when the latest round began, and the one before
+        self.weight_loads: WeightLoads | None = None
+        self.first_step = 0
+        self._loaded_after_step: int | None = None
+        self._has_told_of_lag = False
+        self._has_stepped = self._was_loaded_for_last_step = self._has_warned_of_load = False
+        self.joiner = SwarmJoiner(network, self.snapshot, self.load_averaging_state, config)
+
+    # ---- a round --------------------------------------------------------------------------------------------------
+
+    def after_step(self, local_step: int) -> list[RoundReport]:
+        """Advances averaging after a local step. Returns reports of the rounds that have ended."""
+        self.pacer.end_step()
+        self.equal_steps.before_rounds(self.pacer.timer.usual_step_s)
+        self.network.restart_if_dead_or_hung()
+        reports = self._handle_load_before_step(local_step)
+        self.snapshot.serve_model_requests(local_step)
+
+        if self._pending_round is not None and self.pacer.wait(self._pending_round, local_step):
+            reports += self._complete_round(local_step)
+        while self._pending_round is None and self._prepare_round(local_step):
+            self._pending_round = self._begin_round(local_step)
+            if self.pacer.wait(self._pending_round, local_step) and (ended := self._complete_round(local_step)):
+                reports += ended
+                break  # otherwise it is still in flight, or was overtaken and begins again
+
+        state, num_peers = self.snapshot.live_state, len(self.network.view.training)
+        state.optimizer_steps.end_local_step()
+        self.gain_control.begin_local_step(state, num_peers=num_peers, next_round=self.pacer.timer.next_round)
+        self.equal_steps.after_rounds(local_step)
+        self.pacer.begin_step()
+        return reports
+
+    def _prepare_round(self, local_step: int) -> bool:
+        """Returns whether a round should begin now. A peer that has listened first needs the means that it missed."""
+        is_due = self.pacer.is_due(local_step)
+        if not self._has_listened:
+            return is_due
+        missed = self._take_missed_rounds(within_s=self.pacer.wait_for_step())
+        if missed:
+            self.exchange.apply_missed(missed)
+        return missed is not None
+
+    @property
+    def _has_listened(self) -> bool:
+        return bool(self.network.signals.has_listened) or self._missed_rounds is not None
+
+    def _take_missed_rounds(self, *, within_s: float) -> list[MissedRound] | None:
+        """Ends the listening. Returns None if its last round is still running; a later call then gets the rounds."""
+        self._missed_rounds = self._missed_rounds or self.network.call(Commands.take_missed_rounds)
+        try:
+            missed = self._missed_rounds.result(timeout=within_s)
+        except TIMEOUTS:
+            return None
+        except CallInterruptedError:  # the means are lost, so the groups build new references
+            missed = []
+        self._missed_rounds = None
+        if missed:
+            self.pacer.timer.skip_past(missed[-1].result.round)
+        return missed
+
+    def _begin_round(self, local_step: int) -> PendingRound:
+        """Plans a round, encodes its message, and hands it to `RoundRunner.run_round` in the network process."""
+        pacer, samples = self.pacer, self.snapshot.live_state.samples
+        round = pacer.begin_round(local_step)
+        is_sampled = self.gossip.consensus_target is not None or self.is_round_sampled(round)
+        pacer.begin_work()
+        self.snapshot.invalidate()
+        wait_for_message = self.exchange.encode(round, pacer.describe_round(is_sampled=is_sampled))
+        pacer.end_work()
+        request = RoundRequest(
+            plan=pacer.add_steps_to_plan(self.codec.planner.plan, local_step),
+            round=round,
+            local_step=local_step,
+            weight=float(max(1, samples - self._snapshot_samples)) if self.gossip.weight_by_samples else 1.0,
+            wait_s=pacer.timer.groupmate_wait_s,
+            interval_s=pacer.timer.interval_s,
+            behind_from=pacer.lag.behind_from(local_step, time.monotonic()),
+            listening_ids=self.codec.planner.listening_ids,
+            update_sample=self.gain_control.take_sample(self.snapshot.live_state, round),
+        )
+        self._earlier_samples, self._snapshot_samples = self._snapshot_samples, samples
+        return self.network.start_round(request, wait_for_message)
+
+    def _complete_round(self, local_step: int, *, discards: bool = False) -> list[RoundReport]:
+        """Waits for the round in flight and applies its result. Returns its report, unless it was overtaken.
+
+        Args:
+            discards: the round counts as failed instead.
+        """
+        assert self._pending_round is not None
+        pacer, began_at, started = self.pacer, self._pending_round.request.local_step, time.monotonic()
+        self._await_slower_groupmates(self._pending_round, local_step)
+        result = self.network.wait_for_round(self._pending_round)
+        pacer.blocked_s += time.monotonic() - started
+        # Clear it only after the wait: Ctrl-C in a notebook ends the wait, but the round still reads its message.
+        self._pending_round = None
+        if discards:
+            causes = (Cause(Code.WEIGHTS_REPLACED),)
+            result = replace(result, outcome="failed", causes=causes, is_diverged=False)
+        pacer.begin_work()
+        self.exchange.apply(result)
+        pacer.end_work()
+        if result.is_overtaken:
+            self._snapshot_samples = self._earlier_samples
+            pacer.withdraw_round()
+            return []
+
+        if result.is_diverged:
+            self._replace_diverged_model(f"at local step {began_at} its parameters are not finite")
+        if result.outcome == "averaged":
+            self.joiner.record_averaged_round()
+        if result.is_behind and not self._has_told_of_lag:
+            self._has_told_of_lag = True
+            self.notices.append(Notice.create(_LAG_NOTICE))
+        pacer.end_round(result, began_at=began_at, local_step=local_step)
+        self.gain_control.record_round(result)
+        self._update_roster(result)
+
+        report = result.to_report(
+            peer_index=self.peer_index,
+            began_at=began_at,
+            ended_at=local_step,
+            interval_steps=pacer.interval_steps,
+            blocked_s=pacer.blocked_s,
+            gain=self.gain_control.mean_gain,
+        )
+        self._round_log.record_round(report)
+        self._mean_notices.record_round(report, self.snapshot.live_state)
+        return [report]
+
+    def _await_slower_groupmates(self, pending: PendingRound, local_step: int) -> None:
+        """Prepares a wait for the end of a round. A groupmate at the same step may never begin that round."""
+        if self.equal_steps.is_enabled and not pending.wait():
+            will_come = self.equal_steps.wait_for_groupmates(pending, local_step)
+            if not will_come or self.network.is_leaving:
+                self.equal_steps.release_others()  # the round then has its usual deadline
+
+    # ---- from joining to leaving ------------------------------------------------------------------------------------
+
+    @property
+    def peers_with_data_shard(self) -> tuple[int, ...] | None:
+        return None if self.roster is None else self.roster.with_shard
+
+    @property
+    def generation(self) -> int:
+        """The number that the loop has last given to the weights, or 0."""
+        return max(LOADED_GENERATION, self.network.own_member.generation)
+
+    def copy_averaging_state(self) -> Tensor:
+        """Returns the vector that `load_averaging_state` takes, in host memory."""
+        return concatenate_on_cpu(self._averaging_state())
+
+    def load_averaging_state(self, saved: Tensor) -> None:
+        """Continues with the gains, the outer momentum and the common reference of a checkpoint or another peer."""
+        self.exchange.load_averaging_state(self.gain_control.load_state(saved))
+
+    def _averaging_state(self) -> list[Tensor]:
+        return [*self.gain_control.saved_state(), *self.exchange.averaging_state()]
+
+    def attach(self, state: TrainingState) -> None:
+        """Sets the state to average. Call it after the model is on its device."""
+        self.exchange.attach(state)
+        self.snapshot.attach(state)
+        self.pacer.state = state
+        state.optimizer_steps.declare(self.gossip.normalized_optimizers)
+
+    def join(self, *, num_initial_peers: int, local_step: int = 0, has_swarm_model: bool = False) -> MembershipView:
+        """Joins a swarm at its start. Waits at most `swarm.start_s` for all initial peers.
+
+        Args:
+            local_step: the step at which all initial peers start. With an interval in steps, earlier rounds count as
+                done.
+            has_swarm_model: this peer already holds the swarm's model, so it skips the comparison with the first peer.
+        """
+        self.first_step = self.joiner.start_swarm(
+            num_initial_peers=num_initial_peers, local_step=local_step, has_swarm_model=has_swarm_model
+        )
+        began_as = [member.began_as for member in self.network.view.present]
+        self.exchange.start(is_shared=len(began_as) > 1 and len({*began_as}) == 1)
+        self._start_round_timer(round_timer_at_step(self.gossip, self.first_step))
+        return self.network.view
+
+    def join_running_swarm(self, *, own_step: int | None = None) -> int:
+        """Joins a running swarm: downloads a peer's model and takes part from a future round on.
+
+        Args:
+            own_step: the local step of a recent copy of the swarm's model that this peer already holds. None: download
+                one.
+
+        Returns:
+            The swarm's local step. This peer counts on from there, so that it finishes with the others.
+
+        Raises:
+            SwarmError: no peer answered or shared its model within `swarm.start_s`.
+        """
+        local_step, from_round = self.joiner.join_running_swarm(own_step=own_step)
+        self.exchange.start()
+        self._is_external = True
+        self._start_round_timer(RoundTimer(self.gossip, position=self.pacer.position(local_step), round=from_round))
+        return local_step
+
+    def join_and_load_model(self, *, num_initial_peers: int) -> int:
+        """Joins a swarm that is running or about to start, and loads its model in both cases.
+
+        Returns:
+            The swarm's local step.
+
+        Raises:
+            SwarmError: see `join_running_swarm`.
+        """
+        if self.joiner.have_rounds_begun():
+            return self.join_running_swarm()
+        local_step = self.joiner.download_from_any_peer()
+        self.join(num_initial_peers=num_initial_peers, local_step=local_step, has_swarm_model=True)
+        return self.first_step
+
+    def start_generation(self, local_step: int, generation: int) -> list[RoundReport]:
+        """Continues from the weights that the loop has just changed, and averages only with that generation of them."""
+        self._take_load()
+        reports = self._restart_averaging(local_step)
+        self.joiner.set_generation(generation)
+        return reports
+
+    def wait_for_driver_peers(self, local_step: int, over: threading.Event) -> Iterator[None]:
+        """Waits until all peers of the driver have finished; see `Engine.wait_for_driver_peers`.
+
+        They hold their GPUs until then anyway, so the wait is free. Without it, the final average would leave out every
+        peer that is slower by more than `swarm.final_s`.
+        """
+        if not self._swarm_settings.has_driver or self.peer_index >= self._swarm_settings.num_peers:
+            return
+        if self._pending_round is None:  # a round in flight keeps its message in the snapshot's memory
+            self.snapshot.capture(local_step)
+        has_told = False
+        while not over.is_set():
+            self.network.restart_if_dead_or_hung()
+            with contextlib.suppress(CallInterruptedError):  # the next iteration tries again
+                if not has_told:
+                    self.network.wait(self.network.record_progress(local_step, is_done=True))
+                    has_told = True
+            self.snapshot.serve_model_requests(local_step)
+            yield
+            over.wait(_IDLE_POLL_S)
+
+    def run_final_round(self, local_step: int) -> FinalResult:
+        """Averages with all peers, and leaves the swarm. Waits at most `swarm.final_s` for those that still train."""
+        reports = self.finish_round(local_step)
+        self.snapshot.capture(local_step)
+        if self.gossip.group_size > 1 and not is_finite(self.snapshot.values):
+            self._replace_diverged_model(f"at local step {local_step}, its last, its parameters are not finite")
+
+        sample = slice(None, None, 1 + len(self.snapshot.values) // _NUM_COMPARED)
+        loaded = self.snapshot.values[sample].clone() if self._loaded_after_step == local_step else None
+        final = self._run_final_average(local_step)
+        if final.has_mean:
+            if loaded is not None and not loaded.allclose(self.network.memory.mean[sample]):
+                self.notices.append(Notice.create(_MIXED_NOTICE))
+            self.snapshot.live_state.write_state(self.network.memory.mean)
+        return replace(final, reports=reports)
+
+    def _run_final_average(self, local_step: int) -> FinalResult:
+        """Runs the final average, and repeats it if the network process dies: the others wait for the new process."""
+        deadline = time.monotonic() + self.swarm.final_s
+        age = self._final_age(local_step)
+        had_others = len(self.network.view.present) > 1
+        while True:
+            self.network.wait_for_restart(self.swarm.start_s)
+            wait_s = max(_IDLE_POLL_S, deadline - time.monotonic())
+            with contextlib.suppress(CallInterruptedError):  # too many restarts raise SwarmError
+                final = self.network.wait(self.network.final_average(local_step=local_step, wait_s=wait_s, age=age))
+                return replace(final, agreed=final.has_mean or (final.agreed and not had_others))
+
+    def _final_age(self, local_step: int) -> ModelAge:
+        # All models count if they meet only now, or if one peer must not be able to outvote the others.
+        if self.gossip.group_size == 1 or self.gossip.robust != "none" or not self._runs_rounds:
+            return ModelAge()
+        return self.pacer.lag.final_age(
+            local_step,
+            usual_step_s=self.pacer.timer.usual_step_s,
+            has_shared_work=self.has_finished_shared_work,
+            is_guest=self._is_guest,
+        )
+
+    def finish_round(self, local_step: int, *, within_s: float = math.inf) -> list[RoundReport]:
+        """Waits for the round in flight and returns its report, or nothing if there is no round or it times out."""
+        if self._take_load():  # the loop has loaded weights after its last step, such as its best ones
+            self._loaded_after_step = local_step
+            return self._restart_averaging(local_step)
+        reports = []
+        if self._pending_round is not None:
+            if within_s < math.inf and not self._pending_round.wait(within_s):
+                return []
+            reports = self._complete_round(local_step)
+        if self._has_listened and (missed := self._take_missed_rounds(within_s=min(within_s, _LEAVE_S))):
+            # No further round may come, in which a peer that is far behind could catch up.
+            latest_round = self.network.signals.latest_round_started_by_groupmate
+            is_behind = latest_round >= self.pacer.lag.behind_from(local_step, time.monotonic())
+            self.exchange.apply_missed(missed, takes_mean=is_behind)
+        return reports
+
+    def wait_for_round(self) -> None:
+        """Gives groupmates a moment to get this peer's last message, before it leaves without the final average."""
+        if self._pending_round is not None:
+            self._pending_round.wait(_LEAVE_S)
+
+    def restore_from_peer(self, local_step: int, why: str) -> list[RoundReport]:
+        """Replaces this peer's diverged model by another peer's. Raises DivergedError if that is not possible."""
+        before = self.joiner.num_restores
+        reports = self.finish_round(local_step)
+        if self.joiner.num_restores == before:
+            self._replace_diverged_model(why)
+        return reports
+
+    def send_to_driver(self, records: Sequence[Record], *, wait_s: float = 0.0) -> None:
+        """Forwards the records of an external peer to the driver. Waits at most `wait_s` for the delivery."""
+        if self._is_external and self._swarm_settings.has_driver and records:
+            *_, last = [self.network.call(Commands.send_to_driver, record=pack_record(record)) for record in records]
+            with contextlib.suppress(*TIMEOUTS, SwarmError):
+                last.result(timeout=wait_s)
+
+    def take_external_records(self) -> list[Record]:
+        """Returns the records that external peers had sent by the previous call. Never blocks."""
+        previous = self._external_records
+        if previous is not None and not previous.done():
+            return []
+        self._external_records = self.network.call(Commands.take_external_records)
+        try:
+            return [] if previous is None else previous.result()
+        except CallInterruptedError:
+            return []
+
+    def shutdown(self) -> None:
+        """Announces the departure and ends the network process."""
+        with contextlib.suppress(*TIMEOUTS, SwarmError):  # if it has died, the others find that out
+            self.network.call(Commands.leave).result(timeout=_LEAVE_S)
+        self.network.shutdown()
+
+    def _take_load(self) -> bool:
+        return self.weight_loads is not None and self.weight_loads.take_change()
+
+    def _handle_load_before_step(self, local_step: int) -> list[RoundReport]:
+        """Restarts averaging if the loop has loaded weights since the previous step."""
+        was_loaded = self._take_load()
+        # Some algorithms, such as Reptile, load weights at every step. Restarting each time would discard all rounds.
+        is_new = was_loaded and not self._was_loaded_for_last_step
+        self._was_loaded_for_last_step = was_loaded
+        reports = self._restart_averaging(local_step) if is_new else []
+        if is_new and self._has_stepped and not self._has_warned_of_load:
+            self._has_warned_of_load = True
+            self.notices.append(Notice.create(LOAD_WARNING))
+        self._has_stepped = True
+        return reports
+
+    def _restart_averaging(self, local_step: int) -> list[RoundReport]:
+        """Discards the round in flight, the references and the outer momentum, after the loop has replaced weights."""
+        reports = [] if self._pending_round is None else self._complete_round(local_step, discards=True)
+        self.pacer.lag.reset()
+        self.exchange.reset()
+        self.snapshot.capture(local_step)
+        self.exchange.start()
+        if not (self._has_stepped or self._is_external or self._is_guest):  # a later peer's checkpoint may be old
+            self.joiner.set_generation(self.generation)
+        return reports
+
+    def _replace_diverged_model(self, why: str) -> None:
+        self.joiner.restore_from_peer(why)
+        self.exchange.start()
+
+    def _start_round_timer(self, timer: RoundTimer) -> None:
+        self._snapshot_samples = self.snapshot.live_state.samples
+        self.roster = self._last_roster = Roster.from_members(self.network.view.present)
+        self._confirmed_view = None
+        self.pacer.start(timer)
+
+    def _update_roster(self, result: RoundResult) -> None:
+        """Accepts a change of members once two rounds in a row show it, because one view may be incomplete.
+
+        An isolated peer keeps its roster, so its shard stays the same.
+        """
+        if (view := self.network.view) is self._confirmed_view:
+            return
+        present = view.present  # a replacement keeps its predecessor's shard even before its first round
+        roster = Roster.from_members(each for each in present if each.from_round <= result.round or each.incarnation)
+        if not result.is_isolated and self.roster is not None:
+            views = zip(roster, self._last_roster, self.roster, strict=True)
+            self.roster = Roster(*(now if now == before else known for now, before, known in views))
+        self._last_roster = roster
+        self._confirmed_view = view if self.roster == roster == Roster.from_members(present) else None

@@ -1,0 +1,264 @@
+"""Passes a peer's state to its network process for a round, and applies the result.
+
+On an accelerator the training thread only queues work. The ranks of a sharded peer all map the shared memory, and each
+reads and writes its own rows in it. Any other peer needs only rank 0.
+"""
+
+from __future__ import annotations
+
+import functools
+import os
+import traceback
+from collections.abc import Callable, Sequence
+from typing import Any, TypeVar, cast
+
+import torch
+from torch import Tensor
+
+from ray_gossip.config import Config, GossipConfig
+from ray_gossip.events.records import Notice
+from ray_gossip.swarm.codec.codec import Codec
+from ray_gossip.swarm.codec.planning import COMMON, RoundConditions
+from ray_gossip.swarm.codec.quantization import BlockLayout
+from ray_gossip.swarm.codec.round_memory import codec_memory_bytes, count_references, gain_memory_bytes, workspace_bytes
+from ray_gossip.swarm.codec.round_result import MissedRound, RoundResult
+from ray_gossip.swarm.link.network_client import NetworkClient
+from ray_gossip.swarm.link.shared_memory import SharedBuffers
+from ray_gossip.system.tensor_memory import local_tensor
+from ray_gossip.system.usage import check_memory, check_memory_for_copy
+from ray_gossip.training.host_link import DeviceLink, HostLink, HostLinkError, MemoryCheck, OutOfMemoryError
+from ray_gossip.training.loop_state import LoopState
+from ray_gossip.training.ranks import RankGroup
+from ray_gossip.training.sharded_state import ShardedState
+from ray_gossip.training.training_state import TrainingState
+
+_RECHECK_ROUNDS = 16  # until a device that had no room for rounds is checked again; later pauses about double
+_ON_CPU = "its rounds compute on the CPU and pause the local steps, because "
+
+_Method = TypeVar("_Method", bound=Callable[..., Any])
+
+
+def _in_all_ranks(method: _Method) -> _Method:
+    """Makes the other ranks of a sharded peer call a method with rank 0. They get only its positional arguments."""
+
+    @functools.wraps(method)
+    def call(self: RankExchange, *arguments: Any, **of_rank_zero: Any) -> Any:
+        if self._sharded is not None and self._ranks.rank == 0:
+            self._sharded.run_in_other_ranks(_call_in_other_rank, call, *arguments)
+        return method(self, *arguments, **of_rank_zero)
+
+    return cast(_Method, call)
+
+
+def _call_in_other_rank(state: ShardedState, method: Callable[..., Any], *arguments: Any) -> None:
+    method(state.rank_exchange, *arguments)
+
+
+def _create_in_other_rank(state: ShardedState, gossip: GossipConfig, layout: BlockLayout) -> None:
+    memory = SharedBuffers(layout.size, len(layout.tensors.sizes), file=state.ranks.share_file(None))
+    state.rank_exchange = RankExchange(gossip, Codec(gossip, layout), memory)
+    state.rank_exchange.attach(state)
+
+
+class RankExchange:
+    """Connects one rank's codec with its state and with the shared memory."""
+
+    def __init__(self, gossip: GossipConfig, codec: Codec, memory: SharedBuffers) -> None:
+        self._gossip = gossip
+        self._codec = codec
+        self._memory = self._link_memory = memory  # a `DeviceLink` gets a mapping of its own
+        self._link = HostLink()
+        self._sharded: ShardedState | None = None
+        self._ranks = RankGroup()
+        self.memory_check = MemoryCheck()
+
+    def attach(self, state: TrainingState) -> None:
+        self._state = state
+        if isinstance(state, ShardedState):
+            self._sharded, self._ranks = state, state.ranks
+            if state.ranks.rank == 0:
+                state.run_in_other_ranks(_create_in_other_rank, self._gossip, self._codec.layout)
+                state.ranks.share_file(self._memory.file)
+            self._codec.set_shard(state.split_into_shards(self._codec.layout.row_size, self._codec.layout.tensors))
+
+    @_in_all_ranks
+    def reset(self) -> None:
+        """See `Codec.reset`."""
+        self._codec.reset()
+
+    def averaging_state(self) -> list[Tensor]:
+        """Returns the parts of the whole vector that `load_averaging_state` takes.
+
+        Raises:
+            ResourceError: there is no memory to gather that of a sharded peer, and to copy it.
+        """
+        own = self._codec.averaging_state()
+        if self._sharded is None or not own:
+            return own
+        check_memory_for_copy(2 * len(self._codec.saved_arrays()) * 4 * self._codec.layout.num_parameters)
+        return [own[0], self._gather_averaging_state()]
+
+    def load_averaging_state(self, saved: Tensor) -> None:
+        """See `Codec.load_averaging_state`. A sharded state must be attached first."""
+        if self._sharded is None:
+            self._codec.load_averaging_state(saved)
+        else:
+            self._scatter_averaging_state(len(saved), saved=saved)
+
+    @_in_all_ranks
+    def _gather_averaging_state(self) -> Tensor:
+        arrays = self._codec.saved_arrays()
+        shared = self._ranks.share_vector(len(arrays) * self._codec.layout.num_parameters)
+        for whole, own in zip(shared.view(len(arrays), -1), arrays, strict=True):
+            for source, target in self._codec.pair_views(own, whole):
+                target.copy_(source)
+        self._ranks.wait_for_all()
+        return shared
+
+    @_in_all_ranks
+    def _scatter_averaging_state(self, size: int, saved: Tensor | None = None) -> None:
+        shared = self._ranks.share_vector(size)
+        if saved is not None:
+            shared.copy_(saved)
+        self._ranks.wait_for_all()
+        self._codec.load_averaging_state(shared)
+
+    @_in_all_ranks
+    def _start(self, num_axes: int, is_shared: bool) -> None:
+        self._codec.start(self._memory.snapshot, num_axes=num_axes, is_shared=is_shared)
+        self._ranks.wait_for_all()
+
+    @_in_all_ranks
+    def _encode(self, round: int, conditions: RoundConditions) -> None:
+        self._codec.planner.choose(round, conditions)
+        self._codec.encode(self._state, self._link_memory.message)
+
+    @_in_all_ranks
+    def _apply(self, result: RoundResult) -> None:
+        self._codec.end_round(result, self._state, self._link_memory.answer if result.outcome == "averaged" else None)
+
+    @_in_all_ranks
+    def _apply_missed(self, rounds: Sequence[MissedRound], takes_mean: bool) -> None:
+        for missed in rounds:
+            self._codec.apply_missed_round(missed, self._link_memory.missed_answers)
+        if takes_mean and (axes := [each.axis for each in rounds if each.result.outcome == "averaged"]):
+            self._codec.take_latest_mean(self._state, axes[-1])
+
+    @_in_all_ranks
+    def _move_to_device(self, num_peers: int) -> str:
+        """Moves the arithmetic to the state's device. Returns why a rank computes on the CPU instead, if one does."""
+        device, ranks, why = self._state.device, self._ranks, ""
+        if device != self._link.device:
+            try:
+                self._use_link(HostLink() if device.type == "cpu" else self._open_link(device, num_peers))
+            except HostLinkError as error:
+                why = str(error)
+                self._use_link(HostLink())
+        return why if ranks.size == 1 else max(ranks.broadcast_value_from_rank(rank, why) for rank in range(ranks.size))
+
+    def _open_link(self, device: torch.device, num_peers: int) -> DeviceLink:
+        shard_bytes = 4 * self._codec.shard.size
+        lasting_bytes, passing_bytes = self._state.copy_memory_bytes()
+        lasting_bytes += codec_memory_bytes(self._gossip, shard_bytes, num_peers=num_peers)
+        passing_bytes += workspace_bytes(shard_bytes)
+        self.memory_check.require(
+            device, lasting_bytes=lasting_bytes, passing_bytes=passing_bytes, step_bytes=self._gain_bytes()
+        )
+        self._link_memory = memory = SharedBuffers(
+            self._memory.size, self._memory.num_tensors, file=os.dup(self._memory.file)
+        )
+        return DeviceLink(device, memory.whole, trial=memory.trial.chunk(self._ranks.size)[self._ranks.rank])
+
+    def _gain_bytes(self) -> int:
+        parameters = self._state.parameters
+        num_bytes = sum(local_tensor(each).nbytes for each in parameters)
+        return gain_memory_bytes(self._gossip, num_bytes, has_adam=self._state.optimizer_steps.normalizes(parameters))
+
+    def _use_link(self, link: HostLink) -> None:
+        self._link = link
+        self._state.keep_copies_on_host(link.device.type != self._state.device.type)
+        self._codec.move_to(link)
+
+
+class StateExchange(RankExchange):
+    """The exchange of rank 0. It carries one round at a time, and decides where rounds compute."""
+
+    def __init__(self, config: Config, network: NetworkClient, codec: Codec) -> None:
+        super().__init__(config.gossip, codec, network.memory)
+        self._num_peers = config.swarm.num_peers
+        self._network = network
+        self._device: torch.device | None = None  # of the model at the latest round
+        self._num_rounds = 0
+        self._recheck_at: int | None = None  # the round in which to try the device again, if it was refused
+        self._has_warned_of_copies = False
+
+    def start(self, *, is_shared: bool = False) -> None:
+        """Starts averaging from the snapshot; see `Codec.start`."""
+        self._start(count_references(self._gossip, self._count_peers()), is_shared)
+
+    def encode(self, round: int, conditions: RoundConditions) -> Callable[[], None] | None:
+        """Plans a round, and writes its message to shared memory.
+
+        Returns:
+            A function, for any thread, that waits until the device has written the message. None if it is complete.
+        """
+        device = self._state.device
+        self._num_rounds += 1
+        try:
+            if device != self._device or self._num_rounds == self._recheck_at:
+                self._prepare_for_device(device)
+            self._encode(round, conditions)
+        except OutOfMemoryError as error:
+            self._fall_back_to_cpu(error)
+            self._encode(round, conditions)
+        if not isinstance(self._link, DeviceLink):
+            return None
+        if not self._link.is_pinned and not self._has_warned_of_copies:
+            self._has_warned_of_copies = True
+            self._notify(f"its steps wait for the copies of each round, because {device} cannot pin shared memory")
+        return self._link.mark_queued_work()
+
+    def apply(self, result: RoundResult) -> None:
+        """Ends the round in flight, which changes the state if it has averaged."""
+        self._apply_or_fall_back(self._apply, result)
+
+    def apply_missed(self, rounds: Sequence[MissedRound], *, takes_mean: bool = False) -> None:
+        """Brings the references up to date. With `takes_mean`, the latest mean also replaces the parameters."""
+        self._apply_or_fall_back(self._apply_missed, rounds, takes_mean)
+
+    def _apply_or_fall_back(self, apply: Callable[..., None], *arguments: Any) -> None:
+        common = self._codec.planner.references.get(COMMON)
+        try:
+            apply(*arguments)
+        except OutOfMemoryError as error:
+            # Only some rows have got the mean. The model tolerates that, but a partly updated reference is wrong.
+            self._codec.planner.references = {} if common is None else {COMMON: common}
+            self._fall_back_to_cpu(error)
+
+    def _notify(self, text: str) -> None:
+        self._network.notices.append(Notice.create(text))
+
+    def _count_peers(self) -> int:
+        return max(self._num_peers, len(self._network.view.present))
+
+    def _prepare_for_device(self, device: torch.device) -> None:
+        """Runs at a round and not before, because only a local step shows how much device memory training needs."""
+        self._device = device
+        why = self._move_to_device(self._count_peers())
+        if bool(why) != (self._recheck_at is not None):
+            self._notify(_ON_CPU + why if why else f"its rounds now compute on {device}")
+        self._recheck_at = 2 * self._num_rounds + _RECHECK_ROUNDS if why else None
+        if not isinstance(self._link, DeviceLink):
+            num_bytes = codec_memory_bytes(self._gossip, 4 * self._codec.shard.size, num_peers=self._count_peers())
+            num_bytes += self._gain_bytes()
+            check_memory(num_bytes - self._codec.host_bytes, what=f"quantizing {4 * self._memory.size / 1e6:,.0f} MB")
+
+    def _fall_back_to_cpu(self, error: Exception) -> None:
+        has_ranks = isinstance(self._state, LoopState) and self._state.ranks.size > 1  # which wait in a collective
+        if has_ranks or not isinstance(self._link, DeviceLink):
+            raise error
+        traceback.clear_frames(error.__traceback__)  # they hold the round's tensors
+        self._link.wait_for_queued_work()  # or a late copy could overwrite the next message
+        self._use_link(HostLink())
+        self._recheck_at = None
+        self._notify(f"{_ON_CPU}{self._device} ran out of memory in a round")

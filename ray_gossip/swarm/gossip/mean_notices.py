@@ -1,0 +1,126 @@
+"""Tells the user whether steps are rescaled by a gain, and if they are not, why."""
+
+from __future__ import annotations
+
+import statistics
+
+from ray_gossip.config import GossipConfig
+from ray_gossip.events.records import Notice, NoticeCode, RoundReport
+from ray_gossip.mixing.update_samples import MIN_ROBUST_GROUPMATES
+from ray_gossip.swarm.codec.kernel_cache import CACHE
+from ray_gossip.swarm.gossip.gain_control import GainControl
+from ray_gossip.swarm.link.network_client import NetworkClient
+from ray_gossip.training.mean_reasons import MeanReasons
+from ray_gossip.training.training_state import TrainingState
+
+_OBSERVED_ROUNDS = 64  # a notice describes what the majority of this many rounds did
+_OBSERVED_STEPS = 256  # or of the rounds in this many steps, so that a run with rare rounds hears it early too
+_FULL_FACTOR = 0.9  # times sqrt(peers); a lower gain means that the peers' updates partly agree
+_SUITS = ", so the learning rate that suits DDP suits this run"
+_AGREEMENT = "; with momentum, steps are shorter than DDP's where a noisy gradient keeps its direction"
+_WEAK_DECAY = (
+    "some steps have no gradient; if other peers have one then, weight decay is weaker than under DDP: give them a "
+    "gradient of zeros, or use AdamW"
+)
+_PLAIN = "most steps are not rescaled (gossip.rescale), so the swarm needs more samples than DDP: "
+
+
+class MeanNotices:
+    """Makes the first peer say what most rounds do, once for each case."""
+
+    def __init__(self, gossip: GossipConfig, network: NetworkClient, gain_control: GainControl) -> None:
+        self._gossip = gossip
+        self._network = network
+        self._gain_control = gain_control
+        self._num_rounds = self._num_steps = 0  # since the latest decision
+        self._factors: list[float] = []  # the gain at each round that had one, divided by sqrt(peers)
+        self._told = set[str]()
+
+    def record_round(self, report: RoundReport, state: TrainingState) -> None:
+        if report.outcome != "averaged":
+            return
+        if CACHE.failure and CACHE.failure not in self._told:
+            self._report_missing_kernels(CACHE.failure, report.peer_index)
+        self._num_rounds += 1
+        self._num_steps += report.interval_steps or 0
+        if report.rescale_factor:
+            self._factors.append(report.rescale_factor / max(1, len(self._network.view.training)) ** 0.5)
+            if state.step_gain.has_run_out_of_memory:
+                self._tell(f"its steps wait for a copy of the parameters on the host, because {state.device} is full")
+
+        is_speaker = self._is_speaker(report.peer_index)
+        if is_speaker:
+            state.optimizer_steps.watch_for_clip()
+        if self._num_rounds < _OBSERVED_ROUNDS and self._num_steps < _OBSERVED_STEPS:
+            return
+
+        if is_speaker:
+            self._report_active_clip(state)
+            within_steps = max(self._num_rounds, self._num_steps) // 2
+            self._explain(MeanReasons(state, within_steps=within_steps, repeated=self._gain_control.repeated))
+        self._num_rounds, self._num_steps, self._factors = 0, 0, []
+
+    def _is_speaker(self, peer_index: int) -> bool:
+        """Returns whether this is the first peer of a run whose settings aim at DDP's steps."""
+        training, gossip = self._network.view.training, self._gossip
+        aims_at_ddp = gossip.rescale and (gossip.has_gain or gossip.has_auto_interval) and gossip.seconds is None
+        return aims_at_ddp and bool(training) and training[0].peer_index == peer_index
+
+    def _report_active_clip(self, state: TrainingState) -> None:
+        limit = state.optimizer_steps.active_clip_limit(state.parameters)
+        num_peers = len(self._network.view.training)
+        if limit is None or num_peers < 2:
+            return
+        text = (
+            f"most gradients are clipped to the norm {limit:.3g}; if that is DDP's limit, SGD's steps may be shorter "
+            f"than DDP's: use up to {num_peers**0.5:.2g} times DDP's limit (docs/optimizers.md)"
+        )
+        self._tell(text, case="clip")
+
+    def _explain(self, reasons: MeanReasons) -> None:
+        if reasons.rescaled and (why_plain := self._why_plain()):
+            self._tell(_PLAIN + why_plain, code="plain_mean")
+        elif reasons.rescaled:
+            self._explain_rescaling(reasons)
+        for reason, indices in reasons.plain.items():
+            self._tell(f"for {reasons.describe(indices)}, {reason}", case=reason, code="plain_mean")
+        if reasons.weakly_decayed:
+            self._tell(f"for {reasons.describe(reasons.weakly_decayed)}, {_WEAK_DECAY}", case=_WEAK_DECAY)
+
+    def _explain_rescaling(self, reasons: MeanReasons) -> None:
+        text = f"peers rescale their steps (gossip.rescale) for {reasons.describe(reasons.rescaled)}"
+        text += ", and those of SGD need no rescaling" if reasons.linear else ""
+        limits = [] if reasons.plain else [_SUITS + " if gossip.normalized_optimizers is right" * reasons.has_declared]
+        is_off = self._gossip.average_second_moments is False
+        names = "gossip.average_second_moments=false" if is_off else ", ".join(sorted(reasons.with_own_divisors))
+        limits.append(f"; with {names}, steps may be shorter than DDP's if the peers' data differ")
+        if statistics.fmean(self._factors) < _FULL_FACTOR or _AGREEMENT in self._told:
+            self._told.add(_AGREEMENT)  # keeps the text the same if the factor hovers around the threshold
+            limits.append(_AGREEMENT)
+        self._tell(text + "".join(limits), case=f"rescaled{limits}")
+
+    def _tell(self, text: str, *, case: str = "", code: NoticeCode | None = None) -> None:
+        if (case or text) not in self._told:
+            self._told.add(case or text)
+            self._network.notices.append(Notice.create(text, code=code))
+
+    def _report_missing_kernels(self, reason: str, peer_index: int) -> None:
+        """Warns that the CPU kernels are missing. A node's peers share them, so only the first of these peers warns."""
+        self._told.add(reason)
+        first_by_node = {member.node: member.peer_index for member in reversed(self._network.view.training)}
+        if peer_index in first_by_node.values():
+            text = f"rounds on this node use torch instead of the faster CPU kernels: {reason}"
+            self._network.notices.append(Notice.create(text))
+
+    def _why_plain(self) -> str:
+        """Returns why most of the latest steps had no gain, or "" if they had one."""
+        gossip = self._gossip
+        if not gossip.has_gain:
+            return f"gossip.fragments={gossip.fragments} averages each parameter too rarely"
+        if 2 * len(self._factors) < self._num_rounds:
+            return "a round takes too many steps; a larger batch or gradient accumulation makes steps longer"
+        if self._gain_control.estimator.has_compared:
+            return ""
+        if gossip.robust != "none":
+            return f"with gossip.robust, that needs groups of {MIN_ROBUST_GROUPMATES + 1} or more"
+        return "no updates could be compared: they are almost all zero, or its groupmates have another gossip.rescale"

@@ -1,0 +1,182 @@
+"""Decides when a peer begins a round, and how long the round waits for groupmates."""
+
+from __future__ import annotations
+
+import math
+import statistics
+import time
+from collections import deque
+
+from ray_gossip.config import GossipConfig
+from ray_gossip.events.causes import Causes, Code, cause_codes
+from ray_gossip.mixing.pace import auto_interval
+from ray_gossip.swarm.protocol.members import MAX_MIN_INTERVAL_S
+
+_MAX_WORK_SHARE = 0.3  # of a peer's time, for rounds; above WORK_BUDGET, so that only slower peers ask for fewer
+_TOLERANCE = 1.2  # the factor by which a peer's need changes before it tells the whole swarm
+_IDLE_INTERVAL = 16  # local steps between rounds while they find nobody to average with
+_RECENT_ROUNDS = 16
+MIN_WAIT_S = 1.0  # an RPC can take this long on busy cores, however short the interval is
+QUANTIZED_WAIT_STEPS = 64  # a long wait, because a group that leaves out a member must rebuild its reference
+_MAX_LAG = 8  # rounds; a peer whose groupmates wait for it is behind by at most the number of the grid's axes
+_SYNCHRONOUS_S = 5.0  # without overlap, the wait for a missing groupmate is this plus one local step
+_RECENT_STEPS = 16  # recent local steps over which the median duration is taken
+
+
+class RoundTimer:
+    """Tracks when one peer's next round is due.
+
+    Args:
+        position: the current position, in local steps or in seconds of any clock.
+        round: the first round that the peer may begin.
+    """
+
+    def __init__(self, gossip: GossipConfig, *, position: float, round: int = 0) -> None:
+        self._gossip = gossip
+        self._is_quantized = gossip.is_quantized
+        self._fixed_steps = None if gossip.has_auto_interval else gossip.interval_steps_or_default
+        self._last_round_position = position  # when the peer began its last round, or joined
+        self.next_round = round  # the next round
+        self._came_late = False  # to the latest round
+        self.interval_multiplier = 1  # set by consensus control
+        self._step_s: deque[float] = deque(maxlen=_RECENT_STEPS)
+        self._running_s: deque[float] = deque(maxlen=_RECENT_STEPS)  # the same without the waits for a core
+        self._work_s: deque[float] = deque(maxlen=_RECENT_ROUNDS)
+        self.usual_step_s = 0.0  # the median of recent local steps
+        self.usual_core_wait_s = 0.0  # the part of it in which a step waits for a core
+        self.usual_work_s = 0.0  # the median time that the device has worked on recent rounds
+        self.is_counting_steps = gossip.seconds is None  # positions are local steps rather than seconds
+        self.is_waiting = False  # every step waits for a round
+        self.auto_interval = 2  # the first round checks the device's memory, which is fullest from the second step on
+
+    def interval_before_round(self, round: int) -> float:
+        """Returns the distance between the beginning of `round` and that of the previous round.
+
+        During warm-up the intervals grow linearly up to the configured one: early on, when gradients are large and
+        peers drift apart fast, rounds are frequent.
+        """
+        gossip = self._gossip
+        share = min(1.0, (round + 1) / (gossip.warmup_rounds + 1))
+        if gossip.seconds is not None:
+            return self.interval_multiplier * gossip.seconds * share
+        steps = self._fixed_steps or (1 if self.is_waiting else self.auto_interval)
+        return self.interval_multiplier * max(1, int(steps * share + 0.5))  # `round` would round halves to even
+
+    def is_due(self, position: float) -> bool:
+        """Whether the next round is due by this peer's own count."""
+        return position - self._last_round_position >= self.interval_before_round(self.next_round)
+
+    def begin_round(self, position: float, *, called: int) -> int:
+        """Begins the next round, or the one to which this peer was called if that is later. Returns its number.
+
+        Quantized rounds are taken in order, unless they are over: on a grid, other groups are often a few rounds ahead
+        while this peer's groupmates still wait for it.
+        """
+        keeps_order = self._is_quantized and not self._came_late and called <= self.next_round + _MAX_LAG
+        round = self.next_round if keeps_order else max(self.next_round, called)
+        self._last_round_position = position
+        self.next_round = round + 1
+        return round
+
+    def skip_past(self, round: int) -> None:
+        """Goes on after a round in which the network process has listened."""
+        self.next_round = max(self.next_round, round + 1)
+        self._came_late = False
+
+    def end_round(
+        self, round: int, *, interval_multiplier: int, position: float, is_early: bool = False, causes: Causes = ()
+    ) -> None:
+        """Records the end of a round, which is later than the one that was begun if this peer had to catch up.
+
+        Args:
+            is_early: the others have not begun this round yet, and will within one interval.
+            causes: why it did not average.
+        """
+        self._came_late = Code.CAME_LATE in cause_codes(causes)
+        if round >= self.next_round:
+            self._last_round_position = position + (self.interval_before_round(round) if is_early else 0.0)
+            self.next_round = round + 1
+        self.interval_multiplier = interval_multiplier
+
+    def record_step_duration(self, step_s: float, *, core_wait_s: float = 0.0) -> None:
+        """Records the duration of a local step, and the part of it in which it has waited for a core."""
+        self._step_s.append(step_s)
+        self._running_s.append(max(0.0, step_s - core_wait_s))
+        self.usual_step_s = statistics.median(self._step_s)
+        self.usual_core_wait_s = self.usual_step_s - statistics.median(self._running_s)
+
+    def record_round_work(self, work_s: float) -> None:
+        """Records how long the device has worked on a round."""
+        self._work_s.append(work_s)
+        self.usual_work_s = statistics.median_low([0.0, *self._work_s])  # the first round also sets everything up
+
+    def update_auto_interval(self, *, has_averaged: bool, min_interval_s: float = 0.0) -> None:
+        """Chooses the interval of `gossip.steps=auto` after a round. It grows while rounds find nobody.
+
+        Args:
+            min_interval_s: the swarm's. This peer's rounds call all members, so it spaces them as the slowest needs.
+        """
+        if self._work_s and self.usual_step_s > 0.0:
+            wanted = auto_interval(
+                step_s=self.usual_step_s, work_s=self.usual_work_s, core_wait_s=self.usual_core_wait_s
+            )
+            wanted = max(wanted, math.ceil((min_interval_s - self.usual_work_s) / self.usual_step_s))
+            wanted = wanted if has_averaged else max(wanted, _IDLE_INTERVAL)
+            self.auto_interval = min(wanted, 2 * self.auto_interval)  # the first rounds are the slowest
+
+    def min_interval_to_request(self, *, own_s: float, swarm_s: float) -> float:
+        """Returns the `min_interval_s` for this peer's record, given the present one and the swarm's."""
+        needed_s = min(MAX_MIN_INTERVAL_S, self.usual_work_s / _MAX_WORK_SHARE)
+        granted_s = max(own_s, swarm_s, self.usual_step_s + self.usual_work_s)  # it begins one round a step at most
+        return own_s if own_s / _TOLERANCE <= needed_s <= granted_s * _TOLERANCE else needed_s
+
+    @property
+    def interval_s(self) -> float:
+        """The seconds from the beginning of the round in flight until the next one is due."""
+        interval = self.interval_before_round(self.next_round)
+        return interval * self.usual_step_s if self.is_counting_steps else interval
+
+    @property
+    def interval_steps(self) -> float:
+        """The same in local steps."""
+        return self.interval_s / self.usual_step_s if self.usual_step_s else 1.0
+
+    @property
+    def allreduce_target_s(self) -> float:
+        """How long an all-reduce should take: one local step, or half of a longer interval."""
+        return max(self.usual_step_s, self.interval_s / 2)
+
+    @property
+    def groupmate_wait_s(self) -> float:
+        """How long this peer waits for late groupmates.
+
+        With overlap the wait is free, so it lasts one interval or more. Without overlap it blocks local steps, so it
+        lasts only until a called peer has finished its current step, plus a margin.
+        """
+        if not self._gossip.overlap:
+            return self._gossip.matchmaking_s or _SYNCHRONOUS_S + self.usual_step_s
+        quantized_s = QUANTIZED_WAIT_STEPS * self.usual_step_s if self._is_quantized else 0.0
+        return min(self._gossip.matchmaking_s or float("inf"), max(MIN_WAIT_S, self.interval_s, quantized_s))
+
+
+def min_work_s(min_interval_s: float) -> float:
+    """Returns how long a member that requests this `min_interval_s` works on a round, at least."""
+    return min_interval_s * _MAX_WORK_SHARE / _TOLERANCE
+
+
+def round_timer_at_step(gossip: GossipConfig, local_step: int) -> RoundTimer:
+    """Returns the pace of a swarm that starts at `local_step`, with all earlier rounds counted as done.
+
+    With an interval in seconds or `gossip.steps=auto`, the first interval begins now, and the round number comes from
+    the checkpoint (`Network.first_round`).
+    """
+    pace = RoundTimer(gossip, position=0.0)
+    if not pace.is_counting_steps:
+        return RoundTimer(gossip, position=time.monotonic())
+    if gossip.has_auto_interval:
+        return RoundTimer(gossip, position=float(local_step))
+    position = pace.interval_before_round(0)
+    while position <= local_step:
+        pace.begin_round(position, called=-1)
+        position += pace.interval_before_round(pace.next_round)
+    return pace

@@ -1,0 +1,273 @@
+"""Gives a peer the swarm's model: when the swarm starts, when the peer joins later, and after it has diverged."""
+
+from __future__ import annotations
+
+import math
+import time
+from collections.abc import Callable
+from concurrent.futures import Future
+
+from torch import Tensor
+
+from ray_gossip.config import Config
+from ray_gossip.errors import ConfigError, DivergedError, SwarmError
+from ray_gossip.events.records import Notice, NoticeCode
+from ray_gossip.swarm.joining.snapshot import Snapshot
+from ray_gossip.swarm.link.commands import Commands
+from ray_gossip.swarm.link.network_client import CallInterruptedError, NetworkClient, Result
+from ray_gossip.swarm.protocol.members import BUILT_GENERATION, Member, MembershipView, SwarmProgress
+from ray_gossip.training.optimizer_state import reset_optimizer_state
+
+_POLL_S = 0.2  # how often a waiting peer looks at its view
+_FIND_S = 1.0  # how often a peer looks for a swarm that has not begun
+_ROUNDS_AHEAD = 2  # a joining peer starts this many rounds ahead, so that all members hear of it first
+_LARGE_MB = 100.0  # a model of this size takes noticeable time to download
+_RESTORE_S = 10.0  # how long a diverged peer tries to download a model
+_FORGET_RESTORES_S = 3600.0  # restores are forgotten after this time, or one per week would end a long run
+_DIVERGED = "the training has diverged"
+_NO_OPTIMIZER = (
+    "the optimizer of this loop may still hold diverged state: call join(model, optimizer=optimizer) so that it is "
+    "reset too"
+)
+
+
+class SwarmJoiner:
+    """Connects one peer to its swarm and gives it the swarm's model."""
+
+    def __init__(
+        self, network: NetworkClient, snapshot: Snapshot, load_averaging_state: Callable[[Tensor], None], config: Config
+    ) -> None:
+        self._network = network
+        self._snapshot = snapshot
+        self._load_averaging_state = load_averaging_state
+        self._swarm = config.swarm
+        self._peer_index = network.own_member.peer_index
+        self._data_digest = network.own_member.data
+        self._has_joined = False
+        self._warnings = set[str]()  # about downloads; each is shown once
+        self._max_restores = config.train.max_restores
+        self.num_restores = self._num_recent_restores = 0
+        self._restored_at = -math.inf  # time of the last restore
+
+    def start_swarm(self, *, num_initial_peers: int, local_step: int, has_swarm_model: bool = False) -> int:
+        """Starts a swarm; see `GossipEngine.join`. Returns the local step of the model that this peer holds now."""
+        deadline = self._new_startup_deadline()
+        self._snapshot.capture(local_step)
+        self._call_with_retry(self._network.enable_model_downloads)
+        began_as = self._snapshot.live_state.digest()
+        self._call_with_retry(lambda: self._network.join(from_round=0, began_as=began_as))
+        while self._num_missing_peers(num_initial_peers) and time.monotonic() < deadline:
+            self._network.restart_if_dead_or_hung()
+            self._network.signals.record_step(0.0)  # not busy: a peer that has seen everybody may call this one
+            self._snapshot.serve_model_requests(local_step, within_s=_POLL_S)  # other initial peers may ask for it
+        if self._num_missing_peers(num_initial_peers):
+            self._add_notice(
+                f"only {len(self._network.view.members)} of {num_initial_peers} initial peers arrived within "
+                f"swarm.start_s={self._swarm.start_s:g} s: starting without the others"
+            )
+            # Until the first round, this is the only sign for late peers that the swarm has started.
+            self._call_with_retry(lambda: self._network.record_progress(max(1, local_step)))
+        self._check_same_dataset()
+        saved_step = self._adopt_saved_model(deadline)
+        if saved_step is None and not has_swarm_model:
+            self._adopt_first_peer_model(began_as, deadline)
+        self._has_joined = True
+        return local_step if saved_step is None else saved_step
+
+    def set_generation(self, generation: int) -> None:
+        """Tells the swarm the generation of the weights that the snapshot holds."""
+        if generation != self._network.own_member.generation:
+            self._snapshot.generation = generation
+            self._call_with_retry(lambda: self._network.update_record(generation=generation))
+
+    def _num_missing_peers(self, num_initial_peers: int) -> int:
+        """Returns how many initial peers may still come."""
+        known = {member.peer_index for member in self._network.view.members} | self._network.lost_initial_peers
+        return max(0, num_initial_peers - len(known))
+
+    def _adopt_saved_model(self, deadline: float) -> int | None:
+        """Downloads the model of a peer that began with saved weights, if this one has none. Returns its local step."""
+        while self._network.own_member.generation == BUILT_GENERATION:
+            donor = max(self._network.view.present, key=lambda member: member.generation, default=None)
+            if donor is None or donor.generation == BUILT_GENERATION:
+                break
+            answer = self._try_download_model(donor=donor.peer_id)
+            if isinstance(answer, int):
+                self._add_notice(
+                    f"this peer has no saved state, so it continues from that of {donor.name} at local step {answer}"
+                )
+                return answer
+            self._pause_or_raise_timeout(deadline, answer)
+        return None
+
+    def _adopt_first_peer_model(self, began_as: str, deadline: float) -> None:
+        """Downloads the first peer's model if this peer's differs. If that peer dies, the next one takes its place."""
+        while (first := _first_initial_peer(self._network.view)).began_as != began_as:
+            answer = self._try_download_model(donor=first.peer_id)
+            if isinstance(answer, int):
+                self._warn_of_different_initial_model(first.name)
+                return
+            self._pause_or_raise_timeout(deadline, answer)
+
+    def _warn_of_different_initial_model(self, first: str) -> None:
+        """Warns that this peer built a different model. A user's loop needs no seed if its model is small."""
+        megabytes = self._snapshot.values.nbytes / 1e6
+        if self._data_digest:
+            fix = "let the random numbers of model.factory come from torch, which is seeded"
+        elif megabytes >= _LARGE_MB:
+            fix = f"call torch.manual_seed(0) before the model is made, and it need not download {megabytes:,.0f} MB"
+        else:
+            return
+        text = f"this peer began with another model than {first}, and has taken over that one's: {fix}"
+        self._add_notice(text, code="began_apart")
+
+    def join_running_swarm(self, *, own_step: int | None = None) -> tuple[int, int]:
+        """Returns the swarm's local step and this peer's first round; see `GossipEngine.join_running_swarm`."""
+        deadline = self._new_startup_deadline()
+        progress = self._read_progress()
+        while not any(member.peer_index != self._peer_index for member in self._network.view.present):
+            if time.monotonic() > deadline:
+                raise SwarmError("no running swarm was found: is the run id the same, and has it begun?")
+            time.sleep(_FIND_S)
+            progress = self._read_progress()
+        self._check_same_dataset()
+        if own_step is None:
+            local_step = self.download_from_any_peer(deadline)
+        else:
+            local_step = max(own_step, progress.max_local_step)  # the others tell their step when they begin a round
+            self._snapshot.capture(local_step)
+        self._call_with_retry(self._network.enable_model_downloads)
+        from_round = self._read_progress().latest_round + _ROUNDS_AHEAD
+        self._network.signals.record_step(0.0)  # the others may call it at once
+        self._call_with_retry(lambda: self._network.join(from_round))
+        self._has_joined = True
+        return local_step, from_round
+
+    def has_swarm_already_started(self) -> bool:
+        """Returns whether the others have started without this initial peer."""
+        return self._read_progress() != SwarmProgress()
+
+    def can_become_initial_peer(self) -> bool:
+        """Returns whether the swarm that this peer has dialed may still begin with this peer's weights."""
+        return not self._network.identity.swarm_settings.has_driver and not self.have_rounds_begun()
+
+    def have_rounds_begun(self) -> bool:
+        return self._read_progress().latest_round >= 0
+
+    def download_from_any_peer(self, deadline: float | None = None) -> int:
+        """Downloads the model of any peer, by default within `swarm.start_s`. Returns its local step."""
+        deadline = deadline or self._new_startup_deadline()
+        digest = self._snapshot.unaveraged_digest()  # computed once, because it takes seconds for a large model
+        while not isinstance(answer := self._try_download_model(unaveraged_digest=digest), int):
+            self._pause_or_raise_timeout(deadline, answer)
+        return answer
+
+    def record_averaged_round(self) -> None:
+        """Records a successful round, and resets the count of restores if the last one was long ago."""
+        if time.monotonic() - self._restored_at >= _FORGET_RESTORES_S:
+            self._num_recent_restores = 0
+
+    def restore_from_peer(self, why: str) -> None:
+        """Replaces this peer's diverged model by another peer's. An hour without a restore resets their count.
+
+        Raises:
+            DivergedError: it was restored too often, or no peer could provide a model.
+        """
+        limit = f"train.max_restores={self._max_restores}"
+        if self._num_recent_restores == self._max_restores:
+            raise DivergedError(f"{why}, after {limit}: {_DIVERGED}: lower optimizer.lr")
+        self.num_restores += 1
+        self._num_recent_restores += 1
+        try:
+            donor = self._download_from_advanced_peer()
+        except SwarmError as error:
+            raise DivergedError(f"{why}, and {error}: {_DIVERGED}: lower optimizer.lr") from None
+        self._restored_at = time.monotonic()
+        text = f"{_DIVERGED}: {why}; it goes on with the model of {donor}, {self._num_recent_restores} of {limit}"
+        self._add_notice(text, code="restored")
+
+    def _download_from_advanced_peer(self) -> str:
+        """Replaces this peer's model by that of an advanced peer, and returns the name of that peer.
+
+        Raises:
+            SwarmError: no peer could provide a model.
+        """
+        deadline = time.monotonic() + _RESTORE_S
+        if self._snapshot.live_state.optimizer is not None:
+            reset_optimizer_state(self._snapshot.live_state.optimizer)  # the donor may send no state to replace it
+        while True:
+            others = self._call_with_retry(lambda: self._network.call(Commands.rank_donors))
+            why = "there is no other peer"
+            for member in others:
+                if isinstance(answer := self._try_download_model(donor=member.peer_id), int):
+                    if self._snapshot.live_state.optimizer is None:
+                        self._add_notice(_NO_OPTIMIZER)
+                    return member.name
+                why = f"no other peer has a model to give, {member.name}: {answer}"
+            if not others or time.monotonic() > deadline:
+                raise SwarmError(why)
+            time.sleep(_POLL_S)
+
+    def _check_same_dataset(self) -> None:
+        """Raises ConfigError if another peer has different samples or a different order, since shards would overlap."""
+        for member in self._network.view.present if self._data_digest else ():
+            if member.data not in ("", self._data_digest) and member.peer_index != self._peer_index:
+                raise ConfigError(
+                    f"data: {member.name} has other samples, or in another order: every peer must read the same"
+                )
+
+    def _try_download_model(self, *, donor: str = "", unaveraged_digest: str = "") -> int | str:
+        """Loads the model of `donor`, or of any peer. Returns its local step, or the reason for the failure."""
+        unaveraged_digest = unaveraged_digest or self._snapshot.unaveraged_digest()
+        state_transfer = self._call_with_retry(
+            lambda: self._network.call(Commands.download, donor=donor, unaveraged_digest=unaveraged_digest),
+            within_s=math.inf,
+        )
+        if isinstance(state_transfer, str):
+            return state_transfer
+        self._load_averaging_state(state_transfer.averaging_state)
+        if self._has_joined and self._snapshot.live_state.optimizer is not None:
+            reset_optimizer_state(self._snapshot.live_state.optimizer)  # the donor may send no state to replace it
+        for warning in self._snapshot.load_transferred_model(state_transfer):
+            if warning not in self._warnings:
+                self._warnings.add(warning)
+                self._add_notice(warning)
+        self.set_generation(state_transfer.generation)
+        return state_transfer.local_step
+
+    def _pause_or_raise_timeout(self, deadline: float, latest: str) -> None:
+        """Pauses before the next attempt. Raises SwarmError if it is too late for one."""
+        if time.monotonic() > deadline:
+            raise SwarmError(
+                f"no peer sent its model within swarm.start_s={self._swarm.start_s:g} s; the last one: {latest}"
+            )
+        time.sleep(_POLL_S)
+
+    def _read_progress(self) -> SwarmProgress:
+        return self._call_with_retry(lambda: self._network.call(Commands.read_progress))
+
+    def _add_notice(self, text: str, *, code: NoticeCode | None = None) -> None:
+        self._network.notices.append(Notice.create(text, code=code))
+
+    def _new_startup_deadline(self) -> float:
+        return time.monotonic() + self._swarm.start_s
+
+    def _call_with_retry(self, command: Callable[[], Future[Result]], *, within_s: float | None = None) -> Result:
+        """Returns the result of a command, and repeats it if the network process dies.
+
+        Each attempt may take `within_s`, by default `swarm.start_s`.
+        """
+        deadline = self._new_startup_deadline()
+        within_s = self._swarm.start_s if within_s is None else within_s
+        while True:
+            try:
+                return self._network.wait(command(), within_s=within_s)
+            except CallInterruptedError:
+                if time.monotonic() > deadline:
+                    raise
+                self._network.wait_for_restart(deadline - time.monotonic())
+
+
+def _first_initial_peer(view: MembershipView) -> Member:
+    """Returns the first peer that built its own model. A joining peer may be here before the swarm has started."""
+    return next((member for member in view.present if member.began_as), view.present[0])

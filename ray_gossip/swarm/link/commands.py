@@ -1,0 +1,93 @@
+"""What a training process can ask of its network process, apart from rounds."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from typing import Any, NamedTuple, Protocol
+
+from ray_gossip.config import Config
+from ray_gossip.events.records import Record
+from ray_gossip.swarm.access.identity import ListenOptions, PeerIdentity, PeerSlot
+from ray_gossip.swarm.codec.round_result import FinalResult, MissedRound
+from ray_gossip.swarm.link.ipc import StateTransfer
+from ray_gossip.swarm.protocol.members import Member, ModelAge, SwarmProgress
+from ray_gossip.training.training_state import StateShape
+
+
+class SwarmEntry(NamedTuple):
+    """Where and as which peer a network process enters the swarm; see `NetworkClient`."""
+
+    initial_peers: Sequence[str]
+    place: PeerSlot | None
+    shared: tuple[str, ...]
+    start_s: float
+
+
+class Commands(Protocol):
+    """The calls that `NetworkClient.call` sends and `NetworkServer` implements. Positional arguments are open files."""
+
+    def join_dht(self, key_file: int, *, config: Config, listen: ListenOptions, entry: SwarmEntry) -> PeerIdentity:
+        """Joins the DHT. Without `entry.place` it reads the swarm's settings and claims a free index."""
+
+    def open(self, memory_file: int, request_event: int, result_event: int, *, shape: StateShape, own: Member) -> None:
+        """Maps the shared memory, starts the event loop, and begins to answer other peers."""
+
+    def begin_model_copy(self) -> None:
+        """Confirms a `ModelRequest`, because the copy may take long."""
+
+    def deliver_model(self, file: int | None = None, *, why_not: str = "") -> None:
+        """Answers a `ModelRequest` with the model, or with the reason why there is none."""
+
+    def end(self) -> None:
+        """Ends the round in flight, stops answering other peers, and leaves the DHT."""
+
+    async def take_missed_rounds(self) -> list[MissedRound]:
+        """Returns the rounds in which the peer has listened. It listens no more until the trainer's next round."""
+
+    async def final_average(self, *, local_step: int, wait_s: float, age: ModelAge) -> FinalResult:
+        """Averages the snapshot with all members, and leaves the swarm; see `RoundRunner.run_final_average`."""
+
+    async def join(self, /, *, known: tuple[Member, ...] = (), **fields: Any) -> None:
+        """Makes this peer a member.
+
+        Args:
+            known: the members that the previous network process knew.
+            fields: of this peer's record.
+        """
+
+    async def read_progress(self) -> SwarmProgress:
+        """Returns the swarm's progress. A peer that is no member yet asks for that and for the members first."""
+
+    async def record_progress(self, *, local_step: int, is_done: bool = False) -> None:
+        """Tells the swarm this peer's local step, and whether it has finished training."""
+
+    async def update_record(self, /, **fields: Any) -> None:
+        """Changes fields of this peer's `Member`."""
+
+    async def leave(self) -> None:
+        """Announces the departure. The others leave this peer out from their next round on."""
+
+    async def enable_model_downloads(self) -> None:
+        """Lets joining peers download this peer's model from now on."""
+
+    async def download(self, *, donor: str, unaveraged_digest: str) -> StateTransfer | str:
+        """Returns the model of the peer `donor`, or of any if that is empty; or why there is none.
+
+        Args:
+            unaveraged_digest: of the tensors that are not averaged. They are left out if the donor has the same.
+        """
+
+    async def rank_donors(self) -> list[Member]:
+        """Returns some other members, the latest generation and the more advanced half first.
+
+        A stalled one may have only an old model.
+        """
+
+    async def send_to_driver(self, *, record: bytes) -> None:
+        """Sends a record of this external peer to one of the driver's peers. It is lost if none can be reached."""
+
+    async def send_note(self, *, peer_id: str, payload: bytes) -> None:
+        """Sends bytes to the training process of another peer."""
+
+    async def take_external_records(self) -> list[Record]:
+        """Returns the records that external peers have sent for the driver since the last call."""

@@ -1,0 +1,349 @@
+"""A strict all-reduce: a group averages its states, and a member uses the mean only if it gets every part.
+
+The state is cut into one slice per member. Each member sends every other member that member's slice, averages its own
+slice, and sends the mean back, chunk by chunk. It sends only a few parts more than it has got means, so a receiver can
+always read on. The data thread does all work for a small message, and hands the chunks of a large one to other threads.
+
+A member that misses anything gives up and tells the others which member caused it. Those that still miss a part give up
+too, so nobody waits for a timeout. There is no commit step: a member that has already sent and received everything
+keeps the mean, although the others give up. docs/protocol.md says how far that moves the swarm's mean.
+"""
+
+from __future__ import annotations
+
+import logging
+import time
+from collections import deque
+from collections.abc import Callable, Collection, Mapping
+from concurrent.futures import Future
+from functools import partial
+
+from ray_gossip.events.causes import MAX_DETAIL_CHARS, Cause, Code
+from ray_gossip.swarm.codec.slices import Slices
+from ray_gossip.swarm.network.channel import Buffer, MessageKind
+from ray_gossip.swarm.network.poller import Connection, Inbox, Poller
+from ray_gossip.swarm.protocol.messages import AbortMessage, Header, header_to_wire, to_wire
+from ray_gossip.system.usage import count_cores
+
+logger = logging.getLogger(__name__)
+
+_POLL_S = 0.25  # how often to check for progress
+_VERDICT_S = 0.5  # to exchange verdicts after this peer has given up
+_MIN_WINDOW, _GROUP_WINDOW = 4, 16  # limits on sent parts that await their mean: per groupmate, and in total
+_MIN_DEADLINE_S = 5.0  # a machine may stall for a second or two
+_DEADLINE_FACTOR = 4.0  # times the slowest recent all-reduce
+_MIN_SAMPLES = 3  # all-reduces needed to learn a deadline
+_RECENT_SAMPLES = 16
+
+
+class _Groupmate:
+    """How far the exchange with one member has come."""
+
+    def __init__(self, connection: Connection, *, num_chunks: int) -> None:
+        self.peer_id = connection.peer_id
+        self.connection = connection
+        self.num_chunks = num_chunks  # of its slice
+        self.inbox: Inbox | None = None
+        self.num_parts_sent = self.num_parts_received = self.num_means_sent = self.num_means_received = 0
+        self.bytes_sent = 0
+        self.sending: Future[None] | None = None
+
+
+class AllReduce:
+    """One all-reduce, seen from one peer. The answer that `slices` holds is valid only if it is complete.
+
+    Args:
+        connections: by peer id. A member without one counts as lost.
+        proposed_to: the members that have already got this peer's header on that connection, as its proposal.
+        equal_weights: reject members whose weight differs from this peer's.
+    """
+
+    def __init__(
+        self,
+        poller: Poller,
+        slices: Slices,
+        header: Header,
+        connections: Mapping[str, Connection],
+        *,
+        proposed_to: Collection[str] = (),
+        equal_weights: bool = False,
+    ) -> None:
+        self._poller = poller
+        self._slices = slices
+        self._header = header
+        self._own = own = poller.own
+        self._proposed_to = proposed_to
+        self._equal_weights = equal_weights
+        self._weights = {own: header.weight}
+        self._mates = [_Groupmate(each, num_chunks=len(slices.chunks[member])) for member, each in connections.items()]
+        self._window = max(_MIN_WINDOW, _GROUP_WINDOW // len(slices.chunks))
+        self._num_senders = len(slices.part_bits) - (own in slices.part_bits)  # groupmates that do not listen
+        self._parts: list[dict[str, memoryview]] = [{} for _ in slices.chunks[own]]  # by chunk and member
+        self._means: dict[int, dict[str, memoryview]] = {}  # the same, until they are sent
+        self._num_averaged = 0  # chunks, including those on which a thread still works
+        self._averaging = deque[Future[None]]()
+        self._observed_failures: dict[str, Cause] = {}  # by member
+        self._verdicts: dict[str, AbortMessage] = {}  # of members that gave up
+        self.update_samples: list[bytes] = []  # from the headers of the others
+        self.is_complete = False  # every part of every member is in the mean, and this peer has it
+        self.cut_off: Collection[str] = ()  # the members that this peer could not tell that it gave up
+
+    @property
+    def received_share(self) -> float:
+        """The share of the chunks whose mean has arrived, 0..1."""
+        own = min((mate.num_means_sent for mate in self._mates), default=0)
+        return (own + sum(mate.num_means_received for mate in self._mates)) / sum(
+            map(len, self._slices.chunks.values())
+        )
+
+    @property
+    def bytes_sent(self) -> int:
+        return sum([mate.bytes_sent for mate in self._mates])
+
+    @property
+    def failures(self) -> dict[str, Cause]:
+        """Why the all-reduce has failed, by member. A member that gave up because of another one is not blamed."""
+        observed = dict(self._observed_failures)
+        trusted = {
+            sender: each for sender, each in self._verdicts.items() if observed.get(sender) != Cause(Code.BAD_PART)
+        }
+        seen = {member: why for member, why in observed.items() if member not in trusted}
+        reported = {blamed: cause for blamed, cause in trusted.values() if cause and blamed in self._slices.chunks}
+        confessed = {sender: cause for sender, (blamed, cause) in trusted.items() if cause and blamed == sender}
+        others = {member: why for member, why in reported.items() if member != self._own}
+        return (others | seen | confessed) or reported or observed
+
+    def run(self, timeout: AdaptiveTimeout, *, longest_s: float) -> None:
+        """Runs the all-reduce to its end. It gives up after `timeout` without progress, or `longest_s` in total."""
+        self._begin()
+        began = checked_at = moved_at = time.monotonic()
+        num_moved, poll_s = 0, min(_POLL_S, timeout.cap_s)
+        while not self._advance():
+            self._poller.poll(poll_s)
+            if (now := time.monotonic()) >= checked_at + poll_s:
+                checked_at, before, num_moved = now, num_moved, self._count_moved_bytes()
+                moved_at = now if num_moved > before else moved_at
+                silent_s = timeout.timeout_s(self._slices.num_bytes)
+                if now > min(moved_at + silent_s, began + longest_s) and not self._advance():
+                    self._blame_silent_members()
+                    break
+
+        for mate in self._mates:
+            if mate.inbox is not None:
+                mate.inbox.on_chunk = None  # the answer must not change any more
+        if self.is_complete:
+            timeout.record(time.monotonic() - began, self._slices.num_bytes)
+        else:
+            self._give_up()
+        for mate in self._mates:
+            mate.connection.is_in_use = mate.connection.is_busy = False
+            if mate.connection.has_ended or not self.is_complete:
+                self._poller.close(mate.connection)
+
+    def _begin(self) -> None:
+        slices = self._slices
+        for mate in self._mates:
+            mate.connection.is_in_use = True
+            mate.connection.is_busy = not slices.is_small
+            if mate.peer_id not in self._proposed_to:
+                self._send(mate, MessageKind.HEADER, header_to_wire(self._header))
+            if self._own not in slices.part_bits or (mate.peer_id in self._proposed_to and self._own in slices.early):
+                mate.num_parts_sent = mate.num_chunks
+            else:  # before this peer averages anything, since the others wait for its parts
+                self._send_what_is_ready(mate)
+        if len(self._mates) + 1 < len(slices.chunks):
+            for member in slices.chunks.keys() - {self._own, *(mate.peer_id for mate in self._mates)}:
+                self._blame(member, Code.LOST)
+
+    def _advance(self) -> bool:
+        """Does all work that needs no waiting. Returns whether the all-reduce has completed or failed."""
+        for mate in self._mates:
+            self._receive(mate)
+        if self._observed_failures:
+            return True
+        # Wait for all headers first. A listener that gets its mean early would overwrite its header with the next.
+        if len(self._weights) > len(self._mates):
+            self._average_ready_chunks()
+        self.is_complete = all([self._send_what_is_ready(mate) for mate in self._mates])  # noqa: C419 - to all of them
+        return self.is_complete or bool(self._observed_failures or self._verdicts)
+
+    def _receive(self, mate: _Groupmate) -> None:
+        if mate.inbox is None:
+            mate.inbox = self._take_inbox(mate.peer_id)
+            if mate.inbox is not None and not self._slices.is_small:
+                mate.inbox.on_chunk = partial(self._store_chunk, mate)
+        while mate.inbox is not None and mate.inbox.messages:
+            self._store_chunk(mate, *mate.inbox.messages.popleft())
+
+    def _store_chunk(self, mate: _Groupmate, kind: int, payload: memoryview) -> None:
+        """Stores a member's next part or mean. Several threads may do so at once, for different members."""
+        slices, member = self._slices, mate.peer_id
+        if kind == MessageKind.MEAN and slices.store_mean(member, mate.num_means_received, payload):
+            mate.num_means_received += 1
+        elif kind == MessageKind.PART and slices.is_part(member, mate.num_parts_received, payload):
+            self._parts[mate.num_parts_received][member] = payload
+            mate.num_parts_received += 1
+        else:
+            self._blame(member, Code.BAD_PART)
+
+    def _take_inbox(self, member: str) -> Inbox | None:
+        """Returns what a member sends for this all-reduce, once its header is there."""
+        inbox = self._poller.inboxes.get(member)
+        if inbox is None or (inbox.header.group_id != self._header.group_id and inbox.header.proposal is not None):
+            return None  # it may have proposed a larger group before
+        group_id, self._weights[member], proposal, sample = self._poller.inboxes.pop(member).header
+        if sample:
+            self.update_samples.append(sample)
+        if group_id != self._header.group_id or (self._equal_weights and self._weights[member] != self._header.weight):
+            self._blame(member, Code.BAD_PART)
+        if proposal is not None and member in self._slices.early:
+            inbox.messages.appendleft((MessageKind.PART, inbox.early_part))
+        return inbox
+
+    def _average_ready_chunks(self) -> None:
+        while self._num_averaged < len(self._parts) and len(self._parts[self._num_averaged]) == self._num_senders:
+            if self._slices.is_small:
+                self._average(self._num_averaged)
+            else:
+                while self._averaging and self._averaging[0].done():
+                    self._averaging.popleft()
+                if len(self._averaging) >= count_cores():
+                    return
+                self._averaging.append(self._submit(self._average, self._num_averaged))
+            self._num_averaged += 1
+
+    def _average(self, index: int) -> None:
+        parts, self._parts[index] = self._parts[index], {}
+        try:
+            self._means[index] = self._slices.average(index, parts, self._weights)
+        except Exception as error:  # the others must learn that this peer cannot continue
+            logger.warning("could not average a slice", exc_info=True)
+            self._blame(self._own, Code.DECODING_FAILED, f"{type(error).__name__}: {error}"[:MAX_DETAIL_CHARS])
+
+    def _send_what_is_ready(self, mate: _Groupmate) -> bool:
+        """Returns whether the exchange with this member is complete."""
+        if mate.sending is not None:
+            if not mate.sending.done():
+                return False
+            mate.sending.result()
+            mate.sending = None
+
+        if self._slices.is_small:
+            self._send_chunks(mate)
+        elif self._next_kind(mate) is not None:
+            mate.sending = self._submit(self._send_chunks, mate)
+            return False
+
+        has_sent_all = mate.num_parts_sent == mate.num_chunks and mate.num_means_sent == len(self._parts)
+        if has_sent_all and mate.num_means_received == mate.num_chunks and not mate.connection.channel.unsent:
+            return True
+        self._check_connection(mate)
+        return False
+
+    def _next_kind(self, mate: _Groupmate) -> MessageKind | None:
+        """Returns whether a part or a mean can go to this member now, or None."""
+        if mate.connection.channel.unsent:
+            return None
+        if mate.num_parts_sent < min(mate.num_chunks, mate.num_means_received + self._window):
+            return MessageKind.PART
+        return MessageKind.MEAN if mate.num_means_sent in self._means else None
+
+    def _send_chunks(self, mate: _Groupmate) -> None:
+        """Sends all chunks that can go, because each handover to a worker costs the data thread time."""
+        while (kind := self._next_kind(mate)) is not None:
+            if kind == MessageKind.PART:
+                payload = self._slices.part(mate.peer_id, mate.num_parts_sent)
+                mate.num_parts_sent += 1
+            else:
+                payload = self._means[mate.num_means_sent].pop(mate.peer_id)
+                mate.num_means_sent += 1
+            self._send(mate, kind, payload)
+
+    def _send(self, mate: _Groupmate, kind: MessageKind, payload: Buffer) -> None:
+        mate.bytes_sent += mate.connection.channel.send(kind, payload)
+
+    def _submit(self, work: Callable[..., None], *arguments: object) -> Future[None]:
+        future = self._poller.threads.submit(work, *arguments)
+        future.add_done_callback(lambda _: self._poller.wake())
+        return future
+
+    # ---- failures -------------------------------------------------------------------------------------------------
+
+    def _blame(self, member: str, code: Code, detail: str = "") -> None:
+        self._observed_failures.setdefault(member, Cause(code, detail))
+
+    def _check_connection(self, mate: _Groupmate) -> None:
+        """Notices if a member with which the exchange is not complete has given up, or is lost."""
+        incoming = mate.connection if mate.inbox is None else mate.inbox.connection  # they differ during a switch
+        if verdict := incoming.verdict or mate.connection.verdict:
+            self._verdicts[mate.peer_id] = verdict
+        elif incoming.has_ended or mate.connection.has_ended:
+            self._blame(mate.peer_id, Code.LOST)
+        elif mate.inbox is not None and incoming.inbox is not mate.inbox and mate.num_means_received < mate.num_chunks:
+            self._blame(mate.peer_id, Code.HAD_ENDED)
+
+    def _count_moved_bytes(self) -> int:
+        """Returns the bytes of data moved so far, without packets. It first moves those too few to wake the poller."""
+        connections = [mate.connection for mate in self._mates]
+        for connection in connections:
+            connection.is_busy = True
+            if not connection.has_ended:
+                connection.channel.flush()
+                self._poller.read(connection)
+        return sum(each.channel.bytes_sent + each.channel.bytes_received - each.packet_bytes for each in connections)
+
+    def _blame_silent_members(self) -> None:
+        """Blames members whose parts are missing, or else those whose means are, or else those that do not read."""
+        senders = [mate for mate in self._mates if mate.peer_id in self._slices.part_bits]
+        missing = [mate for mate in senders if mate.num_parts_received == self._num_averaged < len(self._parts)]
+        missing += [mate for mate in self._mates if mate.inbox is None]
+        unanswered = [mate for mate in self._mates if mate.num_means_received < mate.num_chunks]
+        for mate in missing or unanswered or [mate for mate in self._mates if mate.connection.channel.unsent]:
+            self._blame(mate.peer_id, Code.NO_ANSWER)
+
+    def _give_up(self) -> None:
+        """Tells the other members whom this peer blames for the failure, and collects their verdicts."""
+        for work in filter(None, [*self._averaging, *(mate.sending for mate in self._mates)]):
+            self._poller.wait(work)
+        found = self.failures
+        verdict = AbortMessage(*next(iter(found.items()), ("", None)))
+        if self._own in self._observed_failures:
+            verdict = AbortMessage(self._own, Cause(Code.GAVE_UP))
+        elif len(found) > 1 and {*found.values()} == {Cause(Code.NO_ANSWER)}:
+            verdict = AbortMessage("", None)  # some may only be waiting, like this peer
+        for mate in self._mates:
+            mate.connection.is_busy = True  # nobody reads a packet after a verdict
+            self._send(mate, MessageKind.VOID, to_wire(verdict))
+        deadline = time.monotonic() + _VERDICT_S
+        while not all(mate.connection.has_ended for mate in self._mates) and (now := time.monotonic()) < deadline:
+            self._poller.poll(deadline - now)
+        self._verdicts |= {mate.peer_id: mate.connection.verdict for mate in self._mates if mate.connection.verdict}
+        connected = [mate.peer_id for mate in self._mates if not mate.connection.has_ended]
+        self.cut_off = self._slices.chunks.keys() - {self._own, *connected, *self._verdicts}
+
+
+class AdaptiveTimeout:
+    """Learns from recent all-reduces how long one may go without progress.
+
+    Args:
+        cap_s: the upper limit, which also applies until enough all-reduces have finished.
+    """
+
+    def __init__(self, cap_s: float) -> None:
+        self.cap_s = cap_s
+        self._recent: deque[tuple[float, int]] = deque(maxlen=_RECENT_SAMPLES)  # seconds, bytes
+
+    def timeout_s(self, num_bytes: int) -> float:
+        """Returns the deadline in seconds for an all-reduce of `num_bytes`."""
+        if len(self._recent) < _MIN_SAMPLES:
+            return self.cap_s
+        slowest_s = max(seconds * max(1.0, num_bytes / before) for seconds, before in self._recent)
+        return min(self.cap_s, max(_MIN_DEADLINE_S, _DEADLINE_FACTOR * slowest_s))
+
+    def record(self, seconds: float, num_bytes: int) -> None:
+        """Records a finished all-reduce."""
+        self._recent.append((seconds, max(1, num_bytes)))
+
+    def reset(self) -> None:
+        """Forgets the recent durations after a timeout, because the network may have become slower."""
+        self._recent.clear()

@@ -1,0 +1,254 @@
+"""The direct connections between groupmates, which carry the data of averaging rounds.
+
+Two peers open a connection when they first average together, and keep it. The peer with the smaller id asks over
+libp2p. The other answers with a fresh key and a port on which it listens briefly. If no direct connection is possible
+(NAT, firewall, `swarm.port_range` used up), a libp2p stream takes its place.
+
+Both ends of a stream keep dialing in the background, because a firewall may let only one of them through. A connection
+that succeeds becomes the stream's *successor*. Each end sends on it from its next all-reduce on, and reads the stream
+until that falls silent, so no message is lost in the switch.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import ipaddress
+import logging
+import os
+import random
+import secrets
+import socket
+from collections.abc import Callable, Collection
+from typing import Any
+
+from hivemind.p2p import P2P, P2PDaemonError, P2PHandlerError, PeerID
+from hivemind.proto.averaging_pb2 import NO_CODE, JoinRequest, MessageFromLeader
+
+from ray_gossip.errors import SwarmError
+from ray_gossip.swarm.network.channel import KEY_BYTES, Channel, accept, dial, handshake
+from ray_gossip.swarm.network.poller import Poller
+from ray_gossip.swarm.protocol.messages import (
+    ConnectReply,
+    ConnectRequest,
+    MalformedMessageError,
+    from_wire,
+    to_wire,
+)
+from ray_gossip.system.addresses import PortReserver
+from ray_gossip.system.log import suppress_and_log
+
+logger = logging.getLogger(__name__)
+
+_DIAL_S = 2.0  # a firewall may drop the attempt silently
+CONNECT_S = 10.0  # for the whole setup in a round, and for each of its steps
+_MIN_RETRY_S, _MAX_RETRY_S = 1.0, 600.0  # until a direct connection is tried again; the pause doubles each time
+_LINGER_S = 60.0  # a replaced stream closes after this silence, because libp2p may drop data in flight then
+_ERRORS = (P2PDaemonError, P2PHandlerError, OSError, EOFError, MalformedMessageError, SwarmError, asyncio.TimeoutError)
+
+
+class ConnectionPool:
+    """Opens and closes the connections of one peer. Runs in the event loop of the network process.
+
+    Args:
+        p2p: this peer's libp2p client.
+        name: the protocol name of the fallback streams, shared by the swarm and used for nothing else.
+        stub: returns the RPC stub of a peer.
+        ports: the value of `swarm.port_range`.
+        poller: gets the channels. Its threads run the blocking parts of opening a connection.
+    """
+
+    def __init__(
+        self, p2p: P2P, *, name: str, stub: Callable[[str], Any], ports: tuple[int, int] | None, poller: Poller
+    ) -> None:
+        self.poller = poller
+        self.p2p = p2p
+        self._own = p2p.peer_id.to_base58()
+        self._name = name
+        self.stub = stub
+        self._ports = ports
+        self._loop = asyncio.get_running_loop()
+        self._awaited: dict[str, asyncio.Future[None]] = {}  # cancelled when the wait for a peer is over
+        self._keys: dict[str, bytes] = {}  # by the id of the peer that asked to connect
+        self._listening: dict[str, socket.socket] = {}  # by the same id, until that peer connects
+        self._streams: dict[str, Channel] = {}  # by peer id, if the latest connection is a stream, open or not
+        self._retries: dict[str, asyncio.Task[None]] = {}  # by the same ids
+        self._tasks: set[asyncio.Task[None]] = set()
+
+    async def start(self) -> None:
+        """Starts accepting fallback streams."""
+        await self.p2p.add_binary_stream_handler(self._name, self._accept_stream)
+
+    @property
+    def indirect_peers(self) -> list[str]:
+        """The peers to which the latest connection is a libp2p stream. Safe in any thread."""
+        return [*self._streams]
+
+    async def connect(self, peer_ids: Collection[str], *, within_s: float) -> None:
+        """Gives the poller a channel to each of these peers that can be reached."""
+
+        async def open_and_add(peer_id: str) -> None:
+            with suppress_and_log(logger, f"connect to {peer_id}", *_ERRORS):
+                self._add_channel(peer_id, await self._open_channel(peer_id))
+
+        self._awaited = {
+            peer_id: self._loop.create_task(open_and_add(peer_id))
+            if self._own < peer_id
+            else self._loop.create_future()
+            for peer_id in peer_ids
+            if peer_id not in self.poller.connections
+        }
+        if self._awaited:
+            await asyncio.wait(self._awaited.values(), timeout=within_s)
+        while self._awaited:
+            self._awaited.popitem()[1].cancel()
+
+    def disconnect(self, peer_id: str) -> None:
+        """Closes the connection to a peer. An all-reduce that waits for that peer fails at once."""
+        self.poller.disconnect(peer_id)
+        if peer_id in self._awaited:
+            self._awaited[peer_id].cancel()
+
+    def close(self) -> None:
+        for retry in self._retries.values():
+            retry.cancel()
+        for peer_id in list(self.poller.connections):
+            self.disconnect(peer_id)
+
+    def _add_channel(self, peer_id: str, channel: Channel, *, is_successor: bool = False) -> None:
+        """Hands a peer's new connection to the poller, and starts or stops the retries of a direct one."""
+        if not is_successor:
+            self.disconnect(peer_id)  # this also ends the wait for that peer in `connect`
+        elif peer_id in self._streams:
+            self._close_when_silent(self._streams[peer_id])
+        self.poller.add(peer_id, channel)
+        if not channel.is_direct:
+            self._streams[peer_id] = channel
+            if peer_id not in self._retries:
+                self._retries[peer_id] = asyncio.create_task(self._retry_direct_connection(peer_id))
+        elif self._streams.pop(peer_id, None) is not None:
+            self._retries.pop(peer_id).cancel()
+
+    # ---- the dialing side -----------------------------------------------------------------------------------------
+
+    async def _open_channel(self, peer_id: str) -> Channel:
+        """Opens a connection for a round, which must not wait for a direct one that has failed before."""
+        if (
+            peer_id not in self._streams
+            and (channel := await self._dial_direct_connection(peer_id, is_successor=False)) is not None
+        ):
+            return channel
+        reply = await self._send_connect_request(peer_id, ConnectRequest(""))
+        *_, writer = await self.p2p.call_binary_stream_handler(PeerID.from_base58(peer_id), self._name)
+        writer.transport.pause_reading()  # the channel reads from here on
+        writer.write(b"\0")  # the first write carries the token
+        return await self._run_in_thread(handshake, await _detach_socket_from_event_loop(writer), reply.key, True)
+
+    async def _dial_direct_connection(self, peer_id: str, *, is_successor: bool) -> Channel | None:
+        """Returns a direct connection, or None if the peer cannot listen or cannot be reached."""
+        if not (address := await self._peer_ip_address(peer_id)):
+            # Any request connects the two daemons.
+            await self._send_connect_request(peer_id, ConnectRequest("", is_successor))
+            address = await self._peer_ip_address(peer_id)
+        reply = await self._send_connect_request(peer_id, ConnectRequest(address, is_successor))
+        if reply.port:
+            with suppress_and_log(logger, f"dial {address} port {reply.port}", OSError):
+                return await self._run_in_thread(dial, address, reply.port, reply.key, _DIAL_S)
+        return None
+
+    async def _send_connect_request(self, peer_id: str, request: ConnectRequest) -> ConnectReply:
+        answer = await self.stub(peer_id).rpc_connect(JoinRequest(gather=to_wire(request)))
+        return from_wire(ConnectReply, b"".join(answer.gathered))
+
+    async def _peer_ip_address(self, peer_id: str) -> str:
+        """Returns an IP address at which this peer's daemon is connected to another one, or an empty string."""
+        connected = [peer for peer in await self.p2p.list_peers() if peer.peer_id.to_base58() == peer_id]
+        multiaddrs = [str(address).strip("/").split("/") for peer in connected for address in peer.addrs]
+        addresses = [parts[1] for parts in multiaddrs if parts[0] in ("ip4", "ip6")]
+        return random.choice(addresses) if addresses else ""  # a firewall may block only some
+
+    # ---- from a stream to a direct connection ---------------------------------------------------------------------
+
+    async def _retry_direct_connection(self, peer_id: str) -> None:
+        """Dials a successor for the stream to this peer, with growing pauses, until a direct connection is in use."""
+        pause_s = _MIN_RETRY_S if self._own < peer_id else 1.5 * _MIN_RETRY_S  # the two ends take turns
+        while self._retries.get(peer_id) is asyncio.current_task():  # `wait_for` can swallow a cancellation
+            await asyncio.sleep(pause_s)
+            if peer_id in self.poller.connections:
+                with suppress_and_log(logger, "open a direct connection", *_ERRORS):
+                    channel = await asyncio.wait_for(
+                        self._dial_direct_connection(peer_id, is_successor=True), CONNECT_S
+                    )
+                    if channel is not None:
+                        self._add_channel(peer_id, channel, is_successor=True)
+            elif pause_s == _MAX_RETRY_S:  # the peer is probably gone
+                del self._streams[peer_id], self._retries[peer_id]
+            pause_s = min(2 * pause_s, _MAX_RETRY_S)
+
+    def _close_when_silent(self, stream: Channel, bytes_before: int = -1) -> None:
+        if (num_bytes := stream.bytes_sent + stream.bytes_received) == bytes_before:
+            stream.abort()
+        else:
+            self._loop.call_later(_LINGER_S, self._close_when_silent, stream, num_bytes)
+
+    # ---- the accepting side ---------------------------------------------------------------------------------------
+
+    async def handle_connect_request(self, request: JoinRequest, peer_id: str) -> MessageFromLeader:
+        """Listens on the address at which the caller sees this peer. Behind a NAT that fails, and the port is 0."""
+        address, is_successor = from_wire(ConnectRequest, request.gather)
+        key, port = secrets.token_bytes(KEY_BYTES), 0
+        if not is_successor:
+            self._keys[peer_id] = key
+        if (before := self._listening.pop(peer_id, None)) is not None:  # a repeated request replaces the earlier one
+            with contextlib.suppress(OSError):
+                before.shutdown(socket.SHUT_RDWR)
+        with suppress_and_log(logger, f"listen on {address}", OSError, ValueError, SwarmError):
+            listening, ports = self._open_listener(address)
+            port, self._listening[peer_id] = listening.getsockname()[1], listening
+            task = asyncio.create_task(
+                self._accept_direct_connection(peer_id, listening, ports, key, is_successor=is_successor)
+            )
+            self._tasks.add(task)
+            task.add_done_callback(self._tasks.discard)
+        return MessageFromLeader(code=NO_CODE, gathered=[to_wire(ConnectReply(port, key))])
+
+    def _open_listener(self, address: str) -> tuple[socket.socket, PortReserver]:
+        is_v6, ports = ipaddress.ip_address(address).version == 6, PortReserver(self._ports)  # rejects host names
+        port = int(ports.reserve_port(f"/ip{6 if is_v6 else 4}/{address}/tcp/0").rpartition("/")[2])
+        try:
+            family = socket.AF_INET6 if is_v6 else socket.AF_INET
+            return socket.create_server((address, port), family=family, backlog=4), ports
+        except OSError:
+            ports.release()
+            raise
+
+    async def _accept_direct_connection(
+        self, peer_id: str, listening: socket.socket, ports: PortReserver, key: bytes, *, is_successor: bool
+    ) -> None:
+        try:
+            with contextlib.suppress(OSError):
+                channel = await self._run_in_thread(accept, listening, key, CONNECT_S / 2)
+                self._add_channel(peer_id, channel, is_successor=is_successor)
+        finally:
+            ports.release()
+            if self._listening.get(peer_id) is listening:
+                del self._listening[peer_id]
+
+    async def _accept_stream(self, stream: Any, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+        peer_id = stream.peer_id.to_base58()
+        await asyncio.wait_for(reader.readexactly(1), CONNECT_S)
+        connection = await _detach_socket_from_event_loop(writer)
+        with suppress_and_log(logger, f"shake hands with {peer_id}", OSError, KeyError):
+            self._add_channel(peer_id, await self._run_in_thread(handshake, connection, self._keys.pop(peer_id), False))
+
+    async def _run_in_thread(self, function: Callable[..., Channel], *arguments: Any) -> Channel:
+        return await self._loop.run_in_executor(self.poller.threads, function, *arguments)
+
+
+async def _detach_socket_from_event_loop(writer: asyncio.StreamWriter) -> socket.socket:
+    """Takes the socket of a stream away from the event loop and returns it."""
+    connection = socket.socket(fileno=os.dup(writer.get_extra_info("socket").fileno()))
+    connection.settimeout(CONNECT_S)  # until both ends have greeted
+    writer.close()
+    await writer.wait_closed()
+    return connection

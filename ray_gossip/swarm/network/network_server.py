@@ -1,0 +1,538 @@
+"""The network process of a peer: it joins the DHT, runs the rounds, and answers its training process.
+
+The main thread reads requests. It also starts the DHT, because the kernel ties the lives of forked children to the
+thread that forks them. The protocol runs in an event loop in a second thread, and rounds in the data thread.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import inspect
+import logging
+import os
+import pickle
+import random
+import signal
+import sys
+import threading
+import time
+import traceback
+from collections.abc import Coroutine
+from concurrent.futures import Future, ThreadPoolExecutor
+from dataclasses import replace
+from functools import lru_cache
+from pathlib import Path
+from types import TracebackType
+from typing import Any, NoReturn
+
+import torch
+from hivemind.averaging.matchmaking import Matchmaking
+from hivemind.p2p import P2PDaemonError, PeerID
+from hivemind.proto.averaging_pb2 import JoinRequest
+from hivemind.utils import MPFuture
+from hivemind.utils.asyncio import switch_to_uvloop
+
+from ray_gossip.config import Config
+from ray_gossip.errors import SwarmError, to_masked_printable_line
+from ray_gossip.events.records import Notice, Record
+from ray_gossip.swarm.access.identity import ListenOptions, PeerIdentity, PeerSlot
+from ray_gossip.swarm.access.secret_file import share_secret_with_local_peers
+from ray_gossip.swarm.codec.kernel_cache import CACHE
+from ray_gossip.swarm.codec.quantization import BlockLayout
+from ray_gossip.swarm.codec.round_result import FinalResult, MissedRound
+from ray_gossip.swarm.gossip.equal_steps import WaitingNote
+from ray_gossip.swarm.link import ipc
+from ray_gossip.swarm.link.commands import Commands, SwarmEntry
+from ray_gossip.swarm.link.external_records import ExternalRecordBuffer
+from ray_gossip.swarm.link.ipc import (
+    ExitMessage,
+    MessageSocket,
+    ModelRequest,
+    ReceivedNote,
+    Reply,
+    Request,
+    StateTransfer,
+)
+from ray_gossip.swarm.link.network_client import TIMEOUTS
+from ray_gossip.swarm.link.round_link import RoundLink, ViewUpdate
+from ray_gossip.swarm.link.shared_memory import SharedBuffers, SharedSignals
+from ray_gossip.swarm.network.absence_detection import AbsenceDetector
+from ray_gossip.swarm.network.auth import take_auth_refusal_messages
+from ray_gossip.swarm.network.connections import ConnectionPool
+from ray_gossip.swarm.network.dht import (
+    DHTWatcher,
+    configure_hivemind_logs,
+    install_fork_hooks,
+    set_os_scheduler_to_sched_batch,
+    set_temp_dir,
+    start_dht,
+    stop_dht,
+    wait_for_hung_process,
+    write_new_identity,
+)
+from ray_gossip.swarm.network.discovery import Discovery, read_swarm_settings
+from ray_gossip.swarm.network.hivemind_matchmaking import WINDOW_S
+from ray_gossip.swarm.network.messenger import ANSWER_S, GONE, Messenger
+from ray_gossip.swarm.network.peer_indices import claim_index
+from ray_gossip.swarm.network.poller import Poller
+from ray_gossip.swarm.network.rounds import RoundRunner
+from ray_gossip.swarm.network.rpc_endpoints import GossipAverager
+from ray_gossip.swarm.network.state_transfer import download_model
+from ray_gossip.swarm.protocol.members import MAX_ADDRESSES, Member, MembershipView, ModelAge, SwarmProgress
+from ray_gossip.swarm.protocol.messages import Note, to_wire
+from ray_gossip.swarm.protocol.peer import PeerProtocol
+from ray_gossip.system.linux import keep_freed_memory, open_process_exit_fd
+from ray_gossip.system.log import configure_logger, suppress_and_log
+from ray_gossip.training.training_state import StateShape
+
+logger = logging.getLogger(__name__)
+
+SILENT_S = 15.0  # a DHT process or daemon that is silent this long is hung
+_TICK_S = 1.0  # between two heartbeats
+_VIEW_S = 0.1  # the least time between two views for the training process
+_NUM_DONORS = 8  # members among which a joining peer chooses
+_SHUTDOWN_S = 1.0  # may be short, because a kill cleans up just as well
+_DYING_S = 0.2  # a dying child loses its sockets a moment before it is seen dead
+_MAX_THREADS = 20_000  # two for each groupmate; they are started as needed
+
+_parse_peer_id = lru_cache(1024)(PeerID.from_base58)  # each call takes 20 us
+
+
+def serve(wire: MessageSocket, *, folder: str | None = None) -> None:
+    """Serves the training process at the other end of the wire until one of the two ends. Never returns.
+
+    Args:
+        folder: for sockets and temporary files. The fork server removes it.
+    """
+    if folder is not None:
+        set_temp_dir(folder)
+    environment, files = wire.receive()
+    os.environ.update(environment)
+    configure_logger()
+    for stderr in files:
+        os.dup2(stderr, 1)
+        os.dup2(stderr, 2)
+        os.close(stderr)
+    for number in (signal.SIGINT, signal.SIGHUP, signal.SIGTERM):
+        signal.signal(number, signal.SIG_IGN)  # the training process handles them and shuts this one down
+    sys.excepthook = _ignore_lost_connections
+    set_os_scheduler_to_sched_batch()
+    torch.set_num_threads(1)  # more would spin on the cores that training needs
+    keep_freed_memory()
+    CACHE.get()  # loads the kernels now; in the first round, that time would make the link seem slow
+    # Get new locks. Those of the fork server are shared, so a process killed while holding one would block all others.
+    MPFuture.reset_backend()
+    install_fork_hooks()
+    configure_hivemind_logs()
+    with contextlib.suppress(EOFError, OSError):  # the training process is gone
+        wire.send((os.getpid(), folder))
+        NetworkServer(wire, folder=folder).run()
+    os._exit(0)  # the kernel kills the children of this process
+
+
+def _ignore_lost_connections(kind: type[BaseException], error: BaseException, trace: TracebackType | None) -> None:
+    """Hides the trace that multiprocessing prints when a child dies while receiving a file. We report the death."""
+    if not issubclass(kind, (ConnectionError, EOFError)):
+        sys.__excepthook__(kind, error, trace)
+
+
+class NetworkServer(Commands):
+    """Executes the commands of the training process.
+
+    A command that runs in the event loop returns a value or raises `SwarmError`. Any other error ends this process,
+    and the client starts a new one.
+    """
+
+    def __init__(self, wire: MessageSocket, *, folder: str | None) -> None:
+        self._wire = wire
+        self._folder = folder
+        self._dht: Any = None
+        self._averager: GossipAverager | None = None
+        # asyncio and hivemind hold only weak references, so a waiting task would be garbage collected.
+        self._tasks: set[Future[None]] = set()
+        self._requested_model: Future[StateTransfer] | None = None
+        self._unsent: list[bytes] = []  # records for the driver
+        self._sending = asyncio.Lock()
+        self._replying = asyncio.Lock()
+        self._sent_view = MembershipView()
+        self._view_timer: asyncio.TimerHandle | None = None
+        self._has_reported_refusal = False
+
+    def run(self) -> None:
+        """Handles messages until the command `end`."""
+        while True:
+            match self._wire.receive():
+                case Request() as request, _ if inspect.iscoroutinefunction(getattr(self, request.command)):
+                    self._start_task(self._run_async_command(request))
+                case Request(number, command, arguments), files:
+                    try:
+                        reply = Reply(number, getattr(self, command)(*files, **arguments))
+                    except Exception as error:
+                        reply = Reply(number, error=error)
+                    self._wire.send(reply)
+                    if command == "end":
+                        return
+
+    # ---- commands in the main thread ------------------------------------------------------------------------------
+
+    def join_dht(self, key_file: int, *, config: Config, listen: ListenOptions, entry: SwarmEntry) -> PeerIdentity:
+        initial_peers, place, shared, start_s = entry
+        has_users_key = listen.identity_path is not None
+        if not has_users_key:
+            path = Path(f"/proc/{os.getpid()}/fd/{key_file}")
+            if os.fstat(key_file).st_size == 0:
+                write_new_identity(path)
+            listen = replace(listen, identity_path=path)
+        self._dht = start_dht(
+            initial_peers=initial_peers,
+            listen=listen,
+            start_s=start_s,
+            may_be_taken=has_users_key and place is None,
+        )
+        self._dht_watcher = DHTWatcher(self._dht)
+        threading.Thread(target=self._exit_if_process_dies, args=[self._dht_watcher], daemon=True).start()
+        if place is None:
+            swarm_settings = read_swarm_settings(self._dht, within_s=start_s)
+            swarm_settings.check_config_matches(config, only=shared)
+            place = PeerSlot(swarm_settings, claim_index(self._dht, swarm_settings, within_s=start_s))
+        self._config = config
+        self._initial_peers = initial_peers
+        self._settings = place.swarm_settings
+        peer_id = self._dht.peer_id.to_base58()
+        if listen.secret is not None and self._folder is not None:
+            share_secret_with_local_peers(listen.secret, folder=Path(self._folder), peer_id=peer_id)
+        multiaddrs = tuple(str(address) for address in self._dht.get_visible_maddrs())
+        self._addresses = tuple(address.rpartition("/p2p/")[0] for address in multiaddrs[:MAX_ADDRESSES])
+        return PeerIdentity(peer_id=peer_id, slot=place, secret=listen.secret, multiaddrs=multiaddrs)
+
+    def open(self, memory_file: int, request_event: int, result_event: int, *, shape: StateShape, own: Member) -> None:
+        self._shape = shape
+        self._memory = SharedBuffers(shape.size, len(shape.tensor_sizes), file=memory_file)
+        self._signals = SharedSignals(self._memory.signals)
+        self._protocol = PeerProtocol(
+            # The version is the current time, so that it exceeds that of this peer's previous network process.
+            own._replace(addresses=self._addresses, version=time.time_ns() // 10**6),
+            self._config,
+            num_initial_peers=self._settings.num_peers,
+            clock=time.monotonic,
+            rng=random.Random(),
+            busy_s=self._busy_s,
+        )
+        self._membership = self._protocol.membership
+        self._external_records = ExternalRecordBuffer(self._settings.num_peers)
+        loop_thread = ThreadPoolExecutor(1, "event loop")
+        self._loop = loop_thread.submit(switch_to_uvloop).result()
+        loop_thread.submit(self._loop.run_forever)
+        asyncio.run_coroutine_threadsafe(self._start_serving(), self._loop).result(self._config.swarm.start_s)
+        link = RoundLink(self._memory, request_event, result_event)
+        threading.Thread(target=self._serve_rounds, args=[link], name="data", daemon=True).start()
+
+    def end(self) -> None:
+        if self._averager is not None:
+            with contextlib.suppress(*TIMEOUTS):
+                asyncio.run_coroutine_threadsafe(self._stop_serving(self._averager), self._loop).result(_SHUTDOWN_S)
+            self._loop.call_soon_threadsafe(self._loop.stop)
+        if self._dht is not None:
+            stop_dht(self._dht)
+
+    # ---- commands in the event loop -------------------------------------------------------------------------------
+
+    async def take_missed_rounds(self) -> list[MissedRound]:
+        return await self._rounds.call(self._rounds.take_missed_rounds)
+
+    async def final_average(self, local_step: int, wait_s: float, age: ModelAge) -> FinalResult:
+        return await self._rounds.run_final_average(local_step=local_step, wait_s=wait_s, age=age)
+
+    async def join(self, *, known: tuple[Member, ...] = (), **fields: Any) -> None:
+        is_new = not self._membership.has_joined
+        with self._membership.lock:
+            self._membership.join(known=known, **fields)
+        if not self._membership.sample_of_others(1):
+            await self._discovery.find_members()
+        if is_new:
+            self._start_task(self._discovery.run())
+
+    async def read_progress(self) -> SwarmProgress:
+        if not self._membership.has_joined:
+            await self._discovery.find_members()
+        return self._membership.progress
+
+    async def record_progress(self, local_step: int, is_done: bool = False) -> None:
+        with self._membership.lock:
+            self._membership.record_progress(local_step=local_step)
+        if is_done:
+            self._membership.update(is_done=True)
+
+    async def update_record(self, **fields: Any) -> None:
+        self._membership.update(**fields)
+
+    async def leave(self) -> None:
+        with self._membership.lock:
+            self._membership.leave()
+        await self._messenger.flush(within_s=_SHUTDOWN_S)
+
+    async def enable_model_downloads(self) -> None:
+        assert self._averager is not None
+        self._averager.shares_state = True
+
+    async def download(self, donor: str, unaveraged_digest: str) -> StateTransfer | str:
+        asked = [donor] if donor else [member.peer_id for member in await self.rank_donors()]
+        return await download_model(
+            asked,
+            stub=self._rpc_stub_for_peer,
+            size=self._shape.size,
+            layout=self._shape.layout,
+            unaveraged_digest=unaveraged_digest,
+        )
+
+    async def rank_donors(self) -> list[Member]:
+        membership = self._membership
+        if not membership.has_joined:
+            await self._discovery.find_members()
+        shuffled = membership.sample_of_others(len(membership.view.present))
+        others = [each for each in shuffled if each.peer_index != membership.own.peer_index]
+        sample = sorted(others, key=lambda member: -member.generation)[:_NUM_DONORS]
+        for member in sample:
+            membership.local_steps.pop(member.peer_id, None)
+            membership.ping(member.peer_id)
+        steps = membership.local_steps
+        await self._messenger.wait_for(lambda: all(each.peer_id in steps for each in sample), within_s=_TICK_S)
+        answered = sorted(steps[each.peer_id] for each in sample if each.peer_id in steps)
+        middle = answered[len(answered) // 2] if answered else 0
+        return sorted(sample, key=lambda member: (-member.generation, -min(steps.get(member.peer_id, -1), middle)))
+
+    async def send_to_driver(self, record: bytes) -> None:
+        self._unsent.append(record)
+        async with self._sending:  # keeps the order; an earlier call may already have sent this record
+            records = self._unsent
+            self._unsent = []
+            for member in self._membership.view.members:  # after the final average, all have left but still answer
+                if (
+                    records
+                    and member.peer_index < self._settings.num_peers
+                    and await self._messenger.dial(member.peer_id)
+                ):
+                    with suppress_and_log(
+                        logger, f"send records to peer {member.peer_index}", *GONE, asyncio.TimeoutError
+                    ):
+                        await self._rpc_stub_for_peer(member.peer_id).rpc_tell(
+                            JoinRequest(gather=to_wire(records)), timeout=ANSWER_S
+                        )
+                        return
+
+    async def send_note(self, peer_id: str, payload: bytes) -> None:
+        self._membership.send(peer_id, Note(payload))
+
+    async def take_external_records(self) -> list[Record]:
+        return self._external_records.take_records(self._membership.view)
+
+    # ---- the event loop -------------------------------------------------------------------------------------------
+
+    def _serve_rounds(self, link: RoundLink) -> None:
+        try:
+            self._rounds.serve(link)
+        except Exception as error:
+            self._exit_with_error(error)
+
+    def _start_task(self, coroutine: Coroutine[None, None, None]) -> None:
+        """Runs a coroutine in the event loop. Safe in any thread."""
+
+        def on_done(task: Future[None]) -> None:
+            self._tasks.discard(task)
+            if not task.cancelled() and (error := task.exception()) is not None:
+                self._exit_with_error(error)  # a daemon that has just died, or a bug
+
+        task = asyncio.run_coroutine_threadsafe(coroutine, self._loop)
+        self._tasks.add(task)
+        task.add_done_callback(on_done)
+
+    async def _start_serving(self) -> None:
+        self._p2p = await self._dht.replicate_p2p()
+        config = self._config
+        gossip = self._config.gossip
+        run_id = self._settings.run_id
+        schema = f"{self._shape.size}.{self._shape.layout}".encode()
+        self._connections = connections = ConnectionPool(
+            self._p2p,
+            name=f"{run_id}::rounds",
+            stub=self._rpc_stub_for_peer,
+            ports=config.swarm.port_range,
+            poller=Poller(self._membership.own.peer_id, ThreadPoolExecutor(_MAX_THREADS, "all-reduce")),
+        )
+        self._messenger: Messenger = Messenger(
+            self._protocol,
+            connections,
+            on_change=self._on_protocol_change,
+            on_note=self._on_note,
+            on_error=self._exit_with_error,
+        )
+        self._discovery = Discovery(
+            self._dht, self._settings, self._membership, self._messenger, initial_peers=self._initial_peers
+        )
+        window_s = gossip.matchmaking_s or WINDOW_S
+        matchmaking = Matchmaking(
+            self._p2p,
+            schema,
+            self._dht,
+            servicer_type=GossipAverager,
+            prefix=run_id,
+            target_group_size=gossip.group_size,
+            min_group_size=gossip.min_group_size,
+            min_matchmaking_time=window_s,
+            request_timeout=min(3.0, window_s / 2),
+            client_mode=False,
+        )
+        self._rounds = RoundRunner(
+            gossip,
+            memory=self._memory,
+            layout=BlockLayout.from_shape(self._shape, gossip.fragments),
+            protocol=self._protocol,
+            messenger=self._messenger,
+            connections=connections,
+            absence=AbsenceDetector(self._settings),
+            matchmaking=matchmaking,
+        )
+        averager = GossipAverager(
+            messenger=self._messenger,
+            connections=connections,
+            matchmaking=matchmaking,
+            external=self._external_records if self._settings.has_driver else None,
+            layout=self._shape.layout,
+            request_model=self._request_model,
+        )
+        await averager.add_p2p_handlers(self._p2p, namespace=run_id)
+        await connections.start()
+        self._averager = averager
+        self._start_task(self._heartbeat_loop())
+        self._start_task(self._exit_if_child_hangs())
+
+    async def _stop_serving(self, averager: GossipAverager) -> None:
+        for task in list(self._tasks):
+            task.cancel()
+        with contextlib.suppress(OSError, P2PDaemonError):  # a dead daemon delivers no requests anyway
+            await averager.remove_p2p_handlers(self._p2p, namespace=self._settings.run_id)
+        self._connections.close()
+
+    async def _run_async_command(self, request: Request) -> None:
+        try:
+            reply = Reply(request.number, await getattr(self, request.command)(**request.arguments))
+        except SwarmError as error:
+            reply = Reply(request.number, error=error)
+        self._messenger.advance()
+        self._send_view()  # the caller may rely on the view that this command has produced
+        if not isinstance(reply.value, (StateTransfer, list)):  # it is small, and a local step may be waiting for it
+            self._send_reply(reply)
+        else:
+            async with self._replying:  # in a thread, because the client may be slow to read
+                await self._loop.run_in_executor(None, self._send_reply, reply)
+
+    def _send_reply(self, reply: Reply) -> None:
+        files = []
+        if isinstance(reply.value, StateTransfer):  # a model may be large
+            try:
+                files.append(ipc.save_to_memfd(reply.value))
+                reply = Reply(reply.number)
+            except (OSError, RuntimeError) as error:
+                reply = Reply(reply.number, error=SwarmError(f"not enough memory for a copy of the model: {error}"))
+        self._send(reply, *files)
+        for file in files:
+            os.close(file)
+
+    def _rpc_stub_for_peer(self, peer_id: str) -> Any:
+        return GossipAverager.get_stub(self._p2p, _parse_peer_id(peer_id), namespace=self._settings.run_id)
+
+    def _busy_s(self, round: int) -> float:
+        if not (busy_s := self._signals.trainer_busy_duration_s):
+            return 0.0
+        has_begun = round <= self._signals.last_started_round  # the trainer is copying its state
+        will_come = has_begun or self._rounds.listener.can_reach(round)
+        return busy_s if self._config.gossip.overlap and not will_come else 0.0
+
+    def _on_note(self, sender: str, payload: bytes) -> None:
+        """Passes a note on to the training process. Ends the sender's wait if the trainer has paused for too long."""
+        if (note := WaitingNote.from_wire(payload)) is not None:
+            if 0 < self._membership.own.max_pause_s <= min(note.waited_s, self._signals.trainer_pause_s):
+                self._membership.update(max_pause_s=0.0)
+                self._signals.num_long_pauses += 1
+            if self._wire.is_congested:  # the training process is frozen, and sending would soon block this one
+                return
+        self._send(ReceivedNote(sender, payload))
+
+    def _on_protocol_change(self) -> None:
+        """Passes the swarm's latest round on to the training process, and soon its members."""
+        self._signals.record_groupmate_round_start(self._membership.progress.latest_round)
+        self._rounds.on_protocol_change()
+        if self._view_timer is None and self._membership.view is not self._sent_view:
+            self._view_timer = self._loop.call_later(_VIEW_S, self._send_view)
+
+    def _send_view(self) -> None:
+        self._view_timer = None
+        if self._membership.view is not self._sent_view:
+            self._sent_view = self._membership.view
+            self._send(ViewUpdate.of(self._membership))
+
+    def _send(self, message: Reply | ReceivedNote | ViewUpdate | Notice | ExitMessage, *files: int) -> None:
+        with contextlib.suppress(OSError):  # the client is gone, and this process is about to end
+            self._wire.send(message, *files)
+
+    # ---- this peer's model, for joining peers ---------------------------------------------------------------------
+
+    def _request_model(self) -> Future[StateTransfer]:
+        """Asks the training process for its model. Concurrent downloads share one request, and so one copy."""
+        if (future := self._requested_model) is None:
+            future = self._requested_model = Future()
+            self._wire.send(ModelRequest())
+        return future
+
+    def begin_model_copy(self) -> None:
+        assert self._requested_model is not None
+        self._requested_model.set_running_or_notify_cancel()
+
+    def deliver_model(self, file: int | None = None, *, why_not: str = "") -> None:
+        future, self._requested_model = self._requested_model, None
+        assert future is not None
+        try:
+            if file is None:
+                raise SwarmError(why_not)
+            future.set_result(ipc.load_from_memfd(file, is_read_only=True))
+        except pickle.UnpicklingError:  # tensors of a library that this process does not have
+            future.set_exception(SwarmError("its model or optimizer holds objects that are not plain tensors"))
+        except Exception as error:  # the joining peer shows it
+            future.set_exception(error)
+
+    # ---- health ---------------------------------------------------------------------------------------------------
+
+    async def _heartbeat_loop(self) -> None:
+        while True:
+            self._rounds.request_heartbeat()
+            if (refusals := take_auth_refusal_messages()) and not self._has_reported_refusal:
+                self._has_reported_refusal = True  # a stranger may retry many times
+                self._send(Notice.create(f"{refusals[0]}; further refusals are not shown"))
+            await asyncio.sleep(_TICK_S)
+
+    async def _exit_if_child_hangs(self) -> None:
+        silent = await wait_for_hung_process(self._dht, self._p2p, silent_s=SILENT_S)
+        self._exit(f"the {silent} of this peer has been hung for {SILENT_S:g} s")
+
+    def _exit_if_process_dies(self, children: DHTWatcher) -> None:
+        """Ends this process when the DHT process, the daemon or the training process dies."""
+        with contextlib.suppress(ProcessLookupError):  # the training process is already gone
+            # The socket may stay open, because children of the training process inherit it.
+            trainer = open_process_exit_fd(self._wire.remote_credentials[0])
+            if death := children.wait_for_exit(trainer):
+                self._exit(death)
+        os._exit(0)
+
+    def _exit_with_error(self, error: BaseException) -> NoReturn:
+        why = to_masked_printable_line(f"{type(error).__name__}: {error}".rstrip(": "))
+        trace = "".join(traceback.format_exception(error))
+        self._exit(f"the network process of this peer failed: {why}", trace)
+
+    def _exit(self, why: str, trace: str = "") -> NoReturn:
+        """Ends this process. If a child has just died, that is the real cause."""
+        death = self._dht_watcher.wait_for_exit(within_s=_DYING_S)
+        if trace and not death:
+            print(trace, file=sys.stderr, flush=True)
+        self._send(ExitMessage(death or why))
+        os._exit(1)

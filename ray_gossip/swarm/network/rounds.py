@@ -1,0 +1,522 @@
+"""The data thread of the network process: it runs this peer's rounds, one at a time, and its final average."""
+
+from __future__ import annotations
+
+import asyncio
+import functools
+import math
+import os
+import time
+from collections import deque
+from collections.abc import Callable, Coroutine, Iterable, Mapping
+from concurrent.futures import Future
+from typing import Any, NoReturn, TypeVar
+
+import numpy as np
+import torch
+from hivemind.averaging.matchmaking import Matchmaking
+from torch import Tensor
+
+from ray_gossip.config import GossipConfig
+from ray_gossip.config.gossip import MIN_ROBUST_GROUP
+from ray_gossip.errors import SwarmError
+from ray_gossip.events.causes import Cause, Causes, Code, attach_peer_indices_to_causes, cause_codes
+from ray_gossip.mixing import SKETCH_SIZE, Sketch
+from ray_gossip.mixing.update_samples import Comparison, SampleExchange
+from ray_gossip.swarm.codec.planning import agree_on_plan
+from ray_gossip.swarm.codec.quantization import BlockLayout, has_finite_values
+from ray_gossip.swarm.codec.round_result import FinalResult, MissedRound, RoundResult
+from ray_gossip.swarm.codec.sketch import ChangeMeter
+from ray_gossip.swarm.codec.slices import MessageSlicer, Slices
+from ray_gossip.swarm.link.round_link import RoundLink, RoundRequest, ViewUpdate
+from ray_gossip.swarm.link.shared_memory import NOBODY, SharedBuffers, SharedSignals
+from ray_gossip.swarm.network.absence_detection import AbsenceDetector
+from ray_gossip.swarm.network.allreduce import AdaptiveTimeout, AllReduce
+from ray_gossip.swarm.network.channel import MessageKind
+from ray_gossip.swarm.network.connections import CONNECT_S, ConnectionPool
+from ray_gossip.swarm.network.hivemind_matchmaking import find_group_with_hivemind
+from ray_gossip.swarm.network.listening import Listener, TrainerTimes
+from ray_gossip.swarm.network.messenger import ANSWER_S, Messenger
+from ray_gossip.swarm.network.poller import Connection
+from ray_gossip.swarm.protocol.consensus_control import parameter_summary
+from ray_gossip.swarm.protocol.final_average import OUTCOMES_WITH_MEAN, Step
+from ray_gossip.swarm.protocol.group_formation import FIRST_REPEAT_S, Group
+from ray_gossip.swarm.protocol.members import BUILT_GENERATION, ModelAge
+from ray_gossip.swarm.protocol.messages import Header, RoundPlan, header_to_wire
+from ray_gossip.swarm.protocol.peer import PeerProtocol
+from ray_gossip.swarm.protocol.rounds import Round, RoundAborted
+
+_SMALL_STATE = 2**21  # elements; up to this size, the data thread does the arithmetic itself, in milliseconds
+_MAX_COMPARISONS = 8  # that wait for the trainer; older ones would hardly count
+
+_Result = TypeVar("_Result")
+
+
+class RoundRunner:
+    """Runs rounds. Create it in the event loop, and call `serve` in the data thread. Both lock the protocol."""
+
+    def __init__(
+        self,
+        gossip: GossipConfig,
+        *,
+        memory: SharedBuffers,
+        layout: BlockLayout,
+        protocol: PeerProtocol,
+        messenger: Messenger,
+        connections: ConnectionPool,
+        absence: AbsenceDetector,
+        matchmaking: Matchmaking,
+    ) -> None:
+        self._gossip = gossip
+        self._layout = layout
+        self._memory = memory
+        self._summary = memory.message.numpy()[: 4 * (1 + SKETCH_SIZE)].view(np.float32)  # see `Message`
+        self._signals = SharedSignals(memory.signals)
+        self._protocol = protocol
+        self._membership = protocol.membership
+        self._lock = protocol.membership.lock
+        self._messenger = messenger
+        self._connections = connections
+        self._poller = poller = connections.poller
+        self._absence = absence
+        self._matchmaking = matchmaking  # for `gossip.schedule=hivemind`
+        self._loop = asyncio.get_running_loop()
+        self._slicer = MessageSlicer(gossip, layout, poller.own, memory.answer)
+        self._deadline = AdaptiveTimeout(gossip.allreduce_s)
+        self._meter = ChangeMeter(layout)
+        self.listener = Listener(gossip, layout, len(memory.missed_answers))  # the lock guards it
+        self._samples = SampleExchange(
+            num_tensors=len(layout.tensors.sizes),
+            num_parameters=layout.num_parameters,
+            is_robust=gossip.robust != "none",
+        )
+        self._comparisons = deque[Comparison](maxlen=_MAX_COMPARISONS)
+        self._jobs = deque[Callable[[], None]]()
+        self._is_forming_group = False
+        self._sent_view = self._membership.view
+        self._bytes_sent = 0  # since the latest result
+        self._cpu_s = time.process_time()
+        self._heartbeat_event = os.eventfd(0)
+        poller.watch(self._heartbeat_event, self._record_heartbeat)
+        poller.on_header = self._on_header
+        poller.on_packet = lambda sender, wire: self._loop.call_soon_threadsafe(messenger.receive, sender, wire)
+        poller.on_lost = lambda peer_id: self._loop.call_soon_threadsafe(messenger.on_connection_lost, peer_id)
+
+    def serve(self, link: RoundLink) -> NoReturn:
+        """Runs the trainer's rounds, and listens to those for which it is not ready."""
+        requests = deque[RoundRequest](maxlen=1)  # after a Ctrl-C, the trainer may have replaced one
+        self._poller.watch(link.request_event, lambda: requests.append(link.take_request()))
+        while True:
+            if requests:
+                request = requests.popleft()
+                result = _replaced_error() if self._membership.is_replaced else self.run_round(request)
+                view, known = self._membership.view, self._sent_view
+                self._sent_view = view
+                link.reply(request.round, result, None if view is known else ViewUpdate.of(self._membership))
+            elif self._jobs:
+                self._jobs.popleft()()
+            elif isinstance(choice := self._choose_round_to_listen(), Round):
+                self._listen_to_round(choice)
+            else:
+                self._poller.poll(None if choice == math.inf else choice)
+
+    def run_round(self, request: RoundRequest) -> RoundResult:
+        """Runs one round on the message in shared memory. If the outcome is `averaged`, the answer is there too."""
+        membership, control, plan = self._membership, self._protocol.consensus_control, request.plan
+        self._samples.unsent = request.update_sample or self._samples.unsent
+        if self._signals.has_listened:
+            return RoundResult(round=request.round, outcome="alone", is_overtaken=True)
+
+        norm = self._summary.item(0)  # finite only if the whole state is
+        round = Round(
+            number=request.round,
+            wait_s=request.wait_s,
+            interval_s=request.interval_s,
+            plan=plan,
+            behind_from=request.behind_from,
+            excuse=lambda number: self._reason_to_skip_round(number, is_finite=math.isfinite(norm)),
+        )
+        result = RoundResult(round=round.number, outcome="averaged", group=(membership.own.peer_index,))
+        if plan.is_sampled:  # the sketch is NaN if the norm is
+            result.sketch_before = result.sketch_after = tuple((self._summary[1:] + 0 * norm).tolist())
+        with self._lock:
+            membership.record_progress(local_step=request.local_step)
+            self._begin_round(round, self._memory.answer)
+            if control is not None:
+                control.begin_round(round.number, parameter_summary(norm, np.array(result.sketch_before)))
+
+        try:
+            agreed = self._run_stages(round, request.weight, result)
+            result.round, result.is_behind = round.number, round.number >= round.behind_from
+            self._describe_mean(plan, agreed, result)
+            self._absence.reset(round.number, membership)
+        except RoundAborted as ended:
+            result.outcome, result.causes = ended.outcome, (*ended.causes, *result.causes)
+
+        result.round, result.is_early, result.num_axes = round.number, round.is_early, round.num_axes
+        with self._lock:
+            self._end_round()
+            self.listener.record_own_round(request.listening_ids, result)
+            result.interval_multiplier = 1 if control is None else control.end_round()
+            result.is_isolated, result.is_diverged = membership.is_isolated, not math.isfinite(norm)
+        if control is not None:  # it may have changed this peer's record
+            self._messenger.advance_soon(only_if_needed=True)
+        if indirect := self._connections.indirect_peers:
+            result.indirect_peers = tuple(sorted(self._peer_indices(filter(membership.is_present, indirect)).values()))
+        result.comparisons = tuple(self._comparisons)
+        self._comparisons.clear()
+        result.bytes_sent, self._bytes_sent = self._bytes_sent, 0
+        result.cpu_s = time.process_time() - self._cpu_s
+        self._cpu_s += result.cpu_s
+        return result
+
+    def _run_stages(self, round: Round, weight: float, result: RoundResult) -> RoundPlan:
+        """Runs each stage on the mean of the previous one. Raises RoundAborted if no stage completes.
+
+        If a later stage fails, the round keeps the completed ones, as the groupmates do: undoing them would move the
+        swarm's mean.
+        """
+        agreed = self._run_stage(round, self._memory.message, weight, result)
+        while round.position + 1 < len(round.stages):
+            answer, averaged_with = self._memory.answer[: self._layout.message_bytes(agreed)], result.group
+            sent = self._compute(self._spare[: len(answer)].copy_, answer)
+            with self._lock:
+                round.plan = agreed
+                self._protocol.rounds.begin_next_stage()
+            try:
+                agreed = self._run_stage(round, sent, 1.0, result)
+            except RoundAborted as ended:
+                self._compute(answer.copy_, sent)  # the stage may have written a part of its answer
+                not_exact = Cause(Code.NOT_EXACT, f"{round.position} of {len(round.stages)}")
+                result.group, result.causes = averaged_with, (not_exact, *ended.causes, *result.causes)
+                return agreed
+            result.group = tuple(sorted({*averaged_with, *result.group}))
+
+        is_swarm_mean = agreed.kind == "exact" or len(result.group) == len(self._membership.view.training)
+        if is_swarm_mean and not agreed.is_lasting and self._gossip.is_compressed:
+            return self._compute(self._slicer.name_common_reference, agreed)
+        return agreed
+
+    def _run_stage(self, round: Round, sent: Tensor, weight: float, result: RoundResult) -> RoundPlan:
+        """Averages the message `sent` with the group of the current stage. Raises RoundAborted."""
+        rounds, started = self._protocol.rounds, time.monotonic()
+        group_size = len(round.stages[0]) if round.stages else self._gossip.group_size
+        sample = self._samples.take_for_round(round.number, group_size=group_size)
+        try:
+            proposed_id, proposed_to = self._propose_standing_group(round, sent, weight, sample)
+            group = self._wait_for_group(round)
+        finally:
+            result.matchmaking_s += (formed_at := time.monotonic()) - started
+
+        if self._gossip.robust != "none" and len(group.members) < MIN_ROBUST_GROUP:
+            raise RoundAborted("alone", Cause(Code.TOO_FEW, str(len(group.members))), *rounds.absent)
+        agreed, fits = agree_on_plan(group, self._layout.num_stripes)
+        result.plan = agreed
+        if not fits or self._layout.message_bytes(agreed) > len(self._slicer.answer):
+            raise RoundAborted("alone", Cause(Code.NEW_REFERENCE))
+        if agreed.is_listening:  # nobody has sent anything, so the reference stays
+            rounds.keep_group()
+            raise RoundAborted("alone")
+
+        result.group = tuple(sorted(self._peer_indices(group.members).values()))
+        result.causes += rounds.absent
+        if rounds.needs_packets:  # groupmates may have closed their connections, while this peer was suspended
+            self._poller.poll(0)
+        self._signals.is_in_allreduce = True
+        self._signals.awaited_peer = NOBODY
+        slices = self._slicer.split(sent, group, agreed, round=round.number)
+        result.is_only_sender = len(slices.part_bits) == 1
+        header = Header(group.id, round.weight_of(weight), update_sample=sample)
+        try:
+            result.causes += self._allreduce(slices, header, proposed_to if group.id == proposed_id else {}, agreed)
+        except RoundAborted:
+            if causes := [Cause(Code.GAVE_UP, peer_index=member.peer_index) for member in rounds.withdrawn]:
+                raise RoundAborted("failed", *dict.fromkeys(causes)) from None
+            raise
+        finally:
+            took_s = time.monotonic() - formed_at
+            # Parts that came with the headers have taken as long as the means. The bit budget must count both.
+            early_s = min(took_s, formed_at - started) if proposed_to and slices.early else 0.0
+            result.allreduce_s += took_s + early_s
+            result.matchmaking_s -= early_s
+        rounds.keep_group()
+        self._slicer.finish(slices, agreed, num_axes=round.num_axes or 0)
+        return agreed
+
+    # ---- the group ------------------------------------------------------------------------------------------------
+
+    def _propose_standing_group(
+        self, round: Round, sent: Tensor, weight: float, sample: bytes
+    ) -> tuple[bytes, dict[str, Connection]]:
+        """Sends this peer's header if its group stands. Returns the group's id, and the connections that it took."""
+        with self._lock:
+            found = self._protocol.rounds.header(weight)
+        if found is None:
+            return b"", {}
+        (header, group), taken = found, {}
+        wire = header_to_wire(header._replace(update_sample=sample))
+        parts = self._slicer.early_parts(sent, round.plan, group.members, round=round.number)
+        for member in group.members:
+            if (connection := self._poller.connections.get(member)) is not None:
+                self._bytes_sent += connection.channel.send(MessageKind.HEADER, wire + parts.get(member, b""))
+                taken[member] = connection
+            elif member != self._poller.own:
+                self._poller.on_lost(member)
+        return group.id, taken
+
+    def _wait_for_group(self, round: Round) -> Group:
+        """Returns the group of the current stage. Raises RoundAborted."""
+        self._messenger.advance_soon(only_if_needed=True)
+        late_at = time.monotonic() + min(FIRST_REPEAT_S, round.wait_s)
+        while True:
+            with self._lock:
+                self._is_forming_group = False
+                if (group := self._protocol.rounds.group()) is not None:
+                    return group
+                self._is_forming_group = bool(round.stages)
+                awaited = self._protocol.rounds.awaited
+                self._signals.awaited_peer = NOBODY if awaited is None else awaited.peer_index
+            if not round.stages:
+                return self._run_in_event_loop(
+                    find_group_with_hivemind(self._matchmaking, self._membership.own.generation, round.plan)
+                )
+            if (left_s := late_at - time.monotonic()) <= 0:
+                self._messenger.advance_soon()  # from now on, its timers watch the group
+                late_at = left_s = math.inf
+            self._poller.poll(None if left_s == math.inf else left_s)
+
+    def _on_header(self, sender: str, header: Header) -> None:
+        with self._lock:
+            self._protocol.receive_header(sender, header)
+            self._signals.record_groupmate_round_start(self._membership.progress.latest_round)
+        if self._membership.outbox or (self._is_forming_group and self._protocol.rounds.needs_packets):
+            self._messenger.advance_soon()
+
+    def on_protocol_change(self) -> None:
+        """Wakes the data thread if the change may concern it. Call it in the event loop."""
+        with self._lock:
+            is_called = any(self.listener.can_reach(call.stage.round) for call in self._protocol.rounds.calls)
+        if self._is_forming_group or is_called:
+            self._poller.wake()
+
+    def _begin_round(self, round: Round, answer: Tensor) -> None:
+        self._slicer.answer = answer
+        self._poller.is_expecting = True
+        self._protocol.rounds.begin(round)
+
+    def _end_round(self) -> None:
+        self._protocol.rounds.end()
+        self._signals.is_in_allreduce = False
+        self._poller.stop_expecting()
+
+    def _reason_to_skip_round(self, round: int, *, is_finite: bool) -> Cause | None:
+        """Returns why this peer cannot take part in a round, if it cannot."""
+        if self._absence.is_stale(round, self._membership, step_s=self._signals.usual_step_s):
+            return Cause(Code.WAS_AWAY)
+        if self._membership.own.generation == BUILT_GENERATION and self._membership.view.has_loaded_weights:
+            return Cause(Code.NOT_LOADED)
+        return None if is_finite else Cause(Code.NOT_FINITE)
+
+    # ---- the all-reduce -------------------------------------------------------------------------------------------
+
+    def _allreduce(
+        self, slices: Slices, header: Header, proposed_to: Mapping[str, Connection], agreed: RoundPlan | None
+    ) -> Causes:
+        """Runs an all-reduce, and returns its outliers. Raises RoundAborted if it fails, or its mean is not finite.
+
+        Args:
+            agreed: None in the final average. That allows any weights, and waits as long as `gossip.allreduce_s`
+                allows: a failure starts all connections anew, and failure detection ends the wait for a dead member.
+        """
+        gossip, started, is_exact = self._gossip, time.monotonic(), agreed is None or agreed.kind == "exact"
+        connections = proposed_to = {member: each for member, each in proposed_to.items() if each.channel.fileno() >= 0}
+        if len(connections) + 1 < len(slices.chunks):
+            connections = self._connect(slices.chunks.keys() - {self._poller.own}, header, agreed) | proposed_to
+        equal_weights = agreed is not None and (is_exact or not gossip.weight_by_samples)
+        allreduce = AllReduce(
+            self._poller, slices, header, connections, proposed_to=proposed_to, equal_weights=equal_weights
+        )
+        longest_s = gossip.allreduce_timeout_s(2 * slices.num_bytes * (1 - 1 / len(slices.chunks)))
+        if is_exact:  # the whole state travels uncompressed, and a large group sends up to twice as much as a pair
+            longest_s = max(longest_s, 2 * gossip.fragments * 32 // gossip.bits * gossip.allreduce_s)
+        allreduce.run(self._deadline if agreed else AdaptiveTimeout(gossip.allreduce_s), longest_s=longest_s)
+        self._bytes_sent += allreduce.bytes_sent
+        if allreduce.is_complete:
+            outliers = (
+                self._name_members(dict.fromkeys(slices.outliers, Cause(Code.FAR_OUT))) if slices.outliers else ()
+            )
+            if not slices.is_finite:
+                raise RoundAborted("failed", Cause(Code.MEAN_NOT_FINITE), *outliers)
+            if comparison := self._samples.compare(header.update_sample, allreduce.update_samples):
+                self._comparisons.append(comparison)
+            return outliers
+        if agreed is not None:
+            with self._lock:
+                self._protocol.rounds.give_up(allreduce.cut_off)
+            self._messenger.advance_soon()
+        causes, share = self._name_members(allreduce.failures), allreduce.received_share
+        if Code.NO_ANSWER in cause_codes(causes):
+            self._deadline.reset()
+            raise RoundAborted("failed", Cause(Code.TOOK_LONGER, f"{time.monotonic() - started:.1f}"), *causes)
+        raise RoundAborted("partial" if share > 0 else "failed", Cause(Code.INCOMPLETE, f"{share:.0%}"), *causes)
+
+    def _connect(self, members: set[str], header: Header, agreed: RoundPlan | None) -> dict[str, Connection]:
+        """Returns connections to those of these members that can be reached."""
+
+        async def connect() -> None:
+            if not (agreed and self._protocol.rounds.withdrawn):  # such a member would never connect
+                within_s = CONNECT_S if agreed else max(CONNECT_S, self._gossip.allreduce_s)
+                await self._connections.connect(members, within_s=within_s)
+
+        for member in members:
+            self._poller.refuse(member, unless_group=header.group_id)
+        if any(member not in self._poller.connections for member in members):
+            self._poller.limit_connections(needed=members)
+            self._run_in_event_loop(connect())
+        return {member: found for member in members if (found := self._poller.connections.get(member))}
+
+    def _describe_mean(self, plan: RoundPlan, agreed: RoundPlan, result: RoundResult) -> None:
+        result.plan = agreed
+        if agreed.is_lasting or (self._gossip.is_quantized and agreed.kind != "exact"):
+            result.fragment_share = agreed.num_stripes / self._layout.num_stripes
+        alpha = result.alpha(self._gossip)
+        change = self._meter.measure(self._memory.message, plan, self._memory.answer, agreed)
+        result.delta_norm = alpha * change.norm
+        if change.sketch is not None:
+            result.sketch_after = tuple((self._summary[1:] + alpha * change.sketch).tolist())
+
+    def _peer_indices(self, members: Iterable[str]) -> dict[str, int]:
+        return {each.peer_id: each.peer_index for each in map(self._membership.record_of, members) if each is not None}
+
+    def _name_members(self, causes: Mapping[str, Cause]) -> Causes:
+        return attach_peer_indices_to_causes(causes, self._peer_indices(causes))
+
+    # ---- listening ------------------------------------------------------------------------------------------------
+
+    def take_missed_rounds(self) -> list[MissedRound]:
+        """See `Listener.take_missed`."""
+        self._signals.has_listened = False
+        with self._lock:
+            return self.listener.take_missed()
+
+    def _choose_round_to_listen(self) -> Round | float:
+        signals, own = self._signals, self._membership.own
+        with self._lock:
+            if not own.is_training or own.has_equal_steps or not (calls := self._protocol.rounds.calls):
+                return math.inf
+            trainer = TrainerTimes(
+                signals.trainer_pause_s, signals.usual_step_s, signals.running_step_s, bool(signals.is_between_steps)
+            )
+            return self.listener.choose_round(calls, trainer)
+
+    def _listen_to_round(self, round: Round) -> None:
+        """Takes part in a round without an update."""
+        self._signals.has_listened = True
+        free = self.listener.free_bytes
+        answer = self._memory.missed_answers[free.start : free.stop]
+        with self._lock:
+            self._begin_round(round, answer)
+
+        result = RoundResult(round=round.number, outcome="averaged")
+        try:
+            self._run_stage(round, answer, 1.0, result)
+        except RoundAborted as ended:
+            result.outcome, result.causes = ended.outcome, ended.causes
+        with self._lock:
+            self._end_round()
+            self.listener.record_missed_round(result)
+
+    # ---- the final average ----------------------------------------------------------------------------------------
+
+    async def run_final_average(self, *, local_step: int, wait_s: float, age: ModelAge) -> FinalResult:
+        """Averages the snapshot with all members. If the result `has_mean`, shared memory holds the mean."""
+        if self._membership.is_replaced:
+            raise _replaced_error()
+        snapshot = self._memory.snapshot
+        is_finite = await asyncio.to_thread(has_finite_values, snapshot[:, None].view(torch.uint8).numpy())
+        await self.call(self._expect_final_steps)
+        with self._lock:
+            self._membership.record_progress(local_step=local_step)
+            transfer_s = self._gossip.allreduce_timeout_s(2 * snapshot.nbytes)
+            final = self._protocol.begin_final_average(wait_s=wait_s, transfer_s=transfer_s, age=age)
+            if not is_finite:
+                final.give_up(Cause(Code.NOT_SENT), Cause(Code.NOT_FINITE))
+        outliers: list[Cause] = []
+        while isinstance(step := await self._messenger.wait_for(lambda: final.result or final.step), Step):
+            found, failures = await self.call(self._run_final_step, step)
+            outliers += found
+            with self._lock:
+                final.end_step(failures)
+        await self.call(self._poller.stop_expecting)
+        await self._messenger.flush(within_s=ANSWER_S / 2)  # the others wait for the news of this peer's departure
+        assert final.result is not None
+        outcome, causes, had_others = final.result
+        has_mean = outcome in OUTCOMES_WITH_MEAN
+        # Running statistics are left out because their scale is arbitrary, and momentum because it stays noisy.
+        parameters = (self._memory.mean if has_mean else snapshot)[: self._layout.num_parameters].numpy()
+        sketch = await asyncio.to_thread(lambda: Sketch(len(parameters))(parameters))
+        return FinalResult(
+            outcome=outcome,
+            causes=(*causes, *outliers),
+            agreed=has_mean or (outcome == "alone" and not had_others),
+            vanished_peers=tuple(member.name for member in self._membership.vanished),
+            outdated_peers=final.outdated_peers if has_mean else {},
+            bytes_sent=self._bytes_sent,
+            sketch=tuple(sketch.tolist()),
+        )
+
+    def _expect_final_steps(self) -> None:
+        self.take_missed_rounds()  # it listens no more
+        self._poller.is_expecting = True
+
+    def _run_final_step(self, step: Step) -> tuple[Causes, Causes]:
+        """Runs one all-reduce, and keeps its mean in shared memory. Returns the outliers, and why it has failed."""
+        own, values, out = self._membership.own, self._memory.snapshot, self._memory.mean
+        if holds_mean := own.mean is not None and own.mean.level > 0:  # a step that fails must not change that
+            values, out = out, self._spare.view(torch.float32)[: len(out)]
+        is_robust = len(step.members) >= MIN_ROBUST_GROUP and len({*step.weights}) == 1  # it takes no weights
+        robust = self._gossip.robust if is_robust else "none"
+        slices = Slices.of_floats(values, step.group.members, own.peer_id, out=out, robust=robust)
+        try:
+            outliers = self._allreduce(slices, Header(step.group.id, step.weight_of(own.peer_id)), {}, None)
+        except RoundAborted as failed:
+            return (), failed.causes
+        if holds_mean:
+            self._compute(values.copy_, out)
+        return outliers, ()
+
+    # ---- threads --------------------------------------------------------------------------------------------------
+
+    def request_heartbeat(self) -> None:
+        """Asks the data thread for a heartbeat. Call it in the event loop, so that a heartbeat needs both threads."""
+        os.eventfd_write(self._heartbeat_event, 1)
+
+    def _record_heartbeat(self) -> None:
+        os.eventfd_read(self._heartbeat_event)
+        self._signals.last_heartbeat_ns = time.monotonic_ns()
+
+    async def call(self, work: Callable[..., _Result], *arguments: Any) -> _Result:
+        """Lets the event loop run work in the data thread, between two rounds."""
+        future = Future[_Result]()
+        future.set_running_or_notify_cancel()  # so that it cannot be cancelled
+        self._jobs.append(lambda: future.set_result(work(*arguments)))
+        self._poller.wake()
+        return await asyncio.wrap_future(future)
+
+    def _run_in_event_loop(self, coroutine: Coroutine[None, None, _Result]) -> _Result:
+        return self._poller.wait(asyncio.run_coroutine_threadsafe(coroutine, self._loop))
+
+    def _compute(self, work: Callable[..., _Result], *arguments: Any) -> _Result:
+        """Runs work in another thread if the model is large: a peer that reads no packets for 10 s counts as dead."""
+        if self._layout.size <= _SMALL_STATE:
+            return work(*arguments)
+        return self._poller.wait(self._poller.threads.submit(work, *arguments))
+
+    @functools.cached_property
+    def _spare(self) -> Tensor:
+        """Room for a second answer. It is kept, because freeing gigabytes would block all threads."""
+        return torch.empty_like(self._memory.answer)
+
+
+def _replaced_error() -> SwarmError:
+    return SwarmError("the swarm considered this peer dead, and has replaced it")

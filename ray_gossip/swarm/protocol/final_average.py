@@ -1,0 +1,298 @@
+"""The final average: the exact mean of all members, as a tree of all-reduces. All end with the same bits.
+
+Each member publishes in its record which *partial mean* it holds, at first its own model. The next step of every member
+is a pure function of these records (`next_step`):
+
+- **Up.** When each subcell of a cell has a member that holds its mean, these members compute the cell's weighted mean.
+  Only the latest generation of the weights counts, and of that only the models that have not missed much training.
+- **Down.** When a member holds the mean of the whole swarm, it sends it to one member of each subcell that lacks it.
+- **End.** When all members hold that mean, each applies it and leaves.
+
+A step that fails changes nothing, so it is repeated, and a step that only some complete is complete. If the holders of
+a mean die, their cell computes it again. If two groups with different views both compute the swarm's mean, the one with
+more models wins. So two peers end with different models only if they hold each other dead. Then only the larger part of
+the swarm reports `averaged`, and the other one reports `partial`.
+"""
+
+from __future__ import annotations
+
+import hashlib
+import math
+from collections import Counter
+from typing import NamedTuple
+
+from ray_gossip.events.causes import Cause, Causes, Code
+from ray_gossip.events.records import Outcome
+from ray_gossip.swarm.protocol.group_formation import Group
+from ray_gossip.swarm.protocol.members import Member, MembershipView, ModelAge, PartialMean
+from ray_gossip.swarm.protocol.membership import DEAD_S, Membership
+from ray_gossip.swarm.protocol.messages import GROUP_ID_BYTES, FinalProposal, Message
+from ray_gossip.swarm.protocol.tree import Cell, cell_containing, split_cell
+
+ARITY = 16  # the largest group; a swarm of this size needs one all-reduce
+OUTCOMES_WITH_MEAN = ("averaged", "partial")  # the peer applies the mean that it holds
+_REPEAT_S = 0.5
+_LATE_NEWS_S = 3.0
+_MAX_FAILURES = 3  # of one group
+
+
+class Step(NamedTuple):
+    """One all-reduce of the final average."""
+
+    members: tuple[Member, ...]
+    weights: tuple[int, ...]  # 0 for an earlier generation or an outdated model; on the way down, all but one are 0
+    id: int  # it changes with the members' records, so a repeated step has a new one
+    result: PartialMean
+
+    @property
+    def group(self) -> Group:
+        return Group(self.id.to_bytes(GROUP_ID_BYTES, "big"), tuple(member.peer_id for member in self.members))
+
+    def weight_of(self, peer_id: str) -> int:
+        return self.weights[self.group.members.index(peer_id)]
+
+
+class FinalOutcome(NamedTuple):
+    """How the final average has ended for one peer."""
+
+    outcome: Outcome
+    causes: Causes  # why it failed, or why members are missing
+    had_others: bool  # there were other members, so a peer that is alone does not hold the swarm's model
+
+
+def next_step(own: Member, members: Cell) -> Step | None:
+    """Returns the all-reduce in which `own` takes part now, if any."""
+    holder = _find_mean_holder(members)
+    while len(members) > 1:
+        level, cells = split_cell(members, arity=ARITY)
+        step = _plan_step_up(level, cells) if holder is None else _plan_step_down(holder, members, cells)
+        if step is not None and own in step.members:
+            return step
+        members = cell_containing(own, cells)
+        if holder is None and _find_mean_holder(members) is not None:
+            break
+    return None
+
+
+def _find_mean_holder(members: Cell) -> Member | None:
+    """Returns the first member that holds the best mean of this cell, or None if there is none yet."""
+    best = max(members, key=lambda member: member.mean or ())
+    level = split_cell((members[0], members[-1]), arity=ARITY)[0] if len(members) > 1 else 0
+    return best if best.mean is not None and best.mean.level >= level else None
+
+
+def _plan_step_up(level: int, cells: list[Cell]) -> Step | None:
+    holders = tuple(holder for cell in cells if (holder := _find_mean_holder(cell)) is not None)
+    if len(holders) < len(cells):
+        return None
+    means = [holder.mean for holder in holders if holder.mean is not None]
+    generation, age = max((mean.generation, mean.age) for mean in means)
+    weights = tuple(
+        0 if mean.generation < generation or mean.age.is_outdated_by(age) else mean.weight for mean in means
+    )
+    step_id = _step_id(holders)
+    return Step(holders, weights, step_id, PartialMean(level, sum(weights), step_id, generation, age))
+
+
+def _plan_step_down(holder: Member, members: Cell, cells: list[Cell]) -> Step | None:
+    source = next((member for member in members if member.mean == holder.mean), None)
+    lacking = [cell for cell in cells if all(member.mean != holder.mean for member in cell)]
+    receivers = [first for cell in lacking if (first := next((each for each in cell if each.mean), None))]
+    if source is None or source.mean is None or not receivers:
+        return None
+    group = (source, *receivers)
+    return Step(group, (1,) + (0,) * len(receivers), _step_id(group), source.mean)
+
+
+def _step_id(members: Cell) -> int:
+    versions = [(member.peer_id, member.version) for member in members]
+    return 1 + int.from_bytes(hashlib.blake2b(str(versions).encode(), digest_size=7).digest(), "big")
+
+
+class FinalAverage:
+    """One peer's part in the final average. The host runs each `step`, and calls `end_step`, until there is a `result`.
+
+    Args:
+        wait_s: for members that still train.
+        transfer_s: the longest time that other members' all-reduce may take.
+    """
+
+    def __init__(self, membership: Membership, *, wait_s: float, transfer_s: float, age: ModelAge) -> None:
+        self._membership = membership
+        self._wait_s = wait_s
+        self._patience_s = wait_s + 2 * DEAD_S + _MAX_FAILURES * transfer_s
+        self._began_at = self._progressed_at = membership.clock()
+        self._had_others = membership.is_isolated
+        self._members: dict[str, Member] = {}  # all that were present at some time
+        self._ages: dict[int, ModelAge] = {}  # of their own models, by peer index
+        self._is_overdue = False
+        self._view: MembershipView | None = None  # from which `_planned` was computed
+        self._planned: Step | None = None
+        self._withdrawn_id = 0
+        self._abandoned_id = 0  # a step from which another member has withdrawn; its failure does not count
+        self._proposed_step_ids: dict[str, int] = {}  # the step that each peer has proposed last
+        self._num_unanswered = Counter[str]()  # repeats, by member
+        self._repeat_at = self._finish_at = math.inf
+        self._failures = Counter[tuple[str, ...]]()
+
+        self.step: Step | None = None  # set while all members of the planned step are ready, or run it
+        self.result: FinalOutcome | None = None
+        self._own_model = PartialMean(level=0, weight=1, id=0, generation=membership.own.generation, age=age)
+        membership.update(status="alive", is_done=True, is_overdue=False, mean=self._own_model)
+
+    @property
+    def outdated_peers(self) -> dict[int, int]:
+        """By peer index, the steps by which the models that were left out lag behind the latest one."""
+        latest = (self._membership.own.mean or self._own_model).age
+        return {index: latest.steps - age.steps for index, age in self._ages.items() if age.is_outdated_by(latest)}
+
+    def end_step(self, failure: Causes = ()) -> None:
+        """Records that the all-reduce of `step` has completed, or why it has not."""
+        assert self.step is not None
+        step = self.step
+        self.step = None
+        # `_plan` withdraws a failed step from its members, who may still wait for a connection.
+        self._planned = step if failure else None
+        self._failures[step.group.members] += bool(failure) and step.id != self._abandoned_id
+        if self._failures[step.group.members] == _MAX_FAILURES:
+            self.give_up(*failure)
+        else:
+            self._membership.update(mean=self._membership.own.mean if failure else step.result)
+
+    def give_up(self, *causes: Cause) -> None:
+        """Leaves the others to finish without this peer."""
+        self._end("failed", causes)
+
+    def receive(self, sender: str, message: Message) -> None:
+        del self._num_unanswered[sender]  # any message shows that the link works
+        if not isinstance(message, FinalProposal) or not self._membership.is_present(sender):
+            return
+        self._proposed_step_ids[sender] = message.step_id
+        if self.step is not None and message.withdrawn_id == self.step.id:
+            self._abandon_step(self.step, sender)
+        if message.wants_answer:
+            self._propose_to(sender)
+
+    def advance(self) -> float:
+        """Does what is due, and returns the time at which to call this again."""
+        if self.step is not None:
+            for peer_id in self.step.group.members:
+                if not self._membership.is_present(peer_id):  # nobody leaves with the result while this peer lacks it
+                    self._abandon_step(self.step, peer_id)
+        if self.result is not None or self.step is not None:
+            return math.inf
+        now = self._membership.clock()
+        overdue_at = math.inf if self._is_overdue else self._began_at + self._wait_s
+        if now >= overdue_at and any(member.mean is None for member in self._membership.view.present):
+            self._membership.update(is_overdue=True)
+        if self._view is not self._membership.view:
+            self._plan(now)
+        if self.result is not None:
+            return math.inf
+        if now >= self._finish_at:
+            self._finish()
+        elif now >= self._progressed_at + self._patience_s:
+            self.give_up(Cause(Code.TOOK_LONGER, f"{now - self._began_at:.0f}"))
+        elif self._planned is not None:
+            self._wait_for_members(self._planned, now)
+        return min(at for at in (self._repeat_at, self._finish_at, overdue_at, now + DEAD_S) if at > now)
+
+    def _abandon_step(self, step: Step, peer_id: str) -> None:
+        """Ends an all-reduce that would wait in vain for a member."""
+        self._abandoned_id = step.id
+        self._membership.disconnects.append(peer_id)
+
+    def _plan(self, now: float) -> None:
+        self._view = view = self._membership.view
+        own = self._membership.own
+        for member in view.present:
+            known = self._members.get(member.peer_id)
+            if known is not None and known.mean != member.mean:
+                self._progressed_at = now
+            self._members[member.peer_id] = member
+            if member.mean is not None and member.mean.level == 0:
+                self._ages[member.peer_index] = member.mean.age
+            self._is_overdue |= member.is_overdue
+        members = [each for each in view.present if each.layout == own.layout and (each.mean or not self._is_overdue)]
+        if _find_mean_holder(members) and all(member.mean == own.mean for member in members):
+            self._finish()
+            return
+        # A member leaves with a mean only after it has seen that all hold it. This peer may have missed some of that.
+        is_decided = own.mean and own.mean.level and any(each.left and each.mean == own.mean for each in view.members)
+        self._finish_at = min(self._finish_at, now + _LATE_NEWS_S) if is_decided else math.inf
+        step = next_step(own, members)
+        if step is None or self._planned is None or step.id != self._planned.id:
+            told = {member.peer_id for each in (step, self._planned) if each is not None for member in each.members}
+            self._withdrawn_id = self._planned.id if self._planned is not None else self._withdrawn_id
+            self._planned = step
+            self._repeat_at = now + _REPEAT_S + self._membership.latency_s
+            for peer_id in sorted(told - {own.peer_id}):
+                self._propose_to(peer_id)
+
+    def _wait_for_members(self, step: Step, now: float) -> None:
+        others = [member for member in step.members if member.peer_id != self._membership.own.peer_id]
+        pending = [member for member in others if self._proposed_step_ids.get(member.peer_id) != step.id]
+        if not pending:
+            self.step = step
+        elif now >= self._repeat_at:
+            self._repeat_at = now + _REPEAT_S + self._membership.latency_s
+            for member in pending:
+                self._num_unanswered[member.peer_id] += 1
+                is_reached_by_others = self._membership.silent_s(member.peer_id) < DEAD_S / 2
+                if is_reached_by_others and self._num_unanswered[member.peer_id] > DEAD_S / _REPEAT_S:
+                    self.give_up(Cause(Code.UNREACHABLE, peer_index=member.peer_index))
+                    return
+                self._propose_to(member.peer_id, wants_answer=True)
+                self._membership.expect_answer(member.peer_id)
+
+    def _propose_to(self, peer_id: str, *, wants_answer: bool = False) -> None:
+        step_id = self._planned.id if self._planned is not None else 0
+        withdrawn_id = self._withdrawn_id if self._withdrawn_id != step_id else 0
+        self._membership.send(peer_id, FinalProposal(step_id, withdrawn_id, wants_answer))
+
+    def _causes_of_absence(self) -> Causes:
+        """Returns why each member that was present does not end with this peer's model."""
+        own = self._membership.own
+        causes: dict[int, Cause] = {}
+        finished = {member.peer_id: member for member in self._membership.view.members if member.left and member.mean}
+        for member in map(self._latest_record, (finished | self._members).values()):  # replacements come later
+            if member.status == "dead":
+                causes[member.peer_index] = Cause(Code.UNREACHABLE)
+            elif member.layout != own.layout:
+                causes[member.peer_index] = Cause(Code.OTHER_MODEL)
+            elif member.left and (member.mean != own.mean or own.mean == self._own_model):
+                causes[member.peer_index] = Cause(Code.HAS_LEFT)
+            elif member.mean is None:
+                causes[member.peer_index] = Cause(Code.TOO_LATE, f"{self._wait_s:g}")
+            elif member.mean != own.mean:
+                causes[member.peer_index] = Cause(Code.SILENT)
+            else:
+                causes.pop(member.peer_index, None)
+        if not causes and own.mean and own.mean.level == 0:
+            return (Cause(Code.CUT_OFF if self._membership.is_isolated else Code.NO_OTHERS),)
+        return tuple(cause._replace(peer_index=index) for index, cause in sorted(causes.items()))
+
+    def _finish(self) -> None:
+        mean = self._membership.own.mean
+        if mean is None or mean.level == 0:
+            self._end("alone", self._causes_of_absence())
+        else:
+            self._end("averaged" if self._has_majority() else "partial", self._causes_of_absence())
+
+    def _has_majority(self) -> bool:
+        """Returns whether more members end with this peer's model than may end with another. The first breaks ties."""
+        holders: list[int] = []
+        others: list[int] = []
+        for member in map(self._latest_record, self._members.values()):
+            if member.status != "dead" and member.mean == self._membership.own.mean:
+                holders.append(member.peer_index)
+            elif member.status == "dead" or member.mean is not None:  # these may be beyond a partition
+                others.append(member.peer_index)
+        return (len(holders), -min(holders)) > (len(others), -min(others, default=0))
+
+    def _latest_record(self, seen: Member) -> Member:
+        return self._membership.record_of(seen.peer_id) or seen._replace(status="dead")
+
+    def _end(self, outcome: Outcome, causes: Causes) -> None:
+        self.result = FinalOutcome(outcome, causes, had_others=self._had_others or len(self._members) > 1)
+        self._membership.leave(mean=None if outcome == "failed" else self._membership.own.mean)

@@ -1,0 +1,303 @@
+"""Forms a scheduled group without a leader, from those of its members that can take part.
+
+Each member sends its groupmates a *proposal*: the members with which it is ready to average. It removes a member that
+is gone, busy or too late, and any member that a groupmate has removed, and sends the smaller proposal. Proposals only
+shrink, so they soon agree. The group has formed when all its members have proposed exactly that group. If nobody is
+missing, that takes one message to each groupmate.
+
+A group *stands* if its previous all-reduce was complete. Its first proposals then travel in the headers of the next
+all-reduce, so it forms without any packet. If a header differs or is late, the same rules go on with packets.
+"""
+
+from __future__ import annotations
+
+import functools
+import hashlib
+import math
+import struct
+import zlib
+from collections.abc import Mapping, Sequence
+from typing import NamedTuple
+
+from ray_gossip.events.causes import Cause, Causes, Code
+from ray_gossip.swarm.protocol.members import Member
+from ray_gossip.swarm.protocol.membership import Membership
+from ray_gossip.swarm.protocol.messages import Proposal, RoundPlan, Stage
+
+FIRST_REPEAT_S = 0.25  # a proposal is repeated to missing members, which shows whether they are alive
+_MAX_REPEAT_S = 5.0
+_REPEAT_SHARE = 0.1  # in a long wait, the pause between repeats grows to this share of it
+_ANSWER_S = 0.5  # a member that has not answered a repeat for this long is silent, rather than late
+_SUSPECT_S = 1.0  # a member that was silent this long before the round is awaited only for `_ANSWER_S`
+_AGREE_S = 2.0  # after the deadline, for the members that have come to agree on a smaller group
+_GROUP_ID = struct.Struct("<10sqH")  # a digest of the members, and the stage
+
+
+class Group(NamedTuple):
+    """The peers of one all-reduce."""
+
+    id: bytes
+    members: tuple[str, ...]  # peer ids, in the order of their slices
+    plans: Mapping[str, RoundPlan] = {}  # by peer id; none in the final average
+
+
+class GroupFormation:
+    """One peer's part in forming the group of one stage.
+
+    Args:
+        scheduled: the group, including this peer.
+        min_size: a group that lacks members needs at least this many.
+        deadline: until when to wait for members that are alive.
+        excuse: set if this peer cannot take part, so that nobody waits for it.
+        stands: the group stands, so the caller sends this peer's first proposal in the header of the all-reduce.
+    """
+
+    def __init__(
+        self,
+        membership: Membership,
+        stage: Stage,
+        scheduled: Sequence[Member],
+        *,
+        min_size: int,
+        deadline: float,
+        plan: RoundPlan,
+        excuse: Cause | None = None,
+        stands: bool = False,
+    ) -> None:
+        self._membership = membership
+        self._own = membership.own
+        self.stage = stage
+        self.min_size = min(min_size, len(scheduled))
+        self._deadline = deadline
+        self._is_overdue = False  # the first deadline has passed
+        self._plan = plan
+        self._began_at = membership.clock()
+        self._repeat_at = self._began_at + FIRST_REPEAT_S + membership.latency_s
+        self._groupmates = {member.peer_id: member for member in scheduled if member.peer_id != self._own.peer_id}
+        self._remaining = dict(self._groupmates)  # those in this peer's proposal
+        self._proposals: dict[str, Proposal] = {}
+        self._asked_at: dict[str, float] = {}  # members that have not answered a repeat
+        self._absent: dict[str, Cause] = {}
+        self._has_changed = not stands  # since this peer last sent its proposal
+        self._is_in_header = stands  # this peer's proposal has gone out only in a header, not in packets
+        self.stands = stands  # stays true while only the expected headers arrive
+        peer_ids = (self._own.peer_id, *self._groupmates)
+        self.scheduled = _make_group(peer_ids, stage)
+        self._short_ids = _describe_members(peer_ids)[2]
+
+        self.group: Group | None = None
+        self.has_ended = False  # with or without a group
+        self.withdrawn: list[Member] = []  # members that left the group after this peer had seen it complete
+        self._is_excluded = False
+        self._latest_absent_round = -1
+        if excuse:
+            self._absent[self._own.peer_id] = excuse._replace(peer_index=self._own.peer_index)
+            self._withdraw()
+
+    @property
+    def absent(self) -> Causes:
+        """Why members are missing, by peer index."""
+        return tuple(sorted(self._absent.values(), key=lambda cause: cause.peer_index or 0))
+
+    @property
+    def later_round(self) -> int | None:
+        """The swarm's next round, if no group has formed because this peer came too late."""
+        if self._is_excluded or self._latest_absent_round >= self.stage.round:
+            return max(self._latest_absent_round, self.stage.round + 1)
+        return None
+
+    @property
+    def awaited(self) -> Member | None:
+        """A missing member for which this peer waits beyond the deadline, because both keep their steps equal."""
+        membership = self._membership
+        if self.has_ended or not membership.own.has_equal_steps:
+            return None
+        now, silent_s = membership.clock(), _SUSPECT_S + 4 * membership.latency_s
+        for peer_id in self._remaining:
+            if peer_id not in self._proposals and now - self._asked_at.get(peer_id, now) < silent_s:
+                record = membership.record_of(peer_id)
+                if record is not None and record.has_equal_steps:
+                    return record
+        return None
+
+    def proposal(self, *, wants_answer: bool = False) -> Proposal:
+        members = tuple(map(short_id, (self._own.peer_id, *self._remaining)))
+        return Proposal(self.stage, members, self.absent, wants_answer, self._plan, self._own.generation)
+
+    def includes(self, peer_id: str) -> bool:
+        return peer_id in self._remaining
+
+    def receive(self, sender: str, proposal: Proposal) -> None:
+        if sender not in self._remaining or self._remaining[sender].layout != self._own.layout:  # `advance` says why
+            return
+        self._asked_at.pop(sender, None)
+        if proposal.stage < self.stage:  # the sender is still at an earlier stage, and will come
+            return
+        members = set(proposal.members)
+        if self.stands and not self.has_ended:
+            self.stands = False
+            self._has_changed |= members != {*self._short_ids}  # then the sender cannot read this peer's header
+        if self.has_ended:
+            if proposal.stage == self.stage and not members.issuperset(self.proposal().members):
+                self.withdrawn.append(self._remaining[sender])
+                self._membership.disconnects.append(sender)  # or the all-reduce would wait for it
+                if short_id(self._own.peer_id) in members:  # it waits for a smaller group
+                    self.send_withdrawal(sender)
+        elif proposal.stage > self.stage:
+            self._latest_absent_round = max(self._latest_absent_round, proposal.stage.round)
+            self._remove(sender, Cause(Code.AHEAD))
+        elif proposal.generation != self._own.generation:  # it removes this peer too, and each side may form a group
+            self._remove(sender, Cause(Code.OTHER_GENERATION))
+        elif short_id(self._own.peer_id) in members:
+            earlier = self._proposals.get(sender, proposal)
+            self._proposals[sender] = min(proposal, earlier, key=lambda each: len(each.members))
+            causes = {cause.peer_index: cause for cause in proposal.absent}
+            for peer_id, member in list(self._remaining.items()):
+                if short_id(peer_id) not in members:
+                    self._remove(peer_id, causes.get(member.peer_index, Cause(Code.OTHER_VIEW)))
+        elif len(members) > 1:  # another proposal from this peer could only break up the others' group
+            self._is_excluded = True
+            self._withdraw()
+        else:
+            self._receive_withdrawal(sender, {cause.peer_index: cause for cause in proposal.absent})
+
+    def receive_header(self, sender: str, group_id: bytes, proposal: Proposal) -> None:
+        """Handles the proposal in a header. If the group still `stands` afterwards, `advance` has nothing to do."""
+        if sender not in self._remaining or proposal.stage < self.stage:
+            return
+        proposal = Proposal(proposal.stage, self._short_ids, *proposal[2:])
+        if proposal.stage == self.stage and group_id != self.scheduled.id:  # its packet will name the members
+            self.fall_back()
+        elif not self.stands or (proposal.stage, proposal.generation) != (self.stage, self._own.generation):
+            self.receive(sender, proposal)
+        else:
+            self._asked_at.pop(sender, None)
+            self._proposals[sender] = proposal
+            if len(self._proposals) == len(self._remaining):
+                self._form_group()
+
+    def fall_back(self) -> None:
+        """Sends this peer's proposal in packets, because its header does not suffice."""
+        self.stands = self._is_in_header = False
+        self._has_changed = True
+
+    def send_withdrawal(self, peer_id: str) -> None:
+        """Tells a member that may still wait for this peer that it will not come."""
+        members = (short_id(self._own.peer_id),)
+        self._membership.send(peer_id, Proposal(self.stage, members, generation=self._own.generation))
+
+    def _receive_withdrawal(self, sender: str, causes: Mapping[int | None, Cause]) -> None:
+        """Handles a groupmate that cannot take part, or for which too few have come."""
+        if self._own.peer_index in causes:  # it has waited for this peer in vain
+            self._latest_absent_round = max(self._latest_absent_round, self.stage.round)
+            self._remove(sender, Cause(Code.HAS_MET))
+            return
+        for peer_id, member in list(self._remaining.items()):
+            if member.peer_index in causes:
+                self._remove(peer_id, causes[member.peer_index])
+        if sender in self._remaining and 1 + len(self._remaining) >= self.min_size:
+            self._remove(sender, Cause(Code.GAVE_UP))
+
+    def on_connection_lost(self, peer_id: str) -> None:
+        """Forgets a member's proposal, since it may have died."""
+        if not self.has_ended:
+            self._proposals.pop(peer_id, None)
+        if self._is_in_header and peer_id in self._remaining:  # the header may be lost too
+            self.fall_back()
+
+    def on_unreachable(self, peer_id: str) -> None:
+        if not self.has_ended and peer_id in self._remaining:
+            self._remove(peer_id, Cause(Code.UNREACHABLE))
+
+    def advance(self) -> float:
+        """Does what is due, and returns the time at which to call this again."""
+        now = self._membership.clock()
+        if not self.has_ended:
+            self._remove_absent_members(now)
+            if 1 + len(self._remaining) < self.min_size:
+                self._withdraw()
+        if self._has_changed:
+            self._has_changed = False
+            proposal = self.proposal()
+            for peer_id in self._groupmates:
+                self._membership.send(peer_id, proposal)
+        if self.has_ended:
+            return math.inf
+        pending = self._members_that_disagree()
+        if not pending:
+            self._form_group()
+            return math.inf
+        if now >= self._repeat_at:
+            pause_s = max(FIRST_REPEAT_S, min(_ANSWER_S, now - self._began_at), _REPEAT_SHARE * (now - self._began_at))
+            self._repeat_at = now + min(_MAX_REPEAT_S, pause_s) + self._membership.latency_s
+            for peer_id in pending:
+                self._asked_at.setdefault(peer_id, now)
+                self._membership.send(peer_id, self.proposal(wants_answer=True))
+                self._membership.expect_answer(peer_id)
+        return min(self._repeat_at, self._deadline)
+
+    def _members_that_disagree(self) -> list[str]:
+        own = set(self.proposal().members)
+        proposals = self._proposals
+        return [each for each in self._remaining if each not in proposals or set(proposals[each].members) != own]
+
+    def _remove_absent_members(self, now: float) -> None:
+        waited_s = now - self._began_at
+        answer_s = _ANSWER_S + 4 * self._membership.latency_s
+        for peer_id in list(self._remaining):
+            record = self._membership.record_of(peer_id)
+            was_silent = waited_s >= answer_s and self._membership.silent_s(peer_id) >= waited_s + _SUSPECT_S
+            if record is None or record.status == "dead" or was_silent:
+                self._remove(peer_id, Cause(Code.SILENT))
+            elif not record.is_training:
+                self._remove(peer_id, Cause(Code.HAS_LEFT if record.left else Code.IS_DONE))
+            elif record.layout != self._own.layout:
+                self._remove(peer_id, Cause(Code.OTHER_MODEL))
+        if self.awaited is not None:
+            self._deadline = max(self._deadline, now + _AGREE_S)
+        if now >= self._deadline:
+            self._deadline = now + _AGREE_S + 2 * self._membership.latency_s
+            missing = [peer_id for peer_id in self._remaining if peer_id not in self._proposals]
+            # A groupmate may have removed the missing ones just now, so those that have come get time to agree.
+            late = self._members_that_disagree() if self._is_overdue else missing
+            self._is_overdue = True
+            for peer_id in late:
+                if now - self._asked_at.get(peer_id, now) >= answer_s:
+                    self._remove(peer_id, Cause(Code.SILENT))
+                    self._membership.disconnects.append(peer_id)  # TCP would retry ever more rarely on the old one
+                else:
+                    self._remove(peer_id, Cause(Code.TOO_LATE, f"{waited_s:.2g}"))
+
+    def _remove(self, peer_id: str, cause: Cause) -> None:
+        self._absent[peer_id] = cause._replace(peer_index=self._remaining.pop(peer_id).peer_index)
+        self.fall_back()
+
+    def _withdraw(self) -> None:
+        self._remaining = {}
+        self._has_changed = self.has_ended = True
+
+    def _form_group(self) -> None:
+        plans = {each: plan for each in self._remaining if (plan := self._proposals[each].plan) is not None}
+        plans[self._own.peer_id] = self._plan
+        group = _make_group((self._own.peer_id, *self._remaining), self.stage) if self._absent else self.scheduled
+        self.group = Group(group.id, group.members, plans)
+        self.has_ended = True
+
+
+def _make_group(peer_ids: tuple[str, ...], stage: Stage) -> Group:
+    members, digest, _ = _describe_members(peer_ids)
+    group_id = _GROUP_ID.pack(digest, *stage)
+    first = zlib.crc32(group_id) % len(members)  # the slice that a peer averages changes from round to round
+    return Group(group_id, members[first:] + members[:first])
+
+
+@functools.lru_cache(64)
+def _describe_members(peer_ids: tuple[str, ...]) -> tuple[tuple[str, ...], bytes, tuple[int, ...]]:
+    """Returns the sorted ids, their digest, and their short ids."""
+    members = tuple(sorted(peer_ids))
+    return members, hashlib.blake2b(" ".join(members).encode()).digest(), tuple(map(short_id, members))
+
+
+def short_id(peer_id: str) -> int:
+    """Returns the 32 bits that stand for a peer in a proposal."""
+    return zlib.crc32(peer_id.encode())

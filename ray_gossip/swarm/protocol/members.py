@@ -1,0 +1,159 @@
+"""The members of a swarm as one peer sees them. Peers with the same view compute the same groups."""
+
+from __future__ import annotations
+
+import operator
+from collections import Counter
+from collections.abc import Iterable
+from dataclasses import dataclass
+from functools import cached_property
+from typing import Annotated, Literal, NamedTuple
+
+from pydantic import Field
+
+from ray_gossip.mixing.pace import Pace
+
+MAX_PEER_INDEX = 10**7  # more peers than any swarm has in its lifetime
+MAX_ADDRESSES = 16  # of one peer
+MAX_INTERVAL_MULTIPLIER = 8  # the most by which consensus control lengthens an interval
+MAX_MIN_INTERVAL_S = 600.0  # the most that one member can ask the swarm to leave between two rounds
+# Peers average only within a *generation* of the weights. From 1 on, the loop numbers them: `start_generation`.
+BUILT_GENERATION = -1  # the swarm began with the weights that its scripts had built
+LOADED_GENERATION = 0  # it began with saved weights, which replace the built ones
+
+PeerId = Annotated[str, Field(min_length=1, max_length=100)]  # libp2p, base58
+Count = Annotated[int, Field(ge=0, lt=2**53)]
+Generation = Annotated[int, Field(ge=BUILT_GENERATION, lt=2**53)]
+_Text = Annotated[str, Field(max_length=300)]
+
+
+class ModelAge(NamedTuple):
+    """How much training a model holds when its peer finishes, and how far it may lag to count in the final average."""
+
+    steps: Count = 0  # the longest chain of local steps, of any peers, that leads to it
+    local_step: Count = 0
+    max_lag: Count = 0
+    max_lag_if_stopped_early: Count = 0
+
+    def is_outdated_by(self, latest: ModelAge) -> bool:
+        lag = latest.steps - self.steps
+        return lag > self.max_lag or min(lag, latest.local_step - self.local_step) > self.max_lag_if_stopped_early
+
+
+class PartialMean(NamedTuple):
+    """The model that a member holds during the final average."""
+
+    level: Annotated[int, Field(ge=0, le=64)]  # of the cell of the tree whose mean it is; 0: the member's own model
+    weight: Annotated[int, Field(ge=1, le=MAX_PEER_INDEX)]  # the number of models in it
+    id: int  # above level 0, equal ids mean equal bits
+    generation: Generation = BUILT_GENERATION  # of the models in it
+    age: ModelAge = ModelAge()  # of the latest model in it
+
+
+class Slot(NamedTuple):
+    """A member's place in the group schedules; see `swarm/protocol/slots.py`."""
+
+    position: Count
+    num_slots: Count
+
+
+class Member(NamedTuple):
+    """The record of one peer. Only that peer changes it, except that any member can declare it dead."""
+
+    peer_id: PeerId
+    peer_index: Annotated[int, Field(ge=0, le=MAX_PEER_INDEX)]
+    incarnation: Count = 0  # among peers with the same index, only the highest incarnation counts
+    version: Count = 0  # grows with each change that the peer makes
+    status: Literal["alive", "dead", "left"] = "alive"
+    addresses: Annotated[tuple[_Text, ...], Field(max_length=MAX_ADDRESSES)] = ()  # multiaddrs without the peer id
+    node: _Text = ""  # peers with the same node share a machine
+    layout: _Text = ""  # a digest of the tensors that it averages
+    began_as: _Text = ""  # a digest of its initial model; empty if it joined a running swarm
+    data: _Text = ""  # a digest of its copy of the data set; empty if it brings its own data
+    from_round: Count = 0  # the first round in which it takes part
+    interval_multiplier: Annotated[int, Field(ge=1, le=MAX_INTERVAL_MULTIPLIER)] = 1  # chosen by consensus control
+    is_done: bool = False  # it has finished training, and takes no further part in rounds
+    mean: PartialMean | None = None  # set once it has begun the final average
+    is_overdue: bool = False  # it has waited `swarm.final_s` for members that still train
+    generation: Generation = BUILT_GENERATION  # of its weights
+    slot: Slot | None = None  # None: its peer index, among as many slots as there are initial peers
+    min_interval_s: Annotated[float, Field(ge=0, le=MAX_MIN_INTERVAL_S)] = 0.0  # that its work on rounds requires
+    pace: Pace = Pace()  # its vote on whether steps wait for their rounds
+    max_pause_s: Annotated[float, Field(ge=0)] = 0.0  # for which others wait to keep their steps equal to its own
+
+    @property
+    def name(self) -> str:
+        return f"peer-{self.peer_index:02d}"
+
+    @property
+    def left(self) -> bool:
+        return self.status == "left"
+
+    @property
+    def has_equal_steps(self) -> bool:
+        """Whether it keeps step with other such members; see `swarm/gossip/equal_steps.py`."""
+        return self.max_pause_s > 0
+
+    @property
+    def is_training(self) -> bool:
+        return self.status == "alive" and not self.is_done
+
+
+member_order = operator.attrgetter("peer_index", "peer_id")  # the key by which all peers sort the members
+
+
+@dataclass(frozen=True)
+class MembershipView:
+    """The members that one peer knows of at one moment, sorted by peer index. The dead are left out."""
+
+    members: tuple[Member, ...] = ()
+
+    @cached_property
+    def present(self) -> tuple[Member, ...]:
+        """The members that have not left."""
+        return tuple(member for member in self.members if member.status == "alive")
+
+    @cached_property
+    def training(self) -> tuple[Member, ...]:
+        """The members that have neither left nor finished their local steps."""
+        return tuple(member for member in self.present if not member.is_done)
+
+    @cached_property
+    def min_interval_s(self) -> float:
+        """The time between two rounds that all training members can afford, for `gossip.steps=auto`."""
+        return max((member.min_interval_s for member in self.training), default=0.0)
+
+    @cached_property
+    def num_training_by_node(self) -> Counter[str]:
+        return Counter(member.node for member in self.training)
+
+    @cached_property
+    def pace(self) -> Pace:
+        votes = sorted(member.pace for member in self.training)
+        return votes[len(votes) // 2] if len(votes) > 1 else Pace()
+
+    @cached_property
+    def has_loaded_weights(self) -> bool:
+        return any(member.generation == LOADED_GENERATION for member in self.present)
+
+
+class SwarmProgress(NamedTuple):
+    """How far the most advanced members have come. Each message carries it, and the maximum spreads."""
+
+    latest_round: Annotated[int, Field(ge=-1, lt=2**53)] = -1  # that any member has begun
+    max_local_step: Count = 0  # at which any member has begun a round or finished
+
+
+class Roster(NamedTuple):
+    """The sorted peer indices of a round."""
+
+    present: tuple[int, ...] = ()  # all members
+    with_shard: tuple[int, ...] = ()  # the members that get a shard of the swarm's data
+
+    @classmethod
+    def from_members(cls, members: Iterable[Member]) -> Roster:
+        members = list(members)
+        return cls(
+            present=tuple(sorted({member.peer_index for member in members})),
+            with_shard=tuple(sorted({member.peer_index for member in members if member.data})),
+        )

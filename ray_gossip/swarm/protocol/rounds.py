@@ -1,0 +1,430 @@
+"""The states of a peer's round, from its number to the group of each all-reduce.
+
+             ┌─ came too late: on to the swarm's next round ─┐
+             ▼                                               │
+begin ──► FORMING ───────────────────────────────────────────┤
+             ▲ │ all have proposed the same group            │ too few have come, or this peer cannot take part
+  next stage │ ▼                                             ▼
+           FORMED: the host runs the all-reduce           ABORTED
+"""
+
+from __future__ import annotations
+
+import functools
+import math
+from collections import deque
+from collections.abc import Callable, Hashable, Iterable, Sequence
+from dataclasses import dataclass
+
+from ray_gossip.config import GossipConfig
+from ray_gossip.config.gossip import MIN_ROBUST_GROUP
+from ray_gossip.events.causes import NEEDS_SWARM_MODEL, Cause, Causes, Code, describe_causes
+from ray_gossip.events.records import Outcome
+from ray_gossip.mixing.schedule import (
+    grid_shape,
+    groups_for_round,
+    is_slow_mixing,
+    num_lasting_groups,
+    padded_grid_size,
+)
+from ray_gossip.swarm.protocol.group_formation import Group, GroupFormation, short_id
+from ray_gossip.swarm.protocol.members import Member, Slot
+from ray_gossip.swarm.protocol.membership import DEAD_S, Membership
+from ray_gossip.swarm.protocol.messages import Header, Proposal, RoundPlan, Stage
+from ray_gossip.swarm.protocol.slots import assign_slots, claimed_slot
+
+_MAX_SKIPS = 3  # how often a late peer may skip to a later round
+_MAX_AXES = 32
+_MAX_NAMED = 16  # finished members that the causes of a round name
+
+
+class RoundAborted(Exception):
+    """The round has ended without averaging."""
+
+    def __init__(self, outcome: Outcome, *causes: Cause) -> None:
+        super().__init__(describe_causes(causes))
+        self.outcome = outcome
+        self.causes = causes
+
+
+@dataclass(kw_only=True)
+class Round:
+    """The round in flight."""
+
+    number: int  # grows if the peer has to catch up
+    wait_s: float  # for groupmates that are late
+    interval_s: float = 0.0  # until this peer's next round is due
+    plan: RoundPlan
+    behind_from: float = math.inf  # see `LagTracker`
+    # Returns why this peer cannot take part in a round.
+    excuse: Callable[[int], Cause | None] = lambda round: None
+
+    stages: Sequence[Sequence[Member]] = ()  # the scheduled group of each; none for hivemind's matchmaking
+    num_axes: int | None = None  # see `num_lasting_groups`; None in an exact round
+    position: int = 0  # of the current stage
+    stands: bool = False  # the group of that stage stood when the stage began
+    num_skips: int = 0
+    calls_at: float = -math.inf  # after a skip, the peer calls nobody before this time
+    aborted: RoundAborted | None = None
+
+    def weight_of(self, samples: float) -> float:
+        """Returns this peer's weight in the mean. Exact rounds use 1: later stages lack the weights of whole groups."""
+        return 1.0 if self.plan.kind == "exact" else samples
+
+    @property
+    def is_early(self) -> bool:
+        """Whether this peer has skipped ahead to a round in which it is scheduled alone."""
+        return self.num_skips > 0 and [len(group) for group in self.stages] == [1]
+
+
+class Rounds:
+    """Takes one peer through its rounds, one at a time.
+
+    Args:
+        seed: of the schedule.
+        busy_s: returns for how long the trainer has taken no step, if it cannot come to this round soon. Otherwise 0.
+    """
+
+    def __init__(
+        self,
+        membership: Membership,
+        gossip: GossipConfig,
+        *,
+        num_initial_peers: int,
+        seed: int,
+        busy_s: Callable[[int], float],
+    ) -> None:
+        self._membership = membership
+        self._gossip = gossip
+        self._num_initial_peers = num_initial_peers
+        self._seed = seed
+        self._busy_s = busy_s
+        self._round: Round | None = None
+        self._formation: GroupFormation | None = None  # of the latest stage; it answers late peers
+        self._early_proposals: dict[str, Proposal] = {}  # the latest proposal of each peer that is at a later stage
+        self._slots: tuple[tuple[Member, ...], int, list[Member | None], int] | None = None  # a cache
+        self._schedule: dict[int, tuple[list[list[Member]], int]] = {}  # of lasting groups, by axis
+        self._num_axes = 1  # of that cache
+        self._early_headers: dict[str, tuple[bytes, Proposal]] = {}  # like the early proposals, with their group's id
+        self._standing = deque[frozenset[str]](maxlen=_MAX_AXES)  # the members of the groups that stand
+        self._resized_at = -math.inf  # when the number of slots last changed
+
+    def begin(self, round: Round) -> None:
+        """Begins a round. A peer that is several rounds behind skips to the swarm's."""
+        latest = self._membership.progress.latest_round
+        is_behind = latest > round.number + 1 and self._fits_any_round
+        round.number = max(latest if is_behind else round.number, self._membership.own.from_round)
+        self._round = round
+        self._begin_first_stage(round)
+
+    def begin_next_stage(self) -> None:
+        assert self._round is not None
+        self._round.position += 1
+        self._round.aborted = None
+        self._begin_stage(self._round)
+
+    def header(self, weight: float) -> tuple[Header, Group] | None:
+        """Returns this peer's header and its recipients, if the stage that has just begun has a standing group."""
+        round, formation = self._round, self._formation
+        if round is None or formation is None or not round.stands:
+            return None
+        proposal = Proposal(formation.stage, (), (), False, round.plan, self._membership.own.generation)
+        header = Header(formation.scheduled.id, round.weight_of(weight), self._membership.to_packet(proposal))
+        return header, formation.scheduled
+
+    def keep_group(self) -> None:
+        """Records that the all-reduce was complete. A lasting group stands from now on, unless it lacked a member."""
+        round, formation = self._round, self._formation
+        if round and round.num_axes and formation and formation.group and formation.group.id == formation.scheduled.id:
+            self._standing.append(frozenset(formation.group.members))
+
+    def give_up(self, cut_off: Iterable[str]) -> None:
+        """Tells members without a connection that the all-reduce has failed, or they would wait for a new one."""
+        if self._formation is not None:
+            for peer_id in cut_off:
+                self._formation.send_withdrawal(peer_id)
+
+    def end(self) -> None:
+        self._round = None
+
+    def group(self) -> Group | None:
+        """Returns the group of the current stage, or None while it forms. Raises RoundAborted."""
+        assert self._round is not None
+        if self._round.aborted is not None:
+            raise self._round.aborted
+        return self._formation.group if self._formation is not None else None
+
+    @property
+    def calls(self) -> list[Proposal]:
+        """The proposals of those that wait for this peer in a round that it has not begun."""
+        packets = [
+            each for each in self._early_proposals.values() if short_id(self._membership.own.peer_id) in each.members
+        ]
+        return packets + [proposal for _, proposal in self._early_headers.values()]
+
+    @property
+    def needs_packets(self) -> bool:
+        """Whether the host must advance the protocol now. A standing group needs that only when a header is late."""
+        return self._round is not None and not (self._round.stands and self._formation and self._formation.stands)
+
+    @property
+    def awaited(self) -> Member | None:
+        """See `GroupFormation.awaited`."""
+        return self._formation.awaited if self._formation is not None else None
+
+    @property
+    def absent(self) -> Causes:
+        """Why members of the current stage's scheduled group are missing."""
+        return self._formation.absent if self._formation is not None else ()
+
+    @property
+    def withdrawn(self) -> Sequence[Member]:
+        """The members that left the group of the current stage after it had formed."""
+        return self._formation.withdrawn if self._formation is not None else ()
+
+    @property
+    def _fits_any_round(self) -> bool:
+        """Whether all rounds have the same plan, so that the message of one can serve another."""
+        gossip = self._gossip
+        return not gossip.is_quantized and gossip.fragments == 1 and (gossip.bits == 32 or not gossip.exact_every)
+
+    # ---- events ---------------------------------------------------------------------------------------------------
+
+    def receive(self, sender: str, proposal: Proposal) -> None:
+        formation, own = self._formation, self._membership.own
+        stage = formation.stage if formation is not None else Stage(-1)
+        if formation is not None:
+            formation.receive(sender, proposal)
+        if (
+            sender in self._early_headers
+            and proposal.members
+            and proposal.stage >= self._early_headers[sender][1].stage
+        ):
+            del self._early_headers[sender]  # the packet is newer
+        if short_id(own.peer_id) not in proposal.members:  # the sender does not wait for this peer
+            self._store_if_early(sender, proposal, stage)
+        elif proposal.stage > stage:
+            if self._refuse_if_busy(sender, proposal):
+                return
+            self._store_if_early(sender, proposal, stage)
+            if proposal.wants_answer:
+                self._membership.send(sender, Proposal(stage))
+        elif formation and (proposal.wants_answer or proposal.stage < stage or not formation.includes(sender)):
+            self._membership.send(sender, formation.proposal())
+
+    def receive_header(self, sender: str, group_id: bytes, proposal: Proposal) -> None:
+        formation = self._formation
+        if formation is not None and not formation.has_ended:
+            formation.receive_header(sender, group_id, proposal)
+        is_early = formation is None or proposal.stage > formation.stage
+        if is_early and self._membership.is_present(sender) and not self._refuse_if_busy(sender, proposal):
+            self._early_headers[sender] = group_id, proposal
+
+    def _refuse_if_busy(self, sender: str, proposal: Proposal) -> bool:
+        """Tells the sender of an early proposal if this peer will not come. Returns whether it has done so."""
+        own = self._membership.own
+        is_called = proposal.stage.round <= self._membership.progress.latest_round
+        may_refuse = is_called and self._round is None and not own.has_equal_steps
+        busy_s = self._busy_s(proposal.stage.round) if may_refuse else 0.0
+        if busy_s or not own.is_training:
+            cause = Cause(Code.BUSY, f"{busy_s:.0f}") if own.is_training else Cause(Code.IS_DONE)
+            absent = (cause._replace(peer_index=own.peer_index),)
+            refusal = Proposal(proposal.stage, (short_id(own.peer_id),), absent, generation=own.generation)
+            self._membership.send(sender, refusal)
+            return True
+        return False
+
+    def _store_if_early(self, sender: str, proposal: Proposal, stage: Stage) -> None:
+        if proposal.stage > stage and proposal.members and self._membership.is_present(sender):
+            earlier = self._early_proposals.get(sender, proposal)
+            self._early_proposals[sender] = max(proposal, earlier, key=lambda each: (each.stage, -len(each.members)))
+
+    def on_connection_lost(self, peer_id: str) -> None:
+        self._early_proposals.pop(peer_id, None)
+        self._early_headers.pop(peer_id, None)
+        if self._formation is not None:
+            self._formation.on_connection_lost(peer_id)
+
+    def on_unreachable(self, peer_id: str) -> None:
+        if self._formation is not None:
+            self._formation.on_unreachable(peer_id)
+
+    def advance(self) -> float:
+        """Does what is due, and returns the time at which to call this again."""
+        round, formation = self._round, self._formation
+        if round is None or formation is None or round.aborted is not None:
+            return math.inf
+        is_calling = self._membership.clock() >= round.calls_at
+        if is_calling:
+            self._membership.record_progress(round=round.number)
+        next_at = formation.advance()
+        if formation.has_ended and formation.group is None:
+            self._skip_or_abort(round, formation)
+            return self.advance()
+        return next_at if is_calling else min(next_at, round.calls_at)
+
+    # ---- transitions ----------------------------------------------------------------------------------------------
+
+    def _begin_first_stage(self, round: Round) -> None:
+        membership = self._membership
+        if membership.clock() >= round.calls_at:
+            membership.record_progress(round=round.number)
+        if membership.own.left:  # it left just as this round began
+            round.aborted = RoundAborted("alone", Cause(Code.HAS_LEFT, peer_index=membership.own.peer_index))
+            return
+        if self._gossip.exact_every and self._fits_any_round:  # it may have skipped
+            round.plan = round.plan._replace(kind="exact" if self._gossip.is_exact_round(round.number) else "weights")
+        if round.number >= round.behind_from:
+            round.plan = round.plan._replace(is_behind=True)
+        round.stages, round.num_axes = self._scheduled_groups(round.number)
+        membership.announces_rounds = not round.stages or len(round.stages[0]) < len(membership.view.training)
+        if round.stages:
+            self._begin_stage(round)
+        else:
+            self._formation = None
+            if excuse := round.excuse(round.number):
+                round.aborted = _error_for_excuse(excuse)
+
+    def _begin_stage(self, round: Round) -> None:
+        scheduled = round.stages[round.position]
+        stage = Stage(round.number, round.position)
+        excuse = round.excuse(round.number)
+        members = frozenset([member.peer_id for member in scheduled])
+        if has_stood := members in self._standing:
+            self._standing.remove(members)
+        round.stands = has_stood and not excuse and not round.num_skips
+        self._formation = formation = GroupFormation(
+            self._membership,
+            stage,
+            scheduled,
+            # An incomplete stage would weigh its members more than those of other groups: the mean would move.
+            min_size=len(scheduled) if self._gossip.is_exact_round(round.number) else self._gossip.min_group_size,
+            deadline=max(self._membership.clock(), round.calls_at) + round.wait_s,
+            plan=round.plan,
+            excuse=excuse,
+            stands=round.stands,
+        )
+        for sender, proposal in self._early_proposals.items():
+            formation.receive(sender, proposal)
+        self._early_proposals = {
+            sender: proposal for sender, proposal in self._early_proposals.items() if proposal.stage > stage
+        }
+        headers, self._early_headers = self._early_headers, {}
+        for sender, header in headers.items():
+            self.receive_header(sender, *header)
+        if excuse and (len(scheduled) > 1 or excuse.code in NEEDS_SWARM_MODEL):
+            round.aborted = _error_for_excuse(excuse)
+            formation.advance()  # tells the groupmates
+        elif len(scheduled) == 1:
+            round.aborted = RoundAborted("alone", *self._causes_of_being_alone(round.number))
+
+    def _skip_or_abort(self, round: Round, formation: GroupFormation) -> None:
+        """Ends a round without a group, or waits in the swarm's next round if this peer came too late.
+
+        In that round it calls the others only after a whole interval. Otherwise a peer that is always late would make
+        them run rounds back to back. Without overlap, or if its message fits only the original round, the peer does not
+        wait, and trains on until it is called.
+        """
+        later = formation.later_round if round.position == 0 else None
+        if later is None:
+            round.aborted = RoundAborted("alone", Cause(Code.NO_GROUP, str(formation.min_size)), *formation.absent)
+        elif round.num_skips == _MAX_SKIPS or not self._gossip.overlap or not self._fits_any_round:
+            round.aborted = RoundAborted("alone", Cause(Code.CAME_LATE, str(later)))
+        else:
+            round.num_skips += 1
+            round.number = max(later, self._membership.progress.latest_round)
+            round.calls_at = self._membership.clock() + round.interval_s
+            self._begin_first_stage(round)
+
+    def _causes_of_being_alone(self, round: int) -> list[Cause]:
+        others = [each for each in self._membership.view.present if each.peer_id != self._membership.own.peer_id]
+        if any(member.is_training and member.from_round <= round for member in others):
+            return [Cause(Code.SCHEDULED_ALONE)]
+        finished = [Cause(Code.IS_DONE, peer_index=member.peer_index) for member in others if member.is_done]
+        return finished[:_MAX_NAMED] or [Cause(Code.CUT_OFF if self._membership.is_isolated else Code.NO_OTHERS)]
+
+    # ---- the schedule ---------------------------------------------------------------------------------------------
+
+    def _scheduled_groups(self, round: int) -> tuple[list[list[Member]], int | None]:
+        """Returns this peer's group for each stage of a round, and `Round.num_axes`."""
+        gossip = self._gossip
+        is_exact = gossip.is_exact_round(round)
+        slots, own_slot = self._slots_of_round(round)
+        if gossip.schedule == "hivemind" and not is_exact:
+            return [], 0
+        is_single_group = len(slots) - slots.count(None) <= gossip.group_size
+        if not is_single_group:
+            self._claim_slot(Slot(own_slot, len(slots)))
+        if not is_exact and (known := self._schedule.get(round // gossip.fragments % self._num_axes)):
+            return known
+        turns = [(gossip.schedule, round // gossip.fragments)]
+        # Empty slots would make a grid inexact, cut a ring into pieces, and split a swarm that fits into one group.
+        if is_exact or is_slow_mixing(gossip.schedule) or is_single_group:
+            own_slot = sum(member is not None for member in slots[:own_slot])
+            slots = [member for member in slots if member is not None]
+        if is_exact:
+            sides = grid_shape(len(slots), gossip.group_size)
+            has_grid = sides and (gossip.robust == "none" or min(sides) >= MIN_ROBUST_GROUP)
+            turns = [("grid", turn) for turn in range(len(sides))] if sides and has_grid else [("all", 0)]
+        elif gossip.is_quantized and gossip.schedule == "grid":
+            slots = [*slots, *[None] * (padded_grid_size(len(slots), gossip.group_size) - len(slots))]
+        num_axes = None if is_exact else num_lasting_groups(gossip.schedule, len(slots), gossip.group_size)
+        if num_axes:  # lasting groups repeat, so they come from the cache
+            turns = [(schedule, turn % num_axes) for schedule, turn in turns]
+        nodes = tuple(member and member.node for member in slots) if gossip.schedule == "local" else None
+        groups = [
+            _groups_by_slot(schedule, turn, len(slots), gossip.group_size, self._seed, nodes, gossip.cross_every)
+            for schedule, turn in turns
+        ]
+        stages = [[member for slot in each[own_slot] if (member := slots[slot]) is not None] for each in groups]
+        if num_axes:
+            self._num_axes = num_axes
+            self._schedule[round // gossip.fragments % num_axes] = stages, num_axes
+        return stages, num_axes
+
+    def _slots_of_round(self, round: int) -> tuple[list[Member | None], int]:
+        """Returns the member in each slot, and this peer's slot. They stay the same while nobody comes or goes."""
+        own, training = self._membership.own, self._membership.view.training
+        if self._slots is None or self._slots[0] is not training or round >= self._slots[1]:
+            members = [member for member in training if member.from_round <= round] if own.is_training else [own]
+            slots = assign_slots(members, num_initial_peers=self._num_initial_peers)
+            next_entry = min((member.from_round for member in training if member.from_round > round), default=2**63)
+            if self._slots is not None and len(slots) != len(self._slots[2]):
+                self._resized_at = self._membership.clock()
+            self._slots = (training, next_entry, slots, slots.index(own))
+            self._schedule = {}
+        return self._slots[2:]
+
+    def _claim_slot(self, slot: Slot) -> None:
+        """Publishes this peer's slot once a wave of deaths is over, so the swarm does not keep an interim size."""
+        is_new = slot != claimed_slot(self._membership.own, num_initial_peers=self._num_initial_peers)
+        if is_new and self._membership.clock() >= self._resized_at + DEAD_S:
+            self._membership.update(slot=slot)
+
+
+def _error_for_excuse(excuse: Cause) -> RoundAborted:
+    if excuse.code in NEEDS_SWARM_MODEL:
+        return RoundAborted("alone", excuse)
+    return RoundAborted("failed", Cause(Code.NOT_SENT), excuse)
+
+
+@functools.lru_cache(16)
+def _groups_by_slot(
+    schedule: str,
+    turn: int,
+    num_slots: int,
+    group_size: int,
+    seed: int,
+    nodes: tuple[Hashable, ...] | None,
+    cross_every: int,
+) -> dict[int, tuple[int, ...]]:
+    groups = groups_for_round(
+        schedule,
+        round=turn,
+        num_members=num_slots,
+        group_size=group_size,
+        seed=seed,
+        nodes=nodes,
+        cross_every=cross_every,
+    )
+    return {slot: group for group in groups for slot in group}

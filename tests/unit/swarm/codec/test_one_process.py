@@ -1,0 +1,144 @@
+"""A seeded comparison of the real arithmetic of rounds with one process that averages all gradients, as DDP does."""
+
+from types import SimpleNamespace
+
+import pytest
+import torch
+
+from ray_gossip.mixing.pace import Pace
+from ray_gossip.swarm.gossip.mean_notices import MeanNotices
+from ray_gossip.swarm.protocol.members import Member
+from ray_gossip.training.mean_reasons import MeanReasons
+from tests.unit.swarm.codec.local_swarm import LocalSwarm
+from tests.unit.swarm.codec.recipes import ARGUMENTS, DECLARATIONS, HEADS, OPTIMIZERS, SHAPES, Loop, Recipe
+
+SIZES = [rows * columns for rows, columns in SHAPES]
+
+
+def compare(recipe):
+    """Returns each tensor's steps and final norm over DDP's, the first peer's state, and what that peer has said."""
+    noise, peers = torch.Generator().manual_seed(0), [*range(recipe.num_peers)]
+    scale = 0.5 if recipe.dtype == torch.float32 else 0.1  # bfloat16 would round the steps of large weights away
+    start = [(scale * torch.randn(shape, generator=noise)).to(recipe.dtype) for shape in SHAPES]
+    declared = {"normalized_optimizers": DECLARATIONS} if recipe.is_declared else {}
+    swarm = LocalSwarm(
+        len(peers),
+        start,
+        pace=Pace(recipe.bits),
+        group_size=recipe.group_size,
+        compression=f"{recipe.bits}bit",
+        **declared,
+    )
+    ddp, first = Loop(recipe, [each.clone().requires_grad_() for each in start], peers), swarm.peers[0]
+    states = [each.state for each in swarm.peers]
+    loops = [Loop(recipe, each.parameters, [index], each.optimizer_steps.record) for index, each in enumerate(states)]
+    members = [Member(peer_id=str(index), peer_index=index) for index in peers]
+    network = SimpleNamespace(view=SimpleNamespace(training=members), notices=[])
+    notices, trace = MeanNotices(swarm.gossip, network, first.gain_control), []
+
+    def take_steps():
+        for _ in range(recipe.steps_per_round):
+            noises = [torch.randn(len(peers), *shape, generator=noise) for shape in SHAPES]
+            for loop in (ddp, *loops):
+                loop.step(noises, swarm.round)
+
+    for round in range(recipe.num_rounds):
+        if recipe.is_late:
+            result, *_ = swarm.run_round(meanwhile=take_steps)
+        else:
+            take_steps()
+            result, *_ = swarm.run_round()
+        report = result.to_report(
+            peer_index=0,
+            began_at=round,
+            ended_at=round,
+            interval_steps=1,
+            blocked_s=0.0,
+            gain=first.gain_control.mean_gain,
+        )
+        notices.record_round(report, first.state)
+        if round >= recipe.num_rounds // 2:
+            expected = torch.cat([each.detach().double().view(-1) for each in ddp.parameters])
+            trace.append(torch.stack([swarm.values.mean(dim=0), expected]))
+    tensors = torch.stack(trace, dim=1).split(SIZES, dim=2)
+    resolution = scale * torch.finfo(recipe.dtype).eps / 4  # shorter steps are mostly rounded away, also under DDP
+    steps = [torch.div(*each.diff(dim=1).square().mean(dim=(1, 2)).sqrt().clamp(resolution)).item() for each in tensors]
+    norms = [torch.div(*each[:, -1].norm(dim=1)).item() for each in tensors]
+    return steps, norms, first.state, loops, "\n".join(each.text for each in network.notices)
+
+
+def check(recipe):
+    """Returns the steps over DDP's, and what the run has said."""
+    steps, norms, state, _loops, said = compare(recipe)
+    plain = MeanReasons(state, within_steps=32).plain
+    found = f"{recipe}: steps {[round(each, 2) for each in steps]}, norms {[round(each, 2) for each in norms]}"
+    for index, (step, norm) in enumerate(zip(steps, norms, strict=True)):
+        is_told = any(index in indices and reason in said for reason, indices in plain.items())
+        is_told |= recipe.heads == "zeros" and index in HEADS and "if the peers' data differ" in said
+        is_told |= recipe.signal > 0 and "keeps its direction" in said
+        assert step <= 1.15, found
+        assert step >= 0.85 or is_told, found
+        # Shorter steps lead to another norm.
+        may_differ = is_told and (step < 0.85 or recipe.signal > 0)
+        # The only user of a tensor decays it for all. With late means, it does so from weights ahead of theirs.
+        is_ahead = recipe.is_late and recipe.heads == "one peer" and index in HEADS
+        assert norm == pytest.approx(1, abs=0.1 if is_ahead else 0.05) or may_differ, found
+    assert not (plain and "suits this run" in said)
+    assert recipe.clip_norms or "clipped" not in said
+    return steps, said
+
+
+@pytest.mark.parametrize(
+    "seed",
+    [pytest.param(each, marks=[pytest.mark.slow] * (each % 21 != 8)) for each in range(2 * len(OPTIMIZERS))],
+)
+def test_each_tensor_moves_as_in_one_process_or_the_run_says_that_it_does_not(seed):
+    check(Recipe.draw(seed))
+
+
+def test_recipes_cover_all_optimizers_of_torch():
+    assert {name for name, each in vars(torch.optim).items() if isinstance(each, type)} <= {"Optimizer", *ARGUMENTS}
+
+
+@pytest.mark.usefixtures("mixed_arithmetic")
+@pytest.mark.parametrize(
+    "recipe",
+    [
+        *(Recipe([("AdamW", {"weight_decay": 1.0})], heads=each) for each in ("one peer", "rarely", "zeros")),
+        Recipe([("AdamW", {"amsgrad": True})], heads="zeros", num_rounds=200),
+        Recipe([("AdamW", {"weight_decay": 2.5})], dtype=torch.bfloat16),
+        Recipe([("RMSprop", {"alpha": 0.9, "eps": 0.0316, "momentum": 0.9}), ("Adam", {"eps": 0.003})]),
+        Recipe([("LoggingAdamW", {}), ("SGD", {"lr": 0.1})], small_rate=0.01),
+        Recipe([("OwnDecayAdamW", {}), ("Lion", {})], is_declared=True),
+        Recipe([("AdamW", {"weight_decay": 1.0})], num_peers=8, group_size=4, is_late=True),
+        Recipe([("SAM", {})], num_peers=2, is_declared=True),
+    ],
+)
+def test_known_recipe_gets_the_steps_of_one_process_and_no_warning(recipe):
+    steps, said = check(recipe)
+    assert min(steps) >= 0.85
+    assert "suits this run" in said
+
+
+@pytest.mark.parametrize("where", ["before", "closure", "hook", "after"])
+@pytest.mark.parametrize("name", ["Adam", "Lion"])
+def test_gain_does_not_enlarge_what_the_loop_changes(name, where):
+    steps, said = check(Recipe([(name, {})], num_peers=2, own_decay=where, is_declared=True))
+    assert min(steps) >= 0.85
+    assert "suits this run" in said
+
+
+CLIPPED_SGD = [("SGD", {"lr": 0.1, "momentum": 0.9, "weight_decay": 5e-4})]
+
+
+def test_clip_that_shortens_the_steps_of_sgd_is_named():
+    steps, *_, said = compare(Recipe(CLIPPED_SGD, clip_norms=(0.25, 0.25)))
+    assert max(steps) < 0.85
+    assert "clipped to the norm 0.25" in said
+    assert "up to 2 times DDP's limit" in said
+
+
+@pytest.mark.parametrize("limit", [0.25, 0.5], ids=["DDP clips too", "only peers clip"])
+def test_advised_limit_gives_sgd_the_steps_of_one_process(limit):
+    steps, _ = check(Recipe(CLIPPED_SGD, clip_norms=(limit, 2 * limit)))
+    assert steps == pytest.approx([1] * len(SHAPES), abs=0.05)

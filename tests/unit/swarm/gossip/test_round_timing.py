@@ -1,0 +1,174 @@
+"""When rounds are due, and how long local steps wait for them."""
+
+import pytest
+
+from ray_gossip.config import GossipConfig, parse
+from ray_gossip.errors import ConfigError
+from ray_gossip.swarm.gossip.round_timing import MIN_WAIT_S, RoundTimer, round_timer_at_step
+
+
+def beginnings(gossip, num_rounds):
+    pace, position, found = RoundTimer(gossip, position=0.0), 0.0, []
+    for _ in range(num_rounds):
+        position += pace.interval_before_round(pace.next_round)
+        assert pace.is_due(position)
+        pace.end_round(pace.begin_round(position, called=-1), interval_multiplier=1, position=position)
+        found.append(position)
+    return found
+
+
+@pytest.mark.parametrize(
+    ("gossip", "positions"),
+    [
+        ({"steps": 20}, [20, 40, 60]),
+        ({"seconds": 1.5}, [1.5, 3.0, 4.5]),
+        ({"steps": 20, "warmup_rounds": 4}, [4, 12, 24, 40, 60, 80]),
+        ({"steps": 2, "warmup_rounds": 10}, [*range(1, 9)]),  # never two rounds in one step
+    ],
+)
+def test_rounds_are_due_at_configured_interval_with_warmup(gossip, positions):
+    assert beginnings(GossipConfig(**gossip), len(positions)) == positions
+
+
+@pytest.mark.parametrize(
+    ("round", "ended", "due", "next_round"),
+    [
+        (0, {"position": 10, "interval_multiplier": 4}, 50, 1),
+        (5, {"position": 17}, 27, 6),  # it skipped ahead to round 5
+        (1, {"position": 12, "is_early": True}, 32, 2),  # the others have not begun it
+    ],
+)
+def test_next_round_is_rescheduled_after_interval_change_or_skipped_or_early_round(round, ended, due, next_round):
+    pace = RoundTimer(GossipConfig(steps=10), position=0.0)
+    assert pace.begin_round(10, called=-1) == 0
+    pace.end_round(round, **({"interval_multiplier": 1} | ended))
+    assert not pace.is_due(due - 1)
+    assert pace.is_due(due)
+    assert pace.begin_round(due, called=-1) == next_round
+
+
+@pytest.mark.parametrize(("steps", "warmup_rounds"), [(20, 0), (20, 3), (1, 0)])
+def test_resumed_round_timer_skips_earlier_rounds(steps, warmup_rounds):
+    gossip = GossipConfig(steps=steps, warmup_rounds=warmup_rounds)
+    begun = beginnings(gossip, 130)
+    for local_step in range(130):
+        pace = round_timer_at_step(gossip, local_step)
+        assert pace.next_round == sum(position <= local_step for position in begun)
+        assert not pace.is_due(begun[pace.next_round] - 1)
+        assert pace.is_due(begun[pace.next_round])
+
+
+def test_wait_for_groupmates_is_the_longer_of_interval_and_minimum():
+    pace = RoundTimer(GossipConfig(steps=10), position=0.0)
+    for step_s in (0.5, 0.5, 9.0, 0.5):  # one evaluation does not count
+        pace.record_step_duration(step_s)
+    assert pace.groupmate_wait_s == 5.0
+    for _ in range(16):
+        pace.record_step_duration(0.01)
+    assert pace.groupmate_wait_s == MIN_WAIT_S
+
+
+def test_round_started_by_another_peer_resets_interval():
+    pace = RoundTimer(GossipConfig(steps=10), position=0.0)
+    assert pace.begin_round(4, called=7) == 7
+    assert not pace.is_due(13)
+    assert pace.is_due(14)
+    assert pace.begin_round(14, called=7) == 8
+
+
+# The interval of `gossip.steps=auto`.
+
+
+def interval_after(num_rounds, *, work_s, step_s, core_wait_s=0.0, has_averaged=True):
+    pace = RoundTimer(GossipConfig(), position=0.0)
+    pace.record_step_duration(step_s, core_wait_s=core_wait_s)
+    for _ in range(num_rounds):
+        pace.record_round_work(work_s)
+        pace.update_auto_interval(has_averaged=has_averaged)
+    return pace.interval_before_round(num_rounds)
+
+
+@pytest.mark.parametrize(
+    ("num_rounds", "work_s", "step_s", "interval"),
+    [(10, 0.002, 0.011, 1), (10, 0.05, 0.02, 10), (1, 5.0, 0.1, 1), (10, 0.0, 0.002, 4), (10, 0.0, 0.0001, 240)],
+    ids=["usual", "rounds are much work", "slow first round", "short steps", "very short steps"],
+)
+def test_automatic_interval_is_one_step_unless_steps_are_too_short(num_rounds, work_s, step_s, interval):
+    assert interval_after(num_rounds, work_s=work_s, step_s=step_s) == interval
+
+
+@pytest.mark.parametrize(("running_s", "interval"), [(0.002, 16), (0.004, 4), (0.015, 1)])
+def test_cpu_contention_lengthens_interval_for_short_steps(running_s, interval):
+    assert interval_after(10, work_s=0.0, step_s=0.04, core_wait_s=0.04 - running_s) == interval
+
+
+def timer_with(*, step_s, work_s):
+    pace = RoundTimer(GossipConfig(), position=0.0)
+    pace.record_step_duration(step_s)
+    for _ in range(3):
+        pace.record_round_work(work_s)
+    return pace
+
+
+@pytest.mark.parametrize(
+    ("work_s", "own_s", "swarm_s", "requested_s"),
+    [
+        pytest.param(0.04, 0.0, 0.0, 0.0, id="can afford a round at each step"),
+        pytest.param(0.6, 0.0, 0.0, 2.0, id="slow"),
+        pytest.param(0.6, 0.0, 3.0, 0.0, id="another is slower"),
+        pytest.param(0.66, 2.0, 0.0, 2.0, id="a little slower, before its view shows the request"),
+        pytest.param(0.54, 2.0, 2.0, 2.0, id="a little faster"),
+        pytest.param(0.003, 2.0, 2.0, 0.01, id="fast again"),
+        pytest.param(300.0, 0.0, 0.0, 600.0, id="the most that a record holds"),
+    ],
+)
+def test_peer_requests_interval_in_which_rounds_take_three_tenths_of_its_time(work_s, own_s, swarm_s, requested_s):
+    pace = timer_with(step_s=0.1, work_s=work_s)
+    assert pace.min_interval_to_request(own_s=own_s, swarm_s=swarm_s) == pytest.approx(requested_s)
+
+
+@pytest.mark.parametrize("work_s", [0.01, 0.05, 0.06, 0.1, 0.25, 3.0])
+def test_request_of_an_equal_peer_does_not_lengthen_interval(work_s):
+    pace = timer_with(step_s=0.1, work_s=work_s)
+    for _ in range(10):
+        pace.update_auto_interval(has_averaged=True, min_interval_s=pace.min_interval_to_request(own_s=0, swarm_s=0))
+    assert pace.auto_interval == interval_after(10, work_s=work_s, step_s=0.1)
+
+
+def test_automatic_interval_follows_request_of_another_peer():
+    pace, intervals = timer_with(step_s=0.1, work_s=0.01), []
+    for min_interval_s in (2.0, 2.0, 2.0, 2.0, 2.0, 0.0):
+        pace.update_auto_interval(has_averaged=True, min_interval_s=min_interval_s)
+        intervals.append(pace.auto_interval)
+    assert intervals == [4, 8, 16, 20, 20, 1]
+
+
+def test_automatic_interval_grows_while_rounds_do_not_average():
+    intervals = [interval_after(count, work_s=0.0, step_s=0.1, has_averaged=False) for count in (1, 2, 10)]
+    assert intervals == [4, 8, 16]
+
+
+def test_automatically_tuned_interval_applies_only_if_gossip_steps_is_unset():
+    pace = RoundTimer(GossipConfig(), position=0.0)
+    assert pace.is_due(2.0)
+    pace.auto_interval = 7
+    assert (pace.is_due(6.0), pace.is_due(7.0)) == (False, True)
+    fixed = RoundTimer(GossipConfig(steps=3), position=0.0)
+    fixed.auto_interval = 7
+    assert fixed.is_due(3.0)
+
+
+def test_automatic_interval_counts_from_resumed_step():
+    assert not round_timer_at_step(GossipConfig(), 100).is_due(100.0)
+    assert round_timer_at_step(GossipConfig(), 100).is_due(102.0)
+
+
+def test_outer_momentum_makes_default_round_interval_20_steps():
+    """It is designed for many local steps between two rounds."""
+    assert RoundTimer(GossipConfig(outer="nesterov"), position=0.0).interval_before_round(0) == 20
+
+
+@pytest.mark.parametrize("steps", ["often", 0, 2.5])
+def test_invalid_gossip_steps_values_are_rejected(steps):
+    with pytest.raises(ConfigError, match=r"gossip\.steps"):
+        parse({"gossip": {"steps": steps}})

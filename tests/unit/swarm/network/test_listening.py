@@ -1,0 +1,55 @@
+"""When a peer listens, and the memory for the means that it keeps."""
+
+import math
+
+import pytest
+import torch
+
+from ray_gossip.config import GossipConfig
+from ray_gossip.swarm.codec.quantization import BlockLayout
+from ray_gossip.swarm.codec.round_result import RoundResult
+from ray_gossip.swarm.network.listening import Listener, TrainerTimes
+from ray_gossip.swarm.protocol.messages import NO_REFERENCE, Proposal, RoundPlan, Stage
+
+LAYOUT, PLAN = BlockLayout(1000, 1000), RoundPlan("lasting", 4, 7, 0, 1, 4.0, interval_s=1.0)
+PAUSED = TrainerTimes(100.0, 1.0, 1.0, False)
+
+
+def averaged(round):
+    return RoundResult(round=round, outcome="averaged", plan=PLAN)
+
+
+def choose(trainer, *, called=1, reference_ids=(1, 2), **gossip):
+    listener = Listener(GossipConfig(**gossip), LAYOUT, 10**6)
+    listener.record_own_round(reference_ids, averaged(0))
+    return listener.choose_round([Proposal(Stage(called), plan=PLAN)], trainer)
+
+
+def test_group_waits_only_for_a_step_that_is_about_to_end():
+    assert choose(TrainerTimes(1.0, 1.0, 1.0, False)) == pytest.approx(0.3, abs=0.01)
+    assert choose(TrainerTimes(1.4, 1.0, 1.0, False)).plan.is_listening
+    assert choose(TrainerTimes(1.0, 5.0, 5.0, False)).plan.is_listening
+    assert choose(TrainerTimes(4.9, 5.0, 5.0, False)) == pytest.approx(0.4, abs=0.01)
+    assert choose(TrainerTimes(0.0, 5.0, 5.0, True)) > 0
+
+
+def test_peer_listens_to_rounds_in_their_order():
+    round = choose(PAUSED, called=2)
+    assert (round.number, round.plan.reference_id) == (1, 2)
+    assert choose(PAUSED, called=3) == math.inf
+    assert choose(PAUSED, called=2, reference_ids=(1, NO_REFERENCE)) == math.inf
+    assert choose(PAUSED, called=2, exact_every=2) == math.inf
+
+
+def test_later_rounds_leave_the_means_alone_that_the_trainer_has_yet_to_apply():
+    num_bytes = LAYOUT.message_bytes(PLAN)
+    memory = torch.zeros(8 * num_bytes, dtype=torch.uint8)
+    listener, taken, round = Listener(GossipConfig(), LAYOUT, len(memory)), [], 0
+    for _ in range(4):
+        listener.record_own_round([7], averaged(round))
+        while listener.can_reach(round := round + 1):
+            memory[listener.free_bytes.start :][:num_bytes] = round
+            listener.record_missed_round(averaged(round))
+        assert all((memory[each.offset :][:num_bytes] == each.result.round).all() for each in taken)
+        taken = listener.take_missed()
+        assert len(taken) >= 3
