@@ -35,11 +35,11 @@ from support.report import conclude, make_parser, print_table
 from support.training import build_model
 
 from ray_gossip import data
+from ray_gossip.builtin.trainer import Trainer
 from ray_gossip.cli.plan.costs import measure_costs
 from ray_gossip.config import Config, GossipConfig, parse
 from ray_gossip.events.records import RoundReport
-from ray_gossip.training.device import CPU, describe_device, standalone_device
-from ray_gossip.training.trainer import Trainer
+from ray_gossip.state.tensors.device import CPU, describe_device, standalone_device
 
 SCALE = data.Scale(mean=(0.4914, 0.4822, 0.4465), std=(0.2470, 0.2435, 0.2616))
 WARM_UP, TURNS = 10, 3

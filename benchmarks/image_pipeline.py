@@ -41,9 +41,9 @@ from torchvision import transforms
 from torchvision.datasets import ImageFolder
 
 from ray_gossip import config, data, models
+from ray_gossip.builtin.optimizer import lr_schedule
+from ray_gossip.builtin.trainer import Trainer
 from ray_gossip.config import DataConfig
-from ray_gossip.training.optimizer import lr_schedule
-from ray_gossip.training.trainer import Trainer
 from tests import cuda_runtime, simulated_device
 
 CPU = torch.device("cpu")

@@ -37,10 +37,10 @@ from torch.nn.parallel import DistributedDataParallel
 from torch.optim.lr_scheduler import LambdaLR
 
 from ray_gossip import data, load_model, models
+from ray_gossip.builtin.optimizer import build_optimizer, lr_schedule
 from ray_gossip.cli.config_arguments import load_config
 from ray_gossip.config import Config
-from ray_gossip.training.device import CPU
-from ray_gossip.training.optimizer import build_optimizer, lr_schedule
+from ray_gossip.state.tensors.device import CPU
 
 MAX_GAPS = {"default": 0.005, "killed": 0.005, "gossip": 0.01, "late": 0.01}
 MAX_TIME_RATIO = 1.05

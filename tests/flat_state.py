@@ -1,6 +1,6 @@
 """Changes a state as a round does."""
 
-from ray_gossip.training.loop_state import LoopState
+from ray_gossip.state.loop_state import LoopState
 
 
 def add_delta(state, delta):

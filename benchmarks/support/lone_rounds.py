@@ -16,16 +16,16 @@ from ray_gossip import config, models
 from ray_gossip.events.records import Notice
 from ray_gossip.mixing.pace import Pace
 from ray_gossip.mixing.update_samples import COMPARE_EVERY
+from ray_gossip.state.loop_state import LoopState
+from ray_gossip.state.optimizers.step_gain import Gains
+from ray_gossip.state.tensors.model_state import ModelState
+from ray_gossip.state.training_state import StateShape
 from ray_gossip.swarm.codec.codec import Codec
 from ray_gossip.swarm.codec.planning import RoundConditions
 from ray_gossip.swarm.codec.quantization import BlockLayout
 from ray_gossip.swarm.codec.round_result import RoundResult
 from ray_gossip.swarm.gossip.exchange import StateExchange
 from ray_gossip.swarm.link.shared_memory import SharedBuffers
-from ray_gossip.training.loop_state import LoopState
-from ray_gossip.training.model_state import ModelState
-from ray_gossip.training.step_gain import Gains
-from ray_gossip.training.training_state import StateShape
 from tests import cuda_runtime
 
 _NUM_CALLS = 20  # in so many rounds, all second moments have their turn

@@ -16,12 +16,12 @@ import torch
 from ray_gossip.config import Config
 from ray_gossip.events.records import RoundReport
 from ray_gossip.loop.engine_interface import Engine
+from ray_gossip.state.training_state import StateShape, TrainingState
 from ray_gossip.swarm.access.identity import ListenOptions, PeerSlot, SwarmSettings
 from ray_gossip.swarm.gossip.engine import GossipEngine
 from ray_gossip.swarm.hivemind_engine.engine import HivemindEngine
 from ray_gossip.swarm.link.network_client import NetworkClient
 from ray_gossip.swarm.network.dht import configure_hivemind_logs, install_fork_hooks, start_dht
-from ray_gossip.training.training_state import StateShape, TrainingState
 from support.real_peers import RemotePeer, RemotePeerGroup
 
 WAIT_S = 300.0  # for the answer of a peer, beyond the time for which it trains

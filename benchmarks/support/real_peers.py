@@ -20,12 +20,12 @@ import torch
 
 from ray_gossip.config import Config
 from ray_gossip.events.records import RoundReport
+from ray_gossip.state.optimizers.optimizer_steps import OptimizerSteps
+from ray_gossip.state.training_state import StateShape
 from ray_gossip.swarm.access.identity import ListenOptions, PeerSlot, SwarmSettings, network_process_name
 from ray_gossip.swarm.access.secret_file import read_secret
 from ray_gossip.swarm.gossip.engine import GossipEngine
 from ray_gossip.swarm.link.network_client import NetworkClient
-from ray_gossip.training.optimizer_steps import OptimizerSteps
-from ray_gossip.training.training_state import StateShape
 
 START_S = 60.0
 CALL_S = 60.0

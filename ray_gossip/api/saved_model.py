@@ -19,9 +19,9 @@ from ray_gossip.config.factory import Factory
 from ray_gossip.data.description import DataDescription
 from ray_gossip.errors import ConfigError, UserError, first_line, to_masked_printable_line
 from ray_gossip.models.inputs import update_pretrained_cfg
+from ray_gossip.state.tensors.named_tensors import load_saved_state, unwrap_model
 from ray_gossip.system import storage
 from ray_gossip.telemetry.replay import read_run_config
-from ray_gossip.training.named_tensors import load_saved_state, unwrap_model
 
 
 def load_model(run: Path | str, *, factory: Factory | None = None) -> Any:

@@ -16,7 +16,7 @@ from ray_gossip.data.host_augment import HostAugmenter
 from ray_gossip.data.images import Images
 from ray_gossip.data.resized_crops import ResizedCropper
 from ray_gossip.images.transforms import Augmentation
-from ray_gossip.system.tensor_memory import tensor_to_bytes
+from ray_gossip.state.tensors.tensor_memory import tensor_to_bytes
 
 Batch = tuple[Tensor, Tensor]  # inputs [batch_size, *in_shape], labels [batch_size, *label_shape]
 _WHOLE = slice(None)

@@ -16,7 +16,7 @@ from torch import Tensor
 
 from ray_gossip.data.images import Images
 from ray_gossip.errors import DataError
-from ray_gossip.system.tensor_memory import tensor_to_bytes
+from ray_gossip.state.tensors.tensor_memory import tensor_to_bytes
 from ray_gossip.text import format_count
 
 OnProgress = Callable[[int, int], None]  # (images decoded so far, images to decode)

@@ -28,7 +28,7 @@ _LIST_GPUS = """
 import json, sys
 sys.path[:] = json.loads(sys.argv[1])
 import torch
-from ray_gossip.training.device import describe_device, standalone_device, gpu_count, supports_bfloat16
+from ray_gossip.state.tensors.device import describe_device, standalone_device, gpu_count, supports_bfloat16
 gpus = [torch.device(standalone_device().type, index) for index in range(gpu_count())]
 print("\\n" + json.dumps([[describe_device(gpu), supports_bfloat16(gpu)] for gpu in gpus]))
 """

@@ -89,7 +89,7 @@ def check_user_code_in_process(config: Config, *, on_import: Callable[[str], Non
         on_import(f"{key}={name}")
         if (signature := signature_or_none(import_callable(key, name))) is not None:
             check_signature(key, name, signature)
-    from ray_gossip.training.optimizer import check_optimizer  # imports torch
+    from ray_gossip.builtin.optimizer import check_optimizer  # imports torch
 
     check_optimizer(config.optimizer)
     if config.model.library:

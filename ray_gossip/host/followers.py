@@ -25,10 +25,10 @@ from torch.distributed import TCPStore  # type: ignore[attr-defined]
 
 from ray_gossip.config import Config
 from ray_gossip.errors import RayGossipError, SwarmError, UserError, to_masked_printable_line
+from ray_gossip.state.ranks.rank_group import COLLECTIVE_TIMEOUT, RankGroup
+from ray_gossip.state.tensors.device import collective_backend
 from ray_gossip.system.interrupts import terminate_after_grace_period
 from ray_gossip.system.linux import create_memfd, request_signal_on_parent_death
-from ray_gossip.training.device import collective_backend
-from ray_gossip.training.ranks import COLLECTIVE_TIMEOUT, RankGroup
 
 _HOST = "127.0.0.1"
 _POLL_S = 0.05

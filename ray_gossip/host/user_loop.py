@@ -11,9 +11,9 @@ from ray_gossip.config import Config
 from ray_gossip.config.factory import Factories, bind_loop_arguments, import_callable
 from ray_gossip.errors import SwarmError, UserError, mask_secrets_for_printing, to_masked_printable_line
 from ray_gossip.loop.session import Session, StopRequested
+from ray_gossip.state.sharded_state import is_sharded
+from ray_gossip.state.tensors.tensor_memory import copy_state_to_cpu
 from ray_gossip.system.screen import failsafe_stream
-from ray_gossip.system.tensor_memory import copy_state_to_cpu
-from ray_gossip.training.sharded_state import is_sharded
 
 INSTEAD_OF_RAY_TRAIN = (
     "in a loop that has joined, call peer.report for ray.train.report, peer.rank and peer.world_size for get_context, "

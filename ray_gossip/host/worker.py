@@ -12,6 +12,7 @@ from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass, replace
 from typing import NoReturn
 
+from ray_gossip.builtin.host import BuiltinLoop
 from ray_gossip.checkpoints.manifest import ResumeSource
 from ray_gossip.checkpoints.writer import CheckpointSaver
 from ray_gossip.config import Config
@@ -29,20 +30,19 @@ from ray_gossip.events.records import (
     PeerStarted,
     Record,
 )
-from ray_gossip.host.builtin_host import BuiltinLoop
 from ray_gossip.host.followers import FollowerProcesses, follower_context
 from ray_gossip.host.user_loop import UserLoop
 from ray_gossip.host.watchdog import Watchdog, format_thread_stacks, hang_limit_s
 from ray_gossip.loop.loop_peer import LoopPeer
 from ray_gossip.loop.round_sampling import RoundSampler
 from ray_gossip.loop.session import Session, StopRequested, use_session
+from ray_gossip.state.checkpoint_state import serialize_in_chunks
+from ray_gossip.state.tensors.device import peak_memory_bytes, reserved_device, set_current_device
 from ray_gossip.swarm.access.identity import InitialPeer, ListenOptions
 from ray_gossip.swarm.link.network_client import NetworkClient
 from ray_gossip.system.log import configure_logger
 from ray_gossip.system.usage import UsageMeter
 from ray_gossip.system.user_modules import Sources, pin_user_modules
-from ray_gossip.training.checkpoint_state import serialize_in_chunks
-from ray_gossip.training.device import peak_memory_bytes, reserved_device, set_current_device
 
 _POLL_S = 1.0
 _FOLLOWER_POLL_S = 0.2  # in a peer of several processes, whose loop may wait for a dead one

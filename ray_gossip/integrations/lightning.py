@@ -18,9 +18,9 @@ from ray_gossip.integrations.trainer_peer import (
 )
 from ray_gossip.loop import shard_of
 from ray_gossip.loop.session import note_sign_of_life
-from ray_gossip.training.named_tensors import NamedTensor, iter_named_tensors
-from ray_gossip.training.overflows import OverflowFilter
-from ray_gossip.training.sharded_state import reshard
+from ray_gossip.state.optimizers.overflows import OverflowFilter
+from ray_gossip.state.sharded_state import reshard
+from ray_gossip.state.tensors.named_tensors import NamedTensor, iter_named_tensors
 
 if TYPE_CHECKING:
     from lightning.pytorch import LightningModule, Trainer

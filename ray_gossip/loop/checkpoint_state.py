@@ -11,21 +11,21 @@ from torch import Tensor, distributed, nn
 from torch.optim import Optimizer
 from torch.utils._python_dispatch import TorchDispatchMode
 
+from ray_gossip.builtin.trainer import Trainer
 from ray_gossip.checkpoints.manifest import ResumeSource
 from ray_gossip.checkpoints.writer import load_peer_file
 from ray_gossip.errors import ResourceError, UserError, error_message_as_one_line
-from ray_gossip.swarm.gossip.engine import GossipEngine
-from ray_gossip.system.state_dicts import metadata_of, with_metadata
-from ray_gossip.system.tensor_memory import copy_state_to_cpu
-from ray_gossip.training.checkpoint_state import random_states, set_random_states
-from ray_gossip.training.named_tensors import load_saved_state, strip_wrapper_prefix
-from ray_gossip.training.optimizer_state import (
+from ray_gossip.state.checkpoint_state import random_states, set_random_states
+from ray_gossip.state.optimizers.optimizer_state import (
     match_parameter_strides,
     move_state_to_parameter_device,
     optimizer_signature,
 )
-from ray_gossip.training.sharded_state import is_sharded, shard_like
-from ray_gossip.training.trainer import Trainer
+from ray_gossip.state.sharded_state import is_sharded, shard_like
+from ray_gossip.state.tensors.named_tensors import load_saved_state, strip_wrapper_prefix
+from ray_gossip.state.tensors.tensor_memory import copy_state_to_cpu
+from ray_gossip.swarm.gossip.engine import GossipEngine
+from ray_gossip.system.state_dicts import metadata_of, with_metadata
 
 _PLAIN_TYPES = (bool, int, float, str, bytes, type(None))
 # Raised by loading another model's state.

@@ -21,8 +21,8 @@ from ray_gossip.loop.loop_peer import LoopPeer
 from ray_gossip.loop.session import current_session
 from ray_gossip.loop.stderr_reporter import print_notice
 from ray_gossip.loop.torch_job import PeerDataParallel, TorchJob, check_model_and_peer_per
+from ray_gossip.state.sharded_state import is_sharded
 from ray_gossip.text import format_count
-from ray_gossip.training.sharded_state import is_sharded
 
 _JOIN_OPTIONS = inspect.signature(join).parameters.keys() - {"model", "process_group"}
 _DDP_SIGNATURE = inspect.signature(DistributedDataParallel)

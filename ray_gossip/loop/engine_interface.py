@@ -7,8 +7,8 @@ from collections.abc import Iterator, Sequence
 from typing import Protocol
 
 from ray_gossip.events.records import Notice, Record, RoundReport
+from ray_gossip.state.training_state import TrainingState
 from ray_gossip.swarm.codec.round_result import FinalResult
-from ray_gossip.training.training_state import TrainingState
 
 
 class Engine(Protocol):

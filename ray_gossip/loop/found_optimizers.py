@@ -9,8 +9,8 @@ from torch import distributed, nn
 from torch.optim import Optimizer
 
 from ray_gossip.errors import UserError
-from ray_gossip.training.overflows import OverflowFilter
-from ray_gossip.training.weight_loads import EmptyStepFilter
+from ray_gossip.state.optimizers.overflows import OverflowFilter
+from ray_gossip.state.weight_loads import EmptyStepFilter
 
 _MAX_ALIKE = 3  # optimizers of the same parameters in one turn, such as one and its wrappers
 

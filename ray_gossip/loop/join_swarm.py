@@ -31,6 +31,11 @@ from ray_gossip.loop.stderr_reporter import print_notice
 from ray_gossip.loop.step_observers import observe_other_optimizers
 from ray_gossip.loop.swarm_client import SwarmClient
 from ray_gossip.loop.uncounted_steps import trainable_parameter_ids, warn_of_uncounted_steps
+from ray_gossip.state.loop_state import LoopState
+from ray_gossip.state.ranks.rank_group import RankGroup
+from ray_gossip.state.sharded_state import ShardedState, is_sharded, reshard, select_process_group
+from ray_gossip.state.tensors.model_state import ModelState
+from ray_gossip.state.tensors.named_tensors import unwrap_model, unwrap_optimizer
 from ray_gossip.swarm.access.auth_tokens import OPEN, Secret
 from ray_gossip.swarm.access.identity import ListenOptions, PeerSlot, SwarmSettings
 from ray_gossip.swarm.access.secret_file import secret_for_swarm, store_secret
@@ -40,11 +45,6 @@ from ray_gossip.swarm.link.network_client import NetworkClient
 from ray_gossip.system.addresses import check_identity_file, check_multiaddr
 from ray_gossip.system.linux import machine_id
 from ray_gossip.system.usage import check_memory_for_copy
-from ray_gossip.training.loop_state import LoopState
-from ray_gossip.training.model_state import ModelState
-from ray_gossip.training.named_tensors import unwrap_model, unwrap_optimizer
-from ray_gossip.training.ranks import RankGroup
-from ray_gossip.training.sharded_state import ShardedState, is_sharded, reshard, select_process_group
 
 _SHARED_KEYS = ("engine", "seed", "gossip.")  # the data, the model and the number of steps are each loop's own
 _MULTI_MACHINE_PEER_WARNING = (

@@ -19,6 +19,7 @@ from torch.nn.parallel import DistributedDataParallel
 from torch.optim import Optimizer
 from torch.optim.lr_scheduler import LRScheduler
 
+from ray_gossip.builtin.evaluation import training_batch_norm_layers
 from ray_gossip.checkpoints.writer import WITHOUT_FILE
 from ray_gossip.errors import UserError
 from ray_gossip.events.records import Outcome, Progress, RoundReport, SampleCounts
@@ -29,14 +30,13 @@ from ray_gossip.loop.session import Session, check_not_a_shard, note_sign_of_lif
 from ray_gossip.loop.stderr_reporter import NO_STEPS
 from ray_gossip.loop.swarm_client import SwarmClient
 from ray_gossip.loop.uneven_inputs import UnevenInputs
+from ray_gossip.state.loop_state import LoopState
+from ray_gossip.state.optimizers.overflows import OverflowFilter
+from ray_gossip.state.sharded_state import ShardedState
+from ray_gossip.state.tensors.device import is_capturing_graph, standalone_device, without_cpu_autocast
+from ray_gossip.state.tensors.drift import DriftCheck
+from ray_gossip.state.weight_loads import EmptyStepFilter, WeightLoads
 from ray_gossip.swarm.codec.round_result import FinalResult
-from ray_gossip.training.device import is_capturing_graph, standalone_device, without_cpu_autocast
-from ray_gossip.training.drift import DriftCheck
-from ray_gossip.training.evaluation import training_batch_norm_layers
-from ray_gossip.training.loop_state import LoopState
-from ray_gossip.training.overflows import OverflowFilter
-from ray_gossip.training.sharded_state import ShardedState
-from ray_gossip.training.weight_loads import EmptyStepFilter, WeightLoads
 from ray_gossip.work.accelerate_loaders import exempt_from_accelerate
 from ray_gossip.work.loader import EvalLoader, PeerLoader, check_dataset
 from ray_gossip.work.rank_shards import RankSampler

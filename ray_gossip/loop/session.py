@@ -32,15 +32,15 @@ from ray_gossip.events.records import (
     RoundReport,
     SampleCounts,
 )
+from ray_gossip.state.ranks.rank_group import RankGroup
+from ray_gossip.state.tensors.device import describe_device
+from ray_gossip.state.tensors.model_state import ModelState
+from ray_gossip.state.tensors.tensor_memory import copy_state_to_cpu
 from ray_gossip.swarm.access.identity import PeerIdentity
 from ray_gossip.swarm.codec.round_result import FinalResult
 from ray_gossip.swarm.link.network_client import NetworkClient
 from ray_gossip.swarm.protocol.members import Roster
 from ray_gossip.system.linux import pid_namespace
-from ray_gossip.system.tensor_memory import copy_state_to_cpu
-from ray_gossip.training.device import describe_device
-from ray_gossip.training.model_state import ModelState
-from ray_gossip.training.ranks import RankGroup
 from ray_gossip.work.streams import StreamOrders
 
 _LONG_RUN_REPORTS_PER_S = 20.0  # of all peers together

@@ -16,15 +16,15 @@ from ray_gossip.loop.engine_interface import Engine
 from ray_gossip.loop.saving_notices import SavingNotices
 from ray_gossip.loop.session import Session, note_sign_of_life
 from ray_gossip.loop.stderr_reporter import StderrReporter
+from ray_gossip.state.tensors.drift import DriftCheck
+from ray_gossip.state.tensors.model_state import ModelState
+from ray_gossip.state.training_state import StateShape
 from ray_gossip.swarm.codec.round_result import FinalResult
 from ray_gossip.swarm.gossip import equal_steps
 from ray_gossip.swarm.gossip.engine import GossipEngine
 from ray_gossip.swarm.link.network_client import NetworkClient
 from ray_gossip.telemetry import format_peers
 from ray_gossip.telemetry.state import without_sketches
-from ray_gossip.training.drift import DriftCheck
-from ray_gossip.training.model_state import ModelState
-from ray_gossip.training.training_state import StateShape
 from ray_gossip.work.peer_work import PeerWork
 from ray_gossip.work.sharing_thread import SharingThread
 from ray_gossip.work.streams import NOTE_PREFIX, StreamOrders

@@ -20,10 +20,10 @@ from ray_gossip.loop.join_swarm import join_without_driver
 from ray_gossip.loop.loop_peer import LoopPeer
 from ray_gossip.loop.saving_notices import SavingNotices
 from ray_gossip.loop.stderr_reporter import StderrReporter
+from ray_gossip.state.tensors.hidden_state import hide_attribute
 from ray_gossip.swarm.access.secret_file import FILE, TEXT
 from ray_gossip.system.addresses import any_port_multiaddr, local_ip_for_multiaddr
 from ray_gossip.system.linux import machine_id
-from ray_gossip.training.hidden_state import hide_attribute
 
 _calls = itertools.count()  # each swarm has its own keys in the store
 _ONE_MACHINE_ADVICE = 'this machine is one peer: to gossip between its processes, pass peer_per="process"'

@@ -14,8 +14,8 @@ from ray_gossip.errors import UserError
 from ray_gossip.loop.loop_peer import LoopPeer
 from ray_gossip.loop.session import current_session
 from ray_gossip.loop.torch_job import PeerDataParallel, TorchJob, check_model_and_peer_per
-from ray_gossip.training.device import CPU, collective_backend, set_current_device
-from ray_gossip.training.sharded_state import is_sharded
+from ray_gossip.state.sharded_state import is_sharded
+from ray_gossip.state.tensors.device import CPU, collective_backend, set_current_device
 
 _VARIABLES = ("RANK", "LOCAL_RANK", "LOCAL_WORLD_SIZE", "GROUP_RANK", "GROUP_WORLD_SIZE", "MASTER_ADDR", "MASTER_PORT")
 

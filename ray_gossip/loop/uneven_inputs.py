@@ -18,8 +18,8 @@ from torch.distributed.algorithms.join import JoinHook
 from torch.nn.parallel import DistributedDataParallel
 from torch.utils.hooks import RemovableHandle
 
-from ray_gossip.training.hidden_state import hide_attribute, hide_hook
-from ray_gossip.training.ranks import RankGroup
+from ray_gossip.state.ranks.rank_group import RankGroup
+from ray_gossip.state.tensors.hidden_state import hide_attribute, hide_hook
 
 _watchers: WeakKeyDictionary[DistributedDataParallel, UnevenInputs] = WeakKeyDictionary()
 

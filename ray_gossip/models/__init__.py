@@ -21,8 +21,8 @@ from ray_gossip.models import libraries
 from ray_gossip.models.freezing import freeze
 from ray_gossip.models.gpt import GPT
 from ray_gossip.models.resnet7 import ResNet7
-from ray_gossip.training.eval_mode import eval_mode
-from ray_gossip.training.model_state import ModelState
+from ray_gossip.state.eval_mode import eval_mode
+from ray_gossip.state.tensors.model_state import ModelState
 
 
 def build(

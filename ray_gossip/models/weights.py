@@ -16,8 +16,8 @@ from torch import Tensor, nn
 
 from ray_gossip.errors import ConfigError, first_line
 from ray_gossip.models.fitting import Mismatch, load_what_fits
+from ray_gossip.state.tensors.named_tensors import strip_wrapper_prefix, unwrap_model
 from ray_gossip.system.state_dicts import select_prefix
-from ray_gossip.training.named_tensors import strip_wrapper_prefix, unwrap_model
 
 _ENTRIES = ("state_dict", "model", "model_state_dict")  # under which training scripts usually save the model
 _HOW_TO_WRITE = "write it by torch.save(model.state_dict(), ...)"

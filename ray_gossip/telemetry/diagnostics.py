@@ -528,7 +528,7 @@ class DivergedPeerDetector(Detector):
 
 
 class DataWaitDetector(Detector):
-    """Steps wait for their batches. Each peer measures that itself: see `training/data_waits.py`."""
+    """Steps wait for their batches. Each peer measures that itself: see `state/data_waits.py`."""
 
     kind = "data"
 

@@ -17,7 +17,7 @@ from torch.utils.data import DataLoader, IterableDataset
 from ray_gossip.checkpoints.position import NO_POSITION
 from ray_gossip.config.error_text import suggest_names
 from ray_gossip.errors import UserError, first_line
-from ray_gossip.training.ranks import RankGroup
+from ray_gossip.state.ranks.rank_group import RankGroup
 from ray_gossip.work.batch_queue import BatchQueue, Delivery, batch_layout
 from ray_gossip.work.batch_reader import BatchReader, Feed, move_to_device
 from ray_gossip.work.peer_work import PeerWork

@@ -9,7 +9,7 @@ from typing import Any, TypeVar
 from torch.utils.data import DistributedSampler
 
 from ray_gossip.errors import UserError
-from ray_gossip.training.ranks import RankGroup
+from ray_gossip.state.ranks.rank_group import RankGroup
 from ray_gossip.work.sampler import PeerSampler
 
 _Item = TypeVar("_Item")

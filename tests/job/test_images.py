@@ -13,7 +13,7 @@ from tests.image_folders import write_folder
 from tests.job.runs import Run, finish, train
 from tests.job.test_pages import finish as finish_line
 from tests.pages import ROOT, example, save_files
-from tests.unit.training.test_recipe import RECIPE
+from tests.unit.builtin.test_recipe import RECIPE
 
 
 @pytest.fixture

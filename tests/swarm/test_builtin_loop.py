@@ -14,16 +14,16 @@ import torch
 from torch import nn
 
 from ray_gossip import config, data, models
+from ray_gossip.builtin.trainer import Trainer
 from ray_gossip.checkpoints.manifest import ResumeSource
 from ray_gossip.config import Config
 from ray_gossip.errors import ConfigError
 from ray_gossip.events.records import Evaluation, Notice, PeerFinished, RoundReport, Saved
 from ray_gossip.host.worker import Worker, WorkerSpec
-from ray_gossip.training.trainer import Trainer
 from tests.image_folders import write_folder
 from tests.swarm.workers import only, run, start_worker, start_workers
+from tests.unit.builtin.test_recipe import RECIPE
 from tests.unit.trainers import snapshot_of, with_schedule
-from tests.unit.training.test_recipe import RECIPE
 
 Snapshot = dict[str, Any]
 

@@ -15,9 +15,9 @@ from ray_gossip import config
 from ray_gossip.cli.plan.costs import measure_costs
 from ray_gossip.config import GossipConfig
 from ray_gossip.events.records import Notice, PeerFinished, PeerStarted, RoundReport
+from ray_gossip.state.tensors.host_link import MemoryCheck
+from ray_gossip.state.tensors.model_state import ModelState
 from ray_gossip.swarm.codec.quantization import BLOCK, block_bytes, dequantize, quantize
-from ray_gossip.training.host_link import MemoryCheck
-from ray_gossip.training.model_state import ModelState
 from tests import cuda_runtime, simulated_device
 from tests.swarm.test_sharded import fsdp, pretend_machines
 from tests.swarm.test_simulated_device import keep_fork_server

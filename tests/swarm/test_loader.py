@@ -135,7 +135,7 @@ def test_script_is_told_once_that_its_loader_is_slow(start, monkeypatch):
         time.sleep(0.1)
         return torch.tensor(samples)
 
-    monkeypatch.setattr("ray_gossip.training.data_waits._WINDOW_S", 0.3)
+    monkeypatch.setattr("ray_gossip.state.data_waits._WINDOW_S", 0.3)
     script = start()
     script.train_on(script.peer.loader(range(100), batch_size=4, collate_fn=collate_slowly).steps(12))
     (warning,) = (each for each in script.warnings() if "waits for data" in each)

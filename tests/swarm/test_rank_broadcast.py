@@ -4,14 +4,14 @@ import pytest
 import torch
 from torch import distributed, nn
 
+from ray_gossip.state.loop_state import LoopState
+from ray_gossip.state.optimizers.optimizer_state import export_optimizer_state, reset_optimizer_state
+from ray_gossip.state.ranks import rank_group as ranks_module
+from ray_gossip.state.ranks.rank_group import RankGroup
+from ray_gossip.state.tensors.model_state import ModelState
+from ray_gossip.state.tensors.tensor_memory import cpu_copy, split_sparse_tensors, tensor_to_bytes
 from ray_gossip.swarm.joining.snapshot import Snapshot
 from ray_gossip.swarm.link.ipc import StateTransfer
-from ray_gossip.system.tensor_memory import cpu_copy, split_sparse_tensors, tensor_to_bytes
-from ray_gossip.training import ranks as ranks_module
-from ray_gossip.training.loop_state import LoopState
-from ray_gossip.training.model_state import ModelState
-from ray_gossip.training.optimizer_state import export_optimizer_state, reset_optimizer_state
-from ray_gossip.training.ranks import RankGroup
 from tests import simulated_device
 from tests.flat_state import add_delta
 from tests.torchrun import run_ranks

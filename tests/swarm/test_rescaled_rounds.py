@@ -10,8 +10,8 @@ from torch import nn
 from benchmarks.support.real_peers import START_S, GossipPeer, RemotePeer, start_swarm
 from ray_gossip import config
 from ray_gossip.mixing.pace_vote import PaceVoter
-from ray_gossip.training.loop_state import LoopState
-from ray_gossip.training.model_state import ModelState
+from ray_gossip.state.loop_state import LoopState
+from ray_gossip.state.tensors.model_state import ModelState
 from tests.swarm.swarms import blocking, notices, values_of, wait_until, without
 from tests.swarm.test_quantized_rounds import references
 

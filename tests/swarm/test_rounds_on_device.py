@@ -15,17 +15,17 @@ from benchmarks.support.real_peers import START_S, GossipPeer, RemotePeer, Remot
 from ray_gossip import config
 from ray_gossip.events.records import Notice, Progress, RoundReport
 from ray_gossip.mixing.pace_vote import PaceVoter
-from ray_gossip.training.device import HostCopy
-from ray_gossip.training.drift import DriftCheck
-from ray_gossip.training.host_link import DeviceLink
-from ray_gossip.training.loop_state import LoopState
-from ray_gossip.training.model_state import ModelState
-from ray_gossip.training.overflows import OverflowFilter
-from ray_gossip.training.step_gain import Gains
+from ray_gossip.state.loop_state import LoopState
+from ray_gossip.state.optimizers.overflows import OverflowFilter
+from ray_gossip.state.optimizers.step_gain import Gains
+from ray_gossip.state.tensors.device import HostCopy
+from ray_gossip.state.tensors.drift import DriftCheck
+from ray_gossip.state.tensors.host_link import DeviceLink
+from ray_gossip.state.tensors.model_state import ModelState
 from tests import simulated_device
 from tests.swarm.test_simulated_device import keep_fork_server, make_trainer
 from tests.swarm.workers import RUN_S, only, run, start_workers
-from tests.unit.training.test_recipe import RECIPE, image_trainer, train
+from tests.unit.builtin.test_recipe import RECIPE, image_trainer, train
 
 SIZE = 600_000
 STEP_S = 0.02  # of the device
@@ -68,7 +68,7 @@ def check_host_copy_arrives_after_queued_work():
 def check_periodic_drift_check_does_not_wait():
     model = nn.Sequential(nn.Linear(128, 128).requires_grad_(False), nn.Linear(128, 1)).to("sim")
     with pytest.MonkeyPatch.context() as patch:
-        patch.setattr("ray_gossip.training.drift._TIME_SHARE", 1.0)  # the simulated operators are slow
+        patch.setattr("ray_gossip.state.tensors.drift._TIME_SHARE", 1.0)  # the simulated operators are slow
         drift = DriftCheck(ModelState(model))
     model[0].weight[70].add_(1.0)
     torch.sim.counts.clear()

@@ -13,16 +13,16 @@ from torch.distributed.device_mesh import DeviceMesh
 import ray_gossip
 from ray_gossip.errors import RayGossipError
 from ray_gossip.loop import loop_peer
+from ray_gossip.state.loop_state import LoopState
+from ray_gossip.state.optimizers.optimizer_state import reset_optimizer_state
+from ray_gossip.state.optimizers.step_gain import Gains
+from ray_gossip.state.ranks.rank_group import RankGroup
+from ray_gossip.state.sharded_state import ShardedState
+from ray_gossip.state.tensors.model_state import ModelState
+from ray_gossip.state.tensors.shard import PaddedTensors
 from ray_gossip.swarm.codec.codec import Codec
 from ray_gossip.swarm.joining.snapshot import Snapshot
 from ray_gossip.system import usage
-from ray_gossip.training.loop_state import LoopState
-from ray_gossip.training.model_state import ModelState
-from ray_gossip.training.optimizer_state import reset_optimizer_state
-from ray_gossip.training.ranks import RankGroup
-from ray_gossip.training.shard import PaddedTensors
-from ray_gossip.training.sharded_state import ShardedState
-from ray_gossip.training.step_gain import Gains
 from tests import simulated_device
 from tests.flat_state import add_delta
 from tests.torchrun import run_ranks

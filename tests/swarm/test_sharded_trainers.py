@@ -10,7 +10,7 @@ from torch.utils.data import DataLoader
 import ray_gossip
 from ray_gossip import config
 from ray_gossip.events.records import Notice, PeerFinished, RoundReport
-from ray_gossip.system.tensor_memory import is_dtensor
+from ray_gossip.state.tensors.tensor_memory import is_dtensor
 from tests.swarm.workers import RUN_S, only, run, start_workers
 
 pytestmark = pytest.mark.slow

@@ -12,14 +12,14 @@ from torch import nn
 import ray_gossip
 from benchmarks.support.real_peers import START_S, RemotePeer, RemotePeerGroup
 from ray_gossip import config, data, models
+from ray_gossip.builtin.trainer import Trainer
 from ray_gossip.checkpoints.manifest import ResumeSource
 from ray_gossip.errors import ConfigError, UserError
 from ray_gossip.events.records import Evaluation, PeerFinished, PeerStarted, RoundReport, Saved
 from ray_gossip.host.worker import Worker
+from ray_gossip.state.tensors.drift import DriftCheck
+from ray_gossip.state.tensors.model_state import ModelState
 from ray_gossip.swarm.codec import codec
-from ray_gossip.training.drift import DriftCheck
-from ray_gossip.training.model_state import ModelState
-from ray_gossip.training.trainer import Trainer
 from tests import simulated_device
 from tests.fork_server import kept_fork_server
 from tests.swarm.workers import RUN_S, only, run, start_workers

@@ -6,7 +6,7 @@ from torch import nn
 from torch.utils._python_dispatch import TorchDispatchMode
 
 from benchmarks.support.lone_rounds import LonePeer
-from ray_gossip.training.host_link import OutOfMemoryError
+from ray_gossip.state.tensors.host_link import OutOfMemoryError
 from tests import simulated_device
 
 

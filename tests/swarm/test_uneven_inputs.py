@@ -11,7 +11,7 @@ from torch.nn.parallel import DistributedDataParallel
 
 import ray_gossip
 from ray_gossip.errors import UserError
-from ray_gossip.system.tensor_memory import tensor_to_bytes
+from ray_gossip.state.tensors.tensor_memory import tensor_to_bytes
 from tests.torchrun import run_ranks
 
 pytestmark = pytest.mark.slow

@@ -17,6 +17,12 @@ from ray_gossip.config import Config, GossipConfig
 from ray_gossip.errors import ConfigError
 from ray_gossip.mixing.bit_budget import ENOUGH_BITS, MAX_STRIPES
 from ray_gossip.mixing.gain import NORMALIZING_OPTIMIZERS
+from ray_gossip.state.loop_state import LoopState
+from ray_gossip.state.tensors.device import CPU, describe_device, standalone_device
+from ray_gossip.state.tensors.host_link import DeviceLink, HostLink
+from ray_gossip.state.tensors.model_state import ModelState
+from ray_gossip.state.tensors.named_tensors import iter_named_tensors
+from ray_gossip.state.training_state import StateShape
 from ray_gossip.swarm.codec.codec import Codec
 from ray_gossip.swarm.codec.fused import FusedCodec
 from ray_gossip.swarm.codec.kernel_cache import CACHE
@@ -25,12 +31,6 @@ from ray_gossip.swarm.codec.quantization import BLOCK, BlockLayout, block_bytes,
 from ray_gossip.swarm.codec.round_result import RoundResult
 from ray_gossip.swarm.codec.slice_mean import MeanTask, average
 from ray_gossip.swarm.link.shared_memory import SharedBuffers
-from ray_gossip.training.device import CPU, describe_device, standalone_device
-from ray_gossip.training.host_link import DeviceLink, HostLink
-from ray_gossip.training.loop_state import LoopState
-from ray_gossip.training.model_state import ModelState
-from ray_gossip.training.named_tensors import iter_named_tensors
-from ray_gossip.training.training_state import StateShape
 
 _CPU_VALUES, _GPU_VALUES = 2**22, 2**27  # more than a cache holds
 _NUM_TRIES, _NUM_SHORT_TRIES = 3, 30

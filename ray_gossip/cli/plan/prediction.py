@@ -20,7 +20,7 @@ from ray_gossip.mixing.pace import (
 from ray_gossip.swarm.codec.round_memory import count_references, device_memory_bytes, host_memory_bytes
 
 if TYPE_CHECKING:
-    from ray_gossip.training.model_state import ModelState
+    from ray_gossip.state.tensors.model_state import ModelState
 
 # Input shape and number of classes, so that a plan does not need the data set's files.
 PUBLISHED = {"cifar10": ((3, 32, 32), 10), "tiny_imagenet": ((3, 64, 64), 200)}
@@ -40,8 +40,8 @@ def build_averaged_state(config: Config) -> ModelState:
     if config.train.loop is not None:
         raise ConfigError(f"train.loop={config.train.loop} builds its own model: give its size with --parameters N")
     from ray_gossip import data, models  # load torch
-    from ray_gossip.training.optimizer import build_optimizer
-    from ray_gossip.training.trainer import build_model_state
+    from ray_gossip.builtin.optimizer import build_optimizer
+    from ray_gossip.builtin.trainer import build_model_state
 
     if config.data.factory is None and config.data.name in PUBLISHED:
         in_shape, num_classes = PUBLISHED[config.data.name]

@@ -22,6 +22,11 @@ from torch import Tensor
 
 from ray_gossip.config import GossipConfig
 from ray_gossip.mixing.outer_momentum import outer_step
+from ray_gossip.state.tensors.device import CPU
+from ray_gossip.state.tensors.flat_tensors import JoinedVectors
+from ray_gossip.state.tensors.host_link import HostLink
+from ray_gossip.state.tensors.shard import Concatenation, PaddedTensors, Shard
+from ray_gossip.state.training_state import TrainingState
 from ray_gossip.swarm.codec.planning import COMMON, Reference, RoundPlanner
 from ray_gossip.swarm.codec.quantization import (
     BLOCK,
@@ -36,11 +41,6 @@ from ray_gossip.swarm.codec.quantization import (
 )
 from ray_gossip.swarm.codec.round_result import MissedRound, RoundResult
 from ray_gossip.swarm.protocol.messages import RoundPlan
-from ray_gossip.training.device import CPU
-from ray_gossip.training.flat_tensors import JoinedVectors
-from ray_gossip.training.host_link import HostLink
-from ray_gossip.training.shard import Concatenation, PaddedTensors, Shard
-from ray_gossip.training.training_state import TrainingState
 
 _MASK = 2.0**16  # a mask, such as -1e9 on a logit, is below -_MASK times the smallest value of its block
 _MASK_PERIOD, _MASK_PAUSE = 61, 45  # masks are held back in 45 of 61 rounds; the rest send them, in case they train

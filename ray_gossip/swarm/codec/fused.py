@@ -10,16 +10,16 @@ import torch
 from torch import Tensor
 
 from ray_gossip.config import GossipConfig
+from ray_gossip.state.tensors.device import CPU
+from ray_gossip.state.tensors.flat_tensors import is_flat_float
+from ray_gossip.state.tensors.shard import Concatenation
+from ray_gossip.state.training_state import MIN_SECOND_MOMENT, TrainingState
 from ray_gossip.swarm.codec.codec import Codec
 from ray_gossip.swarm.codec.kernel_cache import CACHE, Kernels
 from ray_gossip.swarm.codec.kernels import PIECE
 from ray_gossip.swarm.codec.planning import Reference
 from ray_gossip.swarm.codec.quantization import BlockLayout
 from ray_gossip.swarm.protocol.messages import RoundPlan
-from ray_gossip.training.device import CPU
-from ray_gossip.training.flat_tensors import is_flat_float
-from ray_gossip.training.shard import Concatenation
-from ray_gossip.training.training_state import MIN_SECOND_MOMENT, TrainingState
 
 _Table = tuple[bytes, int]  # rows of `PIECE`, and their number
 

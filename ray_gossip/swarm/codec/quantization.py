@@ -26,12 +26,12 @@ from torch import Tensor
 from ray_gossip.config.gossip import MAX_FRAGMENTS
 from ray_gossip.mixing import SKETCH_SIZE
 from ray_gossip.mixing.bit_budget import MAX_STRIPES
+from ray_gossip.state.tensors.shard import PaddedTensors
+from ray_gossip.state.training_state import StateShape
 from ray_gossip.swarm.codec.kernel_cache import CACHE
 from ray_gossip.swarm.codec.kernels import BLOCK as BLOCK
 from ray_gossip.swarm.codec.kernels import FRAGMENT, HEADROOM, MAX_SKETCHED, MAX_SPACING, SAMPLE, TINY
 from ray_gossip.swarm.protocol.messages import RoundPlan
-from ray_gossip.training.shard import PaddedTensors
-from ray_gossip.training.training_state import StateShape
 
 MOMENT_PARTS = 20  # a round carries at most a twentieth of Adam's second moments
 

@@ -10,10 +10,10 @@ from numpy.typing import NDArray
 from torch import Tensor
 
 from ray_gossip.mixing import SKETCH_SIZE
+from ray_gossip.state.tensors.device import CPU
 from ray_gossip.swarm.codec.kernel_cache import CACHE
 from ray_gossip.swarm.codec.quantization import BLOCK, BlockLayout, BlockSketch, decode_change, dequantize
 from ray_gossip.swarm.protocol.messages import RoundPlan
-from ray_gossip.training.device import CPU
 
 _BLOCKS_FOR_NORM = 64  # the sample of a round without sketches
 

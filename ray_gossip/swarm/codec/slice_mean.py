@@ -15,11 +15,11 @@ import torch
 from numpy.typing import NDArray
 from torch import Tensor
 
+from ray_gossip.state.tensors.device import CPU
 from ray_gossip.swarm.codec.kernel_cache import CACHE, Kernels
 from ray_gossip.swarm.codec.kernels import FRAGMENT, PART, TINY
 from ray_gossip.swarm.codec.quantization import BLOCK, address_of, block_bytes, dequantize, quantize, values_at_a_time
 from ray_gossip.swarm.codec.robust_mean import robust_mean
-from ray_gossip.training.device import CPU
 
 
 class MeanTask(NamedTuple):

@@ -16,6 +16,9 @@ from ray_gossip.config import Config
 from ray_gossip.errors import SwarmError
 from ray_gossip.events.causes import Cause, Code
 from ray_gossip.events.records import Notice, Record, RoundReport
+from ray_gossip.state.tensors.tensor_memory import concatenate_on_cpu, is_finite
+from ray_gossip.state.training_state import TrainingState
+from ray_gossip.state.weight_loads import WeightLoads
 from ray_gossip.swarm.codec.fused import FusedCodec
 from ray_gossip.swarm.codec.quantization import BlockLayout
 from ray_gossip.swarm.codec.round_result import FinalResult, MissedRound, RoundResult
@@ -32,9 +35,6 @@ from ray_gossip.swarm.link.external_records import pack_record
 from ray_gossip.swarm.link.network_client import TIMEOUTS, CallInterruptedError, NetworkClient
 from ray_gossip.swarm.link.round_link import PendingRound, RoundRequest
 from ray_gossip.swarm.protocol.members import LOADED_GENERATION, MembershipView, ModelAge, Roster
-from ray_gossip.system.tensor_memory import concatenate_on_cpu, is_finite
-from ray_gossip.training.training_state import TrainingState
-from ray_gossip.training.weight_loads import WeightLoads
 
 _LEAVE_S = 3.0  # to announce a departure
 _IDLE_POLL_S = 1.0  # how often a peer that has finished checks for requests of its model

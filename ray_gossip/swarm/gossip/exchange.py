@@ -17,6 +17,12 @@ from torch import Tensor
 
 from ray_gossip.config import Config, GossipConfig
 from ray_gossip.events.records import Notice
+from ray_gossip.state.loop_state import LoopState
+from ray_gossip.state.ranks.rank_group import RankGroup
+from ray_gossip.state.sharded_state import ShardedState
+from ray_gossip.state.tensors.host_link import DeviceLink, HostLink, HostLinkError, MemoryCheck, OutOfMemoryError
+from ray_gossip.state.tensors.tensor_memory import local_tensor
+from ray_gossip.state.training_state import TrainingState
 from ray_gossip.swarm.codec.codec import Codec
 from ray_gossip.swarm.codec.planning import COMMON, RoundConditions
 from ray_gossip.swarm.codec.quantization import BlockLayout
@@ -24,13 +30,7 @@ from ray_gossip.swarm.codec.round_memory import codec_memory_bytes, count_refere
 from ray_gossip.swarm.codec.round_result import MissedRound, RoundResult
 from ray_gossip.swarm.link.network_client import NetworkClient
 from ray_gossip.swarm.link.shared_memory import SharedBuffers
-from ray_gossip.system.tensor_memory import local_tensor
 from ray_gossip.system.usage import check_memory, check_memory_for_copy
-from ray_gossip.training.host_link import DeviceLink, HostLink, HostLinkError, MemoryCheck, OutOfMemoryError
-from ray_gossip.training.loop_state import LoopState
-from ray_gossip.training.ranks import RankGroup
-from ray_gossip.training.sharded_state import ShardedState
-from ray_gossip.training.training_state import TrainingState
 
 _RECHECK_ROUNDS = 16  # until a device that had no room for rounds is checked again; later pauses about double
 _ON_CPU = "its rounds compute on the CPU and pause the local steps, because "

@@ -12,10 +12,10 @@ from torch import Tensor
 from ray_gossip.config import GossipConfig
 from ray_gossip.mixing.gain import GainEstimator, gain_strength
 from ray_gossip.mixing.update_samples import COMPARE_EVERY
+from ray_gossip.state.optimizers.step_gain import Gains
+from ray_gossip.state.training_state import TrainingState
 from ray_gossip.swarm.codec.quantization import BlockLayout
 from ray_gossip.swarm.codec.round_result import RoundResult
-from ray_gossip.training.step_gain import Gains
-from ray_gossip.training.training_state import TrainingState
 
 _RECENT_STEPS = 24  # a multiple of the short intervals, so that their estimate does not swing
 

@@ -7,11 +7,11 @@ import statistics
 from ray_gossip.config import GossipConfig
 from ray_gossip.events.records import Notice, NoticeCode, RoundReport
 from ray_gossip.mixing.update_samples import MIN_ROBUST_GROUPMATES
+from ray_gossip.state.mean_reasons import MeanReasons
+from ray_gossip.state.training_state import TrainingState
 from ray_gossip.swarm.codec.kernel_cache import CACHE
 from ray_gossip.swarm.gossip.gain_control import GainControl
 from ray_gossip.swarm.link.network_client import NetworkClient
-from ray_gossip.training.mean_reasons import MeanReasons
-from ray_gossip.training.training_state import TrainingState
 
 _OBSERVED_ROUNDS = 64  # a notice describes what the majority of this many rounds did
 _OBSERVED_STEPS = 256  # or of the rounds in this many steps, so that a run with rare rounds hears it early too

@@ -20,6 +20,8 @@ from ray_gossip.config import GossipConfig
 from ray_gossip.mixing.bit_budget import ENOUGH_BITS, min_bits
 from ray_gossip.mixing.pace import Pace, PaceChoices
 from ray_gossip.mixing.pace_vote import PaceVoter, RoundCost
+from ray_gossip.state.tensors.device import CPU, DeviceStopwatch
+from ray_gossip.state.training_state import TrainingState
 from ray_gossip.swarm.codec.planning import RoundConditions, RoundPlanner
 from ray_gossip.swarm.codec.round_result import RoundResult
 from ray_gossip.swarm.gossip.equal_steps import EqualSteps
@@ -30,8 +32,6 @@ from ray_gossip.swarm.link.round_link import PendingRound
 from ray_gossip.swarm.protocol.messages import RoundPlan
 from ray_gossip.system.linux import core_wait_s
 from ray_gossip.system.usage import count_cores
-from ray_gossip.training.device import CPU, DeviceStopwatch
-from ray_gossip.training.training_state import TrainingState
 
 WAIT_BUDGET = 0.1  # share of its time that a peer may lose by waiting for late means, with `gossip.steps=auto`
 _MAX_CREDIT = 2.0  # local steps that it may lose beyond that share

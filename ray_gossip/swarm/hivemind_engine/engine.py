@@ -33,6 +33,7 @@ from ray_gossip.config import Config
 from ray_gossip.errors import SwarmError, UserError, first_line
 from ray_gossip.events.causes import MAX_DETAIL_CHARS, Cause, Code
 from ray_gossip.events.records import Record, RoundReport
+from ray_gossip.state.training_state import TrainingState
 from ray_gossip.swarm.access.identity import ListenOptions
 from ray_gossip.swarm.codec.round_result import FinalResult, RoundResult
 from ray_gossip.swarm.gossip.engine import GossipEngine
@@ -46,7 +47,6 @@ from ray_gossip.swarm.network.dht import (
 from ray_gossip.swarm.network.patches import CleanShutdownMixin
 from ray_gossip.swarm.network.peer_indices import exchange_peer_indices
 from ray_gossip.system.addresses import PortReserver
-from ray_gossip.training.training_state import TrainingState
 
 _MATCHMAKING_S = 3.0  # as in hivemind's quickstart
 _BYTES_PER_S = 100e6 / 8  # network speed, as in hivemind's example

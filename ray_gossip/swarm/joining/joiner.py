@@ -12,11 +12,11 @@ from torch import Tensor
 from ray_gossip.config import Config
 from ray_gossip.errors import ConfigError, DivergedError, SwarmError
 from ray_gossip.events.records import Notice, NoticeCode
+from ray_gossip.state.optimizers.optimizer_state import reset_optimizer_state
 from ray_gossip.swarm.joining.snapshot import Snapshot
 from ray_gossip.swarm.link.commands import Commands
 from ray_gossip.swarm.link.network_client import CallInterruptedError, NetworkClient, Result
 from ray_gossip.swarm.protocol.members import BUILT_GENERATION, Member, MembershipView, SwarmProgress
-from ray_gossip.training.optimizer_state import reset_optimizer_state
 
 _POLL_S = 0.2  # how often a waiting peer looks at its view
 _FIND_S = 1.0  # how often a peer looks for a swarm that has not begun

@@ -14,10 +14,15 @@ import torch
 from torch import Tensor
 
 from ray_gossip.errors import ResourceError, SwarmError, to_masked_printable_line
-from ray_gossip.swarm.link.ipc import StateTransfer
-from ray_gossip.swarm.protocol.members import BUILT_GENERATION
-from ray_gossip.system import usage
-from ray_gossip.system.tensor_memory import (
+from ray_gossip.state.optimizers.optimizer_state import (
+    NotTransferable,
+    export_optimizer_state,
+    export_untransferable_marker,
+    import_optimizer_state,
+    optimizer_state_bytes,
+)
+from ray_gossip.state.sharded_state import ShardedState
+from ray_gossip.state.tensors.tensor_memory import (
     concatenate_on_cpu,
     cpu_copy,
     is_finite,
@@ -25,15 +30,10 @@ from ray_gossip.system.tensor_memory import (
     iter_tensor_bytes,
     split_sparse_tensors,
 )
-from ray_gossip.training.optimizer_state import (
-    NotTransferable,
-    export_optimizer_state,
-    export_untransferable_marker,
-    import_optimizer_state,
-    optimizer_state_bytes,
-)
-from ray_gossip.training.sharded_state import ShardedState
-from ray_gossip.training.training_state import TrainingState
+from ray_gossip.state.training_state import TrainingState
+from ray_gossip.swarm.link.ipc import StateTransfer
+from ray_gossip.swarm.protocol.members import BUILT_GENERATION
+from ray_gossip.system import usage
 
 _MAX_NAMES = 5  # tensors in a warning
 _STEP_WAIT_S = 2.0  # a joining peer waits this long for the donor's current step, and then gets the last snapshot

@@ -7,11 +7,11 @@ from typing import Any, NamedTuple, Protocol
 
 from ray_gossip.config import Config
 from ray_gossip.events.records import Record
+from ray_gossip.state.training_state import StateShape
 from ray_gossip.swarm.access.identity import ListenOptions, PeerIdentity, PeerSlot
 from ray_gossip.swarm.codec.round_result import FinalResult, MissedRound
 from ray_gossip.swarm.link.ipc import StateTransfer
 from ray_gossip.swarm.protocol.members import Member, ModelAge, SwarmProgress
-from ray_gossip.training.training_state import StateShape
 
 
 class SwarmEntry(NamedTuple):

@@ -29,6 +29,7 @@ from typing import Any, Concatenate, ParamSpec, TypeVar, cast
 from ray_gossip.config import Config
 from ray_gossip.errors import SwarmError
 from ray_gossip.events.records import Notice
+from ray_gossip.state.training_state import StateShape
 from ray_gossip.swarm.access.identity import ListenOptions, PeerIdentity, PeerSlot
 from ray_gossip.swarm.codec.round_result import FinalResult, RoundResult
 from ray_gossip.swarm.link import ipc
@@ -51,7 +52,6 @@ from ray_gossip.system.addresses import PortReserver
 from ray_gossip.system.forking.launcher import send_signal, start_server, wait_until_readable
 from ray_gossip.system.linux import create_memfd, open_process_exit_fd
 from ray_gossip.system.log import configure_logger, log_environment
-from ray_gossip.training.training_state import StateShape
 
 logger = logging.getLogger(__name__)
 

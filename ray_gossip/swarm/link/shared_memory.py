@@ -11,9 +11,9 @@ import torch
 from numpy.typing import NDArray
 from torch import Tensor
 
+from ray_gossip.state.tensors.tensor_memory import map_file
 from ray_gossip.swarm.codec.quantization import max_message_bytes
 from ray_gossip.system.linux import create_memfd
-from ray_gossip.system.tensor_memory import map_file
 from ray_gossip.system.usage import check_memory
 
 _BUSY_S = 2.0  # a trainer is busy if it has taken no step for this long, and for _BUSY_STEPS usual steps

@@ -36,6 +36,7 @@ from hivemind.utils.asyncio import switch_to_uvloop
 from ray_gossip.config import Config
 from ray_gossip.errors import SwarmError, to_masked_printable_line
 from ray_gossip.events.records import Notice, Record
+from ray_gossip.state.training_state import StateShape
 from ray_gossip.swarm.access.identity import ListenOptions, PeerIdentity, PeerSlot
 from ray_gossip.swarm.access.secret_file import share_secret_with_local_peers
 from ray_gossip.swarm.codec.kernel_cache import CACHE
@@ -84,7 +85,6 @@ from ray_gossip.swarm.protocol.messages import Note, to_wire
 from ray_gossip.swarm.protocol.peer import PeerProtocol
 from ray_gossip.system.linux import keep_freed_memory, open_process_exit_fd
 from ray_gossip.system.log import configure_logger, suppress_and_log
-from ray_gossip.training.training_state import StateShape
 
 logger = logging.getLogger(__name__)
 

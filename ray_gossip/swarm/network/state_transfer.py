@@ -25,11 +25,11 @@ from hivemind.proto import averaging_pb2, runtime_pb2
 from torch import Tensor
 
 from ray_gossip.errors import SwarmError
+from ray_gossip.state.tensors.tensor_memory import tensor_to_bytes
 from ray_gossip.swarm.link.ipc import StateTransfer
 from ray_gossip.swarm.network.messenger import GONE
 from ray_gossip.swarm.protocol.messages import MalformedMessageError, TensorInfo, TransferHeader, from_wire, to_wire
 from ray_gossip.system import usage
-from ray_gossip.system.tensor_memory import tensor_to_bytes
 
 logger = logging.getLogger(__name__)
 

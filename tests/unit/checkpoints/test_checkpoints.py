@@ -35,9 +35,9 @@ from ray_gossip.config import Config, parse
 from ray_gossip.config.loading import dump
 from ray_gossip.driver.resume import summary_if_finished
 from ray_gossip.errors import ConfigError, SwarmError
+from ray_gossip.state.checkpoint_state import serialize_in_chunks
+from ray_gossip.state.tensors.model_state import ModelState
 from ray_gossip.telemetry import Observer, RunLog
-from ray_gossip.training.checkpoint_state import serialize_in_chunks
-from ray_gossip.training.model_state import ModelState
 
 MODEL = {"name": "mlp"}
 
@@ -337,7 +337,7 @@ def test_export_writes_mean_of_tied_tensor_under_each_name(kind, tmp_path):
 
 
 def test_state_dict_is_serialized_lazily_in_chunks(monkeypatch):
-    monkeypatch.setattr("ray_gossip.training.checkpoint_state._PIECE_BYTES", 100_000)
+    monkeypatch.setattr("ray_gossip.state.checkpoint_state._PIECE_BYTES", 100_000)
     state = {"first": torch.randn(1_000_000), "last": torch.zeros(10)}
     pieces = serialize_in_chunks(state)
     begin = next(pieces)

@@ -18,7 +18,7 @@ from ray_gossip.data.mixup import mix_batch
 from ray_gossip.data.resized_crops import ResizedCropper, draw_crops
 from ray_gossip.errors import ConfigError
 from ray_gossip.images.transforms import OPERATIONS, apply_operation, auto_augment, draw_crop
-from tests.unit.training.test_trainer import in_colour
+from tests.unit.builtin.test_trainer import in_colour
 
 CPU = torch.device("cpu")
 IMAGE = Image.fromarray(np.random.default_rng(0).integers(40, 200, (24, 32, 3), np.uint8))

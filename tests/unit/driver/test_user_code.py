@@ -14,6 +14,7 @@ import torch
 from torch import nn
 
 from ray_gossip import data, models
+from ray_gossip.builtin.trainer import Trainer
 from ray_gossip.config import Config, load, parse
 from ray_gossip.config.factory import NAMED, Factories
 from ray_gossip.driver.user_code_checks import (
@@ -22,7 +23,6 @@ from ray_gossip.driver.user_code_checks import (
     check_user_code_in_subprocess,
 )
 from ray_gossip.errors import ConfigError
-from ray_gossip.training.trainer import Trainer
 from tests.unit.trainers import accuracy_of
 
 YOURS = Path(__file__).parents[2] / "yours"

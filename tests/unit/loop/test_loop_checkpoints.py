@@ -22,11 +22,11 @@ from ray_gossip.errors import UserError
 from ray_gossip.loop.checkpoint_state import LoopCheckpointState
 from ray_gossip.loop.loop_peer import LoopPeer
 from ray_gossip.loop.session import Session, StopRequested
+from ray_gossip.state.optimizers.overflows import OverflowFilter
+from ray_gossip.state.tensors.model_state import ModelState
+from ray_gossip.state.tensors.named_tensors import unwrap_model
+from ray_gossip.state.weight_loads import EmptyStepFilter
 from ray_gossip.system import usage
-from ray_gossip.training.model_state import ModelState
-from ray_gossip.training.named_tensors import unwrap_model
-from ray_gossip.training.overflows import OverflowFilter
-from ray_gossip.training.weight_loads import EmptyStepFilter
 
 ROUND_TRIP: dict[str, Any] = {
     "epoch": 3,

@@ -24,7 +24,7 @@ class Use(NamedTuple):
 
 
 HIVEMIND_TESTS = "swarm unit/swarm/network/test_patches.py"
-MODEL_TESTS = "unit/training/test_model_state.py unit/training/test_modes.py"
+MODEL_TESTS = "unit/state/tensors/test_model_state.py unit/builtin/test_modes.py"
 SCHEDULER_TESTS = "unit/tuning/test_tuning.py job/test_population.py"
 USES = [
     # hivemind 1.1.12
@@ -33,14 +33,14 @@ USES = [
     Use("TrainingStateAverager", "_step _run_allreduce_inplace_", HIVEMIND_TESTS),
     Use("P2P", "_client _ping_daemon _UNIX_SOCKET_PREFIX", HIVEMIND_TESTS),
     Use("P2P", "_make_process_args _add_protobuf_stream_handler", HIVEMIND_TESTS),
-    # torch 2.14. `training/optimizer.py` also relies on how optimizers call the compiler; test_eager.py notices that.
+    # torch 2.14. `builtin/optimizer.py` also relies on how optimizers call the compiler; test_eager.py notices that.
     Use("torch", "_foreach_add_ _foreach_copy_", MODEL_TESTS),
     Use("torch", "_foreach_mul_", "unit/swarm/codec/test_rescaling.py"),
     Use("torch", "_foreach_norm", "unit/swarm/codec/test_one_process.py"),
     Use("Optimizer", "_optimizer_step_pre_hooks _optimizer_step_post_hooks", "unit/swarm/codec/test_one_process.py"),
     Use("torch.nn", "_BatchNorm _NormBase", MODEL_TESTS),
     Use("Module", "_parameters _buffers _modules _non_persistent_buffers_set", MODEL_TESTS),
-    Use("Module", "_load_state_dict_pre_hooks", "unit/training/test_weight_loads.py"),
+    Use("Module", "_load_state_dict_pre_hooks", "unit/state/test_weight_loads.py"),
     Use("torch.utils.data", "_utils _worker_info", "unit/work/test_streams.py"),
     Use("LRScheduler, ChainedScheduler", "_initial_step _schedulers", "unit/work/test_schedule_follower.py"),
     Use("torch.utils", "_python_dispatch", "swarm/test_uneven_inputs.py"),
@@ -51,8 +51,8 @@ USES = [
     Use("distributed_c10d", "_world _get_default_store", "swarm/test_data_parallel.py"),
     Use("ProcessGroup", "_get_sequence_number_for_group", "swarm/test_ddp_comparison.py"),
     Use("DTensor", "_local_tensor", "swarm/test_sharded.py"),
-    Use("torch", "_foreach_lerp_", "unit/training/test_recipe.py"),
-    Use("Module.state_dict", "_metadata", "unit/training/test_saved_weights.py"),
+    Use("torch", "_foreach_lerp_", "unit/builtin/test_recipe.py"),
+    Use("Module.state_dict", "_metadata", "unit/models/test_saved_weights.py"),
     # datasets 5.2
     Use("IterableDataset", "_ex_iterable", "unit/work/test_streams.py"),
     # Lightning 2.6

@@ -8,10 +8,10 @@ from PIL import Image
 from sklearn.metrics import confusion_matrix
 
 from ray_gossip import config, data, models
+from ray_gossip.builtin.batch_preview import preview_batch
+from ray_gossip.builtin.trainer import Trainer
 from ray_gossip.events.records import Confusion, from_json, to_json
 from ray_gossip.telemetry.data_pictures import draw_pictures, plot_worst_classes
-from ray_gossip.training.batch_preview import preview_batch
-from ray_gossip.training.trainer import Trainer
 from tests.image_folders import COLOURS, write_folder
 from tests.unit.trainers import CPU, DIGITS, make_trainer
 

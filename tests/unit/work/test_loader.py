@@ -13,7 +13,7 @@ from torch.nn.utils.rnn import pack_sequence
 from torch.utils.data import DataLoader, IterableDataset
 
 from ray_gossip.errors import UserError
-from ray_gossip.training.ranks import RankGroup
+from ray_gossip.state.ranks.rank_group import RankGroup
 from ray_gossip.work.loader import EvalLoader, PeerLoader
 from tests.unit.work.simulated_sharing import World
 

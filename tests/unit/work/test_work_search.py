@@ -7,9 +7,9 @@ from functools import partial
 
 import pytest
 
+from ray_gossip.builtin.optimizer import lr_factor
 from ray_gossip.checkpoints.position import merge_positions
 from ray_gossip.errors import SwarmError
-from ray_gossip.training.optimizer import lr_factor
 from tests.unit.work.simulated_sharing import World
 
 SEEDS = [*range(4), *(pytest.param(seed, marks=pytest.mark.slow) for seed in range(4, 150))]

@@ -10,6 +10,9 @@ from ray_gossip.events.causes import Cause, Code
 from ray_gossip.mixing.pace import Pace
 from ray_gossip.mixing.schedule import groups_for_round, padded_grid_size
 from ray_gossip.mixing.update_samples import SampleExchange
+from ray_gossip.state.loop_state import LoopState
+from ray_gossip.state.tensors.model_state import ModelState
+from ray_gossip.state.training_state import StateShape
 from ray_gossip.swarm.codec.fused import FusedCodec
 from ray_gossip.swarm.codec.planning import RoundConditions, agree_on_plan
 from ray_gossip.swarm.codec.quantization import BlockLayout, max_message_bytes
@@ -18,9 +21,6 @@ from ray_gossip.swarm.codec.round_result import MissedRound, RoundResult
 from ray_gossip.swarm.codec.slices import MessageSlicer
 from ray_gossip.swarm.gossip.gain_control import GainControl
 from ray_gossip.swarm.protocol.group_formation import Group
-from ray_gossip.training.loop_state import LoopState
-from ray_gossip.training.model_state import ModelState
-from ray_gossip.training.training_state import StateShape
 
 NUM_STATISTICS = 10
 

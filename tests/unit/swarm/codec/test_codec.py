@@ -8,9 +8,9 @@ import torch
 
 from ray_gossip.config import GossipConfig
 from ray_gossip.mixing import OuterMomentum
+from ray_gossip.state.tensors.tensor_memory import concatenate_on_cpu
 from ray_gossip.swarm.codec.planning import COMMON, RoundConditions, RoundPlanner
 from ray_gossip.swarm.codec.sketch import ChangeMeter
-from ray_gossip.system.tensor_memory import concatenate_on_cpu
 from tests.unit.swarm.codec.local_swarm import LocalPeer, LocalSwarm
 
 pytestmark = pytest.mark.usefixtures("mixed_arithmetic")

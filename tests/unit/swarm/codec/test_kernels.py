@@ -11,6 +11,8 @@ from torch.utils._python_dispatch import TorchDispatchMode
 
 from ray_gossip.config import GossipConfig
 from ray_gossip.mixing.bit_budget import BIT_WIDTHS
+from ray_gossip.state.loop_state import LoopState
+from ray_gossip.state.tensors.model_state import ModelState
 from ray_gossip.swarm.codec.codec import Codec
 from ray_gossip.swarm.codec.fused import FusedCodec
 from ray_gossip.swarm.codec.planning import RoundConditions
@@ -26,8 +28,6 @@ from ray_gossip.swarm.codec.round_result import RoundResult
 from ray_gossip.swarm.codec.sketch import ChangeMeter
 from ray_gossip.swarm.codec.slice_mean import MeanTask, average
 from ray_gossip.swarm.protocol.messages import RoundPlan
-from ray_gossip.training.loop_state import LoopState
-from ray_gossip.training.model_state import ModelState
 from tests.unit.swarm.codec.conftest import without_kernels
 from tests.unit.swarm.codec.test_quantization import quantized
 

@@ -3,7 +3,7 @@
 import pytest
 import torch
 
-from ray_gossip.training.optimizer_group import OptimizerGroup
+from ray_gossip.state.optimizers.optimizer_group import OptimizerGroup
 from tests.unit.swarm.codec.recipes import DECAY, LR, Recipe
 from tests.unit.swarm.codec.test_one_process import check, compare
 

@@ -6,9 +6,9 @@ import pytest
 import torch
 
 from ray_gossip.mixing.pace import Pace
+from ray_gossip.state.mean_reasons import MeanReasons
 from ray_gossip.swarm.gossip.mean_notices import MeanNotices
 from ray_gossip.swarm.protocol.members import Member
-from ray_gossip.training.mean_reasons import MeanReasons
 from tests.unit.swarm.codec.local_swarm import LocalSwarm
 from tests.unit.swarm.codec.recipes import ARGUMENTS, DECLARATIONS, HEADS, OPTIMIZERS, SHAPES, Loop, Recipe
 

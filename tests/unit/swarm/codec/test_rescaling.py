@@ -6,7 +6,7 @@ import torch
 from ray_gossip.config import parse
 from ray_gossip.errors import ConfigError
 from ray_gossip.mixing.pace import Pace
-from ray_gossip.training.optimizer_steps import OptimizerSteps
+from ray_gossip.state.optimizers.optimizer_steps import OptimizerSteps
 from tests.unit.swarm.codec.local_swarm import LocalSwarm
 from tests.unit.swarm.codec.recipes import OwnDecayAdamW
 

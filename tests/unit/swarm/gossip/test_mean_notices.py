@@ -4,10 +4,10 @@ import pytest
 import torch
 
 from ray_gossip.config import GossipConfig
+from ray_gossip.state.optimizers.optimizer_steps import OptimizerSteps
 from ray_gossip.swarm.codec.kernel_cache import CACHE
 from ray_gossip.swarm.gossip.mean_notices import MeanNotices
 from ray_gossip.swarm.protocol.members import Member
-from ray_gossip.training.optimizer_steps import OptimizerSteps
 
 
 def notices_after(

@@ -5,8 +5,8 @@ from types import SimpleNamespace
 
 import pytest
 
+from ray_gossip.builtin.loss_spikes import LossSpikeDetector
 from ray_gossip.errors import DivergedError
-from ray_gossip.training.loss_spikes import LossSpikeDetector
 from tests.unit.swarm.joining.test_joining import ScriptedNetwork, entry
 
 HOUR_S = 3600.0

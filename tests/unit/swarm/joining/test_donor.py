@@ -10,12 +10,12 @@ import torch
 from torch import nn
 from torch.optim import LBFGS, SGD, Adam, SparseAdam
 
+from ray_gossip.state.loop_state import LoopState
+from ray_gossip.state.tensors.model_state import ModelState
 from ray_gossip.swarm.joining.snapshot import Snapshot
 from ray_gossip.swarm.link.ipc import load_from_memfd, save_to_memfd
 from ray_gossip.swarm.network.state_transfer import receive_model, stream_model
 from ray_gossip.system import usage
-from ray_gossip.training.loop_state import LoopState
-from ray_gossip.training.model_state import ModelState
 from tests.unit.members import member
 from tests.unit.swarm.joining.test_joining import ScriptedNetwork, entry
 

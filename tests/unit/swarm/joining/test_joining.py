@@ -10,13 +10,13 @@ from ray_gossip.config import GossipConfig, parse
 from ray_gossip.errors import ConfigError, SwarmError
 from ray_gossip.loop.checkpoint_state import LoopCheckpointState
 from ray_gossip.loop.join_swarm import start_swarm
+from ray_gossip.state.optimizers.optimizer_state import export_optimizer_state
 from ray_gossip.swarm.gossip.equal_steps import EqualSteps
 from ray_gossip.swarm.joining.joiner import SwarmJoiner
 from ray_gossip.swarm.joining.snapshot import Snapshot
 from ray_gossip.swarm.link.ipc import StateTransfer
 from ray_gossip.swarm.link.network_client import CallInterruptedError
 from ray_gossip.swarm.protocol.members import MembershipView, SwarmProgress
-from ray_gossip.training.optimizer_state import export_optimizer_state
 from tests.unit.fake_network import FakeNetwork, answered
 from tests.unit.members import member
 from tests.unit.trainers import make_trainer, state_of

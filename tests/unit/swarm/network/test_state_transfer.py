@@ -16,15 +16,15 @@ from hivemind.proto import averaging_pb2
 from torch import nn
 
 from ray_gossip.errors import SwarmError
+from ray_gossip.state.loop_state import LoopState
+from ray_gossip.state.tensors.model_state import ModelState
+from ray_gossip.state.tensors.tensor_memory import is_finite
 from ray_gossip.swarm.joining.snapshot import Snapshot, unaveraged_tensors_digest
 from ray_gossip.swarm.link.ipc import StateTransfer
 from ray_gossip.swarm.network import state_transfer as transfer
 from ray_gossip.swarm.network.state_transfer import BadTransferError, download_model, receive_model, stream_model
 from ray_gossip.swarm.protocol.messages import TensorInfo, TransferHeader, to_wire
 from ray_gossip.system import usage
-from ray_gossip.system.tensor_memory import is_finite
-from ray_gossip.training.loop_state import LoopState
-from ray_gossip.training.model_state import ModelState
 
 
 def sent(state_transfer: StateTransfer) -> AsyncIterator[averaging_pb2.DownloadData]:

@@ -1,0 +1,316 @@
+"""Local SGD for the built-in loop. Knows no network and no Ray."""
+
+from __future__ import annotations
+
+import contextlib
+import json
+from collections.abc import Callable, Iterator, Mapping
+from functools import cached_property
+from typing import Any
+
+import torch
+from torch import Tensor, nn
+from torch.nn.parallel import DistributedDataParallel
+from torch.optim import Optimizer
+
+from ray_gossip.builtin.criterion import Criterion, EvaluationResult
+from ray_gossip.builtin.ema import ExponentialMovingAverage
+from ray_gossip.builtin.evaluation import Evaluator
+from ray_gossip.builtin.loss_spikes import LossSpikeDetector
+from ray_gossip.builtin.losses import RunningLoss
+from ray_gossip.builtin.model_checks import check_model
+from ray_gossip.builtin.optimizer import build_optimizer
+from ray_gossip.builtin.optimizer_step import OptimizerStepper
+from ray_gossip.config import Config
+from ray_gossip.data import Batch, Batches, Dataset, batches_of, deal
+from ray_gossip.data.mixup import check_can_mix, mix_batch
+from ray_gossip.errors import ConfigError, DataError
+from ray_gossip.events.records import ConfusionCounts, Statistics
+from ray_gossip.state.eval_mode import has_train_and_eval_modes, set_optimizer_train_mode
+from ray_gossip.state.loop_state import LoopState
+from ray_gossip.state.optimizers.optimizer_state import (
+    match_parameter_strides,
+    move_state_to_parameter_device,
+    param_group_counters,
+    param_groups_with_counters,
+)
+from ray_gossip.state.ranks.rank_group import RankGroup
+from ray_gossip.state.tensors.device import autocast, check_precision, choose_memory_format, convert_to_channels_last
+from ray_gossip.state.tensors.model_state import ModelState
+from ray_gossip.state.tensors.named_tensors import unwrap_model
+from ray_gossip.state.tensors.tensor_memory import copy_state_to_cpu
+
+
+class Trainer(LoopState):
+    """Takes the local steps of a model on a shard of the data. The loop counts them, and sets the learning rate.
+
+    Args:
+        model: is moved to `device`, which is the first use of CUDA.
+        shard: indices into the training split, [num_samples] int64.
+        sharded_among: the indices of the peers that have a shard.
+        optimizer: the result of `build_optimizer` for this model. None: the trainer calls it.
+        ranks: the processes that train this model together. Each takes `data.batch_size` samples of a common batch.
+
+    Attributes:
+        notices: sentences for the user, such as about settings that were skipped.
+        on_next_batch: if set, it is called once, with the inputs, the labels and the weight that `mix_batch` gives.
+
+    Raises:
+        ConfigError: the model, the loss and the data set do not fit together.
+        DataError: some inputs are NaN or infinite, and the model has no finite loss for them.
+    """
+
+    own_optimizer: Optimizer
+
+    def __init__(
+        self,
+        config: Config,
+        *,
+        model: nn.Module,
+        dataset: Dataset,
+        shard: Tensor,
+        sharded_among: tuple[int, ...] = (0,),
+        device: torch.device,
+        optimizer: tuple[Optimizer, list[str]] | None = None,
+        ranks: RankGroup | None = None,
+    ) -> None:
+        check_precision(config, device)
+        own_optimizer, self.notices = optimizer or build_optimizer(config.optimizer, model)
+        averaged = build_model_state(config, model, own_optimizer)  # before the move, which may untie tensors
+        super().__init__(unwrap_model(model).to(device), averaged, own_optimizer, ranks)
+        own_optimizer.register_step_post_hook(self.optimizer_steps.record)
+        self._layout = choose_memory_format(config, dataset, device)
+        if self._layout == torch.channels_last:
+            convert_to_channels_last(self.model)
+        move_state_to_parameter_device(self.optimizer)  # some, such as Adagrad, have state before the first step
+        match_parameter_strides(self.optimizer)
+        set_optimizer_train_mode(self.optimizer)
+        torch.backends.cudnn.benchmark = True  # batches have one size: the fastest algorithm is worth a search
+        self._config = config
+        self.dataset = dataset
+        self.sharded_among = sharded_among
+        self._criterion = Criterion(config.train, dataset)
+        self.batches = self._make_batches(shard, seed=config.seed)
+        self._samples_before = 0  # on earlier shards
+        self._epochs_before = 0.0  # on earlier shards
+        self._forward_model: Callable[[Tensor], Tensor] = torch.compile(self.model) if config.train.compile else model
+        self._no_sync: Callable[[], contextlib.AbstractContextManager[None]] = contextlib.nullcontext
+        self._stepper = OptimizerStepper(config.train, device_type=device.type)
+        self.on_next_batch: Callable[[Tensor, Tensor, float], None] | None = None
+        self.losses = RunningLoss()
+        self.spike_detector = LossSpikeDetector(config.train.loss_spike)
+        self._evaluator = Evaluator(
+            config, dataset, self._criterion, device=device, layout=self._layout, notices=self.notices
+        )
+        self._ema: ExponentialMovingAverage | None = None
+        if (decay := config.train.ema_decay) is not None:
+            if has_train_and_eval_modes(own_optimizer):
+                raise ConfigError(
+                    "train.ema_decay: a schedule-free optimizer averages the weights itself; leave it out"
+                )
+            self._ema = ExponentialMovingAverage(self.model, averaged.averaged_names(), decay=decay)
+        self.notices += check_model(config, dataset, self.model, self._criterion, self._evaluator)
+        check_can_mix(config.data, dataset)
+
+    @property
+    def samples(self) -> int:
+        """Samples seen so far."""
+        return self._samples_before + self.batches.samples
+
+    @property
+    def data_epoch(self) -> float:
+        """Passes over the shard so far, those over earlier shards included."""
+        return self._epochs_before + self.batches.data_epoch
+
+    @property
+    def lr(self) -> float:
+        return float(self.own_optimizer.param_groups[0]["lr"])
+
+    def wrap_in_ddp(self) -> None:
+        """Makes the ranks average their gradients from now on, if there are several. A collective call."""
+        if self.ranks.size > 1:
+            may_skip_parameters = bool(self._config.model.factory or self._config.model.library)
+            parallel = DistributedDataParallel(
+                self.model, process_group=self.ranks.group, find_unused_parameters=may_skip_parameters
+            )
+            self._forward_model = torch.compile(parallel) if self._config.train.compile else parallel
+            self._no_sync = parallel.no_sync
+
+    def set_shard(self, shard: Tensor, *, among: tuple[int, ...] = (0,)) -> None:
+        """Goes on with other samples, because the swarm has grown or shrunk."""
+        self.sharded_among = among
+        self.spike_detector.reset()
+        self._samples_before = self.samples
+        self._epochs_before = self.data_epoch
+        # With the old seed, a shard that it had before would repeat its first batches.
+        self.batches = self._make_batches(shard, seed=self._config.seed + self.samples)
+
+    def step(self) -> None:
+        """Takes one optimizer step. It does not wait for the GPU, except with `train.precision=fp16`.
+
+        If fp16 skips the update, it tries again with the next batches.
+
+        Raises:
+            OverflowsError: fp16 skips every update.
+        """
+        is_applied = False
+        while not is_applied:
+            self.optimizer.zero_grad(set_to_none=True)
+            with self._no_sync():
+                losses = [self._forward_backward() for _ in range(self._stepper.num_batches - 1)]
+            losses.append(self._forward_backward())
+            is_applied = self._stepper.step(self.optimizer)
+        self.losses.add(self.ranks.all_reduce_mean(sum(losses[1:], losses[0])), num_batches=len(losses))
+
+    def _forward_backward(self) -> Tensor:
+        """Accumulates the gradients of the next batch, and returns its loss."""
+        inputs, labels = self._next_batch()
+        inputs, own_weight = mix_batch(inputs, self._config.data, self.batches.batch_seed)
+        if self.on_next_batch is not None:
+            self.on_next_batch(inputs, labels, own_weight)
+            self.on_next_batch = None
+
+        with autocast(self._config, inputs.device):
+            outputs = self._forward_model(inputs)
+        loss = self._criterion.loss(outputs, labels)
+        if own_weight < 1:
+            loss = own_weight * loss + (1 - own_weight) * self._criterion.loss(outputs, labels.roll(1, 0))
+        self._stepper.backward(loss)
+        return loss.detach()
+
+    def _next_batch(self) -> Batch:
+        if self.dataset.images is None:  # the device holds the samples, so there is nothing to wait for
+            return next(self.batches)
+        with self.data_waits.measure(self._advice_for_slow_data):
+            return next(self.batches)
+
+    @cached_property
+    def _advice_for_slow_data(self) -> str:
+        data = self._config.data
+        keys = f"swarm.cpus_per_peer={self._config.swarm.cpus_per_peer:g}"
+        if data.workers is not None:
+            keys = f"data.workers={data.workers} and {keys}"
+        advice = f"raise {keys}, so that more cores prepare its images"
+        if data.name == "folder":
+            return f"{advice}; large photos are slow in the first epoch, unless `ray-gossip data prepare` has run"
+        return advice
+
+    def update_ema(self) -> None:
+        if self._ema is not None:
+            self._ema.update()
+
+    def prepare_final_average(self) -> None:
+        if self._ema is not None:
+            self._ema.copy_to_model()
+            self._ema = None
+
+    def evaluate(
+        self, *, is_final: bool = False, on_batch: Callable[[float], None] = lambda _: None
+    ) -> EvaluationResult:
+        """Evaluates the model or its EMA, without any effect on training. The final model gets the whole test split."""
+        with self.optimizer_eval_mode():
+            num_samples = None if is_final else self._config.train.eval_samples
+            return self._evaluator.evaluate(self._evaluated_model(), num_samples, on_batch)
+
+    @property
+    def confusion_counts(self) -> ConfusionCounts:
+        """Those of the latest evaluation."""
+        return self._evaluator.confusion_counts
+
+    def finalize_batch_norm(self) -> Statistics:
+        with self.optimizer_eval_mode():
+            return self._evaluator.choose_batch_norm_statistics(self.model)
+
+    def take_notices(self) -> Iterator[str]:
+        for notices in (self.notices, [] if self.dataset.images is None else self.dataset.images.notices):
+            while notices:
+                yield notices.pop(0)
+
+    def write_state(self, flat: Tensor) -> None:
+        """Replaces the model, and drops the losses and the EMA of the old one."""
+        super().write_state(flat)
+        self.losses = RunningLoss()
+        if self._ema is not None:
+            self._ema.restart()
+
+    def state_dict(self) -> dict[str, Any]:
+        """Returns all but the model that an exact resume needs. Copy the result within `optimizer_eval_mode`."""
+        return {
+            "samples": self.samples,
+            "optimizer": self.optimizer.state_dict()["state"],
+            "groups": param_group_counters(self.optimizer),
+            "scaler": self._stepper.state_dict(),
+            "ema": None if self._ema is None else self._ema.state_dict(),
+            "position": self.batches.samples,  # in the current shard
+            "seed": self.batches.seed,
+            "dealt_to": list(self.sharded_among),
+            "data_digest": self._data_digest,
+            "class_names": list(self.dataset.class_names),
+            "freeze": json.dumps(self._config.model.freeze),
+        }
+
+    def load_state_dict(self, found: Mapping[str, Any]) -> None:
+        """Loads a result of `state_dict` after the model, but keeps this config's hyperparameters.
+
+        If the same peers shard the data, the batches go on where they were. Earlier versions saved fewer entries.
+        """
+        names = zip(found.get("class_names", ()), self.dataset.class_names, strict=False)
+        for old, new in names if not self._config.data.is_downloadable else ():
+            if old != new:
+                raise DataError(
+                    f"the checkpoint's class {old} would become {new}: restore the names, or start a new run"
+                )
+        if found.get("data_digest", self._data_digest) != self._data_digest:
+            self.notices.append("the data has changed since the checkpoint: the run goes on with the new data")
+        if (freeze := found.get("freeze", "false")) != json.dumps(self._config.model.freeze):
+            raise ValueError(f"it had model.freeze={freeze}; keep that, or start a new run with model.weights")
+        counts = found.get("groups", [{}] * len(self.optimizer.param_groups))
+        if len(counts) != len(self.optimizer.param_groups):
+            raise ValueError("it has other parameter groups; keep optimizer.decay_norms_and_biases as it was")
+        groups = param_groups_with_counters(self.optimizer, counts)
+        self.optimizer.load_state_dict({"state": found["optimizer"], "param_groups": groups})
+        match_parameter_strides(self.optimizer)
+        set_optimizer_train_mode(self.optimizer)
+        self._stepper.load_state_dict(found["scaler"])
+        if self._ema is not None:
+            self._ema.restart()
+            if found.get("ema") is not None:
+                self._ema.load_state_dict(found["ema"])
+        has_same_peers = tuple(found.get("dealt_to", self.sharded_among)) == self.sharded_among
+        position = found.get("position", found["samples"]) if has_same_peers else 0
+        self._samples_before = found["samples"] - position
+        seed = found.get("seed", self._config.seed) if position else self._config.seed + found["samples"]
+        if seed != self.batches.seed:
+            self.batches = self._make_batches(self._shard, seed=seed)
+        self.batches.skip(position)
+
+    def model_state_dict(self) -> dict[str, Any]:
+        """Returns a copy of the model's state_dict on the CPU, which loads with weights_only=True."""
+        with self.optimizer_eval_mode():
+            state: dict[str, Any] = copy_state_to_cpu(self._evaluated_model().state_dict())
+        return state
+
+    def _evaluated_model(self) -> nn.Module:
+        return self.model if self._ema is None else self._ema.module()
+
+    @cached_property
+    def _data_digest(self) -> str:
+        return self.dataset.digest()
+
+    def _make_batches(self, shard: Tensor, *, seed: int) -> Batches:
+        self._shard = shard
+        options: dict[str, Any] = {"layout": self._layout, "rank": self.ranks.rank, "num_ranks": self.ranks.size}
+        return batches_of(self.dataset, shard, self._config.data, seed=seed, device=self.device, **options)
+
+
+def build_model_state(config: Config, model: nn.Module, optimizer: Optimizer) -> ModelState:
+    """Returns the tensors of a model and its optimizer that this config averages."""
+    momentum_of = optimizer if config.gossip.average_momentum else None
+    return ModelState(model, extra_tensors=config.gossip.extra_tensors, momentum_of=momentum_of)
+
+
+def select_shard(config: Config, dataset: Dataset, peer_index: int, *, among: tuple[int, ...]) -> Tensor:
+    """Returns a peer's sample indices, [num_samples] int64: a function of the members, the config and its seed."""
+    if config.shares_samples:
+        return torch.arange(dataset.num_train, device="cpu")
+    return deal(dataset.train_labels, len(among), config=config.data, seed=config.seed)[among.index(peer_index)]

@@ -1,0 +1,246 @@
+"""Observes the optimizers of a model, says how each parameter trains, and shows `StepGain` their steps."""
+
+from __future__ import annotations
+
+import sys
+from collections import defaultdict
+from collections.abc import Callable, Mapping, Sequence
+from functools import partial
+from typing import Any, NamedTuple, cast
+from weakref import WeakKeyDictionary
+
+import torch
+from torch import Tensor
+from torch.optim import Optimizer
+from torch.utils.hooks import RemovableHandle
+
+from ray_gossip.state.optimizers.clip_detector import ClipDetector
+from ray_gossip.state.optimizers.optimizer_group import OptimizerGroup, SecondMoment
+from ray_gossip.state.optimizers.step_gain import StepGain
+from ray_gossip.state.tensors.device import without_cpu_autocast
+
+
+class ParameterStatus(NamedTuple):
+    """How this peer trains a parameter."""
+
+    group: OptimizerGroup | None  # that has last updated it
+    is_partly_used: bool  # it has had no gradient in some steps
+
+
+class _StepHooks:
+    """Marks where an optimizer's own step begins and ends. Changes by other hooks or a closure count as outside it."""
+
+    def __init__(self, optimizer: Optimizer, declared: Mapping[str, str], gain: StepGain | None) -> None:
+        self.has_begun_step = True
+        # Noted before a step without a closure, because the step or a hook may drop the gradients.
+        self.ids_with_gradient = set[int]()
+        self.clip_detector: ClipDetector | None = None
+        self._declared = declared
+        self._gain = gain
+        self._groups: list[OptimizerGroup] = []
+        self._is_in_step = False
+        self._before = optimizer.register_step_pre_hook(_without_compiler(self._before_step))
+        self._after: RemovableHandle | None = None  # registered later, because torch is iterating over its post hooks
+
+    def current_groups(self, optimizer: Optimizer) -> list[OptimizerGroup]:
+        known, self._groups = self._groups, []
+        for index, group in enumerate(optimizer.param_groups):
+            is_known = index < len(known) and known[index].describes(group)
+            self._groups.append(known[index] if is_known else OptimizerGroup(optimizer, group, self._declared))
+        return self._groups
+
+    def remove(self) -> None:
+        self._before.remove()
+        if self._after is not None:
+            self._after.remove()
+
+    def _before_step(self, optimizer: Optimizer, args: tuple[Any, ...], kwargs: dict[str, Any]) -> Any:
+        self.has_begun_step = True
+        closure = args[1] if args[1:] else kwargs.get("closure")
+        groups = () if callable(closure) else optimizer.param_groups
+        self.ids_with_gradient = {id(each) for group in groups for each in group["params"] if each.grad is not None}
+
+        detector = self.clip_detector
+        if detector is not None and all(each.is_linear for each in self._groups) and detector.count_step():
+            if callable(closure):
+                return _with_closure(args, kwargs, _surround(closure, lambda: None, lambda: detector.sample(optimizer)))
+            detector.sample(optimizer)
+
+        gain = self._gain
+        if gain is None or gain.gains is None or not any(each.is_normalized for each in self._groups):
+            return None
+
+        if self._after is None:  # first, so that other hooks, such as that of an EMA, see the whole step
+            self._after = optimizer.register_step_post_hook(_without_compiler(self._after_step))
+            cast(Any, optimizer._optimizer_step_post_hooks).move_to_end(self._after.id, last=False)
+        # torch calls the hooks again if a subclass calls its parent's step.
+        is_inherited, self._is_in_step = self._is_in_step, True
+        begin_step = partial(gain.begin_step, optimizer, self.current_groups(optimizer), is_inherited=is_inherited)
+        if not callable(closure):
+            begin_step()
+            return None
+
+        if self._groups[0].is_declared and not is_inherited:  # it may change parameters before the closure, as SAM does
+            begin_step(has_gradients=False)
+            closure = _surround(closure, lambda: gain.enter_closure(optimizer), lambda: gain.leave_closure(optimizer))
+        else:  # torch's optimizers call it first, so the copy can wait until the activations are free
+            closure = _surround(closure, lambda: None, lambda: begin_step())
+        return _with_closure(args, kwargs, closure)
+
+    def _after_step(self, optimizer: Optimizer, *_: Any) -> None:
+        assert self._gain is not None
+        self._is_in_step = False
+        with without_cpu_autocast():
+            self._gain.end_step(optimizer)
+        cast(Any, optimizer._optimizer_step_pre_hooks).move_to_end(self._before.id)
+
+
+class _Assignment:
+    """Maps each parameter to the optimizer groups that hold it. The group that has stepped last is its owner."""
+
+    def __init__(self, parameters: Sequence[Tensor], groups: list[OptimizerGroup]) -> None:
+        self.parameters = parameters
+        self.groups = groups
+        by_id = defaultdict[int, list[OptimizerGroup]](list)
+        for group in groups:
+            for key in group.parameter_ids:
+                by_id[key].append(group)
+        self.holders = [by_id[id(each)] for each in parameters]
+        self.owners = [each[-1] if each else None for each in self.holders]
+        self.distinct_holders = {group for each in self.holders for group in each}
+        self.distinct_owners = [each for each in dict.fromkeys(self.owners) if each is not None]
+
+
+class OptimizerSteps:
+    """Records steps as they happen, because a loop may change the rate and drop the gradients before a round begins.
+
+    The methods cache their results by the identity of the list of parameters, so do not change that list in place.
+    """
+
+    def __init__(self, gain: StepGain | None = None) -> None:
+        self._declared: Mapping[str, str] = {}
+        self._gain = gain
+        self._groups: list[OptimizerGroup] = []  # in the order of their latest steps
+        self._hooks = WeakKeyDictionary[Optimizer, _StepHooks]()
+        self._assignment = _Assignment([], [])
+        self._local_step = 0
+
+    @property
+    def has_normalizing_optimizer(self) -> bool:
+        """Whether `normalizes` may be true. It does not look at the model, so it is cheap."""
+        return any(each.is_normalized for each in self._groups)
+
+    def declare(self, normalized_optimizers: Mapping[str, str]) -> None:
+        """Takes the value of `gossip.normalized_optimizers`."""
+        if normalized_optimizers != self._declared:
+            self._declared = normalized_optimizers
+            self.forget_optimizers()
+
+    def forget_optimizers(self) -> None:
+        """Removes all hooks, so that later steps are the optimizers' own."""
+        for hooks in self._hooks.values():
+            hooks.remove()
+        self._hooks.clear()
+        self._groups = []
+
+    def record(self, optimizer: Optimizer, *_: Any) -> Any:
+        """Call it after each step of any optimizer. It has the signature of a step hook.
+
+        Returns:
+            False for a step that is recorded already: torch calls hooks twice if a subclass calls its parent's step.
+        """
+        if (hooks := self._hooks.get(optimizer)) is None:
+            hooks = self._hooks[optimizer] = _StepHooks(optimizer, self._declared, self._gain)
+        if not hooks.has_begun_step:
+            return False
+        hooks.has_begun_step = False
+        own = hooks.current_groups(optimizer)
+        for group, options in zip(own, optimizer.param_groups, strict=True):
+            group.record_step(options, self._local_step, hooks.ids_with_gradient)
+        self._groups = [each for each in self._groups if each.optimizer() not in (None, optimizer)] + own
+        return True
+
+    def end_local_step(self) -> None:
+        self._local_step += 1
+
+    def watch_for_clip(self) -> None:
+        """Makes the linear optimizers that have stepped so far sample their gradients, for `active_clip_limit`."""
+        for hooks in self._hooks.values():
+            hooks.clip_detector = hooks.clip_detector or ClipDetector()
+
+    def active_clip_limit(self, parameters: Sequence[Tensor]) -> float | None:
+        """Returns the norm to which the gradients of a linear optimizer are clipped in most steps, or None."""
+        owners = {group.optimizer() for group in self._assign(parameters).distinct_owners}
+        detectors = [hooks.clip_detector for optimizer, hooks in self._hooks.items() if optimizer in owners]
+        return max(filter(None, (each.active_limit() for each in detectors if each)), default=None)
+
+    def untrained(self, parameters: Sequence[Tensor]) -> list[int]:
+        """Returns the positions of the parameters that no optimizer holds."""
+        return [position for position, owner in enumerate(self._assign(parameters).owners) if owner is None]
+
+    def are_normalized(self, parameters: Sequence[Tensor]) -> list[bool]:
+        """Returns for each parameter whether its steps can get a gain."""
+        return [any(group.is_normalized for group in holders) for holders in self._assign(parameters).holders]
+
+    def with_eps_under_root(self, parameters: Sequence[Tensor]) -> list[int]:
+        """Returns the positions of the parameters whose groups have `has_eps_under_root`."""
+        owners = self._assign(parameters).owners
+        return [position for position, owner in enumerate(owners) if owner and owner.has_eps_under_root]
+
+    def intermittent(self, parameters: Sequence[Tensor]) -> dict[int, float]:
+        """Returns `divisor_bias` by position, for the parameters that have had a gradient in some steps only."""
+        found = {}
+        for position, (parameter, group) in enumerate(zip(parameters, self._assign(parameters).owners, strict=True)):
+            if group and id(parameter) in group.ever_skipped_ids and id(parameter) not in group.always_skipped_ids:
+                found[position] = group.divisor_bias(parameter)
+        return found
+
+    def describe_parameters(self, parameters: Sequence[Tensor], *, within_steps: int) -> list[ParameterStatus]:
+        """Returns how each parameter was trained in the last `within_steps` local steps."""
+        found, since = [], self._local_step - within_steps
+        for key, holders in zip(map(id, parameters), self._assign(parameters).holders, strict=True):
+            active = [each for each in holders if each.stepped_at > since and key not in each.always_skipped_ids]
+            active = [each for each in active if each.is_normalized] or active  # a wrapper may be unknown
+            is_partly_used = any(key in each.ever_skipped_ids for each in holders)
+            found.append(ParameterStatus(active[-1] if active else None, is_partly_used))
+        return found
+
+    def normalizes(self, parameters: Sequence[Tensor]) -> bool:
+        """Returns whether a known or declared optimizer normalizes the updates of any of these parameters."""
+        return any(each.is_normalized for each in self._assign(parameters).distinct_holders)
+
+    def has_second_moments(self, parameters: Sequence[Tensor]) -> bool:
+        return any(each.has_second_moments for each in self._assign(parameters).distinct_owners)
+
+    def second_moment(self, parameters: Sequence[Tensor], index: int) -> SecondMoment | None:
+        """Returns the second moment of `parameters[index]`, if it has one that rounds average."""
+        group = self._assign(parameters).owners[index]
+        return group.second_moment(parameters[index]) if group is not None and group.has_second_moments else None
+
+    def _assign(self, parameters: Sequence[Tensor]) -> _Assignment:
+        groups = [each for each in self._groups if each.optimizer() is not None]
+        if parameters is not self._assignment.parameters or groups != self._assignment.groups:
+            self._assignment = _Assignment(parameters, groups)
+        return self._assignment
+
+
+def _with_closure(args: tuple[Any, ...], kwargs: dict[str, Any], closure: Callable[..., Any]) -> Any:
+    """Returns the arguments of a step with another closure."""
+    return ((args[0], closure, *args[2:]), kwargs) if args[1:] else (args, kwargs | {"closure": closure})
+
+
+def _surround(closure: Callable[..., Any], before: Callable[[], None], after: Callable[[], None]) -> Callable[..., Any]:
+    before, after = _without_compiler(before), _without_compiler(after)
+
+    def run_closure(*arguments: Any, **options: Any) -> Any:
+        before()
+        loss = closure(*arguments, **options)
+        after()
+        return loss
+
+    return run_closure
+
+
+def _without_compiler(hook: Callable[..., Any]) -> Any:
+    """Keeps torch.compile from tracing a hook. It does not import the compiler for that, which takes seconds."""
+    return torch.compiler.disable(hook) if "torch._dynamo" in sys.modules else hook

@@ -1,0 +1,1 @@
+"""The processes of one peer, and the parts of a sharded model that each of them holds."""
