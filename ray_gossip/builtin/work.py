@@ -10,9 +10,9 @@ from ray_gossip.builtin.trainer import Trainer, select_shard
 from ray_gossip.loop.loop_peer import LoopPeer
 from ray_gossip.loop.session import Session
 from ray_gossip.loop.swarm_client import SwarmClient
+from ray_gossip.loop.work.batch_queue import BatchQueue, Delivery, batch_layout
+from ray_gossip.loop.work.step_counter import StepCounter
 from ray_gossip.text import format_count
-from ray_gossip.work.batch_queue import BatchQueue, Delivery, batch_layout
-from ray_gossip.work.step_counter import StepCounter
 
 _ROUNDING = 1e-6  # of a step; a progress of exactly k steps must not round down to k - 1
 

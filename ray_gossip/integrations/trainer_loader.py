@@ -23,9 +23,9 @@ from torch.utils.data import (
 from ray_gossip.errors import SwarmError, UserError
 from ray_gossip.loop import LoopPeer
 from ray_gossip.loop.session import check_not_a_shard
-from ray_gossip.work.loader import FAILED_IN_OTHER_RANK, PeerLoader, ReservedBatch
-from ray_gossip.work.schedule_follower import ScheduleFollower
-from ray_gossip.work.streams import is_instance_of
+from ray_gossip.loop.work.loader import FAILED_IN_OTHER_RANK, PeerLoader, ReservedBatch
+from ray_gossip.loop.work.schedule_follower import ScheduleFollower
+from ray_gossip.loop.work.streams import is_instance_of
 
 # The other arguments of a DataLoader choose the samples, or their order.
 _OPTIONS = (

@@ -30,6 +30,12 @@ from ray_gossip.loop.session import Session, check_not_a_shard, note_sign_of_lif
 from ray_gossip.loop.stderr_reporter import NO_STEPS
 from ray_gossip.loop.swarm_client import SwarmClient
 from ray_gossip.loop.uneven_inputs import UnevenInputs
+from ray_gossip.loop.work.accelerate_loaders import exempt_from_accelerate
+from ray_gossip.loop.work.loader import EvalLoader, PeerLoader, check_dataset
+from ray_gossip.loop.work.rank_shards import RankSampler
+from ray_gossip.loop.work.sampler import PeerSampler, sampler_layout
+from ray_gossip.loop.work.schedule_follower import ScheduleFollower
+from ray_gossip.loop.work.streams import PeerStream, StreamOrders, is_instance_of, split_ray_dataset
 from ray_gossip.state.loop_state import LoopState
 from ray_gossip.state.optimizers.overflows import OverflowFilter
 from ray_gossip.state.sharded_state import ShardedState
@@ -37,12 +43,6 @@ from ray_gossip.state.tensors.device import is_capturing_graph, standalone_devic
 from ray_gossip.state.tensors.drift import DriftCheck
 from ray_gossip.state.weight_loads import EmptyStepFilter, WeightLoads
 from ray_gossip.swarm.codec.round_result import FinalResult
-from ray_gossip.work.accelerate_loaders import exempt_from_accelerate
-from ray_gossip.work.loader import EvalLoader, PeerLoader, check_dataset
-from ray_gossip.work.rank_shards import RankSampler
-from ray_gossip.work.sampler import PeerSampler, sampler_layout
-from ray_gossip.work.schedule_follower import ScheduleFollower
-from ray_gossip.work.streams import PeerStream, StreamOrders, is_instance_of, split_ray_dataset
 
 _Result = TypeVar("_Result")
 

@@ -32,6 +32,7 @@ from ray_gossip.events.records import (
     RoundReport,
     SampleCounts,
 )
+from ray_gossip.loop.work.streams import StreamOrders
 from ray_gossip.state.ranks.rank_group import RankGroup
 from ray_gossip.state.tensors.device import describe_device
 from ray_gossip.state.tensors.model_state import ModelState
@@ -41,7 +42,6 @@ from ray_gossip.swarm.codec.round_result import FinalResult
 from ray_gossip.swarm.link.network_client import NetworkClient
 from ray_gossip.swarm.protocol.members import Roster
 from ray_gossip.system.linux import pid_namespace
-from ray_gossip.work.streams import StreamOrders
 
 _LONG_RUN_REPORTS_PER_S = 20.0  # of all peers together
 _MAX_NAME_LENGTH = 100  # of a metric

@@ -11,8 +11,7 @@ from torch.utils.data import IterableDataset, Subset
 
 from ray_gossip.errors import UserError
 from ray_gossip.loop.session import Session, current_session
-from ray_gossip.text import format_count
-from ray_gossip.work.streams import (
+from ray_gossip.loop.work.streams import (
     PeerStream,
     SizedPeerStream,
     describe_shuffling,
@@ -20,6 +19,7 @@ from ray_gossip.work.streams import (
     split_by_files,
     split_ray_dataset,
 )
+from ray_gossip.text import format_count
 
 
 def shard_of(dataset: Any) -> Any:

@@ -16,6 +16,9 @@ from ray_gossip.loop.engine_interface import Engine
 from ray_gossip.loop.saving_notices import SavingNotices
 from ray_gossip.loop.session import Session, note_sign_of_life
 from ray_gossip.loop.stderr_reporter import StderrReporter
+from ray_gossip.loop.work.peer_work import PeerWork
+from ray_gossip.loop.work.sharing_thread import SharingThread
+from ray_gossip.loop.work.streams import NOTE_PREFIX, StreamOrders
 from ray_gossip.state.tensors.drift import DriftCheck
 from ray_gossip.state.tensors.model_state import ModelState
 from ray_gossip.state.training_state import StateShape
@@ -25,9 +28,6 @@ from ray_gossip.swarm.gossip.engine import GossipEngine
 from ray_gossip.swarm.link.network_client import NetworkClient
 from ray_gossip.telemetry import format_peers
 from ray_gossip.telemetry.state import without_sketches
-from ray_gossip.work.peer_work import PeerWork
-from ray_gossip.work.sharing_thread import SharingThread
-from ray_gossip.work.streams import NOTE_PREFIX, StreamOrders
 
 
 class SwarmStatus(NamedTuple):

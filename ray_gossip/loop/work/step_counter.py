@@ -7,7 +7,7 @@ pull the model towards their own data.
 
 from __future__ import annotations
 
-from ray_gossip.work.batch_queue import BatchQueue
+from ray_gossip.loop.work.batch_queue import BatchQueue
 
 
 class StepCounter(BatchQueue):

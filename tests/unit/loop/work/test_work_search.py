@@ -10,7 +10,7 @@ import pytest
 from ray_gossip.builtin.optimizer import lr_factor
 from ray_gossip.checkpoints.position import merge_positions
 from ray_gossip.errors import SwarmError
-from tests.unit.work.simulated_sharing import World
+from tests.unit.loop.work.simulated_sharing import World
 
 SEEDS = [*range(4), *(pytest.param(seed, marks=pytest.mark.slow) for seed in range(4, 150))]
 NUM_EPOCHS, BATCH_SIZE = 4, 4

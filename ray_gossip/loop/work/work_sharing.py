@@ -34,8 +34,7 @@ from pydantic import Field, TypeAdapter
 
 from ray_gossip.checkpoints.position import BlockSet, Count, EpochLayout, Position, SavedPosition
 from ray_gossip.errors import SwarmError, UserError
-from ray_gossip.swarm.protocol.members import Member, MembershipView, PeerId
-from ray_gossip.work.ledger import (
+from ray_gossip.loop.work.ledger import (
     MAX_LEASE_S,
     OWNER_PERIOD,
     WINDOW,
@@ -47,6 +46,7 @@ from ray_gossip.work.ledger import (
     select_blocks,
     union,
 )
+from ray_gossip.swarm.protocol.members import Member, MembershipView, PeerId
 
 TICK_S = 0.25
 _FREEZE_S = 3.0  # for the views to agree; news needs two more ticks for each doubling of the swarm

@@ -13,9 +13,9 @@ from torch.nn.utils.rnn import pack_sequence
 from torch.utils.data import DataLoader, IterableDataset
 
 from ray_gossip.errors import UserError
+from ray_gossip.loop.work.loader import EvalLoader, PeerLoader
 from ray_gossip.state.ranks.rank_group import RankGroup
-from ray_gossip.work.loader import EvalLoader, PeerLoader
-from tests.unit.work.simulated_sharing import World
+from tests.unit.loop.work.simulated_sharing import World
 
 
 def make_loader(peer, dataset, batch_size=4, *, shuffle=True, sort_key=None, accumulate=1, drop_last=False, **options):

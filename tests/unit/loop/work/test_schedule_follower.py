@@ -5,7 +5,7 @@ import torch
 from torch.optim import lr_scheduler
 
 from ray_gossip.errors import UserError
-from ray_gossip.work.schedule_follower import ScheduleFollower
+from ray_gossip.loop.work.schedule_follower import ScheduleFollower
 
 TOTAL = 40
 

@@ -11,9 +11,9 @@ from typing import Any
 from ray_gossip.checkpoints.position import NO_POSITION, EpochLayout, SavedPosition
 from ray_gossip.errors import UserError
 from ray_gossip.events.records import SampleCounts
+from ray_gossip.loop.work.ledger import Ledger, Piece
+from ray_gossip.loop.work.work_sharing import WorkSharing
 from ray_gossip.text import format_count
-from ray_gossip.work.ledger import Ledger, Piece
-from ray_gossip.work.work_sharing import WorkSharing
 
 _MAX_AMOUNT = 2**60  # samples
 _LEFT_EARLY = "its loop left a pass before the end, as with break, or zip with a shorter loader"

@@ -14,9 +14,9 @@ import numpy as np
 from numpy.typing import NDArray
 
 from ray_gossip.checkpoints.position import EpochLayout
-from ray_gossip.work.ledger import Piece
-from ray_gossip.work.sample_order import sample_indices
-from ray_gossip.work.share import Share
+from ray_gossip.loop.work.ledger import Piece
+from ray_gossip.loop.work.sample_order import sample_indices
+from ray_gossip.loop.work.share import Share
 
 _PEERS_PER_BLOCK_STEP = 32  # a larger swarm gets larger blocks, so that its notes stay small
 # Steps whose samples are sorted together; more would save little padding, and keep other peers waiting at the end.

@@ -9,8 +9,8 @@ from typing import Any, TypeVar
 from torch.utils.data import DistributedSampler
 
 from ray_gossip.errors import UserError
+from ray_gossip.loop.work.sampler import PeerSampler
 from ray_gossip.state.ranks.rank_group import RankGroup
-from ray_gossip.work.sampler import PeerSampler
 
 _Item = TypeVar("_Item")
 _CHUNK = 128  # indices for each rank in one message, so that a step needs at most about one

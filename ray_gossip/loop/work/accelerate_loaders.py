@@ -12,7 +12,7 @@ from typing import Any, TypeVar
 from weakref import WeakValueDictionary
 
 from ray_gossip.errors import UserError
-from ray_gossip.work.loader import EvalLoader, PeerLoader
+from ray_gossip.loop.work.loader import EvalLoader, PeerLoader
 
 _Share = TypeVar("_Share")
 _MAX_DEPTH = 4  # from a loader through batch samplers and streams that wrap each other

@@ -13,12 +13,12 @@ from torch.utils.data import BatchSampler, DataLoader
 
 from ray_gossip.checkpoints.position import merge_positions
 from ray_gossip.errors import UserError
-from ray_gossip.work.ledger import OWNER_PERIOD, blocks_by_owner
-from ray_gossip.work.peer_work import PeerWork
-from ray_gossip.work.sample_order import sample_indices
-from ray_gossip.work.sampler import PeerSampler, sampler_layout
-from ray_gossip.work.share import Share
-from tests.unit.work.simulated_sharing import World
+from ray_gossip.loop.work.ledger import OWNER_PERIOD, blocks_by_owner
+from ray_gossip.loop.work.peer_work import PeerWork
+from ray_gossip.loop.work.sample_order import sample_indices
+from ray_gossip.loop.work.sampler import PeerSampler, sampler_layout
+from ray_gossip.loop.work.share import Share
+from tests.unit.loop.work.simulated_sharing import World
 
 SEEDS = [*range(10), *(pytest.param(seed, marks=pytest.mark.slow) for seed in range(10, 30))]
 NUM_EPOCHS = 5

@@ -13,10 +13,10 @@ from torch.utils.data import DistributedSampler
 
 from ray_gossip.checkpoints.position import EpochLayout
 from ray_gossip.errors import UserError
+from ray_gossip.loop.work.ledger import Piece
+from ray_gossip.loop.work.sample_order import sample_indices
+from ray_gossip.loop.work.share import Share, check_amount
 from ray_gossip.text import format_count
-from ray_gossip.work.ledger import Piece
-from ray_gossip.work.sample_order import sample_indices
-from ray_gossip.work.share import Share, check_amount
 
 _USUAL_BLOCKS = 4096  # of an epoch
 _USUAL_MAX_BLOCK_SIZE = 256

@@ -8,12 +8,12 @@ from collections import Counter
 from functools import partial
 from itertools import count, islice
 
+from ray_gossip.loop.work.batch_queue import BatchQueue, batch_layout
+from ray_gossip.loop.work.peer_work import PeerWork
+from ray_gossip.loop.work.sampler import PeerSampler, sampler_layout
+from ray_gossip.loop.work.share import Share
+from ray_gossip.loop.work.work_sharing import TICK_S, WorkSharing
 from ray_gossip.swarm.protocol.members import Member, MembershipView
-from ray_gossip.work.batch_queue import BatchQueue, batch_layout
-from ray_gossip.work.peer_work import PeerWork
-from ray_gossip.work.sampler import PeerSampler, sampler_layout
-from ray_gossip.work.share import Share
-from ray_gossip.work.work_sharing import TICK_S, WorkSharing
 
 DETECTED_S = 12.0  # a dead peer stays in the member list for this long
 LONGEST_RUN_S = 3600.0

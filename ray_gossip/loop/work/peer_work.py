@@ -9,10 +9,10 @@ from typing import Any, TypeVar
 
 from ray_gossip.checkpoints.position import EpochLayout, SavedPosition
 from ray_gossip.events.records import SampleCounts
-from ray_gossip.work.batch_queue import BatchQueue
-from ray_gossip.work.sampler import PeerSampler
-from ray_gossip.work.share import Share
-from ray_gossip.work.work_sharing import WorkSharing
+from ray_gossip.loop.work.batch_queue import BatchQueue
+from ray_gossip.loop.work.sampler import PeerSampler
+from ray_gossip.loop.work.share import Share
+from ray_gossip.loop.work.work_sharing import WorkSharing
 
 _Source = TypeVar("_Source", BatchQueue, PeerSampler)
 

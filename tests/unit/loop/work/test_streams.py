@@ -11,7 +11,7 @@ from torch.utils.data import ChainDataset, DataLoader, IterableDataset, get_work
 
 import ray_gossip
 from ray_gossip.loop.session import use_session
-from ray_gossip.work.streams import PeerStream, StreamOrder, StreamOrders
+from ray_gossip.loop.work.streams import PeerStream, StreamOrder, StreamOrders
 from tests.unit.loop.test_integrations import session_of
 
 pytestmark = pytest.mark.filterwarnings("ignore:This DataLoader will create", "ignore:.*multi-threaded, use of fork")

@@ -7,9 +7,9 @@ import queue
 import threading
 import time
 
+from ray_gossip.loop.work.work_sharing import TICK_S, WorkSharing
 from ray_gossip.swarm.link.network_client import NetworkClient
 from ray_gossip.swarm.protocol.members import Member
-from ray_gossip.work.work_sharing import TICK_S, WorkSharing
 
 _MAX_QUEUED_NOTES = 1000  # further ones are dropped, as the network may do
 

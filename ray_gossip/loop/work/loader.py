@@ -17,12 +17,12 @@ from torch.utils.data import DataLoader, IterableDataset
 from ray_gossip.checkpoints.position import NO_POSITION
 from ray_gossip.config.error_text import suggest_names
 from ray_gossip.errors import UserError, first_line
+from ray_gossip.loop.work.batch_queue import BatchQueue, Delivery, batch_layout
+from ray_gossip.loop.work.batch_reader import BatchReader, Feed, move_to_device
+from ray_gossip.loop.work.peer_work import PeerWork
+from ray_gossip.loop.work.sample_order import cumulate_weights, sample_indices
+from ray_gossip.loop.work.share import check_amount
 from ray_gossip.state.ranks.rank_group import RankGroup
-from ray_gossip.work.batch_queue import BatchQueue, Delivery, batch_layout
-from ray_gossip.work.batch_reader import BatchReader, Feed, move_to_device
-from ray_gossip.work.peer_work import PeerWork
-from ray_gossip.work.sample_order import cumulate_weights, sample_indices
-from ray_gossip.work.share import check_amount
 
 FAILED_IN_OTHER_RANK = object()
 _TO_LOOK = "to look at the data without training on it, use peer.eval_loader(dataset)"
