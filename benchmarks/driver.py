@@ -48,7 +48,7 @@ from ray_gossip.events.records import PeerStarted, Progress, Record, RoundReport
 from ray_gossip.mixing import SKETCH_SIZE
 from ray_gossip.system.output_capture import Chunk
 from ray_gossip.telemetry import Observer, RunLog, restore_observer
-from ray_gossip.telemetry.console import LiveView
+from ray_gossip.telemetry.outputs.console import LiveView
 
 ROUNDS_PER_S, GROUP_SIZE, USAGE_EVERY_S = 10, 4, 30.0
 DAY_S = 24 * 3600

@@ -22,7 +22,7 @@ from pathlib import Path
 from rich.console import Console
 from rich.text import Text
 
-from ray_gossip.telemetry.tensorboard_server import serve_tensorboard
+from ray_gossip.telemetry.outputs.tensorboard_server import serve_tensorboard
 
 ROOT = Path(__file__).resolve().parents[1]
 IMAGES = ROOT / "docs" / "images"

@@ -17,7 +17,7 @@ from typing import Any
 
 from tensorboard.backend.event_processing.event_file_loader import LegacyEventFileLoader
 
-from ray_gossip.telemetry.trackers.mlflow import valid_name
+from ray_gossip.telemetry.outputs.trackers.mlflow import valid_name
 from tests.job.waiting import wait_for
 
 Point = tuple[str, int, int, str]  # the curve, the step, milliseconds, and the value as text, in which nan equals nan

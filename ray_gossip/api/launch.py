@@ -34,11 +34,11 @@ from ray_gossip.system.mirror import location
 from ray_gossip.system.ray_job import announce_run_dir
 from ray_gossip.system.storage import escape_uri, is_uri
 from ray_gossip.telemetry import Summary, SwarmState, read_run_config, replay_run
-from ray_gossip.telemetry.console import ProgressView, open_progress_view
 from ray_gossip.telemetry.lease_file import LEASE_FILE, LeaseFile, moved_from, read_lease_file
-from ray_gossip.telemetry.status_text import print_summary
-from ray_gossip.telemetry.trackers.tracker import check_trackers
-from ray_gossip.telemetry.trackers.uploads import upload_finished_run
+from ray_gossip.telemetry.outputs.console import ProgressView, open_progress_view
+from ray_gossip.telemetry.outputs.status_text import print_summary
+from ray_gossip.telemetry.outputs.trackers.tracker import check_trackers
+from ray_gossip.telemetry.outputs.trackers.uploads import upload_finished_run
 from ray_gossip.text import format_count
 from ray_gossip.tuning.sweep import REPORT_FILES, SWEEP_FILE, Sweep
 

@@ -101,7 +101,7 @@ def _run_training(
     stop.exit_timeout_s = _stop_s(config, options.run_dir) + 4.0  # Ray itself takes 1 to 2 s
     set_default_env_vars(RAY)
     from ray_gossip.api import launch
-    from ray_gossip.telemetry.tensorboard_server import serve_tensorboard
+    from ray_gossip.telemetry.outputs.tensorboard_server import serve_tensorboard
 
     stream = _progress_stream(options)
     summary = launch.train(
@@ -433,7 +433,7 @@ def _export_from_cluster(place: str, options: Namespace) -> int:
 
 
 def handle_fetch(options: Namespace, _: GracefulStop) -> int:
-    from ray_gossip.telemetry.status_text import file_lines, format_labelled_lines
+    from ray_gossip.telemetry.outputs.status_text import file_lines, format_labelled_lines
 
     if options.print_files:
         print_files(options.run_dir)

@@ -24,8 +24,8 @@ from ray_gossip.system.addresses import check_address_free, check_identity_file,
 from ray_gossip.system.linux import machine_id
 from ray_gossip.system.repeating import repeat_in_thread
 from ray_gossip.telemetry import Observer, RunLog
-from ray_gossip.telemetry.console import open_progress_view
-from ray_gossip.telemetry.status_text import print_summary
+from ray_gossip.telemetry.outputs.console import open_progress_view
+from ray_gossip.telemetry.outputs.status_text import print_summary
 from ray_gossip.text import shell_command
 
 if TYPE_CHECKING:

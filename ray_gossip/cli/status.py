@@ -35,10 +35,8 @@ from ray_gossip.system.mirror import Mirror, location
 from ray_gossip.system.ray_job import run_command
 from ray_gossip.system.storage import is_uri, join_path, reraise_as_config_error
 from ray_gossip.telemetry import ReplayedRun, Replayer, SwarmState, dump_json, read_run_config, replay_run
-from ray_gossip.telemetry.console import open_console, peer_table, warning_lines
-from ray_gossip.telemetry.diagnostics import advice_for_failed_rounds
-from ray_gossip.telemetry.replay import read_records_backwards
-from ray_gossip.telemetry.status_text import (
+from ray_gossip.telemetry.outputs.console import open_console, peer_table, warning_lines
+from ray_gossip.telemetry.outputs.status_text import (
     averaging_lines,
     format_events,
     format_round_outcomes,
@@ -46,7 +44,9 @@ from ray_gossip.telemetry.status_text import (
     indirect_connection_lines,
     result_lines,
 )
-from ray_gossip.telemetry.summary import mean_metrics
+from ray_gossip.telemetry.replay import read_records_backwards
+from ray_gossip.telemetry.state.summary import mean_metrics
+from ray_gossip.telemetry.warnings.diagnostics import advice_for_failed_rounds
 from ray_gossip.text import format_count
 from ray_gossip.tuning.outcome import format_value
 from ray_gossip.tuning.sweep import LIVE_REPORT_FILE, REPORT_FILE, holds_sweep

@@ -8,7 +8,9 @@ from pydantic import Field, field_validator
 
 from ray_gossip.config.section import Seconds, Section
 
-TrackerName = Literal["mlflow", "wandb"]  # each names a library, its extra, and a module in `telemetry/trackers/`
+TrackerName = Literal[
+    "mlflow", "wandb"
+]  # each names a library, its extra, and a module in `telemetry/outputs/trackers/`
 
 
 class TrackingConfig(Section):

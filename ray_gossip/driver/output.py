@@ -24,8 +24,8 @@ from ray_gossip.system import storage
 from ray_gossip.system.interrupts import delay_interrupt
 from ray_gossip.system.log import format_time, suppress_and_log
 from ray_gossip.system.output_capture import STREAMS, Chunk, Request, read_captured_output
-from ray_gossip.telemetry.log_files import POSITIONS_FILE, LogWriter, peer_log_name
-from ray_gossip.telemetry.peer_output import LineReader, ShownOutput
+from ray_gossip.telemetry.outputs.log_files import POSITIONS_FILE, LogWriter, peer_log_name
+from ray_gossip.telemetry.outputs.peer_output import LineReader, ShownOutput
 
 logger = logging.getLogger(__name__)
 

@@ -42,7 +42,7 @@ from ray_gossip.system.ray_job import resume_command
 from ray_gossip.system.storage import is_ray_job, is_uri, join_path
 from ray_gossip.telemetry import Summary, archive_earlier_attempt, read_run_config, remove_untrained_run
 from ray_gossip.telemetry.earlier_runs import has_untrained_run, keep_earlier_config
-from ray_gossip.telemetry.summary import result_paths
+from ray_gossip.telemetry.state.summary import result_paths
 from ray_gossip.text import format_count, shell_command
 
 CHECKPOINTS = "checkpoints"  # subfolder of the run, unless checkpoint.place is set

@@ -48,8 +48,8 @@ from ray_gossip.system.storage import is_uri
 from ray_gossip.system.user_modules import changed_modules
 from ray_gossip.telemetry import News, Observer, RunLog, Summary, SwarmState, mean_metrics, restore_observer
 from ray_gossip.telemetry.lease_file import LEASE_FILE, LeaseFile, lease_name
-from ray_gossip.telemetry.log_files import DriverLogHandler
-from ray_gossip.telemetry.status_text import format_events
+from ray_gossip.telemetry.outputs.log_files import DriverLogHandler
+from ray_gossip.telemetry.outputs.status_text import format_events
 from ray_gossip.text import format_count, shell_command
 
 logger = logging.getLogger(__name__)

@@ -54,7 +54,7 @@ from ray_gossip.swarm.access.auth_tokens import Secret
 from ray_gossip.swarm.access.identity import InitialPeer
 from ray_gossip.system.log import level_environment
 from ray_gossip.system.storage import check_write_guards
-from ray_gossip.telemetry.state import PeerState, SwarmState, group_by_final_model
+from ray_gossip.telemetry.state.swarm_state import PeerState, SwarmState, group_by_final_model
 from ray_gossip.text import format_count
 
 logger = logging.getLogger(__name__)

@@ -27,7 +27,7 @@ from ray_gossip.swarm.gossip import equal_steps
 from ray_gossip.swarm.gossip.engine import GossipEngine
 from ray_gossip.swarm.link.network_client import NetworkClient
 from ray_gossip.telemetry import format_peers
-from ray_gossip.telemetry.state import without_sketches
+from ray_gossip.telemetry.state.swarm_state import without_sketches
 
 
 class SwarmStatus(NamedTuple):

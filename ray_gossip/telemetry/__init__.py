@@ -26,9 +26,9 @@ from ray_gossip.telemetry.replay import (
     restore_observer,
 )
 from ray_gossip.telemetry.run_log import RUN_FILES, RunLog, dump_json
-from ray_gossip.telemetry.state import News, PeerState, RunWarning, SwarmRound, SwarmState
-from ray_gossip.telemetry.summary import Summary, mean_metrics
-from ray_gossip.telemetry.symptom_tally import format_peers
+from ray_gossip.telemetry.state.summary import Summary, mean_metrics
+from ray_gossip.telemetry.state.swarm_state import News, PeerState, RunWarning, SwarmRound, SwarmState
+from ray_gossip.telemetry.state.symptom_tally import format_peers
 
 __all__ = [
     "RUN_FILES",

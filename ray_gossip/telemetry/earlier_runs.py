@@ -12,8 +12,8 @@ from ray_gossip.config import mask_secrets, parse_config_text, write_yaml
 from ray_gossip.errors import ConfigError
 from ray_gossip.events.records import KINDS, Evaluation, PeerFinished, Progress, Reported, RoundReport
 from ray_gossip.system.storage import write_atomically
-from ray_gossip.telemetry.log_files import LOG_PATTERNS
-from ray_gossip.telemetry.saved_state import STATE_FILE
+from ray_gossip.telemetry.outputs.log_files import LOG_PATTERNS
+from ray_gossip.telemetry.state.saved_state import STATE_FILE
 
 _TRAINING_EVENTS = {kind.__name__ for kind in (Progress, Evaluation, Reported, RoundReport, PeerFinished)}
 _FILES = (

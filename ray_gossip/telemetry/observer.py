@@ -7,11 +7,11 @@ from typing import Any
 
 from ray_gossip.config import Config
 from ray_gossip.events.records import Notice, PeerFinished, PeerLost, Record
-from ray_gossip.telemetry.diagnostics import Diagnostics
 from ray_gossip.telemetry.recovery import RecoveryTracker
-from ray_gossip.telemetry.shared_links import SharedLinkTracker
-from ray_gossip.telemetry.slow_peers import SlowPeerTracker
-from ray_gossip.telemetry.state import SwarmState
+from ray_gossip.telemetry.state.swarm_state import SwarmState
+from ray_gossip.telemetry.warnings.diagnostics import Diagnostics
+from ray_gossip.telemetry.warnings.shared_links import SharedLinkTracker
+from ray_gossip.telemetry.warnings.slow_peers import SlowPeerTracker
 
 
 class Observer:

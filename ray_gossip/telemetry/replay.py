@@ -24,8 +24,8 @@ from ray_gossip.events import causes
 from ray_gossip.events.records import KINDS, Notice, PeerStarted, Record, validate_dataclass
 from ray_gossip.telemetry.lease_file import read_lease_file
 from ray_gossip.telemetry.observer import Observer
-from ray_gossip.telemetry.saved_state import STATE_FILE, load_state
-from ray_gossip.telemetry.state import RunWarning, SwarmRound, SwarmState
+from ray_gossip.telemetry.state.saved_state import STATE_FILE, load_state
+from ray_gossip.telemetry.state.swarm_state import RunWarning, SwarmRound, SwarmState
 
 _BLOCK_BYTES = 2**20
 _NO_DRIVER_S = 12.0  # a driver touches the log every five seconds

@@ -20,22 +20,22 @@ from ray_gossip.config.loading import with_absolute_paths
 from ray_gossip.errors import SwarmError, mask_secrets_for_printing
 from ray_gossip.events.records import FinishedModel, Notice, PeerLost, PeerStarted, Record, to_json
 from ray_gossip.system.storage import AppendOnlyFile, open_atomic
-from ray_gossip.telemetry.curves import (
+from ray_gossip.telemetry.lease_file import LEASE_FILE
+from ray_gossip.telemetry.observer import Observer
+from ray_gossip.telemetry.outputs.curves import (
     CurveBuilder,
     ScalarPoints,
     config_text_panel,
     custom_scalars_layout,
     summary_text_panel,
 )
-from ray_gossip.telemetry.data_pictures import draw_pictures
-from ray_gossip.telemetry.event_file import EventFile, image_value, latest_point_times
-from ray_gossip.telemetry.lease_file import LEASE_FILE
-from ray_gossip.telemetry.observer import Observer
+from ray_gossip.telemetry.outputs.data_pictures import draw_pictures
+from ray_gossip.telemetry.outputs.event_file import EventFile, image_value, latest_point_times
+from ray_gossip.telemetry.outputs.trackers.tracker import Status
+from ray_gossip.telemetry.outputs.trackers.uploads import SHORT_WAIT_S, Upload, finish_uploads, prepare_uploads
 from ray_gossip.telemetry.replay import read_records
-from ray_gossip.telemetry.saved_state import STATE_FILE, load_state, save_state
-from ray_gossip.telemetry.summary import Summary, summarize
-from ray_gossip.telemetry.trackers.tracker import Status
-from ray_gossip.telemetry.trackers.uploads import SHORT_WAIT_S, Upload, finish_uploads, prepare_uploads
+from ray_gossip.telemetry.state.saved_state import STATE_FILE, load_state, save_state
+from ray_gossip.telemetry.state.summary import Summary, summarize
 
 if TYPE_CHECKING:
     from matplotlib.figure import Figure

@@ -21,7 +21,7 @@ from tensorboard.plugins.hparams import api_pb2, metadata, plugin_data_pb2
 from tensorboard.plugins.hparams import summary_v2 as hparams
 from tensorboard.summary.writer.event_file_writer import EventFileWriter
 
-from ray_gossip.telemetry.event_file import RewritableEventFile
+from ray_gossip.telemetry.outputs.event_file import RewritableEventFile
 from ray_gossip.tuning.metrics import displayed_metric_names
 from ray_gossip.tuning.outcome import SECONDS, format_setting, format_value
 from ray_gossip.tuning.report import OVERVIEW

@@ -17,8 +17,8 @@ from matplotlib.colors import Normalize
 from matplotlib.figure import Figure
 
 from ray_gossip.errors import to_masked_printable_line
+from ray_gossip.telemetry.outputs.status_text import shorten
 from ray_gossip.telemetry.run_log import figure_to_png
-from ray_gossip.telemetry.status_text import shorten
 from ray_gossip.tuning.metrics import comparable_objective_value
 from ray_gossip.tuning.outcome import Outcome, Setting, label_with_values
 from ray_gossip.tuning.settings import COST_OBJECTIVES, is_maximized, is_user_metric, objective_metric_name

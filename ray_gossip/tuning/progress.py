@@ -15,7 +15,7 @@ from ray.tune.experiment import Trial
 
 from ray_gossip.system import storage
 from ray_gossip.telemetry import dump_json
-from ray_gossip.telemetry.status_text import LINE_WIDTH, shorten
+from ray_gossip.telemetry.outputs.status_text import LINE_WIDTH, shorten
 from ray_gossip.text import format_count
 from ray_gossip.tuning.metrics import displayed_metric_names, user_metric_names
 from ray_gossip.tuning.outcome import format_point

@@ -22,8 +22,8 @@ from ray_gossip.system import storage
 from ray_gossip.system.ray_job import is_remote, run_command, submit_command
 from ray_gossip.system.storage import write_atomically
 from ray_gossip.telemetry import dump_json
-from ray_gossip.telemetry.event_file import EventFile, image_value
-from ray_gossip.telemetry.status_text import format_labelled_lines
+from ray_gossip.telemetry.outputs.event_file import EventFile, image_value
+from ray_gossip.telemetry.outputs.status_text import format_labelled_lines
 from ray_gossip.text import shell_command
 from ray_gossip.tuning.outcome import (
     ENDS,

@@ -33,7 +33,7 @@ from ray_gossip.system.folders import lock_run_dir
 from ray_gossip.system.interrupts import is_duplicate_signal
 from ray_gossip.system.ray_job import is_remote, run_command
 from ray_gossip.system.tune_storage import filesystem_for_tune
-from ray_gossip.telemetry.trackers.tracker import tracker_environment
+from ray_gossip.telemetry.outputs.trackers.tracker import tracker_environment
 from ray_gossip.text import format_count, shell_command
 from ray_gossip.tuning.earlier import EarlierResults
 from ray_gossip.tuning.hparams import HParamsLogger, write_hparams_columns

@@ -16,13 +16,13 @@ import pytest
 from ray_gossip.config import Config
 from ray_gossip.errors import UserError
 from ray_gossip.telemetry import Observer, RunLog
-from ray_gossip.telemetry.tensorboard_server import serve_tensorboard
+from ray_gossip.telemetry.outputs.tensorboard_server import serve_tensorboard
 from tests.job.processes import family, wait_until_gone
 
 PROGRAM = """
 import sys, time
 from pathlib import Path
-from ray_gossip.telemetry.tensorboard_server import serve_tensorboard
+from ray_gossip.telemetry.outputs.tensorboard_server import serve_tensorboard
 with serve_tensorboard(Path(sys.argv[1]), sys.stdout):
     time.sleep(600)
 """

@@ -16,9 +16,9 @@ from ray_gossip.errors import ConfigError, to_masked_printable_line
 from ray_gossip.mixing import MOST_SIMULATED, schedule
 from ray_gossip.system.storage import open_atomic, reraise_as_config_error
 from ray_gossip.telemetry import read_run_config
-from ray_gossip.telemetry.diagnostics import fewer_bytes_advice
-from ray_gossip.telemetry.shared_links import can_merge_peers, peer_per_node_advice
-from ray_gossip.telemetry.status_text import format_compression
+from ray_gossip.telemetry.outputs.status_text import format_compression
+from ray_gossip.telemetry.warnings.diagnostics import fewer_bytes_advice
+from ray_gossip.telemetry.warnings.shared_links import can_merge_peers, peer_per_node_advice
 from ray_gossip.text import format_count
 
 _GROUP_SIZES = (2, 4, 8, 16)  # shown next to the configured one

@@ -10,7 +10,7 @@ from ray_gossip.cli.logs import show_logs, wait_for_driver
 from ray_gossip.config import parse
 from ray_gossip.errors import ConfigError
 from ray_gossip.telemetry import Observer, RunLog
-from ray_gossip.telemetry.log_files import LogWriter
+from ray_gossip.telemetry.outputs.log_files import LogWriter
 
 
 @pytest.fixture

@@ -12,7 +12,7 @@ from hypothesis import strategies as st
 from ray_gossip.cli.arguments import parse_arguments
 from ray_gossip.config import Config, dump, load, parse, parse_config_text, read_yaml, replace_values, write_yaml
 from ray_gossip.errors import ConfigError
-from ray_gossip.telemetry.curves import config_text_panel
+from ray_gossip.telemetry.outputs.curves import config_text_panel
 
 
 def load_text(folder: Path, text: str, *overrides: str) -> Config:

@@ -13,7 +13,7 @@ from ray_gossip.errors import DataError
 from ray_gossip.events.causes import Code
 from ray_gossip.events.records import Notice, PeerLost, PeerStarted
 from tests.unit.fake_cluster import training_cluster
-from tests.unit.telemetry.test_diagnostics import Watched, rounds_of
+from tests.unit.telemetry.warnings.test_diagnostics import Watched, rounds_of
 from tests.unit.telemetry_records import progress, started
 
 

@@ -14,7 +14,7 @@ from ray_gossip.swarm.link.shared_memory import SharedBuffers
 from ray_gossip.system import usage as usages
 from ray_gossip.system.usage import UsageMeter, check_memory, free_and_total_memory
 from ray_gossip.telemetry import SwarmState
-from ray_gossip.telemetry.diagnostics import Diagnostics
+from ray_gossip.telemetry.warnings.diagnostics import Diagnostics
 from tests.unit.telemetry_records import GB, started, usage
 
 NOBODY = 999_999_999  # above any process id

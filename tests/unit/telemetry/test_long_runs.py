@@ -19,9 +19,9 @@ from ray_gossip.events.records import NUM_DETAILED_PEERS, Fault, RoundReport, Ro
 from ray_gossip.loop.round_sampling import RoundSampler
 from ray_gossip.swarm.link.external_records import pack_record, unpack_record
 from ray_gossip.telemetry import Observer, RunLog, SwarmRound, SwarmState, replay_run, restore_observer
-from ray_gossip.telemetry.console import peer_table
+from ray_gossip.telemetry.outputs.console import peer_table
+from ray_gossip.telemetry.outputs.status_text import format_status_line
 from ray_gossip.telemetry.recovery import RecoveryTracker
-from ray_gossip.telemetry.status_text import format_status_line
 from tests.unit.telemetry_records import a_swarm, evaluation, events, finished, fold, lost, progress, report, started
 
 DAY_S = 24 * 3600.0

@@ -18,7 +18,7 @@ from ray_gossip.config import load, parse
 from ray_gossip.driver.resume import check_no_earlier_checkpoints
 from ray_gossip.events.records import PeerLeft, Record, RunResumed
 from ray_gossip.telemetry import Observer, RunLog, archive_earlier_attempt, has_untrained_run, remove_untrained_run
-from ray_gossip.telemetry.curves import CurveBuilder, custom_scalars_layout
+from ray_gossip.telemetry.outputs.curves import CurveBuilder, custom_scalars_layout
 from tests.unit.telemetry_records import (
     NUM_PEERS,
     TOTAL_STEPS,
@@ -172,7 +172,7 @@ class TestFinalCurvePoints:
 
 def test_curves_rewind_to_checkpoint_when_swarm_restarts(tmp_path, monkeypatch):
     monkeypatch.setattr(
-        "ray_gossip.telemetry.event_file._NUMBERS", itertools.count(8)
+        "ray_gossip.telemetry.outputs.event_file._NUMBERS", itertools.count(8)
     )  # file 10 must sort after file 9
     with RunLog(tmp_path / "run", Observer(a_config(1)), run_id="a") as log:
         for record in (started(0), progress(0, 10), progress(0, 30), lost(0)):

@@ -15,9 +15,9 @@ from ray_gossip.errors import ConfigError
 from ray_gossip.events.records import Notice, Reported
 from ray_gossip.loop.stderr_reporter import print_notice
 from ray_gossip.telemetry import Observer, RunLog
-from ray_gossip.telemetry.console import LiveView, PlainView, open_console
-from ray_gossip.telemetry.curves import summary_text_panel
-from ray_gossip.telemetry.status_text import print_summary
+from ray_gossip.telemetry.outputs.console import LiveView, PlainView, open_console
+from ray_gossip.telemetry.outputs.curves import summary_text_panel
+from ray_gossip.telemetry.outputs.status_text import print_summary
 from tests.unit.telemetry_records import accumulated, because, curve, lost, progress, report, started
 
 CONFIG = parse({"swarm": {"num_peers": 2}, "train": {"loop": "mine:train"}})

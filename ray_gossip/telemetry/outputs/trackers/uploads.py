@@ -20,10 +20,10 @@ from ray_gossip.config.loading import dotted_items
 from ray_gossip.errors import first_line, to_masked_printable_line
 from ray_gossip.system.mirror import location
 from ray_gossip.system.storage import basename, write_atomically
-from ray_gossip.telemetry.summary import Summary
-from ray_gossip.telemetry.trackers import sender
-from ray_gossip.telemetry.trackers.sender import Position, Reply, Request
-from ray_gossip.telemetry.trackers.tracker import Entry, Status
+from ray_gossip.telemetry.outputs.trackers import sender
+from ray_gossip.telemetry.outputs.trackers.sender import Position, Reply, Request
+from ray_gossip.telemetry.outputs.trackers.tracker import Entry, Status
+from ray_gossip.telemetry.state.summary import Summary
 
 _LOG = logging.getLogger(__name__)
 

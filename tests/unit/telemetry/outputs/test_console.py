@@ -13,8 +13,13 @@ from ray_gossip.config.section import UNLIMITED
 from ray_gossip.errors import ConfigError
 from ray_gossip.events.records import Evaluating, Notice, PeerDone
 from ray_gossip.telemetry import RunWarning, SwarmState
-from ray_gossip.telemetry.console import LiveView, PlainView, open_progress_view, peer_table
-from ray_gossip.telemetry.status_text import format_duration, format_status_line, format_time_left, print_summary
+from ray_gossip.telemetry.outputs.console import LiveView, PlainView, open_progress_view, peer_table
+from ray_gossip.telemetry.outputs.status_text import (
+    format_duration,
+    format_status_line,
+    format_time_left,
+    print_summary,
+)
 from tests.unit.telemetry_records import (
     TOTAL_STEPS,
     Clock,

@@ -9,7 +9,7 @@ from collections import Counter
 
 from ray_gossip.config import Config
 from ray_gossip.events.records import Notice, Record, RoundReport
-from ray_gossip.telemetry.state import SwarmState
+from ray_gossip.telemetry.state.swarm_state import SwarmState
 
 _MAX_RANKS = 64  # the config's limit
 _REPORTS_PER_PEER = 20  # for one decision, so that the first rounds or a short stall do not decide

@@ -13,8 +13,8 @@ from typing import Any
 from ray_gossip.config.tracking import TrackingConfig
 from ray_gossip.errors import ConfigError
 from ray_gossip.system.environment import set_default_env_vars
-from ray_gossip.telemetry.event_file import ScalarEvent
-from ray_gossip.telemetry.trackers.tracker import DEFAULT_PROJECT, Entry, Status, Tracker
+from ray_gossip.telemetry.outputs.event_file import ScalarEvent
+from ray_gossip.telemetry.outputs.trackers.tracker import DEFAULT_PROJECT, Entry, Status, Tracker
 
 _KEY_TAG = "ray_gossip.key"
 _STATUSES = {"finished": "FINISHED", "stopped": "KILLED", "failed": "FAILED"}

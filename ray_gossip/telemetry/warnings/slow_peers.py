@@ -7,7 +7,7 @@ from dataclasses import dataclass
 from statistics import median_high
 
 from ray_gossip.events.records import Notice, Progress, Record, RoundReport
-from ray_gossip.telemetry.state import PeerState, SwarmState
+from ray_gossip.telemetry.state.swarm_state import PeerState, SwarmState
 
 _MIN_SLOWDOWN = 2.0
 _MIN_WINDOW_S, _MAX_WINDOW_S = 3.0, 60.0  # of one measurement; it grows with the age of the run

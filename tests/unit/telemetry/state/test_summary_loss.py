@@ -7,7 +7,7 @@ import pytest
 
 from ray_gossip.events.records import SampleCounts
 from ray_gossip.telemetry import Observer, RunLog
-from ray_gossip.telemetry.status_text import print_summary
+from ray_gossip.telemetry.outputs.status_text import print_summary
 from tests.unit.telemetry_records import a_config, a_swarm, evaluation, finished, fold, lost, progress, started
 
 

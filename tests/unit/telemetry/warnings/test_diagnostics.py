@@ -16,11 +16,12 @@ from ray_gossip.config import Config, GossipConfig, parse
 from ray_gossip.events import causes
 from ray_gossip.events.causes import Cause, Code
 from ray_gossip.events.records import Notice, PeerDone, PeerLeft, RoundReport, RunResumed
-from ray_gossip.telemetry import Observer, RunLog, SwarmRound, SwarmState, diagnostics
-from ray_gossip.telemetry.console import LiveView, PlainView
-from ray_gossip.telemetry.diagnostics import Diagnostics, advice_for_failed_rounds, advice_for_final_round
-from ray_gossip.telemetry.status_text import print_summary
-from ray_gossip.telemetry.symptom_tally import SymptomTally
+from ray_gossip.telemetry import Observer, RunLog, SwarmRound, SwarmState
+from ray_gossip.telemetry.outputs.console import LiveView, PlainView
+from ray_gossip.telemetry.outputs.status_text import print_summary
+from ray_gossip.telemetry.state.symptom_tally import SymptomTally
+from ray_gossip.telemetry.warnings import diagnostics
+from ray_gossip.telemetry.warnings.diagnostics import Diagnostics, advice_for_failed_rounds, advice_for_final_round
 from tests.unit.telemetry_records import (
     a_config,
     because,

@@ -15,8 +15,8 @@ from pydantic import BaseModel
 
 from ray_gossip.config.tracking import TrackingConfig
 from ray_gossip.errors import first_line
-from ray_gossip.telemetry.event_file import ScalarEvent, read_scalar_events
-from ray_gossip.telemetry.trackers.tracker import Entry, Status, Tracker, tracker_class
+from ray_gossip.telemetry.outputs.event_file import ScalarEvent, read_scalar_events
+from ray_gossip.telemetry.outputs.trackers.tracker import Entry, Status, Tracker, tracker_class
 
 _BATCH_POINTS = 950  # with the last event's, they fit into one request to MLflow
 _HANG_S = 300  # a sender that takes longer for a request, or to exit, ends itself

@@ -15,7 +15,7 @@ from typing import Any, get_type_hints
 from pydantic import TypeAdapter
 
 from ray_gossip.system.storage import write_atomically
-from ray_gossip.telemetry.state import SwarmState
+from ray_gossip.telemetry.state.swarm_state import SwarmState
 
 STATE_FILE = "state.json"
 _CHECKED_BYTES = 1000  # before the position; their checksum ties the state to its log

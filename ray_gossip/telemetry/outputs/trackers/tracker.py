@@ -16,7 +16,7 @@ from typing import Any, Literal, NamedTuple
 
 from ray_gossip.config.tracking import TrackingConfig
 from ray_gossip.errors import ConfigError
-from ray_gossip.telemetry.event_file import ScalarEvent
+from ray_gossip.telemetry.outputs.event_file import ScalarEvent
 
 DEFAULT_PROJECT = "ray_gossip"
 

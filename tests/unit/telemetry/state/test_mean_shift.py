@@ -9,7 +9,7 @@ from ray_gossip.mixing.pace import Pace
 from ray_gossip.swarm.codec import slice_mean
 from ray_gossip.swarm.codec.sketch import ChangeMeter
 from tests.unit.swarm.codec.local_swarm import LocalSwarm
-from tests.unit.telemetry.test_diagnostics import Watched
+from tests.unit.telemetry.warnings.test_diagnostics import Watched
 from tests.unit.telemetry_records import report
 
 SIZE = 8192

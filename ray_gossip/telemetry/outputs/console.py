@@ -25,7 +25,7 @@ from ray_gossip.errors import RayGossipError, to_masked_printable_line
 from ray_gossip.events.causes import has_expected_cause
 from ray_gossip.events.records import PeerLost, PeerStarted
 from ray_gossip.telemetry import News, PeerState, SwarmState
-from ray_gossip.telemetry.status_text import (
+from ray_gossip.telemetry.outputs.status_text import (
     LINE_WIDTH,
     MetricColumn,
     averaging_lines,

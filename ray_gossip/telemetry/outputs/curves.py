@@ -30,8 +30,8 @@ from ray_gossip.events.records import (
     RoundReport,
     Usage,
 )
-from ray_gossip.telemetry.state import PeerState, SwarmRound, SwarmState
-from ray_gossip.telemetry.summary import main_metric_names
+from ray_gossip.telemetry.state.summary import main_metric_names
+from ray_gossip.telemetry.state.swarm_state import PeerState, SwarmRound, SwarmState
 
 BANDS = "bands"  # a separate tag group for minima and maxima, to keep them out of the main curves
 _REPORTED = "reported"  # the tag group for those of a loop's metrics whose names could be the tags of other curves

@@ -36,8 +36,8 @@ from ray_gossip.events.records import (
     Usage,
 )
 from ray_gossip.mixing import spread_of_sketches
-from ray_gossip.telemetry.mean_shift import MeanShift
-from ray_gossip.telemetry.symptom_tally import RoundTotals
+from ray_gossip.telemetry.state.mean_shift import MeanShift
+from ray_gossip.telemetry.state.symptom_tally import RoundTotals
 from ray_gossip.text import format_count
 
 

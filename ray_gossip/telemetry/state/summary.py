@@ -11,7 +11,7 @@ from typing import Any
 from ray_gossip.errors import mask_secrets_for_printing
 from ray_gossip.system.mirror import location
 from ray_gossip.system.storage import is_uri, join_path
-from ray_gossip.telemetry.state import SwarmState
+from ray_gossip.telemetry.state.swarm_state import SwarmState
 
 Summary = dict[str, Any]
 

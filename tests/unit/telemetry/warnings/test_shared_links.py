@@ -7,7 +7,7 @@ import pytest
 from ray_gossip.config import load
 from ray_gossip.events.records import Notice
 from ray_gossip.telemetry import Observer
-from ray_gossip.telemetry.shared_links import peer_per_node_advice
+from ray_gossip.telemetry.warnings.shared_links import peer_per_node_advice
 from tests.unit.telemetry_records import report, started
 
 SWARM = ["swarm.num_peers=4", "swarm.gpus_per_peer=1", "swarm.cpus_per_peer=2"]

@@ -8,8 +8,8 @@ from pathlib import Path
 from typing import Any
 
 from ray_gossip.config.tracking import TrackingConfig
-from ray_gossip.telemetry.event_file import ScalarEvent
-from ray_gossip.telemetry.trackers.tracker import DEFAULT_PROJECT, Entry, Status, Tracker
+from ray_gossip.telemetry.outputs.event_file import ScalarEvent
+from ray_gossip.telemetry.outputs.trackers.tracker import DEFAULT_PROJECT, Entry, Status, Tracker
 
 _STEP = "swarm/step"  # the x-axis; W&B's own step may never go back, but one peer's steps lag behind another's
 _EXIT_CODES = {"finished": 0, "stopped": 255, "failed": 1}  # 255 is what W&B itself reports after Ctrl-C

@@ -39,8 +39,8 @@ from ray_gossip.events.records import (
     RunResumed,
     Usage,
 )
-from ray_gossip.telemetry.state import PeerState, RunWarning, SwarmRound, SwarmState, without_sketches
-from ray_gossip.telemetry.symptom_tally import IN_A_ROW, SHORT_WINDOW, SymptomTally, format_peers
+from ray_gossip.telemetry.state.swarm_state import PeerState, RunWarning, SwarmRound, SwarmState, without_sketches
+from ray_gossip.telemetry.state.symptom_tally import IN_A_ROW, SHORT_WINDOW, SymptomTally, format_peers
 
 _MIN_ROUNDS = 3
 _MAX_QUOTE = 100  # characters of a cause in a warning

@@ -11,7 +11,7 @@ from ray_gossip import config, data, models
 from ray_gossip.builtin.batch_preview import preview_batch
 from ray_gossip.builtin.trainer import Trainer
 from ray_gossip.events.records import Confusion, from_json, to_json
-from ray_gossip.telemetry.data_pictures import draw_pictures, plot_worst_classes
+from ray_gossip.telemetry.outputs.data_pictures import draw_pictures, plot_worst_classes
 from tests.image_folders import COLOURS, write_folder
 from tests.unit.trainers import CPU, DIGITS, make_trainer
 

@@ -6,9 +6,9 @@ import re
 import pytest
 
 from ray_gossip.system.output_capture import read_captured_output
-from ray_gossip.telemetry import log_files
-from ray_gossip.telemetry.log_files import LogWriter, find_logs
-from ray_gossip.telemetry.peer_output import LineReader, ShownOutput
+from ray_gossip.telemetry.outputs import log_files
+from ray_gossip.telemetry.outputs.log_files import LogWriter, find_logs
+from ray_gossip.telemetry.outputs.peer_output import LineReader, ShownOutput
 
 
 class Stream:
