@@ -195,7 +195,7 @@ def measure_memory(millions: float) -> dict[str, Any]:
         while peer.rounds["averaged"] < goal:
             step()
             reports += peer.step()
-    client: Any = peer.swarm_client
+    client: Any = peer.runtime.swarm_client
     counts, engine = cuda_runtime.read_counts().since(before), client.gossip_engine
     demanded = engine.exchange.memory_check.needed_bytes
     peer.leave(agree=False)

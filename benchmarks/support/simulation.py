@@ -1,4 +1,4 @@
-"""Runs the real state machines of `ray_gossip.swarm.protocol` on a simulated network and clock, for tests and benchmarks.
+"""Runs the real state machines of `swarm/protocol/` on a simulated network and clock, for tests and benchmarks.
 
 The network delays, reorders and loses packets, and can be partitioned. Peers die, freeze, stall and join. They
 plan and listen as real peers do, and an all-reduce takes as long as its bytes need on the slowest member's link.

@@ -23,8 +23,10 @@ def train(config: dict[str, Any]) -> None:
     # `join` imports torch's compiler, as every optimizer does. For 48 peers on two cores that takes four minutes.
     torch.compiler.disable = lambda function: function  # type: ignore[assignment,misc]
     peer = ray_gossip.join(model)
-    assert peer.swarm_client is not None
-    snapshot = peer.swarm_client.network.memory.snapshot  # the final average begins with it, after the round in flight
+    assert peer.runtime.swarm_client is not None
+    snapshot = (
+        peer.runtime.swarm_client.network.memory.snapshot
+    )  # the final average begins with it, after the round in flight
     with (folder / f"{os.getpid()}.steps").open("w", buffering=1) as log:
         while not (folder / "stop").exists():
             time.sleep(config["step_s"])

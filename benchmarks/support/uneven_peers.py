@@ -120,4 +120,6 @@ def _report_accuracy(model: nn.Module, test: Any) -> None:
     script: Any = importlib.import_module("train")
     session: Any = current_session()
     session.peer.leave()
-    session.peer.report({"merged_accuracy": script.accuracy(model, test, session.device)})
+    session.report_metrics(
+        {"merged_accuracy": script.accuracy(model, test, session.device)}, local_step=session.peer.local_step
+    )

@@ -17,17 +17,8 @@ from ray_gossip.builtin.criterion import BatchSum, Criterion, EvaluationResult, 
 from ray_gossip.config import Config
 from ray_gossip.data import Batch, Dataset, Normaliser, batches_of
 from ray_gossip.events.records import ConfusionCounts, Statistics
-from ray_gossip.state.eval_mode import eval_mode
+from ray_gossip.state.eval_mode import eval_mode, training_batch_norm_layers
 from ray_gossip.state.tensors.device import autocast
-
-
-def training_batch_norm_layers(model: nn.Module) -> list[_BatchNorm]:
-    """Returns the BatchNorm layers whose statistics training updates. Layers in evaluation mode are left out."""
-    return [
-        module
-        for module in model.modules()
-        if isinstance(module, _BatchNorm) and module.training and module.track_running_stats
-    ]
 
 
 @torch.no_grad()

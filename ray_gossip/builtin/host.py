@@ -20,7 +20,7 @@ from ray_gossip.data.description import DataDescription
 from ray_gossip.errors import ConfigError
 from ray_gossip.events.records import Progress
 from ray_gossip.loop.checkpoint_state import LoopCheckpointState
-from ray_gossip.loop.join_swarm import connect_session, create_session_peer, enter_session_swarm
+from ray_gossip.loop.join_session import connect_session, create_session_peer, enter_session_swarm
 from ray_gossip.loop.session import Session, StopRequested
 from ray_gossip.loop.swarm_client import SwarmClient
 from ray_gossip.models.inputs import with_expected_scale
@@ -101,7 +101,7 @@ class BuiltinLoop:
         self._peer = create_session_peer(session, self._trainer, client, self._saved)
         session.earlier_samples = self._trainer.samples
         session.take_progress = self._take_progress_and_check_loss
-        session.get_checkpoint_state = lambda: self._peer._state_for_checkpoint({})
+        session.get_checkpoint_state = lambda: self._peer.runtime.copy_state({}, is_checkpoint=True)
 
     def run(self) -> None:
         """Joins the swarm, and runs the loop. Raises StopRequested if the driver asks it to end."""
@@ -130,8 +130,8 @@ class BuiltinLoop:
             self.finish_model()
         if peer.final.vanished_peers and not session.identity.swarm_settings.has_driver:  # a driver says that itself
             session.notify(peer.final.vanished_peers_warning)
-        if peer.swarm_client is not None:
-            self._forward_last_external_records(peer.swarm_client)
+        if peer.runtime.swarm_client is not None:
+            self._forward_last_external_records(peer.runtime.swarm_client)
 
     def finish_model(self) -> None:
         """Prepares and evaluates the averaged model, unless that is done or there is none."""
@@ -191,12 +191,15 @@ class BuiltinLoop:
     def _take_progress_and_check_loss(self) -> list[Progress]:
         """Adds the loss to the peer's progress. If it has spiked, takes over the model of another peer."""
         trainer, peer, is_stopping = self._trainer, self._peer, self._session.stopping.is_set()
-        if (loss := trainer.losses.take_mean(wait=is_stopping or peer._has_finished_steps)) is None:
+        if (loss := trainer.losses.take_mean(wait=is_stopping or peer.runtime.has_finished_steps)) is None:
             return []
-        records = [replace(each, loss=loss, lr=trainer.lr, data_epoch=trainer.data_epoch) for each in peer.progress()]
+        records = [
+            replace(each, loss=loss, lr=trainer.lr, data_epoch=trainer.data_epoch)
+            for each in peer.runtime.take_progress()
+        ]
         why = trainer.spike_detector.describe_divergence(loss)
-        if why and peer.swarm_client is not None and self._config.engine == "gossip" and not is_stopping:
-            peer.swarm_client.restore_from_peer(peer.local_step, f"at local step {peer.local_step} {why}")
+        if why and peer.runtime.swarm_client is not None and self._config.engine == "gossip" and not is_stopping:
+            peer.runtime.swarm_client.restore_from_peer(peer.local_step, f"at local step {peer.local_step} {why}")
         return records
 
     def _checkpoint_on_stop(self) -> None:
@@ -204,8 +207,10 @@ class BuiltinLoop:
         session, peer = self._session, self._peer
         session.ranks.disconnect()
         with self._trainer.lock.hold():
-            if session.is_moving and peer.swarm_client is not None:  # the snapshot for its next process has the result
-                peer.swarm_client.finish_round(peer.local_step, within_s=_LAST_ROUND_S)
+            if (
+                session.is_moving and peer.runtime.swarm_client is not None
+            ):  # the snapshot for its next process has the result
+                peer.runtime.swarm_client.finish_round(peer.local_step, within_s=_LAST_ROUND_S)
             peer.checkpoint()
 
     def _forward_last_external_records(self, client: SwarmClient) -> None:

@@ -1,4 +1,4 @@
-"""The built-in training loop. It uses its `LoopPeer` as a user's loop does; `builtin_host.py` builds what it needs."""
+"""The built-in training loop. It uses its `LoopPeer` as a user's loop does; `host.py` builds what it needs."""
 
 from __future__ import annotations
 
@@ -46,9 +46,9 @@ def train(trainer: Trainer, peer: LoopPeer, session: Session) -> int:
             peer.checkpoint()
         _show_notices(trainer, session)
 
-    peer._finish_round()
+    peer.runtime.finish_round()
     _evaluate(trainer, session, "peer", work.last_step)
-    peer._take_final_average()
+    peer.runtime.take_final_average()
     return work.last_step
 
 
@@ -76,7 +76,7 @@ def _take_step(trainer: Trainer, peer: LoopPeer) -> int:
 
 def _restore_after_overflows(peer: LoopPeer, overflows: OverflowsError) -> None:
     try:
-        peer._call_on_rank_zero(lambda client: client.restore_from_peer(peer.local_step, str(overflows)))
+        peer.runtime.call_on_rank_zero(lambda client: client.restore_from_peer(peer.local_step, str(overflows)))
     except (DivergedError, UserError):  # engine=hivemind raises UserError, because it cannot take over a model
         raise overflows from None  # its message names more fixes
 

@@ -35,7 +35,7 @@ from ray_gossip.state.optimizers.optimizer_state import (
     param_groups_with_counters,
 )
 from ray_gossip.state.ranks.rank_group import RankGroup
-from ray_gossip.state.tensors.device import autocast, check_precision, choose_memory_format, convert_to_channels_last
+from ray_gossip.state.tensors.device import autocast, check_precision, convert_to_channels_last
 from ray_gossip.state.tensors.model_state import ModelState
 from ray_gossip.state.tensors.named_tensors import unwrap_model
 from ray_gossip.state.tensors.tensor_memory import copy_state_to_cpu
@@ -314,3 +314,9 @@ def select_shard(config: Config, dataset: Dataset, peer_index: int, *, among: tu
     if config.shares_samples:
         return torch.arange(dataset.num_train, device="cpu")
     return deal(dataset.train_labels, len(among), config=config.data, seed=config.seed)[among.index(peer_index)]
+
+
+def choose_memory_format(config: Config, dataset: Dataset, device: torch.device) -> torch.memory_format:
+    """Returns channels_last for built-in image models on a GPU. A user's model may call `view`, which fails on it."""
+    is_fast = device.type != "cpu" and dataset.has_images and config.model.factory is None
+    return torch.channels_last if is_fast else torch.contiguous_format

@@ -30,7 +30,9 @@ class BuiltinWork:
         self._session = session
         self._config = session.config
         self._queue: BatchQueue  # in rank 0, if the work is shared
-        self.num_steps: float = self._config.train.local_steps or peer._call_on_rank_zero(self._begin_shared_work)
+        self.num_steps: float = self._config.train.local_steps or peer.runtime.call_on_rank_zero(
+            self._begin_shared_work
+        )
         self.last_step = math.ceil(self.num_steps)
 
     def steps(self) -> Iterator[int]:
@@ -47,17 +49,17 @@ class BuiltinWork:
     def _shared_steps(self) -> Iterator[int]:
         depth = 1 + self._trainer.batches.num_prefetched * self._config.shares_samples
         upcoming: list[list[int]] = []
-        while (delivery := self._peer._call_on_rank_zero(lambda _: self._next_batch(depth))) is not None:
+        while (delivery := self._peer.runtime.call_on_rank_zero(lambda _: self._next_batch(depth))) is not None:
             upcoming = [*upcoming[1 + delivery.num_lost :], *delivery.upcoming]
             if self._config.shares_samples:
                 self._trainer.batches.set_next_samples(*upcoming)
-            step = int((self._peer.status.progress or 0.0) * self.num_steps + _ROUNDING)
+            step = int((self._peer.runtime.status.progress or 0.0) * self.num_steps + _ROUNDING)
             yield min(step, self.last_step - 1)
 
     def _next_batch(self, depth: int) -> Delivery | None:
         if not isinstance(self._queue, StepCounter):
             return self._queue.next_batch(depth)
-        num_peers = len(self._peer.status.peers_with_data_shard or ()) or self._config.swarm.num_peers
+        num_peers = len(self._peer.runtime.status.peers_with_data_shard or ()) or self._config.swarm.num_peers
         return Delivery([], num_lost=0, is_last=False) if self._queue.begin_step(num_peers) else None
 
     def _begin_shared_work(self, client: SwarmClient) -> float:
@@ -87,7 +89,7 @@ class BuiltinWork:
 
     def _reshard_if_members_changed(self) -> None:
         """Takes another shard if the swarm has grown or shrunk, so that every sample is still seen."""
-        trainer, own, peers = self._trainer, self._peer.peer_index, self._peer.status.peers_with_data_shard
+        trainer, own, peers = self._trainer, self._peer.peer_index, self._peer.runtime.status.peers_with_data_shard
         if self._config.shares_samples or peers is None or peers == trainer.sharded_among or own not in peers:
             return
         with trainer.lock.hold():

@@ -2,7 +2,7 @@
 
 Think of the shuffled epochs as one long *line* of samples. With 1,000 samples in an epoch, *place* 2,500 on the line is
 the middle of the third epoch. The line is cut into numbered work blocks, which the peers divide among themselves. Here
-and in `work/`, "block" means such a work block.
+and in `loop/work/`, "block" means such a work block.
 """
 
 from __future__ import annotations

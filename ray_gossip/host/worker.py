@@ -33,8 +33,8 @@ from ray_gossip.events.records import (
 from ray_gossip.host.followers import FollowerProcesses, follower_context
 from ray_gossip.host.user_loop import UserLoop
 from ray_gossip.host.watchdog import Watchdog, format_thread_stacks, hang_limit_s
-from ray_gossip.loop.loop_peer import LoopPeer
 from ray_gossip.loop.round_sampling import RoundSampler
+from ray_gossip.loop.runtime import PeerRuntime
 from ray_gossip.loop.session import Session, StopRequested, use_session
 from ray_gossip.state.checkpoint_state import serialize_in_chunks
 from ray_gossip.state.tensors.device import peak_memory_bytes, reserved_device, set_current_device
@@ -249,9 +249,9 @@ class Worker:
         return serialize_in_chunks(self._loop.model_state_dict())
 
     @property
-    def joined_peer(self) -> LoopPeer:
+    def joined_peer(self) -> PeerRuntime:
         """The loop's peer. The built-in loop has it from the start, and a user's loop once it has joined."""
-        assert isinstance(self.session.peer, LoopPeer)
+        assert isinstance(self.session.peer, PeerRuntime)
         return self.session.peer
 
     def snapshot(self) -> bytes | None:
@@ -390,7 +390,7 @@ def _run_in_session(loop: BuiltinLoop | UserLoop, session: Session) -> None:
         session.ranks.disconnect()
 
 
-def _peer_finished_record(peer: LoopPeer, *, samples_before: int) -> PeerFinished:
+def _peer_finished_record(peer: PeerRuntime, *, samples_before: int) -> PeerFinished:
     final = peer.final
     causes = final.causes if final is not None else (Cause(Code.LEFT_BY_ITSELF),)
     return PeerFinished(

@@ -4,14 +4,13 @@ from __future__ import annotations
 
 import contextlib
 from collections.abc import Callable, Mapping, Sequence
-from typing import Any
+from typing import Any, Protocol
 
 import torch
 from torch import Tensor, distributed, nn
 from torch.optim import Optimizer
 from torch.utils._python_dispatch import TorchDispatchMode
 
-from ray_gossip.builtin.trainer import Trainer
 from ray_gossip.checkpoints.manifest import ResumeSource
 from ray_gossip.checkpoints.writer import load_peer_file
 from ray_gossip.errors import ResourceError, UserError, error_message_as_one_line
@@ -30,6 +29,18 @@ from ray_gossip.system.state_dicts import metadata_of, with_metadata
 _PLAIN_TYPES = (bool, int, float, str, bytes, type(None))
 # Raised by loading another model's state.
 _MISMATCH_ERRORS = (RuntimeError, ValueError, KeyError, TypeError, AttributeError)
+
+
+class SavedTrainer(Protocol):
+    """A trainer that saves and loads everything but its model by itself."""
+
+    model: nn.Module
+
+    def state_dict(self) -> dict[str, Any]: ...
+
+    def load_state_dict(self, found: Mapping[str, Any]) -> None: ...
+
+    def optimizer_eval_mode(self) -> contextlib.AbstractContextManager[None]: ...
 
 
 class LoopCheckpointState:
@@ -57,7 +68,7 @@ class LoopCheckpointState:
         *,
         state: Mapping[str, Any] | None = None,
         positions: Sequence[Sequence[Mapping[str, Any]]] = (),
-        trainer: Trainer | None = None,
+        trainer: SavedTrainer | None = None,
     ) -> None:
         self._model = model
         self._optimizer = optimizer
@@ -120,7 +131,7 @@ class LoopCheckpointState:
             ) from error
 
     @classmethod
-    def from_snapshot(cls, trainer: Trainer, state: Mapping[str, Any], *, is_own: bool) -> LoopCheckpointState:
+    def from_snapshot(cls, trainer: SavedTrainer, state: Mapping[str, Any], *, is_own: bool) -> LoopCheckpointState:
         """Loads the state of a peer of the built-in loop: this one's before it moved, or one of another swarm."""
         common = {key: value for key, value in state.items() if key not in ("random", "data_digest")}
         saved = cls(trainer.model, None, state=common, positions=[saved_positions(state)], trainer=trainer)

@@ -15,7 +15,6 @@ from torch.nn.parallel import DistributedDataParallel
 from ray_gossip.config import Config, to_config
 from ray_gossip.config.error_text import suggest_names
 from ray_gossip.errors import UserError
-from ray_gossip.loop.found_optimizers import FoundOptimizers
 from ray_gossip.loop.join_swarm import join
 from ray_gossip.loop.loop_peer import LoopPeer
 from ray_gossip.loop.session import current_session
@@ -70,7 +69,7 @@ class GossipDataParallel(PeerDataParallel):
 
         self.peer = job.join(self, **join_options)
         if join_options.get("optimizer") is None:
-            self.peer._found_optimizers = FoundOptimizers(module, num_peer_ranks=job.peer_group.size())
+            self.peer.runtime.step_hooks.count_all_optimizers(module)
         _peers[:] = [each for each in (*_peers, self.peer) if not each.has_left]
         _install_exit_hooks()
 
@@ -162,4 +161,4 @@ def _current_failure() -> BaseException | None:
 
 def _leave_at_exit() -> None:
     for peer in _peers:
-        peer._leave_at_exit()
+        peer.runtime.leave_at_exit()

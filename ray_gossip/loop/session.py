@@ -8,10 +8,8 @@ import os
 import socket
 import threading
 import time
-import zlib
-from collections.abc import Callable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass, field, replace
-from itertools import islice
 from queue import SimpleQueue
 from typing import Any, Protocol
 
@@ -21,7 +19,7 @@ from torch import Tensor, nn
 from ray_gossip.checkpoints.manifest import ResumeSource
 from ray_gossip.checkpoints.writer import CheckpointSaver
 from ray_gossip.config import Config
-from ray_gossip.errors import UserError, to_masked_printable_line
+from ray_gossip.errors import UserError
 from ray_gossip.events.records import (
     Evaluating,
     Notice,
@@ -32,6 +30,7 @@ from ray_gossip.events.records import (
     RoundReport,
     SampleCounts,
 )
+from ray_gossip.loop.metrics import metrics_to_scalars
 from ray_gossip.loop.work.streams import StreamOrders
 from ray_gossip.state.ranks.rank_group import RankGroup
 from ray_gossip.state.tensors.device import describe_device
@@ -44,9 +43,6 @@ from ray_gossip.swarm.protocol.members import Roster
 from ray_gossip.system.linux import pid_namespace
 
 _LONG_RUN_REPORTS_PER_S = 20.0  # of all peers together
-_MAX_NAME_LENGTH = 100  # of a metric
-_MAX_ELEMENTS = 200  # of one metric: each becomes a curve for every peer
-_TOO_MANY_ELEMENTS = f"it has more than {_MAX_ELEMENTS} elements"
 # These may come often, so they travel with the next record.
 _NON_URGENT_RECORDS = (RoundReport, Reported, Notice, Evaluating)
 _current: Session | None = None
@@ -57,7 +53,7 @@ class StopRequested(BaseException):
 
 
 class JoinedPeer(Protocol):
-    """What the host of a loop uses of the `LoopPeer` that the loop has created."""
+    """What a session uses of the `PeerRuntime` that its loop has created."""
 
     model: nn.Module
     averaged: ModelState
@@ -70,10 +66,10 @@ class JoinedPeer(Protocol):
     def swarm_progress(self) -> float | None: ...
 
     @property
-    def _sample_counts(self) -> SampleCounts | None: ...
+    def sample_counts(self) -> SampleCounts | None: ...
 
     @property
-    def _swarm_step(self) -> int | None: ...
+    def swarm_step(self) -> int | None: ...
 
     def leave(self, *, agree: bool = True) -> object: ...
 
@@ -213,7 +209,7 @@ class Session:
         latest = self.latest_progress
         if latest is not None and latest.share_done != 1 and self.is_work_done:  # others have taken the last steps
             assert self.peer is not None
-            done = replace(latest, share_done=1.0, work=self.peer._sample_counts, swarm_step=self.peer._swarm_step)
+            done = replace(latest, share_done=1.0, work=self.peer.sample_counts, swarm_step=self.peer.swarm_step)
             self.queue_records(replace(done, wall_time=time.time(), loss=None))
 
     @property
@@ -363,44 +359,3 @@ def check_not_a_shard(call: str, dataset: Any) -> None:
     """Raises UserError for a result of `shard_of`. Splitting it again would leave most of the data unseen."""
     if _current is not None and any(dataset is shard for shard in _current.shards):
         raise UserError(f"{call} splits the data among the peers by itself: leave shard_of(...) out")
-
-
-def metrics_to_scalars(metrics: Any) -> tuple[dict[str, float], dict[str, str]]:
-    """Returns the values that metrics add to curves, and by name why the other metrics cannot be drawn.
-
-    A tensor, an array, a list or a mapping has a curve for each of its elements: `f1/0`, `f1/1`, ...
-    """
-    if not isinstance(metrics, Mapping):
-        return {}, {type(metrics).__name__: "expected a mapping of names to numbers"}
-    points, skipped = dict[str, float](), dict[str, str]()
-    for name, value in metrics.items():
-        try:
-            of_value = dict(islice(_flatten_metric(str(name), value), _MAX_ELEMENTS + 1))
-            if len(of_value) > _MAX_ELEMENTS:
-                raise ValueError(_TOO_MANY_ELEMENTS)
-            points |= of_value
-        except Exception as error:  # the user's object may raise anything, and a curve is not worth a failed run
-            skipped[to_masked_printable_line(repr(name))] = to_masked_printable_line(str(error) or type(error).__name__)
-    return points, skipped
-
-
-def _flatten_metric(name: str, value: Any) -> Iterator[tuple[str, float]]:
-    if hasattr(value, "tolist"):  # torch, numpy and pandas
-        if (size := math.prod(value.shape)) > _MAX_ELEMENTS:
-            raise ValueError(_TOO_MANY_ELEMENTS)
-        value = value.item() if size == 1 else value.tolist()
-    if isinstance(value, (Mapping, list, tuple)):
-        for key, part in value.items() if isinstance(value, Mapping) else enumerate(value):
-            yield from _flatten_metric(f"{name}/{key}", part)
-    elif not name or not name.isprintable():
-        raise ValueError("a name must be one line of text")
-    else:
-        yield _shorten_metric_name(name), float(value)
-
-
-def _shorten_metric_name(name: str) -> str:
-    """Keeps the end of a long name, after a checksum that keeps different names apart."""
-    if len(name) <= _MAX_NAME_LENGTH:
-        return name
-    checksum = f"{zlib.crc32(name.encode()):08x}~"
-    return checksum + name[len(checksum) - _MAX_NAME_LENGTH :]

@@ -11,13 +11,13 @@ import torch
 from torch.optim import Optimizer
 from torch.optim.optimizer import register_optimizer_step_post_hook
 
-from ray_gossip.loop.loop_peer import LoopPeer
+from ray_gossip.loop.runtime import PeerRuntime
 
-_Observer = Callable[[LoopPeer, Optimizer], object]
-_observers: WeakKeyDictionary[LoopPeer, list[tuple[int, _Observer]]] = WeakKeyDictionary()
+_Observer = Callable[[PeerRuntime, Optimizer], object]
+_observers: WeakKeyDictionary[PeerRuntime, list[tuple[int, _Observer]]] = WeakKeyDictionary()
 
 
-def observe_other_optimizers(peer: LoopPeer, joined: Optimizer | None, observer: _Observer) -> None:
+def observe_other_optimizers(peer: PeerRuntime, joined: Optimizer | None, observer: _Observer) -> None:
     """Calls `observer` after each step of any optimizer but `joined`, until the peer leaves.
 
     `observer` must not refer to the peer, or the peer would never be garbage collected.

@@ -99,7 +99,7 @@ class TorchJob:
                 invitations.cancel(to_masked_printable_line(str(error)))
             raise
 
-        if (client := peer.swarm_client) is not None:
+        if (client := peer.runtime.swarm_client) is not None:
             client.saving_notices = SavingNotices(peer.peer_index, client.output.notify)
             if len(self.peers) == 1 and isinstance(client.output, StderrReporter):
                 client.output.how_to_meet = _ONE_MACHINE_ADVICE if len(self.peers[0]) > 1 else _ONE_PROCESS_ADVICE

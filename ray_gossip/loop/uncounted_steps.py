@@ -9,7 +9,7 @@ from collections.abc import Callable
 import torch
 from torch.optim import Optimizer
 
-from ray_gossip.loop.loop_peer import LoopPeer
+from ray_gossip.loop.runtime import PeerRuntime
 from ray_gossip.loop.stderr_reporter import NO_STEPS
 from ray_gossip.loop.step_observers import observe_other_optimizers
 
@@ -34,14 +34,14 @@ def trainable_parameter_ids(model: torch.nn.Module) -> set[int]:
 class _UncountedStepDetector:
     """Counts the steps of other optimizers on one peer's model. It does not keep the peer alive."""
 
-    def __init__(self, peer: LoopPeer, joined: Optimizer, warn: Callable[[str], None]) -> None:
+    def __init__(self, peer: PeerRuntime, joined: Optimizer, warn: Callable[[str], None]) -> None:
         self._warn = warn
         self._joined = weakref.ref(joined)  # its hook holds the peer
         self._trainable_parameter_ids = trainable_parameter_ids(peer.model)
         self._local_step = self._num_steps = 0
         self._has_warned = False
 
-    def on_optimizer_step(self, peer: LoopPeer, optimizer: Optimizer) -> None:
+    def on_optimizer_step(self, peer: PeerRuntime, optimizer: Optimizer) -> None:
         if peer.local_step != self._local_step:
             self._local_step = peer.local_step
             self._num_steps = 0
@@ -65,13 +65,13 @@ class _MissingStepDetector:
         self._warn = warn
         self._num_steps = 0
 
-    def on_optimizer_step(self, peer: LoopPeer, optimizer: Optimizer) -> None:
+    def on_optimizer_step(self, peer: PeerRuntime, optimizer: Optimizer) -> None:
         self._num_steps += 1
         if self._num_steps == _WARN_AFTER_FIRST_STEPS and not peer.has_stepped_or_left.is_set():
             self._warn(NO_STEPS)
 
 
-def warn_of_uncounted_steps(peer: LoopPeer, optimizer: Optimizer | None, warn: Callable[[str], None]) -> None:
+def warn_of_uncounted_steps(peer: PeerRuntime, optimizer: Optimizer | None, warn: Callable[[str], None]) -> None:
     """Calls `warn` if no step is counted after joining, and once if another optimizer trains the model.
 
     That may be a new optimizer for a second stage, or one that `optimizer` wraps.

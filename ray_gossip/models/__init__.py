@@ -16,13 +16,13 @@ from torch.nn.parameter import is_lazy
 
 from ray_gossip.config import ModelConfig
 from ray_gossip.config.factory import Factory, call_factory, import_callable
-from ray_gossip.errors import ConfigError, UserError
+from ray_gossip.errors import ConfigError
 from ray_gossip.models import libraries
 from ray_gossip.models.freezing import freeze
 from ray_gossip.models.gpt import GPT
 from ray_gossip.models.resnet7 import ResNet7
 from ray_gossip.state.eval_mode import eval_mode
-from ray_gossip.state.tensors.model_state import ModelState
+from ray_gossip.state.tensors.model_state import check_model_can_be_averaged
 
 
 def build(
@@ -120,14 +120,6 @@ def _build_builtin_model(
 def _group_norm(channels: int) -> nn.Module:
     """Returns GroupNorm (Wu and He, 2018) with 32 groups, or fewer so that each has at least 4 channels."""
     return nn.GroupNorm(min(32, max(1, channels // 4)), channels)
-
-
-def check_model_can_be_averaged(model: nn.Module, *, called: str) -> None:
-    """Raises ConfigError, prefixed with `called`, if the model cannot be averaged."""
-    try:
-        ModelState(model)
-    except UserError as error:
-        raise ConfigError(f"{called}: {error}") from None
 
 
 @torch.no_grad()

@@ -7,6 +7,7 @@ from collections.abc import Iterator
 from typing import Any
 
 from torch import nn
+from torch.nn.modules.batchnorm import _BatchNorm
 from torch.optim import Optimizer
 
 
@@ -51,3 +52,12 @@ def optimizer_eval_mode(optimizer: Optimizer | None) -> Iterator[None]:
 def has_train_and_eval_modes(optimizer: Any) -> bool:
     """Returns whether the optimizer has train() and eval(), as schedule-free optimizers do."""
     return callable(getattr(optimizer, "train", None)) and callable(getattr(optimizer, "eval", None))
+
+
+def training_batch_norm_layers(model: nn.Module) -> list[_BatchNorm]:
+    """Returns the BatchNorm layers whose statistics training updates. Layers in evaluation mode are left out."""
+    return [
+        module
+        for module in model.modules()
+        if isinstance(module, _BatchNorm) and module.training and module.track_running_stats
+    ]

@@ -26,6 +26,7 @@ from ray_gossip.state.ranks.rank_group import RankGroup
 from ray_gossip.state.tensors.flat_tensors import FlatTensors, is_flat_float
 from ray_gossip.state.tensors.model_state import ModelState
 from ray_gossip.state.tensors.named_tensors import iter_named_tensors
+from ray_gossip.state.tensors.shard import Piece
 from ray_gossip.state.tensors.tensor_memory import (
     cpu_copy,
     is_plain,
@@ -35,14 +36,6 @@ from ray_gossip.state.tensors.tensor_memory import (
 )
 from ray_gossip.state.training_state import MIN_SECOND_MOMENT
 from ray_gossip.system.fair_lock import FairLock
-
-
-class Piece(NamedTuple):
-    """Consecutive values of one of the state's tensors."""
-
-    tensor_index: int
-    begin: int  # in the whole vector
-    values: Tensor
 
 
 class _Changed(NamedTuple):

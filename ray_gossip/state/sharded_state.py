@@ -20,12 +20,12 @@ from torch import Tensor, distributed, nn
 from torch.optim import Optimizer
 
 from ray_gossip.errors import ResourceError, UserError
-from ray_gossip.state.loop_state import LoopState, Piece
+from ray_gossip.state.loop_state import LoopState
 from ray_gossip.state.ranks.rank_group import RankGroup
 from ray_gossip.state.ranks.shard_pieces import ShardPieces
 from ray_gossip.state.tensors.model_state import ModelState, check_same_shape_and_dtype
 from ray_gossip.state.tensors.named_tensors import to_state_dict_key
-from ray_gossip.state.tensors.shard import PaddedTensors, Shard, count_shards, indices_of_shard
+from ray_gossip.state.tensors.shard import PaddedTensors, Piece, Shard, count_shards, indices_of_shard
 from ray_gossip.state.tensors.tensor_memory import have_same_bytes, is_dtensor, local_tensor
 from ray_gossip.system import usage
 

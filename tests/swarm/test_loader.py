@@ -100,7 +100,7 @@ def addresses(script):
 
 def train_and_validate(script, step_s):
     torch.set_num_threads(1)  # on busy cores, its threads would wait for each other in every BatchNorm
-    while script.peer._call_on_rank_zero(lambda client: len(client.network.view.present)) < 2:
+    while script.peer.runtime.call_on_rank_zero(lambda client: len(client.network.view.present)) < 2:
         time.sleep(0.05)
     loader = script.peer.loader(range(600), batch_size=6)
     validation = script.peer.eval_loader(range(200), batch_size=10)
@@ -140,4 +140,4 @@ def test_script_is_told_once_that_its_loader_is_slow(start, monkeypatch):
     script.train_on(script.peer.loader(range(100), batch_size=4, collate_fn=collate_slowly).steps(12))
     (warning,) = (each for each in script.warnings() if "waits for data" in each)
     assert "raise the loader's num_workers=0" in warning
-    assert script.peer.progress()[0].data_wait_share > 0.1
+    assert script.peer.runtime.take_progress()[0].data_wait_share > 0.1

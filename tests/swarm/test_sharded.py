@@ -12,7 +12,7 @@ from torch.distributed.device_mesh import DeviceMesh
 
 import ray_gossip
 from ray_gossip.errors import RayGossipError
-from ray_gossip.loop import loop_peer
+from ray_gossip.loop import runtime
 from ray_gossip.state.loop_state import LoopState
 from ray_gossip.state.optimizers.optimizer_state import reset_optimizer_state
 from ray_gossip.state.optimizers.step_gain import Gains
@@ -247,7 +247,7 @@ def refusals():
 
 
 def save_in_rank_zero_only(mesh):
-    loop_peer._OTHER_RANKS_S = 0.5
+    runtime._OTHER_RANKS_S = 0.5
     peer, line = ray_gossip.join(shard(Net(0), mesh)), None
     if mesh.get_local_rank() == 0:
         with pytest.raises(RayGossipError) as error:

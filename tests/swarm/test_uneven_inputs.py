@@ -144,7 +144,7 @@ def two_sharded_peers():
     while peer.rounds["averaged"] < 10:
         epochs.append(train_epoch(peer))
     if rank == 0:
-        assert [peer._state_for_checkpoint({})["optimizer"] for _ in range(2)] == [None, None]
+        assert [peer.runtime.copy_state({}, is_checkpoint=True)["optimizer"] for _ in range(2)] == [None, None]
         optimizer.state_dict = optimizer.consolidate_state_dict
         with pytest.raises(UserError, match="needs all ranks"):
             peer.state_dict()

@@ -11,8 +11,8 @@ from typing import Any
 from torch import Tensor
 from torch.optim.lr_scheduler import ChainedScheduler, LRScheduler, ReduceLROnPlateau, SequentialLR
 
-from ray_gossip.builtin.optimizer import exclude_from_compilation
 from ray_gossip.errors import UserError
+from ray_gossip.state.optimizers.eager import exclude_from_compilation
 from ray_gossip.state.tensors.named_tensors import unwrap_optimizer
 
 _ROUNDING = 1e-6  # of a step; a progress of exactly k steps must not round down to k - 1

@@ -14,10 +14,9 @@ from typing import Any, NamedTuple
 import torch
 from torch import Tensor
 
-from ray_gossip.state.loop_state import Piece
 from ray_gossip.state.ranks.rank_group import RankGroup
 from ray_gossip.state.tensors.model_state import ModelState
-from ray_gossip.state.tensors.shard import PaddedTensors, count_shards, indices_of_shard
+from ray_gossip.state.tensors.shard import PaddedTensors, Piece, count_shards, indices_of_shard
 from ray_gossip.state.tensors.tensor_memory import is_dtensor, local_tensor
 
 

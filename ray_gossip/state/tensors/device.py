@@ -17,7 +17,6 @@ import torch
 from torch import Tensor, distributed, nn
 
 from ray_gossip.config import Config
-from ray_gossip.data import Dataset
 from ray_gossip.errors import ConfigError, ResourceError, SwarmError
 
 CPU = torch.device("cpu")
@@ -159,12 +158,6 @@ def set_gpu_random_states(saved: Mapping[str, Any]) -> None:
     if states and len(states) == gpu_count():
         _accelerator().init()  # initialize first, or a seed that torch has deferred would overwrite these states
         _accelerator().set_rng_state_all(states)
-
-
-def choose_memory_format(config: Config, dataset: Dataset, device: torch.device) -> torch.memory_format:
-    """Returns channels_last for built-in image models on a GPU. A user's model may call `view`, which fails on it."""
-    is_fast = device.type != "cpu" and dataset.has_images and config.model.factory is None
-    return torch.channels_last if is_fast else torch.contiguous_format
 
 
 def convert_to_channels_last(model: nn.Module) -> None:

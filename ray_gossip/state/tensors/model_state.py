@@ -30,7 +30,7 @@ from torch.nn.parameter import is_lazy
 from torch.optim import Optimizer
 
 from ray_gossip.config.error_text import suggest_names
-from ray_gossip.errors import UserError
+from ray_gossip.errors import ConfigError, UserError
 from ray_gossip.events.records import AveragedTensor, Kind
 from ray_gossip.state.tensors.device import tensor_buckets_for_transfer
 from ray_gossip.state.tensors.flat_tensors import FlatTensors
@@ -481,3 +481,11 @@ def _averaged_tensors(model: nn.Module, extra_names: set[str]) -> Iterator[tuple
         elif found.is_active_running_statistic or name in extra_names:
             statistics.append(("statistic", name, tensor))
     yield from statistics
+
+
+def check_model_can_be_averaged(model: nn.Module, *, called: str) -> None:
+    """Raises ConfigError, prefixed with `called`, if the model cannot be averaged."""
+    try:
+        ModelState(model)
+    except UserError as error:
+        raise ConfigError(f"{called}: {error}") from None

@@ -5,11 +5,13 @@ from __future__ import annotations
 import bisect
 import itertools
 from collections.abc import Callable, Iterable, Iterator, Sequence
-from typing import Any
+from typing import Any, NamedTuple
 
 from torch import Tensor
 
-from ray_gossip.state.tensors.tensor_memory import is_dtensor
+from ray_gossip.state.tensors.tensor_memory import (
+    is_dtensor,
+)
 
 
 class Concatenation:
@@ -97,3 +99,11 @@ def indices_of_shard(length: int, shard: int, num_shards: int) -> range:
     """Returns what a shard holds of a dimension. The last ones may hold less, or nothing."""
     size = -(-length // num_shards)
     return range(min(length, shard * size), min(length, (shard + 1) * size))
+
+
+class Piece(NamedTuple):
+    """Consecutive values of one of the state's tensors."""
+
+    tensor_index: int
+    begin: int  # in the whole vector
+    values: Tensor

@@ -4,11 +4,12 @@ import pytest
 import torch
 from torch import nn
 
-from ray_gossip.builtin.optimizer import avoid_dynamo_import, build_optimizer, check_optimizer, lr_factor
+from ray_gossip.builtin.optimizer import build_optimizer, check_optimizer, lr_factor
 from ray_gossip.config import dump, load, parse, read_yaml
 from ray_gossip.driver.user_code_checks import check_functions_in_source, check_user_code_in_process
 from ray_gossip.errors import ConfigError
 from ray_gossip.state.eval_mode import set_optimizer_train_mode
+from ray_gossip.state.optimizers.eager import avoid_dynamo_import
 from ray_gossip.state.optimizers.optimizer_state import (
     NotTransferable,
     export_optimizer_state,

@@ -19,7 +19,7 @@ class WatchedPeer:
     def __init__(self, **sections):
         identity = SimpleNamespace(peer_index=0, swarm_settings=SimpleNamespace(num_peers=2, has_driver=True))
         self.peer = SimpleNamespace(
-            local_step=1, _swarm_step=1, has_begun=True, final=None, swarm_progress=0.5, _sample_counts=None
+            local_step=1, swarm_step=1, has_begun=True, final=None, swarm_progress=0.5, sample_counts=None
         )
         self.session = Session(parse(sections), identity, torch.device("cpu"), peer=self.peer)
         self.clock = Clock()

@@ -26,7 +26,8 @@ from ray_gossip.integrations.trainer_peer import (
     infer_batch_size,
     peer_folder_name,
 )
-from ray_gossip.loop.session import Session, metrics_to_scalars, use_session
+from ray_gossip.loop.metrics import metrics_to_scalars
+from ray_gossip.loop.session import Session, use_session
 
 
 def session_of(peer_index: int, num_peers: int, *, run_id: str = "a-run") -> Session:

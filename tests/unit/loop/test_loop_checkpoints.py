@@ -20,12 +20,11 @@ from ray_gossip.checkpoints.writer import CheckpointSaver
 from ray_gossip.config import Config
 from ray_gossip.errors import UserError
 from ray_gossip.loop.checkpoint_state import LoopCheckpointState
-from ray_gossip.loop.loop_peer import LoopPeer
 from ray_gossip.loop.session import Session, StopRequested
-from ray_gossip.state.optimizers.overflows import OverflowFilter
+from ray_gossip.loop.step_hooks import StepHooks
+from ray_gossip.state.loop_state import LoopState
 from ray_gossip.state.tensors.model_state import ModelState
 from ray_gossip.state.tensors.named_tensors import unwrap_model
-from ray_gossip.state.weight_loads import EmptyStepFilter
 from ray_gossip.system import usage
 
 ROUND_TRIP: dict[str, Any] = {
@@ -264,15 +263,10 @@ def test_resume_hook_does_not_disturb_other_optimizer_hooks() -> None:
 
 def test_step_skipped_by_grad_scaler_is_not_counted_even_with_fused_optimizer() -> None:
     for is_fused in (False, True):
-        parameter, counted = nn.Parameter(torch.ones(2)), list[int]()
+        model, counted = nn.Linear(2, 1, bias=False), list[int]()
+        parameter = model.weight
         optimizer = torch.optim.SGD([parameter], lr=0.1, fused=is_fused)
-        peer: Any = SimpleNamespace(
-            _record_optimizer_step=lambda _: True,
-            _empty_steps=EmptyStepFilter(None),
-            _overflows=OverflowFilter(),
-            _advance_step=lambda counted=counted: counted.append(1),
-        )
-        optimizer.register_step_post_hook(partial(LoopPeer._on_optimizer_step, peer))
+        StepHooks(LoopState(model, ModelState(model), optimizer), optimizer, on_local_step=partial(counted.append, 1))
         scaler = torch.amp.GradScaler("cpu")
         for value in (torch.inf, 1.0):
             optimizer.zero_grad()

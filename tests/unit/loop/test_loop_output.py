@@ -11,7 +11,7 @@ import torch
 from torch import nn
 
 from ray_gossip.config import Config
-from ray_gossip.loop.session import metrics_to_scalars
+from ray_gossip.loop.metrics import metrics_to_scalars
 from ray_gossip.loop.stderr_reporter import StderrReporter
 from ray_gossip.swarm.protocol.members import Roster
 

@@ -9,7 +9,7 @@ import torch
 from ray_gossip.config import GossipConfig, parse
 from ray_gossip.errors import ConfigError, SwarmError
 from ray_gossip.loop.checkpoint_state import LoopCheckpointState
-from ray_gossip.loop.join_swarm import start_swarm
+from ray_gossip.loop.swarm_entry import start_swarm
 from ray_gossip.state.optimizers.optimizer_state import export_optimizer_state
 from ray_gossip.swarm.gossip.equal_steps import EqualSteps
 from ray_gossip.swarm.joining.joiner import SwarmJoiner
