@@ -13,14 +13,11 @@ driver that takes over the peers of an earlier one derives their states from the
 from __future__ import annotations
 
 import contextlib
-import enum
 import heapq
-import logging
 import math
 import time
 from collections.abc import Callable, Iterator, Mapping, Sequence
-from dataclasses import dataclass, replace
-from functools import partial
+from dataclasses import replace
 from itertools import chain, repeat
 from typing import IO, Any
 
@@ -32,138 +29,38 @@ from ray_gossip.config.factory import NAMED, Factories
 from ray_gossip.driver.actor import PeerFailure, describe_peer_loss, get_or_none, pack_user_code, ready_object_refs
 from ray_gossip.driver.fault_injection import FaultInjector
 from ray_gossip.driver.heartbeat import HeartbeatMonitor
+from ray_gossip.driver.model_download import download_model
 from ray_gossip.driver.output import OutputCollector
+from ray_gossip.driver.peer_launcher import PeerLauncher
 from ray_gossip.driver.placement import Placement
+from ray_gossip.driver.replacement import ReplacementPolicy
+from ray_gossip.driver.supervised_peer import PeerLifecycle, SupervisedPeer
 from ray_gossip.driver.takeover import LivePeer
 from ray_gossip.errors import SwarmError, UserError, mask_secrets_for_printing
 from ray_gossip.events.pauses import Pauses
 from ray_gossip.events.records import (
     FinishedModel,
     Notice,
-    PeerDone,
     PeerFinished,
     PeerLeft,
     PeerLost,
     PeerStarted,
     Progress,
     Record,
-    RoundReport,
-    RoundSummary,
 )
 from ray_gossip.swarm.access.auth_tokens import Secret
-from ray_gossip.swarm.access.identity import InitialPeer
-from ray_gossip.system.log import level_environment
 from ray_gossip.system.storage import check_write_guards
 from ray_gossip.telemetry.state.swarm_state import PeerState, SwarmState, group_by_final_model
 from ray_gossip.text import format_count
 
-logger = logging.getLogger(__name__)
-
-STABLE_S = 60.0  # training for this long resets a peer's count of consecutive replacements
-_FREE_REPLACEMENT_S = 3600.0  # after training for this long, a loss does not count against the budget of the run
-_MAX_BACKOFF_S = 60.0
 _MAX_START_RETRIES = 3  # after a UserError, while other peers train
 _SNAPSHOT_TIMEOUT_S = 30.0  # for a moving peer to hand in its snapshot: the shortest notice that spot instances get
 _SNAPSHOT_FRESH_S = 60.0  # an older snapshot would set back the peers that kept training
-_MODEL_TIMEOUT_S = 300.0  # for a peer to serialize the final model, or swarm.final_s if that is longer
-_CHECKPOINT_BYTES_PER_S = 100e6  # of a slow file server
 _POLL_S = 0.2  # short enough to answer Ctrl-C at once
 _PASS_S_PER_PEER = 4e-4  # a pass looks at every peer, so a large swarm gets fewer passes, which read more reports
 _BACKLOG_TIMEOUT_S = 10.0  # for the records that peers have kept for a new driver; later ones are logged out of order
 _DIED_UNSEEN = "its process ended while the run had no driver"
 _NUM_CONTACTS = 16  # peers whose addresses a replacement gets
-
-
-class PeerLifecycle(enum.Enum):
-    WAITING = enum.auto()  # has no process: waits for room on the cluster or for the end of its backoff
-    STARTING = enum.auto()  # its process loads the model and the data
-    JOINING = enum.auto()  # its process is up, but does not hold the swarm's model yet
-    TRAINING = enum.auto()  # holds the swarm's model, up to the end of the final round
-    MOVING = enum.auto()  # has left the swarm; the driver fetches a snapshot for its next process
-    FINISHED = enum.auto()  # has finished, stopped or left for good; its process can still give its model
-    LOST = enum.auto()  # has no process and gets none
-
-
-@dataclass(kw_only=True)
-class SupervisedPeer:
-    """Everything that the driver knows about one peer index, across its processes."""
-
-    index: int
-    state: PeerLifecycle = PeerLifecycle.WAITING
-
-    # The current process.
-    incarnation: int = 0
-    actor: Any = None  # None while WAITING or LOST
-    stream: Any = None  # reference to its next reports; Ray fails it as soon as the actor dies
-    num_read: int = 0  # of the records in its outbox
-    pending: Any = None  # reference to its PeerStarted while STARTING, to its snapshot while MOVING
-    deadline: float = math.inf  # for `pending`
-    restarts_swarm: bool = False  # it found no other peer, and starts the swarm again from its snapshot
-    is_done: bool = False  # with its local steps
-    may_finish: bool = False  # it was told to begin the final round
-    is_hung: bool = False  # it was told to end, because it hangs although the work is done
-
-    # What its processes have reported.
-    started_record: PeerStarted | None = None
-    finished_record: PeerFinished | None = None
-    samples: int = 0
-    round: int = -1
-    user_error: UserError | None = None
-
-    # Replacement.
-    loss_cause: str = ""
-    training_since: float | None = None
-    num_replacements: int = 0  # consecutive ones, with less than STABLE_S of training between them
-    start_at: float = -math.inf  # the end of its backoff
-
-    # Moving.
-    is_evicted: bool = False  # it was asked to leave a drained node, and does not train elsewhere yet
-    snapshot: Any = None  # reference to the state that its previous process left for the next one
-    snapshot_expires_at: float = -math.inf
-
-    @property
-    def is_active(self) -> bool:
-        """Whether the driver still expects something of this peer."""
-        return self.stream is not None or self.state in (
-            PeerLifecycle.WAITING,
-            PeerLifecycle.STARTING,
-            PeerLifecycle.MOVING,
-        )
-
-    @property
-    def has_fresh_snapshot(self) -> bool:
-        return self.snapshot is not None and time.monotonic() < self.snapshot_expires_at
-
-    def update(self, record: Record) -> None:
-        """Takes note of one of this peer's own records."""
-        match record:
-            case PeerStarted():
-                self.started_record = record
-                self.is_done = self.may_finish = False
-            case Progress():
-                self.samples = record.samples
-            case RoundReport() | RoundSummary():
-                self.round = max(self.round, record.round)
-            case PeerDone():
-                self.is_done = True
-            case PeerFinished():
-                self.finished_record = record
-
-    def begin_training(self) -> None:
-        if self.state is not PeerLifecycle.TRAINING:  # a user's loop reports PeerStarted a second time, from `join`
-            self.state = PeerLifecycle.TRAINING
-            self.is_evicted = False
-        self.training_since = time.monotonic()
-
-    def kill(self) -> None:
-        """Kills the current process, if there is one, and leaves the peer LOST."""
-        check_write_guards()
-        actor = self.actor
-        self.state = PeerLifecycle.LOST
-        self.restarts_swarm = False
-        self.actor = self.stream = self.pending = None
-        if actor is not None:
-            ray.kill(actor)
 
 
 class Supervisor:
@@ -202,28 +99,31 @@ class Supervisor:
         output: OutputCollector | None = None,
     ) -> None:
         self._config = config
-        self._run_id = run_id
         self._placement = placement
         self._faults = faults
-        self._secret = secret
         self._confirms_records = confirms_records
-        self._output = output
         self._initial_snapshot = snapshot
-        self._checkpoint_dir = checkpoint_dir
-        self._resumed = resumed
-        self._pickled_user_code = ray.put(pack_user_code(factories, pickle_factories))  # one copy serves all peers
+        self._launcher = PeerLauncher(
+            config=config,
+            run_id=run_id,
+            placement=placement,
+            pickled_user_code=ray.put(pack_user_code(factories, pickle_factories)),
+            checkpoint_dir=checkpoint_dir,
+            resumed=resumed,
+            secret=secret,
+            output=output,
+        )
+        self._replacements = ReplacementPolicy(config)
+
         self._peers = [
             SupervisedPeer(index=index, samples=resumed[index].samples if resumed else 0)
             for index in range(config.swarm.num_peers)
         ]
         self._first_peer: SupervisedPeer | None = None  # the initial peer through which the other initial peers join
-        self._loopback = False
         self._polled_at = -math.inf
         self._heartbeat = HeartbeatMonitor(config.swarm.silent_s, placement)
         self._pauses = Pauses()
         self._is_work_done = False  # the work that the peers share
-        self._replacements_left = config.swarm.max_replacements_per_run
-        self._may_replace = True
         self._final_checkpoint_step: Callable[[], int | None] | None = None
         self._stop_deadline: float | None = None  # None until the first request to stop
         self.has_permanent_error = False  # a peer was lost to an error that any new process would raise too
@@ -246,10 +146,9 @@ class Supervisor:
             UserError: no peer came up, for a reason that the user can fix.
         """
         yield from self._placement.reserve()
-        # All peers read their checkpoints at the same time, usually from one server.
-        read_s = sum(part.num_bytes for part in self._resumed) / _CHECKPOINT_BYTES_PER_S
-        deadline = time.monotonic() + self._config.swarm.start_s + read_s
+        deadline = time.monotonic() + self._launcher.initial_start_s
         first = self._launch_initial_peers()
+
         while (
             self._peers_in_state(PeerLifecycle.STARTING)
             and first.state is not PeerLifecycle.LOST
@@ -260,6 +159,7 @@ class Supervisor:
                 yield self._handle_start_result(peer)
             if not ready:
                 yield None
+
         for peer in self._peers_in_state(PeerLifecycle.STARTING):
             if first.state is PeerLifecycle.LOST:
                 yield self._handle_peer_loss(peer, "the first peer, through which it joins, did not come up")
@@ -329,20 +229,11 @@ class Supervisor:
 
         Prefers the model that most peers hold. Calls `on_wait` every second while it waits.
         """
-        fetch = partial(get_or_none, timeout_s=max(_MODEL_TIMEOUT_S, self._config.swarm.final_s), on_wait=on_wait)
         reports = [peer.finished_record for peer in self._peers if peer.finished_record and peer.actor is not None]
         for report in chain.from_iterable(group_by_final_model(reports)):
             actor = self._peers[report.peer_index].actor
-            finished = fetch(actor.finish_model.remote(evaluates=True))
-            if finished is None:  # the model is worth having without its evaluation
-                finished = fetch(actor.finish_model.remote(evaluates=False))
-            if finished is None:
-                continue
-            file.seek(0)
-            file.truncate()
-            while piece := fetch(actor.next_model_chunk.remote(is_first=not file.tell())):
-                file.write(piece)
-            if piece is not None:  # None is a failure or a timeout; the end of the file is b""
+            finished = download_model(actor, file, final_s=self._config.swarm.final_s, on_wait=on_wait)
+            if finished is not None:
                 on_written(finished)
                 return report
         return None
@@ -361,6 +252,7 @@ class Supervisor:
             peer.pending = None
         for peer in self._peers_in_state(PeerLifecycle.STARTING):  # it could not answer
             peer.kill()
+
         deadline = self._get_or_set_stop_deadline() - stop_s / 2
         if not self._peers_in_state(PeerLifecycle.TRAINING):
             last_checkpoint_step = None
@@ -396,6 +288,7 @@ class Supervisor:
         while time.monotonic() < deadline and any(peer.is_active for peer in self._peers):
             self._launch_waiting_peers()
             self._begin_final_round_if_all_are_done()
+
             ready = self._poll_ready_peers()
             check_write_guards()
             for peer in ready:
@@ -403,12 +296,14 @@ class Supervisor:
                     yield from self._read_reports(peer)
                 elif peer.state is PeerLifecycle.STARTING:
                     yield from self._run_replacement_if_started(peer)
+
             yield from self._kill_unresponsive_peers()
             if self._stop_deadline is None:
                 self._end_hung_peers_if_work_is_done()
                 yield from self._evict_from_drained_nodes()
                 self._finish_peer_moves()
                 yield from self._inject_faults()
+
             if self._has_live_model_or_snapshot():
                 yield from self._kill_overdue_replacements()
             else:
@@ -449,18 +344,20 @@ class Supervisor:
     def _take_over_live_peer(self, peer: SupervisedPeer, found: LivePeer, logged: PeerState) -> Iterator[Record]:
         """Yields the earlier driver's own records about the peer that the log lacks."""
         started = found.description.started
-        self._loopback = found.description.loopback
+        self._launcher.loopback = found.description.loopback
         peer.state = PeerLifecycle.JOINING
         peer.actor = found.actor
-        self._collect_output(peer)
+        self._launcher.collect_output(peer)
         peer.incarnation = started.incarnation
         peer.num_read = found.num_logged
         peer.samples = started.samples
         peer.update(started)
         if not peer.incarnation:
             peer.begin_training()
+
         for record in found.logged_records():
             self._observe_record(peer, record)
+
         is_logged = logged.started is not None and logged.started.incarnation == started.incarnation
         if not is_logged and logged.is_live:
             yield PeerLost(peer_index=peer.index, wall_time=time.time(), cause=_DIED_UNSEEN, is_replaced=True)
@@ -495,7 +392,7 @@ class Supervisor:
         """Launches all peers that have room, and returns the first of them."""
         first, *others = [self._peers[index] for index in self._placement.placed_peer_indices()]
         self._first_peer = first
-        self._loopback = self._placement.is_single_node()
+        self._launcher.loopback = self._placement.is_single_node()
         snapshot = ray.put(self._initial_snapshot)
         self._initial_snapshot = None
         self._launch_peer(first, initial_peers=[], snapshot=snapshot)
@@ -511,6 +408,7 @@ class Supervisor:
         if not training:  # one peer restarts the swarm from its snapshot, and the others join it later
             is_restarting = any(peer.restarts_swarm for peer in self._peers)
             waiting = [] if is_restarting else [peer for peer in waiting if peer.snapshot is not None][:1]
+
         for peer in waiting:
             if peer.start_at <= time.monotonic() and self._placement.is_placed(peer.index):
                 nearest = sorted(training, key=lambda other: (other.index - peer.index) % len(self._peers))
@@ -523,48 +421,16 @@ class Supervisor:
                 self._launch_peer(peer, initial_peers=multiaddrs, snapshot=snapshot)
 
     def _launch_peer(self, peer: SupervisedPeer, *, initial_peers: list[Any], snapshot: Any) -> None:
-        suffix = f".{peer.incarnation}" if peer.incarnation else ""  # Ray may not have released the old name yet
-        logger.info("starting process %d of peer %d", peer.incarnation + 1, peer.index)
-        actor = self._placement.create_actor(
-            peer.index,
-            name=f"{self._run_id}/peer-{peer.index:02d}{suffix}",
-            config=self._config,
-            role=InitialPeer(
-                run_id=self._run_id,
-                peer_index=peer.index,
-                has_driver=True,
-                incarnation=peer.incarnation,
-                samples=peer.samples,
-                restarts_swarm=peer.restarts_swarm,
-            ),
-            initial_peers=initial_peers,
-            loopback=self._loopback,
-            pickled_user_code=self._pickled_user_code,
-            snapshot=snapshot,
-            checkpoint_dir=self._checkpoint_dir,
-            # A replacement takes the model of a live peer, which is newer than the checkpoint.
-            resumed=self._resumed[peer.index] if self._resumed and not peer.incarnation else None,
-            secret=self._secret,
-            environment=level_environment(),
-            live_actors=[each.actor for each in self._peers_in_state(PeerLifecycle.TRAINING)[:_NUM_CONTACTS]],
-        )
+        live_actors = [each.actor for each in self._peers_in_state(PeerLifecycle.TRAINING)[:_NUM_CONTACTS]]
+        self._launcher.launch(peer, initial_peers=initial_peers, snapshot=snapshot, live_actors=live_actors)
         self._pauses.current.pop(peer.index, None)
-        peer.state = PeerLifecycle.STARTING
-        peer.actor = actor
-        self._collect_output(peer)
-        peer.num_read = 0
-        peer.pending = actor.peer_started_record.remote()
-        peer.deadline = time.monotonic() + self._config.swarm.start_s
-
-    def _collect_output(self, peer: SupervisedPeer) -> None:
-        if self._output is not None:
-            self._output.watch(peer.actor, peer_index=peer.index, node_id=self._placement.node_id_of_bundle(peer.index))
 
     def _handle_start_result(self, peer: SupervisedPeer) -> PeerStarted | PeerLost:
         try:
             result: PeerStarted | PeerFailure = ray.get(peer.pending)
         except ray.exceptions.RayError as error:
             return self._handle_peer_loss(peer, describe_peer_loss(error))
+
         if isinstance(result, PeerFailure):
             peer.user_error = result.user_error or peer.user_error
             # If others train with the same config, the cause may pass: a full disk, a broken download.
@@ -572,6 +438,7 @@ class Supervisor:
             return self._handle_peer_loss(
                 peer, f"it could not start: {result}", would_recur=result.would_recur and not may_pass
             )
+
         peer.state = PeerLifecycle.JOINING
         peer.pending = None
         peer.update(result)
@@ -599,6 +466,7 @@ class Supervisor:
         except ray.exceptions.RayError as error:
             yield self._handle_peer_loss(peer, describe_peer_loss(error))
             return
+
         self._heartbeat.note_sign_of_life(peer.index)
         for number, record in reports.numbered_records(peer.num_read):
             peer.num_read = number + 1
@@ -606,6 +474,7 @@ class Supervisor:
         if reports.num_dropped:
             text = f"it had no room to keep {format_count(reports.num_dropped, 'record')}, which curves and counts lack"
             yield Notice.create(text, peer_index=peer.index)
+
         if failure is not None:
             peer.user_error = failure.user_error or peer.user_error
             yield self._handle_peer_loss(peer, f"it raised {failure}", would_recur=failure.would_recur)
@@ -636,6 +505,7 @@ class Supervisor:
         )
         if is_returning or not all(peer.is_done for peer in peers):
             return
+
         if untold := [peer for peer in peers if not peer.may_finish]:
             step = self._final_checkpoint_step() if self._final_checkpoint_step is not None else None
             for peer in untold:
@@ -699,36 +569,20 @@ class Supervisor:
         for other in training:
             if other.round < 0:  # it may still be waiting for all initial peers
                 other.actor.stop_waiting_for_peer.remote(peer.index)
+
         if peer is self._first_peer and peer.started_record is None:  # there is no swarm to join
             self._cancel_replacements()
         if not would_recur and not peer.finished_record:
-            self._schedule_replacement(peer)
+            self._replacements.schedule(peer)
+
         is_replaced = peer.state is PeerLifecycle.WAITING
-        budget = self._config.swarm.max_replacements_per_run
-        if not is_replaced and self._may_replace and budget and not self._replacements_left:
-            first_line, newline, details = cause.partition("\n")
-            cause = f"{first_line}; swarm.max_replacements_per_run={budget} is used up{newline}{details}"
+        if not is_replaced:
+            cause = self._replacements.explain_refusal(cause)
         peer.loss_cause = cause = mask_secrets_for_printing(cause)  # the user's exception may quote a secret
         return PeerLost(peer_index=peer.index, wall_time=time.time(), cause=cause, is_replaced=is_replaced)
 
-    def _schedule_replacement(self, peer: SupervisedPeer) -> None:
-        """Makes a lost peer WAITING if both budgets allow. The backoff is 0, 1, 2, 4, ... seconds."""
-        now = time.monotonic()
-        trained_s = 0.0 if peer.training_since is None else now - peer.training_since
-        peer.training_since = None
-        if trained_s >= STABLE_S:
-            peer.num_replacements = 0
-        cost = 0 if trained_s >= _FREE_REPLACEMENT_S else 1  # in a run of weeks, machines come and go
-        is_in_budget = peer.num_replacements < self._config.max_replacements and cost <= self._replacements_left
-        if self._may_replace and is_in_budget:
-            backoff_s = min(_MAX_BACKOFF_S, 2.0 ** (peer.num_replacements - 1)) if peer.num_replacements else 0.0
-            self._replacements_left -= cost
-            peer.num_replacements += 1
-            peer.state = PeerLifecycle.WAITING
-            peer.start_at = now + backoff_s
-
     def _cancel_replacements(self) -> None:
-        self._may_replace = False
+        self._replacements.is_enabled = False
         for peer in self._peers_in_state(PeerLifecycle.WAITING):
             peer.kill()
 
@@ -748,6 +602,7 @@ class Supervisor:
         """Ends the peers that hang, once the final round waits only for them. So it leaves out their stale models."""
         if not self._is_work_done or not self._pauses.current:
             return
+
         swarm = self._config.swarm
         overdue = self._pauses.overdue(at_least_s=max(swarm.final_s, swarm.hang_s or 0.0))
         hung = {index for index, pause in overdue.items() if not pause.is_excused}
@@ -755,6 +610,7 @@ class Supervisor:
         awaited = [peer for peer in peers if not peer.is_done]
         if len(awaited) == len(peers) or any(peer.index not in hung for peer in awaited):
             return
+
         fix = "set swarm.hang_s" if self._config.train.loop is None else "put it into ray_gossip.no_hang_timeout()"
         for peer in awaited:
             if not peer.is_hung:

@@ -240,7 +240,7 @@ def fake_cluster(**swarm):
         patches.enter_context(
             mock.patch.multiple(ray, wait=cluster.wait, get=cluster.get, put=Reference, kill=cluster.kill)
         )
-        for module in ("supervisor", "heartbeat", "actor"):
+        for module in ("supervisor", "supervised_peer", "peer_launcher", "replacement", "heartbeat", "actor"):
             patches.enter_context(mock.patch(f"ray_gossip.driver.{module}.time", cluster))
         yield cluster
 

@@ -8,7 +8,7 @@ from hypothesis import strategies as st
 
 from ray_gossip.config import parse
 from ray_gossip.driver.actor import PeerFailure
-from ray_gossip.driver.supervisor import STABLE_S
+from ray_gossip.driver.replacement import STABLE_S
 from ray_gossip.errors import DataError
 from ray_gossip.events.causes import Code
 from ray_gossip.events.records import Notice, PeerLost, PeerStarted

@@ -15,7 +15,8 @@ from ray_gossip.checkpoints.coordinator import CheckpointCoordinator
 from ray_gossip.checkpoints.writer import CheckpointWriter
 from ray_gossip.config import parse
 from ray_gossip.driver.outbox import Outbox
-from ray_gossip.driver.supervisor import PeerLifecycle, Supervisor
+from ray_gossip.driver.supervised_peer import PeerLifecycle
+from ray_gossip.driver.supervisor import Supervisor
 from ray_gossip.driver.takeover import find_live_peers
 from ray_gossip.events.records import Notice, PeerDone, PeerLost, Progress, to_json
 from ray_gossip.telemetry import Observer, RunLog, dump_json, restore_observer
