@@ -7,7 +7,8 @@ import queue
 import threading
 import time
 
-from ray_gossip.loop.work.work_sharing import TICK_S, WorkSharing
+from ray_gossip.loop.work.notes import TICK_S
+from ray_gossip.loop.work.work_sharing import WorkSharing
 from ray_gossip.swarm.link.network_client import NetworkClient
 from ray_gossip.swarm.protocol.members import Member
 

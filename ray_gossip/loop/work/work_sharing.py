@@ -20,19 +20,12 @@ import copy
 import math
 import random
 import threading
-import zlib
-from collections import Counter, deque
+from collections import deque
 from collections.abc import Callable, Sequence
-from functools import reduce
 from itertools import islice
-from operator import or_
-from typing import Annotated, Any, NamedTuple
+from typing import Any
 
-import msgpack
-import numpy as np
-from pydantic import Field, TypeAdapter
-
-from ray_gossip.checkpoints.position import BlockSet, Count, EpochLayout, Position, SavedPosition
+from ray_gossip.checkpoints.position import BlockSet, EpochLayout, Position, SavedPosition
 from ray_gossip.errors import SwarmError, UserError
 from ray_gossip.loop.work.ledger import (
     MAX_LEASE_S,
@@ -41,61 +34,24 @@ from ray_gossip.loop.work.ledger import (
     Ledger,
     Loan,
     Piece,
-    block_owners,
-    blocks_by_owner,
     select_blocks,
     union,
 )
-from ray_gossip.swarm.protocol.members import Member, MembershipView, PeerId
+from ray_gossip.loop.work.notes import MAX_LISTED, TICK_S, Note
+from ray_gossip.loop.work.owners import FREEZE_S, BlockOwners
+from ray_gossip.swarm.protocol.members import Member, MembershipView
 
-TICK_S = 0.25
-_FREEZE_S = 3.0  # for the views to agree; news needs two more ticks for each doubling of the swarm
 _LOAN_S = 0.5  # the work in one loan, and the wait for it; the peers end about this far apart
 _MAX_LOAN_S = 5.0  # on a far link, a loan lasts for 20 round trips, but no longer than this
 _MAX_REFUSALS = 4  # after this many refused loans in a row, a peer regards all blocks as handed out
 _BORROWERS_PER_OWNER = 4  # about this many peers ask an owner; otherwise the whole swarm would ask the slowest
 _MIN_BLOCKS_PER_TURN = 16  # that a peer takes of its own, before it asks whether others need help
-_SILENT_S = 20.0  # longer than it takes to find a dead peer
 _GIVE_UP_S = MAX_LEASE_S + 300.0  # without any progress
 _POLL_S = 0.02
 _MAX_LEDGERS = 1000  # limits the memory that other peers can make this one use
-_MAX_NOTE_BYTES = 2**17  # before compression; a valid note has less than half of that
-_MAX_LISTED = 64  # partly done blocks, and silent peers, in one note
 _HANDOVER_PEERS = 3  # a leaving peer tries this many others
 _HANDOVER_ATTEMPTS = 5  # for each of them
 _HANDOVER_S = 0.2  # for each attempt
-
-_Blocks = tuple[Count, Annotated[bytes, Field(max_length=WINDOW // 8 + 1)]]
-_Number = Annotated[float, Field(allow_inf_nan=False)]
-
-
-class _Note(NamedTuple):
-    """The only message. Every note holds the swarm's position, and the loans between its sender and its receiver."""
-
-    number: Annotated[int, Field(ge=-1, lt=2**31)]  # of the ledger
-    layout: EpochLayout
-    is_proposal: bool = False  # the sender has no ledger yet, and asks which layout to use
-    is_sampling: bool = False  # the sender uses this ledger, and has not stopped
-    has_stopped: bool = False  # the sender takes no more blocks
-    first: Count = 0
-    done: _Blocks = (0, b"")
-    reached: Annotated[tuple[tuple[Count, Count], ...], Field(max_length=_MAX_LISTED)] = ()
-    estimate: _Number = 0.0
-    held: _Blocks = (0, b"")  # the receiver's blocks that the sender has borrowed
-    lease_s: _Number = 0.0  # for how much longer the sender holds them
-    lent: _Blocks = (0, b"")  # the sender's blocks that it lends to the receiver
-    num_returns: Count = 0  # how often the sender has given blocks back
-    lent_at_returns: Count = 0  # the receiver's `num_returns` for which `lent` is valid
-    excluded: Annotated[tuple[PeerId, ...], Field(max_length=_MAX_LISTED)] = ()  # members that own no blocks
-    asked_at: _Number | None = None  # asks for an answer; the time by the sender's clock
-    answers: _Number | None = None  # repeats `asked_at`
-    wanted: tuple[Count, Count, Count] | None = None  # a loan: from and up to which sample, and the number of blocks
-
-    def to_bytes(self) -> bytes:
-        return zlib.compress(msgpack.packb(self), 1)  # the sets of blocks have long runs of equal bits
-
-
-_NOTE = TypeAdapter(_Note)
 
 
 class WorkSharing:
@@ -124,46 +80,41 @@ class WorkSharing:
         self.peer_index = own.peer_index
         self.is_first_start = is_first_start
         self._own = own
-        self._num_initial_peers = num_initial_peers
         self._current_view = view
         self._send_bytes = send
         self._wait = wait
         self.clock = clock
+
         self._random = random.Random(own.peer_id)
         self._lock = threading.RLock()
         self._ledgers: dict[tuple[int, EpochLayout], Ledger] = {}
-        self._view: MembershipView | None = None
-        self._others: dict[str, Member] = {}  # by peer id
-        self._owned: dict[str, int] = {}  # by the peer id of each owner: its pattern of blocks
-        self._owner_ids: dict[int, str] = {}  # by peer index
-        self._block_owners = np.empty(0, np.int64)  # the peer index for each block of a period
-        self._freezes: list[tuple[float, int]] = []  # until when, and a pattern of blocks
+        self._owners = BlockOwners(own, num_initial_peers=num_initial_peers, clock=clock, on_change=self._inform_owners)
+
         self._neighbours: list[str] = []  # the peers that this one informs
         self._peers_to_inform: list[str] = []  # those that have not had their turn
-        self._silent_since: dict[str, float] = {}  # peers whose answer is overdue
-        self._excluded = set[str]()
         self._pending_request: tuple[str, float] | None = None  # its peer and time; the loop waits for it
-        self._answer: _Note | None = None
+        self._answer: Note | None = None
         self._round_trips_s = deque[float](maxlen=8)
         self._started_at = clock()
         self._has_stopped = False
+
         self._update_members()
-        if is_first_start or not self._others:
-            self._freezes.clear()
+        if is_first_start or not self._owners.others:
+            self._owners.unfreeze_all()
 
     @property
     def freeze_s(self) -> float:
         """The time within which all peers hear of a change."""
-        return _FREEZE_S + 2 * TICK_S * math.log2(1 + len(self._others))
+        return self._owners.freeze_s
 
     @property
     def num_peers(self) -> int:
-        return 1 + len(self._others)
+        return 1 + len(self._owners.others)
 
     @property
     def peer_indices(self) -> list[int]:
         """The sorted indices of all members."""
-        return sorted([self.peer_index, *(member.peer_index for member in self._others.values())])
+        return sorted([self.peer_index, *(member.peer_index for member in self._owners.others.values())])
 
     # For the loop's thread
 
@@ -184,16 +135,17 @@ class WorkSharing:
         while (ledger := self.find_ledger(number, proposed)) is None:
             with self._lock:
                 self._update_members()
-                first_owner = next(iter(self._owned))
+                first_owner = self._owners.first_owner
                 if self._may_pick_layout():
                     self._add_ledger(number, proposed)
                     continue
                 if first_owner != self._own.peer_id and self.clock() >= next_attempt_at:
                     next_attempt_at = self.clock() + TICK_S
-                    if self._random.random() * len(self._others) < _BORROWERS_PER_OWNER:
-                        self._silent_since.setdefault(first_owner, self.clock())
-                        self._send_bytes(first_owner, _Note(number, proposed, is_proposal=True).to_bytes())
-                self._exclude_silent_peers()
+                    if self._random.random() * len(self._owners.others) < _BORROWERS_PER_OWNER:
+                        self._owners.silent_since.setdefault(first_owner, self.clock())
+                        self._send_bytes(first_owner, Note(number, proposed, is_proposal=True).to_bytes())
+                self._owners.exclude_silent_peers()
+
             if self.clock() > waiting_since + _GIVE_UP_S:
                 raise SwarmError(f"no peer has said for {_GIVE_UP_S:g} s how the swarm shares its work")
             on_wait()
@@ -212,8 +164,8 @@ class WorkSharing:
             ledger.is_used = True
             if self._add_done(ledger, saved.first, saved.done, [*saved.reached.items()]):
                 self.is_first_start = False
-                if self._others and not is_current:
-                    self._freeze(self._owned.get(self._own.peer_id, 0))
+                if self._owners.others and not is_current:
+                    self._owners.freeze(self._owners.own_pattern)
             return ledger
 
     def position_to_save(self, ledger: Ledger, also_done: Sequence[tuple[int, int]] = ()) -> SavedPosition:
@@ -241,8 +193,9 @@ class WorkSharing:
             UserError: this peer has left, or its data set differs from that of the others.
         """
         layout = ledger.position.layout
-        num_epochs = math.ceil(_MIN_BLOCKS_PER_TURN * len(self._owned) / layout.blocks_per_epoch)
+        num_epochs = math.ceil(_MIN_BLOCKS_PER_TURN * len(self._owners.patterns) / layout.blocks_per_epoch)
         turn = min(OWNER_PERIOD, num_epochs * layout.blocks_per_epoch)
+
         while True:
             with self._lock:
                 self._note_activity(ledger)
@@ -287,7 +240,7 @@ class WorkSharing:
     def wait_for_swarm_position(self, on_wait: Callable[[], None]) -> None:
         """Waits until a peer that has just joined or resumed has heard how far the others are."""
         deadline = self.clock() + self.freeze_s
-        while self._frozen_pattern() and self.clock() < deadline:
+        while self._owners.frozen_pattern and self.clock() < deadline:
             on_wait()
             self._wait(_POLL_S)
 
@@ -306,7 +259,7 @@ class WorkSharing:
                     ledger.drop(BlockSet(piece.block, 1))
                     piece.is_lost = False
             # Each peer assumes that all do as much as itself. Notes average the estimates, so their mean is right.
-            ledger.estimate += num_samples * (1 + len(self._others))
+            ledger.estimate += num_samples * self.num_peers
             ledger.add_own((piece.block, stop) for piece, stop in reached)
             ledger.changed_at = self.clock()
             ledger.step_times.append(self.clock())
@@ -316,7 +269,7 @@ class WorkSharing:
         with self._lock:
             blocks = (ledger.taken | ledger.borrowed) - BlockSet.of(piece.block for piece in keep)
             ledger.drop(blocks)
-            if owners := self._count_by_other_owner(blocks):
+            if owners := self._owners.count_by_other_owner(blocks):
                 ledger.num_returns += 1
             for peer_id in owners:
                 self._send(ledger, peer_id)
@@ -354,7 +307,9 @@ class WorkSharing:
         """Lets go of all blocks, and makes sure that another peer knows what is done. This one still lends."""
         with self._lock:
             self._has_stopped = True
-            others = sorted(self._others, key=lambda peer_id: (peer_id in self._silent_since, self._random.random()))
+            others = sorted(
+                self._owners.others, key=lambda peer_id: (peer_id in self._owners.silent_since, self._random.random())
+            )
             ledgers = [each for each in self._ledgers.values() if self.clock() < each.changed_at + self.freeze_s]
             for ledger in self._ledgers.values():
                 ledger.drop(ledger.taken | ledger.borrowed)
@@ -367,72 +322,82 @@ class WorkSharing:
         """Spreads the position, and renews loans. Call it every `TICK_S`."""
         with self._lock:
             self._update_members()
-            self._exclude_silent_peers()
+            self._owners.exclude_silent_peers()
             now = self.clock()
             for ledger in self._ledgers.values():
                 ledger.forget_done_blocks()
                 ledger.expire_offers(now)
                 self._skip_given_up_blocks(ledger)
+
                 # Notes cannot list the partly done blocks of a large swarm.
-                slack = max(0, len(self._others) - _MAX_LISTED) * ledger.position.layout.block_start(1)
+                slack = max(0, len(self._owners.others) - MAX_LISTED) * ledger.position.layout.block_start(1)
                 ledger.correct_estimate(num_ticks=2 * len(self._neighbours), slack=slack)
+
                 # A loan may have been lost, a borrower may have stopped, and a silent peer may be back.
                 borrowers = [peer_id for peer_id, loan in ledger.loans.items() if now < loan.expires_at]
-                for peer_id in self._sample(borrowers, 1) + self._sample([*self._silent_since], 1):
+                for peer_id in self._sample(borrowers, 1) + self._sample([*self._owners.silent_since], 1):
                     self._send(ledger, peer_id, asked_at=now)
+
+                # Renew this peer's own loans.
                 if now < ledger.lease_ends_at:
-                    held = self._count_by_other_owner(ledger.taken | ledger.borrowed)
+                    held = self._owners.count_by_other_owner(ledger.taken | ledger.borrowed)
                     for peer_id in self._sample([*held], _BORROWERS_PER_OWNER):
                         self._send(ledger, peer_id)
-                if self._others and now < ledger.changed_at + self.freeze_s:
+
+                # Spread the position.
+                if self._owners.others and now < ledger.changed_at + self.freeze_s:
                     self._peers_to_inform = self._peers_to_inform or self._sample(self._neighbours)
                     self._send(ledger, self._peers_to_inform.pop())
 
     def receive(self, sender: str, payload: bytes) -> None:
         """Handles a note. Ignores one that is malformed, or from a peer that is not a member."""
-        try:
-            packed = zlib.decompressobj().decompress(payload, _MAX_NOTE_BYTES)
-            note = _NOTE.validate_python(msgpack.unpackb(packed, use_list=False))
-        except (ValueError, TypeError, msgpack.UnpackException, zlib.error):
+        note = Note.from_bytes(payload)
+        if note is None:
             return
+
         with self._lock:
             self._update_members()
             ledger = self._ledgers.get((note.number, note.layout))
-            if sender not in self._others or (ledger is None and len(self._ledgers) >= _MAX_LEDGERS):
+            if sender not in self._owners.others or (ledger is None and len(self._ledgers) >= _MAX_LEDGERS):
                 return
-            self._silent_since.pop(sender, None)
+            self._owners.silent_since.pop(sender, None)
+
             if note.is_proposal:
                 if (ledger := self.find_ledger(note.number, note.layout)) is None and self._may_pick_layout():
                     ledger = self._add_ledger(note.number, note.layout)
                 if ledger is not None:
                     self._send(ledger, sender)
                 return
+
             ledger = self._add_ledger(note.number, note.layout, note) if ledger is None else ledger
             self._merge_position(ledger, note)
             self._merge_loans(ledger, sender, note)
-            if note.asked_at is not None or (sender in self._excluded and not note.excluded):
+
+            if note.asked_at is not None or (sender in self._owners.excluded and not note.excluded):
                 self._send(ledger, sender, answers=note.asked_at)
             if note.answers is not None:
                 self._round_trips_s.append(self.clock() - note.answers)
                 if (sender, note.answers) == self._pending_request:
                     self._answer = note
 
-    def _merge_position(self, ledger: Ledger, note: _Note) -> None:
-        if excluded := {*note.excluded} & {self._own.peer_id, *self._others} - self._excluded:
-            self._excluded |= excluded
-            self._update_owners()
+    def _merge_position(self, ledger: Ledger, note: Note) -> None:
+        self._owners.exclude(note.excluded)
         window = BlockSet.between(note.first, note.first + WINDOW)
         reached = [(block, sample) for block, sample in note.reached if 0 <= block - note.first < WINDOW]
         self._add_done(ledger, note.first, window & BlockSet.from_bytes(*note.done), reached)
         ledger.estimate = max(ledger.num_done, (ledger.estimate + note.estimate) / 2)
 
-    def _merge_loans(self, ledger: Ledger, sender: str, note: _Note) -> None:
+    def _merge_loans(self, ledger: Ledger, sender: str, note: Note) -> None:
         now = self.clock()
         if note.is_sampling:
             ledger.sampling_peer = sender
+
+        # Accept what the sender lends to this peer.
         if now < ledger.lease_ends_at and not self._has_stopped and note.lent_at_returns == ledger.num_returns:
-            lent = select_blocks(ledger.window & BlockSet.from_bytes(*note.lent), self._owned.get(sender, 0))
+            lent = select_blocks(ledger.window & BlockSet.from_bytes(*note.lent), self._owners.patterns.get(sender, 0))
             ledger.borrowed |= lent - ledger.taken - ledger.position.done
+
+        # Renew or end what this peer lends to the sender.
         if note.has_stopped:
             ledger.loans.pop(sender, None)
             return
@@ -443,9 +408,11 @@ class WorkSharing:
             loan = Loan(BlockSet(), -math.inf, note.num_returns)
         ledger.loans[sender] = loan
         if note.lease_s > 0:
-            loan.expires_at = max(loan.expires_at, now + min(note.lease_s, MAX_LEASE_S) + _FREEZE_S)
+            loan.expires_at = max(loan.expires_at, now + min(note.lease_s, MAX_LEASE_S) + FREEZE_S)
             # It may have got them from their previous owner.
             loan.blocks |= self._unheld_own_blocks(ledger, ledger.window & BlockSet.from_bytes(*note.held))
+
+        # Lend more if the sender asks for it.
         # In a run of a few seconds, a peer that starts a moment later would get no sample at all.
         is_starting = ledger.first_taken_at == math.inf and now < self._started_at + self.freeze_s
         if note.wanted is not None and note.lease_s > 0 and not is_starting:
@@ -465,12 +432,13 @@ class WorkSharing:
             if lender is None:
                 return None
             refused.add(lender)
+
             loan_s = min(max(_LOAN_S, 20 * min(self._round_trips_s, default=0.0)), _MAX_LOAN_S)
             since = self.clock() - loan_s
             num_wanted = max(1, int(min(max_loan, sum(at > since for at in ledger.take_times))))
             if self._request(ledger, lender, within_s=loan_s, wanted=(start, stop, num_wanted)) is None:
                 with self._lock:
-                    self._silent_since.setdefault(lender, self.clock())
+                    self._owners.silent_since.setdefault(lender, self.clock())
         return piece
 
     def _take_without_asking(self, ledger: Ledger, start: int, stop: int) -> Piece | None:
@@ -488,7 +456,7 @@ class WorkSharing:
 
     def _free_own_blocks(self, ledger: Ledger, start: int, stop: int) -> BlockSet:
         """Returns the blocks that this peer may take or lend. If there are none, it takes back those of stuck loops."""
-        pattern = self._owned.get(self._own.peer_id, 0) & ~self._frozen_pattern()
+        pattern = self._owners.own_pattern & ~self._owners.frozen_pattern
         wanted = select_blocks(ledger.position.remaining(start, stop), pattern)
         if free := self._unheld_own_blocks(ledger, wanted):
             return free
@@ -501,14 +469,14 @@ class WorkSharing:
         return self._unheld_own_blocks(ledger, wanted)
 
     def _unheld_own_blocks(self, ledger: Ledger, among: BlockSet) -> BlockSet:
-        own = select_blocks(among, self._owned.get(self._own.peer_id, 0))
+        own = select_blocks(among, self._owners.own_pattern)
         return own - ledger.taken - ledger.borrowed - union(loan.blocks for loan in ledger.loans.values())
 
     def _note_activity(self, ledger: Ledger) -> None:
         now = self.clock()
         if now > ledger.lease_ends_at:  # their owners may have given them to others
             held = ledger.taken | ledger.borrowed
-            ledger.drop(held - select_blocks(held, self._owned.get(self._own.peer_id, 0)))
+            ledger.drop(held - select_blocks(held, self._owners.own_pattern))
         ledger.active_at = now
 
     def _skip_given_up_blocks(self, ledger: Ledger) -> None:
@@ -530,7 +498,7 @@ class WorkSharing:
                 return False
             remaining = ledger.position.remaining(ledger.left_until, stop)
             if only_for_own:
-                remaining = select_blocks(remaining, self._owned.get(self._own.peer_id, 0) & self._frozen_pattern())
+                remaining = select_blocks(remaining, self._owners.own_pattern & self._owners.frozen_pattern)
             return not remaining
 
     def _check_can_sample(self, ledger: Ledger) -> None:
@@ -539,8 +507,8 @@ class WorkSharing:
         if self.clock() > ledger.first_taken_at + self.freeze_s:  # the mistake of a later peer must not end this one
             return
         for other in self._ledgers.values():
-            if other.number == ledger.number and other is not ledger and other.sampling_peer in self._others:
-                name = self._others[other.sampling_peer].name
+            if other.number == ledger.number and other is not ledger and other.sampling_peer in self._owners.others:
+                name = self._owners.others[other.sampling_peer].name
                 theirs, own = other.position.layout.data, ledger.position.layout.data
                 if theirs == own:
                     raise UserError(f"{name} has resumed another run: load the saved position in all peers")
@@ -552,28 +520,16 @@ class WorkSharing:
     def _choose_lender(self, ledger: Ledger, start: int, stop: int, refused: set[str]) -> str | None:
         """Returns the previous lender, or draws an owner of remaining blocks. One that has more is more likely."""
         with self._lock:
-            counts = self._count_by_other_owner(ledger.position.remaining(start, stop) - ledger.taken)
-            for peer_id in (*refused, *self._silent_since):
+            counts = self._owners.count_by_other_owner(ledger.position.remaining(start, stop) - ledger.taken)
+            for peer_id in (*refused, *self._owners.silent_since):
                 counts.pop(peer_id, None)
             if ledger.last_lender in counts:
                 return ledger.last_lender
             # The owner of the most blocks is drawn most often, so it limits how many peers may ask at all.
             num_borrowers = _BORROWERS_PER_OWNER * sum(counts.values()) / max(counts.values(), default=1)
-            if num_borrowers <= self._random.random() * len(self._others):
+            if num_borrowers <= self._random.random() * len(self._owners.others):
                 return None
             return self._random.choices(list(counts), list(counts.values()))[0]
-
-    def _count_by_other_owner(self, blocks: BlockSet) -> dict[str, int]:
-        """Returns about how many of these blocks each other peer owns, if it owns any."""
-        bits, pattern = blocks.bits << blocks.start % OWNER_PERIOD, 0
-        while bits:
-            pattern |= bits & (2**OWNER_PERIOD - 1)
-            bits >>= OWNER_PERIOD
-        if not (pattern := pattern & ~self._owned.get(self._own.peer_id, 0)):
-            return {}
-        flags = np.unpackbits(np.frombuffer(pattern.to_bytes(OWNER_PERIOD // 8, "little"), np.uint8), bitorder="little")
-        counts = Counter(self._block_owners[flags.view(bool)].tolist())
-        return {self._owner_ids[index]: counts[index] for index in sorted(counts)}
 
     # Notes
 
@@ -581,12 +537,12 @@ class WorkSharing:
         for peer_id in peer_ids:
             for _ in range(_HANDOVER_ATTEMPTS):
                 answer = self._request(ledger, peer_id, within_s=_HANDOVER_S)
-                if answer is not None or peer_id not in self._others:
+                if answer is not None or peer_id not in self._owners.others:
                     break
             if answer is not None and not answer.has_stopped:
                 return
 
-    def _request(self, ledger: Ledger, peer_id: str, *, within_s: float, **fields: Any) -> _Note | None:
+    def _request(self, ledger: Ledger, peer_id: str, *, within_s: float, **fields: Any) -> Note | None:
         """Sends a note, and returns the answer, or None if there is none in time."""
         with self._lock:
             asked_at = self.clock()
@@ -603,21 +559,24 @@ class WorkSharing:
         lent = window & loan.blocks if loan is not None and self.clock() < loan.expires_at else BlockSet()
         reached = self._sample([*position.reached.items()])
         reached.sort(key=lambda part: not (part[0] in ledger.own_parts or lent.has(part[0])))
-        note = _Note(
+
+        note = Note(
             number=ledger.number,
             layout=position.layout,
             is_sampling=ledger.is_used and not self._has_stopped,
             has_stopped=self._has_stopped,
             first=position.first,
             done=(window & position.done).to_bytes(),
-            reached=tuple(reached[:_MAX_LISTED]),
+            reached=tuple(reached[:MAX_LISTED]),
             estimate=ledger.estimate,
-            held=select_blocks(window & (ledger.taken | ledger.borrowed), self._owned.get(peer_id, 0)).to_bytes(),
+            held=select_blocks(
+                window & (ledger.taken | ledger.borrowed), self._owners.patterns.get(peer_id, 0)
+            ).to_bytes(),
             lease_s=max(0.0, ledger.lease_ends_at - self.clock()),
             lent=lent.to_bytes(),
             num_returns=ledger.num_returns,
             lent_at_returns=0 if loan is None else loan.num_returns,
-            excluded=tuple(self._sample(sorted(self._excluded), _MAX_LISTED)),
+            excluded=tuple(self._sample(sorted(self._owners.excluded), MAX_LISTED)),
             **fields,
         )
         self._send_bytes(peer_id, note.to_bytes())
@@ -629,10 +588,10 @@ class WorkSharing:
 
     def _may_pick_layout(self) -> bool:
         """Returns whether this peer may choose a layout. One that has just joined first waits to hear the swarm's."""
-        is_informed = self.is_first_start or not self._others or self.clock() > self._started_at + self.freeze_s
-        return is_informed and next(iter(self._owned)) == self._own.peer_id
+        is_informed = self.is_first_start or not self._owners.others or self.clock() > self._started_at + self.freeze_s
+        return is_informed and self._owners.first_owner == self._own.peer_id
 
-    def _add_ledger(self, number: int, layout: EpochLayout, note: _Note | None = None) -> Ledger:
+    def _add_ledger(self, number: int, layout: EpochLayout, note: Note | None = None) -> Ledger:
         ledger = self._ledgers[number, layout] = Ledger(number, Position(layout), changed_at=self.clock())
         if note is not None:
             ledger.estimate = note.estimate
@@ -647,54 +606,23 @@ class WorkSharing:
             ledger.forget_done_blocks()
         return is_new
 
-    def _exclude_silent_peers(self) -> None:
-        """Takes the blocks away from members that answer no notes.
-
-        A training process can hang as a whole while its network process keeps it a member.
-        """
-        if silent := {peer_id for peer_id, since in self._silent_since.items() if self.clock() > since + _SILENT_S}:
-            self._excluded |= silent
-            self._silent_since = {key: since for key, since in self._silent_since.items() if key not in silent}
-            self._update_owners()
-
     def _update_members(self) -> None:
-        if (view := self._current_view()) is self._view:
+        if not self._owners.update_members(self._current_view()):
             return
-        self._view = view
-        by_index = {each.peer_index: each for each in sorted(view.present, key=lambda each: each.incarnation)}
-        by_index.pop(self.peer_index, None)
-        others = {member.peer_id: member for member in by_index.values()}
-        if self._owned and others.keys() == self._others.keys():
-            return
-        self._others = others
-        self._excluded &= {self._own.peer_id, *others}
-        self._silent_since = {peer_id: since for peer_id, since in self._silent_since.items() if peer_id in others}
+        others = self._owners.others
+
         # The peers 1, 2, 4, ... places further: news reaches everybody over few connections.
         ring = sorted(others.values(), key=lambda each: (each.peer_index < self.peer_index, each.peer_index))
         self._neighbours = [ring[2**power - 1].peer_id for power in range(len(ring).bit_length())]
         self._peers_to_inform = []
+
+        # A peer that is gone keeps its loans until its last notes have spread.
         for ledger in self._ledgers.values():
-            for peer_id in ledger.loans.keys() - others.keys():  # until its last notes have spread
+            for peer_id in ledger.loans.keys() - others.keys():
                 loan = ledger.loans[peer_id]
                 loan.expires_at = min(loan.expires_at, self.clock() + self.freeze_s)
-        self._update_owners()
 
-    def _update_owners(self) -> None:
-        members = sorted([self._own, *self._others.values()], key=lambda member: member.peer_index)
-        owners = [member for member in members if member.peer_id not in self._excluded] or members
-        self._owner_ids = {member.peer_index: member.peer_id for member in owners}
-        self._block_owners = block_owners(tuple(self._owner_ids), self._num_initial_peers)
-        owned = blocks_by_owner(tuple(self._owner_ids), self._num_initial_peers)
-        owned_before = self._owned.get(self._own.peer_id, 0)
-        self._owned = {member.peer_id: owned[member.peer_index] for member in owners}
-        self._freeze(self._owned.get(self._own.peer_id, 0) & ~owned_before)
+    def _inform_owners(self) -> None:
+        """Makes the next ticks spread the position, so that new owners hear what is done."""
         for ledger in self._ledgers.values():
-            ledger.changed_at = self.clock()  # so that new owners hear what is done
-
-    def _freeze(self, pattern: int) -> None:
-        now = self.clock()
-        self._freezes = [*(each for each in self._freezes if each[0] > now), (now + self.freeze_s, pattern)]
-
-    def _frozen_pattern(self) -> int:
-        now = self.clock()
-        return reduce(or_, (pattern for until, pattern in self._freezes if until > now), 0)
+            ledger.changed_at = self.clock()

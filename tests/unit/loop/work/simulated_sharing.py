@@ -9,10 +9,11 @@ from functools import partial
 from itertools import count, islice
 
 from ray_gossip.loop.work.batch_queue import BatchQueue, batch_layout
+from ray_gossip.loop.work.notes import TICK_S
 from ray_gossip.loop.work.peer_work import PeerWork
 from ray_gossip.loop.work.sampler import PeerSampler, sampler_layout
 from ray_gossip.loop.work.share import Share
-from ray_gossip.loop.work.work_sharing import TICK_S, WorkSharing
+from ray_gossip.loop.work.work_sharing import WorkSharing
 from ray_gossip.swarm.protocol.members import Member, MembershipView
 
 DETECTED_S = 12.0  # a dead peer stays in the member list for this long
