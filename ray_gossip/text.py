@@ -41,3 +41,7 @@ def _quote_for_shell(argument: str) -> str:
 
 def _octal_escape(character: str) -> str:
     return "".join(f"\\{byte:03o}" for byte in os.fsencode(character))
+
+
+def format_bytes(num_bytes: int) -> str:
+    return f"{num_bytes / 1e9:.1f} GB" if num_bytes >= 1e9 else f"{num_bytes / 1e6:.0f} MB"

@@ -27,8 +27,7 @@ from ray_gossip.driver.resume import checkpoint_place
 from ray_gossip.swarm.access.auth_tokens import Secret
 from ray_gossip.swarm.access.secret_file import delete_secret_file, secret_for_swarm, store_secret
 from ray_gossip.system.storage import is_uri
-from ray_gossip.telemetry.warnings.diagnostics import format_bytes
-from ray_gossip.text import format_count
+from ray_gossip.text import format_bytes, format_count
 
 _PEER_BYTES = 300_000_000  # without model and data
 _MIN_OPEN_FILES = 1024

@@ -17,7 +17,7 @@ from ray_gossip.mixing import MOST_SIMULATED, schedule
 from ray_gossip.system.storage import open_atomic, reraise_as_config_error
 from ray_gossip.telemetry import read_run_config
 from ray_gossip.telemetry.outputs.status_text import format_compression
-from ray_gossip.telemetry.warnings.diagnostics import fewer_bytes_advice
+from ray_gossip.telemetry.warnings.advice import fewer_bytes_advice
 from ray_gossip.telemetry.warnings.shared_links import can_merge_peers, peer_per_node_advice
 from ray_gossip.text import format_count
 

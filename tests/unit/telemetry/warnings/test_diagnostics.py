@@ -5,6 +5,7 @@ import io
 import math
 import re
 from dataclasses import replace
+from pathlib import Path
 
 import pytest
 from hypothesis import given
@@ -21,7 +22,8 @@ from ray_gossip.telemetry.outputs.console import LiveView, PlainView
 from ray_gossip.telemetry.outputs.status_text import print_summary
 from ray_gossip.telemetry.state.symptom_tally import SymptomTally
 from ray_gossip.telemetry.warnings import diagnostics
-from ray_gossip.telemetry.warnings.diagnostics import Diagnostics, advice_for_failed_rounds, advice_for_final_round
+from ray_gossip.telemetry.warnings.advice import advice_for_failed_rounds, advice_for_final_round
+from ray_gossip.telemetry.warnings.diagnostics import Diagnostics
 from tests.unit.telemetry_records import (
     a_config,
     because,
@@ -524,8 +526,9 @@ class TestWarningOutput:
 
     def test_warnings_mention_only_existing_config_keys(self):
         config = Config().model_dump()
-        for module, at_least in ((diagnostics, 14), (causes, 8)):
-            keys = re.findall(rf"\b({'|'.join(config)})\.([a-z_]+[a-z])", inspect.getsource(module))
+        warnings = "".join(path.read_text() for path in Path(diagnostics.__file__).parent.glob("*.py"))
+        for source, at_least in ((warnings, 14), (inspect.getsource(causes), 8)):
+            keys = re.findall(rf"\b(?<!ray_gossip\.)({'|'.join(config)})\.([a-z_]+[a-z])", source)
             assert len(keys) >= at_least
             for section, key in keys:
                 assert hasattr(getattr(Config(), section), key), f"{section}.{key}"
