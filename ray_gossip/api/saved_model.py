@@ -6,7 +6,6 @@ import contextlib
 import sys
 import tempfile
 from collections.abc import Iterator, Mapping
-from importlib import import_module
 from pathlib import Path
 from typing import Any
 
@@ -90,10 +89,10 @@ def _describe_data_of_earlier_version(config: Config, state: Mapping[str, Any]) 
 
     It loads the data only if a factory provides it, because this machine may lack a built-in data set.
     """
-    if config.data.name == "folder" or config.model.pretrained or config.data.image_size:  # these always have one
+    if config.data.source.is_image_folder or config.model.pretrained or config.data.image_size:  # these always have one
         raise ConfigError("the run's model.json is missing, which has its classes and inputs: copy it with model.pt")
-    if config.data.is_downloadable:
-        description: DataDescription = import_module(f"ray_gossip.data.{config.data.name}").describe(config.data)
+    if config.data.is_downloadable and hasattr(source := data.import_source(config.data), "describe"):
+        description: DataDescription = source.describe(config.data)
         return description
     if {"positions", "tokens.weight"} <= state.keys():  # the built-in GPT
         names = tuple(map(str, range(len(state["tokens.weight"]))))

@@ -191,7 +191,7 @@ class Trainer(LoopState):
         if data.workers is not None:
             keys = f"data.workers={data.workers} and {keys}"
         advice = f"raise {keys}, so that more cores prepare its images"
-        if data.name == "folder":
+        if data.source.is_image_folder:
             return f"{advice}; large photos are slow in the first epoch, unless `ray-gossip data prepare` has run"
         return advice
 

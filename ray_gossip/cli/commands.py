@@ -255,8 +255,8 @@ def _check_submitted_config(options: Namespace) -> tuple[Path | None, Config, bo
 
 
 def _files_to_upload(config: Config) -> list[Path]:
-    """Returns the texts that the config names by a relative path."""
-    paths = list_paths(config.data.args.get("path")) if config.data.name == "text" else []
+    """Returns the data files that the config names by a relative path."""
+    paths = list_paths(config.data.args.get("path")) if "path" in config.data.source.args else []
     return [file for path in paths if not path.is_absolute() for file in list_files(path)]
 
 

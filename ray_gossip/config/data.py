@@ -4,10 +4,11 @@ from __future__ import annotations
 
 import inspect
 from pathlib import Path
-from typing import Annotated, Any, Literal
+from typing import TYPE_CHECKING, Annotated, Any, Literal
 
 from pydantic import Field, field_serializer, field_validator, model_validator
 
+from ray_gossip.config.data_sources import DATA_SOURCES, DataSource, describe_sources, find_source
 from ray_gossip.config.error_text import masked_repr
 from ray_gossip.config.section import (
     Args,
@@ -32,12 +33,10 @@ Deviation = Annotated[float, Field(ge=1e-6, le=1000)]
 NamePattern = Annotated[str, Field(min_length=1, coerce_numbers_to_str=True)]  # YAML reads 2019 as a number
 ShardSize = Annotated[float, Field(ge=1e-6, le=1e6)]
 
-_SIZES = {  # number of training samples, and image size in pixels
-    "digits": (1433, 8),
-    "cifar10": (50_000, 32),
-    "tiny_imagenet": (100_000, 64),
-}
-_FOLDERS = {"cifar10": "cifar-10-batches-py", "tiny_imagenet": "tiny-imagenet-200"}  # names in the published archives
+if TYPE_CHECKING:
+    SourceName = str
+else:  # a type checker cannot follow this, but pydantic and `ray-gossip keys` do
+    SourceName = Literal[tuple(DATA_SOURCES)]
 
 
 def earlier_folder_values(*, has_model_factory: bool) -> dict[str, Any]:
@@ -51,9 +50,9 @@ def earlier_folder_values(*, has_model_factory: bool) -> dict[str, Any]:
 class DataConfig(Section):
     """The data set, its batches, and how it is sharded."""
 
-    name: Annotated[Literal["digits", "cifar10", "tiny_imagenet", "folder", "text"] | None, _SHARED] = "digits"
-    """A built-in data set. digits: 1,797 images of 8x8, no download. cifar10: 60,000 of 32x32. tiny_imagenet: 110,000
-    of 64x64 in 200 classes. folder: your own images in `root`. text: the bytes of your own text files."""
+    name: Annotated[SourceName | None, _SHARED] = Field(
+        "digits", description=f"A built-in data set. {describe_sources()}"
+    )
     factory: Annotated[str | None, _SHARED] = None
     """Your own data set, instead of `name`: package.module:function, from the current folder or PYTHONPATH of every
     node. It takes `args`, and `root` if set, and returns the same ray_gossip.data.Dataset on every peer."""
@@ -141,18 +140,19 @@ class DataConfig(Section):
                 raise ValueError(f"{key}={pixels} covers whole images of {image_size}x{image_size}; lower it")
 
     @property
+    def source(self) -> DataSource:
+        """The row of `name` in the table of data sources."""
+        return find_source(self.name)
+
+    @property
     def num_train(self) -> int | None:
         """The number of training samples of a built-in data set; None for a factory, a folder and a text."""
-        return _SIZES[self.name][0] if self.name in _SIZES else None
+        return None if self.source.size is None else self.source.size.num_train
 
     @property
     def resolved_augment(self) -> str:
         """The value of `augment`, or what auto stands for."""
-        if self.augment != "auto":
-            return self.augment
-        if self.name == "folder":
-            return "resized_crop"
-        return "standard" if self.is_downloadable else "none"
+        return self.source.augment if self.augment == "auto" else self.augment
 
     @property
     def has_augmentation(self) -> bool:
@@ -168,17 +168,17 @@ class DataConfig(Section):
 
     def dataset_folder_if_missing(self) -> Path | None:
         """Returns the data set's folder if this machine has neither it nor a decoded cache, and download is off."""
-        if self.name not in _FOLDERS or self.root is None or self.download:
+        if self.source.archive_folder is None or self.root is None or self.download:
             return None
-        folder = self.root.expanduser() / _FOLDERS[self.name]
+        folder = self.root.expanduser() / self.source.archive_folder
         decoded = (self.cache or self.root).expanduser() / f"{folder.name}.npy"
-        exists = folder.is_dir() or (self.name == "tiny_imagenet" and decoded.is_file())
+        exists = folder.is_dir() or (self.source.uses_cache and decoded.is_file())
         return None if exists else folder
 
     @property
     def is_downloadable(self) -> bool:
         """Whether the data set is downloaded from its publisher and read from `root`."""
-        return self.name in _FOLDERS
+        return self.source.archive_folder is not None
 
     @field_validator("root", "cache")
     @classmethod
@@ -196,7 +196,8 @@ class DataConfig(Section):
         return folder
 
     def __setstate__(self, state: dict[Any, Any]) -> None:
-        earlier = earlier_folder_values(has_model_factory=False) if state["__dict__"].get("name") == "folder" else {}
+        source = find_source(state["__dict__"].get("name"))
+        earlier = earlier_folder_values(has_model_factory=False) if source.is_image_folder else {}
         super().__setstate__({**state, "__dict__": earlier | state["__dict__"]})
 
     @field_validator("train_split", "val_split")
@@ -228,7 +229,7 @@ class DataConfig(Section):
     def _check_consistent(self) -> DataConfig:
         check_factory(self.name, self.factory)
         check_args(self.name, self.factory, self.args)
-        if (self.is_downloadable or self.name == "folder") and self.root is None:
+        if self.source.needs_root and self.root is None:
             raise ValueError(f"name={self.name} is read from disk: set data.root to the folder that holds it")
         if (self.shards == "by_size") != bool(self.shard_sizes):
             raise ValueError("shards=by_size and shard_sizes=[...] need each other; set both, or neither")
@@ -238,6 +239,6 @@ class DataConfig(Section):
             raise ValueError("mean=[...] and std=[...] need each other; set both, or neither")
         if self.mean is not None and max(self.mean) > 1:
             raise ValueError(f"mean={list(self.mean)} is for pixels in 0..1; divide mean and std by 255")
-        if self.name in _SIZES:
-            self._check_augmentation_fits_images(*_SIZES[self.name])
+        if self.source.size is not None:
+            self._check_augmentation_fits_images(self.source.size.num_train, self.source.size.in_shape[-1])
         return self

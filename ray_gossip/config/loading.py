@@ -403,7 +403,7 @@ def with_absolute_paths(config: AnyConfig) -> AnyConfig:
     packages = [re.split("[.:]", name)[0] for name in (config.train.loop, model.factory, data.factory) if name]
     has_modules_here = any(os.path.lexists(name + suffix) for name in packages for suffix in (".py", "/"))
     update = {"module_path": _absolute_if_found(config.module_path or ("." if has_modules_here else None))}
-    if data.name == "text" and "path" in data.args:
+    if "path" in data.source.args and "path" in data.args:
         update["data"] = data.model_copy(update={"args": data.args | {"path": _absolute_if_found(data.args["path"])}})
     if model.weights is not None:
         update["model"] = model.model_copy(update={"weights": Path(_absolute_if_found(model.weights))})

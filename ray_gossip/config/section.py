@@ -10,10 +10,12 @@ from typing import Annotated, Any, ClassVar, Literal, get_args, get_origin
 
 from pydantic import BaseModel, BeforeValidator, ConfigDict, Field, ValidationInfo, field_validator
 
+from ray_gossip.config.data_sources import DATA_SOURCES
 from ray_gossip.config.error_text import masked_repr, walk_keys
 
 _MAX_DEPTH = 32  # of nested `args`
-BUILT_IN_ARGS = {"gpt": ("width", "num_layers"), "text": ("path", "length", "encoding")}
+BUILT_IN_ARGS: dict[str, tuple[str, ...]] = {"gpt": ("width", "num_layers")}
+BUILT_IN_ARGS |= {name: source.args for name, source in DATA_SOURCES.items() if source.args}
 
 
 @dataclass(frozen=True)

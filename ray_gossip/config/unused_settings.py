@@ -116,20 +116,17 @@ def _short_run_notices(config: Config) -> Iterator[str]:
 
 def _unused_data_setting_notices(data: DataConfig) -> list[str]:
     augments = data.has_augmentation
-    origin = f"name={data.name} is shipped with a package" if data.name else "data.factory takes data.args"
-    origin = "name=text takes data.args.path" if data.name == "text" else origin
-    is_folder = data.name == "folder"
-    origin = "name=folder reads data.root" if is_folder else origin
+    origin = _describe_origin(data)
+    is_folder = data.source.is_image_folder
     other_augment = f"data.augment is {data.resolved_augment}" if augments else "images are not augmented"
-    is_cached = is_folder or data.name == "tiny_imagenet"
     used = {
         **dict.fromkeys(_FOLDER_KEYS, (is_folder, "it is for name=folder")),
         "fit": (is_folder or data.image_size is not None, "it needs data.image_size"),
         "min_crop_area": (data.resolved_augment == "resized_crop", other_augment),
         "flip": (augments, other_augment),
-        "root": (data.is_downloadable or is_folder or data.factory is not None, origin),
+        "root": (data.source.needs_root or data.factory is not None, origin),
         "download": (data.is_downloadable, origin),
-        "cache": (is_cached, f"name={data.name} is not decoded" if data.num_train else origin),
+        "cache": (data.source.uses_cache, f"name={data.name} is not decoded" if data.num_train else origin),
         "crop_padding": (data.resolved_augment == "standard", other_augment),
         "cutout": (augments, other_augment),
         "dirichlet_alpha": (data.shards == "dirichlet", f"shards={data.shards}"),
@@ -139,3 +136,13 @@ def _unused_data_setting_notices(data: DataConfig) -> list[str]:
         for key, (is_used, reason) in used.items()
         if not is_used and getattr(data, key) != DataConfig.model_fields[key].default
     ]
+
+
+def _describe_origin(data: DataConfig) -> str:
+    if data.factory is not None:
+        return "data.factory takes data.args"
+    if data.source.needs_root:
+        return f"name={data.name} reads data.root"
+    if data.source.args:
+        return f"name={data.name} takes data.args.{data.source.args[0]}"
+    return f"name={data.name} is shipped with a package"

@@ -6,7 +6,7 @@ There is no DataLoader: a peer keeps its shard on its device as one tensor, and 
 Images that must be decoded or resized stay on the host, where the workers of `images/` prepare the next batches.
 
     dataset.py        `Dataset`: labelled samples in tensors
-    digits.py  cifar10.py  tiny_imagenet.py  folder.py  text.py     the built-in data sets
+    digits.py  cifar10.py  tiny_imagenet.py  folder.py  text.py     the sources of `config/data_sources.py`
     node_cache.py     downloads and decodes a data set once per node
     shards.py         splits the training samples among peers
     augment.py        crops, flips, masks and normalises whole batches
@@ -24,6 +24,7 @@ from __future__ import annotations
 
 from dataclasses import replace
 from importlib import import_module
+from types import ModuleType
 
 import torch
 
@@ -75,10 +76,15 @@ def load(config: DataConfig, *, factory: Factory | None = None, on_progress: OnP
     """
     if config.factory is not None:
         dataset = _load_from_factory(config, config.factory, factory)
-    else:  # imported only now, because importing torchvision takes longer than everything else
-        dataset = import_module(f"ray_gossip.data.{config.name}").load(config, on_progress=on_progress)
+    else:
+        dataset = import_source(config).load(config, on_progress=on_progress)
     dataset = _with_configured_scale(dataset, config)
     return _keep_images_on_host_if_needed(dataset, config) if dataset.images is None else dataset
+
+
+def import_source(config: DataConfig) -> ModuleType:
+    """Returns the module of a built-in source. It is imported only now, because torchvision takes seconds."""
+    return import_module(f"ray_gossip.data.{config.name}")
 
 
 def _load_from_factory(config: DataConfig, name: str, factory: Factory | None) -> Dataset:

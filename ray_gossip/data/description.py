@@ -13,7 +13,6 @@ from PIL import Image
 from torch import Tensor
 
 from ray_gossip.config import DataConfig
-from ray_gossip.data import digits
 from ray_gossip.data.augment import Normaliser
 from ray_gossip.data.dataset import Dataset, Scale
 from ray_gossip.errors import ConfigError
@@ -39,7 +38,7 @@ class DataDescription:
             in_shape=dataset.in_shape,
             num_outputs=dataset.num_outputs,
             class_names=dataset.class_names or tuple(map(str, range(dataset.num_classes or 0))),
-            scale=digits.recover_scale(dataset) if config.name == "digits" else dataset.scale,
+            scale=_recover_scale(dataset) if config.source.is_normalized else dataset.scale,
             eval_crop=config.eval_crop,
             fit=config.fit,
             input_type=str(dataset.shapes["input_type"]).removeprefix("torch."),
@@ -85,3 +84,9 @@ class DataDescription:
         framed = Framing(shape, self.fit, self.eval_crop).frame(opened)
         pixels = torch.from_numpy(np.atleast_3d(np.array(framed))).permute(2, 0, 1)[None]
         return Normaliser(self.scale, device=pixels.device)(pixels)[0]
+
+
+def _recover_scale(dataset: Dataset) -> Scale:
+    """Returns the scale with which a source has normalized its grey images."""
+    black, white = dataset.train_inputs.min().item(), dataset.train_inputs.max().item()
+    return Scale(mean=(-black / (white - black),), std=(1 / (white - black),))

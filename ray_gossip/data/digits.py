@@ -10,7 +10,7 @@ import torch
 from torch import Tensor
 
 from ray_gossip.config import DataConfig
-from ray_gossip.data.dataset import Dataset, OnProgress, Scale
+from ray_gossip.data.dataset import Dataset, OnProgress
 from ray_gossip.errors import DataError
 
 
@@ -30,12 +30,6 @@ def load(config: DataConfig, *, on_progress: OnProgress | None = None) -> Datase
         test_labels=labels[held_out],
         num_classes=10,
     )
-
-
-def recover_scale(dataset: Dataset) -> Scale:
-    """Returns the scale that `load` has applied, for an image of a white digit on black."""
-    black, white = dataset.train_inputs.min().item(), dataset.train_inputs.max().item()
-    return Scale(mean=(-black / (white - black),), std=(1 / (white - black),))
 
 
 def _digits_csv_path() -> Path:

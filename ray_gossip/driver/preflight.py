@@ -168,7 +168,7 @@ def check_configs(
         machine = local_machine_resources()
         for swarm in [*(config.swarm for config in configs), *swarms]:
             yield from run_check_and_yield_findings("here", check_swarm_fits, swarm, [machine])
-        for config in {(each.data.name, each.data.root, each.model.weights): each for each in configs}.values():
+        for config in {(each.data.source, each.data.root, each.model.weights): each for each in configs}.values():
             yield from _check_input_files(config)
     for config in {each.data.model_dump_json(include={"name", "args"}): each for each in configs}.values():
         yield from check_text(config, is_on_cluster=address is not None)
@@ -214,7 +214,7 @@ def check_node_has_files_and_modules(config: Config) -> Iterator[Finding]:
 
 def check_text(config: Config, *, is_on_cluster: bool = False) -> Iterator[Finding]:
     """Checks the files of `data.name=text`. The nodes of a cluster may have absolute paths that this machine lacks."""
-    if config.data.name == "text" and config.train.loop is None:
+    if config.data.source.file_format == "text" and config.train.loop is None:
         paths = list_paths(config.data.args.get("path"))
         if not is_on_cluster or all(path.exists() or not path.is_absolute() for path in paths):
             yield from run_check_and_yield_findings("here", read_text, **config.data.args)
@@ -246,7 +246,7 @@ def _check_input_files(config: Config) -> Iterator[Finding]:
             f"data.root={folder.parent}, or set data.download=true"
         )
         yield Finding("here", problem, error=DataError(problem))
-    if config.data.name == "folder":
+    if config.data.source.is_image_folder:
         yield from run_check_and_yield_findings("here", find_class_folders, config.data)
     weights = config.model.weights
     if weights is not None and not weights.expanduser().is_file():

@@ -31,7 +31,9 @@ def with_expected_scale(dataset: Dataset, config: Config, model: nn.Module) -> D
         expected = _for_channels(expected, num_channels)
         if scale is not None and config.model.pretrained:
             scale = expected
-        elif config.model.factory and config.data.name == "folder" and scale != expected:  # a folder's is only a guess
+        elif (
+            config.model.factory and config.data.source.is_image_folder and scale != expected
+        ):  # a folder's is only a guess
             scale = expected
             notices.append(f"the images are normalized as the pretrained_cfg of {called} says: {_as_keys(scale)}")
 

@@ -172,7 +172,7 @@ def read_run_config(run_dir: Path) -> Config:
         model = config.model
         if "pretrained" not in model.model_fields_set and model.factory_hides_num_classes:  # it got no classes then
             values["model.args"] = {"num_classes": None if "timm" in str(model.factory) else 1000} | model.args
-        if config.data.name == "folder" and "find_splits_by" not in config.data.model_fields_set:
+        if config.data.source.is_image_folder and "find_splits_by" not in config.data.model_fields_set:
             earlier = earlier_folder_values(has_model_factory=bool(model.factory))
             values |= {f"data.{key}": value for key, value in earlier.items()}
         return replace_values(config, values)

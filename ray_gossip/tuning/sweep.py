@@ -18,6 +18,7 @@ from typing import Any
 from ray_gossip import config as configs
 from ray_gossip.config import Config, SwarmConfig, flags_by_key
 from ray_gossip.config.data import earlier_folder_values
+from ray_gossip.config.data_sources import find_source
 from ray_gossip.config.gossip import PLAIN_MEAN
 from ray_gossip.config.loading import EXCLUSIVE_KEYS, with_absolute_paths
 from ray_gossip.config.unused_settings import side_effect_notices
@@ -491,7 +492,8 @@ def load_saved_sweep(place: str | None) -> Sweep:
     tree = configs.parse_config_text(content, called=f"{place}/{SWEEP_FILE}")
     if isinstance(tree.get("gossip"), dict):  # a sweep stores all keys that its version has
         tree["gossip"] = PLAIN_MEAN | tree["gossip"]
-    if isinstance(data := tree.get("data"), dict) and data.get("name") == "folder" and "find_splits_by" not in data:
+    data = tree.get("data")
+    if isinstance(data, dict) and find_source(data.get("name")).is_image_folder and "find_splits_by" not in data:
         tree["data"] = earlier_folder_values(has_model_factory=bool((tree.get("model") or {}).get("factory"))) | data
     if isinstance(tree.get("tune"), dict):
         tree["tune"] = WITHOUT_REPEATS | tree["tune"]

@@ -22,8 +22,6 @@ from ray_gossip.swarm.codec.round_memory import count_references, device_memory_
 if TYPE_CHECKING:
     from ray_gossip.state.tensors.model_state import ModelState
 
-# Input shape and number of classes, so that a plan does not need the data set's files.
-PUBLISHED = {"cifar10": ((3, 32, 32), 10), "tiny_imagenet": ((3, 64, 64), 200)}
 
 MIN_ROUND_S = 0.001  # a round with a tiny model: `benchmarks/wire.py`
 _BACKWARD_SHARE = 2 / 3  # of a step, during which DDP's all-reduce runs
@@ -43,9 +41,9 @@ def build_averaged_state(config: Config) -> ModelState:
     from ray_gossip.builtin.optimizer import build_optimizer
     from ray_gossip.builtin.trainer import build_model_state
 
-    if config.data.factory is None and config.data.name in PUBLISHED:
-        in_shape, num_classes = PUBLISHED[config.data.name]
-        model = models.build(config.model, in_shape=in_shape, num_classes=num_classes, seed=config.seed)
+    size = config.data.source.size
+    if size is not None:  # so a plan does not need the data set's files
+        model = models.build(config.model, in_shape=size.in_shape, num_classes=size.num_classes, seed=config.seed)
     else:
         try:
             dataset = data.load(config.data)

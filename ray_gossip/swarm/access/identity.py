@@ -39,7 +39,7 @@ class SwarmSettings:
             only: the key prefixes to compare.
         """
         own = _shared_config_values(config)
-        if config.data.name == "text" and "path" in (args := self.shared.get("data.args", {})):
+        if "path" in config.data.source.args and "path" in (args := self.shared.get("data.args", {})):
             own["data.args"]["path"] = args["path"]  # like data.root, it depends on the machine and the current folder
         keys = sorted(key for key in self.shared.keys() | own.keys() if key.startswith(only))
         differing = [key for key in keys if self.shared.get(key) != own.get(key)]

@@ -17,8 +17,8 @@ import torch
 from torchvision.datasets import CIFAR10
 
 from ray_gossip import data
-from ray_gossip.cli.plan.prediction import PUBLISHED
 from ray_gossip.config import DataConfig
+from ray_gossip.config.data_sources import DATA_SOURCES
 from ray_gossip.data import tiny_imagenet
 from ray_gossip.data.node_cache import node_lock
 from ray_gossip.errors import DataError
@@ -60,10 +60,10 @@ def tiny(tree, cache, tmp_path):
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("name", PUBLISHED)
+@pytest.mark.parametrize("name", ["cifar10", "tiny_imagenet"])
 def test_loaded_datasets_match_shapes_assumed_by_plan_command(name, request):
     dataset = data.load(request.getfixturevalue({"cifar10": "cifar10", "tiny_imagenet": "tiny"}[name]))
-    assert (dataset.in_shape, dataset.num_classes) == PUBLISHED[name]
+    assert (dataset.in_shape, dataset.num_classes) == DATA_SOURCES[name].size[1:]
 
 
 @pytest.fixture

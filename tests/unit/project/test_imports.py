@@ -4,12 +4,15 @@ from __future__ import annotations
 
 import ast
 import graphlib
+import re
 import subprocess
 import sys
 from collections.abc import Iterator
 from pathlib import Path
 
 import pytest
+
+from ray_gossip.config.data_sources import DATA_SOURCES
 
 PACKAGE = Path(__file__).parents[3] / "ray_gossip"
 
@@ -20,28 +23,28 @@ errors
 events
 system
 config
-images
-mixing data checkpoints
-training
-models protocol access
-codec
-link
-joining
-gossip
-hive telemetry
-hivemind_engine
-work
+images mixing checkpoints
+state
+swarm/protocol swarm/access data
+swarm/codec models
+swarm/link
+swarm/joining
+swarm/gossip
+swarm/network telemetry
+swarm/hivemind_engine
+loop/work
 loop
-host integrations
+builtin integrations
+host
 driver
 tuning
 api
 cli
-__main__ run
+__main__ run gossip_trainer swarm
 """
 
 HOMES = {
-    "hivemind": {"hive", "hivemind_engine"},
+    "hivemind": {"swarm/network", "swarm/hivemind_engine"},
     "ray": {"driver", "tuning", "cli"},
     "optuna": {"tuning"},
     "pyarrow": {"system"},
@@ -53,7 +56,7 @@ HOMES = {
     "sklearn": {"data", "cli"},  # the template of `ray-gossip init`
     "lightning": {"integrations"},
     "transformers": {"integrations"},
-    "pydantic": {"events", "checkpoints", "config", "protocol", "telemetry", "work", "tuning"},
+    "pydantic": {"events", "checkpoints", "config", "swarm/protocol", "telemetry", "loop/work", "tuning"},
 }
 
 HEAVY = {"torch", "ray", "hivemind"}
@@ -61,9 +64,14 @@ HEAVY = {"torch", "ray", "hivemind"}
 RANK = {name: rank for rank, line in enumerate(ORDER.strip().splitlines()) for name in line.split()}
 
 
+def layer_of(parts) -> str:
+    """data/digits belongs to data, and swarm/codec/kernels to swarm/codec."""
+    subfolder = "/".join(parts[:2])
+    return subfolder if subfolder in RANK else parts[0]
+
+
 def noun(path: Path) -> str:
-    """data/digits.py belongs to data."""
-    return path.relative_to(PACKAGE).parts[0].removesuffix(".py")
+    return layer_of(path.relative_to(PACKAGE).with_suffix("").parts)
 
 
 MODULES = sorted(path for path in PACKAGE.rglob("*.py") if noun(path) != "__init__")
@@ -87,7 +95,7 @@ def imported(path: Path) -> Iterator[str]:
 def test_module_imports_only_from_lower_layers(path: Path) -> None:
     for name in imported(path):
         package, _, rest = name.partition(".")
-        other = rest.partition(".")[0]
+        other = layer_of(rest.split("."))
         if package == "ray_gossip" and other not in ("", "__version__", noun(path)):
             assert RANK[other] < RANK[noun(path)], f"{noun(path)} imports {other}, which stands below it"
 
@@ -103,7 +111,7 @@ def test_modules_do_not_import_each_other_in_a_circle() -> None:
     paths = {".".join(path.relative_to(PACKAGE.parent).with_suffix("").parts): path for path in MODULES}
     paths = {name.removesuffix(".__init__"): path for name, path in paths.items()}
     graph = {name: set(imported(path)) & paths.keys() for name, path in paths.items()}
-    assert "ray_gossip.loop.session" in graph["ray_gossip.loop.loop_peer"]
+    assert "ray_gossip.loop.runtime" in graph["ray_gossip.loop.loop_peer"]
     graphlib.TopologicalSorter(graph).prepare()  # raises a CycleError that names the modules
 
 
@@ -126,3 +134,24 @@ def test_driver_imports_neither_torch_nor_hivemind() -> None:
     code = f"import sys, {modules}; print(*(set(sys.modules) & {HEAVY!r}))"
     done = subprocess.run([sys.executable, "-c", code], capture_output=True, text=True, check=True, timeout=120.0)
     assert done.stdout.split() == ["ray"]
+
+
+def test_library_imports_no_built_in_trainer_model_or_data_set() -> None:
+    library = [path for path in MODULES if noun(path).split("/")[0] in ("swarm", "state", "loop", "telemetry")]
+    forbidden = tuple(f"ray_gossip.{folder}" for folder in ("builtin", "models", "data", "images"))
+    assert len(library) > 100
+    assert [(path, name) for path in library for name in imported(path) if name.startswith(forbidden)] == []
+
+
+def test_no_other_module_uses_a_private_member_of_the_peer_or_its_runtime() -> None:
+    owners = "".join((PACKAGE / f"loop/{name}.py").read_text() for name in ("loop_peer", "runtime", "rank_runtimes"))
+    private = set(re.findall(r"(?:self\.|def )(_[a-z]\w*)", owners))
+    assert {"_work", "_on_step"} <= private
+
+    use = re.compile(rf"(?<!self)\.(?:{'|'.join(private)})\b")
+    assert [(path, name) for path in MODULES for name in use.findall(path.read_text())] == []
+
+
+def test_only_the_table_of_data_sources_decides_by_their_names() -> None:
+    comparison = re.compile(rf"""data\.name (==|!=|in|not in) |name\W* [=!]= "({"|".join(DATA_SOURCES)})\"""")
+    assert [path for path in MODULES if comparison.search(path.read_text())] == []
