@@ -14,6 +14,11 @@ _ENDING = re.compile("(dataset|set|data|images|imgs|dir|split)$")
 _IMAGE_WORDS = {"images", "imgs"}
 _PART_WORDS = {"part", "batch", "fold", "shard", "chunk", "set", "subset", "split", "folder", "archive", *_IMAGE_WORDS}
 _SOURCE_WORDS = {"day", "session", "cam", "camera", "video", "patient", "subject", "site", "run"}
+_CONDITION_WORDS = {
+    *("indoor", "outdoor", "day", "night", "summer", "winter"),
+    *("front", "back", "side", "top", "bottom", "left", "right"),
+    *("original", "augmented", "raw", "cropped", "old", "new", "small", "large"),
+}
 _UNLABELLED_WORDS = {"unlabeled", "unlabelled", "unsorted", "pred", "predict", "prediction", "predictions", "inference"}
 _MASK_WORDS = (
     "mask",
@@ -55,6 +60,11 @@ def is_source(name: str) -> bool:
     """Returns whether a name says where or when images were taken, such as camera2 or 2019-05."""
     is_numbered = name != without_numbers(name) and bool(_words(name) & (_PART_WORDS | _SOURCE_WORDS))
     return is_numbered or re.fullmatch(r"(19|20)\d\d[\d_-]*", name) is not None
+
+
+def is_condition(name: str) -> bool:
+    """Returns whether a name may say how images were taken, such as indoor or front. It may also name a class."""
+    return bool(_words(name) & _CONDITION_WORDS)
 
 
 def is_unlabelled(name: str) -> bool:

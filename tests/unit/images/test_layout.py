@@ -149,6 +149,7 @@ def write_layout(root, layout):
         "train_images test_images",
         "images masks",
         "cat dog test",
+        "fit/day fit/night test/day test/night",
         "color/cat color/dog grey/cat grey/dog",
         "ill/scans ill/outlines well/scans well/outlines",
         "train1/cat train1/dog train2/cat train2/dog val1/cat val2/dog",
@@ -168,6 +169,7 @@ def test_folders_that_may_be_no_classes_are_refused_until_the_key_says_so(tmp_pa
     [
         ("cat/2019 cat/2020 dog/2019 dog/2020", "cat dog", 12),
         ("cat/batch1 cat/batch2 dog/batch1 dog/batch2", "cat dog", 12),
+        ("cat/indoor cat/outdoor dog/indoor dog/outdoor", "cat dog", 12),
         ("cat/cat dog/dog", "cat dog", 6),
         ("animal/cat animal/dog vehicle/bus vehicle/train", "animal vehicle", 12),
         ("seg_train/a seg_train/b seg_test/a seg_test/b plots logos figures samples", "a b", 12),
