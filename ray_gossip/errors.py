@@ -13,6 +13,7 @@ A round that fails is not an error but a value: `records.RoundReport.outcome`.
 """
 
 import re
+import unicodedata
 from collections.abc import Callable
 
 
@@ -57,12 +58,23 @@ class DivergedError(SwarmError):
 _MAX_LENGTH = 2000  # characters in a message, which may quote input of any length
 
 
-def to_masked_printable_line(text: str) -> str:
-    """Masks secrets, escapes line breaks and other control characters, and cuts out the middle of a long text."""
+def to_masked_printable_line(text: str, *, is_prose: bool = False) -> str:
+    """Masks secrets, escapes line breaks and other control characters, and cuts out the middle of a long text.
+
+    Args:
+        is_prose: keep the spaces and joiners of other languages. In an error they are escaped, because an invisible
+            character may be its cause.
+    """
     text = mask_secrets_for_printing(text)
     if len(text) > _MAX_LENGTH:
         text = f"{text[: _MAX_LENGTH // 2]} ... {text[-_MAX_LENGTH // 2 :]}"
-    return "".join(each if each.isprintable() else each.encode("unicode_escape").decode() for each in text)
+
+    def is_shown(character: str) -> bool:
+        if character.isprintable():
+            return True
+        return is_prose and (unicodedata.category(character) == "Zs" or character in "\u200c\u200d")
+
+    return "".join(each if is_shown(each) else each.encode("unicode_escape").decode() for each in text)
 
 
 def first_line(error: BaseException) -> str:

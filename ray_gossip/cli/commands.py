@@ -401,6 +401,9 @@ def handle_logs(options: Namespace, _: GracefulStop) -> int:
 def handle_checkpoints(options: Namespace, _: GracefulStop) -> int:
     from ray_gossip.cli import status
 
+    if options.checkpoint is not None and options.export is None:
+        print("ray-gossip: --checkpoint is skipped: it needs --export FILE", file=failsafe_stream(sys.stderr))
+
     stream = failsafe_stream(sys.stdout)
     place, is_on_cluster = _find_results(options)
     if is_on_cluster:

@@ -39,6 +39,8 @@ def describe_validation_error(error: ValidationError, schema: type[BaseModel]) -
         return f"{key}={masked_repr(first['input'])}: {key} is a section; set a key in it, such as {example}{more}"
     if first["type"] == "string_type" and callable(first["input"]):
         return f"{key} is a function: give its name as a string, package.module:function{more}"
+    if first["type"] == "path_type" and isinstance(first["input"], (int, float)):
+        return f"{key}={first['input']} is a number, not a path: put it in quotes{more}"
     if first["type"] == "missing":
         return f"{key} is missing{_key_description_suffix(location, schema)}{more}"
     if first["type"] == "value_error":
@@ -139,4 +141,6 @@ def _key_description_suffix(location: Sequence[str], schema: type[BaseModel]) ->
     if field is None or not field.description:
         return ""
     text = " ".join(field.description.split()).split(". ")[0].rstrip(".")
-    return f" ({text[0].lower()}{text[1:]})" if "Literal" not in str(field.annotation) else ""
+    if not text[1:2].isupper():  # a name such as MLflow keeps its capital
+        text = text[0].lower() + text[1:]
+    return f" ({text})" if "Literal" not in str(field.annotation) else ""

@@ -15,14 +15,20 @@ import unicodedata
 from collections.abc import Collection, Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from pathlib import Path
-from typing import Any
+from typing import Any, get_args
 
 import yaml
 from pydantic import ValidationError
 from yaml.nodes import MappingNode, Node, ScalarNode, SequenceNode
 from yaml.reader import Reader
 
-from ray_gossip.config.error_text import describe_invalid_key, describe_validation_error, dotted_keys, masked_repr
+from ray_gossip.config.error_text import (
+    describe_invalid_key,
+    describe_validation_error,
+    dotted_keys,
+    masked_repr,
+    walk_keys,
+)
 from ray_gossip.config.masking import mask_secrets
 from ray_gossip.config.schema import AnyConfig, Config, parse
 from ray_gossip.config.section import BUILT_IN_ARGS
@@ -42,6 +48,7 @@ EXCLUSIVE_KEYS = [
     )
     for pair in itertools.permutations(keys, 2)
 ]
+_PATH_KEYS = {key for key, field, _ in walk_keys(Config) if Path in get_args(field.annotation)}
 
 
 def replace_values(config: Config, values: Mapping[str, Any]) -> Config:
@@ -516,6 +523,9 @@ def _parse_override(override: str) -> Tree:
         raise ConfigError(
             f"{key}: cannot read {masked_repr(text)} as YAML: {error.problem}; if it is a string, put it in quotes"
         ) from None
+    if key in _PATH_KEYS and type(value) in (int, float):  # a folder may be called 2024, or 007
+        value = text.strip()
+
     for name in reversed(names):
         value = {name: value}
     tree: Tree = value

@@ -2,15 +2,15 @@
 
 from __future__ import annotations
 
+import re
 from typing import Any, Literal
 
 from pydantic import Field, field_validator
 
 from ray_gossip.config.section import Seconds, Section
 
-TrackerName = Literal[
-    "mlflow", "wandb"
-]  # each names a library, its extra, and a module in `telemetry/outputs/trackers/`
+# Each names a library, its extra, and a module in `telemetry/outputs/trackers/`.
+TrackerName = Literal["mlflow", "wandb"]
 
 
 class TrackingConfig(Section):
@@ -31,3 +31,10 @@ class TrackingConfig(Section):
     @classmethod
     def _accept_single_name(cls, value: Any) -> Any:
         return (value,) if isinstance(value, str) else value
+
+    @field_validator("mlflow_uri")
+    @classmethod
+    def _check_server_has_scheme(cls, uri: str | None) -> str | None:
+        if uri is not None and re.fullmatch(r"[\w.-]+:\d+/?", uri):
+            raise ValueError(f"{uri} lacks its scheme; write http://{uri}")
+        return uri

@@ -21,7 +21,7 @@ class CodeInfo(NamedTuple):
 
     name: str  # stored in events.jsonl and summary.json, and counted by `ray-gossip why`: do not change it
     text: str = ""  # default: the name; `{}` takes the detail, and a final colon introduces the causes that follow
-    advice: str = ""  # may contain the fields that `telemetry/warnings/diagnostics.py` fills from the config
+    advice: str = ""  # may contain the fields that `telemetry/warnings/advice.py` fills from the config
     final_advice: str = ""  # for a final round; default: the advice if it is lasting, else the network
     is_lasting: bool = False  # it does not go away by itself
     is_expected: bool = False  # it needs no fix, or another warning covers it

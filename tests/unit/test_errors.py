@@ -4,7 +4,7 @@ import errno
 
 import pytest
 
-from ray_gossip.errors import error_message_as_one_line, first_line
+from ray_gossip.errors import error_message_as_one_line, first_line, to_masked_printable_line
 
 
 @pytest.mark.parametrize(
@@ -22,3 +22,9 @@ def test_error_is_shortened_to_its_first_line_and_result_is_never_empty(error: E
 
 def test_multi_line_error_is_joined_into_one_line_with_semicolons() -> None:
     assert error_message_as_one_line(RuntimeError("one\n\ttwo")) == "one; two"
+
+
+def test_prose_keeps_the_spaces_and_joiners_of_other_languages():
+    text = "10\u00a0%\u3000a\u200cb"
+    assert to_masked_printable_line(f"{text}\x1b\u202e", is_prose=True) == f"{text}\\x1b\\u202e"
+    assert to_masked_printable_line(text).isascii()

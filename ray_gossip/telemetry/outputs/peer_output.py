@@ -146,7 +146,8 @@ class ShownOutput:
         budget.spend(len(lines))
         if num_left_out > 0:
             lines = [f"[{format_count(num_left_out, 'line')} not shown: see this peer's log]", *lines[num_left_out:]]
-        self._waiting += (f"(peer {peer_index}) {to_masked_printable_line(line.expandtabs())}" for line in lines)
+        for line in lines:
+            self._waiting.append(f"(peer {peer_index}) {to_masked_printable_line(line.expandtabs(), is_prose=True)}")
 
     def take_lines(self) -> list[str]:
         lines = list(self._waiting)

@@ -434,4 +434,4 @@ def _lost_peer_lines(losses: Sequence[Mapping[str, Any]]) -> list[str]:
 
 def _abridge_to_first_line(text: str) -> str:
     first, *more = text.strip().splitlines() or [""]
-    return f"{first} (the full text is in events.jsonl)" if more else first
+    return f"{first} (more in `ray-gossip logs` and events.jsonl)" if more else first

@@ -204,3 +204,8 @@ def test_wrong_split_is_named(tmp_path, keys, message):
     write_layout(tmp_path, "2019/a 2019/b 2020/a 2020/b")
     with pytest.raises((ConfigError, DataError), match=message):
         data.load(config.load(overrides=["data.name=folder", f"data.root={tmp_path}", *keys.split()]).data)
+
+
+@pytest.mark.parametrize("name", ["2024", "007", "1.10"])
+def test_root_may_look_like_a_number(name):
+    assert config.load(overrides=["data.name=folder", f"data.root={name}"]).data.root.name == name
