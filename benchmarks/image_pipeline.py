@@ -16,24 +16,25 @@ except for the system call that copies the batch.
 from __future__ import annotations
 
 import io
+import multiprocessing
 import os
 import statistics
 import sys
 import tempfile
 import time
 from collections.abc import Iterator
+from concurrent.futures import ProcessPoolExecutor
 from itertools import islice
 from pathlib import Path
 from typing import Any
 from unittest.mock import patch
-
-sys.path.insert(0, str(Path(__file__).parents[1]))
 
 import numpy as np
 import psutil
 import torch
 from PIL import Image
 from sklearn.datasets import load_sample_image
+from support import cuda_runtime
 from support.device_batches import measure_batches
 from support.report import conclude, make_parser, print_table
 from torch.utils.data import DataLoader, RandomSampler
@@ -44,7 +45,6 @@ from ray_gossip import config, data, models
 from ray_gossip.builtin.optimizer import lr_schedule
 from ray_gossip.builtin.trainer import Trainer
 from ray_gossip.config import DataConfig
-from tests import cuda_runtime, simulated_device
 
 CPU = torch.device("cpu")
 NUM_WORKERS = 2
@@ -163,10 +163,9 @@ def photos(folder: Path) -> Result:
 def device(_: Path) -> Result:
     if reason := cuda_runtime.why_not():
         return {}, {f"the stand-in runs ({reason})": False}
-    environment = cuda_runtime.environment()
-    environment["PYTHONPATH"] += f"{os.pathsep}{Path(__file__).parent}"
-    with simulated_device.process(environment=lambda: environment) as call:
-        cost = call(measure_batches)
+    spawn = multiprocessing.get_context("spawn")  # the stand-in must be loaded before torch
+    with patch.dict(os.environ, cuda_runtime.environment()), ProcessPoolExecutor(1, spawn) as process:
+        cost = process.submit(measure_batches).result()
     return cost._asdict(), {"at most 1 ms of the host": cost.cpu_ms <= 1, "no wait": not cost.waits}
 
 

@@ -1,6 +1,6 @@
 """Measures what rounds cost the host of a peer with a large model on a GPU, without a GPU.
 
-Real peers run torch's CUDA host code on the stand-in runtime of `tests/cuda_runtime`, whose kernels take no time. The
+Real peers run torch's CUDA host code on the stand-in of `support/cuda_runtime`, whose kernels take no time. The
 models have a transformer's tensors, and train with AdamW. So the figures leave out the device's own work.
 
     launches  the training thread alone, at 4 bits; each launch counts as 4 µs in the driver. Targets: a round of
@@ -32,15 +32,13 @@ from typing import Any
 import psutil
 import torch
 from cryptography.hazmat.primitives.ciphers.aead import AESGCM
+from support import cuda_runtime
 from support.machines import run_machines
 from support.processes import cpu_seconds, network_processes
 from support.report import conclude, make_parser, print_table
 from torch import distributed, nn
 
 import ray_gossip
-
-sys.path.append(str(Path(__file__).parents[1]))
-from tests import cuda_runtime
 
 PARTS = ["launches", "cpu", "sharded", "memory"]
 WARM_UP_ROUNDS, NUM_ROUNDS = 3, 5

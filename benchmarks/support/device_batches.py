@@ -11,7 +11,8 @@ import torch
 
 from ray_gossip import config, data
 from ray_gossip.data.dataset import IMAGENET_SCALE
-from tests import cuda_runtime
+
+from . import cuda_runtime
 
 _CONFIG = Path(__file__).parents[2] / "configs" / "tiny_imagenet.yaml"
 _NUM_IMAGES = 1000

@@ -1,4 +1,4 @@
-"""Runs the training thread's side of rounds without a swarm, and counts its launches on `tests/cuda_runtime`."""
+"""Runs the training thread's side of rounds without a swarm, and counts launches on `support/cuda_runtime`."""
 
 from __future__ import annotations
 
@@ -26,7 +26,8 @@ from ray_gossip.swarm.codec.quantization import BlockLayout
 from ray_gossip.swarm.codec.round_result import RoundResult
 from ray_gossip.swarm.gossip.exchange import StateExchange
 from ray_gossip.swarm.link.shared_memory import SharedBuffers
-from tests import cuda_runtime
+
+from . import cuda_runtime
 
 _NUM_CALLS = 20  # in so many rounds, all second moments have their turn
 _LAUNCH_MS = 0.004  # what a real driver adds to each kernel or copy

@@ -38,7 +38,7 @@ def process(*, timeout_s=300.0, environment=environment):
     A result must hold no tensor of the device. An error is raised as an AssertionError with its traceback.
 
     Args:
-        environment: that of `tests.cuda_runtime` gives the process CUDA's host code instead.
+        environment: that of `benchmarks.support.cuda_runtime` gives the process CUDA's host code instead.
     """
     ours, theirs = multiprocessing.Pipe()
     command = [sys.executable, "-c", f"import torch, {__name__}; {__name__}._serve({theirs.fileno()})"]

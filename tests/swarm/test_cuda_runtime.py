@@ -8,6 +8,7 @@ import torch
 from torch import distributed, nn
 
 import ray_gossip
+from benchmarks.support import cuda_runtime
 from benchmarks.support.device_batches import measure_batches
 from benchmarks.support.lone_rounds import LonePeer, build_gpt2, build_resnet18, count_gain, count_round
 from benchmarks.support.real_peers import START_S, RemotePeer, RemotePeerGroup
@@ -18,7 +19,7 @@ from ray_gossip.events.records import Notice, PeerFinished, PeerStarted, RoundRe
 from ray_gossip.state.tensors.host_link import MemoryCheck
 from ray_gossip.state.tensors.model_state import ModelState
 from ray_gossip.swarm.codec.quantization import BLOCK, block_bytes, dequantize, quantize
-from tests import cuda_runtime, simulated_device
+from tests import simulated_device
 from tests.swarm.test_sharded import fsdp, pretend_machines
 from tests.swarm.test_simulated_device import keep_fork_server
 from tests.swarm.workers import RUN_S, only, run, start_workers

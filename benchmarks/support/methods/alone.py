@@ -4,7 +4,8 @@ from __future__ import annotations
 
 import sys
 
-from support.methods.task import Task, Training
+from support.methods.task import Task
+from support.methods.training import Training
 
 
 def main() -> None:

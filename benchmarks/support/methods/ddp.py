@@ -10,7 +10,8 @@ from torch.distributed.algorithms.ddp_comm_hooks.default_hooks import bf16_compr
 from torch.distributed.algorithms.ddp_comm_hooks.powerSGD_hook import PowerSGDState, powerSGD_hook
 from torch.nn.parallel import DistributedDataParallel
 
-from support.methods.task import Task, Training
+from support.methods.task import Task
+from support.methods.training import Training
 
 TIMEOUT = timedelta(seconds=120)
 

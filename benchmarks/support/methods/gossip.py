@@ -11,7 +11,8 @@ from typing import TYPE_CHECKING, Any
 
 import ray_gossip
 from ray_gossip.config import GossipConfig
-from support.methods.task import Task, Training
+from support.methods.task import Task
+from support.methods.training import Training
 
 if TYPE_CHECKING:
     from ray_gossip.events.records import RoundReport

@@ -16,7 +16,8 @@ from torchft import Manager, ProcessGroupGloo
 from torchft.coordination import LighthouseServer
 from torchft.local_sgd import DiLoCo, LocalSGD
 
-from support.methods.task import Task, Training
+from support.methods.task import Task
+from support.methods.training import Training
 
 TIMEOUT = timedelta(seconds=10)  # with the default, a failure blocks all replicas for 60 s
 # How long the lighthouse waits for late replicas. With 5 s a slow or dead one blocks the others; with 0.1 s healthy

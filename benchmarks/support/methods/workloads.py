@@ -7,7 +7,7 @@ import math
 import re
 from collections import Counter
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, NamedTuple
+from typing import Any, NamedTuple
 
 import torch
 from torch import Tensor, nn
@@ -15,10 +15,8 @@ from torch import Tensor, nn
 import ray_gossip
 from ray_gossip import data
 from ray_gossip.config import parse
+from support.methods.task import Task
 from support.training import State, build_model
-
-if TYPE_CHECKING:
-    from support.methods.task import Task
 
 LENGTH = 32  # tokens in a sequence
 CPU = torch.device("cpu")

@@ -3,14 +3,27 @@
 from types import SimpleNamespace
 
 import pytest
+import torch
 
 from ray_gossip.config import GossipConfig
 from ray_gossip.mixing.pace import Pace
+from ray_gossip.state.loop_state import LoopState
+from ray_gossip.state.tensors.model_state import ModelState
 from ray_gossip.swarm.codec.planning import Reference, RoundConditions, RoundPlanner
 from ray_gossip.swarm.gossip import pacer
 from tests.unit.fake_network import FakeNetwork, averaged_in
 
 STEP_S = 0.1
+
+
+def started_pacer(planner, *, is_cpu=True):
+    policy = pacer.Pacer(GossipConfig(), FakeNetwork(), planner)
+    model = torch.nn.Linear(1, 1)
+    policy.state = LoopState(model, ModelState(model), None)
+    policy.start(policy.timer)
+    policy.timer.usual_step_s = STEP_S
+    policy._is_cpu = is_cpu  # this process can have no other device
+    return policy
 
 
 @pytest.fixture
@@ -24,27 +37,20 @@ def train(monkeypatch):
 
     monkeypatch.setattr(pacer, "time", SimpleNamespace(monotonic=lambda: clock.now, process_time=lambda: 0.0))
     monkeypatch.setattr(pacer, "core_wait_s", lambda: clock.now * clock.core_wait_share)
-    result = SimpleNamespace(wait=wait)
+    pending = SimpleNamespace(wait=wait, request=SimpleNamespace(local_step=0))
 
     def run(allreduce_steps, *, matchmaking_steps=0.0, is_saturated=False, is_cpu=True, stalls_every=10**6):
         clock.core_wait_share = 0.5 * is_saturated
-        policy, stalenesses = (
-            pacer.Pacer(GossipConfig(), FakeNetwork(), RoundPlanner(GossipConfig(), num_stripes=1, num_parameters=1)),
-            [],
-        )
-        policy.timer.usual_step_s, policy._is_cpu = STEP_S, is_cpu
+        policy = started_pacer(RoundPlanner(GossipConfig(), num_stripes=1, num_parameters=1), is_cpu=is_cpu)
+        stalenesses = []
         for round in range(1, 1001):
             allreduce_s = STEP_S * (20 if round % stalls_every == 0 else allreduce_steps)
             clock.ends_at, staleness = clock.now + allreduce_s + matchmaking_steps * STEP_S, 0
-            while True:
-                if staleness == 1:
-                    policy._wait_if_cheap(result)
-                if result.wait():
-                    break
+            while not policy.wait(pending, staleness):
                 clock.now += STEP_S
                 staleness += 1
             policy.begin_step()
-            policy._record_durations(averaged_in(allreduce_s, matchmaking_steps * STEP_S))
+            policy.end_round(averaged_in(allreduce_s, matchmaking_steps * STEP_S), began_at=0, local_step=staleness)
             stalenesses.append(staleness)
         num_steps = sum(stalenesses)
         return sorted(stalenesses)[900], num_steps * STEP_S / clock.now
@@ -87,6 +93,8 @@ def test_step_does_not_wait_for_a_slow_groupmate_while_the_reference_is_built(mo
     planner = RoundPlanner(GossipConfig(), num_stripes=2, num_parameters=10**6)
     planner.num_axes, planner.references = 1, {0: reference} if reference else {}
     planner.choose(0, RoundConditions(pace=Pace(4)))
-    policy = pacer.Pacer(GossipConfig(), FakeNetwork(), planner)
-    policy.timer.usual_step_s = STEP_S
-    assert policy._wait_for_own_round(SimpleNamespace(wait=wait)) == pytest.approx(num_steps * STEP_S)
+    policy = started_pacer(planner)
+    policy.timer.is_waiting = True
+
+    has_ended = policy.wait(SimpleNamespace(wait=wait, request=SimpleNamespace(local_step=0)), 0)
+    assert (has_ended, policy.blocked_s) == (num_steps == 9, pytest.approx(num_steps * STEP_S))

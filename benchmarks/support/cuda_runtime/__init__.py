@@ -19,7 +19,7 @@ from typing import NamedTuple
 import torch
 
 _SOURCE = Path(__file__).with_name("runtime.cpp")
-_ROOT = Path(__file__).parents[2]
+_ROOT = Path(__file__).parents[3]
 _HEADERS = Path(sysconfig.get_path("purelib"), "nvidia", "cu13", "include")
 _DRIVER = "libcuda.so.1"  # torch also opens the driver by this name
 _MISSING_HEADER = """// The wheels lack crt/host_defines.h.
