@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING, Any
 import torch
 
 from ray_gossip.errors import UserError
-from ray_gossip.integrations.lightning_classes import lightning_classes
+from ray_gossip.integrations.lightning_classes import check_lightning_targets, lightning_classes
 from ray_gossip.integrations.lightning_sharing import WorkSharingCallback
 from ray_gossip.integrations.trainer_peer import (
     TrainerPeer,
@@ -210,6 +210,7 @@ def _redirect_output_to_folder(trainer: Trainer, folder: str) -> None:
     for logger in trainer.loggers:
         has_versions = isinstance(logger, lightning_classes("loggers", "TensorBoardLogger", "CSVLogger"))
         if has_versions and not isinstance(logger.version, str):
+            check_lightning_targets(logger, "_version", "_experiment")
             logger._version = folder
             logger._experiment = None
     for callback in trainer.checkpoint_callbacks:

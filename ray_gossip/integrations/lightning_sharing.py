@@ -8,12 +8,25 @@ from collections.abc import Iterator
 from functools import partial
 from typing import TYPE_CHECKING, Any
 
-from ray_gossip.integrations.lightning_classes import lightning_classes
+from ray_gossip.integrations.lightning_classes import check_lightning_targets, lightning_classes
 from ray_gossip.integrations.trainer_loader import TrainerLoader, refuse_sharing
 from ray_gossip.integrations.trainer_peer import TrainerPeer
 
 if TYPE_CHECKING:
     from lightning.pytorch import LightningModule, Trainer
+
+_CHANGED_IN_FIT_LOOP = (
+    "_combined_loader._flattened",
+    "_data_fetcher.done",
+    "_data_fetcher.length",
+    "max_batches",
+    "on_advance_start",
+    "epoch_loop.max_steps",
+    "epoch_loop._batches_that_stepped",
+    "epoch_loop.batch_progress.is_last_batch",
+    "epoch_loop.automatic_optimization.optim_progress.optimizer.step.total.completed",
+    "epoch_loop.manual_optimization.optim_step_progress.total.completed",
+)
 
 
 class WorkSharingCallback(*lightning_classes("callbacks", "Callback")):  # type: ignore[misc]
@@ -51,6 +64,8 @@ class WorkSharingCallback(*lightning_classes("callbacks", "Callback")):  # type:
         self._own_checkpoint = {"position": position, "start": trainer.current_epoch}  # a second `fit` goes on
         self._is_second_fit = position is not None  # with new schedulers
         self._global_step = trainer.global_step
+
+        check_lightning_targets(trainer.fit_loop, "_data_source.dataloader")
         source = trainer.fit_loop._data_source
 
         def build_loader() -> TrainerLoader:
@@ -77,6 +92,7 @@ class WorkSharingCallback(*lightning_classes("callbacks", "Callback")):  # type:
             self._is_second_fit = False
 
     def on_train_start(self, trainer: Trainer, pl_module: LightningModule) -> None:
+        check_lightning_targets(trainer.fit_loop, *_CHANGED_IN_FIT_LOOP)
         peer, configs = self._trainer_peer.joined_peer, trainer.lr_scheduler_configs
         if configs and not pl_module.automatic_optimization:
             refuse_sharing("schedulers that the module steps by itself")

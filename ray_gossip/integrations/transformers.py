@@ -19,10 +19,12 @@ from ray_gossip.integrations.trainer_loader import TrainerLoader
 from ray_gossip.integrations.trainer_peer import TrainerPeer, check_data_parallel, peer_folder_name
 from ray_gossip.loop import shard_of
 from ray_gossip.loop.session import current_session, note_sign_of_life
+from ray_gossip.system.patch_targets import check_patch_targets
 
 # Suffixes of the metrics about speed, which get no curves.
 _SPEED_METRICS = ("_runtime", "_per_second", "total_flos")
 _POSITION = "ray_gossip"  # its key among the callbacks' states in the trainer's own checkpoints
+_check_targets = functools.partial(check_patch_targets, tested_with="transformers==5.20.*")
 
 
 def prepare_trainer(trainer: Trainer, *, share_work: bool = False, **options: Any) -> Trainer:
@@ -175,6 +177,7 @@ class _WorkSharingCallback(TrainerCallback):
     """
 
     def __init__(self, trainer: Trainer, trainer_peer: TrainerPeer) -> None:
+        _check_targets(Trainer, "_run_epoch", "set_initial_training_values(self, args, dataloader)")
         self._trainer = trainer
         self._trainer_peer = trainer_peer
         self._get_original_loader = trainer.get_train_dataloader
@@ -226,6 +229,7 @@ class _WorkSharingCallback(TrainerCallback):
         }
         self._trainer_peer.restore_and_save({name: part for name, part in parts.items() if part is not None})
         state.global_step = max(state.global_step, peer.local_step)
+        _check_targets(trainer, "_globalstep_last_logged", "_initial_global_step")
         trainer._globalstep_last_logged = trainer._initial_global_step = state.global_step
         max_steps = args.max_steps if args.max_steps > 0 else None
         loader.begin(

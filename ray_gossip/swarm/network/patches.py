@@ -15,6 +15,7 @@ from pathlib import Path
 from typing import Any, AsyncIterator  # noqa: UP035 - hivemind recognizes streaming RPCs by this type
 from uuid import UUID
 
+from hivemind.averaging import DecentralizedAverager
 from hivemind.averaging.group_info import GroupInfo
 from hivemind.dht.protocol import DHTProtocol
 from hivemind.p2p import P2P, P2PContext, P2PDaemonError, PeerID
@@ -24,6 +25,7 @@ from hivemind.proto import averaging_pb2, dht_pb2
 from hivemind.utils.asyncio import achain, as_aiter
 
 from ray_gossip.swarm.network.stream_patch import add_stream_handler
+from ray_gossip.system.patch_targets import check_patch_targets
 
 _MAX_MESSAGE_BYTES = 2**22  # per message; a part has 512 KB
 _MESSAGE_S = 60.0  # timeout from the first byte of a message to its last
@@ -34,6 +36,24 @@ _MAX_ENDED_GROUPS = 200  # ended groups to remember; parts may still arrive for 
 # A setting of go-libp2p to dial from the listening port. Turning it off rules out hole punching through home routers.
 _SAME_PORT = "LIBP2P_TCP_REUSEPORT"
 _NO_RELAY = Path(__file__).with_name("p2pd.json")
+
+_check_targets = functools.partial(check_patch_targets, tested_with="hivemind==1.1.12")
+_check_targets(DecentralizedAverager, "_register_allreduce_group(self, group_info)", "_shutdown(self, timeout)")
+_check_targets(PeerID, "__init__(self, peer_id_bytes)")
+_check_targets(PeerID(b""), "_bytes", "_b58_str")
+_check_targets(
+    P2P,
+    "_make_process_args(args, kwargs)",
+    "_add_protobuf_stream_handler(self, name, handler, input_protobuf_type, max_prefetch, balanced)",
+    "receive_raw_data(reader)",
+)
+_check_targets(
+    DHTProtocol,
+    "update_routing_table(self, node_id, peer_id, responded)",
+    "rpc_find(self, request, context)",
+    "rpc_store(self, request, context)",
+    "get_stub(self, peer)",
+)
 
 _encode_base58 = functools.lru_cache(_MAX_PEER_IDS)(datastructures.base58.b58encode)
 _original_update = DHTProtocol.update_routing_table
@@ -79,6 +99,7 @@ def _patched_control_client_init(self: Any, *args: Any, **options: Any) -> None:
     or request. The client also leaks the task of every request that is cancelled or never answered.
     """
     _original_init(self, *args, **options)
+    _check_targets(self, "_pending_calls", "_handler_tasks")
     self._pending_calls = _PendingCalls()
     self._handler_tasks = _HandlerTasks()
 

@@ -14,6 +14,7 @@ import ray_gossip
 
 ROOT = Path(ray_gossip.__file__).parent
 PUBLIC = {"_exit", "_asdict", "_make", "_replace"}  # of os and of named tuples: documented, whatever they begin with
+OWN_OBJECTS = {"self", "cls", "super()", "other"}  # `other` is a second instance in a method
 TESTS = Path(__file__).parents[2]
 
 
@@ -33,7 +34,7 @@ USES = [
     Use("TrainingStateAverager", "_step _run_allreduce_inplace_", HIVEMIND_TESTS),
     Use("P2P", "_client _ping_daemon _UNIX_SOCKET_PREFIX", HIVEMIND_TESTS),
     Use("P2P", "_make_process_args _add_protobuf_stream_handler", HIVEMIND_TESTS),
-    # torch 2.14. `builtin/optimizer.py` also relies on how optimizers call the compiler; test_eager.py notices that.
+    # torch 2.14. `state/optimizers/eager.py` also relies on how optimizers call the compiler; see test_eager.py.
     Use("torch", "_foreach_add_ _foreach_copy_", MODEL_TESTS),
     Use("torch", "_foreach_mul_", "unit/swarm/codec/test_rescaling.py"),
     Use("torch", "_foreach_norm", "unit/swarm/codec/test_one_process.py"),
@@ -62,7 +63,7 @@ USES = [
     Use("fit_loop", "_data_source _data_fetcher _combined_loader _flattened", "swarm/test_trainers_share_work.py"),
     Use("epoch_loop", "_batches_that_stepped", "swarm/test_trainers_share_work.py"),
     # transformers 5.20
-    Use("Trainer", "_globalstep_last_logged _initial_global_step", "swarm/test_trainers_share_work.py"),
+    Use("Trainer", "_run_epoch _globalstep_last_logged _initial_global_step", "swarm/test_trainers_share_work.py"),
     # Ray 2.60
     Use("ray: Config, AuthenticationTokenLoader, GcsClient", "_raylet", "job"),
     Use("ray.experimental.internal_kv", "_internal_kv_get", "job"),
@@ -120,6 +121,16 @@ def used_of_others():
     return {name for name in found if is_private(name)} - own_names() - PUBLIC
 
 
+def used_on_other_objects():
+    """Private attributes of any object but `self`. A name counts even if this package also defines it."""
+    found = set()
+    for tree in trees():
+        for node in ast.walk(tree):
+            if isinstance(node, ast.Attribute) and ast.unparse(node.value) not in OWN_OBJECTS:
+                found.add(node.attr)
+    return {name for name in found if is_private(name)} - PUBLIC
+
+
 def attributes(kind):
     """Private methods and attributes that a class defines in its own source."""
     found = set()
@@ -153,7 +164,7 @@ def taken_over():
 @pytest.mark.slow
 def test_private_third_party_names_used_in_code_match_declared_list():
     listed = {name for use in USES for name in use.names.split()}
-    used = used_of_others() | taken_over()
+    used = used_of_others() | used_on_other_objects() | taken_over()
     assert used - listed == set(), "used, but not listed"
     assert listed - used == set(), "listed, but not used"
 
