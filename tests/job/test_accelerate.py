@@ -10,9 +10,9 @@ import pytest
 import torch
 from torch.optim.optimizer import register_optimizer_step_pre_hook
 
+from examples import accelerate_loop
 from ray_gossip.loop.session import current_session
 from tests.job.runs import ROOT, Run
-from tests.yours.loops import accelerate_script
 
 NUM_SAMPLES = 1797
 NUM_EPOCHS = 3
@@ -37,7 +37,7 @@ def recording_loop(config):
 
     torch.nn.modules.module.register_module_forward_pre_hook(before_forward)
     register_optimizer_step_pre_hook(before_step)
-    accelerate_script.main()
+    accelerate_loop.main()
 
 
 def loop(folder, *batch_s):
@@ -54,7 +54,7 @@ def count_seen(folder, peer_index="*"):
 
 
 def test_training_loop_in_docs_matches_example_script():
-    script = Path(accelerate_script.__file__).read_text()
+    script = Path(accelerate_loop.__file__).read_text()
     lines = script[script.index("    model, optimizer = accelerator.prepare") : script.index("\n\nif __name__")]
     assert textwrap.dedent(lines) in (ROOT / "docs" / "integrations.md").read_text()
 

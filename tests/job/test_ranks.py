@@ -32,16 +32,17 @@ LOOPBACK = {"GLOO_SOCKET_IFNAME": "lo", "OMP_NUM_THREADS": "1"}
 WITH_GPUS = """
 from ray.train import ScalingConfig
 from ray_gossip import GossipTrainer
-from loops import ddp_script
+from loops import multi_gpu_peer
 
 scaling = ScalingConfig(num_workers=1, use_gpu=True, resources_per_worker={"GPU": 2})
-GossipTrainer(lambda: ddp_script.train(), scaling_config=scaling, run_dir="run").fit()
+GossipTrainer(lambda: multi_gpu_peer.train(), scaling_config=scaling, run_dir="run").fit()
 """
 
 
 @pytest.fixture
 def folder(tmp_path):
     shutil.copytree(ROOT / "tests" / "yours" / "loops", tmp_path / "loops")
+    shutil.copy(ROOT / "examples" / "multi_gpu_peer.py", tmp_path / "loops")
     return tmp_path
 
 
@@ -108,7 +109,7 @@ def test_worker_with_two_gpus_runs_as_one_peer_with_two_ranks(folder):
 
 
 def test_each_torchrun_launch_of_ddp_script_forms_one_peer(folder):
-    command, environment = [*TORCHRUN, "loops/ddp_script.py"], os.environ | LOOPBACK
+    command, environment = [*TORCHRUN, "loops/multi_gpu_peer.py"], os.environ | LOOPBACK
     with (
         (folder / "stderr").open("w") as errors,
         subprocess.Popen(

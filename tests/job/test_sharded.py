@@ -16,7 +16,7 @@ from tests.job.waiting import wait_for
 
 pytestmark = pytest.mark.slow
 
-LOOPS = ROOT / "tests" / "yours" / "loops"
+EXAMPLES = ROOT / "examples"
 
 
 def first_report(run, started):
@@ -30,11 +30,11 @@ def first_report(run, started):
 
 
 def test_peer_trains_on_after_rank_is_killed_and_its_checkpoint_resumes_on_three_ranks(ray, tmp_path):
-    from tests.yours.loops.fsdp_script import build_model
+    from examples.fsdp_peer import build_model
 
     def words(*, epochs, step_s):
         arguments = json.dumps({"epochs": epochs, "step_s": step_s})
-        return "train.loop=tests.yours.loops.fsdp_script:main", f"train.loop_args={arguments}", "gossip.steps=10"
+        return "train.loop=tests.yours.loops.watched_fsdp:main", f"train.loop_args={arguments}", "gossip.steps=10"
 
     def joined(run):
         return [each for each in run.events("PeerStarted") if each["num_parameters"]]
@@ -64,7 +64,7 @@ def test_peer_trains_on_after_rank_is_killed_and_its_checkpoint_resumes_on_three
 
 
 def test_hugging_face_language_model_trains_on_two_sharded_peers(ray, tmp_path):
-    shutil.copy(LOOPS / "transformers_fsdp_script.py", tmp_path / "script.py")
+    shutil.copy(EXAMPLES / "hugging_face_fsdp.py", tmp_path / "script.py")
     words = ["train.loop=script:main", "swarm.num_peers=2", "swarm.processes_per_peer=2", "--run-dir", "run"]
     done = finish_forked(tmp_path, ["ray-gossip", "train", *words], within_s=400.0, environment={"RAY_ADDRESS": ray})
     assert done.returncode == 0, done
@@ -79,6 +79,6 @@ def test_hugging_face_language_model_trains_on_two_sharded_peers(ray, tmp_path):
 
 
 def test_page_shows_lines_of_language_model_script():
-    script = (LOOPS / "transformers_fsdp_script.py").read_text()
+    script = (EXAMPLES / "hugging_face_fsdp.py").read_text()
     lines = script[script.index("    sharding =") : script.index("\n\ndef main")]
     assert textwrap.dedent(lines) in (ROOT / "docs" / "integrations.md").read_text()

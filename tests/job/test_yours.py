@@ -40,7 +40,7 @@ def test_custom_transformer_and_dataset_train_from_config(ray: str, folder: Path
 
 @pytest.mark.slow
 def test_custom_regression_with_metrics_trains_from_config(ray: str, tmp_path: Path) -> None:
-    shutil.copytree(ROOT / "tests" / "yours" / "diabetes", tmp_path / "diabetes")
+    shutil.copytree(ROOT / "examples" / "diabetes", tmp_path / "diabetes")
     command = [SCRIPT, "train", "diabetes/config.yaml", "--run-dir", "run", "--tensorboard"]
     done = finish_in(tmp_path, command, environment={"RAY_ADDRESS": ray})
     assert done.returncode == 0, done

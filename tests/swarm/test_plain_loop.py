@@ -18,7 +18,7 @@ import torch
 
 from tests.pages import commands
 
-PLAIN = Path(__file__).parent / "plain_loop" / "train.py"
+PLAIN = Path(__file__).parents[2] / "examples" / "single_process.py"
 README = Path(__file__).parents[2] / "README.md"
 DEADLINE_S = 120.0
 
@@ -41,7 +41,7 @@ def script(tmp_path: Path) -> Path:
     plain = PLAIN.read_text()
     changed = apply(diff, plain)
     files = (plain.splitlines(keepends=True), changed.splitlines(keepends=True))
-    assert diff == "".join(difflib.unified_diff(*files, "tests/swarm/plain_loop/train.py", "train.py", n=2))
+    assert diff == "".join(difflib.unified_diff(*files, "examples/single_process.py", "train.py", n=2))
     assert sorted(line[0] for line in difflib.ndiff(*files) if line[0] != " ") == ["+"] * 4  # an import, three lines
     (tmp_path / "train.py").write_text(changed)
     return tmp_path / "train.py"

@@ -20,7 +20,7 @@ from ray_gossip.driver.user_code_checks import check_functions_in_source
 from ray_gossip.errors import ConfigError, DataError
 from tests.unit.trainers import CPU, make_trainer
 
-YOURS = str(Path(__file__).parents[2] / "yours")
+EXAMPLES = str(Path(__file__).parents[3] / "examples")
 
 
 def regression_data(*label_shape):
@@ -259,7 +259,7 @@ def test_config_rejects_invalid_loss_or_metric_name(train, line):
 def test_missing_loss_or_metric_function_is_detected_without_import(
     monkeypatch,
 ):
-    monkeypatch.syspath_prepend(YOURS)
+    monkeypatch.syspath_prepend(EXAMPLES)
     for train, line in (
         ({"loss": "diabetes.regression:hubert"}, r"train\.loss=.*there is no hubert in .*did you mean huber\?"),
         ({"metrics": {"mae": "diabetes.regression:mean"}}, r"train\.metrics\.mae=.*there is no mean"),

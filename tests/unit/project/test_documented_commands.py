@@ -24,7 +24,7 @@ TAKE_A_CONFIG = ("train", "chaos", "peer", "doctor", "plan", "submit", "data")
 @pytest.fixture
 def folder(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
     """The current folder of a reader: a clone, with the files that earlier commands have written."""
-    for name in ("benchmarks", "configs", "docs", "jobs"):
+    for name in ("benchmarks", "configs", "docs", "examples", "jobs"):
         (tmp_path / name).symlink_to(ROOT / name)
     for name in ("config.yaml", "train.py"):
         shutil.copy(TEMPLATES / name, tmp_path)
@@ -88,7 +88,7 @@ def test_every_file_mentioned_in_docs_exists() -> None:
     named = {
         name
         for page in PAGES
-        for name in re.findall(r"\b(?:benchmarks|jobs|tests|configs)/[\w/]+\.(?:py|yaml)\b", page.read_text())
+        for name in re.findall(r"\b(?:benchmarks|examples|jobs|tests|configs)/[\w/]+\.(?:py|yaml)\b", page.read_text())
     }
     assert "configs/cifar10.yaml" in named
     assert {name for name in named if not (ROOT / name).exists()} == set()

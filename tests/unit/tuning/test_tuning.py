@@ -469,7 +469,7 @@ def test_resumed_scheduler_compares_new_trials_with_earlier_results(name, tmp_pa
 
 @pytest.mark.parametrize("name", ["asha", "median"])
 def test_custom_loop_trial_is_not_stopped_before_reporting_objective(name):
-    words = ("train.loop=tests.swarm.plain_loop.train:main", "tune.objectives=max:accuracy", "tune.grace_steps=500")
+    words = ("train.loop=examples.single_process:main", "tune.objectives=max:accuracy", "tune.grace_steps=500")
     sweep = a_sweep("space.seed.choice=[0]", f"tune.scheduler={name}", *words)
     rule = build_scheduler(sweep, max_steps=10**9, num_at_once=4, place="nowhere")
     small, *large = (ATrial(each) for each in "abcd")

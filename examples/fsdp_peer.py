@@ -1,7 +1,5 @@
 """A model under `fully_shard` (FSDP2). It runs under torchrun, and as `train.loop` under a driver."""
 
-import time
-
 import torch
 from sklearn.datasets import load_digits
 from torch import nn
@@ -34,8 +32,7 @@ def main(config):
             peer.saw(len(labels))
             optimizer.step()
             peer.checkpoint()  # in every rank
-            peer.report({"loss": loss, "adam_steps": optimizer.state[model[0].bias]["step"]})
-            time.sleep(config.get("step_s", 0.0))
+            peer.report({"loss": loss})
     peer.leave()
 
 

@@ -1,4 +1,4 @@
-"""A small network learns handwritten digits. Plain PyTorch: python train.py NUM_STEPS"""
+"""A small network learns handwritten digits. Plain PyTorch: python single_process.py NUM_STEPS"""
 
 import sys
 
