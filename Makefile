@@ -1,11 +1,12 @@
-# What one does with this repository, by name. CI and a laptop run the same commands.
-# Only Python 3 and make are assumed. Nothing outside this folder is changed, but for uv's own cache.
+# The commands for working on this repository. CI runs the same ones.
+# They need only Python 3 and make, and write only to this folder and to uv's cache.
 #
-#   make setup PYTHON=python3.12       another Python, 3.10 to 3.13 (make clean first)
-#   make unit ARGS="-k sketch -x"      words for pytest
-#   make demo ARGS="swarm.num_peers=8" words for ray-gossip
-#   make job WORKERS=1                 tests one after the other, where the machine is busy with other things
-#   make job WHICH=slow                only the slow ones of these tests; WHICH="" runs all
+#   make setup PYTHON=python3.12         use another Python, from 3.10 to 3.13 (run make clean first)
+#   make unit ARGS="-k sketch -x"        pass arguments to pytest
+#   make demo ARGS="swarm.num_peers=8"   pass arguments to ray-gossip
+#   make job WORKERS=1                   run one test at a time, on a busy machine
+#   make job WHICH=slow                  run only the slow tests of a tier; WHICH="" runs all
+#   make test-gpu DEVICE=simulated       use the simulated device, even if there is a GPU
 
 PYTHON ?= python3
 ARGS ?=
@@ -22,14 +23,14 @@ READY := .venv/.ready
 TRACKERS := .venv/.trackers
 
 .DEFAULT_GOAL := help
-.PHONY: help setup demo test test-slow lint format unit swarm job versions oldest newest audit bench docs constraints clean
+.PHONY: help setup demo test test-slow test-gpu reference lint format unit swarm job versions oldest newest audit bench docs constraints clean
 
 help: ## list these commands
 	@awk -F ':.*## ' '/^[a-z-]+:.*## / { printf "make %-11s %s\n", $$1, $$2 }' $(MAKEFILE_LIST)
 
 setup: $(TRACKERS) ## install everything into .venv, once and after a change of pyproject.toml or constraints.txt
 
-demo: $(READY) ## train a swarm of four peers on this machine, then say where to look
+demo: $(READY) ## train a swarm of four peers on this machine, in about a minute
 	$(BIN)/ray-gossip train configs/quickstart.yaml $(ARGS)
 
 # The linters use only one core. Tests of real processes have deadlines, so nothing runs beside them.
@@ -40,13 +41,26 @@ test: setup ## what every change must pass: lint, types, and each feature once; 
 test-slow: ## the tests that take long: kills, stalls, several nodes, every documented command; 80 minutes or more on two cores
 	$(MAKE) --jobs=1 --keep-going unit job swarm WHICH=slow
 
+# The driver's tool decides, not torch: a GPU that torch cannot use must fail this check.
+DEVICE ?= $(if $(shell command -v nvidia-smi || command -v rocm-smi),gpu,simulated)
+test-gpu: $(READY) ## check a GPU against the CPU and beside DDP, and write build/gpu-report.json
+ifeq ($(DEVICE),simulated)
+	@echo "using the simulated device, which says nothing about a real GPU; DEVICE=gpu requires one"
+	$(BIN)/python -m tests.simulated_device benchmarks/gpu.py --tiny --report build/gpu-report.json
+else
+	$(BIN)/python benchmarks/gpu.py --report build/gpu-report.json $(ARGS)
+endif
+
+reference: $(READY) ## generate docs/reference/ from the code
+	$(BIN)/python docs/make_reference.py
+
 lint: setup ## ruff, mypy, and the links of the docs
 	$(BIN)/ruff check
 	$(BIN)/ruff format --check
 	$(BIN)/mypy
 	$(SPHINX) -b dummy . build/docs
 
-docs: setup ## these pages as a site, in build/docs
+docs: setup ## build the manual as a site, in build/docs
 	$(SPHINX) -b html . build/docs
 	@echo "open build/docs/README.html"
 
@@ -55,7 +69,7 @@ format: setup ## let ruff lay out the code, and fix what it can
 	$(BIN)/ruff check --fix
 
 unit: WORKERS ?= 2
-unit: ## tests that start no process
+unit: ## tests without peers and without Ray
 swarm: ## tests on real hivemind peers
 job: ## tests on real Ray, through the command line
 unit swarm job: setup
@@ -63,8 +77,8 @@ unit swarm job: setup
 
 versions: oldest newest ## install the wheel with the oldest and the newest releases that pyproject.toml admits, and train
 
-# In a folder of its own, which is removed: 6 GB. Of some releases there is no wheel for every Python: older than those
-# with one is not tried, but for three small packages that have none at all.
+# Each installs 6 GB into a temporary folder. They take only wheels, because old releases may not build for this Python.
+# Three small packages publish no wheels, so they are built from source.
 oldest: RESOLUTION = lowest-direct
 newest: RESOLUTION = highest
 oldest newest: | $(UV)
@@ -81,29 +95,29 @@ oldest newest: | $(UV)
 	env/bin/ray-gossip train swarm.num_peers=2 train.local_steps=300 --run-dir run; \
 	env/bin/python -c 'import json; found = json.load(open("run/summary.json"))["merged_accuracy"]; assert found > 0.95, found'
 
-audit: setup ## look up known vulnerabilities of what is pinned, where the package index tells them
-	@if $(BIN)/python -c '$(TELLS)' 2>/dev/null; then \
+audit: setup ## check the pinned packages for known vulnerabilities, if the package index lists them
+	@if $(BIN)/python -c '$(CHECK_INDEX)' 2>/dev/null; then \
 		$(UV) tool run --quiet pip-audit@2.10.1 --strict --disable-pip --no-deps --requirement constraints.txt; \
 	else \
-		echo "audit: nothing was looked up: this package index does not tell vulnerabilities by version"; \
+		echo "audit: skipped, because this package index does not list vulnerabilities"; \
 	fi
 
 bench: setup ## compare with DDP on the digits, in a few minutes; as root, ARGS="--conditions slow" limits the links
 	$(BIN)/python benchmarks/compare.py --steps 256 --conditions fast \
 		--out runs/compare-$(shell date +%Y%m%d-%H%M%S).json $(ARGS)
 
-constraints: | $(UV) ## pin what pyproject.toml newly needs; what is pinned stays so
+constraints: | $(UV) ## pin the new dependencies of pyproject.toml, and keep the existing pins
 	$(UV) pip compile --quiet --universal --python-version 3.10 --all-extras \
 		--no-annotate --no-header --no-emit-index-url pyproject.toml -o constraints.txt
 
-clean: ## remove what make made; runs/ is yours and stays
+clean: ## remove .venv, build/ and the caches, but not runs/
 	rm -rf .venv .uv build *.egg-info .mypy_cache .ruff_cache .pytest_cache .hypothesis
 	find . -name __pycache__ -type d -prune -exec rm -rf {} +
 
 $(READY): pyproject.toml constraints.txt | $(UV)
 	@test -x $(BIN)/python || { $(CHECK_PYTHON) && $(UV) venv --quiet --python "$$(command -v $(PYTHON))" .venv; }
 	@echo "installing into .venv: this takes several minutes the first time, with long pauses in the output"
-	@# bytecode at once: else each of a swarm's processes compiles torch, hivemind and Ray for itself (5.8 s against 2.5 s)
+	@# Without bytecode, each process of a swarm would compile torch, hivemind and Ray, which doubles its start.
 	$(UV) pip install --compile-bytecode --python $(BIN)/python -c constraints.txt -e '.[dev]'
 	@touch $@
 
@@ -112,7 +126,7 @@ $(TRACKERS): $(READY)
 	$(UV) pip install --compile-bytecode --python $(BIN)/python -c constraints.txt -e '.[mlflow,wandb]'
 	@touch $@
 
-# Python's own venv where it is whole, else (Debian without python3-venv) pip into a plain folder.
+# Installs uv into a venv. On Debian without python3-venv, it installs uv into a plain folder.
 .uv/bin/uv:
 	@$(CHECK_PYTHON)
 	@echo "uv is not installed: putting it into .uv"
@@ -121,12 +135,12 @@ $(TRACKERS): $(READY)
 	|| { cat .uv.log >&2; rm -rf .uv .uv.log; echo "could not install uv: install it yourself, or python3-venv" >&2; exit 1; }
 	@rm -f .uv.log
 
-# pip-audit itself takes what it is not told for nothing to tell.
-TELLS = from urllib.request import urlopen; urlopen("https://pypi.org/pypi/pip/24.0/json", timeout=20)
+# pip-audit reports success if the index lacks PyPI's JSON API, so `audit` checks for that API first.
+CHECK_INDEX = from urllib.request import urlopen; urlopen("https://pypi.org/pypi/pip/24.0/json", timeout=20)
 
-# From the root, so that links between README.md and docs/ lead somewhere here as on GitHub.
+# Sphinx reads from the root, so that links between README.md and docs/ work as they do on GitHub.
 SPHINX = $(BIN)/python -m sphinx --quiet --fail-on-warning --nitpicky -c docs -d build/doctrees
 
-# One clear line instead of a resolver's riddle.
+# Names an unsupported Python in one line, because the resolver's error would not.
 CHECK_PYTHON = $(PYTHON) -c 'import sys; v = sys.version_info[:3]; (3, 10) <= v < (3, 14) or sys.exit( \
 	"ray_gossip needs Python 3.10 to 3.13, but $(PYTHON) is %d.%d.%d: name another, as in  make setup PYTHON=python3.11" % v)'

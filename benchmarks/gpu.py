@@ -1,15 +1,17 @@
-"""Checks rounds on one GPU, and measures their overhead and the trainer's, without Ray.
+"""Checks rounds on one GPU, and measures their overhead and the trainer's, without Ray. `make test-gpu` runs it.
 
     mixed pair  a peer on the GPU and one on the CPU: the error of their mean, whether their references have the same
                 bits, the GPU's time to quantize and to apply a round, and the memory that this takes
+    beside DDP  a short training with AdamW: by DDP on the CPU, by DDP with NCCL, and by GossipDataParallel. It uses two
+                GPUs if there are. With one, DDP has one rank, and two peers share the GPU
     peers       the speed of two peers that share the GPU, with and without rounds, what `auto` chooses, and the waits
                 for the GPU that torch reports
-    trainer     images per second of `training.Trainer`, compared with a plain PyTorch loop on one fixed batch
+    trainer     images per second of the built-in trainer, compared with a plain PyTorch loop on one fixed batch
     state       the time of the blocking copies to which rounds fall back, and images per second of augmented batches
     costs       what `ray-gossip plan` measures on this GPU
 
 Checks: the means are right, the references are equal, shared memory is pinned, no round falls back to the CPU,
-and no step waits for the GPU.
+no step waits for the GPU, and the three trainings end with the same loss.
 Targets: without augmentation, the trainer reaches 0.95 of the plain loop's speed. Peers keep 0.85 of their speed with
 the default settings, and 0.97 with a round every 2 s.
 
@@ -20,12 +22,18 @@ the default settings, and 0.97 with a round every 2 s.
 from __future__ import annotations
 
 import hashlib
+import json
+import os
 import statistics
+import subprocess
 import sys
+import tempfile
 import time
+import traceback
 import warnings
 from collections.abc import Callable, Sequence
 from dataclasses import asdict, dataclass
+from pathlib import Path
 from typing import Any
 
 import torch
@@ -39,7 +47,7 @@ from ray_gossip.builtin.trainer import Trainer
 from ray_gossip.cli.plan.costs import measure_costs
 from ray_gossip.config import Config, GossipConfig, parse
 from ray_gossip.events.records import RoundReport
-from ray_gossip.state.tensors.device import CPU, describe_device, standalone_device
+from ray_gossip.state.tensors.device import CPU, collective_backend, describe_device, gpu_count, standalone_device
 
 SCALE = data.Scale(mean=(0.4914, 0.4822, 0.4465), std=(0.2470, 0.2435, 0.2616))
 WARM_UP, TURNS = 10, 3
@@ -47,6 +55,8 @@ MIN_TRAINER_SPEED = 0.95
 MIN_PEER_SPEED = {"default": 0.85, "timed": 0.97}
 MOVING_ROUNDS, SETTLING_ROUNDS = 6, 10  # the latter send what rounding has left out
 MAX_ERROR = 0.01  # of the mean, relative to its norm
+TRAINING_STEPS = 100
+MAX_LOSS_GAP = {"DDP": 0.01, "gossip": 0.1}  # from DDP on the CPU, relative to its loss
 FALLBACKS = ("compute on the CPU", "cannot pin")  # in notices
 
 
@@ -173,6 +183,7 @@ def seconds_per_call(call: Callable[[], object], calls: int, device: torch.devic
 
 def trainers(size: Size, device: torch.device) -> dict[str, dict[str, float]]:
     """Returns the images per second of the trainer and of the plain loop, eager and compiled."""
+    torch.backends.cudnn.benchmark = True
     dataset, found = dataset_of(size), {}
     for compiled in (False, True) if size.compiles else (False,):
         config = config_of(size, compiled=compiled)
@@ -379,6 +390,44 @@ def _median(reports: Sequence[RoundReport], key: str) -> float:
     return float(statistics.median([value for each in reports if (value := getattr(each, key)) is not None] or [0]))
 
 
+def beside_ddp(device: torch.device, failures: list[str]) -> dict[str, dict[str, Any]]:
+    """Returns the results of the same training by three methods."""
+    backend = collective_backend(device)
+    has_two_devices = gpu_count() != 1  # NCCL refuses two ranks on one GPU
+    found = {
+        "DDP on the CPU": _train_briefly("ddp", CPU, "gloo", num_ranks=1),
+        "DDP": _train_briefly("ddp", device, backend, num_ranks=2 if has_two_devices else 1),
+        "gossip": _train_briefly("gossip", device, backend if has_two_devices else "gloo", num_ranks=2),
+    }
+    rows = [[name, *figures.values()] for name, figures in found.items()]
+    print_table(f"{TRAINING_STEPS} steps on the digits", ["", *found["DDP"]], rows)
+
+    expected = found["DDP on the CPU"]["loss"]
+    for name, max_gap in MAX_LOSS_GAP.items():
+        if not abs(found[name]["loss"] / expected - 1) <= max_gap:
+            failures.append(f"{name} on {device} has the loss {found[name]['loss']:.4f}, and the CPU {expected:.4f}")
+    if not found["gossip"]["rounds"]:
+        failures.append("GossipDataParallel has averaged in no round")
+    return found
+
+
+def _train_briefly(method: str, device: torch.device, backend: str, *, num_ranks: int) -> dict[str, Any]:
+    torchrun = [sys.executable, "-m", "torch.distributed.run", "--standalone", "--local-addr=127.0.0.1"]
+    with tempfile.NamedTemporaryFile() as result:
+        program = ["-m", "support.short_training", method, device.type, backend, str(TRAINING_STEPS), result.name]
+        ended = subprocess.run(
+            [*torchrun, f"--nproc-per-node={num_ranks}", *program],
+            cwd=Path(__file__).parent,
+            env=os.environ | {"GLOO_SOCKET_IFNAME": "lo", "NCCL_SOCKET_IFNAME": "lo"},
+            capture_output=True,
+            text=True,
+            timeout=600,
+        )
+        if ended.returncode:
+            raise RuntimeError(f"{method} on {device} has failed:\n{ended.stderr}")
+        return {"backend": backend, "ranks": num_ranks, **json.load(result)}
+
+
 def costs_for_plan() -> dict[str, float]:
     costs = {
         name: each for name, each in asdict(measure_costs(GossipConfig(), has_gpu=True)).items() if name != "source"
@@ -394,26 +443,38 @@ def costs_for_plan() -> dict[str, float]:
 def main() -> int:
     parser = make_parser(__doc__)
     parser.add_argument("--tiny", action="store_true", help="use sizes for a CPU, without the targets")
+    parser.add_argument("--report", type=Path, help="write all figures, failures and tracebacks to this JSON file")
     options = parser.parse_args()
     device = standalone_device()
     if device == CPU and not options.tiny:
         parser.error("no GPU found: use --tiny to check the program on a CPU")
     size = TINY if options.tiny else FULL
+
     failures: list[str] = []
-    mixed = mixed_pair(size, device, failures)
-    shared = sharing(size, device, failures)  # before this process takes memory on the GPU
-    torch.backends.cudnn.benchmark = True
-    rates = trainers(size, device)
-    figures = {
-        "device": describe_device(device),
-        "torch": torch.__version__,
-        "mixed_pair": mixed,
-        "peers": shared,
-        "images_per_s": rates,
-        "costs": {} if options.tiny else costs_for_plan(),
-        **copies(size, device),
+    parts: dict[str, Callable[[], object]] = {
+        "mixed_pair": lambda: mixed_pair(size, device, failures),
+        "beside_ddp": lambda: beside_ddp(device, failures),
+        "peers": lambda: sharing(size, device, failures),  # before this process takes memory on the GPU
+        "images_per_s": lambda: trainers(size, device),
+        "state": lambda: copies(size, device),
     }
-    return conclude(figures, failures if options.tiny else failures + _missed_targets(rates, shared))
+    if not options.tiny:
+        parts["costs"] = costs_for_plan
+
+    figures: dict[str, Any] = {"device": describe_device(device), "devices": gpu_count(), "torch": torch.__version__}
+    for name, run_part in parts.items():
+        try:
+            figures[name] = run_part()
+        except Exception:  # time on a GPU is scarce, so the other parts still run
+            failures.append(f"{name} raised: {traceback.format_exc()}")
+    if not options.tiny:
+        failures += _missed_targets(figures.get("images_per_s", {}), figures.get("peers", {}))
+
+    if options.report:
+        options.report.parent.mkdir(parents=True, exist_ok=True)
+        options.report.write_text(json.dumps({"holds": not failures, "failures": failures, **figures}, indent=2))
+        print(f"\nthe report on {figures['device']} is in {options.report}")
+    return conclude(figures, failures)
 
 
 def _missed_targets(rates: dict[str, dict[str, float]], shared: dict[str, dict[str, float]]) -> list[str]:
@@ -424,7 +485,7 @@ def _missed_targets(rates: dict[str, dict[str, float]], shared: dict[str, dict[s
                 f"{kind}: the trainer reaches {own['trainer'] / own['plain loop']:.3f} of the plain loop's speed"
             )
     for name, least in MIN_PEER_SPEED.items():
-        if shared[name]["relative_speed"] < least:
+        if name in shared and shared[name]["relative_speed"] < least:
             found.append(f"{name}: the peers kept {shared[name]['relative_speed']:.3f} of their speed")
     return found
 

@@ -10,26 +10,25 @@ from pathlib import Path
 
 import pytest
 
-from tests import simulated_device
-
 pytestmark = pytest.mark.slow
 
 PROGRAM = Path(__file__).parents[2] / "benchmarks" / "gpu.py"
 ENV = {**os.environ, "CUDA_VISIBLE_DEVICES": "", "OMP_NUM_THREADS": "1"}
 
 
-def test_tiny_benchmark_passes_its_checks_on_simulated_device() -> None:
-    environment = simulated_device.environment() | {"CUDA_VISIBLE_DEVICES": ""}
-    command = [sys.executable, PROGRAM, "--tiny"]
-    ended = subprocess.run(command, capture_output=True, text=True, timeout=450, env=environment)
+def test_tiny_benchmark_passes_its_checks_on_simulated_device(tmp_path: Path) -> None:
+    command = [sys.executable, "-m", "tests.simulated_device", PROGRAM, "--tiny", "--report", tmp_path / "report.json"]
+    ended = subprocess.run(command, capture_output=True, text=True, timeout=550, cwd=PROGRAM.parents[1])
     print(ended.stdout)
     assert ended.returncode == 0, ended.stderr[-4000:]
-    found = json.loads(ended.stdout.splitlines()[-1])
+    found = json.loads((tmp_path / "report.json").read_text())
     assert found["device"] == "sim (Simulated)"
     assert found["mixed_pair"]["2bit"]["extra_mb"] > 0
     assert found["peers"]["2bit"]["averaged"] > 0
     assert found["images_per_s"]["eager"].keys() == {"plain loop", "trainer", "trainer, augmented"}
-    assert found["read_s"] > 0
+    assert found["beside_ddp"]["DDP"]["backend"] == "simccl"
+    assert found["beside_ddp"]["gossip"]["accuracy"] > 0.9
+    assert found["state"]["read_s"] > 0
 
 
 def test_benchmark_without_gpu_fails_and_suggests_tiny_option() -> None:

@@ -1,0 +1,61 @@
+"""One rank of a short training on the digits, under torchrun: METHOD DEVICE_TYPE BACKEND STEPS RESULT_FILE.
+
+The ranks divide each batch among them, so any number of ranks trains on the same samples.
+"""
+
+from __future__ import annotations
+
+import json
+import sys
+import time
+from pathlib import Path
+
+import torch
+from torch import distributed, nn
+from torch.nn.parallel import DistributedDataParallel
+
+import ray_gossip
+from ray_gossip import data
+from ray_gossip.config import DataConfig
+
+BATCH_SIZE = 128  # of all ranks together
+
+
+def main(method: str, device_type: str, backend: str, steps: str, result_file: str) -> None:
+    device = torch.device(device_type)
+    if device_type != "cpu":
+        module = torch.get_device_module(device)
+        module.set_device(distributed.get_node_local_rank() % module.device_count())
+    distributed.init_process_group(backend)
+    rank, num_ranks = distributed.get_rank(), distributed.get_world_size()
+
+    torch.manual_seed(0)
+    digits = data.load(DataConfig())
+    batches = torch.randint(digits.num_train, (int(steps), BATCH_SIZE))[:, rank::num_ranks]
+    model = nn.Sequential(nn.Flatten(), nn.Linear(64, 256), nn.ReLU(), nn.Linear(256, 10)).to(device)
+    wrapped = ray_gossip.GossipDataParallel(model) if method == "gossip" else DistributedDataParallel(model)
+    optimizer = torch.optim.AdamW(model.parameters(), lr=0.003)
+    scheduler = torch.optim.lr_scheduler.CosineAnnealingLR(optimizer, len(batches))
+
+    began_at = time.monotonic()
+    for batch in batches:
+        inputs, labels = digits.train_inputs[batch].to(device), digits.train_labels[batch].to(device)
+        optimizer.zero_grad()
+        nn.functional.cross_entropy(wrapped(inputs), labels).backward()  # type: ignore[no-untyped-call]
+        optimizer.step()
+        scheduler.step()
+    distributed.destroy_process_group()  # takes the final average
+
+    outputs = model(digits.test_inputs.to(device)).detach().cpu()
+    result = {
+        "loss": nn.functional.cross_entropy(outputs, digits.test_labels).item(),
+        "accuracy": (outputs.argmax(dim=1) == digits.test_labels).float().mean().item(),
+        "seconds": time.monotonic() - began_at,
+        "rounds": wrapped.peer.rounds["averaged"] if isinstance(wrapped, ray_gossip.GossipDataParallel) else 0,
+    }
+    if rank == 0:
+        Path(result_file).write_text(json.dumps(result))
+
+
+if __name__ == "__main__":
+    main(*sys.argv[1:])
