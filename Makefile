@@ -34,7 +34,7 @@ demo: $(READY) ## train a swarm of four peers on this machine, in about a minute
 	$(BIN)/ray-gossip train configs/quickstart.yaml $(ARGS)
 
 # The linters use only one core. Tests of real processes have deadlines, so nothing runs beside them.
-test: setup ## what every change must pass: lint, types, and each feature once; 10 to 20 minutes on two cores
+test: setup ## what every change must pass: lint, types, and each feature once; about 20 minutes on two cores
 	$(MAKE) --jobs=2 lint unit
 	$(MAKE) --jobs=1 swarm job
 

@@ -63,6 +63,7 @@ that method's seconds are divided by 0.8. The machine's speed varies by up to 30
 
 ray_gossip, DDP-bf16 and PowerSGD use the learning rate that was best for DDP. The tables list PowerSGD's ranks.
 All methods compress on the CPU here, which would be much faster on a GPU.
+To find the condition that matches your network, see [On a slow network](../training.md#on-a-slow-network).
 
 The small groups, and the last two recipes, were measured with the [gain](../protocol.md#the-gain). All other rows of
 ray_gossip are from commit 1c57b015 or earlier, in which rounds rescaled the mean, and only while steps waited."""
@@ -81,7 +82,7 @@ SECTIONS = {  # by the name of the JSON file: title, description, and the option
     ),
     "larger-model": (
         "Larger language model",
-        "The same, with more and wider layers. The machine's speed drifted by a fifth between these runs.",
+        "The same, with more and wider layers.",
         "--text FILE",
     ),
     "wide-model": (

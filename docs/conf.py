@@ -5,14 +5,19 @@ from __future__ import annotations
 from typing import Any
 
 from ray_gossip import __version__
-from ray_gossip.config.key_reference import describe_keys
-from ray_gossip.tuning.settings import SweepConfig
 
 project, author, release = "ray_gossip", "the ray_gossip authors", __version__
 extensions = ["myst_parser"]
 root_doc = "README"
 source_suffix = {".md": "markdown"}
-include_patterns = ["README.md", "ARCHITECTURE.md", "CHANGELOG.md", "docs/**.md"]
+include_patterns = [
+    "README.md",
+    "ARCHITECTURE.md",
+    "CONTRIBUTING.md",
+    "CHANGELOG.md",
+    "examples/README.md",
+    "docs/**.md",
+]
 exclude_patterns = ["**/.*"]
 myst_heading_anchors = 3  # as GitHub makes them
 html_theme = "furo"
@@ -36,20 +41,31 @@ _CONTENTS = {
         "cluster",
         "debugging",
         "peers",
+        "upgrading",
+        "../examples/README",
     ],
-    "Reference": ["keys", "curves", "glossary", "limits", "security", "evidence", "benchmarks/README"],
+    "Reference": [
+        "keys",
+        "reference/keys",
+        "reference/api",
+        "reference/events",
+        "curves",
+        "glossary",
+        "limits",
+        "security",
+        "evidence",
+        "benchmarks/README",
+    ],
+    "Development": ["../CONTRIBUTING", "../ARCHITECTURE", "protocol", "../CHANGELOG"],
 }
 
 
 def _add_contents(_: Any, page: str, source: list[str]) -> None:
-    """Appends the config keys to their page, and the sidebar's table of contents to the README."""
-    if page == "docs/keys":
-        source[0] += f"\n```text\n{describe_keys(SweepConfig)}\n```\n"
+    """Appends the sidebar's table of contents to the README."""
     if page == root_doc:
         for caption, pages in _CONTENTS.items():
             names = "\n".join(f"docs/{name}" for name in pages)
             source[0] += f"\n```{{toctree}}\n:hidden:\n:caption: {caption}\n\n{names}\n```\n"
-        source[0] += "\n```{toctree}\n:hidden:\n:caption: Development\n\nARCHITECTURE\ndocs/protocol\nCHANGELOG\n```\n"
 
 
 def setup(app: Any) -> None:

@@ -58,15 +58,25 @@ def describe_keys(schema: type[BaseModel], prefix: str = "") -> str:
     return "\n\n".join(usual or others)
 
 
+def describe_default(field: FieldInfo) -> str | None:
+    """Returns the default as a user would write it, or None if the key is unset."""
+    default = field.get_default(call_default_factory=True)
+    return None if default is None else _format_value(default)
+
+
+def describe_values(field: FieldInfo) -> str:
+    return _describe_type(field.annotation, field.metadata)
+
+
 def _has_key_prefix(key: str, prefix: str) -> bool:
     return not prefix or key.startswith(f"{prefix.rstrip('.')}.") or ("." in prefix and key.startswith(prefix))
 
 
 def _describe_key(key: str, field: FieldInfo, width: int) -> str:
-    default = field.get_default(call_default_factory=True)
+    default = describe_default(field)
     text = " ".join((field.description or "").split())
-    values = _describe_type(field.annotation, field.metadata)
-    head = f"{key}={_format_value(default)}" if default is not None else key
+    values = describe_values(field)
+    head = f"{key}={default}" if default is not None else key
     return "\n".join([f"{head}    ({values})", *textwrap.wrap(text, width, **_WRAP_OPTIONS)])
 
 

@@ -358,6 +358,7 @@ class Notice(Record):
 KINDS: dict[str, type[Record]] = {kind.__name__: kind for kind in Record.__subclasses__()}  # all that are above
 
 
+NOT_STORED = ("sketch", "positions", "pixels")  # events.jsonl lacks the fields whose names begin so
 _OMITTED_IF_EMPTY = ("causes", "final_causes", "indirect_peers", "incomplete", "groupmates")
 
 
@@ -373,7 +374,7 @@ def to_json(record: Record, *, with_sketches: bool = False) -> dict[str, Any]:
         if name == "pixels":
             continue
         is_unknown = each.default is value is None or (name in _OMITTED_IF_EMPTY and not value)
-        if not is_unknown and (with_sketches or not name.startswith(("sketch", "positions"))):
+        if not is_unknown and (with_sketches or not name.startswith(NOT_STORED)):
             fields[name] = tuple(map(dataclasses.asdict, value)) if name == "averaged" else value
     return fields
 

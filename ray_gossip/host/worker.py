@@ -399,7 +399,7 @@ def _peer_finished_record(peer: PeerRuntime, *, samples_before: int) -> PeerFini
         local_step=peer.local_step,
         samples=samples_before + peer.samples,
         train_s=peer.train_s,
-        bytes_sent=peer.bytes_sent,
+        bytes_sent=peer.status.bytes_sent,
         final_outcome=final.outcome if final is not None else "alone",
         final_cause=describe_causes(causes),
         final_causes=causes,
