@@ -47,7 +47,7 @@ API = {
         "loop/work/loader.py PeerLoader epochs steps state_dict load_state_dict",
         "loop/work/sampler.py PeerSampler epochs set_epoch state_dict load_state_dict",
     ],
-    "ray_gossip.data": ["data/dataset.py Dataset", "data/dataset.py Scale"],
+    "ray_gossip.data": ["data/dataset.py Dataset __init__", "data/dataset.py Scale"],
     "ray_gossip.integrations.lightning": ["integrations/lightning.py GossipCallback __init__"],
     "ray_gossip.integrations.transformers": [
         "integrations/transformers.py prepare_trainer",
@@ -183,9 +183,9 @@ def _fields(node: ast.ClassDef, source: str, *, omitted: tuple[str, ...] = ()) -
 
 
 def _inline(text: str) -> str:
-    """Returns one line in which only backticks have their meaning in Markdown."""
+    """Returns one line in which only backticks and emphasis have their meaning in Markdown."""
     parts = " ".join(text.split()).split("`")
-    parts[::2] = [re.sub(r"([*<~$])", r"\\\1", prose) for prose in parts[::2]]
+    parts[::2] = [re.sub(r"([*<~$])", r"\\\1", re.sub(r"\*(\w+)\*", r"_\1_", prose)) for prose in parts[::2]]
     return "`".join(parts)
 
 

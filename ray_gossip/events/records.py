@@ -39,7 +39,7 @@ ConfusionCounts = tuple[tuple[int, int, int], ...]  # a true class, a predicted 
 class Record:
     """The fields that all records share."""
 
-    peer_index: int
+    peer_index: int  # -1 for the whole swarm
     wall_time: float  # Unix time, by the peer's clock
     # The id of the outbox from which a driver has read it, and its number there. See `driver/outbox.py`.
     sequence: tuple[str, int] | None = field(default=None, compare=False, repr=False)

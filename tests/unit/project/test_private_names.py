@@ -13,8 +13,8 @@ import pytest
 import ray_gossip
 
 ROOT = Path(ray_gossip.__file__).parent
-PUBLIC = {"_exit", "_asdict", "_make", "_replace"}  # of os and of named tuples: documented, whatever they begin with
-OWN_OBJECTS = {"self", "cls", "super()", "other"}  # `other` is a second instance in a method
+PUBLIC = {"_exit", "_asdict", "_fields", "_make", "_replace"}  # of os and of named tuples: they are documented
+OWN_OBJECTS = {"self", "cls", "super()", "other", "earlier", "parent", "signals"}  # variables of our own classes
 TESTS = Path(__file__).parents[2]
 
 
@@ -29,14 +29,14 @@ MODEL_TESTS = "unit/state/tensors/test_model_state.py unit/builtin/test_modes.py
 SCHEDULER_TESTS = "unit/tuning/test_tuning.py job/test_population.py"
 USES = [
     # hivemind 1.1.12
-    Use("DecentralizedAverager", "_shutdown _register_allreduce_group _running_groups", HIVEMIND_TESTS),
+    Use("DecentralizedAverager", "_p2p _shutdown _register_allreduce_group _running_groups", HIVEMIND_TESTS),
     Use("Optimizer", "_make_state_averager _update_global_epoch", HIVEMIND_TESTS),
     Use("TrainingStateAverager", "_step _run_allreduce_inplace_", HIVEMIND_TESTS),
     Use("P2P", "_client _ping_daemon _UNIX_SOCKET_PREFIX", HIVEMIND_TESTS),
     Use("P2P", "_make_process_args _add_protobuf_stream_handler", HIVEMIND_TESTS),
     # torch 2.14. `state/optimizers/eager.py` also relies on how optimizers call the compiler; see test_eager.py.
     Use("torch", "_foreach_add_ _foreach_copy_", MODEL_TESTS),
-    Use("torch", "_foreach_mul_", "unit/swarm/codec/test_rescaling.py"),
+    Use("torch", "_foreach_mul _foreach_mul_ _foreach_sub_", "unit/swarm/codec/test_rescaling.py"),
     Use("torch", "_foreach_norm", "unit/swarm/codec/test_one_process.py"),
     Use("Optimizer", "_optimizer_step_pre_hooks _optimizer_step_post_hooks", "unit/swarm/codec/test_one_process.py"),
     Use("torch.nn", "_BatchNorm _NormBase", MODEL_TESTS),
@@ -78,6 +78,7 @@ USES = [
     Use("MedianStoppingRule", "_stopped_trials", SCHEDULER_TESTS),
     Use("Tuner, TunerInternal", "_local_tuner _tune_config", "job/test_sweep_folder.py"),
     # Python 3.11
+    Use("multiprocessing", "_Popen _after_fork", HIVEMIND_TESTS),
     Use("atexit", "_run_exitfuncs", "job/test_script_job.py"),
 ]
 

@@ -22,6 +22,7 @@ def started_pacer(planner, *, is_cpu=True):
     policy.state = LoopState(model, ModelState(model), None)
     policy.start(policy.timer)
     policy.timer.usual_step_s = STEP_S
+    policy.timer.record_round_work(0.0)  # so it chooses a round at every step
     policy._is_cpu = is_cpu  # this process can have no other device
     return policy
 
