@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import re
 from typing import Any, Literal
 
 from pydantic import Field, field_validator
@@ -31,10 +30,3 @@ class TrackingConfig(Section):
     @classmethod
     def _accept_single_name(cls, value: Any) -> Any:
         return (value,) if isinstance(value, str) else value
-
-    @field_validator("mlflow_uri")
-    @classmethod
-    def _check_server_has_scheme(cls, uri: str | None) -> str | None:
-        if uri is not None and re.fullmatch(r"[\w.-]+:\d+/?", uri):
-            raise ValueError(f"{uri} lacks its scheme; write http://{uri}")
-        return uri

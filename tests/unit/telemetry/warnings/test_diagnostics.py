@@ -22,7 +22,7 @@ from ray_gossip.telemetry.outputs.console import LiveView, PlainView
 from ray_gossip.telemetry.outputs.status_text import print_summary
 from ray_gossip.telemetry.state.symptom_tally import SymptomTally
 from ray_gossip.telemetry.warnings import diagnostics
-from ray_gossip.telemetry.warnings.advice import advice_for_failed_rounds, advice_for_final_round
+from ray_gossip.telemetry.warnings.advice import advice_for_failed_rounds, advice_for_final_round, fewer_bytes_advice
 from ray_gossip.telemetry.warnings.diagnostics import Diagnostics
 from tests.unit.telemetry_records import (
     a_config,
@@ -552,7 +552,7 @@ class TestWarningOutput:
 )
 def test_advice_for_slow_network_suggests_defaults_where_they_compress(gossip, fix):
     slow = because(report(0, 5, outcome="failed"), f"the all-reduce {Code.TOOK_LONGER} 5.0 s")
-    assert diagnostics.fewer_bytes_advice(GossipConfig(**gossip)) == fix
+    assert fewer_bytes_advice(GossipConfig(**gossip)) == fix
     assert f"stalls: {fix}" in advice_for_failed_rounds([slow], GossipConfig(**gossip))
 
 
