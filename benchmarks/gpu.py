@@ -412,16 +412,16 @@ def beside_ddp(device: torch.device, failures: list[str]) -> dict[str, dict[str,
 
 
 def _train_briefly(method: str, device: torch.device, backend: str, *, num_ranks: int) -> dict[str, Any]:
+    deadline = ["timeout", "--foreground", "600"]  # sends SIGTERM; a killed torchrun would leave its ranks on the GPU
     torchrun = [sys.executable, "-m", "torch.distributed.run", "--standalone", "--local-addr=127.0.0.1"]
     with tempfile.NamedTemporaryFile() as result:
         program = ["-m", "support.short_training", method, device.type, backend, str(TRAINING_STEPS), result.name]
         ended = subprocess.run(
-            [*torchrun, f"--nproc-per-node={num_ranks}", *program],
+            [*deadline, *torchrun, f"--nproc-per-node={num_ranks}", *program],
             cwd=Path(__file__).parent,
             env=os.environ | {"GLOO_SOCKET_IFNAME": "lo", "NCCL_SOCKET_IFNAME": "lo"},
             capture_output=True,
             text=True,
-            timeout=600,
         )
         if ended.returncode:
             raise RuntimeError(f"{method} on {device} has failed:\n{ended.stderr}")
@@ -463,6 +463,7 @@ def main() -> int:
 
     figures: dict[str, Any] = {"device": describe_device(device), "devices": gpu_count(), "torch": torch.__version__}
     for name, run_part in parts.items():
+        _write_report(options.report, figures, [*failures, f"{name} has not ended"])  # in case it hangs
         try:
             figures[name] = run_part()
         except Exception:  # time on a GPU is scarce, so the other parts still run
@@ -470,11 +471,16 @@ def main() -> int:
     if not options.tiny:
         failures += _missed_targets(figures.get("images_per_s", {}), figures.get("peers", {}))
 
+    _write_report(options.report, figures, failures)
     if options.report:
-        options.report.parent.mkdir(parents=True, exist_ok=True)
-        options.report.write_text(json.dumps({"holds": not failures, "failures": failures, **figures}, indent=2))
         print(f"\nthe report on {figures['device']} is in {options.report}")
     return conclude(figures, failures)
+
+
+def _write_report(path: Path | None, figures: dict[str, Any], failures: list[str]) -> None:
+    if path is not None:
+        path.parent.mkdir(parents=True, exist_ok=True)
+        path.write_text(json.dumps({"holds": not failures, "failures": failures, **figures}, indent=2))
 
 
 def _missed_targets(rates: dict[str, dict[str, float]], shared: dict[str, dict[str, float]]) -> list[str]:

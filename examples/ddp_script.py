@@ -3,6 +3,8 @@
 torchrun --standalone --nproc-per-node=2 ddp_script.py
 """
 
+import os
+
 import torch
 from sklearn.datasets import load_digits
 from torch import distributed, nn
@@ -12,11 +14,11 @@ import ray_gossip
 
 
 def main():
-    distributed.init_process_group()
     device = torch.device("cpu")
-    if torch.cuda.is_available():
+    if torch.cuda.device_count() >= int(os.environ["LOCAL_WORLD_SIZE"]):  # a GPU for each process
         device = torch.device("cuda", distributed.get_node_local_rank())
         torch.cuda.set_device(device)
+    distributed.init_process_group("nccl" if device.type == "cuda" else "gloo")
 
     pixels, digits = load_digits(return_X_y=True)
     dataset = TensorDataset(torch.tensor(pixels / 16, dtype=torch.float32), torch.tensor(digits))

@@ -263,7 +263,9 @@ def _check_are_classes(parent: Folder, folders: dict[str, Folder], *, are_confir
     parts = names.find_parts(folders)
     shared = _shared_subfolders(folders.values())
     # cat/indoor and cat/outdoor are read as in ImageFolder, with a notice.
-    are_conditions = all(map(names.is_condition, shared)) and not find_splits(folders, TRAIN_WORDS + TEST_WORDS)
+    are_origins = all(names.is_source(name) or names.is_condition(name) for name in folders)
+    may_be_splits = are_origins or bool(find_splits(folders, TRAIN_WORDS + TEST_WORDS))
+    are_conditions = all(map(names.is_condition, shared)) and not may_be_splits
     if shared and (parts or (len(folders) <= _MAX_SPLITS and not are_conditions)):
         example = next(_contents(each)[shared[0]] for each in folders.values() if shared[0] in _contents(each))
         problem = f"the classes may be {list_some([*folders])}, or their subfolders {list_some(shared)}"

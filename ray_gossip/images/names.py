@@ -15,9 +15,9 @@ _IMAGE_WORDS = {"images", "imgs"}
 _PART_WORDS = {"part", "batch", "fold", "shard", "chunk", "set", "subset", "split", "folder", "archive", *_IMAGE_WORDS}
 _SOURCE_WORDS = {"day", "session", "cam", "camera", "video", "patient", "subject", "site", "run"}
 _CONDITION_WORDS = {
-    *("indoor", "outdoor", "day", "night", "summer", "winter"),
+    *("indoor", "indoors", "outdoor", "outdoors", "day", "night", "summer", "winter"),
     *("front", "back", "side", "top", "bottom", "left", "right"),
-    *("original", "augmented", "raw", "cropped", "old", "new", "small", "large"),
+    *("old", "new", "small", "large"),
 }
 _UNLABELLED_WORDS = {"unlabeled", "unlabelled", "unsorted", "pred", "predict", "prediction", "predictions", "inference"}
 _MASK_WORDS = (
@@ -64,7 +64,7 @@ def is_source(name: str) -> bool:
 
 def is_condition(name: str) -> bool:
     """Returns whether a name may say how images were taken, such as indoor or front. It may also name a class."""
-    return bool(_words(name) & _CONDITION_WORDS)
+    return name.lower() in _CONDITION_WORDS
 
 
 def is_unlabelled(name: str) -> bool:

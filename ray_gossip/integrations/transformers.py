@@ -177,7 +177,7 @@ class _WorkSharingCallback(TrainerCallback):
     """
 
     def __init__(self, trainer: Trainer, trainer_peer: TrainerPeer) -> None:
-        _check_targets(Trainer, "_run_epoch", "set_initial_training_values(self, args, dataloader)")
+        _check_targets(Trainer, "_run_epoch", "set_initial_training_values")
         self._trainer = trainer
         self._trainer_peer = trainer_peer
         self._get_original_loader = trainer.get_train_dataloader

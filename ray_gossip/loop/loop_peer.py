@@ -46,7 +46,6 @@ class LoopPeer:
     Attributes:
         peer_index: the number of this peer in the swarm: 0, 1, 2, ...
         multiaddrs: the addresses of this peer, which others can pass to `join` as `initial_peers`.
-        model: the module that is averaged.
         device: the device that the loop should use.
         earlier: the peers of this process that had not left when this one joined, as after rerunning a notebook cell.
     """
@@ -57,11 +56,19 @@ class LoopPeer:
         runtime.loop_peer = self
         self._work = WorkFactory(runtime)
 
-        self.model = runtime.model
         self.peer_index = runtime.peer_index
         self.multiaddrs = runtime.multiaddrs
         self.device = standalone_device() if runtime.session is None else runtime.session.device
         self.earlier: Iterable[LoopPeer] = ()
+
+    @property
+    def model(self) -> torch.nn.Module:
+        """The module that is averaged."""
+        return self.runtime.model
+
+    @model.setter
+    def model(self, value: torch.nn.Module) -> None:
+        self.runtime.model = value
 
     @property
     def rank(self) -> int:

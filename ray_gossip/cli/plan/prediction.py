@@ -42,7 +42,7 @@ def build_averaged_state(config: Config) -> ModelState:
     from ray_gossip.builtin.trainer import build_model_state
 
     size = config.data.source.size
-    if size is not None:  # so a plan does not need the data set's files
+    if size is not None and config.data.is_downloadable:  # so a plan does not need the data set's files
         model = models.build(config.model, in_shape=size.in_shape, num_classes=size.num_classes, seed=config.seed)
     else:
         try:

@@ -34,7 +34,7 @@ class StateTransfer:
     # no memory to copy them.
     unaveraged_tensors: Mapping[str, Tensor] | None = field(default_factory=dict)
     unaveraged_digest: str = ""  # see `unaveraged_tensors_digest`
-    optimizer_state: Mapping[str, Tensor] = field(default_factory=dict)  # see `training.optimizer_state`
+    optimizer_state: Mapping[str, Tensor] = field(default_factory=dict)  # see `optimizer_state.py`
     # float32: reference parameters and outer momentum
     averaging_state: Tensor = field(default_factory=lambda: torch.empty(0, device="cpu"))
     layout: str = ""  # of the state

@@ -149,6 +149,8 @@ def write_layout(root, layout):
         "train_images test_images",
         "images masks",
         "cat dog test",
+        "cam1/left cam1/right cam2/left cam2/right",
+        "web/new_york web/new_delhi own/new_york own/new_delhi",
         "fit/day fit/night test/day test/night",
         "color/cat color/dog grey/cat grey/dog",
         "ill/scans ill/outlines well/scans well/outlines",

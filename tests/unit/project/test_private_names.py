@@ -14,7 +14,7 @@ import ray_gossip
 
 ROOT = Path(ray_gossip.__file__).parent
 PUBLIC = {"_exit", "_asdict", "_fields", "_make", "_replace"}  # of os and of named tuples: they are documented
-OWN_OBJECTS = {"self", "cls", "super()", "other", "earlier", "parent", "signals"}  # variables of our own classes
+OWN_OBJECTS = {"self", "cls", "super()", "other", "earlier", "parent", "signals", "sweep"}  # of our own classes
 TESTS = Path(__file__).parents[2]
 
 
