@@ -27,8 +27,6 @@ from tests.job.processes import Process, family, wait_until_gone
 from tests.job.runs import COMMAND, ROOT, finish_in
 from tests.job.waiting import allowed, wait_for
 
-pytestmark = pytest.mark.slow
-
 BIN = Path(sys.executable).parent
 JOB_S = 150.0
 
@@ -188,6 +186,7 @@ def events(folder: Path, kind: str) -> list[dict[str, object]]:
     return [record for record in records if record["event"] == kind]
 
 
+@pytest.mark.slow
 def test_sweep_shares_cluster_with_training_job_and_stops_gracefully(head: Head, tmp_path: Path) -> None:
     sweep, run = tmp_path / "sweep", tmp_path / "run"
     endless = (*PACED, "swarm.num_peers=2", "train.local_steps=1000000", "train.eval_every=20", "space.seed.grid=[0]")
@@ -257,6 +256,7 @@ def test_fetch_copies_a_folder_of_the_cluster(head: Head, tmp_path: Path) -> Non
     assert run("fetch", str(laptop)).stderr == error
 
 
+@pytest.mark.slow
 def test_printed_commands_stop_export_resume_and_fetch_a_job(head: Head, tmp_path: Path) -> None:
     there, laptop = tmp_path / "a run", tmp_path / "laptop"
     laptop.mkdir()
@@ -285,6 +285,7 @@ def test_printed_commands_stop_export_resume_and_fetch_a_job(head: Head, tmp_pat
     assert "has ended already" in paste("stop", submitted)
 
 
+@pytest.mark.slow
 def test_three_jobs_on_a_cluster_that_holds_one_all_finish(head: Head, tmp_path: Path) -> None:
     words = ("swarm.num_peers=2", "swarm.cpus_per_peer=4", "train.local_steps=400", *PACED)
     jobs = {"first": (), "second": (), "third": ("swarm.num_peers=3", "swarm.min_peers=2")}
@@ -302,12 +303,14 @@ def test_three_jobs_on_a_cluster_that_holds_one_all_finish(head: Head, tmp_path:
     assert "other jobs hold the resources" in logs
 
 
+@pytest.mark.slow
 def test_submit_forwards_exit_code_and_error_of_failed_job(head: Head, tmp_path: Path) -> None:
     done = head.our_submit("swarm.num_peers=600", f"--run-dir={tmp_path}")
     assert done.returncode == 2, done
     assert "needs 150 CPUs but the cluster has 8" in done.stdout
 
 
+@pytest.mark.slow
 def test_submit_with_wrong_token_prints_one_line_error(head: Head) -> None:
     done = head.our_submit("--run-dir=/x", RAY_AUTH_TOKEN="0" * 64)
     assert (done.returncode, done.stdout) == (2, ""), done
@@ -315,12 +318,14 @@ def test_submit_with_wrong_token_prints_one_line_error(head: Head) -> None:
     assert line.startswith(f"ray-gossip: the cluster at {head.dashboard} requires a token: ")
 
 
+@pytest.mark.slow
 def test_run_dir_inside_job_working_directory_is_rejected(head: Head) -> None:
     done = head.submit("--", "python", "jobs/train.py")
     assert done.returncode != 0
     assert "name a folder that stays, as an absolute --run-dir" in done.stdout
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("token", [{}, {"RAY_AUTH_TOKEN": "0" * 64}], ids=["missing", "wrong"])
 def test_train_with_missing_or_wrong_token_prints_one_line_error(
     head: Head, tmp_path: Path, token: dict[str, str]

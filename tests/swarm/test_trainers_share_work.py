@@ -10,7 +10,7 @@ from torch.utils.data import BatchSampler, DataLoader, DistributedSampler, Weigh
 from ray_gossip.errors import UserError
 from tests.trainer_scripts import NUM_SAMPLES, Line, hugging_face, lightning, samples
 
-pytestmark = [pytest.mark.slow, pytest.mark.filterwarnings("ignore")]
+pytestmark = pytest.mark.filterwarnings("ignore")
 
 SHARE = {"share_work": True}
 
@@ -29,23 +29,31 @@ def counters(steps):
     return [(step["step"], step["epoch"], pytest.approx(step["lr"]), len(step["indices"])) for step in steps]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("train", "options"),
     [
-        (lightning, {"epochs": 3}),
         (lightning, {"epochs": 3, "interval": "epoch"}),
         (lightning, {"epochs": 2, "val_check_interval": 0.5}),
         (lightning, {"steps": 24}),
         (lightning, {"fast_dev_run": 2, "accumulate_grad_batches": 1}),
         (lightning, {"epochs": 2, "steps": 100}),
         (lightning, {"epochs": 2, "data": DataLoader(samples(), 4, num_workers=2, persistent_workers=True)}),
-        (hugging_face, {"epochs": 3}),
         (hugging_face, {"epochs": 1.5, "warmup_steps": 4}),
         (hugging_face, {"steps": 29, "eval_strategy": "steps", "eval_steps": 10}),
         (hugging_face, {"epochs": 3, "lr_scheduler_type": "reduce_lr_on_plateau", "metric_for_best_model": "loss"}),
     ],
 )
 def test_one_peer_trains_as_the_plain_trainer_does(train, options, tmp_path, capsys):
+    compare_with_plain_trainer(train, options, tmp_path, capsys)
+
+
+def test_both_trainers_share_work_with_their_usual_settings(tmp_path, capsys):
+    for train in (lightning, hugging_face):  # in one test, so that only one process imports them
+        compare_with_plain_trainer(train, {"epochs": 3}, tmp_path, capsys)
+
+
+def compare_with_plain_trainer(train, options, tmp_path, capsys):
     _, expected, expected_validations = run(train, tmp_path, gossip=None, **options)
     _, steps, validations = run(train, tmp_path, gossip=SHARE, **options)
     assert counters(steps) == counters(expected)
@@ -55,6 +63,7 @@ def test_one_peer_trains_as_the_plain_trainer_does(train, options, tmp_path, cap
     assert len(ours) == 2, "its address and its secret"
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("size", "epochs", "num_steps"), [(22, 2, 6), (18, 2, 4), (6, 2, 2), (16, 0, 0)])
 def test_drop_last_keeps_the_step_of_an_incomplete_accumulation(size, epochs, num_steps, tmp_path):
     options = {"epochs": epochs, "data": samples(size), "dataloader_drop_last": True}
@@ -62,6 +71,7 @@ def test_drop_last_keeps_the_step_of_an_incomplete_accumulation(size, epochs, nu
     assert counts == [num_steps] * 2
 
 
+@pytest.mark.slow
 def test_lightning_resumes_within_an_epoch_from_its_own_checkpoint(tmp_path):
     from lightning.pytorch.callbacks import ModelCheckpoint
 
@@ -72,6 +82,7 @@ def test_lightning_resumes_within_an_epoch_from_its_own_checkpoint(tmp_path):
         assert (counters(rest), count(rest)) == (counters(whole[step:]), count(whole[step:]))
 
 
+@pytest.mark.slow
 def test_hugging_face_resumes_within_an_epoch_from_its_own_checkpoint(tmp_path):
     _, whole, _ = run(hugging_face, tmp_path, gossip=SHARE, epochs=2, save_strategy="steps", save_steps=1)
     for step in (5, 12, 17, 24):
@@ -79,6 +90,7 @@ def test_hugging_face_resumes_within_an_epoch_from_its_own_checkpoint(tmp_path):
         assert (counters(rest), count(rest)) == (counters(whole[step:]), count(whole[step:]))
 
 
+@pytest.mark.slow
 def test_checkpoint_of_a_plain_trainer_resumes_with_its_epoch_and_says_so(tmp_path, capsys):
     run(hugging_face, tmp_path, gossip=None, epochs=3, save_strategy="epoch")
     _, rest, _ = run(hugging_face, tmp_path, gossip=SHARE, epochs=3, resume=str(tmp_path / "checkpoint-12"))
@@ -86,6 +98,7 @@ def test_checkpoint_of_a_plain_trainer_resumes_with_its_epoch_and_says_so(tmp_pa
     assert "holds no position of the swarm, so it begins with epoch 1" in capsys.readouterr().err
 
 
+@pytest.mark.slow
 def test_callback_that_reads_the_loader_takes_no_work_and_early_stopping_ends_the_training(tmp_path):
     from lightning.pytorch.callbacks import EarlyStopping, LambdaCallback
 
@@ -96,6 +109,7 @@ def test_callback_that_reads_the_loader_takes_no_work_and_early_stopping_ends_th
     assert count(steps) == dict.fromkeys(range(NUM_SAMPLES), 3)
 
 
+@pytest.mark.slow
 def test_hugging_face_groups_by_length(tmp_path):
     data = [each | {"input_ids": [0] * (1 + index)} for index, each in enumerate(samples(960))]
     options = {"train_sampling_strategy": "group_by_length", "eval_strategy": "no"}
@@ -105,6 +119,7 @@ def test_hugging_face_groups_by_length(tmp_path):
     assert sum(spreads) / len(spreads) < 30, "of random batches it is 580"
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("train", "seeded"),
     [
@@ -124,6 +139,7 @@ def test_seed_of_the_script_sets_the_order(train, seeded, tmp_path):
     assert first == again != other
 
 
+@pytest.mark.slow
 def test_weighted_sampler_is_shared_and_changes_that_come_too_late_get_one_notice_each(tmp_path, capsys):
     from lightning.pytorch.callbacks import LambdaCallback
 
@@ -138,6 +154,7 @@ def test_weighted_sampler_is_shared_and_changes_that_come_too_late_get_one_notic
     assert re.findall("has changed (.*), but", capsys.readouterr().err) == ["max_epochs", "the sampler's weights"]
 
 
+@pytest.mark.slow
 def test_changing_accumulation_with_a_schedule_of_steps_is_refused_before_training(tmp_path):
     from lightning.pytorch.callbacks import GradientAccumulationScheduler
 
@@ -151,6 +168,7 @@ class Stream(torch.utils.data.IterableDataset):
         return iter(samples())
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("options", "cause"),
     [
