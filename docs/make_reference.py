@@ -44,6 +44,7 @@ API = {
     "Returned objects": [
         "api/result.py Result",
         "api/result.py Checkpoint",
+        "swarm/codec/round_result.py FinalResult cause",
         "loop/work/loader.py PeerLoader epochs steps state_dict load_state_dict",
         "loop/work/sampler.py PeerSampler epochs set_epoch state_dict load_state_dict",
     ],
@@ -58,9 +59,13 @@ NOT_CONSTRUCTED = {"LoopPeer", "PeerLoader", "PeerSampler"}  # functions return 
 
 EVENTS = """\
 A run's `events.jsonl` has one JSON object on each line, in the order in which the driver received them. The key `event`
-names its type, and every type has the fields of `Record`. An optional field that is unknown is left out, and `null`
-stands for a number that is not finite. Later versions may add types and fields, so skip those that you do not know.
-The file has only a [sample of the rounds](../curves.md#long-runs-and-large-swarms)."""
+names its type, and every type has the fields of `Record`. A field that is `None` or an empty list may be left out.
+`null` stands for a number that is not finite. Later versions may add types and fields, so skip unknown ones.
+The file has only a [sample of the rounds](../curves.md#long-runs-and-large-swarms).
+
+```json
+{"event": "Reported", "peer_index": 1, "wall_time": 1767225600.5, "local_step": 40, "metrics": {"loss": 0.31}}
+```"""
 
 
 def api_page() -> Iterator[str]:
@@ -105,7 +110,7 @@ def events_page() -> Iterator[str]:
 
     values = {name: getattr(records, name).__args__ for name in ("Outcome", "NoticeCode", "Kind", "Statistics")}
     values["Code"] = [code.value for code in causes.Code]
-    yield "### Names"
+    yield from ("### Names", "The field `cause` has a round's codes in words, and `ray-gossip why RUN` explains them.")
     yield _table(["Type", "Values"], [[f"`{name}`", "`" + "`, `".join(each) + "`"] for name, each in values.items()])
 
 
@@ -177,7 +182,8 @@ def _fields(node: ast.ClassDef, source: str, *, omitted: tuple[str, ...] = ()) -
         if isinstance(field, ast.AnnAssign) and not ast.unparse(field.target).startswith(("_", *omitted)):
             above = itertools.takewhile(lambda line: line.lstrip().startswith("#"), lines[field.lineno - 2 :: -1])
             comments = [line.partition("# ")[2] for line in [*reversed([*above]), lines[field.lineno - 1]]]
-            rows.append([f"`{ast.unparse(field.target)}`", f"`{ast.unparse(field.annotation)}`", " ".join(comments)])
+            kind = re.sub(r"^Annotated\[(\w+),.*", r"\1", ast.unparse(field.annotation))
+            rows.append([f"`{ast.unparse(field.target)}`", f"`{kind}`", " ".join(comments)])
     if rows:
         yield _table(["Field", "Type", "Meaning"], rows)
 

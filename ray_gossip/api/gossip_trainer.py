@@ -60,8 +60,8 @@ class GossipTrainer:
             `peer.local_step`. CheckpointConfig selects the checkpoints to keep, for loops that call `peer.checkpoint`:
             the latest num_to_keep, and the best. Its callbacks are called in a thread of this process.
         model: a function that builds the model, or its name as package.module:function. Overrides `model.name`; see
-            `ray_gossip.config.ModelConfig.factory`.
-        data: the same for the data set; see `ray_gossip.config.DataConfig.factory`.
+            the key `model.factory`.
+        data: the same for the data set; see the key `data.factory`.
         config: all other settings: a Config, a mapping such as {"gossip": {"group_size": 4}}, or a YAML file.
         num_peers, cpus_per_peer, gpus_per_peer: override the config's `swarm` section.
         run_dir: a new folder or URI for the results. Default: runs/<run id>.

@@ -32,6 +32,7 @@ def prepare(config: DataConfig, *, stream: TextIO) -> int:
 
     num_train, num_test = dataset.num_train, len(dataset.test_labels)
     if isinstance(images := dataset.images, FileImages):
+        show(_first_files(dataset, images))
         augmentation = data.augmentation(config, in_shape=dataset.in_shape)
         with _progress_bar() as on_progress:
             num_train = images.read_all(dataset.train_inputs, augmentation, on_progress)
@@ -65,6 +66,12 @@ def _class_table(dataset: data.Dataset) -> Iterator[str]:
     yield f"{'training':>10} {'test':>10}  class"
     for label, name in enumerate(dataset.class_names or range(dataset.num_classes)):
         yield f"{train[label]:>10,} {test[label]:>10,}  {to_masked_printable_line(str(name))}"
+
+
+def _first_files(dataset: data.Dataset, images: FileImages) -> Iterator[str]:
+    """Shows which folders have become the splits."""
+    for split, numbers in (("training", dataset.train_inputs), ("test", dataset.test_inputs)):
+        yield f"the {split} split begins with {images.files[int(numbers[0])]}"
 
 
 def _describe_samples(dataset: data.Dataset) -> str:

@@ -6,7 +6,7 @@ There is no DataLoader: a peer keeps its shard on its device as one tensor, and 
 Images that must be decoded or resized stay on the host, where the workers of `images/` prepare the next batches.
 
     dataset.py        `Dataset`: labelled samples in tensors
-    digits.py  cifar10.py  tiny_imagenet.py  folder.py  text.py     the sources of `config/data_sources.py`
+    NAME.py           each source of `config/data_sources.py`
     node_cache.py     downloads and decodes a data set once per node
     shards.py         splits the training samples among peers
     augment.py        crops, flips, masks and normalises whole batches

@@ -41,7 +41,7 @@ class Record:
 
     peer_index: int  # -1 for the whole swarm
     wall_time: float  # Unix time, by the peer's clock
-    # The id of the outbox from which a driver has read it, and its number there. See `driver/outbox.py`.
+    # The id of the peer's outbox, and the record's number there. None if it has not passed through an outbox.
     sequence: tuple[str, int] | None = field(default=None, compare=False, repr=False)
 
 
@@ -131,7 +131,7 @@ class BatchPreview(Record):
 class Evaluation(Record):
     """Quality on the held-out test split."""
 
-    local_step: int
+    local_step: int  # the swarm's step, if the peers share their work
     model: Literal["peer", "merged"]  # this peer's own parameters, or the mean of the swarm after the final round
     accuracy: float | None  # 0..1; None if the labels are not classes
     loss: float
@@ -145,7 +145,7 @@ class Confusion(Record):
     """The confusion matrix of the averaged model on the test split."""
 
     class_names: tuple[str, ...]
-    counts: ConfusionCounts
+    counts: ConfusionCounts  # a list of [true class, predicted class, how often], without zeros
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -166,7 +166,7 @@ class Reported(Record):
 
 @dataclass(frozen=True, kw_only=True)
 class RoundReport(Record):
-    """One gossip round as this peer saw it. Its groupmates may report another outcome.
+    """One round as this peer saw it. Its groupmates may report another outcome, or none if they only listened.
 
     This peer's parameters are bitwise unchanged unless `outcome == "averaged"`. An exact round counts as averaged once
     its first stage is complete. If a later one fails, `causes` says so, and `group` covers the completed stages.

@@ -236,6 +236,9 @@ def _seeded_permutation(num_members: int, *seed: int) -> _Order:
     return np.argsort(words, kind="stable")
 
 
+# A schedule returns every slot once, in groups of at most `group_size`, which may be 1; only "all" ignores that size.
+# If all slots fit into one group, it returns that group. Only the groups that `num_lasting_groups` counts keep their
+# own reference. See also `is_slow_mixing`, and `GossipConfig.needs_common_reference`.
 _SCHEDULES: dict[str, Callable[[_ScheduleInput], Iterable[_Order]]] = {
     "random": _random_groups,
     "grid": _grid_groups,

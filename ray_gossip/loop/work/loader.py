@@ -94,7 +94,7 @@ class PeerLoader(_Loader):
     inner loop is a *pass*. A fast peer gets more batches in a pass than a slow one.
 
     Each call of `epochs` or `steps` adds to the work of earlier calls. In a peer of several processes, all ranks make
-    the same calls. `LoopPeer.loader` describes the user's arguments, and supplies the following ones.
+    the same calls. `LoopPeer.loader` describes the arguments that a script passes.
 
     Args:
         order: selects one of the seed's shuffled orders. If the options have a generator, that draws the number.

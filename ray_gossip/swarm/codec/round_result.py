@@ -117,7 +117,7 @@ class FinalResult:
     causes: Causes
     agreed: bool  # all present peers now hold the same parameters
     vanished_peers: tuple[str, ...]  # names of peers that vanished recently without leaving; the mean lacks them
-    outdated_peers: Mapping[int, int] = field(default_factory=dict)  # see `FinalAverage.outdated_peers`
+    outdated_peers: Mapping[int, int] = field(default_factory=dict)  # left out, with the steps that each missed
     bytes_sent: int
     sketch: tuple[float, ...]
 

@@ -51,7 +51,7 @@ class SwarmRound(Record):
     consensus_distance_before: float  # over those peers' snapshots
     consensus_distance: float  # over those peers' parameters after the round
     contraction: float | None  # (after / before)^2, the factor of the squared spread; None when there was no spread
-    mean_shift: float | None = None  # see `MeanShift.add_round`
+    mean_shift: float | None = None  # how far rounds have moved the swarm's mean, relative to the local steps
     swarm_step: int | None = None  # at the snapshots, if the peers share their work
 
 

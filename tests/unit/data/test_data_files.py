@@ -292,3 +292,9 @@ def test_waiting_for_node_lock_times_out(tiny, tmp_path):
     config = tiny.model_copy(update={"cache": tmp_path / "new", "prepare_s": 0.2})
     with node_lock(tmp_path / "new", "tiny-imagenet-200", config), pytest.raises(DataError, match="prepare_s"):
         data.load(config)
+
+
+@pytest.mark.parametrize("name", [name for name, each in DATA_SOURCES.items() if each.size and not each.needs_root])
+def test_shipped_source_has_the_size_of_its_row(name):
+    dataset = data.load(DataConfig(name=name))
+    assert (dataset.num_train, dataset.in_shape, dataset.num_classes) == DATA_SOURCES[name].size

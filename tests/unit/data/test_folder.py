@@ -188,6 +188,7 @@ def test_prepare_prints_the_classes_and_all_that_is_skipped(tmp_path):
     (write_folder(tmp_path / "val", per_class=2) / "red" / "notes.txt").touch()
     write_folder(tmp_path / "extra", per_class=1)
     prepare(settings(tmp_path), stream=(stream := io.StringIO()))
+    assert f"the test split begins with {tmp_path}/" in stream.getvalue()
     lines = [" ".join(line.split()) for line in stream.getvalue().splitlines()]
     assert lines[:4] == ["training test class", "10 2 blue", "10 2 green", "11 2 red"]
     skipped = [line for line in lines if line.startswith("skipping")]

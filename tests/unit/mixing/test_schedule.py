@@ -182,7 +182,7 @@ def test_local_groups_stay_within_node_except_in_cross_node_rounds(
 
 def test_invalid_schedule_arguments_raise_descriptive_errors() -> None:
     with pytest.raises(ValueError, match="known: random, grid"):
-        groups_for_round("hypercube", round=0, num_members=4, group_size=2)
+        groups_for_round("no_such_schedule", round=0, num_members=4, group_size=2)
     with pytest.raises(ValueError, match="needs the node of each of the 4 members"):
         groups_for_round("local", round=0, num_members=4, group_size=2)
     with pytest.raises(ValueError, match="group_size=0"):

@@ -48,7 +48,10 @@ class Tracker(ABC):
 
     @abstractmethod
     def add_points(self, events: Sequence[ScalarEvent]) -> None:
-        """Adds points to the curves. The steps of different curves come in any order."""
+        """Adds points to the curves. The steps of different curves come in any order.
+
+        A point may come twice. Hand the points over before returning, because the process may be killed at any time.
+        """
 
     @abstractmethod
     def finish(self, status: Status, summary: Mapping[str, Any]) -> None:
