@@ -161,7 +161,7 @@ def test_checkpoint_includes_finished_peer_while_slower_peer_still_trains(ray: s
     """Both are saved by time and at the stop. Each resumes at its own step, and they end with one model."""
     words = (
         *("model.factory=tests.job.networks:Unlike", f"model.args.order={tmp_path / 'order'}", "swarm.num_peers=2"),
-        *("train.local_steps=400", "swarm.final_s=2", "checkpoint.every_s=1"),
+        *("train.local_steps=400", "swarm.final_s=2", "checkpoint.every_s=1", "gossip.equal_steps=false"),
     )
     with Run(tmp_path / "run", *words, "model.args.step_s=0.1", address=ray) as run:
         folder = tmp_path / "run" / "checkpoints"
