@@ -139,11 +139,12 @@ class RecoveryTracker:
         counted: dict[int, float] = {}  # by peer: the time up to which losses are counted
         for each in self.incidents:
             index = each.fault.peer_index
-            counts = (
-                self._sample_counts_extended_to_now(index) if each.recovered_at is None else self._sample_counts[index]
-            )
             begin = each.fault.wall_time
             end = each.recovered_at or math.inf
+            counts = self._sample_counts[index]
+            if counts and counts[-1].at < end:  # the run may end before a replacement's first report
+                counts = self._sample_counts_extended_to_now(index)
+
             inside = [
                 (first, second)
                 for first, second in pairwise(counts)

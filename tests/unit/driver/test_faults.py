@@ -149,6 +149,11 @@ class TestRecoveryReport:
         expected["participation"] = 1 / 2  # who was scheduled alone could not average
         assert {key: found[key] for key in expected} == pytest.approx(expected)
 
+    def test_samples_are_lost_even_if_the_run_ends_before_the_replacement_reports(self):
+        back = replace(started(2, wall_time=1018.0), incarnation=1)
+        found = recovery(*training(2, until=1009), fault("kill", 1009.5), back)
+        assert (found["back"], found["samples_lost"]) == (1, 9 * 32)
+
     def test_recovery_report_shows_no_lost_samples_after_network_process_restart(self):
         restarted = Notice(peer_index=2, wall_time=1011.0, text="it is back", code="restarted", took_s=0.4)
         found = recovery(*training(2, until=1040), fault("sidecar", 1010.0), restarted)
