@@ -38,8 +38,9 @@ test: setup ## what every change must pass: lint, types, and each feature once; 
 	$(MAKE) --jobs=2 lint unit
 	$(MAKE) --jobs=1 swarm job
 
-test-slow: ## the tests that take long: kills, stalls, several nodes, every documented command; 80 minutes or more on two cores
-	$(MAKE) --jobs=1 --keep-going unit job swarm WHICH=slow
+# With three workers on two cores, Ray's nodes miss their deadline to start.
+test-slow: ## the tests that take long: kills, stalls, several nodes, every documented command; two to three hours on two cores
+	$(MAKE) --jobs=1 --keep-going unit job swarm WHICH=slow WORKERS=$(or $(WORKERS),2)
 
 # The driver's tool decides, not torch: a GPU that torch cannot use must fail this check.
 DEVICE ?= $(if $(shell command -v nvidia-smi || command -v rocm-smi),gpu,simulated)

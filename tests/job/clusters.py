@@ -63,7 +63,10 @@ class Cluster:
 def start_cluster(*nodes: dict[str, Any]) -> Iterator[Cluster]:
     """Start a cluster of these nodes, the head first; leave nothing of it behind."""
     command = [sys.executable, "-m", "tests.job.clusters", json.dumps(nodes)]
-    with subprocess.Popen(command, stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True) as process:
+    # Linux shares the cores by session. In pytest's, a node's agent would compete with all peers for its 15 s to start.
+    with subprocess.Popen(
+        command, stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True, start_new_session=True
+    ) as process:
         try:
             cluster = Cluster(process)
             assert cluster.address, "the cluster did not start"
