@@ -27,6 +27,7 @@ _EMPTY = (
     "worker_start_ray_commands file_mounts cluster_synced_files rsync_exclude rsync_filter"
 )
 HEAD_ID = "f" * 51 + "00000"  # as Ray's provider of processes names it
+HEAD_TYPE = "ray.head.default"  # the fake provider gives its head this type; with another, it adds heads without end
 
 START_S = 60.0
 _WATCHED = """
@@ -56,10 +57,10 @@ def autoscaling(gcs_address: str) -> dict[str, Any]:
         },
         "auth": {"ssh_user": "nobody"},
         "available_node_types": {
-            "head": {"resources": {"CPU": 0}, "node_config": {}, "max_workers": 0},
+            HEAD_TYPE: {"resources": {"CPU": 0}, "node_config": {}, "max_workers": 0},
             "worker": {**node, "min_workers": 0},
         },
-        "head_node_type": "head",
+        "head_node_type": HEAD_TYPE,
         "upscaling_speed": 10.0,
         "idle_timeout_minutes": 5,
         "file_mounts_sync_continuously": False,
