@@ -5,6 +5,7 @@ import time
 
 import pytest
 
+from tests.job.clusters import start_cluster
 from tests.job.runs import RUN_S, Run
 from tests.job.test_takeover import notices, wait_for_training
 from tests.job.waiting import wait_for
@@ -30,22 +31,29 @@ def wait_for_points(mlflow, project):
     wait_for(lambda: any("train/loss" in run["metrics"] for run in mlflow.runs(project)), within_s=RUN_S, what="points")
 
 
-def test_trackers_have_tensorboards_points_after_takeover(ray, mlflow, tmp_path, monkeypatch):
+@pytest.fixture
+def two_nodes():
+    with start_cluster({"num_cpus": 1}, {"num_cpus": 1}) as cluster:
+        yield cluster.address
+
+
+def test_trackers_have_tensorboards_points_after_takeover(two_nodes, mlflow, tmp_path, monkeypatch):
     monkeypatch.setenv("RAY_GOSSIP_LOG_LEVEL", "debug")
     monkeypatch.setenv("XDG_STATE_HOME", str(tmp_path / "state"))
     run_dir, uri = tmp_path / "digits", mlflow.uri.replace("//", f"//me:{PASSWORD}@")
     words = [
         *slow_until(tmp_path / "hurry", project="takeover"),
+        "swarm.placement=STRICT_SPREAD",
         "tracking.to=[mlflow, wandb]",
         f"tracking.mlflow_uri={uri}",
     ]
-    with Run(run_dir, *words, address=ray) as first:
+    with Run(run_dir, *words, address=two_nodes) as first:
         first.wait_until_training()
         wait_for_points(mlflow, "takeover")
         (secret,) = (path.read_text().strip() for path in (tmp_path / "state").rglob("*.secret"))
         first.send(signal.SIGKILL)
         first.finish()
-    with Run(run_dir, *words, "--resume", address=ray) as second:
+    with Run(run_dir, *words, "--resume", address=two_nodes) as second:
         wait_for_training(run_dir, takeovers=1)
         (tmp_path / "hurry").touch()
         assert second.finish().code == 0, second
