@@ -99,7 +99,8 @@ class RecoveryTracker:
                 for each in self._unresolved_incidents(record.peer_index):
                     each.recovered_at = record.wall_time
             case Notice(code="restarted"):
-                for each in self._unresolved_incidents(record.peer_index, is_fatal=False):
+                # The first round of the new process may be reported before this notice.
+                for each in self._unresolved_incidents(record.peer_index, is_fatal=False, at=record.wall_time):
                     each.detected_at = max(each.fault.wall_time, record.wall_time - (record.took_s or 0.0))
                     each.recovered_at = record.wall_time
 
@@ -125,12 +126,14 @@ class RecoveryTracker:
             },
         }
 
-    def _unresolved_incidents(self, peer_index: int, *, is_fatal: bool | None = None) -> list[_Incident]:
+    def _unresolved_incidents(
+        self, peer_index: int, *, is_fatal: bool | None = None, at: float = math.inf
+    ) -> list[_Incident]:
         return [
             each
             for each in self.incidents
             if each.fault.peer_index == peer_index
-            and each.recovered_at is None
+            and (each.recovered_at is None or each.recovered_at > at)
             and (is_fatal is None or each.is_fatal == is_fatal)
         ]
 

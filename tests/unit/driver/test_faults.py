@@ -11,6 +11,7 @@ from ray_gossip.driver.fault_injection import FaultInjector
 from ray_gossip.errors import ConfigError
 from ray_gossip.events.records import Fault, Notice
 from ray_gossip.telemetry.observer import Observer
+from ray_gossip.telemetry.recovery import RecoveryTracker
 from tests.unit.telemetry_records import because, lost, progress, report, started
 
 HOUR_S = 3600.0
@@ -161,6 +162,14 @@ class TestRecoveryReport:
         assert found["back_median_s"] == pytest.approx(1.0)
         assert found["samples_lost"] == 0
         assert found["throughput"] == pytest.approx(1.0)
+
+    def test_restart_is_timed_even_if_a_later_round_is_reported_first(self):
+        restarted = Notice(peer_index=2, wall_time=1016.0, text="it is back", code="restarted", took_s=5.5)
+        tracker = RecoveryTracker()
+        for record in (fault("sidecar", 1010.0), replace(report(2, 5), wall_time=1016.2), restarted):
+            tracker.observe(record)
+        found = tracker.report()
+        assert (found["noticed_median_s"], found["back_median_s"]) == (0.5, 6.0)
 
     def test_slowdown_recovery_time_is_measured_until_next_averaged_round(self):
         rounds = [replace(report(2, n), wall_time=at) for n, at in enumerate((1009.0, 1012.0, 1016.0))]
