@@ -56,7 +56,7 @@ MIN_PEER_SPEED = {"default": 0.85, "timed": 0.97}
 MOVING_ROUNDS, SETTLING_ROUNDS = 6, 10  # the latter send what rounding has left out
 MAX_ERROR = 0.01  # of the mean, relative to its norm
 TRAINING_STEPS = 100
-MAX_LOSS_GAP = {"DDP": 0.01, "gossip": 0.1}  # from DDP on the CPU, relative to its loss
+MAX_LOSS_GAP = {"DDP": 0.01, "gossip": 0.05}  # from DDP on the CPU, relative to its loss
 FALLBACKS = ("compute on the CPU", "cannot pin")  # in notices
 
 

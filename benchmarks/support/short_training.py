@@ -19,6 +19,7 @@ from ray_gossip import data
 from ray_gossip.config import DataConfig
 
 BATCH_SIZE = 128  # of all ranks together
+PACE = {"gossip": {"steps": 1, "overlap": False, "compression": "8bit"}}  # fixed, so that no timing changes the loss
 
 
 def main(method: str, device_type: str, backend: str, steps: str, result_file: str) -> None:
@@ -33,7 +34,9 @@ def main(method: str, device_type: str, backend: str, steps: str, result_file: s
     digits = data.load(DataConfig())
     batches = torch.randint(digits.num_train, (int(steps), BATCH_SIZE))[:, rank::num_ranks]
     model = nn.Sequential(nn.Flatten(), nn.Linear(64, 256), nn.ReLU(), nn.Linear(256, 10)).to(device)
-    wrapped = ray_gossip.GossipDataParallel(model) if method == "gossip" else DistributedDataParallel(model)
+    wrapped = (
+        ray_gossip.GossipDataParallel(model, config=PACE) if method == "gossip" else DistributedDataParallel(model)
+    )
     optimizer = torch.optim.AdamW(model.parameters(), lr=0.003)
     scheduler = torch.optim.lr_scheduler.CosineAnnealingLR(optimizer, len(batches))
 
