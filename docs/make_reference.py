@@ -99,7 +99,8 @@ def keys_page() -> Iterator[str]:
 
 def events_page() -> Iterator[str]:
     yield from ("# events.jsonl", NOTE, EVENTS, "## Events")
-    for kind in (records.Record, *records.KINDS.values(), SwarmRound):
+    kinds: list[type] = [records.Record, *records.KINDS.values(), SwarmRound]
+    for kind in kinds:
         yield from _describe_record(kind)
 
     yield "## Types of fields"
