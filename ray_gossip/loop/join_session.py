@@ -115,7 +115,7 @@ def enter_session_swarm(
             session.queue_records(session.peer_started_record())
         return peer.local_step
 
-    enter_swarm(peer, enter, num_ranks=session.ranks.size, is_current=is_current, **work)
+    enter_swarm(peer, enter, is_current=is_current, **work)
 
 
 def _select_ranks(session: Session, group: distributed.ProcessGroup | None) -> RankGroup:

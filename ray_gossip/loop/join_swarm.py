@@ -218,7 +218,7 @@ def join_without_driver(
         for line in greeting:
             runtime.notify(line)
         with watching_user_loop(peer, optimizer):
-            enter_swarm(peer, enter, founders=founders, num_ranks=ranks.size)
+            enter_swarm(peer, enter, founders=founders)
     except BaseException:
         peer.leave(agree=False)
         raise

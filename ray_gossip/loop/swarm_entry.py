@@ -20,20 +20,21 @@ from ray_gossip.loop.uncounted_steps import warn_of_uncounted_steps
 from ray_gossip.swarm.gossip.engine import GossipEngine
 
 
-def enter_swarm(
-    peer: LoopPeer, enter: Callable[[SwarmClient], int], *, founders: int = 1, num_ranks: int, **work: Any
-) -> None:
+def enter_swarm(peer: LoopPeer, enter: Callable[[SwarmClient], int], *, founders: int = 1, **work: Any) -> None:
+    """Calls `enter` in rank 0, and lets all ranks begin at the local step that it returns."""
     local_step = peer.runtime.call_on_rank_zero(enter)
     if peer.runtime.swarm_client is None:
         peer.runtime.begin_at(local_step)
         return
+
     slot = peer.runtime.swarm_client.network.identity.slot
     num_peers = max(slot.swarm_settings.num_peers, founders)
     has_same_position = work.get("is_current") or (not local_step and peer.resumed is None)  # as the other peers
     is_first_start = slot.peer_index < num_peers and not slot.incarnation and bool(has_same_position)
+
     if num_peers == 1 and not slot.swarm_settings.has_driver:  # under torchrun, the first to join is not alone for long
         num_processes = distributed.get_world_size() if distributed.is_initialized() else 1
-        num_peers = max(num_processes // num_ranks, peer.world_size)
+        num_peers = max(num_processes // peer.runtime.ranks.size, peer.world_size)
     peer.runtime.begin_at(local_step, num_peers=num_peers, is_first_start=is_first_start, **work)
 
 
