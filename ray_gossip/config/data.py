@@ -57,8 +57,7 @@ class DataConfig(Section):
     """Your own data set, instead of `name`: package.module:function, from the current folder or PYTHONPATH of every
     node. It takes `args`, and `root` if set, and returns the same ray_gossip.data.Dataset on every peer."""
     args: Annotated[Args, _SHARED] = Field(default_factory=dict)
-    """Keyword arguments of `factory`. For name=text: path (a file, a folder, a pattern with *, or a list of these),
-    length (32 bytes in a sample), and encoding (of files that are not Unicode; unset: it is guessed)."""
+    """Keyword arguments of `factory`, or of the source that `name` selects."""
     root: Annotated[Path | None, Meaning(option=True)] = None
     """The folder that holds cifar-10-batches-py or tiny-imagenet-200 on every node. For name=folder, it holds a
     folder of images for each class, or such folders in train/ and val/. ~ is each node's home."""

@@ -4,6 +4,10 @@ To add a source, give it a row in `DATA_SOURCES`, and write `data/NAME.py` with 
 
     def load(config: DataConfig, *, on_progress: OnProgress | None = None) -> Dataset
 
+Each peer calls it. It returns images as uint8 [num_images, channels, height, width] with a `Scale`, and raises
+`DataError` for a bad file. The built-in models take images or tokens, so other samples need a `model.factory`. A
+source reads a folder on the nodes from `data.root`, and files that a job uploads from `data.args.path`.
+
 The table lies in `config/`, because a config is checked before torch is imported.
 """
 
@@ -26,7 +30,7 @@ class DataSource:
     """What is known about a source without loading it."""
 
     summary: str
-    """Its text in `ray-gossip keys`."""
+    """Its text in `ray-gossip keys`, which also explains its `args`."""
     size: KnownSize | None = None
     """None if it depends on the user's files."""
     args: tuple[str, ...] = ()
@@ -78,7 +82,10 @@ DATA_SOURCES = {
         augment="resized_crop",
     ),
     "text": DataSource(
-        summary="the bytes of your own text files",
+        summary=(
+            "the bytes of your own text files; its `args` are path (a file, a folder, a pattern with *, or a list of "
+            "these), length (32 bytes in a sample), and encoding (of files that are not Unicode; unset: it is guessed)"
+        ),
         args=("path", "length", "encoding"),
         file_format="text",
     ),
