@@ -178,6 +178,7 @@ def test_documented_cluster_commands_succeed(folder: Path) -> None:
             .replace("/shared", str(folder))
             for command in commands()
             if command.page == "docs/cluster.md" and not command.is_run and not command.heading.startswith("Example")
+            if "ray_gossip.run" not in command.line  # test_script_job.py submits such a script
         )
         for line in (f"{doctor} {overrides}", f"{ray_job_submit} {overrides} swarm.num_peers=2"):
             finish(line, folder, head.environment)

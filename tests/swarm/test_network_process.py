@@ -208,10 +208,11 @@ def until_averaged(peer: GossipPeer, count: int) -> None:
         count -= peer.run_round().outcome == "averaged"
 
 
-@pytest.mark.parametrize(("words", "atol"), [("gossip.outer=nesterov", 0.0), ("gossip.compression=int8", 0.03)])
+@pytest.mark.parametrize(("words", "atol"), [("gossip.outer=nesterov", 1e-6), ("gossip.compression=int8", 0.03)])
 def test_restarted_network_process_keeps_compression_reference_and_outer_momentum(words: str, atol: float) -> None:
     """Two swarms start alike and average four times, so they must end alike.
 
+    The peers' last bits differ, and a peer that falls behind during the restart has no weight in the next mean.
     int8 adds rounding noise, and would not be used with a peer that has another reference.
     """
     ends = []
