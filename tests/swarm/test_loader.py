@@ -17,6 +17,7 @@ from torch.optim import lr_scheduler
 
 import ray_gossip
 from benchmarks.support.real_peers import RemotePeer
+from tests.swarm.swarms import wait_until
 
 
 class Script:
@@ -100,8 +101,7 @@ def addresses(script):
 
 def train_and_validate(script, step_s):
     torch.set_num_threads(1)  # on busy cores, its threads would wait for each other in every BatchNorm
-    while script.peer.runtime.call_on_rank_zero(lambda client: len(client.network.view.present)) < 2:
-        time.sleep(0.05)
+    wait_until(lambda: script.peer.runtime.call_on_rank_zero(lambda client: len(client.network.view.present)) >= 2)
     loader = script.peer.loader(range(600), batch_size=6)
     validation = script.peer.eval_loader(range(200), batch_size=10)
     script.peer.follow_progress(lr_scheduler.ExponentialLR(script.optimizer, 0.5), total_steps=4)

@@ -4,13 +4,14 @@ from __future__ import annotations
 
 import os
 from collections.abc import Iterable, Iterator
+from functools import cache
 from pathlib import Path
 
 import pytest
 import torch
 
 from ray_gossip.events.records import Record
-from ray_gossip.telemetry import Observer, RunLog
+from ray_gossip.telemetry import Observer, RunLog, run_log
 from tests.unit.telemetry_records import Write, a_config
 
 # Ray starts itself, or joins whatever cluster it finds, when one of its functions is called: here that is a mistake.
@@ -24,6 +25,18 @@ def _one_thread() -> Iterator[None]:
     torch.set_num_threads(1)
     yield
     torch.set_num_threads(before)
+
+
+@pytest.fixture(scope="session", autouse=True)
+def _cache_pair_count_plots() -> Iterator[None]:
+    """Every log draws this image when it closes, which takes half a second. Most tests have the same counts."""
+    plot = run_log.plot_pair_counts
+    plot_once = cache(lambda counts, peers: plot(dict(counts), peers))
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr(
+            run_log, "plot_pair_counts", lambda counts, peers: plot_once(frozenset(counts.items()), tuple(peers))
+        )
+        yield
 
 
 @pytest.fixture

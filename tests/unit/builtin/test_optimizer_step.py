@@ -14,10 +14,15 @@ STEPS = 8
 RATE = {"lr": 0.5, "momentum": 0.9, "weight_decay": 0.0, "schedule": "constant", "warmup_steps": 0}
 
 
+def build_mlp():
+    """Convolutions in float16 are very slow on most CPUs."""
+    return build_model(parse({"model": {"name": "mlp"}}))
+
+
 def plain_pytorch(batches, *, accumulate=1, clip_norm=None, scaler=None):
     """The loop that anybody would write, on the batches of a trainer; returns its model, and the losses of the batches
     of the updates that were not skipped."""
-    model = build_model(parse({}))
+    model = build_mlp()
     optimizer = torch.optim.SGD(model.parameters(), lr=0.5, momentum=0.9)
     losses = []
     while len(losses) < STEPS * accumulate:
@@ -54,7 +59,7 @@ def flat(model):
 @pytest.mark.parametrize("precision", ["fp32", "fp16"])
 def test_accumulation_clipping_and_loss_scaling_match_plain_pytorch_bitwise(accumulate, clip_norm, precision):
     train = {"accumulate": accumulate, "clip_norm": clip_norm, "precision": precision}
-    trainer, other = (make_trainer(optimizer=RATE, train=train) for _ in range(2))
+    trainer, other = (make_trainer(model=build_mlp(), optimizer=RATE, train=train) for _ in range(2))
     scaler = GradScaler("cpu") if precision == "fp16" else None
     model, losses = plain_pytorch(other, accumulate=accumulate, clip_norm=clip_norm, scaler=scaler)
     for _ in range(STEPS):
@@ -69,7 +74,7 @@ class Overflowing(nn.Module):
 
     def __init__(self, *when):
         super().__init__()
-        self.network = build_model(parse({}))
+        self.network = build_mlp()
         self._when, self._calls = when, 0
 
     def forward(self, inputs):
@@ -106,7 +111,7 @@ def test_persistent_overflow_raises_and_leaves_parameters_unchanged():
 
 def test_snapshot_restores_loss_scale_and_data_position():
     train = {"precision": "fp16", "accumulate": 3, "clip_norm": 0.5}
-    whole, first, second = (make_trainer(optimizer=RATE, train=train) for _ in range(3))
+    whole, first, second = (make_trainer(model=build_mlp(), optimizer=RATE, train=train) for _ in range(3))
     for _ in range(10):
         whole.step()
     for _ in range(5):
@@ -116,7 +121,7 @@ def test_snapshot_restores_loss_scale_and_data_position():
         second.step()
     assert torch.equal(state_of(second), state_of(whole))
     assert second.samples == whole.samples
-    other = make_trainer(optimizer=RATE, train={"accumulate": 1})  # as in a population
+    other = make_trainer(model=build_mlp(), optimizer=RATE, train={"accumulate": 1})  # as in a population
     continue_from(other, snapshot_of(first))
     assert other.samples == first.samples
 

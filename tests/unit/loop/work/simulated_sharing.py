@@ -117,6 +117,13 @@ class Peer:
             self.world.at(self.world.now + TICK_S, self._tick)
 
 
+def _make_signal():
+    """Returns a lock for which one thread waits until another releases it. A semaphore would be much slower."""
+    lock = threading.Lock()
+    lock.acquire()
+    return lock
+
+
 class World:
     """A discrete-event simulation. Each loop is a thread, and only one runs at a time, until it sleeps.
 
@@ -153,7 +160,7 @@ class World:
         self.view_number = 0
         self._events = []
         self._numbers = count()
-        self._has_slept = threading.Semaphore(0)
+        self._has_slept = _make_signal()
         self._num_loops = 0
         self._errors = []
         self.peers = [Peer(self, member, is_first_start=is_first_start) for member in self.view.members]
@@ -182,7 +189,7 @@ class World:
                 self._run_next_event()
             self.now = until
             return
-        turn = threading.Semaphore(0)
+        turn = _make_signal()
         self.at(self.now + seconds, partial(self._switch_to, turn.release))
         self._has_slept.release()
         turn.acquire()

@@ -130,6 +130,7 @@ def test_loop_with_set_epoch_shares_work_with_slow_and_joining_peers():
     assert len(world.peers[0].seen) > 5 * len(world.peers[1].seen)
 
 
+@pytest.mark.timeout(1800)  # a thousand peers take seven minutes on a busy machine
 @pytest.mark.parametrize("num_peers", [40, pytest.param(1000, marks=pytest.mark.slow)])
 def test_traffic_per_peer_does_not_grow_with_swarm_size(num_peers):
     """Each peer has the same work in both swarms. One is ten times slower, so that all want its blocks."""
