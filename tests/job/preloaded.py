@@ -111,12 +111,14 @@ def _become(words: list[str], cwd: str, environment: dict[str, str], output: lis
 
 
 def _import(names: Sequence[str]) -> None:
+    gc.disable()  # it would search the modules' objects again and again
     for name in names:
         importlib.import_module(name)
     threads = [(each / "comm").read_text() for each in Path("/proc/self/task").iterdir()]
     assert len(threads) == 1, f"what is forked would lack the threads {threads}"
     gc.collect()
     gc.freeze()
+    gc.enable()
 
 
 def _listen(path: str) -> socket.socket:
