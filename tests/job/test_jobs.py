@@ -234,6 +234,20 @@ def test_sweep_shares_cluster_with_training_job_and_stops_gracefully(head: Head,
     assert curves.Scalars("train/loss")[-1].step > curves.Scalars("train/loss")[0].step
 
 
+def test_submitted_job_trains_and_its_model_is_fetched(head: Head, tmp_path: Path) -> None:
+    there, laptop = tmp_path / "run", tmp_path / "laptop"
+    laptop.mkdir()
+    done = head.our_submit(
+        "swarm.num_peers=2", "train.local_steps=20", f"--run-dir={there}", "--job-id=short", folder=laptop
+    )
+    assert done.returncode == 0, done
+
+    done = finish_in(laptop, [*COMMAND, "fetch", "short", f"--address={head.dashboard}"], environment=head.environment)
+    assert done.returncode == 0, done
+    assert filecmp.cmp(there / "model.pt", laptop / "runs" / "run" / "model.pt", shallow=False)
+
+
+@pytest.mark.slow
 def test_fetch_copies_a_folder_of_the_cluster(head: Head, tmp_path: Path) -> None:
     there, laptop = tmp_path / "größe 1", tmp_path / "laptop"
     laptop.mkdir()

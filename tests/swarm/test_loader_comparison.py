@@ -19,7 +19,7 @@ import ray_gossip
 
 pytestmark = pytest.mark.filterwarnings("ignore:This DataLoader will create", "ignore:.*fork")
 
-SEEDS = [*range(4), *(pytest.param(seed, marks=pytest.mark.slow) for seed in range(4, 60))]
+SEEDS = [*range(2), *(pytest.param(seed, marks=pytest.mark.slow) for seed in range(2, 60))]
 NUM_EPOCHS = 3
 
 
@@ -136,7 +136,7 @@ def test_steps_and_evaluation_give_same_batches_and_errors(peer, seed, has_worke
 
 
 @pytest.mark.parametrize("num_workers", [0, 1])
-@pytest.mark.parametrize("seed", [7, 8, *(pytest.param(seed, marks=pytest.mark.slow) for seed in range(9, 20))])
+@pytest.mark.parametrize("seed", [7, *(pytest.param(seed, marks=pytest.mark.slow) for seed in range(8, 20))])
 def test_same_orders_are_equal_and_different(peer, seed, num_workers):
     def find_equal_orders(is_shared):
         drawn, common, orders = random.Random(seed), torch.Generator().manual_seed(7), [list(range(40))]

@@ -99,7 +99,7 @@ def kept_share(values):
     return float(values[~HAS_GRADIENT] @ start / start.square().sum())
 
 
-@pytest.mark.parametrize("group_size", [4, 2])
+@pytest.mark.parametrize("group_size", [pytest.param(4, marks=pytest.mark.slow), 2])
 def test_swarm_moves_and_decays_as_ddp_does_in_one_group_and_on_a_grid(group_size):
     settings = blocking(4, "gossip.compression=4bit", f"gossip.group_size={group_size}")
     with start_swarm(settings, SIZE, build=AdamPeer) as peers:
@@ -136,7 +136,9 @@ def test_defaults_wait_on_a_fast_link_and_a_slow_peer_listens():
     assert kept_share(slow) == pytest.approx(kept_share(first), rel=5 * LR)
 
 
-@pytest.mark.parametrize(("num_peers", "group_size", "alpha"), [(3, 3, 1), (4, 2, 0.9)])
+@pytest.mark.parametrize(
+    ("num_peers", "group_size", "alpha"), [pytest.param(3, 3, 1, marks=pytest.mark.slow), (4, 2, 0.9)]
+)
 def test_slow_peer_listens_to_late_rounds_and_the_swarm_keeps_all_updates(num_peers, group_size, alpha):
     settings = config.parse({"swarm": {"num_peers": num_peers}, "gossip": {"group_size": group_size, "alpha": alpha}})
     with start_swarm(settings, SIZE, build=LatePeer) as peers:
@@ -210,7 +212,7 @@ def finish_and_get_mean(peer):
     return float(peer.state.values.mean())
 
 
-@pytest.mark.parametrize("num_last_steps", [40, 0])
+@pytest.mark.parametrize("num_last_steps", [40, pytest.param(0, marks=pytest.mark.slow)])
 def test_peer_that_returns_after_most_of_the_run_sets_nobody_back(num_last_steps):
     settings = config.load(overrides=["swarm.num_peers=3", "gossip.alpha=0.5"])
     with start_swarm(settings, SIZE) as peers:

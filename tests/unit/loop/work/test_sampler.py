@@ -20,7 +20,7 @@ from ray_gossip.loop.work.sampler import PeerSampler, sampler_layout
 from ray_gossip.loop.work.share import Share
 from tests.unit.loop.work.simulated_sharing import World
 
-SEEDS = [*range(10), *(pytest.param(seed, marks=pytest.mark.slow) for seed in range(10, 30))]
+SEEDS = [*range(3), *(pytest.param(seed, marks=pytest.mark.slow) for seed in range(3, 30))]
 NUM_EPOCHS = 5
 LATER_ORDER = [5, 2, 6, 8, 7, 4, 1, 3, 0, 9]  # of ten samples with seed 0 in epoch 77; stored runs depend on it
 

@@ -12,7 +12,7 @@ from ray_gossip.checkpoints.position import merge_positions
 from ray_gossip.errors import SwarmError
 from tests.unit.loop.work.simulated_sharing import World
 
-SEEDS = [*range(4), *(pytest.param(seed, marks=pytest.mark.slow) for seed in range(4, 150))]
+SEEDS = [*range(2), *(pytest.param(seed, marks=pytest.mark.slow) for seed in range(2, 150))]
 NUM_EPOCHS, BATCH_SIZE = 4, 4
 NEWS_S = 3.0  # the documented bound: what a lost peer has trained on in this time may be repeated
 

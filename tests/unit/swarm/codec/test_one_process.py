@@ -90,7 +90,7 @@ def check(recipe):
 
 @pytest.mark.parametrize(
     "seed",
-    [pytest.param(each, marks=[pytest.mark.slow] * (each % 21 != 8)) for each in range(2 * len(OPTIMIZERS))],
+    [pytest.param(each, marks=[pytest.mark.slow] * (each % 42 != 8)) for each in range(2 * len(OPTIMIZERS))],
 )
 def test_each_tensor_moves_as_in_one_process_or_the_run_says_that_it_does_not(seed):
     check(Recipe.draw(seed))
@@ -105,7 +105,7 @@ def test_recipes_cover_all_optimizers_of_torch():
     "recipe",
     [
         *(Recipe([("AdamW", {"weight_decay": 1.0})], heads=each) for each in ("one peer", "rarely", "zeros")),
-        Recipe([("AdamW", {"amsgrad": True})], heads="zeros", num_rounds=200),
+        pytest.param(Recipe([("AdamW", {"amsgrad": True})], heads="zeros", num_rounds=200), marks=pytest.mark.slow),
         Recipe([("AdamW", {"weight_decay": 2.5})], dtype=torch.bfloat16),
         Recipe([("RMSprop", {"alpha": 0.9, "eps": 0.0316, "momentum": 0.9}), ("Adam", {"eps": 0.003})]),
         Recipe([("LoggingAdamW", {}), ("SGD", {"lr": 0.1})], small_rate=0.01),
