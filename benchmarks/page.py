@@ -59,14 +59,14 @@ Seconds and MB are extrapolated from a shorter run on each link. Links without s
 
 DDP's loss at other numbers of samples is estimated from runs with 100, 75 and 50 % of the steps, linearly in the
 logarithm of the steps. So *s to DDP's loss* is an estimate: if DDP reaches a method's loss with 80 % of the samples,
-that method's seconds are divided by 0.8. The machine's speed varies by up to 30 %, so smaller gaps mean little.
+that method's seconds are divided by 0.8. The machine's speed varies by up to 50 %, so smaller gaps mean little.
 
 ray_gossip, DDP-bf16 and PowerSGD use the learning rate that was best for DDP. The tables list PowerSGD's ranks.
 All methods compress on the CPU here, which would be much faster on a GPU.
 To find the condition that matches your network, see [On a slow network](../training.md#on-a-slow-network).
 
-The small groups, and the last two recipes, were measured with the [gain](../protocol.md#the-gain). All other rows of
-ray_gossip are from commit 1c57b015 or earlier, in which rounds rescaled the mean, and only while steps waited."""
+For the larger and the wide model, and for all recipes but the last two, the rows of ray_gossip are those of commit
+1c57b015 or earlier. It had no [gain](../protocol.md#the-gain): it rescaled the mean, and only while steps waited."""
 SECTIONS = {  # by the name of the JSON file: title, description, and the options that name the data
     "gossip": (
         "Small groups",
