@@ -234,27 +234,25 @@ def test_sweep_shares_cluster_with_training_job_and_stops_gracefully(head: Head,
     assert curves.Scalars("train/loss")[-1].step > curves.Scalars("train/loss")[0].step
 
 
-def test_submitted_job_trains_and_its_model_is_fetched(head: Head, tmp_path: Path) -> None:
-    there, laptop = tmp_path / "run", tmp_path / "laptop"
-    laptop.mkdir()
-    done = head.our_submit(
-        "swarm.num_peers=2", "train.local_steps=20", f"--run-dir={there}", "--job-id=short", folder=laptop
-    )
+@pytest.fixture(scope="module")
+def finished_run(head: Head, tmp_path_factory: pytest.TempPathFactory) -> Path:
+    """The folder on the cluster of a short job with the ID `a`."""
+    there, laptop = tmp_path_factory.mktemp("cluster") / "größe 1", tmp_path_factory.mktemp("laptop")
+    words = ("swarm.num_peers=2", "train.local_steps=20", f"--run-dir={there}", "--job-id=a")
+    done = head.our_submit(*words, folder=laptop)
     assert done.returncode == 0, done
+    return there
 
-    done = finish_in(laptop, [*COMMAND, "fetch", "short", f"--address={head.dashboard}"], environment=head.environment)
+
+def test_submitted_job_trains_and_its_model_is_fetched(head: Head, finished_run: Path, tmp_path: Path) -> None:
+    done = finish_in(tmp_path, [*COMMAND, "fetch", "a", f"--address={head.dashboard}"], environment=head.environment)
     assert done.returncode == 0, done
-    assert filecmp.cmp(there / "model.pt", laptop / "runs" / "run" / "model.pt", shallow=False)
+    assert filecmp.cmp(finished_run / "model.pt", tmp_path / "runs" / finished_run.name / "model.pt", shallow=False)
 
 
 @pytest.mark.slow
-def test_fetch_copies_a_folder_of_the_cluster(head: Head, tmp_path: Path) -> None:
-    there, laptop = tmp_path / "größe 1", tmp_path / "laptop"
-    laptop.mkdir()
-    done = head.our_submit(
-        "swarm.num_peers=2", "train.local_steps=20", f"--run-dir={there}", "--job-id=a", folder=laptop
-    )
-    assert done.returncode == 0, done
+def test_fetch_copies_a_folder_of_the_cluster(head: Head, finished_run: Path, tmp_path: Path) -> None:
+    there, laptop = finished_run, tmp_path
     (there / "large").write_bytes(random.randbytes(50_000_000))
 
     def run(*words: str) -> subprocess.CompletedProcess[str]:
