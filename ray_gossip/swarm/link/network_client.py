@@ -575,8 +575,7 @@ def _start_fork_server(name: str) -> str:
     users = {"", str(Path.cwd()), str(Path(sys.argv[0]).absolute().parent)}
     path = [each for each in map(str, sys.path) if each not in users or Path(each, "hivemind/__init__.py").is_file()]
     environment = {**os.environ, "PYTHONPATH": os.pathsep.join(path), "CUDA_VISIBLE_DEVICES": ""}
-    environment["TORCH_DEVICE_BACKEND_AUTOLOAD"] = (
-        "0"  # it uses no device, and a plugin may lie in one of those folders
-    )
+    # The process uses no device, and a device's plugin may lie in one of those folders.
+    environment["TORCH_DEVICE_BACKEND_AUTOLOAD"] = "0"
     module = "ray_gossip.swarm.link.fork_server"
     return start_server(module, name, python=sys.executable, within_s=_IMPORT_S, environment=environment, cwd="/")

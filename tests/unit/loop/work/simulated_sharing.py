@@ -118,7 +118,7 @@ class Peer:
 
 
 def _make_signal():
-    """Returns a lock for which one thread waits until another releases it. A semaphore would be much slower."""
+    """Returns a lock for which one thread waits until another releases it. Unlike a semaphore, it runs in C."""
     lock = threading.Lock()
     lock.acquire()
     return lock
