@@ -49,6 +49,7 @@ _CONTENTS = {
         "reference/keys",
         "reference/api",
         "reference/events",
+        "reference/notices",
         "curves",
         "glossary",
         "limits",

@@ -15,7 +15,7 @@ from pathlib import Path
 
 from ray_gossip.config.error_text import walk_keys
 from ray_gossip.config.key_reference import describe_default, describe_values
-from ray_gossip.events import causes, records
+from ray_gossip.events import causes, notice_codes, records
 from ray_gossip.telemetry.state.swarm_state import SwarmRound
 from ray_gossip.tuning.settings import SweepConfig
 
@@ -109,10 +109,18 @@ def events_page() -> Iterator[str]:
     for part in parts:
         yield from _describe_record(part)
 
-    values = {name: getattr(records, name).__args__ for name in ("Outcome", "NoticeCode", "Kind", "Statistics")}
+    values = {name: getattr(records, name).__args__ for name in ("Outcome", "Kind", "Statistics")}
     values["Code"] = [code.value for code in causes.Code]
     yield from ("### Names", "The field `cause` has a round's codes in words, and `ray-gossip why RUN` explains them.")
     yield _table(["Type", "Values"], [[f"`{name}`", "`" + "`, `".join(each) + "`"] for name, each in values.items()])
+
+
+def notices_page() -> Iterator[str]:
+    yield from ("# Notices", NOTE)
+    yield "A notice begins with its code in brackets. The key `silence` [hides notices](../debugging.md#notices)."
+    for heading, lines in re.findall(r'^    # (.+)\n((?:    ".+\n)+)', inspect.getsource(notice_codes), re.MULTILINE):
+        rows = [[f"`{code}`", meaning] for code, meaning in re.findall(r'"(.+)",  # (.+)', lines)]
+        yield from (f"## {heading}", _table(["Code", "Meaning"], rows))
 
 
 def _describe_record(kind: type) -> Iterator[str]:
@@ -202,7 +210,7 @@ def _table(header: list[str], rows: list[list[str]]) -> str:
 
 
 def pages() -> dict[Path, str]:
-    paragraphs = {"api": api_page(), "keys": keys_page(), "events": events_page()}
+    paragraphs = {"api": api_page(), "keys": keys_page(), "events": events_page(), "notices": notices_page()}
     return {FOLDER / f"{name}.md": "\n\n".join(filter(None, each)) + "\n" for name, each in paragraphs.items()}
 
 

@@ -27,6 +27,8 @@ from ray_gossip.config import Config, parse, to_config
 from ray_gossip.config.factory import Factories, Factory, bind_loop_arguments, qualified_name
 from ray_gossip.config.masking import remember_secrets
 from ray_gossip.errors import ConfigError, ResourceError
+from ray_gossip.events.notifier import lines_to_print
+from ray_gossip.events.records import Notice
 from ray_gossip.system.interrupts import exit_on_sigterm
 from ray_gossip.system.mirror import LAST_UPLOAD_S, Mirror
 from ray_gossip.system.screen import failsafe_stream
@@ -100,7 +102,7 @@ class GossipTrainer:
         remember_secrets(self._run_dir)
         self._callbacks = callbacks_from_run_config(run_config)
 
-        self._notices: list[str] = []
+        self._notices: list[Notice] = []
         if resume and self._run_dir is not None and not isinstance(config, Config):
             source = config if config is None or isinstance(config, Mapping) else Path(config)
             config, self._notices = _resumed_config(self._run_dir, source or {})
@@ -198,7 +200,7 @@ class GossipTrainer:
             stream = failsafe_stream(sys.stdout) if self._verbose else stack.enter_context(Path(os.devnull).open("w"))
             if trial is None and not path_outlives_ray_job(place):
                 stream.write("the results are in this job's working directory, which Ray deletes: give run_dir\n")
-            stream.write("".join(f"{notice}\n" for notice in self._notices))
+            stream.write("".join(f"{line}\n" for line in lines_to_print(self._notices, self.config.silence)))
 
             if isinstance(place, str):
                 mirror = stack.enter_context(Mirror(place))
@@ -250,7 +252,7 @@ def _to_folder_or_uri(run_dir: Path | str) -> Path | str:
     return run_dir
 
 
-def _resumed_config(place: Path | str, source: Mapping[str, Any] | Path) -> tuple[Config, list[str]]:
+def _resumed_config(place: Path | str, source: Mapping[str, Any] | Path) -> tuple[Config, list[Notice]]:
     """Returns the saved config of a run with the given settings applied, and notices."""
     from ray_gossip.driver.resume import config_for_resume
 

@@ -26,7 +26,7 @@ from ray_gossip.driver.resume import (
     summary_if_finished,
 )
 from ray_gossip.errors import ConfigError, mask_secrets_for_printing
-from ray_gossip.events.records import Record
+from ray_gossip.events.records import Notice, Record
 from ray_gossip.swarm.access.auth_tokens import Secret
 from ray_gossip.system.folders import lock_run_dir
 from ray_gossip.system.interrupts import reraise_swallowed_keyboard_interrupt
@@ -103,7 +103,7 @@ def train(
     if resume and (summary := summary_if_finished(config, run_dir, terms)) is not None:
         stream.write(f"the run in {shown} has finished: there is nothing to resume\n")
         _update_trackers(config, run_dir, summary, stream=stream)
-        print_summary(summary, run_dir, stream=stream)
+        print_summary(summary, run_dir, stream=stream, silence=config.silence)
         return summary
     check_no_masked_secrets(config)
     check_trackers(config.tracking)
@@ -157,7 +157,7 @@ def train(
                     return summary
         finally:
             if run is not None and run.summary is not None:
-                print_summary(run.summary, run_dir, stream=stream)
+                print_summary(run.summary, run_dir, stream=stream, silence=config.silence)
 
 
 def _update_trackers(config: Config, run_dir: Path, summary: Summary, *, stream: TextIO) -> None:
@@ -251,7 +251,7 @@ def _prepare_checkpoints(
         )
     except OSError as error:
         raise ConfigError(f"cannot use the checkpoints in {root}: {error}") from None
-    start.notices.extend(warning.problem for warning in warnings)
+    start.storage_problems.extend(warning.problem for warning in warnings)
     return None if warnings else place, start
 
 
@@ -313,11 +313,10 @@ def tune(sweep: Sweep, *, address: str | None, place: str | None, resume: bool, 
     points, notices = sweep.sample_points()
     for objective in sweep.settings.tune.objectives:
         if (usual := objective_with_usual_direction(objective)) != objective:
-            notices.append(f"tune.objectives={objective}: did you mean {usual}?")
+            notices.append(Notice.create(f"tune.objectives={objective}: did you mean {usual}?", code="sweep_settings"))
     if is_uri(place) and mask_secrets_for_printing(place) != place:
-        notices.append(
-            "Ray Tune saves the password of --run-dir in the sweep's files: give it in the environment instead"
-        )
+        text = "Ray Tune saves the password of --run-dir in the sweep's files: give it in the environment instead"
+        notices.append(Notice.create(text, code="saved_password"))
     configs = sweep.configs_to_validate(points)
     if not resume:  # the config of a sweep that has begun cannot be corrected
         for config in configs:

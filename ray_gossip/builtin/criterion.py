@@ -18,6 +18,7 @@ from ray_gossip.config import TrainConfig
 from ray_gossip.config.factory import CALLED_WITH, call_user_function, import_checked_function
 from ray_gossip.data import IGNORED, Dataset
 from ray_gossip.errors import ConfigError
+from ray_gossip.events.notifier import Notifier
 
 Function = Callable[[Any, Tensor], Any]  # (model outputs, labels) -> a scalar
 
@@ -48,7 +49,6 @@ class Criterion:
         self._metrics: Mapping[str, tuple[str, Function]] = {
             name: (path, _import_loss_or_metric(f"train.metrics.{name}", path)) for name, path in train.metrics.items()
         }
-        self._failed_metrics: set[str] = set()  # already reported
 
     def loss(self, outputs: Any, labels: Tensor) -> Tensor:
         """Returns the mean loss of a batch in float32.
@@ -103,12 +103,12 @@ class Criterion:
         return bool(self._metrics)
 
     @torch.no_grad()
-    def compute_metrics(self, outputs: Any, labels: Tensor, *, notices: list[str] | None = None) -> dict[str, float]:
+    def compute_metrics(self, outputs: Any, labels: Tensor, *, notifier: Notifier | None = None) -> dict[str, float]:
         """Computes the user's metrics.
 
         Args:
             outputs, labels: of the whole test split, because a mean over batches would be wrong for F1 or AUC.
-            notices: if given, a failing metric is NaN and is reported here once. Otherwise it raises ConfigError.
+            notifier: if given, a failing metric is NaN and is reported here once. Otherwise it raises ConfigError.
         """
         outputs = self._outputs_to_float32(outputs, labels)
         values = {}
@@ -120,12 +120,10 @@ class Criterion:
                     call_user_function(key, path, metric, map_tensors(torch.clone, outputs), labels.clone()),
                 )
             except ConfigError as error:
-                if notices is None:
+                if notifier is None:
                     raise
                 values[name] = math.nan
-                if name not in self._failed_metrics:
-                    notices.append(f"{error}; {name} is NaN")
-                self._failed_metrics.add(name)
+                notifier.say_once("skipped_metric", f"{error}; {name} is NaN", about=name)
         return values
 
     def can_compute_accuracy(self, outputs: Any, labels: Tensor) -> bool:

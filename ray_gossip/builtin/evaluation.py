@@ -16,6 +16,7 @@ from torch.nn.modules.batchnorm import _BatchNorm
 from ray_gossip.builtin.criterion import BatchSum, Criterion, EvaluationResult, map_tensors, mean_over_batches
 from ray_gossip.config import Config
 from ray_gossip.data import Batch, Dataset, Normaliser, batches_of
+from ray_gossip.events.notifier import Notifier
 from ray_gossip.events.records import ConfusionCounts, Statistics
 from ray_gossip.state.eval_mode import eval_mode, training_batch_norm_layers
 from ray_gossip.state.tensors.device import autocast
@@ -55,7 +56,7 @@ class Evaluator:
 
     Args:
         layout: the memory format of normalised images.
-        notices: gets sentences for the user.
+        notifier: gets what the user should know about the scores.
     """
 
     def __init__(
@@ -66,18 +67,17 @@ class Evaluator:
         *,
         device: torch.device,
         layout: torch.memory_format,
-        notices: list[str],
+        notifier: Notifier,
     ) -> None:
         self._config = config
         self._dataset = dataset
         self._criterion = criterion
         self._device = device
         self._layout = layout
-        self._notices = notices
+        self._notifier = notifier
         self._normalise = Normaliser(dataset.scale, device=device, layout=layout)
         elements = max(math.prod(dataset.in_shape), math.prod(dataset.label_shape) * (dataset.num_classes or 1))
         self._batch_size = max(3, min(_BATCH_SIZE, _BATCH_ELEMENTS // elements))
-        self._has_named_unreadable = False
         self._output_bytes = 0  # of one sample
         self._predictions: list[Tensor] = []  # of the latest evaluation: label and predicted class, [batch_size, 2]
 
@@ -120,15 +120,15 @@ class Evaluator:
                     kept_labels.append(labels[::stride].cpu())
                 num_done += len(labels)
                 on_batch(num_done / len(indices))
-        if num_samples is None and num_done < len(indices) and not self._has_named_unreadable:
-            self._has_named_unreadable = True
-            self._notices.append(
-                f"the accuracy is that of {num_done:,} of {len(indices):,} test images, the readable ones"
+        if num_samples is None and num_done < len(indices):
+            self._notifier.say_once(
+                "partial_evaluation",
+                f"the accuracy is that of {num_done:,} of {len(indices):,} test images, the readable ones",
             )
         means = {name: mean_over_batches(each) for name, each in sums.items()}
         if kept_labels:
             joined = _concatenate_outputs(kept_outputs, sizes=[*map(len, kept_labels)])
-            means |= self._criterion.compute_metrics(joined, torch.cat(kept_labels), notices=self._notices)
+            means |= self._criterion.compute_metrics(joined, torch.cat(kept_labels), notifier=self._notifier)
         return EvaluationResult(accuracy=means.pop("accuracy", None), loss=means.pop("loss", math.nan), metrics=means)
 
     def choose_batch_norm_statistics(self, model: nn.Module) -> Statistics:
@@ -180,9 +180,10 @@ class Evaluator:
 
         self._criterion.compute_metrics(map_tensors(repeat_for_all_samples, outputs), labels)
         if len(labels) < num_test:
-            self._notices.append(
+            self._notifier.say(
+                "partial_evaluation",
                 f"train.metrics are measured on {len(labels):,} of {num_test:,} test samples: the model's outputs "
-                f"for all of them take {self._output_bytes * num_test / 1e9:.1f} GB"
+                f"for all of them take {self._output_bytes * num_test / 1e9:.1f} GB",
             )
 
     def _metric_stride(self, num_samples: int) -> int:

@@ -67,9 +67,9 @@ class BuiltinLoop:
             loads_pretrained=is_new and config.model.weights is None,
         )
         self._dataset = with_expected_scale(dataset, config, self._model)
-        self._notices = list(self._dataset.notices)  # the same in all peers
+        self._weight_notices: list[str] = []
         if is_new and config.model.weights is not None:
-            self._notices += load_weights(self._model, config.model.weights)
+            self._weight_notices = load_weights(self._model, config.model.weights)
         self._optimizer = build_optimizer(config.optimizer, self._model)
         self._averaged = build_model_state(config, self._model, self._optimizer[0])
         self._unevaluated_step: int | None = None  # set while the averaged model still awaits its evaluation
@@ -129,7 +129,7 @@ class BuiltinLoop:
         if self._speaks_for_run:  # the driver asks another peer only if this one is lost
             self.finish_model()
         if peer.final.vanished_peers and not session.identity.swarm_settings.has_driver:  # a driver says that itself
-            session.notify(peer.final.vanished_peers_warning)
+            session.notifier.say("final_average", peer.final.vanished_peers_warning)
         if peer.runtime.swarm_client is not None:
             self._forward_last_external_records(peer.runtime.swarm_client)
 
@@ -176,13 +176,18 @@ class BuiltinLoop:
 
     def _show_first_notices(self) -> None:
         session, num_gpus = self._session, self._config.swarm.gpus_per_peer
-        for notice in self._notices if self._speaks_for_run else ():
-            session.notify(notice)
+        if self._speaks_for_run:  # these are the same in all peers
+            for text in self._dataset.notices:
+                session.notifier.say("data", text)
+            for text in self._weight_notices:
+                session.notifier.say("model_weights", text)
         if num_gpus > 0 and session.device.type == "cpu":
             reserved = f"swarm.gpus_per_peer={num_gpus:g} is reserved"
-            session.notify(f"{reserved}, but torch finds no GPU here: it trains on the CPU")
+            session.notifier.say("unused_gpus", f"{reserved}, but torch finds no GPU here: it trains on the CPU")
         elif num_gpus > session.ranks.size:
-            session.notify(f"it trains on {session.ranks.size} of its {num_gpus:g} GPUs, one per process")
+            session.notifier.say(
+                "unused_gpus", f"it trains on {session.ranks.size} of its {num_gpus:g} GPUs, one per process"
+            )
 
     def _report_batch(self, inputs: Tensor, labels: Tensor, own_weight: float) -> None:
         session = self._session

@@ -118,5 +118,5 @@ def _evaluate(
 
 
 def _show_notices(trainer: Trainer, session: Session) -> None:
-    for text in trainer.take_notices():
-        session.notify(text)
+    for notice in trainer.take_notices():
+        session.report_notice(notice)

@@ -25,7 +25,8 @@ from ray_gossip.config import Config
 from ray_gossip.data import Batch, Batches, Dataset, batches_of, deal
 from ray_gossip.data.mixup import check_can_mix, mix_batch
 from ray_gossip.errors import ConfigError, DataError
-from ray_gossip.events.records import ConfusionCounts, Statistics
+from ray_gossip.events.notifier import Notifier
+from ray_gossip.events.records import ConfusionCounts, Notice, Statistics
 from ray_gossip.state.eval_mode import has_train_and_eval_modes, set_optimizer_train_mode
 from ray_gossip.state.loop_state import LoopState
 from ray_gossip.state.optimizers.optimizer_state import (
@@ -52,7 +53,6 @@ class Trainer(LoopState):
         ranks: the processes that train this model together. Each takes `data.batch_size` samples of a common batch.
 
     Attributes:
-        notices: sentences for the user, such as about settings that were skipped.
         on_next_batch: if set, it is called once, with the inputs, the labels and the weight that `mix_batch` gives.
 
     Raises:
@@ -75,7 +75,10 @@ class Trainer(LoopState):
         ranks: RankGroup | None = None,
     ) -> None:
         check_precision(config, device)
-        own_optimizer, self.notices = optimizer or build_optimizer(config.optimizer, model)
+        self._notifier = Notifier()
+        own_optimizer, skipped_settings = optimizer or build_optimizer(config.optimizer, model)
+        for text in skipped_settings:
+            self._notifier.say("unused_setting", text)
         averaged = build_model_state(config, model, own_optimizer)  # before the move, which may untie tensors
         super().__init__(unwrap_model(model).to(device), averaged, own_optimizer, ranks)
         own_optimizer.register_step_post_hook(self.optimizer_steps.record)
@@ -100,7 +103,7 @@ class Trainer(LoopState):
         self.losses = RunningLoss()
         self.spike_detector = LossSpikeDetector(config.train.loss_spike)
         self._evaluator = Evaluator(
-            config, dataset, self._criterion, device=device, layout=self._layout, notices=self.notices
+            config, dataset, self._criterion, device=device, layout=self._layout, notifier=self._notifier
         )
         self._ema: ExponentialMovingAverage | None = None
         if (decay := config.train.ema_decay) is not None:
@@ -109,7 +112,8 @@ class Trainer(LoopState):
                     "train.ema_decay: a schedule-free optimizer averages the weights itself; leave it out"
                 )
             self._ema = ExponentialMovingAverage(self.model, averaged.averaged_names(), decay=decay)
-        self.notices += check_model(config, dataset, self.model, self._criterion, self._evaluator)
+        for text in check_model(config, dataset, self.model, self._criterion, self._evaluator):
+            self._notifier.say("model_check", text)
         check_can_mix(config.data, dataset)
 
     @property
@@ -221,10 +225,10 @@ class Trainer(LoopState):
         with self.optimizer_eval_mode():
             return self._evaluator.choose_batch_norm_statistics(self.model)
 
-    def take_notices(self) -> Iterator[str]:
-        for notices in (self.notices, [] if self.dataset.images is None else self.dataset.images.notices):
-            while notices:
-                yield notices.pop(0)
+    def take_notices(self) -> Iterator[Notice]:
+        yield from self._notifier.take()
+        if self.dataset.images is not None:
+            yield from self.dataset.images.notifier.take()
 
     def write_state(self, flat: Tensor) -> None:
         """Replaces the model, and drops the losses and the EMA of the old one."""
@@ -261,7 +265,9 @@ class Trainer(LoopState):
                     f"the checkpoint's class {old} would become {new}: restore the names, or start a new run"
                 )
         if found.get("data_digest", self._data_digest) != self._data_digest:
-            self.notices.append("the data has changed since the checkpoint: the run goes on with the new data")
+            self._notifier.say(
+                "data_changed", "the data has changed since the checkpoint: the run goes on with the new data"
+            )
         if (freeze := found.get("freeze", "false")) != json.dumps(self._config.model.freeze):
             raise ValueError(f"it had model.freeze={freeze}; keep that, or start a new run with model.weights")
         counts = found.get("groups", [{}] * len(self.optimizer.param_groups))

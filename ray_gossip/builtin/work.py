@@ -96,4 +96,6 @@ class BuiltinWork:
             trainer.set_shard(select_shard(self._config, trainer.dataset, own, among=peers), among=peers)
         if own == peers[0]:  # one peer says it for all
             among = format_count(len(peers), "peer")
-            self._session.notify(f"the data is now sharded among {among}: {trainer.batches.num_samples:,} here")
+            self._session.notifier.say(
+                "resharded", f"the data is now sharded among {among}: {trainer.batches.num_samples:,} here"
+            )

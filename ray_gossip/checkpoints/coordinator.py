@@ -24,6 +24,7 @@ from ray_gossip.checkpoints.manifest import (
 from ray_gossip.checkpoints.position import NO_POSITION, merge_positions
 from ray_gossip.config import Config, mask_secrets
 from ray_gossip.errors import first_line, mask_secrets_for_printing
+from ray_gossip.events.notifier import Notifier
 from ray_gossip.events.pauses import Pauses
 from ray_gossip.events.records import Notice, Paused, PeerLeft, PeerLost, PeerStarted, Progress, Record, Saved
 from ray_gossip.system import storage
@@ -66,7 +67,6 @@ class CheckpointCoordinator:
         self._requested_at = clock()
         self._samples: dict[int, int] = {}  # by peer, including its earlier incarnations
         self._shares_work = False  # then slow peers take fewer steps, and never reach those of the fast ones
-        self._last_ambiguity_notice = ""  # about checkpoint.best_by
         self.reset_to_manifest(None)
 
     def reset_to_manifest(self, manifest: Manifest | None) -> None:
@@ -84,7 +84,7 @@ class CheckpointCoordinator:
         self._pauses = Pauses()
         self._reported_left_out = set[int]()  # peers that were named, and have not been in a checkpoint since
         self._partial_step: int | None = None  # of the latest checkpoint that lacks a live peer
-        self._has_reported_mismatch = False
+        self._notifier = Notifier()
         self._reported_at: dict[str, float] = {}  # by cause, so that it is not reported at every checkpoint
         self._num_unreported = 0  # incomplete checkpoints whose notice was suppressed
         self._last_timed_step = -1  # checkpoint step of the last timed request
@@ -222,7 +222,10 @@ class CheckpointCoordinator:
             yield from self._commit_complete_checkpoints(without=self._start_steps)
         if self._num_unreported:
             verb = "was" if self._num_unreported == 1 else "were"
-            yield Notice.create(f"{format_count(self._num_unreported, 'more checkpoint')} {verb} incomplete: {BUSY}")
+            yield Notice.create(
+                f"{format_count(self._num_unreported, 'more checkpoint')} {verb} incomplete: {BUSY}",
+                code="incomplete_checkpoint",
+            )
         incomplete = sorted(step for step in self._pending if step > self.latest_step)
         if incomplete:
             *earlier, last = incomplete
@@ -259,7 +262,10 @@ class CheckpointCoordinator:
         for index in sorted(left_out - self._reported_left_out):
             pause = self._pauses.current.get(index)
             why = "did not save in time" if pause is None else f"has shown no sign of life for {pause.pause_s:.0f} s"
-            yield Notice.create(f"checkpoints leave out peer {index} from checkpoint {step} on, because it {why}")
+            yield Notice.create(
+                f"checkpoints leave out peer {index} from checkpoint {step} on, because it {why}",
+                code="checkpoint_lacks_peer",
+            )
         self._reported_left_out = left_out
 
     def _commit_complete_checkpoints(self, *, without: Collection[int] = ()) -> Iterator[Notice]:
@@ -314,24 +320,27 @@ class CheckpointCoordinator:
         if any(self._local_steps.get(index, step) < step or index in self._pauses.current for index in missing):
             return  # the peer is only slower
         never = [index for index in missing if index not in self._last_periodic_steps]
-        if self._has_reported_mismatch or step < self.latest_step or len(self._pending) <= _PENDING_BEFORE_NOTICE:
+        if step < self.latest_step or len(self._pending) <= _PENDING_BEFORE_NOTICE:
             return
         if never:
-            self._has_reported_mismatch = True
             reason = f"peer {never[0]} has never saved: does its loop call peer.checkpoint?"
-            yield self._incomplete_checkpoint_notice(step, reason)
         elif all(self._last_periodic_steps[index] > step for index in missing):
-            self._has_reported_mismatch = True
-            reason = f"peer {missing[0]} saves at other local steps"
             fix = "call peer.checkpoint after each step, or set checkpoint.every_s"
-            yield self._incomplete_checkpoint_notice(step, f"{reason}: {fix}")
+            reason = f"peer {missing[0]} saves at other local steps: {fix}"
+        else:
+            return
+        self._notifier.say_once("incomplete_checkpoint", self._incomplete_checkpoint_notice(step, reason).text)
+        yield from self._notifier.take()
 
     def _incomplete_checkpoint_notice(self, step: int, reason: str, *, continues: bool = True) -> Notice:
         before = (
             f"the latest complete one is {self.latest_step}" if self.latest_step >= 0 else "there is no earlier one"
         )
         then = "; training goes on" if continues else ""
-        return Notice.create(f"checkpoint {step} is incomplete and does not count: {reason}; {before}{then}")
+        return Notice.create(
+            f"checkpoint {step} is incomplete and does not count: {reason}; {before}{then}",
+            code="incomplete_checkpoint",
+        )
 
     def _commit_checkpoint(self, step: int, saved: list[Saved]) -> list[Notice]:
         files = [each for each in saved if each.name]
@@ -364,7 +373,9 @@ class CheckpointCoordinator:
             self.latest_step = step
             return self._prune_replaced_checkpoints(step)
         except OSError as error:
-            return [Notice.create(f"checkpoint {step}: {first_line(error)}; training goes on")]
+            return [
+                Notice.create(f"checkpoint {step}: {first_line(error)}; training goes on", code="incomplete_checkpoint")
+            ]
 
     def _prune_replaced_checkpoints(self, new_step: int) -> list[Notice]:
         """Removes the checkpoints that a new one replaces. Returns a notice if it is unclear which is the best."""
@@ -375,7 +386,6 @@ class CheckpointCoordinator:
         kept = prune_checkpoints(self.place, steps, keep=self._settings.keep, best=best)
         self._kept_steps = [manifest.mark for manifest in kept]
         doubt = "" if best_by is None else explain_why_best_checkpoint_is_unknown(best_by, self._metrics(), kept)
-        if doubt in ("", self._last_ambiguity_notice):
-            return []
-        self._last_ambiguity_notice = doubt
-        return [Notice.create(f"checkpoint.best_by={best_by}: {doubt}")]
+        if doubt:
+            self._notifier.say_once("best_checkpoint", f"checkpoint.best_by={best_by}: {doubt}", about=doubt)
+        return self._notifier.take()

@@ -30,6 +30,8 @@ from ray_gossip.cli.config_arguments import (
 from ray_gossip.config import Config
 from ray_gossip.config.section import UNLIMITED
 from ray_gossip.errors import ConfigError, to_masked_printable_line
+from ray_gossip.events.notifier import lines_to_print
+from ray_gossip.events.records import Notice
 from ray_gossip.system.environment import RAY, TUNE, set_default_env_vars
 from ray_gossip.system.interrupts import GracefulStop
 from ray_gossip.system.mirror import LAST_UPLOAD_S, Mirror, fetch, print_files
@@ -86,7 +88,7 @@ def _writable_run_dir(options: Namespace) -> Iterator[Path | None]:
 
 def _run_training(
     config: Config,
-    notices: Sequence[str],
+    notices: Sequence[Notice],
     run_dir: Path | None,
     options: Namespace,
     stop: GracefulStop,
@@ -96,8 +98,8 @@ def _run_training(
     if options.resume and run_dir is None:
         raise ConfigError("--resume needs --run-dir: name the folder of the run to resume or start")
     _check_run_dir_outlives_ray_job(options.run_dir)
-    for notice in notices:
-        print(notice, file=_progress_stream(options), flush=True)
+    for line in lines_to_print(notices, config.silence):
+        print(line, file=_progress_stream(options), flush=True)
     stop.exit_timeout_s = _stop_s(config, options.run_dir) + 4.0  # Ray itself takes 1 to 2 s
     set_default_env_vars(RAY)
     from ray_gossip.api import launch
@@ -129,7 +131,7 @@ def handle_tune(options: Namespace, stop: GracefulStop) -> int:
     if sweep is None or options.config:
         requested = sweeps.load(file, overrides)
         requested = requested if sweep is None else requested.with_earlier_defaults_of(sweep)
-        if sweep is not None and requested.dump() != sweep.dump():  # the stored one is masked
+        if sweep is not None and not requested.can_continue(sweep):
             raise ConfigError(
                 f"--resume continues {place}/sweep.yaml, but this is another sweep: give its config, or none"
             )
@@ -527,7 +529,7 @@ def _run_on_cluster(arguments: Sequence[str], options: Namespace) -> int:
     return submission.run_on_cluster(arguments, address=options.address, stream=failsafe_stream(sys.stdout))
 
 
-def _load_run_config(options: Namespace, run_dir: Path | None, more: Sequence[str] = ()) -> tuple[Config, list[str]]:
+def _load_run_config(options: Namespace, run_dir: Path | None, more: Sequence[str] = ()) -> tuple[Config, list[Notice]]:
     """Returns the config of `train` or `chaos` with more overrides, and notices. --resume starts from the saved one."""
     if not options.resume or run_dir is None:
         return load_config([*options.config, *more]), []

@@ -16,6 +16,7 @@ from ray_gossip import config as configs
 from ray_gossip.config import Config
 from ray_gossip.config.loading import MAX_BYTES
 from ray_gossip.errors import ConfigError
+from ray_gossip.events.records import Notice
 from ray_gossip.system import storage
 
 SUBMITTED = "ray_gossip_submitted"  # the folder in which `submit` uploads a config that the job's own folder lacks
@@ -57,7 +58,7 @@ def load_config(arguments: Sequence[str], *, needs_secrets: bool = True) -> Conf
     return config
 
 
-def load_resumed_config(run_dir: Path, arguments: Sequence[str]) -> tuple[Config, list[str]]:
+def load_resumed_config(run_dir: Path, arguments: Sequence[str]) -> tuple[Config, list[Notice]]:
     """Returns the saved config of a run with these arguments applied, and notices."""
     from ray_gossip.driver.resume import config_for_resume
 

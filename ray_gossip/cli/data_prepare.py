@@ -37,7 +37,7 @@ def prepare(config: DataConfig, *, stream: TextIO) -> int:
         with _progress_bar() as on_progress:
             num_train = images.read_all(dataset.train_inputs, augmentation, on_progress)
             num_test = images.read_all(dataset.test_inputs, data.Augmentation(), on_progress)
-        show(images.notices)
+        show(notice.text for notice in images.notifier.take())
         if images.num_shrunk:
             show([images.describe_cache()])
         if not num_train or not num_test:

@@ -13,11 +13,12 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any, TextIO
 
 from ray_gossip.api.launch import new_run_id
-from ray_gossip.config import Config, mask_secrets_in_cli_argument, unused_setting_notices
+from ray_gossip.config import Config, mask_secrets_in_cli_argument
 from ray_gossip.config.faults import FaultsConfig
+from ray_gossip.config.unused_settings import setting_notices
 from ray_gossip.driver.preflight import check_standalone_peer, raise_first_fatal_finding
 from ray_gossip.errors import ConfigError, DivergedError, SwarmError, to_masked_printable_line
-from ray_gossip.events.records import BatchPreview, Confusion, Notice, PeerFinished, PeerLeft, PeerStarted, Record
+from ray_gossip.events.records import BatchPreview, Confusion, PeerFinished, PeerLeft, PeerStarted, Record
 from ray_gossip.swarm.access.auth_tokens import OPEN, Secret
 from ray_gossip.swarm.access.secret_file import OPTION, secret_for_swarm, store_secret
 from ray_gossip.system.addresses import check_address_free, check_identity_file, check_multiaddr
@@ -99,8 +100,8 @@ def run_peer(config: Config, options: Namespace, *, stream: TextIO) -> dict[str,
                 view.update(observer.state)
 
             try:
-                for notice in unused_setting_notices(config):
-                    log.write(Notice.create(notice))
+                for notice in setting_notices(config):
+                    log.write(notice)
                 for records in worker.run(num_initial_peers=1):
                     write(records)
                 summary = log.write_summary(model=_save_model(worker, log))
@@ -111,7 +112,7 @@ def run_peer(config: Config, options: Namespace, *, stream: TextIO) -> dict[str,
     finally:
         worker.shutdown()
         if summary is not None:
-            print_summary(summary, run_dir, stream=stream)
+            print_summary(summary, run_dir, stream=stream, silence=config.silence)
     return summary
 
 

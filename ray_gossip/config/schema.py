@@ -4,11 +4,11 @@ from __future__ import annotations
 
 from typing import Annotated, Any, Literal, TypeVar
 
-from pydantic import Field, ValidationError, model_validator
+from pydantic import Field, ValidationError, field_validator, model_validator
 
 from ray_gossip.config.checkpoint import CheckpointConfig
 from ray_gossip.config.data import DataConfig
-from ray_gossip.config.error_text import describe_validation_error
+from ray_gossip.config.error_text import describe_validation_error, masked_repr
 from ray_gossip.config.faults import NETWORK, FaultsConfig
 from ray_gossip.config.gossip import MIN_ROBUST_GROUP, GossipConfig
 from ray_gossip.config.masking import remember_secrets
@@ -19,6 +19,8 @@ from ray_gossip.config.swarm import SwarmConfig
 from ray_gossip.config.tracking import TrackingConfig
 from ray_gossip.config.train import TrainConfig
 from ray_gossip.errors import ConfigError
+from ray_gossip.events.notice_codes import NOTICE_CODES
+from ray_gossip.text import did_you_mean_suffix
 
 _REPLACEMENTS = 3  # of one peer in a row, by default
 _REPORTS_PER_S = 200.0  # the most that a driver receives from all peers together
@@ -36,6 +38,9 @@ class Config(Section):
     module_path: str | None = Field(None, min_length=1)
     """A folder in which your modules are looked up, after the current one. Unset: the folder of the config file. A run
     saves it, so that its config.yaml still finds them."""
+    silence: Annotated[tuple[str, ...], Meaning(changeable=True)] = ()
+    """The codes of notices that are not printed. A notice begins with its code in brackets. events.jsonl still gets
+    all of them."""
     swarm: SwarmConfig = SwarmConfig()
     gossip: GossipConfig = GossipConfig()
     data: DataConfig = DataConfig()
@@ -96,6 +101,20 @@ class Config(Section):
     def report_every_s(self, age_s: float) -> float:
         """Returns the time between two reports of a peer, in a run that has trained for this long."""
         return max(self.train.report_every_s(age_s), self.swarm.num_peers / _REPORTS_PER_S)
+
+    @field_validator("silence", mode="before")
+    @classmethod
+    def _accept_single_code(cls, value: Any) -> Any:
+        return (value,) if isinstance(value, str) else value
+
+    @field_validator("silence")
+    @classmethod
+    def _check_codes(cls, codes: tuple[str, ...]) -> tuple[str, ...]:
+        for code in codes:
+            if code not in NOTICE_CODES:
+                fix = did_you_mean_suffix(code, NOTICE_CODES) or "; docs/reference/notices.md lists the codes"
+                raise ValueError(f"no notice has the code {masked_repr(code)}{fix}")
+        return codes
 
     @model_validator(mode="after")
     def _check_consistent(self) -> Config:

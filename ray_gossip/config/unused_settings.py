@@ -9,6 +9,7 @@ from ray_gossip.config.data import DataConfig
 from ray_gossip.config.gossip import GossipConfig
 from ray_gossip.config.optimizer import OptimizerConfig
 from ray_gossip.config.schema import Config
+from ray_gossip.events.records import Notice
 from ray_gossip.text import format_count
 
 _FOLDER_KEYS = [
@@ -37,9 +38,22 @@ _UNSUPPORTED_BY_HIVEMIND = [
 ]
 
 
+def setting_notices(config: Config) -> list[Notice]:
+    """Returns a notice for each setting that has no effect or a side effect, or does not fit the length of the run."""
+    return [
+        *(Notice.create(text, code="unused_setting") for text in _skipped_setting_notices(config)),
+        *(Notice.create(text, code="short_run") for text in _short_run_notices(config)),
+        *(Notice.create(text, code="side_effect") for text in side_effect_notices(config)),
+    ]
+
+
 def unused_setting_notices(config: Config) -> list[str]:
-    """Returns a notice for each setting that has no effect, or does not fit the length of the run."""
-    notices = [*_unused_data_setting_notices(config.data), *_short_run_notices(config), *side_effect_notices(config)]
+    """Returns the texts of `setting_notices`."""
+    return [notice.text for notice in setting_notices(config)]
+
+
+def _skipped_setting_notices(config: Config) -> list[str]:
+    notices = _unused_data_setting_notices(config.data)
     if config.model.name in ("cnn", "mlp", "gpt") and config.model.norm != "batch":
         notices.append(f"model.norm={config.model.norm} is skipped: it is for the resnets, not {config.model.name}")
     if config.model.library and config.model.norm != "batch":

@@ -20,6 +20,7 @@ from torch import Tensor
 from ray_gossip.config import DataConfig
 from ray_gossip.config.data import FOLDER_IMAGE_SIZE
 from ray_gossip.errors import DataError
+from ray_gossip.events.notifier import Notifier
 from ray_gossip.images.decoding import decode
 from ray_gossip.images.disk_cache import cache_folder, used_bytes
 from ray_gossip.images.pool import Request, WorkerPool
@@ -43,7 +44,7 @@ class Images(ABC):
         digest: is equal in peers that have the same images.
 
     Attributes:
-        notices: sentences for the user, as for each image that was skipped. The caller removes those that it has shown.
+        notifier: keeps notices until the caller takes them, as for each image that was skipped.
     """
 
     _caches = Caches()
@@ -51,7 +52,7 @@ class Images(ABC):
     def __init__(self, num_images: int, shape: tuple[int, ...], config: DataConfig, *, digest: str) -> None:
         self.shape = shape
         self.digest = digest
-        self.notices: list[str] = []
+        self.notifier = Notifier()
         self._num_images = num_images
         self._config = config
 
@@ -148,7 +149,6 @@ class FileImages(Images):
             folder=cache_folder(config.cache),
             name=str(config.root),
         )
-        self._topics: set[str] = set()  # of the notices so far
         self._progress_at = 0.0
         self._progress_interval_s = _FIRST_PROGRESS_S
 
@@ -197,23 +197,24 @@ class FileImages(Images):
 
     def _add_notices(self, report: Report) -> None:
         self.num_shrunk += report.num_shrunk
-        notices = {reason: f"skipping {reason}" for reason in report.unreadable.values()}
+        for reason in report.unreadable.values():
+            self.notifier.say_once("unreadable_image", f"skipping {reason}", about=reason)
         if report.stretched:
-            notices["stretching"] = (
+            self.notifier.say_once(
+                "stretched_image",
                 f"each grey or dark image of 16 or 32 bits, such as {report.stretched}, is stretched from its darkest "
-                "to its brightest value: convert them to eight bits if their absolute brightness matters"
+                "to its brightest value: convert them to eight bits if their absolute brightness matters",
             )
         if report.cache_failure:
-            notices["cache"] = (
+            self.notifier.say_once(
+                "image_cache_full",
                 f"{self._caches.folder} takes no more shrunk images ({report.cache_failure}), so the others are "
-                "slow in every epoch: change data.disk_cache_gb or data.cache"
+                "slow in every epoch: change data.disk_cache_gb or data.cache",
             )
-        self.notices += [text for topic, text in notices.items() if topic not in self._topics]
-        self._topics.update(notices)
 
     def _report_progress(self) -> None:
         if time.monotonic() >= self._progress_at:
-            self.notices.append(f"the first epoch is slower: so far {self.describe_cache()}")
+            self.notifier.say("image_cache", f"the first epoch is slower: so far {self.describe_cache()}")
             self._progress_at = time.monotonic() + self._progress_interval_s
             self._progress_interval_s *= 2
 

@@ -33,6 +33,7 @@ from ray_gossip.config.factory import NAMED, Factories
 from ray_gossip.driver.last_checkpoint import save_last_checkpoint
 from ray_gossip.driver.ray_objects import check_node_can_hold_copies, pickle_with_objects
 from ray_gossip.errors import ConfigError, ResourceError, last_traceback_line
+from ray_gossip.events.records import Notice
 from ray_gossip.system import storage
 from ray_gossip.system.linux import machine_id, pid_namespace
 from ray_gossip.system.screen import failsafe_stream
@@ -135,7 +136,7 @@ class Lease:
 
     def __init__(self, actor: Any, number: int, handover: dict[str, Any]) -> None:
         self.handover = handover
-        self.notices: list[str] = []
+        self.notices: list[Notice] = []
         self._actor = actor
         self._number = number
         self._renewed_at = time.monotonic()
@@ -204,7 +205,8 @@ class Lease:
                 copies = {each: ray.get(self._actor.copy_object.remote(each)) for each in references}
             except (ResourceError, ray.exceptions.RayError) as error:
                 why = last_traceback_line(error)
-                self.notices.append(f"the Ray objects in train_loop_config are lost if this driver is killed: {why}")
+                text = f"the Ray objects in train_loop_config are lost if this driver is killed: {why}"
+                self.notices.append(Notice.create(text, code="driver_objects"))
                 return pickled
             pickled, _ = pickle_with_objects(factories, copies=copies)
         ray.get(self._actor.keep_factories.remote(pickled))

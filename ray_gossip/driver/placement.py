@@ -29,6 +29,7 @@ from ray_gossip.driver.cluster import WorkerLaunchers, cluster_status, live_node
 from ray_gossip.driver.lease import DETACHED, find_placement_groups
 from ray_gossip.driver.resources import describe_bundle, num_swarms_that_fit, peer_bundle
 from ray_gossip.errors import SwarmError
+from ray_gossip.events.notifier import Notifier
 from ray_gossip.events.records import Notice, PeerStarted
 from ray_gossip.system.linux import pid_namespace
 from ray_gossip.text import format_count
@@ -224,7 +225,8 @@ class Placement:
             time.sleep(_LATE_BUNDLES_S)
         if (num_placed := len(self.placed_peer_indices())) < swarm.num_peers:
             yield Notice.create(
-                f"there is room for {num_placed} of {swarm.num_peers} peers: the others will join later"
+                f"there is room for {num_placed} of {swarm.num_peers} peers: the others will join later",
+                code="missing_peers",
             )
 
     def _new_placement_group(self, index: int, preferred_node: str | None = None) -> PlacementGroup:
@@ -253,7 +255,7 @@ class _WaitForRoom:
         self._swarm = swarm.model_copy(update={"num_peers": swarm.num_required_peers})
         self._cause = ""
         self._since = time.monotonic()
-        self._has_told = False
+        self._notifier = Notifier()
 
     def check(self) -> Notice | None:
         """Returns a notice once for each cause. Raises SwarmError if that cause has lasted too long."""
@@ -267,7 +269,6 @@ class _WaitForRoom:
         if cause != self._cause:
             self._cause = cause
             self._since = time.monotonic()
-            self._has_told = False
 
         wanted = f"{format_count(swarm.num_peers, 'peer')} with {describe_bundle(peer_bundle(swarm))} per peer"
         waited_s, limit_s = time.monotonic() - self._since, getattr(swarm, key)
@@ -276,10 +277,9 @@ class _WaitForRoom:
                 f"Ray found no room for {wanted} within swarm.{key}={limit_s:g}: {cause}; ask for less, or raise "
                 f"swarm.{key}"
             )
-        if self._has_told or waited_s < _NOTICE_AFTER_S:
-            return None
-        self._has_told = True
-        return Notice.create(f"waiting for Ray to find room for {wanted}: {cause}", code="queued")
+        if waited_s >= _NOTICE_AFTER_S:
+            self._notifier.say_once("queued", f"waiting for Ray to find room for {wanted}: {cause}", about=self._since)
+        return next(iter(self._notifier.take()), None)
 
 
 @ray.remote(num_cpus=0, max_retries=0)

@@ -117,6 +117,7 @@ class ResumePoint:
     log_dir: Path | None = None  # the folder with the records of the run so far, if there are any
     earlier_config: Path | None = None  # a copy of the run's config so far, if this start changes that
     notices: list[str] = field(default_factory=list)
+    storage_problems: list[str] = field(default_factory=list)  # why the run will save no checkpoints
 
     def peer_resume_sources(self, num_peers: int) -> list[ResumeSource]:
         if self.place is None or self.manifest is None:
@@ -143,12 +144,14 @@ class ResumePoint:
 
     def notices_as_records(self) -> Iterator[Notice]:
         for text in self.notices:
-            yield Notice.create(mask_secrets_for_printing(text))
+            yield Notice.create(mask_secrets_for_printing(text), code="resume")
+        for text in self.storage_problems:
+            yield Notice.create(mask_secrets_for_printing(text), code="no_checkpoints")
 
 
 def config_for_resume(
     run_dir: Path, source: Mapping[str, Any] | Path | None, overrides: Sequence[str] = ()
-) -> tuple[Config, list[str]]:
+) -> tuple[Config, list[Notice]]:
     """Returns the run's saved config with a file or nested dicts and then the overrides applied, and notices.
 
     A file cannot shorten the run: it may be the file that the first command lengthened with an override.
@@ -177,7 +180,7 @@ def config_for_resume(
         f"keeping the run's {saved.train.length_setting}: a config file can only raise that; to use the file's "
         f"{config.train.length_setting}, give it as an override"
     )
-    return replace_values(config, {f"train.{key}": length}), [notice]
+    return replace_values(config, {f"train.{key}": length}), [Notice.create(notice, code="resume")]
 
 
 def describe_config_changes(config: Config, run_dir: Path) -> list[str]:

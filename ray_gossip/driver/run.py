@@ -16,8 +16,9 @@ from ray.util.placement_group import PlacementGroup
 
 from ray_gossip import __version__
 from ray_gossip.checkpoints.coordinator import CheckpointCoordinator
-from ray_gossip.config import Config, keys_with_masked_secrets, masked_config, unused_setting_notices
+from ray_gossip.config import Config, keys_with_masked_secrets, masked_config
 from ray_gossip.config.factory import NAMED, Factories
+from ray_gossip.config.unused_settings import setting_notices
 from ray_gossip.driver.fault_injection import FaultInjector
 from ray_gossip.driver.lease import Lease
 from ray_gossip.driver.output import OutputCollector
@@ -185,10 +186,11 @@ class Run:
             yield from self.take_over()
         else:
             start = self._resume_point
-            remarks = [*unused_setting_notices(self.config), *map(str, check_gossip_settings(self.config))]
+            remarks = setting_notices(self.config)
+            remarks += [Notice.create(str(each), code="gossip_settings") for each in check_gossip_settings(self.config)]
             remarks += self._lease.notices if self._lease is not None else []
             first = [*start.initial_records(self.config.swarm.num_peers), *start.notices_as_records()]
-            yield from self._log_and_yield_records(chain(first, map(Notice.create, remarks), self._start_peers()))
+            yield from self._log_and_yield_records(chain(first, remarks, self._start_peers()))
         final_checkpoint_step = None if self._coordinator is None else self._coordinator.checkpoint_step_for_finish
         while True:
             yield from self._log_and_yield_records(self._supervisor.run(final_checkpoint_step))
@@ -198,7 +200,7 @@ class Run:
         yield from self._drain_output(_LAST_OUTPUT_S)
         if num_left := self._faults.num_pending_planned_faults:
             text = f"{num_left} of {format_count(len(self.config.faults.plan), 'fault')} of faults.plan did not happen"
-            yield from self._log_and_yield_records([Notice.create(text)])
+            yield from self._log_and_yield_records([Notice.create(text, code="missed_faults")])
 
     def take_over(self) -> Iterator[Record | None]:
         """Takes over the live peers, and logs and yields what they have done without a driver."""
@@ -210,7 +212,7 @@ class Run:
             if isinstance(record, PeerFinished):  # the log lacks its sketch
                 self.state.apply_record(record)
         peers = format_count(len(self._live_peers), "live peer")
-        notices = [Notice.create(f"a new driver has taken over {peers}"), *self._notice_changed_code()]
+        notices = [Notice.create(f"a new driver has taken over {peers}", code="takeover"), *self._notice_changed_code()]
         if (coordinator := self._coordinator) is not None:
             coordinator.take_over(self._lease.handover["resumed_step"])
             states = [(peer.started, peer.progress, peer.lost, peer.left) for peer in self.state.peers.values()]
@@ -265,7 +267,7 @@ class Run:
         preferred = self.state.final_models()[0]
         if preferred[0].sketch and all(end.peer_index != source.peer_index for end in preferred):
             text = "the saved model is this peer's, because the peers with the most common one did not deliver it"
-            self._log.write(Notice.create(text, peer_index=source.peer_index))
+            self._log.write(Notice.create(text, peer_index=source.peer_index, code="saved_model"))
         self._cancel_grace_period()
         self.summary = self._log.write_summary(model=self.run_dir / "model.pt")
         return self.summary
@@ -287,7 +289,7 @@ class Run:
             )
             instructions = self._resume_instructions(coordinator) if coordinator is not None else []
             for _ in self._log_and_yield_records(
-                chain([Notice.create(why)] if why else [], last_records, instructions)
+                chain([Notice.create(why, code="stopping")] if why else [], last_records, instructions)
             ):
                 show()
             for _ in self._drain_output(_LAST_OUTPUT_AT_STOP_S if why else _LAST_OUTPUT_S):
@@ -307,7 +309,8 @@ class Run:
         if changed:
             yield Notice.create(
                 f"the peers and their replacements keep the code that they began with: to run your changes to "
-                f"{', '.join(changed)}, stop the run, and resume it"
+                f"{', '.join(changed)}, stop the run, and resume it",
+                code="changed_code",
             )
 
     def _start_peers(self) -> Iterator[Record | None]:
@@ -318,7 +321,7 @@ class Run:
             raise
         if self.config.engine == "gossip":
             if self.config.swarm.open:
-                yield Notice.create(OPEN)
+                yield Notice.create(OPEN, code="open_swarm")
             yield Notice.create(self._join_instructions(), code="invitation")
 
     def _drain_output(self, timeout_s: float) -> Iterator[None]:
@@ -408,9 +411,11 @@ class Run:
             )
             is_trial = self._placement_group is not None  # a sweep is resumed as a whole
             how = "" if is_trial else f"; to go on, {self._terms.resume_instructions(self.run_dir)}"
-            yield Notice.create(f"checkpoint {coordinator.latest_step} {status}{how}")
+            yield Notice.create(f"checkpoint {coordinator.latest_step} {status}{how}", code="last_checkpoint")
         elif not coordinator.is_requested_checkpoint_complete:
-            yield Notice.create("no checkpoint was saved before or during the stop: the run cannot be resumed")
+            yield Notice.create(
+                "no checkpoint was saved before or during the stop: the run cannot be resumed", code="last_checkpoint"
+            )
 
     def _store_secret(self) -> Path | None:
         """Keeps the secret in a file until the run ends, and returns that file."""

@@ -473,7 +473,7 @@ class Supervisor:
             yield self._observe_record(peer, record)
         if reports.num_dropped:
             text = f"it had no room to keep {format_count(reports.num_dropped, 'record')}, which curves and counts lack"
-            yield Notice.create(text, peer_index=peer.index)
+            yield Notice.create(text, peer_index=peer.index, code="dropped_records")
 
         if failure is not None:
             peer.user_error = failure.user_error or peer.user_error
@@ -534,7 +534,9 @@ class Supervisor:
         for peer in leaving:
             peer.is_evicted = True
             peer.actor.leave.remote()
-            yield Notice.create("its node is being drained: moving it to another node", peer_index=peer.index)
+            yield Notice.create(
+                "its node is being drained: moving it to another node", peer_index=peer.index, code="drained"
+            )
 
     def _begin_peer_move(self, peer: SupervisedPeer, left: PeerLeft) -> PeerLeft:
         """Asks a peer that has left for its snapshot, if it may continue. Returns `left` with that decision."""
@@ -651,4 +653,4 @@ class Supervisor:
                 text = "it is not replaced: the other peers have finished"
             else:
                 text = "it is not replaced: no peer is left to copy the model from"
-            yield Notice.create(text, peer_index=peer.index)
+            yield Notice.create(text, peer_index=peer.index, code="not_replaced")

@@ -16,20 +16,11 @@ from typing import Any, Literal, NamedTuple, TypeVar, get_args
 from pydantic import TypeAdapter
 
 from ray_gossip.events.causes import Causes, describe_causes
+from ray_gossip.events.notice_codes import NoticeCode, warning_code
 
 T = TypeVar("T")
 Outcome = Literal["averaged", "partial", "alone", "failed"]
 OUTCOMES: tuple[Outcome, ...] = get_args(Outcome)
-NoticeCode = Literal[
-    "warning",  # the driver derives it from other records
-    "invitation",  # how another peer joins; only `ray-gossip status` shows it
-    "queued",  # the run waits for room on the cluster
-    "restarted",  # a peer's network process is back
-    "began_apart",  # a peer built a different model than the first peer, and loaded that peer's model
-    "hung",  # a peer's loop shows no sign of life, and the config does not allow ending it
-    "plain_mean",  # most steps get no gain, although the optimizer needs that
-    "restored",  # a peer diverged, and loaded a neighbour's model
-]
 Kind = Literal["parameter", "statistic", "momentum"]  # of an averaged tensor
 Statistics = Literal["none", "averaged", "recalibrated"]  # the averaged model's BatchNorm statistics, if any
 ConfusionCounts = tuple[tuple[int, int, int], ...]  # a true class, a predicted one, and how often, unless never
@@ -345,7 +336,8 @@ class Notice(Record):
     """A message for the user, such as a setting that was skipped. `peer_index` is -1 if it concerns the swarm."""
 
     text: str
-    code: NoticeCode | None = None  # set on notices that the driver acts on
+    code: str | None = None  # see the list of notices; runs of earlier versions have notices without one
+    kind: str | None = None  # of a warning, as in summary.json
     took_s: float | None = None  # how long a restart took
 
     @classmethod
@@ -353,6 +345,11 @@ class Notice(Record):
         cls, text: str, *, peer_index: int = -1, code: NoticeCode | None = None, took_s: float | None = None
     ) -> Notice:
         return cls(peer_index=peer_index, wall_time=time.time(), text=text, code=code, took_s=took_s)
+
+    @property
+    def full_code(self) -> str | None:
+        """The code that the user sees and can silence. That of a warning includes its kind."""
+        return self.code if self.kind is None else warning_code(self.kind)
 
 
 KINDS: dict[str, type[Record]] = {kind.__name__: kind for kind in Record.__subclasses__()}  # all that are above

@@ -53,13 +53,15 @@ class UserLoop:
                 raise
             print(mask_secrets_for_printing(traceback.format_exc()), end="", file=failsafe_stream(sys.stderr))
             raised = to_masked_printable_line(f"{type(error).__name__}: {error}".rstrip(": "))
-            session.notify(f"its training is done and its model is kept; after that its script raised {raised}")
+            session.notifier.say(
+                "late_error", f"its training is done and its model is kept; after that its script raised {raised}"
+            )
         if session.peer is None:
             raise UserError("train.loop ended without ray_gossip.join(model): nothing was averaged")
         session.peer.leave()
         session.report_progress()
         if session.peer.final is not None and session.peer.final.vanished_peers:
-            session.notify(session.peer.final.vanished_peers_warning)
+            session.notifier.say("final_average", session.peer.final.vanished_peers_warning)
 
     def model_state_dict(self) -> dict[str, Any]:
         """Returns the model's state_dict after the final round, if this peer has kept it, or else as it is now."""

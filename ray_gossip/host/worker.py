@@ -189,7 +189,7 @@ class Worker:
             if self._watchdog.tick():
                 yield from self._handle_hang()
             if self._hang_cause is not None:
-                session.notify(f"its loop hangs\n{self._format_stacks()}")
+                session.notifier.say("hang_ended", f"its loop hangs\n{self._format_stacks()}")
                 yield self._take_records()
                 self._end_hung_loop(self._hang_cause)
         if records := [*self._take_records(), *self._checkpoint_saver.take_records()]:
@@ -240,7 +240,9 @@ class Worker:
             set_current_device(self.session.device)
             self._loop.finish_model()
         else:
-            self.session.notify("evaluating the averaged model failed or took too long: it is saved as it is")
+            self.session.notifier.say(
+                "saved_model", "evaluating the averaged model failed or took too long: it is saved as it is"
+            )
         records = [each for each in self._take_records() if isinstance(each, (Evaluation, Confusion, Notice))]
         return FinishedModel(self._loop.describe_data(), records)
 
@@ -280,7 +282,7 @@ class Worker:
             self.rank_failed_at = time.monotonic()
             if session.peer is None or session.peer.final is None:
                 raise failure
-            session.notify(f"its training is done and its model is kept; after that, {failure}")
+            session.notifier.say("late_error", f"its training is done and its model is kept; after that, {failure}")
         elif session.peer is not None and time.monotonic() > self.rank_failed_at + self.config.swarm.final_s:
             self._finish_without_waiting_for_loop()
 
@@ -295,7 +297,7 @@ class Worker:
         stacks = self._format_stacks()
         is_finished = session.peer is not None and session.peer.final is not None
         kept = "; its training is done and its model is kept" if may_end and is_finished else ""
-        session.report_notice(Notice.create(f"{what}{kept}\n{stacks}", code=None if may_end else "hung"))
+        session.notifier.say("hang_ended" if may_end else "hung", f"{what}{kept}\n{stacks}")
         yield self._take_records()
         if not may_end:
             return
@@ -343,10 +345,11 @@ class Worker:
             if not session.is_moving or not (isinstance(error, StopRequested) or isinstance(self._loop, UserLoop)):
                 raise
             if not isinstance(error, StopRequested):
-                session.notify(
+                session.notifier.say(
+                    "late_error",
                     to_masked_printable_line(
                         f"its loop raised while the peer was leaving: {type(error).__name__}: {error}"
-                    )
+                    ),
                 )
             self.shutdown()
             return [PeerLeft(peer_index=session.peer_index, wall_time=time.time(), local_step=self.local_step)]

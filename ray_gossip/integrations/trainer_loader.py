@@ -142,8 +142,9 @@ class TrainerLoader:
         if position is not None:
             self._loader.load_state_dict(position)
         elif start:
-            peer.runtime.notify(
-                f"its trainer's checkpoint holds no position of the swarm, so it begins with epoch {start}"
+            peer.runtime.notifier.say(
+                "missing_position",
+                f"its trainer's checkpoint holds no position of the swarm, so it begins with epoch {start}",
             )
         if num_epochs is None:
             num_epochs = sys.maxsize
@@ -228,9 +229,10 @@ class TrainerLoader:
         for name, value in self._read_settings().items():
             if self._settings.get(name, value) != value:
                 del self._settings[name]
-                self._peer.runtime.notify(
+                self._peer.runtime.notifier.say(
+                    "trainer_changed",
                     f"its script has changed {name}, but share_work=True goes on with the work and the schedules that "
-                    "it has planned at the start: leave share_work out, for fixed shards"
+                    "it has planned at the start: leave share_work out, for fixed shards",
                 )
 
 

@@ -101,9 +101,10 @@ class TrainerPeer:
         self.peer = join(model, optimizer=optimizer, **options)
         session = current_session()
         if session is not None and session.num_peers > 1 and self._how_to_shard and not session.shards:
-            session.notify(
+            session.notifier.say(
+                "unsharded_data",
                 "it trains on the whole data set, as all peers do, and with one seed for all on the same batches: "
-                f"{self._how_to_shard} gives each its part"
+                f"{self._how_to_shard} gives each its part",
             )
 
     @property

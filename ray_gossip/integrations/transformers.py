@@ -88,7 +88,7 @@ def _wrap_trainer_train_method(
         if wanted is True and (session := current_session()) is not None:
             there = _latest_checkpoint(output_dir)
             begins = f"its trainer begins: there is no checkpoint in {output_dir.absolute()}"
-            session.notify(f"its trainer goes on from {there}" if there else begins)
+            session.notifier.say("resume", f"its trainer goes on from {there}" if there else begins)
             if args:
                 args = (there, *args[1:])
             else:

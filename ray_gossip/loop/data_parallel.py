@@ -15,6 +15,7 @@ from torch.nn.parallel import DistributedDataParallel
 from ray_gossip.config import Config, to_config
 from ray_gossip.config.error_text import suggest_names
 from ray_gossip.errors import UserError
+from ray_gossip.events.records import Notice
 from ray_gossip.loop.join_swarm import join
 from ray_gossip.loop.loop_peer import LoopPeer
 from ray_gossip.loop.session import current_session
@@ -64,7 +65,8 @@ class GossipDataParallel(PeerDataParallel):
         job = TorchJob(distributed.distributed_c10d._get_default_store(), peer_per)
         has_sync_batch_norm = job.limit_sync_batch_norm_to_peer(module)
         if distributed.get_rank() == 0:
-            print_notice(_describe_job(job, has_sync_batch_norm=has_sync_batch_norm))
+            layout = _describe_job(job, has_sync_batch_norm=has_sync_batch_norm)
+            print_notice(Notice.create(layout, code="job_layout"), join_options["config"].silence)
         super().__init__(**(ddp_options | {"process_group": job.peer_group}))
 
         self.peer = job.join(self, **join_options)
@@ -139,9 +141,10 @@ def _install_exit_hooks() -> None:
         while _peers and (group is None or group is distributed.group.WORLD):
             peer, failure = _peers.pop(0), _current_failure()
             if failure is not None and not peer.has_left:
-                print_notice(
+                peer.runtime.notifier.say(
+                    "final_average",
                     f"this peer leaves without the final average, because of a {type(failure).__name__}: if that is "
-                    "the regular end of training, call model.peer.leave() first"
+                    "the regular end of training, call model.peer.leave() first",
                 )
             peer.leave(agree=failure is None)
         original(group)

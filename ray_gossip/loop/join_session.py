@@ -135,8 +135,9 @@ def _select_ranks(session: Session, group: distributed.ProcessGroup | None) -> R
         )
     if session.ranks.rank > 0:
         raise StopRequested("the loop trains in rank 0 only")
-    session.notify(
+    session.notifier.say(
+        "unused_gpus",
         f"it trains in one of its {size} processes: pass DistributedDataParallel(model) to join, or set "
-        "swarm.processes_per_peer=1"
+        "swarm.processes_per_peer=1",
     )
     return RankGroup()

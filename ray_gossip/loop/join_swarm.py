@@ -17,6 +17,8 @@ from torch.optim import Optimizer
 from ray_gossip.config import Config, replace_values, to_config
 from ray_gossip.config.gossip import PLAIN_MEAN
 from ray_gossip.errors import UserError
+from ray_gossip.events.notifier import Notifier
+from ray_gossip.events.records import Notice
 from ray_gossip.loop.checkpoint_state import LoopCheckpointState
 from ray_gossip.loop.invitations import Invitations
 from ray_gossip.loop.join_arguments import (
@@ -174,7 +176,7 @@ def join_without_driver(
     state = build_loop_state(averaged, optimizer, ranks, settings)
 
     # Connect rank 0 to the swarm.
-    client, greeting = None, list[str]()
+    client, greeting = None, list[Notice]()
     if ranks.rank == 0:
         with ranks.forward_errors_to_other_ranks():
             place, initial_peers, secret = _find_place(settings, initial_peers, invitations)
@@ -184,7 +186,7 @@ def join_without_driver(
                 secret, secret_hint = _resolve_secret(settings, secret_file, initial_peers, place)
 
             # Only now that the arguments are known to be valid. A DDP script may wrap several models.
-            earlier = _end_earlier_peer_of_same_model(model, warns_of_others=invitations is None)
+            earlier = _end_earlier_peer_of_same_model(model, settings, warns_of_others=invitations is None)
             client = _start_swarm_client(settings, state, replace(listen, secret=secret), initial_peers, place)
             if invitations is not None:
                 invitations.send(client.network.identity)
@@ -194,9 +196,9 @@ def join_without_driver(
             num_awaited = 0 if initial_peers else founders - 1
             greeting = _startup_messages(client, settings, secret_hint, num_awaited=num_awaited)
             if has_ranks_on_other_machines(group):
-                greeting.append(_MULTI_MACHINE_PEER_WARNING)
+                greeting.append(Notice.create(_MULTI_MACHINE_PEER_WARNING, code="multi_machine_peer"))
     else:
-        earlier = _end_earlier_peer_of_same_model(model)
+        earlier = _end_earlier_peer_of_same_model(model, settings)
 
     # Create the peer in all ranks.
     try:
@@ -215,8 +217,8 @@ def join_without_driver(
     try:
         if runtime.call_on_rank_zero(lambda _: saved.local_step) != saved.local_step:
             raise UserError("join(resumed=...) differs from that of rank 0: pass the same state in every rank")
-        for line in greeting:
-            runtime.notify(line)
+        for notice in greeting:
+            print_notice(notice, settings.silence)
         with watching_user_loop(peer, optimizer):
             enter_swarm(peer, enter, founders=founders)
     except BaseException:
@@ -316,20 +318,28 @@ def _start_swarm_client(
         raise
 
 
-def _startup_messages(client: SwarmClient, config: Config, secret_hint: str, *, num_awaited: int) -> list[str]:
+def _startup_messages(client: SwarmClient, config: Config, secret_hint: str, *, num_awaited: int) -> list[Notice]:
     """Returns the first lines that a peer prints. The address ends its line, so that it is easy to copy."""
     identity = client.network.identity
     addresses = " ".join(identity.multiaddrs)
-    lines = [f"this is peer {identity.peer_index}; others join with this address as initial_peers: {addresses}"]
+    notifier = Notifier()
+    notifier.say(
+        "address", f"this is peer {identity.peer_index}; others join with this address as initial_peers: {addresses}"
+    )
     if secret_hint:
-        lines.append(secret_hint)
+        notifier.say("open_swarm" if secret_hint == OPEN else "secret", secret_hint)
     if num_awaited:
         peers = "peer" if num_awaited == 1 else "peers"
-        lines.append(f"waiting for {num_awaited} more {peers}, for at most {config.swarm.start_s:g} s (swarm.start_s)")
-    return lines
+        notifier.say(
+            "waiting_to_start",
+            f"waiting for {num_awaited} more {peers}, for at most {config.swarm.start_s:g} s (swarm.start_s)",
+        )
+    return notifier.take()
 
 
-def _end_earlier_peer_of_same_model(model: nn.Module, *, warns_of_others: bool = True) -> WeakSet[LoopPeer]:
+def _end_earlier_peer_of_same_model(
+    model: nn.Module, config: Config, *, warns_of_others: bool = True
+) -> WeakSet[LoopPeer]:
     """Ends an earlier peer that trains the same parameters, because both would add their rounds' results to them.
 
     Returns:
@@ -344,12 +354,14 @@ def _end_earlier_peer_of_same_model(model: nn.Module, *, warns_of_others: bool =
         if trained & trainable_parameter_ids(peer.model):
             peer.leave(agree=False)
             if is_member:
-                print_notice(f"peer {peer.peer_index} of this process has left, because its model joins again")
+                text = f"peer {peer.peer_index} of this process has left, because its model joins again"
+                print_notice(Notice.create(text, code="earlier_peer"), config.silence)
         elif is_member:
             others.add(peer)
     for peer in others if warns_of_others else ():
-        print_notice(
+        text = (
             f"peer {peer.peer_index} of this process is still a member, with another model; to end it, unless both "
             "are meant: for each in peer.earlier: each.leave(agree=False)"
         )
+        print_notice(Notice.create(text, code="earlier_peer"), config.silence)
     return others

@@ -10,6 +10,7 @@ from typing import Any, NamedTuple, TypeVar
 
 from ray_gossip.checkpoints.writer import WITHOUT_FILE
 from ray_gossip.errors import UserError
+from ray_gossip.events.notifier import Notifier
 from ray_gossip.events.records import Progress, SampleCounts
 from ray_gossip.loop.checkpoint_state import LoopCheckpointState
 from ray_gossip.loop.runtime import PeerRuntime
@@ -84,8 +85,9 @@ class RankZeroRuntime(PeerRuntime):
         """Includes the samples of this peer's earlier incarnations."""
         return self.samples + (self.session.earlier_samples if self.session is not None else 0)
 
-    def notify(self, text: str) -> None:
-        self.swarm_client.output.notify(text)
+    @property
+    def notifier(self) -> Notifier:
+        return self.swarm_client.output.notifier
 
     def take_progress(self) -> Sequence[Progress]:
         before = self._reported
@@ -151,7 +153,7 @@ class RankZeroRuntime(PeerRuntime):
         if not self.has_left and not self.is_forked and self._is_safe_to_read_model():
             client.gossip_engine.wait_for_round()
             if not self.has_stepped_or_left.is_set():
-                self.notify(NO_STEPS)
+                self.notifier.say("no_steps", NO_STEPS)
             if not isinstance(client.output, Session):
                 client.output.report_end(None, self.status.rounds)
         super().leave_at_exit()
@@ -161,7 +163,9 @@ class RankZeroRuntime(PeerRuntime):
         client = self.swarm_client
         client.forward_reports()
         client.drift_check = DriftCheck(self.averaged, self.optimizer)
-        client.start_sharing(saved=self.saved.positions, on_wait=self._serve_while_waiting, notify=self.notify, **work)
+        client.start_sharing(
+            saved=self.saved.positions, on_wait=self._serve_while_waiting, notifier=self.notifier, **work
+        )
 
     def _on_step(self) -> None:
         self.swarm_client.work.count_step(is_reported=self._counts_samples)
@@ -192,7 +196,10 @@ class RankZeroRuntime(PeerRuntime):
             self.swarm_client.serve_while_waiting(self.local_step)
 
     def _warn_of_unsaved_optimizer(self, why: str) -> None:
-        self._notify_once("optimizer", f"its checkpoints lack the optimizer's state, so a resumed run resets it: {why}")
+        self.notifier.say_once(
+            "checkpoint_lacks_optimizer",
+            f"its checkpoints lack the optimizer's state, so a resumed run resets it: {why}",
+        )
 
     def _warn_of_restarted_schedule(self) -> None:
         joined_at = self.late_join_step
@@ -200,9 +207,10 @@ class RankZeroRuntime(PeerRuntime):
         if joined_at is None or self.optimizer is None:
             return
         if any("initial_lr" in group for group in self.optimizer.param_groups):  # every scheduler of torch adds it
-            self.notify(
+            self.notifier.say(
+                "schedule_restarted",
                 f"it joined at local step {joined_at}, but its scheduler does not know that, so its learning rate may "
-                "differ from the swarm's: add scheduler = peer.follow_progress(scheduler)"
+                "differ from the swarm's: add scheduler = peer.follow_progress(scheduler)",
             )
 
 
@@ -218,8 +226,9 @@ class FollowerRuntime(PeerRuntime):
         super().__init__(state, saved, **options)
         self.stream_orders = StreamOrders() if self.session is None else self.session.stream_orders
 
-    def notify(self, text: str) -> None:
-        pass
+    @property
+    def notifier(self) -> Notifier:
+        return Notifier(lambda _: None)
 
     def take_progress(self) -> Sequence[Progress]:
         return []

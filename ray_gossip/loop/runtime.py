@@ -21,6 +21,7 @@ from torch.nn.parallel import DistributedDataParallel
 from torch.optim import Optimizer
 
 from ray_gossip.errors import UserError
+from ray_gossip.events.notifier import Notifier
 from ray_gossip.events.records import Outcome, Progress, RoundReport, SampleCounts
 from ray_gossip.loop.checkpoint_state import LoopCheckpointState
 from ray_gossip.loop.collectives import count_job_collectives
@@ -96,7 +97,6 @@ class PeerRuntime(ABC):
         self.final: FinalResult | None = None
         self._pid = os.getpid()
         self._all_ranks_save = False  # all ranks are known to call `checkpoint` and `state_dict`
-        self._notified_topics = set[str]()
 
         # Steps and samples.
         self.local_step = 0
@@ -147,11 +147,6 @@ class PeerRuntime(ABC):
     def refresh_status(self) -> None:
         self.call_on_rank_zero(lambda _: None)
 
-    def _notify_once(self, topic: str, text: str) -> None:
-        if topic not in self._notified_topics:
-            self._notified_topics.add(topic)
-            self.notify(text)
-
     # Beginning
 
     def begin_at(self, local_step: int, *, num_peers: int = 1, is_first_start: bool = False, **work: Any) -> None:
@@ -192,7 +187,9 @@ class PeerRuntime(ABC):
         if self.has_left:
             if self.session is not None:
                 self.session.raise_if_stopping()
-            self._notify_once("late steps", "the loop trains on after leave(), so its steps are no longer averaged")
+            self.notifier.say_once(
+                "steps_after_leave", "the loop trains on after leave(), so its steps are no longer averaged"
+            )
             return []
         if is_capturing_graph():
             raise UserError(
@@ -248,8 +245,8 @@ class PeerRuntime(ABC):
 
         num_steps = self.local_step - self._last_common_step
         if num_steps:
-            self._notify_once(
-                "uneven inputs",
+            self.notifier.say_once(
+                "uneven_inputs",
                 f"a rank ran out of batches after local step {self._last_common_step}, and others went on to "
                 f"{self.local_step}: rounds pause from then until the join block ends",
             )
@@ -305,12 +302,12 @@ class PeerRuntime(ABC):
 
         if agree and self.ranks.size > 1 and sys.exc_info()[1] is not None:
             agree = False  # in a `finally`, the other ranks may never come: they wait for this one's gradients
-            self.notify("leave() skips the final round, because an exception is being handled")
+            self.notifier.say("final_average", "leave() skips the final round, because an exception is being handled")
 
         with self._leaving_swarm(agree=agree):
             if agree:
                 if self.local_step == 0:
-                    self.notify(NO_STEPS)
+                    self.notifier.say("no_steps", NO_STEPS)
                 self.finish_round()
                 self.take_final_average()
             if self.state.is_sharded and (agree or self._is_safe_to_read_model()):
@@ -373,9 +370,10 @@ class PeerRuntime(ABC):
     def swarm_step(self) -> int | None:
         """How many steps the swarm has taken, counted from the samples that it has trained on."""
 
+    @property
     @abstractmethod
-    def notify(self, text: str) -> None:
-        """Shows the user a notice, once for the whole peer."""
+    def notifier(self) -> Notifier:
+        """Shows notices to the user. Only that of rank 0 does, so that a peer says nothing twice."""
 
     @abstractmethod
     def take_progress(self) -> Sequence[Progress]:

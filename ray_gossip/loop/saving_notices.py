@@ -2,8 +2,9 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Sequence
+from collections.abc import Sequence
 
+from ray_gossip.events.notifier import Notifier
 from ray_gossip.events.records import RoundReport
 
 LATE_MEANS = (
@@ -18,12 +19,11 @@ _LAST_STEPS = 32  # a peer may take this many after rank 0 has ended as planned
 class SavingNotices:
     """Prints each of its notices at most once, in the leader."""
 
-    def __init__(self, peer_index: int, notify: Callable[[str], None]) -> None:
+    def __init__(self, peer_index: int, notifier: Notifier) -> None:
         self._peer_index = peer_index
-        self._notify = notify
+        self._notifier = notifier
         self._num_steps_as_leader = 0
         self._num_late_steps = 0
-        self._told = set[str]()
 
     def record_step(self, reports: Sequence[RoundReport], *, is_leader: bool) -> None:
         if not is_leader:
@@ -36,13 +36,8 @@ class SavingNotices:
             is_late = report.outcome == "averaged" and report.staleness_steps > 0
             self._num_late_steps = self._num_late_steps + (report.interval_steps or 1) if is_late else 0
         if self._num_late_steps >= _LATE_STEPS:
-            self._tell(LATE_MEANS)
+            self._notifier.say_once("late_means", LATE_MEANS)
 
     def announce_leader(self) -> None:
         if self._peer_index > 0:
-            self._tell(_NEW_LEADER)
-
-    def _tell(self, text: str) -> None:
-        if text not in self._told:
-            self._told.add(text)
-            self._notify(text)
+            self._notifier.say_once("new_leader", _NEW_LEADER)

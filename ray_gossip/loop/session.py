@@ -20,6 +20,7 @@ from ray_gossip.checkpoints.manifest import ResumeSource
 from ray_gossip.checkpoints.writer import CheckpointSaver
 from ray_gossip.config import Config
 from ray_gossip.errors import UserError
+from ray_gossip.events.notifier import Notifier
 from ray_gossip.events.records import (
     Evaluating,
     Notice,
@@ -115,8 +116,9 @@ class Session:
     is_round_sampled: Callable[[int], bool] = lambda round: True  # whether the driver may read its sketches
     _began_at: float = field(default_factory=time.monotonic)
     _reported_at: float = -math.inf
-    _skipped_metrics: set[str] = field(default_factory=set)
-    _has_warned_of_old_state: bool = False
+
+    def __post_init__(self) -> None:
+        self.notifier = Notifier(self.report_notice)
 
     @property
     def num_peers(self) -> int:
@@ -152,9 +154,6 @@ class Session:
                 self.latest_progress = record
             if not isinstance(record, _NON_URGENT_RECORDS):
                 self.flush_requested.set()
-
-    def notify(self, text: str) -> None:
-        self.report_notice(Notice.create(text))
 
     def report_notice(self, notice: Notice) -> None:
         self.queue_records(replace(notice, peer_index=self.peer_index))
@@ -226,9 +225,8 @@ class Session:
         self.raise_if_stopping()
         points, skipped = metrics_to_scalars(metrics)
         for name, why in skipped.items():
-            if self.peer_index == 0 and name not in self._skipped_metrics:
-                self._skipped_metrics.add(name)
-                self.notify(f"peer.report skips {name}: {why}")
+            if self.peer_index == 0:
+                self.notifier.say_once("skipped_metric", f"peer.report skips {name}: {why}", about=name)
         self.queue_records(
             Reported(peer_index=self.peer_index, wall_time=time.time(), local_step=local_step, metrics=points)
         )
@@ -241,10 +239,10 @@ class Session:
             return
         if self.last_step in (None, self.state_step):
             self.checkpoint_saver.request_save(step)
-        elif not self._has_warned_of_old_state:
-            self._has_warned_of_old_state = True
-            self.notify(
-                "no further checkpoint can be completed: its loop has not called peer.checkpoint after its last step"
+        else:
+            self.notifier.say_once(
+                "incomplete_checkpoint",
+                "no further checkpoint can be completed: its loop has not called peer.checkpoint after its last step",
             )
 
     def request_stop(self, *, saves_within_s: float = 0.0) -> None:

@@ -3,12 +3,13 @@
 from __future__ import annotations
 
 import sys
-from collections.abc import Mapping, Sequence
+from collections.abc import Collection, Mapping, Sequence
 
 from ray_gossip.config import Config
 from ray_gossip.config.unused_settings import side_effect_notices
 from ray_gossip.errors import to_masked_printable_line
 from ray_gossip.events.causes import WHAT_ALONE_MEANS, Code, cause_codes
+from ray_gossip.events.notifier import Notifier, lines_to_print
 from ray_gossip.events.records import OUTCOMES, Notice, Outcome, Record, RoundReport
 from ray_gossip.loop.round_sampling import summarize_rounds
 from ray_gossip.swarm.codec.round_result import FinalResult
@@ -25,8 +26,9 @@ NO_STEPS = (
 )
 
 
-def print_notice(text: str) -> None:
-    print(f"ray_gossip: {to_masked_printable_line(text)}", file=failsafe_stream(sys.stderr), flush=True)
+def print_notice(notice: Notice, silence: Collection[str]) -> None:
+    for line in lines_to_print([notice], silence):
+        print(f"ray_gossip: {to_masked_printable_line(line)}", file=failsafe_stream(sys.stderr), flush=True)
 
 
 class StderrReporter:
@@ -35,28 +37,29 @@ class StderrReporter:
     def __init__(self, config: Config, peer_index: int) -> None:
         self.has_seen_other_peer = False
         self.how_to_meet = _HOW_TO_MEET  # the advice for a peer that is alone
+        self.notifier = Notifier(self.report_notice)
+        self._silence = config.silence
         self._index = peer_index
         self._observer = Observer(config, peers=[peer_index])
         self._present: tuple[int, ...] = ()  # the peer indices that were last printed
         self._num_rounds = 0
         self._counted: list[RoundReport] = []  # since the detectors saw a round
         self._observed_at = 0.0
-        self._is_with_others = self._has_said_alone = False
+        self._is_with_others = False
         for notice in side_effect_notices(config, has_driver=False):
-            self.notify(notice)
+            self.notifier.say("side_effect", notice)
 
     def report_rounds(self, reports: Sequence[RoundReport], roster: Roster | None) -> None:
         for report in reports:
             self._observe_or_count(report)
             is_with_others = report.outcome != "alone" or cause_codes(report.causes) != {Code.NO_OTHERS}
             if self._is_with_others and not is_with_others:
-                self.notify("no other peer is in the swarm any more: this one trains on alone")
+                self.notifier.say("alone", "no other peer is in the swarm any more: this one trains on alone")
             self._is_with_others = is_with_others
             self.has_seen_other_peer |= is_with_others
         self._num_rounds += len(reports)
-        if not self.has_seen_other_peer and not self._has_said_alone and self._num_rounds >= _LONE_ROUNDS:
-            self._has_said_alone = True
-            self.notify(f"{_LONE_ROUNDS} rounds, and no other peer is here yet; {self.how_to_meet}")
+        if not self.has_seen_other_peer and self._num_rounds >= _LONE_ROUNDS:
+            self.notifier.say_once("alone", f"{_LONE_ROUNDS} rounds, and no other peer is here yet; {self.how_to_meet}")
         if roster is not None and roster.present != self._present:
             self._print_membership_changes(roster.present)
 
@@ -66,16 +69,13 @@ class StderrReporter:
         if rounds.get("alone"):
             counted += f" ({WHAT_ALONE_MEANS})"
         if self.has_seen_other_peer and counted:
-            self.notify(f"rounds of this peer: {counted}")
+            self.notifier.say("round_counts", f"rounds of this peer: {counted}")
         if final is not None:
             for text in _final_round_warnings(final, has_met=self.has_seen_other_peer, how_to_meet=self.how_to_meet):
-                self.notify(text)
-
-    def notify(self, text: str) -> None:
-        print_notice(text)
+                self.notifier.say("final_average", text)
 
     def report_notice(self, notice: Notice) -> None:
-        print_notice(notice.text)
+        print_notice(notice, self._silence)
 
     def _observe_or_count(self, report: RoundReport) -> None:
         """Passes only a sample of the complete rounds to the detectors, which take longer than a small round does."""
@@ -98,7 +98,7 @@ class StderrReporter:
         before, now = ({*peers} - {self._index} for peers in (self._present, present))
         for peers, what in ((now - before, "here"), (before - now, "gone")):
             if peers and now:  # `report_rounds` says it if all are gone
-                self.notify(f"{format_peers(peers)} {'is' if len(peers) == 1 else 'are'} {what}")
+                self.notifier.say("members", f"{format_peers(peers)} {'is' if len(peers) == 1 else 'are'} {what}")
         self._present = present
 
 

@@ -223,8 +223,9 @@ class SwarmClient:
         training = {member.peer_index for member in self.network.view.training} - {self.network.identity.peer_index}
         if training and self._session is None:  # the wait would look like a hang
             wait_s = self.gossip_engine.swarm.final_s
-            self.output.notify(
-                f"waiting for {format_peers(training)} to finish, for at most {wait_s:g} s (swarm.final_s)"
+            self.output.notifier.say(
+                "waiting_to_finish",
+                f"waiting for {format_peers(training)} to finish, for at most {wait_s:g} s (swarm.final_s)",
             )
         self.gossip_engine.has_finished_shared_work = self.swarm_progress == 1
         final = self.engine.run_final_round(local_step)
@@ -248,13 +249,14 @@ class SwarmClient:
         """Warns of tensors that training has changed although they are not averaged."""
         if self.drift_check is not None:
             for text in self.drift_check.find_drift_if_due() if only_if_due else self.drift_check.find_drift():
-                self.output.notify(text)
+                self.output.notifier.say("unaveraged_tensors", text)
 
     def _explain_final_average(self, final: FinalResult) -> None:
         if final.outdated_peers and (self._session is None or self.is_leader):
-            self.output.notify(
+            self.output.notifier.say(
+                "final_average",
                 f"the final average leaves out {format_peers(final.outdated_peers.keys())}, which missed up to "
-                f"{max(final.outdated_peers.values())} steps at the end: all peers get the mean of the later models"
+                f"{max(final.outdated_peers.values())} steps at the end: all peers get the mean of the later models",
             )
 
     def _serve_while_waiting_for_step(self, local_step: int) -> None:
@@ -272,7 +274,7 @@ class SwarmClient:
 
     def _compare_stream_orders(self) -> None:
         for text in self.stream_orders.compare_with_peers(self.network):
-            self.output.notify(text)
+            self.output.notifier.say("stream_order", text)
 
     def _report_progress(self, session: Session) -> None:
         session.report_progress()
@@ -298,8 +300,10 @@ def rejoin_if_absent(engine: Engine, local_step: int, reports: list[RoundReport]
     try:
         reached = engine.join_running_swarm()
     except SwarmError as error:
-        engine.notices.append(Notice.create(f"this peer {why}, and continues with its own model: {error}"))
+        engine.notices.append(
+            Notice.create(f"this peer {why}, and continues with its own model: {error}", code="kept_own_model")
+        )
         return local_step
     text = f"this peer {why}, and continues with the swarm's model at local step {reached}"
-    engine.notices.append(Notice.create(text))
+    engine.notices.append(Notice.create(text, code="took_swarm_model"))
     return max(local_step, reached)

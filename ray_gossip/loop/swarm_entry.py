@@ -48,7 +48,7 @@ def start_swarm(
         engine.equal_steps.release_others()
         local_step = outer.join_running_swarm()
         text = f"the other peers started without it, so it continues from their model at local step {local_step}"
-        engine.notices.append(Notice.create(text))
+        engine.notices.append(Notice.create(text, code="took_swarm_model"))
         return local_step
     saved.restore_averaging_state(engine)
     if saved.local_step and saved.generation is not None:
@@ -70,4 +70,4 @@ def watching_user_loop(peer: LoopPeer, optimizer: Optimizer | None) -> Iterator[
     yield
     peer.runtime.watch_weight_loads()
     if peer.runtime.swarm_client is not None:
-        warn_of_uncounted_steps(peer.runtime, optimizer, peer.runtime.swarm_client.output.notify)
+        warn_of_uncounted_steps(peer.runtime, optimizer, peer.runtime.notifier)

@@ -100,7 +100,7 @@ class TorchJob:
             raise
 
         if (client := peer.runtime.swarm_client) is not None:
-            client.saving_notices = SavingNotices(peer.peer_index, client.output.notify)
+            client.saving_notices = SavingNotices(peer.peer_index, client.output.notifier)
             if len(self.peers) == 1 and isinstance(client.output, StderrReporter):
                 client.output.how_to_meet = _ONE_MACHINE_ADVICE if len(self.peers[0]) > 1 else _ONE_PROCESS_ADVICE
             elif isinstance(client.output, StderrReporter):

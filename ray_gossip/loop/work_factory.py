@@ -97,7 +97,7 @@ class WorkFactory:
             total_steps,
             progress=lambda: self._schedule_progress(follower.total_steps),
             local_step=lambda: runtime.local_step,
-            warn=runtime.notify,
+            notifier=runtime.notifier,
         )
 
         for earlier in self._followers:
@@ -114,7 +114,7 @@ class WorkFactory:
             num_reported=lambda: runtime.samples_seen,
             is_only_source=lambda: len(work.sources) == 1,
             needs_full_batches=bool(training_batch_norm_layers(runtime.model)),
-            warn=runtime.notify,
+            notifier=runtime.notifier,
         )
         return work.add(layout._replace(order=next(self._orders) if shuffle else 0), create_sampler)
 

@@ -18,6 +18,7 @@ from typing import IO, TYPE_CHECKING, Any
 from ray_gossip.config import dump
 from ray_gossip.config.loading import with_absolute_paths
 from ray_gossip.errors import SwarmError, mask_secrets_for_printing
+from ray_gossip.events.notifier import Notifier
 from ray_gossip.events.records import FinishedModel, Notice, PeerLost, PeerStarted, Record, to_json
 from ray_gossip.system.storage import AppendOnlyFile, open_atomic
 from ray_gossip.telemetry.lease_file import LEASE_FILE
@@ -150,7 +151,8 @@ class RunLog:
         self._has_class_count_image = self._is_drawing = False
         self._files = ExitStack()
         self._events: AppendOnlyFile
-        self._has_warned_of_disk = self._is_closed = False
+        self._is_closed = False
+        self._screen_notifier = Notifier(self._state.apply_record)  # for what cannot be written
         self._saved_position = 0  # in events.jsonl, when the state was last saved
         self._saved_warnings: list[str] = []  # the kinds of those that were active then
         self._warnings_checked_at = self._opened_at
@@ -211,7 +213,7 @@ class RunLog:
     def _log_tracker_notices(self) -> None:
         for upload in self._uploads:
             for text in upload.take_notices():
-                self._append_records(self._observer.observe(_without_secrets(Notice.create(text))))
+                self._append_records(self._observer.observe(_without_secrets(Notice.create(text, code="tracker"))))
 
     def _finish_uploads(self, *, error: BaseException | None) -> None:
         status: Status = "stopped"
@@ -320,12 +322,8 @@ class RunLog:
         try:
             yield
         except OSError as error:
-            if not self._has_warned_of_disk:
-                self._has_warned_of_disk = True
-                text = (
-                    f"cannot write to {self.run_dir}: {error.strerror}; the run goes on, and what does not fit is lost"
-                )
-                self._state.apply_record(Notice.create(text))
+            text = f"cannot write to {self.run_dir}: {error.strerror}; the run goes on, and what does not fit is lost"
+            self._screen_notifier.say_once("write_failed", text)
 
     def _add_panels(self, *values: Any) -> None:
         """Adds texts, images or a layout to the swarm's TensorBoard run, at the step of the last round."""

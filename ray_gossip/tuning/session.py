@@ -28,6 +28,8 @@ from ray_gossip.driver.node_checks import check_storage
 from ray_gossip.driver.preflight import check_cluster_capacity, raise_first_fatal_finding
 from ray_gossip.driver.resources import num_swarms_that_fit
 from ray_gossip.errors import ConfigError, to_masked_printable_line
+from ray_gossip.events.notifier import lines_to_print
+from ray_gossip.events.records import Notice
 from ray_gossip.system import storage
 from ray_gossip.system.folders import lock_run_dir
 from ray_gossip.system.interrupts import is_duplicate_signal
@@ -57,7 +59,7 @@ _WORK_KEYS = (  # besides `train.local_steps`, these change the samples of a tri
 def run_sweep(
     sweep: Sweep,
     points: list[Point],
-    notices: list[str],
+    notices: list[Notice],
     *,
     address: str | None,
     place: str,
@@ -99,8 +101,8 @@ def run_sweep(
             if storage.is_uri(place):  # now, because this driver may be killed
                 storage.upload(folder, place)
             tuner = _build_tuner(trainable, masked, points, place)
-        for notice in notices:
-            LOG.info(notice)
+        for line in lines_to_print(notices, sweep.base.silence):
+            LOG.info(line)
         if sweep.seeds:
             seeds = ", ".join(map(str, sweep.seeds))
             LOG.info("at the end, the leaders, the default and any baselines run with the seeds %s (tune.seeds)", seeds)

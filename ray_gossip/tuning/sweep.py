@@ -23,6 +23,7 @@ from ray_gossip.config.gossip import PLAIN_MEAN
 from ray_gossip.config.loading import EXCLUSIVE_KEYS, with_absolute_paths
 from ray_gossip.config.unused_settings import side_effect_notices
 from ray_gossip.errors import ConfigError
+from ray_gossip.events.records import Notice
 from ray_gossip.system import storage
 from ray_gossip.text import format_count
 from ray_gossip.tuning import space as spaces
@@ -253,7 +254,7 @@ class Sweep:
         tree["optimizer"] |= self.base.optimizer.lr_kwargs  # the effective value, if optimizer.lr is unset
         return {key: value for key in self.space if (value := _get_dotted_key(tree, key)) is not _UNSET}
 
-    def sample_points(self) -> tuple[list[Point], list[str]]:
+    def sample_points(self) -> tuple[list[Point], list[Notice]]:
         """Returns the points to try, baselines first, and notices about skipped points, fixed keys and side effects.
 
         With searcher=optuna it returns only the baselines, because the other points depend on earlier results.
@@ -263,14 +264,18 @@ class Sweep:
         """
         tune = self.settings.tune
         if tune.searcher == "optuna":
-            return self.baseline_points(), self.side_effects(self._sample_valid_points(_NUM_OPTUNA_PROBES)[0])
-        found, notices = self._sample_valid_points(tune.num_samples)
+            return self.baseline_points(), self._side_effect_notices(self._sample_valid_points(_NUM_OPTUNA_PROBES)[0])
+        found, texts = self._sample_valid_points(tune.num_samples)
         if tune.scheduler == "pbt":  # trials that begin alike get other values later
             self._require_valid_pbt_population(len(found), num_trials=len(found) + len(tune.baselines))
         else:
             found, skipped = self._without_equal_points(found)
-            notices += skipped
-        return [*self.baseline_points(), *map(self.mark_as_non_baseline, found)], notices + self.side_effects(found)
+            texts += skipped
+        notices = [Notice.create(text, code="sweep_settings") for text in texts] + self._side_effect_notices(found)
+        return [*self.baseline_points(), *map(self.mark_as_non_baseline, found)], notices
+
+    def _side_effect_notices(self, points: Iterable[Point]) -> list[Notice]:
+        return [Notice.create(text, code="side_effect") for text in self.side_effects(points)]
 
     def _without_equal_points(self, points: Sequence[Point]) -> tuple[list[Point], list[str]]:
         """Returns one of each set of points whose trials cannot differ, and a notice if that leaves any out."""
@@ -395,6 +400,11 @@ class Sweep:
         masked = self.with_masked_secrets()
         space = {key: distribution.to_dict() for key, distribution in masked.space.items()}
         return configs.write_yaml({**with_absolute_paths(masked.settings).model_dump(mode="json"), "space": space})
+
+    def can_continue(self, saved: Sweep) -> bool:
+        """Returns whether this sweep differs from a stored one at most in `silence`, and in the masked secrets."""
+        settings = self.settings.model_copy(update={"silence": saved.settings.silence})
+        return Sweep(settings, self.base, self.space).dump() == saved.dump()
 
     def with_earlier_defaults_of(self, saved: Sweep) -> Sweep:
         """Returns the sweep with the defaults of earlier versions, for the unset keys in which `saved` has them."""

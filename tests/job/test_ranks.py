@@ -158,4 +158,4 @@ def test_two_process_trainer_forms_one_peer_under_driver(ray, folder, name, loca
 def test_two_process_trainer_forms_one_peer_without_driver(folder, name, launcher):
     done = finish_in(folder, [*launcher, str(with_two_processes(folder, name))], environment=LOOPBACK)
     assert done.returncode == 0, done
-    assert done.stderr.count("ray_gossip: this is peer 0") == 1
+    assert done.stderr.count("ray_gossip: [address] this is peer 0") == 1

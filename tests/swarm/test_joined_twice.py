@@ -35,7 +35,8 @@ def test_second_join_with_same_model_replaces_first_peer(
 ) -> None:
     model, optimizer = trained
     with ray_gossip.join(nn.Sequential(model), optimizer=optimizer, config=CONFIG) as again:
-        assert "ray_gossip: peer 0 of this process has left, because its model joins again\n" in capsys.readouterr().err
+        line = "ray_gossip: [earlier_peer] peer 0 of this process has left, because its model joins again\n"
+        assert line in capsys.readouterr().err
         optimizer.step()
         assert (first.has_left, first.local_step, again.local_step) == (True, 0, 1)
 

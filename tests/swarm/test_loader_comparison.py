@@ -119,7 +119,7 @@ def test_epochs_give_same_batches_and_errors_and_report_skipped_samples(peer, se
     assert run_epochs(script, loader, loader.epochs(NUM_EPOCHS), peer.step) == expected
 
     notices = [line for line in capsys.readouterr().err.splitlines() if "has skipped" in line]
-    by_cause = {"left a pass" in line: int(line.split()[4]) for line in notices}
+    by_cause = {"left a pass" in line: int(line.split()[5]) for line in notices}
     num_missing = NUM_EPOCHS * len(loader) - (peer.local_step - first_step)
     assert sum(by_cause.values()) == num_missing * (loader.batch_size or 1)
 

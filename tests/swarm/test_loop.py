@@ -192,7 +192,8 @@ def test_incomplete_final_round_reports_missing_peers(start: Start) -> None:
     for loop in (first, others[0]):
         outcome, told = loop.receive()
         assert outcome == "averaged"
-        assert f"ray_gossip: the final average lacks some of the swarm: peer-{missing:02d} did not come" in told
+        text = f"the final average lacks some of the swarm: peer-{missing:02d} did not come"
+        assert f"ray_gossip: [final_average] {text}" in told
     others[1].call(Loop.stop)
 
 
@@ -294,7 +295,7 @@ def test_surviving_peer_reports_lost_peer_after_final_round(start: Start) -> Non
     assert outcome == "alone"
     assert "no other peer was left at the end, so the model is this peer's own" in told
     assert "the final average lacks peer-01, which vanished shortly before it" in told
-    assert re.search(r"^ray_gossip: rounds of this peer: [1-9]\d* averaged\b", told, re.MULTILINE)
+    assert re.search(r"^ray_gossip: \[round_counts\] rounds of this peer: [1-9]\d* averaged\b", told, re.MULTILINE)
 
 
 @pytest.mark.slow
@@ -315,10 +316,13 @@ def test_joining_peer_warns_about_overwritten_frozen_parameters(start: Start) ->
     same, other = (start(value, first.call(multiaddrs), freezes=True) for value in (1.0, 5.0))
     for joining_peer in (same, other):
         joining_peer.receive()
-    assert any(re.fullmatch(r"ray_gossip: peers? 0(, \d)? (is|are) here", line) for line in same.call(told_at_start))
+    assert any(
+        re.fullmatch(r"ray_gossip: \[members\] peers? 0(, \d)? (is|are) here", line)
+        for line in same.call(told_at_start)
+    )
     assert same.call(mistakes_at_start) == []
     assert other.call(mistakes_at_start) == [
-        "ray_gossip: frozen parameters differed from the swarm's and were overwritten: 0.weight"
+        "ray_gossip: [model_download] frozen parameters differed from the swarm's and were overwritten: 0.weight"
     ]
 
 

@@ -148,7 +148,6 @@ class PeerLoader(_Loader):
             num_peers=num_peers,
             is_sorted=sort_key is not None,
         )._replace(epoch_size=num_steps * self._step_size, order=order)
-        self._has_warned_of_length = False
         self.queue: BatchQueue | None = None  # in rank 0
         self._length = math.ceil(num_steps / num_peers) * int(accumulate)
         self._num_peers = num_peers
@@ -370,11 +369,12 @@ class PeerLoader(_Loader):
         if self._pass_state == "open":
             self._pass_state = "over"
         length = len(self.dataset)  # type: ignore[arg-type]
-        if length != self._num_samples and self.queue is not None and not self._has_warned_of_length:
-            self._has_warned_of_length = True
-            self.queue.share.notify(
+        if length != self._num_samples and self.queue is not None:
+            self.queue.share.notifier.say_once(
+                "dataset_length",
                 f"its data set has {length:,} samples now, but the peers go on sharing the first "
-                f"{self._num_samples:,}: create a new loader for a new length"
+                f"{self._num_samples:,}: create a new loader for a new length",
+                about=self._num_samples,
             )
 
 

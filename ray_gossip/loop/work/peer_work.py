@@ -8,6 +8,7 @@ from functools import partial
 from typing import Any, TypeVar
 
 from ray_gossip.checkpoints.position import EpochLayout, SavedPosition
+from ray_gossip.events.notifier import Notifier
 from ray_gossip.events.records import SampleCounts
 from ray_gossip.loop.work.batch_queue import BatchQueue
 from ray_gossip.loop.work.sampler import PeerSampler
@@ -24,7 +25,7 @@ class PeerWork:
         saved: for each saved peer whose work this one takes over, the states of its loaders and samplers.
         first_number: keeps the work of the built-in loop apart from that of a user's loop in the same swarm.
         is_current: see `WorkSharing.load_position`.
-        on_wait, on_end, notify: see `Share`.
+        on_wait, on_end, notifier: see `Share`.
     """
 
     def __init__(
@@ -36,7 +37,7 @@ class PeerWork:
         is_current: bool = False,
         on_wait: Callable[[], None] = lambda: None,
         on_end: Callable[[], None] = lambda: None,
-        notify: Callable[[str], None] = lambda _: None,
+        notifier: Notifier | None = None,
     ) -> None:
         self.sharing = sharing
         self.sources: list[BatchQueue | PeerSampler] = []
@@ -44,7 +45,7 @@ class PeerWork:
         self._saved = saved
         self._first_number = first_number
         self._on_end = on_end
-        self._notify = notify
+        self._notifier = notifier
         self._num_steps = 0
         for states in saved:  # the other peers cannot wait until this loop creates its loaders
             for number, state in enumerate(states, start=first_number):
@@ -56,7 +57,9 @@ class PeerWork:
         index = len(self.sources)
         number = self._first_number + index
         on_wait = partial(self._while_waiting, index)
-        share = Share(layout, self.sharing, number=number, on_wait=on_wait, on_end=self._on_end, notify=self._notify)
+        share = Share(
+            layout, self.sharing, number=number, on_wait=on_wait, on_end=self._on_end, notifier=self._notifier
+        )
         source = make(share)
         if isinstance(source, BatchQueue):
             source.on_pass_end = partial(self._announce_pass_end, index, source)

@@ -13,6 +13,7 @@ from torch.utils.data import DistributedSampler
 
 from ray_gossip.checkpoints.position import EpochLayout
 from ray_gossip.errors import UserError
+from ray_gossip.events.notifier import Notifier
 from ray_gossip.loop.work.ledger import Piece
 from ray_gossip.loop.work.sample_order import sample_indices
 from ray_gossip.loop.work.share import Share, check_amount
@@ -95,7 +96,7 @@ class PeerSampler(DistributedSampler[int]):
         num_reported: returns the number of samples that the loop has reported as trained on.
         is_only_source: returns whether the loop has no other sampler or loader.
         needs_full_batches: the model has BatchNorm layers.
-        warn: is called once for each thing that the sampler cannot know.
+        notifier: gets one notice for each thing that the sampler cannot know.
 
     Attributes:
         num_epochs: the argument of `epochs`, once that has begun.
@@ -110,7 +111,7 @@ class PeerSampler(DistributedSampler[int]):
         num_reported: Callable[[], int] | None = None,
         is_only_source: Callable[[], bool] = lambda: True,
         needs_full_batches: bool = False,
-        warn: Callable[[str], None] = lambda _: None,
+        notifier: Notifier | None = None,
     ) -> None:
         self.share = share
         self.shuffle = share.proposed.shuffle
@@ -121,8 +122,7 @@ class PeerSampler(DistributedSampler[int]):
         self._num_reported = num_reported
         self._is_only_source = is_only_source
         self._needs_full_batches = needs_full_batches
-        self._warn = warn
-        self._warnings = set[str]()
+        self._notifier = notifier or Notifier()
         self._pieces: deque[_Taken] = deque(maxlen=2 * _USUAL_BLOCKS)  # the latest ones
         self._unfinished: deque[_Taken] = deque()
         self._position_finished = 0  # up to which the swarm holds the samples as done
@@ -180,7 +180,7 @@ class PeerSampler(DistributedSampler[int]):
         check_amount("epochs({})", num_epochs)
         stop = math.ceil(round(num_epochs * self._num_samples, 6))
         if self.share.span is not None and 0 < stop <= self.share.span.stop and self.progress == 1:
-            self._warn_once(_NO_MORE_EPOCHS)
+            self._notifier.say_once("sampler_finished", _NO_MORE_EPOCHS)
         self.num_epochs = num_epochs
         self.share.begin(0, stop)
         self._is_epoch_set = self._is_in_epochs_loop = True
@@ -193,7 +193,7 @@ class PeerSampler(DistributedSampler[int]):
                 if not current.is_complete and self.position_at_step == before:
                     raise UserError("peer.sampler(...).epochs cannot advance: iterate the sampler in every epoch")
                 if not current.is_complete:
-                    self._warn_once(_LEFT_EARLY)
+                    self._notifier.say_once("sampler_left_early", _LEFT_EARLY)
         finally:
             self._is_in_epochs_loop = False
         self.position_at_step = self._position  # what the loop has dropped stays dropped
@@ -240,7 +240,7 @@ class PeerSampler(DistributedSampler[int]):
         self._step_size = max(num_new, 0) or self._step_size
         self._num_steps_without_samples = 0 if num_new else self._num_steps_without_samples + 1
         if self._is_in_epochs_loop and self._num_steps_without_samples > _MAX_STEPS_AHEAD:
-            self._warn_once(_READS_AHEAD)
+            self._notifier.say_once("sampler_reads_ahead", _READS_AHEAD)
 
     @property
     def num_trained_samples(self) -> int | None:
@@ -288,7 +288,9 @@ class PeerSampler(DistributedSampler[int]):
         if isinstance(state, Mapping) and state.keys() == {"first", "offsets"} and isinstance(state["offsets"], list):
             # Of an earlier version's state, torch.distributed.checkpoint has loaded only the first open epoch.
             self.share.start_at(state["first"] * self.share.layout.epoch_size)
-            self._warn_once(_RESUMES_WITH_EPOCH.format(state["first"]))
+            self._notifier.say_once(
+                "missing_position", _RESUMES_WITH_EPOCH.format(state["first"]), about=state["first"]
+            )
         else:
             self.share.load_state_dict(state)
         self._has_loaded_state = True
@@ -301,16 +303,13 @@ class PeerSampler(DistributedSampler[int]):
         if self._has_left_pass and self.share.span is None:
             stop = (self.epoch + 1) * self._num_samples
             if num_left := stop - self.share.sharing.num_done(self.share.ledger, stop):
-                self._warn_once(_SKIPPED.format(format_count(num_left, "sample")))
+                self._notifier.say_once(
+                    "skipped_samples", _SKIPPED.format(format_count(num_left, "sample")), about=num_left
+                )
 
     @property
     def _num_taken_samples(self) -> int:
         return self._pieces[-1].end if self._pieces else 0
-
-    def _warn_once(self, text: str) -> None:
-        if text not in self._warnings:
-            self._warnings.add(text)
-            self._warn(text)
 
     def _finish(self, position: int) -> None:
         """Tells the swarm that the samples before this position are done."""
@@ -383,9 +382,9 @@ class PeerSampler(DistributedSampler[int]):
         if len(self.share.sharing.peer_indices) == 1:
             return
         if self.position_at_step <= first and not self._is_in_epochs_loop and not self._is_only_source():
-            self._warn_once(_UNTRAINED_PASS)
+            self._notifier.say_once("sampler_untrained_pass", _UNTRAINED_PASS)
         elif self._needs_full_batches and self._step_size and (position - first) % self._step_size:
-            self._warn_once(_SHORT_BATCH)
+            self._notifier.say_once("sampler_short_batch", _SHORT_BATCH)
 
     def _extend_pass(self, current: _Pass) -> bool:
         """Adds a block to the pass. Returns False if the epoch has been handed out."""

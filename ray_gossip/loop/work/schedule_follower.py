@@ -12,6 +12,7 @@ from torch import Tensor
 from torch.optim.lr_scheduler import ChainedScheduler, LRScheduler, ReduceLROnPlateau, SequentialLR
 
 from ray_gossip.errors import UserError
+from ray_gossip.events.notifier import Notifier
 from ray_gossip.state.optimizers.eager import exclude_from_compilation
 from ray_gossip.state.tensors.named_tensors import unwrap_optimizer
 
@@ -44,7 +45,7 @@ class ScheduleFollower:
         total_steps: the length of the schedule. None: read it from the scheduler.
         progress: returns the share of the swarm's work that is done, or None if the swarm has no amount of work.
         local_step: returns the step to follow in that case.
-        warn: gets a sentence for the user.
+        notifier: gets the notices for the user.
 
     Raises:
         UserError: the scheduler does not count steps, or its length is unknown.
@@ -57,7 +58,7 @@ class ScheduleFollower:
         *,
         progress: Callable[[], float | None],
         local_step: Callable[[], int],
-        warn: Callable[[str], None] = lambda _: None,
+        notifier: Notifier | None = None,
     ) -> None:
         if not isinstance(scheduler, LRScheduler) or isinstance(scheduler, ReduceLROnPlateau):
             raise UserError(
@@ -76,7 +77,7 @@ class ScheduleFollower:
         self.total_steps = total_steps
         self._progress = progress
         self._local_step = local_step
-        self._warn = warn
+        self._notifier = notifier or Notifier()
         self._num_steps = _reset_rates_to_scheduler_step(scheduler)
         self._initial = (self._num_steps, copy.deepcopy(scheduler.state_dict()))
         self._continue_at(self._num_steps)
@@ -93,7 +94,7 @@ class ScheduleFollower:
             self._num_steps, state = self._initial
             self.scheduler.load_state_dict(copy.deepcopy(state))
             self._restore_rates()
-            self._warn(_FOLLOWS_CALLS)
+            self._notifier.say("schedule_restarted", _FOLLOWS_CALLS)
         self._num_calls += 1
         self._step_to_swarm_progress(max_steps=math.ceil(self.total_steps))
 
@@ -126,10 +127,10 @@ class ScheduleFollower:
     def _before_optimizer_step(self, *_: Any) -> None:
         if self.has_ended and not self.is_replaced:
             self.is_replaced = True
-            self._warn(_HAS_ENDED)
+            self._notifier.say("schedule_ended", _HAS_ENDED)
         if self._first_step and self._progress() is not None:
             if self._first_step > self._wanted_step() + 1 + _MAX_SETBACK * self.total_steps:
-                self._warn(_LACKS_POSITION)
+                self._notifier.say("missing_position", _LACKS_POSITION)
             self._first_step = 0
         # Beyond that, the rate of some schedules is 0 or negative.
         self._step_to_swarm_progress(max_steps=math.ceil(self.total_steps) - 1)

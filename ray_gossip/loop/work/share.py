@@ -10,6 +10,7 @@ from typing import Any
 
 from ray_gossip.checkpoints.position import NO_POSITION, EpochLayout, SavedPosition
 from ray_gossip.errors import UserError
+from ray_gossip.events.notifier import Notifier
 from ray_gossip.events.records import SampleCounts
 from ray_gossip.loop.work.ledger import Ledger, Piece
 from ray_gossip.loop.work.work_sharing import WorkSharing
@@ -35,7 +36,7 @@ class Share:
         number: the shares of different peers are matched by it.
         on_wait: is called regularly while it waits for other peers.
         on_end: is called when the work of `begin` is done.
-        notify: gets a sentence for the user.
+        notifier: gets the notices for the user.
 
     Attributes:
         span: the range of samples that the latest call of `begin` has asked for; see `checkpoints/position.py`.
@@ -50,7 +51,7 @@ class Share:
         number: int = 0,
         on_wait: Callable[[], None] = lambda: None,
         on_end: Callable[[], None] = lambda: None,
-        notify: Callable[[str], None] = lambda _: None,
+        notifier: Notifier | None = None,
     ) -> None:
         self.proposed = proposed
         self.sharing = sharing
@@ -59,7 +60,7 @@ class Share:
         self.began_at = -math.inf
         self.is_in_use = False  # the loop is within a loader's `epochs` or `steps`
         self.on_end = on_end
-        self.notify = notify
+        self.notifier = notifier or Notifier()
         self._number = number
         self._on_wait = on_wait
         self._ledger: Ledger | None = None
@@ -156,7 +157,9 @@ class Share:
             if count > self._num_reported[cause] and (is_final or count >= 10 * self._num_reported[cause]):
                 self._num_reported[cause] = count
                 detail = f" ({self._latest_error})" if cause == _UNREADABLE else ""
-                self.notify(f"it has skipped {format_count(count, 'sample')} so far, because {cause}{detail}")
+                self.notifier.say(
+                    "skipped_samples", f"it has skipped {format_count(count, 'sample')} so far, because {cause}{detail}"
+                )
 
     def state_dict(
         self, *, also_done: Sequence[tuple[Piece, int]] = (), untrained: Iterable[tuple[Piece, int]] = ()

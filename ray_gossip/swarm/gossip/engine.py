@@ -15,7 +15,8 @@ from torch import Tensor
 from ray_gossip.config import Config
 from ray_gossip.errors import SwarmError
 from ray_gossip.events.causes import Cause, Code
-from ray_gossip.events.records import Notice, Record, RoundReport
+from ray_gossip.events.notifier import Notifier
+from ray_gossip.events.records import Record, RoundReport
 from ray_gossip.state.tensors.tensor_memory import concatenate_on_cpu, is_finite
 from ray_gossip.state.training_state import TrainingState
 from ray_gossip.state.weight_loads import WeightLoads
@@ -98,8 +99,8 @@ class GossipEngine:
         self.weight_loads: WeightLoads | None = None
         self.first_step = 0
         self._loaded_after_step: int | None = None
-        self._has_told_of_lag = False
-        self._has_stepped = self._was_loaded_for_last_step = self._has_warned_of_load = False
+        self._notifier = Notifier(network.notices.append)
+        self._has_stepped = self._was_loaded_for_last_step = False
         self.joiner = SwarmJoiner(network, self.snapshot, self.load_averaging_state, config)
 
     # ---- a round --------------------------------------------------------------------------------------------------
@@ -206,9 +207,8 @@ class GossipEngine:
             self._replace_diverged_model(f"at local step {began_at} its parameters are not finite")
         if result.outcome == "averaged":
             self.joiner.record_averaged_round()
-        if result.is_behind and not self._has_told_of_lag:
-            self._has_told_of_lag = True
-            self.notices.append(Notice.create(_LAG_NOTICE))
+        if result.is_behind:
+            self._notifier.say_once("missed_rounds", _LAG_NOTICE)
         pacer.end_round(result, began_at=began_at, local_step=local_step)
         self.gain_control.record_round(result)
         self._update_roster(result)
@@ -351,7 +351,7 @@ class GossipEngine:
         final = self._run_final_average(local_step)
         if final.has_mean:
             if loaded is not None and not loaded.allclose(self.network.memory.mean[sample]):
-                self.notices.append(Notice.create(_MIXED_NOTICE))
+                self._notifier.say("loaded_weights", _MIXED_NOTICE)
             self.snapshot.live_state.write_state(self.network.memory.mean)
         return replace(final, reports=reports)
 
@@ -442,9 +442,8 @@ class GossipEngine:
         is_new = was_loaded and not self._was_loaded_for_last_step
         self._was_loaded_for_last_step = was_loaded
         reports = self._restart_averaging(local_step) if is_new else []
-        if is_new and self._has_stepped and not self._has_warned_of_load:
-            self._has_warned_of_load = True
-            self.notices.append(Notice.create(LOAD_WARNING))
+        if is_new and self._has_stepped:
+            self._notifier.say_once("loaded_weights", LOAD_WARNING)
         self._has_stepped = True
         return reports
 

@@ -16,7 +16,7 @@ import torch
 from torch import Tensor
 
 from ray_gossip.config import Config, GossipConfig
-from ray_gossip.events.records import Notice
+from ray_gossip.events.notifier import Notifier
 from ray_gossip.state.loop_state import LoopState
 from ray_gossip.state.ranks.rank_group import RankGroup
 from ray_gossip.state.sharded_state import ShardedState
@@ -190,7 +190,7 @@ class StateExchange(RankExchange):
         self._device: torch.device | None = None  # of the model at the latest round
         self._num_rounds = 0
         self._recheck_at: int | None = None  # the round in which to try the device again, if it was refused
-        self._has_warned_of_copies = False
+        self._notifier = Notifier(network.notices.append)
 
     def start(self, *, is_shared: bool = False) -> None:
         """Starts averaging from the snapshot; see `Codec.start`."""
@@ -213,9 +213,11 @@ class StateExchange(RankExchange):
             self._encode(round, conditions)
         if not isinstance(self._link, DeviceLink):
             return None
-        if not self._link.is_pinned and not self._has_warned_of_copies:
-            self._has_warned_of_copies = True
-            self._notify(f"its steps wait for the copies of each round, because {device} cannot pin shared memory")
+        if not self._link.is_pinned:
+            self._notifier.say_once(
+                "unpinned_memory",
+                f"its steps wait for the copies of each round, because {device} cannot pin shared memory",
+            )
         return self._link.mark_queued_work()
 
     def apply(self, result: RoundResult) -> None:
@@ -235,9 +237,6 @@ class StateExchange(RankExchange):
             self._codec.planner.references = {} if common is None else {COMMON: common}
             self._fall_back_to_cpu(error)
 
-    def _notify(self, text: str) -> None:
-        self._network.notices.append(Notice.create(text))
-
     def _count_peers(self) -> int:
         return max(self._num_peers, len(self._network.view.present))
 
@@ -246,7 +245,7 @@ class StateExchange(RankExchange):
         self._device = device
         why = self._move_to_device(self._count_peers())
         if bool(why) != (self._recheck_at is not None):
-            self._notify(_ON_CPU + why if why else f"its rounds now compute on {device}")
+            self._notifier.say("round_device", _ON_CPU + why if why else f"its rounds now compute on {device}")
         self._recheck_at = 2 * self._num_rounds + _RECHECK_ROUNDS if why else None
         if not isinstance(self._link, DeviceLink):
             num_bytes = codec_memory_bytes(self._gossip, 4 * self._codec.shard.size, num_peers=self._count_peers())
@@ -261,4 +260,4 @@ class StateExchange(RankExchange):
         self._link.wait_for_queued_work()  # or a late copy could overwrite the next message
         self._use_link(HostLink())
         self._recheck_at = None
-        self._notify(f"{_ON_CPU}{self._device} ran out of memory in a round")
+        self._notifier.say("round_device", f"{_ON_CPU}{self._device} ran out of memory in a round")

@@ -5,7 +5,8 @@ from __future__ import annotations
 import statistics
 
 from ray_gossip.config import GossipConfig
-from ray_gossip.events.records import Notice, NoticeCode, RoundReport
+from ray_gossip.events.notifier import Notifier
+from ray_gossip.events.records import RoundReport
 from ray_gossip.mixing.update_samples import MIN_ROBUST_GROUPMATES
 from ray_gossip.state.mean_reasons import MeanReasons
 from ray_gossip.state.training_state import TrainingState
@@ -34,19 +35,23 @@ class MeanNotices:
         self._gain_control = gain_control
         self._num_rounds = self._num_steps = 0  # since the latest decision
         self._factors: list[float] = []  # the gain at each round that had one, divided by sqrt(peers)
-        self._told = set[str]()
+        self._have_updates_agreed = False
+        self._notifier = Notifier(network.notices.append)
 
     def record_round(self, report: RoundReport, state: TrainingState) -> None:
         if report.outcome != "averaged":
             return
-        if CACHE.failure and CACHE.failure not in self._told:
+        if CACHE.failure:
             self._report_missing_kernels(CACHE.failure, report.peer_index)
         self._num_rounds += 1
         self._num_steps += report.interval_steps or 0
         if report.rescale_factor:
             self._factors.append(report.rescale_factor / max(1, len(self._network.view.training)) ** 0.5)
             if state.step_gain.has_run_out_of_memory:
-                self._tell(f"its steps wait for a copy of the parameters on the host, because {state.device} is full")
+                self._notifier.say_once(
+                    "gain_on_host",
+                    f"its steps wait for a copy of the parameters on the host, because {state.device} is full",
+                )
 
         is_speaker = self._is_speaker(report.peer_index)
         if is_speaker:
@@ -75,17 +80,17 @@ class MeanNotices:
             f"most gradients are clipped to the norm {limit:.3g}; if that is DDP's limit, SGD's steps may be shorter "
             f"than DDP's: use up to {num_peers**0.5:.2g} times DDP's limit (docs/optimizers.md)"
         )
-        self._tell(text, case="clip")
+        self._notifier.say_once("gradient_clip", text)
 
     def _explain(self, reasons: MeanReasons) -> None:
         if reasons.rescaled and (why_plain := self._why_plain()):
-            self._tell(_PLAIN + why_plain, code="plain_mean")
+            self._notifier.say_once("plain_mean", _PLAIN + why_plain, about=why_plain)
         elif reasons.rescaled:
             self._explain_rescaling(reasons)
         for reason, indices in reasons.plain.items():
-            self._tell(f"for {reasons.describe(indices)}, {reason}", case=reason, code="plain_mean")
+            self._notifier.say_once("plain_mean", f"for {reasons.describe(indices)}, {reason}", about=reason)
         if reasons.weakly_decayed:
-            self._tell(f"for {reasons.describe(reasons.weakly_decayed)}, {_WEAK_DECAY}", case=_WEAK_DECAY)
+            self._notifier.say_once("weak_decay", f"for {reasons.describe(reasons.weakly_decayed)}, {_WEAK_DECAY}")
 
     def _explain_rescaling(self, reasons: MeanReasons) -> None:
         text = f"peers rescale their steps (gossip.rescale) for {reasons.describe(reasons.rescaled)}"
@@ -94,23 +99,17 @@ class MeanNotices:
         is_off = self._gossip.average_second_moments is False
         names = "gossip.average_second_moments=false" if is_off else ", ".join(sorted(reasons.with_own_divisors))
         limits.append(f"; with {names}, steps may be shorter than DDP's if the peers' data differ")
-        if statistics.fmean(self._factors) < _FULL_FACTOR or _AGREEMENT in self._told:
-            self._told.add(_AGREEMENT)  # keeps the text the same if the factor hovers around the threshold
+        if statistics.fmean(self._factors) < _FULL_FACTOR or self._have_updates_agreed:
+            self._have_updates_agreed = True  # keeps the text the same if the factor hovers around the threshold
             limits.append(_AGREEMENT)
-        self._tell(text + "".join(limits), case=f"rescaled{limits}")
-
-    def _tell(self, text: str, *, case: str = "", code: NoticeCode | None = None) -> None:
-        if (case or text) not in self._told:
-            self._told.add(case or text)
-            self._network.notices.append(Notice.create(text, code=code))
+        self._notifier.say_once("rescaled", text + "".join(limits), about=tuple(limits))
 
     def _report_missing_kernels(self, reason: str, peer_index: int) -> None:
         """Warns that the CPU kernels are missing. A node's peers share them, so only the first of these peers warns."""
-        self._told.add(reason)
         first_by_node = {member.node: member.peer_index for member in reversed(self._network.view.training)}
         if peer_index in first_by_node.values():
             text = f"rounds on this node use torch instead of the faster CPU kernels: {reason}"
-            self._network.notices.append(Notice.create(text))
+            self._notifier.say_once("no_kernels", text)
 
     def _why_plain(self) -> str:
         """Returns why most of the latest steps had no gain, or "" if they had one."""

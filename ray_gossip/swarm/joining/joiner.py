@@ -11,7 +11,7 @@ from torch import Tensor
 
 from ray_gossip.config import Config
 from ray_gossip.errors import ConfigError, DivergedError, SwarmError
-from ray_gossip.events.records import Notice, NoticeCode
+from ray_gossip.events.notifier import Notifier
 from ray_gossip.state.optimizers.optimizer_state import reset_optimizer_state
 from ray_gossip.swarm.joining.snapshot import Snapshot
 from ray_gossip.swarm.link.commands import Commands
@@ -44,7 +44,7 @@ class SwarmJoiner:
         self._peer_index = network.own_member.peer_index
         self._data_digest = network.own_member.data
         self._has_joined = False
-        self._warnings = set[str]()  # about downloads; each is shown once
+        self._notifier = Notifier(network.notices.append)
         self._max_restores = config.train.max_restores
         self.num_restores = self._num_recent_restores = 0
         self._restored_at = -math.inf  # time of the last restore
@@ -61,9 +61,10 @@ class SwarmJoiner:
             self._network.signals.record_step(0.0)  # not busy: a peer that has seen everybody may call this one
             self._snapshot.serve_model_requests(local_step, within_s=_POLL_S)  # other initial peers may ask for it
         if self._num_missing_peers(num_initial_peers):
-            self._add_notice(
+            self._notifier.say(
+                "missing_peers",
                 f"only {len(self._network.view.members)} of {num_initial_peers} initial peers arrived within "
-                f"swarm.start_s={self._swarm.start_s:g} s: starting without the others"
+                f"swarm.start_s={self._swarm.start_s:g} s: starting without the others",
             )
             # Until the first round, this is the only sign for late peers that the swarm has started.
             self._call_with_retry(lambda: self._network.record_progress(max(1, local_step)))
@@ -93,8 +94,9 @@ class SwarmJoiner:
                 break
             answer = self._try_download_model(donor=donor.peer_id)
             if isinstance(answer, int):
-                self._add_notice(
-                    f"this peer has no saved state, so it continues from that of {donor.name} at local step {answer}"
+                self._notifier.say(
+                    "took_swarm_model",
+                    f"this peer has no saved state, so it continues from that of {donor.name} at local step {answer}",
                 )
                 return answer
             self._pause_or_raise_timeout(deadline, answer)
@@ -119,7 +121,7 @@ class SwarmJoiner:
         else:
             return
         text = f"this peer began with another model than {first}, and has taken over that one's: {fix}"
-        self._add_notice(text, code="began_apart")
+        self._notifier.say("began_apart", text)
 
     def join_running_swarm(self, *, own_step: int | None = None) -> tuple[int, int]:
         """Returns the swarm's local step and this peer's first round; see `GossipEngine.join_running_swarm`."""
@@ -184,7 +186,7 @@ class SwarmJoiner:
             raise DivergedError(f"{why}, and {error}: {_DIVERGED}: lower optimizer.lr") from None
         self._restored_at = time.monotonic()
         text = f"{_DIVERGED}: {why}; it goes on with the model of {donor}, {self._num_recent_restores} of {limit}"
-        self._add_notice(text, code="restored")
+        self._notifier.say("restored", text)
 
     def _download_from_advanced_peer(self) -> str:
         """Replaces this peer's model by that of an advanced peer, and returns the name of that peer.
@@ -201,7 +203,7 @@ class SwarmJoiner:
             for member in others:
                 if isinstance(answer := self._try_download_model(donor=member.peer_id), int):
                     if self._snapshot.live_state.optimizer is None:
-                        self._add_notice(_NO_OPTIMIZER)
+                        self._notifier.say("diverged_optimizer", _NO_OPTIMIZER)
                     return member.name
                 why = f"no other peer has a model to give, {member.name}: {answer}"
             if not others or time.monotonic() > deadline:
@@ -229,9 +231,7 @@ class SwarmJoiner:
         if self._has_joined and self._snapshot.live_state.optimizer is not None:
             reset_optimizer_state(self._snapshot.live_state.optimizer)  # the donor may send no state to replace it
         for warning in self._snapshot.load_transferred_model(state_transfer):
-            if warning not in self._warnings:
-                self._warnings.add(warning)
-                self._add_notice(warning)
+            self._notifier.say_once("model_download", warning, about=warning)
         self.set_generation(state_transfer.generation)
         return state_transfer.local_step
 
@@ -245,9 +245,6 @@ class SwarmJoiner:
 
     def _read_progress(self) -> SwarmProgress:
         return self._call_with_retry(lambda: self._network.call(Commands.read_progress))
-
-    def _add_notice(self, text: str, *, code: NoticeCode | None = None) -> None:
-        self._network.notices.append(Notice.create(text, code=code))
 
     def _new_startup_deadline(self) -> float:
         return time.monotonic() + self._swarm.start_s

@@ -28,6 +28,7 @@ from typing import Any, Concatenate, ParamSpec, TypeVar, cast
 
 from ray_gossip.config import Config
 from ray_gossip.errors import SwarmError
+from ray_gossip.events.notifier import Notifier
 from ray_gossip.events.records import Notice
 from ray_gossip.state.training_state import StateShape
 from ray_gossip.swarm.access.identity import ListenOptions, PeerIdentity, PeerSlot
@@ -328,13 +329,12 @@ class NetworkClient:
     def _restart(self, why: str) -> None:
         started = time.monotonic()
         latest = why
-        has_notified = False
+        notifier = Notifier(self.notices.append)
         logger.warning("restarting the network process: %s", why)
         self._process.kill()
         for attempt, pause_s in enumerate(_PAUSES_S):
-            if not has_notified and time.monotonic() - started > _NOTIFY_S:
-                has_notified = True
-                self.notices.append(Notice.create(f"{why}; it could not be restarted yet: {latest}"))
+            if time.monotonic() - started > _NOTIFY_S:
+                notifier.say_once("restarting", f"{why}; it could not be restarted yet: {latest}")
             time.sleep(pause_s)
             if self._is_ending:
                 return

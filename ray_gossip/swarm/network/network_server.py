@@ -35,6 +35,7 @@ from hivemind.utils.asyncio import switch_to_uvloop
 
 from ray_gossip.config import Config
 from ray_gossip.errors import SwarmError, to_masked_printable_line
+from ray_gossip.events.notifier import Notifier
 from ray_gossip.events.records import Notice, Record
 from ray_gossip.state.training_state import StateShape
 from ray_gossip.swarm.access.identity import ListenOptions, PeerIdentity, PeerSlot
@@ -157,7 +158,7 @@ class NetworkServer(Commands):
         self._replying = asyncio.Lock()
         self._sent_view = MembershipView()
         self._view_timer: asyncio.TimerHandle | None = None
-        self._has_reported_refusal = False
+        self._notifier = Notifier(self._send)
 
     def run(self) -> None:
         """Handles messages until the command `end`."""
@@ -506,9 +507,8 @@ class NetworkServer(Commands):
     async def _heartbeat_loop(self) -> None:
         while True:
             self._rounds.request_heartbeat()
-            if (refusals := take_auth_refusal_messages()) and not self._has_reported_refusal:
-                self._has_reported_refusal = True  # a stranger may retry many times
-                self._send(Notice.create(f"{refusals[0]}; further refusals are not shown"))
+            if refusals := take_auth_refusal_messages():  # a stranger may retry many times
+                self._notifier.say_once("refused_peer", f"{refusals[0]}; further refusals are not shown")
             await asyncio.sleep(_TICK_S)
 
     async def _exit_if_child_hangs(self) -> None:

@@ -6,7 +6,7 @@ import math
 import statistics
 import time
 from collections import Counter
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Collection, Sequence
 from typing import Protocol, TextIO
 
 from rich.console import Console, Group
@@ -23,6 +23,7 @@ from rich.text import Text
 
 from ray_gossip.errors import RayGossipError, to_masked_printable_line
 from ray_gossip.events.causes import has_expected_cause
+from ray_gossip.events.notice_codes import is_silenced, warning_code
 from ray_gossip.events.records import PeerLost, PeerStarted
 from ray_gossip.telemetry import News, PeerState, SwarmState
 from ray_gossip.telemetry.outputs.status_text import (
@@ -237,14 +238,19 @@ class LiveView:
             left="".join(format_time_left(state)),
         )
         lines = Text("\n".join(averaging_lines(state)))
-        self._live.update(Group(peer_table(state), lines, *warning_lines(state), self._bar))
+        self._live.update(Group(peer_table(state), lines, *warning_lines(state, silence=state.silence), self._bar))
 
 
-def warning_lines(state: SwarmState) -> list[Text]:
+def warning_lines(state: SwarmState, *, silence: Collection[str] = ()) -> list[Text]:
     """Returns a line for plain means, for each slow peer and for each active warning."""
-    lines = [(line, "yellow") for line in (*state.plain_mean_lines(), *state.slow_peer_lines())]
-    lines += [(f"warning: {each.text}", "bold red") for each in state.active_warnings()]
-    return [Text(to_masked_printable_line(line), style=style) for line, style in lines]
+    lines = [("plain_mean", line, "yellow") for line in state.plain_mean_lines()]
+    lines += [("slow_peer", line, "yellow") for line in state.slow_peer_lines()]
+    lines += [(warning_code(each.kind), f"warning: {each.text}", "bold red") for each in state.active_warnings()]
+    return [
+        Text(to_masked_printable_line(line), style=style)
+        for code, line, style in lines
+        if not is_silenced(code, silence)
+    ]
 
 
 def peer_table(state: SwarmState) -> Table:

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import json
 import statistics
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Collection, Mapping, Sequence
 from functools import partial
 from pathlib import Path
 from typing import Any, NamedTuple, TextIO
@@ -12,6 +12,7 @@ from typing import Any, NamedTuple, TextIO
 from rich.cells import cell_len
 
 from ray_gossip.errors import to_masked_printable_line
+from ray_gossip.events.notice_codes import is_silenced, warning_code, with_code
 from ray_gossip.events.records import Fault, Notice, PeerLeft, PeerLost, PeerStarted
 from ray_gossip.system.mirror import location
 from ray_gossip.system.ray_job import is_remote, run_command
@@ -102,7 +103,8 @@ def format_status_line(state: SwarmState, *, width: int = LINE_WIDTH) -> str:
     """Returns the step, the metrics, the speed and the time left, and further details as far as `width` allows."""
     if all(peer.progress is None for peer in state.peers.values()):
         return _startup_status_line(state)
-    warnings = [format_count(len(active), "warning")] if (active := state.active_warnings()) else []
+    active = [each for each in state.active_warnings() if not is_silenced(warning_code(each.kind), state.silence)]
+    warnings = [format_count(len(active), "warning")] if active else []
     for num_metrics, name_width in _METRIC_SIZES:
         parts = [*_progress_status_parts(state, num_metrics=num_metrics, name_width=name_width), *warnings]
         if _display_width("; ".join(parts)) <= width:
@@ -268,14 +270,15 @@ def _describe_event(news: News) -> str:
             return f"peer {news.peer_index}: injected fault: {_FAULTS[news.kind]}{lasts}"
         case Notice():
             who = f"peer {news.peer_index}: " if news.peer_index >= 0 else ""
-            return who + _abridge_to_first_line(news.text)
+            return with_code(news.full_code, who + _abridge_to_first_line(news.text))
 
 
-def print_summary(summary: Mapping[str, Any], run_dir: Path, *, stream: TextIO) -> None:
+def print_summary(summary: Mapping[str, Any], run_dir: Path, *, stream: TextIO, silence: Collection[str] = ()) -> None:
     """Prints the results of a run, and where to find its files. Prints nothing for a run that never began to train.
 
     Args:
         summary: the content of summary.json.
+        silence: the codes of the notices to leave out.
     """
     if not summary["model"] and not summary["reported"] and summary["time_to_first_step_s"] is None:
         return
@@ -287,10 +290,11 @@ def print_summary(summary: Mapping[str, Any], run_dir: Path, *, stream: TextIO) 
         lines.append(("samples", counts.format_map(summary)))
     lines.append(("rounds", rounds))
     has_many_misses = summary["rounds"]["averaged"] < _HEALTHY_SHARE * sum(summary["rounds"].values())
-    has_problem = has_many_misses or summary["troubles"] or summary["peers_lost"]
+    warnings = [each for each in summary["troubles"] if not is_silenced(warning_code(each["kind"]), silence)]
+    has_problem = has_many_misses or warnings or summary["peers_lost"]
     if has_problem and (cause := summary.get("most_frequent_cause")):  # earlier versions stored none
         lines.append(("cause", cause))
-    lines += [("warning", each["text"] + ("; resolved" if each["is_over"] else "")) for each in summary["troubles"]]
+    lines += [("warning", each["text"] + ("; resolved" if each["is_over"] else "")) for each in warnings]
     lines += [("network", text) for text in indirect_connection_lines(summary.get("indirect_connections", ()))]
     if summary["consensus_distance"] is not None:
         lines.append(("distance", f"consensus distance {summary['consensus_distance']:.3g} at the end"))
@@ -307,8 +311,12 @@ def print_summary(summary: Mapping[str, Any], run_dir: Path, *, stream: TextIO) 
         ("speed", f"{speed}{summary['bytes_sent'] / 1e6:,.1f} MB sent, {summary['wall_s']:.1f} s in total{start}"),
         *(("lost", text) for text in _lost_peer_lines(summary["peers_lost"])),
         *(("faults", text) for text in _fault_recovery_lines(summary.get("recovery"))),
-        *(("mean", text) for text in filter(None, [summary.get("plain_mean")])),
-        *(("slow", text) for text in summary.get("slow_peers", ())),
+        *(
+            ("mean", text)
+            for text in filter(None, [summary.get("plain_mean")])
+            if not is_silenced("plain_mean", silence)
+        ),
+        *(("slow", text) for text in summary.get("slow_peers", ()) if not is_silenced("slow_peer", silence)),
         *file_lines(location(run_dir), has_model=bool(summary["model"])),
     ]
     stream.write("\n" + format_labelled_lines(lines))

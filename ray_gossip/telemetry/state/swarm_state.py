@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import math
 from collections import Counter, deque
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Callable, Collection, Iterable, Sequence
 from dataclasses import dataclass, field, replace
 from statistics import median_low
 from typing import Literal
@@ -13,6 +13,7 @@ import numpy as np
 
 from ray_gossip.config.section import UNLIMITED
 from ray_gossip.events.causes import Causes, cause_codes, general_cause_texts
+from ray_gossip.events.notice_codes import is_silenced
 from ray_gossip.events.records import (
     NUM_DETAILED_PEERS,
     OUTCOMES,
@@ -276,6 +277,7 @@ class SwarmState:
         self.losses = []
         self.faults = []
         self.events = deque[News](maxlen=_MAX_EVENTS)  # the latest events to show to the user, in order
+        self.silence: Collection[str] = ()  # the codes of the notices that the user does not want to see
         self.num_events = 0  # including those that `events` has dropped
         self._mean_shift = MeanShift()
         self._open_rounds: dict[int, dict[int, RoundReport]] = {}  # round -> peer_index -> report
@@ -320,7 +322,8 @@ class SwarmState:
         if record.peer_index in self.initial_peers:  # clocks of external peers may be wrong
             self._first_record_at = min(self._first_record_at, record.wall_time)
             self._last_record_at = max(self._last_record_at, record.wall_time)
-        if isinstance(record, News):
+        is_hidden = isinstance(record, Notice) and is_silenced(record.full_code, self.silence)
+        if isinstance(record, News) and not is_hidden:
             self.events.append(record)
             self.num_events += 1
         if isinstance(record, Fault):

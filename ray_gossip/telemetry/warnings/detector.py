@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from dataclasses import replace
+
 from ray_gossip.config import GossipConfig
 from ray_gossip.events.records import (
     Notice,
@@ -13,7 +15,7 @@ from ray_gossip.telemetry.state.swarm_state import RunWarning, SwarmState
 class Detector:
     """Finds one problem. A subclass overrides `observe` or `check_run_end`, and calls `warn` or `warn_or_resolve`."""
 
-    kind: str  # names the warning in summary.json
+    kind: str  # names the warning in summary.json, and in its code
 
     def __init__(self, state: SwarmState, gossip: GossipConfig, notices: list[Notice]) -> None:
         self.state = state
@@ -52,7 +54,7 @@ class Detector:
         self.state.warnings[self.kind] = RunWarning(
             kind=self.kind, text=text, first_round=first_round, count=count, is_over=is_over
         )
-        self._notices.append(Notice.create(f"warning: {text}", code="warning"))
+        self._notices.append(replace(Notice.create(f"warning: {text}", code="warning"), kind=self.kind))
 
     def warn_or_resolve(self, text: str) -> None:
         """Gives the warning if `text` is not empty, and resolves it otherwise."""

@@ -92,4 +92,4 @@ class SharedLinkTracker:
         self._is_watching = False
         advice = peer_per_node_advice(self._config, num_nodes=len(nodes), peers_per_node=per_node)
         problem = f"all-reduces take long, and {per_node} peers share each node's link"
-        return [Notice.create(f"{problem}; one peer for each node would send less: {advice}")]
+        return [Notice.create(f"{problem}; one peer for each node would send less: {advice}", code="shared_link")]

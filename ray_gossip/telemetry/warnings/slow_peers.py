@@ -6,6 +6,7 @@ import math
 from dataclasses import dataclass
 from statistics import median_high
 
+from ray_gossip.events.notifier import Notifier
 from ray_gossip.events.records import Notice, Progress, Record, RoundReport
 from ray_gossip.telemetry.state.swarm_state import PeerState, SwarmState
 
@@ -36,7 +37,7 @@ class SlowPeerTracker:
         self._state = state
         self._windows: dict[int, tuple[PeerState, _Window]] = {}  # by peer index; a replacement has a new state
         self._measured_at = -math.inf
-        self._named: set[int] = set()
+        self._notifier = Notifier()
 
     def observe(self, record: Record) -> list[Notice]:
         """Returns a notice for each peer that is slow for the first time. The state must have folded the record."""
@@ -69,7 +70,6 @@ class SlowPeerTracker:
             return []
         usual_speed = median_high(window.speed or 0.0 for window in known)
         usual_wait = median_high(window.wait for window in known)
-        notices = []
         for peer, window in measured:
             slowdown = usual_speed / (window.speed or usual_speed)
             is_slow = slowdown >= _MIN_SLOWDOWN and window.wait < _MAX_OWN_WAIT
@@ -77,10 +77,9 @@ class SlowPeerTracker:
                 peer.slowdown = slowdown if is_slow else None
                 peer.is_waited_for = is_slow and usual_wait > 0.5
             window.was_slow = is_slow
-            if peer.slowdown and peer.peer_index not in self._named:
-                self._named.add(peer.peer_index)
-                notices.append(Notice.create(state.describe_slow_peer(peer)))
-        return notices
+            if peer.slowdown:
+                self._notifier.say_once("slow_peer", state.describe_slow_peer(peer), about=peer.peer_index)
+        return self._notifier.take()
 
 
 def _measure(peer: PeerState, window: _Window, counts_samples: bool) -> bool:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from ray_gossip.events.notifier import Notifier
 from ray_gossip.events.records import (
     Notice,
     PeerDone,
@@ -45,11 +46,11 @@ class SlowestPeerDetector(Detector):
 
     def setup(self) -> None:
         self._first_done: PeerDone | None = None
-        self._has_told = False
+        self._notifier = Notifier(self._notices.append)
 
     def observe(self, record: Record) -> None:
         state, done = self.state, self._first_done
-        if self._has_told or state.final_step is None or record.peer_index not in state.initial_peers:
+        if state.final_step is None or record.peer_index not in state.initial_peers:
             return
         if isinstance(record, PeerDone):
             self._first_done = done or record
@@ -57,12 +58,11 @@ class SlowestPeerDetector(Detector):
             waited_s = record.wall_time - done.wall_time
             trained_s = done.wall_time - (state.first_step_time or done.wall_time)
             if record.samples_per_s and waited_s > max(self.MIN_WAIT_S, self.MIN_SHARE * trained_s):
-                self._has_told = True
                 text = (
                     f"peer {done.peer_index} has waited {waited_s:.0f} s for peer {record.peer_index}, because each "
                     "peer takes train.local_steps steps: set train.epochs instead, and fast peers do more of the work"
                 )
-                self._notices.append(Notice.create(text))
+                self._notifier.say_once("waiting_to_finish", text)
 
 
 class DifferentInitialModelDetector(Detector):

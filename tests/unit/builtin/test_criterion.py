@@ -151,10 +151,10 @@ def test_metric_is_computed_on_whole_test_split_up_to_memory_limit(is_wrapped, m
     )
     found = trainer.evaluate().metrics
     if most_bytes == 2**31:
-        assert trainer.notices == []
+        assert [each.text for each in trainer.take_notices()] == []
         assert found["precision"] == precision(model(inputs), labels)
     else:
-        assert re.match(r"train\.metrics are measured on \d+ of 203 test samples", trainer.notices[0])
+        assert re.match(r"train\.metrics are measured on \d+ of 203 test samples", next(trainer.take_notices()).text)
         assert found["precision"] == pytest.approx(precision(model(inputs), labels), abs=0.1)
     assert not is_wrapped or found["mean_input"] == pytest.approx(inputs.mean().item(), abs=1e-3)
 
@@ -164,7 +164,7 @@ def test_failing_metric_becomes_nan_and_is_reported_once():
     with torch.no_grad():
         next(trainer.model.parameters()).fill_(torch.nan)
     assert all(math.isnan(trainer.evaluate().metrics["error"]) for _ in range(2))
-    (notice,) = trainer.notices
+    (notice,) = [each.text for each in trainer.take_notices()]
     assert re.match(r"train\.metrics\.error=.*:error_rate: ValueError: NaN .*; error is NaN$", notice)
 
 

@@ -107,7 +107,7 @@ def test_frozen_backbone_is_not_recalibrated():
     for _ in range(5):
         trainer.step()
     assert trainer.finalize_batch_norm() == "none"
-    assert "train.recalibrate_samples=300 is skipped" in trainer.notices[0]
+    assert "train.recalibrate_samples=300 is skipped" in next(trainer.take_notices()).text
     assert (model.norm.running_mean == -1).all()
 
 
@@ -116,7 +116,7 @@ def test_model_in_eval_mode_stays_in_eval_mode_and_warns():
     trainer = trainer_of(model, train={})
     trainer.step()
     assert not any(modes_of(model))
-    assert "evaluation mode" in trainer.notices[0]
+    assert "evaluation mode" in next(trainer.take_notices()).text
 
 
 def test_batch_norm_statistics_stay_averaged_when_recalibration_is_disabled():

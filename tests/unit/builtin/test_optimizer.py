@@ -158,7 +158,7 @@ def test_trainer_updates_parameters_with_common_torch_optimizers(name, device):
     before = state_of(trainer)
     trainer.step()
     assert not state_of(trainer).equal(before)
-    assert trainer.notices == []
+    assert list(trainer.take_notices()) == []
 
 
 @pytest.mark.parametrize(

@@ -136,5 +136,8 @@ def test_uint8_images_without_scale_name_the_fix():
 
 def test_own_loss_on_too_many_outputs_gets_a_notice():
     model = nn.Sequential(nn.Flatten(), nn.Linear(64, 1000))
-    (notice,) = make_trainer(model=model, train={"loss": "torch.nn.functional:cross_entropy"}).notices
+    (notice,) = (
+        each.text
+        for each in make_trainer(model=model, train={"loss": "torch.nn.functional:cross_entropy"}).take_notices()
+    )
     assert "gives [2, 1000], not logits [2, 10]" in notice

@@ -17,6 +17,7 @@ from ray_gossip import data, models
 from ray_gossip.builtin import evaluation
 from ray_gossip.builtin.trainer import Trainer, choose_memory_format
 from ray_gossip.config import parse
+from ray_gossip.events.notifier import Notifier
 from tests.flat_state import add_delta
 from tests.unit.trainers import (
     CPU,
@@ -365,7 +366,9 @@ def test_evaluation_never_uses_batch_of_one_sample(monkeypatch: pytest.MonkeyPat
     assert trainer.finalize_batch_norm() != "none"
     for batch_size in range(3, 40):
         monkeypatch.setattr(evaluation, "_BATCH_ELEMENTS", 64 * batch_size)
-        split = evaluation.Evaluator(parse({}), DIGITS, None, device=CPU, layout=torch.contiguous_format, notices=[])
+        split = evaluation.Evaluator(
+            parse({}), DIGITS, None, device=CPU, layout=torch.contiguous_format, notifier=Notifier()
+        )
         for number in range(2, 100):
             sizes = [len(piece) for piece, _ in split.batches("train", EVERYTHING[:number])]
             assert (sum(sizes), min(sizes) >= 2, max(sizes) <= batch_size) == (number, True, True)

@@ -113,7 +113,7 @@ def test_stretching_is_said_once(tmp_path):
         Image.fromarray(np.eye(16, dtype=np.uint16)).save(write_folder(tmp_path / name, per_class=1) / "deep.png")
     files = load(tmp_path, train_split=".").images
     assert len(files.read_for_evaluation(torch.arange(8))[1]) == 8
-    assert ["is stretched" in each for each in files.notices] == [True]
+    assert ["is stretched" in each.text for each in files.notifier.take()] == [True]
 
 
 def test_too_many_files_are_refused(tmp_path, monkeypatch):
@@ -142,8 +142,9 @@ def test_unreadable_images_are_named_once_and_replaced_together_with_their_label
         assert inputs.shape == (9, 3, 16, 16)
         assert labels.equal(2 - inputs.mean((2, 3)).argmax(1))
     assert dataset.images.read_for_evaluation(dataset.test_inputs)[1] == [*range(20), *range(23, 30)]
-    assert sum("above the limit" in each for each in dataset.images.notices) == 2
-    named = sorted(each.split()[1] for each in dataset.images.notices)
+    notices = [each.text for each in dataset.images.notifier.take()]
+    assert sum("above the limit" in each for each in notices) == 2
+    named = sorted(each.split()[1] for each in notices)
     assert named == [f"{tmp_path}/{split}/red/{number}.png:" for split in ("train", "val") for number in range(3)]
 
 

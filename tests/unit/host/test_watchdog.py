@@ -49,7 +49,7 @@ def test_evaluation_records_reset_hang_timer_but_notices_do_not(watched):
     for _ in range(5):
         watched.session.queue_records(Evaluating(peer_index=0, wall_time=1.0, model="peer", share_done=0.5))
         assert watched.wait(90) == 0
-    watched.session.notify("of another thread")
+    watched.session.notifier.say("no_steps", "of another thread")
     assert watched.wait(20) == 1
 
 

@@ -56,7 +56,7 @@ def test_large_images_are_shrunk_once_for_all_peers_and_again_if_their_copy_is_d
     images, batches = start(config)
     expected = take(batches)
     assert images.num_shrunk == 4
-    assert "data.disk_cache_gb=20" in images.notices[0]
+    assert "data.disk_cache_gb=20" in images.notifier.take()[0].text
 
     images, batches = start(config, workers=3, cache_mb=1)
     assert (take(batches).equal(expected), images.num_shrunk) == (True, 0)
@@ -80,7 +80,7 @@ def test_full_or_unwritable_cache_is_said_once_and_changes_no_batch(config):
     for reason, keys in {"limit": {"disk_cache_gb": 2e-5}, "directory": {"cache": config.root / "val/a/0.jpg"}}.items():
         images, batches = start(config, **keys)
         found.append(take(batches))
-        assert [reason in each for each in images.notices if "takes no more" in each] == [True]
+        assert [reason in each.text for each in images.notifier.take() if "takes no more" in each.text] == [True]
     assert 0 < sum(each.stat().st_size for each in entries(cache_folder(config.cache))) <= 20_000
     assert all(map(take(start(config)[1]).equal, found))
 
@@ -103,7 +103,7 @@ def test_prepare_leaves_nothing_to_shrink(config):
     images, batches = start(config)
     take(batches)
     images.read_for_evaluation(torch.tensor([4]))
-    assert (images.num_shrunk, images.notices) == (0, [])
+    assert (images.num_shrunk, images.notifier.take()) == (0, [])
 
 
 def test_memory_of_all_workers_is_bounded_and_holds_an_image_once(config):

@@ -20,7 +20,7 @@ def test_peer_joins_and_departures_are_printed_once(capsys: pytest.CaptureFixtur
     voice, told = StderrReporter(Config(), peer_index=1), []
     for present in (None, (1,), (0, 1, 2), (0, 1, 2), (1, 2, 5), (1,)):
         voice.report_rounds([], Roster(present) if present else None)
-        told.append(capsys.readouterr().err.replace("ray_gossip: ", "").splitlines())
+        told.append(capsys.readouterr().err.replace("ray_gossip: [members] ", "").splitlines())
     assert told == [[], [], ["peers 0, 2 are here"], [], ["peer 5 is here", "peer 0 is gone"], []]
 
 

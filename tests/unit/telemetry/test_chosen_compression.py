@@ -69,4 +69,4 @@ def test_warns_once_about_setting_that_disables_compression(overrides, obstacle,
     assert [f"does not compress with {obstacle};" in notice for notice in notices] == [True] * bool(obstacle)
     StderrReporter(config, peer_index=0)  # a loop without a driver
     lines = capsys.readouterr().err.splitlines()
-    assert lines == [f"ray_gossip: {notice}" for notice in notices]
+    assert lines == [f"ray_gossip: [side_effect] {notice}" for notice in notices]

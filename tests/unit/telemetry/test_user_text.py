@@ -58,7 +58,7 @@ def test_user_text_appears_verbatim_in_all_console_outputs(name, shown, tmp_path
     notice = Notice(peer_index=0, wall_time=1003.0, text=f"notice {name}".partition("\n")[0])
     run_dir = tmp_path / name.replace("/", "")
     _, state, summary = write_run(run_dir, [metrics(0, {name: 0.5}), failed, notice, lost(1, notice.text)])
-    print_notice(name)
+    print_notice(Notice.create(name, code="data"), silence=())
     outputs = {
         "live": printed(lambda stream: show(LiveView(open_console(stream)), state)),
         "plain": printed(lambda stream: show(PlainView(stream), state)),

@@ -203,7 +203,7 @@ def test_invalid_combinations_are_skipped_with_notice():
         "space.gossip.group_size.grid=[2, 4]", "space.gossip.min_group_size.grid=[2, 3]", "faults.per_peer_hour=9"
     ).sample_points()
     assert [(point["gossip.group_size"], point["gossip.min_group_size"]) for point in tried] == [(2, 2), (4, 2), (4, 3)]
-    assert "min_group_size=3" in notice
+    assert "min_group_size=3" in notice.text
 
 
 def test_trial_config_applies_sampled_values_to_base_config():
@@ -243,7 +243,7 @@ def test_sweep_lists_valid_swarm_configs_before_running():
     varied = sweep("space.swarm.num_peers.choice=[2, 8, 1434]", "tune.baselines=one_peer", "tune.num_samples=9")
     tried, (notice,) = varied.sample_points()
     assert {swarm.num_peers for swarm in varied.distinct_swarm_configs(tried)} == {1, 2, 8}
-    assert "swarm.num_peers=1434" in notice
+    assert "swarm.num_peers=1434" in notice.text
     learning = sweep("space.swarm.num_peers.choice=[2, 1434]", "tune.searcher=optuna")
     assert {swarm.num_peers for swarm in learning.distinct_swarm_configs([])} == {2}
 
@@ -267,7 +267,8 @@ def test_sweep_lists_valid_swarm_configs_before_running():
 def test_points_that_cannot_differ_run_once(key, values, words, kept):
     tried, notices = sweep(f"space.gossip.{key}.grid={values}", *words).sample_points()
     assert [point[f"gossip.{key}"] for point in tried] == kept
-    explained = [f"skipping {len(values) - len(kept)} point" in each and f"gossip.{key}" in each for each in notices]
+    texts = [notice.text for notice in notices]
+    explained = [f"skipping {len(values) - len(kept)} point" in each and f"gossip.{key}" in each for each in texts]
     assert explained == ([] if kept == values else [True])
 
 
@@ -275,7 +276,7 @@ def test_points_that_cannot_differ_run_once(key, values, words, kept):
 def test_sweep_says_once_at_its_start_what_a_setting_turns_off(searcher):
     settings = "gossip.fragments=4", "gossip.compression=4bit", "optimizer.name=AdamW"
     (notice,) = sweep(ALPHA, *settings, f"tune.searcher={searcher}").sample_points()[1]
-    assert "turns off gossip.rescale" in notice
+    assert "turns off gossip.rescale" in notice.text
 
 
 def test_shipped_gossip_sweep_varies_all_three_settings():

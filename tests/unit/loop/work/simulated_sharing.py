@@ -8,6 +8,7 @@ from collections import Counter
 from functools import partial
 from itertools import count, islice
 
+from ray_gossip.events.notifier import Notifier
 from ray_gossip.loop.work.batch_queue import BatchQueue, batch_layout
 from ray_gossip.loop.work.notes import TICK_S
 from ray_gossip.loop.work.peer_work import PeerWork
@@ -43,7 +44,8 @@ class Peer:
         self.sampler = PeerSampler(Share(world.layout, self.sharing), num_peers=world.num_initial_peers)
         self.queue = None
         self.notices = []
-        self.work = PeerWork(self.sharing, notify=self.notices.append)
+        self.notifier = Notifier(lambda notice: self.notices.append(notice.text))
+        self.work = PeerWork(self.sharing, notifier=self.notifier)
         world.at(world.now + world.random.uniform(0, TICK_S), self._tick)
 
     def train(self, *, num_epochs, step_s, batch_size=1):

@@ -13,6 +13,7 @@ from torch.utils.data import BatchSampler, DataLoader
 
 from ray_gossip.checkpoints.position import merge_positions
 from ray_gossip.errors import UserError
+from ray_gossip.events.notifier import Notifier
 from ray_gossip.loop.work.ledger import OWNER_PERIOD, blocks_by_owner
 from ray_gossip.loop.work.peer_work import PeerWork
 from ray_gossip.loop.work.sample_order import sample_indices
@@ -225,7 +226,7 @@ def test_single_peer_sees_every_sample_once_per_epoch_in_new_order(num_samples):
 
 def test_samples_that_loop_with_set_epoch_never_reaches_are_reported_at_its_end():
     peer = World(1, 1).peers[0]
-    sampler = peer.work.add(sampler_layout(10, seed=0, shuffle=True), partial(PeerSampler, warn=peer.notices.append))
+    sampler = peer.work.add(sampler_layout(10, seed=0, shuffle=True), partial(PeerSampler, notifier=peer.notifier))
     for _ in with_set_epoch(sampler, 3):
         train_on(sampler, islice(sampler, 6))
     peer.work.report_skipped()
@@ -416,7 +417,14 @@ def test_sampler_warns_once_and_names_loader(loop, advice):
     world, warnings = World(2, 100), []
     world.sleep(10)
     share = Share(world.layout, world.peers[0].sharing)
-    loop(PeerSampler(share, is_only_source=lambda: False, needs_full_batches=True, warn=warnings.append))
+    loop(
+        PeerSampler(
+            share,
+            is_only_source=lambda: False,
+            needs_full_batches=True,
+            notifier=Notifier(lambda notice: warnings.append(notice.text)),
+        )
+    )
     (warning,) = warnings
     assert advice in warning
 

@@ -5,6 +5,7 @@ import torch
 from torch.optim import lr_scheduler
 
 from ray_gossip.errors import UserError
+from ray_gossip.events.notifier import Notifier
 from ray_gossip.loop.work.schedule_follower import ScheduleFollower
 
 TOTAL = 40
@@ -100,7 +101,11 @@ def test_schedule_follows_calls_that_are_rarer_than_steps_and_says_so():
     optimizer, local_step, rates, warnings = new_optimizer(), 0, [], []
     scheduler = lr_scheduler.MultiStepLR(optimizer, [2, 4])
     follower = ScheduleFollower(
-        scheduler, 6, progress=lambda: None, local_step=lambda: local_step, warn=warnings.append
+        scheduler,
+        6,
+        progress=lambda: None,
+        local_step=lambda: local_step,
+        notifier=Notifier(lambda notice: warnings.append(notice.text)),
     )
     for _ in range(6):
         for _ in range(50):
