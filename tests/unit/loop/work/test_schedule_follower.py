@@ -121,7 +121,7 @@ def test_schedule_follows_calls_that_are_rarer_than_steps_and_says_so():
 @pytest.mark.parametrize(("progress", "num_warnings"), [(0.0, 1), (15 / TOTAL, 0)])
 def test_scheduler_that_resumes_without_position_of_loader_is_reported(progress, num_warnings):
     optimizer, warnings = new_optimizer(), []
-    options = {"progress": lambda: progress, "local_step": lambda: 0, "warn": warnings.append}
+    options = {"progress": lambda: progress, "local_step": lambda: 0, "notifier": Notifier(warnings.append)}
     ScheduleFollower(SCHEDULERS["cosine"](optimizer), TOTAL, **options).load_state_dict({"last_epoch": 15})
     optimizer.step()
     optimizer.step()
