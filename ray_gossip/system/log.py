@@ -16,6 +16,7 @@ from ray_gossip.errors import ConfigError, mask_secrets_for_printing
 LEVEL_VARIABLE = "RAY_GOSSIP_LOG_LEVEL"
 FILE_VARIABLE = "RAY_GOSSIP_LOG_FILE"  # a peer's actor sets it for all processes of the peer
 _LEVELS = {"debug": logging.DEBUG, "info": logging.INFO, "warning": logging.WARNING, "error": logging.ERROR}
+_own_levels: dict[str, int] = {}  # by logger, the level that we have set; any other is the user's
 
 
 def format_time(wall_time: float) -> str:
@@ -54,6 +55,8 @@ def configure_logger(
 ) -> None:
     """Gives a logger the user's level and our handler, in place of that of an earlier call.
 
+    If a script has given the logger a level or a handler, that stays, and so does the logger's propagation.
+
     Args:
         default_level: applies if the user has set none, unless the log would go to standard error.
         handler: default: one for the file in the environment, or else for standard error.
@@ -64,18 +67,24 @@ def configure_logger(
     level = chosen_level()
     if handler is None and os.environ.get(FILE_VARIABLE):
         handler = logging.FileHandler(os.environ[FILE_VARIABLE], encoding="utf-8", errors="backslashreplace")
-    elif handler is None:
+    if handler is None:
         handler = logging.StreamHandler()
-        default_level = logging.CRITICAL
+    else:
+        level = level or default_level
+    handler.setLevel(level or logging.CRITICAL)
     handler.setFormatter(_Formatter())
 
     logger = logging.getLogger(name)
     for earlier in [each for each in logger.handlers if isinstance(each.formatter, _Formatter)]:
         logger.removeHandler(earlier)
         earlier.close()
+
+    if logger.level in (logging.NOTSET, _own_levels.get(name)):
+        _own_levels[name] = level or logging.NOTSET
+        logger.setLevel(_own_levels[name])
+        if not logger.handlers:
+            logger.propagate = False  # a loop that calls `logging.basicConfig` asks for its own log, not for this one
     logger.addHandler(handler)
-    logger.setLevel(level or default_level)
-    logger.propagate = False  # a loop that calls `logging.basicConfig` asks for its own log, not for this one
 
 
 @contextlib.contextmanager

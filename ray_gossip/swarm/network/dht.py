@@ -160,6 +160,7 @@ def configure_hivemind_logs() -> None:
     """Sends the logs of hivemind and asyncio where ours goes."""
     hivemind.utils.logging.use_hivemind_log_handler("nowhere")
     for name in ("hivemind", "asyncio"):
+        logging.getLogger(name).setLevel(logging.NOTSET)  # or hivemind's own level would pass for the user's
         configure_logger(name, default_level=logging.WARNING)
     warnings.filterwarnings("ignore", module="hivemind")  # deprecations that only its authors can fix
 

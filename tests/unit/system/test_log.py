@@ -1,6 +1,7 @@
 """The package's own log and its switch."""
 
 import logging
+from logging.handlers import BufferingHandler
 
 import pytest
 
@@ -22,6 +23,28 @@ def test_terminal_and_root_logger_get_nothing_by_default(logger, capsys, caplog)
     configure_logger(logger.name)
     logger.error("a failure")
     assert capsys.readouterr().err == caplog.text == ""
+
+
+@pytest.mark.parametrize("has_file", [False, True])
+@pytest.mark.parametrize("is_first", [False, True])
+def test_level_and_handler_of_a_script_stay(logger, has_file, is_first, monkeypatch, capsys, tmp_path):
+    (tmp_path / "log").touch()
+    monkeypatch.setenv(FILE_VARIABLE, str(tmp_path / "log") if has_file else "")
+    if not is_first:
+        configure_logger(logger.name)
+    logger.setLevel(logging.DEBUG)
+    logger.addHandler(handler := BufferingHandler(10))
+    configure_logger(logger.name)
+    logger.debug("detail")
+    assert [record.msg for record in handler.buffer] == ["detail"]
+    assert capsys.readouterr().err == (tmp_path / "log").read_text() == ""
+
+
+def test_script_that_sets_only_a_level_gets_the_log_in_its_root_logger(logger, caplog):
+    logger.setLevel(logging.INFO)
+    configure_logger(logger.name)
+    logger.info("joined")
+    assert caplog.messages == ["joined"]
 
 
 def test_file_gets_info_once_by_default(logger, monkeypatch, tmp_path):
