@@ -93,13 +93,18 @@ def side_effect_notices(config: Config, *, has_driver: bool = True) -> list[str]
     gossip = config.gossip
     num_peers = config.swarm.num_peers if has_driver else gossip.group_size  # any number may join
     notices = _compression_notices(config)
-    if min(gossip.group_size, num_peers) == 1 or config.engine == "hivemind" or not gossip.may_wait_at_every_step:
+    if min(gossip.group_size, num_peers) == 1 or config.engine == "hivemind":
         return notices
     is_sgd = has_driver and config.train.loop is None and config.optimizer.name == "SGD"
-    if gossip.rescale and not gossip.has_gain and not is_sgd:
+    if fragments_turn_off_gain(gossip) and not is_sgd:
         cost = "with Adam or Muon the swarm needs more samples than DDP"
         notices.append(f"gossip.fragments={gossip.fragments} turns off gossip.rescale, so {cost}")
     return notices
+
+
+def fragments_turn_off_gain(gossip: GossipConfig) -> bool:
+    """Returns whether steps get no gain, but would get one if each round averaged the whole model."""
+    return not gossip.has_gain and gossip.model_copy(update={"fragments": 1}).has_gain
 
 
 def _compression_notices(config: Config) -> list[str]:

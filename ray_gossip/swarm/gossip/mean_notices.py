@@ -5,6 +5,7 @@ from __future__ import annotations
 import statistics
 
 from ray_gossip.config import GossipConfig
+from ray_gossip.config.unused_settings import fragments_turn_off_gain
 from ray_gossip.events.notifier import Notifier
 from ray_gossip.events.records import RoundReport
 from ray_gossip.mixing.update_samples import MIN_ROBUST_GROUPMATES
@@ -31,6 +32,7 @@ class MeanNotices:
 
     def __init__(self, gossip: GossipConfig, network: NetworkClient, gain_control: GainControl) -> None:
         self._gossip = gossip
+        self._aims_at_ddp = (gossip.has_gain or fragments_turn_off_gain(gossip)) and gossip.seconds is None
         self._network = network
         self._gain_control = gain_control
         self._num_rounds = self._num_steps = 0  # since the latest decision
@@ -67,9 +69,8 @@ class MeanNotices:
 
     def _is_speaker(self, peer_index: int) -> bool:
         """Returns whether this is the first peer of a run whose settings aim at DDP's steps."""
-        training, gossip = self._network.view.training, self._gossip
-        aims_at_ddp = gossip.rescale and (gossip.has_gain or gossip.has_auto_interval) and gossip.seconds is None
-        return aims_at_ddp and bool(training) and training[0].peer_index == peer_index
+        training = self._network.view.training
+        return self._aims_at_ddp and bool(training) and training[0].peer_index == peer_index
 
     def _report_active_clip(self, state: TrainingState) -> None:
         limit = state.optimizer_steps.active_clip_limit(state.parameters)

@@ -45,6 +45,12 @@ def test_plain_mean_is_named_once_also_if_rounds_are_rare(num_rounds, interval):
     assert notices_after(3 * num_rounds, interval=interval) == [text]
 
 
+@pytest.mark.parametrize(("steps", "fragments"), [(1, 4), (2, 2)])
+def test_fragments_that_turn_off_the_gain_are_named_at_a_fixed_pace(steps, fragments):
+    (text,) = notices_after(64, interval=steps, steps=steps, fragments=fragments, compression="4bit")
+    assert f"needs more samples than DDP: gossip.fragments={fragments} " in text
+
+
 def test_missing_kernels_are_named_once(monkeypatch):
     monkeypatch.setattr(CACHE, "failure", "no space left")
     (text,) = notices_after(3, interval=1)
