@@ -16,6 +16,12 @@ def test_page_of_keys_lists_the_usual_keys_with_their_defaults():
     assert rows == [(key, f"`{defaults[key]}`" if key in defaults else "unset") for key in USUAL_KEYS]
 
 
+def test_readme_rows_about_slow_peers_name_their_condition():
+    rows = re.findall(r"^\|.*(?:times slower|different speeds).*", (ROOT / "README.md").read_text(), re.MULTILINE)
+    assert rows
+    assert [row for row in rows if "equal_steps=false" not in row and "shared work" not in row] == []
+
+
 def test_worked_round_of_the_protocol_page_gives_its_numbers():
     rows = re.findall(r"^\| Weight after .*", (ROOT / "docs" / "protocol.md").read_text(), re.MULTILINE)
     before, after = ([float(cell) for cell in row.split("|")[2:6]] for row in rows)
