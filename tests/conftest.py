@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import gc
 import os
+import re
 import secrets
 from collections.abc import Iterator
 from functools import lru_cache
@@ -24,15 +25,22 @@ settings.register_profile("ray_gossip", deadline=None, derandomize=True, max_exa
 settings.load_profile("ray_gossip")
 
 
+# Tests must not reach the cluster, proxy, buckets or trackers of whoever runs them, nor act as part of a job.
+_USER_VARIABLES = re.compile(
+    r"(RAY_(?!GOSSIP_)|TUNE_|SLURM|SRUN_|SBATCH_|PMI_|PMIX_|OMPI_|TORCHELASTIC_|AWS_|MLFLOW_|WANDB_).*"
+    r"|RAY_GOSSIP_(SECRET|LOG)_FILE|MASTER_(ADDR|PORT)|(LOCAL_|NODE_|GROUP_)?(RANK|WORLD_SIZE)"
+    r"|(?i:(https?|all|grpc|no)_proxy)"
+)
+for name in [*filter(_USER_VARIABLES.fullmatch, os.environ)]:
+    del os.environ[name]
+
 # Of all swarms that tests found without a driver: those that join one need not look for the file.
 os.environ.setdefault(TEXT, secrets.token_hex(32))
 
 # For s3://..., Amazon's client in pyarrow would look for a metadata service, which answers on Amazon's machines alone.
 os.environ.setdefault("AWS_EC2_METADATA_DISABLED", "true")
 
-# The trackers must reach neither their makers nor the servers of whoever runs the tests.
-for name in [name for name in os.environ if name.startswith(("MLFLOW_", "WANDB_"))]:
-    del os.environ[name]
+# The trackers must not reach their makers.
 os.environ.update(MLFLOW_DISABLE_TELEMETRY="true", MLFLOW_MODEL_CATALOG_URI="", DO_NOT_TRACK="true")
 os.environ.update(WANDB_MODE="offline", WANDB_ERROR_REPORTING="false")
 
