@@ -78,6 +78,15 @@ def test_checkpoint_is_committed_once_every_live_peer_has_saved(driver):
     assert driver.steps() == [100], "an earlier checkpoint that completes late does not count"
 
 
+def test_checkpoint_counts_the_samples_of_each_peer_once(tmp_path):
+    driver = Driver(tmp_path, num_peers=4)
+    driver.send(replace(progress(0, 1), samples=900), replace(progress(3, 1), samples=4), lost(3))
+    driver.send(replace(driver.saved(0, 100), samples=1000), replace(driver.saved(1, 100), samples=200))
+    driver.send(replace(driver.saved(2, 100), samples=30, name=""))  # it leaves the model to the others
+    (manifest,) = list_manifests(str(tmp_path))
+    assert (manifest.other_samples, manifest.samples) == (34, 1234)
+
+
 def test_checkpoint_is_not_committed_if_driver_cannot_see_peer_file(driver):
     driver.saves(100, peers=[0])
     elsewhere = driver.saved(1, 100)
