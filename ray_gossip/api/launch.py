@@ -210,7 +210,7 @@ def _take_over_or_stop(
     from ray_gossip.driver.run import Run
     from ray_gossip.driver.takeover import find_live_peers
 
-    if (lease := Lease.acquire(run_dir)) is None:
+    if (lease := Lease.acquire(run_dir, config)) is None:
         return None
     with ExitStack() as held:
         held.enter_context(lease)

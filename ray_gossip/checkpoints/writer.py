@@ -9,6 +9,7 @@ import threading
 import time
 from collections import deque
 from collections.abc import Callable, Mapping
+from dataclasses import dataclass, field
 from pathlib import Path
 from queue import Empty, SimpleQueue
 from typing import IO, Any, cast
@@ -19,8 +20,26 @@ from ray_gossip.checkpoints.manifest import BUSY, checkpoint_folder
 from ray_gossip.errors import RayGossipError, ResourceError, SwarmError, first_line
 from ray_gossip.events.records import Saved
 from ray_gossip.system import storage
+from ray_gossip.system.waiting import SLOW_BYTES_PER_S, wait_while_awake
 
 WITHOUT_FILE = "without_file"  # a key in the state of a peer that leaves it to others to store the model
+_STALL_S = 300.0  # a file server may take minutes to fail over
+
+
+@dataclass
+class _Write:
+    """The write of one checkpoint step."""
+
+    step: int
+    state: Mapping[str, Any]  # emptied at the end, so that two copies are never in memory
+    file: _HashingFile | None = None  # once it is open
+    has_ended: threading.Event = field(default_factory=threading.Event)
+    is_reported: bool = False
+
+    @property
+    def num_bytes(self) -> int:
+        file = self.file  # the writing thread may reset it
+        return 0 if file is None else file.num_bytes
 
 
 class CheckpointWriter:
@@ -31,12 +50,13 @@ class CheckpointWriter:
         self._peer_index = peer_index
         # Unique to this process, because a file of the peer's earlier incarnation may be part of a checkpoint.
         self._name = f"peer-{peer_index:02d}-{secrets.token_hex(4)}.pt"
-        self._thread: threading.Thread | None = None
+        self._latest: _Write | None = None
+        self._reporting = threading.Lock()
         self.records: SimpleQueue[Saved] = SimpleQueue()
 
     @property
     def is_busy(self) -> bool:
-        return self._thread is not None and self._thread.is_alive()
+        return self._latest is not None and not self._latest.has_ended.is_set()
 
     def write(self, step: int, state: Mapping[str, Any]) -> None:
         """Starts writing `state` for a checkpoint step. Must not be called while `is_busy`.
@@ -46,40 +66,54 @@ class CheckpointWriter:
                 `local_step` and `samples`. It is not written unless the tensors of `model` that `averaged` names are
                 finite. With `WITHOUT_FILE`, only the record is queued.
         """
-        # Not a daemon, so that the process does not exit before the file is written.
-        self._thread = threading.Thread(target=self._write, args=[step, state], name="checkpoint")
-        self._thread.start()
+        self._latest = _Write(step, state)
+        # A daemon, so that a hung disk cannot keep the process alive. Call `wait` before the process ends.
+        threading.Thread(target=self._write_and_report, args=[self._latest], name="checkpoint", daemon=True).start()
 
     def report_not_saved(self, step: int, cause: str) -> None:
         """Reports why nothing is written for this checkpoint step."""
         self._queue_saved_record(step, {"local_step": 0, "samples": 0}, cause=cause)
 
     def wait(self) -> None:
-        """Waits until the current write has ended."""
-        if self._thread is not None:
-            self._thread.join()
-
-    def _write(self, step: int, state: Mapping[str, Any]) -> None:
-        hashing: _HashingFile | None = None
-        has_diverged = False
-        if state.get(WITHOUT_FILE):
-            self._queue_saved_record(step, state)
+        """Waits for as long as the current write advances. Reports one that has stalled as not saved."""
+        write = self._latest
+        if write is None:
             return
+        while not write.is_reported:
+            num_bytes = write.num_bytes
+            limit_s = _STALL_S + num_bytes / SLOW_BYTES_PER_S  # buffers may hold all bytes until the file is closed
+            if wait_while_awake(write.has_ended.wait, within_s=limit_s):
+                return
+            with self._reporting:
+                if write.num_bytes == num_bytes and not write.is_reported:
+                    cause = f"could not be saved: its disk or bucket has not answered for {limit_s:.0f} s"
+                    self.report_not_saved(write.step, cause)
+                    write.is_reported = True
+
+    def _write_and_report(self, write: _Write) -> None:
+        outcome = {} if write.state.get(WITHOUT_FILE) else self._write_file(write)
+        with self._reporting:
+            if not write.is_reported:  # otherwise the driver has given up this checkpoint
+                self._queue_saved_record(write.step, write.state, **outcome)
+            write.state = {}
+            write.file = None  # the traceback of its error holds the state too
+            write.has_ended.set()
+            write.is_reported = True
+
+    def _write_file(self, write: _Write) -> dict[str, Any]:
+        """Returns the fields of the `Saved` record that describe the file, or why there is none."""
+        has_diverged = False
         try:
-            if has_diverged := _has_non_finite_parameters(state):
+            if has_diverged := _has_non_finite_parameters(write.state):
                 raise SwarmError(f"the parameters of peer {self._peer_index} are not finite")
-            with storage.open_atomic(checkpoint_folder(self._place, step), self._name) as file:
-                hashing = _HashingFile(file)
-                torch.save(dict(state), cast("IO[bytes]", hashing))
+            with storage.open_atomic(checkpoint_folder(self._place, write.step), self._name) as file:
+                write.file = _HashingFile(file)
+                torch.save(dict(write.state), cast("IO[bytes]", write.file))
         except Exception as error:  # a user's state can make torch.save raise anything
             # torch turns a full disk into a RuntimeError that does not name the cause.
-            reason = error if hashing is None or hashing.error is None else hashing.error
-            cause = f"could not be saved: {first_line(reason)}"
-            self._queue_saved_record(step, state, cause=cause, has_diverged=has_diverged)
-            return
-        self._queue_saved_record(
-            step, state, name=self._name, num_bytes=hashing.num_bytes, digest=hashing.digest.hexdigest()
-        )
+            reason = error if write.file is None or write.file.error is None else write.file.error
+            return {"cause": f"could not be saved: {first_line(reason)}", "has_diverged": has_diverged}
+        return {"name": self._name, "num_bytes": write.num_bytes, "digest": write.file.digest.hexdigest()}
 
     def _queue_saved_record(self, step: int, state: Mapping[str, Any], **outcome: Any) -> None:
         self.records.put(
@@ -139,14 +173,14 @@ class _HashingFile(io.RawIOBase):
         return True
 
     def write(self, data: Any) -> int:
+        num_bytes = memoryview(data).nbytes
+        self.num_bytes += num_bytes  # first, so that the deadline allows for a large tensor while it is written
         try:
             self._file.write(data)
         except OSError as error:
             self.error = error
             raise
         self.digest.update(data)
-        num_bytes = memoryview(data).nbytes
-        self.num_bytes += num_bytes
         return num_bytes
 
 
@@ -205,7 +239,7 @@ class CheckpointSaver:
         self.wait_for_write()
 
     def wait_for_write(self) -> None:
-        """Waits until the current write has ended."""
+        """Waits until the current write has ended, or has been reported as stalled."""
         if self._writer is not None:
             self._writer.wait()
 

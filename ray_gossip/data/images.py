@@ -31,6 +31,7 @@ from ray_gossip.text import format_count
 
 _MIN_WORKERS, _MAX_WORKERS = 8, 64  # by default; a peer may use idle cores that it has not reserved
 _IMAGES_PER_WORKER = 16  # in a batch of `read_all`
+_IMAGE_S = 30.0  # for `read_all` to fetch and decode a huge image from a cold file server
 _FIRST_PROGRESS_S = 30.0  # each later line about the cache waits twice as long
 _MUCH_CROPPED = 0.4  # of an image: 3:2 loses 0.33, and 16:9 loses 0.44
 _MANY_IMAGES = 0.25
@@ -176,7 +177,7 @@ class FileImages(Images):
         num_done = num_unreadable = 0
         for part in torch.split(numbers, _IMAGES_PER_WORKER * self.num_workers):
             request = self.submit(part.tolist(), [0] * len(part), augmentation)
-            self._pool.wait(request)
+            self._pool.wait(request, within_s=_IMAGES_PER_WORKER * _IMAGE_S)
             for report in request.reports:
                 self._add_notices(report)
                 num_unreadable += len(report.unreadable)

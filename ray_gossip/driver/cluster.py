@@ -33,6 +33,7 @@ from ray_gossip.system.environment import RAY, temporary_default_env_vars
 from ray_gossip.system.folders import node_temp_folder
 from ray_gossip.system.forking import launcher
 from ray_gossip.system.log import level_environment
+from ray_gossip.system.waiting import SLOW_BYTES_PER_S
 
 _DIAL_TIMEOUT_S = 5.0
 _NUM_START_ATTEMPTS = 3
@@ -46,7 +47,6 @@ _STATUS_TIMEOUT_S = 10
 
 _BYTES_PER_TASK = 2**28  # of a checkpoint; reading less takes no longer than starting a worker
 _TASKS_PER_NODE = 4
-_SLOW_READ_BYTES_PER_S = 1e6
 
 _LAUNCHER_TIMEOUT_S = 20.0  # after which a node's workers start without the launcher
 # With one of these in the job's runtime environment, workers need their own Python, so Ray must start them.
@@ -144,7 +144,7 @@ def describe_damage_using_nodes(place: str, manifest: Manifest) -> str:
     answers = [on_node(describe, node).remote(place, share) for node, share in zip(nodes, shares, strict=True)]
     for share, answer in zip(shares, answers, strict=True):
         with contextlib.suppress(ray.exceptions.RayError):
-            if not ray.get(answer, timeout=num_bytes / len(shares) / _SLOW_READ_BYTES_PER_S):
+            if not ray.get(answer, timeout=num_bytes / len(shares) / SLOW_BYTES_PER_S):
                 continue
         if damage := describe_checkpoint_damage(place, share):  # that node may be gone, or not share the folder
             return damage

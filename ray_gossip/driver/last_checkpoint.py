@@ -46,11 +46,20 @@ def save_last_checkpoint(
     notices = [notice for record in (*starts, *progress) for notice in coordinator.observe(record)]
     request_save(coordinator.checkpoint_step_for_stop(max(record.local_step for record in progress)))
 
-    for record in _read_new_records(peers, within_s=max(config.swarm.final_s, config.swarm.stop_s)):
+    for record in _read_new_records(peers, within_s=_save_s(config)):
         notices += coordinator.observe(record)
         if coordinator.is_requested_checkpoint_complete:
             break
     return [*notices, *coordinator.close()]
+
+
+def last_checkpoint_s(config: Config) -> float:
+    """Returns how long `save_last_checkpoint` may wait for the peers."""
+    return _ANSWER_S + _save_s(config)
+
+
+def _save_s(config: Config) -> float:
+    return max(config.swarm.final_s, config.swarm.stop_s)
 
 
 def _describe_running_peers(actors: list[Any]) -> list[tuple[Any, PeerDescription]]:

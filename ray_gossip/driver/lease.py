@@ -19,6 +19,7 @@ import socket
 import sys
 import threading
 import time
+from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
 
@@ -30,13 +31,14 @@ from ray.util.scheduling_strategies import NodeAffinitySchedulingStrategy
 
 from ray_gossip.config import Config
 from ray_gossip.config.factory import NAMED, Factories
-from ray_gossip.driver.last_checkpoint import save_last_checkpoint
-from ray_gossip.driver.ray_objects import check_node_can_hold_copies, pickle_with_objects
-from ray_gossip.errors import ConfigError, ResourceError, last_traceback_line
+from ray_gossip.driver.last_checkpoint import last_checkpoint_s, save_last_checkpoint
+from ray_gossip.driver.ray_objects import check_node_can_hold_copies, count_object_bytes, pickle_with_objects
+from ray_gossip.errors import ConfigError, ResourceError, SwarmError, last_traceback_line
 from ray_gossip.events.records import Notice
 from ray_gossip.system import storage
 from ray_gossip.system.linux import machine_id, pid_namespace
 from ray_gossip.system.screen import failsafe_stream
+from ray_gossip.system.waiting import SLOW_BYTES_PER_S, wait_while_awake
 from ray_gossip.telemetry.lease_file import lease_name
 
 DETACHED: dict[str, Any] = {"lifetime": "detached", "namespace": "ray_gossip"}  # options of an actor
@@ -134,10 +136,11 @@ class Lease:
         notices: what will not outlive this driver.
     """
 
-    def __init__(self, actor: Any, number: int, handover: dict[str, Any]) -> None:
+    def __init__(self, actor: Any, number: int, handover: dict[str, Any], *, answer_s: float) -> None:
         self.handover = handover
         self.notices: list[Notice] = []
         self._actor = actor
+        self._answer_s = answer_s
         self._number = number
         self._renewed_at = time.monotonic()
         self._is_stopping = False
@@ -151,27 +154,29 @@ class Lease:
         near_driver = NodeAffinitySchedulingStrategy(ray.get_runtime_context().get_node_id(), soft=True)
         name = f"{handover['run_id']}/{lease_name(run_dir)}"
         actor_class = LeaseActor.options(name=name, scheduling_strategy=near_driver, **DETACHED)  # type: ignore[attr-defined]
-        return cls(actor_class.remote(handover, config), 0, handover)
+        return cls(actor_class.remote(handover, config), 0, handover, answer_s=_answer_s(config))
 
     @classmethod
-    def acquire(cls, run_dir: Path) -> Lease | None:
+    def acquire(cls, run_dir: Path, config: Config) -> Lease | None:
         """Returns the lease of the run in this folder, or None if the cluster has none.
 
         Raises:
             ConfigError: the run's driver is alive.
+            SwarmError: the lease's actor does not answer.
         """
+        answer_s = _answer_s(config)
         for actor in find_actors(f"/{lease_name(run_dir)}").values():
             with contextlib.suppress(ray.exceptions.RayActorError):  # its grace period has just ended
-                first_seen_at, _ = ray.get(actor.last_renewal.remote())
-                while (granted := ray.get(actor.acquire.remote(_this_process()))) is None:
-                    renewed_at, holder = ray.get(actor.last_renewal.remote())
+                first_seen_at, _ = _get_answer(actor.last_renewal.remote(), within_s=answer_s)
+                while (granted := _get_answer(actor.acquire.remote(_this_process()), within_s=answer_s)) is None:
+                    renewed_at, holder = _get_answer(actor.last_renewal.remote(), within_s=answer_s)
                     if holder is not None and renewed_at > first_seen_at + _RENEW_S:
                         raise ConfigError(
                             f"{run_dir} is in use by process {holder[2]} on {holder[3]}; wait until that run ends, or "
                             "stop it with Ctrl-C, kill or ray job stop"
                         )
                     time.sleep(_RENEW_S / 4)
-                return cls(actor, *granted)
+                return cls(actor, *granted, answer_s=answer_s)
         return None
 
     def __enter__(self) -> Lease:
@@ -193,7 +198,7 @@ class Lease:
         is_other_version = self._number > 0 and self.handover["source_digest"] != source_digest()
         if factories is NAMED or is_other_version:  # whose peers are only stopped
             return cloudpickle.dumps(factories)
-        kept: bytes | None = ray.get(self._actor.kept_factories.remote())
+        kept: bytes | None = _get_answer(self._actor.kept_factories.remote(), within_s=self._answer_s)
         if kept is not None:
             return kept
 
@@ -202,14 +207,19 @@ class Lease:
             try:
                 check_node_can_hold_copies(references)
                 # One at a time, so that renewals get through.
-                copies = {each: ray.get(self._actor.copy_object.remote(each)) for each in references}
+                with self._allowing_transfer(count_object_bytes(references)):
+                    copies = {
+                        each: _get_answer(self._actor.copy_object.remote(each), within_s=self._answer_s)
+                        for each in references
+                    }
             except (ResourceError, ray.exceptions.RayError) as error:
                 why = last_traceback_line(error)
                 text = f"the Ray objects in train_loop_config are lost if this driver is killed: {why}"
                 self.notices.append(Notice.create(text, code="driver_objects"))
                 return pickled
             pickled, _ = pickle_with_objects(factories, copies=copies)
-        ray.get(self._actor.keep_factories.remote(pickled))
+        with self._allowing_transfer(len(pickled)):
+            _get_answer(self._actor.keep_factories.remote(pickled), within_s=self._answer_s)
         return pickled
 
     def may_script_differ(self) -> bool:
@@ -221,6 +231,16 @@ class Lease:
         """Makes the peers end with this driver from now on."""
         self._is_stopping = True
         self._renew()
+
+    @contextlib.contextmanager
+    def _allowing_transfer(self, num_bytes: int) -> Iterator[None]:
+        """Extends the deadline of all calls, because renewals queue behind the one that moves these bytes."""
+        usual_s = self._answer_s
+        self._answer_s += num_bytes / SLOW_BYTES_PER_S
+        try:
+            yield
+        finally:
+            self._answer_s = usual_s
 
     def _renew_regularly(self) -> None:
         while not self._released.wait(_RENEW_S):
@@ -234,10 +254,15 @@ class Lease:
         """Ends this process if the lease is lost. An exception would run cleanups that damage the next driver's run."""
         asked_at = time.monotonic()
         try:
-            if ray.get(self._actor.renew.remote(self._number, _this_process(), is_stopping=self._is_stopping)):
+            renewal = self._actor.renew.remote(self._number, _this_process(), is_stopping=self._is_stopping)
+            if _get_answer(renewal, within_s=self._answer_s):
                 self._renewed_at = asked_at
                 return
             why = "it was silent for too long, and another one has taken over"
+        except SwarmError as error:  # another driver may have the lease by now, so the peers must stay
+            if self._released.is_set():
+                return
+            why = str(error)
         except ray.exceptions.RayError as error:
             if self._released.is_set():
                 return
@@ -245,6 +270,21 @@ class Lease:
             why = f"it was silent until its peers had ended, or Ray has lost its lease: {last_traceback_line(error)}"
         print(f"ray-gossip: this driver exits, because {why}", file=failsafe_stream(sys.stderr), flush=True)
         os._exit(1)
+
+
+def _answer_s(config: Config) -> float:
+    """Returns the deadline of a call. Ray may have to start the actor, or the actor may be saving a last checkpoint."""
+    return config.swarm.start_s + last_checkpoint_s(config)
+
+
+def _get_answer(call: Any, *, within_s: float) -> Any:
+    """Returns the result of a call of the lease's actor. Raises SwarmError if it is late, or Ray's error."""
+    if not wait_while_awake(lambda slice_s: ray.wait([call], timeout=slice_s, fetch_local=False)[0], within_s=within_s):
+        raise SwarmError(
+            f"the run's lease has not answered for {within_s:.0f} s: kill its process, ray::LeaseActor, which Ray then "
+            "restarts, and resume the run; on a slow cluster, raise swarm.start_s"
+        )
+    return ray.get(call)
 
 
 def source_digest() -> str:

@@ -46,10 +46,14 @@ def check_node_can_hold_copies(references: list[Any]) -> None:
     if pending:
         raise ResourceError("Ray still computes some of them")
 
-    num_bytes = sum(max(0, each["object_size"] or 0) for each in get_object_locations(references).values())
+    num_bytes = count_object_bytes(references)
     node_id = ray.get_runtime_context().get_node_id()
     limit = next(node["Resources"]["object_store_memory"] for node in live_nodes() if node["NodeID"] == node_id)
     if num_bytes > limit:
         raise ResourceError(
             f"their {num_bytes / 1e6:,.0f} MB exceed the {limit / 1e6:,.0f} MB of its node's object store"
         )
+
+
+def count_object_bytes(references: list[Any]) -> int:
+    return sum(max(0, each["object_size"] or 0) for each in get_object_locations(references).values())

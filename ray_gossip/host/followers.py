@@ -29,6 +29,7 @@ from ray_gossip.state.ranks.rank_group import COLLECTIVE_TIMEOUT, RankGroup
 from ray_gossip.state.tensors.device import collective_backend
 from ray_gossip.system.interrupts import terminate_after_grace_period
 from ray_gossip.system.linux import create_memfd, request_signal_on_parent_death
+from ray_gossip.system.waiting import wait_for_killed
 
 _HOST = "127.0.0.1"
 _POLL_S = 0.05
@@ -137,7 +138,7 @@ class FollowerProcesses:
             if process.popen.poll() is None:  # with its DataLoader workers, which may be too stuck to notice
                 with contextlib.suppress(ProcessLookupError):
                     os.killpg(process.popen.pid, signal.SIGKILL)
-            process.popen.wait()
+            wait_for_killed(process.popen)
 
 
 class Follower:

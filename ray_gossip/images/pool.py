@@ -23,6 +23,7 @@ from ray_gossip.errors import DataError
 from ray_gossip.images.transforms import Augmentation, Framing
 from ray_gossip.images.worker import Caches, Report, Source, Task
 from ray_gossip.system.linux import create_memfd
+from ray_gossip.system.waiting import wait_for_killed, wait_while_awake
 
 _PROGRAM = "import sys; sys.path[:] = {path!a}; from ray_gossip.images.worker import serve; serve({socket}, {memory})"
 _MAX_RESTARTS = 2  # for one task
@@ -72,15 +73,18 @@ class WorkerPool:
                 worker.submit(request, task)
         return request
 
-    def wait(self, request: Request) -> None:
+    def wait(self, request: Request, *, within_s: float | None = None) -> None:
         """Waits until a request has all its reports.
 
+        Args:
+            within_s: the deadline for each report. A peer needs none, because `swarm.hang_s` limits its wait.
+
         Raises:
-            DataError: a worker dies again and again.
+            DataError: a worker dies again and again, or is late.
         """
         for index, worker in enumerate(self._workers):
             while any(each is request for each, _ in worker.pending):
-                answered, report = worker.receive()
+                answered, report = worker.receive(within_s)
                 answered.reports.append(report)
                 for row in report.in_memory:
                     self._keepers[answered.numbers[row]] = index + 1
@@ -120,24 +124,36 @@ class _Worker:
         else:
             self._send(task)
 
-    def receive(self) -> tuple[Request, Report]:
+    def receive(self, within_s: float | None) -> tuple[Request, Report]:
         for _ in range(1 + _MAX_RESTARTS):
             if self._stop is None:
                 self._start()
+            if within_s is not None and not wait_while_awake(self._connection.poll, within_s=within_s):
+                self._end()
+                raise DataError(
+                    f"a process that reads images has not answered for {within_s:g} s: check the disks of data.root "
+                    f"and data.cache, and the images {self._current_paths()}"
+                )
             try:
                 report = self._connection.recv()
                 return self.pending.popleft()[0], report
             except (EOFError, OSError):
-                assert self._stop is not None
-                exit_code = self._stop()
-                self._stop = None
+                exit_code = self._end()
 
-        _, task = self.pending[0]
-        paths = ", ".join(source for _, source, _ in task.images if isinstance(source, str))
         raise DataError(
             f"a process that reads images keeps ending with code {exit_code}: lower data.workers and data.cache_mb if "
-            f"memory is short, or check the images {paths}"
+            f"memory is short, or check the images {self._current_paths()}"
         )
+
+    def _current_paths(self) -> str:
+        _, task = self.pending[0]
+        return ", ".join(source for _, source, _ in task.images if isinstance(source, str))
+
+    def _end(self) -> int | None:
+        assert self._stop is not None
+        exit_code = self._stop()
+        self._stop = None
+        return exit_code
 
     def _start(self) -> None:
         self._connection, other_end = Pipe()
@@ -160,6 +176,6 @@ class _Worker:
             self._connection.send(message)
 
 
-def _end_process(process: subprocess.Popen[bytes]) -> int:
+def _end_process(process: subprocess.Popen[bytes]) -> int | None:
     process.kill()
-    return process.wait()
+    return wait_for_killed(process)

@@ -182,7 +182,11 @@ def start_server(
             stderr=subprocess.DEVNULL,
             pass_fds=[write_end],
             check=False,
+            timeout=within_s,
         )
+    except subprocess.TimeoutExpired:
+        os.close(report)
+        return f"its interpreter did not start within {within_s:g} s"
     except OSError as error:
         os.close(report)
         return str(error)

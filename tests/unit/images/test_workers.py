@@ -142,6 +142,17 @@ def test_killed_worker_is_replaced_and_workers_end_with_their_data(config):
     assert find_workers() <= others
 
 
+def test_prepare_names_the_images_of_a_worker_that_hangs(config, monkeypatch, tmp_path):
+    program = tmp_path / "hang"
+    program.write_text("#!/bin/sh\nexec sleep 20\n")
+    program.chmod(0o755)
+    monkeypatch.setattr(sys, "executable", str(program))
+    monkeypatch.setattr("ray_gossip.data.images._IMAGE_S", 0.01)
+    with pytest.raises(DataError, match=r"has not answered for 0\.16 s.*0\.jpg"):
+        prepare(config, stream=io.StringIO())
+    assert "sleep" not in [each.name() for each in psutil.Process().children()]
+
+
 def test_worker_that_always_dies_is_an_error(config, monkeypatch):
     monkeypatch.setattr(sys, "executable", shutil.which("false"))
     with pytest.raises(DataError, match=r"keeps ending.*0\.jpg"):
