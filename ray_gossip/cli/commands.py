@@ -32,7 +32,7 @@ from ray_gossip.config.section import UNLIMITED
 from ray_gossip.errors import ConfigError, to_masked_printable_line
 from ray_gossip.events.notifier import lines_to_print
 from ray_gossip.events.records import Notice
-from ray_gossip.system.environment import RAY, TUNE, set_default_env_vars
+from ray_gossip.system.environment import RAY, TRIAL_CLEANUP_S, TUNE, set_default_env_vars
 from ray_gossip.system.interrupts import GracefulStop
 from ray_gossip.system.mirror import LAST_UPLOAD_S, Mirror, fetch, print_files
 from ray_gossip.system.screen import failsafe_stream
@@ -42,6 +42,7 @@ from ray_gossip.text import format_count, shell_command
 
 FAULTS_PER_HOUR = 125.0  # the default of `chaos`, and the rate at which fault injection was benchmarked
 STEP_MS, MBIT_PER_S, MTBF_HOURS = 100.0, 1000.0, 100.0  # the defaults of `plan`
+_SWEEP_STOP_S = TRIAL_CLEANUP_S + 15.0  # the report is written after the trials have ended
 LOCAL_PEERS_PER_NODE = 8  # its default for gossip.schedule=local, which needs several
 OPTION_KEYS = [key for key, meaning in configs.flags_by_key(Config).items() if meaning.option]
 
@@ -137,7 +138,7 @@ def handle_tune(options: Namespace, stop: GracefulStop) -> int:
             )
         sweep = requested
     extend_module_path(sweep.base.module_path)
-    stop.exit_timeout_s = 30.0  # Tune gives its trials 15 s of these
+    stop.exit_timeout_s = _SWEEP_STOP_S
     set_default_env_vars(RAY | TUNE)
     from ray_gossip.api import launch
 
@@ -226,7 +227,7 @@ def handle_submit(options: Namespace, _: GracefulStop) -> int:
         job_id=options.job_id,
         wait=not options.no_wait,
         stream=stream,
-        stop_s=_stop_s(config, options.run_dir),
+        stop_s=max(_stop_s(config, options.run_dir), _SWEEP_STOP_S if is_sweep else 0.0),
     )
 
 

@@ -26,7 +26,7 @@ import ray
 from ray_gossip.config import Config, SwarmConfig
 from ray_gossip.driver.cluster import live_nodes, on_node
 from ray_gossip.driver.lease import source_digest
-from ray_gossip.driver.resources import Node, list_gpus, num_peers_that_fit, peer_bundle
+from ray_gossip.driver.resources import LIST_GPUS_TIMEOUT_S, Node, list_gpus, num_peers_that_fit, peer_bundle
 from ray_gossip.errors import ConfigError, SwarmError, error_message_as_one_line, first_line, last_traceback_line
 from ray_gossip.swarm.access.auth_tokens import Secret
 from ray_gossip.swarm.access.identity import InitialPeer, ListenOptions
@@ -44,7 +44,7 @@ from ray_gossip.system.usage import free_and_total_memory
 MISSING = "missing"  # the version of a package that is not installed
 
 _CALL_TIMEOUT_S = 60.0  # a node may have to start a worker first
-_FACTS_TIMEOUT_S = 150.0  # includes counting GPUs and importing the user's modules
+_FACTS_TIMEOUT_S = _CALL_TIMEOUT_S + LIST_GPUS_TIMEOUT_S + 30.0  # the rest is for importing the user's modules
 _DAEMON_TIMEOUT_S = 10.0
 _DIAL_TIMEOUT_S = 5.0
 _NUM_PARALLEL_DIALS = 32

@@ -23,7 +23,7 @@ _DEVICES = ("GPU", "TPU", "NPU", "HPU", "neuron_cores")  # Ray takes a fraction 
 _ROUNDING = 1e-9  # 100 * 0.07 is more than 7 in floating point
 _ACCELERATOR = "accelerator_type:"  # prefix of Ray's resource for a GPU model; a node with that model has 1 of it
 _ACCELERATOR_SHARE = 0.001  # what Ray itself requests to be placed on such a node
-_LIST_GPUS_TIMEOUT_S = 60.0
+LIST_GPUS_TIMEOUT_S = 60.0
 _LIST_GPUS = """
 import json, sys
 sys.path[:] = json.loads(sys.argv[1])
@@ -61,7 +61,7 @@ def list_gpus(environment: Mapping[str, str] | None = None) -> list[Gpu]:
     """
     command = [sys.executable, "-c", _LIST_GPUS, json.dumps([*map(str, sys.path)])]
     try:
-        result = subprocess.run(command, env=environment, capture_output=True, check=True, timeout=_LIST_GPUS_TIMEOUT_S)
+        result = subprocess.run(command, env=environment, capture_output=True, check=True, timeout=LIST_GPUS_TIMEOUT_S)
     except (OSError, subprocess.SubprocessError):
         return []
     return [Gpu(*gpu) for gpu in json.loads(result.stdout.splitlines()[-1])]

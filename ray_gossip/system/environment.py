@@ -19,11 +19,12 @@ RAY = {
     # Otherwise a local Ray first starts an unused worker per core, which delays the peers by 3 s.
     "RAY_prestart_worker_first_driver": "0",
 }
+TRIAL_CLEANUP_S = 60  # then Tune kills a trial that does not stop
 TUNE = {
     "TUNE_DISABLE_AUTO_CALLBACK_LOGGERS": "1",  # we add two of the three loggers; the third would write its own HParams
     "TUNE_DISABLE_SIGINT_HANDLER": "1",  # our handler also covers SIGTERM
     "TUNE_PRINT_ALL_TRIAL_ERRORS": "0",  # we report each in one line
-    "TUNE_FORCE_TRIAL_CLEANUP_S": "60",  # then a trial that does not stop is killed
+    "TUNE_FORCE_TRIAL_CLEANUP_S": str(TRIAL_CLEANUP_S),
     "RAY_AIR_NEW_OUTPUT": "0",  # otherwise Tune prints tables at any verbosity
     "RAY_CHDIR_TO_TRIAL_DIR": "0",
 }

@@ -28,7 +28,8 @@ from ray_gossip.telemetry.state.saved_state import STATE_FILE, load_state
 from ray_gossip.telemetry.state.swarm_state import RunWarning, SwarmRound, SwarmState
 
 _BLOCK_BYTES = 2**20
-_NO_DRIVER_S = 12.0  # a driver touches the log every five seconds
+HEARTBEAT_S = 5.0  # a driver touches its log this often
+_NO_DRIVER_S = 2 * HEARTBEAT_S + 2.0  # one heartbeat may be missing, and the next one late
 _OUTBOX_ID = re.compile(rb'"sequence": \["(\w+)"')
 
 

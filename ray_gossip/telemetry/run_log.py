@@ -34,7 +34,7 @@ from ray_gossip.telemetry.outputs.data_pictures import draw_pictures
 from ray_gossip.telemetry.outputs.event_file import EventFile, image_value, latest_point_times
 from ray_gossip.telemetry.outputs.trackers.tracker import Status
 from ray_gossip.telemetry.outputs.trackers.uploads import SHORT_WAIT_S, Upload, finish_uploads, prepare_uploads
-from ray_gossip.telemetry.replay import read_records
+from ray_gossip.telemetry.replay import HEARTBEAT_S, read_records
 from ray_gossip.telemetry.state.saved_state import STATE_FILE, load_state, save_state
 from ray_gossip.telemetry.state.summary import Summary, summarize
 
@@ -109,7 +109,6 @@ RUN_FILES = ("events.jsonl", "config.yaml", "summary.json", "model.pt", "model.j
 MODEL_FILES = ("model.pt", "model.json", "config.yaml")  # those that `load_model` reads
 
 _KEEP_ALL: Mapping[str, int] = {}
-_HEARTBEAT_S = 5.0
 _STATE_EVERY_BYTES = 1_000_000  # of events.jsonl; a reader replays that much in a fraction of a second
 _IMAGE_INTERVAL_S = 30.0  # the minimum time between two images of who met whom; each takes 0.1 s and 15 KB
 _IMAGE_INTERVAL_SHARE = 0.05  # the same, as a fraction of the run's duration so far
@@ -232,7 +231,7 @@ class RunLog:
         """Saves the state when the log has grown, and from then on also when warnings change: readers take those."""
         position = self._events.num_bytes
         is_due = position - self._saved_position > _STATE_EVERY_BYTES
-        if not is_due and (not self._saved_position or now - self._warnings_checked_at < _HEARTBEAT_S):
+        if not is_due and (not self._saved_position or now - self._warnings_checked_at < HEARTBEAT_S):
             return
         self._warnings_checked_at = now
         warnings = [warning.kind for warning in self._state.active_warnings()]
@@ -244,7 +243,7 @@ class RunLog:
 
     def heartbeat(self) -> None:
         """Touches `events.jsonl`, so that `ray-gossip status` can tell an idle driver from a dead one."""
-        if time.monotonic() - self._heartbeat_at > _HEARTBEAT_S:
+        if time.monotonic() - self._heartbeat_at > HEARTBEAT_S:
             self._heartbeat_at = time.monotonic()
             with self._tolerate_full_disk():
                 os.utime(self.run_dir / "events.jsonl")

@@ -18,9 +18,10 @@ from ray_gossip.loop.work.ledger import (
 )
 from ray_gossip.loop.work.notes import TICK_S
 from ray_gossip.swarm.protocol.members import Member, MembershipView
+from ray_gossip.swarm.protocol.membership import DEAD_S
 
 FREEZE_S = 3.0  # for the views to agree; news needs two more ticks for each doubling of the swarm
-_SILENT_S = 20.0  # longer than it takes to find a dead peer
+_SILENT_S = 2 * DEAD_S  # longer than it takes to find a dead peer
 
 
 class BlockOwners:

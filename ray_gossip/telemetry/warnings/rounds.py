@@ -20,6 +20,7 @@ from ray_gossip.events.records import (
     RoundReport,
     RoundSummary,
 )
+from ray_gossip.swarm.protocol.membership import DEAD_S
 from ray_gossip.telemetry.state.swarm_state import PeerState, SwarmRound
 from ray_gossip.telemetry.state.symptom_tally import IN_A_ROW, SHORT_WINDOW, SymptomTally, format_peers
 from ray_gossip.telemetry.warnings.advice import (
@@ -120,7 +121,7 @@ class FailedRoundsDetector(RoundDetector):
     """Rounds do not average, and no lost peer explains it."""
 
     kind = "rounds"
-    MEMBERSHIP_S = 30.0  # a dead peer stays a member this long, and may fail rounds without being named
+    MEMBERSHIP_S = 3 * DEAD_S  # until all know of its death, a peer may fail rounds without being named
 
     def setup(self) -> None:
         super().setup()

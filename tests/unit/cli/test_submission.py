@@ -16,8 +16,10 @@ from ray.job_submission import JobDetails, JobStatus, JobType
 
 from ray_gossip import cli
 from ray_gossip.cli import submission
+from ray_gossip.cli.arguments import main
 from ray_gossip.cli.config_arguments import SUBMITTED
 from ray_gossip.errors import SwarmError, UserError
+from ray_gossip.system.environment import TUNE
 
 SLEPT = -1
 LOG = ("peer 0 is up\n", "round 1\n", "the end\n")
@@ -184,3 +186,19 @@ def test_job_that_would_lack_its_text_or_modules_is_refused(submitted: dict[str,
     assert cli.main(["submit", "../config.yaml", "--run-dir=/a"]) == 2
     assert "names modules in its folder" in capsys.readouterr().err
     assert not submitted
+
+
+def test_stopped_sweep_outlives_the_cleanup_of_its_trials(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    variables = dict[str, str]()
+
+    class AcceptingClient:
+        def __init__(self, _address: str) -> None: ...
+
+        def submit_job(self, **job: Any) -> str:
+            variables.update(job["runtime_env"]["env_vars"])
+            return "a-job"
+
+    monkeypatch.chdir(tmp_path)
+    monkeypatch.setattr(submission, "JobSubmissionClient", AcceptingClient)
+    assert main(["submit", str(tmp_path / "sweep.yaml"), "--run-dir", str(tmp_path), "--no-wait"]) == 0
+    assert int(variables["RAY_JOB_STOP_WAIT_TIME_S"]) > int(TUNE["TUNE_FORCE_TRIAL_CLEANUP_S"])
