@@ -34,6 +34,7 @@ class Rounds(FakeNetwork):
     def __init__(self, *seen: tuple[int, ...]) -> None:
         super().__init__()
         self._seen = iter(seen)
+        self.requests = []
         self.see((0, 1))
 
     def see(self, present: tuple[int, ...]) -> None:
@@ -44,6 +45,7 @@ class Rounds(FakeNetwork):
 
     def start_round(self, request, wait_for_message):
         pending = super().start_round(request, wait_for_message)
+        self.requests.append(request)
         self.run_round(self._process.link.take_request().round)
         return pending
 
@@ -102,6 +104,16 @@ def test_data_is_split_again_only_after_membership_is_stable_for_two_rounds() ->
         engine.after_step(local_step)
         counted.append(engine.peers_with_data_shard)
     assert counted == [(0, 1)] * 4 + [(0,)]
+
+
+@pytest.mark.parametrize(("is_weighted", "weights"), [(True, [32.0, 8.0, 1.0]), (False, [1.0] * 3)])
+def test_weight_is_the_samples_since_the_previous_round(is_weighted, weights):
+    network = Rounds(*[(0, 1)] * 3)
+    engine = engine_on(network, "gossip.overlap=false", f"gossip.weight_by_samples={is_weighted}")
+    for local_step, samples in enumerate([32, 40, 40], start=1):
+        engine.snapshot.live_state.samples = samples
+        engine.after_step(local_step)
+    assert [request.weight for request in network.requests] == weights
 
 
 # The end of training.

@@ -3,6 +3,9 @@
 from hypothesis import given
 from hypothesis import strategies as st
 
+from ray_gossip.mixing.pace import Pace
+from ray_gossip.swarm.codec.planning import agree_on_plan
+from ray_gossip.swarm.protocol.group_formation import Group
 from ray_gossip.swarm.protocol.members import MembershipView, Roster, SwarmProgress
 from ray_gossip.swarm.protocol.messages import Packet, Records
 from ray_gossip.swarm.protocol.rounds import Round
@@ -63,3 +66,27 @@ def test_peer_learns_that_it_was_replaced():
     assert not peer.membership.is_replaced
     receive_news(peer, member("B", 0, incarnation=1))
     assert peer.membership.is_replaced
+
+
+def test_swarm_follows_the_median_vote_of_those_that_train():
+    def pace_of(*votes, **fields):
+        members = [member(str(index), index, pace=Pace(bits)) for index, bits in enumerate(votes)]
+        return MembershipView((*members[:-1], members[-1]._replace(**fields))).pace.bits
+
+    assert [pace_of(8, 4, 0), pace_of(0, 0, 8), pace_of(0, 8, 2), pace_of(0, 4)] == [4, 0, 2, 4]
+    assert pace_of(0, 0, 4, 4, is_done=True) == 0
+    assert pace_of(4) == 0, "a peer that is alone has nothing to wait for"
+
+
+def test_swarm_leaves_the_longest_interval_that_a_member_needs():
+    members = member("A", 0, min_interval_s=0.5), member("B", 1, min_interval_s=2.0), member("C", 2)
+    assert MembershipView(members).min_interval_s == 2.0
+
+
+def test_group_agrees_on_the_latest_step_and_the_longest_interval():
+    plans = {
+        "A": WEIGHTS_PLAN._replace(step=7, interval_steps=1, step_s=0.3, interval_s=0.3),
+        "B": WEIGHTS_PLAN._replace(step=5, interval_steps=4, step_s=0.1, interval_s=0.4),
+    }
+    agreed, _ = agree_on_plan(Group(b"", ("A", "B"), plans), 1)
+    assert (agreed.step, agreed.interval_steps, agreed.step_s, agreed.interval_s) == (7, 4, 0.3, 0.3)

@@ -239,3 +239,10 @@ def test_group_of_slow_peers_learns_of_rounds_from_its_neighbours():
     simulation, peers = start(4, step_s=[0.05, 0.05, 0.5, 0.5], steps=40, group_size=2)
     simulation.run(100.0)
     assert sum(each.group == (2, 3) for each in peers[2].rounds) >= 23
+
+
+def test_exact_round_never_averages_without_a_member():
+    simulation, peers = start(4, exact_every=2)
+    peers[3].stall(60.0)
+    simulation.run(50.0)
+    assert {(each.round % 2, each.outcome) for each in peers[0].rounds} == {(0, "averaged"), (1, "alone")}
