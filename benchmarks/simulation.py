@@ -2,24 +2,27 @@
 
 Local steps take 1 s, and groups of four average every four steps. Packets take 1 to 20 ms, and 1 % of them are lost.
 Each minute, 1 % of the peers die and are replaced 20 s later. Packets are counted with their TCP and IP headers,
-without the all-reduces. Then half of the peers are cut off for a minute. Last come seeded final averages with faults.
+without the all-reduces. Then half of the peers are cut off for a minute. Next come seeded final averages with faults.
+Last come drawn scripts on 2 to 64 peers, with any pace, unequal speeds, barriers, skipped steps, pauses and deaths.
 
 Targets: 0.95 of the rounds that are due average. Packets and bytes for each peer and second grow by at most 1.5 times.
-The partition heals. All peers that report a final average hold one model.
+The partition heals. All peers that report a final average hold one model. No script deadlocks, waits beyond a deadline,
+or loses a live peer with a fixed share from a round without a notice.
 
-    python benchmarks/simulation.py                    100 and 1,000 peers, 500 final averages: about 15 minutes
-    python benchmarks/simulation.py --peers 30 100 --finals 30
+    python benchmarks/simulation.py                    100 and 1,000 peers, 500 final averages, 2,000 scripts: 45 minutes
+    python benchmarks/simulation.py --peers 30 100 --finals 30 --scripts 100
 """
 
 from __future__ import annotations
 
 import gc
 import sys
-from collections import defaultdict
+from collections import Counter, defaultdict
 
 from support.final_faults import FinalRun, run_final_average_with_faults
 from support.report import conclude, make_parser, print_table
 from support.simulation import Links, SimulatedPeer, Simulation
+from support.waiting_faults import ScriptedRun, draw_scenario
 
 from ray_gossip.config import parse
 
@@ -87,11 +90,23 @@ def measure(num_peers: int, seconds: float) -> dict[str, float]:
     return found
 
 
+def check_waits(num_runs: int) -> tuple[dict[str, int], list[str]]:
+    """Runs drawn scripts. Returns how many have given each notice, and the errors."""
+    counts, failures = Counter({"runs": num_runs}), list[str]()
+    for seed in range(num_runs):
+        run = ScriptedRun(draw_scenario(seed), seed=seed)
+        counts.update(map(str, run.notice_codes))
+        failures += [f"script {seed}: {error}" for error in run.find_errors()[:1]]
+    print_table("scripts, and those with a notice", [*counts], [[*counts.values()]])
+    return counts, failures
+
+
 def main() -> int:
     parser = make_parser(__doc__)
     parser.add_argument("--peers", type=int, nargs="+", default=[100, 1000])
     parser.add_argument("--seconds", type=float, default=120.0, help="of simulated time with replacements")
     parser.add_argument("--finals", type=int, default=500)
+    parser.add_argument("--scripts", type=int, default=2000, help="drawn runs with barriers, pauses and deaths")
     options = parser.parse_args()
     gc.set_threshold(100_000)  # collections would take a third of the time
     found = {number: measure(number, options.seconds) for number in options.peers}
@@ -119,7 +134,9 @@ def main() -> int:
         for fault, runs in by_fault.items()
     ]
     print_table("final averages", ["fault", "runs", "a peer reports that it lacks the mean", "two models"], rows)
-    return conclude({"peers": found, "finals": rows}, failures)
+
+    scripts, errors = check_waits(options.scripts)
+    return conclude({"peers": found, "finals": rows, "scripts": scripts}, failures + errors)
 
 
 if __name__ == "__main__":

@@ -38,6 +38,7 @@ _CONTENTS = {
         "sweeps",
         "trackers",
         "groups",
+        "waiting",
         "cluster",
         "debugging",
         "peers",

@@ -1,7 +1,7 @@
-"""Runs the real state machines of `swarm/protocol/` on a simulated network and clock, for tests and benchmarks.
+"""Runs the real state machines of `swarm/protocol/` and `swarm/pacing/` on a simulated network and clock.
 
-The network delays, reorders and loses packets, and can be partitioned. Peers die, freeze, stall and join. They
-plan and listen as real peers do, and an all-reduce takes as long as its bytes need on the slowest member's link.
+The network delays, reorders and loses packets, and can be partitioned. Peers die, freeze, stall and join. They plan,
+vote, wait and listen as real peers do, and an all-reduce takes as long as its bytes need on the slowest member's link.
 Only the training loop, the all-reduce and the DHT's list of seeds are imitated. The same seed gives the same run.
 """
 
@@ -11,18 +11,18 @@ import heapq
 import itertools
 import math
 import random
-from collections.abc import Callable, Collection
+from collections.abc import Callable, Collection, Iterable, Iterator
 from dataclasses import dataclass
-from typing import NamedTuple
+from typing import Any, NamedTuple
 
 from ray_gossip.config import Config
+from ray_gossip.config.gossip import WorkShare
 from ray_gossip.events.causes import Cause, Causes, Code
-from ray_gossip.events.records import Outcome
-from ray_gossip.mixing.pace import Pace
+from ray_gossip.events.notifier import Notifier
+from ray_gossip.events.records import Notice, Outcome
 from ray_gossip.swarm.codec.planning import (
     COMMON,
     Reference,
-    RoundConditions,
     RoundPlanner,
     agree_on_plan,
     axis_of_round,
@@ -30,15 +30,18 @@ from ray_gossip.swarm.codec.planning import (
 from ray_gossip.swarm.codec.quantization import BlockLayout
 from ray_gossip.swarm.codec.round_memory import count_references
 from ray_gossip.swarm.codec.round_result import RoundResult
-from ray_gossip.swarm.gossip.lag import LagTracker
-from ray_gossip.swarm.gossip.round_timing import RoundTimer
 from ray_gossip.swarm.network.listening import Listener, TrainerTimes
+from ray_gossip.swarm.pacing.equal_steps import GAVE_UP
+from ray_gossip.swarm.pacing.host import Wait, Work
+from ray_gossip.swarm.pacing.pacer import Pacer
+from ray_gossip.swarm.pacing.round_timing import busy_after_s
 from ray_gossip.swarm.protocol.final_average import OUTCOMES_WITH_MEAN, FinalAverage, FinalOutcome
-from ray_gossip.swarm.protocol.group_formation import Group
-from ray_gossip.swarm.protocol.members import Member, ModelAge
+from ray_gossip.swarm.protocol.group_formation import NOBODY, NOT_KNOWN_YET, Group, Missing
+from ray_gossip.swarm.protocol.members import Member, MembershipView, ModelAge
 from ray_gossip.swarm.protocol.messages import (
     NO_REFERENCE,
     Header,
+    Note,
     Packet,
     RoundPlan,
     header_from_wire,
@@ -52,7 +55,6 @@ from ray_gossip.swarm.protocol.rounds import Round, RoundAborted
 ALLREDUCE_S = 0.05  # however little it sends
 ALLREDUCE_TIMEOUT_S = 5.0
 OVERHEAD_BYTES = 73  # of each packet: TCP, IP and the channel's header and tag
-_BUSY_S = 2.0
 _SEED_TTL_S = 120.0
 _BASE58 = "123456789ABCDEFGHJKLMNPQRSTUVWXYZabcdefghijkmnopqrstuvwxyz"
 
@@ -84,6 +86,8 @@ class EndedRound(NamedTuple):
     plan: RoundPlan | None = None  # of the mean, if the group has formed
     allreduce_s: float = 0.0
     budget_s: float = 0.0  # how long the peer wanted an all-reduce to take
+    local_step: int = 0  # at which it began
+    delay: int = 0
 
 
 class _AllReduce(NamedTuple):
@@ -99,9 +103,8 @@ class _AllReduce(NamedTuple):
 class _Request(NamedTuple):
     """What the trainer remembers of its round."""
 
+    round: Round
     sent: float
-    local_step: int
-    began_at_s: float
     budget_s: float
     listening_ids: tuple[int, ...]
 
@@ -115,6 +118,9 @@ class Simulation:
         self.config = config
         self.layout = BlockLayout(num_parameters, num_parameters, config.gossip.fragments)
         self.links = links or Links()
+        self.share: WorkShare = "shared"  # of the initial peers and their replacements
+        # The loop of each peer. It yields the seconds that it computes, or a `Wait` that `wake` may end sooner.
+        self.script: Callable[[SimulatedPeer], Iterator[float | Wait]] = _train_forever
         self.rng = random.Random(seed)
         self.now = 0.0
         self.peers: dict[str, SimulatedPeer] = {}  # by peer id, including the dead
@@ -178,7 +184,7 @@ class Simulation:
             sender.after(2 * delay_s, lambda: sender.protocol.on_unreachable(peer_id))
         else:
             packet = packet_from_wire(wire) if self.links.parses else packet
-            receiver.after(delay_s, lambda: receiver.protocol.receive(sender.peer_id, packet))
+            receiver.after(delay_s, lambda: receiver.receive(sender.peer_id, packet))
 
     def send_header(self, sender: SimulatedPeer, peer_id: str, header: Header) -> None:
         """Sends the proposal of a standing group. A header is lost only with its connection, or in a partition."""
@@ -214,8 +220,15 @@ class Simulation:
             member.end_allreduce_after(transfer_s + ALLREDUCE_S + self.rng.uniform(*self.links.delay_s), own, result)
 
 
+def _train_forever(peer: SimulatedPeer) -> Iterator[float | Wait]:
+    while peer.is_training:
+        yield peer.next_step_s()
+        if peer.is_training:
+            yield from peer.after_step()
+
+
 class SimulatedPeer:
-    """Takes local steps of `step_s`, and hosts the protocol as the engine and the network process do."""
+    """Takes local steps of `step_s`, and hosts the pacer and the protocol as the engine and the network process do."""
 
     def __init__(self, simulation: Simulation, index: int, step_s: float = 1.0, *, incarnation: int = 0) -> None:
         self._simulation = simulation
@@ -242,16 +255,13 @@ class SimulatedPeer:
         self._frozen_until = self._stall_s = 0.0
         self._timer_at = math.inf
         self.local_step = 0
-        self.pace = Pace()  # for its plans; its steps never wait
-        self._stepped_at = 0.0
+        self._active_at = self._step_began_at = 0.0
         layout = simulation.layout
         self._planner = RoundPlanner(self._gossip, num_stripes=layout.num_stripes, num_parameters=layout.size)
         self._listener = Listener(self._gossip, layout, max(2**26, 12 * layout.size))
-        self._lag = LagTracker(layout.num_stripes)
         self._round: Round | None = None  # in the network process
         self._request: _Request | None = None  # the trainer's round, until the trainer has applied it
         self._result: RoundResult | None = None  # of that round
-        self._has_listened = self._waits_for_listener = False
         self._means: dict[int, float] = {}  # by round, until the trainer has applied them
         self.weight = 0.0  # a model of one number for the rounds, to which each local step adds 1
         self._reference_values: dict[int, float] = {}  # by axis
@@ -264,6 +274,18 @@ class SimulatedPeer:
         self._mean = self.model
         self.outcome: FinalOutcome | None = None  # of the final average
         self.vanished: list[Member] = []  # at that time
+
+        # For the pacer; see `Host`.
+        self.notices: list[Notice] = []
+        self.notifier = Notifier(self.notices.append)
+        self.awaits_groupmates = self.has_listened = self.is_leaving = self._is_listening_stopped = False
+        self.sent_at_s: float | None = None
+        self.num_long_pauses = 0
+        self.num_collectives: int | None = None
+        self.is_device_blocked: Callable[[], bool] = lambda: False
+        self.pacer = Pacer(self._gossip, self, self._planner)
+        self._turn = 0  # of the loop, so that only one event resumes it
+        self._is_waiting = False
 
     def _new_protocol(self) -> None:
         simulation = self._simulation
@@ -282,6 +304,7 @@ class SimulatedPeer:
     def start(self) -> None:
         """Joins as an initial peer, and trains once it knows all others."""
         self.refuses_connections = False
+        self.pacer.set_share(self._simulation.share, is_starting=True)
         self.membership.join(began_as="0" * 16)
         self.after(0.0, self._contact_seeds)
         self.after(0.1 if self._simulation.seeds else 0.0, self._discover)
@@ -298,6 +321,7 @@ class SimulatedPeer:
             return True
 
         self.refuses_connections = False
+        self.pacer.set_share(self._simulation.share if self._record.incarnation else "open")
         self.after(0.0, lambda: self._repeat_until(enter, 0))
 
     def die(self, *, with_machine: bool = False) -> None:
@@ -315,7 +339,7 @@ class SimulatedPeer:
 
     def finish(self) -> None:
         """Stops training, and runs the final average after the round in flight."""
-        self.is_training = False
+        self.is_training = self.awaits_groupmates = False
         if self._round is not None:
             self.after(0.1, self.finish)
         else:
@@ -349,6 +373,14 @@ class SimulatedPeer:
 
         self._simulation.after(delay_s, run)
 
+    def receive(self, sender: str, packet: Packet) -> None:
+        self.protocol.receive(sender, packet)
+        if packet.message == Note(GAVE_UP):
+            self.membership.update(is_paused=True)
+            self.num_long_pauses += 1
+        elif isinstance(packet.message, Note):
+            self.pacer.equal_steps.on_note(sender, packet.message.payload)
+
     def _repeat_until(self, is_ready: Callable[[], bool], turn: int) -> None:
         if is_ready():
             self._begin_training()
@@ -373,6 +405,7 @@ class SimulatedPeer:
 
     def _advance(self) -> None:
         simulation, membership = self._simulation, self.membership
+        self._send_request_if_written()
         next_at = min(self._listen_if_due(), self.protocol.advance())
         for peer_id, packet in membership.outbox:
             simulation.send(self, peer_id, packet)
@@ -402,21 +435,33 @@ class SimulatedPeer:
             self.allreduce = None
             part.on_end(mean)
 
+    def _send_request_if_written(self) -> None:
+        if self._request is None or self.sent_at_s != math.inf or self._round is not None or self.is_device_blocked():
+            return
+        self.sent_at_s = self._simulation.now
+        if self.has_listened:
+            self._result = RoundResult(round=self._request.round.number, outcome="alone", is_overtaken=True)
+            self.wake()
+        else:
+            self.membership.record_progress(local_step=self.pacer.round.local_step)
+            self._run_round(self._request.round)
+
     def _listen_if_due(self) -> float:
         """Returns when to call it again."""
-        if self._round is not None or not self.is_training:
+        if self._round is not None or not self.is_training or self.own.is_awaited or self._is_listening_stopped:
             return math.inf
-        now, step_s = self._simulation.now, self._pace.usual_step_s
-        trainer = TrainerTimes(now - self._stepped_at, step_s, step_s, is_between_steps=False)
+        now, step_s = self._simulation.now, self.pacer.timer.usual_step_s
+        trainer = TrainerTimes(now - self._active_at, step_s, step_s, is_between_steps=False)
         choice = self._listener.choose_round(self.protocol.rounds.calls, trainer)
         if not isinstance(choice, Round):
             return now + choice
-        self._has_listened = True
+        self.has_listened = True
         self._run_round(choice)
         return math.inf
 
     def _run_round(self, round: Round) -> None:
         self._round = round
+        self._round_began_at = self._simulation.now
         self.protocol.rounds.begin(round)
         if standing := self.protocol.rounds.header(1.0):
             header, group = standing
@@ -430,6 +475,7 @@ class SimulatedPeer:
                 rounds.keep_group()
                 self._means[round.number] = mean.value
             result.outcome, result.causes = "failed" if mean is None else "averaged", rounds.absent
+            result.matchmaking_s = began_at - self._round_began_at
             result.allreduce_s = simulation.now - began_at
             self._end_round(round, result)
 
@@ -453,6 +499,8 @@ class SimulatedPeer:
             self._end_round(round, result)
         else:
             result.group = tuple(sorted(simulation.peers[peer_id].index for peer_id in group.members))
+            if self._gossip.is_quantized:
+                result.fragment_share = result.plan.num_stripes / simulation.layout.num_stripes
             counts = not round.plan.is_listening and (not round.plan.is_behind or result.plan.is_behind)
             sent = Model(self._request.sent if self._request else 0.0, frozenset())
             num_bytes = simulation.layout.message_bytes(result.plan)
@@ -461,11 +509,10 @@ class SimulatedPeer:
     def _end_round(self, round: Round, result: RoundResult) -> None:
         self.protocol.rounds.end()
         self._round = None
+        self.wake()
         if round.plan.is_listening:
             self.listened.append(result)
             self._listener.record_missed_round(result)
-            if self._waits_for_listener:
-                self._continue_training()
             self.after(0.0, lambda: None)  # it may be called to the next round already
             return
 
@@ -473,9 +520,6 @@ class SimulatedPeer:
         result.is_early, result.is_behind, result.num_axes = round.is_early, round.plan.is_behind, round.num_axes
         self._result, self._ended_at = result, self._simulation.now
         self._listener.record_own_round(self._request.listening_ids, result)
-        if not self._gossip.overlap:
-            self._apply_round()
-            self._begin_step()
 
     def _begin_final_average(self) -> None:
         self._mean = self.model
@@ -497,19 +541,16 @@ class SimulatedPeer:
             self._simulation.join_allreduce(self, _AllReduce(final.step.group, self._mean, weight, on_end))
 
     def _busy_s(self, round: int) -> float:
-        silent_s = self._simulation.now - self._stepped_at
-        is_busy = self.is_training and self._gossip.overlap and silent_s > max(_BUSY_S, 4 * self.step_s)
-        return silent_s if is_busy and not self._listener.can_reach(round) else 0.0
+        pause_s = self._simulation.now - self._active_at
+        is_busy = self.is_training and pause_s > busy_after_s(self.pacer.timer.usual_step_s or self.step_s)
+        will_come = round < self.pacer.timer.next_round or self._listener.can_reach(round)
+        return pause_s if is_busy and not will_come else 0.0
 
     # ---- the training process -------------------------------------------------------------------------------------
 
-    @property
-    def _position(self) -> float:
-        return self._simulation.now if self._gossip.seconds is not None else float(self.local_step)
-
     def _begin_training(self) -> None:
         self.is_training = True
-        self._stepped_at = self._simulation.now
+        self._active_at = self._step_began_at = self._simulation.now
         planner = self._planner
         planner.num_axes = count_references(self._gossip, len(self.membership.view.present))
         # Initial peers start from the same weights, and a joining peer gets only the common reference.
@@ -518,70 +559,101 @@ class SimulatedPeer:
             *range(planner.num_axes if self.membership.own.began_as else 0),
         ]
         planner.references = {axis: Reference(0) for axis in axes}
-        self._pace = RoundTimer(self._gossip, position=self._position, round=self.membership.own.from_round)
-        self._begin_step()
+        is_late = not self.own.began_as
+        if is_late and self._simulation.share == "fixed":
+            self.local_step = self.membership.progress.max_local_step
+        self.pacer.start(self.local_step, first_round=self.own.from_round, is_late=is_late)
+        self._loop = self._simulation.script(self)
+        self._resume_after(0.0)
 
-    def _begin_step(self) -> None:
-        step_s = self.step_s + self._stall_s
-        self._stall_s = 0.0
-        self.after(step_s, lambda: self._after_step(step_s))
+    def _resume_after(self, delay_s: float) -> None:
+        def resume() -> None:
+            if turn == self._turn:
+                self._turn += 1
+                pause = next(self._loop, None)
+                self._is_waiting = isinstance(pause, Wait)
+                if pause is not None:
+                    self._resume_after(pause.seconds + 1e-6 if isinstance(pause, Wait) else pause)
 
-    def _after_step(self, step_s: float) -> None:
-        if not self.is_training:
-            return
+        turn = self._turn
+        self.after(delay_s, resume)
+
+    def wake(self) -> None:
+        """Ends the loop's `Wait`, if it is in one."""
+        if self._is_waiting:
+            self._resume_after(0.0)
+
+    def next_step_s(self) -> float:
+        stall_s, self._stall_s = self._stall_s, 0.0
+        return self.step_s + stall_s
+
+    def after_step(self) -> Iterator[Wait]:
         self.local_step += 1
         self.weight += 1
-        self._pace.record_step_duration(step_s)
-        if self._result is not None:
+        self._active_at = self._simulation.now
+        self.pacer.timer.record_step_duration(self._simulation.now - self._step_began_at)
+        yield from self._follow(self.pacer.after_step(self.local_step))
+        self._step_began_at = self._simulation.now
+
+    def finish_round(self) -> Iterator[Wait]:
+        if self._request is not None:
+            yield from self._follow(self.pacer.finish_round(self.local_step))
             self._apply_round()
-        self._continue_training()
+        self.pacer.stop()
 
-    def _continue_training(self) -> None:
-        self._stepped_at = self._simulation.now
-        self._waits_for_listener = self._round is not None and self._round.plan.is_listening
-        if self._waits_for_listener or not self.is_training:
-            return
-        pace, called = self._pace, self.membership.progress.latest_round
-        if self._request is None and (self._has_listened or pace.is_due(self._position) or called >= pace.next_round):
-            self._apply_missed_rounds()
-            self._begin_round(pace.begin_round(self._position, called=called))
-        if self._gossip.overlap or self._request is None:
-            self._begin_step()
+    def _follow(self, actions: Iterable[Work | Wait]) -> Iterator[Wait]:
+        for action in actions:
+            match action:
+                case Wait("device"):  # a script wakes its peer when the device goes on
+                    yield Wait("device", 0.5)
+                case Wait():
+                    yield action
+                    self._active_at = self._simulation.now
+                case Work.BEGIN_ROUND if not self.is_training:
+                    return
+                case Work.BEGIN_ROUND:
+                    self._begin_round()
+                case Work.APPLY_ROUND:
+                    self._apply_round()
+                case Work.APPLY_MISSED_ROUNDS:
+                    self._apply_missed_rounds()
 
-    def _begin_round(self, number: int) -> None:
-        pace, planner, now = self._pace, self._planner, self._simulation.now
-        plan = planner.choose(number, RoundConditions(pace.allreduce_target_s, self.pace, interval_s=pace.interval_s))
+    def _begin_round(self) -> None:
+        pacer, planner = self.pacer, self._planner
+        number = pacer.begin_round(self.local_step).number
+        conditions = pacer.describe_round()
+        plan = pacer.add_steps_to_plan(planner.choose(number, conditions))
         self._origin = 0.0
         if plan.is_lasting and plan.reference_id != NO_REFERENCE:
             self._origin = self._reference_values.get(axis_of_round(self._gossip, number, planner.num_axes), 0.0)
-        self._request = _Request(
-            self.weight - self._origin, self.local_step, now, pace.allreduce_target_s, planner.listening_ids
+        round = Round(
+            number=number,
+            wait_s=pacer.timer.groupmate_wait_s,
+            interval_s=pacer.timer.interval_s,
+            plan=plan,
+            behind_from=pacer.lag.behind_from(self.local_step, self._simulation.now),
+            awaits_groupmates=lambda: self.awaits_groupmates,
         )
-        behind_from = self._lag.behind_from(self.local_step, now)
-        self._run_round(
-            Round(
-                number=number,
-                wait_s=pace.groupmate_wait_s,
-                interval_s=pace.interval_s,
-                plan=plan,
-                behind_from=behind_from,
-            )
-        )
+        self._request = _Request(round, self.weight - self._origin, conditions.within_s, planner.listening_ids)
+        self.sent_at_s = math.inf
 
     def _apply_missed_rounds(self) -> None:
-        self._has_listened = False
+        self.has_listened = self._is_listening_stopped = False
         for missed in self._listener.take_missed():
-            self._pace.skip_past(missed.result.round)
+            self.pacer.timer.skip_past(missed.result.round)
             if self._planner.end_missed_round(missed):
                 value = self._reference_values.get(missed.axis, 0.0) + self._means[missed.result.round]
                 self._set_reference(missed.axis, value)
         self._means.clear()
 
     def _apply_round(self) -> None:
-        request, result, pace = self._request, self._result, self._pace
+        request, result, began_at = self._request, self._result, self.pacer.round.local_step
         assert request is not None
         assert result is not None
-        self._request = self._result = None
+        self._request = self._result = self.sent_at_s = None
+        if result.is_overtaken:
+            self.pacer.end_round(result, self.local_step)
+            return
         self.rounds.append(
             EndedRound(
                 self._ended_at,
@@ -592,6 +664,8 @@ class SimulatedPeer:
                 result.plan,
                 result.allreduce_s,
                 request.budget_s,
+                began_at,
+                self.local_step - began_at,
             )
         )
 
@@ -600,15 +674,61 @@ class SimulatedPeer:
         if self._planner.end_round(result):
             self._set_reference(axis_of_round(self._gossip, result.round, self._planner.num_axes), self._origin + mean)
 
-        pace.record_round_work(0.0)
-        pace.update_auto_interval(has_averaged=result.outcome == "averaged")
-        pace.end_round(
-            result.round, interval_multiplier=1, position=self._position, is_early=result.is_early, causes=result.causes
-        )
-        self._lag.record_round(
-            result, local_step=request.local_step, began_at_s=request.began_at_s, interval_steps=pace.interval_steps
-        )
+        self.pacer.timer.record_round_work(0.0)
+        self.pacer.end_round(result, self.local_step)
 
     def _set_reference(self, axis: int, value: float) -> None:
         self._reference_values[axis] = value
         self.reference_log.append((self._planner.references[axis].id, value))
+
+    # ---- the pacer's `Host` ---------------------------------------------------------------------------------------
+
+    def clock(self) -> float:
+        return self._simulation.now
+
+    @property
+    def own(self) -> Member:
+        return self.membership.own
+
+    @property
+    def view(self) -> MembershipView:
+        return self.membership.view
+
+    @property
+    def called_round(self) -> int:
+        return self.membership.progress.latest_round
+
+    def update_record(self, **fields: Any) -> None:
+        self.membership.update(**fields)
+
+    def send_note(self, peer_id: str, payload: bytes) -> None:
+        self.membership.send(peer_id, Note(payload))
+
+    @property
+    def missing(self) -> Missing:
+        if self.sent_at_s == math.inf:
+            return NOT_KNOWN_YET
+        return NOBODY if self._round is None else self.protocol.rounds.missing
+
+    @property
+    def is_in_allreduce(self) -> bool:
+        return self.allreduce is not None
+
+    def has_round_ended(self) -> bool:
+        return self._result is not None
+
+    def stop_listening(self) -> bool:
+        self._is_listening_stopped = True
+        return self._round is None
+
+    def is_device_behind(self, num_steps: int) -> bool:
+        return num_steps == 0 and self.is_device_blocked()
+
+    def cpu_usage(self) -> None:
+        return None
+
+    def needs_gain(self) -> bool:
+        return False
+
+    def count_collectives(self) -> int | None:
+        return self.num_collectives

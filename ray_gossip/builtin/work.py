@@ -83,8 +83,6 @@ class BuiltinWork:
                 queue.count_from(resumed.swarm_samples)
             else:
                 queue.count_from(None if self._peer.local_step else 0)
-            # Waiting for the ledger has released the others, who would leave this peer out of the first round.
-            client.choose_equal_steps(has_fixed_share=True, is_starting=bool(resumed) or not self._peer.local_step)
         return num_samples / swarm_step_size
 
     def _reshard_if_members_changed(self) -> None:

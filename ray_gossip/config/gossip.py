@@ -28,6 +28,20 @@ _MIN_GROUP_SIZE_BY_RULE = {
     "trimmed": MIN_ROBUST_GROUP + 1,  # allows for one missing peer
 }
 
+WorkShare = Literal[
+    "fixed",  # a peer is one of several initial peers, and no other can do its work
+    "shared",  # it trains on work that the peers hand out among themselves
+    "open",  # it has started by itself: alone, or in a running swarm
+]
+
+
+def earlier_gossip_values(stored: Mapping[str, Any]) -> dict[str, Any]:
+    """Returns the values that keep the behaviour of a stored section, which holds all keys that its version had."""
+    values: dict[str, Any] = {key: value for key, value in PLAIN_MEAN.items() if key not in stored}
+    if "delay" not in stored and stored.get("equal_steps") is None:
+        values["equal_steps"] = "if_auto"
+    return values
+
 
 class GossipConfig(Section):
     """How peers average."""
@@ -50,13 +64,19 @@ class GossipConfig(Section):
     seconds: Annotated[Seconds | None, _OPTION] = None
     """Seconds between rounds, instead of `steps`, if the network is the limit. Fast peers then take more steps
     between two rounds than slow ones."""
-    equal_steps: Annotated[bool | None, _PER_PEER] = None
-    """Fast peers wait for slow ones, to stay at the same step, as under DDP. Unset: with steps=auto and without
-    matchmaking_s, among the initial peers and their replacements, unless they share their work on the same data. Set
-    false for a loop that ends by the clock."""
+    delay: Annotated[Count | None, _PER_PEER] = None
+    """Applies each mean exactly this many local steps after its round began, and waits if it is not there. At most
+    `steps`. 0 gives Local SGD. Unset: when it arrives. With equal steps and a number in `steps` and here, a run
+    repeats bit for bit."""
+    equal_steps: Annotated[bool | Literal["if_auto"] | None, _PER_PEER] = None
+    """Fast peers wait for slow ones, to stay at the same step, as under DDP. Unset: among the initial peers and their
+    replacements, unless they train on shared work, or seconds, matchmaking_s or schedule=hivemind is set. Set false
+    for a loop that ends by the clock. if_auto, which runs of earlier versions keep: as unset, but only with
+    steps=auto and without outer."""
     max_pause_s: Annotated[Seconds, _PER_PEER] = 600.0
-    """With equal steps, the seconds that the others wait for a live peer that takes no step. Then they train on, and
-    wait only briefly in its later pauses. Raise it if one peer evaluates or saves for longer."""
+    """With equal steps, the seconds that a peer waits for a live peer that takes no step; the lower value of the two
+    counts. Then it trains on, and waits only briefly in later pauses. Raise it if one peer evaluates or saves for
+    longer."""
     schedule: Annotated[Literal["grid", "random", "ring", "all", "local", "hivemind"], _OPTION] = "grid"
     """How groups are formed. grid: peers average along the rows, columns and further axes of a grid in turn. random:
     new groups in each round; best when peers come and go. ring: neighbours; mixes slowly. all: one group. local: within
@@ -112,10 +132,11 @@ class GossipConfig(Section):
     outer_momentum: float = Field(0.5, ge=0, lt=1)
     """Momentum of the outer step. Use 0.9 with one group of all, 0.5 in small groups."""
     overlap: Annotated[bool, _PER_PEER] = True
-    """Keep training while a round runs. engine=hivemind always waits."""
+    """Keep training while a round runs. false is the same as delay=0. engine=hivemind always waits."""
     matchmaking_s: Annotated[Seconds | None, _PER_PEER] = None
     """Seconds that a group waits for a missing member that is alive. Unset, usually best: one interval, 64 steps if
-    rounds are quantized, or 5 s plus a local step with overlap=false, which also waits for busy members."""
+    rounds are quantized, or with `delay` 5 s plus that many steps and one, also for busy members. Setting it turns off
+    the default of equal_steps."""
     allreduce_s: Annotated[Seconds, _PER_PEER] = 60.0
     """Deadline in seconds for an all-reduce, or 4 s per MB sent if that is longer. One that stalls fails sooner."""
 
@@ -131,12 +152,28 @@ class GossipConfig(Section):
         return {name: decay or "0" for name, decay in given.items()}
 
     def __setstate__(self, state: dict[Any, Any]) -> None:
-        super().__setstate__({**state, "__dict__": PLAIN_MEAN | state["__dict__"]})
+        stored = state["__dict__"]
+        super().__setstate__({**state, "__dict__": stored | earlier_gossip_values(stored)})
 
     @property
     def has_auto_interval(self) -> bool:
         """Whether peers choose the interval themselves."""
         return self.steps == "auto" and self.outer == "none"
+
+    @property
+    def fixed_delay(self) -> int | None:
+        """The local steps after which a mean must be applied, or None."""
+        return self.delay if self.overlap else 0
+
+    @property
+    def has_fixed_bits(self) -> bool:
+        return self.compression != "auto" or not self.is_quantized
+
+    @property
+    def has_fixed_pace(self) -> bool:
+        """Whether the interval, the delay and the bits depend on no measurement."""
+        has_fixed_interval = self.seconds is None and not self.has_auto_interval and self.consensus_target is None
+        return has_fixed_interval and self.fixed_delay is not None
 
     @property
     def is_quantized(self) -> bool:
@@ -170,7 +207,7 @@ class GossipConfig(Section):
     @property
     def allows_listening(self) -> bool:
         """Whether a lasting group goes on without a late member's update. Its rounds would shorten a fixed interval."""
-        return self.overlap and self.steps in ("auto", 1) and self.outer == "none"
+        return self.fixed_delay is None and self.steps in ("auto", 1) and self.outer == "none"
 
     def wants_equal_steps(self, *, has_fixed_share: bool) -> bool:
         """Returns whether a peer keeps step with the others.
@@ -178,13 +215,28 @@ class GossipConfig(Section):
         Args:
             has_fixed_share: it is one of several initial peers, and no other peer can do its work.
         """
-        if self.equal_steps is not None:
+        if isinstance(self.equal_steps, bool):
             return self.equal_steps
-        return has_fixed_share and self.has_auto_interval and self.matchmaking_s is None and self.schedule != "hivemind"
+        return has_fixed_share and not self.equal_steps_obstacle
+
+    @property
+    def equal_steps_obstacle(self) -> str:
+        """The setting because of which peers with a fixed share keep no equal steps by default, or ""."""
+        needs_auto = self.equal_steps == "if_auto"
+        is_in_the_way = {
+            "seconds": self.seconds is not None,
+            "matchmaking_s": self.matchmaking_s is not None,
+            "schedule": self.schedule == "hivemind",
+            "steps": needs_auto and self.steps != "auto",
+            "outer": needs_auto and self.outer != "none",
+        }
+        return self._first_setting(is_in_the_way)
 
     @property
     def may_wait_at_every_step(self) -> bool:
-        return self.has_auto_interval or (self.steps == 1 and not self.overlap and self.outer == "none")
+        if self.has_auto_interval:
+            return not self.delay
+        return self.steps == 1 and self.fixed_delay == 0 and self.outer == "none"
 
     def needs_common_reference(self, num_axes: int) -> bool:
         """Returns whether peers keep the parameters of the start or the last exact round, for groups that change.
@@ -210,7 +262,15 @@ class GossipConfig(Section):
         return self._first_setting(is_in_the_way) if self.compression == "auto" else ""
 
     def _first_setting(self, is_chosen: Mapping[str, bool]) -> str:
-        return next((f"gossip.{key}={str(getattr(self, key)).lower()}" for key in is_chosen if is_chosen[key]), "")
+        return next((self.format_settings(key) for key in is_chosen if is_chosen[key]), "")
+
+    def format_settings(self, *keys: str) -> str:
+        """Returns keys with their values, as in `gossip.steps=20, gossip.delay unset`."""
+        settings = []
+        for key in keys:
+            value = getattr(self, key)
+            settings.append(f"gossip.{key} unset" if value is None else f"gossip.{key}={str(value).lower()}")
+        return ", ".join(settings)
 
     @property
     def bits(self) -> int:
@@ -228,6 +288,18 @@ class GossipConfig(Section):
     def allreduce_timeout_s(self, sent_bytes: float) -> float:
         """Returns the deadline for an all-reduce in which a peer sends `sent_bytes`."""
         return max(self.allreduce_s, sent_bytes / _MIN_BYTES_PER_S)
+
+    def exact_timeout_s(self, sent_bytes: float) -> float:
+        """The same if the whole state travels uncompressed. A large group sends up to twice as much as a pair."""
+        return max(self.allreduce_timeout_s(sent_bytes), 2 * self.fragments * 32 // self.bits * self.allreduce_s)
+
+    @field_validator("equal_steps", mode="wrap")
+    @classmethod
+    def _check_equal_steps(cls, value: Any, check: ValidatorFunctionWrapHandler) -> Any:
+        try:
+            return check(value)
+        except ValidationError:
+            raise ValueError(f"expected true or false, got {value!r}") from None
 
     @field_validator("steps", mode="wrap")
     @classmethod
@@ -257,7 +329,15 @@ class GossipConfig(Section):
     def _check_consistent(self) -> GossipConfig:
         if self.steps is None and self.seconds is None:
             raise ValueError("neither steps nor seconds is set; set one of them")
-        if self.equal_steps and (self.seconds is not None or self.schedule == "hivemind"):
+        if self.delay and not self.overlap:
+            raise ValueError(f"delay={self.delay} contradicts overlap=false, which means delay=0; leave overlap out")
+        has_fixed_steps = self.seconds is None and not self.has_auto_interval
+        if self.delay and has_fixed_steps and self.delay > self.interval_steps_or_default:
+            raise ValueError(
+                f"delay={self.delay} is above the interval of {self.interval_steps_or_default}, but a round must end "
+                "before the next begins; lower delay, or raise steps"
+            )
+        if self.equal_steps is True and (self.seconds is not None or self.schedule == "hivemind"):
             other = "schedule=hivemind" if self.seconds is None else "seconds"
             raise ValueError(f"equal_steps=true needs rounds at fixed steps, unlike {other}; leave one of them out")
         if self.group_size > 1 and self.min_group_size > self.group_size:

@@ -35,6 +35,7 @@ _UNSUPPORTED_BY_HIVEMIND = [
     "outer",
     "robust",
     "equal_steps",
+    "delay",
 ]
 
 
@@ -83,7 +84,7 @@ def _skipped_setting_notices(config: Config) -> list[str]:
         notices += [
             f"gossip.{key}={getattr(config.gossip, key)} is skipped: engine=hivemind has no such setting"
             for key in _UNSUPPORTED_BY_HIVEMIND
-            if getattr(config.gossip, key) not in (GossipConfig.model_fields[key].default, "none")
+            if getattr(config.gossip, key) not in (GossipConfig.model_fields[key].default, "none", "if_auto")
         ]
     return notices
 

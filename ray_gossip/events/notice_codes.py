@@ -50,6 +50,12 @@ NoticeCode = Literal[
     "round_counts",  # a peer's rounds by outcome, at its end
     "final_average",  # the final average lacks peers, was skipped or has failed
     # Rounds
+    "pace",  # the interval, the bits, the delay and who waits, at the start and when that changes for good
+    "waiting_for_step",  # a peer has been waiting for a slower one for 15 s
+    "long_pause",  # it has waited for `gossip.max_pause_s`, and trains on
+    "catching_up",  # the others have trained on during a peer's pause
+    "left_out",  # a round lacks a live peer despite equal steps
+    "missed_delay",  # a mean was applied later than `gossip.delay` asks for
     "rescaled",  # which steps get the gain
     "plain_mean",  # most steps get no gain, although the optimizer needs that
     "gradient_clip",  # a clip shortens most steps

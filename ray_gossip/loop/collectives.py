@@ -3,23 +3,29 @@
 from __future__ import annotations
 
 import contextlib
+from typing import Any
 
 from torch import distributed
 
 
-def count_job_collectives(*, num_peer_ranks: int) -> int:
-    """Returns how many this process has begun, or 0 if the job is a single peer. Safe in any thread.
+def count_job_collectives(*, num_peer_ranks: int) -> int | None:
+    """Returns how many this process has begun, or None if the job is a single peer. Safe in any thread.
 
-    All ranks begin the same collectives in the same order. So a rank with a higher count waits for those with a lower
-    one. gloo and NCCL both keep that count; `monitored_barrier` is not in it.
+    gloo and NCCL both keep that count. `swarm/pacing/collectives.py` compares those of two peers.
     """
     if not distributed.is_available():
-        return 0
+        return None
     groups = list(distributed.distributed_c10d._world.pg_group_ranks.items())
     world_size = max((len(ranks) for _, ranks in groups), default=0)
+    if world_size <= num_peer_ranks:
+        return None
+    return sum(_count_in_group(group) for group, ranks in groups if len(ranks) == world_size)
+
+
+def _count_in_group(group: Any) -> int:
+    """Sums over the group's backends. The group's own count is that of one backend, or of none."""
     count = 0
-    for group, ranks in groups:
-        if len(ranks) == world_size > num_peer_ranks:
-            with contextlib.suppress(RuntimeError):  # another backend, such as MPI
-                count += group._get_sequence_number_for_group()  # type: ignore[union-attr]
+    for backend in {group._get_backend(device) for device in group._device_types}:
+        with contextlib.suppress(RuntimeError):  # another backend, such as MPI
+            count += backend._get_sequence_number_for_group()
     return count

@@ -172,7 +172,7 @@ def join_without_driver(
         saved = LoopCheckpointState(model, optimizer)
     else:
         saved = LoopCheckpointState.from_state_dict(model, optimizer, resumed, rank=ranks.rank)
-        settings = _keep_plain_mean_of_saved_state(settings, resumed)
+        settings = _keep_behaviour_of_saved_state(settings, resumed)
     state = build_loop_state(averaged, optimizer, ranks, settings)
 
     # Connect rank 0 to the swarm.
@@ -227,12 +227,15 @@ def join_without_driver(
     return peer
 
 
-def _keep_plain_mean_of_saved_state(config: Config, resumed: Mapping[str, Any]) -> Config:
-    """Lets a run that began without the gain go on without it, unless the config says otherwise."""
-    if resumed.get("rescale") or "rescale" in config.gossip.model_fields_set:
-        return config
-    unset = PLAIN_MEAN.keys() - config.gossip.model_fields_set
-    return replace_values(config, {f"gossip.{key}": PLAIN_MEAN[key] for key in unset})
+def _keep_behaviour_of_saved_state(config: Config, resumed: Mapping[str, Any]) -> Config:
+    """Lets a run that began without the gain or equal steps go on without them, unless the config says otherwise."""
+    given, kept = config.gossip.model_fields_set, dict[str, Any]()
+    if not resumed.get("rescale") and "rescale" not in given:
+        kept |= PLAIN_MEAN
+    if resumed.get("equal_steps", "if_auto") == "if_auto":
+        kept["equal_steps"] = "if_auto"
+    values = {f"gossip.{key}": value for key, value in kept.items() if key not in given}
+    return replace_values(config, values) if values else config
 
 
 def _find_place(
@@ -259,7 +262,7 @@ def _start_or_join_swarm(
 
     # A script may pass `founders` in its first peer only.
     starts_with_others = founders > 1 or any(each.has_equal_steps for each in client.network.view.present)
-    client.choose_equal_steps(has_fixed_share=is_initial and starts_with_others, is_starting=is_initial)
+    client.set_share("fixed" if is_initial and starts_with_others else "open", is_starting=is_initial)
 
     if has_dialed_swarm and not (saved.local_step and is_initial):
         return engine.join_and_load_model(num_initial_peers=founders)

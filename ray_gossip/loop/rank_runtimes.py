@@ -114,9 +114,7 @@ class RankZeroRuntime(PeerRuntime):
 
     def share_work(self, add: Callable[[PeerWork], _Result]) -> _Result:
         with self.ranks.forward_errors_to_other_ranks():
-            added = add(self.swarm_client.work)
-        self.swarm_client.choose_equal_steps(has_fixed_share=False)
-        return added
+            return add(self.swarm_client.work)
 
     def watch_weight_loads(self) -> None:
         sharded = self.state if isinstance(self.state, ShardedState) else None
@@ -146,6 +144,7 @@ class RankZeroRuntime(PeerRuntime):
         state["round"] = client.network.last_started_round
         state["generation"] = self.status.generation
         state["rescale"] = client.gossip_engine.gossip.rescale
+        state["equal_steps"] = client.gossip_engine.gossip.equal_steps
         return state
 
     def leave_at_exit(self) -> None:
@@ -168,6 +167,8 @@ class RankZeroRuntime(PeerRuntime):
         )
 
     def _on_step(self) -> None:
+        if self.swarm_client.work.has_samples_in_step:
+            self.swarm_client.set_share("shared")
         self.swarm_client.work.count_step(is_reported=self._counts_samples)
         self._warn_of_restarted_schedule()
 

@@ -170,8 +170,7 @@ class PeerRuntime(ABC):
 
     def _attach_engine(self, client: SwarmClient) -> tuple[int, tuple[str, ...]]:
         client.engine.attach(self.state)
-        equal_steps = client.gossip_engine.equal_steps
-        equal_steps.count_collectives = partial(count_job_collectives, num_peer_ranks=self.ranks.size)
+        client.gossip_engine.host.count_collectives = partial(count_job_collectives, num_peer_ranks=self.ranks.size)
         return client.network.identity.peer_index, client.network.identity.multiaddrs
 
     # Steps

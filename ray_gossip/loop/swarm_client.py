@@ -9,8 +9,10 @@ from collections.abc import Sequence
 from typing import Any, NamedTuple
 
 from ray_gossip.config import Config
+from ray_gossip.config.gossip import WorkShare
 from ray_gossip.errors import SwarmError
 from ray_gossip.events.causes import NEEDS_SWARM_MODEL, Code
+from ray_gossip.events.notifier import Notifier
 from ray_gossip.events.records import Notice, Outcome, PeerDone, RoundReport
 from ray_gossip.loop.engine_interface import Engine
 from ray_gossip.loop.saving_notices import SavingNotices
@@ -23,9 +25,10 @@ from ray_gossip.state.tensors.drift import DriftCheck
 from ray_gossip.state.tensors.model_state import ModelState
 from ray_gossip.state.training_state import StateShape
 from ray_gossip.swarm.codec.round_result import FinalResult
-from ray_gossip.swarm.gossip import equal_steps
 from ray_gossip.swarm.gossip.engine import GossipEngine
 from ray_gossip.swarm.link.network_client import NetworkClient
+from ray_gossip.swarm.pacing import equal_steps
+from ray_gossip.swarm.pacing.pace_notices import PaceNotices
 from ray_gossip.telemetry import format_peers
 from ray_gossip.telemetry.state.swarm_state import without_sketches
 
@@ -79,7 +82,8 @@ class SwarmClient:
         self.drift_check: DriftCheck | None = None  # once the peer has the swarm's model
         self.stream_orders = StreamOrders() if session is None else session.stream_orders
         network.on_note = self._on_note
-        self.gossip_engine.equal_steps.while_waiting = self._serve_while_waiting_for_step
+        self.gossip_engine.host.while_waiting = self._serve_while_waiting_for_step
+        self._pace_notices = PaceNotices(config.gossip, Notifier(self._report_pace))
         self._rounds = Counter[Outcome]()
         self._bytes_sent = 0
         self.saving_notices: SavingNotices | None = None  # for the peers of one torch job
@@ -112,13 +116,10 @@ class SwarmClient:
         assert self._work is not None
         return self._work
 
-    def choose_equal_steps(self, *, has_fixed_share: bool, is_starting: bool = False) -> None:
-        """Decides whether this peer keeps step with the others; see `GossipConfig.wants_equal_steps`."""
-        engine = self.gossip_engine
-        if engine is self.engine and engine.gossip.wants_equal_steps(has_fixed_share=has_fixed_share):
-            engine.equal_steps.enable(is_starting=is_starting)
-        else:
-            engine.equal_steps.disable()
+    def set_share(self, share: WorkShare, *, is_starting: bool = False) -> None:
+        """See `Pacer.set_share`."""
+        if self.engine is self.gossip_engine:
+            self.gossip_engine.pacer.set_share(share, is_starting=is_starting)
 
     def start_sharing(self, *, is_first_start: bool, **options: Any) -> None:
         """Begins to answer the notes of other peers. A peer without a loader does too, because it owns blocks.
@@ -155,7 +156,8 @@ class SwarmClient:
             StopRequested: the driver has asked the loop to end.
         """
         self.network.restart_if_dead_or_hung()
-        self.gossip_engine.equal_steps.release_others()
+        if self.work.hands_out_samples:
+            self.gossip_engine.equal_steps.pause()
         self.gossip_engine.snapshot.serve_model_requests(local_step)
         if (session := self._session) is None:
             return
@@ -177,6 +179,8 @@ class SwarmClient:
             self._session.raise_if_stopping()
             if self._session.is_report_due():
                 self._report_progress(self._session)
+        if self.engine is self.gossip_engine:
+            self._pace_notices.record_step(self.gossip_engine.pacer.share)
         with self._between_steps:
             reports = self.engine.after_step(local_step)
         local_step = rejoin_if_absent(self.engine, local_step, reports)
@@ -197,7 +201,7 @@ class SwarmClient:
         if self._session is not None:
             self._report_progress(self._session)
         self.forward_reports(self.engine.finish_round(local_step, within_s=within_s))
-        self.gossip_engine.equal_steps.disable()
+        self.gossip_engine.pacer.stop()
 
     def wait_for_driver_peers(self, local_step: int) -> None:
         """Waits until the driver says that all its peers are done, and saves this peer when it saves them.
@@ -241,6 +245,8 @@ class SwarmClient:
         for report in reports:
             self._rounds[report.outcome] += 1
             self._bytes_sent += report.bytes_sent
+            if self.is_leader:  # the measurements of the others would say nearly the same
+                self._pace_notices.record_round(report)
         self.output.report_rounds(reports, self.gossip_engine.roster)
         while self.engine.notices:
             self.output.report_notice(self.engine.notices.pop(0))
@@ -258,6 +264,12 @@ class SwarmClient:
                 f"the final average leaves out {format_peers(final.outdated_peers.keys())}, which missed up to "
                 f"{max(final.outdated_peers.values())} steps at the end: all peers get the mean of the later models",
             )
+
+    def _report_pace(self, notice: Notice) -> None:
+        """Lets one peer speak for those that a driver or a torch job has started, which share their output."""
+        identity = self.network.identity
+        if self.is_leader or identity.peer_index >= identity.swarm_settings.num_peers:
+            self.output.report_notice(notice)
 
     def _serve_while_waiting_for_step(self, local_step: int) -> None:
         self.gossip_engine.snapshot.serve_model_requests(local_step)

@@ -45,7 +45,7 @@ def start_swarm(
     outer = wrapper or engine  # engine=hivemind wraps the gossip engine
     # A peer that is late for the start downloads the model, because its untrained one would set the others back.
     if saved.user_state is None and engine.joiner.has_swarm_already_started():
-        engine.equal_steps.release_others()
+        engine.equal_steps.pause()
         local_step = outer.join_running_swarm()
         text = f"the other peers started without it, so it continues from their model at local step {local_step}"
         engine.notices.append(Notice.create(text, code="took_swarm_model"))

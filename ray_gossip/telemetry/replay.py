@@ -18,7 +18,7 @@ from typing import IO, Any
 
 from ray_gossip.config import Config, load, replace_values
 from ray_gossip.config.data import earlier_folder_values
-from ray_gossip.config.gossip import PLAIN_MEAN
+from ray_gossip.config.gossip import earlier_gossip_values
 from ray_gossip.errors import ConfigError
 from ray_gossip.events import causes
 from ray_gossip.events.records import KINDS, Notice, PeerStarted, Record, validate_dataclass
@@ -168,8 +168,8 @@ def read_run_config(run_dir: Path) -> Config:
         raise ConfigError(f"{file.parent} holds no readable run: there is no config.yaml in it")
     try:
         config = load(file)
-        missing = PLAIN_MEAN.keys() - config.gossip.model_fields_set  # a run stores all keys that its version has
-        values: dict[str, Any] = {f"gossip.{key}": PLAIN_MEAN[key] for key in missing}
+        earlier = earlier_gossip_values(config.gossip.model_dump(exclude_unset=True))
+        values = {f"gossip.{key}": value for key, value in earlier.items()}
         model = config.model
         if "pretrained" not in model.model_fields_set and model.factory_hides_num_classes:  # it got no classes then
             values["model.args"] = {"num_classes": None if "timm" in str(model.factory) else 1000} | model.args

@@ -19,7 +19,7 @@ from ray_gossip import config as configs
 from ray_gossip.config import Config, SwarmConfig, flags_by_key
 from ray_gossip.config.data import earlier_folder_values
 from ray_gossip.config.data_sources import find_source
-from ray_gossip.config.gossip import PLAIN_MEAN
+from ray_gossip.config.gossip import earlier_gossip_values
 from ray_gossip.config.loading import EXCLUSIVE_KEYS, with_absolute_paths
 from ray_gossip.config.unused_settings import side_effect_notices
 from ray_gossip.errors import ConfigError
@@ -411,7 +411,7 @@ class Sweep:
         gossip = self.base.gossip
         kept = {
             key: value
-            for key, value in ({"compression": "none"} | PLAIN_MEAN).items()
+            for key, value in ({"compression": "none"} | earlier_gossip_values({})).items()
             if key not in gossip.model_fields_set and getattr(saved.base.gossip, key) == value
         }
         update: dict[str, Any] = {"gossip": gossip.model_copy(update=kept), "module_path": saved.base.module_path}
@@ -500,8 +500,8 @@ def load_saved_sweep(place: str | None) -> Sweep:
     except OSError:
         raise ConfigError(f"--resume: --run-dir {place} holds no sweep ({SWEEP_FILE}); omit --resume") from None
     tree = configs.parse_config_text(content, called=f"{place}/{SWEEP_FILE}")
-    if isinstance(tree.get("gossip"), dict):  # a sweep stores all keys that its version has
-        tree["gossip"] = PLAIN_MEAN | tree["gossip"]
+    if isinstance(tree.get("gossip"), dict):
+        tree["gossip"] |= earlier_gossip_values(tree["gossip"])
     data = tree.get("data")
     if isinstance(data, dict) and find_source(data.get("name")).is_image_folder and "find_splits_by" not in data:
         tree["data"] = earlier_folder_values(has_model_factory=bool((tree.get("model") or {}).get("factory"))) | data

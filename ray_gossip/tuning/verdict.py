@@ -118,7 +118,7 @@ def _timing_warnings(sweep: Sweep, settings: Sequence[Setting]) -> list[str]:
             cause = "the timing of the faults" if config.faults.is_enabled else "the load of the machines"
             text = f"{cause} may have changed the ranking: trials that should average alike had {differences}"
             if config.gossip.has_auto_interval:
-                text += "; for equal rounds, set gossip.steps=1 gossip.overlap=false gossip.compression=4bit"
+                text += "; for equal rounds, set gossip.steps=1 gossip.delay=0 gossip.compression=4bit"
             return [text]
     return []
 

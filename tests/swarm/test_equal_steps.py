@@ -44,6 +44,9 @@ def lead(first, second):
 
 def train_with_slow_peer(rank, gossip):
     peer, step = start(**gossip)
+    peer.loader(range(100), batch_size=4)  # no step trains on these two
+    with torch.no_grad():
+        list(peer.sampler(range(100)))
     times = [step(0.06 if rank else 0.01) for _ in range(120)]
     peer.leave()
     return times
@@ -53,14 +56,15 @@ def train_with_slow_peer(rank, gossip):
     ("gossip", "keeps_step"),
     [
         ({}, True),
-        pytest.param({"steps": 5, "equal_steps": True}, True, marks=pytest.mark.slow),
-        pytest.param({"steps": 5}, False, marks=pytest.mark.slow),
+        pytest.param({"steps": 5}, True, marks=pytest.mark.slow),
+        pytest.param({"steps": 5, "equal_steps": "if_auto"}, False, marks=pytest.mark.slow),
         pytest.param({"equal_steps": False}, False, marks=pytest.mark.slow),
     ],
 )
 def test_fast_peer_waits_for_slow_one(gossip, keeps_step):
     fast, slow = run_job(train_with_slow_peer, gossip)
     assert (lead(fast.result, slow.result) < MAX_LEAD) == keeps_step
+    assert ("fast peers wait for slow ones" in fast.stderr) == keeps_step
 
 
 def train_until_death(rank, is_silent):
@@ -89,7 +93,7 @@ def test_survivors_train_on_before_death_is_declared_and_first_becomes_leader(is
 
 
 def train_with_hangs(rank):
-    peer, step = start(max_pause_s=6)
+    peer, step = start(**({} if rank else {"max_pause_s": 6}))
     times = []
     for index in range(900):
         if rank and index in (30, 330):
@@ -110,13 +114,16 @@ def test_hung_peer_holds_others_up_once_and_then_catches_up():
     assert lead(healthy.result, hung.result) < MAX_LEAD
 
 
-def train_unevenly_between_barriers(rank, folder):
-    peer, step = start(**({"max_pause_s": 8} if folder else {}))
+def train_unevenly_between_barriers(rank, folder, gossip):
+    distributed.monitored_barrier()  # gloo counts its messages, of which rank 0 has more
+    group = distributed.new_group(backend="cpu:gloo")
+    peer, step = start(**gossip)
     times = []
     for epoch in range(3):
         times += [step() for _ in range(20 if rank else 50)]
         if folder is None:
-            distributed.barrier()
+            distributed.barrier(group)
+            distributed.monitored_barrier()
         else:
             (folder / f"{epoch}-{rank}").touch()
             wait_until((folder / f"{epoch}-{1 - rank}").exists)
@@ -124,15 +131,16 @@ def train_unevenly_between_barriers(rank, folder):
     return times
 
 
-def test_different_numbers_of_steps_between_barriers_need_no_timeout():
-    longer, _ = run_job(train_unevenly_between_barriers, None)
+@pytest.mark.parametrize("gossip", [{}, pytest.param({"steps": 2, "delay": 0}, marks=pytest.mark.slow)], ids=str)
+def test_different_numbers_of_steps_between_barriers_need_no_timeout(gossip):
+    longer, *_ = run_job(train_unevenly_between_barriers, None, gossip, machines=(3,))
     assert len(longer.result) == 150
     assert "it has waited" not in longer.stderr
 
 
 @pytest.mark.slow
 def test_barrier_that_torch_does_not_see_costs_the_timeout_once(tmp_path):
-    longer, _ = run_job(train_unevenly_between_barriers, tmp_path)
+    longer, _ = run_job(train_unevenly_between_barriers, tmp_path, {"max_pause_s": 8})
     first_s, second_s, *_ = longest_steps_s(longer.result)
     assert second_s < 8 <= first_s
 

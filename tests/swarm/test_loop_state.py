@@ -108,5 +108,7 @@ def test_join_rejects_resumed_state_from_different_model() -> None:
 def test_state_of_earlier_version_resumes_with_plain_mean() -> None:
     *_, state = train(until=3)
     assert train(until=4, resumed=state)[2]["rescale"]
-    del state["rescale"]
-    assert not train(until=4, resumed=state)[2]["rescale"]
+    assert state["equal_steps"] is None
+    del state["rescale"], state["equal_steps"]
+    resumed = train(until=4, resumed=state)[2]
+    assert (resumed["rescale"], resumed["equal_steps"]) == (False, "if_auto")

@@ -6,7 +6,6 @@ from types import SimpleNamespace
 from ray_gossip.config import parse
 from ray_gossip.state.training_state import StateShape
 from ray_gossip.swarm.access.identity import ListenOptions, PeerIdentity, PeerSlot, SwarmSettings
-from ray_gossip.swarm.codec.round_result import RoundResult
 from ray_gossip.swarm.link.network_client import NetworkClient
 
 
@@ -18,11 +17,6 @@ def answered(answer):
     elif answer is not None:
         future.set_result(answer)
     return future
-
-
-def averaged_in(allreduce_s, matchmaking_s=0.0):
-    """Returns the result of a round that has taken so long."""
-    return RoundResult(round=0, outcome="averaged", causes=(), matchmaking_s=matchmaking_s, allreduce_s=allreduce_s)
 
 
 class FakeNetwork(NetworkClient):

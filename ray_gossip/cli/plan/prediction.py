@@ -172,6 +172,8 @@ def _interval_steps(gossip: GossipConfig, round_s: float, share: float, conditio
     if not gossip.has_auto_interval:
         return gossip.interval_steps_or_default
     wanted = auto_interval(step_s=conditions.step_s, work_s=_work_s(share, conditions))
+    if gossip.delay:
+        return max(wanted, gossip.delay)
     return max(wanted, math.ceil(round_s / conditions.step_s))
 
 
@@ -286,12 +288,13 @@ def predict(
     between_s = gossip.seconds or _interval_steps(gossip, round_s, share, conditions) * step_s
     # Local steps wait for a late round. On CPUs they also lose the time that the all-reduce takes on their cores.
     stolen_s = 0.0 if conditions.has_gpu else cpu.total_s / conditions.num_cores
-    blocked_s = work_s + (max(stolen_s, round_s - between_s) if gossip.overlap else round_s)
+    hidden_s = between_s if gossip.fixed_delay is None else gossip.fixed_delay * step_s
+    blocked_s = work_s + (max(stolen_s, round_s - hidden_s) if hidden_s else round_s)
     if pace.bits:
         between_s, blocked_s = step_s, work_s + round_s
     interval_s = between_s + blocked_s
     if gossip.seconds:  # the interval includes the round
-        interval_s = max(gossip.seconds, work_s + round_s + (0.0 if gossip.overlap else step_s))
+        interval_s = max(gossip.seconds, work_s + round_s + (0.0 if hidden_s else step_s))
         between_s = max(step_s, interval_s - blocked_s)
     steps = between_s / step_s
     choices = PaceChoices(

@@ -172,7 +172,7 @@ def _warning_lines(config: Config, yours: Prediction, conditions: Conditions) ->
             f"no round would average: a round takes {yours.round_s:,.0f} s, but times out after {longest_s:,.0f} s; "
             f"raise gossip.allreduce_s to {math.ceil(2 * yours.round_s)}"
         )
-    if yours.round_s >= yours.interval_s and gossip.overlap and not gossip.has_auto_interval:
+    if yours.round_s >= yours.interval_s and gossip.fixed_delay is None and not gossip.has_auto_interval:
         between_s = gossip.seconds or gossip.interval_steps_or_default * conditions.step_s
         twice_s = 2 * yours.round_s  # otherwise any delay makes the next round late
         longer = (

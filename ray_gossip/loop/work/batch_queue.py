@@ -190,6 +190,10 @@ class BatchQueue:
             self._batches[latest] = self._batches[latest]._replace(error=error)
             self.num_yielded -= self._batch_size
 
+    @property
+    def has_samples_in_step(self) -> bool:
+        return self._num_received > 0
+
     def count_step(self) -> None:
         if self._num_received:
             self.num_steps += 1

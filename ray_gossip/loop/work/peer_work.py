@@ -13,6 +13,7 @@ from ray_gossip.events.records import SampleCounts
 from ray_gossip.loop.work.batch_queue import BatchQueue
 from ray_gossip.loop.work.sampler import PeerSampler
 from ray_gossip.loop.work.share import Share
+from ray_gossip.loop.work.step_counter import StepCounter
 from ray_gossip.loop.work.work_sharing import WorkSharing
 
 _Source = TypeVar("_Source", BatchQueue, PeerSampler)
@@ -95,6 +96,16 @@ class PeerWork:
     @property
     def num_yielded(self) -> int:
         return sum(source.num_yielded for source in self.sources)
+
+    @property
+    def has_samples_in_step(self) -> bool:
+        """Whether the local step that is about to be counted has trained on shared work."""
+        return any(source.has_samples_in_step for source in self.sources)
+
+    @property
+    def hands_out_samples(self) -> bool:
+        """Whether a wait for work may be a wait for the steps of other peers."""
+        return not all(isinstance(source, StepCounter) for source in self.sources)
 
     def count_step(self, *, is_reported: bool = False) -> None:
         """Counts what the loop has received as trained on.

@@ -160,6 +160,11 @@ class PeerSampler(DistributedSampler[int]):
     def has_untrained_samples(self) -> bool:
         return self.num_yielded > max(self.position_at_step, self._position_finished)
 
+    @property
+    def has_samples_in_step(self) -> bool:
+        """Whether the loop has taken samples since its latest step, other than for an evaluation."""
+        return self.has_untrained_samples and self._pass is not None and self._pass.has_gradients
+
     def set_epoch(self, epoch: int) -> None:
         """Sets the epoch of the next iterations, as in DistributedSampler. Has no effect within `epochs`."""
         if not isinstance(epoch, int) or epoch < 0:

@@ -109,6 +109,11 @@ class UpdateSampler:
         if tensors:
             self._divisors[optimizer] = _Divisors(by_position, HostCopy(self._join(tensors)))
 
+    def have_samples_arrived(self) -> bool:
+        """Returns whether all queued samples have reached the host."""
+        samples: list[_Updates | _Divisors] = [*self._updates.values(), *self._divisors.values()]
+        return all(sample.values is None or sample.values.has_arrived for sample in samples)
+
     def take_updates(self, *, untrained: Collection[int]) -> bytes:
         """Returns the packed samples that have reached the host, or nothing.
 

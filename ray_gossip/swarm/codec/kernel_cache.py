@@ -83,8 +83,7 @@ class KernelCache:
             return None
         errors = b"" if self._compiler is None else self._compiler.communicate()[1]
         if self._file is None:
-            default = f"{node_temp_folder()}/ray_gossip_kernels_{os.geteuid()}"
-            folder = self._folder or Path(os.environ.get(FOLDER_VARIABLE) or default)
+            folder = self._folder or Path(cache_environment()[FOLDER_VARIABLE])
             self._file = folder.absolute() / _file_name()
         self._file.parent.mkdir(mode=0o700, parents=True, exist_ok=True)
         _check_private(self._file.parent, self._file.parent.lstat())
@@ -99,6 +98,12 @@ class KernelCache:
 
 
 CACHE = KernelCache()
+
+
+def cache_environment() -> dict[str, str]:
+    """Returns the variables that make a process on this machine use the same folder, whatever it has inherited."""
+    folder = os.environ.get(FOLDER_VARIABLE) or f"{node_temp_folder()}/ray_gossip_kernels_{os.geteuid()}"
+    return {FOLDER_VARIABLE: str(Path(folder).absolute())}
 
 
 def _file_name() -> str:

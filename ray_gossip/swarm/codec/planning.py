@@ -15,7 +15,6 @@ from ray_gossip.config import GossipConfig
 from ray_gossip.config.gossip import RARE_INTERVAL
 from ray_gossip.mixing.bit_budget import ENOUGH_BITS, BitBudget, choose_bits, min_bits
 from ray_gossip.mixing.pace import Pace
-from ray_gossip.swarm.codec.quantization import MOMENT_PARTS
 from ray_gossip.swarm.codec.round_result import MissedRound, RoundResult
 from ray_gossip.swarm.protocol.group_formation import Group
 from ray_gossip.swarm.protocol.messages import NO_REFERENCE, ROUND_KINDS, RoundKind, RoundPlan
@@ -24,6 +23,7 @@ if TYPE_CHECKING:
     from torch import Tensor
 
 COMMON = -1  # in place of an axis, the key of the reference that the whole swarm shares
+MOMENT_PARTS = 20  # a round carries at most a twentieth of Adam's second moments
 
 _GOLDEN_RATIO = (5**0.5 - 1) / 2  # its multiples spread the fragments evenly, whatever their sizes
 _MIN_BYTES = 4096  # sending less saves no time
@@ -176,7 +176,7 @@ class RoundPlanner:
     def __init__(self, gossip: GossipConfig, *, num_stripes: int, num_parameters: int) -> None:
         self._gossip = gossip
         self.num_stripes = num_stripes
-        self._num_parameters = num_parameters
+        self.num_parameters = num_parameters
         self._budgets = defaultdict[int, BitBudget](BitBudget)  # by axis, or one slow link would slow the whole grid
         self._group_budgets: dict[int, float] = {}  # by axis: what its group has agreed on for its next round
         self._axis = COMMON
@@ -206,7 +206,7 @@ class RoundPlanner:
         self._axis = axis_of_round(self._gossip, round, self.num_axes)
         axis, reference = self._axis, self.references.get(self._axis)
         history = GroupHistory(self.num_axes, reference, self._budgets[axis], self._group_budgets.get(axis))
-        self.plan = plan_round(self._gossip, round, conditions, history, self._num_parameters, self.num_stripes)
+        self.plan = plan_round(self._gossip, round, conditions, history, self.num_parameters, self.num_stripes)
         self.reference = None if self.plan.reference_id == NO_REFERENCE else reference
         return self.plan
 

@@ -31,9 +31,8 @@ from ray_gossip.state.training_state import StateShape
 from ray_gossip.swarm.codec.kernel_cache import CACHE
 from ray_gossip.swarm.codec.kernels import BLOCK as BLOCK
 from ray_gossip.swarm.codec.kernels import FRAGMENT, HEADROOM, MAX_SKETCHED, MAX_SPACING, SAMPLE, TINY
+from ray_gossip.swarm.codec.planning import MOMENT_PARTS
 from ray_gossip.swarm.protocol.messages import RoundPlan
-
-MOMENT_PARTS = 20  # a round carries at most a twentieth of Adam's second moments
 
 _SCALE_BYTES = 2
 _MIN_ROWS = 64  # so that padding adds little, and each member has rows

@@ -73,6 +73,7 @@ class RoundResult:
         ended_at: int,
         interval_steps: int | None,
         blocked_s: float,
+        awaited_s: float | None = None,
         gain: float | None = None,
     ) -> RoundReport:
         """Returns the report of this round for the driver.
@@ -80,7 +81,7 @@ class RoundResult:
         Args:
             began_at, ended_at: the local steps at which the round began and ended.
             interval_steps: local steps since the previous round began, or None for the first round.
-            blocked_s: how long the round blocked local steps.
+            blocked_s, awaited_s: see `RoundReport`.
             gain: the mean gain of the latest local step, if it had any.
         """
         return RoundReport(
@@ -96,6 +97,7 @@ class RoundResult:
             matchmaking_s=self.matchmaking_s,
             allreduce_s=self.allreduce_s,
             blocked_s=blocked_s,
+            awaited_s=awaited_s,
             bytes_sent=self.bytes_sent,
             indirect_peers=self.indirect_peers,
             interval_steps=interval_steps,

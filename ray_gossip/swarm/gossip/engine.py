@@ -6,7 +6,7 @@ import contextlib
 import math
 import threading
 import time
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from concurrent.futures import Future
 from dataclasses import replace
 
@@ -21,20 +21,22 @@ from ray_gossip.state.tensors.tensor_memory import concatenate_on_cpu, is_finite
 from ray_gossip.state.training_state import TrainingState
 from ray_gossip.state.weight_loads import WeightLoads
 from ray_gossip.swarm.codec.fused import FusedCodec
+from ray_gossip.swarm.codec.kernel_cache import CACHE
 from ray_gossip.swarm.codec.quantization import BlockLayout
-from ray_gossip.swarm.codec.round_result import FinalResult, MissedRound, RoundResult
+from ray_gossip.swarm.codec.round_result import FinalResult, RoundResult
 from ray_gossip.swarm.gossip.exchange import StateExchange
 from ray_gossip.swarm.gossip.gain_control import GainControl
 from ray_gossip.swarm.gossip.mean_notices import MeanNotices
-from ray_gossip.swarm.gossip.pacer import Pacer
+from ray_gossip.swarm.gossip.pacer_host import PacerHost
 from ray_gossip.swarm.gossip.round_log import RoundLog
-from ray_gossip.swarm.gossip.round_timing import RoundTimer, round_timer_at_step
 from ray_gossip.swarm.joining.joiner import SwarmJoiner
 from ray_gossip.swarm.joining.snapshot import Snapshot
 from ray_gossip.swarm.link.commands import Commands
 from ray_gossip.swarm.link.external_records import pack_record
 from ray_gossip.swarm.link.network_client import TIMEOUTS, CallInterruptedError, NetworkClient
 from ray_gossip.swarm.link.round_link import PendingRound, RoundRequest
+from ray_gossip.swarm.pacing.host import Wait, Work
+from ray_gossip.swarm.pacing.pacer import Deadline, Pacer
 from ray_gossip.swarm.protocol.members import LOADED_GENERATION, MembershipView, ModelAge, Roster
 
 _LEAVE_S = 3.0  # to announce a departure
@@ -87,9 +89,8 @@ class GossipEngine:
         self._confirmed_view: MembershipView | None = None  # `roster` is up to date while this is the view
         self._is_external = False
         self._external_records: Future[list[Record]] | None = None
-        self._pending_round: PendingRound | None = None
-        self._missed_rounds: Future[list[MissedRound]] | None = None
-        self.pacer = Pacer(config.gossip, network, self.codec.planner, has_skewed_shards=config.has_skewed_shards)
+        self.host = PacerHost(network)
+        self.pacer = Pacer(config.gossip, self.host, self.codec.planner, has_skewed_shards=config.has_skewed_shards)
         self.equal_steps = self.pacer.equal_steps
         self.has_finished_shared_work = False
         self.is_round_sampled: Callable[[int], bool] = lambda round: True
@@ -107,66 +108,60 @@ class GossipEngine:
 
     def after_step(self, local_step: int) -> list[RoundReport]:
         """Advances averaging after a local step. Returns reports of the rounds that have ended."""
-        self.pacer.end_step()
-        self.equal_steps.before_rounds(self.pacer.timer.usual_step_s)
+        pacer, state = self.pacer, self.snapshot.live_state
+        self.host.end_step(pacer.timer)
         self.network.restart_if_dead_or_hung()
         reports = self._handle_load_before_step(local_step)
         self.snapshot.serve_model_requests(local_step)
+        if pacer.is_repeatable and self.gain_control.gains:  # or the gains would depend on how far the device is
+            deadline = Deadline("device", self.gossip.max_pause_s)
+            self._wait(pacer.wait_until(state.step_gain.sampler.have_samples_arrived, deadline), local_step)
 
-        if self._pending_round is not None and self.pacer.wait(self._pending_round, local_step):
-            reports += self._complete_round(local_step)
-        while self._pending_round is None and self._prepare_round(local_step):
-            self._pending_round = self._begin_round(local_step)
-            if self.pacer.wait(self._pending_round, local_step) and (ended := self._complete_round(local_step)):
-                reports += ended
-                break  # otherwise it is still in flight, or was overtaken and begins again
+        for action in pacer.after_step(local_step):
+            match action:
+                case Wait():
+                    self.host.wait(action, local_step)
+                case Work.BEGIN_ROUND:
+                    self.host.pending_round = self._begin_round(local_step)
+                case Work.APPLY_ROUND:
+                    reports += self._apply_round(local_step)
+                case Work.APPLY_MISSED_ROUNDS:
+                    self._apply_missed_rounds()
 
-        state, num_peers = self.snapshot.live_state, len(self.network.view.training)
+        next_round = pacer.timer.next_round
+        num_peers = len(self.network.view.training_in_round(next_round - 1))
         state.optimizer_steps.end_local_step()
-        self.gain_control.begin_local_step(state, num_peers=num_peers, next_round=self.pacer.timer.next_round)
-        self.equal_steps.after_rounds(local_step)
-        self.pacer.begin_step()
+        self.gain_control.begin_local_step(state, num_peers=num_peers, next_round=next_round)
+        self.host.begin_step()
         return reports
 
-    def _prepare_round(self, local_step: int) -> bool:
-        """Returns whether a round should begin now. A peer that has listened first needs the means that it missed."""
-        is_due = self.pacer.is_due(local_step)
-        if not self._has_listened:
-            return is_due
-        missed = self._take_missed_rounds(within_s=self.pacer.wait_for_step())
-        if missed:
-            self.exchange.apply_missed(missed)
-        return missed is not None
+    def _wait(self, waits: Iterable[Wait], local_step: int) -> None:
+        for wait in waits:
+            self.host.wait(wait, local_step)
 
-    @property
-    def _has_listened(self) -> bool:
-        return bool(self.network.signals.has_listened) or self._missed_rounds is not None
-
-    def _take_missed_rounds(self, *, within_s: float) -> list[MissedRound] | None:
-        """Ends the listening. Returns None if its last round is still running; a later call then gets the rounds."""
-        self._missed_rounds = self._missed_rounds or self.network.call(Commands.take_missed_rounds)
-        try:
-            missed = self._missed_rounds.result(timeout=within_s)
-        except TIMEOUTS:
-            return None
-        except CallInterruptedError:  # the means are lost, so the groups build new references
-            missed = []
-        self._missed_rounds = None
-        if missed:
+    def _apply_missed_rounds(self, *, takes_mean: bool = False) -> None:
+        if missed := self.host.take_missed_rounds():
             self.pacer.timer.skip_past(missed[-1].result.round)
-        return missed
+            self.exchange.apply_missed(missed, takes_mean=takes_mean)
 
     def _begin_round(self, local_step: int) -> PendingRound:
         """Plans a round, encodes its message, and hands it to `RoundRunner.run_round` in the network process."""
-        pacer, samples = self.pacer, self.snapshot.live_state.samples
-        round = pacer.begin_round(local_step)
-        is_sampled = self.gossip.consensus_target is not None or self.is_round_sampled(round)
-        pacer.begin_work()
+        pacer, state = self.pacer, self.snapshot.live_state
+        round = pacer.begin_round(local_step).number
+        self.host.begin_round(round, pacer.timer)
+        conditions = pacer.describe_round(
+            is_sampled=self.gossip.consensus_target is not None or self.is_round_sampled(round),
+            has_second_moments=state.optimizer_steps.has_second_moments(state.parameters),
+        )
+
+        self.host.begin_work(pacer.timer)
         self.snapshot.invalidate()
-        wait_for_message = self.exchange.encode(round, pacer.describe_round(is_sampled=is_sampled))
-        pacer.end_work()
+        wait_for_message = self.exchange.encode(round, conditions)
+        pacer.round.blocked_s += self.host.end_work()
+
+        samples = state.samples
         request = RoundRequest(
-            plan=pacer.add_steps_to_plan(self.codec.planner.plan, local_step),
+            plan=pacer.add_steps_to_plan(self.codec.planner.plan),
             round=round,
             local_step=local_step,
             weight=float(max(1, samples - self._snapshot_samples)) if self.gossip.weight_by_samples else 1.0,
@@ -174,33 +169,32 @@ class GossipEngine:
             interval_s=pacer.timer.interval_s,
             behind_from=pacer.lag.behind_from(local_step, time.monotonic()),
             listening_ids=self.codec.planner.listening_ids,
-            update_sample=self.gain_control.take_sample(self.snapshot.live_state, round),
+            update_sample=self.gain_control.take_sample(state, round),
         )
         self._earlier_samples, self._snapshot_samples = self._snapshot_samples, samples
         return self.network.start_round(request, wait_for_message)
 
-    def _complete_round(self, local_step: int, *, discards: bool = False) -> list[RoundReport]:
-        """Waits for the round in flight and applies its result. Returns its report, unless it was overtaken.
+    def _apply_round(self, local_step: int, *, discards: bool = False) -> list[RoundReport]:
+        """Applies the result of the round that has ended. Returns its report, unless it was overtaken.
 
         Args:
             discards: the round counts as failed instead.
         """
-        assert self._pending_round is not None
-        pacer, began_at, started = self.pacer, self._pending_round.request.local_step, time.monotonic()
-        self._await_slower_groupmates(self._pending_round, local_step)
-        result = self.network.wait_for_round(self._pending_round)
-        pacer.blocked_s += time.monotonic() - started
-        # Clear it only after the wait: Ctrl-C in a notebook ends the wait, but the round still reads its message.
-        self._pending_round = None
+        pacer, host, began_at = self.pacer, self.host, self.pacer.round.local_step
+        assert host.pending_round is not None
+        result = self.network.result_of(host.pending_round)
+        host.pending_round = None
         if discards:
             causes = (Cause(Code.WEIGHTS_REPLACED),)
             result = replace(result, outcome="failed", causes=causes, is_diverged=False)
-        pacer.begin_work()
+
+        host.begin_work(pacer.timer)
         self.exchange.apply(result)
-        pacer.end_work()
+        pacer.round.blocked_s += host.end_work()
+        host.end_round(pacer.timer)
+        pacer.end_round(result, local_step)
         if result.is_overtaken:
             self._snapshot_samples = self._earlier_samples
-            pacer.withdraw_round()
             return []
 
         if result.is_diverged:
@@ -209,7 +203,6 @@ class GossipEngine:
             self.joiner.record_averaged_round()
         if result.is_behind:
             self._notifier.say_once("missed_rounds", _LAG_NOTICE)
-        pacer.end_round(result, began_at=began_at, local_step=local_step)
         self.gain_control.record_round(result)
         self._update_roster(result)
 
@@ -217,20 +210,21 @@ class GossipEngine:
             peer_index=self.peer_index,
             began_at=began_at,
             ended_at=local_step,
-            interval_steps=pacer.interval_steps,
-            blocked_s=pacer.blocked_s,
+            interval_steps=pacer.round.interval_steps,
+            blocked_s=pacer.round.blocked_s,
+            awaited_s=pacer.round.awaited_s,
             gain=self.gain_control.mean_gain,
         )
         self._round_log.record_round(report)
         self._mean_notices.record_round(report, self.snapshot.live_state)
         return [report]
 
-    def _await_slower_groupmates(self, pending: PendingRound, local_step: int) -> None:
-        """Prepares a wait for the end of a round. A groupmate at the same step may never begin that round."""
-        if self.equal_steps.is_enabled and not pending.wait():
-            will_come = self.equal_steps.wait_for_groupmates(pending, local_step)
-            if not will_come or self.network.is_leaving:
-                self.equal_steps.release_others()  # the round then has its usual deadline
+    def _complete_round(self, local_step: int, *, discards: bool = False) -> list[RoundReport]:
+        """Waits for the round in flight, if there is one, and applies it."""
+        if self.host.pending_round is None:
+            return []
+        self._wait(self.pacer.finish_round(local_step), local_step)
+        return self._apply_round(local_step, discards=discards)
 
     # ---- from joining to leaving ------------------------------------------------------------------------------------
 
@@ -258,7 +252,7 @@ class GossipEngine:
         """Sets the state to average. Call it after the model is on its device."""
         self.exchange.attach(state)
         self.snapshot.attach(state)
-        self.pacer.state = state
+        self.host.state = state
         state.optimizer_steps.declare(self.gossip.normalized_optimizers)
 
     def join(self, *, num_initial_peers: int, local_step: int = 0, has_swarm_model: bool = False) -> MembershipView:
@@ -269,12 +263,14 @@ class GossipEngine:
                 done.
             has_swarm_model: this peer already holds the swarm's model, so it skips the comparison with the first peer.
         """
+        if self.pacer.is_repeatable and not CACHE.wait() and not CACHE.failure:  # torch rounds differently
+            self._notifier.say("no_kernels", "the CPU kernels are late, so this run may not repeat bit for bit")
         self.first_step = self.joiner.start_swarm(
             num_initial_peers=num_initial_peers, local_step=local_step, has_swarm_model=has_swarm_model
         )
         began_as = [member.began_as for member in self.network.view.present]
         self.exchange.start(is_shared=len(began_as) > 1 and len({*began_as}) == 1)
-        self._start_round_timer(round_timer_at_step(self.gossip, self.first_step))
+        self._start_rounds(self.first_step)
         return self.network.view
 
     def join_running_swarm(self, *, own_step: int | None = None) -> int:
@@ -293,7 +289,7 @@ class GossipEngine:
         local_step, from_round = self.joiner.join_running_swarm(own_step=own_step)
         self.exchange.start()
         self._is_external = True
-        self._start_round_timer(RoundTimer(self.gossip, position=self.pacer.position(local_step), round=from_round))
+        self._start_rounds(local_step, from_round=from_round, is_late=True)
         return local_step
 
     def join_and_load_model(self, *, num_initial_peers: int) -> int:
@@ -326,7 +322,7 @@ class GossipEngine:
         """
         if not self._swarm_settings.has_driver or self.peer_index >= self._swarm_settings.num_peers:
             return
-        if self._pending_round is None:  # a round in flight keeps its message in the snapshot's memory
+        if self.host.pending_round is None:  # a round in flight keeps its message in the snapshot's memory
             self.snapshot.capture(local_step)
         has_told = False
         while not over.is_set():
@@ -383,22 +379,24 @@ class GossipEngine:
         if self._take_load():  # the loop has loaded weights after its last step, such as its best ones
             self._loaded_after_step = local_step
             return self._restart_averaging(local_step)
-        reports = []
-        if self._pending_round is not None:
-            if within_s < math.inf and not self._pending_round.wait(within_s):
+        pacer, host = self.pacer, self.host
+        if host.pending_round is not None and within_s < math.inf:
+            self._wait(pacer.wait_until(host.has_round_ended, Deadline("mean", within_s)), local_step)
+            if not host.has_round_ended():
                 return []
-            reports = self._complete_round(local_step)
-        if self._has_listened and (missed := self._take_missed_rounds(within_s=min(within_s, _LEAVE_S))):
-            # No further round may come, in which a peer that is far behind could catch up.
-            latest_round = self.network.signals.latest_round_started_by_groupmate
-            is_behind = latest_round >= self.pacer.lag.behind_from(local_step, time.monotonic())
-            self.exchange.apply_missed(missed, takes_mean=is_behind)
+        reports = self._complete_round(local_step)
+
+        if host.has_listened:
+            self._wait(pacer.wait_until(host.stop_listening, Deadline("listener", min(within_s, _LEAVE_S))), local_step)
+            if host.stop_listening():  # no further round may come, in which a peer that is far behind could catch up
+                is_behind = host.called_round >= pacer.lag.behind_from(local_step, time.monotonic())
+                self._apply_missed_rounds(takes_mean=is_behind)
         return reports
 
     def wait_for_round(self) -> None:
         """Gives groupmates a moment to get this peer's last message, before it leaves without the final average."""
-        if self._pending_round is not None:
-            self._pending_round.wait(_LEAVE_S)
+        if self.host.pending_round is not None:
+            self.host.pending_round.wait(_LEAVE_S)
 
     def restore_from_peer(self, local_step: int, why: str) -> list[RoundReport]:
         """Replaces this peer's diverged model by another peer's. Raises DivergedError if that is not possible."""
@@ -449,7 +447,7 @@ class GossipEngine:
 
     def _restart_averaging(self, local_step: int) -> list[RoundReport]:
         """Discards the round in flight, the references and the outer momentum, after the loop has replaced weights."""
-        reports = [] if self._pending_round is None else self._complete_round(local_step, discards=True)
+        reports = self._complete_round(local_step, discards=True)
         self.pacer.lag.reset()
         self.exchange.reset()
         self.snapshot.capture(local_step)
@@ -462,11 +460,12 @@ class GossipEngine:
         self.joiner.restore_from_peer(why)
         self.exchange.start()
 
-    def _start_round_timer(self, timer: RoundTimer) -> None:
+    def _start_rounds(self, local_step: int, *, from_round: int = 0, is_late: bool = False) -> None:
         self._snapshot_samples = self.snapshot.live_state.samples
         self.roster = self._last_roster = Roster.from_members(self.network.view.present)
         self._confirmed_view = None
-        self.pacer.start(timer)
+        self.pacer.start(local_step, first_round=max(from_round, self.network.first_round), is_late=is_late)
+        self.host.begin_first_step()
 
     def _update_roster(self, result: RoundResult) -> None:
         """Accepts a change of members once two rounds in a row show it, because one view may be incomplete.

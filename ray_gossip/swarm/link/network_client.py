@@ -32,6 +32,7 @@ from ray_gossip.events.notifier import Notifier
 from ray_gossip.events.records import Notice
 from ray_gossip.state.training_state import StateShape
 from ray_gossip.swarm.access.identity import ListenOptions, PeerIdentity, PeerSlot
+from ray_gossip.swarm.codec.kernel_cache import cache_environment
 from ray_gossip.swarm.codec.round_result import FinalResult, RoundResult
 from ray_gossip.swarm.link import ipc
 from ray_gossip.swarm.link.commands import Commands, SwarmEntry
@@ -46,7 +47,8 @@ from ray_gossip.swarm.link.ipc import (
     StateTransfer,
 )
 from ray_gossip.swarm.link.round_link import PendingRound, RoundLink, RoundRequest, ViewUpdate
-from ray_gossip.swarm.link.shared_memory import NOT_KNOWN_YET, SharedBuffers, SharedSignals, SilenceTimer
+from ray_gossip.swarm.link.shared_memory import SharedBuffers, SharedSignals, SilenceTimer
+from ray_gossip.swarm.protocol.group_formation import NOT_KNOWN_YET
 from ray_gossip.swarm.protocol.members import Member, MembershipView, ModelAge
 from ray_gossip.system import usage
 from ray_gossip.system.addresses import PortReserver
@@ -108,7 +110,7 @@ class NetworkClient:
         self.notices: list[Notice] = []  # for the user; the caller removes those that it has shown
         self.first_round = -1  # set in a resumed run, else -1
         self.lost_initial_peers: frozenset[int] = frozenset()  # indices of initial peers that will not come
-        self.is_leaving = False  # if set, local steps wait for no round, unless `gossip.overlap` is off
+        self.is_leaving = False  # if set, local steps wait for no round, unless the delay is fixed
         self.view = MembershipView()  # the network process keeps it current
         # Gets the peer id of the sender and the payload, in a thread that must not block.
         self.on_note: Callable[[str, bytes], None] = lambda sender, payload: None
@@ -189,7 +191,7 @@ class NetworkClient:
         """Starts a round. If a device is still writing its message, another thread waits for that."""
         assert self._process.link is not None
         pending = PendingRound(self._process.link, request, self._on_event)
-        self.signals.awaited_peer = NOT_KNOWN_YET
+        self.signals.missing = NOT_KNOWN_YET
         if self._is_restarting.is_set():
             pending.outcome = RoundResult.from_interruption(request.round, _RESTARTING)
         elif wait_for_message is None:
@@ -199,10 +201,8 @@ class NetworkClient:
             self._sender.start()
         return pending
 
-    def wait_for_round(self, pending: PendingRound) -> RoundResult:
-        """Returns the result of a round, and watches the process meanwhile. That process bounds the wait."""
-        while not pending.wait(1.0):
-            self.restart_if_dead_or_hung()
+    def result_of(self, pending: PendingRound) -> RoundResult:
+        """Returns the result of a round that has ended, or raises its error."""
         if isinstance(pending.outcome, Exception):
             raise pending.outcome
         assert pending.outcome is not None
@@ -548,7 +548,7 @@ def _spawn_network_process() -> tuple[MessageSocket, int, str | None]:
         connection.settimeout(_IMPORT_S)
         try:
             stderr = [2] if connection.fileno() > 2 else []  # it may be closed
-            wire.send(log_environment(), *stderr)
+            wire.send(log_environment() | cache_environment(), *stderr)
             greeting, _ = wire.receive()
         except TimeoutError:  # the fork server hangs; its children survive the kill
             why = f"its fork server has not answered for {_IMPORT_S:g} s"

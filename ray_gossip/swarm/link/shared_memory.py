@@ -13,18 +13,12 @@ from torch import Tensor
 
 from ray_gossip.state.tensors.tensor_memory import map_file
 from ray_gossip.swarm.codec.quantization import max_message_bytes
+from ray_gossip.swarm.pacing.round_timing import busy_after_s
+from ray_gossip.swarm.protocol.group_formation import Lateness, Missing
 from ray_gossip.system.linux import create_memfd
 from ray_gossip.system.usage import check_memory
 
-_BUSY_S = 2.0  # a trainer is busy if it has taken no step for this long, and for _BUSY_STEPS usual steps
-_BUSY_STEPS = 4
 _MAX_GAP_S = 5.0  # the gap between two checks counts as at most this much silence
-NOBODY, NOT_KNOWN_YET = -1, -2  # in place of a peer index
-
-
-def busy_after_s(usual_step_s: float) -> float:
-    """Returns the pause after which a trainer counts as busy."""
-    return max(_BUSY_S, _BUSY_STEPS * usual_step_s)
 
 
 class SilenceTimer:
@@ -77,12 +71,13 @@ class SharedSignals:
     _running_step_ns = _Signal(2)
     last_started_round = _Signal(3)  # the network process gets the request only after the state is encoded
     is_between_steps = _Signal(4)  # the trainer's device has finished a step, and not begun the next
+    awaits_groupmates = _Signal(11)  # see `Round`
     # The network process writes these.
     latest_round_started_by_groupmate = _Signal(5)
     has_listened = _Signal(6)  # in a round that the trainer has not taken yet
     is_in_allreduce = _Signal(7)
     last_heartbeat_ns = _Signal(8)
-    awaited_peer = _Signal(9)  # the index of `GroupFormation.awaited`; the trainer resets it before each round
+    _missing = _Signal(9)  # the trainer resets it before each round
     num_long_pauses = _Signal(10)  # in which the others have stopped waiting for the trainer
 
     def __init__(self, values: NDArray[np.int64]) -> None:
@@ -92,6 +87,16 @@ class SharedSignals:
         """Initializes the signals. The training process calls this before it shares them."""
         self.last_started_round = self.latest_round_started_by_groupmate = -1
         self._active_until_ns = self.last_heartbeat_ns = time.monotonic_ns()
+
+    @property
+    def missing(self) -> Missing:
+        """See `GroupFormation.missing`. It is one number, so that a reader never gets halves of two values."""
+        peer_index, lateness = divmod(self._missing, len(Lateness))
+        return Missing(Lateness(lateness), peer_index)
+
+    @missing.setter
+    def missing(self, missing: Missing) -> None:
+        self._missing = missing.peer_index * len(Lateness) + missing.lateness
 
     # ---- used by the training process -----------------------------------------------------------------------------
 

@@ -20,7 +20,7 @@ from ray_gossip.mixing.bit_budget import BIT_WIDTHS
 from ray_gossip.swarm.codec.planning import axis_of_round
 from ray_gossip.swarm.codec.quantization import BlockLayout
 from ray_gossip.swarm.codec.round_result import MissedRound, RoundResult
-from ray_gossip.swarm.gossip.round_timing import MIN_WAIT_S, QUANTIZED_WAIT_STEPS
+from ray_gossip.swarm.pacing.round_timing import MIN_WAIT_S, QUANTIZED_WAIT_STEPS
 from ray_gossip.swarm.protocol.messages import NO_REFERENCE, Proposal, RoundPlan
 from ray_gossip.swarm.protocol.rounds import Round
 

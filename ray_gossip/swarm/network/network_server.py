@@ -43,7 +43,6 @@ from ray_gossip.swarm.access.secret_file import share_secret_with_local_peers
 from ray_gossip.swarm.codec.kernel_cache import CACHE
 from ray_gossip.swarm.codec.quantization import BlockLayout
 from ray_gossip.swarm.codec.round_result import FinalResult, MissedRound
-from ray_gossip.swarm.gossip.equal_steps import WaitingNote
 from ray_gossip.swarm.link import ipc
 from ray_gossip.swarm.link.commands import Commands, SwarmEntry
 from ray_gossip.swarm.link.external_records import ExternalRecordBuffer
@@ -81,6 +80,7 @@ from ray_gossip.swarm.network.poller import Poller
 from ray_gossip.swarm.network.rounds import RoundRunner
 from ray_gossip.swarm.network.rpc_endpoints import GossipAverager
 from ray_gossip.swarm.network.state_transfer import download_model
+from ray_gossip.swarm.pacing.equal_steps import GAVE_UP, NOTE_PREFIX
 from ray_gossip.swarm.protocol.members import MAX_ADDRESSES, Member, MembershipView, ModelAge, SwarmProgress
 from ray_gossip.swarm.protocol.messages import Note, to_wire
 from ray_gossip.swarm.protocol.peer import PeerProtocol
@@ -448,17 +448,15 @@ class NetworkServer(Commands):
             return 0.0
         has_begun = round <= self._signals.last_started_round  # the trainer is copying its state
         will_come = has_begun or self._rounds.listener.can_reach(round)
-        return busy_s if self._config.gossip.overlap and not will_come else 0.0
+        return 0.0 if will_come else busy_s
 
     def _on_note(self, sender: str, payload: bytes) -> None:
-        """Passes a note on to the training process. Ends the sender's wait if the trainer has paused for too long."""
-        if (note := WaitingNote.from_wire(payload)) is not None:
-            if 0 < self._membership.own.max_pause_s <= min(note.waited_s, self._signals.trainer_pause_s):
-                self._membership.update(max_pause_s=0.0)
-                self._signals.num_long_pauses += 1
-            if self._wire.is_congested:  # the training process is frozen, and sending would soon block this one
-                return
-        self._send(ReceivedNote(sender, payload))
+        """Passes a note on to the training process, which may be frozen."""
+        if payload == GAVE_UP:
+            self._membership.update(is_paused=True)
+            self._signals.num_long_pauses += 1
+        elif not (payload.startswith(NOTE_PREFIX) and self._wire.is_congested):  # sending would soon block
+            self._send(ReceivedNote(sender, payload))
 
     def _on_protocol_change(self) -> None:
         """Passes the swarm's latest round on to the training process, and soon its members."""

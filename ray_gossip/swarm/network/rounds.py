@@ -29,7 +29,7 @@ from ray_gossip.swarm.codec.round_result import FinalResult, MissedRound, RoundR
 from ray_gossip.swarm.codec.sketch import ChangeMeter
 from ray_gossip.swarm.codec.slices import MessageSlicer, Slices
 from ray_gossip.swarm.link.round_link import RoundLink, RoundRequest, ViewUpdate
-from ray_gossip.swarm.link.shared_memory import NOBODY, SharedBuffers, SharedSignals
+from ray_gossip.swarm.link.shared_memory import SharedBuffers, SharedSignals
 from ray_gossip.swarm.network.absence_detection import AbsenceDetector
 from ray_gossip.swarm.network.allreduce import AdaptiveTimeout, AllReduce
 from ray_gossip.swarm.network.channel import MessageKind
@@ -40,7 +40,7 @@ from ray_gossip.swarm.network.messenger import ANSWER_S, Messenger
 from ray_gossip.swarm.network.poller import Connection
 from ray_gossip.swarm.protocol.consensus_control import parameter_summary
 from ray_gossip.swarm.protocol.final_average import OUTCOMES_WITH_MEAN, Step
-from ray_gossip.swarm.protocol.group_formation import FIRST_REPEAT_S, Group
+from ray_gossip.swarm.protocol.group_formation import FIRST_REPEAT_S, NOBODY, Group
 from ray_gossip.swarm.protocol.members import BUILT_GENERATION, ModelAge
 from ray_gossip.swarm.protocol.messages import Header, RoundPlan, header_to_wire
 from ray_gossip.swarm.protocol.peer import PeerProtocol
@@ -134,6 +134,7 @@ class RoundRunner:
             interval_s=request.interval_s,
             plan=plan,
             behind_from=request.behind_from,
+            awaits_groupmates=lambda: bool(self._signals.awaits_groupmates),
             excuse=lambda number: self._reason_to_skip_round(number, is_finite=math.isfinite(norm)),
         )
         result = RoundResult(round=round.number, outcome="averaged", group=(membership.own.peer_index,))
@@ -192,7 +193,8 @@ class RoundRunner:
                 return agreed
             result.group = tuple(sorted({*averaged_with, *result.group}))
 
-        is_swarm_mean = agreed.kind == "exact" or len(result.group) == len(self._membership.view.training)
+        num_peers = len(self._membership.view.training_in_round(round.number))
+        is_swarm_mean = agreed.kind == "exact" or len(result.group) == num_peers
         if is_swarm_mean and not agreed.is_lasting and self._gossip.is_compressed:
             return self._compute(self._slicer.name_common_reference, agreed)
         return agreed
@@ -223,7 +225,7 @@ class RoundRunner:
         if rounds.needs_packets:  # groupmates may have closed their connections, while this peer was suspended
             self._poller.poll(0)
         self._signals.is_in_allreduce = True
-        self._signals.awaited_peer = NOBODY
+        self._signals.missing = NOBODY
         slices = self._slicer.split(sent, group, agreed, round=round.number)
         result.is_only_sender = len(slices.part_bits) == 1
         header = Header(group.id, round.weight_of(weight), update_sample=sample)
@@ -274,8 +276,7 @@ class RoundRunner:
                 if (group := self._protocol.rounds.group()) is not None:
                     return group
                 self._is_forming_group = bool(round.stages)
-                awaited = self._protocol.rounds.awaited
-                self._signals.awaited_peer = NOBODY if awaited is None else awaited.peer_index
+                self._signals.missing = self._protocol.rounds.missing
             if not round.stages:
                 return self._run_in_event_loop(
                     find_group_with_hivemind(self._matchmaking, self._membership.own.generation, round.plan)
@@ -336,9 +337,8 @@ class RoundRunner:
         allreduce = AllReduce(
             self._poller, slices, header, connections, proposed_to=proposed_to, equal_weights=equal_weights
         )
-        longest_s = gossip.allreduce_timeout_s(2 * slices.num_bytes * (1 - 1 / len(slices.chunks)))
-        if is_exact:  # the whole state travels uncompressed, and a large group sends up to twice as much as a pair
-            longest_s = max(longest_s, 2 * gossip.fragments * 32 // gossip.bits * gossip.allreduce_s)
+        sent_bytes = 2 * slices.num_bytes * (1 - 1 / len(slices.chunks))
+        longest_s = gossip.exact_timeout_s(sent_bytes) if is_exact else gossip.allreduce_timeout_s(sent_bytes)
         allreduce.run(self._deadline if agreed else AdaptiveTimeout(gossip.allreduce_s), longest_s=longest_s)
         self._bytes_sent += allreduce.bytes_sent
         if allreduce.is_complete:
@@ -402,7 +402,7 @@ class RoundRunner:
     def _choose_round_to_listen(self) -> Round | float:
         signals, own = self._signals, self._membership.own
         with self._lock:
-            if not own.is_training or own.has_equal_steps or not (calls := self._protocol.rounds.calls):
+            if not own.is_training or own.is_awaited or not (calls := self._protocol.rounds.calls):
                 return math.inf
             trainer = TrainerTimes(
                 signals.trainer_pause_s, signals.usual_step_s, signals.running_step_s, bool(signals.is_between_steps)

@@ -11,16 +11,17 @@ all-reduce, so it forms without any packet. If a header differs or is late, the 
 
 from __future__ import annotations
 
+import enum
 import functools
 import hashlib
 import math
 import struct
 import zlib
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from typing import NamedTuple
 
 from ray_gossip.events.causes import Cause, Causes, Code
-from ray_gossip.swarm.protocol.members import Member
+from ray_gossip.swarm.protocol.members import Member, member_order
 from ray_gossip.swarm.protocol.membership import Membership
 from ray_gossip.swarm.protocol.messages import Proposal, RoundPlan, Stage
 
@@ -38,7 +39,27 @@ class Group(NamedTuple):
 
     id: bytes
     members: tuple[str, ...]  # peer ids, in the order of their slices
-    plans: Mapping[str, RoundPlan] = {}  # by peer id; none in the final average
+    plans: Mapping[str, RoundPlan] = {}  # by peer id, in the order of the peer indices; none in the final average
+
+
+class Lateness(enum.IntEnum):
+    """What a missing member means for its group. Of several, the highest counts."""
+
+    NONE = 0
+    LATE = 1  # it is left out at the deadline
+    PAUSED = 2  # the same, but no local step should wait for it
+    AWAITED = 3  # it keeps equal steps, so the deadline does not apply
+    NOT_KNOWN = 4  # the network process has not begun the round
+
+
+class Missing(NamedTuple):
+    """The member that a group lacks."""
+
+    lateness: Lateness
+    peer_index: int = -1
+
+
+NOBODY, NOT_KNOWN_YET = Missing(Lateness.NONE), Missing(Lateness.NOT_KNOWN)
 
 
 class GroupFormation:
@@ -48,6 +69,7 @@ class GroupFormation:
         scheduled: the group, including this peer.
         min_size: a group that lacks members needs at least this many.
         deadline: until when to wait for members that are alive.
+        awaits_groupmates: see `Round`.
         excuse: set if this peer cannot take part, so that nobody waits for it.
         stands: the group stands, so the caller sends this peer's first proposal in the header of the all-reduce.
     """
@@ -61,6 +83,7 @@ class GroupFormation:
         min_size: int,
         deadline: float,
         plan: RoundPlan,
+        awaits_groupmates: Callable[[], bool] = lambda: False,
         excuse: Cause | None = None,
         stands: bool = False,
     ) -> None:
@@ -69,6 +92,7 @@ class GroupFormation:
         self.stage = stage
         self.min_size = min(min_size, len(scheduled))
         self._deadline = deadline
+        self._awaits_groupmates = awaits_groupmates
         self._is_overdue = False  # the first deadline has passed
         self._plan = plan
         self._began_at = membership.clock()
@@ -107,18 +131,19 @@ class GroupFormation:
         return None
 
     @property
-    def awaited(self) -> Member | None:
-        """A missing member for which this peer waits beyond the deadline, because both keep their steps equal."""
-        membership = self._membership
-        if self.has_ended or not membership.own.has_equal_steps:
-            return None
+    def missing(self) -> Missing:
+        """The missing member that matters most to a trainer that waits."""
+        membership, found = self._membership, NOBODY
+        if self.has_ended:
+            return found
         now, silent_s = membership.clock(), _SUSPECT_S + 4 * membership.latency_s
         for peer_id in self._remaining:
-            if peer_id not in self._proposals and now - self._asked_at.get(peer_id, now) < silent_s:
-                record = membership.record_of(peer_id)
-                if record is not None and record.has_equal_steps:
-                    return record
-        return None
+            if peer_id in self._proposals or (record := membership.record_of(peer_id)) is None:
+                continue
+            if record.is_awaited and now - self._asked_at.get(peer_id, now) < silent_s:
+                return Missing(Lateness.AWAITED, record.peer_index)
+            found = max(found, Missing(Lateness.PAUSED if record.is_paused else Lateness.LATE, record.peer_index))
+        return found
 
     def proposal(self, *, wants_answer: bool = False) -> Proposal:
         members = tuple(map(short_id, (self._own.peer_id, *self._remaining)))
@@ -253,7 +278,7 @@ class GroupFormation:
                 self._remove(peer_id, Cause(Code.HAS_LEFT if record.left else Code.IS_DONE))
             elif record.layout != self._own.layout:
                 self._remove(peer_id, Cause(Code.OTHER_MODEL))
-        if self.awaited is not None:
+        if self._awaits_groupmates() and self.missing.lateness == Lateness.AWAITED:
             self._deadline = max(self._deadline, now + _AGREE_S)
         if now >= self._deadline:
             self._deadline = now + _AGREE_S + 2 * self._membership.latency_s
@@ -277,8 +302,12 @@ class GroupFormation:
         self._has_changed = self.has_ended = True
 
     def _form_group(self) -> None:
-        plans = {each: plan for each in self._remaining if (plan := self._proposals[each].plan) is not None}
-        plans[self._own.peer_id] = self._plan
+        # Sums in the order of the peer ids, which are random, would round differently in each run.
+        plans = {}
+        for member in sorted([self._own, *self._remaining.values()], key=member_order):
+            plan = self._plan if member is self._own else self._proposals[member.peer_id].plan
+            if plan is not None:
+                plans[member.peer_id] = plan
         group = _make_group((self._own.peer_id, *self._remaining), self.stage) if self._absent else self.scheduled
         self.group = Group(group.id, group.members, plans)
         self.has_ended = True

@@ -80,6 +80,8 @@ class Member(NamedTuple):
     min_interval_s: Annotated[float, Field(ge=0, le=MAX_MIN_INTERVAL_S)] = 0.0  # that its work on rounds requires
     pace: Pace = Pace()  # its vote on whether steps wait for their rounds
     max_pause_s: Annotated[float, Field(ge=0)] = 0.0  # for which others wait to keep their steps equal to its own
+    is_paused: bool = False  # it hangs or waits for the others, so their steps must not wait for it
+    last_round: Annotated[int, Field(ge=-1, lt=2**53)] = -1  # set when it has finished with equal steps
 
     @property
     def name(self) -> str:
@@ -91,8 +93,13 @@ class Member(NamedTuple):
 
     @property
     def has_equal_steps(self) -> bool:
-        """Whether it keeps step with other such members; see `swarm/gossip/equal_steps.py`."""
+        """Whether it keeps step with other such members; see `swarm/pacing/equal_steps.py`."""
         return self.max_pause_s > 0
+
+    @property
+    def is_awaited(self) -> bool:
+        """Whether its groups wait for it beyond their deadline. It then neither listens nor refuses a round."""
+        return self.max_pause_s > 0 and not self.is_paused
 
     @property
     def is_training(self) -> bool:
@@ -117,6 +124,22 @@ class MembershipView:
     def training(self) -> tuple[Member, ...]:
         """The members that have neither left nor finished their local steps."""
         return tuple(member for member in self.present if not member.is_done)
+
+    @cached_property
+    def _training_by_index(self) -> dict[int, Member]:
+        return {member.peer_index: member for member in self.training}
+
+    def find_training(self, peer_index: int) -> Member | None:
+        return self._training_by_index.get(peer_index)
+
+    def training_in_round(self, round: int) -> tuple[Member, ...]:
+        """Returns the members that train, and those with equal steps that have finished after this round.
+
+        So the groups and gains of a slow peer's last rounds do not depend on when the others finish.
+        """
+        if len(self.training) == len(self.members):
+            return self.training
+        return tuple(member for member in self.members if member.is_training or 0 <= round <= member.last_round)
 
     @cached_property
     def min_interval_s(self) -> float:

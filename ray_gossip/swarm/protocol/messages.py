@@ -100,13 +100,13 @@ class RoundPlan(NamedTuple):
     num_stripes: Annotated[int, Field(ge=1, le=MAX_FRAGMENTS)]
     bit_budget: Annotated[float, Field(ge=0, le=32)]  # for each parameter, that it wants for the group's next round
     interval_s: Annotated[float, Field(ge=0, allow_inf_nan=False)] = 0.0  # of the sender's rounds; a group's shortest
-    is_behind: bool = False  # it has the weight 0, unless all senders are behind; see `swarm/gossip/lag.py`
+    is_behind: bool = False  # it has the weight 0, unless all senders are behind; see `swarm/pacing/lag.py`
     is_listening: bool = (
         False  # it sends nothing, and has room for an answer of `bits`; see `swarm/network/listening.py`
     )
     is_sampled: bool = True  # its message holds the norm and a sketch of its parameters
     age: Count = 0  # of its model; see `ModelAge.steps`
-    # These three are 0 without equal steps (`swarm/gossip/equal_steps.py`). A group agrees on the largest of each.
+    # These three are 0 without equal steps (`swarm/pacing/equal_steps.py`). A group agrees on the largest of each.
     step: Count = 0
     interval_steps: Annotated[int, Field(ge=0, lt=2**32)] = 0  # until the next round
     step_s: Annotated[float, Field(ge=0, allow_inf_nan=False)] = 0.0

@@ -27,7 +27,7 @@ from ray_gossip.mixing.schedule import (
     num_lasting_groups,
     padded_grid_size,
 )
-from ray_gossip.swarm.protocol.group_formation import Group, GroupFormation, short_id
+from ray_gossip.swarm.protocol.group_formation import NOBODY, Group, GroupFormation, Missing, short_id
 from ray_gossip.swarm.protocol.members import Member, Slot
 from ray_gossip.swarm.protocol.membership import DEAD_S, Membership
 from ray_gossip.swarm.protocol.messages import Header, Proposal, RoundPlan, Stage
@@ -56,6 +56,8 @@ class Round:
     interval_s: float = 0.0  # until this peer's next round is due
     plan: RoundPlan
     behind_from: float = math.inf  # see `LagTracker`
+    # Returns whether it still waits beyond `wait_s` for members with equal steps. The trainer's deadline ends that.
+    awaits_groupmates: Callable[[], bool] = lambda: False
     # Returns why this peer cannot take part in a round.
     excuse: Callable[[int], Cause | None] = lambda round: None
 
@@ -110,9 +112,9 @@ class Rounds:
         self._resized_at = -math.inf  # when the number of slots last changed
 
     def begin(self, round: Round) -> None:
-        """Begins a round. A peer that is several rounds behind skips to the swarm's."""
+        """Begins a round. A peer that is several rounds behind skips to the swarm's, unless its groups await it."""
         latest = self._membership.progress.latest_round
-        is_behind = latest > round.number + 1 and self._fits_any_round
+        is_behind = latest > round.number + 1 and self._fits_any_round and not self._membership.own.is_awaited
         round.number = max(latest if is_behind else round.number, self._membership.own.from_round)
         self._round = round
         self._begin_first_stage(round)
@@ -168,9 +170,9 @@ class Rounds:
         return self._round is not None and not (self._round.stands and self._formation and self._formation.stands)
 
     @property
-    def awaited(self) -> Member | None:
-        """See `GroupFormation.awaited`."""
-        return self._formation.awaited if self._formation is not None else None
+    def missing(self) -> Missing:
+        """See `GroupFormation.missing`."""
+        return self._formation.missing if self._formation is not None else NOBODY
 
     @property
     def absent(self) -> Causes:
@@ -224,7 +226,8 @@ class Rounds:
         """Tells the sender of an early proposal if this peer will not come. Returns whether it has done so."""
         own = self._membership.own
         is_called = proposal.stage.round <= self._membership.progress.latest_round
-        may_refuse = is_called and self._round is None and not own.has_equal_steps
+        is_awaited = own.is_awaited or (self._gossip.fixed_delay is not None and not own.is_paused)
+        may_refuse = is_called and self._round is None and not is_awaited
         busy_s = self._busy_s(proposal.stage.round) if may_refuse else 0.0
         if busy_s or not own.is_training:
             cause = Cause(Code.BUSY, f"{busy_s:.0f}") if own.is_training else Cause(Code.IS_DONE)
@@ -301,6 +304,7 @@ class Rounds:
             min_size=len(scheduled) if self._gossip.is_exact_round(round.number) else self._gossip.min_group_size,
             deadline=max(self._membership.clock(), round.calls_at) + round.wait_s,
             plan=round.plan,
+            awaits_groupmates=round.awaits_groupmates,
             excuse=excuse,
             stands=round.stands,
         )
@@ -322,13 +326,13 @@ class Rounds:
         """Ends a round without a group, or waits in the swarm's next round if this peer came too late.
 
         In that round it calls the others only after a whole interval. Otherwise a peer that is always late would make
-        them run rounds back to back. Without overlap, or if its message fits only the original round, the peer does not
-        wait, and trains on until it is called.
+        them run rounds back to back. With a fixed delay, or if its message fits only the original round, the peer does
+        not wait, and trains on until it is called.
         """
         later = formation.later_round if round.position == 0 else None
         if later is None:
             round.aborted = RoundAborted("alone", Cause(Code.NO_GROUP, str(formation.min_size)), *formation.absent)
-        elif round.num_skips == _MAX_SKIPS or not self._gossip.overlap or not self._fits_any_round:
+        elif round.num_skips == _MAX_SKIPS or self._gossip.fixed_delay is not None or not self._fits_any_round:
             round.aborted = RoundAborted("alone", Cause(Code.CAME_LATE, str(later)))
         else:
             round.num_skips += 1
@@ -386,12 +390,14 @@ class Rounds:
         """Returns the member in each slot, and this peer's slot. They stay the same while nobody comes or goes."""
         own, training = self._membership.own, self._membership.view.training
         if self._slots is None or self._slots[0] is not training or round >= self._slots[1]:
-            members = [member for member in training if member.from_round <= round] if own.is_training else [own]
+            known = self._membership.view.training_in_round(round)
+            members = [member for member in known if member.from_round <= round] if own.is_training else [own]
             slots = assign_slots(members, num_initial_peers=self._num_initial_peers)
-            next_entry = min((member.from_round for member in training if member.from_round > round), default=2**63)
+            changes = [change for member in known for change in (member.from_round, member.last_round + 1)]
+            next_change = min((change for change in changes if change > round), default=2**63)
             if self._slots is not None and len(slots) != len(self._slots[2]):
                 self._resized_at = self._membership.clock()
-            self._slots = (training, next_entry, slots, slots.index(own))
+            self._slots = (training, next_change, slots, slots.index(own))
             self._schedule = {}
         return self._slots[2:]
 

@@ -66,6 +66,7 @@ def summarize(
         **_sample_counts(state, samples_per_step),
         "samples_per_s": _samples_per_s(state),
         "bytes_sent": state.bytes_sent,
+        "pace": state.pace_notice or None,
         "bits": bits,
         "fragment_share": fragment_share,
         "indirect_connections": state.indirect_connections(),

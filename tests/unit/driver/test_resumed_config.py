@@ -113,3 +113,12 @@ def test_run_that_began_with_plain_mean_resumes_with_it(tmp_path, overrides, res
     file.write_text("".join(line for line in lines if line.split(":")[0].strip() not in PLAIN_MEAN))
     gossip = config_for_resume(tmp_path, None, overrides)[0].gossip
     assert (gossip.rescale, gossip.average_second_moments) == (rescales, False)
+
+
+@pytest.mark.parametrize(("overrides", "is_equal"), [([], True), (["gossip.steps=20"], False)])
+def test_run_of_an_earlier_version_has_equal_steps_only_with_an_automatic_interval(tmp_path, overrides, is_equal):
+    save_run(tmp_path)
+    assert config_for_resume(tmp_path, None, overrides)[0].gossip.wants_equal_steps(has_fixed_share=True)
+    file = tmp_path / "config.yaml"
+    file.write_text(file.read_text().replace("  delay: null\n", ""))
+    assert config_for_resume(tmp_path, None, overrides)[0].gossip.wants_equal_steps(has_fixed_share=True) == is_equal

@@ -28,6 +28,7 @@ images mixing checkpoints
 state
 swarm/protocol swarm/access data
 swarm/codec models
+swarm/pacing
 swarm/link
 swarm/joining
 swarm/gossip
@@ -57,7 +58,16 @@ HOMES = {
     "sklearn": {"data", "cli"},  # the template of `ray-gossip init`
     "lightning": {"integrations"},
     "transformers": {"integrations"},
-    "pydantic": {"events", "checkpoints", "config", "swarm/protocol", "telemetry", "loop/work", "tuning"},
+    "pydantic": {
+        "events",
+        "checkpoints",
+        "config",
+        "swarm/protocol",
+        "swarm/pacing",
+        "telemetry",
+        "loop/work",
+        "tuning",
+    },
 }
 
 HEAVY = {"torch", "ray", "hivemind"}
@@ -126,11 +136,19 @@ def test_submission_is_the_only_cli_module_that_imports_ray() -> None:
     assert [path for path in importers if noun(path) not in ("driver", "tuning")] == [PACKAGE / "cli/submission.py"]
 
 
-@pytest.mark.parametrize("module", ["config", "cli", "events.records", "api.launch", "cli.status", "tuning.sweep"])
+@pytest.mark.parametrize(
+    "module", ["config", "cli", "events.records", "api.launch", "cli.status", "tuning.sweep", "swarm.pacing.pacer"]
+)
 def test_lightweight_modules_do_not_import_torch_ray_or_hivemind(module: str) -> None:
     code = f"import ray_gossip.{module}, sys; print(*(set(sys.modules) & {HEAVY!r}))"
     done = subprocess.run([sys.executable, "-c", code], capture_output=True, text=True, check=True, timeout=120.0)
     assert done.stdout.split() == []
+
+
+def test_pacing_reads_no_clock_and_does_no_io() -> None:
+    names = {name for path in MODULES if noun(path) == "swarm/pacing" for name in imported(path)}
+    assert "math" in names
+    assert not [name for name in names if name in ("time", "os", "socket") or name.startswith("ray_gossip.system")]
 
 
 def test_driver_imports_neither_torch_nor_hivemind() -> None:

@@ -35,3 +35,14 @@ def test_sweep_that_began_with_plain_mean_resumes_with_it(command, is_earlier, t
     assert cli.main(["tune", *command, "--run-dir", str(tmp_path), "--resume"]) == 0
     gossip = resumed[0].config({"optimizer.lr": 0.1}).gossip
     assert (gossip.rescale, gossip.average_second_moments) == ((False, False) if is_earlier else (True, None))
+
+
+@pytest.mark.parametrize("repeats_command", [False, True])
+def test_each_trial_of_an_earlier_sweep_keeps_its_rule_of_waiting(repeats_command, tmp_path, monkeypatch):
+    space = ["space.gossip.steps.grid=[auto, 20]"]
+    (tmp_path / "sweep.yaml").write_text(sweeps.load(None, space).dump().replace("  delay: null\n", ""))
+    resumed = []
+    monkeypatch.setattr(launch, "tune", lambda sweep, **_: resumed.append(sweep) or {"best": {}})
+    assert cli.main(["tune", *space * repeats_command, "--run-dir", str(tmp_path), "--resume"]) == 0
+    trials = [resumed[0].config({"gossip.steps": steps}).gossip for steps in ("auto", 20)]
+    assert [gossip.wants_equal_steps(has_fixed_share=True) for gossip in trials] == [True, False]

@@ -5,9 +5,9 @@ import torch
 
 from ray_gossip.config.gossip import MAX_FRAGMENTS
 from ray_gossip.mixing.bit_budget import BIT_WIDTHS
+from ray_gossip.swarm.codec.planning import MOMENT_PARTS
 from ray_gossip.swarm.codec.quantization import (
     BLOCK,
-    MOMENT_PARTS,
     BlockLayout,
     BlockSketch,
     block_bytes,

@@ -24,7 +24,7 @@ from ray_gossip.swarm.gossip.engine import GossipEngine
 from ray_gossip.swarm.link import network_client
 from ray_gossip.swarm.link.network_client import CallInterruptedError
 from ray_gossip.swarm.protocol.members import MembershipView
-from tests.unit.fake_network import FakeNetwork, answered, averaged_in
+from tests.unit.fake_network import FakeNetwork, answered
 from tests.unit.members import member
 
 
@@ -190,7 +190,7 @@ class EndlessAllReduce(Rounds):
 def test_local_steps_wait_for_allreduce_unless_peer_is_leaving(is_leaving):
     network = EndlessAllReduce()
     engine = engine_on(network)
-    engine.pacer._record_durations(averaged_in(60.0 if is_leaving else 0.5))  # the wait is twice as long
+    engine.pacer.timer.allreduces_s.append(60.0 if is_leaving else 0.5)  # the wait is twice as long
     if is_leaving:
         threading.Timer(0.2, lambda: setattr(network, "is_leaving", True)).start()
     started = time.monotonic()
@@ -214,7 +214,7 @@ def busy_durations_during(call, signals):
 def test_peer_that_waits_for_its_mean_is_not_busy():
     network = EndlessAllReduce()
     engine = engine_on(network)
-    engine.pacer._record_durations(averaged_in(1.25))  # the wait is twice as long, and a peer is busy after 2 s
+    engine.pacer.timer.allreduces_s.append(1.25)  # the wait is twice as long, and a peer is busy after 2 s
     engine.after_step(1)
     assert busy_durations_during(lambda: engine.after_step(2), network.signals) == {0.0}
 
@@ -228,7 +228,7 @@ class SlowState(VectorState):
 
 
 def test_peer_is_busy_only_after_its_work_on_a_round(monkeypatch):
-    monkeypatch.setattr("ray_gossip.swarm.link.shared_memory._BUSY_S", 0.3)
+    monkeypatch.setattr("ray_gossip.swarm.pacing.round_timing._BUSY_S", 0.3)
     network, state = Rounds((0, 1)), SlowState(torch.zeros(4))
     engine = engine_on(network)
     engine.attach(state)

@@ -6,12 +6,11 @@ from types import SimpleNamespace
 import pytest
 import torch
 
-from ray_gossip.config import GossipConfig, parse
+from ray_gossip.config import parse
 from ray_gossip.errors import ConfigError, SwarmError
 from ray_gossip.loop.checkpoint_state import LoopCheckpointState
 from ray_gossip.loop.swarm_entry import start_swarm
 from ray_gossip.state.optimizers.optimizer_state import export_optimizer_state
-from ray_gossip.swarm.gossip.equal_steps import EqualSteps
 from ray_gossip.swarm.joining.joiner import SwarmJoiner
 from ray_gossip.swarm.joining.snapshot import Snapshot
 from ray_gossip.swarm.link.ipc import StateTransfer
@@ -19,6 +18,7 @@ from ray_gossip.swarm.link.network_client import CallInterruptedError
 from ray_gossip.swarm.protocol.members import MembershipView, SwarmProgress
 from tests.unit.fake_network import FakeNetwork, answered
 from tests.unit.members import member
+from tests.unit.swarm.pacing.scripted_host import ScriptedHost
 from tests.unit.trainers import make_trainer, state_of
 
 START_S = 1.0
@@ -174,7 +174,7 @@ def test_initial_peer_that_misses_start_joins_running_swarm(round, begins_at):
         joiner=entry(ScriptedNetwork(SwarmProgress(latest_round=round))),
         join=lambda **_: None,
         first_step=0,
-        equal_steps=EqualSteps(GossipConfig(), ScriptedNetwork()),
+        equal_steps=ScriptedHost().pacer.equal_steps,
         join_running_swarm=lambda: 70,
         notices=[],
         network=ScriptedNetwork(),

@@ -54,7 +54,7 @@ def disturb(simulation, rng):
         case "join":
             SimulatedPeer(simulation, len(simulation.peers), STEP_S).join()
         case "plan":
-            peer.pace = Pace(rng.choice([0, 2, 4, 8]))
+            peer.update_record(pace=Pace(rng.choice([0, 2, 4, 8])))
         case "partition":
             simulation.cut_off = {peer.index}
             simulation.after(rng.choice([0.05, 2.0]), lambda: setattr(simulation, "cut_off", ()))

@@ -3,7 +3,7 @@
 import pytest
 
 from ray_gossip.swarm.codec.round_result import RoundResult
-from ray_gossip.swarm.gossip.lag import LagTracker
+from ray_gossip.swarm.pacing.lag import LagTracker
 from ray_gossip.swarm.protocol.messages import RoundPlan
 
 

@@ -4,7 +4,13 @@ import pytest
 
 from ray_gossip.config import GossipConfig, parse
 from ray_gossip.errors import ConfigError
-from ray_gossip.swarm.gossip.round_timing import MIN_WAIT_S, RoundTimer, round_timer_at_step
+from ray_gossip.swarm.pacing.round_timing import MIN_WAIT_S, RoundTimer
+
+
+def round_timer_at_step(gossip, local_step):
+    timer = RoundTimer(gossip, position=0.0)
+    timer.start(local_step)
+    return timer
 
 
 def beginnings(gossip, num_rounds):

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import math
 import statistics
-import time
 from collections import deque
 
 from ray_gossip.config import GossipConfig
@@ -19,25 +18,27 @@ _RECENT_ROUNDS = 16
 MIN_WAIT_S = 1.0  # an RPC can take this long on busy cores, however short the interval is
 QUANTIZED_WAIT_STEPS = 64  # a long wait, because a group that leaves out a member must rebuild its reference
 _MAX_LAG = 8  # rounds; a peer whose groupmates wait for it is behind by at most the number of the grid's axes
-_SYNCHRONOUS_S = 5.0  # without overlap, the wait for a missing groupmate is this plus one local step
+_SYNCHRONOUS_S = 5.0  # with a fixed delay, a missing groupmate may be this late
 _RECENT_STEPS = 16  # recent local steps over which the median duration is taken
+_BUSY_S = 2.0  # a trainer is busy if it has taken no step for this long, and for _BUSY_STEPS usual steps
+_BUSY_STEPS = 4
 
 
 class RoundTimer:
-    """Tracks when one peer's next round is due.
+    """Tracks when one peer's next round is due, and how long its steps and rounds take.
 
     Args:
         position: the current position, in local steps or in seconds of any clock.
-        round: the first round that the peer may begin.
     """
 
-    def __init__(self, gossip: GossipConfig, *, position: float, round: int = 0) -> None:
+    def __init__(self, gossip: GossipConfig, *, position: float) -> None:
         self._gossip = gossip
         self._is_quantized = gossip.is_quantized
         self._fixed_steps = None if gossip.has_auto_interval else gossip.interval_steps_or_default
         self._last_round_position = position  # when the peer began its last round, or joined
-        self.next_round = round  # the next round
-        self._came_late = False  # to the latest round
+        self._fixed_position: float | None = None  # of the next round, with equal steps
+        self.next_round = 0
+        self._is_behind = False  # the latest round has shown that groupmates are at later ones
         self.interval_multiplier = 1  # set by consensus control
         self._step_s: deque[float] = deque(maxlen=_RECENT_STEPS)
         self._running_s: deque[float] = deque(maxlen=_RECENT_STEPS)  # the same without the waits for a core
@@ -45,9 +46,28 @@ class RoundTimer:
         self.usual_step_s = 0.0  # the median of recent local steps
         self.usual_core_wait_s = 0.0  # the part of it in which a step waits for a core
         self.usual_work_s = 0.0  # the median time that the device has worked on recent rounds
+        self._matchmakings_s: deque[float] = deque(maxlen=_RECENT_ROUNDS)
+        self.allreduces_s: deque[float] = deque(maxlen=_RECENT_ROUNDS)
+        self.groupmate_step_s = 0.0  # of the slowest groupmate with which this peer keeps step
         self.is_counting_steps = gossip.seconds is None  # positions are local steps rather than seconds
         self.is_waiting = False  # every step waits for a round
         self.auto_interval = 2  # the first round checks the device's memory, which is fullest from the second step on
+
+    def start(self, position: float, *, round: int = 0, is_late: bool = False) -> None:
+        """Begins the first interval. A swarm that resumes with a fixed number of steps keeps the steps of its rounds.
+
+        Args:
+            round: the first round that the peer may begin.
+            is_late: it joins a running swarm.
+        """
+        self.follow_calls()
+        self.next_round = 0
+        self._last_round_position = position
+        if self.is_counting_steps and self._fixed_steps and not is_late:
+            self._last_round_position = 0.0
+            while self.due_at <= position:
+                self.begin_round(self.due_at, called=-1)
+        self.next_round = max(self.next_round, round)
 
     def interval_before_round(self, round: int) -> float:
         """Returns the distance between the beginning of `round` and that of the previous round.
@@ -59,20 +79,35 @@ class RoundTimer:
         share = min(1.0, (round + 1) / (gossip.warmup_rounds + 1))
         if gossip.seconds is not None:
             return self.interval_multiplier * gossip.seconds * share
-        steps = self._fixed_steps or (1 if self.is_waiting else self.auto_interval)
+        steps = self._fixed_steps or (1 if self.is_waiting else max(self.auto_interval, gossip.delay or 1))
         return self.interval_multiplier * max(1, int(steps * share + 0.5))  # `round` would round halves to even
 
-    def is_due(self, position: float) -> bool:
-        """Whether the next round is due by this peer's own count."""
-        return position - self._last_round_position >= self.interval_before_round(self.next_round)
+    @property
+    def due_at(self) -> float:
+        """The position at which the next round is due."""
+        if self._fixed_position is not None:
+            return self._fixed_position
+        return self._last_round_position + self.interval_before_round(self.next_round)
+
+    def is_due(self, position: float, *, called: int = -1) -> bool:
+        """Returns whether the next round is due, or this peer follows a call to it."""
+        return position >= self.due_at or (self._fixed_position is None and called >= self.next_round)
+
+    def fix_next_round(self, position: float) -> None:
+        """Makes the next round begin at this position, whether or not a groupmate calls."""
+        self._fixed_position = position
+
+    def follow_calls(self) -> None:
+        self._fixed_position = None
 
     def begin_round(self, position: float, *, called: int) -> int:
         """Begins the next round, or the one to which this peer was called if that is later. Returns its number.
 
-        Quantized rounds are taken in order, unless they are over: on a grid, other groups are often a few rounds ahead
-        while this peer's groupmates still wait for it.
+        Quantized rounds and those with equal steps are taken in order, unless they are over: on a grid, other groups
+        are often a few rounds ahead while this peer's groupmates still wait for it.
         """
-        keeps_order = self._is_quantized and not self._came_late and called <= self.next_round + _MAX_LAG
+        is_awaited = self._fixed_position is not None or (self._is_quantized and called <= self.next_round + _MAX_LAG)
+        keeps_order = is_awaited and not self._is_behind
         round = self.next_round if keeps_order else max(self.next_round, called)
         self._last_round_position = position
         self.next_round = round + 1
@@ -81,7 +116,7 @@ class RoundTimer:
     def skip_past(self, round: int) -> None:
         """Goes on after a round in which the network process has listened."""
         self.next_round = max(self.next_round, round + 1)
-        self._came_late = False
+        self._is_behind = False
 
     def end_round(
         self, round: int, *, interval_multiplier: int, position: float, is_early: bool = False, causes: Causes = ()
@@ -92,7 +127,10 @@ class RoundTimer:
             is_early: the others have not begun this round yet, and will within one interval.
             causes: why it did not average.
         """
-        self._came_late = Code.CAME_LATE in cause_codes(causes)
+        codes = cause_codes(causes)
+        self._is_behind = Code.CAME_LATE in codes or (Code.AHEAD in codes and self._fixed_position is not None)
+        if Code.CAME_LATE in codes:
+            self.follow_calls()
         if round >= self.next_round:
             self._last_round_position = position + (self.interval_before_round(round) if is_early else 0.0)
             self.next_round = round + 1
@@ -109,6 +147,23 @@ class RoundTimer:
         """Records how long the device has worked on a round."""
         self._work_s.append(work_s)
         self.usual_work_s = statistics.median_low([0.0, *self._work_s])  # the first round also sets everything up
+
+    def record_round_durations(self, *, matchmaking_s: float, allreduce_s: float) -> None:
+        self._matchmakings_s.append(matchmaking_s)
+        self.allreduces_s.append(allreduce_s)
+
+    @property
+    def usual_matchmaking_s(self) -> float:
+        return statistics.median(self._matchmakings_s or [0.0])
+
+    @property
+    def usual_allreduce_s(self) -> float:
+        return statistics.median(self.allreduces_s or [0.0])
+
+    @property
+    def slowest_step_s(self) -> float:
+        """The usual step of this peer, or of a slower groupmate with which it keeps step."""
+        return max(self.usual_step_s, self.groupmate_step_s)
 
     def update_auto_interval(self, *, has_averaged: bool, min_interval_s: float = 0.0) -> None:
         """Chooses the interval of `gossip.steps=auto` after a round. It grows while rounds find nobody.
@@ -150,11 +205,11 @@ class RoundTimer:
     def groupmate_wait_s(self) -> float:
         """How long this peer waits for late groupmates.
 
-        With overlap the wait is free, so it lasts one interval or more. Without overlap it blocks local steps, so it
-        lasts only until a called peer has finished its current step, plus a margin.
+        In the background the wait is free, so it lasts one interval or more. With a fixed delay it blocks local steps,
+        so it lasts only until a called peer has finished its previous round and its current step, plus a margin.
         """
-        if not self._gossip.overlap:
-            return self._gossip.matchmaking_s or _SYNCHRONOUS_S + self.usual_step_s
+        if (delay := self._gossip.fixed_delay) is not None:
+            return self._gossip.matchmaking_s or _SYNCHRONOUS_S + (1 + delay) * self.usual_step_s
         quantized_s = QUANTIZED_WAIT_STEPS * self.usual_step_s if self._is_quantized else 0.0
         return min(self._gossip.matchmaking_s or float("inf"), max(MIN_WAIT_S, self.interval_s, quantized_s))
 
@@ -164,19 +219,6 @@ def min_work_s(min_interval_s: float) -> float:
     return min_interval_s * _MAX_WORK_SHARE / _TOLERANCE
 
 
-def round_timer_at_step(gossip: GossipConfig, local_step: int) -> RoundTimer:
-    """Returns the pace of a swarm that starts at `local_step`, with all earlier rounds counted as done.
-
-    With an interval in seconds or `gossip.steps=auto`, the first interval begins now, and the round number comes from
-    the checkpoint (`Network.first_round`).
-    """
-    pace = RoundTimer(gossip, position=0.0)
-    if not pace.is_counting_steps:
-        return RoundTimer(gossip, position=time.monotonic())
-    if gossip.has_auto_interval:
-        return RoundTimer(gossip, position=float(local_step))
-    position = pace.interval_before_round(0)
-    while position <= local_step:
-        pace.begin_round(position, called=-1)
-        position += pace.interval_before_round(pace.next_round)
-    return pace
+def busy_after_s(usual_step_s: float) -> float:
+    """Returns the pause after which a trainer counts as busy."""
+    return max(_BUSY_S, _BUSY_STEPS * usual_step_s)

@@ -1,0 +1,284 @@
+"""Keeps peers at the same step if each has a fixed share of the work, and ends waits that would deadlock.
+
+Such peers begin each round at the same step, and a peer stops training while its round lacks one of them. So a fast
+peer cannot run ahead, lower its learning rate and finish early.
+
+A peer that waits for a groupmate keeps sending it a `Question`. The wait ends in one of these ways:
+
+- The groupmate arrives, dies or finishes.
+- Its `Answer` says that it has taken as many steps. Under DDP, nobody would wait for it either.
+- It is in a collective of torch that the waiting peer has not reached. It marks itself as *paused* until its next step.
+- It has made no progress for `gossip.max_pause_s`, by the clock of the waiting peer. That peer sends `GAVE_UP`, and the
+  groupmate's network process marks it as paused, since its trainer may be frozen.
+"""
+
+from __future__ import annotations
+
+import math
+import threading
+from typing import Annotated, NamedTuple
+
+from pydantic import Field
+
+from ray_gossip.config import GossipConfig
+from ray_gossip.events.causes import Code, describe_causes
+from ray_gossip.swarm.codec.round_result import RoundResult
+from ray_gossip.swarm.pacing.collectives import NUM_COMPARED_ROUNDS, CollectiveHistory, RoundCounts
+from ray_gossip.swarm.pacing.host import Host
+from ray_gossip.swarm.pacing.round_timing import RoundTimer, busy_after_s
+from ray_gossip.swarm.protocol.members import Count, Member
+from ray_gossip.swarm.protocol.messages import MalformedMessageError, from_wire, to_wire
+
+NOTE_PREFIX = b"steps "
+GAVE_UP = NOTE_PREFIX + b"!"
+FIRST_QUESTION_S = 0.1  # most waits are over by then
+_QUESTION, _ANSWER = NOTE_PREFIX + b"?", NOTE_PREFIX + b"="
+_MAX_QUESTION_INTERVAL_S = 0.5
+_NOTICE_S = 15.0  # a longer wait would look like a hang
+_MAX_STEP = 2**52  # whatever a groupmate claims, this peer's messages stay valid
+_HAS_GONE = {Code.UNREACHABLE, Code.HAS_LEFT, Code.IS_DONE}  # other messages report these
+
+
+class Question(NamedTuple):
+    """Tells a peer that the sender cannot train until it comes to a round."""
+
+    round: Count
+    step: Annotated[int, Field(ge=0, lt=_MAX_STEP)]  # 0 without equal steps
+    num_collectives: int | None
+    common_rounds: Annotated[tuple[RoundCounts, ...], Field(max_length=NUM_COMPARED_ROUNDS)]
+
+
+class Answer(NamedTuple):
+    """Says how far the sender is."""
+
+    step: Count = 0
+    is_waiting: bool = False  # for an earlier round, and with a deadline of its own
+
+
+class EqualSteps:
+    """One peer's part in keeping the steps equal.
+
+    Peers compare their *steps*: the local steps, plus those that a peer has lacked at its script's collectives.
+
+    Attributes:
+        is_waiting: the trainer waits for a round. The pacer sets it.
+        answers: the latest of each groupmate, by its peer id.
+        overdue: the indices of the members for which this peer has waited in vain, until they are back.
+    """
+
+    def __init__(self, gossip: GossipConfig, host: Host, timer: RoundTimer) -> None:
+        self._gossip = gossip
+        self._host = host
+        self._timer = timer
+        self.is_enabled = False
+        self.is_waiting = False
+        self.answers: dict[str, Answer] = {}
+        self.overdue = set[int]()
+
+        self._lock = threading.RLock()  # notes arrive in another thread
+        self._max_pause_s = gossip.max_pause_s
+        self._num_long_pauses = 0
+        self._finished_step = 0  # the latest local step, once its rounds have begun
+        self._num_lacking = 0  # steps
+        self._lacks_more_from = math.inf  # a round, which shows the others' further steps before the latest collective
+        self._begun_round = -1
+
+        # The script's collectives:
+        self._history = CollectiveHistory()
+        self._count_at_start = 0
+        self._count_at_step = self._count_at_round = 0
+        self._num_passed = 0  # NCCL blocks the device and not the host, so only a step that it has finished shows this
+
+    def enable(self, *, is_starting: bool) -> None:
+        """Makes this peer keep step with the others.
+
+        Args:
+            is_starting: they wait for its first step too. A replacement must not stop them while it compiles its model.
+        """
+        self.is_enabled = True
+        self._publish(max_pause_s=self._max_pause_s if is_starting else 0.0)
+
+    def disable(self) -> None:
+        self.is_enabled = False
+        self._timer.follow_calls()
+        self._publish(max_pause_s=0.0)
+
+    def start_counting(self) -> None:
+        """Call it in peers that have waited for each other at the start, and so have passed the same collectives."""
+        self._count_at_start = self._host.count_collectives() or 0
+
+    def pause(self) -> None:
+        """Lets the others train on until this peer's next step. Call it in any other wait for their steps."""
+        if self.is_enabled:
+            self._publish(is_paused=True)
+
+    def step_at(self, local_step: int) -> int:
+        return local_step + self._num_lacking
+
+    # ---- steps and rounds -------------------------------------------------------------------------------------------
+
+    def before_rounds(self) -> None:
+        """Call it after each local step, before the work on rounds."""
+        host = self._host
+        if host.num_long_pauses > self._num_long_pauses:
+            self._num_long_pauses = host.num_long_pauses
+            # The script may make the same pause in every epoch, and wait for the others in it.
+            self._max_pause_s = min(self._gossip.max_pause_s, busy_after_s(self._timer.usual_step_s))
+            self._publish(is_paused=True)  # as the network process has done
+            host.notifier.say_once(
+                "catching_up", "the others have trained on during its pause, so it takes extra steps to catch up"
+            )
+
+        with self._lock:
+            self._count_at_step = self._count_collectives() or 0
+            if self._count_at_step != self._num_passed and not host.is_device_behind(0):
+                self._num_passed = self._count_at_step
+            if host.own.is_paused:
+                self._timer.follow_calls()
+            self._publish(is_paused=False, max_pause_s=self._max_pause_s if self.is_enabled else 0.0)
+
+    def after_rounds(self, local_step: int) -> None:
+        self._finished_step = local_step
+
+    def begin_round(self, round: int) -> None:
+        self._begun_round = round
+        self._count_at_round = self._count_at_step
+
+    def end_round(self, result: RoundResult, *, began_at: int) -> None:
+        """Follows the group's interval. A peer that lags takes up to twice as many steps, until it has caught up."""
+        self.overdue.difference_update(result.group)
+        with self._lock:
+            if result.outcome == "averaged":
+                counts = RoundCounts(result.round, self._count_at_round, self._count_at_step)
+                self._history.record_round(counts, result.group)
+        if not self.is_enabled:
+            return
+        self._report_absent_members(result)
+        if (agreed := result.plan) is None:
+            return
+
+        with self._lock:
+            lag = max(0, min(agreed.step, _MAX_STEP) - self.step_at(began_at))
+            if result.round >= self._lacks_more_from:  # the next collective would stop it before it has caught up
+                self._lacks_more_from = math.inf
+                self._num_lacking += lag
+                lag = 0
+        self._timer.fix_next_round(began_at + agreed.interval_steps + min(lag, agreed.interval_steps))
+
+    def _report_absent_members(self, result: RoundResult) -> None:
+        for cause in result.causes:
+            if cause.peer_index is None or cause.peer_index in result.group or cause.code in _HAS_GONE:
+                continue
+            member = self._host.view.find_training(cause.peer_index)
+            if member is not None and member.has_equal_steps:
+                text = f"round {result.round} lacks {member.name} despite equal steps: {describe_causes([cause])}"
+                self._host.notifier.say_once("left_out", text, about=member.peer_index)
+
+    # ---- notes ------------------------------------------------------------------------------------------------------
+
+    def ask(self, member: Member, local_step: int) -> None:
+        """Sends a `Question` about the round in flight."""
+        step = self.step_at(local_step) if self.is_enabled else 0
+        rounds = self._history.rounds_with(member.peer_index)
+        question = Question(self._begun_round, step, self._count_collectives(), rounds)
+        if member.has_equal_steps or question.num_collectives is not None:
+            self._host.send_note(member.peer_id, _QUESTION + to_wire(question))
+
+    def on_note(self, sender: str, payload: bytes) -> None:
+        """Handles a note that begins with `NOTE_PREFIX`. It runs while the training thread may be blocked."""
+        try:
+            if payload.startswith(_ANSWER):
+                self.answers[sender] = from_wire(Answer, payload.removeprefix(_ANSWER))
+                return
+            question = from_wire(Question, payload.removeprefix(_QUESTION))
+        except MalformedMessageError:  # it is dropped, like any other malformed message
+            return
+
+        with self._lock:
+            if self._is_waiting_for_sender(question):  # its data is shorter, or its GradScaler has skipped a step
+                if self.is_enabled and question.step > self.step_at(self._finished_step):
+                    self._num_lacking = question.step - self._finished_step
+                    self._lacks_more_from = question.round
+                self._publish(is_paused=True)
+            answer = Answer(self.step_at(self._finished_step), self.is_waiting)
+        self._host.send_note(sender, _ANSWER + to_wire(answer))
+
+    def _is_waiting_for_sender(self, question: Question) -> bool:
+        count = self._count_collectives()
+        is_stuck_on_device = self._host.sent_at_s == math.inf and question.round == self._begun_round
+        is_outdated = question.round <= self._begun_round and not is_stuck_on_device
+        if is_outdated or count is None or question.num_collectives is None:
+            return False
+        their_count = question.num_collectives + self._history.offset_from(question.common_rounds)
+        return count > max(their_count, self._num_passed)
+
+    def _count_collectives(self) -> int | None:
+        count = self._host.count_collectives()
+        return None if count is None else count - self._count_at_start
+
+    def _publish(self, **fields: float) -> None:
+        with self._lock:
+            own = self._host.own
+            if changed := {name: value for name, value in fields.items() if getattr(own, name) != value}:
+                self._host.update_record(**changed)
+
+
+class GroupmateWatch:
+    """Follows the missing groupmates during one wait. Its times count from the beginning of that wait."""
+
+    def __init__(self, gossip: GossipConfig, host: Host, timer: RoundTimer, steps: EqualSteps, local_step: int) -> None:
+        self._gossip = gossip
+        self._host = host
+        self._timer = timer
+        self._steps = steps
+        self._local_step = local_step
+        self._ask_at_s = FIRST_QUESTION_S
+        self._member_id = ""
+        self._answer = Answer()
+        self._progress_at_s = 0.0
+
+    def ask_if_due(self, member: Member, waited_s: float) -> None:
+        if waited_s >= self._ask_at_s:
+            self._ask_at_s = waited_s + min(waited_s, _MAX_QUESTION_INTERVAL_S)
+            self._steps.ask(member, self._local_step)
+
+    def has_caught_up(self, member: Member) -> bool:
+        """Returns whether a member has taken as many steps, so that it may be waiting for this peer."""
+        answer = self._steps.answers.get(member.peer_id, Answer())
+        return self._steps.is_enabled and answer.step >= self._steps.step_at(self._local_step)
+
+    def deadline_s(self, member: Member, waited_s: float) -> float:
+        """Returns until when to wait for a member with equal steps. Once that has passed, the round goes on without."""
+        host, answer = self._host, self._steps.answers.get(member.peer_id, self._answer)
+        has_progressed = answer is not self._answer and (answer.is_waiting or answer.step > self._answer.step)
+        if has_progressed or member.peer_id != self._member_id:
+            self._progress_at_s = waited_s
+        self._member_id, self._answer = member.peer_id, answer
+
+        max_pause_s = min(self._gossip.max_pause_s, member.max_pause_s or math.inf)
+        if member.peer_index in self._steps.overdue:
+            max_pause_s = min(max_pause_s, busy_after_s(self._timer.usual_step_s))
+        # Whatever it answers, it lacks at most the steps of two intervals.
+        longest_s = 2 * max(1.0, self._timer.interval_steps) * self._gossip.max_pause_s
+        deadline_s = min(self._progress_at_s + max_pause_s, longest_s)
+
+        if waited_s >= deadline_s:
+            self._give_up(member, waited_s)
+        elif waited_s >= _NOTICE_S:
+            host.notifier.say_once(
+                "waiting_for_step",
+                f"waiting for {member.name} to reach the same step (gossip.equal_steps), for at most "
+                f"{max_pause_s:g} s without a step (gossip.max_pause_s)",
+            )
+        return deadline_s
+
+    def _give_up(self, member: Member, waited_s: float) -> None:
+        self._steps.overdue.add(member.peer_index)
+        self._host.awaits_groupmates = False
+        self._host.send_note(member.peer_id, GAVE_UP)
+        self._host.notifier.say_once(
+            "long_pause",
+            f"it has waited {waited_s:.0f} s for {member.name}, and trains on, so the result may differ from DDP's: if "
+            "that pause is intended, raise gossip.max_pause_s",
+            about=member.peer_index,
+        )

@@ -1,0 +1,415 @@
+"""Decides when a round begins, after which step its mean is applied, and how long that step waits.
+
+    Pace                             The step that waits    Waits for             At most
+    ───────────────────────────────  ─────────────────────  ────────────────────  ─────────────────────────────────
+    a fixed delay of k               k steps later          the mean              until the round ends
+    auto, and the swarm votes so     the round's own        the mean              1.5 s, or 4 usual steps and rounds
+    a fixed interval, equal steps    the next round's       the mean              until the round ends
+    a fixed interval, or equal steps the next round's       a running all-reduce  twice its usual duration
+    auto with an interval of 1       the next one           the mean              a step, while that is cheap
+
+The first row that fits applies. With equal steps, the step first waits for slower members (`equal_steps.py`). Without
+them, a late member listens (`swarm/network/listening.py`), or is left out after `RoundTimer.groupmate_wait_s`.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Generator, Iterator
+from dataclasses import dataclass
+from typing import NamedTuple
+
+from ray_gossip.config import GossipConfig
+from ray_gossip.config.gossip import WorkShare
+from ray_gossip.errors import SwarmError
+from ray_gossip.mixing.pace import Pace
+from ray_gossip.swarm.codec.planning import RoundConditions, RoundPlanner
+from ray_gossip.swarm.codec.round_result import RoundResult
+from ray_gossip.swarm.pacing.auto_pace import AutoPace
+from ray_gossip.swarm.pacing.equal_steps import FIRST_QUESTION_S, EqualSteps, GroupmateWatch
+from ray_gossip.swarm.pacing.host import Host, Wait, WaitReason, Work
+from ray_gossip.swarm.pacing.lag import LagTracker
+from ray_gossip.swarm.pacing.round_timing import RoundTimer
+from ray_gossip.swarm.protocol.group_formation import Lateness
+from ray_gossip.swarm.protocol.messages import RoundPlan
+
+_ALLREDUCE_WAIT_FACTOR = 2.0  # times the usual all-reduce, because one may hang
+_FIRST_ALLREDUCE_WAIT_S = 5.0  # until the first all-reduce has finished
+_MAX_WAIT_S, _MAX_WAIT_FACTOR = 1.5, 4.0  # a step waits for its round at most 1.5 s, or 4 usual steps and rounds
+_LATE_AFTER_S = 0.05  # a groupmate that has not arrived by then counts as late
+_MAX_STAGES = 16  # of one round: the axes of an exact round, and the skips of a late peer
+_MIN_POLL_S, _MAX_POLL_S, _POLL_SHARE = 0.02, 0.5, 0.25  # of the wait so far
+_DEVICE_POLL_S = 0.001
+_MAX_GAP_S = 5.0  # a longer gap between two polls means that this peer was suspended, perhaps with all others
+
+
+class Deadline(NamedTuple):
+    """What a wait is for at present, and how long it may last from its beginning."""
+
+    reason: WaitReason
+    seconds: float
+
+
+_OVER = Deadline("mean", 0.0)
+
+
+@dataclass(slots=True)
+class PacedRound:
+    """The latest round that the trainer has begun."""
+
+    number: int
+    local_step: int
+    began_at_s: float
+    interval_steps: int | None  # since the previous round
+    pace: Pace
+    delay: int | None  # the steps after which its mean must be applied. None: when it has arrived
+    blocked_s: float = 0.0  # the training time that it has cost
+    waited_s: float = 0.0  # the part of it for which its own step has waited
+    awaited_s: float | None = None  # with equal steps, the part of it in which a member was missing
+    is_overtaken: bool = False
+
+
+class Pacer:
+    """Takes one peer from the end of a local step to the beginning of the next.
+
+    Its generators yield what the host must do. The host reports back with `begin_round` and `end_round`.
+    """
+
+    round: PacedRound
+
+    def __init__(
+        self, gossip: GossipConfig, host: Host, planner: RoundPlanner, *, has_skewed_shards: bool = False
+    ) -> None:
+        self._gossip = gossip
+        self._host = host
+        self._planner = planner
+        self._is_auto = gossip.has_auto_interval
+        self.timer = RoundTimer(gossip, position=0.0)
+        self.lag = LagTracker(planner.num_stripes)
+        self.equal_steps = EqualSteps(gossip, host, self.timer)
+        self._auto = AutoPace(gossip, host, self.timer, planner, has_skewed_shards=has_skewed_shards)
+        self.share: WorkShare = "open"
+        self._has_joined_late = False
+        self._previous_round_step: int | None = None
+
+    def set_share(self, share: WorkShare, *, is_starting: bool = False) -> None:
+        """Sets how this peer gets its work, and so whether it keeps equal steps. See `EqualSteps.enable`."""
+        self.share = share
+        is_wanted = self._gossip.wants_equal_steps(has_fixed_share=share == "fixed")
+        if is_wanted and not self.equal_steps.is_enabled:
+            self.equal_steps.enable(is_starting=is_starting)
+        elif self.equal_steps.is_enabled and not is_wanted:
+            self.equal_steps.disable()
+
+    def start(self, local_step: int, *, first_round: int = 0, is_late: bool = False) -> None:
+        """Starts the first interval, once this peer has joined.
+
+        Args:
+            first_round: the earliest round that it may begin.
+            is_late: the swarm is running already.
+        """
+        self._has_joined_late = is_late
+        self.lag.reset()
+        self.timer.start(self._position(local_step), round=first_round, is_late=is_late)
+        if not is_late and self.share == "fixed":
+            self.equal_steps.start_counting()
+        if not is_late and self.equal_steps.is_enabled:
+            self.timer.fix_next_round(self.timer.due_at)
+
+    def stop(self) -> None:
+        """Ends equal steps after the last round. Slower peers keep their groups and gains until they have got there."""
+        if self.equal_steps.is_enabled:
+            self._host.update_record(last_round=self.timer.next_round - 1)
+        self.equal_steps.disable()
+
+    @property
+    def is_repeatable(self) -> bool:
+        """Whether no measurement decides anything, so that the result depends only on the seed."""
+        return self.equal_steps.is_enabled and self._gossip.has_fixed_pace
+
+    # ---- what happens after a step ----------------------------------------------------------------------------------
+
+    def after_step(self, local_step: int) -> Iterator[Work | Wait]:
+        """Yields all that must happen before the next local step."""
+        self.equal_steps.before_rounds()
+        if self._has_round and (yield from self._wait_if_mean_is_due(local_step)):
+            yield Work.APPLY_ROUND
+
+        while not self._has_round and (yield from self._prepare_round(local_step)):
+            yield Work.BEGIN_ROUND
+            if (yield from self._wait_if_mean_is_due(local_step)):
+                yield Work.APPLY_ROUND
+                if not self.round.is_overtaken:
+                    break
+        self.equal_steps.after_rounds(local_step)
+
+    def finish_round(self, local_step: int) -> Iterator[Wait]:
+        """Waits until the round in flight has ended, when the peer cannot train on instead.
+
+        Raises:
+            SwarmError: the round has outlasted all deadlines of the network process.
+        """
+        host, started = self._host, self._host.clock()
+        yield from self._wait_for_round(local_step, self._longest_round_s)
+        host.awaits_groupmates = False  # a groupmate at the same step may never begin this round
+        yield from self.wait_until(host.has_round_ended, Deadline("mean", self._longest_round_s()))
+        self.round.blocked_s += host.clock() - started
+        if not host.has_round_ended():
+            raise SwarmError(
+                f"round {self.round.number} has not ended for {host.clock() - started:.0f} s: check whether the device "
+                "hangs, or raise gossip.allreduce_s"
+            )
+
+    @property
+    def _has_round(self) -> bool:
+        return self._host.sent_at_s is not None
+
+    def _position(self, local_step: int) -> float:
+        return float(local_step) if self.timer.is_counting_steps else self._host.clock()
+
+    def _is_due(self, local_step: int) -> bool:
+        """Returns whether the next round is due, or a groupmate has called this peer to it."""
+        timer, host = self.timer, self._host
+        may_wait = self._is_auto and not self._gossip.delay and timer.interval_multiplier == 1
+        timer.is_waiting = may_wait and host.view.pace.bits > 0
+        return self._gossip.group_size > 1 and timer.is_due(self._position(local_step), called=host.called_round)
+
+    def _prepare_round(self, local_step: int) -> Generator[Work | Wait, None, bool]:
+        """Returns whether a round should begin now. A peer that has listened first needs the means that it missed."""
+        host, timer, is_due = self._host, self.timer, self._is_due(local_step)
+        if not host.has_listened:
+            return is_due
+
+        yield from self._wait_for_device(0)  # so that it listens for as long as it cannot send
+        limit_s = max(timer.usual_step_s, _MAX_WAIT_S if timer.is_waiting else _LATE_AFTER_S)
+        yield from self.wait_until(host.stop_listening, Deadline("listener", limit_s))
+        if not host.stop_listening():
+            return False
+        yield Work.APPLY_MISSED_ROUNDS
+        return True
+
+    def _wait_if_mean_is_due(self, local_step: int) -> Generator[Wait, None, bool]:
+        """Waits as the table at the top says. Returns whether to apply the round in flight now."""
+        host, timer, round = self._host, self.timer, self.round
+        staleness, has_equal_steps = local_step - round.local_step, self.equal_steps.is_enabled
+        if staleness and not has_equal_steps and host.clock() - round.began_at_s > self._gossip.max_pause_s:
+            host.awaits_groupmates = False  # its round waits in the background, where nothing else would end that
+
+        lost_s = 0.0
+        if round.delay is not None:
+            if staleness < round.delay:
+                return False
+            lost_s = yield from self._wait_for_round(local_step, self._longest_round_s)
+            if host.is_leaving:
+                yield from self.finish_round(local_step)
+        elif round.pace.bits and not staleness:
+            lost_s = yield from self._wait_for_round(local_step, self._own_round_limit_s)
+        elif not self._is_auto and not staleness:
+            return False
+        elif has_equal_steps and self._is_due(local_step):
+            limit_s = self._allreduce_limit_s if self._is_auto else self._longest_round_s
+            lost_s = yield from self._wait_for_round(local_step, limit_s)
+        elif not self._is_auto and timer.is_due(self._position(local_step)):
+            lost_s = yield from self._wait_for_round(local_step, self._allreduce_limit_s)
+        elif self._is_auto or has_equal_steps:
+            yield from self._wait_for_device(1)  # the host can queue a mean only behind the steps that it has queued
+            if staleness == 1 and not has_equal_steps:
+                lost_s = yield from self._wait_if_cheap(local_step)
+
+        round.blocked_s += lost_s
+        if not staleness:
+            round.waited_s = lost_s
+        return host.has_round_ended()
+
+    def _wait_if_cheap(self, local_step: int) -> Generator[Wait, None, float]:
+        timer = self.timer
+        is_frequent = timer.interval_before_round(timer.next_round) == 1  # else one more step hardly matters
+        if not is_frequent or self._host.has_round_ended() or not self._auto.can_afford_wait():
+            return 0.0
+        waited_s = yield from self._wait_for_round(local_step, lambda: timer.usual_step_s)
+        return self._auto.record_wait(waited_s)
+
+    # ---- limits of waits --------------------------------------------------------------------------------------------
+
+    def _longest_round_s(self) -> float:
+        """The network process ends each round sooner, so this limit matters only if the device or a thread hangs."""
+        gossip, timer = self._gossip, self.timer
+        stage_s = gossip.exact_timeout_s(2 * 4 * self._planner.num_parameters) + timer.groupmate_wait_s
+        return gossip.max_pause_s + _MAX_STAGES * (stage_s + timer.interval_s)
+
+    def _own_round_limit_s(self) -> float:
+        timer = self.timer
+        if self._planner.is_building_reference:  # a slow peer cannot listen then
+            return timer.usual_step_s
+        usual_s = timer.usual_step_s + timer.usual_matchmaking_s + timer.usual_allreduce_s
+        return max(_MAX_WAIT_S, _MAX_WAIT_FACTOR * usual_s)
+
+    def _allreduce_limit_s(self) -> float:
+        """The limit holds for all waits of a round together. It is 0 while a groupmate is late."""
+        if not self._host.is_in_allreduce and self._seconds_since_sent() > _LATE_AFTER_S:
+            return 0.0
+        limit_s = _ALLREDUCE_WAIT_FACTOR * self.timer.usual_allreduce_s or _FIRST_ALLREDUCE_WAIT_S
+        return limit_s - self.round.blocked_s
+
+    def _seconds_since_sent(self) -> float:
+        assert self._host.sent_at_s is not None
+        return self._host.clock() - self._host.sent_at_s
+
+    # ---- waits ------------------------------------------------------------------------------------------------------
+
+    def wait_until(self, is_over: Callable[[], bool], deadline: Deadline) -> Iterator[Wait]:
+        return self._wait(lambda _: _OVER if is_over() else deadline)
+
+    def _wait_for_device(self, num_steps: int) -> Iterator[Wait]:
+        """Waits while the device has more than so many steps to finish, unless the round in flight ends first."""
+        host = self._host
+        if host.is_device_behind(num_steps):
+            yield from self.wait_until(
+                lambda: not host.is_device_behind(num_steps) or host.has_round_ended(),
+                Deadline("device", self._gossip.max_pause_s),
+            )
+
+    def _wait_for_round(self, local_step: int, limit_s: Callable[[], float]) -> Generator[Wait, None, float]:
+        """Waits for slower members with equal steps, and then at most `limit_s`. Returns the seconds that were lost."""
+        host = self._host
+        watch = GroupmateWatch(self._gossip, host, self.timer, self.equal_steps, local_step)
+        waits_for_members = self.equal_steps.is_enabled or limit_s == self._longest_round_s
+        all_came_at_s: float | None = None
+
+        def find_deadline(waited_s: float) -> Deadline:
+            nonlocal all_came_at_s
+            if host.is_leaving or host.has_round_ended():
+                return _OVER
+            lateness, index = host.missing
+            if lateness == Lateness.PAUSED and self._seconds_since_sent() >= FIRST_QUESTION_S:
+                return _OVER  # one that has paused for long refuses the round at once, and the others then average
+            member = host.view.find_training(index)
+            if member is not None:
+                watch.ask_if_due(member, waited_s)
+
+            if waits_for_members and host.awaits_groupmates and lateness in (Lateness.AWAITED, Lateness.NOT_KNOWN):
+                all_came_at_s = None
+                if member is None:
+                    return Deadline("mean", self._gossip.max_pause_s)
+                if watch.has_caught_up(member):
+                    return _OVER
+                return Deadline("groupmate", watch.deadline_s(member, waited_s))
+            if all_came_at_s is None:
+                all_came_at_s = waited_s
+            return Deadline("mean", all_came_at_s + limit_s())
+
+        yield from self._wait_for_device(0)
+        started = host.clock()
+        self.equal_steps.is_waiting = True
+        try:
+            yield from self._wait(find_deadline)
+        finally:
+            self.equal_steps.is_waiting = False
+        return host.clock() - started
+
+    def _wait(self, find_deadline: Callable[[float], Deadline]) -> Iterator[Wait]:
+        """The only loop that waits. `find_deadline` gets the seconds so far."""
+        waited_s, polled_at = 0.0, self._host.clock()
+        while (deadline := find_deadline(waited_s)).seconds > waited_s:
+            poll_s = min(_MAX_POLL_S, max(_MIN_POLL_S, _POLL_SHARE * waited_s))
+            if deadline.reason == "device":  # nothing wakes the host, and the device must not run out of work
+                poll_s = _DEVICE_POLL_S
+            yield Wait(deadline.reason, min(poll_s, deadline.seconds - waited_s))
+
+            now = self._host.clock()
+            waited_s += min(now - polled_at, _MAX_GAP_S)
+            polled_at = now
+
+    # ---- what the host reports --------------------------------------------------------------------------------------
+
+    def begin_round(self, local_step: int) -> PacedRound:
+        """Fixes the number, the pace and the delay of the round that begins now."""
+        gossip, host, timer = self._gossip, self._host, self.timer
+        number = timer.begin_round(self._position(local_step), called=host.called_round)
+        delay = gossip.fixed_delay
+        if delay and timer.is_counting_steps:  # the intervals of the warm-up may be shorter
+            delay = min(delay, int(timer.interval_before_round(timer.next_round)))
+
+        # Members with equal steps do not come when they are called, so a peer that has joined them must await them too.
+        is_guest = self._has_joined_late and gossip.wants_equal_steps(has_fixed_share=True)
+        host.awaits_groupmates = self.equal_steps.is_enabled or is_guest
+        self.equal_steps.begin_round(number)
+        self.round = PacedRound(
+            number=number,
+            local_step=local_step,
+            began_at_s=host.clock(),
+            interval_steps=None if self._previous_round_step is None else local_step - self._previous_round_step,
+            pace=host.view.pace if timer.is_waiting else Pace(),
+            delay=delay,
+        )
+        return self.round
+
+    def describe_round(self, *, is_sampled: bool = True, has_second_moments: bool = False) -> RoundConditions:
+        """Returns what the planner needs to choose the bits of that round."""
+        timer, delay = self.timer, self.round.delay
+        return RoundConditions(
+            within_s=delay * timer.slowest_step_s if delay else max(timer.allreduce_target_s, timer.slowest_step_s),
+            pace=self.round.pace,
+            has_second_moments=has_second_moments,
+            interval_s=timer.interval_steps * (timer.usual_step_s - timer.usual_core_wait_s),
+            is_sampled=is_sampled,
+        )
+
+    def add_steps_to_plan(self, plan: RoundPlan) -> RoundPlan:
+        """Returns the plan of that round, with what groupmates must know of this peer's steps."""
+        timer, local_step = self.timer, self.round.local_step
+        age = self.lag.age(local_step)
+        if not self.equal_steps.is_enabled:
+            return plan._replace(age=age)
+
+        interval = int(timer.interval_before_round(timer.next_round))
+        if self._is_auto and self.round.delay is None and not timer.is_waiting:
+            interval = max(interval, self._auto.steps_for_allreduce())
+        timer.fix_next_round(local_step + interval)  # until the group has agreed on one
+        step = self.equal_steps.step_at(local_step)
+        return plan._replace(age=age, step=step, interval_steps=interval, step_s=timer.usual_step_s)
+
+    def end_round(self, result: RoundResult, local_step: int) -> None:
+        """Records the result that the host has just applied."""
+        timer, round = self.timer, self.round
+        round.is_overtaken = result.is_overtaken
+        if result.is_overtaken:
+            return
+        self._previous_round_step = round.local_step
+        self._report_missed_delay(result, local_step)
+        if self.equal_steps.is_enabled:
+            round.awaited_s = min(round.blocked_s, result.matchmaking_s)
+
+        # The next round.
+        if result.outcome == "averaged":  # a failed all-reduce says nothing about durations
+            timer.record_round_durations(matchmaking_s=result.matchmaking_s, allreduce_s=result.allreduce_s)
+        if result.plan is not None:
+            timer.groupmate_step_s = result.plan.step_s if self.equal_steps.is_enabled else 0.0
+        if self._is_auto:
+            self._auto.choose_interval(has_averaged=result.outcome == "averaged")
+        timer.end_round(
+            result.round,
+            interval_multiplier=result.interval_multiplier,
+            position=self._position(local_step),
+            is_early=result.is_early,
+            causes=result.causes,
+        )
+        self.equal_steps.end_round(result, began_at=round.local_step)
+
+        # Later rounds.
+        self.lag.record_round(
+            result, local_step=round.local_step, began_at_s=round.began_at_s, interval_steps=timer.interval_steps
+        )
+        if self._is_auto:
+            # With equal steps, the run lasts as long as its slowest peer needs, so waiting for that peer is free.
+            lost_s = max(0.0, round.waited_s - (round.awaited_s or 0.0))
+            self._auto.record_round(result, round.pace, began_at=round.local_step, lost_s=lost_s)
+
+    def _report_missed_delay(self, result: RoundResult, local_step: int) -> None:
+        round = self.round
+        staleness = local_step - round.local_step
+        if round.delay is not None and staleness > round.delay and result.outcome == "averaged":
+            self._host.notifier.say_once(
+                "missed_delay",
+                f"round {result.round} had a delay of {staleness} instead of {round.delay} (gossip.delay), because a "
+                "groupmate had paused or was at another step",
+            )

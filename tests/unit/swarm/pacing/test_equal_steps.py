@@ -1,0 +1,252 @@
+"""Who keeps equal steps, how a peer catches up, and what ends its wait for a groupmate."""
+
+import math
+
+import pytest
+
+from ray_gossip.events.causes import Cause, Code
+from ray_gossip.swarm.pacing.collectives import CollectiveHistory, RoundCounts
+from ray_gossip.swarm.pacing.equal_steps import GAVE_UP, NOTE_PREFIX, Answer, Question
+from ray_gossip.swarm.protocol.group_formation import Lateness
+from ray_gossip.swarm.protocol.members import MembershipView
+from ray_gossip.swarm.protocol.messages import from_wire, to_wire
+from tests.unit.swarm.pacing.scripted_host import ScriptedHost
+
+
+@pytest.mark.parametrize(
+    ("share", "gossip", "is_equal"),
+    [
+        *(("fixed", each, True) for each in ({}, {"steps": 20}, {"outer": "nesterov"}, {"equal_steps": "if_auto"})),
+        *(("fixed", each, False) for each in ({"seconds": 1}, {"matchmaking_s": 1}, {"schedule": "hivemind"})),
+        *(("fixed", {"equal_steps": "if_auto"} | each, False) for each in ({"steps": 20}, {"outer": "nesterov"})),
+        ("fixed", {"equal_steps": False}, False),
+        ("shared", {}, False),
+        ("open", {}, False),
+        ("shared", {"equal_steps": True}, True),
+    ],
+)
+def test_fixed_share_means_equal_steps(share, gossip, is_equal):
+    assert ScriptedHost(share, **gossip).own.is_awaited == is_equal
+
+
+def test_shared_work_ends_equal_steps():
+    host = ScriptedHost("fixed", steps=5)
+    host.pacer.set_share("shared")
+    assert not host.own.is_awaited
+    host.called_round = 0
+    host.train()
+    assert (host.begun, host.awaits_groupmates, host.own.is_awaited) == ([1], False, False)
+
+
+def test_replacement_is_awaited_from_its_first_step_and_comes_when_called():
+    host = ScriptedHost("fixed", is_late=True, steps=5)
+    assert not host.own.is_awaited
+    host.called_round = 0
+    host.train()
+    assert (host.own.is_awaited, host.begun) == (True, [1])
+
+
+def test_guest_awaits_members_in_the_background_until_its_own_deadline():
+    host = ScriptedHost("open", is_late=True, steps=1, max_pause_s=2)
+    host.late_s, host.lateness = math.inf, Lateness.AWAITED
+    assert (host.train(20), host.awaits_groupmates) == (0, True)
+    assert (host.train(3), host.awaits_groupmates) == (0, False)
+
+
+def test_finished_peer_counts_in_the_rounds_that_it_has_done():
+    host = ScriptedHost("fixed", steps=5, delay=0)
+    host.train(12)
+    host.pacer.stop()
+    view = MembershipView((host.own._replace(is_done=True), *host.view.members))
+    assert [len(view.training_in_round(round)) for round in (0, 1, 2)] == [3, 3, 2]
+    assert not host.own.is_awaited
+
+
+@pytest.mark.parametrize(
+    ("agreed", "due"), [({"step": 7}, 12), ({"step": 50}, 15), ({"step": 2}, 10), ({"interval_steps": 8}, 13)]
+)
+def test_peer_follows_its_groups_interval_and_catches_up_by_at_most_that(agreed, due):
+    host = ScriptedHost("fixed", steps=5, delay=2)
+    host.agreed = agreed
+    host.train(due)
+    assert host.begun == [5, due]
+
+
+@pytest.mark.parametrize(("code", "codes"), [(Code.TOO_LATE, ["left_out"]), (Code.IS_DONE, [])])
+def test_live_member_that_is_left_out_is_named_once(code, codes):
+    host = ScriptedHost("fixed", steps=1, delay=0)
+    for _ in range(2):
+        host.result = {"causes": (Cause(code, "2", 2),)}
+        host.train()
+    assert host.codes == codes
+    assert all("peer-02" in notice.text for notice in host.notices)
+
+
+# The peer that waits.
+
+
+def waiting_host(answer=lambda now: None, **gossip):
+    """Returns a host whose next step, its 40th, waits for a groupmate that never comes."""
+    host = ScriptedHost("fixed", steps=40, delay=0, **{"max_pause_s": 20} | gossip)
+    host.train(39)
+    host.late_s, started = math.inf, host.now
+
+    def on_note(payload):
+        if payload != GAVE_UP and (found := answer(host.now - started)):
+            host.pacer.equal_steps.on_note("B", NOTE_PREFIX + b"=" + to_wire(found))
+
+    host.on_note = on_note
+    return host
+
+
+@pytest.mark.parametrize(
+    ("answer", "waited_s"),
+    [
+        pytest.param(lambda now: None, 20, id="frozen"),
+        pytest.param(lambda now: Answer(3), 20, id="takes no step"),
+        pytest.param(lambda now: Answer(min(5, int(now / 10))), 70, id="slow, then stops"),
+        pytest.param(lambda now: Answer(3, is_waiting=now < 30), 50, id="waits itself"),
+        pytest.param(lambda now: Answer(3, is_waiting=True) if now < 30 else None, 50, id="freezes in its wait"),
+        pytest.param(lambda now: Answer(39, is_waiting=True), 2 * 40 * 20, id="claims to wait for ever"),
+    ],
+)
+def test_waiter_gives_up_by_its_own_deadline(answer, waited_s):
+    host = waiting_host(answer)
+    assert host.train() == pytest.approx(waited_s, abs=1.1)
+    assert (host.notes[-1], host.awaits_groupmates) == (GAVE_UP, False)
+    assert host.codes == ["waiting_for_step", "long_pause"]
+    assert waited_s < len(host.notes) < 3 * waited_s
+
+
+def test_lower_limit_of_the_groupmate_counts_too():
+    host = waiting_host()
+    host.view = MembershipView((host.view.members[0]._replace(max_pause_s=3.0),))
+    assert host.train() == 3
+
+
+@pytest.mark.parametrize(("group", "waited_s"), [((0, 2), 2), ((0, 1), 20)])
+def test_member_that_was_awaited_in_vain_is_awaited_briefly_until_it_is_back(group, waited_s):
+    host = waiting_host()
+    host.train()
+    host.late_s, host.result = 0.0, {"group": group}
+    host.train(39)
+    host.late_s = math.inf
+    assert host.train() == waited_s
+
+
+def test_peer_waits_only_for_a_member_that_has_taken_fewer_steps():
+    host = waiting_host(lambda now: Answer(41))
+    assert host.train(2) < 0.2
+    assert host.train() == 20
+
+
+def test_time_in_which_the_waiter_was_suspended_hardly_counts():
+    host = waiting_host()
+    host.on_note = lambda _: setattr(host, "now", host.now + 1000 * (len(host.notes) == 1))
+    assert host.train() == pytest.approx(1015, abs=0.1)
+
+
+def test_peer_says_that_it_waits_only_while_it_does():
+    host, seen = waiting_host(), set()
+    host.on_note = lambda _: seen.add(host.pacer.equal_steps.is_waiting)
+    host.train()
+    assert (seen, ask(host, 5, 0, None).is_waiting) == ({True, False}, False)
+
+
+# The peer that is awaited.
+
+
+def ask(host, round, step, num_collectives, common_rounds=()):
+    question = Question(round, step, num_collectives, common_rounds)
+    host.pacer.equal_steps.on_note("B", NOTE_PREFIX + b"?" + to_wire(question))
+    return from_wire(Answer, host.notes[-1].removeprefix(NOTE_PREFIX + b"="))
+
+
+def host_in_collective(share="fixed"):
+    """Returns a host that has done round 0 and seven steps, and has then begun its fourth collective."""
+    host = ScriptedHost(share, steps=5, delay=0)
+    host.num_collectives = 3
+    host.train(7)
+    host.num_collectives = 4
+    return host
+
+
+@pytest.mark.parametrize(
+    ("round", "count", "common_rounds", "is_paused"),
+    [
+        pytest.param(1, 3, (), True, id="the sender has not reached it"),
+        pytest.param(1, 4, (), False, id="the sender has passed it"),
+        pytest.param(0, 3, (), False, id="outdated question"),
+        pytest.param(1, None, (), False, id="the sender is not in the job"),
+        pytest.param(1, 5, (RoundCounts(0, 5, 5),), True, id="the sender's count is higher"),
+        pytest.param(1, 2, (RoundCounts(0, 1, 1),), False, id="the sender's count is lower"),
+    ],
+)
+def test_peer_pauses_in_a_collective_that_the_waiter_has_not_reached(round, count, common_rounds, is_paused):
+    host = host_in_collective()
+    answer = ask(host, round, 10, count, common_rounds)
+    assert (host.own.is_paused, host.own.is_awaited, answer.step) == (is_paused, not is_paused, 10 if is_paused else 7)
+    host.train()
+    assert host.own.is_awaited
+
+
+def test_peer_without_equal_steps_pauses_there_too_but_not_for_its_loader():
+    host = host_in_collective("shared")
+    host.pacer.equal_steps.pause()
+    assert not host.own.is_paused
+    ask(host, 1, 0, 3)
+    assert host.own.is_paused
+
+
+@pytest.mark.parametrize("is_device_behind", [False, True])
+def test_later_step_proves_the_end_of_a_collective_only_if_the_device_has_finished_it(is_device_behind):
+    host = host_in_collective()
+    host.device_ready_at = math.inf if is_device_behind else 0.0
+    host.train()
+    ask(host, 1, 10, 3)
+    assert host.own.is_paused == is_device_behind
+
+
+def test_steps_that_a_peer_lacks_at_a_collective_count_as_taken():
+    host = host_in_collective()
+    ask(host, 1, 10, 3)
+    host.called_round, host.agreed = 1, {"step": 15}
+    host.train(6)
+    assert (host.begun, host.plan.step) == ([5, 8, 13], 20)
+
+
+def test_after_one_long_pause_a_peer_is_awaited_only_briefly():
+    host = ScriptedHost("fixed", steps=5)
+    host.num_long_pauses, host.called_round = 1, 4
+    host.train()
+    assert (host.own.max_pause_s, host.own.is_paused, host.begun, host.codes) == (2.0, False, [1], ["catching_up"])
+
+
+def test_counts_begin_when_the_initial_peers_have_met():
+    host = waiting_host()
+    host.num_collectives = 6
+    host.pacer.start(39)
+    host.num_collectives = 8
+    host.train()
+    assert from_wire(Question, host.notes[0].removeprefix(NOTE_PREFIX + b"?")) == Question(0, 40, 2, ())
+
+
+@pytest.mark.parametrize(("theirs", "offset"), [((11, 14), 0), ((8, 10), 0), ((15, 16), -2), ((5, 7), 3)])
+def test_rounds_at_different_places_of_the_script_prove_no_offset_while_they_overlap(theirs, offset):
+    history = CollectiveHistory()
+    history.record_round(RoundCounts(0, 10, 13), (0, 1))
+    assert history.offset_from([RoundCounts(0, *theirs), RoundCounts(1, 99, 99)]) == offset
+
+
+def test_question_has_the_latest_rounds_with_that_member():
+    history = CollectiveHistory()
+    for round in range(12):
+        history.record_round(RoundCounts(round, 0, 0), (0, 1 + round % 2))
+    assert [each.round for each in history.rounds_with(1)] == [4, 6, 8, 10]
+
+
+@pytest.mark.parametrize("payload", [b"?", b"=\xff", b"?" + to_wire((0, 2**60, 0, ())), b"x"])
+def test_malformed_note_is_dropped(payload):
+    host = host_in_collective()
+    host.pacer.equal_steps.on_note("B", NOTE_PREFIX + payload)
+    assert (host.notes, host.pacer.equal_steps.answers) == ([], {})

@@ -1,0 +1,284 @@
+"""When rounds begin, when their means are applied, and how long steps wait. The clock is simulated."""
+
+import math
+
+import pytest
+
+from ray_gossip.config import GossipConfig, parse
+from ray_gossip.errors import ConfigError, SwarmError
+from ray_gossip.events.causes import Cause, Code
+from ray_gossip.mixing.pace_vote import PaceVoter
+from ray_gossip.swarm.codec.planning import Reference
+from ray_gossip.swarm.protocol.group_formation import Lateness
+from ray_gossip.swarm.protocol.members import MembershipView
+from tests.unit.swarm.pacing.scripted_host import STEP_S, ScriptedHost
+
+# A fixed delay.
+
+
+@pytest.mark.parametrize("share", ["fixed", "shared"])
+@pytest.mark.parametrize("allreduce_s", [0.01, 30.0])
+@pytest.mark.parametrize(("gossip", "delay"), [({"overlap": False}, 0), *(({"delay": k}, k) for k in (0, 3, 5))])
+def test_mean_is_applied_exactly_after_its_delay(gossip, delay, allreduce_s, share):
+    host = ScriptedHost(share, steps=5, **gossip)
+    host.allreduce_s = allreduce_s
+    waited_s = host.train(19)
+    assert (host.begun, {*host.delays}, host.codes) == ([5, 10, 15], {delay}, [])
+    assert waited_s == pytest.approx(len(host.delays) * max(0, allreduce_s - delay * STEP_S))
+
+
+def test_delay_never_exceeds_an_interval_of_the_warmup():
+    host = ScriptedHost("fixed", steps=8, delay=5, warmup_rounds=3)
+    host.train(20)
+    assert (host.begun, host.delays) == ([2, 6, 12, 20], [4, 5, 5])
+
+
+@pytest.mark.parametrize("share", ["fixed", "shared"])
+def test_automatic_interval_and_bits_fit_a_fixed_delay_whatever_others_vote(share):
+    host = ScriptedHost(share, delay=3, vote=4)
+    host.train(12)
+    assert (host.begun, host.delays, host.own.pace.bits) == ([3, 6, 9, 12], [3, 3, 3], 0)
+    assert host.pacer.describe_round().within_s == pytest.approx(3 * STEP_S)
+    assert host.pacer.timer.groupmate_wait_s == pytest.approx(5 + 4 * STEP_S)
+
+
+def test_paused_groupmate_makes_the_mean_late_with_a_notice():
+    host = ScriptedHost("fixed", steps=5, delay=0)
+    host.late_s, host.lateness = 0.35, Lateness.PAUSED
+    assert host.train(9) == pytest.approx(0.1, abs=0.03)
+    assert (host.delays, host.codes) == ([3], ["missed_delay"])
+
+
+@pytest.mark.parametrize(
+    ("gossip", "words"),
+    [
+        ({"steps": 5, "delay": 6}, "lower delay"),
+        ({"outer": "nesterov", "delay": 21}, "interval of 20"),
+        ({"overlap": False, "delay": 1}, "leave overlap out"),
+        ({"delay": -1}, "gossip.delay"),
+        ({"equal_steps": "maybe"}, "true or false"),
+    ],
+)
+def test_impossible_pace_is_refused(gossip, words):
+    with pytest.raises(ConfigError, match=words):
+        parse({"gossip": gossip})
+
+
+def test_only_a_fixed_pace_with_equal_steps_is_repeatable():
+    assert ScriptedHost("fixed", steps=5, delay=0).pacer.is_repeatable
+    assert not ScriptedHost("shared", steps=5, delay=0).pacer.is_repeatable
+    for gossip in ({"steps": 5}, {"delay": 1}, {"steps": 5, "delay": 0, "consensus_target": 0.1}):
+        assert not ScriptedHost("fixed", **gossip).pacer.is_repeatable
+    assert not GossipConfig(steps=1, delay=1).allows_listening
+
+
+# A fixed interval.
+
+
+@pytest.mark.parametrize(("share", "begun", "round"), [("fixed", [5], 0), ("shared", [1, 6], 31)])
+def test_only_peers_without_equal_steps_follow_calls(share, begun, round):
+    host = ScriptedHost(share, steps=5)
+    host.called_round = 30
+    host.train(6)
+    assert (host.begun, host.pacer.round.number) == (begun, round)
+
+
+def test_mean_of_a_fixed_interval_comes_after_the_next_step_at_the_earliest():
+    host = ScriptedHost(steps=3)
+    host.allreduce_s = 0.0
+    host.train(7)
+    assert host.delays == [1, 1]
+
+
+def test_equal_steps_hold_the_interval_whatever_a_round_takes():
+    host = ScriptedHost("fixed", steps=20)
+    host.train(30)
+    host.late_s, host.allreduce_s = 10.0, 20.0
+    assert host.train(29) == 0
+    host.train(241)
+    assert host.begun == [*range(20, 301, 20)]
+
+
+@pytest.mark.parametrize(("late_s", "waited_s"), [(0.0, 0.3), (60.0, 0.0)])
+def test_without_them_steps_wait_for_two_usual_allreduces_and_for_no_late_member(late_s, waited_s):
+    host = ScriptedHost(steps=3)
+    host.allreduce_s = 0.15
+    assert host.train(5) == 0
+    host.allreduce_s, host.late_s = 60.0, late_s
+    assert [host.train(3), host.train(), host.train(20)] == [0, waited_s, 0]
+
+
+def test_interval_in_seconds_counts_by_the_clock():
+    host = ScriptedHost("fixed", seconds=0.25)
+    host.train(9)
+    assert (host.begun, host.pacer.round.interval_steps) == ([3, 6, 9], 3)
+
+
+def test_groups_of_one_have_no_rounds():
+    host = ScriptedHost("fixed", group_size=1)
+    host.train(30)
+    assert host.begun == []
+
+
+@pytest.mark.parametrize(("code", "step"), [(Code.CAME_LATE, 6), (Code.AHEAD, 10)])
+def test_peer_with_equal_steps_skips_to_the_swarms_round_once_it_is_behind(code, step):
+    host = ScriptedHost("fixed", steps=5, delay=0)
+    host.called_round, host.result = 7, {"outcome": "alone", "plan": None, "causes": (Cause(code),)}
+    host.train(step)
+    assert (host.begun, host.pacer.round.number) == ([5, step], 7)
+
+
+# gossip.steps=auto
+
+
+def train_late(allreduce_steps, *, matchmaking_steps=0.0, core_wait_share=0.0, stalls_every=10**6):
+    """Runs 1,000 rounds, and returns their usual staleness and the relative speed."""
+    host = ScriptedHost()
+    host.core_wait_share, host.late_s = core_wait_share, matchmaking_steps * STEP_S
+    while len(host.delays) < 1000:
+        host.allreduce_s = STEP_S * (20 if (len(host.delays) + 1) % stalls_every == 0 else allreduce_steps)
+        host.train()
+    return sorted(host.delays)[900], host.local_step * STEP_S / host.now
+
+
+@pytest.mark.parametrize(
+    ("allreduce_steps", "staleness", "speed"),
+    [(0.05, 1, 0.999), (0.9, 1, 0.999), (1.08, 1, 0.92), (1.3, 2, 0.98), (4.5, 5, 0.999)],
+)
+def test_peer_waits_for_the_mean_only_while_that_costs_at_most_a_tenth(allreduce_steps, staleness, speed):
+    found = train_late(allreduce_steps)
+    assert found[0] == staleness
+    assert found[1] > speed
+
+
+def test_peer_never_waits_for_a_slower_groupmate():
+    assert train_late(0.05, matchmaking_steps=2.5) == (3, pytest.approx(1.0))
+
+
+def test_rare_long_rounds_do_not_end_the_waiting():
+    assert train_late(1.05, stalls_every=50)[0] == 1
+
+
+@pytest.mark.parametrize(("core_wait_share", "staleness"), [(0.5, 1), (None, 2)])
+def test_waiting_is_free_on_saturated_cores_unless_a_gpu_idles(core_wait_share, staleness):
+    assert train_late(1.3, core_wait_share=core_wait_share)[0] == staleness
+
+
+@pytest.mark.parametrize(("reference", "num_steps"), [(Reference(1), 9), (Reference(1, num_missing=1), 1), (None, 1)])
+def test_step_does_not_wait_for_a_slow_groupmate_while_the_reference_is_built(reference, num_steps):
+    host = ScriptedHost(vote=4)
+    host.planner.references = {0: reference} if reference else {}
+    host.allreduce_s = 9 * STEP_S
+    host.train()
+    assert (host.delays == [0], host.pacer.round.blocked_s) == (num_steps == 9, pytest.approx(num_steps * STEP_S))
+
+
+@pytest.mark.parametrize(("usual_s", "limit_s"), [(0.01, 1.5), (0.5, 4.4)])
+def test_step_stops_waiting_for_a_round_that_takes_far_longer_than_usual(usual_s, limit_s):
+    host = ScriptedHost(vote=4)
+    host.allreduce_s = host.late_s = usual_s
+    host.train(3)
+    host.allreduce_s = 100.0
+    assert host.train() == limit_s
+
+
+def test_limit_of_a_round_counts_from_the_arrival_of_the_slowest_member():
+    host = ScriptedHost("fixed", vote=4)
+    host.late_s, host.allreduce_s = 10.0, 1.4
+    assert (host.train(2), host.delays, host.pacer.round.awaited_s) == (11.4, [0], 10.0)
+
+
+def test_consensus_control_ends_the_waiting():
+    host = ScriptedHost(vote=4)
+    host.result = {"interval_multiplier": 4}
+    host.train(5)
+    assert (host.begun, host.delays) == ([1, 5], [0])
+
+
+@pytest.mark.parametrize(("share", "late_s", "bits"), [("shared", 0, 4), ("shared", 0.3, 0), ("fixed", 0.3, 4)])
+def test_vote_counts_the_wait_for_a_slow_peer_unless_steps_are_equal(share, late_s, bits):
+    host = ScriptedHost(share, vote=4)
+    host.late_s, host.allreduce_s = late_s, 0.001
+    host.train(20)
+    assert host.own.pace.bits == bits
+
+
+@pytest.mark.parametrize(("vote", "wait_s"), [(0, 0.01), (4, 0.04)])
+@pytest.mark.parametrize("compression", ["auto", "8bit"])
+def test_voter_gets_the_wait_of_a_step_or_the_time_of_one_bit(monkeypatch, compression, vote, wait_s):
+    costs = []
+    monkeypatch.setattr(PaceVoter, "record_round", lambda self, cost, choices: costs.append(cost))
+    host = ScriptedHost("fixed", vote=vote, compression=compression)
+    host.allreduce_s, host.agreed = 0.04, {"bits": 4 if compression == "auto" else 8, "step_s": 0.3}
+    host.train(4)
+    assert (costs[-1].wait_s, costs[-1].bit_s, costs[-1].step_s) == pytest.approx((wait_s, 0.01, 0.3))
+
+
+@pytest.mark.parametrize(
+    ("allreduce_s", "slowest_step_s", "interval"), [(0.34, 0.1, 3), (0.36, 0.1, 4), (0.36, 0.2, 2), (0.01, 0.1, 1)]
+)
+def test_interval_with_equal_steps_covers_the_allreduce(allreduce_s, slowest_step_s, interval):
+    host = ScriptedHost("fixed")
+    host.allreduce_s, host.agreed = allreduce_s, {"step_s": slowest_step_s}
+    host.train(30)
+    assert host.pacer.round.interval_steps == interval
+
+
+def test_peer_asks_for_rarer_rounds_and_respects_such_requests():
+    host = ScriptedHost()
+    host.view = MembershipView((host.view.members[0]._replace(min_interval_s=0.75),))
+    host.train(40)
+    assert (host.pacer.round.interval_steps, host.own.min_interval_s) == (8, 0)
+    for _ in range(16):
+        host.pacer.timer.record_round_work(0.6)
+    host.train(8)
+    assert host.own.min_interval_s == pytest.approx(2.0)
+
+
+# Listening, devices and the end.
+
+
+@pytest.mark.parametrize(("vote", "limit_s"), [(0, STEP_S), (4, 1.5)])
+def test_listener_begins_a_round_only_once_it_has_the_missed_means(vote, limit_s):
+    host = ScriptedHost(vote=vote)
+    host.has_listened, host.listens_until = True, math.inf
+    assert (host.train(), host.begun) == (limit_s, [])
+    host.listens_until = 0.0
+    host.train()
+    assert (host.has_listened, host.begun) == (False, [2])
+
+
+def test_overtaken_round_begins_again_in_the_same_step():
+    host = ScriptedHost(vote=4)
+    host.train()
+    host.result, host.called_round = {"is_overtaken": True}, 5
+    host.train()
+    assert (host.begun, host.pacer.round.interval_steps) == ([1, 2, 2], 1)
+
+
+def test_host_stays_one_step_ahead_of_its_device_during_a_round_at_no_cost():
+    host = ScriptedHost()
+    host.allreduce_s, host.device_ready_at = 5.0, 1.0
+    host.train(2)
+    assert (host.now, host.pacer.round.blocked_s) == (pytest.approx(1.0 - STEP_S, abs=0.002), 0)
+
+
+def test_wait_for_a_hung_device_has_a_deadline():
+    host = ScriptedHost(max_pause_s=2)
+    host.has_listened, host.device_ready_at, host.allreduce_s = True, math.inf, 0.0
+    assert host.train() == 2
+
+
+@pytest.mark.parametrize(("delay", "waited_s"), [(None, 0), (1, 2.91)])
+def test_leaving_peer_waits_only_with_a_fixed_delay_and_awaits_nobody(delay, waited_s):
+    host = ScriptedHost("fixed", steps=2, delay=delay)
+    host.late_s, host.is_leaving = 3.0, True
+    assert (host.train(3 if delay else 6), host.awaits_groupmates) == (waited_s, not delay)
+
+
+def test_round_that_never_ends_is_an_error_after_the_last_step():
+    host = ScriptedHost(steps=1, max_pause_s=1, allreduce_s=1)
+    host.allreduce_s = math.inf
+    host.train()
+    with pytest.raises(SwarmError, match="round 0 has not ended"):
+        host.follow(host.pacer.finish_round(1))
