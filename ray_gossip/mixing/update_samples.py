@@ -78,6 +78,7 @@ class SampleExchange:
         if not others:
             return None
         round = (own or max(others))[:_ROUND_BYTES]  # a member that has skipped ahead may send that of another round
+        others = sorted(others)  # the order of their arrival must not change the rounding
         packed = [each[_ROUND_BYTES:] for each in (own, *others) if each.startswith(round)]
         samples = [self._unpack(each) for each in packed if self._is_sample(each)]
         if len(samples) < 2 or (self._is_robust and (not own or len(samples) <= MIN_ROBUST_GROUPMATES)):

@@ -158,9 +158,8 @@ class Slices:
         own, pieces = self._own, self.chunks[self._own][index]
         if self.behind:
             weights = {**weights, **dict.fromkeys(self.behind, 0.0)}
-        ranked, members, bits = zip(
-            *sorted([(weights[each], each, n) for each, n in self.part_bits.items()]), strict=True
-        )
+        members = sorted(self.part_bits, key=weights.__getitem__)  # equal weights keep the order of `Group.plans`
+        ranked, bits = [weights[each] for each in members], [self.part_bits[each] for each in members]
         relative: dict[str, NDArray[np.uint8]] = {}  # by member, for the only quantized piece of a chunk
         for piece in pieces:
             values = []

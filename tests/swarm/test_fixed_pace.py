@@ -1,0 +1,103 @@
+"""With a fixed interval, delay and bits, four real peers repeat bit for bit, and compute the published algorithms."""
+
+import os
+import time
+
+import pytest
+import torch
+from torch import nn
+from torch.nn.utils import parameters_to_vector
+
+from ray_gossip import GossipDataParallel
+from ray_gossip.swarm.codec.kernel_cache import FOLDER_VARIABLE
+from tests.load import busy_cores
+from tests.swarm.torch_jobs import run_job
+
+NUM_PEERS, NUM_STEPS = 4, 300
+
+
+def build_model():
+    torch.manual_seed(0)
+    return nn.Sequential(nn.Linear(32, 128), nn.Tanh(), nn.Linear(128, 32))
+
+
+def take_steps(model, rank, num_steps):
+    optimizer = torch.optim.AdamW(model.parameters(), lr=1e-3)
+    for inputs in torch.randn(num_steps, 8, 32, generator=torch.Generator().manual_seed(rank)):
+        optimizer.zero_grad()
+        nn.functional.mse_loss(model(inputs), inputs.flip(1).sin()).backward()
+        optimizer.step()
+        yield
+
+
+def weights_of(model):
+    return parameters_to_vector(model.parameters()).detach()
+
+
+def train(rank, gossip, num_steps, slow_rank, cache):
+    if cache is not None:
+        os.environ[FOLDER_VARIABLE] = str(cache)
+    model = GossipDataParallel(build_model(), config={"gossip": gossip})
+    for _ in take_steps(model, rank, num_steps):
+        time.sleep(0.01 if rank == slow_rank else 0.0)
+    model.peer.leave()
+    return weights_of(model).numpy(), dict(model.peer.rounds)
+
+
+def train_swarm(gossip, *, num_steps=NUM_STEPS, slow_rank=3, cache=None):
+    ranks = run_job(train, gossip, num_steps, slow_rank, cache, machines=(NUM_PEERS,))
+    assert [each.result[1] for each in ranks] == [{"averaged": num_steps // gossip["steps"]}] * NUM_PEERS
+    assert sum(each.stderr.count("[pace]") for each in ranks) == 1
+    return torch.from_numpy(ranks[0].result[0])
+
+
+def test_gains_and_rounding_do_not_depend_on_which_peer_is_slow(tmp_path):
+    gossip = {"steps": 1, "delay": 1, "compression": "4bit"}
+    first = train_swarm(gossip, num_steps=40)
+    assert torch.equal(first, train_swarm(gossip, num_steps=40, slow_rank=0, cache=tmp_path / "kernels"))
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("group_size", [4, 2])
+@pytest.mark.parametrize("compression", ["none", "4bit"])
+@pytest.mark.parametrize(("steps", "delay"), [(20, 0), (20, 3), (1, 1)])
+def test_run_repeats_under_load_with_empty_kernel_cache(steps, delay, compression, group_size, tmp_path):
+    gossip = {"steps": steps, "delay": delay, "compression": compression, "group_size": group_size}
+    first = train_swarm(gossip)
+    with busy_cores():
+        second = train_swarm(gossip, slow_rank=1, cache=tmp_path / "kernels")
+    assert [*(tmp_path / "kernels").glob("*.bin")]
+    assert torch.equal(first, second)
+
+
+@pytest.mark.slow
+def test_interval_holds_without_a_fixed_delay():
+    assert train_swarm({"steps": 20}).isfinite().all()
+
+
+def train_in_one_process(*, steps, delay, outer="none"):
+    models = [build_model() for _ in range(NUM_PEERS)]
+    anchor = weights_of(models[0])
+    options = {"lr": 1.0} if outer == "none" else {"lr": 0.7, "momentum": 0.5, "nesterov": True}
+    outer_optimizer = torch.optim.SGD([anchor], **options)
+
+    sent, due_at = None, None
+    loops = [take_steps(model, rank, NUM_STEPS) for rank, model in enumerate(models)]
+    for step, _ in enumerate(zip(*loops, strict=True), start=1):
+        if step % steps == 0:
+            sent, due_at = torch.stack([*map(weights_of, models)]), min(step + delay, NUM_STEPS)
+        if step == due_at:
+            anchor.grad = anchor - sent.mean(0)
+            outer_optimizer.step()
+            for model, own in zip(models, sent, strict=True):
+                nn.utils.vector_to_parameters(weights_of(model) + (anchor - own), model.parameters())
+    return torch.stack([*map(weights_of, models)]).mean(0)
+
+
+@pytest.mark.parametrize("delay", [pytest.param(0, marks=pytest.mark.slow), 3])
+@pytest.mark.parametrize("outer", [pytest.param("none", marks=pytest.mark.slow), "nesterov"])
+def test_swarm_equals_local_sgd_and_diloco_in_one_process(outer, delay):
+    gossip = {"steps": 20, "delay": delay, "outer": outer}
+    difference = (train_swarm(gossip) - train_in_one_process(**gossip)).abs().max()
+    print(f"largest difference: {difference:.1e}")
+    assert difference < 1e-5
