@@ -1,7 +1,9 @@
 """Real peers on torch's CUDA host code. Each `check_` function runs in a process that has the stand-in runtime."""
 
 import gc
+import os
 import time
+from pathlib import Path
 
 import pytest
 import torch
@@ -303,6 +305,39 @@ def test_sharded_peers_average_and_each_rank_touches_only_its_device():
         assert num_rounds >= 3
         assert (outcome, counts.contexts) == ("averaged", [rank])
         assert counts.collectives >= 16
+
+
+def train_with_reduced_loss_and_overflows():
+    rank = int(os.environ["RANK"])
+    cuda_runtime.share_allreduces(Path(os.environ["ALLREDUCES_FILE"]), rank, 2)
+    torch.cuda.set_device(rank)
+    distributed.init_process_group("nccl")
+    num_steps = []
+    for gossip in ({}, {"steps": 1, "delay": 0}, {"steps": 3, "delay": 2}):
+        layer = nn.Linear(16, 16).cuda()
+        peer = ray_gossip.GossipDataParallel(layer, init_sync=False, config={"gossip": gossip}).peer
+        optimizer, scaler = torch.optim.AdamW(layer.parameters(), fused=True), torch.amp.GradScaler()
+        for batch in range(30):
+            loss = layer(torch.zeros(16, device="cuda")).sum()
+            scaler.scale(loss).backward()
+            distributed.all_reduce(loss := loss.detach())
+            if rank == 1 and batch in (15, 16, 17):
+                cuda_runtime.read_overflow_once()
+            scaler.step(optimizer)
+            scaler.update()
+            loss.item()
+            time.sleep(0.03)
+        num_steps.append(peer.local_step)
+        peer.leave()
+    distributed.destroy_process_group()
+    return num_steps
+
+
+@pytest.mark.slow
+def test_overflow_in_one_rank_does_not_deadlock_although_nccl_blocks_only_the_device(tmp_path):
+    environment = cuda_runtime.environment() | {"ALLREDUCES_FILE": str(tmp_path / "counts")}
+    num_steps, _ = run_ranks(train_with_reduced_loss_and_overflows, 2, environment=environment)
+    assert num_steps == [[30] * 3, [27] * 3]
 
 
 def check_resized_crops():

@@ -67,6 +67,18 @@ def skip_pinned_writes() -> None:
     ctypes.CDLL(_DRIVER).skip_pinned_writes()
 
 
+def share_allreduces(file: Path, rank: int, num_ranks: int) -> None:
+    """Makes an all-reduce of all ranks hold up the device, but not the host, until each has queued it, as NCCL does."""
+    with file.open("ab") as counts:
+        counts.truncate(num_ranks * ctypes.sizeof(ctypes.c_long))
+    ctypes.CDLL(_DRIVER).share_allreduces(bytes(file), rank, num_ranks)
+
+
+def read_overflow_once() -> None:
+    """Makes the next float that the host reads 1 instead of 0. A GradScaler's flag then shows an overflow."""
+    ctypes.CDLL(_DRIVER).read_overflow_once()
+
+
 def why_not() -> str:
     """Returns why this machine cannot run the stand-in, or an empty string."""
     if not (torch.version.cuda or "").startswith("13.") or not (_HEADERS / "driver_types.h").exists():

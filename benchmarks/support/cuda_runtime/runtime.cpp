@@ -3,6 +3,7 @@
 
 #include <dlfcn.h>
 #include <driver_types.h>
+#include <fcntl.h>
 #include <sys/mman.h>
 #include <unistd.h>
 
@@ -54,7 +55,22 @@ int enqueue(Count count, long amount = 1) {
   return use_device();
 }
 
-int wait_for_device() {
+// After `share_allreduces`, an all-reduce of all ranks holds up the device until each rank has queued it.
+std::atomic<long>* allreduces_by_rank;
+int own_rank, num_ranks;
+std::atomic<bool> reads_overflow;
+
+long queued_allreduces() { return allreduces_by_rank ? allreduces_by_rank[own_rank].load() : 0; }
+
+bool have_all_queued(long num_allreduces) {
+  for (int rank = 0; rank < num_ranks; ++rank) {
+    if (allreduces_by_rank[rank] < num_allreduces) return false;
+  }
+  return true;
+}
+
+int wait_for_device(long num_allreduces = queued_allreduces()) {
+  while (!have_all_queued(num_allreduces)) usleep(500);
   if (!is_drained) ++counts[gettid() == getpid() ? kWaits : kBackgroundWaits];
   is_drained = true;
   return use_device();
@@ -99,7 +115,10 @@ int release(void* address) {
   return wait_for_device();
 }
 
-using Event = std::chrono::steady_clock::time_point;  // the host's time, because the device is never behind
+struct Event {
+  std::chrono::steady_clock::time_point time;  // the host's, because kernels finish at once
+  long num_allreduces = 0;  // that were queued before it
+};
 
 template <typename Value>
 int answer(Value* out, Value value) {
@@ -246,6 +265,7 @@ int cudaMemcpyAsync(void* target, const void* source, size_t size) {
   }
   long began = thread_ns();
   if (!is_known || !skips_pinned_writes) memset(target, 0, size);
+  if (size == sizeof(float) && reads_overflow.exchange(false)) *static_cast<float*>(target) = 1;
   counts[kCopyNs] += thread_ns() - began;
   enqueue(kBytesToHost, size);
   return is_known ? cudaSuccess : wait_for_device();  // a copy to pageable memory blocks
@@ -272,15 +292,17 @@ int cudaDeviceGetStreamPriorityRange(int* lowest, int* highest) { return answer(
 int cudaStreamSynchronize() { return wait_for_device(); }
 int cudaDeviceSynchronize() { return wait_for_device(); }
 
-SUCCEEDS(cudaEventQuery)
+int cudaEventQuery(Event* event) { return have_all_queued(event->num_allreduces) ? cudaSuccess : cudaErrorNotReady; }
 int cudaEventCreate(Event** event) { return answer(event, new Event) | use_device(); }
 int cudaEventCreateWithFlags(Event** event) { return cudaEventCreate(event); }
-int cudaEventRecord(Event* event) { return answer(event, std::chrono::steady_clock::now()) | use_device(); }
+int cudaEventRecord(Event* event) {
+  return answer(event, Event{std::chrono::steady_clock::now(), queued_allreduces()}) | use_device();
+}
 int cudaEventRecordWithFlags(Event* event) { return cudaEventRecord(event); }
-int cudaEventSynchronize() { return wait_for_device(); }
+int cudaEventSynchronize(Event* event) { return wait_for_device(event->num_allreduces); }
 
 int cudaEventElapsedTime(float* milliseconds, Event* start, Event* end) {
-  return answer(milliseconds, std::chrono::duration<float, std::milli>(*end - *start).count());
+  return answer(milliseconds, std::chrono::duration<float, std::milli>(end->time - start->time).count());
 }
 
 int cudaEventDestroy(Event* event) {
@@ -337,10 +359,27 @@ int cublasLtMatmulAlgoGetHeuristic(void*, void*, void*, void*, void*, void*, voi
   return answer(num_found, 1);
 }
 
-// NCCL. No rank waits for another.
+// NCCL. A communicator holds its number of ranks.
 
-CREATES_HANDLE(ncclCommInitRank)
-CREATES_HANDLE(ncclCommInitRankConfig)
+void share_allreduces(const char* path, int rank, int size) {
+  int file = open(path, O_RDWR);
+  void* shared = mmap(nullptr, size * sizeof(long), PROT_READ | PROT_WRITE, MAP_SHARED, file, 0);
+  close(file);
+  allreduces_by_rank = static_cast<std::atomic<long>*>(shared);
+  own_rank = rank;
+  num_ranks = size;
+}
+
+void read_overflow_once() { reads_overflow = true; }
+
+int ncclCommInitRank(int** communicator, int size) { return answer(communicator, new int(size)) | use_device(); }
+int ncclCommInitRankConfig(int** communicator, int size) { return ncclCommInitRank(communicator, size); }
+
+int ncclAllReduce(void*, void*, size_t, int, int, int* communicator) {
+  if (allreduces_by_rank && *communicator == num_ranks) ++allreduces_by_rank[own_rank];
+  return enqueue(kCollectives);
+}
+
 ANSWERS_ZERO(ncclCommGetAsyncError)
 SUCCEEDS(ncclCommAbort)
 SUCCEEDS(ncclCommDestroy)
@@ -351,7 +390,6 @@ SUCCEEDS(ncclGroupStart)
 SUCCEEDS(ncclRedOpCreatePreMulSum)
 SUCCEEDS(ncclRedOpDestroy)
 ENQUEUES(kCollectives, ncclAllGather)
-ENQUEUES(kCollectives, ncclAllReduce)
 ENQUEUES(kCollectives, ncclBcast)
 ENQUEUES(kCollectives, ncclBroadcast)
 ENQUEUES(kCollectives, ncclRecv)
