@@ -88,6 +88,7 @@ class EndedRound(NamedTuple):
     budget_s: float = 0.0  # how long the peer wanted an all-reduce to take
     local_step: int = 0  # at which it began
     delay: int = 0
+    has_waited: bool = False  # by the swarm's vote, which then sets the bits
 
 
 class _AllReduce(NamedTuple):
@@ -666,6 +667,7 @@ class SimulatedPeer:
                 request.budget_s,
                 began_at,
                 self.local_step - began_at,
+                self.pacer.round.pace.bits > 0,
             )
         )
 

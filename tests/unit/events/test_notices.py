@@ -50,7 +50,7 @@ def test_every_notice_has_a_code():
         if isinstance(node, ast.Call) and ast.unparse(node.func) == "Notice.create"
         if "code" not in [keyword.arg for keyword in node.keywords]
     }
-    assert without_code <= {"equal_steps.py"}
+    assert without_code == set()
 
 
 def test_every_warning_has_a_code():

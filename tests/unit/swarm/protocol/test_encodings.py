@@ -19,6 +19,12 @@ def sent_bits(ended):
     return ended.plan.bits * ended.plan.num_stripes / MAX_STRIPES
 
 
+def without_votes(rounds, peers):
+    """Leaves out the rounds whose bits a vote for waiting has set. A group agrees on its bits one turn ahead."""
+    voted = {each.round + lag for peer in peers for each in peer.rounds if each.has_waited for lag in (0, 1, 2)}
+    return [each for each in rounds if each.round not in voted]
+
+
 def test_each_group_sends_what_its_slowest_link_allows():
     simulation, peers = start(16, steps="auto", group_size=4, links=links(lambda index: 12 if index == 0 else 0.2))
     simulation.run(60)
@@ -33,7 +39,7 @@ def test_very_slow_link_builds_references_in_fragments_and_keeps_averaging():
     simulation.run(600)
     averaged = [each for each in rounds_since(peers[6], 60) if each.outcome == "averaged"]
     assert len(averaged) > 600 / 8
-    assert {each.plan.num_stripes for each in averaged if each.plan.bits == 32} == {1}
+    assert {each.plan.num_stripes for each in without_votes(averaged, peers) if each.plan.bits == 32} == {1}
     assert averaged[-1].plan.bits == 2
 
 
@@ -67,9 +73,10 @@ def test_swarm_on_mixed_links_averages_within_budget_through_deaths_and_scale_do
     first_rounds = {each.group: each.round for each in sorted(averaged, key=lambda each: -each.round)}
     shares = [
         each.allreduce_s / max(budgets_s.get((index, each.round - lag), 0) for index in each.group for lag in (0, 2))
-        for each in averaged
+        for each in without_votes(averaged, peers)
         if each.round >= first_rounds[each.group] + 4
     ]
     print(f"{len(averaged)} of {len(rounds)} rounds averaged, in at most {max(shares):.2f} of their budget")
     assert len(averaged) >= 0.95 * len(rounds)
+    assert len(shares) > 500
     assert max(shares) <= 1.0
