@@ -74,6 +74,7 @@ _MAX_RESTARTS, _RESTART_WINDOW_S = 10, 300.0  # more restarts in this time mean 
 _MAX_DIALED = 16  # members that a restart dials
 _IMPORT_S = 60.0  # for the imports of the fork server, on busy cores
 _END_S = 5.0
+_PACE_FIELDS = ("pace", "min_interval_s", "max_pause_s", "is_paused", "last_round")
 _RESTARTING = "the network process of this peer is restarting"
 
 
@@ -362,6 +363,8 @@ class NetworkClient:
         else:
             self._fatal_error = f"{why}, and it could not be restarted" + (f": {latest}" if latest != why else "")
         self._is_restarting.clear()
+        if not self._fatal_error:  # the pacer may have changed these since the new process got the record
+            self.call(Commands.update_record, **{name: getattr(self.own_member, name) for name in _PACE_FIELDS})
 
     def _start_replacement_process(self, initial_peers: Sequence[str]) -> tuple[NetworkProcess, PeerIdentity]:
         """Starts a process with the peer id, port and index of the previous one, and restores its state."""

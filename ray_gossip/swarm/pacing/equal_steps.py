@@ -6,7 +6,7 @@ peer cannot run ahead, lower its learning rate and finish early.
 A peer that waits for a groupmate keeps sending it a `Question`. The wait ends in one of these ways:
 
 - The groupmate arrives, dies or finishes.
-- Its `Answer` says that it has taken as many steps. Under DDP, nobody would wait for it either.
+- Its `Answer` says that it has taken as many steps without beginning the round. DDP would not wait for it either.
 - It is in a collective of torch that the waiting peer has not reached. It marks itself as *paused* until its next step.
 - It has made no progress for `gossip.max_pause_s`, by the clock of the waiting peer. That peer sends `GAVE_UP`, and the
   groupmate's network process marks it as paused, since its trainer may be frozen.
@@ -35,6 +35,7 @@ FIRST_QUESTION_S = 0.1  # most waits are over by then
 _QUESTION, _ANSWER = NOTE_PREFIX + b"?", NOTE_PREFIX + b"="
 _MAX_QUESTION_INTERVAL_S = 0.5
 _NOTICE_S = 15.0  # a longer wait would look like a hang
+_RELEASE_S = 2.0  # for a member to mark itself as paused. After that, the round awaits no member at all
 _MAX_STEP = 2**52  # whatever a groupmate claims, this peer's messages stay valid
 _HAS_GONE = {Code.UNREACHABLE, Code.HAS_LEFT, Code.IS_DONE}  # other messages report these
 
@@ -53,6 +54,7 @@ class Answer(NamedTuple):
 
     step: Count = 0
     is_waiting: bool = False  # for an earlier round, and with a deadline of its own
+    round: int = -1  # the latest that it has begun
 
 
 class EqualSteps:
@@ -61,7 +63,7 @@ class EqualSteps:
     Peers compare their *steps*: the local steps, plus those that a peer has lacked at its script's collectives.
 
     Attributes:
-        is_waiting: the trainer waits for a round. The pacer sets it.
+        waits_until_s: the pacer keeps it ahead of the clock while it waits for a round. Ctrl-C would leave a flag set.
         answers: the latest of each groupmate, by its peer id.
         overdue: the indices of the members for which this peer has waited in vain, until they are back.
     """
@@ -71,7 +73,7 @@ class EqualSteps:
         self._host = host
         self._timer = timer
         self.is_enabled = False
-        self.is_waiting = False
+        self.waits_until_s = -math.inf
         self.answers: dict[str, Answer] = {}
         self.overdue = set[int]()
 
@@ -96,7 +98,7 @@ class EqualSteps:
             is_starting: they wait for its first step too. A replacement must not stop them while it compiles its model.
         """
         self.is_enabled = True
-        self._publish(max_pause_s=self._max_pause_s if is_starting else 0.0)
+        self._publish(max_pause_s=self._max_pause_s if is_starting else 0.0, is_paused=not is_starting)
 
     def disable(self) -> None:
         self.is_enabled = False
@@ -184,6 +186,11 @@ class EqualSteps:
         if member.has_equal_steps or question.num_collectives is not None:
             self._host.send_note(member.peer_id, _QUESTION + to_wire(question))
 
+    def has_caught_up(self, member: Member, local_step: int) -> bool:
+        """Returns whether a member has taken as many steps without coming, so that it may be waiting for this peer."""
+        answer = self.answers.get(member.peer_id, Answer())
+        return self.is_enabled and answer.step >= self.step_at(local_step) and answer.round < self._begun_round
+
     def on_note(self, sender: str, payload: bytes) -> None:
         """Handles a note that begins with `NOTE_PREFIX`. It runs while the training thread may be blocked."""
         try:
@@ -200,7 +207,8 @@ class EqualSteps:
                     self._num_lacking = question.step - self._finished_step
                     self._lacks_more_from = question.round
                 self._publish(is_paused=True)
-            answer = Answer(self.step_at(self._finished_step), self.is_waiting)
+            is_waiting = self._host.clock() < self.waits_until_s
+            answer = Answer(self.step_at(self._finished_step), is_waiting, self._begun_round)
         self._host.send_note(sender, _ANSWER + to_wire(answer))
 
     def _is_waiting_for_sender(self, question: Question) -> bool:
@@ -236,20 +244,28 @@ class GroupmateWatch:
         self._member_id = ""
         self._answer = Answer()
         self._progress_at_s = 0.0
+        self._released_at_s: dict[str, float] = {}  # by the peer ids of those on which it has given up
 
     def ask_if_due(self, member: Member, waited_s: float) -> None:
         if waited_s >= self._ask_at_s:
             self._ask_at_s = waited_s + min(waited_s, _MAX_QUESTION_INTERVAL_S)
             self._steps.ask(member, self._local_step)
 
-    def has_caught_up(self, member: Member) -> bool:
-        """Returns whether a member has taken as many steps, so that it may be waiting for this peer."""
-        answer = self._steps.answers.get(member.peer_id, Answer())
-        return self._steps.is_enabled and answer.step >= self._steps.step_at(self._local_step)
-
     def deadline_s(self, member: Member, waited_s: float) -> float:
         """Returns until when to wait for a member with equal steps. Once that has passed, the round goes on without."""
-        host, answer = self._host, self._steps.answers.get(member.peer_id, self._answer)
+        if member.peer_id not in self._released_at_s:
+            patience_s = self._patience_s(member, waited_s)
+            if waited_s < patience_s:
+                return patience_s
+            self._give_up(member, waited_s)
+
+        released_at_s = self._released_at_s[member.peer_id]
+        if waited_s >= released_at_s:
+            self._host.awaits_groupmates = False
+        return released_at_s
+
+    def _patience_s(self, member: Member, waited_s: float) -> float:
+        answer = self._steps.answers.get(member.peer_id, self._answer)
         has_progressed = answer is not self._answer and (answer.is_waiting or answer.step > self._answer.step)
         if has_progressed or member.peer_id != self._member_id:
             self._progress_at_s = waited_s
@@ -260,22 +276,20 @@ class GroupmateWatch:
             max_pause_s = min(max_pause_s, busy_after_s(self._timer.usual_step_s))
         # Whatever it answers, it lacks at most the steps of two intervals.
         longest_s = 2 * max(1.0, self._timer.interval_steps) * self._gossip.max_pause_s
-        deadline_s = min(self._progress_at_s + max_pause_s, longest_s)
 
-        if waited_s >= deadline_s:
-            self._give_up(member, waited_s)
-        elif waited_s >= _NOTICE_S:
-            host.notifier.say_once(
+        if waited_s >= _NOTICE_S:
+            self._host.notifier.say_once(
                 "waiting_for_step",
                 f"waiting for {member.name} to reach the same step (gossip.equal_steps), for at most "
                 f"{max_pause_s:g} s without a step (gossip.max_pause_s)",
             )
-        return deadline_s
+        return min(self._progress_at_s + max_pause_s, longest_s)
 
     def _give_up(self, member: Member, waited_s: float) -> None:
         self._steps.overdue.add(member.peer_index)
-        self._host.awaits_groupmates = False
-        self._host.send_note(member.peer_id, GAVE_UP)
+        self._released_at_s[member.peer_id] = waited_s + _RELEASE_S
+        if self._steps.is_enabled:  # the limit of a guest must not shorten the waits of all others
+            self._host.send_note(member.peer_id, GAVE_UP)
         self._host.notifier.say_once(
             "long_pause",
             f"it has waited {waited_s:.0f} s for {member.name}, and trains on, so the result may differ from DDP's: if "

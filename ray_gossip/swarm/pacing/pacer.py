@@ -14,6 +14,7 @@ them, a late member listens (`swarm/network/listening.py`), or is left out after
 
 from __future__ import annotations
 
+import math
 from collections.abc import Callable, Generator, Iterator
 from dataclasses import dataclass
 from typing import NamedTuple
@@ -30,6 +31,7 @@ from ray_gossip.swarm.pacing.host import Host, Wait, WaitReason, Work
 from ray_gossip.swarm.pacing.lag import LagTracker
 from ray_gossip.swarm.pacing.round_timing import RoundTimer
 from ray_gossip.swarm.protocol.group_formation import Lateness
+from ray_gossip.swarm.protocol.members import Member
 from ray_gossip.swarm.protocol.messages import RoundPlan
 
 _ALLREDUCE_WAIT_FACTOR = 2.0  # times the usual all-reduce, because one may hang
@@ -250,6 +252,15 @@ class Pacer:
         limit_s = _ALLREDUCE_WAIT_FACTOR * self.timer.usual_allreduce_s or _FIRST_ALLREDUCE_WAIT_S
         return limit_s - self.round.blocked_s
 
+    def _tolerated_lateness_s(self, member: Member, lateness: Lateness) -> float:
+        """Returns the age of the round from which no step waits for this member, whatever the other limits."""
+        if lateness == Lateness.PAUSED:  # one that has paused for long refuses at once, and the others then average
+            return FIRST_QUESTION_S
+        is_guest = lateness == Lateness.LATE and self.equal_steps.is_enabled and not member.has_equal_steps
+        if is_guest and not self._is_auto and self.round.delay is None:  # or a slow one would set the speed of all
+            return _LATE_AFTER_S
+        return math.inf
+
     def _seconds_since_sent(self) -> float:
         assert self._host.sent_at_s is not None
         return self._host.clock() - self._host.sent_at_s
@@ -279,31 +290,30 @@ class Pacer:
             nonlocal all_came_at_s
             if host.is_leaving or host.has_round_ended():
                 return _OVER
+            self.equal_steps.waits_until_s = host.clock() + 2 * _MAX_POLL_S
             lateness, index = host.missing
-            if lateness == Lateness.PAUSED and self._seconds_since_sent() >= FIRST_QUESTION_S:
-                return _OVER  # one that has paused for long refuses the round at once, and the others then average
             member = host.view.find_training(index)
             if member is not None:
+                if self._seconds_since_sent() >= self._tolerated_lateness_s(member, lateness):
+                    return _OVER
                 watch.ask_if_due(member, waited_s)
 
             if waits_for_members and host.awaits_groupmates and lateness in (Lateness.AWAITED, Lateness.NOT_KNOWN):
                 all_came_at_s = None
                 if member is None:
                     return Deadline("mean", self._gossip.max_pause_s)
-                if watch.has_caught_up(member):
+                if self.equal_steps.has_caught_up(member, local_step):
                     return _OVER
                 return Deadline("groupmate", watch.deadline_s(member, waited_s))
             if all_came_at_s is None:
                 all_came_at_s = waited_s
             return Deadline("mean", all_came_at_s + limit_s())
 
-        yield from self._wait_for_device(0)
+        if waits_for_members or limit_s() > 0:
+            yield from self._wait_for_device(0)
         started = host.clock()
-        self.equal_steps.is_waiting = True
-        try:
-            yield from self._wait(find_deadline)
-        finally:
-            self.equal_steps.is_waiting = False
+        yield from self._wait(find_deadline)
+        self.equal_steps.waits_until_s = -math.inf
         return host.clock() - started
 
     def _wait(self, find_deadline: Callable[[float], Deadline]) -> Iterator[Wait]:
@@ -359,7 +369,7 @@ class Pacer:
         timer, local_step = self.timer, self.round.local_step
         age = self.lag.age(local_step)
         if not self.equal_steps.is_enabled:
-            return plan._replace(age=age)
+            return plan._replace(age=age, step_s=timer.usual_step_s if self.round.delay else 0.0)
 
         interval = int(timer.interval_before_round(timer.next_round))
         if self._is_auto and self.round.delay is None and not timer.is_waiting:
@@ -383,7 +393,7 @@ class Pacer:
         if result.outcome == "averaged":  # a failed all-reduce says nothing about durations
             timer.record_round_durations(matchmaking_s=result.matchmaking_s, allreduce_s=result.allreduce_s)
         if result.plan is not None:
-            timer.groupmate_step_s = result.plan.step_s if self.equal_steps.is_enabled else 0.0
+            timer.groupmate_step_s = result.plan.step_s if self.equal_steps.is_enabled or round.delay else 0.0
         if self._is_auto:
             self._auto.choose_interval(has_averaged=result.outcome == "averaged")
         timer.end_round(

@@ -48,7 +48,7 @@ class RoundTimer:
         self.usual_work_s = 0.0  # the median time that the device has worked on recent rounds
         self._matchmakings_s: deque[float] = deque(maxlen=_RECENT_ROUNDS)
         self.allreduces_s: deque[float] = deque(maxlen=_RECENT_ROUNDS)
-        self.groupmate_step_s = 0.0  # of the slowest groupmate with which this peer keeps step
+        self.groupmate_step_s = 0.0  # of the slowest groupmate, if steps wait for it: with equal steps or a delay
         self.is_counting_steps = gossip.seconds is None  # positions are local steps rather than seconds
         self.is_waiting = False  # every step waits for a round
         self.auto_interval = 2  # the first round checks the device's memory, which is fullest from the second step on
@@ -162,7 +162,7 @@ class RoundTimer:
 
     @property
     def slowest_step_s(self) -> float:
-        """The usual step of this peer, or of a slower groupmate with which it keeps step."""
+        """The usual step of this peer, or of a slower groupmate for which its steps wait."""
         return max(self.usual_step_s, self.groupmate_step_s)
 
     def update_auto_interval(self, *, has_averaged: bool, min_interval_s: float = 0.0) -> None:
@@ -209,7 +209,7 @@ class RoundTimer:
         so it lasts only until a called peer has finished its previous round and its current step, plus a margin.
         """
         if (delay := self._gossip.fixed_delay) is not None:
-            return self._gossip.matchmaking_s or _SYNCHRONOUS_S + (1 + delay) * self.usual_step_s
+            return self._gossip.matchmaking_s or _SYNCHRONOUS_S + (1 + delay) * self.slowest_step_s
         quantized_s = QUANTIZED_WAIT_STEPS * self.usual_step_s if self._is_quantized else 0.0
         return min(self._gossip.matchmaking_s or float("inf"), max(MIN_WAIT_S, self.interval_s, quantized_s))
 

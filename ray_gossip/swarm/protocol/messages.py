@@ -106,7 +106,7 @@ class RoundPlan(NamedTuple):
     )
     is_sampled: bool = True  # its message holds the norm and a sketch of its parameters
     age: Count = 0  # of its model; see `ModelAge.steps`
-    # These three are 0 without equal steps (`swarm/pacing/equal_steps.py`). A group agrees on the largest of each.
+    # These three are 0 unless steps wait for slower members (`swarm/pacing/`). A group agrees on the largest of each.
     step: Count = 0
     interval_steps: Annotated[int, Field(ge=0, lt=2**32)] = 0  # until the next round
     step_s: Annotated[float, Field(ge=0, allow_inf_nan=False)] = 0.0

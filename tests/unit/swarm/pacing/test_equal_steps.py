@@ -40,7 +40,7 @@ def test_shared_work_ends_equal_steps():
 
 def test_replacement_is_awaited_from_its_first_step_and_comes_when_called():
     host = ScriptedHost("fixed", is_late=True, steps=5)
-    assert not host.own.is_awaited
+    assert host.own.is_paused
     host.called_round = 0
     host.train()
     assert (host.own.is_awaited, host.begun) == (True, [1])
@@ -92,7 +92,9 @@ def waiting_host(answer=lambda now: None, **gossip):
     host.late_s, started = math.inf, host.now
 
     def on_note(payload):
-        if payload != GAVE_UP and (found := answer(host.now - started)):
+        if payload == GAVE_UP:
+            host.lateness = Lateness.PAUSED
+        elif found := answer(host.now - started):
             host.pacer.equal_steps.on_note("B", NOTE_PREFIX + b"=" + to_wire(found))
 
     host.on_note = on_note
@@ -112,8 +114,8 @@ def waiting_host(answer=lambda now: None, **gossip):
 )
 def test_waiter_gives_up_by_its_own_deadline(answer, waited_s):
     host = waiting_host(answer)
-    assert host.train() == pytest.approx(waited_s, abs=1.1)
-    assert (host.notes[-1], host.awaits_groupmates) == (GAVE_UP, False)
+    assert host.train() == pytest.approx(waited_s + 0.5, abs=1.1)
+    assert (host.notes[-1], host.awaits_groupmates) == (GAVE_UP, True), "slower members are still awaited"
     assert host.codes == ["waiting_for_step", "long_pause"]
     assert waited_s < len(host.notes) < 3 * waited_s
 
@@ -121,7 +123,7 @@ def test_waiter_gives_up_by_its_own_deadline(answer, waited_s):
 def test_lower_limit_of_the_groupmate_counts_too():
     host = waiting_host()
     host.view = MembershipView((host.view.members[0]._replace(max_pause_s=3.0),))
-    assert host.train() == 3
+    assert host.train() == 3.5
 
 
 @pytest.mark.parametrize(("group", "waited_s"), [((0, 2), 2), ((0, 1), 20)])
@@ -130,25 +132,45 @@ def test_member_that_was_awaited_in_vain_is_awaited_briefly_until_it_is_back(gro
     host.train()
     host.late_s, host.result = 0.0, {"group": group}
     host.train(39)
-    host.late_s = math.inf
-    assert host.train() == waited_s
+    host.late_s, host.lateness = math.inf, Lateness.AWAITED
+    assert host.train() == waited_s + 0.5
 
 
 def test_peer_waits_only_for_a_member_that_has_taken_fewer_steps():
     host = waiting_host(lambda now: Answer(41))
     assert host.train(2) < 0.2
-    assert host.train() == 20
+    assert host.train() == 20.5
+
+
+def test_member_that_has_begun_the_round_is_awaited_at_any_step():
+    host = waiting_host(lambda now: Answer(40, round=0))
+    host.late_s = 9.0
+    assert (host.train(), host.delays) == (9.01, [0])
+
+
+@pytest.mark.parametrize("share", ["fixed", "open"])
+def test_wait_ends_even_if_the_member_never_marks_itself_as_paused(share):
+    host = ScriptedHost(share, is_late=True, steps=1, delay=0, max_pause_s=3)
+    host.late_s, host.lateness = math.inf, Lateness.AWAITED
+    assert (host.train(), host.awaits_groupmates, host.notes.count(GAVE_UP)) == (5, False, share == "fixed")
+
+
+def test_slow_guest_holds_up_no_peer_with_equal_steps():
+    host = ScriptedHost("fixed", steps=2)
+    host.view = MembershipView((host.view.members[0]._replace(max_pause_s=0.0),))
+    host.late_s, host.lateness = 0.95, Lateness.LATE
+    assert host.train(30) == 0
 
 
 def test_time_in_which_the_waiter_was_suspended_hardly_counts():
     host = waiting_host()
     host.on_note = lambda _: setattr(host, "now", host.now + 1000 * (len(host.notes) == 1))
-    assert host.train() == pytest.approx(1015, abs=0.1)
+    assert host.train() == pytest.approx(1017, abs=0.1)
 
 
 def test_peer_says_that_it_waits_only_while_it_does():
     host, seen = waiting_host(), set()
-    host.on_note = lambda _: seen.add(host.pacer.equal_steps.is_waiting)
+    host.on_note = lambda _: seen.add(host.now < host.pacer.equal_steps.waits_until_s)
     host.train()
     assert (seen, ask(host, 5, 0, None).is_waiting) == ({True, False}, False)
 

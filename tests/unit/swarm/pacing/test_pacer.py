@@ -42,6 +42,13 @@ def test_automatic_interval_and_bits_fit_a_fixed_delay_whatever_others_vote(shar
     assert host.pacer.timer.groupmate_wait_s == pytest.approx(5 + 4 * STEP_S)
 
 
+def test_group_gives_a_slower_peer_the_time_for_its_own_delay():
+    host = ScriptedHost(steps=20, delay=10)
+    host.agreed = {"step_s": 1.0}
+    host.train(30)
+    assert (host.plan.step_s, host.pacer.timer.groupmate_wait_s) == (STEP_S, 5 + 11)
+
+
 def test_paused_groupmate_makes_the_mean_late_with_a_notice():
     host = ScriptedHost("fixed", steps=5, delay=0)
     host.late_s, host.lateness = 0.35, Lateness.PAUSED
