@@ -47,7 +47,9 @@ class ProcessTag:
 
 def network_processes() -> list[psutil.Process]:
     """Returns the network process of the peer that has joined in this process, then its DHT process and daemon."""
-    folder = "access" if Path(ray_gossip.__file__).with_name("access").is_dir() else "gossip"  # in a baseline
+    package = Path(ray_gossip.__file__).parent
+    folders = ("swarm.access", "access", "gossip")  # a baseline may have one of the others
+    folder = next(each for each in folders if package.joinpath(*each.split("."), "identity.py").is_file())
     name = importlib.import_module(f"ray_gossip.{folder}.identity").network_process_name(os.getpid())
     named = [each for each in psutil.process_iter(["name"]) if each.info["name"] == name]
     first = min(named, key=psutil.Process.create_time, default=None)
