@@ -7,13 +7,18 @@ with `peer.loader`, and the two trainers with `share_work=True`. DDP gives each 
 LocalSGD trains until its replicas together have committed the work; it needs `--extras`: see
 `support/methods/requirements.txt`.
 
+All methods train the model of `ray-gossip init` from the same weights, with its data and its constant learning rate.
+Only `train.epochs` has the built-in model and recipe, so its accuracy is not comparable. The table gives the means over
+the seeds, and the standard deviation of the accuracy. Over five seeds or more, the mean accuracy must be at most a
+point below DDP's.
+
     quiet              no disturbance
     slow 3, slow 10    the last peer is 3 or 10 times slower
     killed             the second peer is killed when a quarter of the work is done, and is not replaced
     hung               its loop stops then, but its process lives on; ray_gossip only, which has `swarm.final_s` more
 
     python benchmarks/slow_peers.py --extras FOLDER                        about 40 minutes on two idle cores
-    python benchmarks/slow_peers.py --only peer.loader --conditions "slow 3"
+    python benchmarks/slow_peers.py --only peer.loader DDP --conditions "slow 3" --seeds 0 1 2 3 4
 """
 
 from __future__ import annotations
@@ -50,6 +55,8 @@ OURS = ("train.epochs", *LOOPS)
 OTHERS = (DDP, LOCAL_SGD)
 MAX_TIMES_IDEAL = 1.15
 MAX_ACCURACY_LOSS = 0.015  # five of the test images
+MAX_GAP_TO_DDP, MIN_SEEDS = 0.01, 5  # single runs of DDP differ by more than that gap
+LR = 0.02  # that of `ray-gossip init`
 START_S, POLL_S = 300.0, 0.1
 
 
@@ -121,6 +128,7 @@ def main() -> int:
     conditions = list(CONDITIONS)
     parser.add_argument("--only", nargs="+", choices=[*OURS, *OTHERS], default=[*OURS, *OTHERS], metavar="METHOD")
     parser.add_argument("--conditions", nargs="+", choices=conditions, default=conditions)
+    parser.add_argument("--seeds", type=int, nargs="+", default=[0], help="of the weights and the order of the samples")
     parser.add_argument("--epochs", type=int, default=18)
     parser.add_argument("--step_s", type=float, default=0.1)
     parser.add_argument("--extras", type=Path, help="folder in which torchft is installed")
@@ -128,31 +136,52 @@ def main() -> int:
     if LOCAL_SGD in options.only:
         find_method(LOCAL_SGD, extras=options.extras)  # fails before the first run
     work = Work(options.epochs, options.step_s, measure_compute_s(options.step_s))
-    results = measure_all(options, work)
+    by_seed = [measure_all(options, work, seed) for seed in options.seeds]
+    results = {run: mean_result([each[run] for each in by_seed]) for run in by_seed[0]}
+
     rows, failures = [], []
     for (condition, method), result in sorted(results.items()):
         ideal_s = work.ideal_s(CONDITIONS[condition])
         times_ideal = result.seconds / ideal_s
-        rows.append([condition, method, result.seconds, ideal_s, times_ideal, *result[1:]])
+        accuracies = [each[condition, method].accuracy for each in by_seed]
+        deviation = torch.tensor(accuracies).std().item() if len(accuracies) > 1 else None
+        times = [result.seconds, ideal_s, times_ideal]
+        rows.append([condition, method, *times, result.accuracy, deviation, result.work, result.note])
+
         if method in OURS and not result.seconds <= MAX_TIMES_IDEAL * ideal_s + CONDITIONS[condition].notice_s:
             failures.append(f"{method}, {condition}: {times_ideal:.2f} times the ideal {result.note}")
         if method in OURS and result.accuracy < results.get(("quiet", method), result).accuracy - MAX_ACCURACY_LOSS:
             failures.append(f"{method}, {condition}: accuracy {result.accuracy:.3f} is below that of the quiet run")
-    header = ["condition", "method", "seconds", "ideal", "times ideal", "accuracy", "work", "note"]
+        gap = results.get((condition, DDP), result).accuracy - result.accuracy
+        if method in LOOPS and len(by_seed) >= MIN_SEEDS and gap > MAX_GAP_TO_DDP:
+            failures.append(f"{method}, {condition}: accuracy {result.accuracy:.3f} is {gap:.3f} below DDP's")
+
+    header = ["condition", "method", "seconds", "ideal", "times ideal", "accuracy", "deviation", "work", "note"]
     print_table("from the first step to the saved model", header, rows)
     return conclude({"rows": [dict(zip(header, row, strict=True)) for row in rows]}, failures)
 
 
-def measure_all(options: argparse.Namespace, work: Work) -> dict[tuple[str, str], Result]:
+def mean_result(results: list[Result]) -> Result:
+    """Returns the mean over the seeds, which is not a number if a run has failed."""
+    return Result(
+        seconds=statistics.fmean(each.seconds for each in results),
+        accuracy=statistics.fmean(each.accuracy for each in results),
+        work=statistics.fmean(each.work for each in results),
+        note=next((each.note for each in results if each.note), ""),
+    )
+
+
+def measure_all(options: argparse.Namespace, work: Work, seed: int) -> dict[tuple[str, str], Result]:
     """Runs one method at a time. The longest runs, which hardly use the processor, go on beside the others."""
 
     def measure(condition: str, method: str) -> Result:
         with tempfile.TemporaryDirectory() as folder:
             if method in OURS:
-                result = measure_ours(method, CONDITIONS[condition], work, Path(folder))
+                result = measure_ours(method, CONDITIONS[condition], work, seed, Path(folder))
             else:
-                result = measure_other(method, CONDITIONS[condition], work, Path(folder), options.extras)
-        print(f"{condition}, {method}: {result.seconds:.1f} s {result.note}", flush=True)
+                result = measure_other(method, CONDITIONS[condition], work, seed, Path(folder), options.extras)
+        figures = f"{result.seconds:.1f} s, accuracy {result.accuracy:.3f}"
+        print(f"{condition}, {method}, seed {seed}: {figures} {result.note}", flush=True)
         return result
 
     runs = [(each, method) for method in (*OTHERS, *OURS) if method in options.only for each in options.conditions]
@@ -164,7 +193,7 @@ def measure_all(options: argparse.Namespace, work: Work) -> dict[tuple[str, str]
     return results | {run: future.result() for run, future in futures.items()}
 
 
-def measure_ours(method: str, condition: Condition, work: Work, folder: Path) -> Result:
+def measure_ours(method: str, condition: Condition, work: Work, seed: int, folder: Path) -> Result:
     """Starts the clock when all peers are ready for their first step."""
     pace = json.dumps({"folder": str(folder), "step_s": work.step_s, "slowness": condition.slowness})
     environment = {**ProcessTag().environment(), "OMP_NUM_THREADS": "1"}
@@ -172,10 +201,11 @@ def measure_ours(method: str, condition: Condition, work: Work, folder: Path) ->
         subprocess.run([*RAY_GOSSIP, "init"], cwd=folder, env=environment, check=True, capture_output=True)
         words = ["config.yaml", f"train.loop=support.uneven_peers:{LOOPS[method]}", f"train.loop_args.pace={pace}"]
         words += [f"train.loop_args.epochs={work.epochs}", f"train.loop_args.batch_size={BATCH_SIZE}"]
+        words += [f"train.loop_args.lr={LR}", f"train.loop_args.seed={seed}"]
     else:
-        words = ["model.factory=support.uneven_peers:build_model", f"model.args.pace={pace}"]
+        words = ["model.factory=support.uneven_peers:build_model", f"model.args.pace={pace}", f"model.args.seed={seed}"]
         words += [f"train.epochs={work.epochs}", f"data.batch_size={BATCH_SIZE}"]
-    words += [f"swarm.num_peers={NUM_PEERS}", "swarm.max_replacements=0", "--run-dir", "run"]
+    words += [f"seed={seed}", f"swarm.num_peers={NUM_PEERS}", "swarm.max_replacements=0", "--run-dir", "run"]
     deadline = work.deadline(condition)
     is_fault_due = condition.kills or condition.hangs
     with (
@@ -215,7 +245,7 @@ def first_step_time(folder: Path) -> float:
     return (folder / "go").stat().st_mtime if (folder / "go").exists() else math.inf
 
 
-def measure_other(name: str, condition: Condition, work: Work, folder: Path, extras: Path | None) -> Result:
+def measure_other(name: str, condition: Condition, work: Work, seed: int, folder: Path, extras: Path | None) -> Result:
     task = Task(
         folder=str(folder),
         world=NUM_PEERS,
@@ -223,7 +253,9 @@ def measure_other(name: str, condition: Condition, work: Work, folder: Path, ext
         interval=10,  # torchft's
         step_s=work.step_s,
         slowness=condition.slowness,
-        lr=0.05,
+        is_template=True,
+        seed=seed,
+        lr=LR,
         batch_size=BATCH_SIZE,
     )
     deadline = work.deadline(condition)

@@ -45,14 +45,14 @@ class Sleeping(nn.Module):
         return self.network(inputs)
 
 
-def build_model(in_shape: tuple[int, ...], num_classes: int, pace: dict[str, Any]) -> nn.Module:
-    return Sleeping(models.build(Config().model, in_shape=in_shape, num_classes=num_classes, seed=0), **pace)
+def build_model(in_shape: tuple[int, ...], num_classes: int, pace: dict[str, Any], seed: int = 0) -> nn.Module:
+    return Sleeping(models.build(Config().model, in_shape=in_shape, num_classes=num_classes, seed=seed), **pace)
 
 
 def loader_loop(config: dict[str, Any]) -> None:
     """Runs the `train.py` of the working directory unchanged."""
     script: Any = importlib.import_module("train")
-    model = Sleeping(script.make_model(), **config["pace"])
+    model = _make_model(script, config)
     script.make_model = lambda: model
     _, test = data = script.load_data()
     script.load_data = lambda: data
@@ -78,7 +78,7 @@ def lightning_loop(config: dict[str, Any]) -> None:
 
     script: Any = importlib.import_module("train")
     training, test = script.load_data()
-    model = Sleeping(script.make_model(), **config["pace"])
+    model = _make_model(script, config)
     trainer = L.Trainer(max_epochs=config["epochs"], callbacks=[GossipCallback(share_work=True)])
     trainer.fit(Module(), DataLoader(training, config["batch_size"], shuffle=True))
     _report_accuracy(model, test)
@@ -99,7 +99,7 @@ def hugging_face_loop(config: dict[str, Any]) -> None:
 
     script: Any = importlib.import_module("train")
     training, test = script.load_data()
-    model = Sleeping(script.make_model(), **config["pace"])
+    model = _make_model(script, config)
     arguments = TrainingArguments(
         "trainer",
         num_train_epochs=config["epochs"],
@@ -113,6 +113,11 @@ def hugging_face_loop(config: dict[str, Any]) -> None:
     trainer = Trainer(Classifier(), arguments, train_dataset=samples, optimizers=(optimizer, None))
     prepare_trainer(trainer, share_work=True).train()
     _report_accuracy(model, test)
+
+
+def _make_model(script: Any, config: dict[str, Any]) -> nn.Module:
+    torch.manual_seed(config["seed"])  # DDP begins with the same weights
+    return Sleeping(script.make_model(), **config["pace"])
 
 
 def _report_accuracy(model: nn.Module, test: Any) -> None:

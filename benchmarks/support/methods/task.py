@@ -29,6 +29,7 @@ class Task:
     text: str = ""  # the path of a text file; empty for images
     data: str = ""  # the factory of the images; empty for the digits
     model: str = "cnn"  # for images
+    is_template: bool = False  # the model, the data and the recipe are those of `ray-gossip init`
     marks: int = 1  # the number of evenly spaced snapshots, which are evaluated later
     slowness: float = 1.0  # how many times longer the last rank sleeps
     replaces_a_peer: bool = False  # KILLED_RANK kills itself, and then rank `world` joins

@@ -1,4 +1,4 @@
-"""What the methods train: the built-in GPT or a LoRA on a text, or a built-in model on images."""
+"""What the methods train: the built-in GPT or a LoRA on a text, or a model on images."""
 
 from __future__ import annotations
 
@@ -187,7 +187,37 @@ class Images(Workload):
         return next(self._batches)
 
 
+class Template(Workload):
+    """The script of `ray-gossip init`: its CNN, its split of the digits, and SGD at a constant rate."""
+
+    def __init__(self, task: Task) -> None:
+        script = importlib.import_module("ray_gossip.cli.templates.train")
+        self._training, test = script.load_data()
+        self.test_inputs, self.test_labels = test.tensors
+        torch.manual_seed(task.seed)
+        self.network = script.make_model()
+        self._task = task
+        self._generator = torch.Generator().manual_seed(task.seed)
+        self._order = torch.zeros(0, dtype=torch.int64)  # of the samples of all processes, one epoch after another
+
+    def build_optimizers(self, task: Task) -> list[torch.optim.Optimizer]:
+        return [torch.optim.SGD(self.network.parameters(), lr=task.lr, momentum=0.9)]
+
+    def lr_factor(self, step: float, num_steps: int) -> float:
+        return 1.0
+
+    def batch(self, step: int) -> tuple[Tensor, Tensor]:
+        begin = (step * self._task.world + self._task.shard) * self._task.batch_size
+        end = begin + self._task.batch_size
+        while len(self._order) < end:
+            self._order = torch.cat([self._order, torch.randperm(len(self._training), generator=self._generator)])
+        inputs, labels = self._training[self._order[begin:end]]
+        return inputs, labels
+
+
 def build_workload(task: Task) -> Workload:
+    if task.is_template:
+        return Template(task)
     if task.lora:
         return LoRA(task)
     if task.words:
