@@ -117,7 +117,7 @@ def test_trainer_shares_its_work_and_resumes_from_the_checkpoint_of_the_run(
     before = steps()
     with Run(tmp_path / "run", *loop(0.02, 0.1), "swarm.processes_per_peer=1", "--resume", address=ray) as run:
         assert run.finish().code == 0, run
-    notices = [notice["text"] for notice in run.events("Notice") if notice["peer_index"] >= 0]
+    notices = [each["text"] for each in run.events("Notice") if each["peer_index"] >= 0 and each["code"] != "pace"]
     assert [text for text in notices if "(gossip.rescale)" not in text] == []  # a run says which mean it uses
     assert Counter(index for step in steps() for index in step["indices"]) == dict.fromkeys(range(size), num_epochs)
     assert len(steps(0)) - len(before) > 2 * len(steps(1)) > 0

@@ -40,8 +40,9 @@ class Script:
                 self.rates.append(self.optimizer.param_groups[0]["lr"])
 
     def warnings(self):
-        """Returns what it has printed, but for which peers are here."""
-        return [line for line in self.output.getvalue().splitlines()[self.num_greetings :] if "is here" not in line]
+        """Returns what it has printed, but for its pace and which peers are here."""
+        lines = self.output.getvalue().splitlines()[self.num_greetings :]
+        return [line for line in lines if "is here" not in line and "[pace]" not in line]
 
 
 @pytest.fixture

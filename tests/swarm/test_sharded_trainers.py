@@ -122,7 +122,7 @@ def test_sharded_trainers_average_and_end_with_one_plain_model(loop, tmp_path):
         (finished,) = only(PeerFinished, own)
         assert (finished.local_step, finished.final_outcome) == (NUM_STEPS, "averaged")
         assert "averaged" in {report.outcome for report in only(RoundReport, own)}
-        assert [notice.text for notice in only(Notice, own)] == []
+        assert [notice.text for notice in only(Notice, own) if notice.code != "pace"] == []
     assert {type(tensor) for tensor in first.values()} == {torch.Tensor}
     torch.testing.assert_close(first, second, rtol=0, atol=0)
 

@@ -18,7 +18,7 @@ model.peer.step()
 model.peer.step()
 distributed.destroy_process_group()
 """
-CODES = ["job_layout", "address", "final_average", "steps_after_leave"]
+CODES = ["job_layout", "address", "pace", "final_average", "steps_after_leave"]
 
 
 @pytest.mark.parametrize("silence", [CODES[:2], CODES[2:]])

@@ -30,7 +30,7 @@ def run_loop(loop, folder, *overrides):
     """Returns the notices of all peers, and what each process has saved."""
     words = [f"train.loop={__name__}:{loop.__name__}", f"train.loop_args.folder={folder}", *overrides]
     with start_workers(config.load(overrides=words)) as peers:
-        notices = [notice.text for records in peers.call_all(run) for notice in only(Notice, records)]
+        notices = [each.text for own in peers.call_all(run) for each in only(Notice, own) if each.code != "pace"]
     return notices, [torch.load(path) for path in sorted(folder.glob("*.pt"))]
 
 

@@ -60,7 +60,8 @@ def compare_with_plain_trainer(train, options, tmp_path, capsys):
     assert validations == expected_validations
     assert sorted(count(steps).values()) == sorted(count(expected).values())
     ours = [line for line in capsys.readouterr().err.splitlines() if line.startswith("ray_gossip")]
-    assert len(ours) == 2, "its address and its secret"
+    assert [line.split()[1] for line in ours] == ["[address]", "[pace]", "[final_average]"]
+    assert "they share the work" in ours[1]
 
 
 @pytest.mark.slow

@@ -19,6 +19,7 @@ from ray_gossip.system.linux import create_memfd
 from ray_gossip.system.usage import check_memory
 
 _MAX_GAP_S = 5.0  # the gap between two checks counts as at most this much silence
+_LATENESSES = tuple(Lateness)  # each round needs them several times, and an enum's own lookup is slow
 
 
 class SilenceTimer:
@@ -91,12 +92,12 @@ class SharedSignals:
     @property
     def missing(self) -> Missing:
         """See `GroupFormation.missing`. It is one number, so that a reader never gets halves of two values."""
-        peer_index, lateness = divmod(self._missing, len(Lateness))
-        return Missing(Lateness(lateness), peer_index)
+        peer_index, lateness = divmod(self._missing, len(_LATENESSES))
+        return Missing(_LATENESSES[lateness], peer_index)
 
     @missing.setter
     def missing(self, missing: Missing) -> None:
-        self._missing = missing.peer_index * len(Lateness) + missing.lateness
+        self._missing = missing.peer_index * len(_LATENESSES) + missing.lateness
 
     # ---- used by the training process -----------------------------------------------------------------------------
 

@@ -137,7 +137,7 @@ class EqualSteps:
                 self._num_passed = self._count_at_step
             if host.own.is_paused:
                 self._timer.follow_calls()
-            self._publish(is_paused=False, max_pause_s=self._max_pause_s if self.is_enabled else 0.0)
+                self._publish(is_paused=False, max_pause_s=self._max_pause_s if self.is_enabled else 0.0)
 
     def after_rounds(self, local_step: int) -> None:
         self._finished_step = local_step

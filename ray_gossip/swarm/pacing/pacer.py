@@ -309,7 +309,7 @@ class Pacer:
                 all_came_at_s = waited_s
             return Deadline("mean", all_came_at_s + limit_s())
 
-        if waits_for_members or limit_s() > 0:
+        if host.is_device_behind(0) and (waits_for_members or limit_s() > 0):
             yield from self._wait_for_device(0)
         started = host.clock()
         yield from self._wait(find_deadline)

@@ -142,7 +142,10 @@ class GroupFormation:
                 continue
             if record.is_awaited and now - self._asked_at.get(peer_id, now) < silent_s:
                 return Missing(Lateness.AWAITED, record.peer_index)
-            found = max(found, Missing(Lateness.PAUSED if record.is_paused else Lateness.LATE, record.peer_index))
+            if record.is_paused:
+                found = Missing(Lateness.PAUSED, record.peer_index)
+            elif found is NOBODY:
+                found = Missing(Lateness.LATE, record.peer_index)
         return found
 
     def proposal(self, *, wants_answer: bool = False) -> Proposal:

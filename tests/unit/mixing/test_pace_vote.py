@@ -4,7 +4,7 @@ import itertools
 
 import pytest
 
-from ray_gossip.mixing.pace import PaceChoices
+from ray_gossip.mixing.pace import Pace, PaceChoices
 from ray_gossip.mixing.pace_vote import PaceVoter, RoundCost
 
 STEP_S, WORK_S = 0.1, 0.002
@@ -76,3 +76,28 @@ def test_skewed_shards_get_eight_bits_unless_the_link_is_slow(is_skewed, bit_s, 
     choices = PaceChoices(8, 8, has_gain=False, has_fixed_bits=False, has_skewed_shards=is_skewed)
     wait_s = {pace: pace.bits * bit_s for pace in choices.waiting_paces()}
     assert choices.choose(wait_s, step_s=1.0, work_s=0.0, interval=1).bits == bits
+
+
+def test_samples_are_those_of_the_protocols_table():
+    adam, sgd = (PaceChoices(1000, 4, has_gain, False) for has_gain in (True, False))
+    found = [adam.samples_if_waiting(Pace(8)), sgd.samples_if_waiting(Pace(2)), sgd.samples_if_late(3)]
+    assert found == pytest.approx([0.98 * 16**0.1, 1.08, 64**0.07 * 3**0.1])
+    assert adam.samples_if_late(1) == pytest.approx(16**0.1 * 64**0.1)
+    assert adam._replace(has_fixed_bits=True).waiting_paces() == [Pace(4)]
+
+
+@pytest.mark.parametrize(
+    ("wait_s", "work_s", "interval", "bits"), [(0.2, 0.0, 1, 0), (0.2, 0.0, 8, 4), (0.2, 0.5, 8, 0), (0.05, 0.5, 1, 4)]
+)
+def test_rare_late_rounds_save_work_but_cost_samples(wait_s, work_s, interval, bits):
+    choices = PaceChoices(4, 16, False, True)
+    assert choices.choose({Pace(4): wait_s}, step_s=1.0, work_s=work_s, interval=interval).bits == bits
+
+
+def test_vote_keeps_a_pace_that_is_slightly_worse_and_ignores_single_long_waits():
+    voter = PaceVoter()
+    assert votes(0.001, has_gain=False, voter=voter)[-1] == 4
+    for wait_steps in [0.115] * 30 + [50.0, 0.115]:  # late means cost 10.2 % more samples
+        cost = RoundCost(Pace(4), wait_steps * STEP_S, STEP_S, 0.0, WORK_S, 0.0, 0.0, 0.0)
+        voter.record_round(cost, PaceChoices(4, 16, False, True))
+        assert voter.pace.bits == 4

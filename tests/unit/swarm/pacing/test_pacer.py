@@ -76,7 +76,12 @@ def test_only_a_fixed_pace_with_equal_steps_is_repeatable():
     assert not ScriptedHost("shared", steps=5, delay=0).pacer.is_repeatable
     for gossip in ({"steps": 5}, {"delay": 1}, {"steps": 5, "delay": 0, "consensus_target": 0.1}):
         assert not ScriptedHost("fixed", **gossip).pacer.is_repeatable
-    assert not GossipConfig(steps=1, delay=1).allows_listening
+
+
+def test_only_peers_with_a_round_at_every_step_and_no_fixed_delay_listen():
+    assert all(GossipConfig(steps=steps).allows_listening for steps in ("auto", 1))
+    for gossip in ({"delay": 0}, {"delay": 1}, {"overlap": False}, {"steps": 2}, {"seconds": 1}, {"outer": "nesterov"}):
+        assert not GossipConfig(**gossip).allows_listening
 
 
 # A fixed interval.
@@ -289,3 +294,16 @@ def test_round_that_never_ends_is_an_error_after_the_last_step():
     host.train()
     with pytest.raises(SwarmError, match="round 0 has not ended"):
         host.follow(host.pacer.finish_round(1))
+
+
+@pytest.mark.parametrize(
+    ("result", "agreed"), [({"outcome": "failed"}, {}), ({"fragment_share": 0.5}, {"num_stripes": 1})], ids=str
+)
+def test_failed_rounds_and_probes_do_not_count_in_the_vote(result, agreed):
+    host = ScriptedHost()
+    host.allreduce_s, host.agreed = 0.0001, agreed
+    for _ in range(60):
+        host.result = result
+        host.train()
+    assert host.own.pace.bits == 0
+    assert bool(host.pacer.timer.allreduces_s) == (host.pacer.round.interval_steps == 1) == bool(agreed)

@@ -4,7 +4,7 @@ import pytest
 
 from ray_gossip.config import GossipConfig, parse
 from ray_gossip.errors import ConfigError
-from ray_gossip.swarm.pacing.round_timing import MIN_WAIT_S, RoundTimer
+from ray_gossip.swarm.pacing.round_timing import MIN_WAIT_S, RoundTimer, busy_after_s
 
 
 def round_timer_at_step(gossip, local_step):
@@ -178,3 +178,29 @@ def test_outer_momentum_makes_default_round_interval_20_steps():
 def test_invalid_gossip_steps_values_are_rejected(steps):
     with pytest.raises(ConfigError, match=r"gossip\.steps"):
         parse({"gossip": {"steps": steps}})
+
+
+@pytest.mark.parametrize(
+    ("gossip", "wait_s"),
+    [({}, 32), ({"matchmaking_s": 3}, 3), ({"steps": 4, "matchmaking_s": 3}, 2), ({"delay": 0, "matchmaking_s": 9}, 9)],
+)
+def test_quantized_rounds_wait_longer_for_groupmates_and_matchmaking_s_limits_that(gossip, wait_s):
+    timer = RoundTimer(GossipConfig(**gossip), position=0.0)
+    timer.record_step_duration(0.5)
+    assert timer.groupmate_wait_s == wait_s
+
+
+@pytest.mark.parametrize(("called", "round"), [(8, 0), (9, 9)])
+def test_quantized_rounds_are_taken_in_order_unless_the_swarm_is_far_ahead(called, round):
+    assert RoundTimer(GossipConfig(), position=0.0).begin_round(1, called=called) == round
+
+
+@pytest.mark.parametrize(("is_late", "first_round", "expected"), [(True, 2, (2, 57)), (False, 9, (9, 50))])
+def test_joining_peer_counts_from_its_own_step_and_nobody_begins_before_the_first_round(is_late, first_round, expected):
+    timer = RoundTimer(GossipConfig(steps=10), position=0.0)
+    timer.start(47, round=first_round, is_late=is_late)
+    assert (timer.next_round, timer.due_at) == expected
+
+
+def test_trainer_is_busy_after_two_seconds_and_four_steps():
+    assert (busy_after_s(0.1), busy_after_s(3.0)) == (2.0, 12.0)

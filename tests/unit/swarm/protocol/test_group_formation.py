@@ -1,8 +1,12 @@
 """Orders of events in the formation of a group that the simulation rarely produces."""
 
+import pytest
+
+from ray_gossip.config import GossipConfig
 from ray_gossip.events.causes import Cause, Code
-from ray_gossip.swarm.protocol.group_formation import GroupFormation, short_id
+from ray_gossip.swarm.protocol.group_formation import GroupFormation, Lateness, short_id
 from ray_gossip.swarm.protocol.messages import Proposal, Stage
+from ray_gossip.swarm.protocol.rounds import Round, Rounds
 from tests.unit.members import WEIGHTS_PLAN, joined_peer, member
 
 DEADLINE_S = 2.5
@@ -41,3 +45,83 @@ def test_member_that_never_agrees_on_smaller_group_is_removed():
     now[0] += 3.0
     formation.advance()
     assert (formation.includes("B"), formation.includes("C")) == (True, False)
+
+
+EQUAL, PAUSED = {"max_pause_s": 9.0}, {"max_pause_s": 9.0, "is_paused": True}
+
+
+def formation_with(*others, now=(0.0,), awaits=True):
+    members = [member("DCBA"[index], index, **fields) for index, fields in enumerate(({}, *others))]
+    membership = joined_peer(*members, clock=lambda: now[0]).membership
+    return GroupFormation(
+        membership, Stage(0), members, min_size=2, deadline=1.0, plan=WEIGHTS_PLAN, awaits_groupmates=lambda: awaits
+    )
+
+
+def test_awaited_member_matters_more_than_a_paused_one_and_that_more_than_a_late_one():
+    formation, found = formation_with(PAUSED, {}, EQUAL), []
+    for name in "ACB":
+        found.append(formation.missing)
+        formation.receive(name, proposal("ABCD")._replace(plan=WEIGHTS_PLAN))
+    assert found == [(Lateness.AWAITED, 3), (Lateness.PAUSED, 1), (Lateness.LATE, 2)]
+    formation.advance()
+    assert [*formation.group.plans] == [*"DCBA"], "the order of the peer indices"
+
+
+@pytest.mark.parametrize(
+    ("fields", "awaits", "answers", "is_kept"),
+    [(EQUAL, True, True, True), (EQUAL, False, True, False), (EQUAL, True, False, False), (PAUSED, True, True, False)],
+)
+def test_only_a_live_member_with_equal_steps_outlasts_the_deadline(fields, awaits, answers, is_kept):
+    formation = formation_with(fields, now=(now := [0.0]), awaits=awaits)
+    for _ in range(20):
+        now[0] += 0.25
+        formation.advance()
+        if answers:
+            formation.receive("C", Proposal(Stage(-1)))
+    assert formation.includes("C") == is_kept
+
+
+@pytest.mark.parametrize(
+    ("fields", "gossip", "refuses"),
+    [
+        ({}, {}, True),
+        (EQUAL, {}, False),
+        (PAUSED, {}, True),
+        ({}, {"overlap": False}, False),
+        ({}, {"delay": 2}, False),
+        (PAUSED, {"delay": 0}, True),
+    ],
+)
+def test_busy_peer_refuses_a_round_unless_it_is_awaited(fields, gossip, refuses):
+    membership = joined_peer(member("A", 0, **fields), member("B", 1)).membership
+    membership.record_progress(round=0)
+    rounds = Rounds(membership, GossipConfig(**gossip), num_initial_peers=2, seed=0, busy_s=lambda round: 5.0)
+    rounds.receive("B", proposal("AB"))
+    assert (rounds.calls == []) == refuses
+
+
+@pytest.mark.parametrize(("fields", "number"), [({}, 9), (PAUSED, 9), (EQUAL, 2)])
+def test_peer_skips_to_the_swarms_round_unless_it_is_awaited(fields, number):
+    peer = joined_peer(member("A", 0, **fields), member("B", 1), steps=4)
+    peer.membership.record_progress(round=9)
+    peer.rounds.begin(round := Round(number=2, wait_s=1.0, plan=WEIGHTS_PLAN))
+    assert round.number == number
+
+
+@pytest.mark.parametrize(("gossip", "number"), [({}, 3), ({"delay": 0}, 0), ({"delay": 2}, 0)])
+def test_peer_that_comes_too_late_waits_in_a_later_round_only_in_the_background(gossip, number):
+    peer = joined_peer(member("A", 0), member("B", 1), steps=4, **gossip)
+    peer.rounds.begin(round := Round(number=0, wait_s=1.0, interval_s=7.0, plan=WEIGHTS_PLAN))
+    peer.rounds.receive("B", Proposal(Stage(3)))
+    peer.rounds.advance()
+    assert (round.number, round.aborted is None, round.calls_at == 7.0) == (number, bool(number), bool(number))
+
+
+def test_finished_member_keeps_its_place_until_its_last_round():
+    peer = joined_peer(member("A", 0), member("B", 1, is_done=True, last_round=1), steps=4)
+    sizes = []
+    for number in range(3):
+        peer.rounds.begin(round := Round(number=number, wait_s=1.0, plan=WEIGHTS_PLAN))
+        sizes.append(len(round.stages[0]))
+    assert sizes == [2, 2, 1]
