@@ -71,7 +71,7 @@ def draw_scenario(seed: int) -> Scenario:
     return Scenario(
         gossip=gossip,
         step_s=step_s,
-        num_epochs=8 if faults and num_peers < 16 else 3,
+        num_epochs=5 if faults and num_peers < 16 else 3,
         share="shared" if rng.random() < 0.2 else "fixed",
         short_data={rng.randrange(num_peers): rng.randint(1, 8)} if is_uneven else {},
         backend=backend,
