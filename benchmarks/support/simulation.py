@@ -707,6 +707,10 @@ class SimulatedPeer:
         self.membership.send(peer_id, Note(payload))
 
     @property
+    def forming_round(self) -> int:
+        return -1 if self._round is None else self._round.number
+
+    @property
     def missing(self) -> Missing:
         if self.sent_at_s == math.inf:
             return NOT_KNOWN_YET

@@ -79,6 +79,7 @@ class SharedSignals:
     is_in_allreduce = _Signal(7)
     last_heartbeat_ns = _Signal(8)
     _missing = _Signal(9)  # the trainer resets it before each round
+    forming_round = _Signal(12)
     num_long_pauses = _Signal(10)  # in which the others have stopped waiting for the trainer
 
     def __init__(self, values: NDArray[np.int64]) -> None:

@@ -276,6 +276,7 @@ class RoundRunner:
                 if (group := self._protocol.rounds.group()) is not None:
                     return group
                 self._is_forming_group = bool(round.stages)
+                self._signals.forming_round = round.number
                 self._signals.missing = self._protocol.rounds.missing
             if not round.stages:
                 return self._run_in_event_loop(

@@ -35,7 +35,7 @@ FIRST_QUESTION_S = 0.1  # most waits are over by then
 _QUESTION, _ANSWER = NOTE_PREFIX + b"?", NOTE_PREFIX + b"="
 _MAX_QUESTION_INTERVAL_S = 0.5
 _NOTICE_S = 15.0  # a longer wait would look like a hang
-_RELEASE_S = 2.0  # for a member to mark itself as paused. After that, the round awaits no member at all
+_REPLY_S = 2.0  # for a member to answer, or to mark itself as paused
 _MAX_STEP = 2**52  # whatever a groupmate claims, this peer's messages stay valid
 _HAS_GONE = {Code.UNREACHABLE, Code.HAS_LEFT, Code.IS_DONE}  # other messages report these
 
@@ -53,7 +53,7 @@ class Answer(NamedTuple):
     """Says how far the sender is."""
 
     step: Count = 0
-    is_waiting: bool = False  # for an earlier round, and with a deadline of its own
+    pause_s: Annotated[float, Field(ge=0)] = 0.0  # since it has taken a step, or has waited for an earlier round
     round: int = -1  # the latest that it has begun
 
 
@@ -63,7 +63,7 @@ class EqualSteps:
     Peers compare their *steps*: the local steps, plus those that a peer has lacked at its script's collectives.
 
     Attributes:
-        waits_until_s: the pacer keeps it ahead of the clock while it waits for a round. Ctrl-C would leave a flag set.
+        active_at_s: when this peer has last taken a step or waited for a round. The pacer sets it.
         answers: the latest of each groupmate, by its peer id.
         overdue: the indices of the members for which this peer has waited in vain, until they are back.
     """
@@ -73,7 +73,7 @@ class EqualSteps:
         self._host = host
         self._timer = timer
         self.is_enabled = False
-        self.waits_until_s = -math.inf
+        self.active_at_s = host.clock()
         self.answers: dict[str, Answer] = {}
         self.overdue = set[int]()
 
@@ -182,14 +182,14 @@ class EqualSteps:
         """Sends a `Question` about the round in flight."""
         step = self.step_at(local_step) if self.is_enabled else 0
         rounds = self._history.rounds_with(member.peer_index)
-        question = Question(self._begun_round, step, self._count_collectives(), rounds)
+        question = Question(self._host.forming_round, step, self._count_collectives(), rounds)
         if member.has_equal_steps or question.num_collectives is not None:
             self._host.send_note(member.peer_id, _QUESTION + to_wire(question))
 
     def has_caught_up(self, member: Member, local_step: int) -> bool:
         """Returns whether a member has taken as many steps without coming, so that it may be waiting for this peer."""
         answer = self.answers.get(member.peer_id, Answer())
-        return self.is_enabled and answer.step >= self.step_at(local_step) and answer.round < self._begun_round
+        return self.is_enabled and answer.step >= self.step_at(local_step) and answer.round < self._host.forming_round
 
     def on_note(self, sender: str, payload: bytes) -> None:
         """Handles a note that begins with `NOTE_PREFIX`. It runs while the training thread may be blocked."""
@@ -207,8 +207,8 @@ class EqualSteps:
                     self._num_lacking = question.step - self._finished_step
                     self._lacks_more_from = question.round
                 self._publish(is_paused=True)
-            is_waiting = self._host.clock() < self.waits_until_s
-            answer = Answer(self.step_at(self._finished_step), is_waiting, self._begun_round)
+            pause_s = max(0.0, self._host.clock() - self.active_at_s)
+            answer = Answer(self.step_at(self._finished_step), pause_s, self._begun_round)
         self._host.send_note(sender, _ANSWER + to_wire(answer))
 
     def _is_waiting_for_sender(self, question: Question) -> bool:
@@ -242,8 +242,8 @@ class GroupmateWatch:
         self._local_step = local_step
         self._ask_at_s = FIRST_QUESTION_S
         self._member_id = ""
-        self._answer = Answer()
-        self._progress_at_s = 0.0
+        self._answer: Answer | None = None
+        self._progress_at_s = self._reply_by_s = 0.0
         self._released_at_s: dict[str, float] = {}  # by the peer ids of those on which it has given up
 
     def ask_if_due(self, member: Member, waited_s: float) -> None:
@@ -265,11 +265,15 @@ class GroupmateWatch:
         return released_at_s
 
     def _patience_s(self, member: Member, waited_s: float) -> float:
-        answer = self._steps.answers.get(member.peer_id, self._answer)
-        has_progressed = answer is not self._answer and (answer.is_waiting or answer.step > self._answer.step)
-        if has_progressed or member.peer_id != self._member_id:
-            self._progress_at_s = waited_s
-        self._member_id, self._answer = member.peer_id, answer
+        answer = self._steps.answers.get(member.peer_id)
+        if member.peer_id != self._member_id:  # the pauses of several members run side by side, and do not add up
+            self._progress_at_s = 0.0
+            self._reply_by_s = waited_s + _REPLY_S if self._member_id else 0.0
+        elif answer is not None and answer is not self._answer:
+            self._progress_at_s = max(self._progress_at_s, waited_s - answer.pause_s)
+            self._reply_by_s = 0.0
+        self._member_id = member.peer_id
+        self._answer = answer
 
         max_pause_s = min(self._gossip.max_pause_s, member.max_pause_s or math.inf)
         if member.peer_index in self._steps.overdue:
@@ -283,11 +287,11 @@ class GroupmateWatch:
                 f"waiting for {member.name} to reach the same step (gossip.equal_steps), for at most "
                 f"{max_pause_s:g} s without a step (gossip.max_pause_s)",
             )
-        return min(self._progress_at_s + max_pause_s, longest_s)
+        return min(max(self._progress_at_s + max_pause_s, self._reply_by_s), longest_s)
 
     def _give_up(self, member: Member, waited_s: float) -> None:
         self._steps.overdue.add(member.peer_index)
-        self._released_at_s[member.peer_id] = waited_s + _RELEASE_S
+        self._released_at_s[member.peer_id] = waited_s + _REPLY_S
         if self._steps.is_enabled:  # the limit of a guest must not shorten the waits of all others
             self._host.send_note(member.peer_id, GAVE_UP)
         self._host.notifier.say_once(

@@ -132,6 +132,7 @@ class Pacer:
 
     def after_step(self, local_step: int) -> Iterator[Work | Wait]:
         """Yields all that must happen before the next local step."""
+        self.equal_steps.active_at_s = self._host.clock()
         self.equal_steps.before_rounds()
         if self._has_round and (yield from self._wait_if_mean_is_due(local_step)):
             yield Work.APPLY_ROUND
@@ -290,7 +291,7 @@ class Pacer:
             nonlocal all_came_at_s
             if host.is_leaving or host.has_round_ended():
                 return _OVER
-            self.equal_steps.waits_until_s = host.clock() + 2 * _MAX_POLL_S
+            self.equal_steps.active_at_s = host.clock()
             lateness, index = host.missing
             member = host.view.find_training(index)
             if member is not None:
@@ -313,7 +314,6 @@ class Pacer:
             yield from self._wait_for_device(0)
         started = host.clock()
         yield from self._wait(find_deadline)
-        self.equal_steps.waits_until_s = -math.inf
         return host.clock() - started
 
     def _wait(self, find_deadline: Callable[[float], Deadline]) -> Iterator[Wait]:

@@ -105,11 +105,11 @@ def waiting_host(answer=lambda now: None, **gossip):
     ("answer", "waited_s"),
     [
         pytest.param(lambda now: None, 20, id="frozen"),
-        pytest.param(lambda now: Answer(3), 20, id="takes no step"),
-        pytest.param(lambda now: Answer(min(5, int(now / 10))), 70, id="slow, then stops"),
-        pytest.param(lambda now: Answer(3, is_waiting=now < 30), 50, id="waits itself"),
-        pytest.param(lambda now: Answer(3, is_waiting=True) if now < 30 else None, 50, id="freezes in its wait"),
-        pytest.param(lambda now: Answer(39, is_waiting=True), 2 * 40 * 20, id="claims to wait for ever"),
+        pytest.param(lambda now: Answer(3, now + 9), 20, id="takes no step"),
+        pytest.param(lambda now: Answer(3, now % 10 if now < 50 else now - 50), 70, id="slow, then stops"),
+        pytest.param(lambda now: Answer(3, max(0.0, now - 30)), 50, id="waits itself"),
+        pytest.param(lambda now: Answer(3) if now < 30 else None, 50, id="freezes in its wait"),
+        pytest.param(lambda now: Answer(39), 2 * 40 * 20, id="claims to wait for ever"),
     ],
 )
 def test_waiter_gives_up_by_its_own_deadline(answer, waited_s):
@@ -137,7 +137,7 @@ def test_member_that_was_awaited_in_vain_is_awaited_briefly_until_it_is_back(gro
 
 
 def test_peer_waits_only_for_a_member_that_has_taken_fewer_steps():
-    host = waiting_host(lambda now: Answer(41))
+    host = waiting_host(lambda now: Answer(41, now + 9))
     assert host.train(2) < 0.2
     assert host.train() == 20.5
 
@@ -168,11 +168,18 @@ def test_time_in_which_the_waiter_was_suspended_hardly_counts():
     assert host.train() == pytest.approx(1017, abs=0.1)
 
 
-def test_peer_says_that_it_waits_only_while_it_does():
-    host, seen = waiting_host(), set()
-    host.on_note = lambda _: seen.add(host.now < host.pacer.equal_steps.waits_until_s)
+def test_question_names_the_round_to_which_the_network_process_has_skipped():
+    host = waiting_host(lambda now: setattr(host, "forming_round", 3))
     host.train()
-    assert (seen, ask(host, 5, 0, None).is_waiting) == ({True, False}, False)
+    assert from_wire(Question, host.notes[1].removeprefix(NOTE_PREFIX + b"?")).round == 3
+
+
+def test_pause_counts_from_the_latest_step_or_wait():
+    host = waiting_host()
+    host.now += 3
+    assert ask(host, 5, 0, None).pause_s == pytest.approx(3)
+    host.train()
+    assert ask(host, 5, 0, None).pause_s == 0
 
 
 # The peer that is awaited.

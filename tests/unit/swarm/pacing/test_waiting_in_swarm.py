@@ -49,8 +49,8 @@ def test_barrier_after_uneven_data_costs_nothing(gossip, share):
     assert ended.longest_wait_s < 0.5
 
 
-def test_barrier_of_files_costs_the_long_wait_once():
-    ended = run(gossip={"steps": 2}, backend="files", short_data={1: 8})
+def test_barrier_of_files_costs_the_long_wait_once_however_many_peers_are_in_it():
+    ended = run(gossip={"steps": 2}, step_s=(0.2,) * 4, backend="files", short_data={1: 8, 2: 8, 3: 8})
     assert MAX_PAUSE_S < ended.simulation.now < 2 * MAX_PAUSE_S
 
 
