@@ -293,6 +293,14 @@ class GossipConfig(Section):
         """The same if the whole state travels uncompressed. A large group sends up to twice as much as a pair."""
         return max(self.allreduce_timeout_s(sent_bytes), 2 * self.fragments * 32 // self.bits * self.allreduce_s)
 
+    @field_validator("delay", mode="wrap")
+    @classmethod
+    def _check_delay(cls, value: Any, check: ValidatorFunctionWrapHandler) -> Any:
+        try:
+            return check(value)
+        except ValidationError:
+            raise ValueError(f"expected a number of steps from 0 on, or null to unset it, got {value!r}") from None
+
     @field_validator("equal_steps", mode="wrap")
     @classmethod
     def _check_equal_steps(cls, value: Any, check: ValidatorFunctionWrapHandler) -> Any:

@@ -104,8 +104,8 @@ class Config(Section):
 
     @field_validator("silence", mode="before")
     @classmethod
-    def _accept_single_code(cls, value: Any) -> Any:
-        return (value,) if isinstance(value, str) else value
+    def _split_codes(cls, value: Any) -> Any:
+        return value.replace(",", " ").split() if isinstance(value, str) else value
 
     @field_validator("silence")
     @classmethod

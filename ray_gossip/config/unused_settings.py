@@ -35,6 +35,7 @@ _UNSUPPORTED_BY_HIVEMIND = [
     "outer",
     "robust",
     "equal_steps",
+    "max_pause_s",
     "delay",
 ]
 

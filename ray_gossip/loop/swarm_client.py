@@ -157,7 +157,7 @@ class SwarmClient:
         """
         self.network.restart_if_dead_or_hung()
         if self.work.hands_out_samples:
-            self.gossip_engine.equal_steps.pause()
+            self.gossip_engine.equal_steps.wait_for_work()
         self.gossip_engine.snapshot.serve_model_requests(local_step)
         if (session := self._session) is None:
             return

@@ -126,7 +126,8 @@ def test_loop_over_loader_rewinds_at_share_of_work_without_warning(tmp_path):
         results = loops.call_with_per_peer_argument(rewind_at_progress, [0.02, 0.06])
     distances, seen, printed = zip(*results, strict=True)
     assert distances == (0.0, 0.0)
-    assert [line for text in printed for line in text.splitlines() if "is here" not in line] == []
+    lines = [line for text in printed for line in text.splitlines()]
+    assert [line for line in lines if "is here" not in line and "[pace]" not in line] == []
     assert sorted(seen[0] + seen[1]) == list(range(300))
 
 

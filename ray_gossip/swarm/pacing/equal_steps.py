@@ -36,6 +36,7 @@ _QUESTION, _ANSWER = NOTE_PREFIX + b"?", NOTE_PREFIX + b"="
 _MAX_QUESTION_INTERVAL_S = 0.5
 _NOTICE_S = 15.0  # a longer wait would look like a hang
 _REPLY_S = 2.0  # for a member to answer, or to mark itself as paused
+_LOAN_S = 0.5  # a loader gets work sooner from a peer that has some left, whether or not that one takes steps
 _MAX_STEP = 2**52  # whatever a groupmate claims, this peer's messages stay valid
 _HAS_GONE = {Code.UNREACHABLE, Code.HAS_LEFT, Code.IS_DONE}  # other messages report these
 
@@ -83,7 +84,8 @@ class EqualSteps:
         self._finished_step = 0  # the latest local step, once its rounds have begun
         self._num_lacking = 0  # steps
         self._lacks_more_from = math.inf  # a round, which shows the others' further steps before the latest collective
-        self._begun_round = -1
+        self._begun_round = self._asked_round = -1
+        self._lacks_work_since_s = math.inf
 
         # The script's collectives:
         self._history = CollectiveHistory()
@@ -110,9 +112,16 @@ class EqualSteps:
         self._count_at_start = self._host.count_collectives() or 0
 
     def pause(self) -> None:
-        """Lets the others train on until this peer's next step. Call it in any other wait for their steps."""
+        """Lets the others train on until this peer's next step."""
         if self.is_enabled:
             self._publish(is_paused=True)
+
+    def wait_for_work(self) -> None:
+        """Call it regularly while a loader waits for other peers, whose steps may in turn be waiting for this one."""
+        now = self._host.clock()
+        self._lacks_work_since_s = min(self._lacks_work_since_s, now)
+        if self._asked_round > self._begun_round and now >= self._lacks_work_since_s + _LOAN_S:
+            self.pause()
 
     def step_at(self, local_step: int) -> int:
         return local_step + self._num_lacking
@@ -141,6 +150,7 @@ class EqualSteps:
 
     def after_rounds(self, local_step: int) -> None:
         self._finished_step = local_step
+        self._lacks_work_since_s = math.inf
 
     def begin_round(self, round: int) -> None:
         self._begun_round = round
@@ -172,9 +182,10 @@ class EqualSteps:
             if cause.peer_index is None or cause.peer_index in result.group or cause.code in _HAS_GONE:
                 continue
             member = self._host.view.find_training(cause.peer_index)
-            if member is not None and member.has_equal_steps:
-                text = f"round {result.round} lacks {member.name} despite equal steps: {describe_causes([cause])}"
-                self._host.notifier.say_once("left_out", text, about=member.peer_index)
+            may_be_frozen = member is None and cause.code is Code.SILENT
+            if may_be_frozen or (member is not None and member.has_equal_steps):
+                text = f"round {result.round} lacks a peer despite equal steps: {describe_causes([cause])}"
+                self._host.notifier.say_once("left_out", text, about=cause.peer_index)
 
     # ---- notes ------------------------------------------------------------------------------------------------------
 
@@ -202,6 +213,7 @@ class EqualSteps:
             return
 
         with self._lock:
+            self._asked_round = question.round
             if self._is_waiting_for_sender(question):  # its data is shorter, or its GradScaler has skipped a step
                 if self.is_enabled and question.step > self.step_at(self._finished_step):
                     self._num_lacking = question.step - self._finished_step

@@ -85,7 +85,8 @@ def describe_pace(gossip: GossipConfig, share: WorkShare, measured: MeasuredPace
 def _describe_interval(gossip: GossipConfig, measured: MeasuredPace | None) -> str:
     changes = [key for key in ("warmup_rounds", "consensus_target") if getattr(gossip, key)]
     if gossip.seconds is not None:
-        return f"a round every {gossip.seconds:g} s ({gossip.format_settings('seconds', *changes)})"
+        limit = " at most" if gossip.delay else ""  # the next round also waits for the delay
+        return f"a round{limit} every {gossip.seconds:g} s ({gossip.format_settings('seconds', *changes)})"
     steps, key = gossip.interval_steps_or_default, "steps"
     if gossip.has_auto_interval:
         if measured is None:
@@ -100,13 +101,18 @@ def _describe_bits(gossip: GossipConfig, measured: MeasuredPace | None) -> str:
     setting = gossip.format_settings("compression")
     if gossip.auto_compression_obstacle:
         setting += f" with {gossip.auto_compression_obstacle}"
-    if measured is not None:
-        bits, share = measured.bits, measured.fragment_share
-    elif gossip.has_fixed_bits:
-        bits, share = gossip.bits, 1 / gossip.fragments
-    else:
-        return f"bits as the link allows ({setting})"
-    return f"{bits} bits ({setting})" if share == 1 else f"{bits} bits for {share:.1%} of the model ({setting})"
+    if gossip.fragments > 1:
+        setting += f", {gossip.format_settings('fragments')}"
+
+    text = "bits as the link allows"
+    if measured is not None or gossip.has_fixed_bits:
+        text = f"{gossip.bits if measured is None else measured.bits} bits per parameter"
+    share = 1 / gossip.fragments if measured is None else measured.fragment_share
+    if share < 1:
+        text += f" for {share:.1%} of the model"
+    if gossip.exact_every:
+        return f"{text} ({setting}), and float32 in exact rounds ({gossip.format_settings('exact_every')})"
+    return f"{text} ({setting})"
 
 
 def _describe_delay(gossip: GossipConfig, measured: MeasuredPace | None) -> str:
@@ -123,6 +129,8 @@ def _describe_delay(gossip: GossipConfig, measured: MeasuredPace | None) -> str:
 def _describe_waiting(gossip: GossipConfig, share: WorkShare) -> str:
     if gossip.wants_equal_steps(has_fixed_share=share == "fixed"):
         text = "fast peers wait for slow ones"
+    elif gossip.fixed_delay is not None:
+        text = "fast peers wait for slow ones to join a round, but not for equal steps"
     else:
         text = "fast peers take more steps than slow ones"
 

@@ -6,6 +6,7 @@ import pytest
 import torch
 
 from ray_gossip.config import GossipConfig
+from ray_gossip.events.causes import Cause, Code
 from ray_gossip.swarm.codec.quantization import BlockLayout
 from ray_gossip.swarm.codec.round_result import RoundResult
 from ray_gossip.swarm.network.listening import Listener, TrainerTimes
@@ -61,9 +62,26 @@ def test_peer_that_only_waits_for_a_core_is_not_slow_and_gets_more_time():
 
 def test_axis_that_a_peer_keeps_missing_waits_longer_and_the_fastest_caller_sets_the_time():
     listener, waits_s = Listener(GossipConfig(), LAYOUT, 10**6), []
-    for round in range(0, 8, 2):
+    listener.record_own_round((1, 2), averaged(99))
+    for round in range(100, 108, 2):
         listener.record_own_round((1, 2), averaged(round))
         calls = [Proposal(Stage(round + 1), plan=plan) for plan in (PLAN._replace(interval_s=9.0), PLAN)]
         waits_s.append(listener.choose_round(calls, TrainerTimes(1.0, 1.0, 1.0, False)))
     assert waits_s == pytest.approx([0.3, 0.3, 0.3, 1.3], abs=0.01)
     assert choose(PAUSED).wait_s == 64
+
+
+def test_listener_follows_its_references_and_stops_when_it_loses_one():
+    listener = Listener(GossipConfig(), LAYOUT, 10**6)
+    listener.record_own_round([1], averaged(0))
+    listener.record_missed_round(RoundResult(round=1, outcome="failed", plan=PLAN._replace(reference_id=8)))
+    assert listener.choose_round([Proposal(Stage(2), plan=PLAN)], PAUSED).plan.reference_id == 7
+    assert not listener.can_reach(1)
+    listener.record_missed_round(RoundResult(round=2, outcome="alone", causes=(Cause(Code.NEW_REFERENCE),)))
+    assert not listener.can_reach(3)
+
+    listener.record_own_round([1], RoundResult(round=3, outcome="averaged", plan=PLAN, num_axes=2))
+    assert not listener.can_reach(4), "the grid has changed"
+    listener.record_own_round([1], averaged(4))
+    listener.take_missed()
+    assert not listener.can_reach(5), "the trainer is about to send"

@@ -4,9 +4,10 @@ import math
 
 import pytest
 
+from ray_gossip.config import GossipConfig
 from ray_gossip.events.causes import Cause, Code
 from ray_gossip.swarm.pacing.collectives import CollectiveHistory, RoundCounts
-from ray_gossip.swarm.pacing.equal_steps import GAVE_UP, NOTE_PREFIX, Answer, Question
+from ray_gossip.swarm.pacing.equal_steps import GAVE_UP, NOTE_PREFIX, Answer, GroupmateWatch, Question
 from ray_gossip.swarm.protocol.group_formation import Lateness
 from ray_gossip.swarm.protocol.members import MembershipView
 from ray_gossip.swarm.protocol.messages import from_wire, to_wire
@@ -244,11 +245,78 @@ def test_steps_that_a_peer_lacks_at_a_collective_count_as_taken():
     assert (host.begun, host.plan.step) == ([5, 8, 13], 20)
 
 
+def test_loader_releases_the_others_only_if_both_sides_have_waited():
+    host, are_paused = host_in_collective(), []
+    for is_asked, seconds in ((False, 9.0), (True, 0.2), (True, 0.6)):
+        host.pacer.equal_steps.wait_for_work()
+        ask(host, int(is_asked), 10, None)
+        host.now += seconds
+        host.pacer.equal_steps.wait_for_work()
+        are_paused.append(host.own.is_paused)
+        host.train()
+    assert are_paused == [False, False, True]
+
+
+def test_frozen_member_is_named_even_if_it_was_declared_dead_during_the_round():
+    host = ScriptedHost("fixed", steps=1, delay=0)
+    host.result = {"causes": (Cause(Code.SILENT, "", 5), Cause(Code.SILENT, "", 6), Cause(Code.FAR_OUT, "", 1))}
+    host.train()
+    assert host.codes == ["left_out"] * 2
+
+
+def test_round_whose_message_is_stuck_behind_a_collective_counts_as_not_begun():
+    host = host_in_collective()
+    host.sent_at_s = math.inf
+    assert ask(host, 0, 5, 3) == (7, 0.0, 0)
+    assert host.own.is_paused
+
+
+def test_only_the_first_lag_after_a_collective_is_forgiven_and_lacking_steps_add_up():
+    host = host_in_collective()
+    ask(host, 1, 10, 3)
+    assert ask(host, 1, 11, 3).step == 11
+    host.called_round = 1
+    host.train()
+    host.agreed = {"step": 19}
+    host.train(12)
+    assert host.begun == [5, 8, 13, 20]
+
+
+def test_question_has_the_lacking_steps_and_the_counts_around_each_mean():
+    host = ScriptedHost("fixed", steps=2, delay=1)
+    for count in range(1, 6):
+        host.num_collectives, host.result = count, {"outcome": "failed" if count == 5 else "averaged"}
+        host.train()
+    host.num_collectives = 6
+    ask(host, 2, 8, 5)
+    host.pacer.equal_steps.ask(host.view.members[0], 5)
+    assert from_wire(Question, host.notes[-1].removeprefix(NOTE_PREFIX + b"?"))[1:] == (8, 6, ((0, 2, 3),))
+
+
+def test_next_missing_member_gets_time_to_say_that_it_is_only_slow():
+    host = waiting_host()
+    watch = GroupmateWatch(GossipConfig(max_pause_s=20), host, host.pacer.timer, host.pacer.equal_steps, 40)
+    first, second = host.view.members
+    assert [watch.deadline_s(first, 0), watch.deadline_s(second, 19.5)] == [20, 21.5]
+    host.pacer.equal_steps.answers["C"] = Answer(3, 1.0)
+    assert watch.deadline_s(second, 20) == 39
+
+
+def test_round_without_a_group_keeps_the_steps_of_the_next():
+    host = ScriptedHost("fixed", steps=5, delay=0)
+    host.called_round, host.result = 1, {"outcome": "alone", "plan": None}
+    host.train(10)
+    assert host.begun == [5, 10]
+
+
 def test_after_one_long_pause_a_peer_is_awaited_only_briefly():
     host = ScriptedHost("fixed", steps=5)
     host.num_long_pauses, host.called_round = 1, 4
     host.train()
     assert (host.own.max_pause_s, host.own.is_paused, host.begun, host.codes) == (2.0, False, [1], ["catching_up"])
+    host.called_round = 5
+    host.train(5)
+    assert host.begun == [1, 6]
 
 
 def test_counts_begin_when_the_initial_peers_have_met():

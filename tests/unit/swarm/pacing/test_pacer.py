@@ -1,5 +1,6 @@
 """When rounds begin, when their means are applied, and how long steps wait. The clock is simulated."""
 
+import itertools
 import math
 
 import pytest
@@ -9,6 +10,7 @@ from ray_gossip.errors import ConfigError, SwarmError
 from ray_gossip.events.causes import Cause, Code
 from ray_gossip.mixing.pace_vote import PaceVoter
 from ray_gossip.swarm.codec.planning import Reference
+from ray_gossip.swarm.pacing.host import CpuUsage
 from ray_gossip.swarm.protocol.group_formation import Lateness
 from ray_gossip.swarm.protocol.members import MembershipView
 from tests.unit.swarm.pacing.scripted_host import STEP_S, ScriptedHost
@@ -307,3 +309,104 @@ def test_failed_rounds_and_probes_do_not_count_in_the_vote(result, agreed):
         host.train()
     assert host.own.pace.bits == 0
     assert bool(host.pacer.timer.allreduces_s) == (host.pacer.round.interval_steps == 1) == bool(agreed)
+
+
+def test_costly_waits_pause_for_longer_each_time_unless_they_have_long_been_cheap():
+    host = ScriptedHost()
+
+    def pauses(allreduce_steps, num_rounds):
+        host.allreduce_s, host.delays = allreduce_steps * STEP_S, []
+        while len(host.delays) < num_rounds:
+            host.train()
+        return [len([*rounds]) for delay, rounds in itertools.groupby(host.delays) if delay == 2]
+
+    for _ in range(2):
+        pauses(0.5, 400)
+        assert pauses(1.4, 150)[:3] == [15, 31, 63]
+
+
+def test_peer_waits_after_the_next_step_only_with_a_round_at_every_step_and_for_one_step_at_most():
+    host = ScriptedHost()
+    host.train(9)
+    host.allreduce_s = 0.55
+    assert [host.train() for _ in range(3)] == [STEP_S, 0, 0]
+    host.view = MembershipView((host.view.members[0]._replace(min_interval_s=0.35),))
+    host.allreduce_s = 0.105
+    host.train(5)
+    assert host.train(30) == 0
+
+
+def test_automatic_interval_grows_beyond_a_fixed_delay_but_not_for_a_slow_link():
+    host = ScriptedHost("fixed", delay=2)
+    host.allreduce_s = 5.0
+    host.view = MembershipView((host.view.members[0]._replace(min_interval_s=0.75),))
+    host.train(50)
+    assert (host.pacer.round.interval_steps, host.delays[-1]) == (8, 2)
+
+
+@pytest.mark.parametrize(("gossip", "bits"), [({"delay": 0}, 4), ({"overlap": False}, 4), ({"delay": 1}, 0)])
+def test_peers_vote_and_follow_the_vote_unless_means_must_be_late(gossip, bits):
+    host = ScriptedHost(vote=4, **gossip)
+    host.allreduce_s = 0.001
+    host.train(20)
+    assert (host.own.pace.bits, host.pacer.round.pace.bits) == (bits, bits)
+
+
+def test_vote_changes_no_fixed_interval_and_a_delay_in_steps_ignores_the_seconds():
+    fixed, timed = ScriptedHost(steps=3, vote=4), ScriptedHost(seconds=0.25, delay=2)
+    fixed.train(8)
+    timed.train(8)
+    assert (fixed.delays, timed.delays) == ([1, 1], [2, 2])
+
+
+@pytest.mark.parametrize(("network_cpu_s", "bit_s"), [(0.01, 0.01), (0.03, 0.0)])
+def test_voter_learns_what_the_peers_of_a_machine_need_of_its_cores(monkeypatch, network_cpu_s, bit_s):
+    calls = []
+    monkeypatch.setattr(PaceVoter, "record_round", lambda self, *arguments: calls.append(arguments))
+    host = ScriptedHost(group_size=3)
+    host.cpu_usage, host.needs_gain = lambda: CpuUsage(0.05 * host.local_step, 0.0, 1), lambda: True
+    far = host.view.members[0]._replace(peer_index=3, node="far", min_interval_s=0.38)
+    host.view = MembershipView((*host.view.members, far, far._replace(peer_index=4, is_done=True)))
+    host.allreduce_s, host.agreed = 0.04, {"bits": 8, "num_stripes": 2}
+    for _ in range(30):
+        host.result = {"cpu_s": network_cpu_s, "fragment_share": 0.5}
+        host.train()
+    cost, choices = calls[-1]
+    assert (cost.machine_s, cost.bit_s, cost.slowest_work_s) == pytest.approx(
+        (2 * (0.05 + network_cpu_s), bit_s, 0.095)
+    )
+    assert choices == (3, 3, True, False, False)
+
+
+@pytest.mark.parametrize(("steps", "slowest_step_s", "within_s"), [(1, 0.1, 0.1), (8, 0.1, 0.4), (8, 0.7, 0.7)])
+def test_allreduce_may_take_a_step_of_the_slowest_or_half_an_interval(steps, slowest_step_s, within_s):
+    host = ScriptedHost("fixed", steps=steps)
+    host.agreed = {"step_s": slowest_step_s}
+    host.train(16)
+    host.pacer.timer.usual_core_wait_s = 0.04
+    conditions = host.pacer.describe_round()
+    assert (conditions.within_s, conditions.interval_s) == pytest.approx((within_s, steps * 0.06))
+
+
+def test_age_of_a_late_mean_counts_from_the_step_at_which_its_round_began():
+    host = ScriptedHost(steps=5, delay=3)
+    host.agreed = {"age": 100}
+    host.train(10)
+    assert host.plan.age == 105
+    host.pacer.start(10, is_late=True)
+    assert host.pacer.lag.behind_from(10, 1e9) == math.inf
+
+
+def test_last_round_awaits_a_slow_member_before_it_has_a_deadline():
+    host, seen = ScriptedHost("fixed", steps=1), set()
+    host.late_s, host.on_note = 9.0, lambda _: seen.add(host.awaits_groupmates)
+    host.train()
+    host.follow(host.pacer.finish_round(1))
+    assert (seen, host.awaits_groupmates, host.pacer.round.blocked_s) == ({True}, False, pytest.approx(9.01))
+
+
+def test_wait_for_the_device_is_no_cost_of_a_round():
+    host = ScriptedHost(vote=4)
+    host.allreduce_s, host.device_ready_at = 2.0, 1.1
+    host.train()
+    assert (host.delays, host.pacer.round.waited_s) == ([0], pytest.approx(1.0, abs=0.002))

@@ -4,6 +4,7 @@ import pytest
 
 from ray_gossip.config import GossipConfig, parse
 from ray_gossip.errors import ConfigError
+from ray_gossip.events.causes import Cause, Code
 from ray_gossip.swarm.pacing.round_timing import MIN_WAIT_S, RoundTimer, busy_after_s
 
 
@@ -204,3 +205,19 @@ def test_joining_peer_counts_from_its_own_step_and_nobody_begins_before_the_firs
 
 def test_trainer_is_busy_after_two_seconds_and_four_steps():
     assert (busy_after_s(0.1), busy_after_s(3.0)) == (2.0, 12.0)
+
+
+def test_listener_goes_on_after_the_rounds_that_it_has_heard_and_in_their_order():
+    timer = RoundTimer(GossipConfig(), position=0.0)
+    timer.end_round(0, interval_multiplier=1, position=1, causes=(Cause(Code.CAME_LATE),))
+    timer.skip_past(4)
+    timer.skip_past(2)
+    assert timer.begin_round(2, called=7) == 5
+
+
+def test_interval_in_seconds_has_a_warmup_and_follows_consensus_control():
+    timer = RoundTimer(GossipConfig(seconds=8, warmup_rounds=3), position=0.0)
+    timer.start(1000.0)
+    timer.record_step_duration(0.5)
+    timer.interval_multiplier = 2
+    assert (timer.next_round, timer.due_at, timer.interval_s, timer.interval_steps) == (0, 1004, 4, 8)

@@ -118,6 +118,17 @@ def test_peer_that_comes_too_late_waits_in_a_later_round_only_in_the_background(
     assert (round.number, round.aborted is None, round.calls_at == 7.0) == (number, bool(number), bool(number))
 
 
+def test_after_a_skip_a_peer_calls_after_an_interval_and_only_then_starts_its_deadline():
+    now, seen = [0.0], []
+    peer = joined_peer(member("A", 0), member("B", 1), clock=lambda: now[0], steps=4)
+    peer.rounds.begin(round := Round(number=0, wait_s=1.0, interval_s=7.0, plan=WEIGHTS_PLAN))
+    peer.rounds.receive("B", Proposal(Stage(3)))
+    for now[0] in (0.0, 6.9, 7.9, 8.1):
+        peer.rounds.advance()
+        seen.append((peer.membership.progress.latest_round, round.aborted is None))
+    assert seen == [(0, True), (0, True), (3, True), (3, False)]
+
+
 def test_finished_member_keeps_its_place_until_its_last_round():
     peer = joined_peer(member("A", 0), member("B", 1, is_done=True, last_round=1), steps=4)
     sizes = []
