@@ -46,7 +46,7 @@ class Scenario:
 
 def draw_scenario(seed: int) -> Scenario:
     rng = random.Random(seed)
-    (num_peers,) = rng.choices([2, 3, 4, 6, 8, 9, 16, 27, 64], weights=[20, 20, 25, 10, 10, 8, 4, 2, 1])
+    (num_peers,) = rng.choices([2, 3, 4, 6, 8, 9, 16, 27, 64], weights=[54, 48, 56, 16, 10, 10, 4, 1, 1])
     steps = rng.choice(["auto", "auto", 1, 2, 5, 5])
     gossip: dict[str, Any] = {
         "steps": steps,
@@ -227,9 +227,12 @@ class ScriptedRun:
                 yield f"peer {peer.index} has delays of {delays}"
 
     def _check_recovery(self) -> Iterator[str]:
-        """Peers that have got to different rounds meet again soon."""
-        for peer in self.simulation.living if self.scenario.share == "fixed" else ():
-            num_missed = sum(any(cause.code in _OTHER_ROUND for cause in each.causes) for each in peer.rounds)
+        """Initial peers that have got to different rounds meet again soon. A slow guest may keep skipping rounds."""
+        for peer in self.peers if self.scenario.share == "fixed" else ():
+            num_missed = sum(
+                any(cause.code in _OTHER_ROUND and (cause.peer_index or 0) < len(self.peers) for cause in each.causes)
+                for each in peer.rounds
+            )
             num_disturbances = len(self.scenario.faults) + self.scenario.num_epochs * len(self.scenario.short_data)
             if num_missed > 3 * (num_disturbances + len(self.scenario.skipped)):
                 yield f"peer {peer.index} has found its groupmates at another round {num_missed} times"

@@ -38,7 +38,8 @@ class RoundTimer:
         self._last_round_position = position  # when the peer began its last round, or joined
         self._fixed_position: float | None = None  # of the next round, with equal steps
         self.next_round = 0
-        self._is_behind = False  # the latest round has shown that groupmates are at later ones
+        self._came_late = False  # to the latest round
+        self._has_groupmate_ahead = False  # that round lacked a member which was at a later one
         self.interval_multiplier = 1  # set by consensus control
         self._step_s: deque[float] = deque(maxlen=_RECENT_STEPS)
         self._running_s: deque[float] = deque(maxlen=_RECENT_STEPS)  # the same without the waits for a core
@@ -106,8 +107,11 @@ class RoundTimer:
         Quantized rounds and those with equal steps are taken in order, unless they are over: on a grid, other groups
         are often a few rounds ahead while this peer's groupmates still wait for it.
         """
-        is_awaited = self._fixed_position is not None or (self._is_quantized and called <= self.next_round + _MAX_LAG)
-        keeps_order = is_awaited and not self._is_behind
+        is_near = called <= self.next_round + _MAX_LAG
+        if self._fixed_position is not None:  # on a ring, distant peers may be any number of rounds ahead
+            keeps_order = is_near or not self._has_groupmate_ahead
+        else:
+            keeps_order = is_near and self._is_quantized and not self._came_late
         round = self.next_round if keeps_order else max(self.next_round, called)
         self._last_round_position = position
         self.next_round = round + 1
@@ -116,7 +120,7 @@ class RoundTimer:
     def skip_past(self, round: int) -> None:
         """Goes on after a round in which the network process has listened."""
         self.next_round = max(self.next_round, round + 1)
-        self._is_behind = False
+        self._came_late = False
 
     def end_round(
         self, round: int, *, interval_multiplier: int, position: float, is_early: bool = False, causes: Causes = ()
@@ -128,8 +132,9 @@ class RoundTimer:
             causes: why it did not average.
         """
         codes = cause_codes(causes)
-        self._is_behind = Code.CAME_LATE in codes or (Code.AHEAD in codes and self._fixed_position is not None)
-        if Code.CAME_LATE in codes:
+        self._came_late = Code.CAME_LATE in codes
+        self._has_groupmate_ahead = Code.AHEAD in codes
+        if self._came_late:
             self.follow_calls()
         if round >= self.next_round:
             self._last_round_position = position + (self.interval_before_round(round) if is_early else 0.0)

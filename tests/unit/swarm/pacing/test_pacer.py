@@ -134,12 +134,14 @@ def test_groups_of_one_have_no_rounds():
     assert host.begun == []
 
 
-@pytest.mark.parametrize(("code", "step"), [(Code.CAME_LATE, 6), (Code.AHEAD, 10)])
-def test_peer_with_equal_steps_skips_to_the_swarms_round_once_it_is_behind(code, step):
+@pytest.mark.parametrize(
+    ("code", "called", "step", "round"), [(Code.CAME_LATE, 7, 6, 7), (Code.AHEAD, 7, 10, 1), (Code.AHEAD, 20, 10, 20)]
+)
+def test_peer_with_equal_steps_skips_to_the_swarms_round_once_it_is_behind(code, called, step, round):
     host = ScriptedHost("fixed", steps=5, delay=0)
-    host.called_round, host.result = 7, {"outcome": "alone", "plan": None, "causes": (Cause(code),)}
+    host.called_round, host.result = called, {"outcome": "alone", "plan": None, "causes": (Cause(code),)}
     host.train(step)
-    assert (host.begun, host.pacer.round.number) == ([5, step], 7)
+    assert (host.begun, host.pacer.round.number) == ([5, step], round)
 
 
 # gossip.steps=auto
