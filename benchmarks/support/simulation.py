@@ -637,6 +637,7 @@ class SimulatedPeer:
         )
         self._request = _Request(round, self.weight - self._origin, conditions.within_s, planner.listening_ids)
         self.sent_at_s = math.inf
+        self._send_request_if_written()
 
     def _apply_missed_rounds(self) -> None:
         self.has_listened = self._is_listening_stopped = False

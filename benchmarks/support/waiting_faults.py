@@ -87,7 +87,7 @@ class ScriptedRun:
 
     Attributes:
         peers: the initial peers.
-        longest_wait_s: the longest time for which a peer has waited while no peer took a step.
+        longest_wait_s: the longest time for which a peer has waited while no peer ended or began a step.
     """
 
     def __init__(self, scenario: Scenario, *, seed: int = 0) -> None:
@@ -155,6 +155,7 @@ class ScriptedRun:
             yield wait
             if peer.index not in self._frozen and not peer.is_device_blocked() and wait.reason != "device":
                 self.longest_wait_s = max(self.longest_wait_s, self.simulation.now - self._stepped_at)
+        self._stepped_at = self.simulation.now
 
     def _hit(self, fault: Fault) -> None:
         simulation = self.simulation

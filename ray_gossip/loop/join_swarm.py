@@ -261,7 +261,7 @@ def _start_or_join_swarm(
     is_initial = not has_dialed_swarm or engine.joiner.can_become_initial_peer()
 
     # A script may pass `founders` in its first peer only.
-    starts_with_others = founders > 1 or any(each.has_equal_steps for each in client.network.view.present)
+    starts_with_others = founders > 1 or client.network.view.has_equal_steps
     client.set_share("fixed" if is_initial and starts_with_others else "open", is_starting=is_initial)
 
     if has_dialed_swarm and not (saved.local_step and is_initial):

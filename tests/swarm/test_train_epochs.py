@@ -122,7 +122,8 @@ def test_work_stays_same_when_peers_leave_and_join(tmp_path):
 
 @pytest.mark.slow
 def test_peers_with_skewed_shards_keep_their_data_and_share_amount_of_work(tmp_path):
-    with start_workers(settings(tmp_path, 2, "train.epochs=4", "data.shards=label_sorted")) as peers:
+    options = settings(tmp_path, 2, "train.epochs=4", "data.shards=label_sorted", "gossip.equal_steps=false")
+    with start_workers(options) as peers:
         peers.call_all(run)
     fast, slow = seen(tmp_path, "0"), seen(tmp_path, "1")
     assert not set(fast) & set(slow)
@@ -131,7 +132,7 @@ def test_peers_with_skewed_shards_keep_their_data_and_share_amount_of_work(tmp_p
 
 
 def test_peers_with_skewed_shards_have_one_learning_rate_and_end_together(tmp_path):
-    options = settings(tmp_path, 3, "train.epochs=2", "data.shards=label_sorted", "gossip.steps=auto")
+    options = settings(tmp_path, 3, "train.epochs=2", "data.shards=label_sorted")
     with start_workers(options) as peers:
         results = peers.call_all(run)
     assert [only(PeerFinished, records)[0].local_step for records in results] == [34, 34, 34]

@@ -84,7 +84,7 @@ class EqualSteps:
         self._finished_step = 0  # the latest local step, once its rounds have begun
         self._num_lacking = 0  # steps
         self._lacks_more_from = math.inf  # a round, which shows the others' further steps before the latest collective
-        self._begun_round = self._asked_round = -1
+        self._begun_round = self._previous_round = self._asked_round = -1
         self._lacks_work_since_s = math.inf
 
         # The script's collectives:
@@ -153,6 +153,7 @@ class EqualSteps:
         self._lacks_work_since_s = math.inf
 
     def begin_round(self, round: int) -> None:
+        self._previous_round = self._begun_round
         self._begun_round = round
         self._count_at_round = self._count_at_step
 
@@ -182,8 +183,7 @@ class EqualSteps:
             if cause.peer_index is None or cause.peer_index in result.group or cause.code in _HAS_GONE:
                 continue
             member = self._host.view.find_training(cause.peer_index)
-            may_be_frozen = member is None and cause.code is Code.SILENT
-            if may_be_frozen or (member is not None and member.has_equal_steps):
+            if member is None or member.has_equal_steps:  # by now it may have finished, or be declared dead
                 text = f"round {result.round} lacks a peer despite equal steps: {describe_causes([cause])}"
                 self._host.notifier.say_once("left_out", text, about=cause.peer_index)
 
@@ -225,8 +225,8 @@ class EqualSteps:
 
     def _is_waiting_for_sender(self, question: Question) -> bool:
         count = self._count_collectives()
-        is_stuck_on_device = self._host.sent_at_s == math.inf and question.round == self._begun_round
-        is_outdated = question.round <= self._begun_round and not is_stuck_on_device
+        is_stuck_on_device = self._host.sent_at_s == math.inf
+        is_outdated = question.round <= (self._previous_round if is_stuck_on_device else self._begun_round)
         if is_outdated or count is None or question.num_collectives is None:
             return False
         their_count = question.num_collectives + self._history.offset_from(question.common_rounds)

@@ -334,14 +334,16 @@ class Pacer:
     def begin_round(self, local_step: int) -> PacedRound:
         """Fixes the number, the pace and the delay of the round that begins now."""
         gossip, host, timer = self._gossip, self._host, self.timer
-        number = timer.begin_round(self._position(local_step), called=host.called_round)
         delay = gossip.fixed_delay
-        if delay and timer.is_counting_steps:  # the intervals of the warm-up may be shorter
-            delay = min(delay, int(timer.interval_before_round(timer.next_round)))
-
         # Members with equal steps do not come when they are called, so a peer that has joined them must await them too.
         is_guest = self._has_joined_late and gossip.wants_equal_steps(has_fixed_share=True)
         host.awaits_groupmates = self.equal_steps.is_enabled or is_guest
+
+        is_awaited = self.equal_steps.is_enabled or (is_guest and delay is not None and host.view.has_equal_steps)
+        number = timer.begin_round(self._position(local_step), called=host.called_round, is_awaited=is_awaited)
+        if delay and timer.is_counting_steps:  # the intervals of the warm-up may be shorter
+            delay = min(delay, int(timer.interval_before_round(timer.next_round)))
+
         self.equal_steps.begin_round(number)
         self.round = PacedRound(
             number=number,

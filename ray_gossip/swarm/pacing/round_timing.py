@@ -18,6 +18,7 @@ _RECENT_ROUNDS = 16
 MIN_WAIT_S = 1.0  # an RPC can take this long on busy cores, however short the interval is
 QUANTIZED_WAIT_STEPS = 64  # a long wait, because a group that leaves out a member must rebuild its reference
 _MAX_LAG = 8  # rounds; a peer whose groupmates wait for it is behind by at most the number of the grid's axes
+_USUAL_LAG = 2  # a peer that has paused or come late, and is further behind, has probably missed those rounds
 _SYNCHRONOUS_S = 5.0  # with a fixed delay, a missing groupmate may be this late
 _RECENT_STEPS = 16  # recent local steps over which the median duration is taken
 _BUSY_S = 2.0  # a trainer is busy if it has taken no step for this long, and for _BUSY_STEPS usual steps
@@ -101,15 +102,20 @@ class RoundTimer:
     def follow_calls(self) -> None:
         self._fixed_position = None
 
-    def begin_round(self, position: float, *, called: int) -> int:
+    def begin_round(self, position: float, *, called: int, is_awaited: bool = False) -> int:
         """Begins the next round, or the one to which this peer was called if that is later. Returns its number.
 
-        Quantized rounds and those with equal steps are taken in order, unless they are over: on a grid, other groups
-        are often a few rounds ahead while this peer's groupmates still wait for it.
+        Quantized rounds are taken in order, unless they are over: on a grid, other groups are often a few rounds ahead
+        while this peer's groupmates still wait for it.
+
+        Args:
+            is_awaited: the steps of its groupmates wait for it. If it skipped their round, they would skip one in turn.
         """
         is_near = called <= self.next_round + _MAX_LAG
         if self._fixed_position is not None:  # on a ring, distant peers may be any number of rounds ahead
             keeps_order = is_near or not self._has_groupmate_ahead
+        elif is_awaited and called <= self.next_round + _USUAL_LAG:
+            keeps_order = True
         else:
             keeps_order = is_near and self._is_quantized and not self._came_late
         round = self.next_round if keeps_order else max(self.next_round, called)

@@ -156,6 +156,10 @@ class MembershipView:
         return votes[len(votes) // 2] if len(votes) > 1 else Pace()
 
     @cached_property
+    def has_equal_steps(self) -> bool:
+        return any(member.has_equal_steps for member in self.training)
+
+    @cached_property
     def has_loaded_weights(self) -> bool:
         return any(member.generation == LOADED_GENERATION for member in self.present)
 

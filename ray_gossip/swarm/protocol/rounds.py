@@ -326,13 +326,14 @@ class Rounds:
         """Ends a round without a group, or waits in the swarm's next round if this peer came too late.
 
         In that round it calls the others only after a whole interval. Otherwise a peer that is always late would make
-        them run rounds back to back. With a fixed delay, or if its message fits only the original round, the peer does
-        not wait, and trains on until it is called.
+        them run rounds back to back. With a fixed delay or equal steps, or if its message fits only the original round,
+        the peer does not wait, and trains on until it is called.
         """
         later = formation.later_round if round.position == 0 else None
+        is_in_order = self._gossip.fixed_delay is not None or self._membership.own.is_awaited
         if later is None:
             round.aborted = RoundAborted("alone", Cause(Code.NO_GROUP, str(formation.min_size)), *formation.absent)
-        elif round.num_skips == _MAX_SKIPS or self._gossip.fixed_delay is not None or not self._fits_any_round:
+        elif round.num_skips == _MAX_SKIPS or is_in_order or not self._fits_any_round:
             round.aborted = RoundAborted("alone", Cause(Code.CAME_LATE, str(later)))
         else:
             round.num_skips += 1

@@ -311,10 +311,10 @@ def test_round_without_a_group_keeps_the_steps_of_the_next():
 
 def test_after_one_long_pause_a_peer_is_awaited_only_briefly():
     host = ScriptedHost("fixed", steps=5)
-    host.num_long_pauses, host.called_round = 1, 4
+    host.num_long_pauses, host.called_round = 1, 14
     host.train()
     assert (host.own.max_pause_s, host.own.is_paused, host.begun, host.codes) == (2.0, False, [1], ["catching_up"])
-    host.called_round = 5
+    host.called_round = 15
     host.train(5)
     assert host.begun == [1, 6]
 

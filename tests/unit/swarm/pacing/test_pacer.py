@@ -135,9 +135,10 @@ def test_groups_of_one_have_no_rounds():
 
 
 @pytest.mark.parametrize(
-    ("code", "called", "step", "round"), [(Code.CAME_LATE, 7, 6, 7), (Code.AHEAD, 7, 10, 1), (Code.AHEAD, 20, 10, 20)]
+    ("code", "called", "step", "round"),
+    [(Code.CAME_LATE, 3, 6, 1), (Code.CAME_LATE, 4, 6, 4), (Code.AHEAD, 7, 10, 1), (Code.AHEAD, 20, 10, 20)],
 )
-def test_peer_with_equal_steps_skips_to_the_swarms_round_once_it_is_behind(code, called, step, round):
+def test_peer_with_equal_steps_skips_to_the_swarms_round_once_it_is_far_behind(code, called, step, round):
     host = ScriptedHost("fixed", steps=5, delay=0)
     host.called_round, host.result = called, {"outcome": "alone", "plan": None, "causes": (Cause(code),)}
     host.train(step)
