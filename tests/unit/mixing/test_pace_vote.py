@@ -101,3 +101,33 @@ def test_vote_keeps_a_pace_that_is_slightly_worse_and_ignores_single_long_waits(
         cost = RoundCost(Pace(4), wait_steps * STEP_S, STEP_S, 0.0, WORK_S, 0.0, 0.0, 0.0)
         voter.record_round(cost, PaceChoices(4, 16, False, True))
         assert voter.pace.bits == 4
+
+
+def test_pause_after_a_costly_trial_doubles_unless_waiting_has_worked_for_long():
+    voter = PaceVoter()
+    for _ in range(2):
+        found = votes(0.003, groupmate_steps=3.0, voter=voter)
+        runs = [(is_waiting, len([*rounds])) for is_waiting, rounds in itertools.groupby(map(bool, found))]
+        assert [length for is_waiting, length in runs[1:] if not is_waiting][:3] == [65, 129, 257]
+        assert {length for is_waiting, length in runs[1:] if is_waiting} == {8}
+        assert all((votes(0.003, voter=voter) + votes(0.003, voter=voter))[-200:])
+
+
+def vote_after(*costs):
+    voter = PaceVoter()
+    for fields in costs:
+        cost = RoundCost(Pace(), 0.0, STEP_S, 0.0, 0.0, 0.0, 0.0, 0.0)._replace(**fields)
+        voter.record_round(cost, PaceChoices(4, 16, False, True))
+    return voter.pace.bits
+
+
+def test_late_rounds_count_with_their_fastest_allreduce_and_without_waits_for_a_core():
+    assert vote_after({"wait_s": 0.002}) == 0, "one round is too few"
+    assert vote_after({"wait_s": 0.1}, {"wait_s": 0.002}, {"wait_s": 0.1}) == 4
+    assert vote_after(*[{"wait_s": 0.002, "core_wait_s": 0.05}] * 2) == 0
+    assert vote_after(*[{"work_s": 0.02, "slowest_work_s": 0.02}] * 2) == 4
+
+
+def test_wait_for_eight_bits_does_not_count_against_four():
+    assert vote_after(*[{"pace": Pace(8), "wait_s": 0.016, "bit_s": 0.002}] * 8) == 4
+    assert vote_after(*[{"pace": Pace(4), "wait_s": 0.016, "bit_s": 0.002}] * 8) == 0

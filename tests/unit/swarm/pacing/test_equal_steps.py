@@ -9,7 +9,7 @@ from ray_gossip.events.causes import Cause, Code
 from ray_gossip.swarm.pacing.collectives import CollectiveHistory, RoundCounts
 from ray_gossip.swarm.pacing.equal_steps import GAVE_UP, NOTE_PREFIX, Answer, GroupmateWatch, Question
 from ray_gossip.swarm.protocol.group_formation import Lateness
-from ray_gossip.swarm.protocol.members import MembershipView
+from ray_gossip.swarm.protocol.members import Member, MembershipView
 from ray_gossip.swarm.protocol.messages import from_wire, to_wire
 from tests.unit.swarm.pacing.scripted_host import ScriptedHost
 
@@ -156,11 +156,43 @@ def test_wait_ends_even_if_the_member_never_marks_itself_as_paused(share):
     assert (host.train(), host.awaits_groupmates, host.notes.count(GAVE_UP)) == (5, False, share == "fixed")
 
 
-def test_slow_guest_holds_up_no_peer_with_equal_steps():
-    host = ScriptedHost("fixed", steps=2)
-    host.view = MembershipView((host.view.members[0]._replace(max_pause_s=0.0),))
+@pytest.mark.parametrize(
+    ("options", "max_pause_s", "waits"),
+    [({"steps": 2}, 0, False), ({"steps": 2}, 9, True), ({"steps": 2, "delay": 1}, 0, True), ({"vote": 4}, 0, True)],
+)
+def test_fixed_interval_without_a_delay_waits_for_no_slow_guest(options, max_pause_s, waits):
+    host = ScriptedHost("fixed", **options)
+    host.view = MembershipView(tuple(each._replace(max_pause_s=max_pause_s) for each in host.view.members))
     host.late_s, host.lateness = 0.95, Lateness.LATE
-    assert host.train(30) == 0
+    assert host.train(30) > 10 if waits else host.train(30) == 0
+
+
+@pytest.mark.parametrize(
+    ("gossip", "max_pause_s", "awaits", "round"),
+    [({"delay": 0}, 9, True, 0), ({"delay": 0}, 0, True, 2), ({}, 9, True, 2), ({"equal_steps": False}, 9, False, 2)],
+)
+def test_guest_keeps_the_order_of_rounds_only_if_steps_wait_for_it(gossip, max_pause_s, awaits, round):
+    host = ScriptedHost("open", is_late=True, steps=5, **gossip)
+    host.view = MembershipView((host.view.members[0]._replace(max_pause_s=max_pause_s), Member("D", 3)))
+    host.called_round = 2
+    host.train()
+    assert (host.awaits_groupmates, host.pacer.round.number) == (awaits, round)
+
+
+@pytest.mark.parametrize(("max_pause_s", "count", "asks"), [(0, None, False), (0, 0, True), (9, None, True)])
+def test_peer_asks_only_if_the_answer_can_matter_and_ignores_steps_that_are_not_equal(max_pause_s, count, asks):
+    host = ScriptedHost("open", is_late=True, steps=1, delay=0)
+    host.view = MembershipView((host.view.members[0]._replace(max_pause_s=max_pause_s),))
+    host.late_s, host.lateness, host.num_collectives = 1.0, Lateness.AWAITED, count
+    host.pacer.equal_steps.answers["B"] = Answer(99)
+    assert (host.train(), bool(host.notes)) == (1.01, asks)
+
+
+def test_time_before_the_network_process_begins_the_round_counts_as_a_wait_for_members():
+    host = ScriptedHost("fixed")
+    host.late_s, host.lateness, host.view = 3.0, Lateness.NOT_KNOWN, MembershipView()
+    host.train(4)
+    assert host.delays == [2]
 
 
 def test_time_in_which_the_waiter_was_suspended_hardly_counts():

@@ -109,9 +109,16 @@ def test_peer_skips_to_the_swarms_round_unless_it_is_awaited(fields, number):
     assert round.number == number
 
 
-@pytest.mark.parametrize(("gossip", "number"), [({}, 3), ({"delay": 0}, 0), ({"delay": 2}, 0)])
-def test_peer_that_comes_too_late_waits_in_a_later_round_only_in_the_background(gossip, number):
-    peer = joined_peer(member("A", 0), member("B", 1), steps=4, **gossip)
+@pytest.mark.parametrize(
+    ("fields", "gossip", "number"),
+    [
+        ({}, {}, 3),
+        (EQUAL, {}, 0),
+        *(({}, each, 0) for each in ({"delay": 0}, {"delay": 2}, {"compression": "4bit"}, {"fragments": 2})),
+    ],
+)
+def test_peer_that_comes_too_late_waits_in_a_later_round_only_in_the_background(fields, gossip, number):
+    peer = joined_peer(member("A", 0, **fields), member("B", 1), steps=4, **gossip)
     peer.rounds.begin(round := Round(number=0, wait_s=1.0, interval_s=7.0, plan=WEIGHTS_PLAN))
     peer.rounds.receive("B", Proposal(Stage(3)))
     peer.rounds.advance()

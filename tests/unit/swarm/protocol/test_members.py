@@ -80,7 +80,12 @@ def test_swarm_follows_the_median_vote_of_those_that_train():
 
 def test_swarm_leaves_the_longest_interval_that_a_member_needs():
     members = member("A", 0, min_interval_s=0.5), member("B", 1, min_interval_s=2.0), member("C", 2)
-    assert MembershipView(members).min_interval_s == 2.0
+    finished = member("D", 3, min_interval_s=9.0, max_pause_s=9.0, is_done=True)
+    view = MembershipView((*members, finished))
+    assert (view.min_interval_s, view.has_equal_steps, view.find_training(3)) == (2.0, False, None)
+    assert view.num_training_by_node == {"": 3}
+    assert view.training_in_round(-1) == members
+    assert len(MembershipView((*members, finished._replace(status="left", last_round=4))).training_in_round(4)) == 4
 
 
 def test_group_agrees_on_the_latest_step_and_the_longest_interval():
