@@ -18,6 +18,7 @@ from .simulation import Links, SimulatedPeer, Simulation
 MAX_PAUSE_S = 30.0
 _ROUND_S = 12.0  # for a round that loses a member: the deadlines of its group and of its all-reduce
 _STANDSTILL_S = 6 * MAX_PAUSE_S  # without any step, which is longer than all faults of a run together
+_MAX_MISSED_ROUNDS = 4  # after one disturbance: on a grid, it reaches the groups of the groupmates too
 _OTHER_ROUND = {Code.AHEAD, Code.CAME_LATE}
 
 
@@ -235,7 +236,7 @@ class ScriptedRun:
                 for each in peer.rounds
             )
             num_disturbances = len(self.scenario.faults) + self.scenario.num_epochs * len(self.scenario.short_data)
-            if num_missed > 3 * (num_disturbances + len(self.scenario.skipped)):
+            if num_missed > _MAX_MISSED_ROUNDS * (num_disturbances + len(self.scenario.skipped)):
                 yield f"peer {peer.index} has found its groupmates at another round {num_missed} times"
 
     def _check_lockstep(self) -> Iterator[str]:

@@ -413,3 +413,17 @@ def test_wait_for_the_device_is_no_cost_of_a_round():
     host.allreduce_s, host.device_ready_at = 2.0, 1.1
     host.train()
     assert (host.delays, host.pacer.round.waited_s) == ([0], pytest.approx(1.0, abs=0.002))
+
+
+def test_slow_member_is_still_awaited_after_an_interval_that_is_longer_than_max_pause_s():
+    host = ScriptedHost("fixed", steps=20, max_pause_s=1)
+    host.late_s = 2.5
+    host.train(39)
+    assert host.awaits_groupmates
+
+
+def test_steps_that_wait_for_a_long_allreduce_keep_a_round_at_every_step():
+    host = ScriptedHost("fixed", vote=4)
+    host.allreduce_s = 0.5
+    host.train(6)
+    assert host.begun == [2, 3, 4, 5, 6]
