@@ -9,7 +9,7 @@ Targets: 0.95 of the rounds that are due average. Packets and bytes for each pee
 The partition heals. All peers that report a final average hold one model. No script deadlocks, waits beyond a deadline,
 or loses a live peer with a fixed share from a round without a notice.
 
-    python benchmarks/simulation.py                    1,000 peers, 500 final averages, 2,000 scripts: 45 minutes
+    python benchmarks/simulation.py                    1,000 peers, 500 final averages, 2,000 scripts: 30 minutes
     python benchmarks/simulation.py --peers 30 100 --finals 30 --scripts 100
 """
 

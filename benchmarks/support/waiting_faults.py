@@ -19,7 +19,6 @@ MAX_PAUSE_S = 30.0
 _ROUND_S = 12.0  # for a round that loses a member: the deadlines of its group and of its all-reduce
 _STANDSTILL_S = 6 * MAX_PAUSE_S  # without any step, which is longer than all faults of a run together
 _MAX_MISSED_ROUNDS = 4  # after one disturbance: on a grid, it reaches the groups of the groupmates too
-_OTHER_ROUND = {Code.AHEAD, Code.CAME_LATE}
 
 
 class Fault(NamedTuple):
@@ -230,9 +229,11 @@ class ScriptedRun:
 
     def _check_recovery(self) -> Iterator[str]:
         """Initial peers that have got to different rounds meet again soon. A slow guest may keep skipping rounds."""
+        has_guest = any(fault.kind == "guest" for fault in self.scenario.faults)
+        codes = {Code.AHEAD} if has_guest else {Code.AHEAD, Code.CAME_LATE}  # the latter names no peer
         for peer in self.peers if self.scenario.share == "fixed" else ():
             num_missed = sum(
-                any(cause.code in _OTHER_ROUND and (cause.peer_index or 0) < len(self.peers) for cause in each.causes)
+                any(cause.code in codes and (cause.peer_index or 0) < len(self.peers) for cause in each.causes)
                 for each in peer.rounds
             )
             num_disturbances = len(self.scenario.faults) + self.scenario.num_epochs * len(self.scenario.short_data)

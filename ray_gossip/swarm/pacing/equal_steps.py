@@ -164,10 +164,9 @@ class EqualSteps:
             if result.outcome == "averaged":
                 counts = RoundCounts(result.round, self._count_at_round, self._count_at_step)
                 self._history.record_round(counts, result.group)
-        if not self.is_enabled:
-            return
-        self._report_absent_members(result)
-        if (agreed := result.plan) is None:
+        if self.is_enabled or (self._host.awaits_groupmates and self._host.view.has_equal_steps):
+            self._report_absent_members(result)
+        if not self.is_enabled or (agreed := result.plan) is None:
             return
 
         with self._lock:

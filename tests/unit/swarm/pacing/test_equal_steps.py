@@ -74,8 +74,9 @@ def test_peer_follows_its_groups_interval_and_catches_up_by_at_most_that(agreed,
 
 
 @pytest.mark.parametrize(("code", "codes"), [(Code.TOO_LATE, ["left_out"]), (Code.IS_DONE, [])])
-def test_live_member_that_is_left_out_is_named_once(code, codes):
-    host = ScriptedHost("fixed", steps=1, delay=0)
+@pytest.mark.parametrize("share", ["fixed", "open"])
+def test_live_member_that_is_left_out_is_named_once(share, code, codes):
+    host = ScriptedHost(share, is_late=True, steps=1, delay=0)
     for _ in range(2):
         host.result = {"causes": (Cause(code, "2", 2),)}
         host.train()
