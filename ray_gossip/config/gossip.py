@@ -6,7 +6,14 @@ import re
 from collections.abc import Mapping
 from typing import Annotated, Any, ClassVar, Literal
 
-from pydantic import Field, ValidationError, ValidatorFunctionWrapHandler, field_validator, model_validator
+from pydantic import (
+    Field,
+    ValidationError,
+    ValidationInfo,
+    ValidatorFunctionWrapHandler,
+    field_validator,
+    model_validator,
+)
 
 from ray_gossip.config.section import Count, Meaning, Peers, Positive, Seconds, Section
 
@@ -15,6 +22,11 @@ _PER_PEER = Meaning(changeable=True)  # may differ between peers: it affects nei
 
 _DECAY = re.compile(r"0(\.0*)?|[^\W\d]\w*( *[*/] *[^\W\d]\w*)*")
 _DEFAULT_STEPS = 20
+_EXPECTED_VALUES = {  # pydantic's own errors would not name all that these keys take
+    "steps": "auto or an integer of at least 1",
+    "delay": "a number of steps from 0 on, or null to unset it",
+    "equal_steps": "true or false",
+}
 _MIN_BYTES_PER_S = 250e3  # a slow home connection
 _BITS = {"none": 32, "fp16": 16, "int8": 8, "8bit": 8, "4bit": 4, "2bit": 2}  # for each parameter
 # Runs that were stored before these keys existed continue with these values: their learning rate suits the plain mean.
@@ -293,29 +305,13 @@ class GossipConfig(Section):
         """The same if the whole state travels uncompressed. A large group sends up to twice as much as a pair."""
         return max(self.allreduce_timeout_s(sent_bytes), 2 * self.fragments * 32 // self.bits * self.allreduce_s)
 
-    @field_validator("delay", mode="wrap")
+    @field_validator(*_EXPECTED_VALUES, mode="wrap")
     @classmethod
-    def _check_delay(cls, value: Any, check: ValidatorFunctionWrapHandler) -> Any:
+    def _name_expected_values(cls, value: Any, check: ValidatorFunctionWrapHandler, info: ValidationInfo) -> Any:
         try:
             return check(value)
         except ValidationError:
-            raise ValueError(f"expected a number of steps from 0 on, or null to unset it, got {value!r}") from None
-
-    @field_validator("equal_steps", mode="wrap")
-    @classmethod
-    def _check_equal_steps(cls, value: Any, check: ValidatorFunctionWrapHandler) -> Any:
-        try:
-            return check(value)
-        except ValidationError:
-            raise ValueError(f"expected true or false, got {value!r}") from None
-
-    @field_validator("steps", mode="wrap")
-    @classmethod
-    def _check_steps(cls, value: Any, check: ValidatorFunctionWrapHandler) -> Any:
-        try:
-            return check(value)
-        except ValidationError:
-            raise ValueError(f"expected auto or an integer of at least 1, got {value!r}") from None
+            raise ValueError(f"expected {_EXPECTED_VALUES[info.field_name or '']}, got {value!r}") from None
 
     @field_validator("extra_tensors", mode="before")
     @classmethod
