@@ -8,6 +8,7 @@ from pydantic import Field, ValidationError, field_validator, model_validator
 
 from ray_gossip.config.checkpoint import CheckpointConfig
 from ray_gossip.config.data import DataConfig
+from ray_gossip.config.emulate import EmulateConfig
 from ray_gossip.config.error_text import describe_validation_error, masked_repr
 from ray_gossip.config.faults import NETWORK, FaultsConfig
 from ray_gossip.config.gossip import MIN_ROBUST_GROUP, GossipConfig
@@ -49,6 +50,7 @@ class Config(Section):
     train: TrainConfig = TrainConfig()
     checkpoint: CheckpointConfig = CheckpointConfig()
     faults: FaultsConfig = FaultsConfig()
+    emulate: EmulateConfig = EmulateConfig()
     tracking: TrackingConfig = TrackingConfig()
 
     def model_post_init(self, context: Any, /) -> None:

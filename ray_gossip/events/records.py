@@ -99,6 +99,7 @@ class Progress(Record):
     work: SampleCounts | None = None  # None if `share_done` is
     swarm_step: int | None = None  # the work that the swarm has done, in swarm steps; None if `share_done` is
     data_wait_share: float | None = None  # of the time, 0..1, in which the device waited for a batch; None if unknown
+    compute_s: float | None = None  # of a usual local step so far, without rounds, waits and pauses; None if unknown
 
 
 @dataclass(frozen=True, kw_only=True)
