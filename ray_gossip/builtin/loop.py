@@ -38,6 +38,8 @@ def train(trainer: Trainer, peer: LoopPeer, session: Session) -> int:
         due_step = step - step % config.train.eval_every
         if evaluated_step is not None and evaluated_step < due_step:
             _evaluate(trainer, session, "peer", due_step)
+            if peer.runtime.swarm_client is not None:  # the evaluation is no part of the next step
+                peer.runtime.swarm_client.compute_timer.begin_step(session.device)
         evaluated_step = due_step
         with trainer.lock.hold():
             num_samples = _take_step(trainer, peer)

@@ -136,6 +136,7 @@ class Config(Section):
                 f"data.name={self.data.name}, so that some peers would get none; lower it"
             )
         self._check_faults()
+        self._check_emulation()
         if self.swarm.num_required_peers < self.swarm.num_peers and not self.max_replacements:
             who = "engine=gossip" if self.engine == "hivemind" else "swarm.max_replacements"
             raise ValueError(f"swarm.min_peers needs {who}: peers come in while the swarm runs")
@@ -151,6 +152,19 @@ class Config(Section):
         if self.engine == "hivemind" and self.train.precision == "fp16":
             raise ValueError("train.precision=fp16 needs a scaler that engine=hivemind does not take; use bf16 or fp32")
         return self
+
+    def _check_emulation(self) -> None:
+        for key in self.emulate.active_keys:
+            if self.engine == "hivemind" and key != "slowdown":
+                raise ValueError(
+                    f"emulate.{key} needs engine=gossip, because hivemind's rounds do not pass the emulated link; "
+                    "set that, or leave the key out"
+                )
+
+        # The default number of peers says nothing about a swarm without a driver.
+        problem = self.emulate.describe_wrong_length(self.swarm.num_peers)
+        if problem and "num_peers" in self.swarm.model_fields_set:
+            raise ValueError(problem)
 
     def _check_faults(self) -> None:
         faults, num_peers = self.faults, self.swarm.num_peers

@@ -14,6 +14,7 @@ NoticeCode = Literal[
     "side_effect",  # a setting turns off the gain or compression
     "short_run",  # the run ends within its warmup, or after one step
     "gossip_settings",  # the gossip settings are valid, but probably unintended
+    "emulated",  # `emulate` slows the links or the steps of this run
     "open_swarm",  # anybody who can reach a peer can join
     "unused_gpus",  # a peer trains on fewer GPUs or processes than it has
     "sweep_settings",  # a sweep skips points, does not vary a key, or has a doubtful objective

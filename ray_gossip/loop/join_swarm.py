@@ -86,8 +86,9 @@ def join(
         initial_peers: multiaddrs of peers of the swarm; one is enough. Empty: start a new swarm.
         founders: the number of peers that begin together, including this one. `join` waits for them for at most
             `swarm.start_s`. A peer that joins a running swarm does not wait.
-        config: a Config, a mapping such as {"gossip": {"steps": 10}}, or a YAML file. Only `seed`, `gossip`, and
-            start_s, final_s, open, interface and port_range of `swarm` apply. Peers need the same `seed` and `gossip`.
+        config: a Config, a mapping such as {"gossip": {"steps": 10}}, or a YAML file. Only `seed`, `gossip`,
+            `emulate`, and start_s, final_s, open, interface and port_range of `swarm` apply. Peers need the same `seed`
+            and `gossip`.
         host_maddrs: where to listen, such as /ip4/0.0.0.0/tcp/4011 for peers on other machines. The default is a free
             port of 127.0.0.1, or of the address by which this machine reaches `initial_peers`.
         announce_maddrs: the addresses to give to other peers instead, behind a NAT or in a container.
@@ -164,6 +165,8 @@ def join_without_driver(
     check_join_arguments(model, optimizer, settings)
     if not isinstance(founders, int) or founders < 1:
         raise UserError(f"founders={founders!r}: it counts this peer, so give 1 or more")
+    if problem := settings.emulate.describe_wrong_length(founders):
+        raise UserError(problem)
 
     # Build the state, and load the saved one.
     averaged = build_model_state(model, extra_tensors, settings)
@@ -235,7 +238,10 @@ def _keep_behaviour_of_saved_state(config: Config, resumed: Mapping[str, Any]) -
     if resumed.get("equal_steps", "if_auto") == "if_auto":
         kept["equal_steps"] = "if_auto"
     values = {f"gossip.{key}": value for key, value in kept.items() if key not in given}
-    return replace_values(config, values) if values else config
+    if not values:
+        return config
+    # The other sections stay out of it, or `emulate` would be checked against the default of `swarm.num_peers`.
+    return config.model_copy(update={"gossip": replace_values(Config(gossip=config.gossip), values).gossip})
 
 
 def _find_place(

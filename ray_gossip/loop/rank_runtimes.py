@@ -96,6 +96,7 @@ class RankZeroRuntime(PeerRuntime):
             return []
         self._reported = now
 
+        is_last = self.has_finished_steps or self.swarm_progress == 1
         groups = [] if self.optimizer is None else self.optimizer.param_groups
         progress = Progress(
             peer_index=self.peer_index,
@@ -109,6 +110,7 @@ class RankZeroRuntime(PeerRuntime):
             work=now.work,
             swarm_step=self.swarm_step,
             data_wait_share=self.state.data_waits.take_share(),
+            compute_s=self.swarm_client.compute_timer.usual_s(may_wait=is_last),
         )
         return [progress]
 
@@ -160,6 +162,7 @@ class RankZeroRuntime(PeerRuntime):
     def _on_begin(self, **work: Any) -> None:
         self._reported = self._reported._replace(at=time.monotonic(), local_step=self.local_step)
         client = self.swarm_client
+        client.announce_emulation()
         client.forward_reports()
         client.drift_check = DriftCheck(self.averaged, self.optimizer)
         client.start_sharing(

@@ -14,6 +14,7 @@ from ray_gossip.errors import SwarmError
 from ray_gossip.events.causes import NEEDS_SWARM_MODEL, Code
 from ray_gossip.events.notifier import Notifier
 from ray_gossip.events.records import Notice, Outcome, PeerDone, RoundReport
+from ray_gossip.loop.compute_timer import ComputeTimer
 from ray_gossip.loop.engine_interface import Engine
 from ray_gossip.loop.saving_notices import SavingNotices
 from ray_gossip.loop.session import Session, note_sign_of_life
@@ -87,6 +88,10 @@ class SwarmClient:
         self._rounds = Counter[Outcome]()
         self._bytes_sent = 0
         self.saving_notices: SavingNotices | None = None  # for the peers of one torch job
+        self._emulate = config.emulate
+        self.compute_timer = ComputeTimer(
+            slowdown=config.emulate.value_of_peer("slowdown", network.identity.peer_index)
+        )
 
     def status(self) -> SwarmStatus:
         roster = self.gossip_engine.roster
@@ -120,6 +125,12 @@ class SwarmClient:
         """See `Pacer.set_share`."""
         if self.engine is self.gossip_engine:
             self.gossip_engine.pacer.set_share(share, is_starting=is_starting)
+
+    def announce_emulation(self) -> None:
+        """Says what is emulated, if anything. One peer speaks for those of a driver, which have the same config."""
+        has_driver = self._session is not None and self._session.is_supervised
+        if self._emulate.is_enabled and (self.is_leader or not has_driver):
+            self.output.notifier.say("emulated", f"this run is slowed on purpose: {self._emulate.describe()}")
 
     def start_sharing(self, *, is_first_start: bool, **options: Any) -> None:
         """Begins to answer the notes of other peers. A peer without a loader does too, because it owns blocks.
@@ -175,6 +186,8 @@ class SwarmClient:
         Raises:
             StopRequested: the driver has asked the loop to end.
         """
+        device = self.gossip_engine.host.state.device
+        self.compute_timer.end_step(device)
         if self._session is not None:
             self._session.raise_if_stopping()
             if self._session.is_report_due():
@@ -189,6 +202,7 @@ class SwarmClient:
             self.saving_notices.record_step(reports, is_leader=self.is_leader)
         self.warn_of_drift(only_if_due=True)
         self._compare_stream_orders()
+        self.compute_timer.begin_step(device)
         # The sketches are for the driver: a loop that keeps its reports would keep 16 KB of each.
         return local_step, [*map(without_sketches, reports)]
 

@@ -291,6 +291,7 @@ class RunLog:
             model=model,
             recovery=self._observer.recovery_report(),
             samples_per_step=self._config.samples_per_swarm_step // self._config.swarm.num_peers,
+            emulated=self._config.emulate.describe(),
         )
         text = dump_json(summary, indent=2)
         self.save_file("summary.json", f"{text}\n".encode(errors=_ESCAPED))

@@ -12,6 +12,7 @@ from ray_gossip.cli.plan.links import ddp_link_bytes, link_loads
 from ray_gossip.config import Config, GossipConfig
 from ray_gossip.errors import ConfigError, DataError
 from ray_gossip.mixing import Forecast, OuterMomentum, forecast
+from ray_gossip.mixing.ddp_time import ddp_step_s
 from ray_gossip.mixing.pace import (
     Pace,
     PaceChoices,
@@ -24,7 +25,6 @@ if TYPE_CHECKING:
 
 
 MIN_ROUND_S = 0.001  # a round with a tiny model: `benchmarks/wire.py`
-_BACKWARD_SHARE = 2 / 3  # of a step, during which DDP's all-reduce runs
 _SETTLING_TURNS, _SETTLED_TURNS = 40, 9  # simulated rounds of each group: in all, and those that count
 _REPLACEMENT_S = 6.0  # until the replacement of a lost peer trains: `benchmarks/chaos.py`
 
@@ -307,8 +307,10 @@ def predict(
     num_peers, state_bytes = conditions.num_peers, conditions.state_bytes
     loads = _link_loads(resized, conditions)
     ddp_bytes = ddp_link_bytes(state_bytes, num_nodes=conditions.num_nodes)
-    ddp_s = ddp_bytes / conditions.bytes_per_s
-    ddp_steps_kept = step_s / (step_s + max(0.0, ddp_s - _BACKWARD_SHARE * step_s))
+    ddp_s = ddp_step_s(
+        step_s, gradient_bytes=state_bytes, num_nodes=conditions.num_nodes, bytes_per_s=conditions.bytes_per_s
+    )
+    ddp_steps_kept = step_s / ddp_s
     return Prediction(
         num_peers=num_peers,
         schedule=gossip.schedule,

@@ -200,6 +200,10 @@ class _TimeMark:
     def is_reached(self) -> bool:
         return self._event is None or bool(self._event.query())
 
+    def wait(self) -> None:
+        if not self.is_reached:
+            self._event.synchronize()
+
     def seconds_since(self, earlier: _TimeMark) -> float:
         if self._event is None or earlier.device != self.device:
             return self._host_s - earlier._host_s
@@ -222,6 +226,11 @@ class DeviceStopwatch:
     def is_behind(self, num_laps: int) -> bool:
         """Returns whether the device has more than `num_laps` laps still to finish."""
         return len(self._laps) > num_laps and not self._laps[-1 - num_laps][1].is_reached
+
+    def wait(self) -> None:
+        """Waits until the device has finished all laps."""
+        if self._laps:
+            self._laps[-1][1].wait()
 
     def take_laps(self) -> list[float]:
         """Returns the seconds of the laps that the device has finished since the last call."""

@@ -87,6 +87,10 @@ class Channel:
         """Returns the descriptor, or -1 once this end has closed the channel."""
         return self._socket.fileno()
 
+    def reroute(self, relay: Callable[[socket.socket], socket.socket]) -> None:
+        """Hands the connection to `relay`, and uses the socket that it returns. Call it before a poller reads."""
+        self._socket = relay(self._socket)
+
     def send(self, kind: MessageKind, payload: Buffer = b"") -> int:
         """Sends at most MAX_MESSAGE_BYTES, and returns their size on the wire. Only `receive` reports a loss."""
         num_bytes = len(payload) + _TAG_BYTES

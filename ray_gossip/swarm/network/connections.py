@@ -27,6 +27,7 @@ from hivemind.proto.averaging_pb2 import NO_CODE, JoinRequest, MessageFromLeader
 
 from ray_gossip.errors import SwarmError
 from ray_gossip.swarm.network.channel import KEY_BYTES, Channel, accept, dial, handshake
+from ray_gossip.swarm.network.emulated_link import EmulatedLink
 from ray_gossip.swarm.network.poller import Poller
 from ray_gossip.swarm.protocol.messages import (
     ConnectReply,
@@ -56,10 +57,18 @@ class ConnectionPool:
         stub: returns the RPC stub of a peer.
         ports: the value of `swarm.port_range`.
         poller: gets the channels. Its threads run the blocking parts of opening a connection.
+        emulated_link: if set, all channels pass through it.
     """
 
     def __init__(
-        self, p2p: P2P, *, name: str, stub: Callable[[str], Any], ports: tuple[int, int] | None, poller: Poller
+        self,
+        p2p: P2P,
+        *,
+        name: str,
+        stub: Callable[[str], Any],
+        ports: tuple[int, int] | None,
+        poller: Poller,
+        emulated_link: EmulatedLink | None = None,
     ) -> None:
         self.poller = poller
         self.p2p = p2p
@@ -67,6 +76,7 @@ class ConnectionPool:
         self._name = name
         self.stub = stub
         self._ports = ports
+        self.emulated_link = emulated_link
         self._loop = asyncio.get_running_loop()
         self._awaited: dict[str, asyncio.Future[None]] = {}  # cancelled when the wait for a peer is over
         self._keys: dict[str, bytes] = {}  # by the id of the peer that asked to connect
@@ -121,6 +131,8 @@ class ConnectionPool:
             self.disconnect(peer_id)  # this also ends the wait for that peer in `connect`
         elif peer_id in self._streams:
             self._close_when_silent(self._streams[peer_id])
+        if self.emulated_link is not None:
+            channel.reroute(self.emulated_link.relay)
         self.poller.add(peer_id, channel)
         if not channel.is_direct:
             self._streams[peer_id] = channel

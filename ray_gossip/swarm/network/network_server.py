@@ -10,6 +10,7 @@ import asyncio
 import contextlib
 import inspect
 import logging
+import math
 import os
 import pickle
 import random
@@ -73,6 +74,7 @@ from ray_gossip.swarm.network.dht import (
     write_new_identity,
 )
 from ray_gossip.swarm.network.discovery import Discovery, read_swarm_settings
+from ray_gossip.swarm.network.emulated_link import EmulatedLink, EmulatedStub
 from ray_gossip.swarm.network.hivemind_matchmaking import WINDOW_S
 from ray_gossip.swarm.network.messenger import ANSWER_S, GONE, Messenger
 from ray_gossip.swarm.network.peer_indices import claim_index
@@ -222,6 +224,7 @@ class NetworkServer(Commands):
         )
         self._membership = self._protocol.membership
         self._external_records = ExternalRecordBuffer(self._settings.num_peers)
+        self._emulated_link = self._start_emulated_link(own.peer_index)
         loop_thread = ThreadPoolExecutor(1, "event loop")
         self._loop = loop_thread.submit(switch_to_uvloop).result()
         loop_thread.submit(self._loop.run_forever)
@@ -243,7 +246,10 @@ class NetworkServer(Commands):
         return await self._rounds.call(self._rounds.take_missed_rounds)
 
     async def final_average(self, local_step: int, wait_s: float, age: ModelAge) -> FinalResult:
-        return await self._rounds.run_final_average(local_step=local_step, wait_s=wait_s, age=age)
+        result = await self._rounds.run_final_average(local_step=local_step, wait_s=wait_s, age=age)
+        if self._emulated_link is not None:
+            await self._emulated_link.drain(within_s=self._config.gossip.allreduce_s)
+        return result
 
     async def join(self, *, known: tuple[Member, ...] = (), **fields: Any) -> None:
         is_new = not self._membership.has_joined
@@ -272,6 +278,8 @@ class NetworkServer(Commands):
         with self._membership.lock:
             self._membership.leave()
         await self._messenger.flush(within_s=_SHUTDOWN_S)
+        if self._emulated_link is not None:
+            await self._emulated_link.drain(within_s=_SHUTDOWN_S)
 
     async def enable_model_downloads(self) -> None:
         assert self._averager is not None
@@ -336,6 +344,24 @@ class NetworkServer(Commands):
         except Exception as error:
             self._exit_with_error(error)
 
+    def _start_emulated_link(self, peer_index: int) -> EmulatedLink | None:
+        mbit_per_s = self._config.emulate.value_of_peer("mbit_per_s", peer_index)
+        latency_ms = self._config.emulate.value_of_peer("latency_ms", peer_index)
+        if mbit_per_s == math.inf and not latency_ms:
+            return None
+        link = EmulatedLink(mbit_per_s=mbit_per_s, latency_s=latency_ms / 1000)
+
+        def run() -> None:
+            with suppress_and_log(logger, "leave SCHED_BATCH", OSError):  # a real link does not wait for a free core
+                os.sched_setscheduler(0, os.SCHED_OTHER, os.sched_param(0))
+            try:
+                link.run()
+            except Exception as error:
+                self._exit_with_error(error)
+
+        threading.Thread(target=run, name="link", daemon=True).start()
+        return link
+
     def _start_task(self, coroutine: Coroutine[None, None, None]) -> None:
         """Runs a coroutine in the event loop. Safe in any thread."""
 
@@ -360,6 +386,7 @@ class NetworkServer(Commands):
             stub=self._rpc_stub_for_peer,
             ports=config.swarm.port_range,
             poller=Poller(self._membership.own.peer_id, ThreadPoolExecutor(_MAX_THREADS, "all-reduce")),
+            emulated_link=self._emulated_link,
         )
         self._messenger: Messenger = Messenger(
             self._protocol,
@@ -441,7 +468,8 @@ class NetworkServer(Commands):
             os.close(file)
 
     def _rpc_stub_for_peer(self, peer_id: str) -> Any:
-        return GossipAverager.get_stub(self._p2p, _parse_peer_id(peer_id), namespace=self._settings.run_id)
+        stub = GossipAverager.get_stub(self._p2p, _parse_peer_id(peer_id), namespace=self._settings.run_id)
+        return stub if self._emulated_link is None else EmulatedStub(stub, self._emulated_link)
 
     def _busy_s(self, round: int) -> float:
         if not (busy_s := self._signals.trainer_busy_duration_s):

@@ -48,6 +48,8 @@ class GossipAverager(ServicerBase):
         """Streams this peer's model to a joining peer."""
         if self.shares_state:
             async for message in stream_model(self.request_model(), layout=self.layout):
+                if self.connections.emulated_link is not None:
+                    await self.connections.emulated_link.send(message.ByteSize())
                 yield message
 
     async def rpc_tell(self, request: JoinRequest, context: P2PContext) -> MessageFromLeader:

@@ -309,6 +309,7 @@ def print_summary(summary: Mapping[str, Any], run_dir: Path, *, stream: TextIO, 
     speed = f"{format_rate(summary['samples_per_s'])} samples/s, " if summary["samples_per_s"] else ""
     lines += [
         ("speed", f"{speed}{summary['bytes_sent'] / 1e6:,.1f} MB sent, {summary['wall_s']:.1f} s in total{start}"),
+        *(("emulated", text) for text in filter(None, [summary.get("emulated")])),
         *(("lost", text) for text in _lost_peer_lines(summary["peers_lost"])),
         *(("faults", text) for text in _fault_recovery_lines(summary.get("recovery"))),
         *(

@@ -27,6 +27,7 @@ def summarize(
     model: Path | None,
     recovery: Mapping[str, Any] | None = None,
     samples_per_step: int = 0,
+    emulated: str = "",
 ) -> Summary:
     """Returns the summary of a run, however it ended. Values that were never measured are None.
 
@@ -35,6 +36,7 @@ def summarize(
         model: where the averaged model was saved, if it was.
         recovery: the report on injected faults.
         samples_per_step: of one peer of the built-in loop.
+        emulated: the settings of `emulate` that have an effect.
     """
     peers = [peer for _, peer in sorted(state.peers.items())]
     merged = state.saved_model_evaluation()
@@ -45,6 +47,7 @@ def summarize(
     return {
         "run_id": run_id,
         "engine": engine,
+        "emulated": emulated or None,
         "num_peers": len(state.initial_peers),
         "merged_accuracy": merged.accuracy if merged else None,
         "merged_loss": merged.loss if merged else None,

@@ -1,0 +1,76 @@
+"""Measures how long a local step computes, and lengthens that by `emulate.slowdown`."""
+
+from __future__ import annotations
+
+import bisect
+import itertools
+import math
+import statistics
+import time
+from collections import Counter, deque
+
+import torch
+
+from ray_gossip.state.tensors.device import DeviceStopwatch
+from ray_gossip.system.linux import core_wait_s
+
+_BIN_RATIO = 1.005  # between neighbouring bins of the histogram, which stays small however long a run is
+_MIN_STEP_S = 1e-6
+_RECENT_STEPS = 16
+
+
+class ComputeTimer:
+    """Times the loop between two calls of its peer, by the clock of the device.
+
+    The pacer's steps also hold the peer's reports and the emulated delay, so this has its own stopwatch. It takes
+    medians, which ignore a compilation, an evaluation or a wait for work. It leaves out the waits for a CPU core,
+    because rounds and other peers cause them.
+    """
+
+    def __init__(self, *, slowdown: float = 1.0) -> None:
+        self._slowdown = slowdown
+        self._stopwatch = DeviceStopwatch()
+        self._core_wait_s: float | None = None  # this thread's total when the step began; None in the first step
+        self._histogram = Counter[int]()
+        self._recent_s = deque([0.0], maxlen=_RECENT_STEPS)  # the zero keeps one slow step from being the median
+
+    def begin_step(self, device: torch.device) -> None:
+        self._stopwatch.start(device)
+        self._core_wait_s = core_wait_s()
+
+    def end_step(self, device: torch.device) -> None:
+        """Ends the step. It waits for the device only with a slowdown."""
+        if self._core_wait_s is None:
+            return
+        waited_s = max(0.0, core_wait_s() - self._core_wait_s) if device.type == "cpu" else 0.0
+        self._stopwatch.stop(device)
+
+        is_slowed = self._slowdown > 1
+        if is_slowed:  # or the device would work while the host sleeps
+            self._stopwatch.wait()
+        self._record_laps(waited_s)
+        if is_slowed:
+            time.sleep((self._slowdown - 1) * statistics.median_low(self._recent_s))
+
+    def usual_s(self, *, may_wait: bool = False) -> float | None:
+        """Returns the median of all steps but the first, with the slowdown, or None if the device has finished none.
+
+        Args:
+            may_wait: wait for the device in that case.
+        """
+        if may_wait and not self._histogram:
+            self._stopwatch.wait()
+        self._record_laps()
+        if not self._histogram:
+            return None
+
+        bins = sorted(self._histogram)
+        totals = list(itertools.accumulate(self._histogram[each] for each in bins))
+        median_bin = bins[bisect.bisect_left(totals, totals[-1] / 2)]
+        return self._slowdown * _BIN_RATIO**median_bin
+
+    def _record_laps(self, waited_s: float = 0.0) -> None:
+        for lap_s in self._stopwatch.take_laps():
+            step_s = max(_MIN_STEP_S, lap_s - waited_s)
+            self._recent_s.append(step_s)
+            self._histogram[round(math.log(step_s, _BIN_RATIO))] += 1
