@@ -1,4 +1,4 @@
-"""Prints a plan as a table by group size, with advice and a plot, or compares a run with its plan."""
+"""Prints a plan as an answer, a table by group size, advice and a plot, or compares a run with its plan."""
 
 from __future__ import annotations
 
@@ -33,15 +33,15 @@ _IGNORED_KEYS = ("exact_every", "consensus_target", "warmup_rounds", "robust", "
 
 
 def print_plan(config: Config, conditions: Conditions, *, plot: Path | None, stream: TextIO) -> dict[str, Any]:
-    """Prints the prediction for this config, for other group sizes, and for one peer on each node.
+    """Prints whether this config beats DDP, and then its prediction beside those for other group sizes.
 
     Args:
         conditions: must have passed `check_can_predict`.
         plot: an image file in a format that matplotlib supports, such as .png or .svg.
 
     Returns:
-        A dict with `conditions`, `yours`, `others`, `peer_per_node` and `advice`. It may hold infinite values, which
-        JSON lacks.
+        A dict with `answer`, `conditions`, `yours`, `others`, `peer_per_node` and `advice`. It may hold infinite
+        values, which JSON lacks.
 
     Raises:
         ConfigError: the plot cannot be written.
@@ -66,18 +66,50 @@ def print_plan(config: Config, conditions: Conditions, *, plot: Path | None, str
 
     if plot is not None:
         _save_plot(plot, columns, yours, conditions)
+    answer = _answer(gossip, yours, others, conditions)
+    stream.write(f"{answer}\n\n")
     _print_predictions(columns if per_node is None else [*columns, per_node], yours, conditions, stream)
     if plot is not None:
         stream.write(f"saved the plot to {to_masked_printable_line(str(plot))}\n")
     for label, lines in (("note", notes), ("warning", warnings)):  # the last lines are the ones that users see
         stream.write("".join(f"\n{label}: {line}\n" for line in lines))
     return {
+        "answer": answer,
         "conditions": dataclasses.asdict(conditions),
         "yours": dataclasses.asdict(yours),
         "others": [dataclasses.asdict(each) for each in others],
         "peer_per_node": None if per_node is None else dataclasses.asdict(per_node),
         "advice": [*warnings, *notes],
     }
+
+
+def _answer(gossip: GossipConfig, yours: Prediction, others: Sequence[Prediction], conditions: Conditions) -> str:
+    """Returns whether gossip or DDP reaches a loss sooner, and a better group size if there is one."""
+    bandwidth = _format_rounded_number(8 * conditions.bytes_per_s / 1e6)
+    where = "On one node" if conditions.num_nodes == 1 else f"At {bandwidth} Mbit/s"
+    where += f" with steps of {_format_rounded_number(1000 * conditions.step_s)} ms"
+    if not _converges(gossip, yours):
+        return f"{where}, these settings do not train one model: see the warnings."
+
+    if yours.time_to_loss > _NEGLIGIBLE_SLOWDOWN:
+        verdict = f"DDP reaches a given loss about {yours.time_to_loss:,.1f} times sooner than gossip"
+    elif yours.time_to_loss < 1 / _NEGLIGIBLE_SLOWDOWN:
+        verdict = f"gossip reaches a given loss about {1 / yours.time_to_loss:,.1f} times sooner than DDP"
+    else:
+        verdict = "gossip and DDP reach a given loss in about the same time"
+
+    best = min((each for each in (yours, *others) if _converges(gossip, each)), key=lambda each: each.time_to_loss)
+    if yours.time_to_loss <= _NEGLIGIBLE_SLOWDOWN * best.time_to_loss:
+        return f"{where}, {verdict}."
+    keys = f"gossip.group_size={best.group_size}"
+    if best.schedule != yours.schedule:
+        keys += f" gossip.schedule={best.schedule}"
+    return f"{where}, {verdict}. With {keys}, gossip takes {1 - best.time_to_loss / yours.time_to_loss:.0%} less time."
+
+
+def _converges(gossip: GossipConfig, prediction: Prediction) -> bool:
+    ends_in_time = prediction.round_s <= gossip.allreduce_timeout_s(prediction.sent_bytes)
+    return ends_in_time and math.isfinite(prediction.mixing.fresh.distance)
 
 
 def _predict_peer_per_node(config: Config, conditions: Conditions) -> Prediction | None:
@@ -167,6 +199,8 @@ def _warning_lines(config: Config, yours: Prediction, conditions: Conditions) ->
         config = config.model_copy(update={"swarm": swarm})
         yield from (f"{finding.problem}: {finding.fix}" for finding in check_gossip_settings(config))
     yield from unused_setting_notices(config)
+    if config.emulate.is_enabled:
+        yield f"this prediction ignores {config.emulate.describe()}: give --bandwidth and --step-ms"
     if yours.round_s > (longest_s := gossip.allreduce_timeout_s(yours.sent_bytes)):
         yield (
             f"no round would average: a round takes {yours.round_s:,.0f} s, but times out after {longest_s:,.0f} s; "
@@ -301,7 +335,7 @@ def _print_predictions(columns: list[Prediction], yours: Prediction, conditions:
         "parameters in each all-reduce, at the bits shown. Scales add a quarter bit, and Adam's moments a fifth.\n"
         "MB on a link: what leaves the busiest node, on average. DDP reduces within each node first.\n"
         "Throughput: relative to a swarm that neither averages nor loses peers. DDP sends float32 at the link's full\n"
-        "rate during the backward pass, and loses no peer.\n"
+        "rate during the backward pass, or after it up to 1 MiB, and loses no peer.\n"
         "Samples: late or coarse rounds need more, as fitted to a small GPT. The time follows from both.\n"
         "Memory: the most that averaging needs beside training, with the copy for the gain of Adam's steps.\n"
     )

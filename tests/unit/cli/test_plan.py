@@ -2,6 +2,7 @@
 
 import json
 import math
+import re
 from dataclasses import replace
 from functools import cache, partial
 
@@ -52,6 +53,21 @@ def test_random_schedule_forecast_matches_closed_form(num_peers, group_size):
     assert found.fresh.distance == pytest.approx(math.sqrt(before), rel=0.02)
     assert found.lasting.contraction == pytest.approx(factor, rel=0.2)  # whatever makes the peers differ
     assert found.part_sent == 2 * (1 - 1 / group_size)
+
+
+@pytest.mark.parametrize(
+    ("words", "answer"),
+    [
+        ("--bandwidth 100", r"At 100 Mbit/s with steps of 100 ms, gossip reaches .* 4\.\d times sooner than DDP\."),
+        ("--bandwidth 1e5", r".*, gossip and DDP reach a given loss in about the same time\."),
+        ("--bandwidth 1e5 gossip.steps=50", r".*, DDP reaches a given loss about 2\.0 times sooner than gossip\."),
+        ("--peers 32 gossip.group_size=2", r".*\. With gossip.group_size=16, gossip takes \d+% less time\."),
+        ("--bandwidth 0.01 gossip.compression=none", r".*, these settings do not train one model: see the warnings\."),
+    ],
+)
+def test_first_line_is_the_answer(words, answer, capsys):
+    assert cli.main(["plan", *OWN_MODEL, "optimizer.name=AdamW", *words.split()]) == 0
+    assert re.fullmatch(answer, capsys.readouterr().out.splitlines()[0])
 
 
 def test_grid_forecast_brackets_measured_contraction_rates():
