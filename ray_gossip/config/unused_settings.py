@@ -2,12 +2,11 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
+from typing import NamedTuple
 
-from ray_gossip.config.checkpoint import CheckpointConfig
 from ray_gossip.config.data import DataConfig
 from ray_gossip.config.gossip import GossipConfig
-from ray_gossip.config.optimizer import OptimizerConfig
 from ray_gossip.config.schema import Config
 from ray_gossip.events.records import Notice
 from ray_gossip.text import format_count
@@ -38,12 +37,25 @@ _UNSUPPORTED_BY_HIVEMIND = [
     "max_pause_s",
     "delay",
 ]
+_KEYS_OF_ROUNDS = [
+    *("min_group_size", "alpha", "steps", "seconds", "delay", "overlap", "schedule", "compression", "fragments"),
+    *("warmup_rounds", "exact_every", "consensus_target", "outer", "matchmaking_s"),
+]
+_WITHOUT_MOMENTUM = ("Adam", "AdamW", "Adamax", "NAdam", "RAdam", "SparseAdam", "Adagrad", "Adadelta", "Adafactor")
+
+
+class SkippedSetting(NamedTuple):
+    """Keys that are set, but have no effect on a run. A run prints the text, and a sweep does not vary the keys."""
+
+    keys: tuple[str, ...]
+    text: str
 
 
 def setting_notices(config: Config) -> list[Notice]:
     """Returns a notice for each setting that has no effect or a side effect, or does not fit the length of the run."""
     return [
-        *(Notice.create(text, code="unused_setting") for text in _skipped_setting_notices(config)),
+        *(Notice.create(each.text, code="unused_setting") for each in skipped_settings(config) if each.text),
+        *(Notice.create(text, code="unused_setting") for text in _pretrained_notices(config)),
         *(Notice.create(text, code="short_run") for text in _short_run_notices(config)),
         *(Notice.create(text, code="side_effect") for text in side_effect_notices(config)),
     ]
@@ -54,40 +66,93 @@ def unused_setting_notices(config: Config) -> list[str]:
     return [notice.text for notice in setting_notices(config)]
 
 
-def _skipped_setting_notices(config: Config) -> list[str]:
-    notices = _unused_data_setting_notices(config.data)
-    if config.model.name in ("cnn", "mlp", "gpt") and config.model.norm != "batch":
-        notices.append(f"model.norm={config.model.norm} is skipped: it is for the resnets, not {config.model.name}")
-    if config.model.library and config.model.norm != "batch":
-        notices.append(f"model.norm={config.model.norm} is skipped: {config.model.name} takes model.args")
-    if config.model.library and config.model.weights is not None and not config.model.pretrained:
-        notices.append("if model.weights began as pretrained ones, set model.pretrained=true for their normalization")
-    elif config.model.library and "." in str(config.model.name) and not config.model.pretrained:
-        notices.append(f"model.name={config.model.name} names weights, but only model.pretrained=true loads them")
-    if config.model.factory is not None and config.model.norm != "batch":
-        notices.append(f"model.norm={config.model.norm} is skipped: model.factory takes model.args")
-    if config.train.loop is not None and config.model.weights is not None:
-        notices.append("model.weights is skipped: train.loop builds its own model, and must load the file itself")
-    if config.train.loop is not None and config.train.local_steps is None:
+def skipped_settings(config: Config) -> Iterator[SkippedSetting]:
+    """Yields the settings that differ from their defaults without any effect."""
+    yield from _skipped_data_settings(config.data)
+    yield from _skipped_model_settings(config)
+    yield from _skipped_by_own_loop(config)
+    if config.optimizer.schedule != "step":
+        for key in _changed_keys(config, "optimizer", ("milestones", "gamma")):
+            yield SkippedSetting((key,), f"{key} is skipped: it needs optimizer.schedule=step")
+    if config.optimizer.factory is not None or config.optimizer.name in _WITHOUT_MOMENTUM:
+        names = ("momentum", "weight_decay") if config.optimizer.factory else ("momentum",)
+        yield SkippedSetting(_changed_keys(config, "optimizer", names), "")  # the peer that builds it says so
+    yield from _skipped_by_hivemind(config) if config.engine == "hivemind" else _skipped_gossip_settings(config)
+
+
+def _changed_keys(config: Config, section: str, names: Iterable[str] | None = None) -> tuple[str, ...]:
+    """Returns the dotted keys, of these names or of the whole section, that differ from their defaults."""
+    values, defaults = getattr(config, section), Config.model_fields[section].default
+    names = type(values).model_fields if names is None else names
+    return tuple(f"{section}.{name}" for name in names if getattr(values, name) != getattr(defaults, name))
+
+
+def _skipped_model_settings(config: Config) -> Iterator[SkippedSetting]:
+    model = config.model
+    if model.name in ("cnn", "mlp", "gpt"):
+        reason = f"it is for the resnets, not {model.name}"
+    elif model.library or model.factory is not None:
+        reason = f"{model.name or 'model.factory'} takes model.args"
+    else:
+        return
+    if model.norm != "batch":
+        yield SkippedSetting(("model.norm",), f"model.norm={model.norm} is skipped: {reason}")
+
+
+def _pretrained_notices(config: Config) -> Iterator[str]:
+    model = config.model
+    if not model.library or model.pretrained:
+        return
+    if model.weights is not None:
+        yield "if model.weights began as pretrained ones, set model.pretrained=true for their normalization"
+    elif "." in str(model.name):
+        yield f"model.name={model.name} names weights, but only model.pretrained=true loads them"
+
+
+def _skipped_by_own_loop(config: Config) -> Iterator[SkippedSetting]:
+    if config.train.loop is None:
+        return
+    if config.model.weights is not None:
+        text = "model.weights is skipped: train.loop builds its own model, and must load the file itself"
+        yield SkippedSetting(("model.weights",), text)
+    if config.train.local_steps is None:
         key = config.train.length_key
-        notices.append(f"train.{key} is skipped: train.loop sets its own length, with loader.{key}(n)")
-    if config.train.loop is not None and config.optimizer != OptimizerConfig():
-        notices.append("optimizer.* is skipped: train.loop builds its own optimizer")
-    for key in ("milestones", "gamma") if config.optimizer.schedule != "step" else ():
-        if getattr(config.optimizer, key) != OptimizerConfig.model_fields[key].default:
-            notices.append(f"optimizer.{key} is skipped: it needs optimizer.schedule=step")
-    for key in ("label_smoothing", "ema_decay", "top_k") if config.train.loop is not None else ():
-        if getattr(config.train, key):
-            notices.append(f"train.{key} is skipped: it is for the built-in loop, not for train.loop")
-    if config.engine == "hivemind" and config.checkpoint != CheckpointConfig():
-        notices.append("checkpoint.* is skipped: engine=hivemind makes no checkpoints")
-    if config.engine == "hivemind":
-        notices += [
-            f"gossip.{key}={getattr(config.gossip, key)} is skipped: engine=hivemind has no such setting"
-            for key in _UNSUPPORTED_BY_HIVEMIND
-            if getattr(config.gossip, key) not in (GossipConfig.model_fields[key].default, "none", "if_auto")
-        ]
-    return notices
+        text = f"train.{key} is skipped: train.loop sets its own length, with loader.{key}(n)"
+        yield SkippedSetting((f"train.{key}", "train.local_steps"), text)
+    if keys := _changed_keys(config, "optimizer"):
+        yield SkippedSetting(keys, "optimizer.* is skipped: train.loop builds its own optimizer")
+
+    built_in = _changed_keys(config, "train", ("label_smoothing", "ema_decay", "top_k", "clip_norm", "precision"))
+    built_in += _changed_keys(config, "data", ("batch_size", "shards"))
+    for key in built_in:
+        yield SkippedSetting((key,), f"{key} is skipped: it is for the built-in loop, not for train.loop")
+
+
+def _skipped_by_hivemind(config: Config) -> Iterator[SkippedSetting]:
+    if keys := _changed_keys(config, "checkpoint"):
+        yield SkippedSetting(keys, "checkpoint.* is skipped: engine=hivemind makes no checkpoints")
+    for name in _UNSUPPORTED_BY_HIVEMIND:
+        key, value = f"gossip.{name}", getattr(config.gossip, name)
+        if value not in (GossipConfig.model_fields[name].default, "none", "if_auto"):
+            yield SkippedSetting((key,), f"{key}={value} is skipped: engine=hivemind has no such setting")
+
+
+def _skipped_gossip_settings(config: Config) -> Iterator[SkippedSetting]:
+    gossip, num_peers = config.gossip, config.swarm.num_peers
+    reasons = {}
+    if gossip.schedule in ("random", "ring") and 1 < num_peers <= gossip.group_size:
+        reasons["schedule"] = f"the {num_peers} peers form one group; lower gossip.group_size={gossip.group_size}"
+    if gossip.schedule != "local":
+        reasons["cross_every"] = "it needs gossip.schedule=local"
+    if gossip.outer == "none":
+        reasons |= dict.fromkeys(("outer_lr", "outer_momentum"), "it needs gossip.outer")
+    if gossip.group_size == 1:
+        names = [*_KEYS_OF_ROUNDS, "cross_every", "outer_lr", "outer_momentum"]
+        reasons |= dict.fromkeys(names, "with gossip.group_size=1, peers average only at the end")
+
+    for key in _changed_keys(config, "gossip", reasons):
+        name = key.removeprefix("gossip.")
+        yield SkippedSetting((key,), f"{gossip.format_settings(name)} is skipped: {reasons[name]}")
 
 
 def side_effect_notices(config: Config, *, has_driver: bool = True) -> list[str]:
@@ -135,7 +200,7 @@ def _short_run_notices(config: Config) -> Iterator[str]:
         )
 
 
-def _unused_data_setting_notices(data: DataConfig) -> list[str]:
+def _skipped_data_settings(data: DataConfig) -> list[SkippedSetting]:
     augments = data.has_augmentation
     origin = _describe_origin(data)
     is_folder = data.source.is_image_folder
@@ -153,7 +218,7 @@ def _unused_data_setting_notices(data: DataConfig) -> list[str]:
         "dirichlet_alpha": (data.shards == "dirichlet", f"shards={data.shards}"),
     }
     return [
-        f"data.{key}={getattr(data, key)} is skipped: {reason}"
+        SkippedSetting((f"data.{key}",), f"data.{key}={getattr(data, key)} is skipped: {reason}")
         for key, (is_used, reason) in used.items()
         if not is_used and getattr(data, key) != DataConfig.model_fields[key].default
     ]
