@@ -28,7 +28,7 @@ class CodeInfo(NamedTuple):
     is_counted: bool = True  # in summary.json
 
 
-_DIVERGED = "the training has diverged: lower optimizer.lr"
+_DIVERGED = "the training has diverged: lower the learning rate"
 _SLOW_NETWORK = "the network is slow, or a groupmate stalls: {compress}raise gossip.allreduce_s"
 _OVERLOADED = "machines are overloaded, or peers stall: start fewer on each machine, or {interval}"
 _OTHER_RELEASE = "give all peers the same release of ray_gossip, and the same gossip.*"
@@ -57,7 +57,7 @@ class Code(str, Enum):
     OUT_OF_RANGE = CodeInfo(  # only in the records of earlier versions
         "its parameters are beyond the range of gossip.compression,",
         "its parameters are beyond the range of gossip.compression, {}",
-        "set gossip.compression=none, or lower optimizer.lr",
+        "set gossip.compression=none, or lower the learning rate",
         is_lasting=True,
     )
     OTHER_MODEL = CodeInfo(

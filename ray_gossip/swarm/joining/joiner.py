@@ -46,6 +46,8 @@ class SwarmJoiner:
         self._has_joined = False
         self._notifier = Notifier(network.notices.append)
         self._max_restores = config.train.max_restores
+        is_builtin_loop = network.identity.swarm_settings.has_driver and config.train.loop is None
+        self._learning_rate_name = "optimizer.lr" if is_builtin_loop else "the learning rate"
         self.num_restores = self._num_recent_restores = 0
         self._restored_at = -math.inf  # time of the last restore
 
@@ -177,13 +179,13 @@ class SwarmJoiner:
         """
         limit = f"train.max_restores={self._max_restores}"
         if self._num_recent_restores == self._max_restores:
-            raise DivergedError(f"{why}, after {limit}: {_DIVERGED}: lower optimizer.lr")
+            raise DivergedError(f"{why}, after {limit}: {_DIVERGED}: lower {self._learning_rate_name}")
         self.num_restores += 1
         self._num_recent_restores += 1
         try:
             donor = self._download_from_advanced_peer()
         except SwarmError as error:
-            raise DivergedError(f"{why}, and {error}: {_DIVERGED}: lower optimizer.lr") from None
+            raise DivergedError(f"{why}, and {error}: {_DIVERGED}: lower {self._learning_rate_name}") from None
         self._restored_at = time.monotonic()
         text = f"{_DIVERGED}: {why}; it goes on with the model of {donor}, {self._num_recent_restores} of {limit}"
         self._notifier.say("restored", text)

@@ -44,6 +44,10 @@ class Detector:
         """The warning, if it was ever given."""
         return self.state.warnings.get(self.kind)
 
+    @property
+    def learning_rate_name(self) -> str:
+        return "the learning rate" if self.state.is_user_loop else "optimizer.lr"
+
     def warn(self, text: str, *, first_round: int | None = None, count: int = 1, is_over: bool = False) -> None:
         """Gives the warning. The user is notified only the first time; the table shows the latest text."""
         if (known := self.warning) is not None:

@@ -330,7 +330,9 @@ class DriftDetector(Detector):
     def _suggest_fix(self) -> str:
         gossip = self.gossip
         keys = ["gossip.outer_lr or gossip.outer_momentum"] if gossip.outer != "none" else []
-        keys += ["optimizer.lr", interval_config_key(gossip)] if can_shorten_interval(gossip) else ["optimizer.lr"]
+        keys.append(self.learning_rate_name)
+        if can_shorten_interval(gossip):
+            keys.append(interval_config_key(gossip))
         fix = f"lower {', '.join(keys)}" + (f", or raise gossip.alpha={gossip.alpha:g}" if gossip.alpha < 1 else "")
         if gossip.is_quantized and not gossip.average_second_moments and not self.state.is_sgd:
             fix += "; with Adam and different data for each peer, set gossip.average_second_moments=true"

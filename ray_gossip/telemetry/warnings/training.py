@@ -84,4 +84,5 @@ class DivergedPeerDetector(Detector):
 
     def observe(self, record: Record) -> None:
         if isinstance(record, Notice) and record.code == "restored":
-            self.warn("peers diverged and continued from a neighbour's model: lower optimizer.lr", is_over=True)
+            text = f"peers diverged and continued from a neighbour's model: lower {self.learning_rate_name}"
+            self.warn(text, is_over=True)
