@@ -310,10 +310,18 @@ def tune(sweep: Sweep, *, address: str | None, place: str | None, resume: bool, 
     place = escape_uri(place) if is_uri(place) else str(Path(place).absolute())  # Tune opens it by itself
     sweep.check_no_masked_secrets()
     check_trackers(sweep.base.tracking)
-    points, notices = sweep.sample_points()
+    points = sweep.sample_points()[0]
+    notices = []
     for objective in sweep.settings.tune.objectives:
         if (usual := objective_with_usual_direction(objective)) != objective:
             notices.append(Notice.create(f"tune.objectives={objective}: did you mean {usual}?", code="sweep_settings"))
+    for objective in sweep.settings.user_objectives:
+        if objective not in sweep.settings.tune.objectives:
+            direction, _, name = objective.partition(":")
+            text = (
+                f"the target is for the loop's metric {name}; for another one, add {direction}:NAME to tune.objectives"
+            )
+            notices.append(Notice.create(text, code="sweep_settings"))
     if is_uri(place) and mask_secrets_for_printing(place) != place:
         text = "Ray Tune saves the password of --run-dir in the sweep's files: give it in the environment instead"
         notices.append(Notice.create(text, code="saved_password"))
@@ -326,4 +334,4 @@ def tune(sweep: Sweep, *, address: str | None, place: str | None, resume: bool, 
     )
     from ray_gossip.tuning.session import run_sweep  # imports Ray, so it comes after the checks that do not need it
 
-    return run_sweep(sweep, points, notices, address=address, place=place, resume=resume, stream=stream)
+    return run_sweep(sweep, notices, address=address, place=place, resume=resume, stream=stream)

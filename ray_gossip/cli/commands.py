@@ -51,7 +51,7 @@ _TEMPLATES = ("config.yaml", "train.py")
 
 
 def handle_train(options: Namespace, stop: GracefulStop) -> int:
-    if options.resume and options.run_dir is not None and not options.config:
+    if options.resume and options.run_dir is not None and split_config_arguments(options.config)[0] is None:
         from ray_gossip.tuning.sweep import holds_sweep
 
         if holds_sweep(options.run_dir):  # `submit` cannot look into a folder on the cluster
@@ -122,21 +122,14 @@ def _run_training(
 
 def handle_tune(options: Namespace, stop: GracefulStop) -> int:
     from ray_gossip.tuning import sweep as sweeps
+    from ray_gossip.tuning.resume import load_resumed_sweep
 
     file, overrides = resolve_config_arguments(options.config)
     place: str | None = options.run_dir
     _check_run_dir_outlives_ray_job(place)
     # A job that is retried repeats its command, so --resume with a config also starts a sweep.
     resume = options.resume and not (options.config and place is not None and sweeps.holds_sweep(place) is False)
-    sweep = sweeps.load_saved_sweep(place) if resume else None
-    if sweep is None or options.config:
-        requested = sweeps.load(file, overrides)
-        requested = requested if sweep is None else requested.with_earlier_defaults_of(sweep)
-        if sweep is not None and not requested.can_continue(sweep):
-            raise ConfigError(
-                f"--resume continues {place}/sweep.yaml, but this is another sweep: give its config, or none"
-            )
-        sweep = requested
+    sweep = load_resumed_sweep(place, file, overrides) if resume else sweeps.load(file, overrides)
     extend_module_path(sweep.base.module_path)
     stop.exit_timeout_s = _SWEEP_STOP_S
     set_default_env_vars(RAY | TUNE)
@@ -237,13 +230,15 @@ def _check_submitted_config(options: Namespace) -> tuple[Path | None, Config, bo
 
     file, overrides = resolve_config_arguments(options.config)
     tree = configs.load_unvalidated_tree(file, overrides)
-    if options.resume and file is None and "space" not in tree and "tune" not in tree:
+    is_sweep = not {"space", "tune"}.isdisjoint(tree)
+    if options.resume and file is None:
         with contextlib.suppress(ConfigError):  # the overrides may be valid only with the saved config
-            return None, configs.load(None, overrides), False
-        return None, Config(), False
-    if is_sweep := not {"space", "tune"}.isdisjoint(tree):
+            return None, sweeps.load(None, overrides).base if is_sweep else configs.load(None, overrides), is_sweep
+        return None, Config(), is_sweep
+    if is_sweep:
         sweep = sweeps.load(file, overrides)
         sweep.check_no_masked_secrets()
+        sweep.sample_points()  # raises for a variant whose keys contradict each other
         config = sweep.base
     else:
         config = configs.load(file, overrides)

@@ -174,7 +174,8 @@ def compare_runs(places: Sequence[str], stream: TextIO, *, as_json: bool) -> int
 
 def show_sweep(place: str, stream: TextIO, *, as_json: bool, watch: bool) -> int:
     """Prints the ranking of a sweep, with `watch` whenever a trial has ended, and returns the exit code."""
-    from ray_gossip.tuning.report import print_report, read_report
+    from ray_gossip.tuning.report import read_report
+    from ray_gossip.tuning.report_text import print_report
 
     shown = None
     while True:

@@ -45,6 +45,7 @@ EXCLUSIVE_KEYS = [
         ("data", "name", "factory"),
         ("model", "name", "factory"),
         ("optimizer", "name", "factory"),
+        ("tune", "target_accuracy", "target_loss"),
     )
     for pair in itertools.permutations(keys, 2)
 ]
@@ -375,7 +376,11 @@ def _load_tree_of_run(path: Path | None, overrides: Sequence[str]) -> Tree:
 
 def load_unvalidated_tree(path: Path | None = None, overrides: Sequence[str] = ()) -> Tree:
     """Like `load`, but returns nested dicts without validating them. Raises ConfigError."""
-    tree = {} if path is None else _read_config_file(path)
+    return apply_overrides({} if path is None else _read_config_file(path), overrides)
+
+
+def apply_overrides(tree: Tree, overrides: Sequence[str]) -> Tree:
+    """Changes nested dicts in place, and returns them. Raises ConfigError."""
     changes: Tree = {}
     for override in overrides:
         _merge_trees(changes, _parse_override(override))
@@ -437,6 +442,15 @@ def dump(config: Config) -> str:
         train = {key: value for key, value in tree["train"].items() if key in (*changed["train"], *_KEYS_OF_ANY_LOOP)}
         unused = {name for name in ("data", "model", "optimizer") if name not in changed}
         tree = {name: section for name, section in tree.items() if name not in unused} | {"train": train}
+    return write_yaml(mask_secrets(tree))
+
+
+def dump_changes(config: Config) -> str:
+    """Like `dump`, but only with the keys that differ from their defaults."""
+    tree = config.model_dump(mode="json", exclude_defaults=True)
+    for section, key, alternative in EXCLUSIVE_KEYS:
+        if tree.get(section, {}).get(key) is not None:
+            tree[section].pop(alternative, None)  # the key unsets it
     return write_yaml(mask_secrets(tree))
 
 

@@ -64,6 +64,8 @@ class PeerStarted(Record):
     incarnation: int = 0  # how many processes with this index were lost before
     samples: int = 0  # seen by those processes
     pid_namespace: int = 0  # the kernel's id of the namespace in which `pid` is valid
+    processor: str = ""  # the model of its node's CPU
+    num_cores: int = 0  # that it may use
 
 
 class FinishedModel(NamedTuple):

@@ -14,8 +14,10 @@ from ray_gossip.config import Config
 from ray_gossip.events.causes import Causes
 from ray_gossip.events.records import (
     NUM_DETAILED_PEERS,
+    Evaluation,
     Outcome,
     Record,
+    Reported,
     RoundReport,
     RoundSummary,
     SimilarRounds,
@@ -62,7 +64,11 @@ class RoundSampler:
             interval_s = report_interval_s(self._config, num_peers=self._num_peers, age_s=age_s)
         kept: list[Record] = []
         summed: list[RoundReport] = []
+        last_report = next((each for each in reversed(records) if isinstance(each, Reported)), None)
         for record in records:
+            if summed and (isinstance(record, Evaluation) or record is last_report):
+                kept.append(summarize_rounds(summed))  # a sweep pairs a score with the bytes that were sent before it
+                summed = []
             is_own = record.peer_index == self._peer_index  # an external peer has condensed its own
             if isinstance(record, RoundReport) and is_own and not self._should_sample(record, interval_s):
                 summed.append(record)

@@ -41,7 +41,8 @@ from ray_gossip.swarm.access.identity import PeerIdentity
 from ray_gossip.swarm.codec.round_result import FinalResult
 from ray_gossip.swarm.link.network_client import NetworkClient
 from ray_gossip.swarm.protocol.members import Roster
-from ray_gossip.system.linux import pid_namespace
+from ray_gossip.system.linux import pid_namespace, processor_name
+from ray_gossip.system.usage import count_cores
 
 _LONG_RUN_REPORTS_PER_S = 20.0  # of all peers together
 # These may come often, so they travel with the next record.
@@ -179,6 +180,8 @@ class Session:
             incarnation=identity.slot.incarnation,
             samples=self.earlier_samples,
             pid_namespace=pid_namespace(),
+            processor=processor_name(),
+            num_cores=count_cores(),
         )
         if (peer := self.peer) is None:
             return started

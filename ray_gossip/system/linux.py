@@ -35,6 +35,15 @@ def machine_id() -> str:
     return Path("/proc/sys/kernel/random/boot_id").read_text().strip()
 
 
+def processor_name() -> str:
+    """Returns the model of the CPU, or its architecture if the kernel names none."""
+    with contextlib.suppress(OSError), Path("/proc/cpuinfo").open() as lines:  # a sandbox may hide the file
+        for line in lines:
+            if line.startswith("model name"):
+                return line.partition(":")[2].strip()
+    return os.uname().machine
+
+
 def pid_namespace() -> int:
     """Returns the id of the namespace in which process ids are valid. Each container usually has its own."""
     return Path("/proc/self/ns/pid").stat().st_ino

@@ -2,9 +2,14 @@
 
 It runs in the sweep's driver, and in each trial's actor, which is the driver of that swarm.
 
-`settings`, `space` and `sweep` describe a sweep. They import nothing heavy, so mistakes are reported immediately.
-`trial` runs one trial, `search` chooses and stops trials, and `session` runs the sweep. `outcome` ranks the settings,
-`verdict` compares them, and `report` presents them; these three need no Ray, so `ray-gossip status` uses them too.
+    settings, space, variants, conditions, target, sweep, resume
+                    describe a sweep. They import nothing heavy, so mistakes are reported immediately
+    trial           runs one trial; `measurements`, `metrics` and `ddp_costs` compute its results
+    planning        decides which trials are still needed; `search` passes them to Tune, and stops poor ones
+    session         runs the sweep
+    outcome         ranks the settings of each condition
+    answer, verdict, report
+                    compare and present them. They need no Ray, so `ray-gossip status` uses them too
 
 Stored sweeps pickle the callbacks, searchers and schedulers: do not rename or move these classes or their attributes.
 """

@@ -1,15 +1,18 @@
-"""Writes a sweep for TensorBoard: the HParams table, and a run in `curves/` for each trial, named by its values.
+"""Writes a sweep for TensorBoard: curves and a row of the HParams table for each trial, and the first screen.
 
-It writes when a trial starts and at each result, so both include trials that are stopped early or killed.
+TensorBoard takes the table's columns from the first sweep that declares some, and hides those of all others. So none
+are declared, and it collects them from the rows. It then makes a column of every curve in a row's folder and below, so
+each row has a folder of its own, apart from the peers' curves.
 """
 
 from __future__ import annotations
 
+import contextlib
 import math
 import numbers
 import re
 import time
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from pathlib import Path
 from typing import Any
 
@@ -19,147 +22,179 @@ from tensorboard.compat.proto.event_pb2 import Event
 from tensorboard.compat.proto.summary_pb2 import Summary
 from tensorboard.plugins.hparams import api_pb2, metadata, plugin_data_pb2
 from tensorboard.plugins.hparams import summary_v2 as hparams
-from tensorboard.summary.writer.event_file_writer import EventFileWriter
 
-from ray_gossip.telemetry.outputs.event_file import RewritableEventFile
-from ray_gossip.tuning.metrics import displayed_metric_names
-from ray_gossip.tuning.outcome import SECONDS, format_setting, format_value
-from ray_gossip.tuning.report import OVERVIEW
-from ray_gossip.tuning.settings import is_user_metric, objective_metric_name
-from ray_gossip.tuning.space import Distribution, Range
-from ray_gossip.tuning.sweep import BASELINE, NO_BASELINE, Sweep
+from ray_gossip.system import storage
+from ray_gossip.telemetry.outputs.curves import plain_text_panel
+from ray_gossip.telemetry.outputs.event_file import EventFile, RewritableEventFile, image_value
+from ray_gossip.tuning.conditions import format_condition
+from ray_gossip.tuning.metrics import DIVERGED, displayed_metric_names
+from ray_gossip.tuning.outcome import Ranking, format_setting, format_value
+from ray_gossip.tuning.settings import objective_metric_name
+from ray_gossip.tuning.sweep import NO_BASELINE, VARIANT, Point, Sweep, baseline_of
+from ray_gossip.tuning.target import TARGET_METRICS
 
 FILE = "events.out.tfevents.trial"  # TensorBoard reads only files with tfevents in their name
-_RESULT = "trial/"  # the prefix of the tags of results
-_BUILT_IN_LOOP_METRICS = ("merged_accuracy", "merged_loss", "peer_accuracy", "peer_loss", "train_loss")
+_ROW_FOLDER = "hparams"
+_OVERVIEW = "0. sweep"  # the group of tags that TensorBoard shows first
+_RESULT, _DETAIL = "trial/", "trial_details/"  # the table shows the first five tags in sorted order
+_MAIN_METRICS = ("bytes_sent", "merged_accuracy", "merged_loss", "rank", "seconds_to_target", "train_s")
+_TEXT_KEYS = ("gossip.steps", "gossip.equal_steps", "emulate.slowdown")  # another sweep may have values of another type
 _MAX_NAME_BYTES = 200  # of a folder
 _EventFile = RewritableEventFile  # the name under which stored sweeps have pickled it
 
 
-def write_hparams_columns(folder: Path, sweep: Sweep) -> None:
-    """Writes the columns of the HParams table: its hyperparameters and metrics."""
-    columns = [
-        hparams.HParam(_column_name(key), _hparam_domain(sweep.space.get(key), seen))
-        for key, seen in _values_by_column(sweep).items()
-    ]
-    objectives = sweep.settings.tune.objectives
-    first = [*map(objective_metric_name, objectives), "bytes_sent", "train_s"]  # TensorBoard shows only five at first
-    names = dict.fromkeys([*first, *displayed_metric_names(objectives)])
-    never: tuple[str, ...] = () if sweep.settings.tune.target_accuracy else ("seconds_to_target", "bytes_to_target")
-    never += () if sweep.base.train.loop is None else _BUILT_IN_LOOP_METRICS
-    metrics = [hparams.Metric(f"{_RESULT}{name}", display_name=name) for name in names if name not in never]
-    writer = EventFileWriter(str(folder))
-    writer.add_event(_summary_event(hparams.hparams_config_pb(columns, metrics)))
-    writer.close()
+class _Table:
+    """Builds the events of a sweep's rows."""
 
+    def __init__(self, sweep: Sweep, place: str) -> None:
+        self._sweep = sweep
+        self._name = storage.basename(place)
+        self.metrics = displayed_metric_names([*sweep.settings.tune.objectives, *sweep.settings.user_objectives])
+        self._main = {*_MAIN_METRICS, *map(objective_metric_name, sweep.settings.tune.objectives)}
 
-def _values_by_column(sweep: Sweep) -> dict[str, list[Any]]:
-    """Returns the values that the trials may have in each column; of a range, its ends."""
-    points = [*sweep.baseline_points(), *filter(None, [sweep.default_point() if sweep.seeds else None])]
-    keys = [*sweep.space]  # without the other keys that a baseline sets: its name stands for them
-    if points:
-        keys.append(BASELINE)
-    if sweep.seeds and "seed" not in keys:
-        keys.append("seed")
+        others = [*sweep.baseline_points(), sweep.complete_point({}), *({VARIANT: name} for name in sweep.variants)]
+        self._is_text = {"seed": False}
+        for key, each in sweep.space.items():
+            values = [*each.values_to_validate(), *(sweep.values_at(point, [key]).get(key) for point in others)]
+            types = {type(_to_hparam_value(value)) for value in values if value is not None}
+            self._is_text[key] = key in _TEXT_KEYS or len(types) > 1  # a column has a single type
 
-    values = {key: [*sweep.space[key].values_to_validate()] if key in sweep.space else [] for key in keys}
-    for point in [*points, *({"seed": seed} for seed in sweep.seeds), {}]:
-        for key, value in sweep.values_at({BASELINE: NO_BASELINE} | point, keys).items():
-            if key in point or key not in sweep.space:
-                values[key].append(value)
-    return values
+    def begin_row(self, trial_folder: Path, point: Point) -> RewritableEventFile:
+        values = {
+            key: format_value(value) if self._is_text[key] else _to_hparam_value(value)
+            for key, value in self._sweep.values_at(point, self._is_text).items()
+            if value is not None
+        }
+        # These sort before the keys. Without an id, a row is named by its folder, which no other sweep has.
+        values |= {"(sweep)": self._name, "(variant)": point.get(VARIANT) or baseline_of(point) or NO_BASELINE}
+        return _new_file(trial_folder / _ROW_FOLDER, hparams.hparams_pb(values, trial_id=""))
+
+    def result_event(self, result: Mapping[str, Any]) -> Event:
+        tags = {name: f"{_RESULT if name in self._main else _DETAIL}{name}" for name in (*self.metrics, "rank")}
+        return _scalars_event(result, tags)
 
 
 class HParamsLogger(LoggerCallback):
-    """Writes each trial's values and metrics into the trial's folder.
+    """Writes when a trial starts and at each result, so TensorBoard also has trials that are stopped or killed."""
 
-    TensorBoard uses the first hyperparameters that it reads for a trial. They may change when a trial restarts, so its
-    file is then rewritten.
-    """
-
-    def __init__(self, sweep: Sweep) -> None:
-        self._files: dict[str, RewritableEventFile] = {}
-        self._curves: dict[str, RewritableEventFile] = {}
+    def __init__(self, sweep: Sweep, place: str) -> None:
         self._sweep = sweep
-        self._metrics = displayed_metric_names(sweep.settings.tune.objectives)
-        self._is_text = {key: _has_several_types(seen) for key, seen in _values_by_column(sweep).items()}
-        own = [objective_metric_name(each) for each in sweep.settings.tune.objectives if is_user_metric(each)]
-        self._overview = {"peer_accuracy": "test accuracy", "peer_loss": "test loss"} | {name: name for name in own}
+        self._table = _Table(sweep, place)
+        self._files: dict[str, tuple[RewritableEventFile, ...]] = {}  # by trial id: its row, its curves, its overview
+
+        self._curve_tags = {name: f"{_RESULT}{name}" for name in self._table.metrics if name not in TARGET_METRICS}
+        own = map(objective_metric_name, sweep.settings.user_objectives)
+        titles = {"peer_accuracy": "test accuracy", "peer_loss": "test loss"} | {name: name for name in own}
+        self._overview_tags = {name: f"{_OVERVIEW}/{title}" for name, title in titles.items()}
 
     def log_trial_start(self, trial: Trial) -> None:
-        point = self._sweep.values_at({BASELINE: NO_BASELINE} | trial.config, self._is_text)
-        values = {
-            _column_name(key): format_value(value) if self._is_text[key] else _to_hparam_value(value)
-            for key, value in point.items()
-        }
-        file = self._files.get(trial.trial_id)
-        if file is None:
-            trial.init_local_path()
-            file = self._files[trial.trial_id] = RewritableEventFile(Path(trial.local_path, FILE))
-        name = str(trial)
-        if point.get(BASELINE, NO_BASELINE) != NO_BASELINE:  # TensorBoard cuts a name after about 17 characters
-            name = f"{name.removeprefix('trial-')} {point[BASELINE]}"
-        # The earlier hyperparameters and end are dropped, because TensorBoard uses the first ones.
-        file.rewrite(_summary_event(hparams.hparams_pb(values, trial_id=name)), keep_prefix=_RESULT)
-        folder = Path(trial.local_path).with_name("curves") / _run_name(trial)
-        folder.mkdir(parents=True, exist_ok=True)
-        self._curves[trial.trial_id] = RewritableEventFile(folder / f"events.out.tfevents.{time.time_ns()}")
-        self._curves[trial.trial_id].rewrite(_summary_event(Summary()), keep_prefix=OVERVIEW)
+        trial.init_local_path()
+        folder = Path(trial.local_path)
+        _remove_files(str(folder / _ROW_FOLDER))  # TensorBoard uses the first values, but a restart may change them
+        row = self._table.begin_row(folder, trial.config)
+
+        curves = _keep_only_curves(folder / FILE)
+        overview = _new_file(folder.with_name("curves") / self._run_name(trial), Summary())
+        self._files[trial.trial_id] = (row, curves, overview)
 
     def log_trial_result(self, iteration: int, trial: Trial, result: dict[str, Any]) -> None:
         if trial.trial_id not in self._files:
             self.log_trial_start(trial)
-        unknown = SECONDS if trial.config.get(BASELINE) == "ddp" else ()  # one peer does the work of all
-        values = [
-            Summary.Value(tag=f"{_RESULT}{name}", simple_value=result[name])
-            for name in self._metrics
-            if math.isfinite(result.get(name, math.nan)) and name not in unknown
-        ]
-        self._files[trial.trial_id].add(_summary_event(Summary(value=values), step=int(result["local_step"])))
-        shown = [
-            Summary.Value(tag=f"{OVERVIEW}/{title}", simple_value=result[name])
-            for name, title in self._overview.items()
-            if math.isfinite(result.get(name, math.nan)) and result["local_step"]
-        ]
-        self._curves[trial.trial_id].add(_summary_event(Summary(value=shown), step=int(result["local_step"])))
+        row, curves, overview = self._files[trial.trial_id]
+        row.add(self._table.result_event(result))
+        curves.add(_scalars_event(result, self._curve_tags))
+        if result["local_step"]:
+            overview.add(_scalars_event(result, self._overview_tags))
 
     def log_trial_end(self, trial: Trial, failed: bool = False) -> None:
-        self._curves.pop(trial.trial_id, None)
-        file = self._files.pop(trial.trial_id, None)
-        if file:
-            status = api_pb2.STATUS_FAILURE if failed else api_pb2.STATUS_SUCCESS
-            file.add(_summary_event(_session_end_summary(status)))
+        if trial.trial_id in self._files:
+            row, *_ = self._files.pop(trial.trial_id)
+            row.add(_end_event(has_failed=failed or DIVERGED in trial.last_result))
+
+    def _run_name(self, trial: Trial) -> str:
+        """Returns a folder name such as `007 pairs (lr=0.1), 100 Mbps, seed=1`."""
+        point = trial.config
+        condition = format_condition(self._sweep.condition(point)).replace("Mbit/s", "Mbps")
+        parts = [format_setting(point), condition, f"seed={point['seed']}" if "seed" in point else ""]
+        name = f"{str(trial).removeprefix('trial-')} {', '.join(filter(None, parts))}"
+        return re.sub(r"[/\\:*?\"<>|#%]", "_", name).encode()[:_MAX_NAME_BYTES].decode(errors="ignore")
 
 
-def _run_name(trial: Trial) -> str:
-    """Returns a folder name such as `007 lr=0.1, steps=auto, seed=1`."""
-    seed = f", seed={trial.config['seed']}" if "seed" in trial.config else ""
-    name = f"{str(trial).removeprefix('trial-')} {format_setting(trial.config)}{seed}"
-    return re.sub(r"[/\\:*?\"<>|#%]", "_", name).encode()[:_MAX_NAME_BYTES].decode(errors="ignore")
+def write_final_rows(sweep: Sweep, rankings: Sequence[Ranking], *, place: str, folder: Path) -> None:
+    """Replaces each trial's row by one with the figures of the report, and with the rank of its setting.
+
+    Args:
+        place: the sweep's folder, or a URI.
+        folder: the same folder, or one that is uploaded to that URI.
+    """
+    table = _Table(sweep, place)
+    for ranking in rankings:
+        for rank, setting in enumerate(ranking.settings, start=1):
+            is_ranked = setting.baseline != "ddp" and setting.mean.has_trained_without_failing
+            for trial in setting.trials:
+                _remove_row(storage.join_path(place, trial.name), folder / trial.name)
+                row = table.begin_row(folder / trial.name, trial.point)
+                row.add(table.result_event(trial.metrics | {"rank": rank if is_ranked else math.nan}))
+                if trial.end != "unfinished":
+                    row.add(_end_event(has_failed=trial.end == "failed"))
 
 
-def _column_name(key: str) -> str:
-    """Returns a column's name. TensorBoard shows the first five in sorted order, which should include gossip keys."""
-    return "trial.baseline" if key == BASELINE else key
+def write_first_screen(pictures: Mapping[str, bytes], verdict: Sequence[str], *, place: str, folder: Path) -> None:
+    """Writes PNGs by their title, in this order. They replace those of an earlier report."""
+    for name in storage.list_entries(place):
+        content = storage.read(place, name) if name.startswith("events.out.tfevents.") else b""
+        declares_columns = metadata.EXPERIMENT_TAG.encode() in content and b"trial/bytes_sent" in content
+        if _OVERVIEW.encode() in content or declares_columns:  # earlier versions declared them
+            storage.remove(place, name)
+
+    values = [image_value(f"{_OVERVIEW}/{title}", png) for title, png in pictures.items()]
+    with contextlib.closing(EventFile(folder)) as file:
+        file.add(*values, plain_text_panel(f"{_OVERVIEW}/verdict", verdict), step=0, wall_time=time.time())
 
 
-def _session_end_summary(status: Any) -> Summary:
-    """Returns the end of a session, which TensorBoard's own API writes only if TensorFlow is installed."""
+def _remove_row(trial_place: str, trial_folder: Path) -> None:
+    has_row_folder = _remove_files(storage.join_path(trial_place, _ROW_FOLDER))
+    if not has_row_folder and storage.exists(trial_place, FILE):  # earlier versions wrote the row beside the curves
+        trial_folder.mkdir(parents=True, exist_ok=True)
+        storage.write_atomically(trial_folder / FILE, storage.read(trial_place, FILE))
+        _keep_only_curves(trial_folder / FILE)
+
+
+def _remove_files(place: str) -> bool:
+    """Returns whether there were any."""
+    names = storage.list_entries(place)
+    for name in names:
+        storage.remove(place, name)
+    return bool(names)
+
+
+def _keep_only_curves(path: Path) -> RewritableEventFile:
+    file = RewritableEventFile(path)
+    file.rewrite(_summary_event(Summary()), keep_prefix=_RESULT)
+    return file
+
+
+def _new_file(folder: Path, first: Summary) -> RewritableEventFile:
+    """A TensorBoard that is open notices only a file with a later name."""
+    folder.mkdir(parents=True, exist_ok=True)
+    file = RewritableEventFile(folder / f"events.out.tfevents.{time.time_ns()}")
+    file.rewrite(_summary_event(first), keep_prefix=_RESULT)
+    return file
+
+
+def _scalars_event(result: Mapping[str, Any], tags: Mapping[str, str]) -> Event:
+    known = [name for name in tags if math.isfinite(result.get(name, math.nan))]
+    values = [Summary.Value(tag=tags[name], simple_value=result[name]) for name in known]
+    return _summary_event(Summary(value=values), step=int(result.get("local_step", 0)))
+
+
+def _end_event(*, has_failed: bool) -> Event:
+    """Returns the end of a row, which TensorBoard's own API writes only if TensorFlow is installed."""
+    status = api_pb2.STATUS_FAILURE if has_failed else api_pb2.STATUS_SUCCESS
     end = plugin_data_pb2.SessionEndInfo(status=status, end_time_secs=time.time())
     data = metadata.create_summary_metadata(plugin_data_pb2.HParamsPluginData(session_end_info=end))
     value = Summary.Value(tag=metadata.SESSION_END_INFO_TAG, metadata=data, tensor=metadata.NULL_TENSOR)
-    return Summary(value=[value])
-
-
-def _hparam_domain(distribution: Distribution | None, values: Sequence[Any]) -> Any:
-    if isinstance(distribution, Range):  # a baseline may lie outside the range, leave the key unset, or have auto
-        return None if _has_several_types(values) else hparams.RealInterval(float(min(values)), float(max(values)))
-    return hparams.Discrete(sorted({*map(format_value if _has_several_types(values) else _to_hparam_value, values)}))
-
-
-def _has_several_types(values: Sequence[Any]) -> bool:
-    """A column has a single type, so such values are written as text."""
-    return len({type(_to_hparam_value(value)) for value in values}) > 1
+    return _summary_event(Summary(value=[value]))
 
 
 def _to_hparam_value(value: Any) -> bool | float | str:

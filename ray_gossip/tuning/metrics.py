@@ -6,9 +6,13 @@
 | `peer_accuracy`, `peer_loss` | of the peers' own models in that evaluation, mean over the live peers |
 | `train_loss` | mean over the live peers |
 | `merged_accuracy`, `merged_loss` | of the averaged model, at the end |
-| `bytes_sent` | by all peers so far; calculated for the baseline `ddp` |
-| `train_s` | seconds since the first local step of any peer |
-| `seconds_to_target`, `bytes_to_target` | the cost until the accuracy reached `tune.target_accuracy` |
+| `bytes_sent` | by all peers until that evaluation; in the last result, also in the final average |
+| `train_s` | seconds from the first local step of any peer until the same moment |
+| `elapsed_s` | seconds from that step until now |
+| `seconds_to_target`, `bytes_to_target`, `steps_to_target` | of the first result whose score has reached `target` |
+| `best_score` | with a target: the best value of its metric so far |
+| `compute_s` | the time in which the slowest peer computes a local step |
+| `ddp_step_s` | for the baseline `ddp`: the calculated time of a step. Its bytes and seconds are calculated too |
 | `consensus_distance` | after the latest complete round before the final round |
 | `rounds_averaged`, `_partial`, `_alone`, `_failed` | rounds so far, counted once per peer |
 | `rounds_per_peer`, `rounds_missed_share` | the rounds in which a peer averaged, and the share of its other rounds |
@@ -31,25 +35,33 @@ A trial that continues from a checkpoint includes the cost of reaching it, even 
 from __future__ import annotations
 
 import math
-from collections.abc import Iterable, Sequence
+from collections.abc import Iterable
+from dataclasses import replace
 
 from ray_gossip.config.error_text import suggest_names
 from ray_gossip.errors import ConfigError
-from ray_gossip.events.records import Evaluation, Record
-from ray_gossip.telemetry import PeerState, Summary, SwarmState, mean_metrics
+from ray_gossip.telemetry import Summary, SwarmState
+from ray_gossip.tuning.ddp_costs import DdpCosts, slowest_compute_s
+from ray_gossip.tuning.measurements import Measurement, measure_now
 from ray_gossip.tuning.settings import (
-    ACCURACY_OBJECTIVES,
     COST_OBJECTIVES,
     RESERVED_BY_TUNE,
     Objective,
+    SweepConfig,
     is_maximized,
-    is_user_metric,
     objective_metric_name,
 )
+from ray_gossip.tuning.target import TARGET_METRICS
 
 Metrics = dict[str, float]
 
 HOPELESS = "hopeless"  # a key in the last result of a trial that diverged or ran out of memory, and would again
+DIVERGED = "diverged_because"  # a text in the last result of a trial that has diverged
+NODES = "node_uses"  # a text: see `hardware.py`
+_OTHER_KEYS = (
+    *(HOPELESS, DIVERGED, NODES, "elapsed_s", "rounds_partial", "rounds_alone", "samples_per_s", "live_peers"),
+    *("checkpoint_dir_name", *RESERVED_BY_TUNE),
+)
 
 # the metrics that every trial reports
 METRICS = (
@@ -60,8 +72,9 @@ METRICS = (
     "train_loss",
     "bytes_sent",
     "train_s",
-    "seconds_to_target",
-    "bytes_to_target",
+    *TARGET_METRICS,
+    "compute_s",
+    "ddp_step_s",
     "consensus_distance",
     "rounds_averaged",
     "rounds_failed",
@@ -80,7 +93,7 @@ METRICS = (
 
 def user_metric_names(result: Iterable[str]) -> list[str]:
     """Returns the keys of a result that are the user's own metrics."""
-    others = {*METRICS, *RESERVED_BY_TUNE, HOPELESS, "rounds_partial", "rounds_alone", "samples_per_s", "live_peers"}
+    others = {*METRICS, *_OTHER_KEYS}
     return sorted(name for name in result if name.partition("/")[0] not in others)
 
 
@@ -93,98 +106,92 @@ class Scores:
     """Computes the metrics of one trial from the state of its swarm.
 
     Args:
+        settings: those of the sweep; None within a user's own Tuner.
         before: the metrics of the checkpoint that the trial continues from, if any.
-        objectives: the objectives of the sweep.
-        num_ddp_ranks: if the trial is the baseline `ddp`, the number of peers whose all-reduce it stands for.
+        ddp: set if the trial is the baseline `ddp`.
     """
 
     def __init__(
         self,
         state: SwarmState,
+        settings: SweepConfig | None = None,
         *,
-        target_accuracy: float | None,
         before: Metrics | None = None,
-        objectives: Sequence[Objective] = (),
-        num_ddp_ranks: int = 1,
+        ddp: DdpCosts | None = None,
     ) -> None:
-        self._num_ddp_ranks = num_ddp_ranks
-        self._evaluations: dict[int, dict[int, Evaluation]] = {}  # by step and peer
         self._state = state
-        self._target = target_accuracy
+        self._settings = settings
         self._before = before or {}
-        self._accuracy_objectives = [objective for objective in objectives if objective in ACCURACY_OBJECTIVES]
-        self._reported = [objective for objective in objectives if is_user_metric(objective)]
-        # train_s and bytes_sent at the target
-        self._reached = tuple(self._before.get(key, math.nan) for key in ("seconds_to_target", "bytes_to_target"))
+        self._ddp = ddp
+        self._target_metrics = {name: self._before.get(name, math.nan) for name in TARGET_METRICS}
 
-    def observe(self, record: Record | None) -> None:
-        """Keeps the evaluations of fast peers until the others have reached their step."""
-        if isinstance(record, Evaluation) and record.model == "peer":
-            self._evaluations.setdefault(record.local_step, {})[record.peer_index] = record
-            reached = self.latest_step_evaluated_by_all()
-            self._evaluations = {step: each for step, each in self._evaluations.items() if step >= reached}
-
-    def latest_step_evaluated_by_all(self) -> int:
-        """Returns the local step up to which every live peer has been evaluated or has reported, or 0."""
-        return min((peer.measured_step for peer in self._state.live_peers()), default=0)
-
-    def share_done(self) -> float:
-        """Returns the swarm's progress, or else the peers' mean share of their local steps, or nan."""
-        state = self._state
-        peers = state.live_peers()
-        shares = [peer.progress.share_done for peer in peers if peer.progress and peer.progress.share_done is not None]
-        return max(shares, default=_mean(peer.local_step / state.total_steps for peer in peers if state.total_steps))
-
-    def compute_trial_metrics(self, *, local_step: int, summary: Summary | None = None) -> Metrics:
-        """Returns the current metrics.
+    def compute_trial_metrics(
+        self, *, local_step: int, measurement: Measurement | None = None, summary: Summary | None = None
+    ) -> Metrics:
+        """Returns a result.
 
         Args:
             local_step: the step to report.
+            measurement: the scores and costs at that step. Default: the latest ones.
             summary: the run's summary, if it has finished.
 
         Raises:
             ConfigError: an objective needs an accuracy but the task has none, or the run finished without reporting
                 an objective.
         """
-        state = self._state
+        state, before = self._state, self._before
+        now = measure_now(state)
+        self._check_objectives_available(now.scores, has_finished=summary is not None)
+        measured = self._with_total_costs(measurement or now)
+
+        built_in = {
+            "local_step": local_step,
+            **{name: measured.scores.get(name, before.get(name, math.nan)) for name in ("peer_accuracy", "peer_loss")},
+            "merged_accuracy": _none_to_nan(summary["merged_accuracy"] if summary else None),
+            "merged_loss": _none_to_nan(summary["merged_loss"] if summary else None),
+            "bytes_sent": measured.bytes_sent,
+            "train_s": measured.train_s,
+            "elapsed_s": self._with_total_costs(now).train_s,
+            "compute_s": slowest_compute_s(state) if self._ddp is None else _none_to_nan(self._ddp.compute_s),
+            "ddp_step_s": math.nan if self._ddp is None else self._ddp.step_s(state),
+            "share_done": measured.share_done,
+            "finished": int(summary is not None),
+            **self._target_metrics,
+            **self._swarm_metrics(),
+        }
+        own = {
+            f"reported/{name}" if name.partition("/")[0] in RESERVED_BY_TUNE else name: value
+            for name, value in measured.scores.items()
+        }
+        result = built_in | {name: value for name, value in own.items() if math.isnan(built_in.get(name, math.nan))}
+
+        if self._settings is not None and self._settings.target is not None:
+            self._target_metrics = self._settings.target.metrics_after(self._target_metrics, result)
+            result |= self._target_metrics
+        return result
+
+    def _with_total_costs(self, measurement: Measurement) -> Measurement:
+        if self._ddp is not None:
+            return self._ddp.apply_to(measurement, self._state)
         before = self._before
-        peers = self._state.live_peers()
-        evaluated = [*self._evaluations.get(self.latest_step_evaluated_by_all(), {}).values()]
-        evaluated = evaluated or [peer.evaluation for peer in peers if peer.evaluation]
-        if self._accuracy_objectives and any(each.accuracy is None for each in evaluated):
-            raise ConfigError(
-                f"tune.objectives={self._accuracy_objectives[0]} needs an accuracy, but this task has none; set "
-                "tune.objectives=merged_loss"
-            )
-        accuracy = _mean(each.accuracy for each in evaluated) if evaluated else before.get("peer_accuracy", math.nan)
-        loss = _mean(each.loss for each in evaluated) if evaluated else before.get("peer_loss", math.nan)
-        merged = summary["merged_accuracy"] if summary else None
-        distance = state.last_round.consensus_distance if state.last_round else math.nan
-        train_s = before.get("train_s", 0.0) + _elapsed_training_s(state, peers)
-        bytes_sent = before.get("bytes_sent", 0) + state.bytes_sent + self._ddp_bytes(peers)
-        best = max((each for each in (accuracy, merged) if each is not None and math.isfinite(each)), default=0.0)
-        if self._target is not None and best >= self._target and math.isnan(self._reached[0]):
-            self._reached = (train_s, float(bytes_sent))
-        reported = mean_metrics(peer.reported for peer in peers) | mean_metrics(each.metrics for each in evaluated)
-        if summary is not None:
-            self._check_objectives_reported(reported)
+        return replace(
+            measurement,
+            train_s=measurement.train_s + before.get("elapsed_s", before.get("train_s", 0.0)),
+            bytes_sent=measurement.bytes_sent + int(before.get("bytes_sent", 0)),
+        )
+
+    def _swarm_metrics(self) -> Metrics:
+        state, before = self._state, self._before
+        peers = state.live_peers()
         rounds = {f"rounds_{name}": before.get(f"rounds_{name}", 0) + count for name, count in state.rounds.items()}
         bits, fragment_share = state.compression()
         rescaled_share = before.get("rounds_rescaled_share", math.nan)
         if num_reported := state.rescaled_rounds.total():
             rescaled_share = state.rescaled_rounds["rescaled"] / num_reported
-        built_in = {
-            "local_step": local_step,
-            "peer_accuracy": accuracy,
-            "peer_loss": loss,
+
+        return {
             "train_loss": _mean(peer.loss for peer in peers),
-            "merged_accuracy": _none_to_nan(merged),
-            "merged_loss": _none_to_nan(summary["merged_loss"] if summary else None),
-            "bytes_sent": bytes_sent,
-            "train_s": train_s,
-            "seconds_to_target": self._reached[0],
-            "bytes_to_target": self._reached[1],
-            "consensus_distance": distance,
+            "consensus_distance": state.last_round.consensus_distance if state.last_round else math.nan,
             **rounds,
             "rounds_per_peer": _ratio(rounds["rounds_averaged"], len(state.initial_peers)),
             "rounds_missed_share": 1 - _ratio(rounds["rounds_averaged"], sum(rounds.values())),
@@ -195,25 +202,18 @@ class Scores:
             "samples_per_s": sum(peer.samples_per_s for peer in peers),
             "live_peers": len(peers),
             "lost_peers": sum(peer.lost is not None for peer in state.peers.values()),
-            "share_done": self.share_done(),
-            "finished": int(summary is not None),
         }
-        known = {
-            f"reported/{name}" if name.partition("/")[0] in RESERVED_BY_TUNE else name: value
-            for name, value in reported.items()
-        }
-        return built_in | {name: value for name, value in known.items() if math.isnan(built_in.get(name, math.nan))}
 
-    def _ddp_bytes(self, peers: Sequence[PeerState]) -> int:
-        """Returns what all ranks of DDP would have sent in ring all-reduces of float32 gradients."""
-        tensors = [(peer, tensor) for peer in peers if peer.started for tensor in peer.started.averaged]
-        sent = sum(peer.local_step * tensor.num_bytes for peer, tensor in tensors if tensor.kind == "parameter")
-        return 2 * (self._num_ddp_ranks - 1) * sent
+    def _check_objectives_available(self, scores: Metrics, *, has_finished: bool) -> None:
+        if self._settings is None:
+            return
+        lacks_accuracy = "peer_loss" in scores and "peer_accuracy" not in scores
+        if lacks_accuracy and (problem := self._settings.needs_accuracy("this task")):
+            raise ConfigError(problem)
 
-    def _check_objectives_reported(self, reported: Metrics) -> None:
-        for objective in self._reported:
-            if (name := objective_metric_name(objective)) not in reported:
-                known = suggest_names(name, reported) if reported else "the loop reported nothing"
+        for objective in self._settings.user_objectives if has_finished else ():
+            if (name := objective_metric_name(objective)) not in scores:
+                known = suggest_names(name, scores) if scores else "the loop reported nothing"
                 raise ConfigError(f"tune.objectives={objective} was never reported; {known}")
 
 
@@ -233,11 +233,6 @@ def comparable_objective_value(objective: Objective, metrics: Metrics) -> float:
         if value is not None and math.isfinite(value) and share > 0:
             return value / share
     return worst
-
-
-def _elapsed_training_s(state: SwarmState, peers: Iterable[PeerState]) -> float:
-    times = [record.wall_time for peer in peers for record in (peer.progress, peer.evaluation) if record]
-    return max(times) - state.first_step_time if times and state.first_step_time is not None else 0.0
 
 
 def _mean(values: Iterable[float | None]) -> float:

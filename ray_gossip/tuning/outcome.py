@@ -10,14 +10,27 @@ from statistics import fmean, stdev
 from typing import Any, Literal
 
 from ray_gossip.errors import to_masked_printable_line
+from ray_gossip.tuning.conditions import Condition, format_condition, is_condition_key
+from ray_gossip.tuning.hardware import NodeUse
 from ray_gossip.tuning.metrics import Metrics, comparable_objective_value
-from ray_gossip.tuning.settings import Objective, is_maximized, objective_metric_name
-from ray_gossip.tuning.sweep import BASELINE, DEFAULT, NO_BASELINE, REPEAT, Point, Sweep
+from ray_gossip.tuning.settings import TARGET_OBJECTIVES, Objective, is_maximized, objective_metric_name
+from ray_gossip.tuning.sweep import (
+    BASELINE,
+    COMPUTE_S,
+    DEFAULT,
+    NO_BASELINE,
+    NO_CONFIG_KEYS,
+    REPEAT,
+    VARIANT,
+    Point,
+    Sweep,
+    baseline_of,
+)
+from ray_gossip.tuning.target import COSTS_TO_TARGET, TARGET_METRICS
 
 End = Literal["finished", "stopped_early", "failed", "unfinished"]
 ENDS: tuple[End, ...] = ("finished", "stopped_early", "failed", "unfinished")
-NUM_LEADERS = 3  # settings that are repeated
-SECONDS = ("train_s", "seconds_to_target")
+_END_ORDER: dict[End, int] = {"finished": 0, "stopped_early": 1, "unfinished": 1, "failed": 2}
 
 
 @dataclass(frozen=True)
@@ -31,105 +44,219 @@ class Outcome:
     history: list[Metrics]  # the results in order, at most two per evaluation
     cause: str  # why it failed; else empty
     num_failures: int
+    node_uses: tuple[NodeUse, ...] = ()
 
     @property
     def baseline(self) -> str | None:
-        name = self.point.get(BASELINE, NO_BASELINE)
-        return None if name == NO_BASELINE else str(name)
+        return baseline_of(self.point)
 
     @property
     def has_trained_without_failing(self) -> bool:
         """Whether the trial has a result and did not fail."""
-        return self.end != "failed" and bool(self.metrics.get("local_step"))
+        return self.end == "finished" or (self.end != "failed" and bool(self.metrics.get("local_step")))
+
+    def final_value(self, objective: Objective) -> float:
+        """Returns nan unless the trial has finished. The costs to a target are also final if it was stopped later."""
+        is_final = self.end == "finished" or (self.end != "failed" and objective in COSTS_TO_TARGET)
+        return self.metrics.get(objective_metric_name(objective), math.nan) if is_final else math.nan
+
+
+def update_outcome(sweep: Sweep, outcome: Outcome) -> Outcome:
+    """Returns an outcome as this sweep sees it. Its trial may have run in an earlier version, or for another target."""
+    results = [*outcome.history[:-1], outcome.metrics]
+    if outcome.baseline == "ddp" and outcome.metrics and "ddp_step_s" not in outcome.metrics:
+        # These are the seconds of one peer that did the work of all.
+        results = [each | {"train_s": math.nan, "seconds_to_target": math.nan} for each in results]
+
+    target = sweep.settings.target
+    if target is not None and outcome.history and not _has_run_for(outcome, sweep):
+        costs: Metrics = dict.fromkeys(TARGET_METRICS, math.nan)
+        for result in results:
+            costs = target.metrics_after(costs, result)
+        results[-1] = results[-1] | costs
+
+    history = results if outcome.history else []
+    return replace(outcome, point=sweep.complete_point(outcome.point), metrics=results[-1], history=history)
+
+
+def _has_run_for(outcome: Outcome, sweep: Sweep) -> bool:
+    """Returns whether the trial had this target. If so, its own costs count: it may have continued another trial."""
+    target = sweep.settings.target
+    assert target is not None
+    best = outcome.metrics.get("best_score", math.nan)
+    has_same_score = sweep.settings.tune.scheduler == "pbt" or best in map(target.score.best_in, outcome.history)
+    return outcome.metrics.get("target") == target.value and has_same_score
 
 
 @dataclass(frozen=True)
 class Setting:
-    """The trials whose configs differ only in their seed, or in values that have the same effect.
+    """The trials of one condition whose configs differ only in their seed, or in values that have the same effect.
 
     Attributes:
         point: without the seed.
-        by_seed: the best trial of each seed.
+        by_seed: the trial that counts for each seed.
     """
 
     label: str
+    identity: tuple[str, bool]
     point: Point
     baseline: str | None
     is_default: bool
     trials: list[Outcome]
     by_seed: dict[int, Outcome]
 
+    @property
+    def method(self) -> str | None:
+        """The name of its variant or baseline."""
+        return self.point.get(VARIANT, self.baseline)
+
+    @property
+    def name(self) -> str:
+        """The label within a sentence."""
+        if self.baseline == "ddp":
+            return self.label.replace("baseline ddp", "DDP", 1)
+        return "the default" if self.label == DEFAULT else self.label
+
     def values(self, objective: Objective) -> dict[int, float]:
-        """Returns the result of each seed that has finished with one."""
-        name = objective_metric_name(objective)
-        found = {
-            seed: each.metrics.get(name, math.nan) for seed, each in self.by_seed.items() if each.end == "finished"
-        }
-        is_known = not (self.baseline == "ddp" and name in SECONDS)
-        return {seed: value for seed, value in found.items() if is_known and math.isfinite(value)}
+        """Returns the result of each seed that has one."""
+        found = {seed: each.final_value(objective) for seed, each in self.by_seed.items()}
+        return {seed: value for seed, value in found.items() if math.isfinite(value)}
+
+    def num_misses(self, objective: Objective) -> int:
+        """Returns how many seeds have failed, or have finished without a result, such as short of the target."""
+        ended = {seed for seed, each in self.by_seed.items() if each.end in ("finished", "failed")}
+        return len(ended - self.values(objective).keys())
+
+    def miss_share(self, objective: Objective) -> float:
+        num_misses = self.num_misses(objective)
+        return num_misses / max(1, num_misses + len(self.values(objective)))
 
     def standard_deviation(self, objective: Objective) -> float | None:
         return stdev(values.values()) if len(values := self.values(objective)) > 1 else None
 
     @cached_property
     def mean(self) -> Outcome:
-        """Its first finished trial with the means of all finished ones, or else its best trial."""
-        finished = sorted(
-            (each for each in self.by_seed.values() if each.end == "finished"), key=lambda each: each.name
-        )
-        if not finished:
-            return self.trials[0]
-        means = {name: fmean(each.metrics.get(name, math.nan) for each in finished) for name in finished[0].metrics}
-        unknown = dict.fromkeys(SECONDS if self.baseline == "ddp" else (), math.nan)  # one peer did the work of all
-        return replace(finished[0], metrics=means | unknown)
+        """Its first finished trial, or else its best one, with the mean of each metric over the seeds that have it."""
+        counted = [each for each in self.trials if any(each is trial for trial in self.by_seed.values())]
+        finished = [each for each in counted if each.end == "finished"]
+        first = min(finished, key=lambda each: each.name) if finished else counted[0]
+        by_name = {name: self.values(name if name in COSTS_TO_TARGET else f"min:{name}") for name in first.metrics}
+        means = {name: fmean(values.values()) for name, values in by_name.items() if values}
+        return replace(first, metrics=first.metrics | means)
+
+
+def split_by_condition(sweep: Sweep, outcomes: Sequence[Outcome]) -> dict[Condition, list[Outcome]]:
+    """Returns the trials of each condition, in the order of the config."""
+    by_condition: dict[Condition, list[Outcome]] = {condition: [] for condition in sweep.conditions}
+    for outcome in outcomes:
+        by_condition.setdefault(sweep.condition(outcome.point), []).append(outcome)
+    return by_condition
+
+
+@dataclass(frozen=True)
+class Ranking:
+    """The settings of one condition, best first and DDP last. Every output of a sweep takes its winner from here."""
+
+    condition: Condition
+    label: str  # of the condition; empty if nothing is emulated
+    settings: list[Setting]
+
+    @property
+    def best(self) -> Setting | None:
+        return next((each for each in self.swarms if each.mean.has_trained_without_failing), None)
+
+    @property
+    def swarms(self) -> list[Setting]:
+        return [each for each in self.settings if each.baseline != "ddp"]
+
+    @property
+    def ddp(self) -> Setting | None:
+        """DDP's best setting."""
+        return next((each for each in self.settings if each.baseline == "ddp"), None)
+
+
+def rank_conditions(sweep: Sweep, outcomes: Sequence[Outcome]) -> list[Ranking]:
+    by_condition = split_by_condition(sweep, [update_outcome(sweep, each) for each in outcomes])
+    return [
+        Ranking(condition, format_condition(condition or sweep.fixed_condition), rank_settings(sweep, trials))
+        for condition, trials in by_condition.items()
+    ]
 
 
 def rank_settings(sweep: Sweep, outcomes: Sequence[Outcome]) -> list[Setting]:
-    """Returns the settings by their mean, best first, and DDP last.
+    """Returns the settings of one condition, best first, and DDP last.
 
-    Those with fewer finished seeds come later, because a single seed may be lucky, and another may have diverged.
+    A setting that has failed or missed the target with a seed comes after those that never did. Among equals in that,
+    more seeds come first, because a single one may be lucky, and then the better mean. Ties go to the further
+    objectives, then to the default, then to the earlier trial.
     """
-    objective = sweep.settings.tune.objectives[0]
-    default = sweep.default_point()
-    default_config = None if default is None else _config_without_seed(sweep, default)
-    groups: dict[tuple[str, bool], list[Outcome]] = {}
-    for outcome in rank_trials(outcomes, objective):
-        groups.setdefault((_config_without_seed(sweep, outcome.point), outcome.baseline == "ddp"), []).append(outcome)
-    settings = []
-    for (config, is_ddp), trials in groups.items():
-        is_default = config == default_config and not is_ddp
-        baseline = next((each.baseline for each in trials if each.baseline not in (None, DEFAULT)), None)
-        first = min(trials, key=lambda each: (each.baseline != baseline, each.name))
-        point = {key: value for key, value in first.point.items() if key not in ("seed", REPEAT)}
-        by_seed = {each.point.get("seed", sweep.base.seed): each for each in reversed(trials)}
-        label = "default" if is_default and not baseline else format_setting(point)
-        settings.append(Setting(label, point, baseline, is_default, trials, by_seed))
+    objective, *further = sweep.settings.tune.objectives
     is_complete = all(each.end != "unfinished" for each in outcomes)  # otherwise more seeds are still to come
 
     def key(setting: Setting) -> tuple[Any, ...]:
-        end, is_missing, value = _rank_key(setting.mean, objective)
-        return setting.baseline == "ddp", end, is_missing, -len(setting.values(objective)) * is_complete, value
+        values = setting.values(objective)
+        if values:
+            mean = _objective_value_to_minimize(setting.mean, objective)
+            place: tuple[Any, ...] = (0, setting.miss_share(objective), -len(values) * is_complete, mean)
+        elif objective in TARGET_OBJECTIVES:
+            has_failed = any(each.end == "failed" for each in setting.by_seed.values())
+            place = (1, not setting.mean.has_trained_without_failing, has_failed, _distance_to_target(sweep, setting))
+        else:
+            place = (1, not setting.mean.has_trained_without_failing, *_rank_key(setting.mean, objective))
+        ties = [_objective_value_to_minimize(setting.mean, each) for each in further]
+        return setting.baseline == "ddp", place, ties, not setting.is_default, min(each.name for each in setting.trials)
 
-    return sorted(settings, key=key)
-
-
-def repeat_points(sweep: Sweep, outcomes: Sequence[Outcome]) -> list[Point]:
-    """Returns the trials that give the leaders, the default and the baselines a finished trial for each seed."""
-    objective = sweep.settings.tune.objectives[0]
-    settings = rank_settings(sweep, outcomes)
-    if not any(each.values(objective) for each in settings):
-        return []
-    leaders = [each for each in settings if not (each.baseline or each.is_default) and each.values(objective)]
-    chosen = [*(each for each in settings if each.is_default or each.baseline), *leaders[:NUM_LEADERS]]
-    # A trial that has failed is not tried again.
-    wanted = [(each.point, {s for s, trial in each.by_seed.items() if trial.end != "stopped_early"}) for each in chosen]
-    if (default := sweep.default_point()) is not None and not any(each.is_default for each in settings):
-        wanted.insert(0, (sweep.mask_secrets_in_point(default), set()))
-    return [point | {"seed": seed, REPEAT: True} for seed in sweep.seeds for point, done in wanted if seed not in done]
+    return sorted(_group_into_settings(sweep, rank_trials(outcomes, objective)), key=key)
 
 
-def _config_without_seed(sweep: Sweep, point: Point) -> str:
-    return sweep.identity(point | {"seed": 0})
+def best_of_each_method(settings: Sequence[Setting]) -> list[Setting]:
+    """Returns the first of these settings for each variant and baseline. All other settings count as one method."""
+    best: dict[str | None, Setting] = {}
+    for setting in settings:
+        best.setdefault(setting.method, setting)
+    return [*best.values()]
+
+
+def closest_score(sweep: Sweep, setting: Setting) -> float:
+    """Returns the best score that a setting has had, as the mean over its seeds. The sweep must have a target."""
+    assert sweep.settings.target is not None
+    metrics = setting.mean.metrics
+    return metrics.get("best_score", sweep.settings.target.score.best_in(metrics))
+
+
+def _distance_to_target(sweep: Sweep, setting: Setting) -> float:
+    assert sweep.settings.target is not None
+    score = closest_score(sweep, setting)
+    return abs(score - sweep.settings.target.value) if math.isfinite(score) else math.inf
+
+
+def _group_into_settings(sweep: Sweep, ranked: Sequence[Outcome]) -> list[Setting]:
+    def identify(point: Point) -> tuple[str, bool]:
+        return sweep.identity(point | {"seed": 0}), baseline_of(point) == "ddp"
+
+    groups: dict[tuple[str, bool], list[Outcome]] = {}
+    for outcome in ranked:
+        groups.setdefault(identify(outcome.point), []).append(outcome)
+    default = sweep.default_point(sweep.condition(ranked[0].point)) if ranked else None
+    ddp_points = [each.point for each in ranked if each.baseline == "ddp"]
+
+    settings = []
+    for identity, trials in groups.items():
+        is_default = default is not None and identity == identify(default)
+        baseline = next((each.baseline for each in trials if each.baseline not in (None, DEFAULT)), None)
+        first = min(trials, key=lambda each: (VARIANT not in each.point, each.baseline != baseline, each.name))
+        point = {key: value for key, value in first.point.items() if key not in ("seed", REPEAT, COMPUTE_S)}
+
+        label = DEFAULT if is_default and not baseline else format_setting(point)
+        if baseline == "ddp":
+            own = {key: value for key, value in point.items() if any(each.get(key) != value for each in ddp_points)}
+            label = format_setting({VARIANT: label} | own)
+
+        by_seed: dict[int, Outcome] = {}
+        for trial in sorted(trials, key=lambda each: (each.end != "finished", REPEAT not in each.point)):
+            by_seed.setdefault(trial.point.get("seed", sweep.base.seed), trial)
+        settings.append(Setting(label, identity, point, baseline, is_default, trials, by_seed))
+    return settings
 
 
 def rank_trials(outcomes: Sequence[Outcome], objective: Objective) -> list[Outcome]:
@@ -142,10 +269,8 @@ def rank_trials(outcomes: Sequence[Outcome], objective: Objective) -> list[Outco
 
 
 def _rank_key(outcome: Outcome, objective: Objective) -> tuple[int, bool, float]:
-    order: dict[End, int] = {"finished": 0, "stopped_early": 1, "unfinished": 1, "failed": 2}
-    value = outcome.metrics.get(objective_metric_name(objective))
-    is_missing = outcome.end == "finished" and (value is None or not math.isfinite(value))
-    return order[outcome.end], is_missing, _objective_value_to_minimize(outcome, objective)
+    is_missing = outcome.end == "finished" and not math.isfinite(outcome.final_value(objective))
+    return _END_ORDER[outcome.end], is_missing, _objective_value_to_minimize(outcome, objective)
 
 
 def pareto_front(outcomes: Sequence[Outcome], objectives: Sequence[Objective]) -> list[Outcome]:
@@ -166,18 +291,22 @@ def _objective_value_to_minimize(outcome: Outcome, objective: Objective) -> floa
 
 def format_point(point: Point) -> str:
     """Returns a point of the space as one line."""
-    shown = {key: value for key, value in point.items() if key != REPEAT and (key, value) != (BASELINE, NO_BASELINE)}
-    return _format_items(shown.items()) or "the base config"
+    items = [(key, value) for key, value in point.items() if key not in (REPEAT, COMPUTE_S)]
+    return _format_items(item for item in items if item != (BASELINE, NO_BASELINE)) or "the base config"
 
 
 def format_setting(point: Point) -> str:
-    """Returns a short name for a point without its seed, such as `lr=0.1, steps=auto` or `baseline ddp`."""
-    if (baseline := point.get(BASELINE, NO_BASELINE)) != NO_BASELINE:
+    """Returns a short name for a point without seed and condition: `lr=0.1`, `pairs (lr=0.1)` or `baseline ddp`."""
+    if (baseline := baseline_of(point)) is not None:
         return DEFAULT if baseline == DEFAULT else f"baseline {baseline}"
-    keys = [key for key in point if key not in ("seed", BASELINE, REPEAT)]
+
+    keys = [key for key in point if key not in ("seed", *NO_CONFIG_KEYS) and not is_condition_key(key)]
     names = [key.rpartition(".")[2] for key in keys]
     shown = [name if names.count(name) == 1 and name != "name" else key for key, name in zip(keys, names, strict=True)]
-    return _format_items(zip(shown, map(point.get, keys), strict=True)) or DEFAULT
+    values = _format_items(zip(shown, map(point.get, keys), strict=True))
+    if VARIANT in point:
+        return f"{point[VARIANT]} ({values})" if values else str(point[VARIANT])
+    return values or DEFAULT
 
 
 def label_with_values(label: str, point: Point) -> str:

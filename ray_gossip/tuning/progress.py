@@ -6,7 +6,8 @@ import contextlib
 import logging
 import math
 import time
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
+from dataclasses import replace
 from pathlib import Path
 from typing import Any
 
@@ -17,27 +18,35 @@ from ray_gossip.system import storage
 from ray_gossip.telemetry import dump_json
 from ray_gossip.telemetry.outputs.status_text import LINE_WIDTH, shorten
 from ray_gossip.text import format_count
-from ray_gossip.tuning.metrics import displayed_metric_names, user_metric_names
-from ray_gossip.tuning.outcome import format_point
+from ray_gossip.tuning.answer import format_amount
+from ray_gossip.tuning.metrics import DIVERGED, user_metric_names
+from ray_gossip.tuning.outcome import Outcome, format_point
 from ray_gossip.tuning.report import build_report
 from ray_gossip.tuning.results import build_outcome, trial_failure_cause
-from ray_gossip.tuning.settings import Objective, is_user_metric, objective_metric_name
+from ray_gossip.tuning.settings import SweepConfig, objective_metric_name
 from ray_gossip.tuning.sweep import LIVE_REPORT_FILE, REPORT_FILE, Sweep
 
 LOG = logging.getLogger("ray_gossip.sweep")  # Tune pickles its callbacks, so they cannot hold a stream
 
-_STATUS_S = 15.0  # between two status lines
+_STATUS_S = 60.0  # without any other line, before a status line
+_LIVE_REPORT_S = 15.0
 
 
 class Progress(Callback):
-    """Logs the events of each trial."""
+    """Logs the events of each trial.
 
-    def __init__(self, objectives: Sequence[Objective]) -> None:
+    Args:
+        count_remaining: returns about how many trials have not ended.
+    """
+
+    def __init__(self, settings: SweepConfig, count_remaining: Callable[[], int]) -> None:
         self._told_at = time.monotonic()
-        self._built_in = ("loss", "accuracy") if objectives[0] == "merged_loss" else ("accuracy", "loss")
-        self._reported = [objective_metric_name(objective) for objective in objectives if is_user_metric(objective)]
+        self._count_remaining = count_remaining
+        self._built_in = ("loss", "accuracy") if settings.scheduler_objective == "merged_loss" else ("accuracy", "loss")
+        self._reported = [*map(objective_metric_name, settings.user_objectives)]
 
     def on_trial_start(self, iteration: int, trials: list[Trial], trial: Trial, **info: Any) -> None:
+        self._told_at = time.monotonic()
         checkpoint = trial.latest_checkpoint_result
         if checkpoint is None:
             LOG.info("%s starts: %s", trial, format_point(trial.config))
@@ -52,24 +61,31 @@ class Progress(Callback):
         LOG.info("%s failed and restarts: %s", trial, trial_failure_cause(trial))
 
     def on_trial_error(self, iteration: int, trials: list[Trial], trial: Trial, **info: Any) -> None:
-        LOG.info("%s failed: %s", trial, trial_failure_cause(trial))
+        self._log_end(f"{trial} failed: {trial_failure_cause(trial)}")
 
     def on_trial_complete(self, iteration: int, trials: list[Trial], trial: Trial, **info: Any) -> None:
         result = trial.last_result
-        if result.get("finished"):
-            LOG.info("%s finished: %s", trial, self._describe_quality(result, "merged"))
+        if DIVERGED in result:
+            self._log_end(f"{trial} failed: {result[DIVERGED]}")
+        elif result.get("finished"):
+            target_s = result.get("seconds_to_target", math.nan)
+            reached = f", target after {format_amount(target_s)} s" if math.isfinite(target_s) else ""
+            self._log_end(f"{trial} finished: {self._describe_quality(result, 'merged')}{reached}")
         else:
             step = result.get("local_step", 0)
-            LOG.info("%s was stopped early at step %d: %s", trial, step, self._describe_quality(result, "peer"))
+            self._log_end(f"{trial} was stopped early at step {step}: {self._describe_quality(result, 'peer')}")
+
+    def _log_end(self, text: str) -> None:
+        self._told_at = time.monotonic()
+        LOG.info("%s; %s", text, format_remaining(self._count_remaining()))
 
     def on_step_end(self, iteration: int, trials: list[Trial], **info: Any) -> None:
         if time.monotonic() - self._told_at < _STATUS_S:
             return
         self._told_at = time.monotonic()
         running = [trial for trial in trials if trial.status == Trial.RUNNING]
-        ended = [trial for trial in trials if trial.is_finished()]
         parts = [f"{trial} {self._describe_progress(trial.last_result or {})}" for trial in running]
-        LOG.info("%s", format_sweep_status(len(ended), parts))
+        LOG.info("%s", format_sweep_status(self._count_remaining(), parts))
 
     def _describe_progress(self, result: Mapping[str, Any]) -> str:
         if not result.get("local_step"):
@@ -92,9 +108,13 @@ class Progress(Callback):
         return f"{next(iter(names))} nan"
 
 
-def format_sweep_status(num_ended: int, running: Sequence[str]) -> str:
+def format_remaining(num: int) -> str:
+    return f"about {format_count(num, 'trial')} left" if num else "no trial left"
+
+
+def format_sweep_status(num_remaining: int, running: Sequence[str]) -> str:
     """Returns the status line, with the descriptions of as many running trials as fit. The first may be shortened."""
-    counts = f"{format_count(num_ended, 'trial')} ended, {len(running)} running"
+    counts = f"{format_remaining(num_remaining)}, {len(running)} running"
     line = "; ".join([counts, *running[:1]])
     for description in running[1:]:
         longer = f"{line}; {description}"
@@ -105,9 +125,14 @@ def format_sweep_status(num_ended: int, running: Sequence[str]) -> str:
 
 
 class LiveReport(Callback):
-    """Keeps the report of a running sweep up to date, for `ray-gossip status`."""
+    """Keeps the report of a running sweep up to date, for `ray-gossip status`.
 
-    def __init__(self, sweep: Sweep, place: str) -> None:
+    Args:
+        stored: the trials of a resumed sweep by their id, with the costs to today's target.
+    """
+
+    def __init__(self, sweep: Sweep, place: str, stored: Mapping[str, Outcome]) -> None:
+        self._ended = {trial_id: each for trial_id, each in stored.items() if each.end != "unfinished"}
         self._sweep = sweep
         self._place = place
         self._due_at = -math.inf
@@ -121,10 +146,13 @@ class LiveReport(Callback):
     def on_step_end(self, iteration: int, trials: list[Trial], **info: Any) -> None:
         if (now := time.monotonic()) < self._due_at:
             return
-        names = displayed_metric_names(self._sweep.settings.tune.objectives)
-        results = [[trial.last_result] if "local_step" in trial.last_result else [] for trial in trials]
-        outcomes = [build_outcome(trial, last, names) for trial, last in zip(trials, results, strict=True)]
+        outcomes = [self._ended.get(trial.trial_id) or _latest_outcome(trial) for trial in trials]
         report = build_report(self._sweep, outcomes, place=self._place) | {"updated_at": time.time()}
         with contextlib.suppress(OSError):  # the sweep goes on, and `status` shows the age of the last one
             storage.write(self._place, LIVE_REPORT_FILE, dump_json(report).encode(errors="backslashreplace"))
-        self._due_at = now + max(_STATUS_S, 20 * (time.monotonic() - now))
+        self._due_at = now + max(_LIVE_REPORT_S, 20 * (time.monotonic() - now))
+
+
+def _latest_outcome(trial: Trial) -> Outcome:
+    results = [trial.last_result] if "local_step" in trial.last_result else []
+    return replace(build_outcome(trial, results), history=[])

@@ -2,8 +2,10 @@
 
 from __future__ import annotations
 
+import math
 import re
-from collections.abc import Sequence
+from collections.abc import Iterable, Mapping
+from dataclasses import replace
 from pathlib import Path
 from typing import Any
 
@@ -11,41 +13,68 @@ from ray.tune import ExperimentAnalysis
 from ray.tune.experiment import Trial
 
 from ray_gossip.errors import to_masked_printable_line
-from ray_gossip.tuning.metrics import Metrics, displayed_metric_names
+from ray_gossip.tuning.earlier import read_trial_results
+from ray_gossip.tuning.hardware import decode_node_uses
+from ray_gossip.tuning.metrics import DIVERGED, HOPELESS, METRICS, NODES, Metrics, user_metric_names
 from ray_gossip.tuning.outcome import End, Outcome
-from ray_gossip.tuning.settings import Objective
 from ray_gossip.tuning.space import list_to_tuple
 
 
-def read_outcomes(place: str, objectives: Sequence[Objective]) -> list[Outcome]:
-    """Returns all trials that were started, sorted by name, or none if Tune has not written anything yet."""
+def read_outcomes(place: str, *, will_resume: bool = False) -> dict[str, Outcome]:
+    """Returns all trials that were started, by their id and sorted by name, or none if Tune has not written any.
+
+    Args:
+        will_resume: exactly the trials that Tune will continue or restart count as unfinished.
+    """
     try:
         analysis = ExperimentAnalysis(place)
     except ValueError:
-        return []
-    histories = {trial_id: table.to_dict("records") for trial_id, table in analysis.trial_dataframes.items()}
-    names = displayed_metric_names(objectives)
-    outcomes = (build_outcome(trial, histories.get(trial.trial_id, ()), names) for trial in analysis.trials)
-    return sorted(outcomes, key=lambda each: each.name)
+        return {}
+
+    outcomes = {}
+    for trial in sorted(analysis.trials, key=str):
+        outcome = build_outcome(trial, read_trial_results(place, str(trial)))
+        if will_resume and trial.status != Trial.TERMINATED:
+            outcome = replace(outcome, end="unfinished")
+        elif will_resume and outcome.end == "unfinished":
+            outcome = replace(outcome, end="stopped_early")
+        outcomes[trial.trial_id] = outcome
+    return outcomes
 
 
-def build_outcome(trial: Trial, results: Sequence[dict[str, Any]], names: Sequence[str]) -> Outcome:
-    """Returns the outcome of a trial with these results, of which it keeps the metrics with these names."""
+def select_metrics(result: Mapping[str, Any]) -> Metrics:
+    """Returns the metrics of a result, without what Tune has added."""
+    names = (name for name in (*METRICS, HOPELESS, *user_metric_names(result)) if name in result)
+    return {name: math.nan if result[name] is None else result[name] for name in names}
+
+
+def end_after(result: Mapping[str, Any]) -> End:
+    """Returns how a trial has ended that Tune has completed with this result."""
+    if DIVERGED in result:
+        return "failed"
+    return "finished" if result.get("finished") else "stopped_early"
+
+
+def build_outcome(trial: Trial, results: Iterable[dict[str, Any]]) -> Outcome:
+    """Returns the outcome of a trial with these results."""
+    nodes = "[]"
     history: list[Metrics] = []
     for row in results:
         if row.get("iterations_since_restore") == 1:  # it restarted, from a checkpoint or from the beginning
             history = [each for each in history if each["local_step"] < row["local_step"]]
         if [each["local_step"] for each in history[-2:]] == [row["local_step"]] * 2:
             history.pop()  # keep only the first and last result per evaluation, of possibly thousands
-        history.append({name: row[name] for name in names if name in row})
+        history.append(select_metrics(row))
+        nodes = row.get(NODES, nodes)
     return Outcome(
         name=str(trial),
         point={key: list_to_tuple(value) for key, value in trial.config.items()},
         end=_trial_end_state(trial),
         metrics=history[-1] if history else {},
         history=history,
-        cause=trial_failure_cause(trial) if trial.status == Trial.ERROR else "",
+        cause=trial_failure_cause(trial) if trial.status == Trial.ERROR else trial.last_result.get(DIVERGED, ""),
         num_failures=trial.num_failures,
+        node_uses=decode_node_uses(nodes),
     )
 
 
@@ -55,7 +84,7 @@ def _trial_end_state(trial: Trial) -> End:
     # Tune also marks a pending trial as terminated when the time budget runs out
     if trial.status != Trial.TERMINATED or "finished" not in trial.last_result:
         return "unfinished"
-    return "finished" if trial.last_result["finished"] else "stopped_early"
+    return end_after(trial.last_result)
 
 
 def trial_failure_cause(trial: Trial) -> str:

@@ -4,10 +4,13 @@ from __future__ import annotations
 
 import math
 import pickle
+from collections import defaultdict
+from collections.abc import Callable, Mapping
 from dataclasses import replace
+from functools import partial
 from pathlib import Path
 from types import SimpleNamespace
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 from ray import tune
 from ray.tune.experiment import Trial
@@ -18,125 +21,140 @@ from ray.tune.schedulers import (
     PopulationBasedTraining,
     TrialScheduler,
 )
-from ray.tune.search import Searcher
+from ray.tune.search import Searcher, SearchGenerator
 
+from ray_gossip.config.section import UNLIMITED
 from ray_gossip.errors import ConfigError
+from ray_gossip.system import storage
+from ray_gossip.system.tune_storage import resolve_filesystem
 from ray_gossip.tuning import earlier
-from ray_gossip.tuning.metrics import HOPELESS, comparable_objective_value, displayed_metric_names
-from ray_gossip.tuning.outcome import End, Outcome, repeat_points
+from ray_gossip.tuning.metrics import HOPELESS, comparable_objective_value
+from ray_gossip.tuning.outcome import Outcome
+from ray_gossip.tuning.planning import estimate_num_trials, follow_up_points, untried_points
+from ray_gossip.tuning.progress import LOG
+from ray_gossip.tuning.results import end_after, select_metrics
 from ray_gossip.tuning.settings import Objective, is_maximized, is_user_metric, objective_metric_name
 from ray_gossip.tuning.space import Choice, Distribution
-from ray_gossip.tuning.sweep import REPEAT, Point, Sweep, is_spared
+from ray_gossip.tuning.sweep import Contest, Point, Sweep, baseline_of, is_spared
 
-_MAX_ATTEMPTS = 100  # the search ends after this many invalid suggestions in a row
+if TYPE_CHECKING:
+    from ray_gossip.tuning.optuna_search import OptunaSearch
+
+_MAX_ATTEMPTS = 100  # to perturb values such that they are valid together
 
 
 class Points(Searcher):
-    """Suggests a list of points in order, then those of an adaptive searcher, and at last repeats with other seeds."""
+    """Suggests a list of points in order, then Optuna's, and at last those that `planning.py` derives from results.
 
-    def __init__(self, sweep: Sweep, points: list[Point], *, learning: Searcher | None = None) -> None:
+    Args:
+        stored: the trials of a resumed sweep, by their id. They count only once Tune has restored them too.
+    """
+
+    def __init__(self, sweep: Sweep, points: list[Point], stored: Mapping[str, Outcome] | None = None) -> None:
         super().__init__()
         self._sweep = sweep
-        self._left = list(points)
-        self._learning = learning
-        self._suggested: dict[str, str] = {}  # trial id -> the id under which the adaptive searcher knows it
-        self._hopeless = set[str]()  # trials that fail because of their values, not because of the cluster
+        self._points = points
+        self._stored = stored or {}
+        self._left = [point for point in points if baseline_of(point) != "ddp"]
         self._outcomes: dict[str, Outcome] = {}  # by trial id
+        self._is_waiting = False  # no point can follow until another trial has ended
 
-    def __setstate__(self, state: dict[str, Any]) -> None:
-        self.__dict__ = {"_outcomes": {}} | state  # earlier versions pickled none
+        self._optuna: OptunaSearch | None = None
+        if sweep.settings.tune.searcher == "optuna":
+            from ray_gossip.tuning import optuna_search
+
+            self._optuna = optuna_search.OptunaSearch(sweep)
 
     def suggest(self, trial_id: str) -> Any:
-        point = self._left.pop(0) if self._left else self._suggest_adaptively(trial_id)
+        """Returns a point, or None if Tune should ask again later."""
         outcomes = [*self._outcomes.values()]
-        if point is None and self._sweep.seeds and not any(REPEAT in each.point for each in outcomes):
-            if any(each.end == "unfinished" for each in outcomes):
-                return None  # the leaders are not known yet, and Tune asks again
-            self._left = repeat_points(self._sweep, outcomes)
-            point = self._left.pop(0) if self._left else None
-        if point is None:
-            return Searcher.FINISHED
-        self._outcomes[trial_id] = Outcome(f"{len(outcomes):09}", point, "unfinished", {}, [], "", 0)
+        num_running = sum(each.end == "unfinished" for each in outcomes)
+        if self._is_waiting or num_running >= (self._sweep.settings.max_concurrent or math.inf):
+            return None
+
+        self._left = self._left or self._plan_next_points(outcomes)
+        if not self._left:
+            self._is_waiting = num_running > 0
+            return None if self._is_waiting else Searcher.FINISHED
+
+        point = self._left.pop(0)
+        self._outcomes[trial_id] = Outcome(f"trial-{len(outcomes) + 1:03d}", point, "unfinished", {}, [], "", 0)
         return point
 
-    def _suggest_adaptively(self, trial_id: str) -> Point | None:
-        """Returns the adaptive searcher's next new point. For one that has finished before, it gets that result."""
-        if self._learning is None or len(self._suggested) >= self._sweep.settings.tune.num_samples:
-            return None
-        learning, identity = self._learning, self._sweep.identity
-        finished = [each for each in self._outcomes.values() if each.end == "finished" and not each.baseline]
-        results = {identity(each.point): each.metrics for each in finished}
-        while (point := self._suggest_valid_point(trial_id)) is not None and identity(point) in results:
-            name = self._suggested.pop(trial_id)
-            self._suggested[name] = name  # it counts towards tune.num_samples, so the search ends in a small space
-            learning.on_trial_complete(name, self._objective_values(results[identity(point)]))
-        return point
+    def _plan_next_points(self, outcomes: list[Outcome]) -> list[Point]:
+        if self._optuna is not None and (point := self._optuna.suggest(outcomes)) is not None:
+            return [point]
+        return follow_up_points(self._sweep, [each for each in self._points if baseline_of(each) == "ddp"], outcomes)
 
-    def _suggest_valid_point(self, trial_id: str) -> Point | None:
-        if self._learning is None or len(self._suggested) >= self._sweep.settings.tune.num_samples:
-            return None
-        for attempt in range(_MAX_ATTEMPTS):
-            name = f"{trial_id}-{len(self._suggested)}-{attempt}"
-            point = self._learning.suggest(name)
-            try:
-                self._sweep.config(point)
-            except ConfigError:
-                # report the worst value: the searcher ignores failures, and would suggest the same point again
-                self._learning.on_trial_complete(name, self._objective_values({}))
-            else:
-                self._suggested[trial_id] = name
-                return self._sweep.mark_as_non_baseline(point)
-        self._learning = None
-        return None
-
-    def on_trial_complete(self, trial_id: str, result: dict[str, Any] | None = None, error: bool = False) -> None:
-        if trial_id in self._outcomes:
-            names = displayed_metric_names(self._sweep.settings.tune.objectives)
-            metrics = {name: value for name, value in (result or {}).items() if name in names}
-            end: End = "failed" if error else "finished" if metrics.get("finished") else "stopped_early"
-            self._outcomes[trial_id] = replace(self._outcomes[trial_id], end=end, metrics=metrics)
-        if self._learning is not None and trial_id in self._suggested:
-            if error and trial_id in self._hopeless:  # report the worst value, as above
-                result, error = {}, False
-            objectives = None if result is None else self._objective_values(result)
-            self._learning.on_trial_complete(self._suggested[trial_id], objectives, error)
+    def count_remaining(self) -> int:
+        """Returns about how many trials have not ended yet. The repeats depend on results that are still to come."""
+        outcomes = [*(self._outcomes or self._stored).values()]
+        num_trials = estimate_num_trials(self._sweep, self._points, outcomes)
+        if self._optuna is not None:
+            num_trials += self._optuna.count_remaining(outcomes)
+        return num_trials - sum(each.end != "unfinished" for each in outcomes)
 
     def on_trial_result(self, trial_id: str, result: dict[str, Any]) -> None:
-        """Notes trials that cannot succeed. The searcher learns only from final results."""
+        """Notes trials that cannot succeed, because Tune passes on no result with an error."""
         if result.get(HOPELESS):
-            self._hopeless.add(trial_id)
+            self._outcomes[trial_id] = replace(self._outcomes[trial_id], metrics={HOPELESS: 1})
 
-    def _objective_values(self, result: dict[str, Any]) -> dict[str, float]:
-        return {
-            objective: comparable_objective_value(objective, result)
-            for objective in self._sweep.settings.tune.objectives
-        }
+    def on_trial_complete(self, trial_id: str, result: dict[str, Any] | None = None, error: bool = False) -> None:
+        outcome = self._outcomes[trial_id]
+        if error:
+            self._outcomes[trial_id] = replace(outcome, end="failed")
+        else:
+            self._outcomes[trial_id] = replace(
+                outcome, end=end_after(result or {}), metrics=select_metrics(result or {})
+            )
+        self._is_waiting = False
 
     def set_search_properties(self, metric: str | None, mode: str | None, config: Any, **spec: Any) -> bool:
         return True
 
     def save(self, checkpoint_path: str) -> None:
-        Path(checkpoint_path).write_bytes(pickle.dumps((self._left, self._suggested, self._learning, self._outcomes)))
+        """Saves only what the trials do not tell."""
+        Path(checkpoint_path).write_bytes(pickle.dumps({} if self._optuna is None else self._optuna.num_skipped))
 
     def restore(self, checkpoint_path: str) -> None:
-        saved = Path(checkpoint_path).read_bytes()  # written by this sweep's own driver
-        self._left, self._suggested, self._learning, *more = pickle.loads(saved)  # noqa: S301
-        self._outcomes = more[0] if more else {}
+        self._outcomes = dict(self._stored)
+        self._left = untried_points(self._sweep, self._left, [*self._stored.values()])
+        if self._optuna is not None:
+            saved = pickle.loads(Path(checkpoint_path).read_bytes())  # noqa: S301  # by this sweep's own driver
+            self._optuna.num_skipped.update(saved if isinstance(saved, dict) else {})  # earlier versions saved a tuple
 
 
-def build_searcher(sweep: Sweep, points: list[Point]) -> Searcher:
-    """Returns a searcher that suggests these points, followed by Optuna's with searcher=optuna."""
-    settings = sweep.settings.tune
-    if settings.searcher != "optuna":
-        return Points(sweep, points)
-    import optuna
-    from ray.tune.search.optuna import OptunaSearch
+class TrialGenerator(SearchGenerator):
+    """Lets a resumed sweep start further trials. Tune would restore its end, its number of trials and its folder.
 
-    optuna.logging.set_verbosity(optuna.logging.ERROR)
-    space = OptunaSearch.convert_search_space({key: _to_tune_domain(each) for key, each in sweep.space.items()})
-    modes = ["max" if is_maximized(objective) else "min" for objective in settings.objectives]
-    learning = OptunaSearch(space, metric=list(settings.objectives), mode=modes, seed=sweep.base.seed)
-    return Points(sweep, points, learning=learning)
+    Args:
+        place: the sweep's folder, or a URI.
+    """
+
+    def __init__(self, searcher: Points, place: str) -> None:
+        super().__init__(searcher)
+        self._place = place
+        self._is_out_of_time = False
+
+    def set_finished(self) -> None:
+        """Tune calls this when `tune.time_budget_s` is used up."""
+        self._is_out_of_time = True
+        super().set_finished()
+
+    def get_state(self) -> dict[str, Any]:
+        return {**super().get_state(), "is_out_of_time": self._is_out_of_time}
+
+    def set_state(self, state: dict[str, Any]) -> None:
+        spec = state["experiment"].spec
+        self._is_out_of_time = state.get("is_out_of_time", state["finished"] and bool(spec.get("time_budget_s")))
+        if self._is_out_of_time:
+            LOG.info("tune.time_budget_s is used up, so no further trial starts")
+
+        location = spec["storage"]
+        location.storage_filesystem, path = resolve_filesystem(self._place)
+        location.storage_fs_path = storage.dirname(path)
+        location.experiment_dir_name = storage.basename(path)
+        super().set_state(state | {"finished": self._is_out_of_time, "total_samples": UNLIMITED})
 
 
 def build_scheduler(sweep: Sweep, *, max_steps: int, num_at_once: int, place: str) -> TrialScheduler:
@@ -158,13 +176,39 @@ def build_scheduler(sweep: Sweep, *, max_steps: int, num_at_once: int, place: st
     match settings.scheduler:
         case "asha":
             rungs: dict[str, Any] = {"max_t": max_steps, "reduction_factor": settings.reduction}
-            return _SparingASHA(place, **options, **rungs, grace_period=grace_steps, stop_last_trials=False)
+            rungs |= {"grace_period": grace_steps, "stop_last_trials": False}
+            return _OneForEachContest(sweep, partial(_SparingASHA, place, **options, **rungs))
         case "median":
             # an infinite time slice keeps it from pausing trials
-            return _SparingMedian(place, **options, grace_period=grace_steps, min_time_slice=math.inf)
+            options |= {"grace_period": grace_steps, "min_time_slice": math.inf}
+            return _OneForEachContest(sweep, partial(_SparingMedian, place, **options))
         case "pbt":
             return _Population(sweep, num_at_once=num_at_once, **options)
     return FIFOScheduler()
+
+
+class _OneForEachContest(FIFOScheduler):
+    """Gives each condition and variant its own scheduler, so that a trial is not stopped for its link or its method."""
+
+    def __init__(self, sweep: Sweep, build: Callable[[], TrialScheduler]) -> None:
+        super().__init__()
+        self._sweep = sweep
+        self._schedulers = defaultdict[Contest, TrialScheduler](build)
+
+    def _scheduler_of(self, trial: Trial) -> TrialScheduler:
+        return self._schedulers[self._sweep.contest(trial.config)]
+
+    def on_trial_add(self, controller: Any, trial: Trial) -> None:
+        self._scheduler_of(trial).on_trial_add(controller, trial)
+
+    def on_trial_result(self, controller: Any, trial: Trial, result: dict[str, Any]) -> str:
+        return str(self._scheduler_of(trial).on_trial_result(controller, trial, result))
+
+    def on_trial_complete(self, controller: Any, trial: Trial, result: dict[str, Any]) -> None:
+        self._scheduler_of(trial).on_trial_complete(controller, trial, result)
+
+    def on_trial_remove(self, controller: Any, trial: Trial) -> None:
+        self._scheduler_of(trial).on_trial_remove(controller, trial)
 
 
 class _Sparing:

@@ -11,6 +11,7 @@ import tempfile
 import time
 import warnings
 from collections.abc import Iterator
+from dataclasses import replace
 from fnmatch import fnmatch
 from pathlib import Path
 from typing import Any, TextIO
@@ -19,7 +20,6 @@ from ray import tune
 from ray.tune.execution.tune_controller import TuneController
 from ray.tune.experiment import Trial
 from ray.tune.logger import JsonLoggerCallback
-from ray.tune.schedulers import TrialScheduler
 
 from ray_gossip.config.loading import with_absolute_paths
 from ray_gossip.config.section import UNLIMITED
@@ -38,15 +38,16 @@ from ray_gossip.system.tune_storage import filesystem_for_tune
 from ray_gossip.telemetry.outputs.trackers.tracker import tracker_environment
 from ray_gossip.text import format_count, shell_command
 from ray_gossip.tuning.earlier import EarlierResults
-from ray_gossip.tuning.hparams import HParamsLogger, write_hparams_columns
-from ray_gossip.tuning.outcome import NUM_LEADERS
-from ray_gossip.tuning.progress import LOG, LiveReport, Progress
+from ray_gossip.tuning.hparams import HParamsLogger
+from ray_gossip.tuning.outcome import Outcome, update_outcome
+from ray_gossip.tuning.progress import LOG, LiveReport, Progress, format_remaining
 from ray_gossip.tuning.progress_csv import ProgressCsv
-from ray_gossip.tuning.report import Report, print_report, write_report
+from ray_gossip.tuning.report import Report, write_report
+from ray_gossip.tuning.report_text import print_report
 from ray_gossip.tuning.results import read_outcomes
-from ray_gossip.tuning.search import build_scheduler, build_searcher
+from ray_gossip.tuning.search import Points, TrialGenerator, build_scheduler
 from ray_gossip.tuning.spent import Spent
-from ray_gossip.tuning.sweep import LIVE_REPORT_FILE, SWEEP_FILE, Point, Sweep
+from ray_gossip.tuning.sweep import LIVE_REPORT_FILE, SWEEP_FILE, Point, Sweep, load_saved_sweep
 from ray_gossip.tuning.trial import SwarmTrial, resources
 
 _NUM_CHECKPOINTS = 4  # per trial
@@ -58,7 +59,6 @@ _WORK_KEYS = (  # besides `train.local_steps`, these change the samples of a tri
 
 def run_sweep(
     sweep: Sweep,
-    points: list[Point],
     notices: list[Notice],
     *,
     address: str | None,
@@ -69,7 +69,7 @@ def run_sweep(
     """Runs the trials of a sweep, or the remaining ones if `resume` is set, and writes the results to `place`.
 
     Args:
-        points, notices: the result of `sweep.sample_points()`.
+        notices: to print at the start.
         address: the Ray cluster. If None, starts a local one.
         place: an absolute path or a URI.
         stream: receives the progress messages.
@@ -84,28 +84,29 @@ def run_sweep(
         connect_or_start_ray(address),
         contextlib.ExitStack() as stack,
     ):
+        stored = _read_stored_trials(sweep, place) if resume else {}
+        # Only the trials get the secrets: Tune saves all else that it is given.
+        masked = sweep.with_masked_secrets()
+        points, skipped = masked.sample_points([each.point for each in stored.values()])
+
         raise_first_fatal_finding(check_cluster_capacity(sweep.distinct_swarm_configs(points)))
         if not storage.is_uri(place):
             stack.enter_context(lock_run_dir(folder))
         check_storage(place)
-        # Only the trials get the secrets: Tune saves all else that it is given.
-        trainable = _build_trainable(sweep, place)
-        masked = sweep.with_masked_secrets()
-        points = [sweep.mask_secrets_in_point(point) for point in points]
-        if resume:
-            check_saved_state(place)
-            tuner = _restore_tuner(trainable, masked, points, place)
-        else:
+        if not resume or load_saved_sweep(place).dump() != sweep.dump():
             storage.write(place, SWEEP_FILE, sweep.dump().encode())
-            write_hparams_columns(folder, masked)
-            if storage.is_uri(place):  # now, because this driver may be killed
-                storage.upload(folder, place)
-            tuner = _build_tuner(trainable, masked, points, place)
-        for line in lines_to_print(notices, sweep.base.silence):
+
+        searcher = Points(masked, points, stored)
+        tune_config = _build_tune_config(masked, searcher, points, place)
+        callbacks = _build_callbacks(masked, searcher, stored, place)
+        tuner = (_restore_tuner if resume else _build_tuner)(sweep, tune_config, callbacks, place)
+
+        for line in lines_to_print([*skipped, *notices], sweep.base.silence):
             LOG.info(line)
+        plan = format_remaining(searcher.count_remaining())
         if sweep.seeds:
-            seeds = ", ".join(map(str, sweep.seeds))
-            LOG.info("at the end, the leaders, the default and any baselines run with the seeds %s (tune.seeds)", seeds)
+            plan += f", including those that give the leaders the seeds {', '.join(map(str, sweep.seeds))} (tune.seeds)"
+        LOG.info(plan)
         watch = run_command("status", place) if is_remote(place) else shell_command(["tensorboard", "--logdir", place])
         LOG.info("%s; %s", _describe_capacity(sweep, points), watch)
         interrupt = _GracefulInterrupt()
@@ -113,12 +114,21 @@ def run_sweep(
             # advice for scheduler=pbt: it does not apply, because starting the swarm dominates
             warnings.filterwarnings("ignore", message="Consider boosting PBT performance")
             tuner.fit()
-            outcomes = read_outcomes(place, sweep.settings.tune.objectives)
+            outcomes = [*read_outcomes(place).values()]
             report = write_report(sweep, outcomes, place=place, folder=folder)
     storage.remove(place, LIVE_REPORT_FILE)
     print_report(report, stream=stream)
     interrupt.reraise_signal()
     return report
+
+
+def _read_stored_trials(sweep: Sweep, place: str) -> dict[str, Outcome]:
+    """Returns the trials of a sweep that is about to resume, by their id, without their secrets and histories."""
+    check_saved_state(place)
+    outcomes = {key: update_outcome(sweep, each) for key, each in read_outcomes(place, will_resume=True).items()}
+    return {
+        key: replace(each, point=sweep.mask_secrets_in_point(each.point), history=[]) for key, each in outcomes.items()
+    }
 
 
 def check_saved_state(place: str) -> None:
@@ -147,60 +157,59 @@ def _local_output_folder(place: str) -> Iterator[Path]:
             storage.upload(Path(folder), place)
 
 
-def _build_tuner(trainable: Any, sweep: Sweep, points: list[Point], place: str) -> tune.Tuner:
-    settings = sweep.settings.tune
-    num_suggested = settings.num_samples if settings.searcher == "optuna" else 0
-    max_repeats = (NUM_LEADERS + 1 + len(settings.baselines)) * len(sweep.seeds)
+def _build_tune_config(sweep: Sweep, searcher: Points, points: list[Point], place: str) -> tune.TuneConfig:
+    num_at_once = min(_concurrent_trial_counts(sweep, points))
+    return tune.TuneConfig(
+        search_alg=TrialGenerator(searcher, place),
+        scheduler=build_scheduler(sweep, max_steps=_max_local_steps(sweep), num_at_once=num_at_once, place=place),
+        num_samples=UNLIMITED,  # the searcher ends the sweep
+        time_budget_s=sweep.settings.tune.time_budget_s,
+        trial_name_creator=_name,
+        trial_dirname_creator=_name,
+    )
+
+
+def _build_tuner(sweep: Sweep, tune_config: tune.TuneConfig, callbacks: list[tune.Callback], place: str) -> tune.Tuner:
     filesystem, path = filesystem_for_tune(place)
     return tune.Tuner(
-        trainable,
-        tune_config=tune.TuneConfig(
-            search_alg=build_searcher(sweep, points),
-            scheduler=_build_sweep_scheduler(sweep, points, place),
-            num_samples=len(points) + num_suggested + max_repeats,  # the searcher may end sooner
-            max_concurrent_trials=settings.max_concurrent,
-            time_budget_s=settings.time_budget_s,
-            trial_name_creator=_name,
-            trial_dirname_creator=_name,
-        ),
+        _build_trainable(sweep, place),
+        tune_config=tune_config,
         run_config=tune.RunConfig(
             name=storage.basename(place),
             storage_path=storage.dirname(path),
             storage_filesystem=filesystem,
             # Only scheduler=pbt saves trials. Several are kept, because another trial may be about to load one.
             checkpoint_config=tune.CheckpointConfig(num_to_keep=_NUM_CHECKPOINTS, checkpoint_at_end=False),
-            failure_config=tune.FailureConfig(max_failures=settings.max_failures),
-            callbacks=_build_callbacks(sweep, place),
+            failure_config=tune.FailureConfig(max_failures=sweep.settings.tune.max_failures),
+            callbacks=callbacks,
             verbose=0,
         ),
     )
 
 
-def _restore_tuner(trainable: Any, sweep: Sweep, points: list[Point], place: str) -> tune.Tuner:
-    """Restores the Tuner with a new scheduler and new callbacks.
+def _restore_tuner(
+    sweep: Sweep, tune_config: tune.TuneConfig, callbacks: list[tune.Callback], place: str
+) -> tune.Tuner:
+    """Restores the Tuner with a new searcher, a new scheduler and new callbacks.
 
-    The stored ones know the folder in which the sweep began. In a copy, they would delete the original's files.
+    The stored ones know the config and the folder with which the sweep began. In a copy, they would delete the
+    original's files.
     """
     filesystem, path = filesystem_for_tune(place)
-    tuner = tune.Tuner.restore(path, trainable, resume_errored=True, storage_filesystem=filesystem)
+    tuner = tune.Tuner.restore(path, _build_trainable(sweep, place), resume_errored=True, storage_filesystem=filesystem)
     restored = tuner._local_tuner
-    restored.get_run_config().callbacks = _build_callbacks(sweep, place)
-    restored._tune_config.scheduler = _build_sweep_scheduler(sweep, points, place)
+    restored.get_run_config().callbacks = callbacks
+    restored._tune_config = tune_config
     return tuner
 
 
-def _build_sweep_scheduler(sweep: Sweep, points: list[Point], place: str) -> TrialScheduler:
-    num_at_once = min(_concurrent_trial_counts(sweep, points))
-    return build_scheduler(sweep, max_steps=_max_local_steps(sweep), num_at_once=num_at_once, place=place)
-
-
-def _build_callbacks(sweep: Sweep, place: str) -> list[tune.Callback]:
+def _build_callbacks(sweep: Sweep, searcher: Points, stored: dict[str, Outcome], place: str) -> list[tune.Callback]:
     return [
-        Progress(sweep.settings.tune.objectives),
+        Progress(sweep.settings, searcher.count_remaining),
         Spent(place),
-        LiveReport(sweep, place),
+        LiveReport(sweep, place, stored),
         EarlierResults(place),
-        HParamsLogger(sweep),
+        HParamsLogger(sweep, place),
         JsonLoggerCallback(),
         ProgressCsv(),
     ]
@@ -223,6 +232,8 @@ def _describe_capacity(sweep: Sweep, points: list[Point]) -> str:
     most = format_count(max(fit), "trial")
     span = most if len(fit) == 1 else f"{min(fit)} to {most}"
     text = f"the cluster holds {span} at once" + (f", tune.max_concurrent={limit}" if limit else "")
+    if not limit and sweep.settings.max_concurrent and max(fit) > 1:
+        text += ", but they run one by one, so that their times are comparable (tune.max_concurrent)"
     if sweep.settings.tune.scheduler == "pbt" and min(fit) < len(points):
         text += f"; the {len(points)} trials take turns of {format_count(sweep.settings.perturb_steps, 'step')}"
     return text
@@ -242,7 +253,7 @@ def _name(trial: Trial) -> str:
 
 
 def _max_local_steps(sweep: Sweep) -> int:
-    varies_work = not sweep.space.keys().isdisjoint(_WORK_KEYS)
+    varies_work = not sweep.space.keys().isdisjoint(_WORK_KEYS) or bool(sweep.settings.tune.variants)
     if sweep.base.train.loop is not None or sweep.base.train.local_steps is None or varies_work:
         return UNLIMITED  # the length of a user's loop is unknown, and that of an epoch may be
     varied = sweep.space.get("train.local_steps")

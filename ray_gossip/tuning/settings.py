@@ -8,8 +8,10 @@ from typing import Any, Literal
 from pydantic import Field, field_validator, model_validator
 
 from ray_gossip.config import Config, Section
-from ray_gossip.config.section import Count, Positive
+from ray_gossip.config.section import Args, Count, Positive
 from ray_gossip.text import did_you_mean_suffix
+from ray_gossip.tuning.target import Score, Target
+from ray_gossip.tuning.variants import parse_variants
 
 Objective = str  # one of OBJECTIVES, or max:NAME or min:NAME of a reported metric
 OBJECTIVES: tuple[Objective, ...] = (
@@ -23,7 +25,9 @@ OBJECTIVES: tuple[Objective, ...] = (
 )
 Baseline = Literal["ddp", "all", "no_averaging", "hivemind", "one_peer"]
 
-ACCURACY_OBJECTIVES = frozenset[Objective](("merged_accuracy", "peer_accuracy", "seconds_to_target", "bytes_to_target"))
+TARGET_OBJECTIVES = frozenset[Objective](("seconds_to_target", "bytes_to_target"))
+TIME_OBJECTIVES = frozenset[Objective](("seconds_to_target", "train_s"))
+ACCURACY_OBJECTIVES = frozenset[Objective](("merged_accuracy", "peer_accuracy"))
 EVALUATION_OBJECTIVES = ACCURACY_OBJECTIVES | {"merged_loss"}
 COST_OBJECTIVES = frozenset[Objective](("bytes_sent", "train_s"))  # these grow with each local step
 _DIRECTIONS = ("max", "min")
@@ -53,6 +57,14 @@ def is_maximized(objective: Objective) -> bool:
     return objective in ("merged_accuracy", "peer_accuracy") or objective.startswith("max:")
 
 
+def _to_score(objective: Objective) -> Score:
+    name = objective_metric_name(objective)
+    if is_user_metric(objective):
+        return Score(name, name, name, is_maximized(objective))
+    kind = "accuracy" if objective in ACCURACY_OBJECTIVES else "loss"
+    return Score(f"test {kind}", f"peer_{kind}", f"merged_{kind}", is_maximized(objective))
+
+
 def describe_run_length(config: Config) -> str:
     """Returns the key that sets the length of the built-in loop, with its value."""
     if config.train.epochs is None:
@@ -63,6 +75,9 @@ def describe_run_length(config: Config) -> str:
 class TuneConfig(Section):
     """How the space is searched."""
 
+    variants: dict[str, Args] = Field(default_factory=dict)
+    """The methods to compare, each a name with its keys: {gossip: {}, pairs: {gossip.group_size: 2}}. Each variant is
+    combined with the whole space, and its own keys win. docs/methods.md has the keys of published methods."""
     searcher: Literal["random", "grid", "optuna"] = "random"
     """How points are chosen. random: `num_samples` distinct draws. grid: all combinations; the space must have no
     ranges. optuna: each point is chosen from the results so far; needs the package optuna, and pays off from about 20
@@ -71,8 +86,9 @@ class TuneConfig(Section):
     """Number of trials for searcher=random and optuna, 1 or more. Each draw is tried with all combinations of the
     `grid` keys. For scheduler=pbt it is the population size; use at least 4, so that there are quarters."""
     scheduler: Literal["auto", "asha", "median", "pbt", "none"] = "auto"
-    """What happens to trials whose peers have a low accuracy. auto: asha if there are at least 3 x `reduction` trials,
-    they are long enough to compare, and `seed` is not swept, because a mean over seeds needs all of them; otherwise
+    """What happens to trials whose score is poor among those of their variant and condition. auto: asha if these are
+    at least 3 x `reduction`, they are long enough to compare, `seed` is not swept, because a mean over seeds needs all
+    of them, and the first objective is no cost to a target, because a poor score at a step may come soonest; otherwise
     none. asha: stops trials that are not in the best 1/`reduction` so far, at `grace_steps` and at each `reduction`
     times later step. median: stops trials below the median of the others. pbt: population based training; every
     `perturb_steps`, a trial in the worst quarter continues from one in the best quarter with perturbed values; use it
@@ -89,28 +105,33 @@ class TuneConfig(Section):
     objectives: tuple[Objective, ...] = Field(("merged_accuracy",), min_length=1)
     """One or more metrics to optimize. The first one picks the best trial; with several, the report also shows the
     Pareto front. merged_accuracy, merged_loss: of the averaged model. peer_accuracy: the mean over the peers' own
-    models. seconds_to_target, bytes_to_target: the cost until the peers' mean accuracy, or finally the averaged
-    model's, reaches `target_accuracy`. bytes_sent, train_s: total bytes and seconds of training. max:NAME, min:NAME:
-    maximize or minimize the mean over the peers of a metric from train.metrics, or from peer.report in your own loop.
-    A train.loop has only bytes_sent, train_s, peer_accuracy, and its own metrics."""
-    target_accuracy: float | None = Field(None, gt=0, le=1)
-    """The target of seconds_to_target and bytes_to_target, in (0, 1]."""
+    models. seconds_to_target, bytes_to_target: the cost until the peers' mean score, or finally the averaged model's,
+    reaches `target_accuracy` or `target_loss`. bytes_sent, train_s: total bytes and seconds of training. max:NAME,
+    min:NAME: maximize or minimize the mean over the peers of a metric from train.metrics, or from peer.report in your
+    own loop. A train.loop has only the costs and its own metrics."""
+    target_accuracy: float | None = Field(None, gt=0, le=1e15)
+    """The test accuracy that seconds_to_target and bytes_to_target wait for, in (0, 1]. For a train.loop, it is a
+    value of the first max:NAME in `objectives`, or else of its metric accuracy."""
+    target_loss: float | None = Field(None, ge=-1e15, le=1e15)
+    """The test loss that they wait for instead. For a train.loop, it is a value of the first min:NAME in `objectives`,
+    or else of its metric loss."""
     baselines: tuple[Baseline, ...] = ()
     """Extra trials with the config's own values, which are never stopped early. ddp: one peer that accumulates the
-    batches of all, and so computes DDP's updates; its bytes are calculated, and its seconds are not DDP's. all: one
-    group of all peers. no_averaging: peers train alone until the end. hivemind: engine=hivemind. one_peer: a single
-    peer with its own batch, on all data."""
+    batches of all, and so computes DDP's updates; its bytes and seconds are calculated, and with `variants` it tries
+    the swept values too. all: one group of all peers. no_averaging: peers train alone until the end. hivemind:
+    engine=hivemind. one_peer: a single peer with its own batch, on all data."""
     seeds: int = Field(3, ge=1, le=100)
-    """The three leading settings, the config's own and the baselines end up with this many seeds each, so that the
-    report can tell a gain from noise. A `grid` of `seed` in the space replaces these seeds. 1, and scheduler=pbt:
-    nothing is repeated."""
+    """The three leading settings, the best of each variant or else the config's own, and the baselines end up with
+    this many seeds each, so that the report can tell a gain from noise. A `grid` of `seed` in the space replaces these
+    seeds. 1, and scheduler=pbt: nothing is repeated."""
     max_concurrent: Positive | None = None
-    """Maximum number of trials that run at once; unset: as many as fit into the cluster."""
+    """Maximum number of trials that run at once; unset: as many as fit into the cluster, but one if the first
+    objective is a time and a peer reserves less than a whole CPU or GPU."""
     time_budget_s: float | None = Field(None, ge=0.001, le=1e8)
     """Seconds after which all trials are stopped; unset: no limit."""
     max_failures: Count = 1
     """How often a trial restarts after its driver died or raised an error. Lost peers fail a trial only if none is
-    left."""
+    left. A trial that has diverged never restarts."""
 
     def __setstate__(self, state: dict[Any, Any]) -> None:
         super().__setstate__({**state, "__dict__": WITHOUT_REPEATS | state["__dict__"]})
@@ -119,6 +140,11 @@ class TuneConfig(Section):
     @classmethod
     def _as_tuple(cls, value: Any) -> Any:
         return (value,) if isinstance(value, str) else value
+
+    @field_validator("variants", mode="before")
+    @classmethod
+    def _parse_variants(cls, tree: Any) -> Any:
+        return parse_variants(tree)
 
     @field_validator("objectives")
     @classmethod
@@ -142,9 +168,13 @@ class TuneConfig(Section):
 
     @model_validator(mode="after")
     def _check_consistent(self) -> TuneConfig:
-        affected = [objective for objective in self.objectives if objective.endswith("_to_target")]
-        if affected and self.target_accuracy is None:
-            raise ValueError(f"objectives={affected[0]} needs tune.target_accuracy; set it, such as 0.9")
+        affected = [objective for objective in self.objectives if objective in TARGET_OBJECTIVES]
+        if affected and self.target_accuracy is None and self.target_loss is None:
+            raise ValueError(f"objectives={affected[0]} needs tune.target_accuracy or tune.target_loss; set one")
+        if self.target_accuracy is not None and self.target_loss is not None:
+            raise ValueError("target_accuracy and target_loss are both set; keep one of them")
+        for name in self.variants.keys() & {*self.baselines}:
+            raise ValueError(f"{name} is both a variant and a baseline; give the variant another name")
         self._check_scheduler()
         if self.searcher == "optuna" and self.scheduler == "pbt":
             raise ValueError(
@@ -192,12 +222,10 @@ class SweepConfig(Config):
                     f"tune.objectives={objective}: there is no {metric} in train.metrics; add it, or name one of "
                     f"{', '.join(known)}"
                 )
-        affected = [objective for objective in self.tune.objectives if objective in ACCURACY_OBJECTIVES]
-        if affected and self.train.loss == "mse":
-            raise ValueError(
-                f"tune.objectives={affected[0]} needs an accuracy, and train.loss=mse has none; set "
-                "tune.objectives=merged_loss"
-            )
+        if (self.tune.target_accuracy or 0) > 1:
+            raise ValueError(f"tune.target_accuracy={self.tune.target_accuracy:g} is above 1; write 0.9 for 90 %")
+        if self.train.loss == "mse" and (problem := self.needs_accuracy("train.loss=mse")):
+            raise ValueError(problem)
         return self
 
     def _check_user_loop_compatible(self) -> SweepConfig:
@@ -217,7 +245,7 @@ class SweepConfig(Config):
             )
         if scheduler == "pbt":
             raise ValueError("tune.scheduler=pbt cannot copy the state of a train.loop; use asha, median or none")
-        if scheduler not in UNDECIDED and not any(map(is_user_metric, objectives)):
+        if scheduler not in UNDECIDED and not is_user_metric(self.scheduler_objective):
             raise ValueError(
                 f"tune.scheduler={scheduler} needs a metric that train.loop reports; add one to tune.objectives, "
                 "such as max:accuracy, or set tune.scheduler=none"
@@ -240,12 +268,52 @@ class SweepConfig(Config):
                 )
         return self
 
+    def needs_accuracy(self, task: str) -> str:
+        """Returns the error for a task without an accuracy, or "" if no objective needs one."""
+        for objective in self.tune.objectives:
+            if self._quality_behind(objective) in ACCURACY_OBJECTIVES:
+                fix = "tune.target_loss" if objective in TARGET_OBJECTIVES else "tune.objectives=merged_loss"
+                return f"tune.objectives={objective} needs an accuracy, and {task} has none; set {fix}"
+        return ""
+
+    @property
+    def user_objectives(self) -> list[Objective]:
+        """The user's metrics that the objectives need, including that of a target."""
+        return [*dict.fromkeys(filter(is_user_metric, map(self._quality_behind, self.tune.objectives)))]
+
+    @property
+    def target(self) -> Target | None:
+        value = self.tune.target_accuracy if self.tune.target_loss is None else self.tune.target_loss
+        return None if value is None else Target(_to_score(self._quality_behind("seconds_to_target")), value)
+
+    @property
+    def score(self) -> Score:
+        """The metric that pictures and curves show."""
+        return _to_score(self.scheduler_objective)
+
+    def _quality_behind(self, objective: Objective) -> Objective:
+        """Returns what the target is a value of, if the objective is a cost to it. Otherwise returns the objective."""
+        if objective not in TARGET_OBJECTIVES:
+            return objective
+        direction, kind = ("max", "accuracy") if self.tune.target_loss is None else ("min", "loss")
+        if self.train.loop is None:
+            return f"merged_{kind}"
+        named = (each for each in self.tune.objectives if each.startswith(f"{direction}:"))
+        return next(named, f"{direction}:{kind}")
+
+    @property
+    def max_concurrent(self) -> int | None:
+        """`tune.max_concurrent`, or its default."""
+        may_share = self.swarm.cpus_per_peer < 1 or 0 < self.swarm.gpus_per_peer < 1
+        is_timed = self.tune.objectives[0] in TIME_OBJECTIVES and self.tune.scheduler != "pbt"
+        return self.tune.max_concurrent or (1 if may_share and is_timed else None)
+
     @property
     def scheduler_objective(self) -> Objective:
         """The objective by which schedulers compare trials."""
         if self.train.loop is not None:
-            return next(filter(is_user_metric, self.tune.objectives), self.tune.objectives[0])
-        for objective in self.tune.objectives:
+            return next(iter(self.user_objectives), self.tune.objectives[0])
+        for objective in map(self._quality_behind, self.tune.objectives):
             if is_user_metric(objective) or objective in EVALUATION_OBJECTIVES:
                 return "merged_accuracy" if objective in ACCURACY_OBJECTIVES else objective
         return "merged_accuracy" if self.train.loss == "cross_entropy" else "merged_loss"  # every task has a loss

@@ -22,6 +22,7 @@ from ray_gossip.config import Config
 from ray_gossip.config.loading import EXCLUSIVE_KEYS
 from ray_gossip.errors import MASK, ConfigError
 from ray_gossip.text import did_you_mean_suffix
+from ray_gossip.tuning.conditions import is_condition_key
 
 Space = Mapping[str, "Distribution"]
 
@@ -42,6 +43,9 @@ class Choice:
 
     def clamp(self, value: Any) -> Any:
         return value
+
+    def contains(self, value: Any) -> bool:
+        return value in self.values
 
     def with_masked_secrets(self, key: str) -> Choice:
         """Returns the values with their secrets masked. Each mask has its value's number, so that they still differ."""
@@ -89,6 +93,9 @@ class Range:
         """Clamps a value to the range."""
         return min(max(value, self.low), self.high)
 
+    def contains(self, value: Any) -> bool:
+        return isinstance(value, int if self.kind == "randint" else (int, float)) and self.low <= value <= self.high
+
     def values_to_validate(self) -> Sequence[float]:
         """Returns the values to validate before the sweep starts."""
         return (self.low, self.high)
@@ -115,7 +122,7 @@ def parse(tree: Any, base: Config) -> dict[str, Distribution]:
     """
     if not isinstance(tree, Mapping):
         raise ConfigError(f"space={tree!r} must hold keys such as gossip.group_size: {{choice: [2, 4]}}")
-    leaves = _flatten(tree)
+    leaves = flatten(tree)
     space = {key: _parse_distribution(key, leaf) for key, leaf in leaves}
     _check_swept_keys([key for key, _ in leaves])
     for key, distribution in space.items():
@@ -123,13 +130,13 @@ def parse(tree: Any, base: Config) -> dict[str, Distribution]:
     return space
 
 
-def _flatten(tree: Mapping[str, Any], prefix: str = "") -> list[tuple[str, Any]]:
+def flatten(tree: Mapping[str, Any], prefix: str = "") -> list[tuple[str, Any]]:
     """Returns the dotted key and the value of each leaf. Keys may be dotted, nested, or both."""
     leaves: list[tuple[str, Any]] = []
     for name, value in tree.items():
         key = f"{prefix}{name}"
         if isinstance(value, Mapping) and value and not set(value) & set(_KINDS):
-            leaves += _flatten(value, f"{key}.")
+            leaves += flatten(value, f"{key}.")
         else:
             leaves.append((key, value))
     return leaves
@@ -157,7 +164,9 @@ def _parse_distribution(key: str, leaf: Any) -> Distribution:
         twice = next((value for value in values if values.count(value) > 1), None)
         if twice is not None:
             raise ConfigError(f"space.{key}: {kind} lists {twice!r} twice; remove one")
-        return Choice(tuple(list_to_tuple(value) for value in values), each=kind == "grid")
+        return Choice(tuple(list_to_tuple(value) for value in values), each=kind == "grid" or is_condition_key(key))
+    if is_condition_key(key):
+        raise ConfigError(f"space.{key} is a condition, under which all settings are compared; write {{grid: [...]}}")
     return _parse_range(key, kind, values)
 
 

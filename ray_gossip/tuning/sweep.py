@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import contextlib
+import hashlib
 import itertools
 import json
 import math
@@ -13,33 +14,35 @@ from dataclasses import dataclass, replace
 from functools import cached_property
 from importlib.util import find_spec
 from pathlib import Path
-from typing import Any
+from typing import Any, NamedTuple
 
 from ray_gossip import config as configs
 from ray_gossip.config import Config, SwarmConfig, flags_by_key
 from ray_gossip.config.data import earlier_folder_values
 from ray_gossip.config.data_sources import find_source
 from ray_gossip.config.gossip import earlier_gossip_values
-from ray_gossip.config.loading import EXCLUSIVE_KEYS, with_absolute_paths
+from ray_gossip.config.loading import EXCLUSIVE_KEYS, Tree, apply_overrides, with_absolute_paths
 from ray_gossip.config.unused_settings import side_effect_notices
 from ray_gossip.errors import ConfigError
 from ray_gossip.events.records import Notice
 from ray_gossip.system import storage
 from ray_gossip.text import format_count
 from ray_gossip.tuning import space as spaces
-from ray_gossip.tuning.equivalence import REASONS, effective_config_json
-from ray_gossip.tuning.settings import UNDECIDED, WITHOUT_REPEATS, Baseline, SweepConfig
+from ray_gossip.tuning.conditions import Condition, is_condition_key
+from ray_gossip.tuning.equivalence import effective_config_json, explain_equal_configs
+from ray_gossip.tuning.settings import TARGET_OBJECTIVES, UNDECIDED, WITHOUT_REPEATS, Baseline, SweepConfig
 from ray_gossip.tuning.space import MAX_POINTS, Choice, Range, Space, list_to_tuple
 
 
 def _check_sweep(sweep: Sweep) -> None:
     """Raises ConfigError if the space and the `tune` settings do not work together."""
     tune = sweep.settings.tune
-    if not sweep.space and not tune.baselines:
+    if not (sweep.space or tune.variants or tune.baselines):
         raise ConfigError("space: nothing is swept; add keys such as gossip.group_size: {choice: [2, 4]}")
-    if not sweep.space and tune.searcher == "optuna":
+    if not sweep.choices_of(None) and tune.searcher == "optuna":
         raise ConfigError("tune.searcher=optuna needs keys in space:; add some, or use searcher=random")
-    for key, distribution in sweep.space.items():
+    _check_variants(sweep)
+    for key, distribution in sweep.choices_of(None).items():
         if tune.searcher == "grid" and isinstance(distribution, Range):
             raise ConfigError(
                 f"space.{key}: tune.searcher=grid cannot enumerate a {distribution.kind} range; write "
@@ -56,8 +59,24 @@ def _check_sweep(sweep: Sweep) -> None:
         raise ConfigError("tune.searcher=optuna needs the package optuna: pip install optuna")
 
 
+def _check_variants(sweep: Sweep) -> None:
+    for name, values in sweep.settings.tune.variants.items():
+        if "train.loop" in values and (values["train.loop"] is None) != (sweep.base.train.loop is None):
+            raise ConfigError(f"tune.variants.{name}: the built-in loop and a train.loop have other metrics; use one")
+        try:
+            for key, value in values.items():
+                configs.check_value(sweep.base, key, value)
+        except ConfigError as error:
+            raise ConfigError(f"tune.variants.{name}: {error}") from None
+
+
 def _check_pbt_compatible(sweep: Sweep) -> None:
     """Raises ConfigError unless every trial can continue from the state of any other."""
+    if sweep.settings.tune.variants or any(map(is_condition_key, sweep.space)):
+        raise ConfigError(
+            "tune.scheduler=pbt copies trials into each other, so it cannot compare tune.variants or values of "
+            "space.emulate; use another scheduler"
+        )
     known = flags_by_key(Config)
     for key in sweep.space:
         holder = key if key in known else key.rpartition(".")[0]  # a key below `args` counts as `args`
@@ -98,6 +117,7 @@ def _check_num_points(sweep: Sweep) -> None:
     """Raises ConfigError if the sweep has too many points."""
     grid_sizes = [len(each.values) for each in sweep.space.values() if isinstance(each, Choice) and sweep.is_grid(each)]
     num = math.prod(grid_sizes) * (sweep.settings.tune.num_samples if len(grid_sizes) < len(sweep.space) else 1)
+    num *= len(sweep.variants)
     if num > MAX_POINTS:
         raise ConfigError(
             f"space: its grids have {num:,} points, above {MAX_POINTS:,}; lower tune.num_samples, or write "
@@ -109,17 +129,22 @@ def _check_num_points(sweep: Sweep) -> None:
             raise ConfigError(f"space: its swarm keys have {math.prod(sizes):,} combinations; sweep fewer of them")
 
 
-Point = dict[str, Any]  # a value for each key of the space, and optionally for `seed`, BASELINE and REPEAT
+# A value for each key of the space that its variant does not set, and optionally for `seed` and the following names.
+Point = dict[str, Any]
 
-BASELINE = "baseline"  # not a config key: it holds the name of a point's baseline, or NO_BASELINE
+VARIANT = "variant"
+COMPUTE_S = "ddp_compute_s"  # in a point of DDP: the slowest rank's time to compute a step
+BASELINE = "baseline"  # the name of a point's baseline, or NO_BASELINE
 NO_BASELINE = "none"
 DEFAULT = "default"  # the baseline of the config's own values, which a sweep adds when it repeats its leaders
-REPEAT = "repeat"  # not a config key either: it is true in a point that repeats a setting with another seed
+REPEAT = "repeat"  # true in a point that repeats a setting with another seed
+NO_CONFIG_KEYS = (VARIANT, COMPUTE_S, BASELINE, REPEAT)
 
 SWEEP_FILE = "sweep.yaml"  # the sweep's config, in its folder; `--resume` reads it
 PLOT_FILES = ("bytes.png", "seconds.png", "parallel.png")
-REPORT_FILE, RANKING_PLOT = "report.json", "ranking.png"
-REPORT_FILES = (REPORT_FILE, "best.yaml", RANKING_PLOT, *PLOT_FILES)  # written at the end
+RANKING_PLOT, BANDWIDTH_PLOT = "ranking.png", "bandwidth.png"
+REPORT_FILE, RESULTS_FILE, BEST_FILE = "report.json", "results.csv", "best.yaml"
+REPORT_FILES = (REPORT_FILE, RESULTS_FILE, BEST_FILE, RANKING_PLOT, BANDWIDTH_PLOT, *PLOT_FILES)  # written at the end
 LIVE_REPORT_FILE = "report-so-far.json"  # exists while the sweep runs
 
 _BASELINES: Mapping[Baseline, Point] = {
@@ -128,10 +153,18 @@ _BASELINES: Mapping[Baseline, Point] = {
     "hivemind": {"engine": "hivemind"},
     "one_peer": {"swarm.num_peers": 1},
 }
+_NOT_FOR_DDP = ("gossip.", "swarm.", "faults.", "engine", "seed", "train.accumulate")  # it keeps the config's values
 _UNSET = object()
 _MIN_TRIALS_FACTOR = 3  # scheduler=auto stops trials early only if there are this many times `tune.reduction`
 _MAX_FAILED_DRAWS = 200  # the space counts as exhausted after this many draws in a row without a new point
 _NUM_OPTUNA_PROBES = 50  # random points that are checked in place of Optuna's suggestions
+
+
+class Contest(NamedTuple):
+    """Names the trials that a scheduler or a searcher compares with each other."""
+
+    condition: Condition
+    variant: str | None
 
 
 @dataclass(frozen=True)
@@ -149,15 +182,73 @@ class Sweep:
 
     def config(self, point: Mapping[str, Any]) -> Config:
         """Returns the config at a point, which may be masked. Raises ConfigError if its values are invalid together."""
-        values = {key: value for key, value in point.items() if key not in (BASELINE, REPEAT)}
+        values = {key: value for key, value in point.items() if key not in NO_CONFIG_KEYS}
         for key, real, masked in self._real_and_masked_secrets:
             if key in point and list_to_tuple(point[key]) == masked:
                 values[key] = real
+        values |= self._values_of_variant(point.get(VARIANT))
+        if baseline_of(point) in ("ddp", "one_peer"):  # a single peer has no link, and is not the slow one
+            values = {key: value for key, value in values.items() if not is_condition_key(key)} | {"emulate": {}}
         return configs.replace_values(self.base, values)
 
     def identity(self, point: Mapping[str, Any]) -> str:
         """Returns a text that is equal for points whose trials cannot differ."""
-        return effective_config_json(self.config(point))
+        key = json.dumps(point, default=str)
+        if key not in self._identities:
+            self._identities[key] = hashlib.sha256(effective_config_json(self.config(point)).encode()).hexdigest()
+        return self._identities[key]
+
+    @cached_property
+    def _identities(self) -> dict[str, str]:
+        """A cache: every ranking needs the identity of every trial."""
+        return {}
+
+    @property
+    def variants(self) -> list[str | None]:
+        """The names of the variants, or only None."""
+        return [*self.settings.tune.variants] or [None]
+
+    def _values_of_variant(self, variant: str | None) -> Mapping[str, Any]:
+        return {} if variant is None else self.settings.tune.variants[variant]
+
+    def choices_of(self, variant: str | None) -> Space:
+        """Returns the part of the space in which the settings of a variant differ."""
+        own = self._values_of_variant(variant)
+        return {key: each for key, each in self.space.items() if key not in own and not is_condition_key(key)}
+
+    @property
+    def conditions(self) -> list[Condition]:
+        """All combinations of the swept values of `emulate`, in the order of the config."""
+        swept = {key: each.values_to_validate() for key, each in self.space.items() if is_condition_key(key)}
+        return [tuple(zip(swept, values, strict=True)) for values in itertools.product(*swept.values())]
+
+    @property
+    def fixed_condition(self) -> Condition:
+        """The keys of `emulate` that are set and not swept."""
+        own = {f"emulate.{name}": value for name, value in self.base.emulate}
+        return tuple((key, value) for key, value in own.items() if value is not None and key not in self.space)
+
+    def condition(self, point: Mapping[str, Any]) -> Condition:
+        own = {f"emulate.{name}": value for name, value in self.base.emulate}
+        return tuple((key, list_to_tuple(point.get(key, own[key]))) for key in self.space if is_condition_key(key))
+
+    @property
+    def contests(self) -> list[Contest]:
+        return [Contest(condition, variant) for condition in self.conditions for variant in self.variants]
+
+    def contest(self, point: Mapping[str, Any]) -> Contest:
+        return Contest(self.condition(point), point.get(VARIANT))
+
+    def complete_point(self, point: Point) -> Point:
+        """Returns a trial's point with the swept keys and the variant that were added to the sweep after it began."""
+        own = self._values_of_variant(point.get(VARIANT))
+        added = {key: value for key, value in self._point_from_base_config().items() if key not in own}
+        point = {key: list_to_tuple(value) for key, value in (added | point).items()}
+
+        plain = [name for name, values in self.settings.tune.variants.items() if not values]
+        if plain and VARIANT not in point and baseline_of(point) in (None, DEFAULT):
+            return point | {VARIANT: plain[0], BASELINE: NO_BASELINE}
+        return point
 
     def side_effects(self, points: Iterable[Point]) -> list[str]:
         """Returns what the settings of these points turn off, for one value of each key."""
@@ -184,7 +275,7 @@ class Sweep:
         """Raises ConfigError if a trial would get a mask in place of a secret."""
         choices = {key: each.values for key, each in self.space.items() if isinstance(each, Choice)}
         keys = [
-            *configs.keys_with_masked_secrets(self.base),
+            *configs.keys_with_masked_secrets(self.settings),
             *(f"space.{key}" for key in configs.keys_with_masked_secrets(choices)),
         ]
         if keys:
@@ -204,13 +295,27 @@ class Sweep:
                 found += [(key, *pair) for pair in zip(each.values, each.with_masked_secrets(key).values, strict=True)]
         return [(key, real, list_to_tuple(masked)) for key, real, masked in found if real != masked]
 
-    def baseline_points(self) -> list[Point]:
-        """Returns a point for each baseline: the base config's values of the swept keys, plus the baseline's own."""
+    def baseline_points(self, tried: Sequence[Point] = ()) -> list[Point]:
+        """Returns a point for each baseline and condition, with the base config's values of the swept keys.
+
+        Args:
+            tried: the points of the variants. DDP tries their values instead, such as their learning rates.
+        """
         own = {**_BASELINES, "ddp": self._ddp_values()}
-        points = [
-            self._point_from_base_config() | own[name] | {BASELINE: name} for name in self.settings.tune.baselines
-        ]
-        return [point | {"seed": self.seeds[0]} if "seed" in self.space and self.seeds else point for point in points]
+        base = self._point_from_base_config() | ({"seed": self.seeds[0]} if "seed" in self.space and self.seeds else {})
+        tunable = [key for key in self.choices_of(None) if not key.startswith(_NOT_FOR_DDP)]
+        for_ddp = [{key: point[key] for key in tunable} for point in tried if point.keys() >= {*tunable}]
+        for_ddp = [*{json.dumps(values, default=str): values for values in for_ddp}.values()]
+
+        points = []
+        for condition, name in itertools.product(self.conditions, self.settings.tune.baselines):
+            for values in for_ddp if name == "ddp" and for_ddp else [{}]:
+                points.append(base | values | dict(condition) | own[name] | {BASELINE: name})
+        return points
+
+    def swarm_point_of_ddp(self, point: Point) -> Point:
+        """Returns the point of the swarm whose peers stand for the ranks of DDP."""
+        return {key: value for key, value in point.items() if key not in (BASELINE, *self._ddp_values())}
 
     def _ddp_values(self) -> Point:
         """Returns the keys with which one peer takes the steps of DDP on all peers."""
@@ -219,9 +324,11 @@ class Sweep:
         values |= {} if base.swarm.min_peers is None else {"swarm.min_peers": 1}
         return values | ({"faults.plan": (), "faults.per_peer_hour": 0} if base.faults.is_enabled else {})
 
-    def default_point(self) -> Point | None:
-        """Returns the config's own values, or None if they may not run: see `key_without_default`."""
-        return None if self.key_without_default() else self._point_from_base_config() | {BASELINE: DEFAULT}
+    def default_point(self, condition: Condition = ()) -> Point | None:
+        """Returns the config's own values, or None if variants replace them, or see `key_without_default`."""
+        if self.settings.tune.variants or self.key_without_default():
+            return None
+        return self._point_from_base_config() | dict(condition) | {BASELINE: DEFAULT}
 
     def key_without_default(self) -> str | None:
         """Returns a swept entry of `args` that the config lacks, or a key of `swarm` whose own value may not fit."""
@@ -246,6 +353,7 @@ class Sweep:
     def values_at(self, point: Point, keys: Iterable[str]) -> Point:
         """Returns the values of these keys at a point, also of those that it does not set."""
         tree = self.base.model_dump(mode="json")
+        point = {**point, **self._values_of_variant(point.get(VARIANT))}
         values = {key: point[key] if key in point else _get_dotted_key(tree, key) for key in keys}
         return {key: value for key, value in values.items() if value is not _UNSET}
 
@@ -254,10 +362,13 @@ class Sweep:
         tree["optimizer"] |= self.base.optimizer.lr_kwargs  # the effective value, if optimizer.lr is unset
         return {key: value for key in self.space if (value := _get_dotted_key(tree, key)) is not _UNSET}
 
-    def sample_points(self) -> tuple[list[Point], list[Notice]]:
+    def sample_points(self, earlier: Sequence[Point] = ()) -> tuple[list[Point], list[Notice]]:
         """Returns the points to try, baselines first, and notices about skipped points, fixed keys and side effects.
 
         With searcher=optuna it returns only the baselines, because the other points depend on earlier results.
+
+        Args:
+            earlier: the points of a resumed sweep's trials. Their random draws count towards `tune.num_samples`.
 
         Raises:
             ConfigError: no point of the space is a valid config.
@@ -265,14 +376,14 @@ class Sweep:
         tune = self.settings.tune
         if tune.searcher == "optuna":
             return self.baseline_points(), self._side_effect_notices(self._sample_valid_points(_NUM_OPTUNA_PROBES)[0])
-        found, texts = self._sample_valid_points(tune.num_samples)
+        found, texts = self._sample_valid_points(tune.num_samples, () if tune.scheduler == "pbt" else earlier)
         if tune.scheduler == "pbt":  # trials that begin alike get other values later
             self._require_valid_pbt_population(len(found), num_trials=len(found) + len(tune.baselines))
         else:
             found, skipped = self._without_equal_points(found)
             texts += skipped
         notices = [Notice.create(text, code="sweep_settings") for text in texts] + self._side_effect_notices(found)
-        return [*self.baseline_points(), *map(self.mark_as_non_baseline, found)], notices
+        return [*self.baseline_points(found if tune.variants else ()), *map(self.mark_as_non_baseline, found)], notices
 
     def _side_effect_notices(self, points: Iterable[Point]) -> list[Notice]:
         return [Notice.create(text, code="side_effect") for text in self.side_effects(points)]
@@ -285,12 +396,23 @@ class Sweep:
         # The point that is closest to the config stays, so that best.yaml changes no key without evidence.
         own = self._point_from_base_config()
         sets = by_identity.values()
-        kept = [min(equal, key=lambda point: sum(point[key] != own[key] for key in own)) for equal in sets]
+        kept = [
+            min(equal, key=lambda point: sum(point.get(key, own[key]) != own[key] for key in own)) for equal in sets
+        ]
         if len(kept) == len(points):
             return kept, []
-        varied = {key for first, *others in sets for point in others for key in point if point[key] != first[key]}
+
+        reasons: dict[str, str] = {}
+        variants_that_run = {point.get(VARIANT) for point in kept}
+        for chosen, equal in zip(kept, sets, strict=True):
+            alike = [point for point in equal if point.get(VARIANT) == chosen.get(VARIANT)]
+            varied = {key for point in alike for key in point if point[key] != chosen[key]} - reasons.keys()
+            if varied:
+                reasons |= explain_equal_configs([*map(self.config, alike)], sorted(varied))
+            for name in {point.get(VARIANT) for point in equal} - variants_that_run:
+                reasons[f"{VARIANT} {name}"] = f"the variant {name} trains as {chosen[VARIANT]} does"
         skipped = f"space: skipping {format_count(len(points) - len(kept), 'point')} that would repeat another trial"
-        return kept, ["; ".join([skipped, *(reason for key, reason in REASONS.items() if key in varied)])]
+        return kept, ["; ".join([skipped, *reasons.values()])]
 
     def configs_to_validate(self, points: Sequence[Point]) -> list[Config]:
         """Returns the configs to check before the sweep starts.
@@ -312,61 +434,87 @@ class Sweep:
                 configs.append(self.config(point))
         return configs
 
-    def _sample_valid_points(self, num: int) -> tuple[list[Point], list[str]]:
+    def _sample_valid_points(self, num: int, earlier: Sequence[Point] = ()) -> tuple[list[Point], list[str]]:
         """Returns the valid points of up to `num` distinct draws, and the notices described in `sample_points`."""
-        found: list[Point] = []
-        errors: list[str] = []
+        found: dict[str, Point] = {}
+        errors: list[tuple[Contest, str]] = []
         seen: set[str] = set()
         num_useful = num_failed = 0
-        for draw, combinations in self._generate_random_draws():
-            num_before = len(found)
+        for draw in self._generate_random_draws(earlier):
+            is_useful = False
             identity = json.dumps(draw, default=str)
-            for combination in combinations if identity not in seen else ():
-                point = {key: (draw | combination)[key] for key in self.space}
+            for point in self._combine_with_grid(draw) if identity not in seen else ():
                 try:
                     self.config(point)
-                    found.append(point)
                 except ConfigError as error:
-                    errors.append(str(error))
+                    errors.append((self.contest(point), str(error)))
+                else:
+                    found[json.dumps(point, default=str)] = point  # points are equal if their variant sets the key
+                    is_useful = True
             seen.add(identity)
-            is_useful = len(found) > num_before
-            num_useful = num_useful + is_useful
+            num_useful += is_useful
             num_failed = 0 if is_useful else num_failed + 1
             if num_useful == num or num_failed == _MAX_FAILED_DRAWS or len(errors) > spaces.MAX_POINTS:
                 break
-        if errors and not found:
-            raise ConfigError(f"space: none of its points is a valid config: {errors[0]}")
-        skipped = [f"space: skipping {format_count(len(errors), 'invalid point')}: {errors[0]}"] if errors else []
-        return found, [*skipped, *self._notices_for_unvaried_keys(found)]
 
-    def _notices_for_unvaried_keys(self, found: Sequence[Point]) -> list[str]:
-        """Returns a notice for each key that has several values in the space but only one in these points."""
-        same = {
-            key: found[0][key]
-            for key, each in self.space.items()
-            if len(found) > 1
-            and len(each.values_to_validate()) > 1
-            and all(point[key] == found[0][key] for point in found)
-        }
-        return [
-            f"space.{key} is {value} in all {len(found)} trials: raise tune.num_samples"
-            for key, value in self.mask_secrets_in_point(same).items()
-        ]
+        points = [*found.values()]
+        self._require_valid_point_in_each_contest(points, errors)
+        skipped = [f"space: skipping {format_count(len(errors), 'invalid point')}: {errors[0][1]}"] if errors else []
+        return points, [*skipped, *self._notices_for_untried_values(points)]
 
-    def _generate_random_draws(self) -> Iterator[tuple[Point, list[Point]]]:
-        """Yields draws of the random keys forever, each with all combinations of the grid keys.
+    def _require_valid_point_in_each_contest(self, valid: Sequence[Point], errors: list[tuple[Contest, str]]) -> None:
+        contests = {*map(self.contest, valid)}
+        for contest, error in errors:
+            if contest not in contests and contest.variant is not None:
+                raise ConfigError(f"tune.variants.{contest.variant}: {error}")
+            if contest not in contests:
+                where = " under one condition" if valid else ""
+                raise ConfigError(f"space: none of its points{where} is a valid config: {error}")
 
-        Without random keys, yields one empty draw.
-        """
-        grid = {key: each.values for key, each in self.space.items() if isinstance(each, Choice) and self.is_grid(each)}
-        combinations = [dict(zip(grid, values, strict=True)) for values in itertools.product(*grid.values())]
-        sampled = {key: distribution for key, distribution in self.space.items() if key not in grid}
+    def _notices_for_untried_values(self, found: Sequence[Point]) -> list[str]:
+        """Returns a notice for each swept key with a value that no draw has, or that every variant replaces."""
+        notices = []
+        for key, each in self.space.items():
+            tried = [point[key] for point in found if key in point]
+            if not tried:
+                notices.append(f"space.{key} is not swept, because every variant sets it")
+            elif isinstance(each, Choice) and not self.is_grid(each):
+                untried = [value for value in each.values if value not in tried]
+                if untried and self._is_valid(found[0] | {key: untried[0]}):
+                    value = self.mask_secrets_in_point({key: untried[0]})[key]
+                    notices.append(f"space.{key}: no trial has {value}; raise tune.num_samples")
+        return notices
+
+    def _is_valid(self, point: Point) -> bool:
+        try:
+            self.config(point)
+        except ConfigError:
+            return False
+        return True
+
+    def _generate_random_draws(self, earlier: Sequence[Point]) -> Iterator[Point]:
+        """Yields the draws of earlier trials, and then new ones forever. Without random keys, yields an empty draw."""
+        sampled = {key: each for key, each in self.space.items() if isinstance(each, Range) or not self.is_grid(each)}
+        for point in earlier if sampled else ():
+            if not is_spared(point) and all(
+                key in point and each.contains(point[key]) for key, each in sampled.items()
+            ):
+                yield {key: point[key] for key in sampled}
+
         rng = random.Random(self.base.seed)
         num = self.settings.tune.num_samples
         while sampled:
             spread = {key: distribution.sample_stratified(num, rng) for key, distribution in sampled.items()}
-            yield from (({key: values[draw] for key, values in spread.items()}, combinations) for draw in range(num))
-        yield {}, combinations
+            yield from ({key: values[draw] for key, values in spread.items()} for draw in range(num))
+        yield {}
+
+    def _combine_with_grid(self, draw: Point) -> Iterator[Point]:
+        """Yields the draw with each combination of the grid's keys, and each variant."""
+        choices = [[draw[key]] if key in draw else each.values_to_validate() for key, each in self.space.items()]
+        for *values, variant in itertools.product(*choices, self.variants):
+            own = self._values_of_variant(variant)
+            point = {key: value for key, value in zip(self.space, values, strict=True) if key not in own}
+            yield point if variant is None else {VARIANT: variant} | point
 
     def is_grid(self, choice: Choice) -> bool:
         """Returns whether every value of `choice` is tried, instead of a random one."""
@@ -390,9 +538,9 @@ class Sweep:
         possible = [self.config(point).swarm for point in points]
         if self.settings.tune.searcher == "optuna":
             sizes = {key: d.values_to_validate() for key, d in self.space.items() if key.startswith("swarm.")}
-            for values in itertools.product(*sizes.values()):
+            for *values, variant in itertools.product(*sizes.values(), self.variants):
                 with contextlib.suppress(ConfigError):  # such a suggestion of Optuna is skipped too
-                    possible.append(configs.replace_values(self.base, dict(zip(sizes, values, strict=True))).swarm)
+                    possible.append(self.config(dict(zip(sizes, values, strict=True)) | {VARIANT: variant}).swarm)
         return list({swarm.model_dump_json(): swarm for swarm in possible}.values())
 
     def dump(self) -> str:
@@ -400,11 +548,6 @@ class Sweep:
         masked = self.with_masked_secrets()
         space = {key: distribution.to_dict() for key, distribution in masked.space.items()}
         return configs.write_yaml({**with_absolute_paths(masked.settings).model_dump(mode="json"), "space": space})
-
-    def can_continue(self, saved: Sweep) -> bool:
-        """Returns whether this sweep differs from a stored one at most in `silence`, and in the masked secrets."""
-        settings = self.settings.model_copy(update={"silence": saved.settings.silence})
-        return Sweep(settings, self.base, self.space).dump() == saved.dump()
 
     def with_earlier_defaults_of(self, saved: Sweep) -> Sweep:
         """Returns the sweep with the defaults of earlier versions, for the unset keys in which `saved` has them."""
@@ -419,8 +562,8 @@ class Sweep:
             unset = earlier_folder_values(has_model_factory=True).keys() - self.base.data.model_fields_set
             update["data"] = self.base.data.model_copy(update={key: getattr(saved.base.data, key) for key in unset})
         tune = self.settings.tune
-        if "seeds" not in tune.model_fields_set and saved.settings.tune.seeds == 1:
-            tune = tune.model_copy(update=WITHOUT_REPEATS)
+        if "seeds" not in tune.model_fields_set:
+            tune = tune.model_copy(update={"seeds": saved.settings.tune.seeds})
         settings = self.settings.model_copy(update=update | {"tune": tune})
         return Sweep(settings, self.base.model_copy(update=update), self.space)
 
@@ -434,14 +577,24 @@ def load(path: Path | None, overrides: Sequence[str]) -> Sweep:
     Raises:
         ConfigError: one line that names the key and the fix.
     """
-    sweep = _parse_sweep(configs.load_unvalidated_tree(path, overrides))
+    return load_tree(configs.load_unvalidated_tree(path), overrides)
+
+
+def load_tree(tree: Tree, overrides: Sequence[str], *, auto_scheduler: str | None = None) -> Sweep:
+    """Does the same for nested dicts.
+
+    Args:
+        auto_scheduler: what tune.scheduler=auto has meant when the sweep began, if it is resumed.
+    """
+    sweep = _parse_sweep(_apply_overrides_to_sweep(tree, overrides))
     pinned = {override.partition("=")[0] for override in overrides}
     pinned |= {f"{section}.{other}" for section, one, other in EXCLUSIVE_KEYS if f"{section}.{one}" in pinned} - {
         key for key in sweep.space if any(_overrides_search_space(override, key) for override in overrides)
     }
     sweep = replace(sweep, space={key: sweep.space[key] for key in sweep.space if key not in pinned})
     _check_sweep(sweep)
-    sweep = _resolve_scheduler(sweep)
+    if sweep.settings.tune.scheduler == "auto":
+        sweep = _with_scheduler(sweep, auto_scheduler or _choose_scheduler(sweep))
     for point in sweep.baseline_points():
         try:
             sweep.config(point)
@@ -450,35 +603,43 @@ def load(path: Path | None, overrides: Sequence[str]) -> Sweep:
     return sweep
 
 
+def _apply_overrides_to_sweep(tree: Tree, overrides: Sequence[str]) -> Tree:
+    """An override of a swept key replaces its distribution, whether the file has the key dotted or nested."""
+    in_file, given = tree.get("space"), apply_overrides({}, overrides).get("space")
+    if not (isinstance(in_file, dict) and isinstance(given, dict) and given) or "space={}" in overrides:
+        return apply_overrides(tree, overrides)
+
+    space = dict(spaces.flatten(in_file)) | dict(spaces.flatten(given))
+    return apply_overrides(tree | {"space": None}, overrides) | {"space": space}
+
+
 def _overrides_search_space(override: str, key: str) -> bool:
     """Returns whether the override adds `key` to the space, as `space.gossip.steps.choice=[5, 10]` does."""
     name = override.partition("=")[0]
     return (name.startswith("space") and f"space.{key}.".startswith(f"{name}.")) or name.startswith(f"space.{key}.")
 
 
-def _resolve_scheduler(sweep: Sweep) -> Sweep:
-    """Replaces tune.scheduler=auto by asha or none."""
+def _choose_scheduler(sweep: Sweep) -> str:
+    """Returns what tune.scheduler=auto means."""
     tune = sweep.settings.tune
-    if tune.scheduler != "auto":
-        return sweep
+    if "seed" in sweep.space or tune.objectives[0] in TARGET_OBJECTIVES:
+        return "none"
 
-    def with_scheduler(name: str) -> Sweep:
-        tree = sweep.settings.model_dump(mode="json")
-        own = {"scheduler": name} | ({} if name == "asha" else dict.fromkeys(("grace_steps", "reduction")))
-        tune_tree = {
-            key: value for key, value in (tune.model_dump(exclude_unset=True) | own).items() if value is not None
-        }
-        return replace(sweep, settings=configs.parse_with_schema(SweepConfig, tree | {"tune": tune_tree}))
-
-    if "seed" in sweep.space:  # a comparison across seeds needs all of them, not only those that started well
-        return with_scheduler("none")
-    # Equal points count too, because the config of a stored sweep must give the same scheduler when it is resumed.
-    num = tune.num_samples if tune.searcher == "optuna" else len(sweep._sample_valid_points(tune.num_samples)[0])
+    num = tune.num_samples
+    if tune.searcher != "optuna":
+        num = len(sweep._sample_valid_points(tune.num_samples)[0]) // len(sweep.contests)
     with contextlib.suppress(ConfigError):  # the run is too short, or is a user's loop
         if num >= _MIN_TRIALS_FACTOR * tune.reduction:
-            _check_sweep(asha := with_scheduler("asha"))
-            return asha
-    return with_scheduler("none")
+            _check_sweep(_with_scheduler(sweep, "asha"))
+            return "asha"
+    return "none"
+
+
+def _with_scheduler(sweep: Sweep, name: str) -> Sweep:
+    unused = {"grace_steps", "reduction"} if name == "none" else set()
+    tune = sweep.settings.tune.model_dump(exclude_unset=True, exclude=unused) | {"scheduler": name}
+    tree = sweep.settings.model_dump(mode="json") | {"tune": tune}
+    return replace(sweep, settings=configs.parse_with_schema(SweepConfig, tree))
 
 
 def _parse_sweep(tree: Any) -> Sweep:
@@ -491,6 +652,11 @@ def _parse_sweep(tree: Any) -> Sweep:
 
 def load_saved_sweep(place: str | None) -> Sweep:
     """Loads the sweep that was started in this folder or at this URI. Raises ConfigError if there is none."""
+    return _parse_sweep(read_saved_tree(place))
+
+
+def read_saved_tree(place: str | None) -> Tree:
+    """Returns the config of that sweep as nested dicts, with the defaults of the version that has stored it."""
     if place is None:
         raise ConfigError("--resume needs --run-dir: name the folder of the sweep to resume")
     try:
@@ -507,7 +673,7 @@ def load_saved_sweep(place: str | None) -> Sweep:
         tree["data"] = earlier_folder_values(has_model_factory=bool((tree.get("model") or {}).get("factory"))) | data
     if isinstance(tree.get("tune"), dict):
         tree["tune"] = WITHOUT_REPEATS | tree["tune"]
-    return _parse_sweep(tree)
+    return tree
 
 
 def holds_sweep(place: str) -> bool | None:
@@ -523,9 +689,14 @@ def holds_sweep(place: str) -> bool | None:
     return True
 
 
+def baseline_of(point: Mapping[str, Any]) -> str | None:
+    name = point.get(BASELINE, NO_BASELINE)
+    return None if name == NO_BASELINE else str(name)
+
+
 def is_spared(point: Mapping[str, Any]) -> bool:
     """Returns whether the trial of a point must run to its end, and takes no part in a scheduler's comparisons."""
-    return bool(point.get(BASELINE, NO_BASELINE) != NO_BASELINE or point.get(REPEAT))
+    return bool(baseline_of(point) or point.get(REPEAT))
 
 
 def _get_dotted_key(tree: Mapping[str, Any], key: str) -> Any:

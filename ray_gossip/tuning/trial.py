@@ -13,6 +13,7 @@ import warnings
 from collections import Counter
 from collections.abc import Iterator
 from contextlib import ExitStack
+from dataclasses import replace
 from pathlib import Path
 from typing import Any
 
@@ -26,21 +27,25 @@ from ray_gossip.config.section import UNLIMITED
 from ray_gossip.driver.resources import peer_bundle
 from ray_gossip.driver.resume import ResumePoint, checkpoint_place, find_resume_point
 from ray_gossip.driver.run import Run
-from ray_gossip.errors import ConfigError, RayGossipError
+from ray_gossip.errors import ConfigError, DivergedError, OverflowsError, RayGossipError, to_masked_printable_line
 from ray_gossip.events.records import Record
 from ray_gossip.system import storage
 from ray_gossip.system.mirror import Mirror
 from ray_gossip.telemetry import Summary, SwarmState, archive_earlier_attempt
 from ray_gossip.telemetry.run_log import MODEL_FILES
 from ray_gossip.tuning import earlier
-from ray_gossip.tuning.metrics import HOPELESS, Metrics, Scores
+from ray_gossip.tuning.ddp_costs import DdpCosts
+from ray_gossip.tuning.hardware import encode_node_uses
+from ray_gossip.tuning.measurements import Measurement, Measurements, latest_step_measured_by_all, measure_now
+from ray_gossip.tuning.metrics import DIVERGED, HOPELESS, NODES, Metrics, Scores
 from ray_gossip.tuning.settings import STOPPING
-from ray_gossip.tuning.sweep import BASELINE, Sweep
+from ray_gossip.tuning.sweep import COMPUTE_S, Sweep, baseline_of
+from ray_gossip.tuning.target import Target
 
 _MIN_INTERVAL_S, _MAX_INTERVAL_S = 2.0, 10.0  # the time between two results, for a new trial and for an old one
 _SNAPSHOT, _METRICS = "swarm.pt", "metrics.json"  # the files of a Tune checkpoint
 _FROM_SCRATCH = ResumePoint()
-_RESTORED_METRICS = ("local_step", "peer_accuracy", "peer_loss", "train_s", "seconds_to_target", "bytes_to_target")
+_RESTORED_METRICS = ("local_step", "peer_accuracy", "peer_loss", "train_s", "elapsed_s")
 
 
 class SwarmTrial(tune.Trainable):
@@ -69,6 +74,8 @@ class SwarmTrial(tune.Trainable):
         self._start: bytes | None = None  # the snapshot to continue from
         self._metrics: Metrics = {}
         self._scores: Scores
+        self._measurements: Measurements
+        self._measurement: Measurement | None = None  # the latest that was reported
         self._records: Iterator[Record | None]
         self._local_step: int  # of the latest evaluation that was reported
         self._began_at: float  # by the monotonic clock
@@ -81,9 +88,13 @@ class SwarmTrial(tune.Trainable):
         own_config = replace_values(sweep.config(config), {"checkpoint.place": None})
         if own_config.tracking.to and own_config.tracking.group is None:
             own_config = replace_values(own_config, {"tracking.group": storage.basename(place)})
+        self._settings = sweep.settings
         self._tune = sweep.settings.tune
         self._config = scale_eval_interval(own_config, sweep.base, is_compared=self._tune.scheduler in STOPPING)
-        self._num_ddp_ranks = sweep.base.swarm.num_peers if config.get(BASELINE) == "ddp" else 1
+        self._ddp: DdpCosts | None = None
+        if baseline_of(config) == "ddp":
+            ranks = sweep.config(sweep.swarm_point_of_ddp(config))
+            self._ddp = DdpCosts(ranks.swarm.num_peers, ranks.emulate, config.get(COMPUTE_S))
         self._step_size = own_config.train.eval_every / self._config.train.eval_every  # in steps of the sweep
 
     def load_checkpoint(self, checkpoint: Any) -> None:
@@ -105,31 +116,56 @@ class SwarmTrial(tune.Trainable):
         except RayGossipError as error:
             if self._run is None or not (self._run.has_permanent_error or "OutOfMemoryError" in str(error)):
                 raise
-            self._error = error  # Tune does not tell the searcher why a trial failed, so a last result does
-            return {**(self._metrics or self._scores.compute_trial_metrics(local_step=0)), HOPELESS: 1}
+            # Tune does not tell the searcher why a trial failed, so a last result does.
+            result = {**(self._metrics or self._scores.compute_trial_metrics(local_step=0)), HOPELESS: 1}
+            if any(kind.__name__ in str(error) for kind in (DivergedError, OverflowsError)):
+                # Tune would restart a trial that raises, now and at each resume.
+                return {**result, DIVERGED: to_masked_printable_line(str(error)), "done": True}
+            self._error = error
+            return result
 
     def _train_until_next_result(self) -> dict[str, Any]:
         run = self._run or self._start_run()
         report_by = time.monotonic() + _result_interval_s(time.monotonic() - self._began_at)
-        last_step = (run.state.total_steps or math.inf) * self._step_size
         for record in self._records:
-            self._scores.observe(record)
-            step = self._latest_evaluated_step()
-            # the last evaluation goes into the last result, so that no scheduler stops a finished trial
-            is_new = self._local_step < step < last_step - 0.5 and self._scores.share_done() != 1
-            if is_new:
-                self._local_step = step
-            if is_new or time.monotonic() >= report_by:
-                self._metrics = self._scores.compute_trial_metrics(local_step=self._local_step)
-                return dict(self._metrics)  # a copy, because Tune adds keys
+            measurement = self._measurements.observe(record)
+            if measurement is not None and self._is_reported_now(measurement, run.state):
+                self._measurement = measurement
+                self._local_step = round(measurement.step * self._step_size)
+                return self._build_result(measurement) | {NODES: encode_node_uses(run.state, self._config)}
+            if time.monotonic() >= report_by:
+                return self._build_result(self._measurement or self._measure_without_score(run.state))
+
+        nodes = encode_node_uses(run.state, self._config)
         summary = run.finish()
         if storage.is_uri(self._place) or self._config.tracking.to:  # upload now: Tune gives `cleanup` little time
             self._open.close()
-        step = max(self._local_step, self._latest_evaluated_step())
-        return {**self._scores.compute_trial_metrics(local_step=step, summary=summary), "done": True}
+        last_step = max(peer.measured_step for peer in run.state.peers.values())
+        step = max(self._local_step, round(last_step * self._step_size))
+        return {**self._scores.compute_trial_metrics(local_step=step, summary=summary), NODES: nodes, "done": True}
 
-    def _latest_evaluated_step(self) -> int:
-        return round(self._scores.latest_step_evaluated_by_all() * self._step_size)
+    def _is_reported_now(self, measurement: Measurement, state: SwarmState) -> bool:
+        """The last measurement waits for the last result, so that no scheduler stops a finished trial."""
+        peers = state.live_peers()
+        is_work_done = any(peer.is_done for peer in peers) or state.share_done == 1
+        is_latest = measurement.step >= max(peer.measured_step for peer in peers)
+        is_last = measurement.step >= (state.total_steps or math.inf) or (is_work_done and is_latest)
+        return not is_last and round(measurement.step * self._step_size) >= self._local_step
+
+    def _measure_without_score(self, state: SwarmState) -> Measurement:
+        """Returns the figures before the first complete measurement. The score of only some peers would mislead."""
+        now = measure_now(state)
+        if not state.is_user_loop:
+            return replace(now, scores={})
+
+        name = self._settings.score.of_peers
+        if name not in now.scores:
+            self._local_step = max(self._local_step, latest_step_measured_by_all(state))
+        return replace(now, scores={key: value for key, value in now.scores.items() if key != name})
+
+    def _build_result(self, measurement: Measurement) -> dict[str, Any]:
+        self._metrics = self._scores.compute_trial_metrics(local_step=self._local_step, measurement=measurement)
+        return dict(self._metrics)  # a copy, because Tune adds keys
 
     def cleanup(self) -> None:
         with self._open:
@@ -158,15 +194,11 @@ class SwarmTrial(tune.Trainable):
         self._start = None
         self._began_at = time.monotonic()
         if before.manifest is not None:
-            self._metrics = _metrics_of_earlier_attempt(self._place, self._folder_name)
+            self._metrics = _metrics_of_earlier_attempt(self._place, self._folder_name, self._settings.target)
         self._local_step = int(self._metrics.get("local_step", 0))
-        self._scores = Scores(
-            run.state,
-            target_accuracy=self._tune.target_accuracy,
-            before=self._metrics,
-            objectives=self._tune.objectives,
-            num_ddp_ranks=self._num_ddp_ranks,
-        )
+        self._scores = Scores(run.state, self._settings, before=self._metrics, ddp=self._ddp)
+        metric = self._settings.score.of_peers if self._settings.user_objectives else None
+        self._measurements = Measurements(run.state, metric)
         self._records = run.train_and_yield_records()
         return run
 
@@ -191,14 +223,19 @@ def _result_interval_s(age_s: float) -> float:
     return min(_MAX_INTERVAL_S, max(_MIN_INTERVAL_S, age_s / 100))
 
 
-def _metrics_of_earlier_attempt(place: str, trial: str) -> Metrics:
-    """Returns the metrics of an earlier attempt's last evaluation that the run's own records do not contain."""
-    for result in reversed([*earlier.read_trial_results(place, trial)]):
-        numbers = {key: result.get(key) for key in _RESTORED_METRICS}
-        finite = {key: float(value) for key, value in numbers.items() if value is not None and math.isfinite(value)}
-        if finite.get("local_step"):
-            return finite
-    return {}
+def _metrics_of_earlier_attempt(place: str, trial: str, target: Target | None) -> Metrics:
+    """Returns the metrics of an earlier attempt that the run's own records do not contain."""
+    restored: Metrics = {}
+    for result in earlier.read_trial_results(place, trial):
+        finite = {
+            key: value for key, value in result.items() if isinstance(value, int | float) and math.isfinite(value)
+        }
+        if finite.get("local_step", 0) < restored.get("local_step", 0):  # that attempt began from scratch
+            restored = {}
+        restored |= {key: finite[key] for key in _RESTORED_METRICS if key in finite}
+        if target is not None:  # which may have changed since then
+            restored |= target.metrics_after(restored, finite)
+    return restored
 
 
 def scale_eval_interval(config: Config, base: Config, *, is_compared: bool = False) -> Config:
@@ -254,7 +291,6 @@ class WithinTrial:
         if not resume:
             archive_earlier_attempt(self.run_dir, with_checkpoints=True)
         self._num_sent: dict[int, int] = {}  # by live peer: how many measurements Tune has received
-        self._scores: Scores | None = None
 
     def placement_group(self, swarm: SwarmConfig) -> PlacementGroup | None:
         """Returns the trial's placement group, or None if the swarm must reserve its own.
@@ -300,13 +336,12 @@ class WithinTrial:
             tune.report(self._metrics(state, summary), checkpoint=tune.Checkpoint.from_directory(folder))
 
     def _metrics(self, state: SwarmState, summary: Summary | None = None) -> dict[str, Any]:
-        self._scores = self._scores or Scores(state, target_accuracy=None)
         has_evaluations = any(peer.evaluation for peer in state.peers.values())
         is_loop = state.total_steps is None and not has_evaluations
         step = min((peer.local_step for peer in state.live_peers()), default=0)
         if state.total_steps is None and has_evaluations:  # train.epochs: the slowest peer's step says nothing
-            step = self._scores.latest_step_evaluated_by_all()
-        metrics = self._scores.compute_trial_metrics(local_step=step, summary=summary)
+            step = latest_step_measured_by_all(state)
+        metrics = Scores(state).compute_trial_metrics(local_step=step, summary=summary)
         # Drop the built-in metrics that a loop lacks. Keep its own even if nan: Tune aborts if its metric is missing.
         own = {name for peer in state.live_peers() for name in peer.reported}
         return {

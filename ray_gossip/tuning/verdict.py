@@ -1,4 +1,4 @@
-"""Says whether the best setting of a sweep is better than the default and the baselines, or within the noise."""
+"""Says whether the best setting of a sweep is better than its rivals and the baselines, or within the noise."""
 
 from __future__ import annotations
 
@@ -11,14 +11,23 @@ import numpy as np
 
 from ray_gossip.errors import ConfigError
 from ray_gossip.text import format_count
-from ray_gossip.tuning.outcome import Outcome, Setting
-from ray_gossip.tuning.settings import Objective, is_maximized, objective_metric_name
+from ray_gossip.tuning.answer import answer, format_amount, format_ratio
+from ray_gossip.tuning.hardware import timing_doubts
+from ray_gossip.tuning.outcome import Outcome, Ranking, Setting, best_of_each_method, closest_score
+from ray_gossip.tuning.settings import (
+    TARGET_OBJECTIVES,
+    TIME_OBJECTIVES,
+    Objective,
+    is_maximized,
+    objective_metric_name,
+)
 from ray_gossip.tuning.sweep import Point, Sweep
 
 _SIGNIFICANCE = 0.05  # the chance that a sweep whose settings do not differ names a better one
 # Trials have averaged unequally if their rounds differ by both of these. The start and the end of a run cost a few.
 _ROUNDS_FACTOR, _ROUNDS_GAP = 1.25, 5
 _BYTES_FACTOR = 1.5  # a verdict names the traffic of two settings if it differs by this much
+_MAX_LOG_FACTOR = math.log(1e6)  # two noisy seeds can give a factor that overflows
 _KEYS_WITHOUT_COST = (  # they change neither the time of a step nor that of a round
     "seed",
     "optimizer.lr",
@@ -32,7 +41,7 @@ _KEYS_WITHOUT_COST = (  # they change neither the time of a step nor that of a r
 
 @dataclass(frozen=True)
 class Comparison:
-    """Two settings on the seeds that both have finished."""
+    """Two settings on the seeds that both have finished. For the seconds to a target, it has their logarithms."""
 
     gain: float  # of the first, in the direction of the objective
     noise: float  # a gain up to this may be luck; infinite with one seed
@@ -50,15 +59,25 @@ def compare(one: Setting, other: Setting, settings: Sequence[Setting], objective
     seeds = sorted(one.values(objective).keys() & other.values(objective).keys())
     if not seeds:
         return None
-    pair = [one.values(objective), other.values(objective)]
+    pair = [_tested_values(one, objective), _tested_values(other, objective)]
     gain = fmean(pair[0][seed] - pair[1][seed] for seed in seeds) * (1 if is_maximized(objective) else -1)
     if len(seeds) == 1:
         return Comparison(gain, math.inf, 1)
-    others = [each.values(objective) for each in settings if not (each.baseline or each is one or each is other)]
+    others = [
+        _tested_values(each, objective) for each in settings if not (each.baseline or each is one or each is other)
+    ]
     pooled = pair + [values for values in others if values.keys() >= {*seeds}]
     variance = max(_residual_variance([[values[seed] for seed in seeds] for values in rows]) for rows in (pair, pooled))
     threshold = stdtrit((len(pooled) - 1) * (len(seeds) - 1), 1 - _SIGNIFICANCE / 2 / (len(settings) - 1))
     return Comparison(gain, float(threshold * math.sqrt(2 * variance / len(seeds))), len(seeds))
+
+
+def _tested_values(setting: Setting, objective: Objective) -> dict[int, float]:
+    """The noise of a time grows with it, so that of a slow method would hide the differences of the fast ones."""
+    values = setting.values(objective)
+    if objective != "seconds_to_target":
+        return values
+    return {seed: math.log(max(value, 1e-3)) for seed, value in values.items()}
 
 
 def _residual_variance(rows: list[list[float]]) -> float:
@@ -68,30 +87,88 @@ def _residual_variance(rows: list[list[float]]) -> float:
     return float(np.square(residuals).sum()) / ((table.shape[0] - 1) * (table.shape[1] - 1))
 
 
-def verdict(sweep: Sweep, settings: Sequence[Setting]) -> list[str]:
-    """Returns sentences about the first of the ranked settings: against the default or the next, and the baselines."""
+@dataclass(frozen=True)
+class Verdict:
+    """The sentences about a sweep."""
+
+    answers: list[str]  # one for each condition, unless the first comparison says it all
+    doubts: list[str]  # why the answers may be wrong
+    comparisons: list[list[str]]  # for each condition
+    advice: list[str]
+
+    @property
+    def lines(self) -> list[str]:
+        return [*self.answers, *self.doubts, *(line for each in self.comparisons for line in each), *self.advice]
+
+
+def build_verdict(sweep: Sweep, rankings: Sequence[Ranking]) -> Verdict:
     objective = sweep.settings.tune.objectives[0]
-    if not settings or settings[0].baseline == "ddp" or not settings[0].values(objective):
-        return [f"no setting has finished with a value of {objective_metric_name(objective)}"]
-    best, *others = settings
-    lines = []
-    if any(trial.end == "unfinished" for each in settings for trial in each.trials):
-        lines.append("the sweep has not finished, so its ranking may change")
+    comparisons = [_compare_with_rivals(sweep, each) for each in rankings]
+    if len(rankings) > 1:
+        pairs = zip(rankings, comparisons, strict=True)
+        comparisons = [[f"at {ranking.label}, {line}" for line in lines] for ranking, lines in pairs]
+
+    needs_answers = objective in TARGET_OBJECTIVES or rankings[0].label or not comparisons[0]
+    answers = [answer(sweep, each) for each in rankings] if needs_answers else []
+    advice = [line for each in rankings for line in _advise(sweep, each)]
+    return Verdict(answers, _doubts(sweep, rankings), comparisons, [*dict.fromkeys(advice)])
+
+
+def _doubts(sweep: Sweep, rankings: Sequence[Ranking]) -> list[str]:
+    trials = [trial for ranking in rankings for setting in ranking.settings for trial in setting.trials]
+    doubts = []
+    if any(trial.end == "unfinished" for trial in trials):
+        doubts.append("the sweep has not finished, so its ranking may change")
+    if TIME_OBJECTIVES.intersection(sweep.settings.tune.objectives) or sweep.settings.target is not None:
+        swarms = [each.node_uses for each in trials if each.baseline not in ("ddp", "one_peer")]
+        doubts += timing_doubts([each.node_uses for each in trials], compared=swarms)
+    return doubts
+
+
+def _compare_with_rivals(sweep: Sweep, ranking: Ranking) -> list[str]:
+    """Compares the best setting with the default or the next setting, and with the best of each other method."""
+    objective = sweep.settings.tune.objectives[0]
+    settings, best = ranking.settings, ranking.best
+    if best is None or not best.values(objective):
+        return []
+
+    others = [each for each in settings if each is not best]
     rival = next((each for each in others if each.is_default), None)
     rival = rival or next((each for each in others if not each.baseline and each.values(objective)), None)
     rivals = [each for each in others if each is rival]
-    rivals += [each for each in others if each.baseline and each is not rival]
-    # DDP has the config's own values, so only its gap to the default is the cost of gossip.
-    default = next((each for each in settings if each.is_default and each.values(objective)), best)
-    lines += [_describe(default if each.baseline == "ddp" else best, each, settings, objective) for each in rivals]
+    rivals += [
+        each for each in best_of_each_method(others) if each.method not in (None, best.method) and each is not rival
+    ]
     if not rivals:
-        lines.append(f"{_name(best)} is the only setting that has finished")
-    elif len(best.values(objective)) == 1 and not sweep.seeds and sweep.settings.tune.scheduler != "pbt":
-        fix = "write space.seed as a grid" if "seed" in sweep.space else "set tune.seeds=3"
+        return [f"{best.name} is the only setting with a result"]
+
+    # DDP has the config's own values, so only its gap to the default is the cost of gossip in quality.
+    default = next((each for each in settings if each.is_default and each.values(objective)), best)
+    beside_ddp = best if objective in TARGET_OBJECTIVES else default
+    return [_describe(sweep, beside_ddp if each.baseline == "ddp" else best, each, settings) for each in rivals]
+
+
+def _advise(sweep: Sweep, ranking: Ranking) -> list[str]:
+    tune, target = sweep.settings.tune, sweep.settings.target
+    objective = tune.objectives[0]
+    settings, best = ranking.settings, ranking.best
+    if best is None:
+        return []
+    if not best.values(objective):
+        if target is None or objective not in TARGET_OBJECTIVES:
+            return []
+        return [f"to rank the same trials by an easier target, add --resume {target.key}=VALUE"]
+
+    lines = []
+    if len(settings) > 1 and len(best.values(objective)) == 1 and not sweep.seeds and tune.scheduler != "pbt":
+        fix = "write space.seed as a grid" if "seed" in sweep.space else "add --resume tune.seeds=3"
         lines.append(f"{fix} to repeat the leaders with other seeds")
-    if sweep.seeds and (key := sweep.key_without_default()) is not None:
+    if sweep.seeds and not tune.variants and (key := sweep.key_without_default()) is not None:
         lines.append(f"there is no default to compare with: set {key} in the config to one of its swept values")
-    return [*lines, *_side_effect_warnings(sweep, settings), *_timing_warnings(sweep, settings)]
+    lines += _side_effect_warnings(sweep, settings)
+    if objective not in TIME_OBJECTIVES:  # for a time, the pace that a method chooses is a part of its result
+        lines += _timing_warnings(sweep, settings)
+    return lines
 
 
 def _side_effect_warnings(sweep: Sweep, settings: Sequence[Setting]) -> list[str]:
@@ -151,23 +228,48 @@ def _round_differences(trials: Sequence[Outcome]) -> str:
     return " and ".join(differences)
 
 
-def _describe(best: Setting, other: Setting, settings: Sequence[Setting], objective: Objective) -> str:
-    one, two, metric = _name(best), _name(other), objective_metric_name(objective)
-    if (found := compare(best, other, settings, objective)) is None:
-        return f"{one} cannot be compared with {two}, which has no {metric} for its seeds"
-    gap = f"by {abs(found.gain):.3g} in {metric}"
-    position = f"{one} is {'ahead of' if found.gain > 0 else 'behind'} {two} {gap}"
-    position = position if found.gain else f"{one} equals {two} in {metric}"
-    noise = f"(with {found.num_seeds} seeds, luck explains up to {found.noise:.2g})"
-    if found.num_seeds == 1:
-        text = f"{position}, but one seed cannot tell that from noise"
-    elif abs(found.gain) <= found.noise:
-        text = f"{position}, which is within the noise {noise}"
+def _describe(sweep: Sweep, best: Setting, other: Setting, settings: Sequence[Setting]) -> str:
+    objective = sweep.settings.tune.objectives[0]
+    found = compare(best, other, settings, objective)
+    num_failed = sum(trial.end == "failed" for trial in other.by_seed.values())
+    num_short = other.num_misses("bytes_to_target") - num_failed if objective in TARGET_OBJECTIVES else 0
+
+    parts = []
+    if found is not None:
+        parts.append(_describe_gap(best, other, found, objective))
+    elif not (num_failed or num_short):
+        metric = objective_metric_name(objective)
+        parts.append(f"{best.name} cannot be compared with {other.name}, which has no {metric} for its seeds")
+    if num_short and sweep.settings.target is not None:
+        closest = f"its best {sweep.settings.target.score.label} is {closest_score(sweep, other):.4g}"
+        misses = f"{other.name} misses the target with {format_count(num_short, 'seed')}"
+        parts.append(misses if other.values(objective) else f"{misses}; {closest}")
+    if num_failed:
+        parts.append(f"{other.name} has failed with {format_count(num_failed, 'seed')}")
+
+    has_traffic = found is not None and objective not in TARGET_OBJECTIVES
+    return "; ".join(parts) + (_describe_traffic(best, other) if has_traffic else "")
+
+
+def _describe_gap(best: Setting, other: Setting, found: Comparison, objective: Objective) -> str:
+    one, two, metric = best.name, other.name, objective_metric_name(objective)
+    if objective == "seconds_to_target":
+        own_s, other_s = (format_amount(each.mean.metrics[metric]) for each in (best, other))
+        position = clear_position = f"{one} takes {own_s} s and {two} {other_s} s"
+        luck = f"a factor of {format_ratio(math.exp(min(found.noise, _MAX_LOG_FACTOR)))}"
     else:
-        text = f"{one} is {'better' if found.gain > 0 else 'worse'} than {two} {gap}, which is beyond the noise {noise}"
-    if num_failed := sum(trial.end == "failed" for trial in other.by_seed.values()):
-        text += f"; {two} has failed with {format_count(num_failed, 'seed')}"
-    return text + _describe_traffic(best, other)
+        gap = f"by {abs(found.gain):.3g} in {metric}"
+        position = f"{one} is {'ahead of' if found.gain > 0 else 'behind'} {two} {gap}"
+        position = position if found.gain else f"{one} equals {two} in {metric}"
+        clear_position = f"{one} is {'better' if found.gain > 0 else 'worse'} than {two} {gap}"
+        luck = f"{found.noise:.2g}"
+
+    noise = f"(with {found.num_seeds} seeds, luck explains up to {luck})"
+    if found.num_seeds == 1:
+        return f"{position}, but one seed cannot tell that from noise"
+    if abs(found.gain) <= found.noise:
+        return f"{position}, which is within the noise {noise}"
+    return f"{clear_position}, which is beyond the noise {noise}"
 
 
 def _describe_traffic(best: Setting, other: Setting) -> str:
@@ -184,7 +286,3 @@ def _describe_traffic(best: Setting, other: Setting) -> str:
     if ratio <= 1 / _BYTES_FACTOR:
         return f"; it sends {100 * ratio:.3g}% of the bytes"
     return ""
-
-
-def _name(setting: Setting) -> str:
-    return {"default": "the default", "baseline ddp": "DDP"}.get(setting.label, setting.label)

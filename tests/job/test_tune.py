@@ -124,11 +124,12 @@ def test_tensorboard_has_hparams_and_peer_curves_for_every_trial(sweep: Run) -> 
     board = EventMultiplexer().AddRunsFromDirectory(str(sweep.run_dir))
     board.Reload()
     sessions = board.PluginRunToTagToContent(metadata.PLUGIN_NAME)
-    assert metadata.EXPERIMENT_TAG in sessions["."]
     for trial in ("trial-001", "trial-002"):
-        started = metadata.parse_session_start_info_plugin_data(sessions[trial][metadata.SESSION_START_INFO_TAG])
+        started = metadata.parse_session_start_info_plugin_data(
+            sessions[f"{trial}/hparams"][metadata.SESSION_START_INFO_TAG]
+        )
         assert {"gossip.alpha", "optimizer.lr"} <= set(started.hparams)
-        assert metadata.SESSION_END_INFO_TAG in sessions[trial]
+        assert metadata.SESSION_END_INFO_TAG in sessions[f"{trial}/hparams"]
         assert board.Tensors(trial, "trial/peer_accuracy")
         for run in ("peer-00", "peer-01", "swarm"):
             assert board.Tensors(f"{trial}/{run}", "train/loss")
@@ -141,7 +142,7 @@ def test_interrupted_sweep_resumes_unfinished_trial_from_checkpoint(ray: str, tm
         *PACED,
         "train.local_steps=1500",  # 20 s: the first result and the interrupt together can take 8 s
         "checkpoint.every_steps=50",
-        "space.gossip.steps.grid=[10, 20]",
+        "space.optimizer.lr.grid=[0.05, 0.02]",
         "tune.scheduler=none",
         "tune.seeds=1",
         "tune.max_concurrent=1",
@@ -173,16 +174,17 @@ def test_interrupted_sweep_resumes_unfinished_trial_from_checkpoint(ray: str, tm
 
 
 @pytest.mark.slow
-def test_sweep_fails_when_all_trials_fail(ray: str, tmp_path: Path) -> None:
-    words = ("swarm.num_peers=1", "gossip.steps=10", "space.optimizer.lr.grid=[1000]", "tune.max_failures=0")
+def test_diverged_trial_runs_once_and_fails_the_sweep(ray: str, tmp_path: Path) -> None:
+    words = ("swarm.num_peers=1", "gossip.steps=10", "space.optimizer.lr.grid=[1000]")
     with Run(tmp_path / "sweep", *words, command="tune", address=ray) as run:
         assert run.finish().code == 1, run
     assert (report(run)["best"], report(run)["trials"]["failed"]) == (None, 1)
     assert "DivergedError" in run.stderr
     with Run(tmp_path / "sweep", "--resume", command="tune", address=ray) as again:
         assert again.finish().code == 1, again
-    assert [path.name for path in run.run_dir.glob("trial-*")] == ["trial-001"], "it is tried again in its own folder"
-    assert (run.run_dir / "trial-001" / "attempt-1").is_dir()
+    assert [path.name for path in run.run_dir.glob("trial-*")] == ["trial-001"]
+    assert (run.stderr + again.stderr).count("trial-001 starts") == 1
+    assert "DivergedError" in report(again)["ranking"][0]["cause"]
 
 
 def test_run_dir_of_earlier_sweep_is_rejected(tmp_path: Path) -> None:

@@ -110,6 +110,12 @@ def config_text_panel(config: Config) -> Any:
     return _tensorboard_summary_value("config", "text", f"```yaml\n{dump(config)}```".encode())
 
 
+def plain_text_panel(tag: str, lines: Iterable[str]) -> Any:
+    """Returns a list of sentences as a `Summary.Value`."""
+    text = "\n".join(f"- {_format_cell(line)}" for line in lines)
+    return _tensorboard_summary_value(tag, "text", text.encode(errors="replace"))
+
+
 def summary_text_panel(summary: Mapping[str, Any]) -> Any:
     """Returns a table of the summary as a `Summary.Value`. Lists of objects are left out."""
     values = {key: value for key, value in summary.items() if key != "recovery"}

@@ -22,6 +22,7 @@ from ray_gossip.telemetry.run_log import RunLog
 from ray_gossip.telemetry.warnings.diagnostics import DETECTORS
 from ray_gossip.telemetry.warnings.training import SlowestPeerDetector
 from ray_gossip.tuning import sweep as sweeps
+from ray_gossip.tuning.resume import load_resumed_sweep
 from tests.unit.telemetry_records import progress, started
 
 PACKAGE = Path(ray_gossip.__file__).parent
@@ -117,8 +118,6 @@ def test_config_pickled_without_the_key_silences_nothing():
     assert pickle.loads(pickle.dumps(config)).silence == ()
 
 
-def test_sweep_resumes_with_other_silenced_codes():
-    space = "space.gossip.alpha.grid=[0.5,1]"
-    saved = sweeps.load(None, [space])
-    assert sweeps.load(None, [space, "silence=side_effect"]).can_continue(saved)
-    assert not sweeps.load(None, [space, "seed=1"]).can_continue(saved)
+def test_sweep_resumes_with_other_silenced_codes(tmp_path):
+    (tmp_path / "sweep.yaml").write_text(sweeps.load(None, ["space.gossip.alpha.grid=[0.5,1]"]).dump())
+    assert load_resumed_sweep(str(tmp_path), None, ["silence=side_effect"]).base.silence == ("side_effect",)

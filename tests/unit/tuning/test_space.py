@@ -141,7 +141,10 @@ def test_finite_space_is_sampled_without_repetition_until_exhausted():
 
 def test_each_random_sample_is_combined_with_full_grid():
     drawn = points(
-        "space.gossip.schedule.grid=[grid, ring]", "space.gossip.alpha.uniform=[0.5, 1]", "tune.num_samples=3"
+        "gossip.group_size=2",
+        "space.gossip.schedule.grid=[grid, ring]",
+        "space.gossip.alpha.uniform=[0.5, 1]",
+        "tune.num_samples=3",
     )
     assert [point["gossip.schedule"] for point in drawn] == ["grid", "ring"] * 3
     assert len({point["gossip.alpha"] for point in drawn}) == 3
@@ -229,7 +232,9 @@ def test_baseline_trials_come_first_and_use_base_values():
     assert {point["baseline"] for point in others} == {"none"}
 
 
-@pytest.mark.parametrize("name", ["tune_digits.yaml", "tune_cifar10.yaml"])
+@pytest.mark.parametrize(
+    "name", ["tune_digits.yaml", "tune_cifar10.yaml", "tune_methods.yaml", "tune_methods_cifar10.yaml"]
+)
 def test_example_sweeps_are_valid_and_survive_save_and_load(name, tmp_path):
     shipped = sweeps.load(CONFIGS / name, ())
     (tmp_path / "sweep.yaml").write_text(shipped.dump())
@@ -262,6 +267,20 @@ def test_sweep_lists_valid_swarm_configs_before_running():
         ("min_group_size", [2, 4], ["gossip.matchmaking_s=0.1"], [2, 4]),
         ("min_group_size", [2, 4], ["tune.scheduler=pbt"], [2, 4]),
         ("alpha", [0.5, 1], ["gossip.group_size=1"], [1]),
+        ("schedule", ["ring", "random", "grid", "all"], [], ["grid"]),
+        ("schedule", ["ring", "random", "grid", "all"], ["gossip.group_size=2"], ["ring", "random", "grid", "all"]),
+        ("overlap", [True, False], ["gossip.delay=0"], [True]),
+        ("delay", [0, 1], ["gossip.group_size=1"], [0]),
+        ("steps", [5, 10], ["swarm.num_peers=1"], [5]),
+        ("steps", ["auto", 20, 50], ["gossip.outer=nesterov", "gossip.compression=none"], ["auto", 50]),
+        ("compression", ["auto", "none", "4bit"], ["gossip.steps=20"], ["auto", "4bit"]),
+        ("outer_lr", [0.5, 0.7], [], [0.7]),
+        ("outer_lr", [0.5, 0.7], ["gossip.outer=nesterov", "gossip.steps=20"], [0.5, 0.7]),
+        ("cross_every", [2, 8], [], [2]),
+        ("rescale", [True, False], [], [True]),
+        ("rescale", [True, False], ["optimizer.name=AdamW"], [True, False]),
+        ("equal_steps", [True, False], [], [True, False]),
+        ("fragments", [1, 2], ["engine=hivemind"], [1]),
     ],
 )
 def test_points_that_cannot_differ_run_once(key, values, words, kept):
@@ -277,6 +296,23 @@ def test_sweep_says_once_at_its_start_what_a_setting_turns_off(searcher):
     settings = "gossip.fragments=4", "gossip.compression=4bit", "optimizer.name=AdamW"
     (notice,) = sweep(ALPHA, *settings, f"tune.searcher={searcher}").sample_points()[1]
     assert "turns off gossip.rescale" in notice.text
+
+
+@pytest.mark.parametrize(
+    ("key", "values", "words"),
+    [
+        ("gossip.schedule", ["grid", "ring"], []),
+        ("data.dirichlet_alpha", [0.1, 7.0], []),
+        ("optimizer.gamma", [0.1, 0.5], []),
+        ("optimizer.lr", [0.1, 0.5], [LOOP, "tune.objectives=max:a"]),
+        ("data.batch_size", [8, 16], [LOOP, "tune.objectives=max:a"]),
+    ],
+)
+def test_sweep_skips_a_key_with_the_words_of_a_run(key, values, words):
+    varied = sweep(f"space.{key}.grid={values}", *words)
+    (_,), (notice,) = varied.sample_points()
+    (of_run,) = configs.unused_setting_notices(varied.config({key: values[-1]}))
+    assert notice.text.endswith(f"; {of_run}")
 
 
 def test_shipped_gossip_sweep_varies_all_three_settings():

@@ -16,10 +16,11 @@ from ray_gossip.api import launch
 from ray_gossip.errors import ConfigError
 from ray_gossip.tuning import plots
 from ray_gossip.tuning import sweep as sweeps
-from ray_gossip.tuning.outcome import rank_settings
+from ray_gossip.tuning.outcome import rank_conditions, rank_settings
 from ray_gossip.tuning.progress import Progress
 from ray_gossip.tuning.progress_csv import ProgressCsv
-from ray_gossip.tuning.report import _best_config_yaml, build_report, print_report
+from ray_gossip.tuning.report import _best_config_yaml, build_report
+from ray_gossip.tuning.report_text import print_report
 from tests.unit.tuning.test_tuning import ATrial, an_outcome
 
 KEY = "train.loop_args.text"
@@ -58,7 +59,8 @@ def test_progress_csv_keeps_earlier_columns_after_resume(tmp_path):
 def test_progress_line_lists_available_metrics_when_objective_is_missing():
     result = {"local_step": 5, "val_loss": 1.0, "live_peers": 2, "peer_loss": math.nan, "config/lr": 1, "done": False}
     assert (
-        Progress(["min:val_los"])._describe_progress(result) == "at step 5, val_los not reported so far, only val_loss"
+        Progress(loop_sweep("tune.baselines=all", objective="min:val_los").settings, int)._describe_progress(result)
+        == "at step 5, val_los not reported so far, only val_loss"
     )
 
 
@@ -79,7 +81,7 @@ def test_ranking_table_shows_names_and_values_verbatim(text):
     sweep = loop_sweep(f"space.{KEY}.grid={json.dumps([text, 'b'])}", objective=f"min:{text}")
     report = build_report(sweep, [outcome_with(text, text)], place="/my runs/it's")
     print_report(report, stream=(stream := io.StringIO()))
-    heading, row, *others = stream.getvalue().strip().splitlines()
+    heading, row, *others = stream.getvalue().partition("\n\n")[2].splitlines()
     assert heading.split()[3] == text
     assert row.split()[1:4] == [f"text={text}", "1", "0.25"]
     assert ["best", "ray-gossip", "train", "/my runs/it's/best.yaml"] in [
@@ -90,7 +92,7 @@ def test_ranking_table_shows_names_and_values_verbatim(text):
 def test_plots_do_not_parse_dollar_signs_as_math():
     text = r"$\nope_$"
     sweep = loop_sweep(f"space.{KEY}.grid={json.dumps([text, 'b'])}", objective=f"min:{text}")
-    assert set(plots.draw_plots(sweep, rank_settings(sweep, [outcome_with(text, text)]))) > set(sweeps.PLOT_FILES)
+    assert set(plots.draw_plots(sweep, rank_conditions(sweep, [outcome_with(text, text)]))) > set(sweeps.PLOT_FILES)
 
 
 @pytest.mark.parametrize(

@@ -3,18 +3,14 @@
 import itertools
 import json
 import math
-import pickle
 from collections import Counter
 from dataclasses import replace
 from functools import partial
-from pathlib import Path
 from types import SimpleNamespace
 
 import pytest
 from ray import tune
 from ray.tune.execution.tune_controller import TuneController
-from tensorboard.backend.event_processing.plugin_event_multiplexer import EventMultiplexer
-from tensorboard.plugins.hparams import metadata
 
 from ray_gossip.config import parse
 from ray_gossip.driver.resources import num_swarms_that_fit
@@ -23,17 +19,17 @@ from ray_gossip.events.records import Reported
 from ray_gossip.telemetry import SwarmState
 from ray_gossip.tuning import plots
 from ray_gossip.tuning import sweep as sweeps
-from ray_gossip.tuning.hparams import HParamsLogger, write_hparams_columns
+from ray_gossip.tuning.importance import hyperparameter_importance
+from ray_gossip.tuning.measurements import latest_step_measured_by_all
 from ray_gossip.tuning.metrics import HOPELESS, Scores, comparable_objective_value
-from ray_gossip.tuning.outcome import Outcome, pareto_front, rank_settings, rank_trials
-from ray_gossip.tuning.plots import hyperparameter_importance
+from ray_gossip.tuning.outcome import Outcome, pareto_front, rank_conditions, rank_trials
 from ray_gossip.tuning.results import build_outcome
-from ray_gossip.tuning.search import build_scheduler, build_searcher
+from ray_gossip.tuning.search import Points, build_scheduler
 from ray_gossip.tuning.session import check_saved_state
 from ray_gossip.tuning.spent import Spent
 from ray_gossip.tuning.sweep import PLOT_FILES, RANKING_PLOT
 from ray_gossip.tuning.trial import WithinTrial
-from tests.unit.telemetry_records import a_config, a_swarm, evaluation, fold, lost, progress, report, reported, started
+from tests.unit.telemetry_records import a_config, a_swarm, evaluation, fold, lost, report, reported, started
 
 
 def a_sweep(*words):
@@ -81,59 +77,6 @@ def an_outcome(name, end, accuracy, megabytes=1.0, *, lr=0.1):
     return Outcome(name, {"optimizer.lr": lr}, end, history[-1], history, cause="", num_failures=0)
 
 
-class TestTrialMetrics:
-    def test_trial_metrics_use_latest_step_that_all_live_peers_have_evaluated(self):
-        state = a_swarm(3)
-        scores = Scores(state, target_accuracy=None)
-        fold(state, [started(0), started(1), started(2), evaluation(0, 50, 0.5), evaluation(1, 100, 0.7)])
-        assert scores.latest_step_evaluated_by_all() == 0
-        fold(state, [lost(2)])
-        assert scores.latest_step_evaluated_by_all() == 50
-        assert scores.compute_trial_metrics(local_step=50)["peer_accuracy"] == pytest.approx(0.6)
-        assert scores.compute_trial_metrics(local_step=50)["lost_peers"] == 1
-
-    def test_trial_metrics_leave_out_later_evaluations_of_fast_peers(self):
-        state = a_swarm(2)
-        scores = Scores(state, target_accuracy=None)
-        for record in (evaluation(0, 50, 0.5), evaluation(0, 100, 0.9), evaluation(1, 50, 0.6)):
-            fold(state, [record])
-            scores.observe(record)
-        assert scores.compute_trial_metrics(local_step=50)["peer_accuracy"] == pytest.approx(0.55)
-
-    def test_ddp_baseline_counts_bytes_of_ring_all_reduces_of_gradients(self):
-        state = a_swarm(1)
-        fold(state, [progress(0, 10)])
-        metrics = Scores(state, target_accuracy=None, num_ddp_ranks=4).compute_trial_metrics(local_step=10)
-        assert metrics["bytes_sent"] == 10 * 4 * (2 * 3 / 4) * 19_600
-
-    def test_time_and_bytes_spent_are_recorded_when_accuracy_first_reaches_target(self):
-        state = a_swarm(1)
-        scores = Scores(state, target_accuracy=0.8)
-        fold(state, [started(0), progress(0, 10, wall_time=1000.0), report(0, 1), evaluation(0, 50, 0.7)])
-        assert math.isnan(scores.compute_trial_metrics(local_step=50)["bytes_to_target"])
-        fold(state, [progress(0, 90, wall_time=1030.0), report(0, 2), evaluation(0, 100, 0.8)])
-        reached = scores.compute_trial_metrics(local_step=100)
-        assert (reached["seconds_to_target"], reached["bytes_to_target"]) == (30.0, 2_000_000)
-        fold(state, [report(0, 3)])
-        assert scores.compute_trial_metrics(local_step=150)["bytes_to_target"] == 2_000_000
-
-    def test_trial_metrics_resume_from_checkpoint_values(self):
-        first, second = a_swarm(1), a_swarm(1)
-        fold(first, [started(0), progress(0, 10, wall_time=1000.0), report(0, 1), evaluation(0, 50, 0.7)])
-        fold(first, [progress(0, 60, wall_time=1020.0)])
-        before = Scores(first, target_accuracy=0.6).compute_trial_metrics(local_step=50)
-        scores = Scores(second, target_accuracy=0.6, before=before)
-        assert scores.compute_trial_metrics(local_step=50) | {"live_peers": 1} == pytest.approx(
-            before | {"samples_per_s": 0, "share_done": 0, "train_loss": math.nan, "consensus_distance": math.nan},
-            nan_ok=True,
-        )
-        fold(second, [started(0), progress(0, 70, wall_time=2000.0), report(0, 7), evaluation(0, 100, 0.8)])
-        fold(second, [progress(0, 110, wall_time=2005.0)])
-        after = scores.compute_trial_metrics(local_step=100)
-        assert (after["train_s"], after["bytes_sent"], after["rounds_averaged"]) == (25.0, 2_000_000, 2)
-        assert (after["peer_accuracy"], after["seconds_to_target"]) == (0.8, 20.0)
-
-
 class TestRanking:
     def test_unfinished_trial_is_ranked_by_peer_accuracy(self):
         stopped = {"merged_accuracy": math.nan, "peer_accuracy": 0.4, "bytes_to_target": math.nan}
@@ -175,10 +118,10 @@ class TestRanking:
     def test_sweep_plots_are_drawn_from_partial_results(self):
         sweep = a_sweep("space.optimizer.lr.loguniform=[0.01, 0.2]")
         some = [an_outcome("best", "finished", 0.9), an_outcome("stopped", "stopped_early", 0.4, lr=0.02)]
-        assert set(plots.draw_plots(sweep, rank_settings(sweep, some))) == {*PLOT_FILES, RANKING_PLOT}
+        assert set(plots.draw_plots(sweep, rank_conditions(sweep, some))) == {*PLOT_FILES, RANKING_PLOT}
         assert plots.draw_plots(sweep, []) == {}
         begun = Outcome("begun", {"optimizer.lr": 0.1}, "unfinished", {"local_step": 0}, [], cause="", num_failures=0)
-        plots.draw_plots(sweep, rank_settings(sweep, [begun]))  # without a warning
+        plots.draw_plots(sweep, rank_conditions(sweep, [begun]))  # without a warning
 
 
 def a_trial(point):
@@ -192,11 +135,11 @@ class TestStoredTrials:
     @pytest.mark.parametrize("values", ["betas.grid=[[0.9, 0.98], [0.9, 0.999]]", "grid=[{eps: 1e-8}, {eps: 1e-7}]"])
     def test_importance_and_plots_handle_list_and_dict_valued_hyperparameters(self, values):
         sweep = a_sweep("optimizer.name=Adam", f"space.optimizer.args.{values}", "space.seed.grid=[1, 2, 3, 4]")
-        outcomes = [build_outcome(a_trial(point), [], []) for point in sweep.sample_points()[0]]
+        outcomes = [build_outcome(a_trial(point), []) for point in sweep.sample_points()[0]]
         for number, outcome in enumerate(outcomes):
             outcome.metrics.update(an_outcome("", "finished", 0.5 + number / 20).metrics)
         assert hyperparameter_importance(sweep, outcomes).keys() == sweep.space.keys()
-        assert set(plots.draw_plots(sweep, rank_settings(sweep, outcomes))) > set(PLOT_FILES)
+        assert set(plots.draw_plots(sweep, rank_conditions(sweep, outcomes))) > set(PLOT_FILES)
 
     def test_checkpoints_written_while_trial_stops_are_removed(self, tmp_path):
         spent, trial, folder = Spent(str(tmp_path)), "trial-001", tmp_path / "trial-001" / "checkpoints"
@@ -209,13 +152,19 @@ class TestStoredTrials:
         assert not folder.exists()
 
 
-def test_tensorboard_hparams_are_written_when_baseline_has_no_value_for_swept_key(tmp_path):
-    sweep = a_sweep("space.train.clip_norm.loguniform=[0.1, 10]", "tune.baselines=all")
-    write_hparams_columns(tmp_path, sweep)
-    assert list(tmp_path.iterdir())
-
-
 class TestEarlyStopping:
+    @pytest.mark.parametrize("other", [{"emulate.mbit_per_s": 10}, {"variant": "pairs"}, {}])
+    def test_trial_is_compared_only_within_its_condition_and_variant(self, other):
+        words = ("space.emulate.mbit_per_s.grid=[10, 100]", "tune.variants={gossip: {}, pairs: {gossip.group_size: 2}}")
+        asha = build_scheduler(a_sweep(*words, "tune.scheduler=asha"), max_steps=400, num_at_once=4, place="nowhere")
+        good, bad = ATrial("good"), ATrial("bad")
+        good.config = {"emulate.mbit_per_s": 100, "variant": "gossip"}
+        bad.config = good.config | other
+        for trial in (good, bad):
+            asha.on_trial_add(None, trial)
+        asha.on_trial_result(None, good, result(50, 0.9))
+        assert asha.on_trial_result(None, bad, result(50, 0.2)) == ("CONTINUE" if other else "STOP")
+
     def test_asha_stops_bad_trials_but_not_baselines_or_unevaluated_trials(self):
         sweep = a_sweep("space.seed.choice=[0]", "tune.baselines=all", "tune.scheduler=asha")
         asha = build_scheduler(sweep, max_steps=400, num_at_once=4, place="nowhere")
@@ -296,11 +245,13 @@ class TestPopulationBasedTraining:
 class TestSearcher:
     def test_searcher_suggests_points_in_order_then_finishes(self):
         sweep = a_sweep("space.seed.grid=[3, 1, 2]")
-        points = build_searcher(sweep, sweep.sample_points()[0])
+        points = Points(sweep, sweep.sample_points()[0])
         assert [points.suggest(name) for name in "abc"] == [{"seed": 3}, {"seed": 1}, {"seed": 2}]
+        for name in "abc":
+            points.on_trial_complete(name, {"finished": 1})
         assert points.suggest("d") == "FINISHED"
 
-    def test_optuna_suggests_baselines_first_then_only_valid_configs(self, tmp_path):
+    def test_optuna_suggests_baselines_first_then_only_valid_configs(self):
         sweep = a_sweep(
             "space.gossip.group_size.choice=[2, 4]",
             "space.gossip.min_group_size.choice=[2, 3, 4]",
@@ -308,7 +259,7 @@ class TestSearcher:
             "tune.baselines=hivemind",
             "tune.num_samples=13",
         )
-        points = build_searcher(sweep, sweep.sample_points()[0])
+        points = Points(sweep, sweep.sample_points()[0])
         assert points.suggest("first")["baseline"] == "hivemind"
         points.on_trial_complete("first", result(400, 0.9, merged=0.9))
         for number in range(12):
@@ -316,10 +267,6 @@ class TestSearcher:
             assert point["baseline"] == "none"
             sweep.config(point)
             points.on_trial_complete(f"trial {number}", result(50, 0.5))
-        points.save(str(tmp_path / "state"))
-        again = build_searcher(sweep, sweep.sample_points()[0])
-        again.restore(str(tmp_path / "state"))
-        assert again.suggest("another")["baseline"] == "none"
 
 
 @pytest.mark.parametrize(
@@ -337,70 +284,12 @@ def test_concurrent_trial_count_is_limited_by_cluster_resources(peers, placement
     assert num_swarms_that_fit(swarm, [{"CPU": 64.0, "GPU": float(gpus)} for gpus in nodes]) == fit
 
 
-def test_hparams_logger_keeps_no_results_in_memory_and_survives_restart(tmp_path):
-    logger = HParamsLogger(a_sweep("space.optimizer.lr.uniform=[0.01, 0.2]"))
-    trial = ATrial("trial-001")
-    trial.local_path, trial.config = str(tmp_path / "trial-001"), {"optimizer.lr": 0.1}
-    trial.init_local_path = Path(trial.local_path).mkdir
-    logger.log_trial_start(trial)
-    before = len(pickle.dumps(logger))
-    for step in (50, 100, 150):
-        logger.log_trial_result(1, trial, {"local_step": step, "peer_accuracy": 0.5})
-    assert len(pickle.dumps(logger)) == before
-    trial.config = {"optimizer.lr": 0.2}
-    logger.log_trial_start(trial)
-    logger.log_trial_result(1, trial, {"local_step": 200, "peer_accuracy": 0.5})
-    logger.log_trial_end(trial)
-    board = EventMultiplexer().AddRunsFromDirectory(str(tmp_path))
-    board.Reload()
-    assert [event.step for event in board.Tensors("trial-001", "trial/peer_accuracy")] == [50, 100, 150, 200]
-    session = board.PluginRunToTagToContent(metadata.PLUGIN_NAME)["trial-001"][metadata.SESSION_START_INFO_TAG]
-    assert metadata.parse_session_start_info_plugin_data(session).hparams["optimizer.lr"].number_value == 0.2
-    assert [event.step for event in board.Tensors("curves/001 lr=0.1", "0. sweep/test accuracy")] == [50, 100, 150]
-
-
-def test_hparams_have_a_value_of_one_type_in_every_column(tmp_path):
-    logger = HParamsLogger(a_sweep("space.gossip.steps.grid=[auto, 20]", "tune.baselines=ddp", "tune.seeds=2"))
-    trial = ATrial("trial-002")
-    trial.local_path, trial.config = str(tmp_path / "trial-002"), {"gossip.steps": 20, "baseline": "none"}
-    trial.init_local_path = Path(trial.local_path).mkdir
-    logger.log_trial_start(trial)
-    board = EventMultiplexer().AddRunsFromDirectory(str(tmp_path))
-    board.Reload()
-    session = board.PluginRunToTagToContent(metadata.PLUGIN_NAME)["trial-002"][metadata.SESSION_START_INFO_TAG]
-    values = metadata.parse_session_start_info_plugin_data(session).hparams
-    assert {*values} == {"gossip.steps", "trial.baseline", "seed"}
-    assert (values["gossip.steps"].string_value, values["seed"].number_value) == ("20", 0)
-
-
-def test_hparams_begin_with_objective_and_costs(tmp_path):
-    write_hparams_columns(tmp_path, a_sweep("space.gossip.steps.grid=[auto, 20]", "tune.objectives=merged_loss"))
-    board = EventMultiplexer().AddRunsFromDirectory(str(tmp_path))
-    board.Reload()
-    content = board.PluginRunToTagToContent(metadata.PLUGIN_NAME)["."][metadata.EXPERIMENT_TAG]
-    metrics = metadata.parse_experiment_plugin_data(content).metric_infos
-    assert [each.display_name for each in metrics[:3]] == ["merged_loss", "bytes_sent", "train_s"]
-
-
-def test_hparams_name_the_ddp_baseline_and_leave_out_its_seconds(tmp_path):
-    logger = HParamsLogger(a_sweep("space.gossip.steps.grid=[auto, 20]", "tune.baselines=ddp"))
-    trial = ATrial("trial-001")
-    trial.local_path, trial.config = str(tmp_path / "trial-001"), {"gossip.steps": 20, "baseline": "ddp"}
-    trial.init_local_path = Path(trial.local_path).mkdir
-    logger.log_trial_result(1, trial, {"local_step": 50, "peer_accuracy": 0.5, "train_s": 3.0})
-    board = EventMultiplexer().AddRunsFromDirectory(str(tmp_path))
-    board.Reload()
-    session = board.PluginRunToTagToContent(metadata.PLUGIN_NAME)["trial-001"][metadata.SESSION_START_INFO_TAG]
-    assert metadata.parse_session_start_info_plugin_data(session).group_name == "001 ddp"
-    assert {*board.PluginRunToTagToContent("scalars")["trial-001"]} == {"trial/local_step", "trial/peer_accuracy"}
-
-
 def test_trial_history_keeps_first_and_last_result_per_evaluation():
     results = [
         {"local_step": 50 * (number // 100), "bytes_sent": number, "iterations_since_restore": 1 + number}
         for number in range(1000)
     ]
-    found = build_outcome(a_trial({}), results, ["local_step", "bytes_sent"])
+    found = build_outcome(a_trial({}), results)
     assert [each["bytes_sent"] for each in found.history[:5]] == [0, 99, 100, 199, 200]
     assert found.metrics == found.history[-1] == {"local_step": 450, "bytes_sent": 999}
 
@@ -495,7 +384,7 @@ def test_resumed_median_scheduler_does_not_stop_retried_trial(tmp_path):
 @pytest.mark.parametrize("is_hopeless", [True, False], ids=["by its values", "by an outage"])
 def test_optuna_avoids_values_that_cause_trial_failures(is_hopeless):
     sweep = a_sweep("tune.searcher=optuna", "tune.num_samples=40", "space.optimizer.lr.uniform=[0.01, 1]", "seed=1")
-    search = build_searcher(sweep, [])
+    search = Points(sweep, [])
     points = []
     for number in range(40):
         point = search.suggest(str(number))
@@ -524,11 +413,11 @@ def reported_metrics(peer_index, step, **metrics):
 
 def test_reported_metrics_are_renamed_only_if_name_is_reserved():
     state = a_swarm(2)
-    scores = Scores(state, target_accuracy=None)
+    scores = Scores(state)
     fold(state, [reported_metrics(0, 20, accuracy=0.5, train_loss=1.0, bytes_sent=-1.0, done=1.0)])
-    assert scores.latest_step_evaluated_by_all() == 0
+    assert latest_step_measured_by_all(state) == 0
     fold(state, [reported_metrics(1, 10, accuracy=0.7, train_loss=2.0, done=1.0)])
-    assert scores.latest_step_evaluated_by_all() == 10
+    assert latest_step_measured_by_all(state) == 10
     metrics = scores.compute_trial_metrics(local_step=10)
     assert metrics["accuracy"] == pytest.approx(0.6)
     assert metrics["train_loss"] == pytest.approx(1.5)  # a loop has no built-in value
@@ -573,7 +462,7 @@ def test_trial_placement_group_is_used_only_if_bundles_match_swarm(bundles, fits
 
 def test_never_reported_objective_raises_at_end_of_trial():
     state = a_swarm(1)
-    scores = Scores(state, target_accuracy=None, objectives=["max:acuracy"])
+    scores = Scores(state, a_sweep("train.loop=a:b", "tune.objectives=max:acuracy", "tune.baselines=all").settings)
     fold(state, [reported_metrics(0, 10, accuracy=0.5)])
     scores.compute_trial_metrics(local_step=10)  # it may still be reported
     summary = {"merged_accuracy": None, "merged_loss": None, "consensus_distance": 0.0}
@@ -597,8 +486,8 @@ def test_asha_stops_custom_loop_trial_by_reported_metric():
     for trial, value, decision in ((good, 0.1, "CONTINUE"), (bad, 0.9, "STOP")):
         asha.on_trial_add(None, trial)
         assert asha.on_trial_result(None, trial, {"local_step": 60, "a": value}) == decision
-    seen = SimpleNamespace(_metric=None, _scheduler_alg=asha, _search_alg=build_searcher(sweep, []))
-    before = Scores(a_swarm(2), target_accuracy=None).compute_trial_metrics(local_step=0)
+    seen = SimpleNamespace(_metric=None, _scheduler_alg=asha, _search_alg=Points(sweep, []))
+    before = Scores(a_swarm(2)).compute_trial_metrics(local_step=0)
     TuneController._validate_result_metrics(seen, before)  # Tune must accept a result before the first report
 
 
@@ -608,6 +497,6 @@ def test_trial_metrics_say_what_its_rounds_did():
     for number, fields in enumerate(rounds):
         for peer in range(2):
             state.apply_record(replace(report(peer, number), **fields))
-    metrics = Scores(state, target_accuracy=None).compute_trial_metrics(local_step=0)
+    metrics = Scores(state).compute_trial_metrics(local_step=0)
     found = [metrics[f"rounds_{name}"] for name in ("per_peer", "missed_share", "rescaled_share")]
     assert found == pytest.approx([4, 0.2, 0.25])

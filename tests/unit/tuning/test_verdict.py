@@ -12,15 +12,16 @@ from ray_gossip import cli, config
 from ray_gossip.errors import ConfigError
 from ray_gossip.tuning import sweep as sweeps
 from ray_gossip.tuning.outcome import Outcome
-from ray_gossip.tuning.report import build_report, print_report, write_report
-from ray_gossip.tuning.search import build_searcher
+from ray_gossip.tuning.report import build_report, write_report
+from ray_gossip.tuning.report_text import print_report
+from ray_gossip.tuning.search import Points
 
 RATES = "space.optimizer.lr.grid=[0.01, 0.02, 0.03, 0.04, 0.06, 0.07, 0.08, 0.09]"  # the default is 0.05
 
 
 def run_sweep(sweep, accuracy):
     """Returns the outcomes, in which a config has `accuracy(config)`, or fails if that is None."""
-    searcher, outcomes = build_searcher(sweep, sweep.sample_points()[0]), []
+    searcher, outcomes = Points(sweep, sweep.sample_points()[0]), []
     while (point := searcher.suggest(name := f"trial-{len(outcomes) + 1:03d}")) != "FINISHED":
         value = accuracy(sweep.config(point))
         sent = 8e6 if point.get("baseline") == "ddp" else 1e6
@@ -82,7 +83,9 @@ def test_swept_seeds_are_ranked_by_their_mean_and_best_config_keeps_its_own(tmp_
     assert len(outcomes) == 6
     best = config.load(tmp_path / "best.yaml")
     assert (best.optimizer.lr, best.seed) == (0.05, 0)
-    earlier = {key: value for key, value in report.items() if key not in ("settings", "verdict", "gap_metric")}
+    earlier = {
+        key: value for key, value in report.items() if key not in ("settings", "conditions", "verdict", "gap_metric")
+    }
     for stored in (report, earlier):
         (tmp_path / "report.json").write_text(json.dumps(stored))
         assert cli.main(["status", str(tmp_path)]) == 0
@@ -117,14 +120,18 @@ def test_default_is_not_run_if_its_swarm_is_not_swept():
 
 def test_repeats_wait_for_running_trials_also_after_a_resume(tmp_path):
     sweep = sweeps.load(None, ["space.optimizer.lr.grid=[0.1]", "tune.seeds=2"])
-    first = build_searcher(sweep, sweep.sample_points()[0])
+    first = Points(sweep, sweep.sample_points()[0])
     assert (first.suggest("a"), first.suggest("b")) == ({"optimizer.lr": 0.1}, None)
     first.save(str(tmp_path / "state"))
-    (second := build_searcher(sweep, [])).restore(str(tmp_path / "state"))
+    stored = {"a": Outcome("trial-001", {"optimizer.lr": 0.1}, "unfinished", {}, [], "", 0)}
+    (second := Points(sweep, sweep.sample_points()[0], stored)).restore(str(tmp_path / "state"))
     second.on_trial_complete("a", {"finished": 1, "merged_accuracy": 0.9})
     repeats = [second.suggest(name) for name in "bcd"]
     assert [(each["optimizer.lr"], each["seed"]) for each in repeats] == [(0.05, 0), (0.05, 1), (0.1, 1)]
     assert all(map(sweeps.is_spared, repeats))
+    for name in "bcd":
+        assert second.suggest("e") is None
+        second.on_trial_complete(name, {"finished": 1, "merged_accuracy": 0.9})
     assert second.suggest("e") == "FINISHED"
 
 
@@ -188,6 +195,6 @@ def test_ranking_shows_range_of_rounds_over_seeds(tmp_path, capsys):
     first.metrics.update(rounds_per_peer=163, rounds_missed_share=0.1, rounds_rescaled_share=0, round_bits=2)
     second.metrics.update(rounds_per_peer=271, rounds_missed_share=0.1, rounds_rescaled_share=0.9, round_bits=4)
     print_report(write_report(sweep, [first, second], place=str(tmp_path), folder=tmp_path), stream=sys.stdout)
-    headings, row = capsys.readouterr().out.strip().splitlines()[:2]
+    headings, row = capsys.readouterr().out.strip().split("\n\n")[1].splitlines()
     assert headings.split()[-4:] == ["rounds", "missed", "rescaled", "bits"]
     assert row.split()[-4:] == ["163-271", "10%", "0%-90%", "2-4"]

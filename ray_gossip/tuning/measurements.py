@@ -1,0 +1,151 @@
+"""Joins the evaluations or reports of a swarm's peers, so that step, seconds, bytes and score belong to one moment.
+
+A trial's driver gets the records of each peer in batches, so its view of one peer may be many steps ahead of its view
+of another. The current totals of the swarm would therefore be later than the score.
+"""
+
+from __future__ import annotations
+
+import math
+from collections import defaultdict, deque
+from dataclasses import dataclass, replace
+from statistics import fmean
+
+from ray_gossip.events.records import Evaluation, PeerStarted, Record, Reported
+from ray_gossip.telemetry import PeerState, SwarmState, mean_metrics
+
+_MAX_LEAD = 10_000  # measurements that are kept of a peer that is ahead of the others
+
+
+@dataclass(frozen=True)
+class Measurement:
+    """The scores of a peer or a swarm at one step, and its costs until then."""
+
+    step: int
+    train_s: float
+    bytes_sent: int
+    share_done: float
+    scores: dict[str, float]
+
+
+def measure_now(state: SwarmState) -> Measurement:
+    """Returns the latest figures of a swarm. At its end, they include the final average."""
+    peers = state.live_peers()
+    times = [record.wall_time for peer in peers for record in (peer.progress, peer.evaluation, peer.finished) if record]
+    return Measurement(
+        step=min((peer.local_step for peer in peers), default=0),
+        train_s=_seconds_until(max(times), state) if times else 0.0,
+        bytes_sent=state.bytes_sent,
+        share_done=share_done(state),
+        scores=mean_metrics(map(_latest_scores, peers)),
+    )
+
+
+def latest_step_measured_by_all(state: SwarmState) -> int:
+    """Returns the step up to which every live peer has been evaluated or has reported, or 0."""
+    return min((peer.measured_step for peer in state.live_peers()), default=0)
+
+
+def share_done(state: SwarmState) -> float:
+    """Returns the swarm's progress, or else the peers' mean share of their local steps, or nan."""
+    peers = state.live_peers()
+    shares = [peer.progress.share_done for peer in peers if peer.progress and peer.progress.share_done is not None]
+    if shares:
+        return max(shares)
+    return fmean(peer.local_step for peer in peers) / state.total_steps if peers and state.total_steps else math.nan
+
+
+class Measurements:
+    """Keeps the measurements of fast peers until the others have reached their step.
+
+    Args:
+        metric: a loop's report counts only if it has this metric. None: every report counts.
+    """
+
+    def __init__(self, state: SwarmState, metric: str | None = None) -> None:
+        self._state = state
+        self._metric = metric
+        self._by_peer = defaultdict[int, deque[Measurement]](lambda: deque(maxlen=_MAX_LEAD))
+        self._step = 0  # of the swarm's latest measurement
+
+    def observe(self, record: Record | None) -> Measurement | None:
+        """Takes a record that the state has just applied. Returns a measurement of the swarm, if one is complete."""
+        match record:
+            case PeerStarted():
+                self._by_peer[record.peer_index].clear()
+            case Evaluation(model="peer"):
+                self._add(record)
+            case Reported() if self._metric is None or self._metric in record.metrics:
+                self._add(record)
+
+        step = self._next_complete_step()
+        if step is None:
+            return None
+        self._step = step
+        return self._join_peers(step)
+
+    def _add(self, record: Evaluation | Reported) -> None:
+        state = self._state
+        peer = state.peers[record.peer_index]
+        step = peer.measured_step
+
+        share = step / state.total_steps if state.total_steps else math.nan
+        if peer.progress and peer.progress.share_done and peer.progress.swarm_step:
+            share = min(1.0, peer.progress.share_done * step / peer.progress.swarm_step)
+        train_s = _seconds_until(record.wall_time, state)
+        self._by_peer[peer.peer_index].append(Measurement(step, train_s, peer.bytes_sent, share, _latest_scores(peer)))
+
+    def _next_complete_step(self) -> int | None:
+        """Returns the first new step that a peer has measured, and that every other has measured or passed."""
+        peers = self._state.live_peers()
+        upcoming = {peer.peer_index: self._first_new_step(peer) for peer in peers}
+        step = min((each for each in upcoming.values() if each is not None), default=None)
+        if step is None:
+            return None
+
+        awaited = [peer for peer in peers if upcoming[peer.peer_index] is None and peer.is_unfinished]
+        return step if all(self._has_passed_without_reporting(peer, step) for peer in awaited) else None
+
+    def _first_new_step(self, peer: PeerState) -> int | None:
+        return next((each.step for each in self._by_peer[peer.peer_index] if each.step > self._step), None)
+
+    def _has_passed_without_reporting(self, peer: PeerState, step: int) -> bool:
+        """Many loops evaluate in only one peer. A peer that has joined later has also passed the step."""
+        if self._by_peer[peer.peer_index] or peer.progress is None:
+            return False
+        may_still_evaluate = not self._state.is_user_loop and peer.started and not peer.started.local_step
+        return not may_still_evaluate and self._state.step_of(peer.progress) > step
+
+    def _join_peers(self, step: int) -> Measurement:
+        """Returns the swarm's measurement. On shared work, the steps at which loops report differ a little."""
+        parts = []
+        bytes_sent = self._state.bytes_sent
+        for peer in self._state.live_peers():
+            kept = self._by_peer[peer.peer_index]
+            while len(kept) > 1 and abs(kept[1].step - step) <= abs(kept[0].step - step):
+                kept.popleft()
+            if kept:
+                parts.append(kept[0])
+                bytes_sent -= peer.bytes_sent - kept[0].bytes_sent
+
+        latest = max(parts, key=lambda each: each.step)
+        self._step = latest.step
+        return replace(
+            latest,
+            train_s=max(each.train_s for each in parts),
+            bytes_sent=bytes_sent,
+            scores=mean_metrics(each.scores for each in parts),
+        )
+
+
+def _latest_scores(peer: PeerState) -> dict[str, float]:
+    scores = dict(peer.reported)
+    if peer.evaluation is not None:
+        scores |= {**peer.evaluation.metrics, "peer_loss": peer.evaluation.loss}
+        if peer.evaluation.accuracy is not None:
+            scores["peer_accuracy"] = peer.evaluation.accuracy
+    return scores
+
+
+def _seconds_until(wall_time: float, state: SwarmState) -> float:
+    return 0.0 if state.first_step_time is None else max(0.0, wall_time - state.first_step_time)

@@ -1,0 +1,118 @@
+"""Decides which trials a sweep still needs. That follows from its trials so far, so a resumed sweep may be larger.
+
+Within each condition:
+
+1. every point of the space and the baselines run once;
+2. DDP runs, because its seconds need the step time that these swarms have measured;
+3. the leaders of the first seed, each variant's best setting, the default and the baselines get the other seeds;
+4. if a leader has failed with one of them, so does the setting that takes its place.
+"""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Hashable, Sequence
+
+from ray_gossip.tuning.outcome import Outcome, Setting, best_of_each_method, rank_settings, split_by_condition
+from ray_gossip.tuning.settings import objective_metric_name
+from ray_gossip.tuning.sweep import COMPUTE_S, REPEAT, Point, Sweep, baseline_of
+
+_NUM_LEADERS = 3
+
+
+def untried_points(sweep: Sweep, points: Sequence[Point], outcomes: Sequence[Outcome]) -> list[Point]:
+    """Returns the points that have no trial yet."""
+
+    def trial_key(point: Point) -> Hashable:
+        baseline = baseline_of(point)
+        return sweep.condition(point), sweep.identity(point), baseline in sweep.settings.tune.baselines and baseline
+
+    tried = {trial_key(each.point) for each in outcomes}
+    if sweep.settings.tune.scheduler != "pbt":
+        return [point for point in points if trial_key(point) not in tried]
+
+    # The values of a population change while it trains, so only its size tells what is missing.
+    population = [point for point in points if not baseline_of(point)]
+    baselines = [point for point in points if baseline_of(point) and trial_key(point) not in tried]
+    return baselines + population[sum(not each.baseline for each in outcomes) :]
+
+
+def follow_up_points(sweep: Sweep, ddp_points: Sequence[Point], outcomes: Sequence[Outcome]) -> list[Point]:
+    """Returns the points of steps 2 to 4 that can start now. All points of step 1 must have a trial."""
+    ddp_points = untried_points(sweep, ddp_points, outcomes)
+    points = []
+    for condition, trials in split_by_condition(sweep, outcomes).items():
+        first_swarms = [each for each in trials if each.baseline != "ddp" and REPEAT not in each.point]
+        if _is_any_running(first_swarms):
+            continue
+
+        wanted = [point for point in ddp_points if sweep.condition(point) == condition]
+        wanted += _repeat_points(sweep, trials, is_ddp_pending=bool(wanted))
+        points += [_with_compute_time(sweep, point, first_swarms) for point in wanted]
+    return points
+
+
+def estimate_num_trials(sweep: Sweep, points: Sequence[Point], outcomes: Sequence[Outcome]) -> int:
+    """Returns how many trials the sweep will have, if all that have not ended succeed."""
+    success = {objective_metric_name(sweep.settings.tune.objectives[0]): 1.0}
+    waiting = [*(each.point for each in outcomes if each.end == "unfinished"), *untried_points(sweep, points, outcomes)]
+
+    trials = [each for each in outcomes if each.end != "unfinished"]
+    trials += [Outcome("", point, "finished", success, [], "", 0) for point in waiting]
+    by_condition = split_by_condition(sweep, trials).values()
+    return len(trials) + sum(len(_repeat_points(sweep, each, is_ddp_pending=False)) for each in by_condition)
+
+
+def _is_any_running(trials: Sequence[Outcome]) -> bool:
+    return any(each.end == "unfinished" for each in trials)
+
+
+def _repeat_points(sweep: Sweep, trials: Sequence[Outcome], *, is_ddp_pending: bool) -> list[Point]:
+    """Returns the missing seeds of one condition."""
+    objective = sweep.settings.tune.objectives[0]
+    settings = rank_settings(sweep, trials) if sweep.seeds else []
+    if not any(each.values(objective) for each in settings):  # more seeds would not decide anything
+        return []
+
+    first_trials = [each for each in trials if REPEAT not in each.point]
+    by_first_seed = rank_settings(sweep, first_trials)
+    leaders = [each for each in by_first_seed if _is_candidate(each) and each.values(objective)][:_NUM_LEADERS]
+    leaders += [each for each in best_of_each_method(by_first_seed) if each.method]
+    if not _is_any_running(trials):
+        leaders += best_of_each_method([each for each in settings if _is_candidate(each) and each.values(objective)])
+    if is_ddp_pending or _is_any_running(first_trials):
+        leaders = [each for each in leaders if each.baseline != "ddp"]
+
+    # A trial that has failed is not tried again.
+    identities = {each.identity for each in leaders}
+    chosen = [each for each in settings if each.is_default or each.identity in identities]
+    wanted = [(each.point, _seeds_that_have_run(each)) for each in chosen]
+    default = sweep.default_point(sweep.condition(trials[0].point))
+    if default is not None and not any(each.is_default for each in settings):
+        wanted.insert(0, (sweep.mask_secrets_in_point(default), set()))
+    return [point | {"seed": seed, REPEAT: True} for seed in sweep.seeds for point, done in wanted if seed not in done]
+
+
+def _is_candidate(setting: Setting) -> bool:
+    return not (setting.baseline or setting.is_default)
+
+
+def _seeds_that_have_run(setting: Setting) -> set[int]:
+    """A trial that a scheduler has stopped runs again, to its end."""
+    return {seed for seed, each in setting.by_seed.items() if each.end != "stopped_early" or REPEAT in each.point}
+
+
+def _with_compute_time(sweep: Sweep, point: Point, swarms: Sequence[Outcome]) -> Point:
+    """Gives a point of DDP the lowest step time among the swarms whose peers have the steps of its ranks."""
+    if baseline_of(point) != "ddp":
+        return point
+
+    work = _work_of_a_step(sweep, sweep.swarm_point_of_ddp(point))
+    alike = [each for each in swarms if each.end != "failed" and _work_of_a_step(sweep, each.point) == work]
+    times = [time_s for each in alike if math.isfinite(time_s := each.metrics.get("compute_s", math.nan))]
+    return point | {COMPUTE_S: min(times)} if times else point
+
+
+def _work_of_a_step(sweep: Sweep, point: Point) -> tuple[object, ...]:
+    config = sweep.config(point)
+    return config.swarm, config.model, config.data, config.train, config.optimizer.name, config.optimizer.factory

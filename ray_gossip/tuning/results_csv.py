@@ -1,0 +1,54 @@
+"""Formats `results.csv`: one row for each trial, with its swept keys and its metrics under their own names."""
+
+from __future__ import annotations
+
+import csv
+import io
+import json
+import math
+from collections.abc import Iterator, Sequence
+from typing import Any
+
+from ray_gossip.tuning.outcome import Ranking
+from ray_gossip.tuning.sweep import NO_BASELINE, VARIANT, Sweep
+
+
+def format_results_csv(sweep: Sweep, rankings: Sequence[Ranking]) -> str:
+    """Returns the rows in the order of the conditions and their rankings. An unknown value is an empty cell."""
+    rows = [row for ranking in rankings for row in _rows_of_condition(sweep, ranking)]
+    columns = [*dict.fromkeys(name for row in rows for name in row)] or ["trial"]
+
+    text = io.StringIO()
+    writer = csv.writer(text)
+    writer.writerow(map(_format_cell, columns))
+    writer.writerows([_format_cell(row.get(name)) for name in columns] for row in rows)
+    return text.getvalue()
+
+
+def _rows_of_condition(sweep: Sweep, ranking: Ranking) -> Iterator[dict[str, Any]]:
+    keys = [*sweep.space, *dict(sweep.fixed_condition), "seed"]
+    best = ranking.best
+    for rank, setting in enumerate(ranking.settings, start=1):
+        for trial in sorted(setting.trials, key=lambda each: each.name):
+            row = {
+                "trial": trial.name,
+                VARIANT: setting.method or NO_BASELINE,
+                **dict.fromkeys(keys),
+                **sweep.values_at(trial.point, keys),
+                "setting": setting.label,
+                "rank": None if setting.baseline == "ddp" else rank,
+                "is_best": setting is best,
+                "end": trial.end,
+                "cause": trial.cause,
+            }
+            yield row | {f"reported/{name}" if name in row else name: value for name, value in trial.metrics.items()}
+
+
+def _format_cell(value: Any) -> Any:
+    if isinstance(value, float) and math.isnan(value):
+        return None
+    if isinstance(value, (list, tuple, dict)):
+        return json.dumps(value, ensure_ascii=False)
+    if isinstance(value, str) and value.startswith(("=", "+", "-", "@", "\t", "\r")):
+        return f"'{value}"  # a spreadsheet would run it as a formula
+    return value

@@ -1,0 +1,80 @@
+"""Loads the config with which a sweep is resumed. It may add trials, but must not change those that have run."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Sequence
+from pathlib import Path
+from typing import Any
+
+from ray_gossip import config as configs
+from ray_gossip.config.error_text import masked_repr
+from ray_gossip.config.loading import dotted_items
+from ray_gossip.errors import ConfigError
+from ray_gossip.tuning import sweep as sweeps
+from ray_gossip.tuning.space import Choice, Distribution, Range
+from ray_gossip.tuning.sweep import Sweep
+
+_MAY_CHANGE = ("silence", "tune.objectives", "tune.target_accuracy", "tune.target_loss", "tune.max_concurrent")
+_MAY_GROW = ("tune.seeds", "tune.num_samples")
+
+
+def load_resumed_sweep(place: str | None, file: Path | None, overrides: Sequence[str]) -> Sweep:
+    """Returns the sweep in `place`, with the overrides on top of the file or, without one, of its saved config.
+
+    Raises:
+        ConfigError: names the first key that must not change.
+    """
+    saved = sweeps.load_saved_sweep(place)
+    if file is None and not overrides:
+        return saved
+
+    tree = sweeps.read_saved_tree(place) if file is None else configs.load_unvalidated_tree(file)
+    if file is None and saved.settings.tune.scheduler == "none":
+        tree["tune"]["scheduler"] = "auto"  # the first command may have keys that `none` would refuse
+    requested = sweeps.load_tree(tree, overrides, auto_scheduler=saved.settings.tune.scheduler)
+    requested = requested.with_earlier_defaults_of(saved)
+
+    for change in _refused_changes(saved, requested):
+        raise ConfigError(
+            f"--resume cannot {change}: a sweep takes only more seeds, samples, values, variants or baselines, and "
+            "other objectives or targets; undo that change, or start a new sweep in another --run-dir"
+        )
+    return requested
+
+
+def _refused_changes(saved: Sweep, requested: Sweep) -> Iterator[str]:
+    old, new = saved.with_masked_secrets(), requested.with_masked_secrets()
+    for key, distribution in old.space.items():
+        if key not in new.space:
+            yield f"remove space.{key}"
+        elif not _includes(new.space[key], distribution):
+            yield f"replace space.{key}={masked_repr(distribution.to_dict())} by something that does not include it"
+    if old.settings.tune.scheduler == "pbt" and old.space != new.space:
+        yield "change space: with tune.scheduler=pbt"
+
+    for name, values in old.settings.tune.variants.items():
+        if new.settings.tune.variants.get(name) != values:
+            yield f"change or remove tune.variants.{name}"
+    for baseline in old.settings.tune.baselines:
+        if baseline not in new.settings.tune.baselines:
+            yield f"remove {baseline} from tune.baselines"
+
+    before, after = _other_values(saved), _other_values(requested)
+    for key in before | after:
+        is_allowed = key in _MAY_CHANGE or (key in _MAY_GROW and after[key] >= before[key])
+        if before.get(key) != after.get(key) and not is_allowed:
+            yield f"change {key} from {masked_repr(before.get(key))} to {masked_repr(after.get(key))}"
+
+
+def _includes(new: Distribution, old: Distribution) -> bool:
+    if isinstance(old, Choice) and old.each and (isinstance(new, Range) or not new.each):
+        return False
+    if isinstance(old, Range) and isinstance(new, Choice):
+        return False
+    return all(map(new.contains, old.values_to_validate()))
+
+
+def _other_values(sweep: Sweep) -> dict[str, Any]:
+    tree = configs.read_yaml(sweep.dump())
+    del tree["space"], tree["tune"]["variants"], tree["tune"]["baselines"]
+    return dict(dotted_items(tree))

@@ -1,0 +1,88 @@
+"""Real sweeps over variants and conditions, with a target."""
+
+from __future__ import annotations
+
+import json
+from pathlib import Path
+
+import pandas as pd
+import pytest
+from ray.tune import ExperimentAnalysis, ResultGrid
+
+from ray_gossip import config
+from tests.job.runs import Run
+from tests.unit.tuning.made_up import hparams_table
+
+pytestmark = pytest.mark.slow
+
+SWEEP_S = 280.0
+LOOP = """
+import time
+import ray_gossip, torch
+
+def main(config):
+    model = torch.nn.Linear(4, 1)
+    peer = ray_gossip.join(model, optimizer=(optimizer := torch.optim.SGD(model.parameters(), lr=config["lr"])))
+    for step in range(1, 101):
+        model(torch.ones(4)).square().sum().backward()
+        optimizer.step()
+        optimizer.zero_grad()
+        time.sleep(0.02)
+        if step % 10 == 0 and peer.peer_index == 0:
+            peer.report({"error": 1 / step})
+"""
+
+
+def test_moved_sweep_takes_another_condition_and_all_outputs_agree(ray: str, tmp_path: Path) -> None:
+    words = (
+        *("swarm.num_peers=2", "train.local_steps=100", "train.eval_every=10", "space.emulate.mbit_per_s.grid=[1]"),
+        *("tune.variants.rare={gossip.steps: 10, gossip.delay: 0, gossip.compression: 4bit}", "tune.baselines=ddp"),
+        *("tune.target_loss=0.5", "tune.objectives=seconds_to_target", "tune.seeds=1"),
+    )
+    with Run(tmp_path / "first", *words, command="tune", address=ray) as run:
+        assert run.finish(within_s=SWEEP_S).code == 0, run
+    folder = run.run_dir.rename(tmp_path / "moved")
+    with Run(folder, "--resume", "space.emulate.mbit_per_s.grid=[1, 1000]", command="tune", address=ray) as again:
+        assert again.finish(within_s=SWEEP_S).code == 0, again
+    assert again.stderr.count(" starts: ") == 2
+    assert not (tmp_path / "first").exists()
+
+    report = json.loads((folder / "report.json").read_text())
+    assert report["verdict"][0].startswith("At 1 Mbit/s, rare reaches the target in ")
+    assert report["verdict"][0].endswith("times sooner than DDP.")
+    assert not config.load(folder / "best.yaml").emulate.is_enabled
+
+    table = pd.read_csv(folder / "results.csv", index_col="trial")
+    *_, rows = hparams_table(tmp_path)
+    results = {Path(each.path).name: each.metrics for each in ResultGrid(ExperimentAnalysis(str(folder)))}
+    assert [*table.variant] == ["rare", "ddp"] * 2
+    for trial in report["ranking"]:
+        name = trial["trial"]
+        for metric in ("seconds_to_target", "train_s", "bytes_sent", "merged_loss"):
+            others = [table.loc[name, metric], rows[f"moved/{name}/hparams"][f"trial/{metric}"], results[name][metric]]
+            assert others == pytest.approx([trial["metrics"][metric]] * 3)
+
+    slow, slow_ddp, fast, _ = table.itertuples()
+    assert (slow.steps_to_target, slow.merged_loss) == (fast.steps_to_target, fast.merged_loss)
+    assert slow_ddp.compute_s == slow.compute_s
+    assert slow_ddp.seconds_to_target == pytest.approx(slow_ddp.steps_to_target * slow_ddp.ddp_step_s)
+
+
+def test_loop_has_a_target_that_can_change_and_diverges_once(ray: str, tmp_path: Path) -> None:
+    (tmp_path / "target_loop.py").write_text(LOOP)
+    sweep = {
+        "swarm": {"num_peers": 2},
+        "train": {"loop": "target_loop:main"},
+        "space": {"train.loop_args.lr": {"grid": [1000, 0.01]}},
+        "tune": {"objectives": ["seconds_to_target", "min:error"], "target_loss": 0.05, "seeds": 1},
+    }
+    (tmp_path / "config.yaml").write_text(json.dumps(sweep))
+    for words, num_starts, step in (
+        ([str(tmp_path / "config.yaml")], 2, 20),
+        (["--resume", "tune.target_loss=0.02"], 0, 50),
+    ):
+        with Run(tmp_path / "sweep", *words, command="tune", address=ray) as run:
+            assert run.finish(within_s=SWEEP_S).code == 0, run
+        best, diverged = json.loads((run.run_dir / "report.json").read_text())["ranking"]
+        assert (run.stderr.count(" starts: "), best["metrics"]["steps_to_target"]) == (num_starts, step)
+        assert "lower the learning rate" in diverged["cause"]

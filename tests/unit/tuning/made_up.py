@@ -1,0 +1,103 @@
+"""Runs whole sweeps with the real searcher and report, on trials whose results are made up."""
+
+import json
+import math
+import warnings
+from types import SimpleNamespace
+
+from tensorboard.backend.event_processing import data_provider, plugin_event_multiplexer
+from tensorboard.plugins import base_plugin
+from werkzeug.test import Client
+
+from ray_gossip.tuning.metrics import DIVERGED
+from ray_gossip.tuning.outcome import update_outcome
+from ray_gossip.tuning.results import build_outcome
+from ray_gossip.tuning.search import Points
+
+VARIANTS = "tune.variants={gossip: {}, pairs: {gossip.group_size: 2}, local_sgd: {gossip: {steps: 20, delay: 0}}}"
+TARGET = ("tune.objectives=seconds_to_target", "tune.target_loss=1")
+
+
+class MadeUpTrial(SimpleNamespace):
+    def __str__(self):
+        return self.name
+
+    def get_error(self):
+        return "RuntimeError: its node died"
+
+
+def fate(losses=(2.0, 1.0, 0.5), *, interval_s=1.0, end="finished", compute_s=0.01):
+    """Returns what happens to a trial: its loss at each evaluation, and `finished`, `stopped`, `diverged` or `died`."""
+    return SimpleNamespace(losses=losses, interval_s=interval_s, end=end, compute_s=compute_s)
+
+
+def results_of(sweep, trial):
+    results, costs = [], {}
+    for number, loss in enumerate(trial.losses, start=1):
+        is_finished = trial.end == "finished" and number == len(trial.losses)
+        result = {
+            "local_step": 10 * number,
+            "peer_loss": loss,
+            "merged_loss": loss if is_finished else math.nan,
+            "train_s": number * trial.interval_s,
+            "bytes_sent": number * 1e6,
+            "compute_s": trial.compute_s,
+            "ddp_step_s": math.nan,
+            "finished": int(is_finished),
+        }
+        if sweep.settings.target:
+            costs = sweep.settings.target.metrics_after(costs, result)
+        results.append(result | costs)
+    if trial.end == "diverged":
+        results[-1][DIVERGED] = "the training has diverged"
+    return results
+
+
+def run_made_up(sweep, fate_of=lambda point: fate(), *, earlier=(), state=None):
+    """Returns all outcomes. With `earlier` ones, the sweep is resumed, and `state` is the searcher's file."""
+    outcomes = [*earlier]
+    stored = {each.name: update_outcome(sweep, each) for each in earlier}
+    searcher = Points(sweep, sweep.sample_points([each.point for each in stored.values()])[0], stored)
+    if earlier:
+        searcher.restore(state)
+
+    while (point := searcher.suggest(name := f"trial-{len(outcomes) + 1:03d}")) != "FINISHED":
+        made_up = fate_of(point)
+        results = results_of(sweep, made_up)
+        has_died = made_up.end == "died"
+        searcher.on_trial_complete(name, None if has_died else results[-1], error=has_died)
+        trial = MadeUpTrial(name=name, config=json.loads(json.dumps(point)), last_result=results[-1], local_path=None)
+        trial.status, trial.num_failures = "ERROR" if has_died else "TERMINATED", int(has_died)
+        outcomes.append(build_outcome(trial, results))
+
+    assert searcher.count_remaining() == 0
+    if state:
+        searcher.save(state)
+    return outcomes
+
+
+def open_board(folder):
+    board = plugin_event_multiplexer.EventMultiplexer().AddRunsFromDirectory(str(folder))
+    board.Reload()
+    return board
+
+
+def hparams_table(folder):
+    """Returns the columns of keys and of metrics, and each row by its name, as TensorBoard's server gives them."""
+    with warnings.catch_warnings():
+        warnings.filterwarnings("ignore", "html5lib's sanitizer is deprecated")
+        from tensorboard.plugins.hparams.hparams_plugin import HParamsPlugin
+
+    provider = data_provider.MultiplexerDataProvider(open_board(folder), str(folder))
+    routes = HParamsPlugin(base_plugin.TBContext(data_provider=provider)).get_plugin_apps()
+    columns = Client(routes["/experiment"]).post(data="{}").json
+    query = {"allowedStatuses": ["STATUS_UNKNOWN", "STATUS_SUCCESS", "STATUS_FAILURE"], "sliceSize": 1000}
+    rows = {
+        row["name"]: row["hparams"] | {each["name"]["tag"]: each["value"] for each in row["metricValues"]}
+        for row in Client(routes["/session_groups"]).post(data=json.dumps(query)).json["sessionGroups"]
+    }
+    return (
+        {each["name"] for each in columns["hparamInfos"]},
+        [each["name"]["tag"] for each in columns["metricInfos"]],
+        rows,
+    )

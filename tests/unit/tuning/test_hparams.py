@@ -1,0 +1,85 @@
+"""The HParams table, as TensorBoard's own server builds it from a sweep's files."""
+
+import pickle
+from functools import partial
+
+from tensorboard.compat.proto.summary_pb2 import Summary
+from tensorboard.plugins.hparams import summary_v2
+
+from ray_gossip.telemetry.outputs.event_file import EventFile
+from ray_gossip.tuning import sweep as sweeps
+from ray_gossip.tuning.hparams import FILE, HParamsLogger, write_final_rows, write_first_screen
+from ray_gossip.tuning.outcome import rank_conditions
+from tests.unit.tuning.made_up import TARGET, MadeUpTrial, hparams_table, open_board, run_made_up
+
+
+def start_trial(folder, point, *words):
+    logger = HParamsLogger(sweeps.load(None, words), str(folder))
+    path = folder / "trial-001"
+    trial = MadeUpTrial(name=path.name, trial_id="a", config=point, local_path=str(path), last_result={})
+    trial.init_local_path = partial(path.mkdir, parents=True, exist_ok=True)
+    logger.log_trial_start(trial)
+    return logger, trial
+
+
+def write_events(folder, *summaries):
+    file = EventFile(folder)
+    for summary in summaries:
+        file.add(*summary.value, step=1, wall_time=1.0)
+    file.close()
+
+
+def scalar(tag):
+    return Summary(value=[Summary.Value(tag=tag, simple_value=1.0)])
+
+
+def test_sweeps_with_the_same_name_have_their_own_rows_and_keys(tmp_path):
+    for parent, key, accuracy in (("a", "optimizer.lr", 0.75), ("b", "gossip.alpha", 0.25)):
+        logger, trial = start_trial(tmp_path / parent / "sweep", {key: 0.5}, f"space.{key}.grid=[0.5]")
+        logger.log_trial_result(1, trial, {"local_step": 9, "merged_accuracy": accuracy})
+        write_events(tmp_path / parent / "sweep/trial-001/peer-00", scalar("1. peers/loss"))
+
+    keys, metrics, rows = hparams_table(tmp_path)
+    assert keys == {"(sweep)", "(variant)", "optimizer.lr", "gossip.alpha", "seed"}
+    assert metrics == ["trial/merged_accuracy", "trial_details/local_step"]
+    assert [row["trial/merged_accuracy"] for row in rows.values()] == [0.75, 0.25]
+
+
+def test_logger_keeps_no_results_in_memory_and_survives_restart(tmp_path):
+    logger, trial = start_trial(tmp_path, {"optimizer.lr": 0.1}, "space.optimizer.lr.uniform=[0.01, 0.2]")
+    before = len(pickle.dumps(logger))
+    for step in (50, 100, 150):
+        logger.log_trial_result(1, trial, {"local_step": step, "peer_accuracy": 0.5})
+    assert len(pickle.dumps(logger)) == before
+
+    trial.config = {"optimizer.lr": 0.2}
+    logger.log_trial_start(trial)
+    logger.log_trial_result(1, trial, {"local_step": 200, "peer_accuracy": 0.5})
+    logger.log_trial_end(trial)
+    board = open_board(tmp_path)
+    assert [event.step for event in board.Tensors("trial-001", "trial/peer_accuracy")] == [50, 100, 150, 200]
+    assert [event.step for event in board.Tensors("curves/001 lr=0.1", "0. sweep/test accuracy")] == [50, 100, 150]
+    assert hparams_table(tmp_path)[2]["trial-001/hparams"]["optimizer.lr"] == 0.2
+
+
+def test_column_has_one_type_and_an_unset_key_no_value(tmp_path):
+    words = ("space.gossip.steps.grid=[auto, 20]", "space.train.clip_norm.loguniform=[0.1, 10]", "tune.baselines=all")
+    start_trial(tmp_path, {"gossip.steps": 20, "train.clip_norm": None, "baseline": "all"}, *words)
+    (row,) = hparams_table(tmp_path)[2].values()
+    assert row == {"(sweep)": tmp_path.name, "(variant)": "all", "gossip.steps": "20", "seed": 0}
+
+
+def test_report_replaces_the_table_of_an_earlier_version_and_keeps_other_curves(tmp_path):
+    write_events(tmp_path, summary_v2.hparams_config_pb([], [summary_v2.Metric("trial/bytes_sent")]))
+    write_events(tmp_path, scalar("mine"))
+    write_events(tmp_path / "trial-001", summary_v2.hparams_pb({"a": 1}, trial_id="trial-001"), scalar("trial/train_s"))
+    next((tmp_path / "trial-001").iterdir()).rename(tmp_path / "trial-001" / FILE)
+
+    sweep = sweeps.load(None, ["space.optimizer.lr.grid=[0.1]", *TARGET, "tune.seeds=1"])
+    write_first_screen({}, [], place=str(tmp_path), folder=tmp_path)
+    write_final_rows(sweep, rank_conditions(sweep, run_made_up(sweep)), place=str(tmp_path), folder=tmp_path)
+    _, metrics, rows = hparams_table(tmp_path)
+    assert [*rows] == ["trial-001/hparams"]
+    assert {"trial/rank", "trial/seconds_to_target", "trial/bytes_sent"} < {*metrics[:5]}
+    assert open_board(tmp_path).Tensors("trial-001", "trial/train_s")
+    assert open_board(tmp_path).Tensors(".", "mine")

@@ -1,0 +1,90 @@
+"""A resumed sweep may grow, and then runs only what is new."""
+
+import pytest
+
+from ray_gossip.errors import ConfigError
+from ray_gossip.tuning import sweep as sweeps
+from ray_gossip.tuning.report import build_report
+from ray_gossip.tuning.resume import load_resumed_sweep
+from tests.unit.tuning.made_up import TARGET, VARIANTS, fate, run_made_up
+
+GRID = ("space.optimizer.lr.grid=[0.1, 0.2]", *TARGET, "tune.seeds=1")
+METHODS = (VARIANTS, "space.emulate.mbit_per_s.grid=[100]", *TARGET, "tune.baselines=ddp")
+DRAWS = ("space.optimizer.lr.uniform=[0.1, 0.2]", *TARGET, "tune.seeds=1", "tune.num_samples=3")
+
+
+def resume(folder, sweep, *words):
+    (folder / "sweep.yaml").write_text(sweep.dump())
+    return load_resumed_sweep(str(folder), None, words)
+
+
+@pytest.mark.parametrize(
+    ("first", "more", "num_new"),
+    [
+        (METHODS, METHODS, 0),
+        (METHODS, ["tune.seeds=5"], 4 * 2),
+        (METHODS, ["space.emulate.mbit_per_s.grid=[10, 100]"], 4 * 3),
+        (METHODS, ["space.emulate.latency_ms.grid=[null, 5]"], 4 * 3),
+        (METHODS, ["space.optimizer.lr.grid=[0.05, 0.1]"], 4),
+        (METHODS, ["tune.variants.rare.gossip.steps=50"], 3),
+        (METHODS, ["tune.baselines=[ddp, no_averaging]"], 3),
+        (METHODS, ["tune.target_loss=0.5"], 0),
+        (GRID, ["space.optimizer.lr.grid=[0.3, 0.2, 0.1]"], 1),
+        (GRID, [VARIANTS], 2 * 2),
+        (GRID, ["tune.seeds=2"], 2 + 2),
+        (DRAWS, ["tune.num_samples=5"], 2),
+        (DRAWS, ["space.gossip.group_size.grid=[16, 2]"], 3),
+        ((*DRAWS, "tune.searcher=optuna"), ["tune.num_samples=5"], 2),
+    ],
+)
+def test_only_new_trials_run(first, more, num_new, tmp_path):
+    sweep, state = sweeps.load(None, first), tmp_path / "state"
+    earlier = run_made_up(sweep, state=state)
+    larger = resume(tmp_path, sweep, *more)
+    outcomes = run_made_up(larger, earlier=earlier, state=state)
+
+    assert len(outcomes) - len(earlier) == num_new
+    assert len({(larger.condition(each.point), larger.identity(each.point)) for each in outcomes}) == len(outcomes)
+    assert len(build_report(larger, outcomes, place="")["ranking"]) == len(outcomes)
+    assert run_made_up(resume(tmp_path, larger), earlier=outcomes, state=state) == outcomes
+
+
+@pytest.mark.parametrize("words", [METHODS, (*DRAWS, VARIANTS, "tune.baselines=[ddp, all]", "tune.seeds=2")])
+def test_interruption_after_any_trial_gives_the_same_trials(words):
+    sweep = sweeps.load(None, words)
+    whole = run_made_up(sweep)
+    for num_done in range(1, len(whole)):
+        resumed = run_made_up(sweep, earlier=whole[:num_done])
+        assert sorted(sweep.identity(each.point) for each in resumed) == sorted(
+            sweep.identity(each.point) for each in whole
+        )
+
+
+def test_other_target_ranks_the_same_trials_again(tmp_path):
+    sweep = sweeps.load(None, GRID)
+    outcomes = run_made_up(sweep, lambda point: fate([1, 0.8, 0.5] if point["optimizer.lr"] == 0.1 else [2, 0.5, 0.5]))
+    for target, answer in ((1, "lr=0.1 reaches the target in 1 s."), (0.6, "lr=0.2 reaches the target in 2 s.")):
+        changed = resume(tmp_path, sweep, f"tune.target_loss={target}")
+        assert build_report(changed, outcomes, place="")["verdict"][0] == answer
+
+
+@pytest.mark.parametrize(
+    ("word", "named"),
+    [
+        ("seed=1", "change seed from 0 to 1"),
+        ("emulate.latency_ms=5", "emulate.latency_ms"),
+        ("tune.seeds=2", "tune.seeds from 3 to 2"),
+        ("tune.baselines=[]", "ddp from tune.baselines"),
+        ("tune.variants.pairs.gossip.alpha=0.5", "tune.variants.pairs"),
+        ("space.emulate.mbit_per_s.grid=[10]", "space.emulate.mbit_per_s"),
+        ("emulate.mbit_per_s=10", "space.emulate.mbit_per_s"),
+    ],
+)
+def test_other_change_is_refused_by_its_key(word, named, tmp_path):
+    with pytest.raises(ConfigError, match=f"^--resume cannot .*{named}"):
+        resume(tmp_path, sweeps.load(None, METHODS), word)
+
+
+def test_larger_sweep_keeps_its_scheduler(tmp_path):
+    sweep = sweeps.load(None, ["space.optimizer.lr.uniform=[0.1, 0.2]", "tune.num_samples=2"])
+    assert resume(tmp_path, sweep, "tune.num_samples=30").settings.tune.scheduler == "none"
