@@ -86,7 +86,8 @@ def _map_leaves(
     if depth > _MAX_DEPTH:
         return "..."
     parent, _, name = key.removesuffix("[]").rpartition(".")
-    if is_secret_name(name) or (name == "key" and is_secret_name(f"{parent}_key")):  # as in fs.s3a.secret.key
+    is_secret = is_secret_name(name) or (name == "key" and is_secret_name(f"{parent}_key"))  # as in fs.s3a.secret.key
+    if is_secret and parent != "tune.variants":  # a variant may be called `per_token`
         secret_name = name
     if isinstance(value, Mapping):
         prefix = f"{key}." if key else ""

@@ -64,10 +64,11 @@ class RoundSampler:
             interval_s = report_interval_s(self._config, num_peers=self._num_peers, age_s=age_s)
         kept: list[Record] = []
         summed: list[RoundReport] = []
-        last_report = next((each for each in reversed(records) if isinstance(each, Reported)), None)
+        # A sweep pairs a score with the bytes before it. A summary before each report could double the log.
+        last_reports = {tuple(each.metrics): id(each) for each in records if isinstance(each, Reported)}.values()
         for record in records:
-            if summed and (isinstance(record, Evaluation) or record is last_report):
-                kept.append(summarize_rounds(summed))  # a sweep pairs a score with the bytes that were sent before it
+            if summed and (isinstance(record, Evaluation) or id(record) in last_reports):
+                kept.append(summarize_rounds(summed))
                 summed = []
             is_own = record.peer_index == self._peer_index  # an external peer has condensed its own
             if isinstance(record, RoundReport) and is_own and not self._should_sample(record, interval_s):

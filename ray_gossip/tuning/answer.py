@@ -14,7 +14,9 @@ def answer(sweep: Sweep, ranking: Ranking) -> str:
     """Returns a sentence such as `At 100 Mbit/s, gossip reaches the target in 41 s, 5.2 times sooner than DDP.`"""
     objective = sweep.settings.tune.objectives[0]
     best = ranking.best
-    if objective in TARGET_OBJECTIVES:
+    if not any(each.mean.end != "unfinished" or each.values(objective) for each in ranking.swarms):
+        text = "no setting has a result yet"
+    elif objective in TARGET_OBJECTIVES:
         text = _answer_for_target(sweep, ranking)
     elif best is None or not best.values(objective):
         text = f"no setting has finished with a value of {objective_metric_name(objective)}"
@@ -54,7 +56,7 @@ def _answer_for_target(sweep: Sweep, ranking: Ranking) -> str:
         return f"no setting reaches the target{_describe_closest(sweep, best)}"
 
     text = f"{best.name} reaches the target {_describe_cost(best, objective)}"
-    if ddp is None or not (ddp.values(objective) or ddp.num_misses("bytes_to_target")):
+    if ddp is None or not (ddp.values(objective) or ddp.num_misses(objective)):
         return text
     if not ddp.values(objective):
         return f"{text}, and {ddp.name} {'has failed' if ddp.mean.end == 'failed' else 'does not'}"

@@ -68,21 +68,21 @@ class Measurements:
         self._by_peer = defaultdict[int, deque[Measurement]](lambda: deque(maxlen=_MAX_LEAD))
         self._step = 0  # of the swarm's latest measurement
 
-    def observe(self, record: Record | None) -> Measurement | None:
-        """Takes a record that the state has just applied. Returns a measurement of the swarm, if one is complete."""
+    def observe(self, record: Record | None) -> list[Measurement]:
+        """Takes a record that the state has just applied. Returns the measurements of the swarm that it completes."""
         match record:
             case PeerStarted():
                 self._by_peer[record.peer_index].clear()
             case Evaluation(model="peer"):
                 self._add(record)
-            case Reported() if self._metric is None or self._metric in record.metrics:
+            case Reported() if record.local_step and (self._metric is None or self._metric in record.metrics):
                 self._add(record)
 
-        step = self._next_complete_step()
-        if step is None:
-            return None
-        self._step = step
-        return self._join_peers(step)
+        complete = []
+        while (step := self._next_complete_step()) is not None:
+            complete.append(self._join_peers(step))
+            self._step = complete[-1].step
+        return complete
 
     def _add(self, record: Evaluation | Reported) -> None:
         state = self._state
@@ -129,7 +129,6 @@ class Measurements:
                 bytes_sent -= peer.bytes_sent - kept[0].bytes_sent
 
         latest = max(parts, key=lambda each: each.step)
-        self._step = latest.step
         return replace(
             latest,
             train_s=max(each.train_s for each in parts),

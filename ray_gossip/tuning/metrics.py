@@ -168,6 +168,8 @@ class Scores:
         if self._settings is not None and self._settings.target is not None:
             self._target_metrics = self._settings.target.metrics_after(self._target_metrics, result)
             result |= self._target_metrics
+        if self._ddp is not None and local_step:  # its step time gets more exact, and an earlier version had none
+            result["seconds_to_target"] = measured.train_s * result["steps_to_target"] / local_step
         return result
 
     def _with_total_costs(self, measurement: Measurement) -> Measurement:

@@ -17,6 +17,7 @@ from ray_gossip.tuning.settings import TARGET_OBJECTIVES, Objective, is_maximize
 from ray_gossip.tuning.sweep import (
     BASELINE,
     COMPUTE_S,
+    DDP_OF,
     DEFAULT,
     NO_BASELINE,
     NO_CONFIG_KEYS,
@@ -25,6 +26,7 @@ from ray_gossip.tuning.sweep import (
     Point,
     Sweep,
     baseline_of,
+    is_spared,
 )
 from ray_gossip.tuning.target import COSTS_TO_TARGET, TARGET_METRICS
 
@@ -64,9 +66,10 @@ class Outcome:
 def update_outcome(sweep: Sweep, outcome: Outcome) -> Outcome:
     """Returns an outcome as this sweep sees it. Its trial may have run in an earlier version, or for another target."""
     results = [*outcome.history[:-1], outcome.metrics]
-    if outcome.baseline == "ddp" and outcome.metrics and "ddp_step_s" not in outcome.metrics:
-        # These are the seconds of one peer that did the work of all.
-        results = [each | {"train_s": math.nan, "seconds_to_target": math.nan} for each in results]
+    if outcome.baseline == "ddp" and outcome.metrics:
+        # Earlier versions stored the seconds of one peer that did the work of all.
+        unknown = {"train_s": math.nan, "seconds_to_target": math.nan}
+        results = [each if "ddp_step_s" in each else each | unknown for each in results]
 
     target = sweep.settings.target
     if target is not None and outcome.history and not _has_run_for(outcome, sweep):
@@ -74,6 +77,8 @@ def update_outcome(sweep: Sweep, outcome: Outcome) -> Outcome:
         for result in results:
             costs = target.metrics_after(costs, result)
         results[-1] = results[-1] | costs
+    if outcome.end == "failed" and outcome.metrics:
+        results[-1] = results[-1] | dict.fromkeys(COSTS_TO_TARGET, math.nan)
 
     history = results if outcome.history else []
     return replace(outcome, point=sweep.complete_point(outcome.point), metrics=results[-1], history=history)
@@ -98,7 +103,7 @@ class Setting:
     """
 
     label: str
-    identity: tuple[str, bool]
+    identity: str
     point: Point
     baseline: str | None
     is_default: bool
@@ -125,7 +130,8 @@ class Setting:
     def num_misses(self, objective: Objective) -> int:
         """Returns how many seeds have failed, or have finished without a result, such as short of the target."""
         ended = {seed for seed, each in self.by_seed.items() if each.end in ("finished", "failed")}
-        return len(ended - self.values(objective).keys())
+        reached = self.values("bytes_to_target") if objective in TARGET_OBJECTIVES else {}  # DDP's time may be unknown
+        return len(ended - self.values(objective).keys() - reached.keys())
 
     def miss_share(self, objective: Objective) -> float:
         num_misses = self.num_misses(objective)
@@ -191,7 +197,7 @@ def rank_settings(sweep: Sweep, outcomes: Sequence[Outcome]) -> list[Setting]:
     objectives, then to the default, then to the earlier trial.
     """
     objective, *further = sweep.settings.tune.objectives
-    is_complete = all(each.end != "unfinished" for each in outcomes)  # otherwise more seeds are still to come
+    is_complete = not is_cut_short(sweep, outcomes)  # otherwise more seeds are still to come
 
     def key(setting: Setting) -> tuple[Any, ...]:
         values = setting.values(objective)
@@ -207,6 +213,14 @@ def rank_settings(sweep: Sweep, outcomes: Sequence[Outcome]) -> list[Setting]:
         return setting.baseline == "ddp", place, ties, not setting.is_default, min(each.name for each in setting.trials)
 
     return sorted(_group_into_settings(sweep, rank_trials(outcomes, objective)), key=key)
+
+
+def is_cut_short(sweep: Sweep, outcomes: Sequence[Outcome]) -> bool:
+    """Returns whether a trial has not ended, or was ended by `tune.time_budget_s` and surely not by a scheduler."""
+    tune = sweep.settings.tune
+    stopped = [each for each in outcomes if each.end == "stopped_early" and tune.time_budget_s]
+    is_out_of_time = any(is_spared(each.point) or tune.scheduler == "none" for each in stopped)
+    return is_out_of_time or any(each.end == "unfinished" for each in outcomes)
 
 
 def best_of_each_method(settings: Sequence[Setting]) -> list[Setting]:
@@ -231,14 +245,15 @@ def _distance_to_target(sweep: Sweep, setting: Setting) -> float:
 
 
 def _group_into_settings(sweep: Sweep, ranked: Sequence[Outcome]) -> list[Setting]:
-    def identify(point: Point) -> tuple[str, bool]:
-        return sweep.identity(point | {"seed": 0}), baseline_of(point) == "ddp"
+    def identify(point: Point) -> str:
+        return sweep.identity(point | {"seed": 0})
 
-    groups: dict[tuple[str, bool], list[Outcome]] = {}
+    groups: dict[str, list[Outcome]] = {}
     for outcome in ranked:
         groups.setdefault(identify(outcome.point), []).append(outcome)
     default = sweep.default_point(sweep.condition(ranked[0].point)) if ranked else None
     ddp_points = [each.point for each in ranked if each.baseline == "ddp"]
+    ddp_keys = {key for each in ddp_points for key in each if each[key] != ddp_points[0].get(key)}
 
     settings = []
     for identity, trials in groups.items():
@@ -249,11 +264,11 @@ def _group_into_settings(sweep: Sweep, ranked: Sequence[Outcome]) -> list[Settin
 
         label = DEFAULT if is_default and not baseline else format_setting(point)
         if baseline == "ddp":
-            own = {key: value for key, value in point.items() if any(each.get(key) != value for each in ddp_points)}
-            label = format_setting({VARIANT: label} | own)
+            own = {key: value for key, value in point.items() if key in ddp_keys and not key.startswith("gossip.")}
+            label = format_setting({VARIANT: f"{label} as {own[DDP_OF]}" if own.get(DDP_OF) else label} | own)
 
         by_seed: dict[int, Outcome] = {}
-        for trial in sorted(trials, key=lambda each: (each.end != "finished", REPEAT not in each.point)):
+        for trial in sorted(trials, key=lambda each: (each.end != "finished", REPEAT not in each.point, each.name)):
             by_seed.setdefault(trial.point.get("seed", sweep.base.seed), trial)
         settings.append(Setting(label, identity, point, baseline, is_default, trials, by_seed))
     return settings
@@ -291,7 +306,7 @@ def _objective_value_to_minimize(outcome: Outcome, objective: Objective) -> floa
 
 def format_point(point: Point) -> str:
     """Returns a point of the space as one line."""
-    items = [(key, value) for key, value in point.items() if key not in (REPEAT, COMPUTE_S)]
+    items = [(key, value) for key, value in point.items() if key not in (REPEAT, DDP_OF, COMPUTE_S)]
     return _format_items(item for item in items if item != (BASELINE, NO_BASELINE)) or "the base config"
 
 

@@ -20,6 +20,11 @@ from ray_gossip.tuning.sweep import COMPUTE_S, REPEAT, Point, Sweep, baseline_of
 _NUM_LEADERS = 3
 
 
+def first_points(sweep: Sweep, points: Sequence[Point]) -> list[Point]:
+    """Returns the points of step 1. A time budget may end the sweep before step 2, so DDP then does not wait."""
+    return [point for point in points if baseline_of(point) != "ddp" or sweep.settings.tune.time_budget_s]
+
+
 def untried_points(sweep: Sweep, points: Sequence[Point], outcomes: Sequence[Outcome]) -> list[Point]:
     """Returns the points that have no trial yet."""
 
@@ -48,7 +53,8 @@ def follow_up_points(sweep: Sweep, ddp_points: Sequence[Point], outcomes: Sequen
 
         wanted = [point for point in ddp_points if sweep.condition(point) == condition]
         wanted += _repeat_points(sweep, trials, is_ddp_pending=bool(wanted))
-        points += [_with_compute_time(sweep, point, first_swarms) for point in wanted]
+        times = _lowest_compute_times(sweep, first_swarms) if "ddp" in map(baseline_of, wanted) else {}
+        points += [_with_compute_time(sweep, point, times) for point in wanted]
     return points
 
 
@@ -76,10 +82,11 @@ def _repeat_points(sweep: Sweep, trials: Sequence[Outcome], *, is_ddp_pending: b
 
     first_trials = [each for each in trials if REPEAT not in each.point]
     by_first_seed = rank_settings(sweep, first_trials)
-    leaders = [each for each in by_first_seed if _is_candidate(each) and each.values(objective)][:_NUM_LEADERS]
+    leaders = [each for each in by_first_seed if not (each.baseline or each.is_default) and each.values(objective)]
+    del leaders[_NUM_LEADERS:]
     leaders += [each for each in best_of_each_method(by_first_seed) if each.method]
     if not _is_any_running(trials):
-        leaders += best_of_each_method([each for each in settings if _is_candidate(each) and each.values(objective)])
+        leaders += best_of_each_method([each for each in settings if not each.is_default and each.values(objective)])
     if is_ddp_pending or _is_any_running(first_trials):
         leaders = [each for each in leaders if each.baseline != "ddp"]
 
@@ -93,26 +100,28 @@ def _repeat_points(sweep: Sweep, trials: Sequence[Outcome], *, is_ddp_pending: b
     return [point | {"seed": seed, REPEAT: True} for seed in sweep.seeds for point, done in wanted if seed not in done]
 
 
-def _is_candidate(setting: Setting) -> bool:
-    return not (setting.baseline or setting.is_default)
-
-
 def _seeds_that_have_run(setting: Setting) -> set[int]:
     """A trial that a scheduler has stopped runs again, to its end."""
     return {seed for seed, each in setting.by_seed.items() if each.end != "stopped_early" or REPEAT in each.point}
 
 
-def _with_compute_time(sweep: Sweep, point: Point, swarms: Sequence[Outcome]) -> Point:
-    """Gives a point of DDP the lowest step time among the swarms whose peers have the steps of its ranks."""
-    if baseline_of(point) != "ddp":
-        return point
+def _lowest_compute_times(sweep: Sweep, swarms: Sequence[Outcome]) -> dict[str, float]:
+    """Returns the lowest measured step time for each kind of step. Rounds beside a step can only lengthen it."""
+    lowest: dict[str, float] = {}
+    for trial in swarms:
+        time_s = trial.metrics.get("compute_s", math.nan)
+        if trial.end != "failed" and math.isfinite(time_s):
+            kind = _kind_of_step(sweep, trial.point)
+            lowest[kind] = min(time_s, lowest.get(kind, math.inf))
+    return lowest
 
-    work = _work_of_a_step(sweep, sweep.swarm_point_of_ddp(point))
-    alike = [each for each in swarms if each.end != "failed" and _work_of_a_step(sweep, each.point) == work]
-    times = [time_s for each in alike if math.isfinite(time_s := each.metrics.get("compute_s", math.nan))]
-    return point | {COMPUTE_S: min(times)} if times else point
+
+def _with_compute_time(sweep: Sweep, point: Point, times: dict[str, float]) -> Point:
+    kind = _kind_of_step(sweep, sweep.swarm_point_of_ddp(point)) if baseline_of(point) == "ddp" else ""
+    return point | {COMPUTE_S: times[kind]} if kind in times else point
 
 
-def _work_of_a_step(sweep: Sweep, point: Point) -> tuple[object, ...]:
+def _kind_of_step(sweep: Sweep, point: Point) -> str:
     config = sweep.config(point)
-    return config.swarm, config.model, config.data, config.train, config.optimizer.name, config.optimizer.factory
+    sections = config.model_dump_json(include={"swarm", "model", "data", "train"})
+    return f"{sections} {config.optimizer.name or config.optimizer.factory}"

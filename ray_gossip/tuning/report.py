@@ -133,7 +133,7 @@ def _assumptions(sweep: Sweep, rankings: Sequence[Ranking]) -> list[str]:
     if any(dict((*sweep.fixed_condition, *each.condition)).get(RATE_KEY) is None for each in rankings):
         lines.append("without emulate.mbit_per_s, DDP sends for free; set it to the rate of your link")
     if not sweep.settings.tune.variants or sweep.settings.tune.searcher == "optuna":
-        lines.append("DDP has the config's own values, such as its learning rate")
+        lines.append("DDP has the config's own values of the swept keys, such as its learning rate")
     return lines
 
 

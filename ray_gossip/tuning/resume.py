@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import json
 from collections.abc import Iterator, Sequence
 from pathlib import Path
 from typing import Any
@@ -49,8 +50,11 @@ def _refused_changes(saved: Sweep, requested: Sweep) -> Iterator[str]:
             yield f"remove space.{key}"
         elif not _includes(new.space[key], distribution):
             yield f"replace space.{key}={masked_repr(distribution.to_dict())} by something that does not include it"
-    if old.settings.tune.scheduler == "pbt" and old.space != new.space:
-        yield "change space: with tune.scheduler=pbt"
+    for key, value in new.condition({}):
+        if key not in old.space and not new.space[key].contains(value):
+            yield f"sweep {key} without {json.dumps(value)}, under which its trials have run"
+    if old.settings.tune.scheduler == "pbt" and (old.space, old.settings.target) != (new.space, new.settings.target):
+        yield "change the space or the target with tune.scheduler=pbt"
 
     for name, values in old.settings.tune.variants.items():
         if new.settings.tune.variants.get(name) != values:

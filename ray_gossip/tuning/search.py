@@ -30,7 +30,7 @@ from ray_gossip.system.tune_storage import resolve_filesystem
 from ray_gossip.tuning import earlier
 from ray_gossip.tuning.metrics import HOPELESS, comparable_objective_value
 from ray_gossip.tuning.outcome import Outcome
-from ray_gossip.tuning.planning import estimate_num_trials, follow_up_points, untried_points
+from ray_gossip.tuning.planning import estimate_num_trials, first_points, follow_up_points, untried_points
 from ray_gossip.tuning.progress import LOG
 from ray_gossip.tuning.results import end_after, select_metrics
 from ray_gossip.tuning.settings import Objective, is_maximized, is_user_metric, objective_metric_name
@@ -55,7 +55,7 @@ class Points(Searcher):
         self._sweep = sweep
         self._points = points
         self._stored = stored or {}
-        self._left = [point for point in points if baseline_of(point) != "ddp"]
+        self._left = first_points(sweep, points)
         self._outcomes: dict[str, Outcome] = {}  # by trial id
         self._is_waiting = False  # no point can follow until another trial has ended
 
@@ -145,12 +145,11 @@ class TrialGenerator(SearchGenerator):
         return {**super().get_state(), "is_out_of_time": self._is_out_of_time}
 
     def set_state(self, state: dict[str, Any]) -> None:
-        spec = state["experiment"].spec
-        self._is_out_of_time = state.get("is_out_of_time", state["finished"] and bool(spec.get("time_budget_s")))
+        self._is_out_of_time = state.get("is_out_of_time", False)
         if self._is_out_of_time:
             LOG.info("tune.time_budget_s is used up, so no further trial starts")
 
-        location = spec["storage"]
+        location = state["experiment"].spec["storage"]
         location.storage_filesystem, path = resolve_filesystem(self._place)
         location.storage_fs_path = storage.dirname(path)
         location.experiment_dir_name = storage.basename(path)

@@ -31,6 +31,7 @@ from ray_gossip.errors import ConfigError, to_masked_printable_line
 from ray_gossip.events.notifier import lines_to_print
 from ray_gossip.events.records import Notice
 from ray_gossip.system import storage
+from ray_gossip.system.environment import set_default_env_vars
 from ray_gossip.system.folders import lock_run_dir
 from ray_gossip.system.interrupts import is_duplicate_signal
 from ray_gossip.system.ray_job import is_remote, run_command
@@ -96,6 +97,8 @@ def run_sweep(
         if not resume or load_saved_sweep(place).dump() != sweep.dump():
             storage.write(place, SWEEP_FILE, sweep.dump().encode())
 
+        # An autoscaler sees only the trials that are pending, and Tune's default for a searcher is one.
+        set_default_env_vars({"TUNE_MAX_PENDING_TRIALS_PG": str(sweep.settings.max_concurrent or 1)})
         searcher = Points(masked, points, stored)
         tune_config = _build_tune_config(masked, searcher, points, place)
         callbacks = _build_callbacks(masked, searcher, stored, place)

@@ -133,12 +133,13 @@ def _check_num_points(sweep: Sweep) -> None:
 Point = dict[str, Any]
 
 VARIANT = "variant"
+DDP_OF = "ddp_of"  # in a point of DDP: the variant whose model, data and optimizer it has, or None
 COMPUTE_S = "ddp_compute_s"  # in a point of DDP: the slowest rank's time to compute a step
 BASELINE = "baseline"  # the name of a point's baseline, or NO_BASELINE
 NO_BASELINE = "none"
 DEFAULT = "default"  # the baseline of the config's own values, which a sweep adds when it repeats its leaders
 REPEAT = "repeat"  # true in a point that repeats a setting with another seed
-NO_CONFIG_KEYS = (VARIANT, COMPUTE_S, BASELINE, REPEAT)
+NO_CONFIG_KEYS = (VARIANT, DDP_OF, COMPUTE_S, BASELINE, REPEAT)
 
 SWEEP_FILE = "sweep.yaml"  # the sweep's config, in its folder; `--resume` reads it
 PLOT_FILES = ("bytes.png", "seconds.png", "parallel.png")
@@ -153,7 +154,7 @@ _BASELINES: Mapping[Baseline, Point] = {
     "hivemind": {"engine": "hivemind"},
     "one_peer": {"swarm.num_peers": 1},
 }
-_NOT_FOR_DDP = ("gossip.", "swarm.", "faults.", "engine", "seed", "train.accumulate")  # it keeps the config's values
+_DDP_KEYS = ("swarm.num_peers", "swarm.min_peers", "train.accumulate")  # earlier versions stored them in its points
 _UNSET = object()
 _MIN_TRIALS_FACTOR = 3  # scheduler=auto stops trials early only if there are this many times `tune.reduction`
 _MAX_FAILED_DRAWS = 200  # the space counts as exhausted after this many draws in a row without a new point
@@ -182,12 +183,15 @@ class Sweep:
 
     def config(self, point: Mapping[str, Any]) -> Config:
         """Returns the config at a point, which may be masked. Raises ConfigError if its values are invalid together."""
+        if baseline_of(point) == "ddp":
+            return _single_peer_with_steps_of_ddp(self.config(self.swarm_point_of_ddp(point)))
+
         values = {key: value for key, value in point.items() if key not in NO_CONFIG_KEYS}
         for key, real, masked in self._real_and_masked_secrets:
             if key in point and list_to_tuple(point[key]) == masked:
                 values[key] = real
         values |= self._values_of_variant(point.get(VARIANT))
-        if baseline_of(point) in ("ddp", "one_peer"):  # a single peer has no link, and is not the slow one
+        if baseline_of(point) == "one_peer":  # a single peer has no link, and is not the slow one
             values = {key: value for key, value in values.items() if not is_condition_key(key)} | {"emulate": {}}
         return configs.replace_values(self.base, values)
 
@@ -195,7 +199,10 @@ class Sweep:
         """Returns a text that is equal for points whose trials cannot differ."""
         key = json.dumps(point, default=str)
         if key not in self._identities:
-            self._identities[key] = hashlib.sha256(effective_config_json(self.config(point)).encode()).hexdigest()
+            text = effective_config_json(self.config(point))
+            if baseline_of(point) == "ddp":
+                text += f" for {self.config(self.swarm_point_of_ddp(point)).swarm.num_peers} ranks"
+            self._identities[key] = hashlib.sha256(text.encode()).hexdigest()
         return self._identities[key]
 
     @cached_property
@@ -241,8 +248,10 @@ class Sweep:
 
     def complete_point(self, point: Point) -> Point:
         """Returns a trial's point with the swept keys and the variant that were added to the sweep after it began."""
-        own = self._values_of_variant(point.get(VARIANT))
+        own = self._values_of_variant(point.get(VARIANT) or point.get(DDP_OF))
         added = {key: value for key, value in self._point_from_base_config().items() if key not in own}
+        if "optimizer.lr" in added.keys() - point.keys():  # its default depends on the trial's optimizer
+            added["optimizer.lr"] = self.config(point).optimizer.lr_kwargs.get("lr")
         point = {key: list_to_tuple(value) for key, value in (added | point).items()}
 
         plain = [name for name, values in self.settings.tune.variants.items() if not values]
@@ -301,28 +310,22 @@ class Sweep:
         Args:
             tried: the points of the variants. DDP tries their values instead, such as their learning rates.
         """
-        own = {**_BASELINES, "ddp": self._ddp_values()}
         base = self._point_from_base_config() | ({"seed": self.seeds[0]} if "seed" in self.space and self.seeds else {})
-        tunable = [key for key in self.choices_of(None) if not key.startswith(_NOT_FOR_DDP)]
-        for_ddp = [{key: point[key] for key in tunable} for point in tried if point.keys() >= {*tunable}]
-        for_ddp = [*{json.dumps(values, default=str): values for values in for_ddp}.values()]
-
-        points = []
+        points: dict[tuple[Condition, str, str], Point] = {}
         for condition, name in itertools.product(self.conditions, self.settings.tune.baselines):
-            for values in for_ddp if name == "ddp" and for_ddp else [{}]:
-                points.append(base | values | dict(condition) | own[name] | {BASELINE: name})
-        return points
+            if name != "ddp":
+                points[condition, name, ""] = base | dict(condition) | _BASELINES[name] | {BASELINE: name}
+                continue
+            for swarm in [each for each in tried if self.condition(each) == condition] or [base | dict(condition)]:
+                values = {key: value for key, value in swarm.items() if key != VARIANT}
+                point = values | {BASELINE: name, DDP_OF: swarm.get(VARIANT)}
+                points.setdefault((condition, name, self.identity(point)), point)
+        return [*points.values()]
 
-    def swarm_point_of_ddp(self, point: Point) -> Point:
+    def swarm_point_of_ddp(self, point: Mapping[str, Any]) -> Point:
         """Returns the point of the swarm whose peers stand for the ranks of DDP."""
-        return {key: value for key, value in point.items() if key not in (BASELINE, *self._ddp_values())}
-
-    def _ddp_values(self) -> Point:
-        """Returns the keys with which one peer takes the steps of DDP on all peers."""
-        base = self.base
-        values: Point = {"swarm.num_peers": 1, "train.accumulate": base.train.accumulate * base.swarm.num_peers}
-        values |= {} if base.swarm.min_peers is None else {"swarm.min_peers": 1}
-        return values | ({"faults.plan": (), "faults.per_peer_hour": 0} if base.faults.is_enabled else {})
+        removed = (BASELINE, DDP_OF) if DDP_OF in point else (BASELINE, *_DDP_KEYS)
+        return {key: value for key, value in point.items() if key not in removed} | {VARIANT: point.get(DDP_OF)}
 
     def default_point(self, condition: Condition = ()) -> Point | None:
         """Returns the config's own values, or None if variants replace them, or see `key_without_default`."""
@@ -353,7 +356,7 @@ class Sweep:
     def values_at(self, point: Point, keys: Iterable[str]) -> Point:
         """Returns the values of these keys at a point, also of those that it does not set."""
         tree = self.base.model_dump(mode="json")
-        point = {**point, **self._values_of_variant(point.get(VARIANT))}
+        point = {**point, **self._values_of_variant(point.get(VARIANT) or point.get(DDP_OF))}
         values = {key: point[key] if key in point else _get_dotted_key(tree, key) for key in keys}
         return {key: value for key, value in values.items() if value is not _UNSET}
 
@@ -375,7 +378,9 @@ class Sweep:
         """
         tune = self.settings.tune
         if tune.searcher == "optuna":
-            return self.baseline_points(), self._side_effect_notices(self._sample_valid_points(_NUM_OPTUNA_PROBES)[0])
+            own = [dict(each.condition) | {VARIANT: each.variant} for each in self.contests if each.variant]
+            baselines = self.baseline_points([*map(self.complete_point, filter(self._is_valid, own))])
+            return baselines, self._side_effect_notices(self._sample_valid_points(_NUM_OPTUNA_PROBES)[0])
         found, texts = self._sample_valid_points(tune.num_samples, () if tune.scheduler == "pbt" else earlier)
         if tune.scheduler == "pbt":  # trials that begin alike get other values later
             self._require_valid_pbt_population(len(found), num_trials=len(found) + len(tune.baselines))
@@ -409,8 +414,9 @@ class Sweep:
             varied = {key for point in alike for key in point if point[key] != chosen[key]} - reasons.keys()
             if varied:
                 reasons |= explain_equal_configs([*map(self.config, alike)], sorted(varied))
-            for name in {point.get(VARIANT) for point in equal} - variants_that_run:
-                reasons[f"{VARIANT} {name}"] = f"the variant {name} trains as {chosen[VARIANT]} does"
+            for name in {point.get(VARIANT) for point in equal} - {chosen.get(VARIANT)}:
+                which = "a setting of the variant" if name in variants_that_run else "the variant"
+                reasons[f"{VARIANT} {name}"] = f"{which} {name} trains as {chosen[VARIANT]} does, and has that name"
         skipped = f"space: skipping {format_count(len(points) - len(kept), 'point')} that would repeat another trial"
         return kept, ["; ".join([skipped, *reasons.values()])]
 
@@ -569,6 +575,13 @@ class Sweep:
 
     def mark_as_non_baseline(self, point: Point) -> Point:
         return point | ({BASELINE: NO_BASELINE} if self.settings.tune.baselines else {})
+
+
+def _single_peer_with_steps_of_ddp(swarm: Config) -> Config:
+    """Returns the config with which one peer accumulates the batches of all."""
+    accumulate = swarm.train.accumulate * swarm.swarm.num_peers
+    values = {"swarm.num_peers": 1, "swarm.min_peers": None, "train.accumulate": accumulate, "engine": "gossip"}
+    return configs.replace_values(swarm, values | {"gossip": {}, "faults": {}, "emulate": {}})
 
 
 def load(path: Path | None, overrides: Sequence[str]) -> Sweep:

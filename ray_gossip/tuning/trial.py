@@ -28,7 +28,6 @@ from ray_gossip.driver.resources import peer_bundle
 from ray_gossip.driver.resume import ResumePoint, checkpoint_place, find_resume_point
 from ray_gossip.driver.run import Run
 from ray_gossip.errors import ConfigError, DivergedError, OverflowsError, RayGossipError, to_masked_printable_line
-from ray_gossip.events.records import Record
 from ray_gossip.system import storage
 from ray_gossip.system.mirror import Mirror
 from ray_gossip.telemetry import Summary, SwarmState, archive_earlier_attempt
@@ -74,9 +73,8 @@ class SwarmTrial(tune.Trainable):
         self._start: bytes | None = None  # the snapshot to continue from
         self._metrics: Metrics = {}
         self._scores: Scores
-        self._measurements: Measurements
         self._measurement: Measurement | None = None  # the latest that was reported
-        self._records: Iterator[Record | None]
+        self._measurements: Iterator[Measurement | None]
         self._local_step: int  # of the latest evaluation that was reported
         self._began_at: float  # by the monotonic clock
         sys.path += [folder for folder in modules if folder not in sys.path]
@@ -127,8 +125,7 @@ class SwarmTrial(tune.Trainable):
     def _train_until_next_result(self) -> dict[str, Any]:
         run = self._run or self._start_run()
         report_by = time.monotonic() + _result_interval_s(time.monotonic() - self._began_at)
-        for record in self._records:
-            measurement = self._measurements.observe(record)
+        for measurement in self._measurements:
             if measurement is not None and self._is_reported_now(measurement, run.state):
                 self._measurement = measurement
                 self._local_step = round(measurement.step * self._step_size)
@@ -198,8 +195,7 @@ class SwarmTrial(tune.Trainable):
         self._local_step = int(self._metrics.get("local_step", 0))
         self._scores = Scores(run.state, self._settings, before=self._metrics, ddp=self._ddp)
         metric = self._settings.score.of_peers if self._settings.user_objectives else None
-        self._measurements = Measurements(run.state, metric)
-        self._records = run.train_and_yield_records()
+        self._measurements = _train_and_measure(run, metric)
         return run
 
     def _find_checkpoint(self) -> tuple[str | None, ResumePoint]:
@@ -213,6 +209,14 @@ class SwarmTrial(tune.Trainable):
             return place, ResumePoint(notices=[f"restarting from scratch: {error}"])
         archive_earlier_attempt(self._run_dir)
         return place, _FROM_SCRATCH
+
+
+def _train_and_measure(run: Run, metric: str | None) -> Iterator[Measurement | None]:
+    """Trains to the end. Yields each measurement of the swarm, and None several times a second between them."""
+    measurements = Measurements(run.state, metric)
+    for record in run.train_and_yield_records():
+        yield from measurements.observe(record)
+        yield None
 
 
 def _result_interval_s(age_s: float) -> float:

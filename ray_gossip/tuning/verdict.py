@@ -13,7 +13,7 @@ from ray_gossip.errors import ConfigError
 from ray_gossip.text import format_count
 from ray_gossip.tuning.answer import answer, format_amount, format_ratio
 from ray_gossip.tuning.hardware import timing_doubts
-from ray_gossip.tuning.outcome import Outcome, Ranking, Setting, best_of_each_method, closest_score
+from ray_gossip.tuning.outcome import Outcome, Ranking, Setting, best_of_each_method, closest_score, is_cut_short
 from ray_gossip.tuning.settings import (
     TARGET_OBJECTIVES,
     TIME_OBJECTIVES,
@@ -117,7 +117,7 @@ def build_verdict(sweep: Sweep, rankings: Sequence[Ranking]) -> Verdict:
 def _doubts(sweep: Sweep, rankings: Sequence[Ranking]) -> list[str]:
     trials = [trial for ranking in rankings for setting in ranking.settings for trial in setting.trials]
     doubts = []
-    if any(trial.end == "unfinished" for trial in trials):
+    if is_cut_short(sweep, trials):
         doubts.append("the sweep has not finished, so its ranking may change")
     if TIME_OBJECTIVES.intersection(sweep.settings.tune.objectives) or sweep.settings.target is not None:
         swarms = [each.node_uses for each in trials if each.baseline not in ("ddp", "one_peer")]
@@ -232,7 +232,7 @@ def _describe(sweep: Sweep, best: Setting, other: Setting, settings: Sequence[Se
     objective = sweep.settings.tune.objectives[0]
     found = compare(best, other, settings, objective)
     num_failed = sum(trial.end == "failed" for trial in other.by_seed.values())
-    num_short = other.num_misses("bytes_to_target") - num_failed if objective in TARGET_OBJECTIVES else 0
+    num_short = other.num_misses(objective) - num_failed if objective in TARGET_OBJECTIVES else 0
 
     parts = []
     if found is not None:

@@ -28,8 +28,8 @@ def measure(state, records, metric=None):
     measurements, found = Measurements(state, metric), []
     for record in records:
         state.apply_record(record)
-        found.append(measurements.observe(record))
-    return [*filter(None, found)]
+        found += measurements.observe(record)
+    return found
 
 
 def training(peer, *, step_s, num_steps=30, every=10):
@@ -75,6 +75,7 @@ def test_lost_peer_holds_back_no_measurement():
 def test_target_applies_to_the_metric_of_a_loop(evaluating, name, more):
     chosen = settings("train.loop=a:b", "tune.target_loss=0.05", f"tune.objectives=[seconds_to_target{more}]")
     state, records = SwarmState(peers=range(2), total_steps=None), [started(0), started(1)]
+    records += [Reported(peer_index=peer, wall_time=0, local_step=0, metrics={name: 9.0}) for peer in range(2)]
     for step in range(1, 36):
         for peer in range(2):
             reports = [{"other": 0.0}, {name: 1 / step}] if step % 10 == 0 and peer in evaluating else [{"other": 0.0}]

@@ -108,6 +108,28 @@ def test_ddp_gets_lowest_step_time_of_swarms_with_its_batch_and_condition():
     assert not any(sweep.config(point).emulate.is_enabled for point in points)
 
 
+def test_ddp_also_gets_the_optimizer_and_the_peers_of_each_variant():
+    variants = "{a: {}, b: {gossip.steps: 9}, per_token: {optimizer.name: AdamW}, many: {swarm.num_peers: 8}}"
+    sweep = load(f"tune.variants={variants}", *TARGET, "tune.baselines=ddp", "tune.seeds=1").with_masked_secrets()
+    (ranking,) = rank_conditions(sweep, run_made_up(sweep))
+    found = {each.name: sweep.config(each.point) for each in ranking.settings if each.baseline}
+    assert {name: (each.optimizer.name, each.train.accumulate) for name, each in found.items()} == {
+        "DDP as a": ("SGD", 4),
+        "DDP as per_token": ("AdamW", 4),
+        "DDP as many": ("SGD", 8),
+    }
+
+
+def test_time_budget_drops_neither_ddp_nor_a_leader_whose_seed_it_ends():
+    sweep = load("space.optimizer.lr.grid=[0.1]", *TARGET, "tune={baselines: ddp, time_budget_s: 60, seeds: 2}")
+    fates = {(0.1, 0): fate([1, 1]), (0.1, 1): fate([2], end="stopped")}
+    outcomes = run_made_up(sweep, lambda point: fates.get((point["optimizer.lr"], point.get("seed", 0)), fate()))
+    answer, doubt, *_ = build_report(sweep, outcomes, place="")["verdict"]
+    assert outcomes[0].baseline == "ddp"
+    assert answer.startswith("lr=0.1 reaches the target in 1 s")
+    assert doubt.startswith("the sweep has not finished")
+
+
 def test_verdict_begins_with_an_answer_for_each_condition():
     def timed(point):
         ddp_s = 213.2 if point["emulate.mbit_per_s"] == 100 else 30

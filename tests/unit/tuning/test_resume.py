@@ -30,6 +30,7 @@ def resume(folder, sweep, *words):
         (METHODS, ["tune.baselines=[ddp, no_averaging]"], 3),
         (METHODS, ["tune.target_loss=0.5"], 0),
         (GRID, ["space.optimizer.lr.grid=[0.3, 0.2, 0.1]"], 1),
+        ((*TARGET, "tune.variants.a.optimizer.name=AdamW", "tune.seeds=1"), ["space.optimizer.lr.grid=[0.05]"], 1),
         (GRID, [VARIANTS], 2 * 2),
         (GRID, ["tune.seeds=2"], 2 + 2),
         (DRAWS, ["tune.num_samples=5"], 2),
@@ -73,6 +74,7 @@ def test_other_target_ranks_the_same_trials_again(tmp_path):
     [
         ("seed=1", "change seed from 0 to 1"),
         ("emulate.latency_ms=5", "emulate.latency_ms"),
+        ("space.emulate.latency_ms.grid=[5]", "emulate.latency_ms without null"),
         ("tune.seeds=2", "tune.seeds from 3 to 2"),
         ("tune.baselines=[]", "ddp from tune.baselines"),
         ("tune.variants.pairs.gossip.alpha=0.5", "tune.variants.pairs"),
@@ -83,6 +85,21 @@ def test_other_target_ranks_the_same_trials_again(tmp_path):
 def test_other_change_is_refused_by_its_key(word, named, tmp_path):
     with pytest.raises(ConfigError, match=f"^--resume cannot .*{named}"):
         resume(tmp_path, sweeps.load(None, METHODS), word)
+
+
+def test_ddp_of_an_earlier_version_has_no_seconds_but_has_not_missed_the_target():
+    sweep = sweeps.load(None, [*TARGET, "tune.baselines=ddp", "tune.seeds=1"])
+    _, ddp = earlier = run_made_up(sweep)
+    ddp.point.clear()
+    ddp.point.update({"swarm.num_peers": 1, "train.accumulate": 4, "baseline": "ddp"})
+    for result in ddp.history:
+        del result["ddp_step_s"], result["target"]
+    assert build_report(sweep, earlier, place="")["verdict"][0] == "the default reaches the target in 2 s."
+
+    larger = sweeps.load(None, [*TARGET, "tune.baselines=ddp", "tune.seeds=2"])
+    outcomes = run_made_up(larger, earlier=earlier)
+    assert len(outcomes) == 4
+    assert build_report(larger, outcomes, place="")["verdict"][0].startswith("use DDP: it reaches the target in 2 s,")
 
 
 def test_larger_sweep_keeps_its_scheduler(tmp_path):
