@@ -52,6 +52,7 @@ def diagnose(config: Config, *, address: str | None, run_dir: Path, stream: Text
     """
     preflight.raise_first_fatal_finding(preflight.check_ray_address(address))
     findings = [
+        *preflight.check_listed_peers(config),
         *preflight.check_gossip_settings(config),
         *preflight.run_check_and_yield_findings("config", check_best_by_metric_is_measured, config),
         *preflight.check_run_dir(run_dir, must_be_unused=False),  # the run may be resumed

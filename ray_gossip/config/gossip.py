@@ -15,7 +15,9 @@ from pydantic import (
     model_validator,
 )
 
+from ray_gossip.config.own_groups import OwnGroups, check_own_groups, count_listed_peers
 from ray_gossip.config.section import Count, Meaning, Peers, Positive, Seconds, Section
+from ray_gossip.errors import ConfigError
 
 _OPTION = Meaning(shared=True, changeable=True, option=True)
 _PER_PEER = Meaning(changeable=True)  # may differ between peers: it affects neither the groups nor what they send
@@ -62,7 +64,7 @@ class GossipConfig(Section):
 
     group_size: Annotated[Peers, _OPTION] = 16
     """The most peers that average together in a round. Lower it to 4 or 8 for more than 16 peers, or if peers fail
-    often. With 1, peers average only at the end of training."""
+    often. With 1, peers average only at the end of training. With `groups`, it applies only to exact rounds."""
     min_group_size: Annotated[int, Meaning(changeable=True, option=True)] = Field(2, ge=2, le=10_000)
     """The smallest group that still averages when groupmates are missing. A complete group always averages. Keep 2:
     with more, the others lose their rounds while a member does not answer."""
@@ -93,6 +95,9 @@ class GossipConfig(Section):
     """How groups are formed. grid: peers average along the rows, columns and further axes of a grid in turn. random:
     new groups in each round; best when peers come and go. ring: neighbours; mixes slowly. all: one group. local: within
     a node, see cross_every. hivemind: hivemind's matchmaking, for comparison; its small groups mix poorly."""
+    groups: OwnGroups | None = None
+    """Your own topology, instead of `schedule`: the groups of each round by peer index. The list repeats, and holds at
+    most 8 rounds. A peer that a round does not list sits it out. A ring of four: [[[0,1],[2,3]], [[1,2],[3,0]]]."""
     cross_every: Positive = 4
     """With schedule=local, every n-th round averages across nodes."""
     rescale: Annotated[bool, _PER_PEER] = True
@@ -163,9 +168,41 @@ class GossipConfig(Section):
                 raise ValueError(f"the decay of {name} must be 0, or keys with * and /, as in lr * weight_decay")
         return {name: decay or "0" for name, decay in given.items()}
 
+    @field_validator("groups", mode="before")
+    @classmethod
+    def _check_groups(cls, given: Any) -> Any:
+        if given is not None:
+            check_own_groups(given)
+        return given
+
     def __setstate__(self, state: dict[Any, Any]) -> None:
         stored = state["__dict__"]
         super().__setstate__({**state, "__dict__": stored | earlier_gossip_values(stored)})
+
+    @property
+    def resolved_schedule(self) -> str | OwnGroups:
+        """The listed groups, or else the name of the schedule."""
+        return self.groups or self.schedule
+
+    @property
+    def resolved_group_size(self) -> int:
+        """The size of the largest listed group, or else `group_size`."""
+        return max(self._listed_group_sizes(), default=self.group_size)
+
+    def _listed_group_sizes(self) -> list[int]:
+        return [len(group) for groups in self.groups or () for group in groups if len(group) > 1]
+
+    def check_groups_fit(self, num_peers: int, *, called: str = "swarm.num_peers") -> None:
+        """Raises ConfigError unless `groups` is unset, or lists exactly the initial peers.
+
+        It is no validator, because peers that start by themselves ignore `swarm.num_peers`.
+        """
+        num_listed = count_listed_peers(self.groups) if self.groups else num_peers
+        if num_listed != num_peers:
+            raise ConfigError(
+                f"gossip.groups lists the peers 0 to {num_listed - 1}, but {called} is {num_peers}; set that to "
+                f"{num_listed}, or change gossip.groups"
+            )
 
     @property
     def has_auto_interval(self) -> bool:
@@ -333,6 +370,8 @@ class GossipConfig(Section):
     def _check_consistent(self) -> GossipConfig:
         if self.steps is None and self.seconds is None:
             raise ValueError("neither steps nor seconds is set; set one of them")
+        if self.groups:
+            self._check_keys_beside_groups()
         if self.delay and not self.overlap:
             raise ValueError(f"delay={self.delay} contradicts overlap=false, which means delay=0; leave overlap out")
         has_fixed_steps = self.seconds is None and not self.has_auto_interval
@@ -369,3 +408,16 @@ class GossipConfig(Section):
         if self.outer != "none" and self.alpha != 1.0:
             raise ValueError(f"alpha={self.alpha:g} has no effect with outer={self.outer}; leave one of them out")
         return self
+
+    def _check_keys_beside_groups(self) -> None:
+        if self.schedule != "grid":
+            raise ValueError(f"groups and schedule={self.schedule} both choose the groups; leave one of them out")
+        if self.group_size == 1:
+            raise ValueError("groups contradicts group_size=1, which means no rounds; leave one of them out")
+
+        smallest, minimum = min(self._listed_group_sizes()), _MIN_GROUP_SIZE_BY_RULE[self.robust]
+        if smallest < minimum:
+            raise ValueError(
+                f"groups has a group of {smallest}, but robust={self.robust} needs {minimum} peers to outvote one; "
+                "list larger groups"
+            )

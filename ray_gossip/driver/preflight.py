@@ -15,6 +15,7 @@ from typing import Any, ParamSpec
 from ray_gossip.config import Config, SwarmConfig
 from ray_gossip.config.factory import NAMED, Factories
 from ray_gossip.config.gossip import MIN_ROBUST_GROUP
+from ray_gossip.config.own_groups import label_components
 from ray_gossip.driver.resources import check_swarm_fits, list_gpus, local_machine_resources
 from ray_gossip.driver.resume import COMMAND_LINE, OptionNames
 from ray_gossip.driver.user_code_checks import (
@@ -164,6 +165,8 @@ def check_configs(
         swarms: further swarms that have to fit, such as those that a searcher may suggest.
     """
     yield from check_ray_address(address)
+    for config in configs:
+        yield from check_listed_peers(config)
     if address is None:
         machine = local_machine_resources()
         for swarm in [*(config.swarm for config in configs), *swarms]:
@@ -278,6 +281,11 @@ def check_checkpoint_place(config: Config, place: str) -> Iterator[Finding]:
 # Gossip settings
 
 
+def check_listed_peers(config: Config) -> Iterator[Finding]:
+    """Checks that `gossip.groups` lists the peers that a driver starts."""
+    return run_check_and_yield_findings("config", config.gossip.check_groups_fit, config.swarm.num_peers)
+
+
 def check_gossip_settings(config: Config) -> Iterator[Finding]:
     """Finds gossip settings that are valid but probably unintended. A run logs these findings and starts anyway."""
     gossip, num_peers = config.gossip, config.swarm.num_peers
@@ -288,9 +296,10 @@ def check_gossip_settings(config: Config) -> Iterator[Finding]:
         yield Finding("config", problem, "raise gossip.seconds: 1 or more suits most models", is_fatal=False)
     largest = _largest_group_size(config)
     if largest < gossip.min_group_size:
+        setting = "gossip.groups" if gossip.groups else f"gossip.schedule={gossip.schedule}"
         problem = (
             f"no group reaches gossip.min_group_size={gossip.min_group_size}: with {num_peers} peers and "
-            f"gossip.schedule={gossip.schedule} the largest has {largest}, so a group averages only if it is complete"
+            f"{setting} the largest has {largest}, so a group averages only if it is complete"
         )
         yield Finding("config", problem, f"lower gossip.min_group_size to {largest} or less")
     is_robust = gossip.robust != "none" and gossip.schedule != "hivemind"
@@ -301,7 +310,8 @@ def check_gossip_settings(config: Config) -> Iterator[Finding]:
             f"in {num_parts} parts that never average with each other"
         )
         yield Finding("config", problem, "raise gossip.group_size, or set gossip.robust=none")
-    if largest == num_peers > _MAX_ALLREDUCE_PEERS and gossip.schedule != "local":  # `local` mostly stays on a node
+    has_varying_groups = gossip.groups or gossip.schedule == "local"  # most rounds may have smaller ones
+    if largest == num_peers > _MAX_ALLREDUCE_PEERS and not has_varying_groups:
         key = "gossip.schedule=all" if gossip.schedule == "all" else f"gossip.group_size={gossip.group_size}"
         problem = (
             f"{key} makes one group of all {num_peers} peers, so each round is an all-reduce that waits for the "
@@ -343,24 +353,15 @@ def _largest_group_size(config: Config) -> int:
 
 def _count_connected_peer_groups(config: Config) -> int:
     """Counts the connected components of the swarm if only groups large enough for a robust mean link peers."""
-    parent = list(range(config.swarm.num_peers))  # union-find
-
-    def root(peer: int) -> int:
-        while parent[peer] != peer:
-            parent[peer] = peer = parent[parent[peer]]
-        return peer
-
-    for first, *others in (group for group in _scheduled_groups(config) if len(group) >= MIN_ROBUST_GROUP):
-        for other in others:
-            parent[root(other)] = root(first)
-    return len({root(peer) for peer in parent})
+    groups = (group for group in _scheduled_groups(config) if len(group) >= MIN_ROBUST_GROUP)
+    return len(set(label_components(groups, num_peers=config.swarm.num_peers)))
 
 
 def _scheduled_groups(config: Config) -> Iterator[tuple[int, ...]]:
     gossip, num_peers = config.gossip, config.swarm.num_peers
     for round in range(_SCHEDULE_ROUNDS):
         yield from schedule.groups_for_round(
-            gossip.schedule,
+            gossip.resolved_schedule,
             round=round,
             num_members=num_peers,
             group_size=gossip.group_size,

@@ -12,7 +12,7 @@ import numpy as np
 from numpy.typing import NDArray
 
 from ray_gossip.mixing.outer_momentum import OuterMomentum
-from ray_gossip.mixing.schedule import groups_for_round
+from ray_gossip.mixing.schedule import Schedule, groups_for_round
 from ray_gossip.mixing.simulation import Simulation, simulate
 
 MOST_SIMULATED = 512  # peers; larger swarms behave the same per peer, unless the schedule mixes slowly
@@ -52,7 +52,7 @@ class Forecast:
 
 def forecast(
     *,
-    schedule: str,
+    schedule: Schedule,
     num_peers: int,
     group_size: int,
     peers_per_node: int = 1,
@@ -75,6 +75,8 @@ def forecast(
     def initial_values_and_simulator(most: int) -> tuple[NDArray[np.float64], Callable[..., Simulation]]:
         """Returns random initial values and a function that simulates rounds on them."""
         simulated = min(num_peers, max(most, 4 * group_size) if schedule != "all" else most)
+        if not isinstance(schedule, str):  # a part of the listed peers would have another topology
+            simulated = num_peers
         apart = np.random.default_rng(0).standard_normal((simulated, max(1, _VALUES // simulated)))
         return apart, partial(
             simulate,
@@ -89,11 +91,8 @@ def forecast(
     apart, rounds = initial_values_and_simulator(MOST_SIMULATED if outer is None else _MAX_WITH_OUTER)
     simulated, size = apart.shape
     meet = partial(groups_for_round, schedule, group_size=group_size, nodes=nodes[:simulated], cross_every=cross_every)
-    met = [
-        len(group)
-        for round in range(min(_SETTLING, 4 * cross_every))
-        for group in meet(round=round, num_members=simulated)
-    ]
+    cycle = min(_SETTLING, 4 * cross_every) if isinstance(schedule, str) else len(schedule)
+    met = [len(group) for round in range(cycle) for group in meet(round=round, num_members=simulated)]
     if schedule == "all":
         met = [num_peers]
     num_groupmates = sum(size**2 for size in met) / sum(met) - 1

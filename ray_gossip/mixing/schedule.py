@@ -21,7 +21,11 @@ from dataclasses import dataclass
 import numpy as np
 from numpy.typing import NDArray
 
-Groups = tuple[tuple[int, ...], ...]
+from ray_gossip.config.own_groups import Groups as Groups
+from ray_gossip.config.own_groups import OwnGroups
+from ray_gossip.mixing.own_groups import fit_own_groups
+
+Schedule = str | OwnGroups  # one of SCHEDULES, or the value of `gossip.groups`
 _Order = NDArray[np.intp]  # [num_members], positions
 
 _DEALS = 64  # a ragged grid repeats after this many rounds, which bounds the work per round
@@ -40,7 +44,7 @@ class _ScheduleInput:
 
 
 def groups_for_round(
-    schedule: str,
+    schedule: Schedule,
     *,
     round: int,
     num_members: int,
@@ -52,9 +56,8 @@ def groups_for_round(
     """Returns all groups of a round: a partition of range(num_members) into sorted groups of at most `group_size`.
 
     Args:
-        schedule: one of SCHEDULES.
         round: 0 or more.
-        group_size: `all` ignores it.
+        group_size: `all` and own groups ignore it.
         seed: shared by the swarm.
         nodes: the node of each member; `local` needs it, the others ignore it.
         cross_every: `local` forms groups across nodes once in this many rounds.
@@ -62,7 +65,7 @@ def groups_for_round(
     Raises:
         ValueError: unknown schedule, a number out of range, or `local` without the node of each member.
     """
-    if schedule not in _SCHEDULES:
+    if isinstance(schedule, str) and schedule not in _SCHEDULES:
         raise ValueError(f"unknown schedule {schedule!r}; known: {', '.join(SCHEDULES)}")
     if min(round, num_members, seed) < 0 or min(group_size, cross_every) < 1:
         raise ValueError(
@@ -70,6 +73,9 @@ def groups_for_round(
         )
     if num_members == 0:
         return ()
+    if not isinstance(schedule, str):
+        return fit_own_groups(schedule, tuple(range(num_members)))[round % len(schedule)]
+
     request = _ScheduleInput(
         round=round,
         num_members=num_members,
@@ -95,8 +101,10 @@ def padded_grid_size(num_members: int, group_size: int) -> int:
     return next((size for size in sizes if grid_shape(size, group_size)), num_members)
 
 
-def num_lasting_groups(schedule: str, num_members: int, group_size: int) -> int:
+def num_lasting_groups(schedule: Schedule, num_members: int, group_size: int) -> int:
     """Returns the number of groups in which a member meets in turn, or 0 if its groups keep changing."""
+    if not isinstance(schedule, str):
+        return len(schedule)
     if schedule == "all" or (num_members <= group_size and schedule != "local"):
         return 1
     return len(grid_shape(num_members, group_size) or ()) if schedule == "grid" else 0

@@ -16,7 +16,7 @@ from numpy.typing import NDArray
 
 from ray_gossip.mixing.closed_form import FailureMode
 from ray_gossip.mixing.outer_momentum import OuterMomentum
-from ray_gossip.mixing.schedule import Groups, groups_for_round
+from ray_gossip.mixing.schedule import Groups, Schedule, groups_for_round
 
 Codec = Callable[[NDArray[Any]], NDArray[Any]]
 """Compresses and decompresses each row of an array [num_peers, size]."""
@@ -75,7 +75,7 @@ def average_round(values: NDArray[Any], groups: Groups, alpha: float = 1.0, *, c
 def simulate(
     values: NDArray[Any],
     *,
-    schedule: str,
+    schedule: Schedule,
     group_size: int,
     num_rounds: int,
     alpha: float = 1.0,

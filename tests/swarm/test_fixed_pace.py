@@ -75,6 +75,41 @@ def test_interval_holds_without_a_fixed_delay():
     assert train_swarm({"steps": 20}).isfinite().all()
 
 
+@pytest.mark.parametrize(
+    "gossip",
+    [
+        {"steps": 1, "delay": 1, "compression": "4bit"},
+        pytest.param({"steps": 4, "delay": 0, "outer": "nesterov", "exact_every": 3}, marks=pytest.mark.slow),
+        pytest.param({"steps": 2, "delay": 1, "fragments": 2, "compression": "int8"}, marks=pytest.mark.slow),
+    ],
+    ids=str,
+)
+def test_own_groups_that_spell_out_a_grid_give_its_model(gossip):
+    gossip = gossip | {"group_size": 2}
+    listed = gossip | {"groups": [[[0, 2], [1, 3]], [[0, 1], [2, 3]]]}
+    if "exact_every" not in gossip:
+        del listed["group_size"]
+    assert torch.equal(train_swarm(gossip, num_steps=40), train_swarm(listed, num_steps=40, slow_rank=0))
+
+
+@pytest.mark.slow
+def test_own_groups_with_peers_that_sit_out_equal_the_same_means_in_one_process():
+    groups = [[[0, 1, 2]], [[3, 2]], [[0, 1], [3]]]
+    models = [build_model() for _ in range(NUM_PEERS)]
+    loops = [take_steps(model, rank, 60) for rank, model in enumerate(models)]
+    for step, _ in enumerate(zip(*loops, strict=True)):
+        for group in groups[step // 5 % 3] if step % 5 == 4 else ():
+            mean = torch.stack([weights_of(models[rank]) for rank in group]).mean(0)
+            for rank in group:
+                nn.utils.vector_to_parameters(mean.clone(), models[rank].parameters())
+    expected = torch.stack([*map(weights_of, models)]).mean(0)
+
+    ranks = run_job(train, {"steps": 5, "delay": 0, "groups": groups}, 60, 3, None, machines=(NUM_PEERS,))
+    assert [each.result[1]["averaged"] for each in ranks] == [8, 8, 8, 4]
+    for each in ranks:
+        assert (torch.from_numpy(each.result[0]) - expected).abs().max() < 1e-5
+
+
 def train_in_one_process(*, steps, delay, outer="none"):
     models = [build_model() for _ in range(NUM_PEERS)]
     anchor = weights_of(models[0])

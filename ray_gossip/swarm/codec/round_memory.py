@@ -8,8 +8,10 @@ from ray_gossip.mixing.schedule import num_lasting_groups, padded_grid_size
 
 def count_references(gossip: GossipConfig, num_peers: int) -> int:
     """Returns how many references a peer keeps that move with each round: one for each lasting group."""
+    if not gossip.has_moving_references:
+        return 0
     num_slots = padded_grid_size(num_peers, gossip.group_size) if gossip.schedule == "grid" else num_peers
-    return num_lasting_groups(gossip.schedule, num_slots, gossip.group_size) if gossip.has_moving_references else 0
+    return num_lasting_groups(gossip.resolved_schedule, num_slots, gossip.group_size)
 
 
 def codec_memory_bytes(gossip: GossipConfig, state_bytes: float, *, num_peers: int) -> int:
@@ -41,7 +43,7 @@ def host_memory_bytes(
     """Returns about the most that a peer needs in host memory for a state of this size in float32."""
     codec_bytes = codec_memory_bytes(gossip, state_bytes, num_peers=num_peers)
     # A message and its answer are shared with the network process, which also has a second answer and the residuals.
-    network_bytes = state_bytes * (3 + count_references(gossip, num_peers) / min(gossip.group_size, num_peers))
+    network_bytes = state_bytes * (3 + count_references(gossip, num_peers) / min(gossip.resolved_group_size, num_peers))
     if is_cpu:
         return int(network_bytes + codec_bytes + gain_memory_bytes(gossip, state_bytes, has_adam=has_adam))
     # The codec moves to an accelerator in the first round, before which only the message takes memory.

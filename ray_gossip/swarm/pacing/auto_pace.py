@@ -153,7 +153,7 @@ class AutoPace:
     def _choices(self) -> PaceChoices:
         return PaceChoices(
             num_peers=len(self._host.view.training),
-            group_size=self._gossip.group_size,
+            group_size=self._gossip.resolved_group_size,
             has_gain=self._gossip.has_gain and self._host.needs_gain(),
             has_fixed_bits=self._fixed_bits is not None,
             has_skewed_shards=self._has_skewed_shards,

@@ -18,8 +18,10 @@ from dataclasses import dataclass
 
 from ray_gossip.config import GossipConfig
 from ray_gossip.config.gossip import MIN_ROBUST_GROUP
+from ray_gossip.config.own_groups import OwnGroups
 from ray_gossip.events.causes import NEEDS_SWARM_MODEL, Cause, Causes, Code, describe_causes
 from ray_gossip.events.records import Outcome
+from ray_gossip.mixing.own_groups import fit_own_groups
 from ray_gossip.mixing.schedule import (
     grid_shape,
     groups_for_round,
@@ -28,7 +30,7 @@ from ray_gossip.mixing.schedule import (
     padded_grid_size,
 )
 from ray_gossip.swarm.protocol.group_formation import NOBODY, Group, GroupFormation, Missing, short_id
-from ray_gossip.swarm.protocol.members import Member, Slot
+from ray_gossip.swarm.protocol.members import Member, Slot, member_order
 from ray_gossip.swarm.protocol.membership import DEAD_S, Membership
 from ray_gossip.swarm.protocol.messages import Header, Proposal, RoundPlan, Stage
 from ray_gossip.swarm.protocol.slots import assign_slots, claimed_slot
@@ -342,9 +344,11 @@ class Rounds:
             self._begin_first_stage(round)
 
     def _causes_of_being_alone(self, round: int) -> list[Cause]:
-        others = [each for each in self._membership.view.present if each.peer_id != self._membership.own.peer_id]
-        if any(member.is_training and member.from_round <= round for member in others):
+        view, own_id = self._membership.view, self._membership.own.peer_id
+        if any(member.peer_id != own_id and member.from_round <= round for member in view.training_in_round(round)):
             return [Cause(Code.SCHEDULED_ALONE)]
+
+        others = [member for member in view.present if member.peer_id != own_id]
         finished = [Cause(Code.IS_DONE, peer_index=member.peer_index) for member in others if member.is_done]
         return finished[:_MAX_NAMED] or [Cause(Code.CUT_OFF if self._membership.is_isolated else Code.NO_OTHERS)]
 
@@ -357,6 +361,8 @@ class Rounds:
         slots, own_slot = self._slots_of_round(round)
         if gossip.schedule == "hivemind" and not is_exact:
             return [], 0
+        if gossip.groups and not is_exact:
+            return self._listed_group(gossip.groups, round)
         is_single_group = len(slots) - slots.count(None) <= gossip.group_size
         if not is_single_group:
             self._claim_slot(Slot(own_slot, len(slots)))
@@ -386,6 +392,16 @@ class Rounds:
             self._num_axes = num_axes
             self._schedule[round // gossip.fragments % num_axes] = stages, num_axes
         return stages, num_axes
+
+    def _listed_group(self, listed: OwnGroups, round: int) -> tuple[list[list[Member]], int]:
+        """Does the same for `gossip.groups`, which refers to peer indices and not to slots."""
+        slots, own_slot = self._slots_of_round(round)
+        if not self._schedule:
+            members = sorted(filter(None, slots), key=member_order)
+            for axis, groups in enumerate(fit_own_groups(listed, tuple(member.peer_index for member in members))):
+                of_members = ([members[position] for position in group] for group in groups)
+                self._schedule[axis] = [group for group in of_members if slots[own_slot] in group], len(listed)
+        return self._schedule[round // self._gossip.fragments % len(listed)]
 
     def _slots_of_round(self, round: int) -> tuple[list[Member | None], int]:
         """Returns the member in each slot, and this peer's slot. They stay the same while nobody comes or goes."""

@@ -19,6 +19,8 @@ _MIN_COSTLY_ROUNDS = 1 / 3  # of all; on a grid, every second round may stay wit
 
 def can_merge_peers(config: Config, *, num_peers: int, peers_per_node: int) -> bool:
     """Returns whether the peers of each node can become the ranks of one peer, in a swarm that still has several."""
+    if config.gossip.groups:  # they name each of the present peers
+        return False
     num_nodes, num_left = divmod(num_peers, peers_per_node)
     if peers_per_node == 1 or num_left or num_nodes < max(2, config.gossip.min_group_size):
         return False
