@@ -21,8 +21,12 @@ def build_model():
     return nn.Sequential(nn.Linear(32, 128), nn.Tanh(), nn.Linear(128, 32))
 
 
-def take_steps(model, rank, num_steps):
-    optimizer = torch.optim.AdamW(model.parameters(), lr=1e-3)
+def build_optimizer(model):
+    return torch.optim.AdamW(model.parameters(), lr=1e-3)
+
+
+def take_steps(model, rank, num_steps, optimizer=None):
+    optimizer = optimizer or build_optimizer(model)
     for inputs in torch.randn(num_steps, 8, 32, generator=torch.Generator().manual_seed(rank)):
         optimizer.zero_grad()
         nn.functional.mse_loss(model(inputs), inputs.flip(1).sin()).backward()
