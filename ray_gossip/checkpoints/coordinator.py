@@ -57,6 +57,7 @@ class CheckpointCoordinator:
     ) -> None:
         self.place = place
         self._settings = config.checkpoint
+        self._dirichlet_balance = config.data.dirichlet_balance
         self._model = mask_secrets(config.model.model_dump(mode="json"))
         self._run_id = run_id
         self._request_save = request_save
@@ -354,6 +355,7 @@ class CheckpointCoordinator:
             run_id=self._run_id,
             wall_time=time.time(),
             model=self._model,
+            dirichlet_balance=self._dirichlet_balance,
             num_peers=self._num_peers,
             peers=tuple(PeerFile.from_saved_record(each) for each in files),
             other_samples=sum(seen for index, seen in samples.items() if index not in indices),

@@ -62,6 +62,7 @@ class Manifest:
     other_samples: _Number = 0  # seen by the peers without a file
     positions: tuple[dict[str, Any], ...] | None = None  # by loader or sampler; earlier versions have them in the files
     metrics: dict[str, float] = field(default_factory=dict)  # the peers' mean at the time of saving
+    dirichlet_balance: bool = False  # of the `data` section; earlier versions had none
     version: int = _VERSION
 
     @property

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import inspect
+from collections.abc import Container
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated, Any, Literal
 
@@ -45,6 +46,11 @@ def earlier_folder_values(*, has_model_factory: bool) -> dict[str, Any]:
     if has_model_factory:
         values |= {"mean": (0.485, 0.456, 0.406), "std": (0.229, 0.224, 0.225)}
     return values
+
+
+def earlier_shard_values(stored: Container[str]) -> dict[str, Any]:
+    """Returns the values that keep the shards of a stored section, given all keys that its version had."""
+    return {} if "dirichlet_balance" in stored else {"dirichlet_balance": False}
 
 
 class DataConfig(Section):
@@ -126,6 +132,9 @@ class DataConfig(Section):
     label_sorted: few classes for each peer. by_size: at random, by shard_sizes."""
     dirichlet_alpha: Annotated[float, _SHARED] = Field(0.5, ge=1e-9, le=1e9)
     """For shards=dirichlet: 100 is close to iid; 0.1 leaves a peer two or three classes."""
+    dirichlet_balance: Annotated[bool, _SHARED] = True
+    """For shards=dirichlet: each shard has at least half the mean size. false, which runs of earlier versions keep:
+    sizes may differ a hundredfold, although all peers take equal steps."""
     shard_sizes: Annotated[tuple[ShardSize, ...], _SHARED] = Field((), max_length=10_000)
     """Relative shard sizes for shards=by_size, such as [1, 4], repeated over the peers."""
 
@@ -197,6 +206,7 @@ class DataConfig(Section):
     def __setstate__(self, state: dict[Any, Any]) -> None:
         source = find_source(state["__dict__"].get("name"))
         earlier = earlier_folder_values(has_model_factory=False) if source.is_image_folder else {}
+        earlier |= earlier_shard_values(state["__dict__"])
         super().__setstate__({**state, "__dict__": earlier | state["__dict__"]})
 
     @field_validator("train_split", "val_split")

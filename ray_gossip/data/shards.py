@@ -6,14 +6,19 @@ itself. When the number of peers changes, the data is resharded, so that every s
 
 from __future__ import annotations
 
+import math
 from itertools import cycle, islice
 
 import numpy as np
 import torch
+from numpy.typing import NDArray
 from torch import Tensor
 
 from ray_gossip.config import DataConfig
 from ray_gossip.errors import ConfigError
+
+_MAX_SHARDS_IN_BLOCK = 10  # among more, nearly every draw would have a shard that is too small
+_MAX_DRAWS = 200  # of a block
 
 
 def deal(labels: Tensor, num_shards: int, *, config: DataConfig | None = None, seed: int) -> list[Tensor]:
@@ -40,10 +45,11 @@ def deal(labels: Tensor, num_shards: int, *, config: DataConfig | None = None, s
         raise ConfigError(f"data.shards={config.shards} splits by class, but {has}: set data.shards=iid or by_size")
     order = torch.randperm(num_samples, generator=torch.Generator().manual_seed(seed), device="cpu")
     if config.shards == "dirichlet":
-        return _dirichlet_shards(order, labels, num_shards, alpha=config.dirichlet_alpha, seed=seed)
+        draw = _balanced_dirichlet_shards if config.dirichlet_balance else _dirichlet_shards
+        return draw(order, labels, num_shards, alpha=config.dirichlet_alpha, seed=seed)
     if config.shards == "by_size":
         sizes = np.fromiter(islice(cycle(config.shard_sizes), num_shards), dtype=np.float64)
-        return _fill_empty_shards([*torch.split(order, _proportions_to_counts(sizes / sizes.sum(), num_samples))])
+        return _fill_small_shards([*torch.split(order, _proportions_to_counts(sizes / sizes.sum(), num_samples))])
     if config.shards == "label_sorted":
         order = order[torch.from_numpy(np.argsort(labels.numpy()[order.numpy()], kind="stable"))]
         shards = order.tensor_split(num_shards)
@@ -63,15 +69,57 @@ def class_counts(labels: Tensor, *, num_classes: int | None) -> tuple[int, ...]:
 def _dirichlet_shards(order: Tensor, labels: Tensor, num_shards: int, *, alpha: float, seed: int) -> list[Tensor]:
     """Draws proportions for each class (Hsu et al., Measuring the Effects of Non-Identical Data Distribution, 2019)."""
     random = np.random.default_rng(seed)
-    pieces: list[list[Tensor]] = [[] for _ in range(num_shards)]
-    for label in np.unique(labels.numpy()):
-        of_class = order[labels[order] == int(label)]
-        proportions = random.dirichlet(np.full(num_shards, alpha))
-        for piece, part in zip(
-            pieces, torch.split(of_class, _proportions_to_counts(proportions, len(of_class))), strict=True
-        ):
-            piece.append(part)
-    return _fill_empty_shards([torch.cat(piece) for piece in pieces])
+    classes = _split_by_class(order, labels)
+    counts = [_proportions_to_counts(random.dirichlet(np.full(num_shards, alpha)), len(each)) for each in classes]
+    return _fill_small_shards(_deal_classes(classes, counts))
+
+
+def _balanced_dirichlet_shards(
+    order: Tensor, labels: Tensor, num_shards: int, *, alpha: float, seed: int
+) -> list[Tensor]:
+    """Does the same with shards of at least half the mean size, by the rule of Vogels et al. (epfml/relaysgd).
+
+    Each block of shards splits its own part of the samples, and draws again until none is too small. With a tiny alpha
+    and few classes that would never end, so after `_MAX_DRAWS` the largest shards fill up the small ones.
+    """
+    random = np.random.default_rng(seed)
+    min_size = math.ceil(len(order) / num_shards / 2)
+    equal_shards = order.tensor_split(num_shards)
+
+    shards = []
+    for block in np.array_split(np.arange(num_shards), math.ceil(num_shards / _MAX_SHARDS_IN_BLOCK)):
+        classes = _split_by_class(torch.cat([equal_shards[index] for index in block]), labels)
+        class_sizes = [len(each) for each in classes]
+        for _ in range(_MAX_DRAWS):
+            counts = _draw_capped_counts(class_sizes, len(block), alpha=alpha, random=random)
+            if counts.sum(axis=0).min() >= min_size:
+                break
+        shards += _fill_small_shards(_deal_classes(classes, counts.tolist()), min_size=min_size)
+    return shards
+
+
+def _draw_capped_counts(
+    class_sizes: list[int], num_shards: int, *, alpha: float, random: np.random.Generator
+) -> NDArray[np.int64]:
+    """Returns counts [num_classes, num_shards]. A shard that has reached the mean size gets no further class."""
+    counts = np.zeros((len(class_sizes), num_shards), np.int64)
+    room = np.full(num_shards, sum(class_sizes) / num_shards)
+    for of_class, size in zip(counts, class_sizes, strict=True):
+        has_room = room > 0
+        of_class[has_room] = _proportions_to_counts(random.dirichlet(np.full(has_room.sum(), alpha)), size)
+        room -= of_class
+    return counts
+
+
+def _split_by_class(samples: Tensor, labels: Tensor) -> list[Tensor]:
+    of_samples = labels[samples]
+    return [samples[of_samples == int(label)] for label in np.unique(of_samples.numpy())]
+
+
+def _deal_classes(classes: list[Tensor], counts: list[list[int]]) -> list[Tensor]:
+    """Returns the shards, given how many samples of each class each gets: [num_classes][num_shards]."""
+    pieces = [torch.split(samples, sizes) for samples, sizes in zip(classes, counts, strict=True)]
+    return [torch.cat(of_shard) for of_shard in zip(*pieces, strict=True)]
 
 
 def _proportions_to_counts(proportions: np.ndarray[tuple[int], np.dtype[np.float64]], total: int) -> list[int]:
@@ -81,10 +129,12 @@ def _proportions_to_counts(proportions: np.ndarray[tuple[int], np.dtype[np.float
     return [int(size) for size in np.diff(ends, prepend=0)]
 
 
-def _fill_empty_shards(shards: list[Tensor]) -> list[Tensor]:
-    """Moves one sample from the largest shard into each empty one, so that every peer can train."""
-    for index, shard in enumerate(shards):
-        if not len(shard):
+def _fill_small_shards(shards: list[Tensor], *, min_size: int = 1) -> list[Tensor]:
+    """Moves samples from the largest shards into those below `min_size`, which must not exceed the mean size."""
+    for index in range(len(shards)):
+        while len(shards[index]) < min_size:
             largest = max(range(len(shards)), key=lambda other: len(shards[other]))
-            shards[index], shards[largest] = shards[largest][:1], shards[largest][1:]
+            num_moved = min(min_size - len(shards[index]), len(shards[largest]) - min_size)
+            shards[index] = torch.cat([shards[index], shards[largest][:num_moved]])
+            shards[largest] = shards[largest][num_moved:]
     return shards

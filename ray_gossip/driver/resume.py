@@ -119,6 +119,12 @@ class ResumePoint:
     notices: list[str] = field(default_factory=list)
     storage_problems: list[str] = field(default_factory=list)  # why the run will save no checkpoints
 
+    def keep_shards(self, config: Config) -> Config:
+        """Returns the config with the checkpoint's unbalanced Dirichlet shards, if the run's saved config is gone."""
+        if self.manifest is None or self.log_dir is not None or config.data.shards != "dirichlet":
+            return config
+        return config if self.manifest.dirichlet_balance else replace_values(config, {"data.dirichlet_balance": False})
+
     def peer_resume_sources(self, num_peers: int) -> list[ResumeSource]:
         if self.place is None or self.manifest is None:
             return []

@@ -17,7 +17,7 @@ from pathlib import Path
 from typing import IO, Any
 
 from ray_gossip.config import Config, load, replace_values
-from ray_gossip.config.data import earlier_folder_values
+from ray_gossip.config.data import earlier_folder_values, earlier_shard_values
 from ray_gossip.config.gossip import earlier_gossip_values
 from ray_gossip.errors import ConfigError
 from ray_gossip.events import causes
@@ -175,6 +175,9 @@ def read_run_config(run_dir: Path) -> Config:
             values["model.args"] = {"num_classes": None if "timm" in str(model.factory) else 1000} | model.args
         if config.data.source.is_image_folder and "find_splits_by" not in config.data.model_fields_set:
             earlier = earlier_folder_values(has_model_factory=bool(model.factory))
+            values |= {f"data.{key}": value for key, value in earlier.items()}
+        if config.data.shards == "dirichlet":
+            earlier = earlier_shard_values(config.data.model_fields_set)
             values |= {f"data.{key}": value for key, value in earlier.items()}
         return replace_values(config, values)
     except ConfigError as error:

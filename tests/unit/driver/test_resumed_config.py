@@ -122,3 +122,20 @@ def test_run_of_an_earlier_version_has_equal_steps_only_with_an_automatic_interv
     file = tmp_path / "config.yaml"
     file.write_text(file.read_text().replace("  delay: null\n", ""))
     assert config_for_resume(tmp_path, None, overrides)[0].gossip.wants_equal_steps(has_fixed_share=True) == is_equal
+
+
+@pytest.mark.parametrize("overrides", [[], ["train.eval_every=3"]])
+def test_run_of_an_earlier_version_keeps_its_dirichlet_shards(tmp_path, overrides):
+    save_run(tmp_path, "data.shards=dirichlet")
+    assert config_for_resume(tmp_path, None, overrides)[0].data.dirichlet_balance
+    file = tmp_path / "config.yaml"
+    file.write_text(file.read_text().replace("  dirichlet_balance: true\n", ""))
+    assert not config_for_resume(tmp_path, None, overrides)[0].data.dirichlet_balance
+
+
+@pytest.mark.parametrize("fields", [{}, {"dirichlet_balance": True}], ids=["earlier", "current"])
+def test_checkpoint_without_its_run_keeps_its_dirichlet_shards(tmp_path, fields):
+    config = load(None, ["data.shards=dirichlet"])
+    write_checkpoint(tmp_path / "checkpoints", 100, model=config.model.model_dump(mode="json"), **fields)
+    _, start = prepare_starting_point(config, tmp_path, run_id="a", resume=True)
+    assert start.keep_shards(config).data.dirichlet_balance == bool(fields)
