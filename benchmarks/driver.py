@@ -142,7 +142,7 @@ class MadeUpPeers:
     async def answer(self, method: str, index: int) -> PeerStarted | None:
         return started_record(index) if method == "peer_started_record" else None
 
-    async def read_output(self) -> list[Chunk]:
+    async def read_output_and_files(self) -> list[Chunk]:
         return []
 
     async def read_reports(self, index: int, start: int) -> tuple[Reports, None]:
@@ -174,11 +174,19 @@ class OneActorPlacement(Placement):
         def call(method: str, *start: int, **_: Any) -> Any:
             if method == "read_reports":
                 return self._actor.read_reports.remote(index, *start)
-            if method == "read_output":
-                return self._actor.read_output.remote()
+            if method == "read_output_and_files":
+                return self._actor.read_output_and_files.remote()
             return self._actor.answer.remote(method, index)
 
-        methods = ("multiaddrs", "peer_started_record", "run", "read_reports", "read_output", "ping", "shutdown")
+        methods = (
+            "multiaddrs",
+            "peer_started_record",
+            "run",
+            "read_reports",
+            "read_output_and_files",
+            "ping",
+            "shutdown",
+        )
         calls = {method: SimpleNamespace(remote=partial(call, method)) for method in methods}
         return SimpleNamespace(_actor_id=name.encode(), **calls)
 

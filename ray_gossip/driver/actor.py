@@ -35,7 +35,9 @@ from ray_gossip.system.forking.workers import apply_thread_count
 from ray_gossip.system.interrupts import terminate_after_grace_period
 from ray_gossip.system.linux import machine_id
 from ray_gossip.system.log import configure_logger
+from ray_gossip.system.loop_files import LOG_DIR_VARIABLE, FileChunk, read_changed_files
 from ray_gossip.system.output_capture import Chunk, Request, capture_output, read_captured_output
+from ray_gossip.system.storage import FileVersion
 from ray_gossip.system.user_modules import Sources, is_user_file
 
 logger = logging.getLogger(__name__)
@@ -44,6 +46,8 @@ _RAY_SHOWS_ALL_GPUS = "RAY_EXPERIMENTAL_NOSET_CUDA_VISIBLE_DEVICES"  # all peers
 _FETCH_POLL_S = 1.0
 _SOURCES_TIMEOUT_S = 30.0
 _READ_TIMEOUT_S = 20.0  # frees the thread that waits for a driver that has died
+
+Chunks = list[Chunk | FileChunk]
 
 
 @dataclass(frozen=True)
@@ -129,6 +133,7 @@ class PeerActor:
             os.environ["CUDA_VISIBLE_DEVICES"] = ",".join(map(str, ray.get_gpu_ids()))
         os.environ.update(environment)
         self._output_prefix = output_prefix(ray.get_runtime_context().get_actor_id() or "")
+        os.environ[LOG_DIR_VARIABLE] = self._output_prefix
         try:
             capture_output(self._output_prefix)
             configure_logger()
@@ -188,8 +193,8 @@ class PeerActor:
         return reports, self._failure if reports.is_last else None
 
     @ray.method(concurrency_group="output")
-    def read_output(self, requests: Mapping[str, Request]) -> list[Chunk]:
-        return read_captured_output(self._output_prefix, requests)
+    def read_output_and_files(self, requests: Mapping[str, Request], copied: Mapping[str, FileVersion]) -> Chunks:
+        return read_output_and_files(self._output_prefix, requests, copied)
 
     def describe(self) -> PeerDescription | None:
         """Returns None if the peer could not start."""
@@ -268,6 +273,11 @@ class PeerActor:
 def output_prefix(actor_id: str) -> str:
     """Returns where this node keeps an actor's output: among Ray's logs, so whatever removes those removes it too."""
     return f"{ray._private.worker.global_worker.node.get_logs_dir_path()}/ray_gossip-{actor_id}"
+
+
+def read_output_and_files(prefix: str, requests: Mapping[str, Request], copied: Mapping[str, FileVersion]) -> Chunks:
+    """Returns what is new in an actor's streams, and in its `peer.log_dir`, which is the folder `prefix`."""
+    return [*read_captured_output(prefix, requests), *read_changed_files(Path(prefix), copied)]
 
 
 def pack_user_code(factories: Factories, pickle_factories: Callable[[Factories], bytes] | None = None) -> bytes:

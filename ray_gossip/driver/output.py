@@ -1,5 +1,7 @@
 """Collects the output of the peers from the files on their nodes, and writes it to the run's folder.
 
+That is what they print, and what their loops write to `peer.log_dir`.
+
 The driver asks each actor for what is new. When an actor has died, a task on its node reads the rest. The nodes keep no
 state but those files, and the run's folder says how far each was read, so a new driver continues there.
 """
@@ -17,13 +19,14 @@ from typing import Any
 
 import ray
 
-from ray_gossip.driver.actor import output_prefix, ready_object_refs
+from ray_gossip.driver.actor import Chunks, output_prefix, read_output_and_files, ready_object_refs
 from ray_gossip.driver.cluster import on_node
 from ray_gossip.errors import last_traceback_line
 from ray_gossip.system import storage
 from ray_gossip.system.interrupts import delay_interrupt
 from ray_gossip.system.log import format_time, suppress_and_log
-from ray_gossip.system.output_capture import STREAMS, Chunk, Request, read_captured_output
+from ray_gossip.system.loop_files import FileChunk, FolderCopy, loop_folder
+from ray_gossip.system.output_capture import STREAMS, Chunk, Request
 from ray_gossip.telemetry.outputs.log_files import POSITIONS_FILE, LogWriter, peer_log_name
 from ray_gossip.telemetry.outputs.peer_output import LineReader, ShownOutput
 
@@ -41,6 +44,7 @@ class _Source:
     peer_index: int
     node_id: str
     readers: dict[str, LineReader]  # by stream
+    files: FolderCopy
     actor: Any = None  # None once it has died
     answer: Any = None  # a reference to its next chunks
     is_last: bool = False  # no later answer may come, so this one also gives the unfinished lines
@@ -68,8 +72,8 @@ class OutputCollector:
 
     def watch(self, actor: Any, *, peer_index: int, node_id: str) -> None:
         """Collects the output of a new actor, or of one that is taken over."""
-        if not hasattr(actor, "read_output"):  # an earlier version has started it
-            return
+        if not hasattr(actor, "read_output_and_files") and not hasattr(actor, "read_output"):
+            return  # an earlier version has started it
         actor_id = actor._actor_id.hex()
         if actor_id not in self._sources:
             self._add_source(actor_id, peer_index, node_id, dict.fromkeys(STREAMS, 0))
@@ -102,7 +106,9 @@ class OutputCollector:
 
     def _add_source(self, actor_id: str, peer_index: int, node_id: str, positions: Mapping[str, int]) -> None:
         readers = {stream: LineReader(start, num_peers=self._num_peers) for stream, start in positions.items()}
-        self._sources[actor_id] = _Source(peer_index, node_id, readers)
+        self._sources[actor_id] = _Source(
+            peer_index, node_id, readers, FolderCopy(loop_folder(self._run_dir, peer_index))
+        )
         if peer_index not in self._writers:
             self._writers[peer_index] = LogWriter(self._run_dir, peer_log_name(peer_index))
 
@@ -110,10 +116,13 @@ class OutputCollector:
         source = self._sources[actor_id]
         source.is_last = is_last
         requests = {stream: reader.next_request(is_last=is_last) for stream, reader in source.readers.items()}
-        if source.actor is not None:
+        copied = source.files.copied
+        if hasattr(source.actor, "read_output_and_files"):
+            source.answer = source.actor.read_output_and_files.remote(requests, copied)
+        elif source.actor is not None:  # of a version without `peer.log_dir`
             source.answer = source.actor.read_output.remote(requests)
         elif source.node_id:
-            source.answer = on_node(_read_output_of_dead_actor, source.node_id).remote(actor_id, requests)
+            source.answer = on_node(_read_output_of_dead_actor, source.node_id).remote(actor_id, requests, copied)
         else:  # its node was lost before it started
             source.answer = ray.put([])
 
@@ -130,7 +139,7 @@ class OutputCollector:
     def _receive_answer(self, actor_id: str) -> int:
         """Returns the number of chunks that the answer has."""
         source = self._sources[actor_id]
-        chunks: list[Chunk] = []
+        chunks: Chunks = []
         try:
             chunks = ray.get(source.answer)
         except ray.exceptions.RayError as error:
@@ -141,9 +150,16 @@ class OutputCollector:
             logger.warning("could not read the output of peer %d: %s", source.peer_index, last_traceback_line(error))
 
         source.answer = None
-        if lines := [line for chunk in chunks for line in self._read_and_show(source, chunk)]:
+        printed = [chunk for chunk in chunks if isinstance(chunk, Chunk)]
+        if lines := [line for chunk in printed for line in self._read_and_show(source, chunk)]:
             self._writers[source.peer_index].append(sorted(lines, key=lambda line: line.partition(" ")[0]))
-        if source.actor is None:
+
+        has_more = False
+        with suppress_and_log(logger, f"copy the peer.log_dir of peer {source.peer_index}", OSError):
+            has_more = source.files.write(chunk for chunk in chunks if isinstance(chunk, FileChunk))
+        if has_more:
+            self._ask(actor_id, is_last=source.is_last)
+        elif source.actor is None:
             del self._sources[actor_id]
         return len(chunks)
 
@@ -172,5 +188,7 @@ class OutputCollector:
 
 
 @ray.remote(num_cpus=0, max_retries=0)
-def _read_output_of_dead_actor(actor_id: str, requests: Mapping[str, Request]) -> list[Chunk]:
-    return read_captured_output(output_prefix(actor_id), requests)
+def _read_output_of_dead_actor(
+    actor_id: str, requests: Mapping[str, Request], copied: Mapping[str, storage.FileVersion]
+) -> Chunks:
+    return read_output_and_files(output_prefix(actor_id), requests, copied)

@@ -2,8 +2,10 @@
 
 from __future__ import annotations
 
+import os
 from collections import Counter
 from collections.abc import Callable, Iterable, Mapping, Sequence, Sized
+from pathlib import Path
 from typing import Any, TypeVar
 
 import torch
@@ -20,6 +22,7 @@ from ray_gossip.loop.work.schedule_follower import ScheduleFollower
 from ray_gossip.loop.work_factory import WorkFactory
 from ray_gossip.state.tensors.device import standalone_device
 from ray_gossip.swarm.codec.round_result import FinalResult
+from ray_gossip.system.loop_files import LOG_DIR_VARIABLE
 
 _Result = TypeVar("_Result")
 
@@ -319,12 +322,26 @@ class LoopPeer:
         """
         self.runtime.start_generation(generation)
 
+    @property
+    def log_dir(self) -> Path | None:
+        """A folder for images, histograms and other logs, as in `SummaryWriter(peer.log_dir)`.
+
+        The driver copies its files to `peer-NN/loop/` in the run's folder. Ranks above 0 get a subfolder each. None in
+        a script that you have started yourself, for which SummaryWriter then chooses its default folder.
+        """
+        if LOG_DIR_VARIABLE not in os.environ:
+            return None
+        rank = self.runtime.ranks.rank
+        folder = Path(os.environ[LOG_DIR_VARIABLE], f"rank-{rank}" if rank else "")
+        folder.mkdir(parents=True, exist_ok=True)
+        return folder
+
     def report(self, metrics: Mapping[str, Any]) -> None:
         """Shows metrics as curves and in the live table. Does nothing without a driver, or in other ranks than 0.
 
         Args:
             metrics: by name, a number, or a tensor, array, list or mapping of at most 200 numbers, each of which gets
-                a curve: `f1/0`, `f1/1`, ... Other values are skipped with a warning.
+                a curve: `f1/0`, `f1/1`, ... Images and other values are skipped with a warning; see `log_dir`.
         """
         if self.runtime.session is not None:
             self.runtime.session.report_metrics(metrics, local_step=self.local_step)

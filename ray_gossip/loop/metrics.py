@@ -12,7 +12,9 @@ from ray_gossip.errors import to_masked_printable_line
 
 _MAX_NAME_LENGTH = 100  # of a metric
 _MAX_ELEMENTS = 200  # of one metric: each becomes a curve for every peer
-_TOO_MANY_ELEMENTS = f"it has more than {_MAX_ELEMENTS} elements"
+_MIN_IMAGE_SIDE = 6  # a narrower array is probably a table, such as three scores for each class
+_USE_WRITER = "log images and histograms with SummaryWriter(peer.log_dir)"
+_TOO_MANY_ELEMENTS = f"it has more than {_MAX_ELEMENTS} elements; {_USE_WRITER}"
 
 
 def metrics_to_scalars(metrics: Any) -> tuple[dict[str, float], dict[str, str]]:
@@ -38,6 +40,8 @@ def _flatten_metric(name: str, value: Any) -> Iterator[tuple[str, float]]:
     if hasattr(value, "tolist"):  # torch, numpy and pandas
         if (size := math.prod(value.shape)) > _MAX_ELEMENTS:
             raise ValueError(_TOO_MANY_ELEMENTS)
+        if sum(side >= _MIN_IMAGE_SIDE for side in value.shape) >= 2:
+            raise ValueError(f"it looks like an image; {_USE_WRITER}, or pass its tolist() for {size} curves")
         value = value.item() if size == 1 else value.tolist()
     if isinstance(value, (Mapping, list, tuple)):
         for key, part in value.items() if isinstance(value, Mapping) else enumerate(value):

@@ -85,7 +85,7 @@ class Mirror:
         self._downloaded = wanted
         if _HEARTBEAT in listed and "events.jsonl" in wanted:  # its age tells readers whether the driver is alive
             os.utime(self.folder / "events.jsonl", ns=(listed[_HEARTBEAT].mtime_ns,) * 2)
-        self._uploaded = {name: (version, 0.0) for name, version in _local_files(self.folder).items()}
+        self._uploaded = {name: (version, 0.0) for name, version in storage.list_local_files(self.folder).items()}
 
     @contextlib.contextmanager
     def writing(self, *, is_successor: bool = False, option: str = "--run-dir") -> Iterator[None]:
@@ -125,7 +125,7 @@ class Mirror:
         storage.write(self.uri, _HEARTBEAT, f"process {os.getpid()} on {socket.gethostname()}\n{time.time()}".encode())
 
     def _upload(self, *, is_last: bool = False) -> None:
-        files, now = _local_files(self.folder), time.monotonic()
+        files, now = storage.list_local_files(self.folder), time.monotonic()
         changed = [name for name, version in files.items() if self._uploaded.get(name, [None])[0] != version]
         due = [
             name
@@ -172,14 +172,14 @@ def fetch(uri: str, folder: Path, *, source: str | None = None) -> list[str]:
         if origin not in saved:
             raise ConfigError(f"{folder} is a copy of {', '.join(saved)}: name another folder with --to")
         known = {name: FileVersion(*version) for name, version in saved[origin].items()}
-        present = _local_files(folder)
+        present = storage.list_local_files(folder)
         for name, version in present.items():
             if (name in wanted or name in known) and version not in (known.get(name), wanted.get(name)):
                 raise ConfigError(
                     f"{folder / name} is not from {uri}, or has been edited: name another folder with --to"
                 )
         _update_copy(source, folder, wanted, {name: present[name] for name in present.keys() & {*known, *wanted}})
-        copied = {name: version for name, version in _local_files(folder).items() if name in wanted}
+        copied = {name: version for name, version in storage.list_local_files(folder).items() if name in wanted}
         storage.write_atomically(folder / _FETCHED, json.dumps({origin: copied}).encode())
     return [*wanted]
 
@@ -236,13 +236,3 @@ def _update_copy(uri: str, folder: Path, wanted: dict[str, FileVersion], known: 
         os.utime(folder / name, ns=(wanted[name].mtime_ns,) * 2)
     for name in known.keys() - wanted.keys():
         (folder / name).unlink(missing_ok=True)
-
-
-def _local_files(folder: Path) -> dict[str, FileVersion]:
-    """Returns the files by their relative paths, without hidden ones, which include those that are being written."""
-    files = {}
-    for path in folder.rglob("[!.]*"):
-        with contextlib.suppress(FileNotFoundError):  # the run has just moved it
-            if path.is_file():
-                files[str(path.relative_to(folder))] = FileVersion((stat := path.stat()).st_size, stat.st_mtime_ns)
-    return files

@@ -303,6 +303,16 @@ def remove(place: str, name: str) -> None:
             Path(place, name).unlink()
 
 
+def list_local_files(folder: Path) -> dict[str, FileVersion]:
+    """Returns the files by their relative paths, without hidden ones, which include those that are being written."""
+    files = {}
+    for path in folder.rglob("[!.]*"):
+        with contextlib.suppress(FileNotFoundError):  # the run has just moved it
+            if path.is_file():
+                files[str(path.relative_to(folder))] = FileVersion((stat := path.stat()).st_size, stat.st_mtime_ns)
+    return files
+
+
 def list_files(uri: str) -> dict[str, FileVersion]:
     """Returns all files below a URI by their relative paths, or none if it does not exist. Raises OSError."""
     from pyarrow import fs

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import contextlib
 import json
+import shutil
 from collections.abc import Iterable
 from itertools import count
 from pathlib import Path
@@ -25,7 +26,7 @@ _FILES = (
     "tracker-*.json",
     "events.jsonl",
 )  # the log identifies a run: it is last
-_CURVES = ("swarm/events.out.tfevents.*", "peer-[0-9]*/events.out.tfevents.*")
+_CURVES = ("swarm/events.out.tfevents.*", "peer-[0-9]*/events.out.tfevents.*", "peer-[0-9]*/loop")
 _CHECKPOINTS = f"checkpoints/{'[0-9]' * 9}"
 _MAX_UNTRAINED_BYTES = 1_000_000  # of events.jsonl; a run that never trained has only a few lines with tracebacks
 
@@ -51,7 +52,10 @@ def remove_untrained_run(run_dir: Path) -> None:
     if has_untrained_run(run_dir):
         files = _find_files_of_run(run_dir, (*_CURVES, *LOG_PATTERNS, *_FILES))
         for file in files:
-            file.unlink()
+            if file.is_dir():
+                shutil.rmtree(file)
+            else:
+                file.unlink()
         _remove_empty_parents(run_dir, files)
 
 

@@ -50,3 +50,10 @@ def test_unplottable_metric_is_skipped_with_one_line_reason(value: Any) -> None:
         points, skipped = metrics_to_scalars(metrics)
         assert (points, list(skipped)) == ({"loss": 0.5}, ["'a metric'"])
         assert skipped["'a metric'"].isprintable()
+
+
+@pytest.mark.parametrize("shape", [(8, 8), (1, 8, 8), (7, 7, 3), (3, 32, 32)])
+def test_image_is_skipped_with_the_way_to_log_it(shape: tuple[int, ...]) -> None:
+    points, skipped = metrics_to_scalars({"image": torch.zeros(shape), "table": torch.zeros(10, 3)})
+    assert len(points) == 30
+    assert "SummaryWriter(peer.log_dir)" in skipped["'image'"]
