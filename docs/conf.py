@@ -36,6 +36,8 @@ _CONTENTS = {
         "integrations",
         "multi-gpu",
         "sweeps",
+        "methods",
+        "emulation",
         "trackers",
         "groups",
         "waiting",

@@ -243,6 +243,7 @@ def _check_submitted_config(options: Namespace) -> tuple[Path | None, Config, bo
     else:
         config = configs.load(file, overrides)
         configs.check_no_masked_secrets(config)
+        config.gossip.check_groups_fit(config.swarm.num_peers)
     if file is not None and config.module_path == str(file.parent.resolve()):
         raise ConfigError(f"{file} names modules in its folder, but the job gets only the current one: change folders")
     from ray_gossip.driver import preflight

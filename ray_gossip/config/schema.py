@@ -144,6 +144,8 @@ class Config(Section):
             raise ValueError("swarm.max_replacements needs engine=gossip: nobody joins engine=hivemind while it runs")
         if self.engine == "hivemind" and self.processes_per_peer > 1:
             raise ValueError("swarm.processes_per_peer needs engine=gossip; set that, or swarm.processes_per_peer=1")
+        if self.engine == "hivemind" and gossip.groups:
+            raise ValueError("gossip.groups needs engine=gossip: hivemind forms its own groups; leave one of them out")
         if self.engine == "hivemind" and gossip.seconds is not None:
             raise ValueError("gossip.seconds is unknown to engine=hivemind, which counts samples; set gossip.steps")
         if self.train.loop is not None and (self.engine == "hivemind" or gossip.average_momentum):

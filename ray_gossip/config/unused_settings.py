@@ -142,6 +142,8 @@ def _skipped_gossip_settings(config: Config) -> Iterator[SkippedSetting]:
     reasons = {}
     if gossip.schedule in ("random", "ring") and 1 < num_peers <= gossip.group_size:
         reasons["schedule"] = f"the {num_peers} peers form one group; lower gossip.group_size={gossip.group_size}"
+    if gossip.groups and not gossip.exact_every:
+        reasons["group_size"] = "gossip.groups lists the groups"
     if gossip.schedule != "local":
         reasons["cross_every"] = "it needs gossip.schedule=local"
     if gossip.outer == "none":

@@ -167,6 +167,8 @@ def join_without_driver(
         raise UserError(f"founders={founders!r}: it counts this peer, so give 1 or more")
     if problem := settings.emulate.describe_wrong_length(founders):
         raise UserError(problem)
+    if invitations is not None:
+        settings.gossip.check_groups_fit(invitations.num_peers, called="the number of peers in this job")
 
     # Build the state, and load the saved one.
     averaged = build_model_state(model, extra_tensors, settings)

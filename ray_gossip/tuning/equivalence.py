@@ -53,6 +53,8 @@ def _effective_groups(config: Config) -> dict[str, Any]:
         return {"group_size": 1}
     if gossip.schedule == "hivemind":  # its matchmaking waits for a group of the full size
         return {}
+    if gossip.groups:
+        return {}
 
     schedule = gossip.schedule
     may_lose_peers = config.faults.is_enabled or swarm.num_required_peers < swarm.num_peers

@@ -18,7 +18,7 @@ from typing import Any, NamedTuple
 
 from ray_gossip import config as configs
 from ray_gossip.config import Config, SwarmConfig, flags_by_key
-from ray_gossip.config.data import earlier_folder_values
+from ray_gossip.config.data import earlier_folder_values, earlier_shard_values
 from ray_gossip.config.data_sources import find_source
 from ray_gossip.config.gossip import earlier_gossip_values
 from ray_gossip.config.loading import EXCLUSIVE_KEYS, Tree, apply_overrides, with_absolute_paths
@@ -68,6 +68,14 @@ def _check_variants(sweep: Sweep) -> None:
                 configs.check_value(sweep.base, key, value)
         except ConfigError as error:
             raise ConfigError(f"tune.variants.{name}: {error}") from None
+
+
+def _check_baselines(sweep: Sweep) -> None:
+    for point in sweep.baseline_points():
+        try:
+            sweep.config(point)
+        except ConfigError as error:
+            raise ConfigError(f"tune.baselines={point[BASELINE]}: {error}") from None
 
 
 def _check_pbt_compatible(sweep: Sweep) -> None:
@@ -193,7 +201,12 @@ class Sweep:
         values |= self._values_of_variant(point.get(VARIANT))
         if baseline_of(point) == "one_peer":  # a single peer has no link, and is not the slow one
             values = {key: value for key, value in values.items() if not is_condition_key(key)} | {"emulate": {}}
-        return configs.replace_values(self.base, values)
+        if baseline_of(point) in _BASELINES:
+            values["gossip.groups"] = None
+
+        config = configs.replace_values(self.base, values)
+        config.gossip.check_groups_fit(config.swarm.num_peers)
+        return config
 
     def identity(self, point: Mapping[str, Any]) -> str:
         """Returns a text that is equal for points whose trials cannot differ."""
@@ -331,7 +344,8 @@ class Sweep:
         """Returns the config's own values, or None if variants replace them, or see `key_without_default`."""
         if self.settings.tune.variants or self.key_without_default():
             return None
-        return self._point_from_base_config() | dict(condition) | {BASELINE: DEFAULT}
+        point = self._point_from_base_config() | dict(condition) | {BASELINE: DEFAULT}
+        return point if self._is_valid(point) else None
 
     def key_without_default(self) -> str | None:
         """Returns a swept entry of `args` that the config lacks, or a key of `swarm` whose own value may not fit."""
@@ -564,9 +578,12 @@ class Sweep:
             if key not in gossip.model_fields_set and getattr(saved.base.gossip, key) == value
         }
         update: dict[str, Any] = {"gossip": gossip.model_copy(update=kept), "module_path": saved.base.module_path}
+        earlier = earlier_shard_values(())
         if saved.base.data.find_splits_by == "name":
-            unset = earlier_folder_values(has_model_factory=True).keys() - self.base.data.model_fields_set
-            update["data"] = self.base.data.model_copy(update={key: getattr(saved.base.data, key) for key in unset})
+            earlier |= earlier_folder_values(has_model_factory=True)
+        unset = earlier.keys() - self.base.data.model_fields_set
+        update["data"] = self.base.data.model_copy(update={key: getattr(saved.base.data, key) for key in unset})
+
         tune = self.settings.tune
         if "seeds" not in tune.model_fields_set:
             tune = tune.model_copy(update={"seeds": saved.settings.tune.seeds})
@@ -608,11 +625,7 @@ def load_tree(tree: Tree, overrides: Sequence[str], *, auto_scheduler: str | Non
     _check_sweep(sweep)
     if sweep.settings.tune.scheduler == "auto":
         sweep = _with_scheduler(sweep, auto_scheduler or _choose_scheduler(sweep))
-    for point in sweep.baseline_points():
-        try:
-            sweep.config(point)
-        except ConfigError as error:
-            raise ConfigError(f"tune.baselines={point[BASELINE]}: {error}") from None
+    _check_baselines(sweep)
     return sweep
 
 
@@ -682,6 +695,8 @@ def read_saved_tree(place: str | None) -> Tree:
     if isinstance(tree.get("gossip"), dict):
         tree["gossip"] |= earlier_gossip_values(tree["gossip"])
     data = tree.get("data")
+    if isinstance(data, dict):
+        data |= earlier_shard_values(data)
     if isinstance(data, dict) and find_source(data.get("name")).is_image_folder and "find_splits_by" not in data:
         tree["data"] = earlier_folder_values(has_model_factory=bool((tree.get("model") or {}).get("factory"))) | data
     if isinstance(tree.get("tune"), dict):

@@ -5,7 +5,7 @@ from __future__ import annotations
 import functools
 from collections import Counter, defaultdict
 
-from ray_gossip.mixing.schedule import groups_for_round, num_lasting_groups
+from ray_gossip.mixing.schedule import Schedule, groups_for_round, num_lasting_groups
 
 _MAX_PEERS = 4096  # in a larger swarm, a node has about the same load
 _NUM_ROUNDS = 12  # of a schedule that does not repeat
@@ -19,7 +19,7 @@ def ddp_link_bytes(state_bytes: float, *, num_nodes: int) -> float:
 
 @functools.lru_cache(16)
 def link_loads(
-    schedule: str, *, num_peers: int, group_size: int, peers_per_node: int, cross_every: int
+    schedule: Schedule, *, num_peers: int, group_size: int, peers_per_node: int, cross_every: int
 ) -> tuple[float, ...]:
     """Returns the bytes that leave the busiest node in each round of a cycle, relative to those that one peer sends.
 

@@ -153,7 +153,7 @@ def _work_s(share: float, conditions: Conditions) -> float:
 
 def _link_loads(gossip: GossipConfig, conditions: Conditions) -> tuple[float, ...]:
     return link_loads(
-        gossip.schedule,
+        gossip.resolved_schedule,
         num_peers=conditions.num_peers,
         group_size=gossip.group_size,
         peers_per_node=conditions.peers_per_node,
@@ -267,7 +267,7 @@ def predict(
         outer = partial(OuterMomentum, lr=gossip.outer_lr, momentum=gossip.outer_momentum, nesterov=nesterov)
     forecast_mixing = partial(
         forecast,
-        schedule=gossip.schedule,
+        schedule=gossip.resolved_schedule,
         num_peers=conditions.num_peers,
         group_size=group_size,
         peers_per_node=conditions.peers_per_node,
@@ -313,7 +313,7 @@ def predict(
     ddp_steps_kept = step_s / ddp_s
     return Prediction(
         num_peers=num_peers,
-        schedule=gossip.schedule,
+        schedule="own groups" if gossip.groups else gossip.schedule,
         group_size=group_size,
         mixing=mixing,
         bits=bits,

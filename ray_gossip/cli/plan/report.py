@@ -51,8 +51,8 @@ def print_plan(config: Config, conditions: Conditions, *, plot: Path | None, str
         _check_plot_path(plot)  # before the slow simulation
     yours = predict(gossip, _largest_group_size(config, conditions), conditions)
     possible = range(gossip.min_group_size, conditions.num_peers)
-    sizes = [size for size in _GROUP_SIZES if size in possible and size != yours.group_size]
-    grouped = gossip.model_copy(update={"schedule": "grid"}) if gossip.schedule == "all" else gossip
+    sizes = [size for size in _GROUP_SIZES if size in possible and (size != yours.group_size or gossip.groups)]
+    grouped = gossip.model_copy(update={"schedule": "grid"} if gossip.schedule == "all" else {"groups": None})
     others = [predict(grouped, size, conditions) for size in sizes]
     columns = sorted([yours, *others], key=lambda each: each.group_size)
     per_node = _predict_peer_per_node(config, conditions)
@@ -176,7 +176,7 @@ def _largest_group_size(config: Config, conditions: Conditions) -> int:
     """Returns the size of the largest group."""
     if config.gossip.schedule == "all":
         return conditions.num_peers
-    return min(config.gossip.group_size, conditions.num_peers)
+    return min(config.gossip.resolved_group_size, conditions.num_peers)
 
 
 def check_can_predict(config: Config, num_peers: int) -> None:
@@ -186,6 +186,7 @@ def check_can_predict(config: Config, num_peers: int) -> None:
         raise ConfigError("cannot predict hivemind's matchmaking: use engine=gossip with gossip.schedule=grid")
     if num_peers < 2 or gossip.group_size == 1:
         raise ConfigError("no peers would average: set --peers and gossip.group_size to 2 or more")
+    gossip.check_groups_fit(num_peers, called="--peers")
     if schedule.is_slow_mixing(gossip.schedule) and num_peers > MOST_SIMULATED:
         raise ConfigError(
             f"{num_peers:,} peers mix too slowly with this schedule to simulate: set gossip.schedule=grid"

@@ -422,3 +422,14 @@ def test_late_rounds_count_second_moments_unless_fragments_are_small(gigabits, m
     found = large_model(bytes_per_s=gigabits * 1e9 / 8)
     assert (found.is_waiting, found.bits) == (False, 2)
     assert found.sent_bytes == pytest.approx(1.5 * 7e9 * (2.25 * found.fragment_share + moment_bits) / 8)
+
+
+def test_own_groups_are_planned_beside_grids(capsys):
+    chain = "gossip.groups=[[[0,1],[2,3]], [[1,2]]]"
+    plan = planned(capsys, *OWN_MODEL, chain)
+    yours, (grid,) = plan["yours"], plan["others"]
+    assert (yours["schedule"], yours["group_size"], yours["num_references"]) == ("own groups", 2, 2)
+    assert yours["mixing"]["rounds_to_agree"] > grid["mixing"]["rounds_to_agree"] == 2
+
+    assert cli.main(["plan", *OWN_MODEL, chain, "--peers", "8"]) == 2
+    assert "lists the peers 0 to 3, but --peers is 8" in capsys.readouterr().err

@@ -6,6 +6,7 @@ from ray_gossip import cli
 from ray_gossip.api import launch
 from ray_gossip.config.gossip import PLAIN_MEAN
 from ray_gossip.tuning import sweep as sweeps
+from ray_gossip.tuning.resume import load_resumed_sweep
 
 SPACE = "space.optimizer.lr.grid=[0.1, 0.2]"
 
@@ -35,6 +36,13 @@ def test_sweep_that_began_with_plain_mean_resumes_with_it(command, is_earlier, t
     assert cli.main(["tune", *command, "--run-dir", str(tmp_path), "--resume"]) == 0
     gossip = resumed[0].config({"optimizer.lr": 0.1}).gossip
     assert (gossip.rescale, gossip.average_second_moments) == ((False, False) if is_earlier else (True, None))
+
+
+@pytest.mark.parametrize("has_file", [False, True])
+def test_earlier_sweep_keeps_its_dirichlet_shards(has_file, tmp_path):
+    (file := tmp_path / "mine.yaml").write_text("data: {shards: dirichlet}")
+    (tmp_path / "sweep.yaml").write_text(sweeps.load(file, [SPACE]).dump().replace("  dirichlet_balance: true\n", ""))
+    assert not load_resumed_sweep(str(tmp_path), file if has_file else None, [SPACE]).config({}).data.dirichlet_balance
 
 
 @pytest.mark.parametrize("repeats_command", [False, True])

@@ -40,6 +40,7 @@ def verdict_of(sweep, fate_of):
         ("tune.variants={b: {}, a: {gossip.steps: 2, gossip.delay: 3}}", "tune.variants.a: gossip: delay=3"),
         ("tune.variants.a={gossip.steps: 2, gossip.seconds: 3}", "sets both"),
         ("tune.variants.a={emulate.mbit_per_s: 10}", "all variants must share"),
+        ("tune.variants.a={gossip.groups: [[[0, 1, 2]]]}", "tune.variants.a: gossip.groups lists the peers 0 to 2"),
         ("tune.variants.a={train.loop: 'a:b'}", "train.loop"),
         ("tune.variants.ddp={}; tune.baselines=ddp", "both a variant and a baseline"),
         (f"{VARIANTS}; {LRS}; tune.scheduler=pbt", "cannot compare tune.variants"),
@@ -61,6 +62,14 @@ def test_keys_of_a_variant_win_over_the_space():
     sweep = load(VARIANTS, "space.gossip.steps.grid=[1, 5]")
     tried = [(point["variant"], sweep.config(point).gossip.steps) for point in sweep.sample_points()[0]]
     assert sorted(tried) == [("gossip", 1), ("gossip", 5), ("local_sgd", 20), ("pairs", 1), ("pairs", 5)]
+
+
+def test_baselines_leave_out_own_groups():
+    ring = "gossip.groups=[[[0, 1], [2, 3]], [[1, 2], [3, 0]]]"
+    sweep = load(
+        ring, "space.gossip.group_size.grid=[2, 4]", "tune.baselines=[ddp, all, no_averaging, hivemind, one_peer]"
+    )
+    assert [bool(sweep.config(point).gossip.groups) for point in sweep.sample_points()[0]] == [False] * 5 + [True]
 
 
 def test_variant_keeps_other_arguments_and_hides_its_secrets():
