@@ -10,7 +10,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 import ray_gossip
-from ray_gossip.config import GossipConfig
+from ray_gossip.config import Config, GossipConfig
 from support.methods.task import Task
 from support.methods.training import Training
 
@@ -29,16 +29,18 @@ def main() -> None:
         gossip = gossip | {"equal_steps": False}
     peer = ray_gossip.join(
         training.model,
-        config={"gossip": gossip},
+        config={"gossip": gossip} | ({"emulate": task.emulate} if task.emulate else {}),
         founders=1 if task.is_joining else task.world,
         initial_peers=json.loads(task.wait_for("address")) if task.rank else [],  # from rank 0's output
         host_maddrs=[f"/ip4/{task.ip_address}/tcp/0"],
     )
     training.step = peer.local_step
     reports = [report for _ in training.steps() for report in peer.step()]
+    progress = peer.progress() if "emulate" in Config.model_fields else []  # earlier versions have no `compute_s`
+    compute_s = progress[-1].compute_s if progress else None
     final = peer.leave()
     rounds = describe_rounds(reports, max(1, training.num_steps))
-    training.finish(package=str(Path(ray_gossip.__file__).parent), final=final, rounds=rounds)
+    training.finish(package=str(Path(ray_gossip.__file__).parent), final=final, rounds=rounds, compute_s=compute_s)
 
 
 def describe_rounds(reports: Sequence[RoundReport], num_steps: int) -> dict[str, Any]:

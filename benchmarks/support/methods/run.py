@@ -200,4 +200,5 @@ def _describe_rounds(method: Method, last_lines: Sequence[Line]) -> dict[str, An
     for name in last_lines[0]["rounds"]:
         values = [line["rounds"][name] for line in last_lines if line["rounds"][name] is not None]
         rounds[name] = statistics.median_low(values) if values else None
-    return {"rounds": rounds, "final": sorted({line["final"] for line in last_lines})}
+    compute_s = max(filter(None, (line["compute_s"] for line in last_lines)), default=None)  # of the slowest
+    return {"rounds": rounds, "compute_s": compute_s, "final": sorted({line["final"] for line in last_lines})}

@@ -32,6 +32,7 @@ class Task:
     is_template: bool = False  # the model, the data and the recipe are those of `ray-gossip init`
     marks: int = 1  # the number of evenly spaced snapshots, which are evaluated later
     slowness: float = 1.0  # how many times longer the last rank sleeps
+    extra_s: float = 0.0  # that it sleeps in addition
     replaces_a_peer: bool = False  # KILLED_RANK kills itself, and then rank `world` joins
     stall: float = 1.0  # how many times longer the last rank's steps are. It then keeps to the first one's schedule
     jitter: float = 0.0  # the share of the steps that take JITTER_FACTOR times as long
@@ -44,6 +45,7 @@ class Task:
     lora: str = ""  # a model of the Hugging Face hub, whose adapters train in place of the GPT
     skewed: bool = False  # each process reads the text in its own alphabet, or gets images sorted by label
     gossip: dict[str, Any] = field(default_factory=dict)  # the settings of ray_gossip that are not its defaults
+    emulate: dict[str, Any] = field(default_factory=dict)  # its section `emulate`
     sends_bf16: bool = False  # DDP's gradients
     power_sgd: tuple[int, int] | None = None  # the rank of DDP's PowerSGD, and the step at which it starts
     interval: int = 1  # local steps between two rounds of torchft

@@ -33,8 +33,8 @@ class Training:
     def __init__(self, task: Task) -> None:
         self.task = task
         self._workload = build_workload(task)
-        slowness = task.slowness if task.rank == task.world - 1 else 1.0
-        self.model: nn.Module = Paced(self._workload.network, task.step_s * slowness)
+        sleep_s = task.step_s * task.slowness + task.extra_s if task.rank == task.world - 1 else task.step_s
+        self.model: nn.Module = Paced(self._workload.network, sleep_s)
         self.optimizer, *self._further_optimizers = self._workload.build_optimizers(task)
         self.step = self.num_steps = 0
         self._samples = 0
