@@ -243,11 +243,12 @@ def _check_submitted_config(options: Namespace) -> tuple[Path | None, Config, bo
     else:
         config = configs.load(file, overrides)
         configs.check_no_masked_secrets(config)
-        config.gossip.check_groups_fit(config.swarm.num_peers)
     if file is not None and config.module_path == str(file.parent.resolve()):
         raise ConfigError(f"{file} names modules in its folder, but the job gets only the current one: change folders")
     from ray_gossip.driver import preflight
 
+    if not is_sweep:
+        preflight.raise_first_fatal_finding(preflight.check_listed_peers(config))
     preflight.raise_first_fatal_finding(preflight.check_user_source(config))
     preflight.raise_first_fatal_finding(preflight.check_text(config, is_on_cluster=True))
     return file, config, is_sweep

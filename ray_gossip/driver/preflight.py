@@ -282,8 +282,10 @@ def check_checkpoint_place(config: Config, place: str) -> Iterator[Finding]:
 
 
 def check_listed_peers(config: Config) -> Iterator[Finding]:
-    """Checks that `gossip.groups` lists the peers that a driver starts."""
-    return run_check_and_yield_findings("config", config.gossip.check_groups_fit, config.swarm.num_peers)
+    """Checks that `gossip.groups` and the lists of `emulate` fit the peers that a driver starts."""
+    yield from run_check_and_yield_findings("config", config.gossip.check_groups_fit, config.swarm.num_peers)
+    if problem := config.emulate.describe_wrong_length(config.swarm.num_peers):
+        yield Finding("config", problem, error=ConfigError(problem))
 
 
 def check_gossip_settings(config: Config) -> Iterator[Finding]:

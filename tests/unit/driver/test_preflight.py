@@ -95,6 +95,11 @@ def test_preflight_lists_all_errors_and_raises_first_one(tmp_path):
         raise_first_fatal_finding(check_configs([config], address=None))
 
 
+def test_emulated_list_must_fit_default_number_of_peers():
+    with pytest.raises(ConfigError, match="is a list of 2, but the swarm starts with 4 peers"):
+        raise_first_fatal_finding(check_configs([load(None, ["emulate.slowdown=[1,3]"])], address=None))
+
+
 def test_gossip_settings_problems_are_reported_without_raising():
     config = load(None, ["swarm.num_peers=2", "gossip.group_size=4", "gossip.min_group_size=3"])
     (finding,) = raise_first_fatal_finding(check_gossip_settings(config))
