@@ -100,7 +100,7 @@ def plot_class_counts(counts: Mapping[int, Sequence[int]]) -> bytes:
 
 def figure_to_png(figure: Figure) -> bytes:
     buffer = io.BytesIO()
-    figure.savefig(buffer, format="png")
+    figure.savefig(buffer, format="png", dpi=figure.dpi)
     return buffer.getvalue()
 
 

@@ -20,21 +20,23 @@ from ray_gossip.tuning.outcome import Outcome, Ranking, Setting, best_of_each_me
 from ray_gossip.tuning.sweep import Sweep
 from ray_gossip.tuning.target import Score
 
-MAX_PANELS = 24
+_MAX_PANELS = 24
 _MAX_SETTINGS = 6  # in a panel of a sweep without variants, besides the default and the baselines
 _LOG_RATIO = 8  # an axis is logarithmic if its values differ by this factor
 _COSTS = {"bytes_sent": ("megabytes sent by all peers", 1e6), "train_s": ("seconds of training", 1.0)}
 
 
 def make_panels(titles: Sequence[str], *, height: float = 4.0) -> tuple[Figure, list[Axes]]:
-    """Returns a figure with a panel for each of the first `MAX_PANELS` titles."""
-    shown = titles[:MAX_PANELS]
+    """Returns a figure with a panel for each of the first `_MAX_PANELS` titles."""
+    shown = titles[:_MAX_PANELS]
     num_columns = 2 if len(shown) == 4 else min(3, len(shown))
     num_rows = math.ceil(len(shown) / num_columns)
     figure = Figure(figsize=(max(6.5, 4.4 * num_columns), 0.5 + height * num_rows), dpi=150, layout="constrained")
     if len(titles) > len(shown):
         figure.suptitle(f"The first {len(shown)} of {len(titles)} conditions")
-    return figure, [figure.add_subplot(num_rows, num_columns, 1 + at, title=title) for at, title in enumerate(shown)]
+    return figure, [
+        figure.add_subplot(num_rows, num_columns, 1 + at, title=shorten(title, 44)) for at, title in enumerate(shown)
+    ]
 
 
 def plot_score_over_cost(sweep: Sweep, rankings: Sequence[Ranking], cost: str) -> Figure:
@@ -55,13 +57,18 @@ def plot_score_over_cost(sweep: Sweep, rankings: Sequence[Ranking], cost: str) -
     return figure
 
 
-def plot_time_over_bandwidth(sweep: Sweep, rankings: Sequence[Ranking]) -> Figure:
-    """Plots a line for each method, in a panel for each combination of the other conditions."""
+def split_by_other_conditions(sweep: Sweep, rankings: Sequence[Ranking]) -> dict[str, list[Ranking]]:
+    """Returns the rankings that differ only in the bandwidth, by a text with what they have in common."""
     by_title: dict[str, list[Ranking]] = {}
     for ranking in rankings:
         others = tuple(item for item in (*ranking.condition, *sweep.fixed_condition) if item[0] != RATE_KEY)
         by_title.setdefault(format_condition(others), []).append(ranking)
+    return by_title
 
+
+def plot_time_over_bandwidth(sweep: Sweep, rankings: Sequence[Ranking]) -> Figure:
+    """Plots a line for each method, in a panel for each combination of the other conditions."""
+    by_title = split_by_other_conditions(sweep, rankings)
     rates = sweep.space[RATE_KEY].values_to_validate()
     positions = {rate: float(np.min(rate)) for rate in rates if rate is not None}
     if None in rates:
@@ -162,13 +169,13 @@ def _choose_scales(axes: Axes, *, may_log_score: bool) -> None:
     limits = axes.dataLim
     if limits.x1 > _LOG_RATIO * limits.minposx:
         axes.set_xscale("log", nonpositive="mask")
-        label_log_axis(axes.xaxis, ratio=limits.x1 / limits.minposx)
+        _label_log_axis(axes.xaxis, ratio=limits.x1 / limits.minposx)
     if may_log_score and limits.y1 > _LOG_RATIO * limits.y0 > 0:
         axes.set_yscale("log")
-        label_log_axis(axes.yaxis, ratio=limits.y1 / limits.y0)
+        _label_log_axis(axes.yaxis, ratio=limits.y1 / limits.y0)
 
 
-def label_log_axis(axis: Axis, *, ratio: float) -> None:
+def _label_log_axis(axis: Axis, *, ratio: float) -> None:
     """Writes plain numbers, because formulas are turned off for the sake of users' names."""
     axis.set_major_locator(LogLocator(subs=(1, 2, 5) if ratio < 200 else (1,)))
     axis.set_major_formatter("{x:,g}")
@@ -179,4 +186,4 @@ def _finish_panel(axes: Axes) -> None:
     """Labels begin with a space, because matplotlib hides those that begin with an underscore."""
     axes.grid(alpha=0.3)
     if axes.get_legend_handles_labels()[0]:
-        axes.legend(fontsize=8, loc="best")
+        axes.legend(fontsize=8, loc="best").set_in_layout(False)

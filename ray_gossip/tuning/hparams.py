@@ -11,6 +11,7 @@ import contextlib
 import math
 import numbers
 import re
+import secrets
 import time
 from collections.abc import Mapping, Sequence
 from pathlib import Path
@@ -65,9 +66,12 @@ class _Table:
             for key, value in self._sweep.values_at(point, self._is_text).items()
             if value is not None
         }
-        # These sort before the keys. Without an id, a row is named by its folder, which no other sweep has.
-        values |= {"(sweep)": self._name, "(variant)": point.get(VARIANT) or baseline_of(point) or NO_BASELINE}
-        return _new_file(trial_folder / _ROW_FOLDER, hparams.hparams_pb(values, trial_id=""))
+        method = point.get(VARIANT) or baseline_of(point) or NO_BASELINE
+        values |= {"(sweep)": self._name, "(variant)": method}  # these sort before the keys
+
+        # TensorBoard averages rows with the same id, and two sweeps may have the same name.
+        row_id = f"{trial_folder.name} of {self._name} ({secrets.token_hex(4)})"
+        return _new_file(trial_folder / _ROW_FOLDER, hparams.hparams_pb(values, trial_id=row_id))
 
     def result_event(self, result: Mapping[str, Any]) -> Event:
         tags = {name: f"{_RESULT if name in self._main else _DETAIL}{name}" for name in (*self.metrics, "rank")}

@@ -18,7 +18,12 @@ from matplotlib.figure import Figure
 from ray_gossip.telemetry.outputs.status_text import shorten
 from ray_gossip.telemetry.run_log import figure_to_png
 from ray_gossip.tuning.conditions import RATE_KEY
-from ray_gossip.tuning.cost_plots import make_panels, plot_score_over_cost, plot_time_over_bandwidth
+from ray_gossip.tuning.cost_plots import (
+    make_panels,
+    plot_score_over_cost,
+    plot_time_over_bandwidth,
+    split_by_other_conditions,
+)
 from ray_gossip.tuning.metrics import comparable_objective_value
 from ray_gossip.tuning.outcome import Outcome, Ranking, Setting
 from ray_gossip.tuning.settings import is_maximized, is_user_metric, objective_metric_name
@@ -26,7 +31,10 @@ from ray_gossip.tuning.space import Choice, Distribution, Range
 from ray_gossip.tuning.sweep import BANDWIDTH_PLOT, PLOT_FILES, RANKING_PLOT, VARIANT, Sweep, is_spared
 
 _MAX_NAMED = 10  # settings in the plot of the ranking, besides the default
-_MAX_CARD_LINES = 40
+_PLAIN_TEXT: dict[Any, Any] = {"text.parse_math": False, "text.usetex": False}  # users' names may contain $
+_CARD_INCHES, _CARD_DPI = (3.9, 2.7), 80  # TensorBoard shrinks a larger picture without smoothing it
+_MAX_CARD_LINES = 16
+_MAX_CARD_CONDITIONS = 4
 
 
 def draw_plots(sweep: Sweep, rankings: Sequence[Ranking]) -> dict[str, bytes]:
@@ -37,10 +45,9 @@ def draw_plots(sweep: Sweep, rankings: Sequence[Ranking]) -> dict[str, bytes]:
     varied = [trial for each in settings for trial in each.trials if trial.metrics and not is_spared(trial.point)]
     bytes_plot, seconds_plot, parallel_plot = PLOT_FILES
 
-    with rc_context({"text.parse_math": False, "text.usetex": False}):  # users' names may contain $
+    with rc_context(_PLAIN_TEXT):
         figures = {}
-        rates = {dict(each.condition).get(RATE_KEY) for each in rankings}
-        if len(rates) > 1 and any(each.values("seconds_to_target") for each in settings):
+        if _has_times_at_several_rates(rankings):
             figures[BANDWIDTH_PLOT] = plot_time_over_bandwidth(sweep, rankings)
         figures[seconds_plot] = plot_score_over_cost(sweep, rankings, "train_s")
         figures[bytes_plot] = plot_score_over_cost(sweep, rankings, "bytes_sent")
@@ -49,6 +56,29 @@ def draw_plots(sweep: Sweep, rankings: Sequence[Ranking]) -> dict[str, bytes]:
         if varied and sweep.choices_of(None):
             figures[parallel_plot] = _plot_parallel_coordinates(sweep, varied)
         return {name: _render(figure) for name, figure in figures.items()}
+
+
+def draw_cards(sweep: Sweep, rankings: Sequence[Ranking], verdict: Sequence[str]) -> dict[str, bytes]:
+    """Returns small PNGs for TensorBoard's first screen, by titles that sort as they should be shown."""
+    shown = [each for each in rankings if each.best is not None][:_MAX_CARD_CONDITIONS]
+    with rc_context(_PLAIN_TEXT):
+        figures = {"1. verdict": _plot_sentences(verdict)}
+        alike = next(iter(split_by_other_conditions(sweep, rankings).values()))
+        if _has_times_at_several_rates(alike):
+            figures["2. time to the target"] = plot_time_over_bandwidth(sweep, alike)
+        for number, ranking in enumerate(shown, start=1):
+            figures[f"3.{number} score over seconds"] = plot_score_over_cost(sweep, [ranking], "train_s")
+            figures[f"4.{number} score over bytes"] = plot_score_over_cost(sweep, [ranking], "bytes_sent")
+
+        for figure in figures.values():
+            figure.supxlabel("")
+            figure.set(size_inches=_CARD_INCHES, dpi=_CARD_DPI)
+        return {title: _render(figure) for title, figure in figures.items()}
+
+
+def _has_times_at_several_rates(rankings: Sequence[Ranking]) -> bool:
+    rates = {dict(each.condition).get(RATE_KEY) for each in rankings}
+    return len(rates) > 1 and any(setting.values("seconds_to_target") for each in rankings for setting in each.settings)
 
 
 def _ranked_rows(sweep: Sweep, ranking: Ranking) -> list[tuple[int, Setting]]:
@@ -74,7 +104,7 @@ def _plot_rankings(sweep: Sweep, rankings: Sequence[Ranking]) -> Figure:
             axes.text(0.01, height - 0.25, f"{rank}. {shorten(setting.label, 90)}{note}", clip_on=True, **place)
 
         if ranking.ddp is not None and ranking.ddp.values(objective):
-            axes.axvline(fmean(ranking.ddp.values(objective).values()), color="black", linestyle="--", label="DDP")
+            axes.axvline(fmean(ranking.ddp.values(objective).values()), color="0.6", linestyle="--", label="DDP")
             axes.legend(fontsize=8, loc="upper right")
         axes.set_ylim(num_rows - 0.5, -0.7)
         axes.set_yticks([])
@@ -84,14 +114,16 @@ def _plot_rankings(sweep: Sweep, rankings: Sequence[Ranking]) -> Figure:
     return figure
 
 
-def draw_verdict(sentences: Sequence[str]) -> bytes:
-    """Returns sentences as a PNG of the width of a card, since TensorBoard's first screen shows no text."""
+def _plot_sentences(sentences: Sequence[str]) -> Figure:
+    """TensorBoard's first screen shows no text."""
     lines = "\n\n".join(textwrap.fill(shorten(each, 300), 50) for each in sentences).splitlines()
     if len(lines) > _MAX_CARD_LINES:
-        lines = [*lines[:_MAX_CARD_LINES], "The Text tab has the rest."]
-    figure = Figure(figsize=(3.9, max(2.2, 0.17 * len(lines) + 0.1)), dpi=100)
-    figure.text(0.01, 0.98, "\n".join(lines), size=10, va="top", parse_math=False, usetex=False)
-    return _render(figure)
+        lines = [line for line in lines if line]
+    if len(lines) > _MAX_CARD_LINES:
+        lines = [*lines[: _MAX_CARD_LINES - 1], "... The Text tab has the rest."]
+    figure = Figure()
+    figure.text(0.01, 0.99, "\n".join(lines), size=10, va="top")
+    return figure
 
 
 def _render(figure: Figure) -> bytes:

@@ -39,11 +39,6 @@ from ray_gossip.tuning.verdict import Verdict, build_verdict, compare
 Report = dict[str, Any]
 
 _MAX_NAME_LENGTH = 100  # a condition may list hundreds of peers
-_CARD_TITLES = {  # TensorBoard sorts the cards by them
-    "bandwidth.png": "2. time to the target over bandwidth",
-    "seconds.png": "3. score over seconds",
-    "bytes.png": "4. score over bytes",
-}
 
 
 def build_report(sweep: Sweep, outcomes: Sequence[Outcome], *, place: str) -> Report:
@@ -76,7 +71,7 @@ def _report_of(sweep: Sweep, rankings: Sequence[Ranking], verdict: Verdict, plac
 def write_report(sweep: Sweep, outcomes: Sequence[Outcome], *, place: str, folder: Path) -> Report:
     """Writes the report of the sweep in `place` into `folder`, and returns it."""
     from ray_gossip.tuning.hparams import write_final_rows, write_first_screen  # loads Ray
-    from ray_gossip.tuning.plots import draw_plots, draw_verdict  # loads matplotlib
+    from ray_gossip.tuning.plots import draw_cards, draw_plots  # loads matplotlib
 
     # Sweeps of earlier versions have stored their points with the secrets.
     outcomes = [replace(each, point=sweep.mask_secrets_in_point(each.point)) for each in outcomes]
@@ -97,8 +92,7 @@ def write_report(sweep: Sweep, outcomes: Sequence[Outcome], *, place: str, folde
         storage.remove(place, name)
 
     sentences = [*(answer(sweep, each) for each in rankings), *verdict.doubts]
-    cards = {"1. verdict": draw_verdict(sentences if verdict.answers else [*sentences, verdict.comparisons[0][0]])}
-    cards |= {title: pictures[name] for name, title in _CARD_TITLES.items() if name in pictures}
+    cards = draw_cards(sweep, rankings, sentences if verdict.answers else [*sentences, verdict.comparisons[0][0]])
     write_first_screen(cards, [*verdict.lines, *report["assumptions"]], place=place, folder=folder)
     write_final_rows(sweep, rankings, place=place, folder=folder)
     return dict(json.loads(texts[REPORT_FILE]))
@@ -128,7 +122,7 @@ def _assumptions(sweep: Sweep, rankings: Sequence[Ranking]) -> list[str]:
 
     lines.append(
         "DDP's bytes and seconds are calculated: the slowest peer's measured step, and a ring all-reduce at the full "
-        "rate of the link, without evaluations"
+        "rate of the link, without evaluations or waits for a core"
     )
     if any(dict((*sweep.fixed_condition, *each.condition)).get(RATE_KEY) is None for each in rankings):
         lines.append("without emulate.mbit_per_s, DDP sends for free; set it to the rate of your link")

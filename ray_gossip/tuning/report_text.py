@@ -59,6 +59,8 @@ def _legend_lines(report: Report) -> list[tuple[str, str]]:
         legend += "; the difference from DDP is paired by seed"
 
     lines = [("trials", f"{counts or 'none'}{legend}"), *(("assumed", line) for line in report["assumptions"])]
+    if warned := [each["trial"] for each in report["ranking"] if each["metrics"].get("active_warnings")]:
+        lines.append(("warnings", run_command("status", storage.join_path(report["run_dir"], warned[0]))))
     if report["importance"]:
         shares = ", ".join(f"{key} {share:.0%}" for key, share in report["importance"].items())
         lines.append(("impact", f"{shares} of the variance of {report['objectives'][0]}"))

@@ -83,7 +83,7 @@ def open_board(folder):
 
 
 def hparams_table(folder):
-    """Returns the columns of keys and of metrics, and each row by its name, as TensorBoard's server gives them."""
+    """Returns the columns of keys and of metrics, and each row by its folder, as TensorBoard's server gives them."""
     with warnings.catch_warnings():
         warnings.filterwarnings("ignore", "html5lib's sanitizer is deprecated")
         from tensorboard.plugins.hparams.hparams_plugin import HParamsPlugin
@@ -93,7 +93,8 @@ def hparams_table(folder):
     columns = Client(routes["/experiment"]).post(data="{}").json
     query = {"allowedStatuses": ["STATUS_UNKNOWN", "STATUS_SUCCESS", "STATUS_FAILURE"], "sliceSize": 1000}
     rows = {
-        row["name"]: row["hparams"] | {each["name"]["tag"]: each["value"] for each in row["metricValues"]}
+        row["sessions"][0]["name"]: row["hparams"]
+        | {each["name"]["tag"]: each["value"] for each in row["metricValues"]}
         for row in Client(routes["/session_groups"]).post(data=json.dumps(query)).json["sessionGroups"]
     }
     return (
