@@ -40,6 +40,7 @@ from ray_gossip.telemetry.outputs.status_text import print_summary
 from ray_gossip.telemetry.outputs.trackers.tracker import check_trackers
 from ray_gossip.telemetry.outputs.trackers.uploads import upload_finished_run
 from ray_gossip.text import format_count
+from ray_gossip.tuning.sampling import configs_to_validate
 from ray_gossip.tuning.sweep import REPORT_FILES, SWEEP_FILE, Sweep
 
 if TYPE_CHECKING:
@@ -326,7 +327,7 @@ def tune(sweep: Sweep, *, address: str | None, place: str | None, resume: bool, 
     if is_uri(place) and mask_secrets_for_printing(place) != place:
         text = "Ray Tune saves the password of --run-dir in the sweep's files: give it in the environment instead"
         notices.append(Notice.create(text, code="saved_password"))
-    configs = sweep.configs_to_validate(points)
+    configs = configs_to_validate(sweep, points)
     if not resume:  # the config of a sweep that has begun cannot be corrected
         for config in configs:
             check_best_by_metric_is_measured(config)

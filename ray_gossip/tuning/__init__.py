@@ -2,7 +2,7 @@
 
 It runs in the sweep's driver, and in each trial's actor, which is the driver of that swarm.
 
-    settings, space, variants, conditions, target, sweep, resume
+    settings, space, variants, conditions, target, points, sweep, checks, sampling, resume
                     describe a sweep. They import nothing heavy, so mistakes are reported immediately
     trial           runs one trial; `measurements`, `metrics` and `ddp_costs` compute its results
     planning        decides which trials are still needed; `search` passes them to Tune, and stops poor ones

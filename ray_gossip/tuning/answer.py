@@ -16,6 +16,8 @@ def answer(sweep: Sweep, ranking: Ranking) -> str:
     best = ranking.best
     if not any(each.mean.end != "unfinished" or each.values(objective) for each in ranking.swarms):
         text = "no setting has a result yet"
+    elif all(each.mean.end == "failed" for each in ranking.swarms):
+        text = "every setting has failed"
     elif objective in TARGET_OBJECTIVES:
         text = _answer_for_target(sweep, ranking)
     elif best is None or not best.values(objective):

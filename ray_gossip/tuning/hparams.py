@@ -30,8 +30,9 @@ from ray_gossip.telemetry.outputs.event_file import EventFile, RewritableEventFi
 from ray_gossip.tuning.conditions import format_condition
 from ray_gossip.tuning.metrics import DIVERGED, displayed_metric_names
 from ray_gossip.tuning.outcome import Ranking, format_setting, format_value
+from ray_gossip.tuning.points import NO_BASELINE, VARIANT, Point, baseline_of
 from ray_gossip.tuning.settings import objective_metric_name
-from ray_gossip.tuning.sweep import NO_BASELINE, VARIANT, Point, Sweep, baseline_of
+from ray_gossip.tuning.sweep import Sweep
 from ray_gossip.tuning.target import TARGET_METRICS
 
 FILE = "events.out.tfevents.trial"  # TensorBoard reads only files with tfevents in their name

@@ -9,8 +9,9 @@ from importlib.util import find_spec
 
 from ray_gossip.tuning.metrics import comparable_objective_value
 from ray_gossip.tuning.outcome import Outcome
+from ray_gossip.tuning.points import is_spared
 from ray_gossip.tuning.settings import COST_OBJECTIVES
-from ray_gossip.tuning.sweep import Sweep, is_spared
+from ray_gossip.tuning.sweep import Sweep
 
 _MIN_TRIALS = 6  # with fewer trials, importances are noise
 

@@ -12,9 +12,10 @@ from optuna.study import StudyDirection
 from ray_gossip.errors import ConfigError
 from ray_gossip.tuning.metrics import HOPELESS, Metrics, comparable_objective_value
 from ray_gossip.tuning.outcome import Outcome
+from ray_gossip.tuning.points import VARIANT, Contest, Point, is_spared
 from ray_gossip.tuning.settings import is_maximized
 from ray_gossip.tuning.space import Choice, Distribution, Space, list_to_tuple
-from ray_gossip.tuning.sweep import VARIANT, Contest, Point, Sweep, is_spared
+from ray_gossip.tuning.sweep import Sweep
 
 _MAX_ATTEMPTS = 100  # a study ends after this many invalid suggestions in a row
 

@@ -13,8 +13,7 @@ from ray_gossip.errors import to_masked_printable_line
 from ray_gossip.tuning.conditions import Condition, format_condition, is_condition_key
 from ray_gossip.tuning.hardware import NodeUse
 from ray_gossip.tuning.metrics import Metrics, comparable_objective_value
-from ray_gossip.tuning.settings import TARGET_OBJECTIVES, Objective, is_maximized, objective_metric_name
-from ray_gossip.tuning.sweep import (
+from ray_gossip.tuning.points import (
     BASELINE,
     COMPUTE_S,
     DDP_OF,
@@ -24,10 +23,11 @@ from ray_gossip.tuning.sweep import (
     REPEAT,
     VARIANT,
     Point,
-    Sweep,
     baseline_of,
     is_spared,
 )
+from ray_gossip.tuning.settings import TARGET_OBJECTIVES, Objective, is_maximized, objective_metric_name
+from ray_gossip.tuning.sweep import Sweep
 from ray_gossip.tuning.target import COSTS_TO_TARGET, TARGET_METRICS
 
 End = Literal["finished", "stopped_early", "failed", "unfinished"]
@@ -335,4 +335,6 @@ def _format_items(items: Iterable[tuple[str, Any]]) -> str:
 
 
 def format_value(value: Any) -> str:
+    if isinstance(value, tuple):
+        return str(list(value))
     return f"{value:.4g}" if isinstance(value, float) else str(value)

@@ -14,8 +14,9 @@ import math
 from collections.abc import Hashable, Sequence
 
 from ray_gossip.tuning.outcome import Outcome, Setting, best_of_each_method, rank_settings, split_by_condition
+from ray_gossip.tuning.points import COMPUTE_S, REPEAT, Point, baseline_of
 from ray_gossip.tuning.settings import objective_metric_name
-from ray_gossip.tuning.sweep import COMPUTE_S, REPEAT, Point, Sweep, baseline_of
+from ray_gossip.tuning.sweep import Sweep
 
 _NUM_LEADERS = 3
 

@@ -25,10 +25,11 @@ from ray_gossip.tuning.cost_plots import (
     split_by_other_conditions,
 )
 from ray_gossip.tuning.metrics import comparable_objective_value
-from ray_gossip.tuning.outcome import Outcome, Ranking, Setting
+from ray_gossip.tuning.outcome import Outcome, Ranking, Setting, format_value
+from ray_gossip.tuning.points import VARIANT, is_spared
 from ray_gossip.tuning.settings import is_maximized, is_user_metric, objective_metric_name
 from ray_gossip.tuning.space import Choice, Distribution, Range
-from ray_gossip.tuning.sweep import BANDWIDTH_PLOT, PLOT_FILES, RANKING_PLOT, VARIANT, Sweep, is_spared
+from ray_gossip.tuning.sweep import BANDWIDTH_PLOT, PLOT_FILES, RANKING_PLOT, Sweep
 
 _MAX_NAMED = 10  # settings in the plot of the ranking, besides the default
 _PLAIN_TEXT: dict[Any, Any] = {"text.parse_math": False, "text.usetex": False}  # users' names may contain $
@@ -186,7 +187,7 @@ def _axis_position(distribution: Distribution, value: Any) -> float:
 def _axis_ticks(distribution: Distribution) -> list[tuple[float, str]]:
     if isinstance(distribution, Range):
         return [(0.0, f"{distribution.low:g}"), (1.0, f"{distribution.high:g}")]
-    return [(_axis_position(distribution, each), shorten(str(each), 40)) for each in distribution.values]
+    return [(_axis_position(distribution, each), shorten(format_value(each), 40)) for each in distribution.values]
 
 
 def _draw_text_label(axes: Axes, position: float, height: float, text: str) -> None:

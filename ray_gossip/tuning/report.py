@@ -78,24 +78,27 @@ def write_report(sweep: Sweep, outcomes: Sequence[Outcome], *, place: str, folde
     sweep = sweep.with_masked_secrets()
     rankings = rank_conditions(sweep, outcomes)
     verdict = build_verdict(sweep, rankings)
+    texts = {RESULTS_FILE: format_results_csv(sweep, rankings), **_best_config_files(sweep, rankings, verdict)}
+    for name, text in texts.items():
+        write_atomically(folder / name, text.encode(errors="backslashreplace"))
+
     pictures = draw_plots(sweep, rankings)
+    for name, png in pictures.items():
+        write_atomically(folder / name, png)
 
     trials = [trial for setting in rankings[0].settings for trial in setting.trials]
     report = _report_of(sweep, rankings, verdict, place)
     report |= {"importance": hyperparameter_importance(sweep, trials), "files": [REPORT_FILE, RESULTS_FILE, *pictures]}
-    texts = {RESULTS_FILE: format_results_csv(sweep, rankings), **_best_config_files(sweep, rankings, verdict)}
-    texts[REPORT_FILE] = f"{dump_json(report, indent=2)}\n"
-    files = pictures | {name: text.encode(errors="backslashreplace") for name, text in texts.items()}
-    for name, content in files.items():
-        write_atomically(folder / name, content)
-    for name in {*REPORT_FILES} - files.keys():  # of an earlier report, which had another target
+    report_json = dump_json(report, indent=2)
+    write_atomically(folder / REPORT_FILE, f"{report_json}\n".encode(errors="backslashreplace"))
+    for name in {*REPORT_FILES} - {REPORT_FILE, *texts, *pictures}:  # of an earlier report, which had another target
         storage.remove(place, name)
 
     sentences = [*(answer(sweep, each) for each in rankings), *verdict.doubts]
     cards = draw_cards(sweep, rankings, sentences if verdict.answers else [*sentences, verdict.comparisons[0][0]])
     write_first_screen(cards, [*verdict.lines, *report["assumptions"]], place=place, folder=folder)
     write_final_rows(sweep, rankings, place=place, folder=folder)
-    return dict(json.loads(texts[REPORT_FILE]))
+    return dict(json.loads(report_json))
 
 
 def read_report(place: str) -> Report:

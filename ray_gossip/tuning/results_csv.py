@@ -10,7 +10,8 @@ from collections.abc import Iterator, Sequence
 from typing import Any
 
 from ray_gossip.tuning.outcome import Ranking
-from ray_gossip.tuning.sweep import NO_BASELINE, VARIANT, Sweep
+from ray_gossip.tuning.points import NO_BASELINE, VARIANT
+from ray_gossip.tuning.sweep import Sweep
 
 
 def format_results_csv(sweep: Sweep, rankings: Sequence[Ranking]) -> str:

@@ -31,11 +31,12 @@ from ray_gossip.tuning import earlier
 from ray_gossip.tuning.metrics import HOPELESS, comparable_objective_value
 from ray_gossip.tuning.outcome import Outcome
 from ray_gossip.tuning.planning import estimate_num_trials, first_points, follow_up_points, untried_points
+from ray_gossip.tuning.points import Contest, Point, baseline_of, is_spared
 from ray_gossip.tuning.progress import LOG
 from ray_gossip.tuning.results import end_after, select_metrics
 from ray_gossip.tuning.settings import Objective, is_maximized, is_user_metric, objective_metric_name
 from ray_gossip.tuning.space import Choice, Distribution
-from ray_gossip.tuning.sweep import Contest, Point, Sweep, baseline_of, is_spared
+from ray_gossip.tuning.sweep import Sweep
 
 if TYPE_CHECKING:
     from ray_gossip.tuning.optuna_search import OptunaSearch

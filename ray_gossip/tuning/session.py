@@ -41,6 +41,7 @@ from ray_gossip.text import format_count, shell_command
 from ray_gossip.tuning.earlier import EarlierResults
 from ray_gossip.tuning.hparams import HParamsLogger
 from ray_gossip.tuning.outcome import Outcome, update_outcome
+from ray_gossip.tuning.points import Point
 from ray_gossip.tuning.progress import LOG, LiveReport, Progress, format_remaining
 from ray_gossip.tuning.progress_csv import ProgressCsv
 from ray_gossip.tuning.report import Report, write_report
@@ -48,7 +49,7 @@ from ray_gossip.tuning.report_text import print_report
 from ray_gossip.tuning.results import read_outcomes
 from ray_gossip.tuning.search import Points, TrialGenerator, build_scheduler
 from ray_gossip.tuning.spent import Spent
-from ray_gossip.tuning.sweep import LIVE_REPORT_FILE, SWEEP_FILE, Point, Sweep, load_saved_sweep
+from ray_gossip.tuning.sweep import LIVE_REPORT_FILE, SWEEP_FILE, Sweep, load_saved_sweep
 from ray_gossip.tuning.trial import SwarmTrial, resources
 
 _NUM_CHECKPOINTS = 4  # per trial

@@ -113,8 +113,8 @@ class TuneConfig(Section):
     """The test accuracy that seconds_to_target and bytes_to_target wait for, in (0, 1]. For a train.loop, it is a
     value of the first max:NAME in `objectives`, or else of its metric accuracy."""
     target_loss: float | None = Field(None, ge=-1e15, le=1e15)
-    """The test loss that they wait for instead. For a train.loop, it is a value of the first min:NAME in `objectives`,
-    or else of its metric loss."""
+    """The test loss to reach, instead of an accuracy. For a train.loop, it is a value of the first min:NAME in
+    `objectives`, or else of its metric loss."""
     baselines: tuple[Baseline, ...] = ()
     """Extra trials with the config's own values, which are never stopped early. ddp: one peer that accumulates the
     batches of all, and so computes DDP's updates; its bytes and seconds are calculated, and with `variants` it tries

@@ -19,6 +19,7 @@ from typing import Any, Literal
 
 from ray_gossip import config as configs
 from ray_gossip.config import Config
+from ray_gossip.config.emulate import EmulateConfig
 from ray_gossip.config.loading import EXCLUSIVE_KEYS
 from ray_gossip.errors import MASK, ConfigError
 from ray_gossip.text import did_you_mean_suffix
@@ -127,7 +128,19 @@ def parse(tree: Any, base: Config) -> dict[str, Distribution]:
     _check_swept_keys([key for key, _ in leaves])
     for key, distribution in space.items():
         _check_distribution_values(key, distribution, base)
-    return space
+    return space | {key: _to_conditions(key, each) for key, each in space.items() if is_condition_key(key)}
+
+
+def _to_conditions(key: str, distribution: Distribution) -> Choice:
+    """Returns the values as a run reads them, because a sweep calculates with them: "100" is a number."""
+    name = key.removeprefix("emulate.")
+    values = [EmulateConfig.model_validate({name: each}).values(name) for each in distribution.values_to_validate()]
+    values = [tuple(int(number) if float(number).is_integer() else number for number in each) for each in values]
+
+    conditions = [each if len({*each}) > 1 else next(iter(each), None) for each in values]
+    if len({*conditions}) < len(conditions):
+        raise ConfigError(f"space.{key} lists the same condition twice; remove one")
+    return Choice(tuple(conditions), each=True)
 
 
 def flatten(tree: Mapping[str, Any], prefix: str = "") -> list[tuple[str, Any]]:
@@ -164,7 +177,7 @@ def _parse_distribution(key: str, leaf: Any) -> Distribution:
         twice = next((value for value in values if values.count(value) > 1), None)
         if twice is not None:
             raise ConfigError(f"space.{key}: {kind} lists {twice!r} twice; remove one")
-        return Choice(tuple(list_to_tuple(value) for value in values), each=kind == "grid" or is_condition_key(key))
+        return Choice(tuple(list_to_tuple(value) for value in values), each=kind == "grid")
     if is_condition_key(key):
         raise ConfigError(f"space.{key} is a condition, under which all settings are compared; write {{grid: [...]}}")
     return _parse_range(key, kind, values)

@@ -37,8 +37,9 @@ from ray_gossip.tuning.ddp_costs import DdpCosts
 from ray_gossip.tuning.hardware import encode_node_uses
 from ray_gossip.tuning.measurements import Measurement, Measurements, latest_step_measured_by_all, measure_now
 from ray_gossip.tuning.metrics import DIVERGED, HOPELESS, NODES, Metrics, Scores
+from ray_gossip.tuning.points import COMPUTE_S, baseline_of
 from ray_gossip.tuning.settings import STOPPING
-from ray_gossip.tuning.sweep import COMPUTE_S, Sweep, baseline_of
+from ray_gossip.tuning.sweep import Sweep
 from ray_gossip.tuning.target import Target
 
 _MIN_INTERVAL_S, _MAX_INTERVAL_S = 2.0, 10.0  # the time between two results, for a new trial and for an old one

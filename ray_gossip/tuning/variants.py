@@ -51,6 +51,8 @@ def _check_keys(name: str, values: Mapping[str, Any]) -> None:
     for key in values:
         if key == "seed" or key.startswith(("emulate.", "tune.", "space.")):
             raise ValueError(f"{name} sets {key}, which all variants must share; move it out of the variant")
+        if key[:1].isdigit():  # the rest of a name such as lr0.1
+            raise ValueError(f"{name} has no key {key}; write a name with a dot as in tune.variants={{lr0.1: {{...}}}}")
         try:
             configs.check_key(key)
         except ConfigError as error:

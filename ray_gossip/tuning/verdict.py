@@ -14,6 +14,7 @@ from ray_gossip.text import format_count
 from ray_gossip.tuning.answer import answer, format_amount, format_ratio
 from ray_gossip.tuning.hardware import timing_doubts
 from ray_gossip.tuning.outcome import Outcome, Ranking, Setting, best_of_each_method, closest_score, is_cut_short
+from ray_gossip.tuning.points import Point
 from ray_gossip.tuning.settings import (
     TARGET_OBJECTIVES,
     TIME_OBJECTIVES,
@@ -21,7 +22,7 @@ from ray_gossip.tuning.settings import (
     is_maximized,
     objective_metric_name,
 )
-from ray_gossip.tuning.sweep import Point, Sweep
+from ray_gossip.tuning.sweep import Sweep
 
 _SIGNIFICANCE = 0.05  # the chance that a sweep whose settings do not differ names a better one
 # Trials have averaged unequally if their rounds differ by both of these. The start and the end of a run cost a few.
@@ -118,7 +119,9 @@ def _doubts(sweep: Sweep, rankings: Sequence[Ranking]) -> list[str]:
     trials = [trial for ranking in rankings for setting in ranking.settings for trial in setting.trials]
     doubts = []
     if is_cut_short(sweep, trials):
-        doubts.append("the sweep has not finished, so its ranking may change")
+        budget_s = sweep.settings.tune.time_budget_s
+        limit = f"; it ends for good after tune.time_budget_s={budget_s:g}" if budget_s else ""
+        doubts.append(f"the sweep has not finished, so its ranking may change{limit}")
     if TIME_OBJECTIVES.intersection(sweep.settings.tune.objectives) or sweep.settings.target is not None:
         swarms = [each.node_uses for each in trials if each.baseline not in ("ddp", "one_peer")]
         doubts += timing_doubts([each.node_uses for each in trials], compared=swarms)
@@ -162,6 +165,8 @@ def _advise(sweep: Sweep, ranking: Ranking) -> list[str]:
     lines = []
     if len(settings) > 1 and len(best.values(objective)) == 1 and not sweep.seeds and tune.scheduler != "pbt":
         fix = "write space.seed as a grid" if "seed" in sweep.space else "add --resume tune.seeds=3"
+        if tune.time_budget_s:
+            fix = fix.replace("add --resume", "start a sweep with")
         lines.append(f"{fix} to repeat the leaders with other seeds")
     if sweep.seeds and not tune.variants and (key := sweep.key_without_default()) is not None:
         lines.append(f"there is no default to compare with: set {key} in the config to one of its swept values")

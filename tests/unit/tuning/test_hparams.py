@@ -42,7 +42,7 @@ def test_sweeps_with_the_same_name_have_their_own_rows_and_keys(tmp_path):
     keys, metrics, rows = hparams_table(tmp_path)
     assert keys == {"(sweep)", "(variant)", "optimizer.lr", "gossip.alpha", "seed"}
     assert metrics == ["trial/merged_accuracy", "trial_details/local_step"]
-    assert [row["trial/merged_accuracy"] for row in rows.values()] == [0.75, 0.25]
+    assert {name[0]: row["trial/merged_accuracy"] for name, row in rows.items()} == {"a": 0.75, "b": 0.25}
 
 
 def test_logger_keeps_no_results_in_memory_and_survives_restart(tmp_path):

@@ -45,6 +45,8 @@ def verdict_of(sweep, fate_of):
         ("tune.variants.ddp={}; tune.baselines=ddp", "both a variant and a baseline"),
         (f"{VARIANTS}; {LRS}; tune.scheduler=pbt", "cannot compare tune.variants"),
         ("space.emulate.mbit_per_s.uniform=[1, 10]", "is a condition"),
+        ("space.emulate.slowdown.grid=[2, [2, 2, 2, 2]]", "same condition twice"),
+        ("tune.variants.lr0.1.optimizer.lr=0.1", "a name with a dot"),
         ("space.emulate.slowdown.grid=[1, [1, 3]]", "emulate.slowdown"),
         (f"{LRS}; tune={{target_loss: 1, target_accuracy: 0.5}}", "both set"),
         (f"{LRS}; tune.target_accuracy=90", "write 0.9"),
@@ -62,6 +64,20 @@ def test_keys_of_a_variant_win_over_the_space():
     sweep = load(VARIANTS, "space.gossip.steps.grid=[1, 5]")
     tried = [(point["variant"], sweep.config(point).gossip.steps) for point in sweep.sample_points()[0]]
     assert sorted(tried) == [("gossip", 1), ("gossip", 5), ("local_sgd", 20), ("pairs", 1), ("pairs", 5)]
+
+
+def test_variant_also_replaces_the_alternative_of_its_key():
+    sweep = load("tune.variants.a.train.local_steps=30", "space.train.steps.grid=[100, 200]")
+    assert sweep.sample_points()[0] == [{"variant": "a"}]
+    assert sweep.config({"variant": "a"}).num_swarm_steps == 30
+
+
+def test_quoted_conditions_are_numbers():
+    assert load("space.emulate.mbit_per_s.grid=['100', '1e4']") == load(RATES)
+
+
+def test_answer_does_not_blame_the_target_if_all_trials_fail():
+    assert verdict_of(load(LRS, *TARGET), lambda point: fate(end="died")) == ["every setting has failed."]
 
 
 def test_baselines_leave_out_own_groups():

@@ -11,6 +11,7 @@ import pytest
 from ray_gossip import config as configs
 from ray_gossip.errors import ConfigError
 from ray_gossip.tuning import sweep as sweeps
+from ray_gossip.tuning.points import is_spared
 from ray_gossip.tuning.space import Choice, Range
 
 CONFIGS = Path(__file__).parents[3] / "configs"
@@ -317,7 +318,7 @@ def test_sweep_skips_a_key_with_the_words_of_a_run(key, values, words):
 
 def test_shipped_gossip_sweep_varies_all_three_settings():
     shipped = sweeps.load(CONFIGS / "tune_gossip.yaml", ())
-    tried = [point for point in shipped.sample_points()[0] if not sweeps.is_spared(point)]
+    tried = [point for point in shipped.sample_points()[0] if not is_spared(point)]
     for key in ("gossip.group_size", "gossip.min_group_size", "gossip.alpha"):
         assert len({point[key] for point in tried}) == 2
     assert shipped.side_effects(tried) == []

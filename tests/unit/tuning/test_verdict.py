@@ -12,6 +12,7 @@ from ray_gossip import cli, config
 from ray_gossip.errors import ConfigError
 from ray_gossip.tuning import sweep as sweeps
 from ray_gossip.tuning.outcome import Outcome
+from ray_gossip.tuning.points import is_spared
 from ray_gossip.tuning.report import build_report, write_report
 from ray_gossip.tuning.report_text import print_report
 from ray_gossip.tuning.search import Points
@@ -128,7 +129,7 @@ def test_repeats_wait_for_running_trials_also_after_a_resume(tmp_path):
     second.on_trial_complete("a", {"finished": 1, "merged_accuracy": 0.9})
     repeats = [second.suggest(name) for name in "bcd"]
     assert [(each["optimizer.lr"], each["seed"]) for each in repeats] == [(0.05, 0), (0.05, 1), (0.1, 1)]
-    assert all(map(sweeps.is_spared, repeats))
+    assert all(map(is_spared, repeats))
     for name in "bcd":
         assert second.suggest("e") is None
         second.on_trial_complete(name, {"finished": 1, "merged_accuracy": 0.9})

@@ -12,6 +12,7 @@ import pytest
 
 from ray_gossip import config
 from ray_gossip.tuning import sweep as sweeps
+from ray_gossip.tuning.points import is_spared
 from ray_gossip.tuning.report import build_report, write_report
 from ray_gossip.tuning.report_text import print_report
 from tests.unit.tuning.made_up import TARGET, VARIANTS, fate, hparams_table, open_board, run_made_up
@@ -30,7 +31,7 @@ def drawn_sweep(seed):
     fates = []
 
     def draw(point):
-        end = rng.choice(ends if sweeps.is_spared(point) else [*ends, "stopped"])
+        end = rng.choice(ends if is_spared(point) else [*ends, "stopped"])
         curve = rng.choices(losses[point["emulate.mbit_per_s"]], k=3 if end == "finished" else 2)
         fates.append((point, fate(curve, interval_s=rng.choice([1, 2]), end=end)))
         return fates[-1][1]

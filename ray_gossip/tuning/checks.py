@@ -1,0 +1,120 @@
+"""Checks that the parts of a sweep work together, before anything starts. Imports nothing heavy."""
+
+from __future__ import annotations
+
+import math
+from importlib.util import find_spec
+
+from ray_gossip import config as configs
+from ray_gossip.config import Config, flags_by_key
+from ray_gossip.errors import ConfigError
+from ray_gossip.tuning.conditions import is_condition_key
+from ray_gossip.tuning.points import (
+    BASELINE,
+    SearchSpace,
+)
+from ray_gossip.tuning.settings import UNDECIDED
+from ray_gossip.tuning.space import MAX_POINTS, Choice, Range
+
+
+def check_sweep(sweep: SearchSpace) -> None:
+    """Raises ConfigError if the space and the `tune` settings do not work together."""
+    tune = sweep.settings.tune
+    if not (sweep.space or tune.variants or tune.baselines):
+        raise ConfigError("space: nothing is swept; add keys such as gossip.group_size: {choice: [2, 4]}")
+    if not sweep.choices_of(None) and tune.searcher == "optuna":
+        raise ConfigError("tune.searcher=optuna needs keys in space:; add some, or use searcher=random")
+    _check_variants(sweep)
+    for key, distribution in sweep.choices_of(None).items():
+        if tune.searcher == "grid" and isinstance(distribution, Range):
+            raise ConfigError(
+                f"space.{key}: tune.searcher=grid cannot enumerate a {distribution.kind} range; write "
+                "{choice: [...]}, or use searcher=random"
+            )
+        if tune.searcher == "optuna" and isinstance(distribution, Choice) and distribution.each:
+            raise ConfigError(f"space.{key}: tune.searcher=optuna does not support grid; write choice instead")
+    if tune.scheduler == "pbt":
+        _check_pbt_compatible(sweep)
+    if tune.scheduler not in UNDECIDED and sweep.base.train.loop is None:
+        _check_trials_comparable(sweep)
+    _check_num_points(sweep)
+    if tune.searcher == "optuna" and find_spec("optuna") is None:
+        raise ConfigError("tune.searcher=optuna needs the package optuna: pip install optuna")
+
+
+def _check_variants(sweep: SearchSpace) -> None:
+    for name, values in sweep.settings.tune.variants.items():
+        if "train.loop" in values and (values["train.loop"] is None) != (sweep.base.train.loop is None):
+            raise ConfigError(f"tune.variants.{name}: the built-in loop and a train.loop have other metrics; use one")
+        try:
+            for key, value in values.items():
+                configs.check_value(sweep.base, key, value)
+        except ConfigError as error:
+            raise ConfigError(f"tune.variants.{name}: {error}") from None
+
+
+def check_baselines(sweep: SearchSpace) -> None:
+    for point in sweep.baseline_points():
+        try:
+            sweep.config(point)
+        except ConfigError as error:
+            raise ConfigError(f"tune.baselines={point[BASELINE]}: {error}") from None
+
+
+def _check_pbt_compatible(sweep: SearchSpace) -> None:
+    """Raises ConfigError unless every trial can continue from the state of any other."""
+    if sweep.settings.tune.variants or any(map(is_condition_key, sweep.space)):
+        raise ConfigError(
+            "tune.scheduler=pbt copies trials into each other, so it cannot compare tune.variants or values of "
+            "space.emulate; use another scheduler"
+        )
+    known = flags_by_key(Config)
+    for key in sweep.space:
+        holder = key if key in known else key.rpartition(".")[0]  # a key below `args` counts as `args`
+        if not known[holder].changeable:
+            raise ConfigError(
+                f"space.{key} cannot change during a run, which tune.scheduler=pbt requires; give {key} one "
+                "value, or use scheduler=asha"
+            )
+    if sweep.base.engine == "hivemind":
+        raise ConfigError(
+            "engine=hivemind cannot continue from another trial's state, which tune.scheduler=pbt requires; use "
+            "engine=gossip, or tune.baselines=[hivemind]"
+        )
+
+
+def _check_trials_comparable(sweep: SearchSpace) -> None:
+    """Raises ConfigError unless all trials evaluate at the same local steps and reach the first comparison."""
+    scheduler = f"tune.scheduler={sweep.settings.tune.scheduler}"
+    settings = sweep.settings
+    if "train.eval_every" in sweep.space:
+        raise ConfigError(
+            f"space.train.eval_every: {scheduler} compares trials at the same local steps; give train.eval_every one "
+            "value, or set tune.scheduler=none"
+        )
+    needed = max(settings.grace_steps, settings.train.eval_every + 1)
+    for key in ("train.local_steps", "train.epochs", "train.steps"):
+        if (lengths := sweep.space.get(key)) is None:
+            continue
+        for length in sorted(filter(None, lengths.values_to_validate())):  # with null, the other key sets the length
+            if (configs.replace_values(sweep.base, {key: length}).num_swarm_steps or needed) < needed:
+                raise ConfigError(
+                    f"space.{key}={length} is below the {needed} local steps at which {scheduler} first compares; "
+                    "raise it, or lower tune.grace_steps and train.eval_every"
+                )
+
+
+def _check_num_points(sweep: SearchSpace) -> None:
+    """Raises ConfigError if the sweep has too many points."""
+    grid_sizes = [len(each.values) for each in sweep.space.values() if isinstance(each, Choice) and sweep.is_grid(each)]
+    num = math.prod(grid_sizes) * (sweep.settings.tune.num_samples if len(grid_sizes) < len(sweep.space) else 1)
+    num *= len(sweep.variants)
+    if num > MAX_POINTS:
+        raise ConfigError(
+            f"space: its grids have {num:,} points, above {MAX_POINTS:,}; lower tune.num_samples, or write "
+            "choice instead of grid, with tune.searcher=random"
+        )
+    if sweep.settings.tune.searcher == "optuna":
+        sizes = [len(each.values_to_validate()) for key, each in sweep.space.items() if key.startswith("swarm.")]
+        if math.prod(sizes) > MAX_POINTS:
+            raise ConfigError(f"space: its swarm keys have {math.prod(sizes):,} combinations; sweep fewer of them")
