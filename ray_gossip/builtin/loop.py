@@ -40,7 +40,7 @@ def train(trainer: Trainer, peer: LoopPeer, session: Session) -> int:
             _evaluate(trainer, session, "peer", due_step)
             if peer.runtime.swarm_client is not None:  # the evaluation is no part of the next step
                 peer.runtime.swarm_client.compute_timer.begin_step(session.device)
-        evaluated_step = due_step
+        evaluated_step = max(due_step, evaluated_step or 0)
         with trainer.lock.hold():
             num_samples = _take_step(trainer, peer)
             trainer.update_ema()

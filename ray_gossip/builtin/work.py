@@ -54,7 +54,17 @@ class BuiltinWork:
             if self._config.shares_samples:
                 self._trainer.batches.set_next_samples(*upcoming)
             step = int((self._peer.runtime.status.progress or 0.0) * self.num_steps + _ROUNDING)
-            yield min(step, self.last_step - 1)
+            yield min(self._align_with_rounds(step), self.last_step - 1)
+
+    def _align_with_rounds(self, swarm_step: int) -> int:
+        """Returns the local step if peers with equal steps share their work, unless members have come or gone.
+
+        A peer's view of the swarm's step is off by a few, so it would often evaluate just before a round of Local SGD.
+        """
+        gossip, local_step = self._config.gossip, self._peer.local_step
+        has_fixed_rounds = gossip.equal_steps is True and not gossip.has_auto_interval
+        is_near = abs(swarm_step - local_step) <= gossip.interval_steps_or_default
+        return local_step if has_fixed_rounds and is_near else swarm_step
 
     def _next_batch(self, depth: int) -> Delivery | None:
         if not isinstance(self._queue, StepCounter):

@@ -5,6 +5,7 @@ from __future__ import annotations
 import math
 from statistics import fmean
 
+from ray_gossip.tuning.comparison import compare
 from ray_gossip.tuning.outcome import Ranking, Setting, closest_score
 from ray_gossip.tuning.settings import TARGET_OBJECTIVES, Objective, objective_metric_name
 from ray_gossip.tuning.sweep import Sweep
@@ -19,7 +20,7 @@ def answer(sweep: Sweep, ranking: Ranking) -> str:
     elif all(each.mean.end == "failed" for each in ranking.swarms):
         text = "every setting has failed"
     elif objective in TARGET_OBJECTIVES:
-        text = _answer_for_target(sweep, ranking)
+        text = _answer_for_target(sweep, ranking) + _describe_noise_beside_ddp(ranking, objective)
     elif best is None or not best.values(objective):
         text = f"no setting has finished with a value of {objective_metric_name(objective)}"
     else:
@@ -67,9 +68,19 @@ def _answer_for_target(sweep: Sweep, ranking: Ranking) -> str:
     return f"{text}, {format_ratio(_mean(ddp, objective) / _mean(best, objective))} times sooner than {ddp.name}"
 
 
+def _describe_noise_beside_ddp(ranking: Ranking, objective: Objective) -> str:
+    if ranking.best is None or ranking.ddp is None:
+        return ""
+    found = compare(ranking.best, ranking.ddp, ranking.settings, objective)
+    is_noise = found is not None and found.num_seeds > 1 and abs(found.gain) <= found.noise
+    return "; that gap is within the noise" if is_noise else ""
+
+
 def _describe_cost(setting: Setting, objective: Objective) -> str:
     cost = _mean(setting, objective)
     text = f"in {format_amount(cost)} s" if objective == "seconds_to_target" else f"with {format_amount(cost / 1e6)} MB"
+    if setting.baseline == "ddp":
+        text += " (calculated)"
     num_reached, num_missed = len(setting.values(objective)), setting.num_misses(objective)
     return f"{text} (only {num_reached} of {num_reached + num_missed} seeds)" if num_missed else text
 

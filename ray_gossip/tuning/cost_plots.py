@@ -122,7 +122,9 @@ def _draw_curves(axes: Axes, setting: Setting, score: Score, cost: str, style: d
     if setting.mean.end != "finished":
         note += f", {setting.mean.end.replace('_', ' ')}"
     axes.plot(costs.mean(axis=0), scores.mean(axis=0), label=f" {shorten(setting.name, 60)}{note}", **style)
-    axes.fill_between(costs.mean(axis=0), scores.min(axis=0), scores.max(axis=0), color=style["color"], alpha=0.2, lw=0)
+    band: dict[str, Any] = {"color": style["color"], "alpha": 0.15, "linewidth": 0}
+    axes.fill_between(costs.mean(axis=0), scores.min(axis=0), scores.max(axis=0), **band)
+    axes.fill_betweenx(scores.mean(axis=0), costs.min(axis=0), costs.max(axis=0), **band)
 
     finals = [value for each in trials if math.isfinite(value := each.metrics.get(score.of_merged, math.nan))]
     if finals and setting.mean.end == "finished":

@@ -75,19 +75,19 @@ def timing_doubts(trials: Sequence[Sequence[NodeUse]], *, compared: Sequence[Seq
     if crowded is not None:
         doubts.append(
             f"the times are not comparable with those of a cluster, because {crowded.num_processes} training "
-            f"processes of a trial shared the {format_count(crowded.num_cores, 'core')} of {crowded.node}"
+            f"processes of a trial shared the {format_count(crowded.num_cores, 'core')} of node {crowded.node}"
         )
     return doubts
 
 
 def _shared_between_trials(uses: Sequence[NodeUse]) -> str:
-    """Returns what trials have used at the same time, such as `2 cores of node-a`, or ""."""
+    """Returns what trials have used at the same time, such as `2 cores of node a`, or ""."""
     running = defaultdict[str, list[NodeUse]](list)
     for use in sorted(uses, key=lambda each: each.began_at):
         others = [each for each in running[use.node] if each.ended_at > use.began_at]
         running[use.node] = [*others, use]
         if others and sum(each.num_processes for each in running[use.node]) > use.num_cores:
-            return f"{format_count(use.num_cores, 'core')} of {use.node}"
+            return f"{format_count(use.num_cores, 'core')} of node {use.node}"
         if others and use.shares_gpus:
-            return f"GPUs of {use.node}"
+            return f"GPUs of node {use.node}"
     return ""

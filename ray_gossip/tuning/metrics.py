@@ -168,7 +168,9 @@ class Scores:
         if self._settings is not None and self._settings.target is not None:
             self._target_metrics = self._settings.target.metrics_after(self._target_metrics, result)
             result |= self._target_metrics
-        if self._ddp is not None and local_step:  # its step time gets more exact, and an earlier version had none
+        if self._ddp is not None and local_step:
+            result["rounds_missed_share"] = math.nan  # its single peer has nobody to average with
+            # Its step time gets more exact as it trains, and an earlier version had none.
             result["seconds_to_target"] = measured.train_s * result["steps_to_target"] / local_step
         return result
 

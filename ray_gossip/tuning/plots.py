@@ -17,6 +17,7 @@ from matplotlib.figure import Figure
 
 from ray_gossip.telemetry.outputs.status_text import shorten
 from ray_gossip.telemetry.run_log import figure_to_png
+from ray_gossip.text import format_count
 from ray_gossip.tuning.conditions import RATE_KEY
 from ray_gossip.tuning.cost_plots import (
     make_panels,
@@ -27,7 +28,13 @@ from ray_gossip.tuning.cost_plots import (
 from ray_gossip.tuning.metrics import comparable_objective_value
 from ray_gossip.tuning.outcome import Outcome, Ranking, Setting, format_value
 from ray_gossip.tuning.points import VARIANT, is_spared
-from ray_gossip.tuning.settings import is_maximized, is_user_metric, objective_metric_name
+from ray_gossip.tuning.settings import (
+    COST_OBJECTIVES,
+    TARGET_OBJECTIVES,
+    is_maximized,
+    is_user_metric,
+    objective_metric_name,
+)
 from ray_gossip.tuning.space import Choice, Distribution, Range
 from ray_gossip.tuning.sweep import BANDWIDTH_PLOT, PLOT_FILES, RANKING_PLOT, Sweep
 
@@ -52,7 +59,7 @@ def draw_plots(sweep: Sweep, rankings: Sequence[Ranking]) -> dict[str, bytes]:
             figures[BANDWIDTH_PLOT] = plot_time_over_bandwidth(sweep, rankings)
         figures[seconds_plot] = plot_score_over_cost(sweep, rankings, "train_s")
         figures[bytes_plot] = plot_score_over_cost(sweep, rankings, "bytes_sent")
-        if any(_ranked_rows(sweep, each) for each in rankings):
+        if any(setting.values(sweep.settings.tune.objectives[0]) for each in rankings for setting in each.swarms):
             figures[RANKING_PLOT] = _plot_rankings(sweep, rankings)
         if varied and sweep.choices_of(None):
             figures[parallel_plot] = _plot_parallel_coordinates(sweep, varied)
@@ -82,30 +89,30 @@ def _has_times_at_several_rates(rankings: Sequence[Ranking]) -> bool:
     return len(rates) > 1 and any(setting.values("seconds_to_target") for each in rankings for setting in each.settings)
 
 
-def _ranked_rows(sweep: Sweep, ranking: Ranking) -> list[tuple[int, Setting]]:
-    objective = sweep.settings.tune.objectives[0]
-    ranked = enumerate(ranking.swarms, start=1)
-    return [(rank, each) for rank, each in ranked if each.values(objective) and (rank <= _MAX_NAMED or each.is_default)]
+def _ranked_rows(ranking: Ranking) -> list[tuple[int, Setting]]:
+    return [(rank, each) for rank, each in enumerate(ranking.swarms, start=1) if rank <= _MAX_NAMED or each.is_default]
 
 
 def _plot_rankings(sweep: Sweep, rankings: Sequence[Ranking]) -> Figure:
     """Plots the seeds and the mean of the leading settings and the default, and DDP's mean as a line."""
     objective = sweep.settings.tune.objectives[0]
-    num_rows = max(len(_ranked_rows(sweep, each)) for each in rankings)
+    num_rows = max(len(_ranked_rows(each)) for each in rankings)
     figure, panels = make_panels([each.label for each in rankings], height=1.0 + 0.45 * num_rows)
     for axes, ranking in zip(panels, rankings, strict=False):
-        for height, (rank, setting) in enumerate(_ranked_rows(sweep, ranking)):
+        for height, (rank, setting) in enumerate(_ranked_rows(ranking)):
             values = [*setting.values(objective).values()]
             colour = "tab:green" if not height else "0.35"
             axes.plot(values, [height] * len(values), "|", color=colour, markersize=9)
-            axes.plot(fmean(values), height, "o", color=colour)
+            axes.plot(fmean(values or [math.nan]), height, "o", color=colour)
 
-            note = f", {len(values)} of {len(setting.by_seed)} seeds" if setting.num_misses(objective) else ""
+            num_without = len(setting.by_seed) - len(values)
+            note = f", {format_count(num_without, 'seed')} without a result" if num_without else ""
             place: dict[str, Any] = {"transform": axes.get_yaxis_transform(), "fontsize": 8, "color": colour}
             axes.text(0.01, height - 0.25, f"{rank}. {shorten(setting.label, 90)}{note}", clip_on=True, **place)
 
         if ranking.ddp is not None and ranking.ddp.values(objective):
-            axes.axvline(fmean(ranking.ddp.values(objective).values()), color="0.6", linestyle="--", label="DDP")
+            label = "DDP, calculated" if objective in TARGET_OBJECTIVES | COST_OBJECTIVES else "DDP"
+            axes.axvline(fmean(ranking.ddp.values(objective).values()), color="0.6", linestyle="--", label=label)
             axes.legend(fontsize=8, loc="upper right")
         axes.set_ylim(num_rows - 0.5, -0.7)
         axes.set_yticks([])

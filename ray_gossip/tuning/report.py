@@ -19,6 +19,7 @@ from ray_gossip.system import storage
 from ray_gossip.system.storage import write_atomically
 from ray_gossip.telemetry import dump_json
 from ray_gossip.tuning.answer import answer, is_ddp_ahead
+from ray_gossip.tuning.comparison import compare
 from ray_gossip.tuning.conditions import RATE_KEY, format_condition
 from ray_gossip.tuning.importance import hyperparameter_importance
 from ray_gossip.tuning.outcome import ENDS, Outcome, Ranking, Setting, format_point, pareto_front, rank_conditions
@@ -34,7 +35,7 @@ from ray_gossip.tuning.sweep import (
     Sweep,
     load_saved_sweep,
 )
-from ray_gossip.tuning.verdict import Verdict, build_verdict, compare
+from ray_gossip.tuning.verdict import Verdict, build_verdict
 
 Report = dict[str, Any]
 
@@ -163,7 +164,7 @@ def _best_config_yaml(sweep: Sweep, best: Setting, verdict: Sequence[str]) -> st
     lines = ["The verdict of the sweep:"]
     for sentence in verdict:
         lines += textwrap.wrap(to_masked_printable_line(sentence), 118, initial_indent="- ", subsequent_indent="  ")
-    lines.append(f"This is its first setting: {format_point(chosen)}")
+    lines.append(f"This is the best setting: {format_point(chosen)}")
     lines.append("It has the keys that differ from their defaults, and runs on the real network.")
     lines.append("Train or submit it from the folder in which the sweep was started.")
     return "".join(f"# {line}\n" for line in lines) + dump_changes(config)

@@ -23,7 +23,7 @@ from ray_gossip.tuning.settings import OBJECTIVES, objective_metric_name
 
 _HEADINGS = {  # of the built-in metrics
     **{name: name.replace("_", " ") for name in OBJECTIVES},
-    **{"bytes_sent": "MB sent", "bytes_to_target": "MB to target", "train_s": "seconds"},
+    **{"bytes_sent": "total MB", "bytes_to_target": "MB to target", "train_s": "total seconds"},
 }
 _ROUND_COLUMNS = {  # the metric and the format of each heading
     "rounds": ("rounds_per_peer", ".0f"),

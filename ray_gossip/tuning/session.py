@@ -110,6 +110,8 @@ def run_sweep(
         plan = format_remaining(searcher.count_remaining())
         if sweep.seeds:
             plan += f", including those that give the leaders the seeds {', '.join(map(str, sweep.seeds))} (tune.seeds)"
+        if num_kept := sum(each.end != "unfinished" for each in stored.values()):
+            plan = f"keeping {format_count(num_kept, 'trial')}; {plan}"
         LOG.info(plan)
         watch = run_command("status", place) if is_remote(place) else shell_command(["tensorboard", "--logdir", place])
         LOG.info("%s; %s", _describe_capacity(sweep, points), watch)

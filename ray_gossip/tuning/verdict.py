@@ -5,13 +5,11 @@ from __future__ import annotations
 import math
 from collections.abc import Sequence
 from dataclasses import dataclass
-from statistics import fmean
-
-import numpy as np
 
 from ray_gossip.errors import ConfigError
 from ray_gossip.text import format_count
 from ray_gossip.tuning.answer import answer, format_amount, format_ratio
+from ray_gossip.tuning.comparison import Comparison, compare
 from ray_gossip.tuning.hardware import timing_doubts
 from ray_gossip.tuning.outcome import Outcome, Ranking, Setting, best_of_each_method, closest_score, is_cut_short
 from ray_gossip.tuning.points import Point
@@ -19,12 +17,10 @@ from ray_gossip.tuning.settings import (
     TARGET_OBJECTIVES,
     TIME_OBJECTIVES,
     Objective,
-    is_maximized,
     objective_metric_name,
 )
 from ray_gossip.tuning.sweep import Sweep
 
-_SIGNIFICANCE = 0.05  # the chance that a sweep whose settings do not differ names a better one
 # Trials have averaged unequally if their rounds differ by both of these. The start and the end of a run cost a few.
 _ROUNDS_FACTOR, _ROUNDS_GAP = 1.25, 5
 _BYTES_FACTOR = 1.5  # a verdict names the traffic of two settings if it differs by this much
@@ -38,54 +34,6 @@ _KEYS_WITHOUT_COST = (  # they change neither the time of a step nor that of a r
     "optimizer.schedule",
     "data.dirichlet_alpha",
 )
-
-
-@dataclass(frozen=True)
-class Comparison:
-    """Two settings on the seeds that both have finished. For the seconds to a target, it has their logarithms."""
-
-    gain: float  # of the first, in the direction of the objective
-    noise: float  # a gain up to this may be luck; infinite with one seed
-    num_seeds: int
-
-
-def compare(one: Setting, other: Setting, settings: Sequence[Setting], objective: Objective) -> Comparison | None:
-    """Compares two of a sweep's settings by a paired t-test. Returns None if they have no seed in common.
-
-    The best of many settings is partly the luckiest, so the level is divided by their number (Bonferroni). Two settings
-    with three seeds say little about the noise, so all repeated settings estimate it, unless this pair is noisier.
-    """
-    from scipy.special import stdtrit
-
-    seeds = sorted(one.values(objective).keys() & other.values(objective).keys())
-    if not seeds:
-        return None
-    pair = [_tested_values(one, objective), _tested_values(other, objective)]
-    gain = fmean(pair[0][seed] - pair[1][seed] for seed in seeds) * (1 if is_maximized(objective) else -1)
-    if len(seeds) == 1:
-        return Comparison(gain, math.inf, 1)
-    others = [
-        _tested_values(each, objective) for each in settings if not (each.baseline or each is one or each is other)
-    ]
-    pooled = pair + [values for values in others if values.keys() >= {*seeds}]
-    variance = max(_residual_variance([[values[seed] for seed in seeds] for values in rows]) for rows in (pair, pooled))
-    threshold = stdtrit((len(pooled) - 1) * (len(seeds) - 1), 1 - _SIGNIFICANCE / 2 / (len(settings) - 1))
-    return Comparison(gain, float(threshold * math.sqrt(2 * variance / len(seeds))), len(seeds))
-
-
-def _tested_values(setting: Setting, objective: Objective) -> dict[int, float]:
-    """The noise of a time grows with it, so that of a slow method would hide the differences of the fast ones."""
-    values = setting.values(objective)
-    if objective != "seconds_to_target":
-        return values
-    return {seed: math.log(max(value, 1e-3)) for seed, value in values.items()}
-
-
-def _residual_variance(rows: list[list[float]]) -> float:
-    """Returns the variance of a table, [settings, seeds], that neither the setting nor the seed explains."""
-    table = np.array(rows)
-    residuals = table - table.mean(axis=0) - table.mean(axis=1, keepdims=True) + table.mean()
-    return float(np.square(residuals).sum()) / ((table.shape[0] - 1) * (table.shape[1] - 1))
 
 
 @dataclass(frozen=True)
@@ -246,7 +194,8 @@ def _describe(sweep: Sweep, best: Setting, other: Setting, settings: Sequence[Se
         metric = objective_metric_name(objective)
         parts.append(f"{best.name} cannot be compared with {other.name}, which has no {metric} for its seeds")
     if num_short and sweep.settings.target is not None:
-        closest = f"its best {sweep.settings.target.score.label} is {closest_score(sweep, other):.4g}"
+        label = sweep.settings.target.score.label
+        closest = f"its best {label} is {closest_score(sweep, other):.4g} on average"
         misses = f"{other.name} misses the target with {format_count(num_short, 'seed')}"
         parts.append(misses if other.values(objective) else f"{misses}; {closest}")
     if num_failed:
@@ -262,6 +211,7 @@ def _describe_gap(best: Setting, other: Setting, found: Comparison, objective: O
         own_s, other_s = (format_amount(each.mean.metrics[metric]) for each in (best, other))
         position = clear_position = f"{one} takes {own_s} s and {two} {other_s} s"
         luck = f"a factor of {format_ratio(math.exp(min(found.noise, _MAX_LOG_FACTOR)))}"
+        luck += f", and they differ by {format_ratio(math.exp(abs(found.gain)))}"
     else:
         gap = f"by {abs(found.gain):.3g} in {metric}"
         position = f"{one} is {'ahead of' if found.gain > 0 else 'behind'} {two} {gap}"

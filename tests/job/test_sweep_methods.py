@@ -10,7 +10,7 @@ import pytest
 from ray.tune import ExperimentAnalysis, ResultGrid
 
 from ray_gossip import config
-from tests.job.runs import Run
+from tests.job.runs import Run, train
 from tests.unit.tuning.made_up import hparams_table
 
 pytestmark = pytest.mark.slow
@@ -86,3 +86,11 @@ def test_loop_has_a_target_that_can_change_and_diverges_once(ray: str, tmp_path:
         best, diverged = json.loads((run.run_dir / "report.json").read_text())["ranking"]
         assert (run.stderr.count(" starts: "), best["metrics"]["steps_to_target"]) == (num_starts, step)
         assert "lower the learning rate" in diverged["cause"]
+
+
+def test_local_sgd_on_shared_work_is_evaluated_just_after_its_rounds(ray: str, tmp_path: Path) -> None:
+    words = ("swarm.num_peers=3", "train.steps=100", "train.eval_every=10", "emulate.slowdown=[1, 1, 3]")
+    run = train(tmp_path, *words, "gossip={steps: 10, delay: 0, equal_steps: true}", address=ray)
+    for step in range(10, 90, 10):
+        losses = [each["loss"] for each in run.events("Evaluation") if each["local_step"] == step]
+        assert losses == pytest.approx([losses[0]] * 3, rel=1e-4), step

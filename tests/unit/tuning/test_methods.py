@@ -162,8 +162,16 @@ def test_verdict_begins_with_an_answer_for_each_condition():
 
     assert verdict_of(load(VARIANTS, RATES, *TARGET, "tune.baselines=ddp"), timed)[:2] == [
         "At 100 Mbit/s, gossip reaches the target in 41 s, 5.2 times sooner than DDP.",
-        "At 10,000 Mbit/s, use DDP: it reaches the target in 30 s, and gossip in 41 s.",
+        "At 10,000 Mbit/s, use DDP: it reaches the target in 30 s (calculated), and gossip in 41 s.",
     ]
+
+
+def test_answer_says_if_the_gap_to_ddp_may_be_luck():
+    def timed(point):
+        return fate(interval_s=2.5 if point["baseline"] == "ddp" else 1 + point.get("seed", 0))
+
+    answer, *_ = verdict_of(load(*TARGET, "tune.baselines=ddp"), timed)
+    assert answer.endswith("1.25 times sooner than DDP; that gap is within the noise.")
 
 
 def test_unreached_target_ranks_by_closeness_and_repeats_nothing():
@@ -179,10 +187,10 @@ def test_unreached_target_ranks_by_closeness_and_repeats_nothing():
     ("second", "doubt"),
     [
         ({}, None),
-        ({"began_at": 5}, "trials shared the 4 cores of a"),
+        ({"began_at": 5}, "trials shared the 4 cores of node a"),
         ({"began_at": 5, "node": "b"}, None),
         ({"began_at": 5, "num_processes": 1}, None),
-        ({"began_at": 5, "num_processes": 1, "shares_gpus": True}, "trials shared the GPUs of a"),
+        ({"began_at": 5, "num_processes": 1, "shares_gpus": True}, "trials shared the GPUs of node a"),
         ({"node": "b", "kind": "T4"}, "unlike nodes (H100; T4)"),
         ({"num_processes": 8}, "8 training processes of a trial shared the 4 cores"),
     ],

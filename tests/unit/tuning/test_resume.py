@@ -99,7 +99,9 @@ def test_ddp_of_an_earlier_version_has_no_seconds_but_has_not_missed_the_target(
     larger = sweeps.load(None, [*TARGET, "tune.baselines=ddp", "tune.seeds=2"])
     outcomes = run_made_up(larger, earlier=earlier)
     assert len(outcomes) == 4
-    assert build_report(larger, outcomes, place="")["verdict"][0].startswith("use DDP: it reaches the target in 2 s,")
+    assert build_report(larger, outcomes, place="")["verdict"][0].startswith(
+        "use DDP: it reaches the target in 2 s (calculated),"
+    )
 
 
 def test_larger_sweep_keeps_its_scheduler(tmp_path):
