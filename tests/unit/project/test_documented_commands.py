@@ -57,8 +57,8 @@ def test_documented_command_is_valid(command: Command, folder: Path) -> None:
             assert importlib.util.find_spec(module) is not None
         case ["ray", "job", "submit", *options]:
             entrypoint = options[options.index("--") + 1 :]
-            assert entrypoint[:2] == ["python", "jobs/train.py"]
-            check(["train", *entrypoint[2:]])
+            assert entrypoint[:2] in (["python", "jobs/train.py"], ["python", "jobs/tune.py"])
+            check([entrypoint[1].removeprefix("jobs/").removesuffix(".py"), *entrypoint[2:]])
         case _:
             assert words[0] == "tensorboard"
 
