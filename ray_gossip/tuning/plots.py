@@ -168,7 +168,7 @@ def _plot_parallel_coordinates(sweep: Sweep, outcomes: Sequence[Outcome]) -> Fig
     axes.set_ylim(-0.05, 1.05)
     axes.set_xlim(-0.15, len(space) + 0.15)
     axes.spines[["left", "right", "top", "bottom"]].set_visible(False)
-    axes.set_title("Every trial's values; dotted: stopped early; grey: no result", fontsize=10)
+    axes.set_title("Every trial's values; dotted: not finished; grey: no result", fontsize=10)
     label = objective if is_user_metric(objective) else objective.replace("_", " ")
     figure.colorbar(ScalarMappable(norm=scale, cmap="viridis"), ax=axes, label=label)
     return figure
