@@ -48,6 +48,8 @@ class VectorState:
     """The smallest TrainingState: one vector."""
 
     step_gain: Any = None  # it has no optimizer
+    script_optimizers: Any = None
+    gradients: Any = None
 
     def __init__(self, values: torch.Tensor) -> None:
         self.values = values

@@ -91,7 +91,7 @@ class EndedRound(NamedTuple):
     has_waited: bool = False  # by the swarm's vote, which then sets the bits
 
 
-class _AllReduce(NamedTuple):
+class AllReducePart(NamedTuple):
     """One member's part in an all-reduce."""
 
     group: Group
@@ -122,6 +122,7 @@ class Simulation:
         self.share: WorkShare = "shared"  # of the initial peers and their replacements
         # The loop of each peer. It yields the seconds that it computes, or a `Wait` that `wake` may end sooner.
         self.script: Callable[[SimulatedPeer], Iterator[float | Wait]] = _train_forever
+        self.peer_class = SimulatedPeer
         self.rng = random.Random(seed)
         self.now = 0.0
         self.peers: dict[str, SimulatedPeer] = {}  # by peer id, including the dead
@@ -156,7 +157,7 @@ class Simulation:
         self, step_s: Callable[[int], float] = lambda index: 1.0, *, within_s: float = 1.0
     ) -> list[SimulatedPeer]:
         """Starts the initial peers at random times, and runs until all of them train."""
-        peers = [SimulatedPeer(self, index, step_s(index)) for index in range(self.config.swarm.num_peers)]
+        peers = [self.peer_class(self, index, step_s(index)) for index in range(self.config.swarm.num_peers)]
         for peer in peers:
             self.after(self.rng.uniform(0.0, within_s) if peer.index else 0.0, peer.start)
         if not self.run(within_s + 60.0, until=lambda: all(peer.is_training for peer in peers)):
@@ -203,7 +204,7 @@ class Simulation:
             header, _ = header_from_wire(memoryview(wire))
             receiver.after(delay_s, lambda: receiver.protocol.receive_header(sender.peer_id, header))
 
-    def join_allreduce(self, peer: SimulatedPeer, part: _AllReduce) -> None:
+    def join_allreduce(self, peer: SimulatedPeer, part: AllReducePart) -> None:
         """Completes an all-reduce when its last member begins it. One that never completes times out."""
         peer.allreduce = part
         members = [self.peers[peer_id] for peer_id in part.group.members]
@@ -268,7 +269,7 @@ class SimulatedPeer:
         self._reference_values: dict[int, float] = {}  # by axis
         self.reference_log: list[tuple[int, float]] = []  # each id and value that a reference has had
         self.listened: list[RoundResult] = []
-        self.allreduce: _AllReduce | None = None
+        self.allreduce: AllReducePart | None = None
         self.rounds: list[EndedRound] = []
         self.age = ModelAge()
         self._final: FinalAverage | None = None
@@ -428,10 +429,10 @@ class SimulatedPeer:
         if self._timer_at == set_for:
             self._timer_at = math.inf
 
-    def end_allreduce_after(self, delay_s: float, part: _AllReduce, mean: Model | None) -> None:
+    def end_allreduce_after(self, delay_s: float, part: AllReducePart, mean: Model | None) -> None:
         self.after(delay_s, lambda: self.end_allreduce(part, mean))
 
-    def end_allreduce(self, part: _AllReduce, mean: Model | None) -> None:
+    def end_allreduce(self, part: AllReducePart, mean: Model | None) -> None:
         if self.allreduce is part:
             self.allreduce = None
             part.on_end(mean)
@@ -505,7 +506,7 @@ class SimulatedPeer:
             counts = not round.plan.is_listening and (not round.plan.is_behind or result.plan.is_behind)
             sent = Model(self._request.sent if self._request else 0.0, frozenset())
             num_bytes = simulation.layout.message_bytes(result.plan)
-            simulation.join_allreduce(self, _AllReduce(group, sent, float(counts), on_end, num_bytes))
+            simulation.join_allreduce(self, AllReducePart(group, sent, float(counts), on_end, num_bytes))
 
     def _end_round(self, round: Round, result: RoundResult) -> None:
         self.protocol.rounds.end()
@@ -539,7 +540,7 @@ class SimulatedPeer:
             self.after(self._simulation.rng.uniform(0.0, 2.0), self.die)
         elif final.step is not None:
             weight = final.step.weight_of(self.peer_id)
-            self._simulation.join_allreduce(self, _AllReduce(final.step.group, self._mean, weight, on_end))
+            self._simulation.join_allreduce(self, AllReducePart(final.step.group, self._mean, weight, on_end))
 
     def _busy_s(self, round: int) -> float:
         pause_s = self._simulation.now - self._active_at

@@ -98,6 +98,7 @@ class Trainer(LoopState):
         self._epochs_before = 0.0  # on earlier shards
         self._forward_model: Callable[[Tensor], Tensor] = torch.compile(self.model) if config.train.compile else model
         self._no_sync: Callable[[], contextlib.AbstractContextManager[None]] = contextlib.nullcontext
+        self.is_accumulating = False  # a further backward pass follows in this step
         self._stepper = OptimizerStepper(config.train, device_type=device.type)
         self.on_next_batch: Callable[[Tensor, Tensor, float], None] | None = None
         self.losses = RunningLoss()
@@ -160,8 +161,10 @@ class Trainer(LoopState):
         is_applied = False
         while not is_applied:
             self.optimizer.zero_grad(set_to_none=True)
+            self.is_accumulating = True
             with self._no_sync():
                 losses = [self._forward_backward() for _ in range(self._stepper.num_batches - 1)]
+            self.is_accumulating = False
             losses.append(self._forward_backward())
             is_applied = self._stepper.step(self.optimizer)
         self.losses.add(self.ranks.all_reduce_mean(sum(losses[1:], losses[0])), num_batches=len(losses))

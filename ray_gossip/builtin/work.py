@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import math
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from functools import partial
 
 from ray_gossip.builtin.trainer import Trainer, select_shard
@@ -11,6 +11,7 @@ from ray_gossip.loop.loop_peer import LoopPeer
 from ray_gossip.loop.session import Session
 from ray_gossip.loop.swarm_client import SwarmClient
 from ray_gossip.loop.work.batch_queue import BatchQueue, Delivery, batch_layout
+from ray_gossip.loop.work.lockstep_queue import LockstepQueue
 from ray_gossip.loop.work.step_counter import StepCounter
 from ray_gossip.text import format_count
 
@@ -79,8 +80,11 @@ class BuiltinWork:
         num_peers = self._session.identity.swarm_settings.num_peers  # the config of a joining peer need not name them
         layout = batch_layout(num_train, seed=config.seed, shuffle=True, step_size=step_size, num_peers=num_peers)
         began_with_local_steps = not client.work.state_dicts()
-        has_fixed_share = not config.shares_samples and client.gossip_engine.equal_steps.is_enabled
-        kind = StepCounter if has_fixed_share else BatchQueue
+        kind: Callable[..., BatchQueue] = BatchQueue
+        if config.gossip.averages_gradients:
+            kind = partial(LockstepQueue, step_size=step_size)
+        elif not config.shares_samples and client.pacer is not None and client.pacer.equal_steps.is_enabled:
+            kind = StepCounter
         self._queue = queue = client.work.add(layout, partial(kind, batch_size=step_size))
 
         swarm_step_size = queue.share.layout.step_size or layout.step_size

@@ -41,6 +41,16 @@ _MIN_GROUP_SIZE_BY_RULE = {
     "clip": MIN_ROBUST_GROUP,
     "trimmed": MIN_ROBUST_GROUP + 1,  # allows for one missing peer
 }
+# The keys that can contradict average=gradients, with the values besides their defaults that do not.
+_VALUES_FOR_GRADIENTS: dict[str, tuple[Any, ...]] = {
+    **dict.fromkeys(("seconds", "groups", "alpha", "outer", "robust", "fragments", "min_group_size"), ()),
+    **dict.fromkeys(("weight_by_samples", "average_momentum", "matchmaking_s"), ()),
+    **dict.fromkeys(("warmup_rounds", "exact_every", "consensus_target"), ()),
+    "steps": (1,),
+    "delay": (0,),
+    "equal_steps": (True, "if_auto"),
+    "schedule": ("all",),
+}
 
 WorkShare = Literal[
     "fixed",  # a peer is one of several initial peers, and no other can do its work
@@ -57,11 +67,23 @@ def earlier_gossip_values(stored: Mapping[str, Any]) -> dict[str, Any]:
     return values
 
 
+def describe_conflict_with_gradients(setting: str, key: str, fitting: object) -> str:
+    value = "null" if fitting is None else str(fitting).lower()
+    return (
+        f"{setting} contradicts gossip.average=gradients, with which all peers average at every step and hold one "
+        f"model; leave it out, or set {key}={value}"
+    )
+
+
 class GossipConfig(Section):
     """How peers average."""
 
     meaning: ClassVar[Meaning] = Meaning(shared=True, changeable=True)
 
+    average: Annotated[Literal["weights", "gradients"], Meaning(shared=True)] = "weights"
+    """What rounds carry. weights: gossip, in which each peer steps on its own gradient. gradients: DDP's training in
+    fewer bytes, for any optimizer and any data. All peers then form one group, and each backward pass waits for its
+    round. Of the other keys here, only compression, max_pause_s, allreduce_s and extra_tensors apply to that."""
     group_size: Annotated[Peers, _OPTION] = 16
     """The most peers that average together in a round. Lower it to 4 or 8 for more than 16 peers, or if peers fail
     often. With 1, peers average only at the end of training. With `groups`, it applies only to exact rounds."""
@@ -128,7 +150,8 @@ class GossipConfig(Section):
     only a part of the parameters. auto does not compress if `steps` is a number, or with seconds, outer, robust,
     fragments or average_momentum. none: float32. 8bit, 4bit, 2bit: a fixed number of bits for the difference from the
     group's previous mean. fp16, int8: 16 or 8 bits, also in random groups and with `robust`. These two send the
-    difference from the start or from the last exact round, which keeps growing, so set exact_every with int8."""
+    difference from the start or from the last exact round, which keeps growing, so set exact_every with int8. With
+    average=gradients, auto is eight bits, or four if that saves a quarter of a step's time."""
     fragments: Annotated[int, Field(ge=1, le=MAX_FRAGMENTS)] = 1
     """Each round averages 1/n of the state, and the swarm mixes n times more slowly. Use it when rounds take longer
     than the interval. Exact and final rounds send everything."""
@@ -178,6 +201,10 @@ class GossipConfig(Section):
     def __setstate__(self, state: dict[Any, Any]) -> None:
         stored = state["__dict__"]
         super().__setstate__({**state, "__dict__": stored | earlier_gossip_values(stored)})
+
+    @property
+    def averages_gradients(self) -> bool:
+        return self.average == "gradients"
 
     @property
     def resolved_schedule(self) -> str | OwnGroups:
@@ -251,7 +278,7 @@ class GossipConfig(Section):
     @property
     def has_gain(self) -> bool:
         """Whether peers may lengthen the steps of optimizers such as Adam."""
-        return self.rescale and self.has_frequent_rounds
+        return self.rescale and self.has_frequent_rounds and not self.averages_gradients
 
     @property
     def allows_listening(self) -> bool:
@@ -304,7 +331,7 @@ class GossipConfig(Section):
             "robust": self.robust != "none",
             "schedule": self.schedule == "hivemind",
             "seconds": self.seconds is not None,
-            "steps": self.steps != "auto",
+            "steps": self.steps != "auto" and not self.averages_gradients,
             "fragments": self.fragments > 1,
             "average_momentum": self.average_momentum,
         }
@@ -370,6 +397,8 @@ class GossipConfig(Section):
     def _check_consistent(self) -> GossipConfig:
         if self.steps is None and self.seconds is None:
             raise ValueError("neither steps nor seconds is set; set one of them")
+        if self.averages_gradients:
+            self._check_keys_beside_gradients()
         if self.groups:
             self._check_keys_beside_groups()
         if self.delay and not self.overlap:
@@ -408,6 +437,12 @@ class GossipConfig(Section):
         if self.outer != "none" and self.alpha != 1.0:
             raise ValueError(f"alpha={self.alpha:g} has no effect with outer={self.outer}; leave one of them out")
         return self
+
+    def _check_keys_beside_gradients(self) -> None:
+        for key, fitting in _VALUES_FOR_GRADIENTS.items():
+            default = GossipConfig.model_fields[key].default
+            if getattr(self, key) not in (default, *fitting):
+                raise ValueError(describe_conflict_with_gradients(self.format_settings(key), f"gossip.{key}", default))
 
     def _check_keys_beside_groups(self) -> None:
         if self.schedule != "grid":

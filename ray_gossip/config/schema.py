@@ -11,7 +11,7 @@ from ray_gossip.config.data import DataConfig
 from ray_gossip.config.emulate import EmulateConfig
 from ray_gossip.config.error_text import describe_validation_error, masked_repr
 from ray_gossip.config.faults import NETWORK, FaultsConfig
-from ray_gossip.config.gossip import MIN_ROBUST_GROUP, GossipConfig
+from ray_gossip.config.gossip import MIN_ROBUST_GROUP, GossipConfig, describe_conflict_with_gradients
 from ray_gossip.config.masking import remember_secrets
 from ray_gossip.config.model import ModelConfig
 from ray_gossip.config.optimizer import OptimizerConfig
@@ -135,6 +135,8 @@ class Config(Section):
                 f"swarm.num_peers={self.swarm.num_peers} is above the {self.data.num_train} training samples of "
                 f"data.name={self.data.name}, so that some peers would get none; lower it"
             )
+        if gossip.averages_gradients:
+            self._check_keys_beside_gradients()
         self._check_faults()
         self._check_emulation()
         if self.swarm.num_required_peers < self.swarm.num_peers and not self.max_replacements:
@@ -154,6 +156,16 @@ class Config(Section):
         if self.engine == "hivemind" and self.train.precision == "fp16":
             raise ValueError("train.precision=fp16 needs a scaler that engine=hivemind does not take; use bf16 or fp32")
         return self
+
+    def _check_keys_beside_gradients(self) -> None:
+        group_size, usual_size = self.gossip.group_size, GossipConfig.model_fields["group_size"].default
+        for key, value, fitting, is_conflict in (
+            ("engine", self.engine, "gossip", self.engine != "gossip"),
+            ("gossip.group_size", group_size, usual_size, usual_size != group_size < self.swarm.num_peers),
+            ("train.loss_spike", self.train.loss_spike, None, self.train.loss_spike is not None),
+        ):
+            if is_conflict:
+                raise ValueError(describe_conflict_with_gradients(f"{key}={value}", key, fitting))
 
     def _check_emulation(self) -> None:
         for key in self.emulate.active_keys:

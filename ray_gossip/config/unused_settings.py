@@ -151,6 +151,10 @@ def _skipped_gossip_settings(config: Config) -> Iterator[SkippedSetting]:
     if gossip.group_size == 1:
         names = [*_KEYS_OF_ROUNDS, "cross_every", "outer_lr", "outer_momentum"]
         reasons |= dict.fromkeys(names, "with gossip.group_size=1, peers average only at the end")
+    if gossip.averages_gradients:
+        names = ["group_size", "steps", "delay", "overlap", "equal_steps", "schedule"]
+        names += ["rescale", "normalized_optimizers", "average_second_moments"]
+        reasons |= dict.fromkeys(names, "with gossip.average=gradients, all peers average at every step")
 
     for key in _changed_keys(config, "gossip", reasons):
         name = key.removeprefix("gossip.")

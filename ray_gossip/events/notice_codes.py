@@ -56,6 +56,7 @@ NoticeCode = Literal[
     "long_pause",  # it has waited for `gossip.max_pause_s`, and trains on
     "catching_up",  # the others have trained on during a peer's pause
     "left_out",  # a round lacks a live peer despite equal steps
+    "models_differ",  # peers average their gradients, but their script lets them take different steps
     "missed_delay",  # a mean was applied later than `gossip.delay` asks for
     "rescaled",  # which steps get the gain
     "plain_mean",  # most steps get no gain, although the optimizer needs that

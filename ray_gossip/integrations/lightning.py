@@ -6,6 +6,7 @@ from collections.abc import Mapping
 from typing import TYPE_CHECKING, Any
 
 import torch
+from torch.nn.parallel import DistributedDataParallel
 
 from ray_gossip.errors import UserError
 from ray_gossip.integrations.lightning_classes import check_lightning_targets, lightning_classes
@@ -96,6 +97,7 @@ class GossipCallback(*lightning_classes("callbacks", "Callback")):  # type: igno
             None if others else first,
             num_processes=trainer.world_size,
             trained_later=_finetuned_tensor_names(trainer, pl_module),
+            is_accumulating=lambda: _is_accumulating(trainer),
         )
         self._num_steps = 0
         self._step_hook = first.register_step_post_hook(self._on_optimizer_step) if others else None
@@ -170,6 +172,13 @@ class GossipCallback(*lightning_classes("callbacks", "Callback")):  # type: igno
 
     def _detach_logger(self, trainer: Trainer) -> None:
         trainer.loggers = [logger for logger in trainer.loggers if logger is not self._logger]
+
+
+def _is_accumulating(trainer: Trainer) -> bool:
+    if isinstance(trainer.model, DistributedDataParallel) and not trainer.model.require_backward_grad_sync:
+        return True
+    check_lightning_targets(trainer.fit_loop, "_should_accumulate")
+    return bool(trainer.lightning_module.automatic_optimization and trainer.fit_loop._should_accumulate())
 
 
 def _finetuned_tensor_names(trainer: Trainer, pl_module: LightningModule) -> list[str]:

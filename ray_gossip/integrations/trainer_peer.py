@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import inspect
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from typing import Any
 
 from torch import Tensor, distributed, nn
@@ -81,12 +81,14 @@ class TrainerPeer:
         *,
         num_processes: int = 1,
         trained_later: Sequence[str] = (),
+        is_accumulating: Callable[[], bool] | None = None,
     ) -> None:
         """Joins the swarm. All processes of the trainer form one peer.
 
         Args:
             optimizer: its steps are counted. None: `step` counts them.
             trained_later: names of tensors to average besides the user's `extra_tensors`.
+            is_accumulating: see `BackwardHooks`.
 
         Raises:
             UserError, SwarmError: as `join` does.
@@ -99,6 +101,7 @@ class TrainerPeer:
             given = options.get("extra_tensors", ())
             options["extra_tensors"] = [*([given] if isinstance(given, str) else given), *trained_later]
         self.peer = join(model, optimizer=optimizer, **options)
+        self.peer.runtime.backward_hooks.is_accumulating = is_accumulating
         session = current_session()
         if session is not None and session.num_peers > 1 and self._how_to_shard and not session.shards:
             session.notifier.say(

@@ -10,6 +10,7 @@ from collections.abc import Callable
 from pathlib import Path
 from typing import Any
 
+from accelerate.state import GradientState
 from torch.optim.lr_scheduler import LRScheduler, ReduceLROnPlateau
 from transformers import Trainer, TrainerCallback, TrainerControl, TrainerState, TrainingArguments
 from transformers.optimization import GreedyLR
@@ -132,7 +133,12 @@ class GossipCallback(TrainerCallback):
         if args.auto_find_batch_size and current_session() is not None:
             raise UserError("auto_find_batch_size trains again and again, and a peer joins once: switch it off")
         kwargs["model"].train()  # as the Trainer does next: running statistics are averaged of layers that train
-        self.trainer_peer.join_swarm(kwargs["model"], kwargs["optimizer"], num_processes=args.world_size)
+        self.trainer_peer.join_swarm(
+            kwargs["model"],
+            kwargs["optimizer"],
+            num_processes=args.world_size,
+            is_accumulating=lambda: not GradientState().sync_gradients,
+        )
 
     def on_pre_optimizer_step(
         self, args: TrainingArguments, state: TrainerState, control: TrainerControl, **kwargs: Any

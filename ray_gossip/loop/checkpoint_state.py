@@ -23,7 +23,7 @@ from ray_gossip.state.optimizers.optimizer_state import (
 from ray_gossip.state.sharded_state import is_sharded, shard_like
 from ray_gossip.state.tensors.named_tensors import load_saved_state, strip_wrapper_prefix
 from ray_gossip.state.tensors.tensor_memory import copy_state_to_cpu
-from ray_gossip.swarm.gossip.engine import GossipEngine
+from ray_gossip.swarm.joining.peer_engine import PeerEngine
 from ray_gossip.system.state_dicts import metadata_of, with_metadata
 
 _PLAIN_TYPES = (bool, int, float, str, bytes, type(None))
@@ -139,7 +139,7 @@ class LoopCheckpointState:
             saved.averaging_state = None
         return saved
 
-    def restore_averaging_state(self, engine: GossipEngine) -> None:
+    def restore_averaging_state(self, engine: PeerEngine) -> None:
         if self.averaging_state is not None:
             engine.load_averaging_state(self.averaging_state)
             engine.network.first_round = self.round + 1

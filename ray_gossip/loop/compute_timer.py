@@ -3,11 +3,13 @@
 from __future__ import annotations
 
 import bisect
+import contextlib
 import itertools
 import math
 import statistics
 import time
 from collections import Counter, deque
+from collections.abc import Iterator
 
 import torch
 
@@ -31,6 +33,10 @@ class ComputeTimer:
         self._slowdown = slowdown
         self._stopwatch = DeviceStopwatch()
         self._core_wait_s: float | None = None  # this thread's total when the step began; None in the first step
+        self._laps = deque[
+            tuple[float, bool]
+        ]()  # for each of the stopwatch: its wait for a core, and if it ends a step
+        self._step_s = 0.0  # the sum of the finished laps of a step
         self._histogram = Counter[int]()
         self._recent_s = deque([0.0], maxlen=_RECENT_STEPS)  # the zero keeps one slow step from being the median
 
@@ -42,15 +48,28 @@ class ComputeTimer:
         """Ends the step. It waits for the device only with a slowdown."""
         if self._core_wait_s is None:
             return
-        waited_s = max(0.0, core_wait_s() - self._core_wait_s) if device.type == "cpu" else 0.0
-        self._stopwatch.stop(device)
+        self._end_lap(device, ends_step=True)
 
         is_slowed = self._slowdown > 1
         if is_slowed:  # or the device would work while the host sleeps
             self._stopwatch.wait()
-        self._record_laps(waited_s)
+        self._record_laps()
         if is_slowed:
             time.sleep((self._slowdown - 1) * statistics.median_low(self._recent_s))
+
+    @contextlib.contextmanager
+    def pause(self, device: torch.device) -> Iterator[None]:
+        """Leaves a round within the step out of its time."""
+        is_running = self._core_wait_s is not None
+        self._end_lap(device, ends_step=False)
+        yield
+        if is_running:
+            self.begin_step(device)
+
+    @property
+    def recent_s(self) -> float:
+        """The median of the latest steps, with the slowdown."""
+        return self._slowdown * statistics.median_low(self._recent_s)
 
     def usual_s(self, *, may_wait: bool = False) -> float | None:
         """Returns the median of all steps but the first, with the slowdown, or None if the device has finished none.
@@ -69,8 +88,17 @@ class ComputeTimer:
         median_bin = bins[bisect.bisect_left(totals, totals[-1] / 2)]
         return self._slowdown * _BIN_RATIO**median_bin
 
-    def _record_laps(self, waited_s: float = 0.0) -> None:
+    def _end_lap(self, device: torch.device, *, ends_step: bool) -> None:
+        if self._core_wait_s is not None:
+            waited_s = max(0.0, core_wait_s() - self._core_wait_s) if device.type == "cpu" else 0.0
+            self._stopwatch.stop(device)
+            self._laps.append((waited_s, ends_step))
+
+    def _record_laps(self) -> None:
         for lap_s in self._stopwatch.take_laps():
-            step_s = max(_MIN_STEP_S, lap_s - waited_s)
-            self._recent_s.append(step_s)
-            self._histogram[round(math.log(step_s, _BIN_RATIO))] += 1
+            waited_s, ends_step = self._laps.popleft()
+            self._step_s += lap_s - waited_s
+            if ends_step:
+                step_s, self._step_s = max(_MIN_STEP_S, self._step_s), 0.0
+                self._recent_s.append(step_s)
+                self._histogram[round(math.log(step_s, _BIN_RATIO))] += 1

@@ -43,6 +43,8 @@ class GossipDataParallel(PeerDataParallel):
     Args:
         module, args: as for `DistributedDataParallel`.
         peer_per: "machine" or "process". None: each machine is a peer, but on a single machine each process is.
+        average: sets `gossip.average`. With "gradients", each backward pass ends with the mean gradient of all ranks,
+            as under DDP, but in fewer bytes.
         options: other arguments of `DistributedDataParallel`, and those of `ray_gossip.join`, such as `config`.
 
     Attributes:
@@ -55,10 +57,17 @@ class GossipDataParallel(PeerDataParallel):
     """
 
     def __init__(
-        self, module: nn.Module, *args: Any, peer_per: Literal["machine", "process"] | None = None, **options: Any
+        self,
+        module: nn.Module,
+        *args: Any,
+        peer_per: Literal["machine", "process"] | None = None,
+        average: Literal["weights", "gradients"] | None = None,
+        **options: Any,
     ) -> None:
         join_options = {name: options.pop(name) for name in _JOIN_OPTIONS & options.keys()}
-        join_options["config"] = _with_patient_final_average(to_config(join_options.get("config")))
+        join_options["config"] = _with_patient_final_average(
+            _with_average(to_config(join_options.get("config")), average)
+        )
         check_model_and_peer_per(module, peer_per or "machine", fix="pass the plain model")
         ddp_options = _check_ddp_arguments(module, args, options)
 
@@ -90,7 +99,7 @@ def _check_ddp_arguments(module: nn.Module, args: tuple[Any, ...], options: dict
     """Returns the arguments of DDP by name. Raises UserError for those with which peers cannot work."""
     known = _DDP_SIGNATURE.parameters.keys()
     for name in options.keys() - known:
-        names = [*known, *_JOIN_OPTIONS, "peer_per"]
+        names = [*known, *_JOIN_OPTIONS, "peer_per", "average"]
         raise UserError(f"GossipDataParallel({name}=...) is unknown; {suggest_names(name, names)}")
     arguments = _DDP_SIGNATURE.bind(module, *args, **options).arguments
 
@@ -108,6 +117,17 @@ def _check_ddp_arguments(module: nn.Module, args: tuple[Any, ...], options: dict
     if arguments.get("mixed_precision") is not None:
         raise UserError("GossipDataParallel does not support mixed_precision: use torch.autocast instead")
     return {name: value for name, value in arguments.items() if name != "device_mesh"}
+
+
+def _with_average(config: Config, average: str | None) -> Config:
+    if average is None:
+        return config
+    if "average" in config.gossip.model_fields_set and average != config.gossip.average:
+        raise UserError(
+            f"average={average!r} contradicts gossip.average={config.gossip.average}: leave one of them out"
+        )
+    given = {name: getattr(config.gossip, name) for name in config.gossip.model_fields_set}
+    return config.model_copy(update={"gossip": to_config({"gossip": given | {"average": average}}).gossip})
 
 
 def _with_patient_final_average(config: Config) -> Config:

@@ -61,6 +61,8 @@ def check_join_arguments(model: nn.Module, optimizer: Optimizer | None, config: 
         raise UserError(f"the model is {type(model).__name__}, not a torch.nn.Module: give the model itself")
     if optimizer is not None and not isinstance(optimizer, Optimizer):
         raise UserError(f"the optimizer is {type(optimizer).__name__}, not a torch.optim.Optimizer")
+    if config.gossip.averages_gradients and is_sharded(model):
+        raise UserError("gossip.average=gradients does not work with a sharded model (FSDP2): leave one of them out")
     check_model_can_be_averaged(model, called="the model")
 
 

@@ -5,6 +5,7 @@ from __future__ import annotations
 import os
 from collections import Counter
 from collections.abc import Callable, Iterable, Mapping, Sequence, Sized
+from contextlib import AbstractContextManager
 from pathlib import Path
 from typing import Any, TypeVar
 
@@ -177,6 +178,14 @@ class LoopPeer:
             raise UserError(f"{samples} samples: a batch has 0 or more")
         self.runtime.count_samples(samples)
 
+    def no_sync(self) -> AbstractContextManager[None]:
+        """Returns a context in which gradients only accumulate, like DDP's `no_sync`, which it also enters.
+
+        With `gossip.average=gradients`, put all but the last forward and backward pass of a step into it. Otherwise
+        each of them ends with a round.
+        """
+        return self.runtime.backward_hooks.no_sync()
+
     def loader(
         self,
         dataset: Any,
@@ -251,7 +260,7 @@ class LoopPeer:
             shuffle: use a new order in each epoch, determined by the swarm's `seed`.
 
         Raises:
-            UserError: the data set is empty.
+            UserError: the data set is empty, or the peers average gradients.
         """
         return self._work.sampler(dataset, shuffle=shuffle)
 

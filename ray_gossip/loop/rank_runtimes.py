@@ -208,7 +208,7 @@ class RankZeroRuntime(PeerRuntime):
     def _warn_of_restarted_schedule(self) -> None:
         joined_at = self.late_join_step
         self.late_join_step = None
-        if joined_at is None or self.optimizer is None:
+        if joined_at is None or self.optimizer is None or self.averages_gradients:
             return
         if any("initial_lr" in group for group in self.optimizer.param_groups):  # every scheduler of torch adds it
             self.notifier.say(

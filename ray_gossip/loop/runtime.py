@@ -23,6 +23,7 @@ from torch.optim import Optimizer
 from ray_gossip.errors import UserError
 from ray_gossip.events.notifier import Notifier
 from ray_gossip.events.records import Outcome, Progress, RoundReport, SampleCounts
+from ray_gossip.loop.backward_hooks import BackwardHooks
 from ray_gossip.loop.checkpoint_state import LoopCheckpointState
 from ray_gossip.loop.collectives import count_job_collectives
 from ray_gossip.loop.session import Session
@@ -31,14 +32,17 @@ from ray_gossip.loop.step_hooks import StepHooks
 from ray_gossip.loop.swarm_client import SwarmClient, SwarmStatus
 from ray_gossip.loop.uneven_inputs import UnevenInputs
 from ray_gossip.loop.work.peer_work import PeerWork
+from ray_gossip.loop.work.schedule_follower import ScheduleFollower
 from ray_gossip.loop.work.streams import StreamOrders
 from ray_gossip.state.loop_state import LoopState
 from ray_gossip.state.tensors.device import is_capturing_graph, without_cpu_autocast
 from ray_gossip.state.weight_loads import WeightLoads
 from ray_gossip.swarm.codec.round_result import FinalResult
+from ray_gossip.swarm.gossip.engine import GossipEngine
 
 _Result = TypeVar("_Result")
 
+_MAX_PENDING_REPORTS = 1000
 _OTHER_RANKS_S = 120.0  # rank 0 of a sharded model waits this long for the others to call `checkpoint` too
 
 
@@ -104,14 +108,17 @@ class PeerRuntime(ABC):
         self._counts_samples = False  # the loop has called `saw` or `step(samples=...)`
         self._samples_at_last_step = 0
         self._last_common_step = 0  # the latest local step that all ranks took together
-        self._pending_reports: list[RoundReport] = []  # rounds that ended with a `Join` block, for the next `step`
+        self._pending_reports: list[RoundReport] = []  # of a backward pass or a `Join` block, for the next `step`
         self._began_at = self._stepped_at = time.monotonic()
 
         self.peer_index, self.multiaddrs = self.call_on_rank_zero(self._attach_engine)
-        normalized = self.call_on_rank_zero(lambda client: client.gossip_engine.gossip.normalized_optimizers)
-        state.optimizer_steps.declare(normalized)
+        gossip = self.call_on_rank_zero(lambda client: client.gossip_engine.gossip)
+        state.optimizer_steps.declare(gossip.normalized_optimizers)
 
         # Hooks into the loop.
+        self.averages_gradients = gossip.averages_gradients
+        self.backward_hooks = BackwardHooks(state.averaged, ddp_models, on_backward=self._average_gradients)
+        self.schedule_followers: list[ScheduleFollower] = []
         self._uneven_inputs = UnevenInputs(
             ddp_models if self.ranks.size > 1 else (), self.ranks, catch_up=self._sync_ranks_after_uneven_steps
         )
@@ -166,11 +173,14 @@ class PeerRuntime(ABC):
 
         self._on_begin(is_first_start=is_first_start, **work)
         self.saved.restore_rng_and_hook_optimizer()
+        if self.averages_gradients:
+            self.backward_hooks.install()
         self.has_begun = True
 
     def _attach_engine(self, client: SwarmClient) -> tuple[int, tuple[str, ...]]:
         client.engine.attach(self.state)
-        client.gossip_engine.host.count_collectives = partial(count_job_collectives, num_peer_ranks=self.ranks.size)
+        if isinstance(engine := client.gossip_engine, GossipEngine):
+            engine.host.count_collectives = partial(count_job_collectives, num_peer_ranks=self.ranks.size)
         return client.network.identity.peer_index, client.network.identity.multiaddrs
 
     # Steps
@@ -213,6 +223,30 @@ class PeerRuntime(ABC):
         self.call_on_rank_zero(
             lambda client: client.forward_reports(client.gossip_engine.start_generation(self.local_step, generation))
         )
+
+    def _average_gradients(self) -> None:
+        """Ends a backward pass with a round, and gives all ranks its mean."""
+        if self.is_forked:
+            return
+        self.backward_hooks.check_can_average(num_ranks=self.ranks.size)
+        self.has_stepped_or_left.set()  # rounds run also for a loop whose steps nobody counts
+
+        averaged = self.call_on_rank_zero(
+            lambda client: client.average_gradients(self.local_step, num_ranks=self.ranks.size), name="a backward pass"
+        )
+        self._pending_reports = [*self._pending_reports[-_MAX_PENDING_REPORTS:], *averaged.reports]
+        if averaged.kinds and self.ranks.size > 1:
+            self.state.gradients.broadcast(self.ranks, averaged.kinds)
+
+        # A loop that has missed steps would compute the learning rate of an earlier one.
+        if averaged.taken_step is not None:
+            self.local_step = self._last_common_step = averaged.taken_step
+            self.state.script_optimizers.broadcast(self.ranks)
+            for follower in self.schedule_followers:
+                follower.rewind()
+        if averaged.hyperparameters:
+            followed = [follower.optimizer for follower in self.schedule_followers]
+            self.state.script_optimizers.set_hyperparameters(averaged.hyperparameters, except_in=followed)
 
     def _pass_steps_to_engine(self, num_steps: int) -> list[RoundReport]:
         """Returns the rounds that have ended."""
@@ -294,6 +328,7 @@ class PeerRuntime(ABC):
         self.has_stepped_or_left.set()
 
         atexit.unregister(self.leave_at_exit)
+        self.backward_hooks.close()
         self.step_hooks.close()
         self._uneven_inputs.close()
         if self.is_forked:

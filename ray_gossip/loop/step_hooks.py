@@ -67,4 +67,5 @@ class StepHooks:
 
     def _record_optimizer_step(self, optimizer: Optimizer) -> bool:
         """Records an optimizer's step. Returns False if torch has already called the hook for the same step."""
+        self._state.script_optimizers.add(optimizer)
         return bool(self._state.optimizer_steps.record(optimizer))

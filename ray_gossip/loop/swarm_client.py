@@ -19,6 +19,7 @@ from ray_gossip.loop.engine_interface import Engine
 from ray_gossip.loop.saving_notices import SavingNotices
 from ray_gossip.loop.session import Session, note_sign_of_life
 from ray_gossip.loop.stderr_reporter import StderrReporter
+from ray_gossip.loop.work.lockstep_queue import LockstepQueue
 from ray_gossip.loop.work.peer_work import PeerWork
 from ray_gossip.loop.work.sharing_thread import SharingThread
 from ray_gossip.loop.work.streams import NOTE_PREFIX, StreamOrders
@@ -27,9 +28,12 @@ from ray_gossip.state.tensors.model_state import ModelState
 from ray_gossip.state.training_state import StateShape
 from ray_gossip.swarm.codec.round_result import FinalResult
 from ray_gossip.swarm.gossip.engine import GossipEngine
+from ray_gossip.swarm.gradients.engine import AveragedGradients, GradientEngine
+from ray_gossip.swarm.joining.peer_engine import PeerEngine
 from ray_gossip.swarm.link.network_client import NetworkClient
 from ray_gossip.swarm.pacing import equal_steps
 from ray_gossip.swarm.pacing.pace_notices import PaceNotices
+from ray_gossip.swarm.pacing.pacer import Pacer
 from ray_gossip.telemetry import format_peers
 from ray_gossip.telemetry.state.swarm_state import without_sketches
 
@@ -66,24 +70,23 @@ class SwarmClient:
         node: str,
         data: str = "",
     ) -> None:
-        network.open(StateShape.from_model_state(averaged), node=node, data=data)
+        network.open(
+            StateShape.from_model_state(averaged, has_gradients=config.gossip.averages_gradients), node=node, data=data
+        )
         self.network = network
         self._session = session
         self._between_steps = averaged.between_steps
         self.output: Session | StderrReporter = session or StderrReporter(config, network.identity.peer_index)
-        self.gossip_engine = GossipEngine(config, network)
+        self.gossip_engine: PeerEngine
+        self.engine: Engine
+        self.pacer: Pacer | None = None  # only gossip on weights has one
+        self._create_engine(config)
         self.gossip_engine.is_round_sampled = lambda round: session is not None and session.is_round_sampled(round)
-        self.engine: Engine = self.gossip_engine
-        if config.engine == "hivemind":
-            from ray_gossip.swarm.hivemind_engine.engine import HivemindEngine
-
-            self.engine = HivemindEngine(config, self.gossip_engine)
         self._work: PeerWork | None = None  # once the peer has entered the swarm
         self._sharing_thread: SharingThread | None = None  # the same
         self.drift_check: DriftCheck | None = None  # once the peer has the swarm's model
         self.stream_orders = StreamOrders() if session is None else session.stream_orders
         network.on_note = self._on_note
-        self.gossip_engine.host.while_waiting = self._serve_while_waiting_for_step
         self._pace_notices = PaceNotices(config.gossip, Notifier(self._report_pace))
         self._rounds = Counter[Outcome]()
         self._bytes_sent = 0
@@ -92,6 +95,20 @@ class SwarmClient:
         self.compute_timer = ComputeTimer(
             slowdown=config.emulate.value_of_peer("slowdown", network.identity.peer_index)
         )
+
+    def _create_engine(self, config: Config) -> None:
+        if config.gossip.averages_gradients:
+            self.engine = self.gossip_engine = GradientEngine(config, self.network, self._serve_while_waiting_for_mean)
+            return
+
+        self.engine = self.gossip_engine = engine = GossipEngine(config, self.network)
+        engine.host.while_waiting = self._serve_while_waiting_for_step
+        if config.engine == "hivemind":
+            from ray_gossip.swarm.hivemind_engine.engine import HivemindEngine
+
+            self.engine = HivemindEngine(config, engine)
+        else:
+            self.pacer = engine.pacer
 
     def status(self) -> SwarmStatus:
         roster = self.gossip_engine.roster
@@ -123,8 +140,8 @@ class SwarmClient:
 
     def set_share(self, share: WorkShare, *, is_starting: bool = False) -> None:
         """See `Pacer.set_share`."""
-        if self.engine is self.gossip_engine:
-            self.gossip_engine.pacer.set_share(share, is_starting=is_starting)
+        if self.pacer is not None:
+            self.pacer.set_share(share, is_starting=is_starting)
 
     def announce_emulation(self) -> None:
         """Says what is emulated, if anything. One peer speaks for those of a driver, which have the same config."""
@@ -167,14 +184,31 @@ class SwarmClient:
             StopRequested: the driver has asked the loop to end.
         """
         self.network.restart_if_dead_or_hung()
-        if self.work.hands_out_samples:
-            self.gossip_engine.equal_steps.wait_for_work()
+        if self.pacer is not None and self.work.hands_out_samples:
+            self.pacer.equal_steps.wait_for_work()
         self.gossip_engine.snapshot.serve_model_requests(local_step)
+        self._save_and_stop_if_asked(local_step)
+
+    def _save_and_stop_if_asked(self, local_step: int) -> None:
         if (session := self._session) is None:
             return
         if session.get_checkpoint_state is not None and session.state_step == local_step:
             session.checkpoint_if_due(local_step, session.get_checkpoint_state)
         session.raise_if_stopping()
+
+    def average_gradients(self, local_step: int, *, num_ranks: int) -> AveragedGradients:
+        """See `GradientEngine.average`. The loaders then follow the group of that round."""
+        engine = self.engine
+        assert isinstance(engine, GradientEngine)
+        queues = [each for each in self.work.sources if isinstance(each, LockstepQueue)]
+        compute_s = self.compute_timer.recent_s
+        with self.compute_timer.pause(engine.snapshot.live_state.device), self._between_steps:
+            positions = tuple(each.position for each in queues)
+            averaged = engine.average(local_step, weight=num_ranks, positions=positions, compute_s=compute_s)
+            for number, queue in enumerate(queues):
+                queue.follow(number, averaged.members)
+            self.forward_reports(averaged.reports)
+        return averaged
 
     def after_step(self, local_step: int) -> tuple[int, list[RoundReport]]:
         """Begins a round if one is due, and applies the result of one that has ended.
@@ -186,14 +220,14 @@ class SwarmClient:
         Raises:
             StopRequested: the driver has asked the loop to end.
         """
-        device = self.gossip_engine.host.state.device
+        device = self.gossip_engine.snapshot.live_state.device
         self.compute_timer.end_step(device)
         if self._session is not None:
             self._session.raise_if_stopping()
             if self._session.is_report_due():
                 self._report_progress(self._session)
-        if self.engine is self.gossip_engine:
-            self._pace_notices.record_step(self.gossip_engine.pacer.share)
+        if self.pacer is not None:
+            self._pace_notices.record_step(self.pacer.share)
         with self._between_steps:
             reports = self.engine.after_step(local_step)
         local_step = rejoin_if_absent(self.engine, local_step, reports)
@@ -215,7 +249,8 @@ class SwarmClient:
         if self._session is not None:
             self._report_progress(self._session)
         self.forward_reports(self.engine.finish_round(local_step, within_s=within_s))
-        self.gossip_engine.pacer.stop()
+        if self.pacer is not None:
+            self.pacer.stop()
 
     def wait_for_driver_peers(self, local_step: int) -> None:
         """Waits until the driver says that all its peers are done, and saves this peer when it saves them.
@@ -259,7 +294,7 @@ class SwarmClient:
         for report in reports:
             self._rounds[report.outcome] += 1
             self._bytes_sent += report.bytes_sent
-            if self.is_leader:  # the measurements of the others would say nearly the same
+            if self.pacer is not None and self.is_leader:  # the measurements of the others would say nearly the same
                 self._pace_notices.record_round(report)
         self.output.report_rounds(reports, self.gossip_engine.roster)
         while self.engine.notices:
@@ -290,9 +325,15 @@ class SwarmClient:
         self.forward_reports()
         note_sign_of_life()
 
+    def _serve_while_waiting_for_mean(self, local_step: int) -> None:
+        self.forward_reports()
+        note_sign_of_life()
+        if self.network.is_leaving and not self.network.signals.is_in_allreduce:  # the others may have stopped already
+            self._save_and_stop_if_asked(local_step)
+
     def _on_note(self, sender: str, payload: bytes) -> None:
-        if payload.startswith(equal_steps.NOTE_PREFIX):
-            self.gossip_engine.equal_steps.on_note(sender, payload)
+        if payload.startswith(equal_steps.NOTE_PREFIX) and self.pacer is not None:
+            self.pacer.equal_steps.on_note(sender, payload)
         elif payload.startswith(NOTE_PREFIX):
             self.stream_orders.on_note(payload)
         elif self._sharing_thread is not None:

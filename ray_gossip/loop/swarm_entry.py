@@ -18,6 +18,7 @@ from ray_gossip.loop.step_observers import observe_other_optimizers
 from ray_gossip.loop.swarm_client import SwarmClient
 from ray_gossip.loop.uncounted_steps import warn_of_uncounted_steps
 from ray_gossip.swarm.gossip.engine import GossipEngine
+from ray_gossip.swarm.joining.peer_engine import PeerEngine
 
 
 def enter_swarm(peer: LoopPeer, enter: Callable[[SwarmClient], int], *, founders: int = 1, **work: Any) -> None:
@@ -39,13 +40,14 @@ def enter_swarm(peer: LoopPeer, enter: Callable[[SwarmClient], int], *, founders
 
 
 def start_swarm(
-    engine: GossipEngine, saved: LoopCheckpointState, *, num_initial_peers: int, wrapper: Engine | None = None
+    engine: PeerEngine, saved: LoopCheckpointState, *, num_initial_peers: int, wrapper: Engine | None = None
 ) -> int:
     """Starts a swarm with the other initial peers, or resumes one from their saved models. Returns the local step."""
     outer = wrapper or engine  # engine=hivemind wraps the gossip engine
     # A peer that is late for the start downloads the model, because its untrained one would set the others back.
     if saved.user_state is None and engine.joiner.has_swarm_already_started():
-        engine.equal_steps.pause()
+        if isinstance(engine, GossipEngine):
+            engine.equal_steps.pause()
         local_step = outer.join_running_swarm()
         text = f"the other peers started without it, so it continues from their model at local step {local_step}"
         engine.notices.append(Notice.create(text, code="took_swarm_model"))

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import contextlib
 import itertools
+import math
 from collections.abc import Callable, Iterator, Sized
 from functools import partial
 from typing import Any
@@ -29,7 +30,7 @@ class WorkFactory:
     def __init__(self, runtime: PeerRuntime) -> None:
         self._runtime = runtime
         self._orders = itertools.count()  # one for each loader or sampler that shuffles
-        self._followers: list[ScheduleFollower] = []
+        self._followers = runtime.schedule_followers
         self._work_loops: list[PeerLoader] = []  # the loaders whose `epochs` or `steps` the loop is inside
 
     def loader(
@@ -53,7 +54,7 @@ class WorkFactory:
             while_loading=runtime.state.data_waits.measure,
             **arguments,
         )
-        runtime.share_work(loader.join_work)
+        runtime.share_work(partial(loader.join_work, is_lockstep=runtime.averages_gradients))
         return exempt_from_accelerate(loader)
 
     def eval_loader(self, dataset: Any, **arguments: Any) -> EvalLoader:
@@ -68,6 +69,11 @@ class WorkFactory:
 
     def sampler(self, dataset: Sized, *, shuffle: bool) -> PeerSampler | RankSampler:
         runtime = self._runtime
+        if runtime.averages_gradients:
+            raise UserError(
+                "peer.sampler gives fast peers more samples, but with gossip.average=gradients all take the same "
+                "steps: use peer.loader(dataset, ...)"
+            )
         sampler = runtime.share_work(partial(self._add_sampler, dataset=dataset, shuffle=shuffle))
         if sampler is not None and runtime.ranks.size == 1:
             return exempt_from_accelerate(sampler)
@@ -121,6 +127,8 @@ class WorkFactory:
     def _schedule_progress(self, total_steps: float) -> float | None:
         """Returns the progress for a schedule. One with a step for each epoch advances only between epochs."""
         in_epochs = self._work_loops[0].progress_in_epochs(total_steps) if self._work_loops else None
+        if in_epochs is not None and self._runtime.averages_gradients:  # a peer that catches up is in an old epoch
+            return math.floor(round((self._runtime.swarm_progress or 0.0) * total_steps, 9)) / total_steps
         return self._runtime.swarm_progress if in_epochs is None else in_epochs
 
     @contextlib.contextmanager

@@ -13,6 +13,7 @@ from torch.optim import Optimizer
 
 from ray_gossip.state.data_waits import DataWaitMeter
 from ray_gossip.state.eval_mode import has_train_and_eval_modes, optimizer_eval_mode
+from ray_gossip.state.gradients import ModelGradients
 from ray_gossip.state.optimizers.optimizer_group import SecondMoment
 from ray_gossip.state.optimizers.optimizer_state import (
     flatten_optimizer_state,
@@ -23,6 +24,7 @@ from ray_gossip.state.optimizers.optimizer_state import (
 from ray_gossip.state.optimizers.optimizer_steps import OptimizerSteps
 from ray_gossip.state.optimizers.step_gain import StepGain
 from ray_gossip.state.ranks.rank_group import RankGroup
+from ray_gossip.state.script_optimizers import ScriptOptimizers
 from ray_gossip.state.tensors.flat_tensors import FlatTensors, is_flat_float
 from ray_gossip.state.tensors.model_state import ModelState
 from ray_gossip.state.tensors.named_tensors import iter_named_tensors
@@ -116,6 +118,8 @@ class LoopState:
         self.averaged = averaged
         self.ranks = ranks or RankGroup()
         self.set_optimizer(optimizer)
+        self.gradients = ModelGradients(averaged)
+        self.script_optimizers = ScriptOptimizers(averaged)
         self.step_gain = StepGain(averaged, self.ranks)
         self.optimizer_steps = OptimizerSteps(self.step_gain)  # the creator makes optimizers report to it
         # Changed by a round, and not yet sent to the other ranks.

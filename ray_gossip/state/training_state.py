@@ -9,8 +9,10 @@ from typing import Any, Protocol
 
 import torch
 
+from ray_gossip.state.gradients import ModelGradients
 from ray_gossip.state.optimizers.optimizer_steps import OptimizerSteps
 from ray_gossip.state.optimizers.step_gain import StepGain
+from ray_gossip.state.script_optimizers import ScriptOptimizers
 from ray_gossip.state.tensors.model_state import ModelState
 
 MIN_SECOND_MOMENT = 2.0**-110  # a smaller one is sent as this value, because 0 means that a member has none
@@ -24,9 +26,10 @@ class StateShape:
     num_parameters: int  # the leading elements that are trainable parameters
     layout: str = ""  # a digest of names, shapes and types
     tensor_sizes: tuple[int, ...] = ()  # of the parameters, if they are several tensors
+    num_flags: int = 0  # that a message holds besides the state; see `ModelGradients`
 
     @classmethod
-    def from_model_state(cls, averaged: ModelState) -> StateShape:
+    def from_model_state(cls, averaged: ModelState, *, has_gradients: bool = False) -> StateShape:
         """Returns the shape of the averaged part of a model."""
         sizes = tuple(each.numel() for each in averaged.checked_parameters)
         return cls(
@@ -34,6 +37,7 @@ class StateShape:
             num_parameters=averaged.num_parameters,
             layout=averaged.layout_digest,
             tensor_sizes=sizes,
+            num_flags=ModelGradients(averaged).num_flags if has_gradients else 0,
         )
 
 
@@ -43,6 +47,8 @@ class TrainingState(Protocol):
     optimizer: Any  # None if the engine has no access to it
     optimizer_steps: OptimizerSteps
     step_gain: StepGain
+    gradients: ModelGradients
+    script_optimizers: ScriptOptimizers
 
     @property
     def samples(self) -> int:

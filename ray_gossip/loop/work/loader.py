@@ -19,6 +19,7 @@ from ray_gossip.config.error_text import suggest_names
 from ray_gossip.errors import UserError, first_line
 from ray_gossip.loop.work.batch_queue import BatchQueue, Delivery, batch_layout
 from ray_gossip.loop.work.batch_reader import BatchReader, Feed, move_to_device
+from ray_gossip.loop.work.lockstep_queue import LockstepQueue
 from ray_gossip.loop.work.peer_work import PeerWork
 from ray_gossip.loop.work.sample_order import cumulate_weights, sample_indices
 from ray_gossip.loop.work.share import check_amount
@@ -160,10 +161,13 @@ class PeerLoader(_Loader):
         self._epochs = range(0)  # of a call of `epochs` that asks for whole ones
         self._epoch = 0
 
-    def join_work(self, work: PeerWork) -> None:
+    def join_work(self, work: PeerWork, *, is_lockstep: bool = False) -> None:
         """Connects the loader to the swarm's work. `LoopPeer.loader` calls it in rank 0; scripts do not."""
+        kind: Callable[..., BatchQueue] = (
+            partial(LockstepQueue, step_size=self._step_size) if is_lockstep else BatchQueue
+        )
         make = partial(
-            BatchQueue,
+            kind,
             batch_size=(self.batch_size or 1) * self._ranks.size,
             sort_key=self._sort_key,
             cumulative_weights=self._cumulative_weights,

@@ -91,9 +91,7 @@ class ScheduleFollower:
         """Catches up with the swarm. Calling it is optional."""
         if self._progress() is None and not self._num_calls and self._local_step() > self._first_local_step + 1:
             self._follows_calls = True
-            self._num_steps, state = self._initial
-            self.scheduler.load_state_dict(copy.deepcopy(state))
-            self._restore_rates()
+            self._restart()
             self._notifier.say("schedule_restarted", _FOLLOWS_CALLS)
         self._num_calls += 1
         self._step_to_swarm_progress(max_steps=math.ceil(self.total_steps))
@@ -101,6 +99,16 @@ class ScheduleFollower:
     def start_here(self) -> None:
         """Starts the schedule at the swarm's current progress instead of catching up, for a trainer's second `fit`."""
         self._num_steps = self._wanted_step()
+
+    def rewind(self) -> None:
+        """Follows the swarm back, after the peer has taken over a model with fewer steps than its own."""
+        if not self.has_ended and self._wanted_step() < self._num_steps:
+            self._restart()
+
+    def _restart(self) -> None:
+        self._num_steps, state = self._initial
+        self.scheduler.load_state_dict(copy.deepcopy(state))
+        self._restore_rates()
 
     def get_last_lr(self) -> list[Any]:
         return self.scheduler.get_last_lr()

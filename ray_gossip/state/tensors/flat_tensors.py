@@ -159,6 +159,16 @@ class JoinedVectors:
             pieces = [piece.to(part.device) for piece, part in zip(pieces, parts, strict=True)]
         torch._foreach_add_(parts, pieces)
 
+    def write(self, vectors: Sequence[Tensor | None], span: range, values: Tensor) -> None:
+        """Overwrites a range. It skips the vectors that are None."""
+        targets, sources = [], []
+        for item, own, place in self._positions.overlaps(span.start, span.stop):
+            if item % 2 == 0 and (vector := vectors[item // 2]) is not None:
+                targets.append(vector[own])
+                sources.append(values.view(-1)[place].to(vector.device))
+        if targets:
+            torch._foreach_copy_(targets, sources)
+
     def _parts(self, vectors: Sequence[Tensor], span: range) -> list[Tensor]:
         if span not in self._overlaps:
             self._overlaps[span] = [self._find(*each[:2]) for each in self._positions.overlaps(span.start, span.stop)]

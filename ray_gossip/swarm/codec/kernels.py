@@ -160,6 +160,36 @@ def apply(table: Address, count: Int, reference: Address, sent: Address, answer:
                         store(piece.locate(block), _stream(piece.locate(block), mask) + delta, mask)
 
 
+def encode_gradients(table: Address, count: Int, residual: Address, out: Address) -> None:
+    """Writes the gradients to a fragment of all stripes, and updates the residual. A piece without address is 0."""
+    message = _Fragment(out)
+    for bits in switch(message.bits, _WIDTHS):
+        for piece in _pieces(table, count):
+            for block in _blocks(piece.begin, piece.end):
+                target, values = _locate_block(message.address, block, bits), _zeros(BLOCK)
+                with when(piece.address > 0):
+                    for mask in piece.masks(block):
+                        values.value = _stream(piece.locate(block), mask)
+                if bits < 32:
+                    values.value += _small_residual(values.value, _stream(residual + block * _FLOATS))
+                _write_block(target, values.value, _choose_spacing(values.value, bits), bits)
+                if bits < 32:
+                    levels, scale = _read_levels(target, bits)
+                    store(residual + block * _FLOATS, ir.call("fmuladd", levels, scale * -1, values.value))
+
+
+def decode_gradients(table: Address, count: Int, answer: Address) -> None:
+    """Replaces the gradients by a fragment of all stripes. It skips a piece without address."""
+    received = _Fragment(answer)
+    for piece in _pieces(table, count):
+        with when(piece.address > 0):
+            for block in _blocks(piece.begin, piece.end):
+                mean = received.read(block)
+                _prefetch_block(piece.locate(block) + _AHEAD)
+                for mask in piece.masks(block):
+                    store(piece.locate(block), mean, mask)
+
+
 def read_statistics(table: Address, count: Int, out: Address, summary: Address) -> None:
     """Copies the rest of the state, and makes the summary's norm NaN unless that rest is finite."""
     for piece in _pieces(table, count):
@@ -195,7 +225,7 @@ def update_second_moments(table: Address, count: Int, sent: Address, mean: Addre
 
 
 def average_blocks(
-    table: Address, count: Int, divisor: Float, out: Address, num_blocks: Int, residual: Address
+    table: Address, count: Int, divisor: Float, out: Address, num_blocks: Int, residual: Address, has_gradients: Int
 ) -> None:
     """Writes the mean of the parts to a fragment.
 
@@ -211,7 +241,10 @@ def average_blocks(
                 values = Variable(_floats(total) * inverse)
                 with when(residual > 0):
                     _prefetch_block(residual + answer.model_block(block + _TILE) * _FLOATS)
-                    values.value += _floats(residual + answer.model_block(block) * _FLOATS)
+                    errors = Variable(_floats(residual + answer.model_block(block) * _FLOATS))
+                    with when(has_gradients > 0):
+                        errors.value = _small_residual(values.value, errors.value)
+                    values.value += errors.value
                 store(total, values.value)
                 store(spare, _choose_spacing(values.value, bits))
             for block, mean, spacing in tile:
@@ -266,6 +299,7 @@ KERNELS: list[Callable[..., Value | None]] = [
     *(encode, read_statistics, read_second_moments),
     *(average_blocks, average_floats, largest_last_word, sketch_change),
     *(apply, update_statistics, update_second_moments),
+    *(encode_gradients, decode_gradients),
 ]
 
 
@@ -295,12 +329,21 @@ def _read_levels(address: Value, bits: int) -> tuple[Value, Value]:
     return codes.to("float") - (2 ** (bits - 1) - 1), scale
 
 
+def _magnitudes(values: Value) -> Value:
+    """Returns the bits of the absolute values. As integers they keep their order, and NaN is the largest."""
+    return values.view("i32") & 0x7FFFFFFF
+
+
+def _small_residual(gradients: Value, residual: Value) -> Value:
+    """Returns what `add_residual` adds."""
+    return ir.where(_magnitudes(residual) < _magnitudes(gradients).reduce(ir.maximum), residual, 0)
+
+
 def _choose_spacing(values: Value, bits: int) -> Value:
     """Returns the distance between the thresholds of a block."""
     if bits == 2:
         return ir.minimum(ir.call("sqrt", _dot(values, values).sum() / BLOCK), MAX_SPACING)
-    # As integers, absolute values keep their order, and NaN is the largest.
-    largest = (values.view("i32") & 0x7FFFFFFF).reduce(ir.maximum).view("float")
+    largest = _magnitudes(values).reduce(ir.maximum).view("float")
     return _from_bfloat16(_to_bfloat16(largest * (HEADROOM / (7.5 if bits == 4 else 2 ** (bits - 1) - 1))))
 
 

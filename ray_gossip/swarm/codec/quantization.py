@@ -142,6 +142,16 @@ def _levels_of_byte(bits: int, device: torch.device, dtype: torch.dtype) -> Tens
     return codes.to(dtype).sub_(2 ** (bits - 1) - 1)
 
 
+def add_residual(gradients: Tensor, residual: Tensor) -> None:
+    """Adds earlier rounding errors to [..., BLOCK], except those above the largest value of their block.
+
+    Such an error stems from an overflow or a spike, which the loop has skipped or clipped, and it would drown the next
+    gradients. The rule also keeps a block of zeros at zero.
+    """
+    is_small = residual.abs() < gradients.abs().amax(dim=-1, keepdim=True)
+    gradients.add_(residual.where(is_small, 0))
+
+
 def decode_change(answer: Tensor, agreed: RoundPlan, sent: Tensor, sent_bits: int) -> Tensor:
     """Returns the group's mean minus what this peer has sent. A relative answer is that difference already."""
     return answer if agreed.is_relative else answer - dequantize(sent, sent_bits)
@@ -210,7 +220,7 @@ class BlockLayout:
 
     @classmethod
     def from_shape(cls, shape: StateShape, num_fragments: int = 1) -> BlockLayout:
-        return cls(shape.size, shape.num_parameters, num_fragments, shape.tensor_sizes)
+        return cls(shape.size + shape.num_flags, shape.num_parameters, num_fragments, shape.tensor_sizes)
 
     def __getstate__(self) -> dict[str, Any]:
         return vars(self) | {"_messages": {}}  # other ranks get the layout, but not the memory

@@ -8,6 +8,8 @@ from ray_gossip.mixing.schedule import num_lasting_groups, padded_grid_size
 
 def count_references(gossip: GossipConfig, num_peers: int) -> int:
     """Returns how many references a peer keeps that move with each round: one for each lasting group."""
+    if gossip.averages_gradients:  # the residual takes the place of a reference
+        return int(gossip.is_compressed)
     if not gossip.has_moving_references:
         return 0
     num_slots = padded_grid_size(num_peers, gossip.group_size) if gossip.schedule == "grid" else num_peers

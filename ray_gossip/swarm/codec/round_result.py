@@ -50,6 +50,8 @@ class RoundResult:
     comparisons: tuple[Comparison, ...] = ()  # of the members' updates, since the trainer's previous round
     cpu_s: float = 0.0  # of the network process, since the previous round
     num_axes: int | None = None  # see `num_lasting_groups`; None if this round does not tell
+    step_states: tuple[bytes, ...] = ()  # of the members of a round with gradients; see `StepState`
+    donor: str = ""  # the id of a member that waits until this peer has taken its model
     plan: RoundPlan | None = None  # of the mean, if the group has formed
 
     @classmethod

@@ -18,7 +18,15 @@ from torch import Tensor
 from ray_gossip.state.tensors.device import CPU
 from ray_gossip.swarm.codec.kernel_cache import CACHE, Kernels
 from ray_gossip.swarm.codec.kernels import FRAGMENT, PART, TINY
-from ray_gossip.swarm.codec.quantization import BLOCK, address_of, block_bytes, dequantize, quantize, values_at_a_time
+from ray_gossip.swarm.codec.quantization import (
+    BLOCK,
+    add_residual,
+    address_of,
+    block_bytes,
+    dequantize,
+    quantize,
+    values_at_a_time,
+)
 from ray_gossip.swarm.codec.robust_mean import robust_mean
 
 
@@ -32,6 +40,7 @@ class MeanTask(NamedTuple):
     is_relative: bool = False  # see `RoundPlan`
     stripe_ranges: Sequence[tuple[slice, slice]] = ()  # see `BlockLayout`
     residual: NDArray[np.float32] | None = None  # [the task's rows, all stripes, BLOCK]; the task updates it
+    has_gradients: bool = False  # their residual follows `add_residual`
 
 
 def average(task: MeanTask, parts: Sequence[memoryview], answers: Sequence[NDArray[np.uint8]]) -> Sequence[int]:
@@ -70,7 +79,7 @@ def _average_fused(kernels: Kernels, task: MeanTask, parts: Sequence[memoryview]
         first_stripe, all_stripes = task.stripe_ranges[0][0].start, task.residual.shape[1]
         assert task.residual.nbytes >= 4 * BLOCK * num_rows * max(all_stripes, num_stripes)
     fragment = FRAGMENT.pack(out, task.bits, first_stripe, num_stripes, all_stripes)
-    kernels.average_blocks(table, count, sum(task.weights), fragment, length, residual)
+    kernels.average_blocks(table, count, sum(task.weights), fragment, length, residual, task.has_gradients)
 
 
 def _average_with_torch(
@@ -132,7 +141,8 @@ def _answer_all_members(mean: Tensor, task: MeanTask, answer: Tensor, residual: 
         quantize(mean, task.bits, out=answer)
         return
     for stripes, positions in task.stripe_ranges:
-        mean[:, positions].add_(residual[:, stripes])
+        add = add_residual if task.has_gradients else Tensor.add_
+        add(mean[:, positions], residual[:, stripes])
     quantize(mean, task.bits, out=answer)
     rounded = dequantize(answer, task.bits)
     for stripes, positions in task.stripe_ranges:

@@ -293,6 +293,7 @@ class MessageSlicer:
             is_relative=agreed.is_relative,
             stripe_ranges=[*self._layout.stripe_ranges(agreed)],
             residual=None if self._residual is None else self._residual[rows.start - first_row : rows.stop - first_row],
+            has_gradients=self._gossip.averages_gradients,
         )
 
     def _cut_message(

@@ -15,6 +15,7 @@ from ray_gossip.events.notifier import Notifier
 from ray_gossip.state.optimizers.optimizer_state import reset_optimizer_state
 from ray_gossip.swarm.joining.snapshot import Snapshot
 from ray_gossip.swarm.link.commands import Commands
+from ray_gossip.swarm.link.ipc import StateTransfer
 from ray_gossip.swarm.link.network_client import CallInterruptedError, NetworkClient, Result
 from ray_gossip.swarm.protocol.members import BUILT_GENERATION, Member, MembershipView, SwarmProgress
 
@@ -47,12 +48,12 @@ class SwarmJoiner:
         self._notifier = Notifier(network.notices.append)
         self._max_restores = config.train.max_restores
         is_builtin_loop = network.identity.swarm_settings.has_driver and config.train.loop is None
-        self._learning_rate_name = "optimizer.lr" if is_builtin_loop else "the learning rate"
+        self.learning_rate_name = "optimizer.lr" if is_builtin_loop else "the learning rate"
         self.num_restores = self._num_recent_restores = 0
         self._restored_at = -math.inf  # time of the last restore
 
     def start_swarm(self, *, num_initial_peers: int, local_step: int, has_swarm_model: bool = False) -> int:
-        """Starts a swarm; see `GossipEngine.join`. Returns the local step of the model that this peer holds now."""
+        """Starts a swarm; see `PeerEngine.join`. Returns the local step of the model that this peer holds now."""
         deadline = self._new_startup_deadline()
         self._snapshot.capture(local_step)
         self._call_with_retry(self._network.enable_model_downloads)
@@ -126,7 +127,7 @@ class SwarmJoiner:
         self._notifier.say("began_apart", text)
 
     def join_running_swarm(self, *, own_step: int | None = None) -> tuple[int, int]:
-        """Returns the swarm's local step and this peer's first round; see `GossipEngine.join_running_swarm`."""
+        """Returns the swarm's local step and this peer's first round; see `PeerEngine.join_running_swarm`."""
         deadline = self._new_startup_deadline()
         progress = self._read_progress()
         while not any(member.peer_index != self._peer_index for member in self._network.view.present):
@@ -179,13 +180,13 @@ class SwarmJoiner:
         """
         limit = f"train.max_restores={self._max_restores}"
         if self._num_recent_restores == self._max_restores:
-            raise DivergedError(f"{why}, after {limit}: {_DIVERGED}: lower {self._learning_rate_name}")
+            raise DivergedError(f"{why}, after {limit}: {_DIVERGED}: lower {self.learning_rate_name}")
         self.num_restores += 1
         self._num_recent_restores += 1
         try:
             donor = self._download_from_advanced_peer()
         except SwarmError as error:
-            raise DivergedError(f"{why}, and {error}: {_DIVERGED}: lower {self._learning_rate_name}") from None
+            raise DivergedError(f"{why}, and {error}: {_DIVERGED}: lower {self.learning_rate_name}") from None
         self._restored_at = time.monotonic()
         text = f"{_DIVERGED}: {why}; it goes on with the model of {donor}, {self._num_recent_restores} of {limit}"
         self._notifier.say("restored", text)
@@ -220,15 +221,21 @@ class SwarmJoiner:
                     f"data: {member.name} has other samples, or in another order: every peer must read the same"
                 )
 
-    def _try_download_model(self, *, donor: str = "", unaveraged_digest: str = "") -> int | str:
-        """Loads the model of `donor`, or of any peer. Returns its local step, or the reason for the failure."""
+    def download(self, *, donor: str = "", unaveraged_digest: str = "") -> StateTransfer | str:
+        """Returns the model of `donor`, or of any peer, or the reason for the failure."""
         unaveraged_digest = unaveraged_digest or self._snapshot.unaveraged_digest()
-        state_transfer = self._call_with_retry(
+        return self._call_with_retry(
             lambda: self._network.call(Commands.download, donor=donor, unaveraged_digest=unaveraged_digest),
             within_s=math.inf,
         )
-        if isinstance(state_transfer, str):
-            return state_transfer
+
+    def _try_download_model(self, *, donor: str = "", unaveraged_digest: str = "") -> int | str:
+        """Downloads and loads a model. Returns its local step, or the reason for the failure."""
+        answer = self.download(donor=donor, unaveraged_digest=unaveraged_digest)
+        return answer if isinstance(answer, str) else self.load(answer)
+
+    def load(self, state_transfer: StateTransfer) -> int:
+        """Loads another peer's model, and returns its local step."""
         self._load_averaging_state(state_transfer.averaging_state)
         if self._has_joined and self._snapshot.live_state.optimizer is not None:
             reset_optimizer_state(self._snapshot.live_state.optimizer)  # the donor may send no state to replace it

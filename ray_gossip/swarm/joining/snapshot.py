@@ -101,14 +101,13 @@ class Snapshot:
         """Loads another peer's model. Returns warnings about what was overwritten, or did not arrive."""
         unaveraged = state_transfer.unaveraged_tensors
         warnings = [] if unaveraged is None else self._load_unaveraged_tensors(unaveraged)
-        if self.live_state.optimizer is not None:
-            try:
-                import_optimizer_state(self.live_state.optimizer, state_transfer.optimizer_state)
-            except Exception as error:  # the model is worth having without the optimizer's state
-                if state_transfer.local_step > 0:  # before the first step there is none to miss
-                    warnings.append(
-                        f"this peer got the swarm's model, but no optimizer state: {_describe_transfer_error(error)}"
-                    )
+        try:
+            self._import_optimizer_state(state_transfer.optimizer_state)
+        except Exception as error:  # the model is worth having without the optimizer's state
+            if state_transfer.local_step > 0:  # before the first step there is none to miss
+                warnings.append(
+                    f"this peer got the swarm's model, but no optimizer state: {describe_transfer_error(error)}"
+                )
         self.live_state.write_state(state_transfer.state)
         self.capture(state_transfer.local_step)
         self.generation = state_transfer.generation
@@ -144,7 +143,7 @@ class Snapshot:
         Raises:
             SwarmError: the parameters are not finite, or there is no memory for a copy.
         """
-        budget = _MemoryBudget(self.values)
+        budget = MemoryBudget(self.values)
         if budget.num_bytes < 0:  # running out of memory would kill one donor after another
             raise SwarmError("its machine has no memory left for a copy of its model")
         state_transfer = self._request_live_state(within_s=max(_STEP_WAIT_S, 2 * self._usual_step_s()))
@@ -207,7 +206,7 @@ class Snapshot:
         return self._live_step, state
 
     def _copy_live_state(self, local_step: int) -> StateTransfer:
-        budget = _MemoryBudget(self.values)
+        budget = MemoryBudget(self.values)
         try:
             current = self._get_averaging_state()
         except ResourceError:  # the model is worth sending without it
@@ -220,11 +219,15 @@ class Snapshot:
             state=fresh,
             unaveraged_tensors=self._copy_unaveraged_tensors(budget),
             averaging_state=concatenate_on_cpu(current if has_room else []),
-            optimizer_state=self._optimizer_state(budget),
+            optimizer_state=self._export_optimizer_state(budget),
             generation=self.generation,
         )
 
-    def _optimizer_state(self, budget: _MemoryBudget) -> dict[str, Tensor]:
+    def _import_optimizer_state(self, exported: Mapping[str, Tensor]) -> None:
+        if self.live_state.optimizer is not None:
+            import_optimizer_state(self.live_state.optimizer, exported)
+
+    def _export_optimizer_state(self, budget: MemoryBudget) -> dict[str, Tensor]:
         """Returns a copy of the optimizer's state, or the reason why there is none."""
         if (optimizer := self.live_state.optimizer) is None:
             return export_untransferable_marker("the donor did not pass its optimizer to join")
@@ -235,17 +238,17 @@ class Snapshot:
                     optimizer, state.copy_to_host if isinstance(state, ShardedState) else cpu_copy
                 )
         except Exception as error:  # a user's optimizer may raise anything, and the model is worth sending without it
-            return export_untransferable_marker(_describe_transfer_error(error))
+            return export_untransferable_marker(describe_transfer_error(error))
         return export_untransferable_marker("the donor's machine has no memory left for a copy of it")
 
-    def _copy_unaveraged_tensors(self, budget: _MemoryBudget) -> dict[str, torch.Tensor] | None:
+    def _copy_unaveraged_tensors(self, budget: MemoryBudget) -> dict[str, torch.Tensor] | None:
         """Returns a copy of the non-averaged tensors, or None if memory is short. Most joining peers have them."""
         unaveraged = {name: tensor for name, tensor in self._unaveraged_tensors().items() if is_plain(tensor)}
         has_room = budget.reserve(sum(tensor.numel() * tensor.element_size() for tensor in unaveraged.values()))
         return {name: cpu_copy(tensor) for name, tensor in unaveraged.items()} if has_room else None
 
 
-def _describe_transfer_error(error: Exception) -> str:
+def describe_transfer_error(error: Exception) -> str:
     return to_masked_printable_line(
         str(error) if isinstance(error, NotTransferable) else f"{type(error).__name__}: {error}"
     )
@@ -255,7 +258,7 @@ def _format_name_list(names: Sequence[str]) -> str:
     return ", ".join([*names[:_MAX_NAMES], "..."] if len(names) > _MAX_NAMES else names)
 
 
-class _MemoryBudget:
+class MemoryBudget:
     """The memory available for the optional parts of a state transfer.
 
     Each part exists twice, as a copy and in transit to the network process. The size of the state stays free.

@@ -159,7 +159,7 @@ class NetworkClient:
         """
         self.shape = shape
         self._heartbeat = SilenceTimer()
-        self.memory = SharedBuffers(shape.size, len(shape.tensor_sizes))
+        self.memory = SharedBuffers.from_shape(shape)
         self.signals = SharedSignals(self.memory.signals)
         self.signals.initialize()
         _, index, incarnation = self.identity.slot

@@ -38,7 +38,8 @@ class RoundRequest(NamedTuple):
     interval_s: float
     behind_from: float = math.inf
     listening_ids: tuple[int, ...] = ()  # see `RoundPlanner`
-    update_sample: bytes = b""  # a new one, for the next comparison
+    update_sample: bytes = b""  # a new one, for the next comparison; see `Header`
+    begins_step: bool = True  # see `Round`
 
 
 class ViewUpdate(NamedTuple):

@@ -12,6 +12,7 @@ from numpy.typing import NDArray
 from torch import Tensor
 
 from ray_gossip.state.tensors.tensor_memory import map_file
+from ray_gossip.state.training_state import StateShape
 from ray_gossip.swarm.codec.quantization import max_message_bytes
 from ray_gossip.swarm.pacing.round_timing import busy_after_s
 from ray_gossip.swarm.protocol.group_formation import Lateness, Missing
@@ -162,8 +163,8 @@ class SharedBuffers:
     """
 
     @torch.inference_mode(False)  # or rounds outside that mode could not write to it
-    def __init__(self, size: int, num_tensors: int = 1, *, file: int | None = None) -> None:
-        message_bytes = max_message_bytes(size, num_tensors)
+    def __init__(self, size: int, num_tensors: int = 1, *, num_flags: int = 0, file: int | None = None) -> None:
+        message_bytes = max_message_bytes(size + num_flags, num_tensors)
         missed_bytes = max(_MIN_MISSED_BYTES, 12 * size)
         sizes = [8 * _NUM_SIGNALS, _TRIAL_BYTES, _REQUEST_BYTES, _RESULT_BYTES]
         sizes += [message_bytes, message_bytes, missed_bytes]
@@ -182,3 +183,7 @@ class SharedBuffers:
         # Outside of rounds, the two hold a copy of the state and the result of the final average.
         self.snapshot: Tensor = self.message.view(torch.float32)[:size]
         self.mean: Tensor = self.answer.view(torch.float32)[:size]
+
+    @classmethod
+    def from_shape(cls, shape: StateShape, *, file: int | None = None) -> SharedBuffers:
+        return cls(shape.size, len(shape.tensor_sizes), num_flags=shape.num_flags, file=file)

@@ -75,6 +75,7 @@ from ray_gossip.swarm.network.dht import (
 )
 from ray_gossip.swarm.network.discovery import Discovery, read_swarm_settings
 from ray_gossip.swarm.network.emulated_link import EmulatedLink, EmulatedStub
+from ray_gossip.swarm.network.gradient_rounds import GradientRoundRunner
 from ray_gossip.swarm.network.hivemind_matchmaking import WINDOW_S
 from ray_gossip.swarm.network.messenger import ANSWER_S, GONE, Messenger
 from ray_gossip.swarm.network.peer_indices import claim_index
@@ -211,7 +212,7 @@ class NetworkServer(Commands):
 
     def open(self, memory_file: int, request_event: int, result_event: int, *, shape: StateShape, own: Member) -> None:
         self._shape = shape
-        self._memory = SharedBuffers(shape.size, len(shape.tensor_sizes), file=memory_file)
+        self._memory = SharedBuffers.from_shape(shape, file=memory_file)
         self._signals = SharedSignals(self._memory.signals)
         self._protocol = PeerProtocol(
             # The version is the current time, so that it exceeds that of this peer's previous network process.
@@ -411,7 +412,8 @@ class NetworkServer(Commands):
             request_timeout=min(3.0, window_s / 2),
             client_mode=False,
         )
-        self._rounds = RoundRunner(
+        kind = GradientRoundRunner if gossip.averages_gradients else RoundRunner
+        self._rounds = kind(
             gossip,
             memory=self._memory,
             layout=BlockLayout.from_shape(self._shape, gossip.fragments),
@@ -428,6 +430,7 @@ class NetworkServer(Commands):
             external=self._external_records if self._settings.has_driver else None,
             layout=self._shape.layout,
             request_model=self._request_model,
+            stream_mean=self._rounds.stream_mean if isinstance(self._rounds, GradientRoundRunner) else None,
         )
         await averager.add_p2p_handlers(self._p2p, namespace=run_id)
         await connections.start()

@@ -162,14 +162,18 @@ class RoundRunner:
             result.is_isolated, result.is_diverged = membership.is_isolated, not math.isfinite(norm)
         if control is not None:  # it may have changed this peer's record
             self._messenger.advance_soon(only_if_needed=True)
-        if indirect := self._connections.indirect_peers:
-            result.indirect_peers = tuple(sorted(self._peer_indices(filter(membership.is_present, indirect)).values()))
         result.comparisons = tuple(self._comparisons)
         self._comparisons.clear()
+        self._add_costs(result)
+        return result
+
+    def _add_costs(self, result: RoundResult) -> None:
+        if indirect := self._connections.indirect_peers:
+            present = filter(self._membership.is_present, indirect)
+            result.indirect_peers = tuple(sorted(self._peer_indices(present).values()))
         result.bytes_sent, self._bytes_sent = self._bytes_sent, 0
         result.cpu_s = time.process_time() - self._cpu_s
         self._cpu_s += result.cpu_s
-        return result
 
     def _run_stages(self, round: Round, weight: float, result: RoundResult) -> RoundPlan:
         """Runs each stage on the mean of the previous one. Raises RoundAborted if no stage completes.
@@ -236,14 +240,17 @@ class RoundRunner:
                 raise RoundAborted("failed", *dict.fromkeys(causes)) from None
             raise
         finally:
-            took_s = time.monotonic() - formed_at
-            # Parts that came with the headers have taken as long as the means. The bit budget must count both.
-            early_s = min(took_s, formed_at - started) if proposed_to and slices.early else 0.0
-            result.allreduce_s += took_s + early_s
-            result.matchmaking_s -= early_s
+            self._add_allreduce_time(result, formed_at, early_from=started if proposed_to and slices.early else None)
         rounds.keep_group()
         self._slicer.finish(slices, agreed, num_axes=round.num_axes or 0)
         return agreed
+
+    def _add_allreduce_time(self, result: RoundResult, formed_at: float, *, early_from: float | None) -> None:
+        took_s = time.monotonic() - formed_at
+        # Parts that came with the headers have taken as long as the means. The choice of the bits must count both.
+        early_s = 0.0 if early_from is None else min(took_s, formed_at - early_from)
+        result.allreduce_s += took_s + early_s
+        result.matchmaking_s -= early_s
 
     # ---- the group ------------------------------------------------------------------------------------------------
 
@@ -334,7 +341,7 @@ class RoundRunner:
         connections = proposed_to = {member: each for member, each in proposed_to.items() if each.channel.fileno() >= 0}
         if len(connections) + 1 < len(slices.chunks):
             connections = self._connect(slices.chunks.keys() - {self._poller.own}, header, agreed) | proposed_to
-        equal_weights = agreed is not None and (is_exact or not gossip.weight_by_samples)
+        equal_weights = agreed is not None and (is_exact or not (gossip.weight_by_samples or gossip.averages_gradients))
         allreduce = AllReduce(
             self._poller, slices, header, connections, proposed_to=proposed_to, equal_weights=equal_weights
         )
@@ -343,14 +350,7 @@ class RoundRunner:
         allreduce.run(self._deadline if agreed else AdaptiveTimeout(gossip.allreduce_s), longest_s=longest_s)
         self._bytes_sent += allreduce.bytes_sent
         if allreduce.is_complete:
-            outliers = (
-                self._name_members(dict.fromkeys(slices.outliers, Cause(Code.FAR_OUT))) if slices.outliers else ()
-            )
-            if not slices.is_finite:
-                raise RoundAborted("failed", Cause(Code.MEAN_NOT_FINITE), *outliers)
-            if comparison := self._samples.compare(header.update_sample, allreduce.update_samples):
-                self._comparisons.append(comparison)
-            return outliers
+            return self._accept_mean(allreduce, slices, header)
         if agreed is not None:
             with self._lock:
                 self._protocol.rounds.give_up(allreduce.cut_off)
@@ -360,6 +360,15 @@ class RoundRunner:
             self._deadline.reset()
             raise RoundAborted("failed", Cause(Code.TOOK_LONGER, f"{time.monotonic() - started:.1f}"), *causes)
         raise RoundAborted("partial" if share > 0 else "failed", Cause(Code.INCOMPLETE, f"{share:.0%}"), *causes)
+
+    def _accept_mean(self, allreduce: AllReduce, slices: Slices, header: Header) -> Causes:
+        """Returns the outliers of a complete all-reduce. Raises RoundAborted if its mean is not finite."""
+        outliers = self._name_members(dict.fromkeys(slices.outliers, Cause(Code.FAR_OUT))) if slices.outliers else ()
+        if not slices.is_finite:
+            raise RoundAborted("failed", Cause(Code.MEAN_NOT_FINITE), *outliers)
+        if comparison := self._samples.compare(header.update_sample, allreduce.update_samples):
+            self._comparisons.append(comparison)
+        return outliers
 
     def _connect(self, members: set[str], header: Header, agreed: RoundPlan | None) -> dict[str, Connection]:
         """Returns connections to those of these members that can be reached."""

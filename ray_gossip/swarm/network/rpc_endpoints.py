@@ -28,6 +28,7 @@ class GossipAverager(ServicerBase):
     external: ExternalRecordBuffer | None  # None if the swarm has no driver
     layout: str  # a digest of the tensors that this peer averages
     request_model: Callable[[], Future[StateTransfer]]  # asks the training process for this peer's model
+    stream_mean: Callable[[JoinRequest], AsyncIterator[DownloadData]] | None = None  # if rounds carry gradients
     shares_state: bool = False  # not before this peer holds the swarm's model
 
     async def rpc_packet(self, request: JoinRequest, context: P2PContext) -> MessageFromLeader:
@@ -48,9 +49,18 @@ class GossipAverager(ServicerBase):
         """Streams this peer's model to a joining peer."""
         if self.shares_state:
             async for message in stream_model(self.request_model(), layout=self.layout):
-                if self.connections.emulated_link is not None:
-                    await self.connections.emulated_link.send(message.ByteSize())
-                yield message
+                yield await self._pass_emulated_link(message)
+
+    async def rpc_download_mean(self, request: JoinRequest, context: P2PContext) -> AsyncIterator[DownloadData]:
+        """Streams the latest mean of gradients to a member that lacks it."""
+        if self.stream_mean is not None:
+            async for message in self.stream_mean(request):
+                yield await self._pass_emulated_link(message)
+
+    async def _pass_emulated_link(self, message: DownloadData) -> DownloadData:
+        if self.connections.emulated_link is not None:
+            await self.connections.emulated_link.send(message.ByteSize())
+        return message
 
     async def rpc_tell(self, request: JoinRequest, context: P2PContext) -> MessageFromLeader:
         """Accepts records of an external peer for the driver."""

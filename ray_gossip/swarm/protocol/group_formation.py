@@ -72,6 +72,7 @@ class GroupFormation:
         awaits_groupmates: see `Round`.
         excuse: set if this peer cannot take part, so that nobody waits for it.
         stands: the group stands, so the caller sends this peer's first proposal in the header of the all-reduce.
+        suspect_s: a member that was silent for this long before the round is awaited only for a moment.
     """
 
     def __init__(
@@ -86,12 +87,14 @@ class GroupFormation:
         awaits_groupmates: Callable[[], bool] = lambda: False,
         excuse: Cause | None = None,
         stands: bool = False,
+        suspect_s: float = _SUSPECT_S,
     ) -> None:
         self._membership = membership
         self._own = membership.own
         self.stage = stage
         self.min_size = min(min_size, len(scheduled))
         self._deadline = deadline
+        self._suspect_s = suspect_s
         self._awaits_groupmates = awaits_groupmates
         self._is_overdue = False  # the first deadline has passed
         self._plan = plan
@@ -122,6 +125,11 @@ class GroupFormation:
     def absent(self) -> Causes:
         """Why members are missing, by peer index."""
         return tuple(sorted(self._absent.values(), key=lambda cause: cause.peer_index or 0))
+
+    @property
+    def causes_by_id(self) -> Mapping[str, Cause]:
+        """The same by peer id."""
+        return self._absent
 
     @property
     def later_round(self) -> int | None:
@@ -274,7 +282,7 @@ class GroupFormation:
         answer_s = _ANSWER_S + 4 * self._membership.latency_s
         for peer_id in list(self._remaining):
             record = self._membership.record_of(peer_id)
-            was_silent = waited_s >= answer_s and self._membership.silent_s(peer_id) >= waited_s + _SUSPECT_S
+            was_silent = waited_s >= answer_s and self._membership.silent_s(peer_id) >= waited_s + self._suspect_s
             if record is None or record.status == "dead" or was_silent:
                 self._remove(peer_id, Cause(Code.SILENT))
             elif not record.is_training:

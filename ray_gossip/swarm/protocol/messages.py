@@ -205,7 +205,7 @@ class Header(NamedTuple):
     group_id: bytes  # GROUP_ID_BYTES
     weight: float
     proposal: Packet | None = None  # a `Proposal` without its list of members, which `group_id` identifies
-    update_sample: bytes = b""  # see `mixing/update_samples.py`
+    update_sample: bytes = b""  # see `mixing/update_samples.py`; with gradients, `swarm/gradients/step_state.py`
 
 
 class AbortMessage(NamedTuple):

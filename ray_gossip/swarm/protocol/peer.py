@@ -14,6 +14,7 @@ from collections.abc import Callable
 from ray_gossip.config import Config
 from ray_gossip.swarm.protocol.consensus_control import ConsensusControl
 from ray_gossip.swarm.protocol.final_average import FinalAverage
+from ray_gossip.swarm.protocol.gradient_rounds import GradientRounds
 from ray_gossip.swarm.protocol.members import Member, ModelAge
 from ray_gossip.swarm.protocol.membership import Membership
 from ray_gossip.swarm.protocol.messages import Header, Packet, ParameterSummary, Proposal
@@ -39,7 +40,8 @@ class PeerProtocol:
         busy_s: Callable[[int], float] = lambda round: 0.0,
     ) -> None:
         self.membership = Membership(own, clock=clock, rng=rng)
-        self.rounds = Rounds(
+        kind = GradientRounds if config.gossip.averages_gradients else Rounds
+        self.rounds = kind(
             self.membership, config.gossip, num_initial_peers=num_initial_peers, seed=config.seed, busy_s=busy_s
         )
         target = config.gossip.consensus_target

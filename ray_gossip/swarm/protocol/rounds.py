@@ -62,6 +62,7 @@ class Round:
     awaits_groupmates: Callable[[], bool] = lambda: False
     # Returns why this peer cannot take part in a round.
     excuse: Callable[[int], Cause | None] = lambda round: None
+    begins_step: bool = True  # it is the first round of gradients in a local step, so new members can start with it
 
     stages: Sequence[Sequence[Member]] = ()  # the scheduled group of each; none for hivemind's matchmaking
     num_axes: int | None = None  # see `num_lasting_groups`; None in an exact round

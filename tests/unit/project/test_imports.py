@@ -32,6 +32,7 @@ swarm/pacing
 swarm/link
 swarm/joining
 swarm/gossip
+swarm/gradients
 swarm/network telemetry
 swarm/hivemind_engine
 loop/work

@@ -1,0 +1,132 @@
+"""A peer's side of a round that carries gradients. Its messages have the same format as those with weights.
+
+    q_i = round(g_i + e_i)     e_i = g_i + e_i - q_i
+    g_i = round(mean(q) + e)   from `slice_mean.py`; the same bits in all members
+
+The *residual* e_i makes up later for what rounding has left out (Seide et al., 1-bit stochastic gradient descent,
+2014). `add_residual` says when it is dropped.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Sequence
+
+import torch
+from torch import Tensor
+
+from ray_gossip.state.gradients import GradientKind, ModelGradients
+from ray_gossip.state.tensors.flat_tensors import FlatTensors, JoinedVectors, is_flat_float
+from ray_gossip.state.tensors.host_link import HostLink
+from ray_gossip.swarm.codec.kernel_cache import CACHE, Kernels
+from ray_gossip.swarm.codec.kernels import PIECE
+from ray_gossip.swarm.codec.quantization import BLOCK, BlockLayout, add_residual, dequantize, quantize, values_at_a_time
+from ray_gossip.swarm.protocol.messages import RoundPlan
+
+
+class GradientCodec:
+    """Encodes the gradients, and replaces them by their mean. Neither waits for the device. Call both in `no_grad`."""
+
+    def __init__(self, gradients: ModelGradients, layout: BlockLayout) -> None:
+        self._gradients = gradients
+        self._layout = layout
+        self.move_to(HostLink())
+        CACHE.get(may_compile=True)  # also for a model on a GPU, whose network process computes the mean
+
+    def move_to(self, link: HostLink) -> None:
+        """Makes the link's device that of the arithmetic, and drops the residual."""
+        self.link = link
+        self._residual: Tensor | None = None
+        zero = torch.zeros(1, dtype=torch.float32, device=link.device)
+        self._zeros = [zero.expand(size) for size in self._layout.tensors.sizes]  # for the missing gradients
+        begins = self._layout.tensors.padded.begins[:-1]
+        self._vector = JoinedVectors(self._zeros, begins, link.device, max_padding=self._layout.row_size)
+
+    def encode(self, plan: RoundPlan, out: Tensor) -> None:
+        """Writes the message to `out`, uint8. It is complete when the device has finished its queued work."""
+        layout, link, num_flags = self._layout, self.link, self._gradients.num_flags
+        message = layout.message(out, plan)
+        gradients = self._gradients.read(message.others[:num_flags])
+        if statistics := self._gradients.statistics:
+            joined = torch.cat([each.reshape(-1).to(link.device, torch.float32) for each in statistics])
+            link.to_host(joined, [message.others[num_flags:]])
+        if self._residual is None and plan.bits < 32:
+            shape = (layout.num_rows, layout.num_stripes, BLOCK)
+            self._residual = torch.zeros(shape, dtype=torch.float32, device=link.device)
+
+        if (kernels := self._usable_kernels(gradients)) is not None:
+            residual = None if self._residual is None else self._residual.data_ptr()
+            kernels.encode_gradients(*self._locate(gradients), residual, layout.pack_fragment(message, plan))
+            return
+
+        read = iter(self._flatten(gradients).read())
+        vectors = [zeros if each is None else next(read) for each, zeros in zip(gradients, self._zeros, strict=True)]
+        for rows, span in self._chunks():
+            size = (rows.stop - rows.start) * layout.row_size
+            values = self._vector.read(vectors, span, size=size).view(-1, layout.num_stripes, BLOCK)
+            if self._residual is not None:
+                add_residual(values, self._residual[rows])
+            encoded = values.new_empty(message.blocks[rows].shape, dtype=torch.uint8)
+            quantize(values, plan.bits, out=encoded)
+            link.to_host(encoded, [message.blocks[rows]])
+            if self._residual is not None:
+                torch.sub(values, dequantize(encoded, plan.bits), out=self._residual[rows])
+
+    def decode(self, agreed: RoundPlan, answer: Tensor) -> list[GradientKind]:
+        """Replaces the gradients and the running statistics by those of `answer`, uint8. Returns what each is now."""
+        message, num_flags = self._layout.message(answer, agreed), self._gradients.num_flags
+        kinds = self._gradients.kinds_in(message.others)
+        gradients = self._gradients.allocate(kinds)
+        if (kernels := self._usable_kernels(gradients)) is not None:
+            kernels.decode_gradients(*self._locate(gradients), self._layout.pack_fragment(message, agreed))
+        else:
+            flat = self._flatten(gradients)
+            present = flat.read(will_write=True)
+            remaining = iter(present)
+            vectors = [None if each is None else next(remaining) for each in gradients]
+            for rows, span in self._chunks():
+                self._vector.write(vectors, span, dequantize(self.link.to_device([message.blocks[rows]]), agreed.bits))
+            flat.write(present)
+
+        if GradientKind.SPARSE in kinds:
+            for index, kind in enumerate(kinds):
+                if kind == GradientKind.SPARSE:
+                    self._gradients.make_sparse(index, message.others)
+        if len(message.others) > num_flags:
+            self._write_statistics(message.others[num_flags:])
+        return kinds
+
+    def _write_statistics(self, mean: Tensor) -> None:
+        if not mean.isfinite().all():  # an overflow in one peer's forward pass must not spoil the others for good
+            return
+        statistics = self._gradients.statistics
+        pieces = self.link.to_device([mean]).split_with_sizes([each.numel() for each in statistics])
+        flat = FlatTensors(statistics)
+        vectors = flat.read(will_write=True)
+        torch._foreach_copy_(vectors, [piece.to(each.device) for piece, each in zip(pieces, vectors, strict=True)])
+        flat.write(vectors)
+
+    def _flatten(self, gradients: Sequence[Tensor | None]) -> FlatTensors:
+        is_on_host = self.link.device != self._gradients.averaged.device
+        return FlatTensors([each for each in gradients if each is not None], is_on_host=is_on_host)
+
+    def _chunks(self) -> Iterator[tuple[slice, range]]:
+        """Yields the rows that are processed together, and their positions in the padded tensors."""
+        layout = self._layout
+        num_rows = max(1, values_at_a_time(self.link.device) // layout.row_size)
+        for first in range(0, layout.num_rows, num_rows):
+            rows = slice(first, min(layout.num_rows, first + num_rows))
+            yield rows, range(first * layout.row_size, min(layout.tensors.padded.size, rows.stop * layout.row_size))
+
+    def _usable_kernels(self, gradients: Sequence[Tensor | None]) -> Kernels | None:
+        are_readable = all(each is None or (each.is_cpu and is_flat_float(each)) for each in gradients)
+        return CACHE.get(may_compile=True) if are_readable and self.link.device.type == "cpu" else None
+
+    def _locate(self, gradients: Sequence[Tensor | None]) -> tuple[bytes, int]:
+        """Returns a table for the kernels, and its length. The padding is like a missing gradient."""
+        layout, tensors = self._layout, self._layout.tensors
+        rows = [
+            PIECE.pack(0 if each is None else each.data_ptr(), begin, begin + size, -1, 1)
+            for each, begin, size in zip(gradients, tensors.padded.begins, tensors.sizes, strict=False)
+        ]
+        rows.append(PIECE.pack(0, tensors.padded.size, layout.num_rows * layout.row_size, -1, 1))
+        return b"".join(rows), len(rows)

@@ -1,0 +1,344 @@
+"""The training side of rounds that carry gradients. `protocol/gradient_rounds.py` says how they survive failures."""
+
+from __future__ import annotations
+
+import contextlib
+import math
+import struct
+import time
+import zlib
+from collections.abc import Callable, Mapping, Sequence
+from dataclasses import replace
+from typing import NamedTuple
+
+import torch
+from torch import Tensor
+
+from ray_gossip.config import Config
+from ray_gossip.errors import DivergedError, SwarmError
+from ray_gossip.events.causes import Code, cause_codes, describe_causes
+from ray_gossip.events.records import RoundReport
+from ray_gossip.mixing.gradient_bits import GradientBits
+from ray_gossip.state.gradients import GradientKind
+from ray_gossip.state.training_state import TrainingState
+from ray_gossip.swarm.codec.round_result import FinalResult, RoundResult
+from ray_gossip.swarm.gossip.round_log import RoundLog
+from ray_gossip.swarm.gradients.exchange import GradientExchange
+from ray_gossip.swarm.gradients.step_state import (
+    LoaderPosition,
+    StepState,
+    has_diverged,
+    relative_distance,
+    sample_weights,
+)
+from ray_gossip.swarm.joining.peer_engine import PeerEngine
+from ray_gossip.swarm.joining.snapshot import MemoryBudget, Snapshot
+from ray_gossip.swarm.link.network_client import CallInterruptedError, NetworkClient
+from ray_gossip.swarm.link.round_link import PendingRound, RoundRequest
+from ray_gossip.swarm.protocol.gradient_rounds import History
+from ray_gossip.swarm.protocol.members import MembershipView, ModelAge
+from ray_gossip.swarm.protocol.messages import RoundPlan, from_wire, to_wire
+
+_POLL_S = 0.05
+_BRIEF_WAIT_S = 1.0  # a peer that is to stop waits this long for a round, so that all stop at the same step
+_NOTICE_S = 15.0  # a longer wait would look like a hang
+_RECOVERY_S = 60.0  # beyond twice `gossip.max_pause_s`, after which a peer that gets no mean gives up
+_MAX_REPEATS = 8  # of one round, after downloads of a model and restarts of the network process
+_ROUNDING, _FAR_APART = 1e-4, 1e-2  # distances between two models; different devices round a step differently
+_HISTORY = struct.Struct("<3q")
+_HAS_GONE = {Code.HAS_LEFT, Code.IS_DONE, Code.NO_OTHERS}
+
+
+class AveragedGradients(NamedTuple):
+    """The result of a backward pass, for all ranks of the peer."""
+
+    reports: Sequence[RoundReport] = ()
+    members: Sequence[StepState] = ()  # the leader first
+    kinds: Sequence[GradientKind] = ()  # of the gradients; empty if they are unchanged
+    taken_step: int | None = None  # the local step of the model that this peer has taken over, if it has
+    hyperparameters: bytes = b""  # the leader's, if this peer must use them
+
+
+class _ScriptSnapshot(Snapshot):
+    """Gives a model away with all optimizers of its script."""
+
+    def _export_optimizer_state(self, budget: MemoryBudget) -> dict[str, Tensor]:
+        return self.live_state.script_optimizers.export(budget.reserve)
+
+    def _import_optimizer_state(self, exported: Mapping[str, Tensor]) -> None:
+        self.live_state.script_optimizers.load(exported)
+
+
+class GradientEngine(PeerEngine):
+    """Replaces the gradients by their mean over all peers.
+
+    Args:
+        while_waiting: is called regularly during a long wait for a mean, with the local step.
+    """
+
+    pending_round: PendingRound | None = None
+
+    def __init__(self, config: Config, network: NetworkClient, while_waiting: Callable[[int], None]) -> None:
+        snapshot = _ScriptSnapshot(network.memory.snapshot, averaging_state=self._pack_history, usual_step_s=lambda: 0)
+        super().__init__(config, network, snapshot)
+        self._while_waiting = while_waiting
+        self._round_log = RoundLog()
+        self._bit_choice = GradientBits()
+        self._bits = 8 if self.gossip.compression == "auto" else self.gossip.bits
+
+        self.history = History(0, 0, 0)
+        self._since_round = 0  # see `StepState`
+        self._step_began_in: int | None = None  # the first round of this local step, if the loop's steps are counted
+        self._num_missed_steps = 0
+        self._num_steps_after_others = 0  # since another member has finished
+
+    # ---- a round --------------------------------------------------------------------------------------------------
+
+    def average(
+        self, local_step: int, *, weight: int, positions: tuple[LoaderPosition, ...], compute_s: float
+    ) -> AveragedGradients:
+        """Runs a round. A peer that is behind first takes over the model and the optimizers of a member.
+
+        Args:
+            weight: the number of ranks whose mean this peer's gradients are.
+            compute_s: the usual time of a local step without its rounds.
+
+        Raises:
+            SwarmError: this peer gets no mean, or cannot take the same steps as the others.
+            DivergedError: the parameters are not finite.
+        """
+        if self.pending_round is not None:  # Ctrl-C has ended the previous wait
+            self._wait_for_result(local_step)
+        began_at, taken_step = time.monotonic(), None
+        begins_step = self._step_began_in in (None, self.history.round)
+
+        for _ in range(_MAX_REPEATS):
+            plan = self._encode(is_behind=taken_step is not None)
+            own = self._describe_step(plan, positions, compute_s)
+            request = RoundRequest(plan, self.history.round, local_step, float(weight), self.gossip.max_pause_s, 0.0)
+            self.pending_round = self.network.start_round(
+                request._replace(update_sample=to_wire(own), begins_step=begins_step), None
+            )
+            result = self._wait_for_result(local_step)
+
+            if result.plan is not None:
+                averaged = self._apply(result, own, local_step, blocked_s=time.monotonic() - began_at)
+                return averaged._replace(taken_step=taken_step)
+
+            why = describe_causes(result.causes)
+            if Code.RESTARTS in cause_codes(result.causes):
+                self.network.wait_for_restart(self.swarm.start_s)
+            elif not result.donor:
+                break
+            elif not begins_step:  # the swarm's backward pass may be another one, as in a GAN
+                return AveragedGradients()
+            elif isinstance(answer := self._take_model(result.donor, local_step), int):
+                taken_step = local_step = answer
+            else:
+                why = answer
+        raise SwarmError(f"this peer cannot average its gradients at local step {local_step}: {why}")
+
+    def _encode(self, *, is_behind: bool) -> RoundPlan:
+        num_stripes = self.exchange.layout.num_stripes
+        plan = RoundPlan("lasting", self._bits, 0, 0, num_stripes, self._bits, is_behind=is_behind, is_sampled=False)
+        self.snapshot.invalidate()
+        self.exchange.encode(plan)
+        return self.history.to_plan(plan)
+
+    def _describe_step(self, plan: RoundPlan, positions: tuple[LoaderPosition, ...], compute_s: float) -> StepState:
+        state = self.snapshot.live_state
+        return StepState(
+            is_behind=plan.is_behind,
+            since_round=self._since_round,
+            peer_index=self.peer_index,
+            wanted_bits=self._bit_choice.wanted(compute_s),
+            weights=sample_weights(state.parameters, self.history.round),
+            hyperparameters=state.script_optimizers.hyperparameters(),
+            positions=positions,
+        )
+
+    def _wait_for_result(self, local_step: int) -> RoundResult:
+        """Gives the model to peers that are behind meanwhile. An all-reduce has its own deadline."""
+        pending, signals, waited_s = self.pending_round, self.network.signals, 0.0
+        assert pending is not None
+        while not pending.wait(_POLL_S):
+            self.network.restart_if_dead_or_hung()
+            self.snapshot.serve_model_requests(local_step)
+            if not signals.is_in_allreduce:
+                waited_s += _POLL_S  # not by the clock, which also runs while this process is suspended
+            if waited_s >= _BRIEF_WAIT_S or signals.is_in_allreduce:
+                self._check_long_wait(waited_s)
+                self._while_waiting(local_step)
+        self.pending_round = None
+        return self.network.result_of(pending)
+
+    def _check_long_wait(self, waited_s: float) -> None:
+        index, max_pause_s = self.network.signals.missing.peer_index, self.gossip.max_pause_s
+        awaited = "the others to take it into their group" if index < 0 else f"the gradients of peer-{index:02d}"
+        if waited_s > 2 * max_pause_s + _RECOVERY_S:
+            raise SwarmError(f"this peer has waited {waited_s:.0f} s for {awaited}: can all peers reach each other?")
+        if waited_s >= _NOTICE_S:
+            self._notifier.say_once(
+                "waiting_for_step",
+                f"waiting for {awaited} (gossip.max_pause_s={max_pause_s:g}); as under DDP, all peers must run the "
+                "same backward passes",
+            )
+
+    def _apply(self, result: RoundResult, own: StepState, local_step: int, *, blocked_s: float) -> AveragedGradients:
+        assert result.plan is not None
+        kinds = self.exchange.decode(result.plan) if result.outcome == "averaged" else []
+        self.history = self.history.extend(result.plan, group_size=len(result.group))
+        self.network.signals.last_started_round = result.round
+        self._update_roster(result)
+
+        members = sorted(from_wire(StepState, each) for each in result.step_states)
+        self._compare_with_leader(own, members[0], local_step)
+        self._choose_bits(result, members)
+        self._report_absent_members(result)
+
+        report = result.to_report(
+            peer_index=self.peer_index, began_at=local_step, ended_at=local_step, interval_steps=1, blocked_s=blocked_s
+        )
+        self._round_log.record_round(report)
+        follows_leader = self._since_round and members[0].hyperparameters != own.hyperparameters
+        return AveragedGradients([report], members, kinds, None, members[0].hyperparameters if follows_leader else b"")
+
+    def _choose_bits(self, result: RoundResult, members: Sequence[StepState]) -> None:
+        if result.plan is None or result.outcome != "averaged":
+            return
+        if members[0].peer_index == self.peer_index:
+            text = f"each backward pass waits for the mean of all gradients, in {result.plan.bits} bits for each value"
+            self._notifier.say_once("pace", text, about=result.plan.bits)
+        if self.gossip.compression == "auto":
+            if result.allreduce_s:  # or it has downloaded the mean
+                self._bit_choice.record(round=result.round, bits=result.plan.bits, seconds=result.allreduce_s)
+            self._bits = max(each.wanted_bits for each in members)  # the slowest peer knows the time of a step
+
+    def _report_absent_members(self, result: RoundResult) -> None:
+        for cause in result.causes:
+            if cause.code not in _HAS_GONE and self.peer_index == result.group[0]:
+                advice = "; if its pause is intended, raise gossip.max_pause_s" if cause.code is Code.TOO_LATE else ""
+                text = f"training goes on without the gradients of a peer: {describe_causes([cause])}{advice}"
+                self._notifier.say_once("left_out", text, about=cause.peer_index)
+
+    # ---- one model ------------------------------------------------------------------------------------------------
+
+    def _compare_with_leader(self, own: StepState, leader: StepState, local_step: int) -> None:
+        """Notices a script that turns equal gradients into different steps."""
+        if has_diverged(own.weights):
+            self.restore_from_peer(local_step, f"at local step {local_step} its parameters are not finite")
+        if (distance := relative_distance(own.weights, leader.weights)) <= _ROUNDING:
+            return
+
+        names = self.snapshot.live_state.parameter_names
+        finding = f"{names[(self.history.round - 1) % len(names)]} differs from that of peer-{leader.peer_index:02d}"
+        if self._since_round and distance > _FAR_APART:  # its gradients would spoil the mean
+            raise SwarmError(
+                f"{finding}, although this peer has taken over the swarm's model: its steps depend on something that "
+                "it could not take over, such as master copies or its own count of steps; use peer.local_step for that"
+            )
+        self._notifier.say_once(
+            "models_differ",
+            f"{finding} at local step {local_step}, as it would under DDP: let all peers load the same weights, use "
+            "the same learning rate, and skip the same steps",
+        )
+
+    def _take_model(self, donor: str, local_step: int) -> int | str:
+        """Returns the local step of the model that this peer has taken over, or the reason for the failure."""
+        answer = self.joiner.download(donor=donor)
+        if isinstance(answer, str):
+            return f"it got no model: {answer}"
+        packed = answer.averaging_state.numpy().tobytes()
+        if len(packed) != _HISTORY.size or (history := History(*_HISTORY.unpack(packed))) <= self.history:
+            return "the others did not wait until it had their model: raise gossip.max_pause_s"
+
+        self.joiner.load(answer)
+        for gradient in (each.grad for each in self.snapshot.live_state.parameters):
+            if gradient is not None and not gradient.is_sparse:  # its weight of 0 would not keep NaN out of the mean
+                gradient.nan_to_num_(posinf=0, neginf=0)
+        if self._step_began_in is not None:
+            text = (
+                f"it was left behind at local step {local_step}, and goes on with the model of step {answer.local_step}"
+            )
+            self._notifier.say("took_swarm_model", text)
+
+        self.history = history
+        self._since_round = max(1, history.round)
+        self._num_missed_steps += max(0, answer.local_step - local_step)
+        return answer.local_step
+
+    def _pack_history(self) -> list[Tensor]:
+        """Returns nothing outside of a round, when the script may have applied only a part of the latest mean."""
+        if self.pending_round is None:
+            return []
+        return [torch.frombuffer(bytearray(_HISTORY.pack(*self.history)), dtype=torch.float32)]
+
+    def restore_from_peer(self, local_step: int, why: str) -> list[RoundReport]:
+        advice = f"the training has diverged: lower {self.joiner.learning_rate_name}"
+        raise DivergedError(f"{why}, and all peers hold the same model: {advice}")
+
+    # ---- from joining to leaving ------------------------------------------------------------------------------------
+
+    def attach(self, state: TrainingState) -> None:
+        self.exchange = GradientExchange(self.gossip, self.network, state)
+        self.snapshot.attach(state)
+
+    def join(self, *, num_initial_peers: int, local_step: int = 0, has_swarm_model: bool = False) -> MembershipView:
+        self.first_step = self.joiner.start_swarm(
+            num_initial_peers=num_initial_peers, local_step=local_step, has_swarm_model=has_swarm_model
+        )
+        # Peers may have saved at different steps. Their first round then gives all of them the latest model.
+        digest = zlib.crc32(self.snapshot.live_state.digest().encode()) if self.first_step else 0
+        self.history = History(self.first_step, max(0, self.network.first_round), digest)
+        self._start_roster()
+        return self.network.view
+
+    def join_running_swarm(self, *, own_step: int | None = None) -> int:
+        local_step, _ = self.joiner.join_running_swarm(own_step=own_step)
+        # The swarm trains on until this peer's first round. Its model counts only if all others have gone by then.
+        self.history = History(local_step, 0, -1 - self.peer_index)
+        self._is_external = True
+        self._start_roster()
+        return local_step
+
+    def after_step(self, local_step: int) -> list[RoundReport]:
+        self._step_began_in = self.history.round
+        self.snapshot.live_state.optimizer_steps.end_local_step()
+        self.snapshot.serve_model_requests(local_step)
+        view = self.network.view
+        self._num_steps_after_others = self._num_steps_after_others + 1 if len(view.training) < len(view.present) else 0
+        return []
+
+    def start_generation(self, local_step: int, generation: int) -> list[RoundReport]:
+        self.joiner.set_generation(generation)
+        return []
+
+    def copy_averaging_state(self) -> Tensor:
+        return torch.empty(0, dtype=torch.float32, device="cpu")
+
+    def load_averaging_state(self, saved: Tensor) -> None:
+        """Does nothing. The residual is smaller than the rounding of one step, so it is not worth its bytes."""
+
+    def finish_round(self, local_step: int, *, within_s: float = math.inf) -> list[RoundReport]:
+        with contextlib.suppress(CallInterruptedError):  # the next process gets the same record
+            self.network.wait(self.network.record_progress(local_step, is_done=True), within_s=self.swarm.start_s)
+        if self.pending_round is not None and within_s == math.inf:  # it still reads the shared memory
+            self._wait_for_result(local_step)
+        return []
+
+    def run_final_round(self, local_step: int) -> FinalResult:
+        """Gives all peers the model with the best history. Usually all hold it already, and it stays as it is."""
+        self.snapshot.capture(local_step)
+        final = self._run_final_average(local_step)
+        if final.has_mean:
+            self.snapshot.live_state.write_state(self.network.memory.mean)
+        if self.peer_index in final.outdated_peers:
+            self._notifier.say(
+                "final_average", "it has not ended at the same step as the others, and takes their model"
+            )
+        return replace(final, outdated_peers={})
+
+    def _final_age(self, local_step: int) -> ModelAge:
+        # A loop that counts its own steps makes up for those that it has missed, on its own data alone.
+        is_making_up = 0 < self._num_steps_after_others <= self._num_missed_steps
+        return ModelAge(steps=0 if is_making_up else self.history.num_gradients)

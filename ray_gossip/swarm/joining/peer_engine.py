@@ -1,0 +1,242 @@
+"""What an engine does as a member of its swarm, whether its rounds carry weights or gradients."""
+
+from __future__ import annotations
+
+import contextlib
+import math
+import threading
+import time
+from abc import ABC, abstractmethod
+from collections.abc import Callable, Iterator, Sequence
+from concurrent.futures import Future
+from dataclasses import replace
+
+from torch import Tensor
+
+from ray_gossip.config import Config
+from ray_gossip.errors import SwarmError
+from ray_gossip.events.notifier import Notifier
+from ray_gossip.events.records import Record, RoundReport
+from ray_gossip.state.training_state import TrainingState
+from ray_gossip.state.weight_loads import WeightLoads
+from ray_gossip.swarm.codec.round_result import FinalResult, RoundResult
+from ray_gossip.swarm.joining.joiner import SwarmJoiner
+from ray_gossip.swarm.joining.snapshot import Snapshot
+from ray_gossip.swarm.link.commands import Commands
+from ray_gossip.swarm.link.external_records import pack_record
+from ray_gossip.swarm.link.network_client import TIMEOUTS, CallInterruptedError, NetworkClient
+from ray_gossip.swarm.link.round_link import PendingRound
+from ray_gossip.swarm.protocol.members import LOADED_GENERATION, MembershipView, ModelAge, Roster
+
+LEAVE_S = 3.0  # to announce a departure
+_IDLE_POLL_S = 1.0  # how often a peer that has finished checks for requests of its model
+
+
+class PeerEngine(ABC):
+    """Follows the members, shares the model, takes the final average and leaves. A subclass runs the rounds.
+
+    Args:
+        network: already opened for the shape of the state.
+
+    Attributes:
+        is_round_sampled: returns whether a round will be reported in full, and so needs sketches of the parameters.
+        weight_loads: set for a user's loop, which may load weights at any time.
+        first_step: the local step at which training starts. A peer that takes over a saved model takes its step too.
+    """
+
+    def __init__(self, config: Config, network: NetworkClient, snapshot: Snapshot) -> None:
+        self.gossip = config.gossip
+        self.swarm = config.swarm
+        self.peer_index = network.identity.peer_index
+        self.network = network
+        self.notices = network.notices
+        self._notifier = Notifier(network.notices.append)
+        self._swarm_settings = network.identity.swarm_settings
+
+        self.snapshot = snapshot
+        network.set_state_provider(snapshot.copy_for_transfer)
+        self.joiner = SwarmJoiner(network, snapshot, self.load_averaging_state, config)
+
+        self.roster: Roster | None = None  # confirmed by two rounds in a row; None until the peer has joined
+        self._last_roster = Roster()
+        self._confirmed_view: MembershipView | None = None  # `roster` is up to date while this is the view
+        self._is_external = False
+        self._external_records: Future[list[Record]] | None = None
+
+        self.has_finished_shared_work = False
+        self.is_round_sampled: Callable[[int], bool] = lambda round: True
+        self.weight_loads: WeightLoads | None = None
+        self.first_step = 0
+
+    @property
+    def peers_with_data_shard(self) -> tuple[int, ...] | None:
+        return None if self.roster is None else self.roster.with_shard
+
+    @property
+    def generation(self) -> int:
+        """The number that the loop has last given to the weights, or 0."""
+        return max(LOADED_GENERATION, self.network.own_member.generation)
+
+    def join_and_load_model(self, *, num_initial_peers: int) -> int:
+        """Joins a swarm that is running or about to start, and loads its model in both cases.
+
+        Returns:
+            The swarm's local step.
+
+        Raises:
+            SwarmError: see `join_running_swarm`.
+        """
+        if self.joiner.have_rounds_begun():
+            return self.join_running_swarm()
+        local_step = self.joiner.download_from_any_peer()
+        self.join(num_initial_peers=num_initial_peers, local_step=local_step, has_swarm_model=True)
+        return self.first_step
+
+    def wait_for_driver_peers(self, local_step: int, over: threading.Event) -> Iterator[None]:
+        """Waits until all peers of the driver have finished; see `Engine.wait_for_driver_peers`.
+
+        They hold their GPUs until then anyway, so the wait is free. Without it, the final average would leave out every
+        peer that is slower by more than `swarm.final_s`.
+        """
+        if not self._swarm_settings.has_driver or self.peer_index >= self._swarm_settings.num_peers:
+            return
+        if self.pending_round is None:  # a round in flight keeps its message in the snapshot's memory
+            self.snapshot.capture(local_step)
+        has_told = False
+        while not over.is_set():
+            self.network.restart_if_dead_or_hung()
+            with contextlib.suppress(CallInterruptedError):  # the next iteration tries again
+                if not has_told:
+                    self.network.wait(self.network.record_progress(local_step, is_done=True))
+                    has_told = True
+            self.snapshot.serve_model_requests(local_step)
+            yield
+            over.wait(_IDLE_POLL_S)
+
+    def _run_final_average(self, local_step: int) -> FinalResult:
+        """Runs the final average, and repeats it if the network process dies: the others wait for the new process."""
+        deadline = time.monotonic() + self.swarm.final_s
+        age = self._final_age(local_step)
+        had_others = len(self.network.view.present) > 1
+        while True:
+            self.network.wait_for_restart(self.swarm.start_s)
+            wait_s = max(_IDLE_POLL_S, deadline - time.monotonic())
+            with contextlib.suppress(CallInterruptedError):  # too many restarts raise SwarmError
+                final = self.network.wait(self.network.final_average(local_step=local_step, wait_s=wait_s, age=age))
+                return replace(final, agreed=final.has_mean or (final.agreed and not had_others))
+
+    def send_to_driver(self, records: Sequence[Record], *, wait_s: float = 0.0) -> None:
+        """Forwards the records of an external peer to the driver. Waits at most `wait_s` for the delivery."""
+        if self._is_external and self._swarm_settings.has_driver and records:
+            *_, last = [self.network.call(Commands.send_to_driver, record=pack_record(record)) for record in records]
+            with contextlib.suppress(*TIMEOUTS, SwarmError):
+                last.result(timeout=wait_s)
+
+    def take_external_records(self) -> list[Record]:
+        """Returns the records that external peers had sent by the previous call. Never blocks."""
+        previous = self._external_records
+        if previous is not None and not previous.done():
+            return []
+        self._external_records = self.network.call(Commands.take_external_records)
+        try:
+            return [] if previous is None else previous.result()
+        except CallInterruptedError:
+            return []
+
+    def shutdown(self) -> None:
+        """Announces the departure and ends the network process."""
+        with contextlib.suppress(*TIMEOUTS, SwarmError):  # if it has died, the others find that out
+            self.network.call(Commands.leave).result(timeout=LEAVE_S)
+        self.network.shutdown()
+
+    def wait_for_round(self) -> None:
+        """Gives groupmates a moment to get this peer's last message, before it leaves without the final average."""
+        if self.pending_round is not None:
+            self.pending_round.wait(LEAVE_S)
+
+    def _start_roster(self) -> None:
+        self.roster = self._last_roster = Roster.from_members(self.network.view.present)
+        self._confirmed_view = None
+
+    def _update_roster(self, result: RoundResult) -> None:
+        """Accepts a change of members once two rounds in a row show it, because one view may be incomplete.
+
+        An isolated peer keeps its roster, so its shard stays the same.
+        """
+        if (view := self.network.view) is self._confirmed_view:
+            return
+        present = view.present  # a replacement keeps its predecessor's shard even before its first round
+        roster = Roster.from_members(each for each in present if each.from_round <= result.round or each.incarnation)
+        if not result.is_isolated and self.roster is not None:
+            views = zip(roster, self._last_roster, self.roster, strict=True)
+            self.roster = Roster(*(now if now == before else known for now, before, known in views))
+        self._last_roster = roster
+        self._confirmed_view = view if self.roster == roster == Roster.from_members(present) else None
+
+    # ---- what depends on the kind of rounds -------------------------------------------------------------------------
+
+    @property
+    @abstractmethod
+    def pending_round(self) -> PendingRound | None:
+        """The round in flight."""
+
+    @abstractmethod
+    def attach(self, state: TrainingState) -> None:
+        """Sets the state to average. Call it after the model is on its device."""
+
+    @abstractmethod
+    def join(self, *, num_initial_peers: int, local_step: int = 0, has_swarm_model: bool = False) -> MembershipView:
+        """Joins a swarm at its start. Waits at most `swarm.start_s` for all initial peers.
+
+        Args:
+            local_step: the step at which all initial peers start. With an interval in steps, earlier rounds count as
+                done.
+            has_swarm_model: this peer already holds the swarm's model, so it skips the comparison with the first peer.
+        """
+
+    @abstractmethod
+    def join_running_swarm(self, *, own_step: int | None = None) -> int:
+        """Joins a running swarm: downloads a peer's model and takes part from a future round on.
+
+        Args:
+            own_step: the local step of a recent copy of the swarm's model that this peer already holds. None: download
+                one.
+
+        Returns:
+            The swarm's local step. This peer counts on from there, so that it finishes with the others.
+
+        Raises:
+            SwarmError: no peer answered or shared its model within `swarm.start_s`.
+        """
+
+    @abstractmethod
+    def after_step(self, local_step: int) -> list[RoundReport]:
+        """Advances averaging after a local step. Returns reports of the rounds that have ended."""
+
+    @abstractmethod
+    def start_generation(self, local_step: int, generation: int) -> list[RoundReport]:
+        """Continues from the weights that the loop has just changed, and averages only with that generation of them."""
+
+    @abstractmethod
+    def restore_from_peer(self, local_step: int, why: str) -> list[RoundReport]:
+        """Replaces this peer's diverged model by another peer's. Raises DivergedError if that is not possible."""
+
+    @abstractmethod
+    def finish_round(self, local_step: int, *, within_s: float = math.inf) -> list[RoundReport]:
+        """Waits for the round in flight and returns its report, or nothing if there is no round or it times out."""
+
+    @abstractmethod
+    def run_final_round(self, local_step: int) -> FinalResult:
+        """Averages with all peers, and leaves the swarm. Waits at most `swarm.final_s` for those that still train."""
+
+    @abstractmethod
+    def copy_averaging_state(self) -> Tensor:
+        """Returns the vector that `load_averaging_state` takes, in host memory."""
+
+    @abstractmethod
+    def load_averaging_state(self, saved: Tensor) -> None:
+        """Continues with what the rounds of a checkpoint or of another peer have left."""
+
+    @abstractmethod
+    def _final_age(self, local_step: int) -> ModelAge:
+        """Returns how much training this peer's model holds."""
