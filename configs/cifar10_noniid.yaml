@@ -5,11 +5,13 @@
 # swarm/classes_of_peers shows which. GroupNorm replaces BatchNorm, because the peers' batch statistics differ widely.
 # It has a lower rate, because GroupNorm is less stable. The source of the recipe has no figure for this setting.
 #
-# A harder split: data.shards=label_sorted. With BatchNorm: model.norm=batch.
+# A harder split: data.shards=label_sorted. With BatchNorm: model.norm=batch. With gossip: gossip.average=weights.
 swarm:
   num_peers: 8
   cpus_per_peer: 2
   gpus_per_peer: 1
+gossip:
+  average: gradients  # on such data, gossip on weights loses several points of accuracy
 data:
   name: cifar10
   root: ~/data

@@ -19,6 +19,7 @@ space:
 tune:
   variants:
     gossip: {}
+    gradients: {gossip.average: gradients}
     local_sgd: {gossip.steps: 10, gossip.delay: 0, gossip.equal_steps: true}
     diloco:
       gossip: {steps: 10, delay: 0, equal_steps: true, outer: nesterov, outer_lr: 0.7, outer_momentum: 0.9}

@@ -2,7 +2,7 @@
 # ray-gossip tune configs/tune_methods_cifar10.yaml --run-dir /shared/sweeps/methods
 #
 # The twin of tune_methods.yaml for GPUs: four peers train a ResNet-18 on CIFAR-10 over three emulated links. Each
-# method tries two learning rates, and its better one gets three seeds: about 65 trials.
+# method tries two learning rates, and its better one gets three seeds: about 75 trials.
 #
 # Your real network must be faster than the fastest link here, so one node with four or eight GPUs suits it best.
 # This recipe has not been run on a GPU. If no trial reaches the target, --resume takes another one without training.
@@ -36,6 +36,7 @@ tune:
   variants:
     gossip: {}
     pairs: {gossip.group_size: 2}
+    gradients: {gossip.average: gradients}
     local_sgd: {gossip.steps: 20, gossip.delay: 0, gossip.equal_steps: true}
     diloco:
       gossip: {steps: 50, delay: 0, equal_steps: true, outer: nesterov, outer_lr: 0.7, outer_momentum: 0.9}

@@ -233,8 +233,8 @@ class GossipConfig(Section):
 
     @property
     def has_auto_interval(self) -> bool:
-        """Whether peers choose the interval themselves."""
-        return self.steps == "auto" and self.outer == "none"
+        """Whether peers choose the interval themselves, or have none to choose."""
+        return (self.steps == "auto" and self.outer == "none") or self.averages_gradients
 
     @property
     def fixed_delay(self) -> int | None:

@@ -291,7 +291,7 @@ def check_listed_peers(config: Config) -> Iterator[Finding]:
 def check_gossip_settings(config: Config) -> Iterator[Finding]:
     """Finds gossip settings that are valid but probably unintended. A run logs these findings and starts anyway."""
     gossip, num_peers = config.gossip, config.swarm.num_peers
-    if gossip.group_size == 1 or num_peers == 1 or config.engine == "hivemind":
+    if gossip.group_size == 1 or num_peers == 1 or config.engine == "hivemind" or gossip.averages_gradients:
         return
     if gossip.seconds is not None and gossip.seconds < _MIN_ROUND_S:
         problem = f"gossip.seconds={gossip.seconds:g} is shorter than a round, which takes at least {_MIN_ROUND_S:g} s"

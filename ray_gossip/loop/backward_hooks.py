@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import contextlib
 from collections.abc import Callable, Iterator, Sequence
+from weakref import WeakSet
 
 import torch
 from torch.autograd import Variable
@@ -29,15 +30,15 @@ class BackwardHooks:
     ) -> None:
         self.is_accumulating: Callable[[], bool] | None = None
         self._averaged = averaged
-        self._ddp_models = ddp_models
+        self._ddp_models = WeakSet(ddp_models)  # a script may drop its wrapper
         self._on_backward = on_backward
         self._handles: list[RemovableHandle] = []
         self._num_open_blocks = 0  # of `no_sync`
         self._graph_task = -1  # the latest that has reached a parameter
 
-        self._wrappers = {id(each): model for model in ddp_models for each in model.parameters()}
-        self._reached = set[DistributedDataParallel | None]()  # by the current pass; None: a parameter without one
-        self._prepared = set[DistributedDataParallel]()  # to reduce the gradients of their next backward pass
+        self._wrappers = {id(each): id(model) for model in ddp_models for each in model.parameters()}
+        self._reached = set[int | None]()  # the wrappers of the current pass; None: a parameter without one
+        self._prepared = set[int]()  # those that will reduce the gradients of their next backward pass
         self._has_seen_forward = False
 
     def install(self) -> None:
@@ -83,7 +84,7 @@ class BackwardHooks:
         if torch.is_grad_enabled():
             self._has_seen_forward = True
             if model.require_backward_grad_sync:
-                self._prepared.add(model)
+                self._prepared.add(id(model))
 
     def _on_gradient(self, parameter: torch.Tensor) -> None:
         self._reached.add(self._wrappers.get(id(parameter)))
@@ -105,7 +106,7 @@ class BackwardHooks:
         if self._has_seen_forward:
             is_reduced = bool(wrappers & self._prepared)
         else:  # the script calls `forward` itself, which runs no hooks
-            is_reduced = any(each.require_backward_grad_sync for each in wrappers)
+            is_reduced = any(each.require_backward_grad_sync for each in self._ddp_models if id(each) in wrappers)
         self._prepared -= wrappers
 
         is_accumulating = self._num_open_blocks > 0 or (self.is_accumulating is not None and self.is_accumulating())

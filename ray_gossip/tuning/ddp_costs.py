@@ -1,4 +1,4 @@
-"""The calculated bytes and seconds of the baseline `ddp`, whose trial is one peer that does the work of all ranks."""
+"""The calculated bytes and seconds of the baseline `ddp`, whose trial computes DDP's updates in another way."""
 
 from __future__ import annotations
 
@@ -24,14 +24,16 @@ class DdpCosts:
 
     Attributes:
         compute_s: of a step of the slowest peer, as swarms have measured it. None if no swarm had DDP's steps.
+        is_single_peer: the trial's peer does the work of all ranks.
     """
 
     num_ranks: int
     emulate: EmulateConfig
     compute_s: float | None = None
+    is_single_peer: bool = True
 
     def apply_to(self, measurement: Measurement, state: SwarmState) -> Measurement:
-        """Returns a measurement of the single peer with DDP's costs in place of its own."""
+        """Returns a measurement of the trial with DDP's costs in place of its own."""
         step_bytes = 2 * (self.num_ranks - 1) * _gradient_bytes(state)  # of all ranks, in a ring all-reduce
         num_steps = measurement.step
         return replace(measurement, train_s=num_steps * self.step_s(state), bytes_sent=num_steps * step_bytes)
@@ -39,7 +41,9 @@ class DdpCosts:
     def step_s(self, state: SwarmState) -> float:
         compute_s = self.compute_s
         if compute_s is None:
-            compute_s = slowest_compute_s(state) / self.num_ranks * max(self.emulate.values("slowdown"), default=1.0)
+            compute_s = slowest_compute_s(state) * max(self.emulate.values("slowdown"), default=1.0)
+            if self.is_single_peer:
+                compute_s /= self.num_ranks
 
         return ddp_step_s(
             compute_s,

@@ -78,7 +78,11 @@ class SearchSpace:
     def config(self, point: Mapping[str, Any]) -> Config:
         """Returns the config at a point, which may be masked. Raises ConfigError if its values are invalid together."""
         if baseline_of(point) == "ddp":
-            return _single_peer_with_steps_of_ddp(self.config(self.swarm_point_of_ddp(point)))
+            swarm = self.config(self.swarm_point_of_ddp(point))
+            has_own_data = swarm.train.loop is not None or swarm.has_skewed_shards
+            if has_own_data and DDP_OF in point:  # a trial of an earlier version goes on as it began
+                return _swarm_with_steps_of_ddp(swarm)
+            return _single_peer_with_steps_of_ddp(swarm)
 
         values = {key: value for key, value in point.items() if key not in NO_CONFIG_KEYS}
         for key, real, masked in self._real_and_masked_secrets:
@@ -88,7 +92,7 @@ class SearchSpace:
         if baseline_of(point) == "one_peer":  # a single peer has no link, and is not the slow one
             values = {key: value for key, value in values.items() if not is_condition_key(key)} | {"emulate": {}}
         if baseline_of(point) in _BASELINES:
-            values["gossip.groups"] = None
+            values |= {"gossip.groups": None, "gossip.average": "weights"}
 
         config = configs.replace_values(self.base, values)
         config.gossip.check_groups_fit(config.swarm.num_peers)
@@ -271,8 +275,16 @@ class SearchSpace:
         return point | ({BASELINE: NO_BASELINE} if self.settings.tune.baselines else {})
 
 
+def _swarm_with_steps_of_ddp(swarm: Config) -> Config:
+    """Returns the config with which all peers average their gradients in float32."""
+    kept = {key: getattr(swarm.gossip, key) for key in ("extra_tensors", "max_pause_s", "allreduce_s")}
+    gossip = {"average": "gradients", "compression": "none", **kept}
+    values = {"swarm.min_peers": None, "train.loss_spike": None, "engine": "gossip"}
+    return configs.replace_values(swarm, values | {"gossip": gossip, "faults": {}, "emulate": {}})
+
+
 def _single_peer_with_steps_of_ddp(swarm: Config) -> Config:
-    """Returns the config with which one peer accumulates the batches of all."""
+    """Returns the config with which one peer accumulates the batches of all, and so needs only its own GPUs."""
     accumulate = swarm.train.accumulate * swarm.swarm.num_peers
     values = {"swarm.num_peers": 1, "swarm.min_peers": None, "train.accumulate": accumulate, "engine": "gossip"}
     return configs.replace_values(swarm, values | {"gossip": {}, "faults": {}, "emulate": {}})

@@ -104,7 +104,7 @@ def _ranking_table(report: Report, condition: dict[str, Any]) -> Table:
         is_best = condition["best"] is not None and name == condition["best"]["trial"]
         trials = [metrics_by_trial[trial] for trial in each["trials"]]
         trials = [metrics for metrics in trials if metrics.get("finished")] or [each["mean"]]
-        trials = [] if each["baseline"] == "ddp" else trials  # its single peer has nobody to average with
+        trials = [] if each["baseline"] == "ddp" else trials  # its rounds, if it has any, are not DDP's
         cells = [
             ("trial", name + "*" * is_best + "+" * (name in report["pareto"])),
             ("setting", label_with_values(each["label"], each["values"])),

@@ -116,10 +116,11 @@ class TuneConfig(Section):
     """The test loss to reach, instead of an accuracy. For a train.loop, it is a value of the first min:NAME in
     `objectives`, or else of its metric loss."""
     baselines: tuple[Baseline, ...] = ()
-    """Extra trials with the config's own values, which are never stopped early. ddp: one peer that accumulates the
-    batches of all, and so computes DDP's updates; its bytes and seconds are calculated, and with `variants` it tries
-    the swept values too. all: one group of all peers. no_averaging: peers train alone until the end. hivemind:
-    engine=hivemind. one_peer: a single peer with its own batch, on all data."""
+    """Extra trials with the config's own values, which are never stopped early. ddp: computes DDP's updates, on one
+    peer that accumulates the batches of all, or for an own loop or skewed shards on peers that average gradients. Its
+    bytes and seconds are calculated, and with `variants` it tries the swept values too. all: one group of all peers.
+    no_averaging: peers train alone until the end. hivemind: engine=hivemind. one_peer: a single peer with its own
+    batch, on all data."""
     seeds: int = Field(3, ge=1, le=100)
     """The three leading settings, the best of each variant or else the config's own, and the baselines end up with
     this many seeds each, so that the report can tell a gain from noise. A `grid` of `seed` in the space replaces these
@@ -237,11 +238,6 @@ class SweepConfig(Config):
             raise ValueError(
                 f"tune.objectives={affected[0]} needs the built-in evaluation, which train.loop replaces; name a "
                 "metric that the loop reports, such as tune.objectives=max:accuracy"
-            )
-        if "ddp" in self.tune.baselines:
-            raise ValueError(
-                "tune.baselines=ddp enlarges the batch of the built-in loop, and cannot do that in a train.loop; leave "
-                "it out, and compare with swarm.num_peers=1 and a larger batch in train.loop_args"
             )
         if scheduler == "pbt":
             raise ValueError("tune.scheduler=pbt cannot copy the state of a train.loop; use asha, median or none")

@@ -93,7 +93,8 @@ class SwarmTrial(tune.Trainable):
         self._ddp: DdpCosts | None = None
         if baseline_of(config) == "ddp":
             ranks = sweep.config(sweep.swarm_point_of_ddp(config))
-            self._ddp = DdpCosts(ranks.swarm.num_peers, ranks.emulate, config.get(COMPUTE_S))
+            is_single_peer = sweep.config(config).swarm.num_peers == 1
+            self._ddp = DdpCosts(ranks.swarm.num_peers, ranks.emulate, config.get(COMPUTE_S), is_single_peer)
         self._step_size = own_config.train.eval_every / self._config.train.eval_every  # in steps of the sweep
 
     def load_checkpoint(self, checkpoint: Any) -> None:

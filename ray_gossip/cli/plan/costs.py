@@ -61,6 +61,8 @@ def describe_peer(
     """
     if is_sharded and config.processes_per_peer == 1:
         raise ConfigError("--sharded needs several ranks: set swarm.gpus_per_peer, or swarm.processes_per_peer")
+    if is_sharded and config.gossip.averages_gradients:
+        raise ConfigError("gossip.average=gradients does not work with a sharded model: leave it or --sharded out")
     has_gpu = config.swarm.gpus_per_peer > 0
     return replace(
         conditions,

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import math
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from functools import partial
 from statistics import fmean
 from typing import TYPE_CHECKING, NamedTuple
@@ -13,6 +13,7 @@ from ray_gossip.config import Config, GossipConfig
 from ray_gossip.errors import ConfigError, DataError
 from ray_gossip.mixing import Forecast, OuterMomentum, forecast
 from ray_gossip.mixing.ddp_time import ddp_step_s
+from ray_gossip.mixing.gradient_bits import do_four_bits_pay
 from ray_gossip.mixing.pace import (
     Pace,
     PaceChoices,
@@ -26,6 +27,7 @@ if TYPE_CHECKING:
 
 MIN_ROUND_S = 0.001  # a round with a tiny model: `benchmarks/wire.py`
 _SETTLING_TURNS, _SETTLED_TURNS = 40, 9  # simulated rounds of each group: in all, and those that count
+_SAMPLES_WITH_GRADIENT_BITS = {4: 1.1, 2: 1.5}  # with Adam, relative to DDP: estimates from the loss of a small GPT
 _REPLACEMENT_S = 6.0  # until the replacement of a lost peer trains: `benchmarks/chaos.py`
 
 
@@ -117,6 +119,7 @@ class Prediction:
     """The prediction for one group size."""
 
     num_peers: int
+    average: str = "weights"
     schedule: str
     group_size: int
     mixing: Forecast
@@ -253,6 +256,31 @@ def _choose_pace(gossip: GossipConfig, conditions: Conditions, mixing: Forecast)
     )
 
 
+def _predict_gradients(gossip: GossipConfig, conditions: Conditions, *, bits: int | None) -> Prediction:
+    """Such a round costs as much as one of weights in a single group, for which every step waits."""
+
+    def predict_with(bits: int) -> Prediction:
+        waiting = GossipConfig(steps=1, delay=0, schedule="all", compression="8bit" if bits < 32 else "none")
+        return predict(waiting, conditions.num_peers, replace(conditions, has_adam=False), compression=(bits, 1.0))
+
+    is_auto = gossip.compression == "auto"
+    found = predict_with(bits or (8 if is_auto else gossip.bits))
+    if is_auto and bits is None:
+        fewer = predict_with(4)
+        if do_four_bits_pay(compute_s=conditions.step_s, eight_bits_s=found.round_s, four_bits_s=fewer.round_s):
+            found = fewer
+
+    samples = _SAMPLES_WITH_GRADIENT_BITS.get(found.bits, 1.0) if conditions.has_adam else 1.0
+    return replace(
+        found,
+        average="gradients",
+        distance=(0.0, 0.0),
+        rounds_lost=0.0,  # they are repeated
+        samples_to_loss=samples,
+        time_to_loss=found.time_to_loss * samples / found.samples_to_loss,
+    )
+
+
 def predict(
     gossip: GossipConfig, group_size: int, conditions: Conditions, *, compression: tuple[int, float] | None = None
 ) -> Prediction:
@@ -261,6 +289,9 @@ def predict(
     Args:
         compression: the bits and the fragment share, if a run has shown them.
     """
+    if gossip.averages_gradients:
+        return _predict_gradients(gossip, conditions, bits=compression[0] if compression else None)
+
     outer = None
     if gossip.outer != "none":
         nesterov = gossip.outer == "nesterov"

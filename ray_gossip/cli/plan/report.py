@@ -40,8 +40,8 @@ def print_plan(config: Config, conditions: Conditions, *, plot: Path | None, str
         plot: an image file in a format that matplotlib supports, such as .png or .svg.
 
     Returns:
-        A dict with `answer`, `conditions`, `yours`, `others`, `peer_per_node` and `advice`. It may hold infinite
-        values, which JSON lacks.
+        A dict with `answer`, `conditions`, `yours`, `others`, `gradients`, `peer_per_node` and `advice`. It may hold
+        infinite values, which JSON lacks.
 
     Raises:
         ConfigError: the plot cannot be written.
@@ -53,6 +53,13 @@ def print_plan(config: Config, conditions: Conditions, *, plot: Path | None, str
     possible = range(gossip.min_group_size, conditions.num_peers)
     sizes = [size for size in _GROUP_SIZES if size in possible and (size != yours.group_size or gossip.groups)]
     grouped = gossip.model_copy(update={"schedule": "grid"} if gossip.schedule == "all" else {"groups": None})
+    gradients = yours
+    if gossip.averages_gradients:
+        grouped = GossipConfig()
+        sizes = sorted({*sizes, min(grouped.group_size, conditions.num_peers)})
+    elif conditions.num_shards == 1:
+        of_model = dataclasses.replace(conditions, state_bytes=conditions.state_bytes / (1 + gossip.average_momentum))
+        gradients = predict(GossipConfig(average="gradients"), conditions.num_peers, of_model)
     others = [predict(grouped, size, conditions) for size in sizes]
     columns = sorted([yours, *others], key=lambda each: each.group_size)
     per_node = _predict_peer_per_node(config, conditions)
@@ -67,6 +74,8 @@ def print_plan(config: Config, conditions: Conditions, *, plot: Path | None, str
     if plot is not None:
         _save_plot(plot, columns, yours, conditions)
     answer = _answer(gossip, yours, others, conditions)
+    if gradients is not yours:
+        columns.append(gradients)
     stream.write(f"{answer}\n\n")
     _print_predictions(columns if per_node is None else [*columns, per_node], yours, conditions, stream)
     if plot is not None:
@@ -78,6 +87,7 @@ def print_plan(config: Config, conditions: Conditions, *, plot: Path | None, str
         "conditions": dataclasses.asdict(conditions),
         "yours": dataclasses.asdict(yours),
         "others": [dataclasses.asdict(each) for each in others],
+        "gradients": dataclasses.asdict(gradients) if gradients.average == "gradients" else None,
         "peer_per_node": None if per_node is None else dataclasses.asdict(per_node),
         "advice": [*warnings, *notes],
     }
@@ -91,18 +101,21 @@ def _answer(gossip: GossipConfig, yours: Prediction, others: Sequence[Prediction
     if not _converges(gossip, yours):
         return f"{where}, these settings do not train one model: see the warnings."
 
+    method = "averaging gradients" if gossip.averages_gradients else "gossip"
     if yours.time_to_loss > _NEGLIGIBLE_SLOWDOWN:
-        verdict = f"DDP reaches a given loss about {yours.time_to_loss:,.1f} times sooner than gossip"
+        verdict = f"DDP reaches a given loss about {yours.time_to_loss:,.1f} times sooner than {method}"
     elif yours.time_to_loss < 1 / _NEGLIGIBLE_SLOWDOWN:
-        verdict = f"gossip reaches a given loss about {1 / yours.time_to_loss:,.1f} times sooner than DDP"
+        verdict = f"{method} reaches a given loss about {1 / yours.time_to_loss:,.1f} times sooner than DDP"
     else:
-        verdict = "gossip and DDP reach a given loss in about the same time"
+        verdict = f"{method} and DDP reach a given loss in about the same time"
 
     best = min((each for each in (yours, *others) if _converges(gossip, each)), key=lambda each: each.time_to_loss)
     if yours.time_to_loss <= _NEGLIGIBLE_SLOWDOWN * best.time_to_loss:
         return f"{where}, {verdict}."
     keys = f"gossip.group_size={best.group_size}"
-    if best.schedule != yours.schedule:
+    if gossip.averages_gradients:
+        keys = f"gossip.average=weights {keys}"
+    elif best.schedule != yours.schedule:
         keys += f" gossip.schedule={best.schedule}"
     return f"{where}, {verdict}. With {keys}, gossip takes {1 - best.time_to_loss / yours.time_to_loss:.0%} less time."
 
@@ -141,6 +154,8 @@ def compare_run_with_plan(
         ConfigError: there is no such run, it is too short, or its settings cannot be predicted.
     """
     config = read_run_config(run_dir)
+    if config.gossip.averages_gradients:
+        raise ConfigError(f"--run compares how well weights mix, but {run_dir} has averaged gradients: plan its config.yaml")
     actual = measure_run(run_dir, bytes_per_s=bytes_per_s, peers_per_node=peers_per_node)
     check_can_predict(config, actual.there.num_peers)
     group_size = _largest_group_size(config, actual.there)
@@ -174,7 +189,7 @@ def compare_run_with_plan(
 
 def _largest_group_size(config: Config, conditions: Conditions) -> int:
     """Returns the size of the largest group."""
-    if config.gossip.schedule == "all":
+    if config.gossip.schedule == "all" or config.gossip.averages_gradients:
         return conditions.num_peers
     return min(config.gossip.resolved_group_size, conditions.num_peers)
 
@@ -299,10 +314,11 @@ def _print_predictions(columns: list[Prediction], yours: Prediction, conditions:
         f"A peer has {_describe_processors(conditions)}. The costs of a round were {conditions.costs.source}.\n\n"
     )
     has_peer_per_node = columns[-1].num_peers != yours.num_peers
-    has_other_schedule = any(each.schedule != yours.schedule for each in columns)
+    has_other_schedule = len({each.schedule for each in columns if each.average == "weights"}) > 1
     rows = {
         **({"swarm.num_peers": [f"{each.num_peers:,}" for each in columns]} if has_peer_per_node else {}),
         "gossip.group_size": [f"{each.group_size}{' (yours)' if each is yours else ''}" for each in columns],
+        "gossip.average": [each.average for each in columns],
         **({"gossip.schedule": [each.schedule for each in columns]} if has_other_schedule else {}),
         "rounds to consensus": [_format_rounds_to_consensus(each) for each in columns],
         "spread left after a round": [_format_contraction(each) for each in columns],

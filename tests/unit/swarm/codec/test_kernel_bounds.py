@@ -78,6 +78,11 @@ def calls_on_blocks(memory, bits):
     yield "sketch_change", sent, answer, False, sample, num_sampled, memory.floats(2 * BLOCK)
     yield "apply", *tensors, memory.floats(padded), sent, answer, 1.0
 
+    whole = memory.noise(num_rows * all_stripes * block_bytes)
+    whole = memory.holding(FRAGMENT.pack(whole, bits, 0, all_stripes, all_stripes))
+    yield "encode_gradients", *tensors, memory.floats(padded) if bits < 32 else None, whole
+    yield "decode_gradients", *tensors, whole
+
 
 def calls_on_floats(memory, size):
     """Yields the same for statistics and second moments."""
