@@ -8,7 +8,7 @@ FOR_USERS = {
     *("step", "saw", "report", "leave", "checkpoint", "state_dict", "resumed", "generation", "start_generation"),
     *("loader", "eval_loader", "sampler", "shard_of", "follow_progress", "swarm_progress"),
     *("model", "device", "rank", "peer_index", "world_size", "multiaddrs", "earlier", "has_left", "final"),
-    *("local_step", "log_dir", "samples", "train_s", "rounds", "bytes_sent", "is_leader"),
+    *("local_step", "log_dir", "no_sync", "samples", "train_s", "rounds", "bytes_sent", "is_leader"),
 }
 
 

@@ -155,7 +155,9 @@ def compare_run_with_plan(
     """
     config = read_run_config(run_dir)
     if config.gossip.averages_gradients:
-        raise ConfigError(f"--run compares how well weights mix, but {run_dir} has averaged gradients: plan its config.yaml")
+        raise ConfigError(
+            f"--run compares how well weights mix, but {run_dir} has averaged gradients: plan its config.yaml"
+        )
     actual = measure_run(run_dir, bytes_per_s=bytes_per_s, peers_per_node=peers_per_node)
     check_can_predict(config, actual.there.num_peers)
     group_size = _largest_group_size(config, actual.there)

@@ -225,7 +225,7 @@ class StalledStepsDetector(RoundDetector):
     def has_symptom(self, report: RoundReport) -> bool | None:
         previous = self.previous_reports.get(report.peer_index)
         is_self_limiting = self.gossip.has_auto_interval and self.gossip.fixed_delay is None  # it may choose the limit
-        if is_self_limiting or previous is None or report.outcome != "averaged":
+        if is_self_limiting or self.gossip.averages_gradients or previous is None or report.outcome != "averaged":
             return None
         lost_s = report.blocked_s - (report.awaited_s or 0.0)  # cheaper rounds would not speed up a slow peer
         return lost_s > 0.25 * (report.wall_time - previous.wall_time) / self.num_rounds_since(previous, report)

@@ -9,7 +9,6 @@ from dataclasses import replace
 import pytest
 
 from ray_gossip import cli, config
-from ray_gossip.errors import ConfigError
 from ray_gossip.tuning import sweep as sweeps
 from ray_gossip.tuning.outcome import Outcome
 from ray_gossip.tuning.points import is_spared
@@ -146,9 +145,12 @@ def test_sweep_of_earlier_version_continues_without_repeats(tmp_path):
     assert pickle.loads(pickle.dumps(replace(sweep))).seeds == ()
 
 
-def test_ddp_baseline_is_refused_for_own_loop():
-    with pytest.raises(ConfigError, match=r"baselines=ddp .* cannot do that in a train\.loop"):
-        sweeps.load(None, ["train.loop=a:b", "tune.objectives=min:loss", "tune.baselines=ddp"])
+@pytest.mark.parametrize("words", [["train.loop=a:b", "tune.objectives=min:loss"], ["data.shards=dirichlet"]])
+def test_ddp_baseline_averages_gradients_if_peers_have_their_own_data(words):
+    sweep = sweeps.load(None, [*words, "tune.baselines=ddp", "gossip.steps=20", "emulate.mbit_per_s=1"])
+    ddp = sweep.config(*sweep.baseline_points())
+    assert (ddp.gossip.average, ddp.gossip.bits, ddp.swarm.num_peers) == ("gradients", 32, 4)
+    assert not ddp.emulate.is_enabled
 
 
 def test_group_size_that_equals_the_default_is_not_run_twice():
