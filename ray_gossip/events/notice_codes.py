@@ -59,7 +59,8 @@ NoticeCode = Literal[
     "missed_delay",  # a mean was applied later than `gossip.delay` asks for
     "rescaled",  # which steps get the gain
     "plain_mean",  # most steps get no gain, although the optimizer needs that
-    "gradient_clip",  # a clip shortens most steps
+    "gradient_clip",  # a clip acts on each peer's own gradient
+    "sparse_gradients",  # an optimizer normalizes sparse gradients, so rare rows move less than under DDP
     "weak_decay",  # weight decay misses the steps without a gradient
     "missed_rounds",  # a peer is far behind, and drops its own latest steps
     "slow_peer",  # a peer is much slower than the others
@@ -76,6 +77,9 @@ NoticeCode = Literal[
     "unaveraged_tensors",  # training changes tensors that are not averaged
     "loaded_weights",  # averaging changes the weights that the loop has loaded
     "late_means",  # a model that the script saves within its loop lacks the others' latest steps
+    "own_validation",  # each rank validates its own model, so ranks may decide differently
+    "uneven_collectives",  # a rank stands still after it has reached a collective with fewer steps than the others
+    "dropped_wrapper",  # the script trains on without its `GossipDataParallel`, so the peer has left
     "new_leader",  # rank 0 has gone, so another peer must save the model
     "unsharded_data",  # all peers train on the whole data set
     "stream_order",  # peers may read a stream in different orders

@@ -24,8 +24,9 @@ from numpy.typing import NDArray
 from ray_gossip.config.gossip import RARE_INTERVAL
 from ray_gossip.mixing.update_samples import Comparison
 
-# Classes of torch.optim. Not Adagrad or Rprop: their step size depends on how often this peer has updated a tensor.
-NORMALIZING_OPTIMIZERS = ("Adam", "AdamW", "Adamax", "NAdam", "RAdam", "SparseAdam", "Adafactor", "Muon", "RMSprop")
+# Classes of torch.optim. Not Rprop, whose step size depends on how often this peer's gradient has changed its sign.
+_ADAM_FAMILY = ("Adam", "AdamW", "Adamax", "NAdam", "RAdam", "SparseAdam")
+NORMALIZING_OPTIMIZERS = (*_ADAM_FAMILY, "Adafactor", "Adagrad", "Muon", "RMSprop")
 
 _MAX_PEERS = 64  # the estimate of the agreement has an error of about 1 / 64, so a larger N would only amplify that
 _FREQUENT_INTERVAL = 2
@@ -74,6 +75,7 @@ class GainEstimator:
         strength: float | Vector = 1.0,
         intermittent: Mapping[int, float] | None = None,
         with_eps_under_root: Sequence[int] = (),
+        moment_ratios: Mapping[int, float] | None = None,
     ) -> tuple[Vector, Vector]:
         """Returns each tensor's gain, and how many times a step should apply its weight decay.
 
@@ -85,6 +87,7 @@ class GainEstimator:
             intermittent: the tensors that this peer uses in some steps only, so that their n varies by chance. Each has
                 its `OptimizerGroup.divisor_bias`.
             with_eps_under_root: the tensors whose linear share is a share of the divisor's square.
+            moment_ratios: see `LoadedMoments`.
         """
         intermittent = intermittent or {}
         sums, num_peers = self._sums, min(num_peers, _MAX_PEERS)
@@ -110,6 +113,8 @@ class GainEstimator:
         gains = 1 / ((1 - linear_shares) * mean_length + linear_shares)
         for index in with_eps_under_root:
             gains[index] = ((1 - linear_shares[index]) * mean_length[index] ** 2 + linear_shares[index]) ** -0.5
+        for index, ratio in (moment_ratios or {}).items():  # too small a divisor has lengthened the step already
+            gains[index] = max(1.0, gains[index] * ratio**0.5)
         return 1 + strength * (gains - 1), (1 + strength * (dilution - 1)).astype(np.float32)
 
     def _estimate_use(self, intermittent: list[int]) -> Vector:

@@ -9,7 +9,6 @@ from ray_gossip.state.optimizers.optimizer_steps import ParameterStatus
 from ray_gossip.state.training_state import TrainingState
 
 _MAX_NAMES = 3
-_MIN_BETA2 = 0.999  # with a lower beta2, the peers' second moments drift apart faster than rounds average them
 _UNSEEN = (
     "no optimizer's step has updated them in this peer: another peer may train them, but a step in a CUDA graph or "
     "without an optimizer is not rescaled"
@@ -26,7 +25,7 @@ class MeanReasons:
         rescaled, linear: the indices of the parameters that can get a gain, and of those that need none.
         plain: the indices of the other parameters, by the reason why they get none.
         weakly_decayed: the parameters that miss their weight decay in the steps in which they have no gradient.
-        with_own_divisors: the names of rescaled optimizers whose second moments differ if the peers' data do.
+        sparse: the rescaled parameters that have sparse gradients, by the name of their optimizer.
     """
 
     def __init__(self, state: TrainingState, *, within_steps: int, repeated: Collection[int] = ()) -> None:
@@ -35,8 +34,7 @@ class MeanReasons:
         self._sizes = [each.numel() * each.requires_grad for each in parameters]
         self.rescaled, self.linear, self.weakly_decayed = list[int](), list[int](), list[int]()
         self.plain = defaultdict[str, list[int]](list)
-        self.with_own_divisors = set[str]()
-        self.has_declared = False
+        self.sparse = defaultdict[str, list[int]](list)
         for index, status in enumerate(steps.describe_parameters(parameters, within_steps=within_steps)):
             if not self._sizes[index]:
                 continue
@@ -47,13 +45,8 @@ class MeanReasons:
             (self.linear if group.is_linear else self.rescaled).append(index)
             if group.has_coupled_decay and status.is_partly_used:
                 self.weakly_decayed.append(index)
-            self.has_declared |= group.is_declared
-            moment = steps.second_moment(parameters, index)
-            if group.is_normalized and moment is None:
-                self.with_own_divisors.add(group.name)
-            elif moment is not None:  # early in a run, a second moment changes as fast as with a low beta2
-                when = f"at beta2 below {_MIN_BETA2}" if moment.beta2 < _MIN_BETA2 else "early in a run"
-                self.with_own_divisors.add(f"{group.name} {when}")
+            if id(parameters[index]) in group.sparse_ids:
+                self.sparse[group.name].append(index)
 
     def describe(self, indices: Sequence[int]) -> str:
         """Returns the share of these parameters, and their names."""

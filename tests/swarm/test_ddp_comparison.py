@@ -17,11 +17,12 @@ from torch import distributed, nn
 from torch.nn.parallel import DistributedDataParallel
 
 from ray_gossip import GossipDataParallel
-from ray_gossip.loop.saving_notices import LATE_MEANS
 from tests.swarm.torch_jobs import run_job
 
 NUM_EPOCHS, NUM_STEPS, STEP_S = 3, 60, 0.02
-NOISE, EXPLAINED_GAP = 0.02, 0.07  # shares of the loss; the latter is allowed if the run has printed the cause
+# Shares of the loss. They follow from the scenario alone, and never from what the run prints.
+NOISE = 0.02
+ADAMW_GAP = 0.07  # on ranks with different data, its steps are shorter than DDP's
 
 
 class Habits(NamedTuple):
@@ -136,10 +137,9 @@ def compare_with_ddp(habits, **options):
 
 
 def assert_loss_of_ddp(habits, **options):
-    (final, saved), printed = compare_with_ddp(habits, **options)
-    has_short_steps = habits.optimizers == "AdamW" and "shorter than DDP's if the peers' data differ" in printed
-    assert final == pytest.approx(1, abs=EXPLAINED_GAP if has_short_steps else NOISE)
-    assert saved == pytest.approx(final, abs=EXPLAINED_GAP if LATE_MEANS in printed else NOISE)
+    (final, saved), _ = compare_with_ddp(habits, **options)
+    assert 1 - NOISE <= final <= 1 + (ADAMW_GAP if habits.optimizers == "AdamW" else NOISE)
+    assert saved == pytest.approx(final, abs=NOISE)
 
 
 def test_script_with_pauses_slow_rank_and_skipped_steps_has_loss_of_ddp():
@@ -163,5 +163,5 @@ def test_script_with_collectives_has_loss_of_ddp_with_other_settings(gossip):
 @pytest.mark.slow
 def test_without_equal_steps_loss_is_worse_and_run_says_what_it_did():
     ratios, printed = compare_with_ddp(Habits(slowdown=5), config={"gossip": {"equal_steps": False}})
-    assert ratios[0] > 1 + EXPLAINED_GAP
+    assert ratios[0] > 1 + ADAMW_GAP
     assert "the final average leaves out peers 0, 1" in printed

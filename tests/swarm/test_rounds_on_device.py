@@ -125,7 +125,8 @@ def train_with_gain(device, *, is_on_host=False):
         optimizer.step()
     num_waits, sampler = torch.sim.counts["waits"], state.step_gain.sampler
     state.read_state(weights := torch.empty(905))
-    return weights.tolist(), sampler.take_updates(untrained=()), sampler.take_linear_shares(), num_waits
+    shares = {position: divisor.linear_share() for position, divisor, _ in sampler.take_divisors()}
+    return weights.tolist(), sampler.take_updates(untrained=()), shares, num_waits
 
 
 def check_gain_equals_that_of_the_cpu_and_does_not_wait():

@@ -1,24 +1,37 @@
-"""Detects a clip of the gradients' norm that is active in most steps. It never waits for the device.
+"""Detects a clip of the gradients' norm that acts. It never waits for the device.
 
-Such a clip normalizes SGD's updates, so their mean is shorter than DDP's update. A gain cannot correct that: DDP's
-smaller gradient may or may not reach the limit, and a peer does not see the norm before the clip.
+Each peer clips its own gradient. So a rare sample is clipped that DDP's mean would have diluted, and SGD's steps are
+shorter than DDP's. A gain cannot correct either, because a peer does not see the norm before the clip.
 """
 
 from __future__ import annotations
 
 from collections import deque
+from typing import NamedTuple
 
 import numpy as np
 import torch
+from numpy.typing import NDArray
 from torch.optim import Optimizer
 
 from ray_gossip.state.tensors.device import HostCopy, is_capturing_graph, without_cpu_autocast
 from ray_gossip.state.tensors.tensor_memory import is_plain
 
-_NUM_SAMPLES, _MIN_CLIPPED = 16, 12
-_FIRST_INTERVAL, _INTERVAL = 3, 61  # steps; the first samples must be ready for the first notice
+_NUM_SAMPLES = 128
+_FIRST_STEPS, _INTERVAL = 60, 61  # all of the first steps are sampled, to be ready for the first notice
 _TOLERANCE = 1e-3  # of a clipped norm, for the rounding in long sums
-_MAX_VARIANCE_RATIO = 0.05  # it is about 1 for independent tensors, and higher for real ones without a clip
+
+
+class _Evidence(NamedTuple):
+    """What shows a clip: several of the latest samples have the largest norm, although their tensors' norms vary."""
+
+    num_samples: int
+    min_clipped: int
+    max_variance_ratio: float  # it is about 1 for independent tensors, and higher for real ones without a clip
+
+
+# The largest few of many norms are close to each other by chance, so they must agree much better.
+_FREQUENT_CLIP, _RARE_CLIP = _Evidence(16, 12, 0.05), _Evidence(_NUM_SAMPLES, 6, 3e-4)
 
 
 class ClipDetector:
@@ -32,8 +45,7 @@ class ClipDetector:
     def count_step(self) -> bool:
         """Returns whether this step should be sampled."""
         self._num_steps += 1
-        interval = _FIRST_INTERVAL if self._num_steps <= _NUM_SAMPLES * _FIRST_INTERVAL else _INTERVAL
-        return self._num_steps % interval == 0
+        return self._num_steps <= _FIRST_STEPS or self._num_steps % _INTERVAL == 0
 
     @torch.no_grad()
     def sample(self, optimizer: Optimizer) -> None:
@@ -51,18 +63,21 @@ class ClipDetector:
             self._samples.append(HostCopy(torch.stack(padded)))
 
     def active_limit(self) -> float | None:
-        """Returns the norm to which most of the latest samples were clipped, or None."""
+        """Returns the norm to which several of the latest samples were clipped, or None."""
         samples = [each.result().double().numpy() for each in self._samples if each.has_arrived]
         samples = [each for each in samples if len(each) == len(samples[-1]) and np.isfinite(each).all()]
-        if len(samples) < _MIN_CLIPPED:
+        return self._find_limit(samples, _FREQUENT_CLIP) or self._find_limit(samples, _RARE_CLIP)
+
+    def _find_limit(self, samples: list[NDArray[np.float64]], evidence: _Evidence) -> float | None:
+        if len(samples) < evidence.min_clipped:
             return None
 
-        squares = np.square(samples)  # [samples, tensors]
+        squares = np.square(samples[-evidence.num_samples :])  # [samples, tensors]
         norms = np.sqrt(squares.sum(axis=1))
         clipped = squares[norms >= (1 - self._tolerance) * norms.max()]
-        if len(clipped) < _MIN_CLIPPED:
+        if len(clipped) < evidence.min_clipped:
             return None
 
         # The norm of many noisy values is steady too. But only a clip makes one tensor shrink when another grows.
-        is_held = clipped.sum(axis=1).var() < _MAX_VARIANCE_RATIO * clipped.var(axis=0).sum()
-        return float(np.median(norms)) if is_held else None
+        is_held = clipped.sum(axis=1).var() < evidence.max_variance_ratio * clipped.var(axis=0).sum()
+        return float(np.median(clipped.sum(axis=1)) ** 0.5) if is_held else None

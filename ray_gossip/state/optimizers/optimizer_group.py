@@ -18,6 +18,7 @@ from torch.optim import Optimizer
 from ray_gossip.state.optimizers.known_optimizers import StepRule, find_step_rule, library_name
 
 _RMSPROP_TF, _ADABELIEF = "timm.optim.RMSpropTF", "timm.optim.AdaBelief"
+_ADAGRAD, _RMSPROP = "torch.optim.Adagrad", "torch.optim.RMSprop"
 _RECTIFIED = ("torch.optim.RAdam", "timm.optim.RAdamLegacy")
 _FORGOTTEN_START = 1e-14  # less than the squares of gradients
 _MAX_BIAS = 1 - 1e-9  # the gain divides by the rest
@@ -53,6 +54,7 @@ class Divisor(NamedTuple):
     includes_eps: bool = False  # `values` already contain eps, so the step does not add it
     is_rectified: bool = False  # as RAdam's
     floor: float | None = None  # if set, it divides by `sqrt(values + eps)`, and this much of `values` is no gradient
+    retention: Any = None  # the share of `values` that a step keeps, if they are known to add up squared gradients
 
     def linear_share(self) -> float:
         """Returns the share of `eps` in the divisor, weighted by the squared updates. It needs values on the host."""
@@ -85,6 +87,7 @@ class OptimizerGroup:
         is_linear: the plain mean of its updates is DDP's update.
         missing_key: a key that the declared formula of the weight decay names, but the group lacks. Usually empty.
         has_eps_under_root: its `Divisor` has a `floor`.
+        sparse_ids: of the parameters whose sparse gradients it has normalized.
     """
 
     def __init__(self, optimizer: Optimizer, group: Mapping[str, Any], declared: Mapping[str, str]) -> None:
@@ -104,10 +107,13 @@ class OptimizerGroup:
         self.is_linear = self.rule.kind == "linear"
         self.is_normalized = self.rule.kind == "normalized" and not self.missing_key
         self.has_second_moments = parent_rule.has_second_moments and "betas" in group
-        self.has_eps_under_root = self._library_name in (_RMSPROP_TF, _ADABELIEF)
+        has_initial_sum = self._library_name == _ADAGRAD and bool(group["initial_accumulator_value"])
+        self.has_eps_under_root = has_initial_sum or self._library_name in (_RMSPROP_TF, _ADABELIEF)
 
         self.options = {**group, "params": ()}
         self.stepped_at = -1  # the local step in which the group has last stepped
+        self.num_steps = 0
+        self.sparse_ids = set[int]()
         self.ever_skipped_ids = set[int]()  # of the parameters that had no gradient
         self.always_skipped_ids = {*self.parameter_ids}
 
@@ -124,10 +130,13 @@ class OptimizerGroup:
 
     def record_step(self, group: Mapping[str, Any], local_step: int, ids_with_gradient: set[int]) -> None:
         self.stepped_at = local_step
+        self.num_steps += 1
         self.options = {**group, "params": ()}
         skipped_ids = {id(each) for each in group["params"] if each.grad is None} - ids_with_gradient
         self.ever_skipped_ids |= skipped_ids
         self.always_skipped_ids &= skipped_ids
+        if self.is_normalized and not self.has_second_moments:  # Adam refuses sparse gradients
+            self.sparse_ids |= {id(each) for each in group["params"] if each.grad is not None and each.grad.is_sparse}
 
     def decay_factor(self, group: Mapping[str, Any], rule: StepRule) -> float | Tensor:
         """Returns the factor by which the next step will decay the parameters. It does not wait for the device."""
@@ -156,24 +165,30 @@ class OptimizerGroup:
         state, eps = self._state_of(parameter), self.options.get("eps")
         if self._library_name == "torch.optim.Adafactor" and state and eps:
             return Divisor(state.get("row_var", state.get("variance")), eps[0] or torch.finfo(parameter.dtype).eps)
-        if self._library_name == "torch.optim.Adagrad" and (initial := self.options["initial_accumulator_value"]):
-            return Divisor(state["sum"], initial, power=1.0, includes_eps=True)
+        if self._library_name == _ADAGRAD and state:
+            floor = self.options["initial_accumulator_value"] or None
+            return Divisor(state["sum"], eps, step=state["step"], floor=floor, retention=1.0)
+        if self._library_name == _RMSPROP and state:
+            return Divisor(state["square_avg"], eps, step=state["step"], retention=self.options["alpha"])
         if eps is None or not _is_number(eps):
             return None
         if state and (divisor := self._timm_divisor(state, eps)) is not None:
             return divisor
         if (moment := self.second_moment(parameter)) is not None:
             values = state.get("max_exp_avg_sq", moment.values)
-            return Divisor(values, eps, moment.beta2, moment.step, is_rectified=self._library_name in _RECTIFIED)
+            is_rectified = self._library_name in _RECTIFIED
+            return Divisor(values, eps, moment.beta2, moment.step, is_rectified=is_rectified, retention=moment.beta2)
         if self._library_name == "torch.optim.Adamax" and state:
             return Divisor(state["exp_inf"], eps, power=1.0, includes_eps=True)
         squares = next((state[key] for key in ("square_avg", "exp_avg_sq", "sum") if key in state), None)
         return Divisor(squares, eps) if squares is not None and _is_like(squares, parameter) else None
 
     def divisor_bias(self, parameter: Tensor) -> float:
-        """Returns the weight that the initial zeros still have in RMSprop's divisor. The others correct that bias."""
+        """Returns the weight that the initial zeros still have in the divisor. Most optimizers correct that bias."""
+        if self._library_name == _ADAGRAD:  # a sum grows as an average does that has only just begun
+            return _MAX_BIAS
         step = self._state_of(parameter).get("step")
-        if self._library_name != "torch.optim.RMSprop" or step is None or not getattr(step, "is_cpu", True):
+        if self._library_name != _RMSPROP or step is None or not getattr(step, "is_cpu", True):
             return 0.0
         return min(math.pow(self.options["alpha"], step), _MAX_BIAS)
 
@@ -192,7 +207,9 @@ class OptimizerGroup:
             beta2 = options["betas"][1]
             return Divisor(state["exp_avg_var"], 0.0, floor=eps * (1 - beta2 ** state["step"]) / (1 - beta2))
         if name in ("timm.optim.Lamb", "timm.optim.Adan") and options.get("bias_correction", True):
-            return Divisor(state["exp_avg_sq"], eps, options["betas"][-1], options.get("step", 1))
+            beta2 = options["betas"][-1]
+            retention = beta2 if name == "timm.optim.Adan" else None  # Lamb's trust ratio cancels the divisor's size
+            return Divisor(state["exp_avg_sq"], eps, beta2, options.get("step", 1), retention=retention)
         if name == "timm.optim.Adopt":  # it needs no bias correction, and eps is a lower bound
             return Divisor(state["exp_avg_sq"], eps, includes_eps=True)
         return None

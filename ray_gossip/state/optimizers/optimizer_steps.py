@@ -61,14 +61,15 @@ class _StepHooks:
         self.ids_with_gradient = {id(each) for group in groups for each in group["params"] if each.grad is not None}
 
         detector = self.clip_detector
-        if detector is not None and all(each.is_linear for each in self._groups) and detector.count_step():
+        if detector is not None and detector.count_step():
             if callable(closure):
-                return _with_closure(args, kwargs, _surround(closure, lambda: None, lambda: detector.sample(optimizer)))
-            detector.sample(optimizer)
+                closure = _surround(closure, lambda: None, lambda: detector.sample(optimizer))
+            else:
+                detector.sample(optimizer)
 
         gain = self._gain
         if gain is None or gain.gains is None or not any(each.is_normalized for each in self._groups):
-            return None
+            return _with_closure(args, kwargs, closure) if callable(closure) else None
 
         if self._after is None:  # first, so that other hooks, such as that of an EMA, see the whole step
             self._after = optimizer.register_step_post_hook(_without_compiler(self._after_step))
@@ -109,6 +110,7 @@ class _Assignment:
         self.owners = [each[-1] if each else None for each in self.holders]
         self.distinct_holders = {group for each in self.holders for group in each}
         self.distinct_owners = [each for each in dict.fromkeys(self.owners) if each is not None]
+        self.may_step_copies = None in self.owners and len(by_id) > len(parameters)
 
 
 class OptimizerSteps:
@@ -129,6 +131,11 @@ class OptimizerSteps:
     def has_normalizing_optimizer(self) -> bool:
         """Whether `normalizes` may be true. It does not look at the model, so it is cheap."""
         return any(each.is_normalized for each in self._groups)
+
+    @property
+    def optimizers(self) -> list[Optimizer]:
+        """All that have stepped in this process."""
+        return [*self._hooks]
 
     def declare(self, normalized_optimizers: Mapping[str, str]) -> None:
         """Takes the value of `gossip.normalized_optimizers`."""
@@ -164,12 +171,12 @@ class OptimizerSteps:
         self._local_step += 1
 
     def watch_for_clip(self) -> None:
-        """Makes the linear optimizers that have stepped so far sample their gradients, for `active_clip_limit`."""
+        """Makes the optimizers that have stepped so far sample their gradients, for `active_clip_limit`."""
         for hooks in self._hooks.values():
             hooks.clip_detector = hooks.clip_detector or ClipDetector()
 
     def active_clip_limit(self, parameters: Sequence[Tensor]) -> float | None:
-        """Returns the norm to which the gradients of a linear optimizer are clipped in most steps, or None."""
+        """Returns the norm to which the gradients of an optimizer have been clipped, or None."""
         owners = {group.optimizer() for group in self._assign(parameters).distinct_owners}
         detectors = [hooks.clip_detector for optimizer, hooks in self._hooks.items() if optimizer in owners]
         return max(filter(None, (each.active_limit() for each in detectors if each)), default=None)
@@ -177,6 +184,10 @@ class OptimizerSteps:
     def untrained(self, parameters: Sequence[Tensor]) -> list[int]:
         """Returns the positions of the parameters that no optimizer holds."""
         return [position for position, owner in enumerate(self._assign(parameters).owners) if owner is None]
+
+    def may_step_copies(self, parameters: Sequence[Tensor]) -> bool:
+        """Returns whether the optimizers lack some of these parameters, and hold other tensors."""
+        return self._assign(parameters).may_step_copies
 
     def are_normalized(self, parameters: Sequence[Tensor]) -> list[bool]:
         """Returns for each parameter whether its steps can get a gain."""

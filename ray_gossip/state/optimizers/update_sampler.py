@@ -41,6 +41,7 @@ class _Updates(NamedTuple):
 class _Divisors(NamedTuple):
     by_position: dict[int, dict[str, Any]]  # the fields of a `Divisor`, with a slice of `values` for each tensor
     values: HostCopy
+    num_seen_steps: dict[int, int]
 
 
 class UpdateSampler:
@@ -107,7 +108,8 @@ class UpdateSampler:
                 fields[name] = slice(end, end + len(_sampled_range(tensors[-1].numel(), self._width)))
                 end = fields[name].stop
         if tensors:
-            self._divisors[optimizer] = _Divisors(by_position, HostCopy(self._join(tensors)))
+            num_seen_steps = {position: group.num_steps for position, group in groups.items()}
+            self._divisors[optimizer] = _Divisors(by_position, HostCopy(self._join(tensors)), num_seen_steps)
 
     def have_samples_arrived(self) -> bool:
         """Returns whether all queued samples have reached the host."""
@@ -137,16 +139,16 @@ class UpdateSampler:
         is_unused[updated] = False
         return pack_sample(updates, is_unused)
 
-    def take_linear_shares(self) -> dict[int, float]:
-        """Returns `Divisor.linear_share` by position, for the samples that have reached the host."""
-        shares = {}
+    def take_divisors(self) -> list[tuple[int, Divisor, int]]:
+        """Returns the samples that have reached the host: a position, its divisor, and `OptimizerGroup.num_steps`."""
+        samples = []
         for key in [key for key, each in self._divisors.items() if each.values.has_arrived]:
-            by_position, copy = self._divisors.pop(key)
+            by_position, copy, num_seen_steps = self._divisors.pop(key)
             values = copy.result().double().numpy()
             for position, fields in by_position.items():
                 on_host = Divisor._make(values[each] if isinstance(each, slice) else each for each in fields.values())
-                shares[position] = on_host.linear_share()
-        return shares
+                samples.append((position, on_host, num_seen_steps[position]))
+        return samples
 
     def _join(self, tensors: Sequence[Tensor]) -> Tensor:
         return _concatenate([_select(each, _sampled_range(each.numel(), self._width)) for each in tensors])

@@ -12,6 +12,7 @@ from torch import Tensor
 from ray_gossip.config import GossipConfig
 from ray_gossip.mixing.gain import GainEstimator, gain_strength
 from ray_gossip.mixing.update_samples import COMPARE_EVERY
+from ray_gossip.state.optimizers.loaded_moments import LoadedMoments
 from ray_gossip.state.optimizers.step_gain import Gains
 from ray_gossip.state.training_state import TrainingState
 from ray_gossip.swarm.codec.quantization import BlockLayout
@@ -34,6 +35,8 @@ class GainControl:
         self._layout = layout
         self.estimator = GainEstimator(len(layout.tensors.sizes))
         self._averaged_shares = deque([0.0], maxlen=_RECENT_STEPS)  # of the parameters, in each local step
+        self._loaded_moments = LoadedMoments()
+        self._has_moments_of_peer = False  # it continues from a peer's state, and so not from DDP's
         self._sent_turn = -1
         self._computed_for: object = None  # what `gains` follows from, besides the estimator
         self.gains: Gains | None = None
@@ -61,8 +64,10 @@ class GainControl:
         step_gain, shares = state.step_gain, self._averaged_shares
         strength = gain_strength(len(shares) / sum(shares) if any(shares) else math.inf)
         shares.append(0.0)
-        for position, share in step_gain.sampler.take_linear_shares().items():
-            self.estimator.linear_shares[position] = share
+        for position, divisor, num_seen_steps in step_gain.sampler.take_divisors():
+            self.estimator.linear_shares[position] = divisor.linear_share()
+            if not self._has_moments_of_peer:
+                self._loaded_moments.record(position, divisor, num_seen_steps=num_seen_steps)
 
         # The step before the previous round is sampled, so that the sample has left the device when it is due.
         turn = (next_round + 1) // COMPARE_EVERY
@@ -85,6 +90,7 @@ class GainControl:
         state, end = self.estimator.state, 1 - int(saved[0])
         if end - 1 == state.size and saved[:end].isfinite().all():
             state[:] = saved[1:end].view(state.shape).numpy()
+            self._has_moments_of_peer = True
             self._computed_for = None
         return saved[end:]
 
@@ -100,6 +106,7 @@ class GainControl:
             strength=strengths,
             intermittent=state.optimizer_steps.intermittent(state.parameters),
             with_eps_under_root=state.optimizer_steps.with_eps_under_root(state.parameters),
+            moment_ratios=self._loaded_moments.ratios,
         )
         self.gains = Gains(factors.tolist(), decay_powers.tolist(), turn, state.step_gain.is_on_host)
         self.mean_gain = float(factors @ sizes / sum(sizes))

@@ -1,8 +1,6 @@
-"""Tells the user whether steps are rescaled by a gain, and if they are not, why."""
+"""Tells the user whether steps are rescaled by a gain, and what the run has seen that differs from DDP."""
 
 from __future__ import annotations
-
-import statistics
 
 from ray_gossip.config import GossipConfig
 from ray_gossip.config.unused_settings import fragments_turn_off_gain
@@ -17,9 +15,7 @@ from ray_gossip.swarm.link.network_client import NetworkClient
 
 _OBSERVED_ROUNDS = 64  # a notice describes what the majority of this many rounds did
 _OBSERVED_STEPS = 256  # or of the rounds in this many steps, so that a run with rare rounds hears it early too
-_FULL_FACTOR = 0.9  # times sqrt(peers); a lower gain means that the peers' updates partly agree
-_SUITS = ", so the learning rate that suits DDP suits this run"
-_AGREEMENT = "; with momentum, steps are shorter than DDP's where a noisy gradient keeps its direction"
+_REMEDY = "for DDP's training, set gossip.average=gradients"
 _WEAK_DECAY = (
     "some steps have no gradient; if other peers have one then, weight decay is weaker than under DDP: give them a "
     "gradient of zeros, or use AdamW"
@@ -36,8 +32,7 @@ class MeanNotices:
         self._network = network
         self._gain_control = gain_control
         self._num_rounds = self._num_steps = 0  # since the latest decision
-        self._factors: list[float] = []  # the gain at each round that had one, divided by sqrt(peers)
-        self._have_updates_agreed = False
+        self._num_rounds_with_gain = 0
         self._notifier = Notifier(network.notices.append)
 
     def record_round(self, report: RoundReport, state: TrainingState) -> None:
@@ -48,7 +43,7 @@ class MeanNotices:
         self._num_rounds += 1
         self._num_steps += report.interval_steps or 0
         if report.rescale_factor:
-            self._factors.append(report.rescale_factor / max(1, len(self._network.view.training)) ** 0.5)
+            self._num_rounds_with_gain += 1
             if state.step_gain.has_run_out_of_memory:
                 self._notifier.say_once(
                     "gain_on_host",
@@ -65,7 +60,7 @@ class MeanNotices:
             self._report_active_clip(state)
             within_steps = max(self._num_rounds, self._num_steps) // 2
             self._explain(MeanReasons(state, within_steps=within_steps, repeated=self._gain_control.repeated))
-        self._num_rounds, self._num_steps, self._factors = 0, 0, []
+        self._num_rounds = self._num_steps = self._num_rounds_with_gain = 0
 
     def _is_speaker(self, peer_index: int) -> bool:
         """Returns whether this is the first peer of a run whose settings aim at DDP's steps."""
@@ -77,11 +72,10 @@ class MeanNotices:
         num_peers = len(self._network.view.training)
         if limit is None or num_peers < 2:
             return
-        text = (
-            f"most gradients are clipped to the norm {limit:.3g}; if that is DDP's limit, SGD's steps may be shorter "
-            f"than DDP's: use up to {num_peers**0.5:.2g} times DDP's limit (docs/optimizers.md)"
-        )
-        self._notifier.say_once("gradient_clip", text)
+        text = f"gradients are clipped to the norm {limit:.3g} in each peer, so rare samples count less than under DDP"
+        if not state.optimizer_steps.normalizes(state.parameters):
+            text += f", and SGD needs up to {num_peers**0.5:.2g} times DDP's limit for steps of the same length"
+        self._notifier.say_once("gradient_clip", f"{text}: {_REMEDY}")
 
     def _explain(self, reasons: MeanReasons) -> None:
         if reasons.rescaled and (why_plain := self._why_plain()):
@@ -90,20 +84,18 @@ class MeanNotices:
             self._explain_rescaling(reasons)
         for reason, indices in reasons.plain.items():
             self._notifier.say_once("plain_mean", f"for {reasons.describe(indices)}, {reason}", about=reason)
+        for name, indices in reasons.sparse.items():
+            text = (
+                f"{name} gets sparse gradients for {reasons.describe(indices)}, so rare rows move less than under DDP"
+            )
+            self._notifier.say_once("sparse_gradients", f"{text}: {_REMEDY}", about=name)
         if reasons.weakly_decayed:
             self._notifier.say_once("weak_decay", f"for {reasons.describe(reasons.weakly_decayed)}, {_WEAK_DECAY}")
 
     def _explain_rescaling(self, reasons: MeanReasons) -> None:
         text = f"peers rescale their steps (gossip.rescale) for {reasons.describe(reasons.rescaled)}"
         text += ", and those of SGD need no rescaling" if reasons.linear else ""
-        limits = [] if reasons.plain else [_SUITS + " if gossip.normalized_optimizers is right" * reasons.has_declared]
-        is_off = self._gossip.average_second_moments is False
-        names = "gossip.average_second_moments=false" if is_off else ", ".join(sorted(reasons.with_own_divisors))
-        limits.append(f"; with {names}, steps may be shorter than DDP's if the peers' data differ")
-        if statistics.fmean(self._factors) < _FULL_FACTOR or self._have_updates_agreed:
-            self._have_updates_agreed = True  # keeps the text the same if the factor hovers around the threshold
-            limits.append(_AGREEMENT)
-        self._notifier.say_once("rescaled", text + "".join(limits), about=tuple(limits))
+        self._notifier.say_once("rescaled", text, about=bool(reasons.plain))
 
     def _report_missing_kernels(self, reason: str, peer_index: int) -> None:
         """Warns that the CPU kernels are missing. A node's peers share them, so only the first of these peers warns."""
@@ -117,7 +109,7 @@ class MeanNotices:
         gossip = self._gossip
         if not gossip.has_gain:
             return f"gossip.fragments={gossip.fragments} averages each parameter too rarely"
-        if 2 * len(self._factors) < self._num_rounds:
+        if 2 * self._num_rounds_with_gain < self._num_rounds:
             return "a round takes too many steps; a larger batch or gradient accumulation makes steps longer"
         if self._gain_control.estimator.has_compared:
             return ""

@@ -31,10 +31,11 @@ def test_clip_that_becomes_active_later_is_detected():
     assert find_limit(lambda step: 100 if step < 60 else 1, num_steps=1000) == pytest.approx(1)
 
 
-@pytest.mark.parametrize(("limit", "noise"), [(100, 1), (12, 1), (100, 1e-4), (100, 0)])
-def test_rare_clip_and_steady_gradients_are_not_reported(limit, noise):
+@pytest.mark.parametrize(("limit", "noise"), [(100, 1), (100, 1e-2), (100, 1e-4), (100, 0)])
+def test_idle_clip_and_steady_gradients_are_not_reported(limit, noise):
     assert find_limit(lambda _: limit, noise=noise) is None
 
 
-def test_clip_before_adam_is_not_reported():
-    assert find_limit(lambda _: 0.25, kind=torch.optim.Adam) is None
+@pytest.mark.parametrize("kind", [torch.optim.SGD, torch.optim.Adam])
+def test_clip_of_only_the_largest_gradients_is_detected(kind):
+    assert find_limit(lambda _: 11.5, kind=kind) == pytest.approx(11.5)

@@ -127,7 +127,8 @@ def test_share_of_a_tensor_as_eps_is_measured():
     for _ in range(2):
         trained.weights.grad = torch.ones_like(trained.weights)
         trained.optimizer.step()
-    assert trained.state.step_gain.sampler.take_linear_shares() == {0: pytest.approx(0.75)}
+    [(position, divisor, _)] = trained.state.step_gain.sampler.take_divisors()
+    assert (position, divisor.linear_share()) == (0, pytest.approx(0.75))
 
 
 def test_parameter_that_is_listed_twice_gets_the_gain_once():

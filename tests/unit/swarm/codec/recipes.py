@@ -120,6 +120,7 @@ class Recipe:
     group_size: int = 16
     is_late: bool = False  # each mean is applied after the next step
     clip_norms: tuple = ()  # the limits of DDP and of a peer. One peer's gradient has a norm of 0.74
+    loads_from: str = ""  # "DDP" or "peer": whose optimizer has taken 300 steps before
 
     @classmethod
     def draw(cls, seed):

@@ -58,7 +58,7 @@ def case(name, *, is_quick=False, recipe=None, **arguments):
 def test_normalizing_optimizer_gets_the_steps_of_one_process(recipe):
     steps, said = check(recipe)
     assert min(steps) >= 0.85
-    assert "suits this run" in said
+    assert "peers rescale their steps" in said
     assert "normalized_optimizers" not in said
 
 

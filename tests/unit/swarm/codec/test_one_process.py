@@ -1,5 +1,6 @@
 """A seeded comparison of the real arithmetic of rounds with one process that averages all gradients, as DDP does."""
 
+import copy
 from types import SimpleNamespace
 
 import pytest
@@ -13,6 +14,16 @@ from tests.unit.swarm.codec.local_swarm import LocalSwarm
 from tests.unit.swarm.codec.recipes import ARGUMENTS, DECLARATIONS, HEADS, OPTIMIZERS, SHAPES, Loop, Recipe
 
 SIZES = [rows * columns for rows, columns in SHAPES]
+
+
+def load_earlier_run(loop, peers):
+    """Gives a loop's optimizers their state after 300 steps on the mean gradient of these peers."""
+    noise = torch.Generator().manual_seed(1)
+    earlier = Loop(loop.recipe, copy.deepcopy(loop.parameters), peers)
+    for step in range(300):
+        earlier.step([torch.randn(loop.recipe.num_peers, *shape, generator=noise) for shape in SHAPES], step)
+    for optimizer, saved in zip(loop.optimizers, earlier.optimizers, strict=True):
+        optimizer.load_state_dict(saved.state_dict())
 
 
 def compare(recipe):
@@ -35,6 +46,10 @@ def compare(recipe):
     members = [Member(peer_id=str(index), peer_index=index) for index in peers]
     network = SimpleNamespace(view=SimpleNamespace(training=members), notices=[])
     notices, trace = MeanNotices(swarm.gossip, network, first.gain_control), []
+
+    if recipe.loads_from:
+        for loop in (ddp, *loops):
+            load_earlier_run(loop, peers if recipe.loads_from == "DDP" else loop.peers)
 
     def take_steps():
         for _ in range(recipe.steps_per_round):
@@ -67,6 +82,13 @@ def compare(recipe):
     return steps, norms, first.state, loops, "\n".join(each.text for each in network.notices)
 
 
+def has_low_gain(recipe, index):
+    """Returns whether the manual's table says that a tensor's steps are shorter than DDP's, without a notice."""
+    name, _ = recipe.optimizers[-1 if index >= 3 else 0]
+    has_lasting_noise = 0 < recipe.signal < 1
+    return name not in ("SGD", "ASGD") and (has_lasting_noise or (recipe.heads == "zeros" and index in HEADS))
+
+
 def check(recipe):
     """Returns the steps over DDP's, and what the run has said."""
     steps, norms, state, _loops, said = compare(recipe)
@@ -74,16 +96,15 @@ def check(recipe):
     found = f"{recipe}: steps {[round(each, 2) for each in steps]}, norms {[round(each, 2) for each in norms]}"
     for index, (step, norm) in enumerate(zip(steps, norms, strict=True)):
         is_told = any(index in indices and reason in said for reason, indices in plain.items())
-        is_told |= recipe.heads == "zeros" and index in HEADS and "if the peers' data differ" in said
-        is_told |= recipe.signal > 0 and "keeps its direction" in said
+        is_low = has_low_gain(recipe, index)
+        shortest = 0.85 / recipe.num_peers**0.5 if is_low else 0.85
         assert step <= 1.15, found
-        assert step >= 0.85 or is_told, found
+        assert step >= shortest or is_told, found
         # Shorter steps lead to another norm.
-        may_differ = is_told and (step < 0.85 or recipe.signal > 0)
+        may_differ = (is_told or is_low) and (step < 0.85 or recipe.signal > 0)
         # The only user of a tensor decays it for all. With late means, it does so from weights ahead of theirs.
         is_ahead = recipe.is_late and recipe.heads == "one peer" and index in HEADS
         assert norm == pytest.approx(1, abs=0.1 if is_ahead else 0.05) or may_differ, found
-    assert not (plain and "suits this run" in said)
     assert recipe.clip_norms or "clipped" not in said
     return steps, said
 
@@ -92,7 +113,7 @@ def check(recipe):
     "seed",
     [pytest.param(each, marks=[pytest.mark.slow] * (each % 42 != 8)) for each in range(2 * len(OPTIMIZERS))],
 )
-def test_each_tensor_moves_as_in_one_process_or_the_run_says_that_it_does_not(seed):
+def test_each_tensor_moves_as_in_one_process_except_in_known_cases(seed):
     check(Recipe.draw(seed))
 
 
@@ -111,13 +132,15 @@ def test_recipes_cover_all_optimizers_of_torch():
         Recipe([("LoggingAdamW", {}), ("SGD", {"lr": 0.1})], small_rate=0.01),
         Recipe([("OwnDecayAdamW", {}), ("Lion", {})], is_declared=True),
         Recipe([("AdamW", {"weight_decay": 1.0})], num_peers=8, group_size=4, is_late=True),
+        Recipe([("Adagrad", {}), ("Adagrad", {"initial_accumulator_value": 1e-3})], heads="rarely"),
         Recipe([("SAM", {})], num_peers=2, is_declared=True),
     ],
 )
 def test_known_recipe_gets_the_steps_of_one_process_and_no_warning(recipe):
     steps, said = check(recipe)
     assert min(steps) >= 0.85
-    assert "suits this run" in said
+    assert "peers rescale their steps" in said
+    assert "DDP" not in said, "it neither promises nor excuses anything"
 
 
 @pytest.mark.parametrize("where", ["before", "closure", "hook", "after"])
@@ -125,7 +148,30 @@ def test_known_recipe_gets_the_steps_of_one_process_and_no_warning(recipe):
 def test_gain_does_not_enlarge_what_the_loop_changes(name, where):
     steps, said = check(Recipe([(name, {})], num_peers=2, own_decay=where, is_declared=True))
     assert min(steps) >= 0.85
-    assert "suits this run" in said
+    assert "peers rescale their steps" in said
+    assert "DDP" not in said, "it neither promises nor excuses anything"
+
+
+@pytest.mark.parametrize("source", ["DDP", pytest.param("peer", marks=pytest.mark.slow)])
+@pytest.mark.parametrize(
+    "name", ["AdamW", *(pytest.param(each, marks=pytest.mark.slow) for each in ("Adagrad", "RMSprop", "Adafactor"))]
+)
+def test_loaded_optimizer_takes_the_steps_of_one_process(name, source):
+    steps, *_ = compare(Recipe([(name, {})], loads_from=source))
+    assert steps == pytest.approx([1] * len(SHAPES), abs=0.15)
+
+
+@pytest.mark.parametrize(
+    ("recipe", "named"),
+    [
+        (Recipe([("SparseAdam", {})], num_peers=2), "SparseAdam gets sparse gradients for all parameters"),
+        (Recipe([("Adam", {})], num_peers=2, clip_norms=(0.25, 0.25)), "clipped to the norm 0.25 in each peer"),
+    ],
+)
+def test_what_weakens_rare_samples_is_named_with_its_remedy(recipe, named):
+    _, said = check(recipe)
+    assert named in said
+    assert "gossip.average=gradients" in said
 
 
 CLIPPED_SGD = [("SGD", {"lr": 0.1, "momentum": 0.9, "weight_decay": 5e-4})]
