@@ -2,31 +2,38 @@
 
 from __future__ import annotations
 
+import contextlib
 import functools
+import gc
 import inspect
 import multiprocessing.util
 import sys
+from collections.abc import Iterator
 from types import ModuleType
 from typing import Any, Literal
 
+import torch
 from torch import distributed, nn
+from torch.distributed.algorithms.join import JoinHook
 from torch.nn.parallel import DistributedDataParallel
+from torch.optim import Optimizer
+from torch.optim.optimizer import register_optimizer_step_post_hook, register_optimizer_step_pre_hook
 
 from ray_gossip.config import Config, to_config
 from ray_gossip.config.error_text import suggest_names
 from ray_gossip.errors import UserError
 from ray_gossip.events.records import Notice
 from ray_gossip.loop.join_swarm import join
-from ray_gossip.loop.loop_peer import LoopPeer
 from ray_gossip.loop.session import current_session
 from ray_gossip.loop.stderr_reporter import print_notice
 from ray_gossip.loop.torch_job import PeerDataParallel, TorchJob, check_model_and_peer_per
+from ray_gossip.loop.wrapped_peer import JobJoinHook, WrappedPeer
 from ray_gossip.state.sharded_state import is_sharded
 from ray_gossip.text import format_count
 
 _JOIN_OPTIONS = inspect.signature(join).parameters.keys() - {"model", "process_group"}
 _DDP_SIGNATURE = inspect.signature(DistributedDataParallel)
-_peers: list[LoopPeer] = []  # of this process, in the same order in all ranks
+_peers: list[WrappedPeer] = []  # of this process, in the same order in all ranks
 
 
 class GossipDataParallel(PeerDataParallel):
@@ -38,7 +45,8 @@ class GossipDataParallel(PeerDataParallel):
 
     Each machine of the default process group is a peer, and its ranks average their gradients as under DDP. The peers
     average their weights after the steps of whichever optimizers train the model, and keep their steps equal.
-    `destroy_process_group()` takes the final average. Otherwise the peer leaves when the script ends.
+    `destroy_process_group()` takes the final average, unless the script has changed the model since its last step.
+    Without that call, the peer leaves when the script ends.
 
     Args:
         module, args: as for `DistributedDataParallel`.
@@ -62,18 +70,40 @@ class GossipDataParallel(PeerDataParallel):
         check_model_and_peer_per(module, peer_per or "machine", fix="pass the plain model")
         ddp_options = _check_ddp_arguments(module, args, options)
 
-        job = TorchJob(distributed.distributed_c10d._get_default_store(), peer_per)
+        job = TorchJob(
+            distributed.distributed_c10d._get_default_store(), peer_per, like=ddp_options.get("process_group")
+        )
+        _end_peers_of_dropped_wrappers(job)
         has_sync_batch_norm = job.limit_sync_batch_norm_to_peer(module)
         if distributed.get_rank() == 0:
             layout = _describe_job(job, has_sync_batch_norm=has_sync_batch_norm)
             print_notice(Notice.create(layout, code="job_layout"), join_options["config"].silence)
         super().__init__(**(ddp_options | {"process_group": job.peer_group}))
 
-        self.peer = job.join(self, **join_options)
+        earlier = [each for each in _peers if each.is_member]
+        with _in_training_mode(module):
+            self.peer = job.join(self, **join_options)
         if join_options.get("optimizer") is None:
             self.peer.runtime.step_hooks.count_all_optimizers(module)
-        _peers[:] = [each for each in (*_peers, self.peer) if not each.has_left]
+
+        for each in earlier:
+            if not each.is_member:
+                each.hand_over_to(module)
+        self._wrapped_peer = WrappedPeer(self, self.peer.runtime, index=job.index)
+        _peers[:] = [each for each in (*earlier, self._wrapped_peer) if each.is_member]
+        _install_step_hooks()
         _install_exit_hooks()
+
+    def train(self, mode: bool = True) -> GossipDataParallel:
+        """Sets the mode, as for any module."""
+        super().train(mode)  # type: ignore[no-untyped-call]
+        if not mode and self._wrapped_peer.decisions is not None:
+            self._wrapped_peer.decisions.begin_validation()
+        return self
+
+    def join_hook(self, **options: Any) -> JoinHook:
+        """Returns the hook for `Join`, after which all ranks hold the model of those that trained longest."""
+        return JobJoinHook(super().join_hook(**options), self._wrapped_peer, self)
 
     def register_comm_hook(self, state: object, hook: Any) -> None:
         """Registers a hook for the gradients within this peer. Raises UserError if it would span all peers."""
@@ -128,6 +158,44 @@ def _describe_job(job: TorchJob, *, has_sync_batch_norm: bool) -> str:
     return text
 
 
+@contextlib.contextmanager
+def _in_training_mode(model: nn.Module) -> Iterator[None]:
+    """Makes `join` average all running statistics, because DDP shares them in any mode. It calls no `train` method."""
+    in_eval_mode = [each for each in model.modules() if not each.training and hasattr(each, "running_mean")]
+    for each in in_eval_mode:
+        each.training = True
+    try:
+        yield
+    finally:
+        for each in in_eval_mode:
+            each.training = False
+
+
+def _end_peers_of_dropped_wrappers(job: TorchJob) -> None:
+    """Frees their processes and memory, as in a script with one model for each fold. A collective call."""
+    if _peers:
+        gc.collect()
+    dropped = {each.index: each for each in _peers if each.is_dropped}
+    for index in job.common_to_all_ranks("dropped", [*dropped]):
+        dropped[index].clean_up()
+
+
+@functools.cache
+def _install_step_hooks() -> None:
+    """Call it after `join`, so that the second hook follows the one that runs the round."""
+
+    def before_step(optimizer: Optimizer, *_: Any) -> None:
+        for peer in _peers:
+            peer.before_optimizer_step(optimizer)
+
+    def after_step(optimizer: Optimizer, *_: Any) -> None:
+        for peer in _peers:
+            peer.after_optimizer_step(optimizer)
+
+    register_optimizer_step_pre_hook(torch.compiler.disable(before_step))
+    register_optimizer_step_post_hook(torch.compiler.disable(after_step))
+
+
 @functools.cache
 def _install_exit_hooks() -> None:
     """Makes the peers leave before the script destroys its process group, and when its process ends.
@@ -139,27 +207,13 @@ def _install_exit_hooks() -> None:
     @functools.wraps(original)
     def destroy_process_group(group: distributed.ProcessGroup | None = None) -> None:
         while _peers and (group is None or group is distributed.group.WORLD):
-            peer, failure = _peers.pop(0), _current_failure()
-            if failure is not None and not peer.has_left:
-                peer.runtime.notifier.say(
-                    "final_average",
-                    f"this peer leaves without the final average, because of a {type(failure).__name__}: if that is "
-                    "the regular end of training, call model.peer.leave() first",
-                )
-            peer.leave(agree=failure is None)
+            _peers.pop(0).clean_up()
         original(group)
 
     for module in list(sys.modules.values()):
         if type(module) is ModuleType and vars(module).get("destroy_process_group") is original:
             vars(module)["destroy_process_group"] = destroy_process_group
     multiprocessing.util.Finalize(None, _leave_at_exit, exitpriority=0)  # a forked process runs no `atexit`
-
-
-def _current_failure() -> BaseException | None:
-    """Returns the exception that the script handles or has died of, unless it is a regular way to end a loop."""
-    error = sys.exc_info()[1] or getattr(sys, "last_value", None)  # the latter at exit
-    is_regular = isinstance(error, StopIteration) or (isinstance(error, SystemExit) and not error.code)
-    return None if is_regular else error
 
 
 def _leave_at_exit() -> None:

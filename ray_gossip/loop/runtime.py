@@ -33,9 +33,11 @@ from ray_gossip.loop.uneven_inputs import UnevenInputs
 from ray_gossip.loop.work.peer_work import PeerWork
 from ray_gossip.loop.work.streams import StreamOrders
 from ray_gossip.state.loop_state import LoopState
+from ray_gossip.state.optimizers.master_copies import MasterCopyCheck
 from ray_gossip.state.tensors.device import is_capturing_graph, without_cpu_autocast
 from ray_gossip.state.weight_loads import WeightLoads
 from ray_gossip.swarm.codec.round_result import FinalResult
+from ray_gossip.system.current_exception import current_exception
 
 _Result = TypeVar("_Result")
 
@@ -116,6 +118,7 @@ class PeerRuntime(ABC):
             ddp_models if self.ranks.size > 1 else (), self.ranks, catch_up=self._sync_ranks_after_uneven_steps
         )
         self._weight_loads: WeightLoads | None = None
+        self._master_copies = MasterCopyCheck(state.averaged, state.optimizer_steps)
         self.step_hooks = StepHooks(state, optimizer, on_local_step=self.step)
         atexit.register(self.leave_at_exit)  # else the others would wait for a loop that has failed
 
@@ -221,9 +224,12 @@ class PeerRuntime(ABC):
         self._samples_at_last_step = self.samples_seen
         self._on_step()
 
+        self._master_copies.before_rounds()
         self.local_step, reports, gains = self.call_on_rank_zero(
             lambda client: (*client.after_step(self.local_step), self.state.step_gain.gains)
         )
+        if any(report.outcome == "averaged" for report in reports):
+            self._master_copies.after_mean()
         self.state.step_gain.begin_local_step(gains)  # the ranks must take the same steps
         self._last_common_step = self.local_step
         self._stepped_at = time.monotonic()
@@ -295,6 +301,7 @@ class PeerRuntime(ABC):
 
         atexit.unregister(self.leave_at_exit)
         self.step_hooks.close()
+        self._master_copies.reset()
         self._uneven_inputs.close()
         if self.is_forked:
             return None
@@ -345,8 +352,7 @@ class PeerRuntime(ABC):
     def _is_safe_to_read_model(self) -> bool:
         """Returns whether the device surely answers: after an error it may be broken, or wait for a dead rank."""
         is_stopped = self.session is not None and self.session.stopping.is_set()
-        has_crashed = sys.exc_info()[1] is not None or hasattr(sys, "last_value")  # the latter at exit
-        return not is_stopped and not has_crashed
+        return not is_stopped and current_exception() is None
 
     def _disconnect(self) -> None:
         self.ranks.disconnect()

@@ -2,8 +2,10 @@
 
 from __future__ import annotations
 
+import functools
 import ipaddress
 import itertools
+import json
 import os
 import socket
 from collections import defaultdict
@@ -11,6 +13,7 @@ from typing import Any, SupportsIndex, cast
 
 from torch import distributed, nn
 from torch.distributed import PrefixStore, Store  # type: ignore[attr-defined]
+from torch.nn.modules.module import register_module_module_registration_hook
 from torch.nn.parallel import DistributedDataParallel
 
 from ray_gossip.config import to_config
@@ -20,23 +23,24 @@ from ray_gossip.loop.join_swarm import join_without_driver
 from ray_gossip.loop.loop_peer import LoopPeer
 from ray_gossip.loop.saving_notices import SavingNotices
 from ray_gossip.loop.stderr_reporter import StderrReporter
+from ray_gossip.loop.uneven_inputs import WatchedDataParallel
 from ray_gossip.state.tensors.hidden_state import hide_attribute
 from ray_gossip.swarm.access.secret_file import FILE, TEXT
 from ray_gossip.system.addresses import any_port_multiaddr, local_ip_for_multiaddr
-from ray_gossip.system.linux import machine_id
+from ray_gossip.system.linux import machine_id, network_namespace
 
 _calls = itertools.count()  # each swarm has its own keys in the store
 _ONE_MACHINE_ADVICE = 'this machine is one peer: to gossip between its processes, pass peer_per="process"'
 _ONE_PROCESS_ADVICE = "this job has one process: start it with more"
 
 
-class PeerDataParallel(DistributedDataParallel):
+class PeerDataParallel(WatchedDataParallel):
     """DDP over the ranks of one peer. A copy or a pickle of it is a plain DDP, as in a script without peers."""
 
     def __reduce_ex__(self, protocol: SupportsIndex) -> Any:
         plain = DistributedDataParallel.__new__(DistributedDataParallel)
         vars(plain).update(vars(self), process_group=distributed.group.WORLD)  # DDP pickles no other group
-        for name in ("peer", "join_hook", "__getstate__"):
+        for name in ("peer", "_wrapped_peer"):
             vars(plain).pop(name, None)
         return object.__new__, (DistributedDataParallel,), plain.__getstate__()  # type: ignore[no-untyped-call]
 
@@ -46,20 +50,24 @@ class TorchJob:
 
     Args:
         peer_per: "machine" or "process". None: each machine, unless there is only one.
+        like: the process group whose backend and options the peers' groups get. None: the default group.
 
     Attributes:
+        index: the number of earlier swarms of this job.
         peers: the ranks of each.
         peer_group: the process group of this rank's peer.
     """
 
-    def __init__(self, store: Store, peer_per: str | None) -> None:
+    def __init__(self, store: Store, peer_per: str | None, *, like: distributed.ProcessGroup | None = None) -> None:
+        self.index = next(_calls)
         attempt = os.environ.get("TORCHELASTIC_RESTART_COUNT", "0")
-        self._store = PrefixStore(f"ray_gossip/{attempt}/{next(_calls)}", store)
+        self._store = PrefixStore(f"ray_gossip/{attempt}/{self.index}", store)
         self._rank = distributed.get_rank()
 
-        # Each torchrun counts as a machine, also if two run on one host, as in two containers.
+        # Each torchrun counts as a machine, and so does each container with its own network.
+        own_machine = os.environ.get("GROUP_RANK") or f"{machine_id()} {network_namespace()}"
         machines = defaultdict[str, list[int]](list)
-        for rank, machine in enumerate(self._all_gather("machine", os.environ.get("GROUP_RANK") or machine_id())):
+        for rank, machine in enumerate(self._all_gather("machine", own_machine)):
             machines[machine].append(rank)
         self.num_machines = len(machines)
         self.peer_per = peer_per or ("machine" if self.num_machines > 1 else "process")
@@ -68,7 +76,7 @@ class TorchJob:
             self.peers = [[rank] for rank in range(distributed.get_world_size())]
 
         self._peer_index = next(index for index, ranks in enumerate(self.peers) if self._rank in ranks)
-        self.peer_group = self._new_peer_group()
+        self.peer_group = self._new_peer_group(like)
         self._address = self._find_own_address(store) if self.num_machines > 1 else None
 
     def limit_sync_batch_norm_to_peer(self, model: nn.Module) -> bool:
@@ -82,6 +90,7 @@ class TorchJob:
 
     def join(self, model: nn.Module, **options: Any) -> LoopPeer:
         """Starts the swarm, or joins that of `initial_peers`. It takes the arguments of `ray_gossip.join`."""
+        _refuse_outer_ddp()
         options.setdefault("founders", len(self.peers))
         if options.get("initial_peers"):
             return join_without_driver(model, **options)
@@ -107,15 +116,20 @@ class TorchJob:
                 client.output.has_seen_other_peer |= len(client.network.view.present) > 1
         return peer
 
+    def common_to_all_ranks(self, name: str, numbers: list[int]) -> list[int]:
+        """Returns those of the numbers that every rank has passed. A collective call, once for each name."""
+        gathered = [*map(json.loads, self._all_gather(name, json.dumps(numbers)))]
+        return [number for number in numbers if all(number in each for each in gathered)]
+
     def _all_gather(self, name: str, value: str) -> list[str]:
         """Uses the store, because a collective of NCCL would need the script to have chosen its device."""
         self._store.set(f"{name}/{self._rank}", value)
         keys = [f"{name}/{rank}" for rank in range(distributed.get_world_size())]
         return [each.decode() for each in self._store.multi_get(keys)]
 
-    def _new_peer_group(self) -> distributed.ProcessGroup:
+    def _new_peer_group(self, like: distributed.ProcessGroup | None) -> distributed.ProcessGroup:
         own = self.peers[self._peer_index]
-        groups = [distributed.new_group(ranks) for ranks in self.peers]
+        groups = [distributed.new_group(ranks, **_group_options(like)) for ranks in self.peers]
         if len(own) == 1 and any(len(ranks) > 1 for ranks in self.peers):
             # `join` creates one more group in each larger peer. torch names a group by the number of earlier ones, so a
             # later `new_group` of the script would hang unless this process has created as many.
@@ -142,6 +156,37 @@ def check_model_and_peer_per(model: nn.Module, peer_per: str, *, fix: str) -> No
         raise UserError(f"the model is {type(model).__name__}, not a torch.nn.Module: give the model itself")
     if any(isinstance(module, DistributedDataParallel) for module in model.modules()):
         raise UserError(f"the model is a DistributedDataParallel already, but each peer needs its own: {fix}")
+
+
+def _group_options(like: distributed.ProcessGroup | None) -> dict[str, Any]:
+    """Returns the arguments of `new_group` for a similar group. By itself, a new group has torch's default timeout."""
+    group: Any = like or distributed.group.WORLD
+    arguments: dict[str, Any] = {} if like is None else {"backend": distributed.get_backend(like)}
+    for device in group._device_types:
+        options = getattr(group._get_backend(device), "options", None)  # not every backend has any
+        if options is None:
+            continue
+        arguments["timeout"] = options._timeout
+        if getattr(options, "is_high_priority_stream", False):
+            arguments["pg_options"] = type(options)(is_high_priority_stream=True)  # `new_group` writes to this object
+            arguments["pg_options"]._timeout = options._timeout
+    return arguments
+
+
+@functools.cache
+def _refuse_outer_ddp() -> None:
+    """Makes DDP's constructor raise UserError for a model that has peers, as in accelerate's `prepare`."""
+
+    def check(parent: nn.Module, _: str, child: nn.Module | None) -> None:
+        if not isinstance(parent, DistributedDataParallel) or child is None:
+            return
+        if any(isinstance(each, PeerDataParallel) for each in child.modules()):
+            raise UserError(
+                "a DistributedDataParallel around this wrapped model would average all peers' gradients at every "
+                "step: leave the model out of the call that adds it, such as accelerator.prepare or prepare_model"
+            )
+
+    register_module_module_registration_hook(check)
 
 
 def _local_ip_for_host(host: str) -> str:

@@ -12,7 +12,7 @@ import enum
 import functools
 from collections.abc import Callable, Sequence
 from typing import Any
-from weakref import WeakKeyDictionary
+from weakref import WeakKeyDictionary, WeakSet
 
 from torch.distributed.algorithms.join import JoinHook
 from torch.nn.parallel import DistributedDataParallel
@@ -22,6 +22,13 @@ from ray_gossip.state.ranks.rank_group import RankGroup
 from ray_gossip.state.tensors.hidden_state import hide_attribute, hide_hook
 
 _watchers: WeakKeyDictionary[DistributedDataParallel, UnevenInputs] = WeakKeyDictionary()
+
+
+class WatchedDataParallel(DistributedDataParallel):
+    """A DDP that needs no patch. A patch is a reference cycle, which would hide that the script drops the wrapper."""
+
+    def join_hook(self, **options: Any) -> JoinHook:
+        return _add_watcher(self, super().join_hook(**options))  # type: ignore[no-untyped-call]
 
 
 class _Event(enum.IntEnum):
@@ -41,15 +48,16 @@ class UnevenInputs:
     def __init__(
         self, models: Sequence[DistributedDataParallel], ranks: RankGroup, *, catch_up: Callable[[bool], None]
     ) -> None:
-        self._models = models
+        self._models = WeakSet(models)
         self._ranks = ranks
         self._catch_up = catch_up
-        self._forward_hooks: dict[DistributedDataParallel, RemovableHandle] = {}
+        self._forward_hooks = WeakKeyDictionary[DistributedDataParallel, RemovableHandle]()
         self._pending: Callable[[], list[list[int]]] | None = None
         for model in models:
             _watchers[model] = self
-            vars(model)["join_hook"] = functools.partial(_make_ddp_join_hook_with_watcher, model)
-            hide_attribute(model, "join_hook")
+            if not isinstance(model, WatchedDataParallel):
+                vars(model)["join_hook"] = functools.partial(_make_ddp_join_hook_with_watcher, model)
+                hide_attribute(model, "join_hook")
 
     def is_step_taken_by_all_ranks(self) -> bool:
         """Returns whether all ranks take this step. Call it in each rank that does."""
@@ -61,11 +69,12 @@ class UnevenInputs:
     def close(self) -> None:
         """Removes the hooks from the models."""
         for model in self._models:
-            del _watchers[model], vars(model)["join_hook"]
+            del _watchers[model]
+            vars(model).pop("join_hook", None)
         for handle in self._forward_hooks.values():
             handle.remove()
-        self._models = ()
-        self._forward_hooks = {}
+        self._models.clear()
+        self._forward_hooks.clear()
 
     def watch(self, model: DistributedDataParallel) -> None:
         """Starts to announce the forward passes of a model that enters a `Join`."""
@@ -110,7 +119,10 @@ class _PeerJoinHook(JoinHook):
 
 
 def _make_ddp_join_hook_with_watcher(model: DistributedDataParallel, **options: Any) -> JoinHook:
-    hook: JoinHook = type(model).join_hook(model, **options)  # type: ignore[no-untyped-call]
+    return _add_watcher(model, type(model).join_hook(model, **options))  # type: ignore[no-untyped-call]
+
+
+def _add_watcher(model: DistributedDataParallel, hook: JoinHook) -> JoinHook:
     if (watcher := _watchers.get(model)) is None:
         return hook
     watcher.watch(model)

@@ -44,6 +44,11 @@ def processor_name() -> str:
     return os.uname().machine
 
 
+def network_namespace() -> int:
+    """Returns the id of the namespace whose processes share a loopback address. Each pod has its own."""
+    return Path("/proc/self/ns/net").stat().st_ino
+
+
 def pid_namespace() -> int:
     """Returns the id of the namespace in which process ids are valid. Each container usually has its own."""
     return Path("/proc/self/ns/pid").stat().st_ino

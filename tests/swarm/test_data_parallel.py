@@ -102,13 +102,14 @@ def train_in_unusual_ways(rank):
         sys.exit(0)
     except SystemExit:
         destroy_process_group()
-    return model.peer.local_step, model.peer.final.outcome
+    return model.peer.local_step, torch.equal(layer.bias, best["bias"])
 
 
 def test_new_optimizers_a_late_load_and_a_clean_exit_lose_nothing_silently():
     first, second = run_job(train_in_unusual_ways)
-    assert first.result == second.result == (8, "averaged"), "its first three optimizers look like one turn"
-    assert "has mixed the weights that this peer loaded" in first.stderr
+    assert (first.result, second.result) == ((8, True), (8, False)), "its first three optimizers look like one turn"
+    assert "the peer keeps it and leaves without the final average" in first.stderr
+    assert "SystemExit" not in second.stderr
 
 
 def use_what_spans_peers(rank):

@@ -13,6 +13,8 @@ Tied tensors count once. All other tensors are *the rest*: frozen parameters, ma
 vectors of spectral norm, integers and non-persistent buffers. A joining peer copies the rest; rounds do not touch it,
 and `drift.py` warns if training does.
 
+Tensors that the model tells DDP to ignore belong to each rank. They are neither averaged nor copied nor compared.
+
 The selection is fixed when the state is created. A tensor that is frozen later is still averaged. One that becomes
 trainable later is a UserError, unless it is an extra tensor.
 """
@@ -262,7 +264,7 @@ class ModelState:
             gather: returns all of a DTensor.
         """
         digest = hashlib.blake2b(digest_size=8)
-        for found in iter_named_tensors(self.model):
+        for found in _shared_tensors(self.model, self._extra_names):
             if found.is_persistent and not found.is_updated_by_forward:
                 digest.update(f"{found.name} {list(found.tensor.shape)} {found.tensor.dtype}".encode())
                 for piece in iter_tensor_bytes(gather(found.tensor) if is_dtensor(found.tensor) else found.tensor):
@@ -347,7 +349,7 @@ class ModelState:
 
     def iter_unaveraged_tensors(self) -> Iterator[NamedTensor]:
         """Yields the rest, tied tensors once."""
-        tensors = list(iter_named_tensors(self.model))
+        tensors = _shared_tensors(self.model, self._extra_names)
         names = set(self.averaged_names())
         seen = {MemoryRegion.from_tensor(found.tensor) for found in tensors if found.name in names}
         for found in tensors:
@@ -459,10 +461,17 @@ def _select_extra_tensors(model: nn.Module, patterns: Sequence[str]) -> set[str]
     return selected
 
 
+def _shared_tensors(model: nn.Module, extra_names: set[str]) -> list[NamedTensor]:
+    """Returns all tensors but those that DDP is told to ignore, unless they are extra tensors."""
+    names = getattr(model, "_ddp_params_and_buffers_to_ignore", ())
+    ignored = {to_state_dict_key(name).removeprefix("_orig_mod.") for name in names} - extra_names
+    return [found for found in iter_named_tensors(model) if found.name not in ignored]
+
+
 def _averaged_tensors(model: nn.Module, extra_names: set[str]) -> Iterator[tuple[Kind, str, Tensor]]:
     """Yields the parameters, then the statistics, under every name. Raises UserError for unsupported ones."""
     statistics: list[tuple[Kind, str, Tensor]] = []
-    for found in iter_named_tensors(model):
+    for found in _shared_tensors(model, extra_names):
         name, tensor = found.name, found.tensor
         if is_lazy(tensor):
             raise UserError(f"{name} has no shape yet: run a forward pass first")

@@ -51,6 +51,7 @@ USES = [
     Use("Module", "_forward_pre_hooks", "swarm/test_data_parallel.py"),
     Use("distributed_c10d", "_world _get_default_store", "swarm/test_data_parallel.py"),
     Use("ProcessGroup", "_get_sequence_number_for_group _get_backend _device_types", "swarm/test_equal_steps.py"),
+    Use("Backend.Options", "_timeout", "swarm/test_ported_scripts.py"),
     Use("DTensor", "_local_tensor", "swarm/test_sharded.py"),
     Use("torch", "_foreach_lerp_", "unit/builtin/test_recipe.py"),
     Use("Module.state_dict", "_metadata", "unit/models/test_saved_weights.py"),
