@@ -76,6 +76,7 @@ class GossipDataParallel(PeerDataParallel):
         join_options["config"] = _with_patient_final_average(
             _with_average(to_config(join_options.get("config")), average)
         )
+        averages_gradients = join_options["config"].gossip.averages_gradients
         check_model_and_peer_per(module, peer_per or "machine", fix="pass the plain model")
         ddp_options = _check_ddp_arguments(module, args, options)
 
@@ -85,7 +86,7 @@ class GossipDataParallel(PeerDataParallel):
         _end_peers_of_dropped_wrappers(job)
         has_sync_batch_norm = job.limit_sync_batch_norm_to_peer(module)
         if distributed.get_rank() == 0:
-            layout = _describe_job(job, has_sync_batch_norm=has_sync_batch_norm)
+            layout = _describe_job(job, has_sync_batch_norm=has_sync_batch_norm, averages_gradients=averages_gradients)
             print_notice(Notice.create(layout, code="job_layout"), join_options["config"].silence)
         super().__init__(**(ddp_options | {"process_group": job.peer_group}))
 
@@ -93,7 +94,7 @@ class GossipDataParallel(PeerDataParallel):
         with _in_training_mode(module):
             self.peer = job.join(self, **join_options)
         if join_options.get("optimizer") is None:
-            self.peer.runtime.step_hooks.count_all_optimizers(module)
+            self.peer.runtime.step_hooks.count_all_optimizers(module, has_equal_gradients=averages_gradients)
 
         for each in earlier:
             if not each.is_member:
@@ -112,7 +113,8 @@ class GossipDataParallel(PeerDataParallel):
 
     def join_hook(self, **options: Any) -> JoinHook:
         """Returns the hook for `Join`, after which all ranks hold the model of those that trained longest."""
-        return JobJoinHook(super().join_hook(**options), self._wrapped_peer, self)
+        hook = super().join_hook(**options)
+        return hook if self.peer.runtime.averages_gradients else JobJoinHook(hook, self._wrapped_peer, self)
 
     def register_comm_hook(self, state: object, hook: Any) -> None:
         """Registers a hook for the gradients within this peer. Raises UserError if it would span all peers."""
@@ -168,10 +170,10 @@ def _with_patient_final_average(config: Config) -> Config:
     return config.model_copy(update={"swarm": config.swarm.model_copy(update={"final_s": final_s})})
 
 
-def _describe_job(job: TorchJob, *, has_sync_batch_norm: bool) -> str:
+def _describe_job(job: TorchJob, *, has_sync_batch_norm: bool, averages_gradients: bool) -> str:
     machines, peers = format_count(job.num_machines, "machine"), format_count(len(job.peers), "peer")
     text = f"each {job.peer_per} is a peer (peer_per): {peers} on {machines}"
-    if len({len(ranks) for ranks in job.peers}) > 1:
+    if len({len(ranks) for ranks in job.peers}) > 1 and not averages_gradients:
         text += "; all peers have the same weight, although their numbers of processes differ"
     if has_sync_batch_norm:
         text += "; SyncBatchNorm sees only the batch of its own peer"

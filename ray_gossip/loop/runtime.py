@@ -119,6 +119,7 @@ class PeerRuntime(ABC):
 
         # Hooks into the loop.
         self.averages_gradients = gossip.averages_gradients
+        self.are_rounds_paused = False  # DDP itself averages the gradients, until the end of a `Join` block
         self.backward_hooks = BackwardHooks(state.averaged, ddp_models, on_backward=self._average_gradients)
         self.schedule_followers: list[ScheduleFollower] = []
         self._uneven_inputs = UnevenInputs(
@@ -212,7 +213,7 @@ class PeerRuntime(ABC):
         if not self.has_stepped_or_left.is_set():
             self.has_stepped_or_left.set()
         self.local_step += 1
-        if not self._uneven_inputs.is_step_taken_by_all_ranks():
+        if self.are_rounds_paused or not self._uneven_inputs.is_step_taken_by_all_ranks():
             return []
         return self._pass_steps_to_engine(1)
 
@@ -229,8 +230,13 @@ class PeerRuntime(ABC):
 
     def _average_gradients(self) -> None:
         """Ends a backward pass with a round, and gives all ranks its mean."""
-        if self.is_forked:
+        if self.is_forked or self.are_rounds_paused:
             return
+        if not self._uneven_inputs.is_step_taken_by_all_ranks():
+            raise UserError(
+                "a rank of this peer has run out of batches, so it cannot take part in rounds with gradients: give "
+                "all ranks the same number of batches, as peer.loader does"
+            )
         self.backward_hooks.check_can_average(num_ranks=self.ranks.size)
         self.has_stepped_or_left.set()  # rounds run also for a loop whose steps nobody counts
 
@@ -258,7 +264,8 @@ class PeerRuntime(ABC):
         self._samples_at_last_step = self.samples_seen
         self._on_step()
 
-        self._master_copies.before_rounds()
+        if not self.averages_gradients:
+            self._master_copies.before_rounds()
         self.local_step, reports, gains = self.call_on_rank_zero(
             lambda client: (*client.after_step(self.local_step), self.state.step_gain.gains)
         )
@@ -347,7 +354,7 @@ class PeerRuntime(ABC):
 
         with self._leaving_swarm(agree=agree):
             if agree:
-                if self.local_step == 0:
+                if self.local_step == 0 and not self.status.rounds:
                     self.notifier.say("no_steps", NO_STEPS)
                 self.finish_round()
                 self.take_final_average()

@@ -33,9 +33,14 @@ class StepHooks:
         if optimizer is not None:  # torch.compile(optimizer.step) would trace through the hook, and all of the engine
             self._handle = optimizer.register_step_post_hook(torch.compiler.disable(self._on_optimizer_step))
 
-    def count_all_optimizers(self, model: torch.nn.Module) -> None:
-        """Counts from now on the steps of whichever optimizers train the model."""
-        self._found_optimizers = FoundOptimizers(model, num_peer_ranks=self._state.ranks.size)
+    def count_all_optimizers(self, model: torch.nn.Module, *, has_equal_gradients: bool = False) -> None:
+        """Counts from now on the steps of whichever optimizers train the model.
+
+        Args:
+            has_equal_gradients: all ranks of the job have the same, so one optimizer may span them.
+        """
+        num_ranks = torch.distributed.get_world_size() if has_equal_gradients else self._state.ranks.size
+        self._found_optimizers = FoundOptimizers(model, num_peer_ranks=num_ranks)
 
     def check_loop_counts_steps(self) -> None:
         """Raises UserError if the hooks count the steps, so that `peer.step()` would count them twice."""

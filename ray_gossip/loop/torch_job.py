@@ -13,14 +13,17 @@ from typing import Any, SupportsIndex, cast
 
 from torch import distributed, nn
 from torch.distributed import PrefixStore, Store  # type: ignore[attr-defined]
+from torch.distributed.algorithms.join import JoinHook
 from torch.nn.modules.module import register_module_module_registration_hook
 from torch.nn.parallel import DistributedDataParallel
 
 from ray_gossip.config import to_config
 from ray_gossip.errors import UserError, to_masked_printable_line
+from ray_gossip.loop.gradient_join import GradientJoinHook
 from ray_gossip.loop.invitations import Invitations
 from ray_gossip.loop.join_swarm import join_without_driver
 from ray_gossip.loop.loop_peer import LoopPeer
+from ray_gossip.loop.runtime import PeerRuntime
 from ray_gossip.loop.saving_notices import SavingNotices
 from ray_gossip.loop.stderr_reporter import StderrReporter
 from ray_gossip.loop.uneven_inputs import WatchedDataParallel
@@ -37,10 +40,22 @@ _ONE_PROCESS_ADVICE = "this job has one process: start it with more"
 class PeerDataParallel(WatchedDataParallel):
     """DDP over the ranks of one peer. A copy or a pickle of it is a plain DDP, as in a script without peers."""
 
+    gradient_runtime: PeerRuntime | None = None  # set if rounds average the gradients of exactly this job's ranks
+
+    @property
+    def join_process_group(self) -> Any:
+        """The ranks that wait for each other at the end of a `Join` block."""
+        return self.process_group if self.gradient_runtime is None else distributed.group.WORLD
+
+    def join_hook(self, **options: Any) -> JoinHook:
+        if self.gradient_runtime is None:
+            return super().join_hook(**options)
+        return GradientJoinHook(self, self.gradient_runtime, **options)
+
     def __reduce_ex__(self, protocol: SupportsIndex) -> Any:
         plain = DistributedDataParallel.__new__(DistributedDataParallel)
         vars(plain).update(vars(self), process_group=distributed.group.WORLD)  # DDP pickles no other group
-        for name in ("peer", "_wrapped_peer"):
+        for name in ("peer", "_wrapped_peer", "gradient_runtime", "_pre_forward"):
             vars(plain).pop(name, None)
         return object.__new__, (DistributedDataParallel,), plain.__getstate__()  # type: ignore[no-untyped-call]
 
@@ -108,6 +123,8 @@ class TorchJob:
                 invitations.cancel(to_masked_printable_line(str(error)))
             raise
 
+        if isinstance(model, PeerDataParallel) and peer.runtime.averages_gradients:
+            model.gradient_runtime = peer.runtime
         if (client := peer.runtime.swarm_client) is not None:
             client.saving_notices = SavingNotices(peer.peer_index, client.output.notifier)
             if len(self.peers) == 1 and isinstance(client.output, StderrReporter):

@@ -36,7 +36,7 @@ class WrappedPeer:
         self.index = index  # of its `TorchJob`
         self.runtime = runtime
         client = runtime.swarm_client
-        self.decisions = None if client is None else RankDecisions(runtime, client)
+        self.decisions = None if client is None or runtime.averages_gradients else RankDecisions(runtime, client)
         self._wrapper = weakref.ref(wrapper)
         self._parameter_ids = {*map(id, runtime.model.parameters())}
         self._has_trained_wrapper = False
@@ -82,7 +82,10 @@ class WrappedPeer:
     def end_join_block(self, num_steps: int) -> None:
         """Gives all ranks of the job the mean of those that took the most steps. Peers that share work stay apart."""
         runtime = self.runtime
-        if runtime.has_left or runtime.call_on_rank_zero(lambda client: client.gossip_engine.pacer.share) == "shared":
+        if (
+            runtime.has_left
+            or runtime.call_on_rank_zero(lambda client: client.pacer and client.pacer.share) == "shared"
+        ):
             return
         runtime.call_on_rank_zero(lambda client: client.forward_reports(client.engine.finish_round(runtime.local_step)))
 

@@ -106,7 +106,7 @@ def test_best_config_and_tensorboard_show_final_hyperparameters(population: Run)
     best = next(iter(results.values()))
     assert config.load(population.run_dir / "best.yaml").optimizer.lr == best["values"]["optimizer.lr"]
     read = board(population)
-    session = read.PluginRunToTagToContent(metadata.PLUGIN_NAME)[HOPELESS]
+    session = read.PluginRunToTagToContent(metadata.PLUGIN_NAME)[f"{HOPELESS}/hparams"]
     started = metadata.parse_session_start_info_plugin_data(session[metadata.SESSION_START_INFO_TAG])
     assert started.hparams["optimizer.lr"].number_value == ended_with
     steps = [event.step for event in read.Tensors(f"{HOPELESS}/peer-00", "eval/accuracy")]

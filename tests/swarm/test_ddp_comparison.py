@@ -74,8 +74,8 @@ def build_optimizers(kind, model, epoch):
     return [(sgd if kind == "SGD" or epoch else adamw)(model.parameters())]
 
 
-def script(rank, wrapper, habits):
-    """Returns the losses of the model that rank 0 has saved within its loop, and of the final one."""
+def train(rank, wrapper, habits, *, num_epochs=NUM_EPOCHS, num_steps=NUM_STEPS):
+    """Returns the final model, and in rank 0 also the one that it has saved within its loop."""
     size, generator = distributed.get_world_size(), torch.Generator().manual_seed(100 * habits.seed + rank + 1)
     torch.manual_seed(rank)
     model = wrapper(nn.Sequential(nn.Linear(32, 128), nn.ReLU(), nn.Linear(128, 8)))
@@ -100,13 +100,13 @@ def script(rank, wrapper, habits):
         if habits.reduces_every and step % habits.reduces_every == 0:
             distributed.all_reduce(loss.detach())
 
-    for epoch in range(NUM_EPOCHS):
+    for epoch in range(num_epochs):
         if epoch == 0 or (epoch == 1 and habits.optimizers == "stages"):
             optimizers = build_optimizers(habits.optimizers, model, epoch)
-            num_left = (NUM_EPOCHS - epoch) * NUM_STEPS
+            num_left = (num_epochs - epoch) * num_steps
             schedulers = [torch.optim.lr_scheduler.CosineAnnealingLR(each, num_left) for each in optimizers]
         with model.join(enable=habits.num_missing_steps > 0):
-            for step in range(NUM_STEPS - habits.num_missing_steps * (rank == 1)):
+            for step in range(num_steps - habits.num_missing_steps * (rank == 1)):
                 take_step(step)
 
         if habits.barrier == "before":
@@ -121,7 +121,13 @@ def script(rank, wrapper, habits):
     models = [model.module]
     if rank == 0:
         models.append(torch.load(io.BytesIO(file.getvalue()), weights_only=False))
-    generator.manual_seed(0)
+    return models
+
+
+def script(rank, wrapper, habits):
+    """Returns the losses of the models."""
+    size, generator = sum(habits.machines), torch.Generator().manual_seed(0)
+    models = train(rank, wrapper, habits)
     return [sum(loss_on_data_of(each, one, 5000, generator).item() for each in range(size)) / size for one in models]
 
 
@@ -165,3 +171,20 @@ def test_without_equal_steps_loss_is_worse_and_run_says_what_it_did():
     ratios, printed = compare_with_ddp(Habits(slowdown=5), config={"gossip": {"equal_steps": False}})
     assert ratios[0] > 1 + ADAMW_GAP
     assert "the final average leaves out peers 0, 1" in printed
+
+
+def weights_after_20_steps(rank, wrapper, habits):
+    models = train(rank, wrapper, habits, num_epochs=2, num_steps=10)
+    return [nn.utils.parameters_to_vector(each.parameters()).tolist() for each in models]
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("seed", range(16))
+def test_script_with_drawn_habits_and_averaged_gradients_has_weights_of_ddp(seed):
+    habits = draw_habits(seed)
+    wrapper = partial(GossipDataParallel, average="gradients", config={"gossip": {"compression": "none"}})
+    ddp = run_job(weights_after_20_steps, DistributedDataParallel, habits._replace(pause_s=0), machines=habits.machines)
+    ours = run_job(weights_after_20_steps, wrapper, habits, machines=habits.machines)
+    own, other = (torch.tensor([each for rank in ranks for each in rank.result]) for ranks in (ours, ddp))
+    print(habits, (own - other).abs().max(), *(rank.stderr for rank in ours), sep="\n")
+    torch.testing.assert_close(own, other, atol=1e-5, rtol=0)
