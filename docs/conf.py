@@ -31,6 +31,7 @@ _CONTENTS = {
         "models",
         "own-model",
         "from-ddp",
+        "gradients",
         "own-loop",
         "optimizers",
         "integrations",
