@@ -1,9 +1,11 @@
-"""Checks rounds on one GPU, and measures their overhead and the trainer's, without Ray. `make test-gpu` runs it.
+"""Checks rounds on this machine's GPUs, and measures their overhead and the trainer's. `make test-gpu` runs it.
 
     mixed pair  a peer on the GPU and one on the CPU: the error of their mean, whether their references have the same
                 bits, the GPU's time to quantize and to apply a round, and the memory that this takes
-    beside DDP  a short training with AdamW: by DDP on the CPU, by DDP with NCCL, and by GossipDataParallel. It uses two
-                GPUs if there are. With one, DDP has one rank, and two peers share the GPU
+    beside DDP  a short training with AdamW and an all-reduced loss: by DDP on the CPU, by DDP, by gossip, with averaged
+                gradients, with peers of two ranks, and with an overflow of float16. Each uses NCCL if there is a GPU
+                for each of its ranks, which takes up to four. Otherwise its ranks share the GPUs, and use gloo
+    on Ray      a few hundred steps of configs/cifar10.yaml on generated images, with a peer on each GPU, at least two
     peers       the speed of two peers that share the GPU, with and without rounds, what `auto` chooses, and the waits
                 for the GPU that torch reports
     trainer     images per second of the built-in trainer, compared with a plain PyTorch loop on one fixed batch
@@ -11,11 +13,11 @@
     costs       what `ray-gossip plan` measures on this GPU
 
 Checks: the means are right, the references are equal, shared memory is pinned, no round falls back to the CPU,
-no step waits for the GPU, and the three trainings end with the same loss.
+no step waits for the GPU, the short trainings end with the same loss, and the run on Ray learns.
 Targets: without augmentation, the trainer reaches 0.95 of the plain loop's speed. Peers keep 0.85 of their speed with
 the default settings, and 0.97 with a round every 2 s.
 
-    python benchmarks/gpu.py             ResNet-18 on CIFAR-shaped batches of 512 in bf16: planned for 5 minutes
+    python benchmarks/gpu.py             ResNet-18 on CIFAR-shaped batches of 512 in bf16: planned for 10 minutes
     python benchmarks/gpu.py --tiny      the checks without the targets, on any device
 """
 
@@ -37,6 +39,7 @@ from pathlib import Path
 from typing import Any
 
 import torch
+from support.generated_images import SCALE, generate
 from support.peers import ReusablePeer, averaged_share, call_all, start_peers
 from support.real_peers import GossipPeer, start_swarm
 from support.report import conclude, make_parser, print_table
@@ -49,14 +52,16 @@ from ray_gossip.config import Config, GossipConfig, parse
 from ray_gossip.events.records import RoundReport
 from ray_gossip.state.tensors.device import CPU, collective_backend, describe_device, gpu_count, standalone_device
 
-SCALE = data.Scale(mean=(0.4914, 0.4822, 0.4465), std=(0.2470, 0.2435, 0.2616))
 WARM_UP, TURNS = 10, 3
 MIN_TRAINER_SPEED = 0.95
 MIN_PEER_SPEED = {"default": 0.85, "timed": 0.97}
 MOVING_ROUNDS, SETTLING_ROUNDS = 6, 10  # the latter send what rounding has left out
 MAX_ERROR = 0.01  # of the mean, relative to its norm
 TRAINING_STEPS = 100
-MAX_LOSS_GAP = {"DDP": 0.01, "gossip": 0.05}  # from DDP on the CPU, relative to its loss
+# From DDP on the CPU, relative to its loss. The overflow has the default pace, whose means may be late.
+MAX_LOSS_GAP = {"DDP": 0.01, "gradients": 0.01, "gossip": 0.05, "pairs": 0.05, "overflow": 0.25}
+MIN_ACCURACY_ON_RAY = 0.8
+DEADLINE = ("timeout", "--foreground", "600")  # sends SIGTERM; a killed launcher would leave its processes on the GPU
 FALLBACKS = ("compute on the CPU", "cannot pin")  # in notices
 
 
@@ -110,17 +115,7 @@ def config_of(
 
 
 def dataset_of(size: Size) -> data.Dataset:
-    generator = torch.Generator().manual_seed(0)
-    images = torch.randint(0, 256, (size.num_images, 3, 32, 32), dtype=torch.uint8, generator=generator)
-    labels = torch.randint(0, 10, (size.num_images,), generator=generator)
-    return data.Dataset(
-        train_inputs=images,
-        train_labels=labels,
-        test_inputs=images[: size.batch_size],
-        test_labels=labels[: size.batch_size],
-        num_classes=10,
-        scale=SCALE,
-    )
+    return generate(size.num_images, size.batch_size)
 
 
 def trainer_of(config: Config, dataset: data.Dataset, device: torch.device) -> Trainer:
@@ -391,41 +386,80 @@ def _median(reports: Sequence[RoundReport], key: str) -> float:
 
 
 def beside_ddp(device: torch.device, failures: list[str]) -> dict[str, dict[str, Any]]:
-    """Returns the results of the same training by three methods."""
-    backend = collective_backend(device)
-    has_two_devices = gpu_count() != 1  # NCCL refuses two ranks on one GPU
-    found = {
-        "DDP on the CPU": _train_briefly("ddp", CPU, "gloo", num_ranks=1),
-        "DDP": _train_briefly("ddp", device, backend, num_ranks=2 if has_two_devices else 1),
-        "gossip": _train_briefly("gossip", device, backend if has_two_devices else "gloo", num_ranks=2),
-    }
+    """Returns the results of the same training by each method."""
+    max_ranks = gpu_count() if device.type == "cuda" else 4  # NCCL refuses two ranks on one GPU
+    found = {"DDP on the CPU": _train_briefly("ddp", CPU, "gloo", num_ranks=1)}
+    for name in MAX_LOSS_GAP:
+        num_ranks = {"DDP": min(2, max_ranks), "pairs": 4}.get(name, 2)
+        backend = collective_backend(device) if num_ranks <= max_ranks else "gloo"
+        try:
+            found[name] = _train_briefly(name.lower(), device, backend, num_ranks=num_ranks)
+        except ChildProcessError as error:
+            failures.append(str(error))
     rows = [[name, *figures.values()] for name, figures in found.items()]
-    print_table(f"{TRAINING_STEPS} steps on the digits", ["", *found["DDP"]], rows)
+    print_table(f"{TRAINING_STEPS} steps on the digits", ["", *found["DDP on the CPU"]], rows)
 
     expected = found["DDP on the CPU"]["loss"]
-    for name, max_gap in MAX_LOSS_GAP.items():
-        if not abs(found[name]["loss"] / expected - 1) <= max_gap:
+    for name in filter(found.get, MAX_LOSS_GAP):
+        if not abs(found[name]["loss"] / expected - 1) <= MAX_LOSS_GAP[name]:
             failures.append(f"{name} on {device} has the loss {found[name]['loss']:.4f}, and the CPU {expected:.4f}")
-    if not found["gossip"]["rounds"]:
-        failures.append("GossipDataParallel has averaged in no round")
+        if name != "DDP" and not found[name]["rounds"]:
+            failures.append(f"{name}: no round was averaged")
     return found
 
 
 def _train_briefly(method: str, device: torch.device, backend: str, *, num_ranks: int) -> dict[str, Any]:
-    deadline = ["timeout", "--foreground", "600"]  # sends SIGTERM; a killed torchrun would leave its ranks on the GPU
     torchrun = [sys.executable, "-m", "torch.distributed.run", "--standalone", "--local-addr=127.0.0.1"]
     with tempfile.NamedTemporaryFile() as result:
         program = ["-m", "support.short_training", method, device.type, backend, str(TRAINING_STEPS), result.name]
         ended = subprocess.run(
-            [*deadline, *torchrun, f"--nproc-per-node={num_ranks}", *program],
+            [*DEADLINE, *torchrun, f"--nproc-per-node={num_ranks}", *program],
             cwd=Path(__file__).parent,
             env=os.environ | {"GLOO_SOCKET_IFNAME": "lo", "NCCL_SOCKET_IFNAME": "lo"},
             capture_output=True,
             text=True,
         )
         if ended.returncode:
-            raise RuntimeError(f"{method} on {device} has failed:\n{ended.stderr}")
+            raise ChildProcessError(f"{method} on {device} has failed:\n{ended.stderr}")
         return {"backend": backend, "ranks": num_ranks, **json.load(result)}
+
+
+def on_ray(size: Size, device: torch.device, failures: list[str]) -> dict[str, Any]:
+    """Trains the shipped config on a Ray of its own, and returns a part of the run's summary."""
+    num_gpus = min(8, gpu_count()) if device.type == "cuda" else 0  # Ray knows no simulated device
+    num_peers = max(2, num_gpus)
+    overrides = {
+        "swarm.num_peers": num_peers,
+        "swarm.gpus_per_peer": num_gpus / num_peers,
+        "swarm.cpus_per_peer": 0.5,
+        "data.name": None,
+        "data.root": None,
+        "data.factory": "support.generated_images:generate",
+        "data.args": {"num_train": 1280 * num_peers, "num_test": 200},
+        "train.epochs": 20,
+    }
+    if size is TINY:
+        overrides |= {"model.name": size.model, "train.precision": "fp32", "train.epochs": 1, "data.batch_size": 16}
+
+    folder = Path(__file__).resolve().parent
+    command = [*DEADLINE, sys.executable, "-m", "ray_gossip", "train", str(folder.parent / "configs" / "cifar10.yaml")]
+    command += [f"{key}={json.dumps(value)}" for key, value in overrides.items()]
+    environment = {name: value for name, value in os.environ.items() if name != "RAY_ADDRESS"}
+    with tempfile.TemporaryDirectory() as run_dir:
+        command += ["--run-dir", run_dir, "--json"]
+        ended = subprocess.run(command, cwd=folder, env=environment, capture_output=True, text=True)
+    if ended.returncode:
+        raise ChildProcessError(f"ray-gossip train has failed:\n{ended.stdout}{ended.stderr}")
+
+    summary = json.loads(ended.stdout.splitlines()[-1])
+    found = {key: summary[key] for key in ("num_peers", "merged_accuracy", "samples_per_s", "time_to_first_step_s")}
+    print_table("configs/cifar10.yaml on generated images", [*found], [[*found.values()]])
+    found |= {key: summary[key] for key in ("rounds", "peers_lost", "troubles", "pace")}
+    if found["merged_accuracy"] < MIN_ACCURACY_ON_RAY or not found["rounds"]["averaged"] or found["peers_lost"]:
+        failures.append(f"the run on Ray has not trained well: {found}")
+    lines = (ended.stdout + ended.stderr).splitlines()
+    failures += [f"on Ray: {line}" for line in lines if any(each in line for each in FALLBACKS)]
+    return found
 
 
 def costs_for_plan() -> dict[str, float]:
@@ -454,6 +488,7 @@ def main() -> int:
     parts: dict[str, Callable[[], object]] = {
         "mixed_pair": lambda: mixed_pair(size, device, failures),
         "beside_ddp": lambda: beside_ddp(device, failures),
+        "on_ray": lambda: on_ray(size, device, failures),
         "peers": lambda: sharing(size, device, failures),  # before this process takes memory on the GPU
         "images_per_s": lambda: trainers(size, device),
         "state": lambda: copies(size, device),

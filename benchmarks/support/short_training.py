@@ -1,11 +1,18 @@
 """One rank of a short training on the digits, under torchrun: METHOD DEVICE_TYPE BACKEND STEPS RESULT_FILE.
 
-The ranks divide each batch among them, so any number of ranks trains on the same samples.
+The ranks divide each batch among them, so any number of ranks trains on the same samples. The methods:
+
+    ddp        DistributedDataParallel
+    gossip     each rank is a peer
+    gradients  its rounds carry gradients
+    pairs      each peer has two ranks
+    overflow   gossip in float16 with a fused optimizer. One rank skips a step, while the other waits in a collective
 """
 
 from __future__ import annotations
 
 import json
+import os
 import sys
 import time
 from pathlib import Path
@@ -18,8 +25,19 @@ import ray_gossip
 from ray_gossip import data
 from ray_gossip.config import DataConfig
 
+OVERFLOW_STEP = 20
 BATCH_SIZE = 128  # of all ranks together
 PACE = {"gossip": {"steps": 1, "overlap": False, "compression": "8bit"}}  # fixed, so that no timing changes the loss
+
+
+def wrap(model: nn.Module, method: str) -> DistributedDataParallel:
+    if method == "ddp":
+        return DistributedDataParallel(model)
+    if method == "gradients":
+        return ray_gossip.GossipDataParallel(model, average="gradients", config={"gossip": {"compression": "8bit"}})
+    if method == "pairs":
+        os.environ["GROUP_RANK"] = str(distributed.get_rank() // 2)  # as if each pair had its own torchrun
+    return ray_gossip.GossipDataParallel(model, config=None if method == "overflow" else PACE)
 
 
 def main(method: str, device_type: str, backend: str, steps: str, result_file: str) -> None:
@@ -34,18 +52,23 @@ def main(method: str, device_type: str, backend: str, steps: str, result_file: s
     digits = data.load(DataConfig())
     batches = torch.randint(digits.num_train, (int(steps), BATCH_SIZE))[:, rank::num_ranks]
     model = nn.Sequential(nn.Flatten(), nn.Linear(64, 256), nn.ReLU(), nn.Linear(256, 10)).to(device)
-    wrapped = (
-        ray_gossip.GossipDataParallel(model, config=PACE) if method == "gossip" else DistributedDataParallel(model)
-    )
-    optimizer = torch.optim.AdamW(model.parameters(), lr=0.003)
+    wrapped, overflows = wrap(model, method), method == "overflow"
+    optimizer = torch.optim.AdamW(model.parameters(), lr=0.003, fused=overflows or None)
+    scaler = torch.amp.GradScaler(device_type, init_scale=1024, enabled=overflows)
     scheduler = torch.optim.lr_scheduler.CosineAnnealingLR(optimizer, len(batches))
 
     began_at = time.monotonic()
-    for batch in batches:
+    for step, batch in enumerate(batches):
         inputs, labels = digits.train_inputs[batch].to(device), digits.train_labels[batch].to(device)
         optimizer.zero_grad()
-        nn.functional.cross_entropy(wrapped(inputs), labels).backward()  # type: ignore[no-untyped-call]
-        optimizer.step()
+        with torch.autocast(device_type, torch.float16, enabled=overflows):
+            loss = nn.functional.cross_entropy(wrapped(inputs), labels)
+        factor = torch.inf if overflows and (rank, step) == (1, OVERFLOW_STEP) else 1.0
+        scaler.scale(factor * loss).backward()  # type: ignore[no-untyped-call]
+        distributed.all_reduce(loss.detach())  # as a script does for its log, so that collectives run beside rounds
+        scaler.step(optimizer)
+        scaler.update()
+        loss.item()
         scheduler.step()
     distributed.destroy_process_group()  # takes the final average
 

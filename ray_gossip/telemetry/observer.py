@@ -27,6 +27,7 @@ class Observer:
         total_steps = config.train.local_steps if config.train.loop is None else None
         self.state = SwarmState(peers=indices, total_steps=total_steps, is_user_loop=config.train.loop is not None)
         self.state.is_sgd = config.train.loop is None and config.optimizer.name == "SGD"
+        self.state.averages_gradients = config.gossip.averages_gradients
         self.state.silence = config.silence
         self._recovery = RecoveryTracker() if config.faults.is_enabled else None
         self._diagnostics = Diagnostics(self.state, config.gossip)

@@ -16,9 +16,10 @@ PROGRAM = Path(__file__).parents[2] / "benchmarks" / "gpu.py"
 ENV = {**os.environ, "CUDA_VISIBLE_DEVICES": "", "OMP_NUM_THREADS": "1"}
 
 
+@pytest.mark.timeout(1500)
 def test_tiny_benchmark_passes_its_checks_on_simulated_device(tmp_path: Path) -> None:
     command = [sys.executable, "-m", "tests.simulated_device", PROGRAM, "--tiny", "--report", tmp_path / "report.json"]
-    ended = subprocess.run(command, capture_output=True, text=True, timeout=550, cwd=PROGRAM.parents[1])
+    ended = subprocess.run(command, capture_output=True, text=True, timeout=1400, cwd=PROGRAM.parents[1])
     print(ended.stdout)
     assert ended.returncode == 0, ended.stderr[-4000:]
     found = json.loads((tmp_path / "report.json").read_text())
@@ -27,7 +28,9 @@ def test_tiny_benchmark_passes_its_checks_on_simulated_device(tmp_path: Path) ->
     assert found["peers"]["2bit"]["averaged"] > 0
     assert found["images_per_s"]["eager"].keys() == {"plain loop", "trainer", "trainer, augmented"}
     assert found["beside_ddp"]["DDP"]["backend"] == "simccl"
-    assert found["beside_ddp"]["gossip"]["accuracy"] > 0.9
+    for method in ("gossip", "gradients", "pairs", "overflow"):
+        assert found["beside_ddp"][method]["accuracy"] > 0.9
+    assert found["on_ray"]["rounds"]["averaged"] > 0
     assert found["state"]["read_s"] > 0
 
 

@@ -204,7 +204,9 @@ def check_builtin_loop(*overrides):
     words = ["gossip.average=gradients", "swarm.num_peers=2", "train.steps=40", "train.eval_every=10"]
     words += ["data.shards=label_sorted", "train.accumulate=2", "train.clip_norm=1", "optimizer.name=AdamW"]
     with start_workers(config.load(overrides=[*words, "optimizer.lr=0.01", *overrides])) as peers:
-        first, second = peers.call_all(run)
+        for peer in peers:
+            peer.send(run)
+        first, second = (peer.receive(DEADLINE_S) for peer in peers)
     curves = [[(each.local_step, each.loss) for each in only(Evaluation, records)] for records in (first, second)]
     assert curves[0] == curves[1]
     assert only(Evaluation, first)[-1].accuracy > 0.9
@@ -248,4 +250,4 @@ def test_builtin_loop_learns_all_classes_from_shards_with_half_of_them():
 
 @pytest.mark.slow
 def test_simulated_device_has_the_result_of_the_cpu():
-    simulated_device.call(check_on_device)
+    simulated_device.call(check_on_device, timeout_s=550)

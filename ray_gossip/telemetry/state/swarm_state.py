@@ -265,6 +265,7 @@ class SwarmState:
     def __init__(self, *, peers: Iterable[int], total_steps: int | None, is_user_loop: bool | None = None) -> None:
         self.total_steps = total_steps
         self.is_sgd = False  # the run is known to use SGD, so advice about Adam does not apply
+        self.averages_gradients = False
         self.is_user_loop = total_steps is None if is_user_loop is None else is_user_loop
         self.peers = {index: self._new_peer(index) for index in peers}
         self.initial_peers = frozenset(self.peers)
@@ -516,7 +517,9 @@ class SwarmState:
         """Returns the peer, its machine and what it costs."""
         assert peer.slowdown is not None
         assert peer.started is not None
-        if peer.is_waited_for and self.share_done is not None:
+        if self.averages_gradients:
+            cost = "every step waits for it; remove it, or set gossip.average=weights"
+        elif peer.is_waited_for and self.share_done is not None:
             cost = "the others wait for it most of the time; remove it, or use the default gossip.* and data.shards"
         elif self.share_done is not None:
             lost = (1 - 1 / peer.slowdown) / max(1, len(self.live_peers()))

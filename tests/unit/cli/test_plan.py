@@ -70,6 +70,14 @@ def test_first_line_is_the_answer(words, answer, capsys):
     assert re.fullmatch(answer, capsys.readouterr().out.splitlines()[0])
 
 
+@pytest.mark.parametrize(("bandwidth", "bits"), [("1e5", 8), ("10", 4)])
+def test_column_of_gradients_is_the_plan_of_a_config_that_averages_them(bandwidth, bits, capsys):
+    column = planned(capsys, *OWN_MODEL, "--bandwidth", bandwidth)["gradients"]
+    assert column == planned(capsys, *OWN_MODEL, "--bandwidth", bandwidth, "gossip.average=gradients")["yours"]
+    assert column["bits"] == bits
+    assert column["link_bytes"] / column["ddp_link_bytes"] == pytest.approx(bits / 32, rel=0.2)
+
+
 def test_grid_forecast_brackets_measured_contraction_rates():
     """Eight peers in groups of four measured 0.096 to 0.124 on the digits. Random groups do not depend on the data."""
     least, most = forecast(schedule="grid", num_peers=8, group_size=4).contraction

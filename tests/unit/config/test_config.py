@@ -332,3 +332,14 @@ def test_notices_name_what_a_setting_turns_off(overrides, features):
     words = overrides.split()
     notices = unused_setting_notices(load(None, words))
     assert [each.partition(",")[0] for each in notices] == [f"{words[0]} turns off {name}" for name in features]
+
+
+@pytest.mark.parametrize(
+    "override",
+    ["gossip.steps=5", "gossip.alpha=0.5", "gossip.group_size=2", "gossip.outer=nesterov", "engine=hivemind"],
+)
+def test_key_that_contradicts_gradients_is_refused_with_a_fix_that_works(override):
+    with pytest.raises(ConfigError, match=r"contradicts gossip\.average=gradients") as refusal:
+        config.load(overrides=["gossip.average=gradients", override])
+    fix = str(refusal.value).split(" or set ")[1].split()[0]
+    assert config.load(overrides=["gossip.average=gradients", fix]).gossip.averages_gradients
