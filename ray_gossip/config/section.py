@@ -71,6 +71,25 @@ class Section(BaseModel):
             raise ValueError(f"this key does not take true or false, got {str(value).lower()}{fix}")
         return value
 
+    @field_validator("*", mode="before")
+    @classmethod
+    def _accept_choice_in_any_case(cls, value: Any, info: ValidationInfo) -> Any:
+        if not isinstance(value, str | list | tuple):
+            return value
+        choices = {each.lower(): each for each in _choices_of(cls.model_fields[info.field_name or ""].annotation)}
+        if isinstance(value, str):
+            return choices.get(value.lower(), value)
+        return (
+            [choices.get(each.lower(), each) if isinstance(each, str) else each for each in value] if choices else value
+        )
+
+
+def _choices_of(annotation: Any) -> list[str]:
+    """Returns the words of each `Literal` within a type."""
+    if get_origin(annotation) is Literal:
+        return [each for each in get_args(annotation) if isinstance(each, str)]
+    return [choice for each in get_args(annotation) for choice in _choices_of(each)]
+
 
 def flags_by_key(schema: type[BaseModel]) -> dict[str, Meaning]:
     """Returns the flags of each dotted key of a schema."""

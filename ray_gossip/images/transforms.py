@@ -105,7 +105,7 @@ def draw_crop(size: tuple[int, int], min_area: float, generator: random.Random) 
         if 0 < width <= size[0] and 0 < height <= size[1]:
             break
     else:  # an image that is too long for that area; torchvision would always take its centre
-        width = height = min(size)
+        width, height = min(size[0], round(size[1] * MAX_CROP_RATIO)), min(size[1], round(size[0] * MAX_CROP_RATIO))
     left, top = generator.randint(0, size[0] - width), generator.randint(0, size[1] - height)
     return left, top, left + width, top + height
 

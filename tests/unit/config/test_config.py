@@ -343,3 +343,10 @@ def test_key_that_contradicts_gradients_is_refused_with_a_fix_that_works(overrid
         config.load(overrides=["gossip.average=gradients", override])
     fix = str(refusal.value).split(" or set ")[1].split()[0]
     assert config.load(overrides=["gossip.average=gradients", fix]).gossip.averages_gradients
+
+
+def test_choice_may_be_typed_in_any_case_but_other_text_stays():
+    typed = ["data.name=CIFAR10", "data.augment=STANDARD", "gossip.steps=Auto", "gossip.compression=8Bit"]
+    loaded = config.load(overrides=[*typed, "data.root=/Data"])
+    assert loaded == config.load(overrides=[*map(str.lower, typed), "data.root=/Data"])
+    assert loaded.data.root.name == "Data"

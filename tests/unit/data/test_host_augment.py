@@ -40,6 +40,13 @@ def test_crops_are_those_of_random_resized_crop(generator):
     assert_same_distribution([(top, left, bottom - top, right - left) for left, top, right, bottom in boxes], original)
 
 
+@pytest.mark.parametrize("size", [(400, 30), (30, 400)])
+def test_image_that_no_attempt_fits_gets_the_size_of_random_resized_crop(generator, size):
+    left, top, right, bottom = draw_crop(size, 0.5, generator)
+    original = transforms.RandomResizedCrop.get_params(IMAGE.resize(size), (0.5, 1), (3 / 4, 4 / 3))
+    assert (bottom - top, right - left) == original[2:]
+
+
 @pytest.mark.parametrize(
     ("policy", "original"), [("trivial", transforms.TrivialAugmentWide()), ("rand", transforms.RandAugment())]
 )
