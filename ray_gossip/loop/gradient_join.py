@@ -73,7 +73,8 @@ class GradientJoinHook(JoinHook):
         if not config.enable or config.throw_on_early_termination:  # all ranks take the same steps
             self._close()
         elif config.is_first_joinable or self._counts_ranks:
-            config.is_first_joinable, self._counts_ranks = False, True  # DDP would count them without waiting
+            wrapper._join_config = config._replace(is_first_joinable=False)  # DDP would count them without waiting
+            self._counts_ranks = True
             self._count_active_ranks()
         return type(wrapper)._pre_forward(wrapper, *inputs, **options)
 

@@ -62,7 +62,10 @@ def check_join_arguments(model: nn.Module, optimizer: Optimizer | None, config: 
     if optimizer is not None and not isinstance(optimizer, Optimizer):
         raise UserError(f"the optimizer is {type(optimizer).__name__}, not a torch.optim.Optimizer")
     if config.gossip.averages_gradients and is_sharded(model):
-        raise UserError("gossip.average=gradients does not work with a sharded model (FSDP2): leave one of them out")
+        raise UserError(
+            "gossip.average=gradients does not work with a sharded model (FSDP2), nor does tune.baselines=ddp: "
+            "leave it out"
+        )
     check_model_can_be_averaged(model, called="the model")
 
 

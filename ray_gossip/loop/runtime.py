@@ -45,6 +45,7 @@ from ray_gossip.system.current_exception import current_exception
 _Result = TypeVar("_Result")
 
 _MAX_PENDING_REPORTS = 1000
+_ROUNDS_WITHOUT_STEP = 100  # more than a loop accumulates
 _OTHER_RANKS_S = 120.0  # rank 0 of a sharded model waits this long for the others to call `checkpoint` too
 
 
@@ -244,6 +245,9 @@ class PeerRuntime(ABC):
             lambda client: client.average_gradients(self.local_step, num_ranks=self.ranks.size), name="a backward pass"
         )
         self._pending_reports = [*self._pending_reports[-_MAX_PENDING_REPORTS:], *averaged.reports]
+        needs_steps = self.status.progress is not None or self.schedule_followers
+        if needs_steps and self.local_step == 0 and len(self._pending_reports) >= _ROUNDS_WITHOUT_STEP:
+            self.notifier.say_once("no_steps", NO_STEPS)
         if averaged.kinds and self.ranks.size > 1:
             self.state.gradients.broadcast(self.ranks, averaged.kinds)
 
@@ -252,7 +256,7 @@ class PeerRuntime(ABC):
             self.local_step = self._last_common_step = averaged.taken_step
             self.state.script_optimizers.broadcast(self.ranks)
             for follower in self.schedule_followers:
-                follower.rewind()
+                follower.jump_to_swarm()
         if averaged.hyperparameters:
             followed = [follower.optimizer for follower in self.schedule_followers]
             self.state.script_optimizers.set_hyperparameters(averaged.hyperparameters, except_in=followed)

@@ -62,6 +62,11 @@ def _split(dataset: Any, session: Session) -> Any:
         raise UserError(
             f"shard_of(dataset): it has {format_count(len(dataset), 'sample')}, and there are {num_peers} peers"
         )
+    if session.config.gossip.averages_gradients and own >= len(dataset) % num_peers > 0:
+        # All peers need the same number of batches, so the first samples fill up the parts, as in DistributedSampler.
+        indices = [*range(own, len(dataset), num_peers), own - len(dataset) % num_peers]
+        select = dataset.select if is_instance_of(dataset, "datasets", "Dataset") else partial(Subset, dataset)  # type: ignore[attr-defined, arg-type]
+        return select(indices)
     if is_instance_of(dataset, "datasets", "Dataset"):
         return dataset.shard(  # type: ignore[attr-defined]
             num_shards=num_peers, index=own, contiguous=False

@@ -71,7 +71,8 @@ class WorkFactory:
         runtime = self._runtime
         if runtime.averages_gradients:
             raise UserError(
-                "peer.sampler gives fast peers more samples, but with gossip.average=gradients all take the same "
+                "peer.sampler gives fast peers more samples, but with gossip.average=gradients, which the baseline ddp "
+                "of a sweep also uses, all take the same "
                 "steps: use peer.loader(dataset, ...)"
             )
         sampler = runtime.share_work(partial(self._add_sampler, dataset=dataset, shuffle=shuffle))

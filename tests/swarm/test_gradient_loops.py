@@ -86,6 +86,68 @@ def test_loader_gives_the_steps_of_one_large_batch_also_across_a_checkpoint(mach
     assert all(rank.result[1] == ranks[0].result[1] for rank in ranks)
 
 
+def train_tiny_epochs_in_pieces(rank):
+    model = ray_gossip.GossipDataParallel(build_model(), average="gradients")
+    optimizer = torch.optim.SGD(model.parameters(), 0.1)
+    loader, seen = model.peer.loader(range(8), 2, shuffle=False, num_workers=1), []
+    for epoch in loader.epochs(2.5):
+        next(iter(loader))
+        for batch in loader:
+            loss_of(model, ROWS[batch]).backward()
+            optimizer.step()
+            seen.append((epoch, int(batch[0]) - 2 * rank))
+
+    batches = iter(model.peer.loader(range(20 + rank), 2).steps(3))
+    with pytest.raises(UserError, match="the same data in every peer") if rank else contextlib.nullcontext():
+        loss_of(model, ROWS[next(batches)]).backward()
+    for _ in range(10):
+        optimizer.step()
+    model.peer.leave(agree=False)
+    return seen
+
+
+@pytest.mark.slow
+def test_tiny_epochs_stay_in_step_and_other_data_or_steps_without_rounds_are_reported():
+    ranks = run_job(train_tiny_epochs_in_pieces)
+    assert ranks[0].result == ranks[1].result == [(0, 0), (0, 4), (1, 0), (1, 4), (2, 0)]
+    assert "8 steps have had no round" in ranks[0].stderr
+
+
+def train_gan_with_a_pause(rank):
+    """The generator's graph outlives the backward pass in which rank 2 takes over the model, within a closure."""
+    torch.manual_seed(rank)
+    generator = nn.Sequential(nn.Linear(3, 8), nn.BatchNorm1d(8), nn.Tanh(), nn.Linear(8, 5))
+    model = nn.ModuleList([generator, critic := build_model()])
+    optimizers = [torch.optim.Adam(each.parameters(), 0.01) for each in (critic, generator)]
+    job = TorchJob(distributed.distributed_c10d._get_default_store(), "process")
+    peer = job.join(model, config={"gossip": {"average": "gradients", "max_pause_s": 5}})
+    peer.follow_progress(torch.optim.lr_scheduler.CosineAnnealingLR(optimizers[0], 50), 10**6)
+
+    sizes = []
+    while not re.search("2 (3 ){20}$", "".join(sizes)):
+        if rank == 2 and peer.local_step == 3:
+            job._store.wait(["left behind"])
+            sizes.append("2 ")
+        model.zero_grad()
+        fake = generator(torch.randn(8, 3))
+        optimizers[0].step(critic(fake.detach()).square().mean().backward)
+        critic(fake).sin().mean().backward()
+        optimizers[1].step()
+        sizes.append(f"{len(peer.step()[0].group)} ")
+        if sizes.count("2 ") == 20:
+            job._store.set("left behind", "")
+    weights = weights_of(model).tolist()
+    peer.leave()
+    return weights
+
+
+@pytest.mark.slow
+def test_peer_takes_over_the_model_while_its_loop_holds_a_graph():
+    ranks = run_job(train_gan_with_a_pause, machines=(3,))
+    assert ranks[0].result == ranks[1].result == ranks[2].result
+    assert notices_in(ranks).isdisjoint({"models_differ", "schedule_restarted"})
+
+
 def step_at_own_rate(rank):
     model = ray_gossip.GossipDataParallel(build_model(), average="gradients")
     with pytest.raises(UserError, match=r"use peer\.loader"):

@@ -244,7 +244,7 @@ class PeerLoader(_Loader):
             finds_last: see `BatchQueue.next_batch`.
         """
         self._num_iterations = iteration = self._num_iterations + 1
-        self._call("iterate", BatchQueue.restart)
+        self._call("iterate", methodcaller("restart"))
         depth = 1 + self.num_workers * (self.prefetch_factor or 0)
         next_batch = methodcaller("next_batch", depth, finds_last=finds_last)
         reader = BatchReader(self, self._feed)
@@ -289,7 +289,7 @@ class PeerLoader(_Loader):
 
         self._epochs = range(*self._call("epochs", begin))
         with self._work():
-            while (epoch := self._call("next epoch", BatchQueue.next_epoch)) is not None:
+            while (epoch := self._call("next epoch", methodcaller("next_epoch"))) is not None:
                 self._epoch, self._pass_state = epoch, "open"
                 yield epoch
 
@@ -302,7 +302,7 @@ class PeerLoader(_Loader):
         self._call("steps", begin)
         with self._work():
             yield from self.reserve_batches()
-            self._call("next epoch", BatchQueue.next_epoch)
+            self._call("next epoch", methodcaller("next_epoch"))
 
     def _swarm_step_size(self, queue: BatchQueue) -> int:
         """Returns the samples in one step of all peers at the run's first start, so resuming keeps the work equal."""

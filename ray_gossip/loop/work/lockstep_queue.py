@@ -11,6 +11,7 @@ from collections.abc import Sequence
 from typing import Any
 
 from ray_gossip.checkpoints.position import BlockSet, Position, SavedPosition
+from ray_gossip.errors import UserError
 from ray_gossip.loop.work.batch_queue import BatchQueue, Delivery
 from ray_gossip.loop.work.share import Share
 from ray_gossip.swarm.gradients.step_state import LoaderPosition, StepState
@@ -43,6 +44,7 @@ class LockstepQueue(BatchQueue):
             stop=max(self._start, min(stop, self._pass_stop)),
             batch_size=self._batch_size,
             swarm_batch_size=self._swarm_batch_size if has_place else 0,
+            data=str(self.share.layout.data),
         )
 
     def follow(self, number: int, members: Sequence[StepState]) -> None:
@@ -50,7 +52,13 @@ class LockstepQueue(BatchQueue):
         found = [(member, member.positions[number]) for member in members if number < len(member.positions)]
         if not found or self.share.span is None:
             return
-        leader = found[0][1]
+        leader, own_data = found[0][1], str(self.share.layout.data)
+        if leader.data != own_data:
+            raise UserError(
+                f"the data of peer-{found[0][0].peer_index:02d} has {leader.data}, but this peer's has {own_data}: "
+                "give peer.loader the same data in every peer, and create several loaders in the same order"
+            )
+
         trained = [
             each
             for member, each in found

@@ -100,10 +100,11 @@ class ScheduleFollower:
         """Starts the schedule at the swarm's current progress instead of catching up, for a trainer's second `fit`."""
         self._num_steps = self._wanted_step()
 
-    def rewind(self) -> None:
-        """Follows the swarm back, after the peer has taken over a model with fewer steps than its own."""
+    def jump_to_swarm(self) -> None:
+        """Moves forward or back after the peer has taken over a model, which may happen within an optimizer's step."""
         if not self.has_ended and self._wanted_step() < self._num_steps:
             self._restart()
+        self._step_to_swarm_progress(max_steps=math.ceil(self.total_steps) - 1)
 
     def _restart(self) -> None:
         self._num_steps, state = self._initial

@@ -13,7 +13,7 @@ import torch
 from torch import Tensor, distributed
 
 from ray_gossip.errors import RayGossipError, SwarmError, UserError, to_masked_printable_line
-from ray_gossip.state.tensors.tensor_memory import map_file, narrow_expanded_dims, split_into_pieces
+from ray_gossip.state.tensors.tensor_memory import map_file, narrow_expanded_dims, split_into_pieces, untracked
 from ray_gossip.system.linux import create_memfd
 
 _Target = TypeVar("_Target")
@@ -117,7 +117,7 @@ class RankGroup:
         on_device = torch.tensor([not tensor.is_cpu for tensor in tensors], dtype=torch.int32, device="cpu")
         distributed.all_reduce(on_device, distributed.ReduceOp.MIN, group=self._message_group)
         alike: dict[tuple[torch.dtype, bool], list[Tensor]] = {}
-        for tensor, is_on_device in zip(tensors, on_device.tolist(), strict=True):
+        for tensor, is_on_device in zip(map(untracked, tensors), on_device.tolist(), strict=True):
             alike.setdefault((tensor.dtype, is_on_device), []).extend(split_into_pieces(tensor, max_bytes=_PIECE_BYTES))
         for (_, is_on_device), pieces in alike.items():
             for bucket in _group_tensors_into_buckets(pieces):

@@ -46,6 +46,7 @@ from ray_gossip.state.tensors.tensor_memory import (
     iter_tensor_bytes,
     local_tensor,
     narrow_expanded_dims,
+    untracked,
 )
 
 HOW_TO_ADD = "name it or its module in join(extra_tensors=[...]) or in gossip.extra_tensors"
@@ -215,7 +216,7 @@ class ModelState:
         tensors = self.current_tensors()
         self.drop_remainders()
         for own, pieces in self._copy_chunks_to_device(flat, tensors):
-            torch._foreach_copy_(own, pieces)
+            torch._foreach_copy_([*map(untracked, own)], pieces)
 
     def unaveraged_tensors_by_name(self) -> dict[str, Tensor]:
         """Returns all other parameters and buffers by their first names. They are not copied, to save host memory."""
@@ -249,7 +250,7 @@ class ModelState:
                 continue
             if isinstance(own, nn.Parameter) and not have_same_bytes(own, given):
                 differing.append(found.name)
-            narrow_expanded_dims(own).copy_(narrow_expanded_dims(given, like=own))
+            narrow_expanded_dims(untracked(own)).copy_(narrow_expanded_dims(given, like=own))
         self.num_transfers += 1
         return differing
 

@@ -268,3 +268,11 @@ def split_into_pieces(tensor: Tensor, *, max_bytes: int) -> Iterator[Tensor]:
 def is_finite(values: Tensor) -> bool:
     """Returns whether all `values`, [size], are finite. Works in chunks, because isfinite allocates copies."""
     return all(bool(chunk.isfinite().all()) for chunk in torch.split(values, _CHUNK_ELEMENTS))
+
+
+def untracked(tensor: Tensor) -> Tensor:
+    """Returns a view whose changes autograd does not notice.
+
+    A peer may take over a model while its loop still holds a graph, as between the two backward passes of a GAN.
+    """
+    return tensor.data if tensor.layout == torch.strided and type(tensor) in (Tensor, torch.nn.Parameter) else tensor

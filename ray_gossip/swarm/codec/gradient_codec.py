@@ -29,6 +29,7 @@ class GradientCodec:
     def __init__(self, gradients: ModelGradients, layout: BlockLayout) -> None:
         self._gradients = gradients
         self._layout = layout
+        self._finite_statistics: Tensor | None = None
         self.move_to(HostLink())
         CACHE.get(may_compile=True)  # also for a model on a GPU, whose network process computes the mean
 
@@ -96,10 +97,16 @@ class GradientCodec:
         return kinds
 
     def _write_statistics(self, mean: Tensor) -> None:
-        if not mean.isfinite().all():  # an overflow in one peer's forward pass must not spoil the others for good
+        """After an overflow in one peer's forward pass, all go back to the previous mean, which heals that peer."""
+        if mean.isfinite().all():
+            self._finite_statistics = mean.clone()
+            mean = self.link.to_device([mean])
+        elif self._finite_statistics is None:
             return
+        else:
+            mean = self._finite_statistics
         statistics = self._gradients.statistics
-        pieces = self.link.to_device([mean]).split_with_sizes([each.numel() for each in statistics])
+        pieces = mean.split_with_sizes([each.numel() for each in statistics])
         flat = FlatTensors(statistics)
         vectors = flat.read(will_write=True)
         torch._foreach_copy_(vectors, [piece.to(each.device) for piece, each in zip(pieces, vectors, strict=True)])

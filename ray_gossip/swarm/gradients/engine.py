@@ -45,6 +45,8 @@ _NOTICE_S = 15.0  # a longer wait would look like a hang
 _RECOVERY_S = 60.0  # beyond twice `gossip.max_pause_s`, after which a peer that gets no mean gives up
 _MAX_REPEATS = 8  # of one round, after downloads of a model and restarts of the network process
 _ROUNDING, _FAR_APART = 1e-4, 1e-2  # distances between two models; different devices round a step differently
+_SETTLING_ROUNDS = 16  # after which a peer that has taken over a model has surely ended that step
+_STEPS_WITHOUT_ROUND = 8
 _HISTORY = struct.Struct("<3q")
 _HAS_GONE = {Code.HAS_LEFT, Code.IS_DONE, Code.NO_OTHERS}
 
@@ -62,11 +64,17 @@ class AveragedGradients(NamedTuple):
 class _ScriptSnapshot(Snapshot):
     """Gives a model away with all optimizers of its script."""
 
+    optimizer_error: Exception | None = None  # from the latest model that it has taken over
+
     def _export_optimizer_state(self, budget: MemoryBudget) -> dict[str, Tensor]:
         return self.live_state.script_optimizers.export(budget.reserve)
 
     def _import_optimizer_state(self, exported: Mapping[str, Tensor]) -> None:
-        self.live_state.script_optimizers.load(exported)
+        self.optimizer_error = None
+        try:
+            self.live_state.script_optimizers.load(exported)
+        except Exception as error:  # `Snapshot` would go on without their state
+            self.optimizer_error = error
 
 
 class GradientEngine(PeerEngine):
@@ -76,6 +84,7 @@ class GradientEngine(PeerEngine):
         while_waiting: is called regularly during a long wait for a mean, with the local step.
     """
 
+    snapshot: _ScriptSnapshot
     pending_round: PendingRound | None = None
 
     def __init__(self, config: Config, network: NetworkClient, while_waiting: Callable[[int], None]) -> None:
@@ -89,6 +98,8 @@ class GradientEngine(PeerEngine):
         self.history = History(0, 0, 0)
         self._since_round = 0  # see `StepState`
         self._step_began_in: int | None = None  # the first round of this local step, if the loop's steps are counted
+        self._group: Sequence[int] = ()  # of the latest round
+        self._num_steps_without_round = 0
         self._num_missed_steps = 0
         self._num_steps_after_others = 0  # since another member has finished
 
@@ -189,6 +200,7 @@ class GradientEngine(PeerEngine):
         kinds = self.exchange.decode(result.plan) if result.outcome == "averaged" else []
         self.history = self.history.extend(result.plan, group_size=len(result.group))
         self.network.signals.last_started_round = result.round
+        self._group = result.group
         self._update_roster(result)
 
         members = sorted(from_wire(StepState, each) for each in result.step_states)
@@ -200,8 +212,18 @@ class GradientEngine(PeerEngine):
             peer_index=self.peer_index, began_at=local_step, ended_at=local_step, interval_steps=1, blocked_s=blocked_s
         )
         self._round_log.record_round(report)
-        follows_leader = self._since_round and members[0].hyperparameters != own.hyperparameters
-        return AveragedGradients([report], members, kinds, None, members[0].hyperparameters if follows_leader else b"")
+        return AveragedGradients([report], members, kinds, None, self._hyperparameters_to_take(own, members[0]))
+
+    def _hyperparameters_to_take(self, own: StepState, leader: StepState) -> bytes:
+        if not self._since_round or leader.hyperparameters == own.hyperparameters:
+            return b""
+        if self.history.round > self._since_round + _SETTLING_ROUNDS:
+            self._notifier.say_once(
+                "schedule_restarted",
+                f"its scheduler has missed steps, so it uses the learning rate of peer-{leader.peer_index:02d}; once "
+                "all earlier peers are gone, the swarm gets its wrong rate: add peer.follow_progress(scheduler)",
+            )
+        return leader.hyperparameters
 
     def _choose_bits(self, result: RoundResult, members: Sequence[StepState]) -> None:
         if result.plan is None or result.outcome != "averaged":
@@ -253,6 +275,10 @@ class GradientEngine(PeerEngine):
             return "the others did not wait until it had their model: raise gossip.max_pause_s"
 
         self.joiner.load(answer)
+        if answer.local_step and (error := self.snapshot.optimizer_error) is not None:
+            raise SwarmError(
+                f"this peer cannot take the swarm's steps without the state of its optimizer: {error}"
+            ) from error
         for gradient in (each.grad for each in self.snapshot.live_state.parameters):
             if gradient is not None and not gradient.is_sparse:  # its weight of 0 would not keep NaN out of the mean
                 gradient.nan_to_num_(posinf=0, neginf=0)
@@ -297,27 +323,42 @@ class GradientEngine(PeerEngine):
         local_step, _ = self.joiner.join_running_swarm(own_step=own_step)
         # The swarm trains on until this peer's first round. Its model counts only if all others have gone by then.
         self.history = History(local_step, 0, -1 - self.peer_index)
+        self._num_missed_steps = local_step
         self._is_external = True
         self._start_roster()
         return local_step
 
     def after_step(self, local_step: int) -> list[RoundReport]:
+        self._check_step_had_round()
         self._step_began_in = self.history.round
         self.snapshot.live_state.optimizer_steps.end_local_step()
         self.snapshot.serve_model_requests(local_step)
-        view = self.network.view
-        self._num_steps_after_others = self._num_steps_after_others + 1 if len(view.training) < len(view.present) else 0
+
+        finished = {each.peer_index for each in self.network.view.present if not each.is_training}
+        self._num_steps_after_others = self._num_steps_after_others + 1 if finished - {*self._group} else 0
         return []
+
+    def _check_step_had_round(self) -> None:
+        had_round = self._step_began_in != self.history.round
+        self._num_steps_without_round = 0 if had_round else self._num_steps_without_round + 1
+        if self._num_steps_without_round == _STEPS_WITHOUT_ROUND:
+            self._notifier.say_once(
+                "models_differ",
+                f"{_STEPS_WITHOUT_ROUND} steps have had no round, so each peer trains alone: as under DDP, gradients "
+                "must come from backward(), through the wrapper and outside no_sync; or set gossip.average=weights",
+                about="no round",
+            )
 
     def start_generation(self, local_step: int, generation: int) -> list[RoundReport]:
         self.joiner.set_generation(generation)
         return []
 
     def copy_averaging_state(self) -> Tensor:
-        return torch.empty(0, dtype=torch.float32, device="cpu")
+        """Leaves out the residual. It is smaller than the rounding of one step, so it is not worth its bytes."""
+        return torch.tensor([self._since_round] if self._since_round else [], dtype=torch.float32, device="cpu")
 
     def load_averaging_state(self, saved: Tensor) -> None:
-        """Does nothing. The residual is smaller than the rounding of one step, so it is not worth its bytes."""
+        self._since_round = int(saved) if saved.numel() == 1 else 0
 
     def finish_round(self, local_step: int, *, within_s: float = math.inf) -> list[RoundReport]:
         with contextlib.suppress(CallInterruptedError):  # the next process gets the same record

@@ -21,6 +21,7 @@ class LoaderPosition(NamedTuple):
     stop: Count
     batch_size: Count  # of this peer
     swarm_batch_size: Count  # that it has assumed; 0 if it had no place of its own in that batch
+    data: str  # a description, which must be the same in all peers
 
 
 class StepState(NamedTuple):

@@ -49,6 +49,16 @@ def test_each_sample_belongs_to_exactly_one_shard(num_peers: int, size: int) -> 
     assert max(map(len, shards)) - min(map(len, shards)) <= 1
 
 
+@pytest.mark.parametrize("size", [6, 7, 8])
+def test_peers_that_average_gradients_get_the_shards_of_distributed_sampler(size: int) -> None:
+    for index in range(3):
+        session = session_of(index, 3)
+        session.config = parse({"swarm": {"num_peers": 3}, "gossip": {"average": "gradients"}})
+        with use_session(session):
+            expected = torch.utils.data.DistributedSampler(range(size), 3, index, shuffle=False)
+            assert [*ray_gossip.shard_of(range(size))] == [*expected]
+
+
 @pytest.mark.slow
 def test_shard_of_hugging_face_dataset_keeps_dataset_type() -> None:
     datasets = pytest.importorskip("datasets")

@@ -100,3 +100,11 @@ def test_gradients_keep_their_dtype_and_memory_format():
     gradient = torch.randn_like(members["a"].model.weight)
     mean = average(members, [None, gradient, 2 * gradient], 32)
     torch.testing.assert_close(mean, gradient, check_stride=True, rtol=0, atol=0)
+
+
+def test_statistic_that_overflows_in_one_member_goes_back_to_the_previous_mean():
+    members = make_group(lambda: nn.BatchNorm1d(5))
+    for value, expected in [(4, 2), (torch.nan, 2), (5, 3)]:
+        members["b"].model.running_var.fill_(value)
+        average(members, torch.ones(3, 5), 8)
+        assert [each.model.running_var[0].item() for each in members.values()] == pytest.approx([expected] * 3)
