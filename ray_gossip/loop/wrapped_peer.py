@@ -84,7 +84,9 @@ class WrappedPeer:
         runtime = self.runtime
         if runtime.has_left or runtime.call_on_rank_zero(lambda client: client.gossip_engine.pacer.share) == "shared":
             return
-        runtime.call_on_rank_zero(lambda client: client.forward_reports(client.engine.finish_round(runtime.local_step)))
+        runtime.call_on_rank_zero(
+            lambda client: client.forward_reports(client.gossip_engine.finish_round(runtime.local_step))
+        )
 
         if self.decisions is not None:
             self.decisions.expect_wait()
