@@ -87,7 +87,9 @@ class WrappedPeer:
             or runtime.call_on_rank_zero(lambda client: client.pacer and client.pacer.share) == "shared"
         ):
             return
-        runtime.call_on_rank_zero(lambda client: client.forward_reports(client.engine.finish_round(runtime.local_step)))
+        runtime.call_on_rank_zero(
+            lambda client: client.forward_reports(client.gossip_engine.finish_round(runtime.local_step))
+        )
 
         if self.decisions is not None:
             self.decisions.expect_wait()
