@@ -121,7 +121,7 @@ def train_gan_with_a_pause(rank):
     optimizers = [torch.optim.Adam(each.parameters(), 0.01) for each in (critic, generator)]
     job = TorchJob(distributed.distributed_c10d._get_default_store(), "process")
     peer = job.join(model, config={"gossip": {"average": "gradients", "max_pause_s": 5}})
-    peer.follow_progress(torch.optim.lr_scheduler.CosineAnnealingLR(optimizers[0], 50), 10**6)
+    peer.follow_progress(torch.optim.lr_scheduler.CosineAnnealingLR(optimizers[0], 50), total_steps=10**6)
 
     sizes = []
     while not re.search("2 (3 ){20}$", "".join(sizes)):
