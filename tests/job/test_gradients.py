@@ -65,5 +65,5 @@ def test_ddp_baseline_of_own_loop_has_the_loss_of_one_peer_with_the_whole_batch(
         each["baseline"]: each["mean"] for each in json.loads((run.run_dir / "report.json").read_text())["settings"]
     }
     print(run.stderr, means)
-    assert means["ddp"]["loss"] == pytest.approx(means["one_peer"]["reported/loss"], rel=1e-4)
+    assert means["ddp"]["loss"] == pytest.approx(means["one_peer"]["loss"], rel=1e-4)
     assert means["ddp"]["bytes_sent"] == 40 * 2 * 5 * 4
