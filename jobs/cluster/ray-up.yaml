@@ -40,7 +40,8 @@ available_node_types:
     node_config:
       InstanceType: g5.xlarge
       ImageId: *image
-      InstanceMarketOptions: { MarketType: spot } # reclaimed instances are replaced
+      # Nothing here passes AWS's notice on to Ray, so the peer of a reclaimed instance is lost, and then replaced.
+      InstanceMarketOptions: { MarketType: spot }
       # Ray gives only the head a role. For checkpoints in a bucket, the workers need one with write access:
       # IamInstanceProfile: { Arn: "arn:aws:iam::ACCOUNT:instance-profile/NAME" }
       BlockDeviceMappings: *disk

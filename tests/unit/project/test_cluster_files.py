@@ -91,6 +91,19 @@ def test_kuberay_job_has_enough_gpus_and_required_mounts() -> None:
     assert yaml.safe_load(job["runtimeEnvYAML"])["env_vars"] == ENVIRONMENT["env_vars"]
 
 
+def test_kuberay_job_leaves_time_to_save_before_anything_is_killed() -> None:
+    job = read("rayjob.yaml")["spec"]
+    file, *overrides = parse_arguments(words_of(job["entrypoint"])).config
+    stop_s = config.load(Path(file), overrides).swarm.stop_s
+    assert 40 <= stop_s < float(ENVIRONMENT["env_vars"]["RAY_JOB_STOP_WAIT_TIME_S"])
+
+    cluster = job["rayClusterSpec"]
+    for group in (cluster["headGroupSpec"], *cluster["workerGroupSpecs"]):
+        pod = group["template"]["spec"]
+        variables = {each["name"]: each["value"] for each in pod["containers"][0]["env"]}
+        assert stop_s < float(variables["RAY_GRACEFUL_SHUTDOWN_DRAIN_TIMEOUT_S"]) < pod["terminationGracePeriodSeconds"]
+
+
 def test_aws_cluster_file_matches_ray_autoscaler_schema() -> None:
     package = find_spec("ray")
     assert package is not None
