@@ -110,6 +110,12 @@ def live_node_resources() -> list[Node]:
     return [{"CPU": 0.0, "GPU": 0.0, **node["Resources"]} for node in live_nodes()]
 
 
+def is_any_in_use(resources: Iterable[str]) -> bool:
+    """Returns whether a task, an actor or a placement group holds some of these resources."""
+    total, free = ray.cluster_resources(), ray.available_resources()
+    return any(free.get(name, 0.0) < total.get(name, 0.0) for name in resources)
+
+
 def can_autoscale() -> bool:
     """Returns whether an autoscaler can add nodes. Ray does not reveal which kinds or how many."""
     return any(name and not name.startswith(_READONLY_NODE_TYPE) for name in _autoscaler_node_types())

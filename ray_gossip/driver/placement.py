@@ -25,7 +25,13 @@ from ray.util.scheduling_strategies import PlacementGroupSchedulingStrategy
 
 from ray_gossip.config import SwarmConfig
 from ray_gossip.driver.actor import PeerActor
-from ray_gossip.driver.cluster import WorkerLaunchers, cluster_status, live_node_resources, may_driver_hold_resources
+from ray_gossip.driver.cluster import (
+    WorkerLaunchers,
+    cluster_status,
+    is_any_in_use,
+    live_node_resources,
+    may_driver_hold_resources,
+)
 from ray_gossip.driver.lease import DETACHED, find_placement_groups
 from ray_gossip.driver.resources import describe_bundle, num_swarms_that_fit, peer_bundle
 from ray_gossip.errors import SwarmError
@@ -34,10 +40,10 @@ from ray_gossip.events.records import Notice, PeerStarted
 from ray_gossip.system.linux import pid_namespace
 from ray_gossip.text import format_count
 
-# Ray takes these three timeouts in whole seconds.
-_RESERVE_POLL_S = 1
-_RETAKE_TIMEOUT_S = 5  # for a bundle whose resources were released a moment ago
-_STATUS_TIMEOUT_S = 1
+_RESERVE_POLL_S = 1.0
+_TABLE_POLL_S = 0.05
+_RETAKE_TIMEOUT_S = 5.0  # for a bundle whose resources were released a moment ago
+_STATUS_TIMEOUT_S = 1  # Ray takes whole seconds
 
 _NO_ROOM_CACHE_S = 0.3  # asking Ray about every waiting peer in every iteration would slow the driver down
 _MAX_NO_ROOM_CALLS_PER_S = 50  # for all waiting peers together
@@ -115,7 +121,6 @@ class Placement:
         if time.monotonic() < self._no_room_until.get(index, 0.0):
             return False
         group, bundle_index = self._group_and_bundle_index(index)
-        # PlacementGroup.wait(0) returns False even for a group that is ready.
         table = placement_group_table(group)
         node = table["bundles_to_node_id"].get(bundle_index)
         is_placed = bool(node if self._shared_group is not None else table["state"] == "CREATED")
@@ -195,7 +200,7 @@ class Placement:
         while not self._groups:
             together = placement_group([peer_bundle(swarm)] * num_peers, strategy=swarm.placement)
             try:
-                while not together.wait(_RESERVE_POLL_S):
+                while not _wait_until_placed(together, within_s=_RESERVE_POLL_S):
                     yield wait.check()
                 node_ids = placement_group_table(together)["bundles_to_node_id"]
                 self._worker_launchers.prefetch_launcher_commands(node_ids.values())
@@ -210,7 +215,7 @@ class Placement:
 
     def _wait_for_bundles_placed(self, node_ids: Mapping[int, str]) -> bool:
         """Returns whether all bundles are placed. Only STRICT_SPREAD insists on these nodes."""
-        if not all(group.wait(_RETAKE_TIMEOUT_S) for group in self._groups.values()):
+        if not all(_wait_until_placed(group, within_s=_RETAKE_TIMEOUT_S) for group in self._groups.values()):
             return False
         is_strict = self._swarm.placement == "STRICT_SPREAD"
         return not is_strict or all(self.node_id_of_peer(index) == node_ids[index] for index in self._groups)
@@ -248,6 +253,16 @@ class Placement:
         }
 
 
+def _wait_until_placed(group: PlacementGroup, *, within_s: float) -> bool:
+    """Replaces `group.wait`. Ray 2.44 to 2.53 keep each call that has timed out open, and serve 100 for all jobs."""
+    deadline = time.monotonic() + within_s
+    while placement_group_table(group)["state"] != "CREATED":
+        if time.monotonic() >= deadline:
+            return False
+        time.sleep(_TABLE_POLL_S)
+    return True
+
+
 class _WaitForRoom:
     """Says what a run waits for, and limits that wait: for other jobs to end, or for the cluster to grow."""
 
@@ -260,7 +275,8 @@ class _WaitForRoom:
     def check(self) -> Notice | None:
         """Returns a notice once for each cause. Raises SwarmError if that cause has lasted too long."""
         swarm = self._swarm
-        if not num_swarms_that_fit(swarm, live_node_resources()):
+        # An autoscaler may add no node for a swarm until all of it fits beside the other jobs.
+        if not num_swarms_that_fit(swarm, live_node_resources()) and not is_any_in_use(peer_bundle(swarm)):
             cause, key = "the autoscaler has yet to add nodes", "start_s"
         elif swarm.queue_s is None and may_driver_hold_resources():
             cause, key = "other work or this run's own driver holds the resources", "start_s"

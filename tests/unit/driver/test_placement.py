@@ -94,16 +94,11 @@ class Group:
     def __init__(self, cluster, size):
         self._cluster, self.size, self.is_there = cluster, size, False
 
-    def wait(self, within_s):
-        until = time.monotonic() + within_s
-        while not self.is_there:
-            self._cluster.look()
-            if self._cluster.room >= self.size:
-                self.is_there, self._cluster.room = True, self._cluster.room - self.size
-            elif time.monotonic() > until:
-                return False
-            time.sleep(0.001)
-        return True
+    def table(self):
+        self._cluster.look()
+        if not self.is_there and self._cluster.room >= self.size:
+            self.is_there, self._cluster.room = True, self._cluster.room - self.size
+        return {"state": "CREATED" if self.is_there else "PENDING", "bundles_to_node_id": dict.fromkeys(range(3))}
 
 
 def test_reservation_is_retried_after_losing_race_to_another_job(monkeypatch):
@@ -111,7 +106,7 @@ def test_reservation_is_retried_after_losing_race_to_another_job(monkeypatch):
     cluster = Cluster(3, others=iter([0.5]))
     monkeypatch.setattr(placement, "placement_group", cluster.placement_group)
     monkeypatch.setattr(placement, "remove_placement_group", cluster.remove)
-    monkeypatch.setattr(placement, "placement_group_table", lambda _: {"bundles_to_node_id": dict.fromkeys(range(3))})
+    monkeypatch.setattr(placement, "placement_group_table", Group.table)
     monkeypatch.setattr(placement, "live_node_resources", lambda: [{"CPU": 3.0, "GPU": 0.0}])
     monkeypatch.setattr(placement, "_RETAKE_TIMEOUT_S", 0.1)
     swarm = parse({"swarm": {"num_peers": 3, "cpus_per_peer": 1}}).swarm
@@ -131,6 +126,7 @@ def test_reservation_is_retried_after_losing_race_to_another_job(monkeypatch):
         (3, False, {"queue_s": 0.1}, "swarm.queue_s=0.1: other jobs hold"),
         (3, True, {}, "swarm.start_s=0.1: other work or this run's own driver"),
         (1, False, {}, "swarm.start_s=0.1: the autoscaler"),
+        (2, False, {}, None),  # the autoscaler may be waiting for the other job too
     ],
 )
 def test_run_waits_for_other_jobs_and_holds_nothing_meanwhile(monkeypatch, num_cpus, is_holder, keys, error):
@@ -139,6 +135,9 @@ def test_run_waits_for_other_jobs_and_holds_nothing_meanwhile(monkeypatch, num_c
     monkeypatch.setattr(placement, "remove_placement_group", cluster.remove)
     monkeypatch.setattr(placement, "live_node_resources", lambda: [{"CPU": num_cpus, "GPU": 0.0}])
     monkeypatch.setattr(placement, "may_driver_hold_resources", lambda: is_holder)
+    monkeypatch.setattr(placement, "placement_group_table", Group.table)
+    monkeypatch.setattr(ray, "cluster_resources", lambda: {"CPU": num_cpus})
+    monkeypatch.setattr(ray, "available_resources", lambda: {"CPU": cluster.room})
     monkeypatch.setattr(placement, "_RESERVE_POLL_S", 0.02)
     monkeypatch.setattr(placement, "_NOTICE_AFTER_S", 0.0)
     waiting = Placement(swarm(num_peers=3, start_s=0.1, **keys).swarm, None).reserve()
