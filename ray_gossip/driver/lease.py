@@ -48,7 +48,8 @@ _EXPIRY_S = 10.0
 _Driver = tuple[str, int, int, str]  # its machine's id, pid namespace, pid and host name
 
 
-@ray.remote(num_cpus=0, max_restarts=-1, max_task_retries=-1)
+# Ray ignores the preferred node of an actor without resources. The driver would then stall when a worker node dies.
+@ray.remote(num_cpus=0, memory=2**20, max_restarts=-1, max_task_retries=-1)
 class LeaseActor:
     """Keeps a lease. If Ray restarts it, the next renewal tells it the holder again."""
 
