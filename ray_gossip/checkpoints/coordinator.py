@@ -6,12 +6,13 @@ import contextlib
 import math
 import time
 from collections.abc import Callable, Collection, Iterator, Mapping
+from dataclasses import replace
 from functools import partial
-from itertools import zip_longest
 
 from ray_gossip.checkpoints.best import best_checkpoint_candidates, explain_why_best_checkpoint_is_unknown
 from ray_gossip.checkpoints.manifest import (
     BUSY,
+    PARTING_STEP,
     Manifest,
     PeerFile,
     assign_files_to_peers,
@@ -21,8 +22,9 @@ from ray_gossip.checkpoints.manifest import (
     remove_late_files,
     save_manifest,
 )
-from ray_gossip.checkpoints.position import NO_POSITION, merge_positions
-from ray_gossip.config import Config, mask_secrets
+from ray_gossip.checkpoints.parting import SAME_STOP_S, list_checkpoints, prune_parting_saves
+from ray_gossip.checkpoints.position import merge_positions_by_loader
+from ray_gossip.config import Config
 from ray_gossip.errors import first_line, mask_secrets_for_printing
 from ray_gossip.events.notifier import Notifier
 from ray_gossip.events.pauses import Pauses
@@ -57,8 +59,7 @@ class CheckpointCoordinator:
     ) -> None:
         self.place = place
         self._settings = config.checkpoint
-        self._dirichlet_balance = config.data.dirichlet_balance
-        self._model = mask_secrets(config.model.model_dump(mode="json"))
+        self._config = config
         self._run_id = run_id
         self._request_save = request_save
         self._metrics = get_metrics
@@ -77,6 +78,7 @@ class CheckpointCoordinator:
         """
         self._start_steps: dict[int, int] = {}  # by live peer: the local step at which its process started
         self._pending: dict[int, dict[int, Saved]] = {}  # by checkpoint step and peer
+        self._parting_saves: dict[int, Saved] = {}  # by peer, while they are recent enough to be part of a stop
         self._abandoned_steps = set[int]()  # checkpoint steps
         self._peers_that_saved = set[int]()  # in their current incarnation
         self._local_steps: dict[int, int] = {}  # by peer
@@ -101,6 +103,7 @@ class CheckpointCoordinator:
             self._samples = {index: assignment.samples for index, assignment in enumerate(assignments)}
             self._requested_step = self.latest_step = self._resumed_step = manifest.mark
             self._kept_steps = sorted(each.mark for each in list_manifests(self.place) if each.mark <= manifest.mark)
+            self._commit_if_merged_from_receipts(manifest)
 
     def take_over(self, resumed_step: int) -> None:
         """Continues the checkpoints of an earlier driver. Then pass the peers' latest records to `observe`.
@@ -125,15 +128,23 @@ class CheckpointCoordinator:
             case PeerStarted():
                 # A new peer missed the request for a checkpoint in progress, even if it is behind that step.
                 self._start_steps[record.peer_index] = max(record.local_step, self._last_timed_step)
+                self._parting_saves.pop(record.peer_index, None)
                 self._samples[record.peer_index] = record.samples
             case Progress():
                 self._samples[record.peer_index] = record.samples
                 self._local_steps[record.peer_index] = record.local_step
                 self._shares_work |= record.share_done is not None
+                self._forget_parting_saves(before=record.wall_time - SAME_STOP_S)
                 return
             case PeerLost() | PeerLeft():
                 self._start_steps.pop(record.peer_index, None)
                 self._peers_that_saved.discard(record.peer_index)
+            case Saved() if record.mark == PARTING_STEP and record.cause:
+                text = f"after SIGTERM, its state {record.cause}"
+                yield Notice.create(text, peer_index=record.peer_index, code="incomplete_checkpoint")
+            case Saved() if record.mark == PARTING_STEP:
+                self._parting_saves[record.peer_index] = record
+                self._add_parting_saves_to_stop()
             case Saved(mark=step) if step <= self._resumed_step and record.peer_index < self._num_peers:
                 # This peer lagged when the run stopped, and now reaches steps whose names may be taken. Request a
                 # checkpoint under a new step, once nobody is writing the old one.
@@ -192,7 +203,9 @@ class CheckpointCoordinator:
         Args:
             reached: an upper bound on the steps of periodic checkpoints.
         """
-        self._requested_step = self._stop_step = max(reached, self.latest_step, self._requested_step) + 1
+        parted = [saved.local_step for saved in self._parting_saves.values()]
+        self._requested_step = self._stop_step = max(reached, self.latest_step, self._requested_step, *parted) + 1
+        self._add_parting_saves_to_stop()
         return self._requested_step
 
     def checkpoint_step_for_finish(self) -> int | None:
@@ -215,6 +228,8 @@ class CheckpointCoordinator:
 
         The last requested checkpoint counts with the peers that have saved. Earlier ones may lack peers that pause.
         """
+        if self._parting_saves and self._stop_step < 0:  # all peers had left before the stop
+            self.checkpoint_step_for_stop(0)
         yield from self._commit_complete_checkpoints(without=self._pauses.current)
         if self._stop_step in self._pending:
             for step in self._pending.keys() - {self._stop_step}:  # they would displace complete ones
@@ -242,6 +257,23 @@ class CheckpointCoordinator:
         if (step := self._partial_step) is not None:
             with contextlib.suppress(OSError, ValueError):  # such files do no harm, and go with their checkpoint
                 remove_late_files(self.place, step, storage.list_entries(checkpoint_folder(self.place, step)))
+
+    def _commit_if_merged_from_receipts(self, manifest: Manifest) -> None:
+        """Commits the parting saves from which the peers start, so that later ones do not replace them."""
+        if manifest.mark in self._kept_steps:
+            return
+        with contextlib.suppress(OSError):  # the receipts then stay valid, and a full disk must not prevent the start
+            if manifest in list_checkpoints(self.place):  # it may be from another folder
+                save_manifest(self.place, manifest)
+                self._remove_replaced_checkpoints(manifest.mark)
+
+    def _add_parting_saves_to_stop(self) -> None:
+        if self._parting_saves and self._stop_step > self.latest_step:
+            self._pending.setdefault(self._stop_step, {}).update(self._parting_saves)
+
+    def _forget_parting_saves(self, *, before: float) -> None:
+        if self._stop_step < 0:  # a stop waits for its slowest peer
+            self._parting_saves = {peer: each for peer, each in self._parting_saves.items() if each.wall_time >= before}
 
     def _remove_late_file(self, saved: Saved) -> None:
         with contextlib.suppress(OSError, ValueError):  # it does no harm, and goes with its checkpoint
@@ -349,21 +381,17 @@ class CheckpointCoordinator:
             return [self._incomplete_checkpoint_notice(step, "none of the checkpoint.num_models peers has saved")]
         indices = {each.peer_index for each in files}
         samples = self._samples | {each.peer_index: each.samples for each in saved}
-        positions = zip_longest(*(each.positions for each in saved), fillvalue=NO_POSITION)
-        manifest = Manifest(
+        manifest = replace(
+            Manifest.header(self._config, run_id=self._run_id),
             mark=step,
-            run_id=self._run_id,
-            wall_time=time.time(),
-            model=self._model,
-            dirichlet_balance=self._dirichlet_balance,
-            num_peers=self._num_peers,
             peers=tuple(PeerFile.from_saved_record(each) for each in files),
             other_samples=sum(seen for index, seen in samples.items() if index not in indices),
-            positions=tuple(map(merge_positions, positions)),
+            positions=merge_positions_by_loader(each.positions for each in saved),
             metrics={name: value for name, value in self._metrics().items() if math.isfinite(value)},
         )
         try:
-            present = {*storage.list_entries(checkpoint_folder(self.place, step))}
+            folders = {checkpoint_folder(self.place, each.mark) for each in files}
+            present = {name for folder in folders for name in storage.list_entries(folder)}
             if lost := [each.peer_index for each in files if each.name not in present]:
                 self._remove_checkpoint(step)
                 if self._should_suppress_notice("unshared folder"):
@@ -373,20 +401,27 @@ class CheckpointCoordinator:
                 return [self._incomplete_checkpoint_notice(step, f"{reason}: set checkpoint.place")]
             save_manifest(self.place, manifest)
             self.latest_step = step
-            return self._prune_replaced_checkpoints(step)
+            return self._report_unclear_best(self._remove_replaced_checkpoints(step))
         except OSError as error:
             return [
                 Notice.create(f"checkpoint {step}: {first_line(error)}; training goes on", code="incomplete_checkpoint")
             ]
 
-    def _prune_replaced_checkpoints(self, new_step: int) -> list[Notice]:
-        """Removes the checkpoints that a new one replaces. Returns a notice if it is unclear which is the best."""
+    def _remove_replaced_checkpoints(self, new_step: int) -> list[Manifest]:
+        """Removes the checkpoints that a new one replaces, and returns those that remain."""
         best_by = self._settings.best_by
         best = None if best_by is None else partial(best_checkpoint_candidates, best_by)
         steps = [*(step for step in self._kept_steps if step != new_step), new_step]
         self._kept_steps = steps  # in case the removal fails
         kept = prune_checkpoints(self.place, steps, keep=self._settings.keep, best=best)
         self._kept_steps = [manifest.mark for manifest in kept]
+
+        awaiting_stop = [saved.name for saved in self._parting_saves.values()]
+        prune_parting_saves(self.place, latest_step=new_step, spared=awaiting_stop)
+        return kept
+
+    def _report_unclear_best(self, kept: list[Manifest]) -> list[Notice]:
+        best_by = self._settings.best_by
         doubt = "" if best_by is None else explain_why_best_checkpoint_is_unknown(best_by, self._metrics(), kept)
         if doubt:
             self._notifier.say_once("best_checkpoint", f"checkpoint.best_by={best_by}: {doubt}", about=doubt)

@@ -5,21 +5,25 @@ from __future__ import annotations
 import hashlib
 import json
 import re
+import time
 from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
 from dataclasses import asdict, dataclass, field
 from typing import Annotated, Any
 
 from pydantic import Field, ValidationError
 
+from ray_gossip.config import Config, mask_secrets
 from ray_gossip.errors import first_line
 from ray_gossip.events.records import Saved, validate_dataclass
 from ray_gossip.system import storage
 
 BUSY = "the previous checkpoint is still being written: save less often"  # why a peer skipped a checkpoint
+PARTING_STEP = -1  # stands for the checkpoint step of a save that has none yet; see `parting.py`
 
 _NAME = "manifest.json"
 _VERSION = 1
 _FOLDER = re.compile(r"[0-9]{9}", re.ASCII)
+_PARTING_FILE = re.compile(r".*-[0-9]{9}\.pt", re.ASCII)
 _CHUNK_BYTES = 1 << 20
 _MODEL_KEYS = ("name", "factory", "norm")  # identify the model; the peers detect different model.args from the tensors
 
@@ -31,7 +35,7 @@ class PeerFile:
     """The file that holds one peer's state."""
 
     peer_index: _Number
-    name: Annotated[str, Field(pattern=r"^peer-[0-9]{2,5}-[0-9a-f]{8}\.pt$")]  # in the checkpoint's folder
+    name: Annotated[str, Field(pattern=r"^peer-[0-9]{2,5}-[0-9a-f]{8}(-[0-9]{9})?\.pt$")]  # see `file_folder`
     num_bytes: _Number
     digest: str  # blake2b, 16 bytes, in hex
     local_step: _Number
@@ -65,6 +69,19 @@ class Manifest:
     dirichlet_balance: bool = False  # of the `data` section; earlier versions had none
     version: int = _VERSION
 
+    @classmethod
+    def header(cls, config: Config, *, run_id: str) -> Manifest:
+        """Returns a manifest that describes the run and has the current time, but no step and no peers yet."""
+        return cls(
+            mark=0,
+            run_id=run_id,
+            wall_time=time.time(),
+            model=mask_secrets(config.model.model_dump(mode="json")),
+            dirichlet_balance=config.data.dirichlet_balance,
+            num_peers=config.swarm.num_peers,
+            peers=(),
+        )
+
     @property
     def local_step(self) -> int:
         """The local step of the slowest peer."""
@@ -77,13 +94,22 @@ class Manifest:
 
 
 def checkpoint_folder(place: str, step: int) -> str:
-    return storage.join_path(place, f"{step:09d}")
+    return storage.join_path(place, "parting" if step == PARTING_STEP else f"{step:09d}")
+
+
+def file_folder(place: str, step: int, name: str) -> str:
+    """Returns where a file of a checkpoint is. That of a parting save stays where its peer has written it."""
+    return checkpoint_folder(place, PARTING_STEP if _PARTING_FILE.fullmatch(name) else step)
 
 
 def save_manifest(place: str, manifest: Manifest) -> None:
     """Commits a checkpoint by writing its manifest. Raises OSError."""
+    write_manifest_file(checkpoint_folder(place, manifest.mark), _NAME, manifest)
+
+
+def write_manifest_file(folder: str, name: str, manifest: Manifest) -> None:
     text = json.dumps(asdict(manifest), indent=1)
-    storage.write(checkpoint_folder(place, manifest.mark), _NAME, f"{text}\n".encode())
+    storage.write(folder, name, f"{text}\n".encode())
 
 
 def list_checkpoint_folder_steps(place: str) -> list[int]:
@@ -113,13 +139,17 @@ def list_manifests(place: str, *, notices: list[str] | None = None) -> list[Mani
     return found
 
 
-def _read_manifest(place: str, step: int) -> Manifest:
+def read_manifest_file(folder: str, name: str) -> Manifest:
+    """Raises OSError, or ValueError if the file is damaged."""
     try:
-        values = json.loads(storage.read(checkpoint_folder(place, step), _NAME))
-        manifest = validate_dataclass(Manifest, values)
+        return validate_dataclass(Manifest, json.loads(storage.read(folder, name)))
     except ValidationError as error:
         where = ".".join(map(str, error.errors()[0]["loc"]))
         raise ValueError(f"{where}: {error.errors()[0]['msg']}") from None
+
+
+def _read_manifest(place: str, step: int) -> Manifest:
+    manifest = read_manifest_file(checkpoint_folder(place, step), _NAME)
     indices = {peer.peer_index for peer in manifest.peers}
     if manifest.version != _VERSION or manifest.mark != step or not 0 < len(indices) == len(manifest.peers):
         raise ValueError(f"version {manifest.version}, step {manifest.mark}, peers {sorted(indices)}")
@@ -145,7 +175,7 @@ def describe_checkpoint_damage(place: str, manifest: Manifest) -> str:
     for peer in manifest.peers:
         try:
             size, digest = size_and_digest(
-                storage.read_chunks(checkpoint_folder(place, manifest.mark), peer.name, _CHUNK_BYTES)
+                storage.read_chunks(file_folder(place, manifest.mark, peer.name), peer.name, _CHUNK_BYTES)
             )
         except (OSError, ValueError) as error:
             return f"{peer.name} cannot be read: {first_line(error)}"
@@ -172,13 +202,14 @@ def latest_intact_manifest(
     notices: list[str],
     run_ids: Collection[str] | None = None,
     describe_damage: Callable[[str, Manifest], str] = describe_checkpoint_damage,
+    list_candidates: Callable[..., list[Manifest]] = list_manifests,
 ) -> Manifest | None:
     """Returns the newest intact checkpoint of this model. Appends a line to `notices` for each one that it skips.
 
     Args:
         run_ids: if given, checkpoints of other runs are skipped.
     """
-    for manifest in list_manifests(place, notices=notices):
+    for manifest in list_candidates(place, notices=notices):
         if run_ids is not None and manifest.run_id not in run_ids:
             notices.append(f"skipping checkpoint {manifest.mark}: it was saved by another run, {manifest.run_id}")
         elif other := {key for key in _MODEL_KEYS if manifest.model.get(key) != model.get(key)}:

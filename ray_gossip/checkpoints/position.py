@@ -13,6 +13,7 @@ import zlib
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
 from functools import reduce
+from itertools import zip_longest
 from typing import Annotated, Any, NamedTuple
 
 from pydantic import Field, TypeAdapter
@@ -256,6 +257,11 @@ def merge_positions(states: Sequence[Mapping[str, Any]]) -> dict[str, Any]:
             if merged.next_sample(block) > sample:
                 merged.reopen(block, sample)
     return SavedPosition(merged).to_state_dict()
+
+
+def merge_positions_by_loader(of_peers: Iterable[Sequence[Mapping[str, Any]]]) -> tuple[dict[str, Any], ...]:
+    """Returns the swarm's position in each loader or sampler. A peer may not have created all of them yet."""
+    return tuple(map(merge_positions, zip_longest(*of_peers, fillvalue=NO_POSITION)))
 
 
 def _pack(blocks: BlockSet) -> tuple[int, str]:

@@ -20,7 +20,7 @@ from pathlib import Path
 
 from pydantic import TypeAdapter
 
-from ray_gossip.checkpoints.manifest import list_checkpoint_folder_steps, list_manifests
+from ray_gossip.checkpoints.parting import holds_checkpoint_files, list_checkpoints
 from ray_gossip.system import storage
 
 _RECORD = "checkpoints.json"
@@ -57,9 +57,9 @@ class SharedCheckpointRoot:
         for name, run_ids in reversed(self._run_ids_by_folder().items()):
             folder = storage.join_path(self.root, name)
             if name.startswith(self._prefix):
-                if list_manifests(folder, notices=(damaged := list[str]())) or damaged:
+                if list_checkpoints(folder, notices=(damaged := list[str]())) or damaged:
                     return folder, None
-            elif list_checkpoint_folder_steps(folder):
+            elif holds_checkpoint_files(folder):
                 return folder, run_ids
         return None
 
@@ -118,7 +118,7 @@ class SharedCheckpointRoot:
         found = []
         for name in names:
             with contextlib.suppress(PermissionError):  # another user's
-                for manifest in list_manifests(storage.join_path(self.root, name)):
+                for manifest in list_checkpoints(storage.join_path(self.root, name)):
                     if digests is None or any(f"{peer.name} {peer.digest}" in digests for peer in manifest.peers):
                         found.append((manifest.wall_time, name, manifest.run_id))
         run_ids: RunIds = {}

@@ -9,14 +9,22 @@ import threading
 import time
 from collections import deque
 from collections.abc import Callable, Mapping
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from pathlib import Path
 from queue import Empty, SimpleQueue
 from typing import IO, Any, cast
 
 import torch
 
-from ray_gossip.checkpoints.manifest import BUSY, checkpoint_folder
+from ray_gossip.checkpoints.manifest import (
+    BUSY,
+    PARTING_STEP,
+    Manifest,
+    checkpoint_folder,
+    file_folder,
+    latest_committed_step,
+)
+from ray_gossip.checkpoints.parting import save_receipt
 from ray_gossip.errors import RayGossipError, ResourceError, SwarmError, first_line
 from ray_gossip.events.records import Saved
 from ray_gossip.system import storage
@@ -32,6 +40,7 @@ class _Write:
 
     step: int
     state: Mapping[str, Any]  # emptied at the end, so that two copies are never in memory
+    header: Manifest | None  # of the receipt, for a parting save
     file: _HashingFile | None = None  # once it is open
     has_ended: threading.Event = field(default_factory=threading.Event)
     is_reported: bool = False
@@ -49,7 +58,7 @@ class CheckpointWriter:
         self._place = place
         self._peer_index = peer_index
         # Unique to this process, because a file of the peer's earlier incarnation may be part of a checkpoint.
-        self._name = f"peer-{peer_index:02d}-{secrets.token_hex(4)}.pt"
+        self._stem = f"peer-{peer_index:02d}-{secrets.token_hex(4)}"
         self._latest: _Write | None = None
         self._reporting = threading.Lock()
         self.records: SimpleQueue[Saved] = SimpleQueue()
@@ -58,21 +67,22 @@ class CheckpointWriter:
     def is_busy(self) -> bool:
         return self._latest is not None and not self._latest.has_ended.is_set()
 
-    def write(self, step: int, state: Mapping[str, Any]) -> None:
+    def write(self, step: int, state: Mapping[str, Any], *, header: Manifest | None = None) -> None:
         """Starts writing `state` for a checkpoint step. Must not be called while `is_busy`.
 
         Args:
             state: tensors that no longer change, numbers, strings, and mappings and lists of these. It must contain
                 `local_step` and `samples`. It is not written unless the tensors of `model` that `averaged` names are
                 finite. With `WITHOUT_FILE`, only the record is queued.
+            header: for `PARTING_STEP`. Its step lies above those for which this peer has saved.
         """
-        self._latest = _Write(step, state)
+        self._latest = _Write(step, state, header)
         # A daemon, so that a hung disk cannot keep the process alive. Call `wait` before the process ends.
         threading.Thread(target=self._write_and_report, args=[self._latest], name="checkpoint", daemon=True).start()
 
     def report_not_saved(self, step: int, cause: str) -> None:
         """Reports why nothing is written for this checkpoint step."""
-        self._queue_saved_record(step, {"local_step": 0, "samples": 0}, cause=cause)
+        self.records.put(self._saved_record(step, {"local_step": 0, "samples": 0}, cause=cause))
 
     def wait(self) -> None:
         """Waits for as long as the current write advances. Reports one that has stalled as not saved."""
@@ -91,41 +101,57 @@ class CheckpointWriter:
                     write.is_reported = True
 
     def _write_and_report(self, write: _Write) -> None:
-        outcome = {} if write.state.get(WITHOUT_FILE) else self._write_file(write)
+        saved = (
+            self._write_file(write, self._stem) if write.header is None else self._write_parting(write, write.header)
+        )
         with self._reporting:
             if not write.is_reported:  # otherwise the driver has given up this checkpoint
-                self._queue_saved_record(write.step, write.state, **outcome)
+                self.records.put(replace(saved, wall_time=time.time()))
             write.state = {}
             write.file = None  # the traceback of its error holds the state too
             write.has_ended.set()
             write.is_reported = True
 
-    def _write_file(self, write: _Write) -> dict[str, Any]:
-        """Returns the fields of the `Saved` record that describe the file, or why there is none."""
+    def _write_parting(self, write: _Write, header: Manifest) -> Saved:
+        try:
+            earliest_step = max(header.mark, (latest_committed_step(self._place) or 0) + 1)
+            stem = f"{self._stem}-{earliest_step:09d}"
+            saved = self._write_file(write, stem)
+            if not saved.cause:
+                save_receipt(self._place, stem, replace(header, mark=earliest_step), saved)
+        except OSError as error:
+            return self._saved_record(write.step, write.state, cause=f"could not be saved: {first_line(error)}")
+        return saved
+
+    def _write_file(self, write: _Write, stem: str) -> Saved:
+        """Returns the record that describes the file, or says why there is none."""
+        saved = self._saved_record(write.step, write.state)
+        if write.state.get(WITHOUT_FILE):
+            return saved
+
+        name = f"{stem}.pt"
         has_diverged = False
         try:
             if has_diverged := _has_non_finite_parameters(write.state):
                 raise SwarmError(f"the parameters of peer {self._peer_index} are not finite")
-            with storage.open_atomic(checkpoint_folder(self._place, write.step), self._name) as file:
+            with storage.open_atomic(checkpoint_folder(self._place, write.step), name) as file:
                 write.file = _HashingFile(file)
                 torch.save(dict(write.state), cast("IO[bytes]", write.file))
         except Exception as error:  # a user's state can make torch.save raise anything
             # torch turns a full disk into a RuntimeError that does not name the cause.
             reason = error if write.file is None or write.file.error is None else write.file.error
-            return {"cause": f"could not be saved: {first_line(reason)}", "has_diverged": has_diverged}
-        return {"name": self._name, "num_bytes": write.num_bytes, "digest": write.file.digest.hexdigest()}
+            return replace(saved, cause=f"could not be saved: {first_line(reason)}", has_diverged=has_diverged)
+        return replace(saved, name=name, num_bytes=write.num_bytes, digest=write.file.digest.hexdigest())
 
-    def _queue_saved_record(self, step: int, state: Mapping[str, Any], **outcome: Any) -> None:
-        self.records.put(
-            Saved(
-                peer_index=self._peer_index,
-                wall_time=time.time(),
-                mark=step,
-                local_step=state["local_step"],
-                samples=state["samples"],
-                positions=tuple(state.get("samplers", ())),
-                **outcome,
-            )
+    def _saved_record(self, step: int, state: Mapping[str, Any], *, cause: str = "") -> Saved:
+        return Saved(
+            peer_index=self._peer_index,
+            wall_time=time.time(),
+            mark=step,
+            local_step=state["local_step"],
+            samples=state["samples"],
+            positions=tuple(state.get("samplers", ())),
+            cause=cause,
         )
 
 
@@ -143,7 +169,7 @@ def load_peer_file(
         SwarmError: the file cannot be read.
     """
     try:
-        folder = checkpoint_folder(place, step)
+        folder = file_folder(place, step, name)
         is_mapped = (only is not None or is_sharded) and not storage.is_uri(folder)
         # Tensors are read straight from the file, so that its bytes are not in memory a second time.
         with storage.open_for_reading(folder, name) as file:
@@ -185,7 +211,7 @@ class _HashingFile(io.RawIOBase):
 
 
 class CheckpointSaver:
-    """Decides when one peer saves: periodically, or at the driver's request.
+    """Decides when one peer saves: periodically, at the driver's request, or after SIGTERM.
 
     Args:
         place: the folder or URI of the checkpoints. If None, the peer never saves.
@@ -198,7 +224,8 @@ class CheckpointSaver:
         self._saved_steps = deque[int](maxlen=100)  # never written twice, because the file may be part of a checkpoint
         self._previous_local_step: int | None = None  # of the previous call of `after_step`
         self._requested_step = deque[int](maxlen=1)  # a checkpoint step; a later request replaces it
-        self._final_request: SimpleQueue[int] = SimpleQueue()  # the checkpoint step for a stop
+        self._final_request: SimpleQueue[tuple[int, Manifest | None]] = SimpleQueue()  # the step, and see `write`
+        self._has_saved_final = False
 
     def request_save(self, step: int) -> None:
         """Requests a save after the current local step. Thread-safe."""
@@ -206,7 +233,11 @@ class CheckpointSaver:
 
     def request_final_save(self, step: int) -> None:
         """Names the checkpoint step that `save_final` waits for. Thread-safe."""
-        self._final_request.put(step)
+        self._final_request.put((step, None))
+
+    def request_parting_save(self, header: Manifest) -> None:
+        """Makes `save_final` write a parting save, unless the driver has named a step. Safe in a signal handler."""
+        self._final_request.put((PARTING_STEP, header))
 
     def after_step(self, local_step: int, state: Callable[[], dict[str, Any]]) -> None:
         """Saves if a checkpoint is due. Call it in the training thread, between local steps.
@@ -226,16 +257,22 @@ class CheckpointSaver:
             self._save(step, state)
 
     def save_final(self, state: Callable[[], dict[str, Any]], *, within_s: float) -> None:
-        """Saves a final time if the driver names a checkpoint step within `within_s`.
+        """Saves a final time if that is requested within `within_s`.
 
         Call it in the training thread, after the last local step.
         """
         self.wait_for_write()
+        if self._has_saved_final:
+            return
         try:
-            step = self._final_request.get(timeout=max(0.0, within_s))
+            step, header = self._final_request.get(timeout=max(0.0, within_s))
         except Empty:  # the run stops without a checkpoint, or the driver is gone
             return
-        self._save(step, state)
+
+        self._has_saved_final = True
+        if header is not None:
+            header = replace(header, mark=max(self._saved_steps, default=0) + 1)
+        self._save(step, state, header)
         self.wait_for_write()
 
     def wait_for_write(self) -> None:
@@ -250,7 +287,7 @@ class CheckpointSaver:
             records.append(self._writer.records.get())
         return records
 
-    def _save(self, step: int, state: Callable[[], dict[str, Any]]) -> None:
+    def _save(self, step: int, state: Callable[[], dict[str, Any]], header: Manifest | None = None) -> None:
         if step in self._saved_steps or self._writer is None:
             return
         self._saved_steps.append(step)
@@ -266,4 +303,4 @@ class CheckpointSaver:
         except Exception as error:  # the state_dict() of a user's optimizer or model may raise anything
             self._writer.report_not_saved(step, f"could not be saved: {first_line(error)}")
         else:
-            self._writer.write(step, copy)
+            self._writer.write(step, copy, header=header)

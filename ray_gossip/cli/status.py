@@ -23,8 +23,8 @@ from rich.text import Text
 from ray_gossip.checkpoints.manifest import (
     describe_checkpoint_damage,
     latest_committed_step,
-    list_manifests,
 )
+from ray_gossip.checkpoints.parting import list_checkpoints
 from ray_gossip.config import mask_secrets
 from ray_gossip.config.loading import dotted_items
 from ray_gossip.driver.resume import checkpoint_place
@@ -200,7 +200,7 @@ def show_checkpoints(run_dir: Path, stream: TextIO) -> int:
     with _reading_checkpoints(run_dir) as place:
         # a newer one may appear while these are read
         latest = latest_committed_step(place) if place is not None else None
-        manifests = list_manifests(place, notices=notices) if place is not None else []
+        manifests = list_checkpoints(place, notices=notices) if place is not None else []
     if manifests:
         stream.write(f"{'checkpoint':>10}  {'saved':19}  {'peers':>5}  {'samples':>13}  {'MB':>9}  metrics\n")
     problems = list[str]()
@@ -235,7 +235,7 @@ def export_checkpoint(run_dir: Path, path: Path, *, step: int | None) -> str:
 
     check_export_path(path)
     with _reading_checkpoints(run_dir) as place:
-        manifests = list_manifests(place) if place is not None else []
+        manifests = list_checkpoints(place) if place is not None else []
     candidates = [each for each in manifests if step in (None, each.mark)]
     valid = next((each for each in candidates if not describe_checkpoint_damage(place or "", each)), None)
     if place is None or valid is None:
@@ -450,7 +450,7 @@ def _describe_status(run: ReplayedRun) -> str:
         how = "has ended without a model: it was interrupted, or failed"
     is_remote = is_uri(run.config.checkpoint.place or "")  # it may be slow, or need a secret that is not saved
     place = None if is_remote else checkpoint_place(run.config, run.run_dir)
-    step = None if place is None else latest_committed_step(place)
+    step = None if place is None else next((each.mark for each in list_checkpoints(place)), None)
     return how if step is None else f"{how}; checkpoint {step} is saved: continue it with --resume"
 
 

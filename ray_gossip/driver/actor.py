@@ -8,7 +8,6 @@ import math
 import os
 import pickle
 import re
-import signal
 import sys
 import threading
 import time
@@ -32,7 +31,7 @@ from ray_gossip.events.records import FinishedModel, PeerStarted
 from ray_gossip.swarm.access.identity import InitialPeer, ListenOptions
 from ray_gossip.system.addresses import interface_ip_address
 from ray_gossip.system.forking.workers import apply_thread_count
-from ray_gossip.system.interrupts import terminate_after_grace_period
+from ray_gossip.system.interrupts import handle_sigterm_in_peer, unblock_sigterm
 from ray_gossip.system.linux import machine_id
 from ray_gossip.system.log import configure_logger
 from ray_gossip.system.loop_files import LOG_DIR_VARIABLE, FileChunk, read_changed_files
@@ -126,6 +125,7 @@ class PeerActor:
         self._is_running = False
         self._loopback = loopback
         self._sources: Sources = {}
+        unblock_sigterm()
         del sys.argv[1:]  # a user's script would parse Ray's arguments as its own
         if not config.swarm.gpus_per_peer:  # Ray shows all GPUs to such an actor, and trainers would use them
             os.environ["CUDA_VISIBLE_DEVICES"] = ""
@@ -151,7 +151,7 @@ class PeerActor:
                 node=machine_id(),
                 checkpoint_dir=checkpoint_dir,
             )
-            signal.signal(signal.SIGTERM, self._on_sigterm)
+            handle_sigterm_in_peer(lambda: self._worker.save_and_leave(run_id=role.run_id), stop_s=config.swarm.stop_s)
         except Exception as error:
             self._record_failure(error)
 
@@ -265,10 +265,6 @@ class PeerActor:
             with contextlib.suppress(OSError):  # a full disk; the driver gets the failure anyway
                 os.write(2, f"{self._failure.traceback}\n".encode(errors="backslashreplace"))
 
-    def _on_sigterm(self, *_: object) -> None:
-        terminate_after_grace_period()
-        self._worker.leave()
-
 
 def output_prefix(actor_id: str) -> str:
     """Returns where this node keeps an actor's output: among Ray's logs, so whatever removes those removes it too."""
@@ -348,13 +344,14 @@ def ready_object_refs(references: list[Any], *, timeout_s: float = 0.0) -> list[
     return list(ray.wait(references, num_returns=len(references), timeout=timeout_s)[0]) if references else []
 
 
-def describe_peer_loss(error: ray.exceptions.RayError) -> str:
+def describe_peer_loss(error: ray.exceptions.RayError, *, host: str = "") -> str:
     """Returns why Ray lost a peer: a summary in the first line, and Ray's own message below it."""
     text = re.sub(r"\x1b\[\d*m", "", str(error)).strip()
     text = text.partition(" Some common causes include")[0]  # a paragraph of guesses
     if isinstance(error, ray.exceptions.RayTaskError):
         return f"it raised {type(error.cause).__name__}: {error.cause}\n{text}"
-    return f"its {'node' if 'node has died' in text else 'process'} died\n{text}"
+    what = f"node {host}".rstrip() if "node has died" in text else "process"
+    return f"its {what} died\n{text}"
 
 
 def get_or_none(reference: Any, *, timeout_s: float = math.inf, on_wait: Callable[[], None] = lambda: None) -> Any:

@@ -9,11 +9,11 @@ import secrets
 import shlex
 import signal
 import socket
+import subprocess
 import sys
 import threading
 from collections.abc import Iterable, Iterator
 from dataclasses import replace
-from functools import partial
 from typing import Any
 from unittest.mock import patch
 
@@ -224,12 +224,11 @@ def local_ray() -> Iterator[None]:
     """
     temp_dir = _ray_temp_dir()
     earlier_children = set(psutil.Process().children())
-    # `timeout` and a closed terminal signal the whole process group, but a graceful stop needs Ray until its end.
-    own_sessions = patch.object(services, "ConsolePopen", partial(services.ConsolePopen, start_new_session=True))
+    shielded = patch.object(services, "ConsolePopen", _ShieldedProcess)
     # The command line has already set RAY, but a script has not.
     with _temporary_auth_token(), temporary_default_env_vars(RAY):
         try:
-            with preserve_signal_handlers(hold_ctrl_c=True), _contact_no_other_host(), own_sessions:
+            with preserve_signal_handlers(hold_ctrl_c=True), _contact_no_other_host(), shielded:
                 ray.init(
                     address="local",
                     num_cpus=int(local_machine_resources()["CPU"]),
@@ -251,6 +250,28 @@ def local_ray() -> Iterator[None]:
         finally:
             with preserve_signal_handlers(hold_ctrl_c=False):  # Ray resets SIGTERM to its default action
                 ray.shutdown()
+
+
+class _ShieldedProcess(subprocess.Popen[bytes]):
+    """A process of Ray that outlasts the signals to a job. Otherwise Ray would kill the peers while they save.
+
+    A closed terminal signals the whole process group. systemd and SLURM may send SIGTERM to every process.
+    """
+
+    def __init__(self, command: list[str], **options: Any) -> None:
+        earlier = signal.pthread_sigmask(signal.SIG_BLOCK, [signal.SIGTERM])  # the child inherits the mask
+        try:
+            super().__init__(command, **options, start_new_session=True)
+        finally:
+            signal.pthread_sigmask(signal.SIG_SETMASK, earlier)
+
+    def terminate(self) -> None:
+        """Kills the process and its children, because Ray would wait in vain for the effect of SIGTERM."""
+        children = psutil.Process(self.pid).children() if self.poll() is None else []
+        self.kill()
+        for child in children:
+            with contextlib.suppress(psutil.NoSuchProcess):
+                child.kill()
 
 
 @contextlib.contextmanager

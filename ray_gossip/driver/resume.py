@@ -18,8 +18,8 @@ from ray_gossip.checkpoints.manifest import (
     assign_files_to_peers,
     latest_committed_step,
     latest_intact_manifest,
-    list_checkpoint_folder_steps,
 )
+from ray_gossip.checkpoints.parting import holds_checkpoint_files, list_checkpoints
 from ray_gossip.checkpoints.position import SavedPosition
 from ray_gossip.checkpoints.shared_root import SharedCheckpointRoot
 from ray_gossip.config import (
@@ -101,7 +101,7 @@ def _is_checkpointing_enabled(config: Config) -> bool:
 
 def check_no_earlier_checkpoints(place: str, terms: OptionNames = COMMAND_LINE) -> None:
     """Raises ConfigError if `place` holds the checkpoints of an earlier run in the same run folder."""
-    if list_checkpoint_folder_steps(place):
+    if holds_checkpoint_files(place):
         raise ConfigError(
             f"{place} already holds checkpoints: continue with {terms.resume}, or name another {terms.run_dir} or "
             "checkpoint.place"
@@ -260,9 +260,7 @@ def prepare_starting_point(
     if not resume:
         remove_untrained_run(run_dir)
     source, run_ids = _find_resume_folder(config, run_dir, shared)
-    if resume and (
-        (run_dir / "events.jsonl").exists() or (source is not None and list_checkpoint_folder_steps(source))
-    ):
+    if resume and ((run_dir / "events.jsonl").exists() or (source is not None and holds_checkpoint_files(source))):
         start = _resume_point_in(source, run_ids, config, run_dir, terms)
     else:
         notice = f"{terms.resume}: {location(run_dir)} holds no run, so a new one starts there"
@@ -319,10 +317,10 @@ def _resume_point_in(
     if previous is not None and masked_config(previous).checkpoint.place != masked_config(config).checkpoint.place:
         if "checkpoint.place" in keys_with_masked_secrets(previous):  # it cannot be opened without its password
             earlier = previous.checkpoint.place
-            is_elsewhere = not list_checkpoint_folder_steps(place)
+            is_elsewhere = not holds_checkpoint_files(place)
         else:
             earlier = checkpoint_place(previous, run_dir)
-            is_elsewhere = earlier is not None and earlier != place and bool(list_checkpoint_folder_steps(earlier))
+            is_elsewhere = earlier is not None and earlier != place and holds_checkpoint_files(earlier)
         if is_elsewhere:
             raise ConfigError(
                 f"{terms.resume}: the checkpoints of this run are in {earlier}, not in "
@@ -380,12 +378,17 @@ def _check_shared_work_is_not_exceeded(config: Config, manifest: Manifest, terms
 def latest_usable_manifest(
     config: Config, place: str, *, notices: list[str], run_ids: list[str] | None = None
 ) -> Manifest | None:
-    """Returns what `latest_intact_manifest` does, but lets the cluster's nodes read the files."""
+    """Returns what `latest_intact_manifest` does, with parting saves. The cluster's nodes read the files."""
     from ray_gossip.driver.cluster import describe_damage_using_nodes  # imports Ray, which `status` must not
 
     model = config.model.model_dump(mode="json")
     return latest_intact_manifest(
-        place, model=model, notices=notices, run_ids=run_ids, describe_damage=describe_damage_using_nodes
+        place,
+        model=model,
+        notices=notices,
+        run_ids=run_ids,
+        describe_damage=describe_damage_using_nodes,
+        list_candidates=list_checkpoints,
     )
 
 

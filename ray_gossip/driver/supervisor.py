@@ -464,7 +464,8 @@ class Supervisor:
         try:
             reports, failure = ray.get(peer.stream)
         except ray.exceptions.RayError as error:
-            yield self._handle_peer_loss(peer, describe_peer_loss(error))
+            host = peer.started_record.node if peer.started_record else ""
+            yield self._handle_peer_loss(peer, describe_peer_loss(error, host=host))
             return
 
         self._heartbeat.note_sign_of_life(peer.index)

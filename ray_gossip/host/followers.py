@@ -27,7 +27,7 @@ from ray_gossip.config import Config
 from ray_gossip.errors import RayGossipError, SwarmError, UserError, to_masked_printable_line
 from ray_gossip.state.ranks.rank_group import COLLECTIVE_TIMEOUT, RankGroup
 from ray_gossip.state.tensors.device import collective_backend
-from ray_gossip.system.interrupts import terminate_after_grace_period
+from ray_gossip.system.interrupts import handle_sigterm_in_peer
 from ray_gossip.system.linux import create_memfd, request_signal_on_parent_death
 from ray_gossip.system.waiting import wait_for_killed
 
@@ -167,7 +167,7 @@ def follower_context() -> Iterator[Follower]:
     if os.getppid() != parent_pid:  # rank 0 has died before that
         os._exit(1)
     # A node that shuts down signals all processes, and rank 0 needs this one for its last step.
-    signal.signal(signal.SIGTERM, lambda *_: terminate_after_grace_period())
+    handle_sigterm_in_peer(lambda: None, stop_s=spec.config.swarm.stop_s)
     follower = Follower(spec)
     try:
         yield follower

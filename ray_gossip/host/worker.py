@@ -13,7 +13,7 @@ from dataclasses import dataclass, replace
 from typing import NoReturn
 
 from ray_gossip.builtin.host import BuiltinLoop
-from ray_gossip.checkpoints.manifest import ResumeSource
+from ray_gossip.checkpoints.manifest import Manifest, ResumeSource
 from ray_gossip.checkpoints.writer import CheckpointSaver
 from ray_gossip.config import Config
 from ray_gossip.config.factory import NAMED
@@ -40,6 +40,7 @@ from ray_gossip.state.checkpoint_state import serialize_in_chunks
 from ray_gossip.state.tensors.device import peak_memory_bytes, reserved_device, set_current_device
 from ray_gossip.swarm.access.identity import InitialPeer, ListenOptions
 from ray_gossip.swarm.link.network_client import NetworkClient
+from ray_gossip.system.interrupts import unblock_sigterm
 from ray_gossip.system.log import configure_logger
 from ray_gossip.system.usage import UsageMeter
 from ray_gossip.system.user_modules import Sources, pin_user_modules
@@ -141,6 +142,7 @@ class Worker:
         self._error: BaseException | None = None
         self._final_records: list[Record] = []
         self._is_over = False
+        self._saves_checkpoints = checkpoint_dir is not None
         self._hang_cause: str | None = None  # set when the driver ends the loop
         self.rank_failed_at = math.inf  # when a rank was found to have failed or to hang
 
@@ -229,8 +231,15 @@ class Worker:
 
     def leave(self) -> None:
         """Asks the loop to end at its next step and to leave the swarm, which goes on."""
+        if not self.session.is_moving:
+            self.session.is_moving = True
+            self.stop()
+
+    def save_and_leave(self, *, run_id: str) -> None:
+        """Like `leave`, but the loop first writes a parting save, because the whole job may be ending."""
+        self._checkpoint_saver.request_parting_save(Manifest.header(self.config, run_id=run_id))
         self.session.is_moving = True
-        self.stop()
+        self.stop(saves=self._saves_checkpoints)
 
     def finish_model(self, *, evaluates: bool = True) -> FinishedModel:
         """Prepares the model for saving, after the loop has ended. Only the built-in loop has something to do."""
@@ -325,6 +334,7 @@ class Worker:
         self._is_over = True
 
     def _run_loop(self) -> None:
+        unblock_sigterm()  # the loop must be able to terminate the processes that it starts
         try:
             self._final_records = self._run_loop_to_final_record()
         except BaseException as error:  # `run` raises it
@@ -341,6 +351,7 @@ class Worker:
         try:
             _run_in_session(self._loop, session)
         except BaseException as error:
+            self._save_if_stopped_within_step()
             # The SIGTERM that moves a peer may also have ended the DataLoader workers of a user's loop.
             if not session.is_moving or not (isinstance(error, StopRequested) or isinstance(self._loop, UserLoop)):
                 raise
@@ -355,6 +366,18 @@ class Worker:
             return [PeerLeft(peer_index=session.peer_index, wall_time=time.time(), local_step=self.local_step)]
         self._followers.wait_for_exit(self.config.swarm.final_s)  # a user's script may have more to do in every rank
         return [_peer_finished_record(self.joined_peer, samples_before=session.earlier_samples)]
+
+    def _save_if_stopped_within_step(self) -> None:
+        """Makes the last save for a loop that a stop has ended while it waited, as for a batch or a groupmate."""
+        session = self.session
+        if not session.stopping.is_set() or session.get_checkpoint_state is None:
+            return
+
+        peer = self.joined_peer
+        # An evaluation may have swapped the weights, and a sharded model needs the other ranks.
+        is_unchanged = peer.has_begun and session.state_step == peer.local_step and peer.model.training
+        if is_unchanged and peer.final is None and not peer.state.is_sharded:
+            self._checkpoint_saver.save_final(session.get_checkpoint_state, within_s=0.0)
 
     def _take_records(self) -> list[Record]:
         session = self.session

@@ -9,10 +9,11 @@ import signal
 import sys
 import threading
 import time
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from typing import Any
 
 _MISSED_AFTER_S = 0.5  # an interrupt counts as missed if no stop has begun after this long
+_SNAPSHOT_S = 10.0  # for the driver to fetch the snapshot of a peer that has saved and left
 
 
 def is_duplicate_signal(number: int, previous_at: float) -> bool:
@@ -127,9 +128,29 @@ def exit_on_sigterm(*, within_s: float) -> Iterator[None]:
         exit_timer.cancel()
 
 
-def terminate_after_grace_period() -> None:
-    """Delays the effect of a SIGTERM that a peer is handling, so that the driver can fetch its snapshot."""
-    signal.signal(signal.SIGTERM, signal.SIG_DFL)
-    timer = threading.Timer(10.0, os.kill, [os.getpid(), signal.SIGTERM])  # most senders wait longer before they kill
-    timer.daemon = True
-    timer.start()
+def handle_sigterm_in_peer(leave: Callable[[], None], *, stop_s: float) -> None:
+    """Makes the first SIGTERM call `leave`, and end this process once it has had the time to save and to move.
+
+    Later ones do nothing: a scheduler signals this process, and also its launcher, which passes the signal on.
+    """
+    pid = os.getpid()
+    is_leaving = False
+
+    def handle(number: int, _: object) -> None:
+        nonlocal is_leaving
+        if os.getpid() != pid:  # a forked child has inherited this handler
+            signal.signal(number, signal.SIG_DFL)
+            signal.raise_signal(number)
+        elif not is_leaving:
+            is_leaving = True
+            timer = threading.Timer(stop_s + _SNAPSHOT_S, os._exit, [128 + number])
+            timer.daemon = True
+            timer.start()
+            leave()
+
+    signal.signal(signal.SIGTERM, handle)
+
+
+def unblock_sigterm() -> None:
+    """Lets this thread, and all that it starts, receive SIGTERM. Ray's workers may have inherited a blocked one."""
+    signal.pthread_sigmask(signal.SIG_UNBLOCK, [signal.SIGTERM])

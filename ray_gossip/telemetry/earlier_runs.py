@@ -27,7 +27,7 @@ _FILES = (
     "events.jsonl",
 )  # the log identifies a run: it is last
 _CURVES = ("swarm/events.out.tfevents.*", "peer-[0-9]*/events.out.tfevents.*", "peer-[0-9]*/loop")
-_CHECKPOINTS = f"checkpoints/{'[0-9]' * 9}"
+_CHECKPOINTS = (f"checkpoints/{'[0-9]' * 9}", "checkpoints/parting")
 _MAX_UNTRAINED_BYTES = 1_000_000  # of events.jsonl; a run that never trained has only a few lines with tracebacks
 
 
@@ -66,7 +66,7 @@ def archive_earlier_attempt(run_dir: Path, *, with_checkpoints: bool = False) ->
         with_checkpoints: move its checkpoints too, because a new run refuses a folder that has some.
     """
     earlier = _find_files_of_run(
-        run_dir, (*([_CHECKPOINTS] if with_checkpoints else []), *_CURVES, *LOG_PATTERNS, *_FILES)
+        run_dir, (*(_CHECKPOINTS if with_checkpoints else ()), *_CURVES, *LOG_PATTERNS, *_FILES)
     )
     if not earlier:
         return

@@ -21,7 +21,7 @@ from ray import tune
 from ray.util import get_current_placement_group
 from ray.util.placement_group import PlacementGroup
 
-from ray_gossip.checkpoints.manifest import list_checkpoint_folder_steps
+from ray_gossip.checkpoints.parting import holds_checkpoint_files
 from ray_gossip.config import Config, SwarmConfig, replace_values
 from ray_gossip.config.section import UNLIMITED
 from ray_gossip.driver.resources import peer_bundle
@@ -203,7 +203,7 @@ class SwarmTrial(tune.Trainable):
         """Returns where the peers save checkpoints, or None if Tune saves the trial, and what they resume from."""
         place = checkpoint_place(self._config, self._run_dir) if self._tune.scheduler != "pbt" else None
         try:
-            if place is not None and ((self._run_dir / "events.jsonl").exists() or list_checkpoint_folder_steps(place)):
+            if place is not None and ((self._run_dir / "events.jsonl").exists() or holds_checkpoint_files(place)):
                 return place, find_resume_point(self._config, self._run_dir)
         except ConfigError as error:  # the trial must run even if it cannot be resumed
             archive_earlier_attempt(self._run_dir)

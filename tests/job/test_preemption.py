@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import os
 import signal
+import socket
 from pathlib import Path
 from typing import Any
 
@@ -96,7 +97,10 @@ def test_node_drain_loses_no_samples_and_does_not_block_peers(elastic: Run) -> N
 
 def test_peer_on_killed_node_is_replaced_and_resumes_from_swarm(elastic: Run) -> None:
     lost = elastic.events("PeerLost")
-    assert {each["cause"].splitlines()[0] for each in lost} <= {"its node died", "its process died"}
+    assert {each["cause"].splitlines()[0] for each in lost} <= {
+        f"its node {socket.gethostname()} died",
+        "its process died",
+    }
     assert all(each["is_replaced"] for each in lost)
     back = elastic.events("PeerStarted")[4]
     assert back["peer_index"] == lost[0]["peer_index"]

@@ -88,6 +88,7 @@ def main(python: str, argv: Sequence[str]) -> int:
         return 1
     for number in (signal.SIGTERM, signal.SIGINT, signal.SIGHUP):
         signal.signal(number, lambda number, _: _forward_signal(files[0], number))
+    signal.pthread_sigmask(signal.SIG_UNBLOCK, [signal.SIGTERM])  # Ray may run with it blocked
     connection.settimeout(None)
     with contextlib.suppress(OSError, ValueError):
         return int(json.loads(connection.recv(MAX_MESSAGE_BYTES)))

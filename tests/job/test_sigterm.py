@@ -1,0 +1,95 @@
+"""SIGTERM reaches every process of a run, as under systemd or SLURM."""
+
+from __future__ import annotations
+
+import contextlib
+import os
+import random
+import signal
+import time
+from collections.abc import Iterable
+from pathlib import Path
+
+import pytest
+
+from ray_gossip.checkpoints.manifest import list_manifests
+from ray_gossip.checkpoints.parting import list_checkpoints
+from tests.job.processes import Process, family, wait_until_gone
+from tests.job.runs import Run, finish
+from tests.job.waiting import wait_for
+
+pytestmark = pytest.mark.slow
+
+WIDE = ("swarm.num_peers=2", "model.factory=tests.job.networks:Wide", "model.args.step_s=0.02", "train.epochs=100000")
+
+
+def send(processes: Iterable[Process], number: signal.Signals) -> None:
+    for process in processes:
+        with contextlib.suppress(ProcessLookupError):
+            os.kill(process.pid, number)
+
+
+def wait_for_training(run: Run, *, since: float) -> None:
+    def have_both_reported() -> bool:
+        assert run.running, run.finish()
+        return {each["peer_index"] for each in run.events("Progress") if each["wall_time"] > since} == {0, 1}
+
+    wait_for(have_both_reported, within_s=120.0, what="steps of both peers")
+
+
+@pytest.mark.parametrize("num_processes", [1, 2])
+def test_run_saves_and_ends_when_all_processes_get_sigterm(tmp_path: Path, num_processes: int) -> None:
+    with Run(tmp_path, *WIDE, f"swarm.processes_per_peer={num_processes}") as run:
+        wait_for_training(run, since=0.0)
+        send(run.look(), signal.SIGTERM)
+        assert run.finish().code == 128 + signal.SIGTERM, run
+        wait_until_gone(run.processes, within_s=20.0)
+
+    (manifest,) = list_manifests(str(tmp_path / "checkpoints"))
+    reported = {each["peer_index"]: each["local_step"] for each in run.events("Progress")}
+    assert {peer.peer_index: peer.local_step for peer in manifest.peers} == reported, run
+    assert f"checkpoint {manifest.mark} is saved" in run.stderr
+
+
+def test_peers_save_while_driver_and_ray_do_not_answer(tmp_path: Path) -> None:
+    place = str(tmp_path / "checkpoints")
+    with Run(tmp_path, *WIDE) as run:
+        wait_for_training(run, since=0.0)
+        of_peers = {process for each in run.events("PeerStarted") for process in family(each["pid"])}
+        send(run.look() - of_peers, signal.SIGSTOP)
+        send(of_peers, signal.SIGTERM)
+        wait_for(lambda: [len(each.peers) for each in list_checkpoints(place)] == [2], within_s=20.0, what="two saves")
+    (merged,) = list_checkpoints(place)
+    assert list_manifests(place) == []
+    assert finish("checkpoints", str(tmp_path), "--export", str(tmp_path / "mean.pt")).returncode == 0
+
+    with Run(tmp_path, "--resume") as run:
+        wait_for_training(run, since=time.time())
+    started_at = {each["peer_index"]: each["local_step"] for each in run.events("PeerStarted")}
+    assert started_at == {peer.peer_index: peer.local_step for peer in merged.peers}
+    assert list_manifests(place) == [merged]
+
+
+@pytest.mark.parametrize("seed", range(4))
+def test_run_resumes_after_each_of_five_kills_at_drawn_moments_after_sigterm(tmp_path: Path, seed: int) -> None:
+    draws = random.Random(seed)
+    delays_s = [0.01 * 100 ** draws.random() for _ in range(5)]  # before, during and after the saves
+    saved_steps = [0]
+    for delay_s in [*delays_s, None]:
+        with Run(tmp_path, *WIDE, "--resume") as run:
+            wait_for_training(run, since=time.time())
+            assert min(each["local_step"] for each in run.events("PeerStarted")[-2:]) == saved_steps[-1]
+            if delay_s is None:
+                break
+
+            processes = sorted(family(run.pid), key=lambda each: each.pid)
+            draws.shuffle(processes)
+            send(processes, signal.SIGTERM)
+            time.sleep(delay_s)
+            send(processes, signal.SIGKILL)
+            wait_until_gone(processes, within_s=20.0)
+
+        latest = next(iter(list_checkpoints(str(tmp_path / "checkpoints"))), None)
+        saved_steps.append(0 if latest is None else latest.local_step)
+        print(f"killed after {delay_s:.3f} s:", latest and [(peer.name, peer.local_step) for peer in latest.peers])
+    assert saved_steps == sorted(saved_steps)
