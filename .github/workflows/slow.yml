@@ -15,3 +15,16 @@ jobs:
     steps:
       - uses: actions/checkout@v4
       - run: make test-slow
+
+  # These tests need root for their namespaces, so the job above skips them.
+  slurm:
+    runs-on: ubuntu-latest
+    timeout-minutes: 60
+    steps:
+      - uses: actions/checkout@v4
+      - run: sudo apt-get update
+      - run: sudo apt-get install --yes --no-install-recommends slurmctld slurmd slurm-client munge iproute2
+      - run: make setup
+      - name: Fail if the tests would be skipped
+        run: sudo .venv/bin/python -c 'from tests.job.slurm_cluster import why_unavailable; exit(why_unavailable() or 0)'
+      - run: sudo .venv/bin/python -m pytest tests/job/test_slurm.py
