@@ -20,6 +20,7 @@ _MAX_TICK_S = 1.0  # a longer gap between two checks means that the driver itsel
 _STOPPED_TIMEOUT_S = 5.0  # whoever stopped a process may be about to resume it
 _FIRST_INSPECTION_S = 3.0  # of silence, until the driver asks the peer's node for the status of its process
 _INSPECT_EVERY_S = 2.0
+_NODE_SILENT_S = 30.0  # a live node answers an inspection sooner, although it must start a worker for that
 
 
 @dataclass
@@ -79,6 +80,9 @@ class HeartbeatMonitor:
     def _loss_cause_if_unresponsive(self, ping: _Ping) -> str | None:
         """Returns why the peer counts as lost, or None while it may still answer."""
         if ping.silent_s >= self._timeout_s:
+            # Ray needs about a minute to notice a node without power or network.
+            if ping.status is not None and ping.silent_s - ping.inspect_at_s >= _NODE_SILENT_S:
+                return f"its node {ping.started.node} has not answered for swarm.silent_s={self._timeout_s:g}"
             return f"its process has not answered for swarm.silent_s={self._timeout_s:g}: it is stopped or hung"
         if ping.status is None and ping.silent_s >= ping.inspect_at_s:
             ping.status = self._placement.process_status(ping.started)

@@ -166,8 +166,9 @@ def test_other_peer_and_driver_go_on_when_worker_node_dies(slurm: SlurmCluster) 
     job.wait_for(lambda: "down" in slurm.run("sinfo", "--nodes=n2") and job.events("PeerLost"))
     job.wait_for_training()
     assert job.state == "RUNNING"
-    assert [each["peer_index"] for each in job.events("PeerLost")] == [indices["n2"]]
-    assert f"peer {indices['n2']} is lost: its node n2 died" in job.log
+    assert {each["peer_index"] for each in job.events("PeerLost")} == {indices["n2"]}
+    assert f"peer {indices['n2']} is lost: its node n2 " in job.log
+    assert "although others are training" not in job.log
 
     lines_at = [float(each) for each in re.findall(r"^ *([\d.]+) s .*step \d+ of", job.log, re.MULTILINE)]
     assert max(later - earlier for earlier, later in pairwise(lines_at)) <= 15.0, job.log

@@ -86,6 +86,7 @@ class IsolatedPeerDetector(RoundDetector):
 
     kind = "isolated"
     JOINING_S = 5.0  # a replacement may become a member only in a later round
+    SILENT_S = 10.0  # after this long without a report, a peer may be on a node whose death Ray has yet to notice
 
     def has_symptom(self, report: RoundReport) -> bool | None:
         codes = cause_codes(report.causes)
@@ -98,6 +99,16 @@ class IsolatedPeerDetector(RoundDetector):
 
     def warning_text(self) -> str:
         last = self.tally.bad_rounds[-1]
+        others = [peer for peer in self.state.live_peers() if peer.peer_index != last.peer_index]
+        heard_at = max((peer.progress.wall_time for peer in others if peer.progress), default=last.wall_time)
+        silent_s = last.wall_time - heard_at
+        if silent_s >= self.SILENT_S:
+            nodes = ", ".join(sorted({peer.started.node for peer in others if peer.started}))
+            return (
+                f"{self.tally.warning_prefix} found no other peer, and no other has reported a step for "
+                f"{silent_s:.0f} s: check their nodes ({nodes})"
+            )
+
         cut_off = "its DHT node is disconnected, suspended or overloaded"
         if Code.CUT_OFF in cause_codes(last.causes) and not self._has_other_training_peers(last):
             cause = f"although there were several: either they are gone, or {cut_off}; in that case"

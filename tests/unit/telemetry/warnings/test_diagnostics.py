@@ -211,6 +211,15 @@ class TestIsolatedPeer:
             swarm.see(rounds_of([0], 10 + number, outcome="alone", cause=Code.NO_OTHERS))
         assert swarm.warnings == []
 
+    @pytest.mark.parametrize(("silent_s", "advice"), [(1, "restart it"), (20, "check their nodes")])
+    def test_isolation_warning_blames_the_others_if_they_are_silent_too(self, silent_s, advice):
+        swarm = Watched(2)
+        swarm.see([replace(progress(1, 5), wall_time=1000.0)])
+        for number in range(10):
+            reports = rounds_of([0], number, outcome="alone", cause=Code.NO_OTHERS)
+            swarm.see([replace(each, wall_time=1000.0 + silent_s + number) for each in reports])
+        assert advice in swarm.warnings[0]
+
     def test_disconnected_peer_without_driver_gets_isolation_warning(self):
         swarm = Watched(1)  # a peer without Ray sees only its own rounds
         for number in range(8):
