@@ -436,6 +436,17 @@ def _add_result_commands(subparsers: _Subparsers) -> None:
     fetch.add_argument("--print-files", action="store_true", help=argparse.SUPPRESS)  # what fetch runs on a cluster
     fetch.add_argument("--to", type=_parse_folder, metavar="FOLDER", help="where to put them (default: runs/<name>)")
     _add_address_option(fetch)
+    upload = _add_command(
+        subparsers,
+        "upload",
+        commands.handle_upload,
+        help="deliver the files of a run whose bucket was down",
+        description="Upload the files that a run has kept because it could not reach its URI. The run prints this "
+        "command.",
+        epilog="example: ray-gossip upload /tmp/ray-gossip-k3x9 s3://bucket/runs/a",
+    )
+    upload.add_argument("folder", type=_parse_folder, metavar="FOLDER", help="where the run has kept its files")
+    upload.add_argument("uri", metavar="URI", help="its --run-dir, or a new URI")
     predict = _add_command(
         subparsers,
         "predict",

@@ -34,7 +34,7 @@ from ray_gossip.events.notifier import lines_to_print
 from ray_gossip.events.records import Notice
 from ray_gossip.system.environment import RAY, TRIAL_CLEANUP_S, TUNE, set_default_env_vars
 from ray_gossip.system.interrupts import GracefulStop
-from ray_gossip.system.mirror import LAST_UPLOAD_S, Mirror, fetch, print_files
+from ray_gossip.system.mirror import LAST_UPLOAD_S, Mirror, deliver, fetch, print_files
 from ray_gossip.system.screen import failsafe_stream
 from ray_gossip.system.storage import basename, is_uri, path_outlives_ray_job, reraise_as_config_error, write_atomically
 from ray_gossip.system.text_files import list_files, list_paths
@@ -453,6 +453,13 @@ def handle_fetch(options: Namespace, _: GracefulStop) -> int:
         export = shell_command(["ray-gossip", "checkpoints", options.run_dir, *address, "--export", "model.pt"])
         lines.append(("model", f"none, because the run has not finished; for that of a checkpoint, run {export}"))
     failsafe_stream(sys.stdout).write(format_labelled_lines(lines))
+    return 0
+
+
+def handle_upload(options: Namespace, _: GracefulStop) -> int:
+    names = deliver(options.folder, options.uri)
+    line = f"uploaded {format_count(len(names), 'file')} to {options.uri}"
+    print(to_masked_printable_line(line), file=failsafe_stream(sys.stdout), flush=True)
     return 0
 
 

@@ -15,10 +15,10 @@ import ray
 from ray.util.placement_group import PlacementGroup
 
 from ray_gossip import __version__
-from ray_gossip.checkpoints.coordinator import CheckpointCoordinator
 from ray_gossip.config import Config, keys_with_masked_secrets, masked_config
 from ray_gossip.config.factory import NAMED, Factories
 from ray_gossip.config.unused_settings import setting_notices
+from ray_gossip.driver.coordinator_runner import CoordinatorRunner
 from ray_gossip.driver.fault_injection import FaultInjector
 from ray_gossip.driver.lease import Lease
 from ray_gossip.driver.output import OutputCollector
@@ -127,17 +127,18 @@ class Run:
         self._ticked_at = -math.inf
         self._restart_step = -1  # the checkpoint of the last restart
         self._num_restarts = 0  # from that checkpoint
-        self._coordinator: CheckpointCoordinator | None = None
+        self._coordinator: CoordinatorRunner | None = None
         if checkpoints is not None:
-            self._coordinator = CheckpointCoordinator(
+            self._coordinator = CoordinatorRunner(
                 config,
                 place=checkpoints,
                 run_id=run_id,
                 # A lambda, because a restart replaces the supervisor.
                 request_save=lambda step: self._supervisor.request_checkpoint(step),
                 get_metrics=lambda: mean_metrics(peer.latest_metrics for peer in self.state.live_peers()),
+                on_wait=self._report_driver_alive,
             )
-            self._coordinator.reset_to_manifest(resume_point.manifest)
+            self._coordinator.wait().reset_to_manifest(resume_point.manifest)
         self._exit_stack: ExitStack
         self._earlier_summary: bytes | None = None  # of a finished run that this one extends
         if (run_dir / "model.pt").exists() and (run_dir / "summary.json").exists():
@@ -157,7 +158,7 @@ class Run:
                 lease = LeaseFile(lease_name(self.run_dir), self._run_id, ray.get_runtime_context().gcs_address, folder)
                 self._log.save_file(LEASE_FILE, json.dumps(lease._asdict()).encode())
             if self._coordinator is not None:
-                stack.callback(self._coordinator.remove_files_saved_after_close)
+                stack.callback(self._coordinator.close)
             stack.callback(self._supervisor.close)
             self._exit_stack = stack.pop_all()
         return self
@@ -191,9 +192,13 @@ class Run:
             remarks += self._lease.notices if self._lease is not None else []
             first = [*start.initial_records(self.config.swarm.num_peers), *start.notices_as_records()]
             yield from self._log_and_yield_records(chain(first, remarks, self._start_peers()))
-        final_checkpoint_step = None if self._coordinator is None else self._coordinator.checkpoint_step_for_finish
+        runner = self._coordinator
+        final_checkpoint_step = None if runner is None else lambda: runner.wait().checkpoint_step_for_finish()
         while True:
             yield from self._log_and_yield_records(self._supervisor.run(final_checkpoint_step))
+            if runner is not None:
+                runner.wait()
+                yield from self._log_and_yield_records([*runner.take_notices()])
             if (restart := self._restart_if_all_peers_were_lost()) is None:
                 break
             yield from self._log_and_yield_records(chain(restart.notices_as_records(), self._start_peers()))
@@ -214,10 +219,10 @@ class Run:
         peers = format_count(len(self._live_peers), "live peer")
         notices = [Notice.create(f"a new driver has taken over {peers}", code="takeover"), *self._notice_changed_code()]
         if (coordinator := self._coordinator) is not None:
-            coordinator.take_over(self._lease.handover["resumed_step"])
+            coordinator.wait().take_over(self._lease.handover["resumed_step"])
             states = [(peer.started, peer.progress, peer.lost, peer.left) for peer in self.state.peers.values()]
             for record in filter(None, chain(*states, [each for each in known if isinstance(each, Saved)])):
-                notices += coordinator.observe(record)
+                coordinator.observe(record)
         self._store_secret()
         for record in chain(notices, backlog):
             self._log_record(record)  # the coordinator's next request must wait until it knows the current steps
@@ -283,11 +288,12 @@ class Run:
         """
         try:
             self._cancel_grace_period()
-            coordinator = self._coordinator
+            if (runner := self._coordinator) is not None:
+                runner.patience.shorten(self.config.swarm.stop_s / 2)
             last_records = self._supervisor.stop(
-                coordinator.checkpoint_step_for_stop if coordinator is not None else None
+                None if runner is None else lambda reached: runner.wait().checkpoint_step_for_stop(reached)
             )
-            instructions = self._resume_instructions(coordinator) if coordinator is not None else []
+            instructions = self._resume_instructions(runner) if runner is not None else []
             for _ in self._log_and_yield_records(
                 chain([Notice.create(why, code="stopping")] if why else [], last_records, instructions)
             ):
@@ -368,7 +374,7 @@ class Run:
 
         Returns the point from which it continues, or None if the run is over.
         """
-        coordinator = self._coordinator
+        coordinator = None if self._coordinator is None else self._coordinator.wait()
         supervisor = self._supervisor
         if (
             coordinator is None
@@ -400,9 +406,12 @@ class Run:
         self._exit_stack.callback(self._supervisor.close)
         return restart
 
-    def _resume_instructions(self, coordinator: CheckpointCoordinator) -> Iterator[Record]:
+    def _resume_instructions(self, runner: CoordinatorRunner) -> Iterator[Record]:
         """Closes the coordinator after a stop, and tells the user which checkpoint the run can resume from."""
-        yield from coordinator.close()
+        coordinator = runner.wait()
+        with runner.patience:
+            notices = [*runner.take_notices(), *coordinator.close()]
+        yield from notices
         if coordinator.latest_step >= 0:
             status = (
                 "is saved"
@@ -466,5 +475,7 @@ class Run:
                 logging.WARNING if isinstance(record, PeerLost) else logging.INFO, "%s", *format_events([record])
             )
         self._metrics.update_counters(record)
-        for notice in self._coordinator.observe(record) if self._coordinator is not None else ():
-            self._log.write(notice)
+        if self._coordinator is not None:
+            self._coordinator.observe(record)
+            for notice in self._coordinator.take_notices():
+                self._log.write(notice)

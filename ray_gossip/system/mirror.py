@@ -8,6 +8,7 @@ from __future__ import annotations
 import base64
 import contextlib
 import json
+import math
 import os
 import re
 import shutil
@@ -15,14 +16,16 @@ import socket
 import tempfile
 import time
 import zlib
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Collection, Iterator
 from pathlib import Path
 from typing import IO
 
 from ray_gossip.errors import ConfigError, RayGossipError, SwarmError, first_line, mask_secrets_for_printing
 from ray_gossip.system import storage
+from ray_gossip.system.outages import Patience, announce_wait
 from ray_gossip.system.repeating import repeat_in_thread
 from ray_gossip.system.storage import FileVersion, reraise_as_config_error
+from ray_gossip.text import shell_command
 
 LAST_UPLOAD_S = 40.0  # the time that a stop allows for uploading the rest
 
@@ -30,6 +33,7 @@ _HEARTBEAT = ".driver"  # rewritten while a driver runs
 _HEARTBEAT_S = 5.0
 _MAX_UPLOAD_INTERVAL_S = 60.0  # the interval grows with the age of a run, because requests cost money
 _UPLOAD_BYTES_PER_S = 1e6  # on average, for a file that keeps changing: a large one is uploaded less often
+_FIRST = "events.jsonl"  # it tells `deliver` whose files are at the URI
 _LAST = "summary.json"  # it tells readers that the other files are complete
 _FETCHED = ".fetched.json"  # the origin of a fetched folder, and the versions of its files
 _END_OF_FILES = "end of files\n"
@@ -99,27 +103,19 @@ class Mirror:
             SwarmError: the last upload failed. The copy is kept then.
         """
         with reraise_as_config_error(f"cannot write to {option} {self.uri}"):
-            self._check_no_other_driver(is_successor, option)
+            _check_no_other_driver(self.uri, is_successor=is_successor, option=option)
             self._send_heartbeat()
         with contextlib.ExitStack() as stack:
-            stack.callback(storage.remove, self.uri, _HEARTBEAT)
+            stack.callback(self._remove_heartbeat)
             stack.enter_context(repeat_in_thread(self._send_heartbeat, name="mirror", every_s=_HEARTBEAT_S))
             self.download()
-            stack.callback(self._upload_rest)
+            stack.push(self._upload_rest)
             with repeat_in_thread(self._upload, name="mirror", every_s=_HEARTBEAT_S, up_to_s=_MAX_UPLOAD_INTERVAL_S):
                 yield
 
-    def _check_no_other_driver(self, is_successor: bool, option: str) -> None:
-        """Waits for a heartbeat to change, because a killed driver leaves it behind, and clocks may differ."""
-        with contextlib.suppress(FileNotFoundError):
-            first = storage.read(self.uri, _HEARTBEAT)
-            for _ in range(int(4 * _HEARTBEAT_S)):
-                time.sleep(1.0)
-                if storage.read(self.uri, _HEARTBEAT) != first and not is_successor:
-                    owner = first.decode(errors="replace").partition("\n")[0]
-                    raise ConfigError(
-                        f"{option} {self.uri} is in use by {owner}; stop that run, or name another folder"
-                    )
+    def _remove_heartbeat(self) -> None:
+        with Patience(0.0):  # one that stays only delays the next driver
+            storage.remove(self.uri, _HEARTBEAT)
 
     def _send_heartbeat(self) -> None:
         storage.write(self.uri, _HEARTBEAT, f"process {os.getpid()} on {socket.gethostname()}\n{time.time()}".encode())
@@ -134,24 +130,86 @@ class Mirror:
             or name not in self._uploaded
             or now - self._uploaded[name][1] > files[name].num_bytes / _UPLOAD_BYTES_PER_S
         ]
-        storage.copy_files(str(self.folder), self.uri, [name for name in due if name != _LAST])
-        if is_last and _LAST in due:
-            storage.copy_files(str(self.folder), self.uri, [_LAST])
-        self._uploaded |= {name: (files[name], now) for name in due if name != _LAST}
+        if not is_last and _LAST in due:
+            due.remove(_LAST)
+        _upload_in_order(self.folder, self.uri, due)
+        self._uploaded |= {name: (files[name], now) for name in due}
         for name in self._uploaded.keys() - files.keys():
-            storage.remove(self.uri, name)
+            storage.remove_or_raise(self.uri, name)
             del self._uploaded[name]
 
-    def _upload_rest(self) -> None:
+    def _upload_rest(self, _: object, run_error: BaseException | None, __: object) -> None:
         self._is_kept = True  # also if a second interrupt ends the upload
+        command = shell_command(["ray-gossip", "upload", str(self.folder), mask_secrets_for_printing(self.uri)])
+        rescue = f"the run's files are in {self.folder} on {socket.gethostname()}; to deliver them, run: {command}"
+        is_stopping = isinstance(run_error, (KeyboardInterrupt, SystemExit))
         try:
-            self._upload(is_last=True)
+            with Patience(LAST_UPLOAD_S / 2 if is_stopping else math.inf):
+                if not self._try_last_upload():  # say it now, because a scheduler may kill this process while it waits
+                    announce_wait(f"waiting for the bucket; if this process ends first, {rescue}")
+                    self._upload(is_last=True)
         except OSError as error:
-            raise SwarmError(
-                f"cannot write to {self.uri}: {first_line(error)}; the run's files are in {self.folder} on "
-                f"{socket.gethostname()}"
-            ) from error
+            raise SwarmError(f"cannot write to {self.uri}: {first_line(error)}; {rescue}") from error
         self._is_kept = False
+
+    def _try_last_upload(self) -> bool:
+        """Returns False after a passing error, and raises any other."""
+        try:
+            with Patience(0.0):
+                self._upload(is_last=True)
+        except OSError as error:
+            if not storage.is_passing_error(error):
+                raise
+            return False
+        return True
+
+
+def _check_no_other_driver(uri: str, *, is_successor: bool, option: str) -> None:
+    """Waits for a heartbeat to change, because a killed driver leaves it behind, and clocks may differ."""
+    with contextlib.suppress(FileNotFoundError):
+        first = storage.read(uri, _HEARTBEAT)
+        for _ in range(int(4 * _HEARTBEAT_S)):
+            time.sleep(1.0)
+            if storage.read(uri, _HEARTBEAT) != first and not is_successor:
+                owner = first.decode(errors="replace").partition("\n")[0]
+                raise ConfigError(f"{option} {uri} is in use by {owner}; stop that run, or name another folder")
+
+
+def _upload_in_order(folder: Path, uri: str, names: Collection[str]) -> None:
+    for group in ({_FIRST}, {*names} - {_FIRST, _LAST}, {_LAST}):
+        storage.copy_files(str(folder), uri, sorted(group.intersection(names)))
+
+
+def deliver(folder: Path, uri: str) -> list[str]:
+    """Uploads the copy that a run has kept after an outage. Returns the relative paths of its files.
+
+    Raises:
+        ConfigError: the folder holds no run, the URI has results that it lacks, or the upload fails.
+    """
+    if not (folder / _FIRST).is_file():
+        raise ConfigError(f"{folder} holds no run: name the folder that the run has printed, on its machine")
+    if not storage.is_uri(uri):
+        raise ConfigError(f"{uri} is no URI: write it as s3://bucket/name")
+    storage.check_uri(uri)
+
+    with reraise_as_config_error(f"cannot upload {folder} to {uri}"):
+        _check_no_other_driver(uri, is_successor=False, option="the URI")
+        if not _continues_run_at(folder, uri):
+            raise ConfigError(f"{uri} holds other or newer results than {folder}: name a new URI")
+        names = [*storage.list_local_files(folder)]
+        _upload_in_order(folder, uri, names)
+        for name in {_HEARTBEAT, "lease.json"}.difference(names):  # they would say that the run goes on
+            storage.remove_or_raise(uri, name)
+    return names
+
+
+def _continues_run_at(folder: Path, uri: str) -> bool:
+    """Returns whether the URI has no results, or only the beginning of a log that the folder has."""
+    entries = storage.list_entries(uri)
+    if _FIRST not in entries:
+        return {"model.pt", "sweep.yaml"}.isdisjoint(entries)
+    uploaded = storage.read(uri, _FIRST)
+    return any(log.read_bytes().startswith(uploaded) for log in [folder / _FIRST, *folder.glob(f"attempt-*/{_FIRST}")])
 
 
 def fetch(uri: str, folder: Path, *, source: str | None = None) -> list[str]:

@@ -9,6 +9,7 @@ import time
 from collections.abc import Callable, Iterator
 
 from ray_gossip.system.log import suppress_and_log
+from ray_gossip.system.outages import Patience
 
 logger = logging.getLogger(__name__)
 
@@ -20,8 +21,8 @@ def repeat_in_thread(action: Callable[[], None], *, name: str, every_s: float, u
 
     def repeat() -> None:
         while not is_over.wait(max(every_s, min(up_to_s, (time.monotonic() - began_at) / 20))):
-            # An outage must not end the training. The last write reports it.
-            with suppress_and_log(logger, f"do the periodic work of the {name}", OSError):
+            # An outage must not end the training. The next turn tries again, and the last write reports it.
+            with suppress_and_log(logger, f"do the periodic work of the {name}", OSError), Patience(0.0):
                 action()
 
     thread = threading.Thread(target=repeat, name=name, daemon=True)

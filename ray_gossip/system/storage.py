@@ -1,7 +1,7 @@
 """Atomic and append-only files, in a folder or at a URI.
 
 A `place` is a local folder or any URI that pyarrow supports, such as s3://bucket/sweeps/a. pyarrow is imported only for
-URIs.
+URIs. Requests outlast an outage of the bucket, by the rule of `outages.py`.
 """
 
 from __future__ import annotations
@@ -14,12 +14,13 @@ import secrets
 import shutil
 import threading
 from collections.abc import Callable, Iterable, Iterator
-from concurrent.futures import ThreadPoolExecutor
+from functools import partial
 from pathlib import Path
 from typing import IO, Any, NamedTuple, TypeVar, cast
 from urllib.parse import quote, unquote
 
 from ray_gossip.errors import ConfigError, first_line
+from ray_gossip.system.outages import Service, request_pool
 
 _OBJECT_STORES = ("s3", "gcs", "abfs")  # pyarrow's type names
 _CHUNK_BYTES = 1 << 20
@@ -30,6 +31,11 @@ _BUCKET_AND_KEY = re.compile(r"((?:s3|gs|gcs)://[^/]+)(.*)")
 _LOGIN_VARIABLES = ("AWS_", "GOOGLE_")  # prefixes; a client reads these only when it is created
 _MAX_BUFFERED_BYTES = 32 << 20  # of a file that is uploaded from memory
 _NUM_READS = 5  # of a file that keeps being replaced
+# pyarrow has the kind of an error only in its text. Its clients for other stores than S3 have their own retries.
+_PASSING_ERROR = re.compile(
+    r"AWS Error (NETWORK_CONNECTION|REQUEST_TIMEOUT|SLOW_DOWN|THROTTLING|SERVICE_UNAVAILABLE|INTERNAL_FAILURE)"
+    r"|HTTP status (408|429|50[0234])|AWS Error NO_SUCH_UPLOAD"  # the last: the reply to an upload's end was lost
+)
 
 T = TypeVar("T")
 
@@ -49,6 +55,18 @@ def reraise_as_config_error(problem: str) -> Iterator[None]:
         yield
     except OSError as error:
         raise ConfigError(f"{problem}: {first_line(error)}") from None
+
+
+def outlast_outage(place: str, request: Callable[[], T]) -> T:
+    """Repeats a request for as long as its bucket has a passing error. Raises OSError."""
+    if (in_bucket := _BUCKET_AND_KEY.fullmatch(_split_off_uri_query(place)[0])) is None:
+        return request()
+    bucket = _buckets.setdefault(in_bucket[1], Service(in_bucket[1]))
+    return bucket.call(request, is_passing=is_passing_error)
+
+
+def is_passing_error(error: OSError) -> bool:
+    return _PASSING_ERROR.search(str(error)) is not None
 
 
 class FileReplacedError(OSError):
@@ -141,15 +159,15 @@ def join_path(place: str, name: str) -> str:
 def write(place: str, name: str, content: bytes) -> None:
     """Writes a file atomically. Raises OSError."""
     if place.startswith("s3:"):  # it replaces an object atomically, which saves the requests for a temporary one
-        check_write_guards()
-        with ThreadPoolExecutor(1) as pool:  # in the main thread, Ctrl-C could close the object while it is empty
-            pool.submit(_write_object, place, name, content).result()
+        with request_pool(1) as pool:  # in the main thread, Ctrl-C could close the object while it is empty
+            pool.submit(outlast_outage, place, partial(_write_object, place, name, content)).result()
     else:
         with open_atomic(place, name) as file:
             file.write(content)
 
 
 def _write_object(place: str, name: str, content: bytes) -> None:
+    check_write_guards()
     filesystem, path = _filesystem_and_path(place)
     with filesystem.open_output_stream(f"{path}/{name}", compression=None) as stream:
         stream.write(content)
@@ -157,7 +175,10 @@ def _write_object(place: str, name: str, content: bytes) -> None:
 
 @contextlib.contextmanager
 def open_atomic(place: str, name: str) -> Iterator[IO[bytes]]:
-    """Opens a file for atomic writing: it replaces the old one when the context ends without error. Raises OSError."""
+    """Opens a file for atomic writing: it replaces the old one when the context ends without error. Raises OSError.
+
+    A stream cannot be repeated, so for a URI, put the whole block into `outlast_outage`.
+    """
     check_write_guards()
     temporary_name = f".{name}.{secrets.token_hex(4)}.partial"
     if is_uri(place):
@@ -166,16 +187,16 @@ def open_atomic(place: str, name: str) -> Iterator[IO[bytes]]:
         return
     folder = Path(place)
     folder.mkdir(parents=True, exist_ok=True)
-    partial = folder / temporary_name
+    temporary = folder / temporary_name
     try:
-        with partial.open("wb") as file:
+        with temporary.open("wb") as file:
             yield file
             file.flush()
             os.fsync(file.fileno())
         check_write_guards()
-        partial.replace(folder / name)
+        temporary.replace(folder / name)
     finally:
-        partial.unlink(missing_ok=True)
+        temporary.unlink(missing_ok=True)
 
 
 @contextlib.contextmanager
@@ -206,22 +227,23 @@ def _open_atomic_uri(place: str, name: str, temporary_name: str) -> Iterator[IO[
 def list_entries(place: str) -> list[str]:
     """Returns the names of the files and folders in `place`, or [] if it does not exist. Raises OSError."""
     if is_uri(place):
-        from pyarrow import fs
-
-        filesystem, path = _filesystem_and_path(place)
-        return [info.base_name for info in filesystem.get_file_info(fs.FileSelector(path, allow_not_found=True))]
+        return [info.base_name for info in _list_uri(place)]
     return [each.name for each in Path(place).iterdir()] if Path(place).is_dir() else []
 
 
 def list_folders(place: str) -> list[str]:
     """Like `list_entries`, but only of the folders."""
     if is_uri(place):
-        from pyarrow import fs
-
-        filesystem, path = _filesystem_and_path(place)
-        entries = filesystem.get_file_info(fs.FileSelector(path, allow_not_found=True))
-        return [info.base_name for info in entries if not info.is_file]
+        return [info.base_name for info in _list_uri(place) if not info.is_file]
     return [name for name in list_entries(place) if Path(place, name).is_dir()]
+
+
+def _list_uri(uri: str, *, recursive: bool = False) -> list[Any]:
+    from pyarrow import fs
+
+    filesystem, path = _filesystem_and_path(uri)
+    selector = fs.FileSelector(path, allow_not_found=True, recursive=recursive)
+    return outlast_outage(uri, partial(filesystem.get_file_info, selector))
 
 
 def exists(place: str, name: str) -> bool:
@@ -238,22 +260,49 @@ def open_for_reading(place: str, name: str) -> Iterator[IO[bytes]]:
         return
 
     filesystem, path = _filesystem_and_path(place)
-    opened = filesystem.open_input_file(f"{path}/{name}")
+    open_file = partial(filesystem.open_input_file, f"{path}/{name}")
+    opened = outlast_outage(place, open_file)
     version = (opened.size(), opened.metadata())  # the metadata has the ETag
 
     def check_version() -> None:
         if filesystem.type_name in _OBJECT_STORES:  # each request gets the latest version, unlike an open file
-            with filesystem.open_input_file(f"{path}/{name}") as latest:
+            with outlast_outage(place, open_file) as latest:
                 if (latest.size(), latest.metadata()) != version:
                     raise FileReplacedError(f"{name} was replaced while it was read; try again")
 
-    with io.BufferedReader(opened, _REQUEST_BYTES) as buffered:
+    with opened, io.BufferedReader(_PatientReader(place, opened), _REQUEST_BYTES) as buffered:
         try:
             yield buffered
         except Exception:
             check_version()  # a replacement may be the cause
             raise
     check_version()
+
+
+class _PatientReader(io.RawIOBase):
+    """A file of pyarrow whose reads outlast an outage, which would otherwise look like a damaged checkpoint."""
+
+    def __init__(self, place: str, file: Any) -> None:
+        self._place = place
+        self._file = file
+
+    def readable(self) -> bool:
+        return True
+
+    def seekable(self) -> bool:
+        return True
+
+    def seek(self, offset: int, whence: int = os.SEEK_SET) -> int:
+        return int(self._file.seek(offset, whence))
+
+    def readinto(self, buffer: Any) -> int:
+        return outlast_outage(self._place, partial(self._file.readinto, buffer))
+
+    def readall(self) -> bytes:
+        return outlast_outage(self._place, self._file.read)
+
+    def read_at(self, num_bytes: int, offset: int) -> bytes:
+        return outlast_outage(self._place, partial(self._file.read_at, num_bytes, offset))
 
 
 def _repeat_if_replaced(read_file: Callable[[], T]) -> T:
@@ -265,7 +314,7 @@ def _repeat_if_replaced(read_file: Callable[[], T]) -> T:
 
 def read_chunks(place: str, name: str, num_bytes: int) -> Iterator[bytes]:
     """Yields the content of a file in chunks: of `num_bytes` from a folder, and larger from a URI. Raises OSError."""
-    with open_for_reading(place, name) as file, ThreadPoolExecutor(_NUM_REQUESTS) as pool:
+    with open_for_reading(place, name) as file, request_pool(_NUM_REQUESTS) as pool:
         if not is_uri(place):
             yield from iter(lambda: file.read(num_bytes), b"")
             return
@@ -282,7 +331,7 @@ def remove_folder(place: str) -> None:
     check_write_guards()
     if is_uri(place):
         filesystem, path = _filesystem_and_path(place)
-        filesystem.delete_dir(path)
+        _delete(place, partial(filesystem.delete_dir, path))
     else:
         shutil.rmtree(place)
 
@@ -294,13 +343,27 @@ def read(place: str, name: str) -> bytes:
 
 def remove(place: str, name: str) -> None:
     """Removes a file, and ignores errors."""
-    check_write_guards()
     with contextlib.suppress(OSError):
-        if is_uri(place):
-            filesystem, path = _filesystem_and_path(place)
-            filesystem.delete_file(f"{path}/{name}")
-        else:
-            Path(place, name).unlink()
+        remove_or_raise(place, name)
+
+
+def remove_or_raise(place: str, name: str) -> None:
+    """Removes a file if it exists. Raises OSError."""
+    check_write_guards()
+    if is_uri(place):
+        filesystem, path = _filesystem_and_path(place)
+        _delete(place, partial(filesystem.delete_file, f"{path}/{name}"))
+    else:
+        Path(place, name).unlink(missing_ok=True)
+
+
+def _delete(uri: str, request: Callable[[], None]) -> None:
+    def attempt() -> None:
+        check_write_guards()  # another driver may have taken over during the outage
+        request()
+
+    with contextlib.suppress(FileNotFoundError):  # an attempt whose reply was lost may have succeeded
+        outlast_outage(uri, attempt)
 
 
 def list_local_files(folder: Path) -> dict[str, FileVersion]:
@@ -315,10 +378,8 @@ def list_local_files(folder: Path) -> dict[str, FileVersion]:
 
 def list_files(uri: str) -> dict[str, FileVersion]:
     """Returns all files below a URI by their relative paths, or none if it does not exist. Raises OSError."""
-    from pyarrow import fs
-
-    filesystem, path = _filesystem_and_path(uri)
-    entries = filesystem.get_file_info(fs.FileSelector(path, allow_not_found=True, recursive=True))
+    _, path = _filesystem_and_path(uri)
+    entries = _list_uri(uri, recursive=True)
     files = {info.path[len(path) + 1 :]: FileVersion(info.size, info.mtime_ns or 0) for info in entries if info.is_file}
     return {name: version for name, version in files.items() if {"", ".."}.isdisjoint(name.split("/"))}
 
@@ -342,10 +403,13 @@ def copy_files(source: str, target: str, names: Iterable[str]) -> None:
             if num_bytes > _MAX_MOVED_BYTES:
                 remove(target, name)  # so that it is written directly
 
-        with open_atomic(place, base) as destination:
-            destination.writelines(read_chunks(source, name, _CHUNK_BYTES))
+        def stream() -> None:
+            with open_atomic(place, base) as destination:
+                destination.writelines(read_chunks(source, name, _CHUNK_BYTES))
 
-    with ThreadPoolExecutor(_NUM_REQUESTS) as pool:  # each download of a large file holds 75 MB
+        outlast_outage(target, stream)
+
+    with request_pool(_NUM_REQUESTS) as pool:  # each download of a large file holds 75 MB
         [*pool.map(lambda name: _repeat_if_replaced(lambda: copy(name)), names)]
 
 
@@ -385,7 +449,7 @@ class _BucketClients:
         key = (bucket_uri, *login)
         with self._lock:
             if key not in self._clients:
-                self._clients[key] = self._connect(bucket_uri)
+                self._clients[key] = outlast_outage(bucket_uri, partial(self._connect, bucket_uri))
             return self._clients[key]
 
     @staticmethod
@@ -401,4 +465,5 @@ class _BucketClients:
         return cast(tuple[Any, str], fs.FileSystem.from_uri(bucket_uri))
 
 
+_buckets: dict[str, Service] = {}
 _clients_by_pid: dict[int, _BucketClients] = {}  # a forked process must not use or close its parent's connections

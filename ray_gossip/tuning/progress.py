@@ -15,6 +15,7 @@ from ray.tune import Callback
 from ray.tune.experiment import Trial
 
 from ray_gossip.system import storage
+from ray_gossip.system.outages import Patience
 from ray_gossip.telemetry import dump_json
 from ray_gossip.telemetry.outputs.status_text import LINE_WIDTH, shorten
 from ray_gossip.text import format_count
@@ -148,7 +149,8 @@ class LiveReport(Callback):
             return
         outcomes = [self._ended.get(trial.trial_id) or _latest_outcome(trial) for trial in trials]
         report = build_report(self._sweep, outcomes, place=self._place) | {"updated_at": time.time()}
-        with contextlib.suppress(OSError):  # the sweep goes on, and `status` shows the age of the last one
+        # The sweep goes on, and `status` shows the age of the last one.
+        with contextlib.suppress(OSError), Patience(0.0):
             storage.write(self._place, LIVE_REPORT_FILE, dump_json(report).encode(errors="backslashreplace"))
         self._due_at = now + max(_LIVE_REPORT_S, 20 * (time.monotonic() - now))
 

@@ -1,6 +1,7 @@
 """A run whose folder is a URI. `tests/job/test_pages.py` does the same on an S3 server."""
 
 import io
+import shlex
 import time
 
 import pytest
@@ -49,13 +50,22 @@ def test_heartbeat_of_killed_driver_does_not_lock_the_run(uri):
         assert b"gone" not in storage.read(uri, ".driver")
 
 
-def test_files_are_kept_if_the_last_upload_fails(uri, tmp_path):
+def test_files_are_kept_if_the_last_upload_fails_and_the_printed_command_delivers_them(uri, capsys):
     storage.write(uri, "swarm", b"a file in the way of a folder")
     with pytest.raises(SwarmError, match="the run's files are in ") as error, Mirror(uri) as copy, copy.writing():
         write(copy.folder, [*training(), *the_end()], ends=True)
     assert str(copy.folder) in str(error.value)
     assert not storage.exists(uri, "summary.json")
     assert (copy.folder / "model.pt").exists()
+
+    command = shlex.split(str(error.value).partition("run: ray-gossip ")[2])
+    storage.remove(uri, "swarm")
+    assert cli.main(command) == 0
+    assert storage.list_files(uri).keys() == storage.list_local_files(copy.folder).keys()
+
+    storage.write(uri, "events.jsonl", storage.read(uri, "events.jsonl") + b"of a resumed run")
+    assert cli.main(command) == 2
+    assert "holds other or newer results" in capsys.readouterr().err
     storage.remove_folder(str(copy.folder))
 
 

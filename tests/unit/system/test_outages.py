@@ -1,0 +1,97 @@
+"""The rule for outside services, alone and with a bucket. `tests/job/test_outages.py` has whole runs."""
+
+import random
+import time
+
+import pytest
+
+from ray_gossip.checkpoints.manifest import list_manifests
+from ray_gossip.config import parse
+from ray_gossip.driver.coordinator_runner import CoordinatorRunner
+from ray_gossip.system import outages, storage
+from ray_gossip.system.outages import Patience, Service, request_pool
+from tests.job.waiting import wait_for
+from tests.outages import KINDS, forward_to, serve_flaky
+from tests.unit.checkpoints.test_checkpoint_coordinator import Driver
+from tests.unit.telemetry_records import progress, started
+
+HOME = "s3://team/users/me"
+
+
+def count_attempts(service, *, num_failures=10**9, error=ConnectionError):
+    attempts = []
+
+    def request():
+        attempts.append(None)
+        if len(attempts) <= num_failures:
+            raise error
+
+    try:
+        service.call(request, is_passing=lambda each: isinstance(each, ConnectionError))
+    except error:
+        return len(attempts), "failed"
+    return len(attempts), "succeeded"
+
+
+def test_only_passing_errors_are_retried():
+    assert count_attempts(Service("a"), num_failures=1) == (2, "succeeded")
+    assert count_attempts(Service("a"), error=PermissionError) == (1, "failed")
+
+
+def test_requests_share_the_time_of_an_outage(monkeypatch):
+    service, began_at = Service("a"), time.monotonic()
+    monkeypatch.setattr(outages, "OUTAGE_S", 0.5)
+    assert count_attempts(service)[1] == "failed"
+    assert time.monotonic() - began_at >= 0.5
+    assert count_attempts(service) == (1, "failed")
+    assert count_attempts(service, num_failures=0) == (1, "succeeded")
+    assert count_attempts(service, num_failures=1) == (2, "succeeded")
+
+
+def test_threads_give_up_with_their_caller():
+    with Patience(0.0), request_pool(1) as pool:
+        assert pool.submit(count_attempts, Service("a")).result() == (1, "failed")
+    with request_pool(1) as pool:
+        waiting = pool.submit(count_attempts, Service("a"), num_failures=8)
+    assert waiting.result()[1] == "failed"
+
+
+@pytest.fixture
+def bucket(monkeypatch):
+    from tests.s3_server import serve_s3  # moto takes a second to import
+
+    with serve_s3() as s3, serve_flaky(forward_to(s3.environment["AWS_ENDPOINT_URL"])) as server:
+        for name, value in (s3.environment | {"AWS_ENDPOINT_URL": server.uri}).items():
+            monkeypatch.setenv(name, value)
+        yield server
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("kind", KINDS)
+def test_large_file_is_written_and_read_through_outages(bucket, tmp_path, kind):
+    (tmp_path / "large").write_bytes(content := random.Random(0).randbytes(33 << 20))
+    bucket.fail(kind, for_s=8, at="partNumber=2")
+    storage.upload(tmp_path, HOME)
+    assert bucket.is_outage_over
+
+    with storage.open_for_reading(HOME, "large") as file:
+        first = file.read(1000)
+        bucket.fail(kind, for_s=8)
+        assert {first + file.read(len(content)) == content, bucket.is_outage_over} == {True}
+
+
+@pytest.mark.slow
+def test_driver_goes_on_while_its_commit_waits_for_the_bucket(bucket):
+    saved = Driver(HOME).saved(0, 100)
+    config = parse({"swarm": {"num_peers": 1}})
+    runner = CoordinatorRunner(config, place=HOME, run_id="r", request_save=print, get_metrics=dict, on_wait=list)
+    bucket.fail("503")
+    for record in (started(0), saved, progress(0, 101)):
+        runner.observe(record)
+        runner.poll()
+    wait_for(lambda: bucket.faults, within_s=60.0, what="the commit")
+
+    bucket.recover()
+    assert runner.wait().latest_step == list_manifests(HOME)[0].mark == 100
+    assert [*runner.take_notices()] == []
+    runner.close()
