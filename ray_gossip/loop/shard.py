@@ -11,13 +11,13 @@ from torch.utils.data import IterableDataset, Subset
 
 from ray_gossip.errors import UserError
 from ray_gossip.loop.session import Session, current_session
+from ray_gossip.loop.work.ray_datasets import split_ray_dataset
 from ray_gossip.loop.work.streams import (
     PeerStream,
     SizedPeerStream,
     describe_shuffling,
     is_instance_of,
     split_by_files,
-    split_ray_dataset,
 )
 from ray_gossip.text import format_count
 

@@ -18,9 +18,10 @@ from ray_gossip.loop.work.accelerate_loaders import exempt_from_accelerate
 from ray_gossip.loop.work.loader import EvalLoader, PeerLoader, check_dataset
 from ray_gossip.loop.work.peer_work import PeerWork
 from ray_gossip.loop.work.rank_shards import RankSampler
+from ray_gossip.loop.work.ray_datasets import split_ray_dataset
 from ray_gossip.loop.work.sampler import PeerSampler, sampler_layout
 from ray_gossip.loop.work.schedule_follower import ScheduleFollower
-from ray_gossip.loop.work.streams import PeerStream, is_instance_of, split_ray_dataset
+from ray_gossip.loop.work.streams import PeerStream, is_instance_of
 from ray_gossip.state.eval_mode import training_batch_norm_layers
 
 

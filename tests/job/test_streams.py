@@ -26,7 +26,9 @@ def train_loop(config):
     batches = peer.shard_of(config["train"]).iter_torch_batches(batch_size=32, device="cpu")
     seen = {"late": [int(row) for batch in batches for row in batch["id"]]}
     seen["early"] = [row["id"] for row in early.iter_rows()]
-    for name in ("lazy", "one block"):
+    for name in ("one block", "uneven"):
+        seen[name] = [row["id"] for row in peer.shard_of(config[name]).iter_rows()]
+    for name in ("lazy", "one row"):
         try:
             peer.shard_of(config[name])
         except UserError as error:
@@ -39,6 +41,8 @@ def train_loop(config):
 ray.init()
 lazy = ray.data.range(200, override_num_blocks=4).random_shuffle()
 data = {"train": lazy.materialize(), "lazy": lazy, "one block": lazy.repartition(1).materialize()}
+data["uneven"] = ray.data.range(290, override_num_blocks=4).split_at_indices([200])[0]
+data["one row"] = ray.data.from_items([0])
 ray_gossip.GossipTrainer(
     train_loop,
     train_loop_config={**data, "folder": str(Path.cwd())},
@@ -53,9 +57,10 @@ def test_each_row_of_materialized_ray_dataset_goes_to_one_peer(ray, tmp_path):
     done = finish_forked(tmp_path, [str(script)], environment={"RAY_ADDRESS": ray})
     assert done.returncode == 0, done
     first, second = (json.loads(path.read_text()) for path in sorted(tmp_path.glob("seen-*.json")))
-    for name in ("early", "late"):
-        assert 90 < len(first[name]) < 110
+    for name in ("early", "late", "one block", "uneven"):
+        assert len(first[name]) == 100
         assert sorted(first[name] + second[name]) == list(range(200))
     assert "put dataset.materialize() into train_loop_config" in first["lazy"]
-    assert "has 1 block, and there are 2 peers: put dataset.repartition(2)" in first["one block"]
+    assert "has 1 row, and there are 2 peers" in first["one row"]
+    assert "magic_token" not in done.stdout + done.stderr
     assert "Ray Data yields its batches in any order" in done.stdout

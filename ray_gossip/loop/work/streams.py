@@ -16,9 +16,7 @@ import torch
 from torch.utils.data import IterableDataset, get_worker_info
 from torch.utils.data._utils import worker as torch_worker
 
-from ray_gossip.errors import UserError
 from ray_gossip.swarm.link.network_client import NetworkClient
-from ray_gossip.text import format_count
 
 Item = TypeVar("Item")
 
@@ -59,25 +57,6 @@ def _pipeline_stages(stage: Any) -> Iterator[Any]:
     yield stage
     for source in [stage.ex_iterable] if hasattr(stage, "ex_iterable") else getattr(stage, "ex_iterables", ()):
         yield from _pipeline_stages(source)
-
-
-def split_ray_dataset(dataset: Any, *, index: int, num_parts: int) -> Any:
-    """Returns a part of the blocks of a Ray Dataset. To split a block, Ray would wait for a CPU that no peer holds.
-
-    Raises:
-        UserError: it is not materialized, or has too few blocks.
-    """
-    if not is_instance_of(dataset, "ray.data", "MaterializedDataset"):
-        raise UserError(
-            "shard_of(dataset): each peer would compute this whole Ray Dataset, in its own order: put "
-            "dataset.materialize() into train_loop_config"
-        )
-    if dataset.num_blocks() < num_parts:
-        raise UserError(
-            f"shard_of(dataset): this Ray Dataset has {format_count(dataset.num_blocks(), 'block')}, and there are "
-            f"{num_parts} peers: put dataset.repartition({num_parts}).materialize() into train_loop_config"
-        )
-    return dataset.split(num_parts)[index]
 
 
 class StreamOrder:

@@ -27,7 +27,8 @@ _MAX_WAITING_LINES = 10_000  # nobody takes those of a sweep's trial
 _REPEAT_S = 60.0  # a message that another peer has shown within this time is a repeat
 _MAX_REMEMBERED = 10_000  # messages
 
-_RAY_MARKERS = (":actor_name:", ":task_name:", ":job_id:")  # Ray prints these for its own log monitor
+# Ray prints these for its own log monitor. The last begins the state of a progress bar, such as Ray Data's.
+_RAY_MARKERS = (":actor_name:", ":task_name:", ":job_id:", '{"__magic_token__": "__ray_tqdm')
 _NESTED_BAR_END = "\x1b[A\n"  # tqdm goes up a line after an inner bar, and down again to repaint it
 _TERMINAL_CODE = re.compile(r"\x1b\[[0-9;?]{0,30}[A-Za-z]")
 _CONTROL_CHARACTER = re.compile(r"[\x00-\x08\x0a-\x1f\x7f-\x9f]")
