@@ -11,7 +11,7 @@ import subprocess
 import sys
 import urllib.parse
 import urllib.request
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
 from pathlib import Path
 from typing import Any
 
@@ -132,9 +132,12 @@ def wandb_values(items: Any) -> dict[str, Any]:
 
 
 def wandb_points(run_dir: Path) -> list[Point]:
+    return points_of_wandb_rows(wandb_values(history.item) for history in wandb_records(run_dir, "history"))
+
+
+def points_of_wandb_rows(rows: Iterable[dict[str, Any]]) -> list[Point]:
     points = []
-    for history in wandb_records(run_dir, "history"):
-        row = wandb_values(history.item)
+    for row in rows:
         at = (row.pop("swarm/step"), round(1000 * row["_timestamp"]))
         points += [(name, *at, str(float(value))) for name, value in row.items() if not name.startswith("_")]
     return sorted(points)

@@ -25,7 +25,7 @@ from ray_gossip.driver.resume import (
     prepare_starting_point,
     summary_if_finished,
 )
-from ray_gossip.errors import ConfigError, mask_secrets_for_printing
+from ray_gossip.errors import ConfigError, SwarmError, mask_secrets_for_printing
 from ray_gossip.events.records import Notice, Record
 from ray_gossip.swarm.access.auth_tokens import Secret
 from ray_gossip.system.folders import lock_run_dir
@@ -103,7 +103,9 @@ def train(
         announce_run_dir(location(run_dir.absolute()))
     if resume and (summary := summary_if_finished(config, run_dir, terms)) is not None:
         stream.write(f"the run in {shown} has finished: there is nothing to resume\n")
-        _update_trackers(config, run_dir, summary, stream=stream)
+        is_delivered = _update_trackers(config, run_dir, summary, stream=stream)
+        if not is_delivered and terms == COMMAND_LINE:  # a script still needs its result
+            raise SwarmError("a tracker still lacks points: repeat this command when it is back")
         print_summary(summary, run_dir, stream=stream, silence=config.silence)
         return summary
     check_no_masked_secrets(config)
@@ -162,17 +164,16 @@ def train(
                 print_summary(run.summary, run_dir, stream=stream, silence=config.silence)
 
 
-def _update_trackers(config: Config, run_dir: Path, summary: Summary, *, stream: TextIO) -> None:
-    """Sends a finished run to the config's trackers, which may have been down, or turned off."""
+def _update_trackers(config: Config, run_dir: Path, summary: Summary, *, stream: TextIO) -> bool:
+    """Sends a finished run to trackers that may have been down, or turned off. Returns whether they have all."""
     if not config.tracking.to:
-        return
+        return True
     check_no_masked_secrets({"tracking": config.tracking.model_dump()})
     check_trackers(config.tracking)
 
     print(f"updating {' and '.join(config.tracking.to)}", file=stream, flush=True)
     as_trained = read_run_config(run_dir).model_copy(update={"tracking": config.tracking})
-    for line in upload_finished_run(as_trained, run_dir, summary):
-        print(line, file=stream, flush=True)
+    return upload_finished_run(as_trained, run_dir, summary, show=lambda line: print(line, file=stream, flush=True))
 
 
 def check_not_moved(run_dir: Path) -> None:

@@ -23,8 +23,8 @@ class TrackingConfig(Section):
     """A name that related runs share. Unset: for the trials of a sweep, the name of its folder."""
     mlflow_uri: str | None = Field(None, min_length=1, max_length=2000)
     """The MLflow server, such as http://HOST:5000. Unset: MLFLOW_TRACKING_URI."""
-    wait_s: Seconds = 20.0
-    """How long a run that has ended waits for a tracker to take the last points."""
+    wait_s: Seconds = 300.0
+    """How long a run that has finished waits for a tracker that is slow or down."""
 
     @field_validator("to", mode="before")
     @classmethod

@@ -20,6 +20,7 @@ from ray_gossip.config.loading import with_absolute_paths
 from ray_gossip.errors import SwarmError, mask_secrets_for_printing
 from ray_gossip.events.notifier import Notifier
 from ray_gossip.events.records import FinishedModel, Notice, PeerLost, PeerStarted, Record, to_json
+from ray_gossip.system.environment import TRIAL_CLEANUP_S
 from ray_gossip.system.storage import AppendOnlyFile, open_atomic
 from ray_gossip.telemetry.lease_file import LEASE_FILE
 from ray_gossip.telemetry.observer import Observer
@@ -33,7 +34,7 @@ from ray_gossip.telemetry.outputs.curves import (
 from ray_gossip.telemetry.outputs.data_pictures import draw_pictures
 from ray_gossip.telemetry.outputs.event_file import EventFile, image_value, latest_point_times
 from ray_gossip.telemetry.outputs.trackers.tracker import Status
-from ray_gossip.telemetry.outputs.trackers.uploads import SHORT_WAIT_S, Upload, finish_uploads, prepare_uploads
+from ray_gossip.telemetry.outputs.trackers.uploads import Upload, finish_uploads, prepare_uploads
 from ray_gossip.telemetry.replay import HEARTBEAT_S, read_records
 from ray_gossip.telemetry.state.saved_state import STATE_FILE, load_state, save_state
 from ray_gossip.telemetry.state.summary import Summary, summarize
@@ -112,6 +113,8 @@ _KEEP_ALL: Mapping[str, int] = {}
 _STATE_EVERY_BYTES = 1_000_000  # of events.jsonl; a reader replays that much in a fraction of a second
 _IMAGE_INTERVAL_S = 30.0  # the minimum time between two images of who met whom; each takes 0.1 s and 15 KB
 _IMAGE_INTERVAL_SHARE = 0.05  # the same, as a fraction of the run's duration so far
+_INTERRUPTED_WAIT_S = 3.0  # for the trackers
+_UNFINISHED_WAIT_S = TRIAL_CLEANUP_S - 20.0  # the same after a failure or another stop, such as that of a trial
 
 
 class RunLog:
@@ -223,9 +226,14 @@ class RunLog:
 
         wait_s = self._config.tracking.wait_s
         if isinstance(error, (KeyboardInterrupt, SystemExit)):  # a stop has a deadline
-            wait_s = min(wait_s, SHORT_WAIT_S)
-        finish_uploads(self._uploads, status, self._summary, within_s=wait_s)
-        self._log_tracker_notices()
+            wait_s = min(wait_s, _INTERRUPTED_WAIT_S)
+        elif status != "finished":
+            wait_s = min(wait_s, _UNFINISHED_WAIT_S)
+        try:
+            finish_uploads(self._uploads, status, self._summary, within_s=wait_s)
+        finally:  # also if Ctrl-C ends the wait
+            self._log_tracker_notices()
+            self._uploads = []
 
     def _save_state_if_due(self, now: float) -> None:
         """Saves the state when the log has grown, and from then on also when warnings change: readers take those."""

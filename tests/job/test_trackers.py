@@ -92,6 +92,7 @@ def test_run_outlives_its_server_and_resume_sends_the_rest(ray, mlflow, tmp_path
     words = [
         *slow_until(tmp_path / "hurry", project="outage"),
         "tracking.to=mlflow",
+        "tracking.wait_s=5",
         f"tracking.mlflow_uri={mlflow.uri}",
     ]
     with Run(run_dir, *words, address=ray) as run:
@@ -103,8 +104,8 @@ def test_run_outlives_its_server_and_resume_sends_the_rest(ray, mlflow, tmp_path
 
     exit_s = time.time() - (run_dir / "summary.json").stat().st_mtime
     print(f"{run.stderr}\nexited {exit_s:.1f} s after its summary")
-    assert exit_s < 30.0, "it has waited for the server"
-    assert run.stderr.count("mlflow has failed") == 1
+    assert exit_s < 30.0, "it has waited beyond tracking.wait_s"
+    assert run.stderr.count("training is not affected") == run.stderr.count("to deliver them") == 1
     assert run.summary["final_outcome"] == ["averaged", "averaged"]
 
     mlflow.start()

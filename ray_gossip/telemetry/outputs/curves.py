@@ -175,6 +175,7 @@ def _tensorboard_summary_value(tag: str, plugin: str, content: bytes) -> Any:
 _Measure = Progress | Evaluation | Reported
 _OUTCOME: dict[Outcome, int] = {"averaged": 1, "alone": 0, "partial": -1, "failed": -2}
 _MAX_UNPLOTTED = 128  # records of one peer and kind
+_USUAL_GAP_S = 1.0  # between two plotted rounds, after the first seconds; more points would only burden a tracker
 _MAX_GAP_S = 10.0  # the longest gap between two plotted rounds, reached in long runs
 
 
@@ -305,7 +306,7 @@ class CurveBuilder:
         return {}, 0
 
     def _should_plot_record(self, record: Record) -> bool:
-        """Returns whether to plot a record. Only successful rounds of a long run are thinned out."""
+        """Returns whether to plot a record. Only successful rounds are thinned out."""
         went_well = isinstance(record, RoundReport) and (
             record.outcome == "averaged" or Code.SCHEDULED_ALONE in cause_codes(record.causes)
         )
@@ -314,7 +315,8 @@ class CurveBuilder:
         now = record.wall_time
         last = self._plotted_at.get(record.peer_index, -math.inf)
         trained_s = now - (self._state.first_step_time or now)
-        if now - last < min(_MAX_GAP_S, trained_s / 1000):
+        gap_s = max(min(_USUAL_GAP_S, trained_s / 20), min(_MAX_GAP_S, trained_s / 1000))
+        if now - last < gap_s:
             return False
         self._plotted_at[record.peer_index] = now
         return True

@@ -350,6 +350,11 @@ class TestLongRunDownsampling:
             for tag, value in points.values.items()
         ]
 
+    def test_curves_show_one_successful_round_a_second(self):
+        (x,) = sketches(1, seed=1)
+        rounds = [replace(report(0, number, before=x, after=x), wall_time=1100 + number / 16) for number in range(160)]
+        assert sum(tag == "round/outcome" for _, tag, _ in self.points(rounds)) == 10
+
     def test_curves_of_long_run_thin_out_successful_rounds_but_keep_all_failed_rounds(self):
         x, y = sketches(2, seed=1)
 

@@ -19,17 +19,28 @@ from ray_gossip.telemetry.outputs.trackers.tracker import DEFAULT_PROJECT, Entry
 _KEY_TAG = "ray_gossip.key"
 _STATUSES = {"finished": "FINISHED", "stopped": "KILLED", "failed": "FAILED"}
 _MAX_NAME_LENGTH, _MAX_TEXT_LENGTH = 240, 5000  # a little below MLflow's limits
+_MAX_REPEATED_POINTS = 100  # MLflow 3.8 refuses a larger batch if it has some of the points (mlflow/mlflow#20807)
 
 
 class MlflowTracker(Tracker):
     @classmethod
     def check_settings(cls, settings: TrackingConfig) -> None:
         uri = _server_uri(settings)
-        if "://" not in uri and uri != "databricks":  # MLflow would write to a folder, which a Ray job deletes
+        is_server = "://" in uri or uri == "databricks" or uri.startswith("arn:")  # the last: of SageMaker
+        if not is_server:  # MLflow would write to a folder, which a Ray job deletes
             raise ConfigError(
                 f"tracking.to=mlflow needs the URI of a server, such as http://HOST:5000, but has {uri or 'none'}: "
                 "set tracking.mlflow_uri or MLFLOW_TRACKING_URI"
             )
+
+    @classmethod
+    def is_passing(cls, error: Exception) -> bool:
+        from mlflow import MlflowException
+
+        if not isinstance(error, MlflowException):
+            return super().is_passing(error)
+        status: int = error.get_http_status_code()  # 500 if the server has not answered
+        return status == 429 or status >= 500
 
     def __init__(self, entry: Entry, settings: TrackingConfig) -> None:
         set_default_env_vars({"MLFLOW_HTTP_REQUEST_MAX_RETRIES": "0"})  # they would hide an outage for minutes
@@ -41,11 +52,14 @@ class MlflowTracker(Tracker):
         self.entry_id = run.info.run_id
         server = re.sub(r"//[^/]*@", "//", uri.rstrip("/"))  # a masked password would break the link
         self.location = f"{server}/#/experiments/{run.info.experiment_id}/runs/{self.entry_id}"
+        if not uri.startswith("http"):
+            self.location = f"run {self.entry_id} at {server}"
 
         self._client.update_run(self.entry_id, status="RUNNING")
         self._add_config(entry.config, run.data)
 
     def add_points(self, events: Sequence[ScalarEvent]) -> None:
+        from mlflow import MlflowException
         from mlflow.entities import Metric
 
         metrics = [
@@ -53,7 +67,14 @@ class MlflowTracker(Tracker):
             for event in events
             for tag, value in event.values.items()
         ]
-        self._client.log_batch(self.entry_id, metrics=metrics, synchronous=True)  # it skips points that it has
+        try:
+            self._client.log_batch(self.entry_id, metrics=metrics, synchronous=True)  # it skips points that it has
+        except MlflowException as error:
+            if self.is_passing(error):
+                raise
+            for start in range(0, len(metrics), _MAX_REPEATED_POINTS):
+                part = metrics[start : start + _MAX_REPEATED_POINTS]
+                self._client.log_batch(self.entry_id, metrics=part, synchronous=True)
 
     def finish(self, status: Status, summary: Mapping[str, Any]) -> None:
         values = {f"summary/{key}": value for key, value in summary.items()}

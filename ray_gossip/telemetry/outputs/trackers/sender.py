@@ -28,6 +28,8 @@ class Position(BaseModel):
     key: str  # of the entry
     entry_id: str | None = None
     sent_bytes: dict[str, int] = {}  # by the relative path of an event file
+    # For a tracker that buffers: some earlier values of `sent_bytes`, by its `num_events` at that time.
+    marks: dict[int, dict[str, int]] = {}
     is_finished: bool = False
 
 
@@ -46,6 +48,7 @@ class Reply(BaseModel):
     location: str = ""
     has_more: bool = False
     error: str = ""
+    is_passing: bool = False  # the error
 
 
 def serve(name: str) -> None:
@@ -58,23 +61,46 @@ def serve(name: str) -> None:
         request = Request.model_validate_json(line)
         signal.alarm(_HANG_S)
         try:
-            tracker = tracker or tracker_class(name)(request.entry, request.settings)
-            reply = _send_batch(tracker, request)
+            if tracker is None:
+                tracker = tracker_class(name)(request.entry, request.settings)
+                position = _confirmed_position(tracker, request.position)
+                reply = Reply(position=position, location=tracker.location, has_more=True)
+            else:
+                reply = _send_batch(tracker, request)
         except Exception as error:  # the driver reports it, and asks again
-            reply = Reply(position=request.position, error=first_line(_root_cause(error)))
+            is_passing = not isinstance(error, ImportError) and tracker_class(name).is_passing(error)
+            reply = Reply(position=request.position, error=first_line(_root_cause(error)), is_passing=is_passing)
         signal.alarm(0)
         print(reply.model_dump_json(), file=replies, flush=True)
     signal.alarm(_HANG_S)
 
 
+def _confirmed_position(tracker: Tracker, saved: Position) -> Position:
+    """Returns where a new sender continues. What the buffer of an earlier one has not delivered is sent again."""
+    if saved.entry_id != tracker.entry_id:
+        return Position(key=saved.key, entry_id=tracker.entry_id)
+    if tracker.num_events is None:
+        return saved
+
+    marks = {count: sent_bytes for count, sent_bytes in saved.marks.items() if count <= tracker.num_events}
+    return saved.model_copy(update={"marks": marks, "sent_bytes": marks[max(marks)] if marks else {}})
+
+
+def _thin_marks(marks: dict[int, dict[str, int]]) -> dict[int, dict[str, int]]:
+    """Keeps the oldest mark for each power of two of their ages, so that a short outage repeats few points."""
+    latest = max(marks)
+    oldest = {(latest - count).bit_length(): count for count in sorted(marks, reverse=True)}
+    return {count: marks[count] for count in oldest.values()}
+
+
 def _send_batch(tracker: Tracker, request: Request) -> Reply:
-    is_same_entry = request.position.entry_id == tracker.entry_id
-    sent_bytes = dict(request.position.sent_bytes) if is_same_entry else {}
-    events, has_more = _read_batch(request.entry.run_dir, sent_bytes)
-    position = Position(key=request.entry.key, entry_id=tracker.entry_id, sent_bytes=sent_bytes)
+    position = request.position.model_copy(deep=True)
+    events, has_more = _read_batch(request.entry.run_dir, position.sent_bytes)
 
     if events:
         tracker.add_points(events)
+        if tracker.num_events is not None:
+            position.marks = _thin_marks(position.marks | {tracker.num_events: position.sent_bytes})
     elif request.status is not None:
         tracker.finish(request.status, request.summary)
         position.is_finished = True

@@ -37,10 +37,17 @@ class Tracker(ABC):
 
     entry_id: str  # in the tracker; if a resumed run gets another one, it sends all points again
     location: str  # where the user finds the entry
+    # Only for a library that buffers: how many events the server had at the start, plus those that were added since.
+    num_events: int | None = None
 
     @classmethod  # noqa: B027
     def check_settings(cls, settings: TrackingConfig) -> None:
         """Raises ConfigError for a mistake. The driver calls it before a run, so it must not use the network."""
+
+    @classmethod
+    def is_passing(cls, error: Exception) -> bool:
+        """Returns whether an error may end by itself, unlike a wrong password. A run waits only for those."""
+        return isinstance(error, OSError)
 
     @abstractmethod
     def __init__(self, entry: Entry, settings: TrackingConfig) -> None:
@@ -50,12 +57,12 @@ class Tracker(ABC):
     def add_points(self, events: Sequence[ScalarEvent]) -> None:
         """Adds points to the curves. The steps of different curves come in any order.
 
-        A point may come twice. Hand the points over before returning, because the process may be killed at any time.
+        A point may come twice. Unless `num_events` counts them, the points must be stored when this returns.
         """
 
     @abstractmethod
     def finish(self, status: Status, summary: Mapping[str, Any]) -> None:
-        """Ends the entry. The summary has dotted keys."""
+        """Ends the entry, and waits until all points are stored. The summary has dotted keys."""
 
 
 def tracker_class(name: str) -> type[Tracker]:

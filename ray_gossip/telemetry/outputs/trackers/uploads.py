@@ -1,36 +1,39 @@
-"""The driver's side of the trackers. Only `finish_uploads` ever waits for one."""
+"""The driver's side of the trackers. Only `finish_uploads` ever waits for one. See also `system/outages.py`."""
 
 from __future__ import annotations
 
 import contextlib
 import hashlib
 import logging
+import math
 import os
 import signal
 import subprocess
 import sys
 import threading
 import time
-from collections.abc import Iterator, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from pathlib import Path
 from typing import Any
 
 from ray_gossip.config import Config, dump, read_yaml
 from ray_gossip.config.loading import dotted_items
-from ray_gossip.errors import first_line, to_masked_printable_line
+from ray_gossip.errors import first_line, mask_secrets_for_printing, to_masked_printable_line
 from ray_gossip.system.mirror import location
-from ray_gossip.system.storage import basename, write_atomically
+from ray_gossip.system.outages import announce_wait, backoff_s
+from ray_gossip.system.ray_job import submit_command
+from ray_gossip.system.storage import basename, is_ray_job, write_atomically
 from ray_gossip.telemetry.outputs.trackers import sender
 from ray_gossip.telemetry.outputs.trackers.sender import Position, Reply, Request
 from ray_gossip.telemetry.outputs.trackers.tracker import Entry, Status
 from ray_gossip.telemetry.state.summary import Summary
+from ray_gossip.text import shell_command
 
 _LOG = logging.getLogger(__name__)
 
 _INTERVAL_S = 2.0  # between two requests, while the tracker keeps up
-_RETRY_S = 10.0
 _SLOW_S = 60.0  # a tracker that has not been up to date for this long is reported
-SHORT_WAIT_S = 3.0  # at the end: after an interrupt, and for a tracker whose last request has failed
+_QUIET_WAIT_S = 20.0  # a longer wait at the end is announced
 
 
 class Upload:
@@ -57,52 +60,63 @@ class Upload:
         self._thread = threading.Thread(target=self._send_until_finished, name=f"tracker-{tracker}", daemon=True)
         self._has_run_ended = threading.Event()
         self._is_abandoned = False
+        self._wake_up = threading.Event()
 
         self._location = ""
         self._error = ""  # of the latest request
         self._up_to_date_at = time.monotonic()
         self._has_shown_location = False
-        self._warned_at: float | None = None
+        self._has_warned = False
 
     def start(self) -> None:
         self._save_position(self.position.model_copy(update={"is_finished": False}))
         self._thread.start()
 
     def take_notices(self) -> Iterator[str]:
-        """Yields what the user does not know yet: where the entry is, and the first problem."""
+        """Yields what the user does not know yet: where the entry is, the first problem, and a missing end."""
         if self._location and not self._has_shown_location:
             self._has_shown_location = True
             yield f"{self._tracker}: {self._location}"
 
-        if self._is_abandoned:  # an earlier warning covers this, unless the tracker has recovered since
-            should_warn = self._warned_at is None or self._warned_at < self._up_to_date_at
-        else:
-            is_behind = bool(self._error) or time.monotonic() - self._up_to_date_at > _SLOW_S
-            should_warn = is_behind and self._warned_at is None
-        if should_warn:
-            self._warned_at = time.monotonic()
-            problem = f"has failed ({self._error})" if self._error else "is slow"
-            yield (
-                f"{self._tracker} {problem}; training is not affected, and if points are missing there at the end, "
-                "resume the run to send them"
-            )
+        problem = f"{self._tracker} has failed ({self._error})" if self._error else f"{self._tracker} is slow"
+        is_behind = bool(self._error) or time.monotonic() - self._up_to_date_at > _SLOW_S
+        if self._is_abandoned:
+            yield f"{problem}; {self._describe_rescue()}"
+        elif is_behind and not self._has_warned:
+            self._has_warned = True
+            yield f"{problem}; training is not affected, and the run keeps trying"
+
+    def _describe_rescue(self) -> str:
+        place = mask_secrets_for_printing(location(self._entry.run_dir))
+        if self._status != "finished":
+            return f"the points that it lacks are in {place}, and a resume of the run sends them"
+
+        arguments = ["--resume", "--run-dir", place, f"tracking.to={self._tracker}"]
+        # A finished run can be sent with other settings than those that it has stored.
+        for key, value in self._settings.model_dump(exclude={"to", "wait_s"}, exclude_none=True).items():
+            arguments.append(f"tracking.{key}={mask_secrets_for_printing(value)}")
+        command = submit_command(*arguments) if is_ray_job() else shell_command(["ray-gossip", "train", *arguments])
+        return f"the points that it lacks are in {place}; to deliver them, run: {command}"
 
     def request_finish(self, status: Status, summary: Summary) -> None:
         shown = {key: value for key, value in summary.items() if key != "averaged"}  # it lists every tensor
         self._summary = {key: _printable(value) for key, value in dotted_items(shown) if value is not None}
         self._status = status
         self._has_run_ended.set()
+        self._wake_up.set()
 
     def wait(self, timeout_s: float) -> None:
-        self._thread.join(min(timeout_s, SHORT_WAIT_S))
-        if not self._error:
-            self._thread.join(timeout_s - SHORT_WAIT_S)
+        self._thread.join(min(timeout_s, _QUIET_WAIT_S))
+        if self._thread.is_alive() and timeout_s > _QUIET_WAIT_S:
+            announce_wait(f"waiting for {self._tracker} to take the last points (tracking.wait_s)")
+            self._thread.join(timeout_s - _QUIET_WAIT_S)
 
     def close(self) -> None:
         """Ends the sender, even if it has not finished."""
         self._is_abandoned = not self.position.is_finished
         self._has_run_ended.set()
         while self._thread.is_alive():
+            self._wake_up.set()
             if (process := self._process) is not None:
                 process.kill()
             self._thread.join(0.1)
@@ -110,8 +124,10 @@ class Upload:
     def _send_until_finished(self) -> None:
         # `ray job stop` signals every process of a job. The sender inherits this mask, and so can finish the entry.
         signal.pthread_sigmask(signal.SIG_BLOCK, (signal.SIGINT, signal.SIGTERM, signal.SIGHUP))
+        down_since = math.inf
         while not (self.position.is_finished or self._is_abandoned):
-            is_last_attempt = self._has_run_ended.is_set()
+            self._wake_up.clear()
+            has_run_ended = self._has_run_ended.is_set()
             reply = self._ask_sender()
             if self._is_abandoned:
                 break
@@ -119,11 +135,14 @@ class Upload:
             self._error = reply.error
             if reply.error:
                 _LOG.info("%s has failed: %s", self._tracker, to_masked_printable_line(reply.error))
-                if is_last_attempt:
+                down_since = min(down_since, time.monotonic())
+                down_s = time.monotonic() - down_since
+                if has_run_ended and (not reply.is_passing or down_s >= self._settings.wait_s):
                     break
-                self._has_run_ended.wait(_RETRY_S)
+                self._wake_up.wait(backoff_s(down_s))
                 continue
 
+            down_since = math.inf
             self._location = reply.location
             if reply.position != self.position:
                 self._save_position(reply.position)
@@ -184,12 +203,15 @@ def finish_uploads(uploads: Sequence[Upload], status: Status, summary: Summary, 
             upload.wait(deadline - time.monotonic())
 
 
-def upload_finished_run(config: Config, run_dir: Path, summary: Summary) -> Iterator[str]:
-    """Sends the trackers what they lack of a finished run, however long that takes. Yields lines for the user."""
-    for upload in prepare_uploads(config, run_dir, identity=f"{summary['run_id']} {summary['wall_s']}"):
+def upload_finished_run(config: Config, run_dir: Path, summary: Summary, *, show: Callable[[str], None]) -> bool:
+    """Sends the trackers what they lack of a finished run, while they take it. Returns whether they have all."""
+    uploads = prepare_uploads(config, run_dir, identity=f"{summary['run_id']} {summary['wall_s']}")
+    for upload in uploads:
         upload.start()
         finish_uploads([upload], "finished", summary, within_s=threading.TIMEOUT_MAX / 2)
-        yield from map(to_masked_printable_line, upload.take_notices())
+        for line in upload.take_notices():
+            show(to_masked_printable_line(line))
+    return all(upload.position.is_finished for upload in uploads)
 
 
 def _describe_entry(config: Config, run_dir: Path, *, key: str) -> Entry:

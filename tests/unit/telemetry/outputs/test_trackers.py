@@ -1,6 +1,8 @@
 """Made-up records go through the real log and senders, to an offline W&B and to servers on loopback."""
 
+import json
 import math
+import re
 import socket
 import sys
 import time
@@ -12,8 +14,18 @@ import pytest
 from ray_gossip import cli
 from ray_gossip.config import load
 from ray_gossip.telemetry import Observer, RunLog
+from ray_gossip.telemetry.outputs.trackers.tracker import check_trackers
 from tests.job.waiting import wait_for
-from tests.trackers import files_with, serve_mlflow, tensorboard_points, wandb_points, wandb_records, wandb_values
+from tests.outages import WandbBackend, forward_to, serve_flaky
+from tests.trackers import (
+    files_with,
+    points_of_wandb_rows,
+    serve_mlflow,
+    tensorboard_points,
+    wandb_points,
+    wandb_records,
+    wandb_values,
+)
 from tests.unit.telemetry_records import events, progress, reported, started
 
 PASSWORD = "a-password-of-the-bucket"
@@ -45,7 +57,7 @@ def stop_and_resume(run_dir, *overrides):
 
 
 def warnings(run_dir):
-    return [each["text"] for each in events(run_dir) if "training is not affected" in each.get("text", "")]
+    return [each["text"] for each in events(run_dir) if re.match(r"\w+ (has failed|is slow)", each.get("text", ""))]
 
 
 def senders():
@@ -101,6 +113,49 @@ def test_mistake_is_one_line_before_anything_starts(command, overrides, line, tm
     assert not (tmp_path / "run").exists()
 
 
+def test_arn_of_sagemaker_names_a_server():
+    settings = load(None, ["tracking.to=mlflow", "tracking.mlflow_uri=arn:aws:sagemaker:region:0:server/a"]).tracking
+    assert check_trackers(settings) is None  # it contacts nobody
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("tracker", ["mlflow", "wandb"])
+def test_run_does_not_wait_for_tracker_that_refuses_its_login(tracker, wandb, tmp_path):
+    wandb.fail("401")
+    began_at = time.monotonic()
+    with open_log(tmp_path, f"tracking.to={tracker}", f"tracking.mlflow_uri={wandb.uri}") as log:
+        log.write_summary(model=log.save_file("model.pt", b""))
+    assert time.monotonic() - began_at < 100, warnings(tmp_path)
+    assert f"{tracker} has failed" in warnings(tmp_path)[-1]
+
+
+@pytest.fixture
+def wandb(tmp_path, monkeypatch):
+    with serve_flaky(WandbBackend()) as server:
+        variables = {"BASE_URL": server.uri, "MODE": "online", "API_KEY": "1" * 40}
+        for name, value in (variables | dict.fromkeys(("CACHE_DIR", "CONFIG_DIR"), tmp_path / "cache")).items():
+            monkeypatch.setenv(f"WANDB_{name}", str(value))
+        yield server
+
+
+@pytest.mark.slow
+def test_resume_sends_wandb_the_points_that_were_only_buffered(wandb, tmp_path):
+    def received():
+        return points_of_wandb_rows(map(json.loads, [*wandb.backend.rows.values()]))
+
+    with open_log(tmp_path, "tracking.to=wandb", "tracking.wait_s=3") as log:
+        train(log, range(1, 20))
+        wait_for(lambda: received() == tensorboard_points(tmp_path), within_s=90.0, what="the first points")
+        wandb.fail("429")
+        train(log, range(20, 40))
+        log.write_summary(model=log.save_file("model.pt", b""))
+
+    wandb.recover()
+    for _ in range(2):  # no point comes twice
+        assert cli.main(["train", "--resume", "--run-dir", str(tmp_path)]) == 0
+        assert received() == tensorboard_points(tmp_path)
+
+
 @pytest.fixture(scope="module")
 def mlflow(tmp_path_factory):
     with serve_mlflow(tmp_path_factory.mktemp("mlflow")) as server:
@@ -118,6 +173,21 @@ def test_resumed_run_continues_its_entry_in_mlflow(mlflow, tmp_path, monkeypatch
     assert (run["status"], run["metrics"]["summary/num_peers"]) == ("FINISHED", 2)
     assert (run["params"]["optimizer.lr"], run["tags"]["resumed/optimizer.lr"]) == ("0.5", "0.25")
     assert files_with(PASSWORD, tmp_path, mlflow.folder) == []
+
+
+@pytest.mark.slow
+def test_batch_that_mlflow_refuses_is_sent_in_parts(mlflow, tmp_path):
+    def refuse_large_batches(request, body):
+        if len(json.loads(body or "{}").get("metrics", ())) > 100:
+            return 400, [], b'{"error_code": "BAD_REQUEST", "message": "UNIQUE constraint failed"}'
+        return forward_to(mlflow.uri)(request, body)
+
+    with serve_flaky(refuse_large_batches) as server:
+        keys = ("tracking.to=mlflow", f"tracking.mlflow_uri={server.uri}", "tracking.project=parts")
+        with open_log(tmp_path, *keys) as log:
+            train(log, range(1, 20))
+            log.write_summary(model=log.save_file("model.pt", b""))
+    mlflow.assert_has_points_of(tmp_path, *mlflow.runs("parts"))
 
 
 @pytest.mark.slow
@@ -139,9 +209,13 @@ def test_killed_sender_is_replaced_and_failure_is_recorded(mlflow, tmp_path):
 
 
 @pytest.mark.slow
-def test_outage_is_reported_once_and_resume_of_finished_run_sends_the_rest(mlflow, tmp_path):
+def test_outage_is_reported_and_resume_of_finished_run_sends_the_rest(mlflow, tmp_path):
     with open_log(
-        tmp_path, "tracking.to=mlflow", f"tracking.mlflow_uri={mlflow.uri}", "tracking.project=outage"
+        tmp_path,
+        "tracking.to=mlflow",
+        f"tracking.mlflow_uri={mlflow.uri}",
+        "tracking.project=outage",
+        "tracking.wait_s=3",
     ) as log:
         train(log, range(1, 20))
         wait_for(lambda: any(run["metrics"] for run in mlflow.runs("outage")), within_s=60.0, what="points")
@@ -153,7 +227,8 @@ def test_outage_is_reported_once_and_resume_of_finished_run_sends_the_rest(mlflo
     took_s = time.monotonic() - killed_at
     print(f"closed {took_s:.1f} s after the kill: {warnings(tmp_path)}")
     assert took_s < 10.0
-    assert len(warnings(tmp_path)) == 1
+    assert f"run: ray-gossip train --resume --run-dir {tmp_path}" in warnings(tmp_path)[-1]
+    assert cli.main(["train", "--resume", "--run-dir", str(tmp_path)]) == 1
 
     mlflow.start()
     assert cli.main(["train", "--resume", "--run-dir", str(tmp_path)]) == 0
