@@ -40,6 +40,7 @@ from ray_gossip.state.tensors.device import autocast, check_precision, convert_t
 from ray_gossip.state.tensors.model_state import ModelState
 from ray_gossip.state.tensors.named_tensors import unwrap_model
 from ray_gossip.state.tensors.tensor_memory import copy_state_to_cpu
+from ray_gossip.state.torch_names import check_torch_names
 
 
 class Trainer(LoopState):
@@ -314,6 +315,7 @@ class Trainer(LoopState):
 
 def build_model_state(config: Config, model: nn.Module, optimizer: Optimizer) -> ModelState:
     """Returns the tensors of a model and its optimizer that this config averages."""
+    check_torch_names(averages_gradients=config.gossip.averages_gradients)
     momentum_of = optimizer if config.gossip.average_momentum else None
     return ModelState(model, extra_tensors=config.gossip.extra_tensors, momentum_of=momentum_of)
 

@@ -17,6 +17,7 @@ NoticeCode = Literal[
     "emulated",  # `emulate` slows the links or the steps of this run
     "open_swarm",  # anybody who can reach a peer can join
     "unused_gpus",  # a peer trains on fewer GPUs or processes than it has
+    "torch_release",  # a feature is off, because the installed torch lacks a private name
     "sweep_settings",  # a sweep skips points, does not vary a key, or has a doubtful objective
     "saved_password",  # Ray Tune saves the password of the sweep's URI
     # The built-in loop

@@ -13,8 +13,6 @@ def count_job_collectives(*, num_peer_ranks: int) -> int | None:
 
     gloo and NCCL both keep that count. `swarm/pacing/collectives.py` compares those of two peers.
     """
-    if not distributed.is_available():
-        return None
     groups = list(distributed.distributed_c10d._world.pg_group_ranks.items())
     world_size = max((len(ranks) for _, ranks in groups), default=0)
     if world_size <= num_peer_ranks:

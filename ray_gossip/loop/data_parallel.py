@@ -29,6 +29,7 @@ from ray_gossip.loop.stderr_reporter import print_notice
 from ray_gossip.loop.torch_job import PeerDataParallel, TorchJob, check_model_and_peer_per
 from ray_gossip.loop.wrapped_peer import JobJoinHook, WrappedPeer
 from ray_gossip.state.sharded_state import is_sharded
+from ray_gossip.state.torch_names import check_torch_targets
 from ray_gossip.text import format_count
 
 _JOIN_OPTIONS = inspect.signature(join).parameters.keys() - {"model", "process_group"}
@@ -80,6 +81,7 @@ class GossipDataParallel(PeerDataParallel):
         check_model_and_peer_per(module, peer_per or "machine", fix="pass the plain model")
         ddp_options = _check_ddp_arguments(module, args, options)
 
+        check_torch_targets(distributed, "distributed_c10d._get_default_store")
         job = TorchJob(
             distributed.distributed_c10d._get_default_store(), peer_per, like=ddp_options.get("process_group")
         )

@@ -16,6 +16,7 @@ from torch.nn.parallel import DistributedDataParallel
 
 from ray_gossip.errors import UserError
 from ray_gossip.loop.runtime import PeerRuntime
+from ray_gossip.state.torch_names import check_torch_targets
 
 _open_hooks: list[GradientJoinHook] = []  # one for each wrapper in the block
 _were_uneven = WeakSet[DistributedDataParallel]()  # the states of their optimizers differ, and so do later steps
@@ -25,6 +26,8 @@ class GradientJoinHook(JoinHook):
     """The hook of one wrapper for one block, whose process group must be that of the job."""
 
     def __init__(self, wrapper: DistributedDataParallel, runtime: PeerRuntime, **options: Any) -> None:
+        check_torch_targets(wrapper, "_pre_forward", "_update_process_group", "_join_config")
+        check_torch_targets(wrapper.reducer, "_get_zeros_like_grad_buckets", "_set_forward_pass_work_handle")
         self._wrapper: Any = wrapper
         self._runtime = runtime
         for earlier in [each for each in _open_hooks if each._wrapper is wrapper]:  # an error has ended its block

@@ -17,6 +17,7 @@ from ray_gossip.state.ranks.rank_group import RankGroup
 from ray_gossip.state.sharded_state import ShardedState, is_sharded, reshard, select_process_group
 from ray_gossip.state.tensors.model_state import ModelState, check_model_can_be_averaged
 from ray_gossip.state.tensors.named_tensors import unwrap_model, unwrap_optimizer
+from ray_gossip.state.torch_names import check_torch_names
 from ray_gossip.swarm.codec.round_memory import host_memory_bytes
 
 
@@ -63,6 +64,7 @@ def check_join_arguments(model: nn.Module, optimizer: Optimizer | None, config: 
         raise UserError(f"the optimizer is {type(optimizer).__name__}, not a torch.optim.Optimizer")
     if config.gossip.averages_gradients and is_sharded(model):
         raise UserError("gossip.average=gradients does not work with a sharded model (FSDP2): leave one of them out")
+    check_torch_names(averages_gradients=config.gossip.averages_gradients)
     check_model_can_be_averaged(model, called="the model")
 
 

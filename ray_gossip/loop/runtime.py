@@ -37,6 +37,7 @@ from ray_gossip.loop.work.streams import StreamOrders
 from ray_gossip.state.loop_state import LoopState
 from ray_gossip.state.optimizers.master_copies import MasterCopyCheck
 from ray_gossip.state.tensors.device import is_capturing_graph, without_cpu_autocast
+from ray_gossip.state.torch_names import can_count_collectives, describe_lost_features
 from ray_gossip.state.weight_loads import WeightLoads
 from ray_gossip.swarm.codec.round_result import FinalResult
 from ray_gossip.swarm.gossip.engine import GossipEngine
@@ -183,8 +184,10 @@ class PeerRuntime(ABC):
 
     def _attach_engine(self, client: SwarmClient) -> tuple[int, tuple[str, ...]]:
         client.engine.attach(self.state)
-        if isinstance(engine := client.gossip_engine, GossipEngine):
+        if isinstance(engine := client.gossip_engine, GossipEngine) and can_count_collectives():
             engine.host.count_collectives = partial(count_job_collectives, num_peer_ranks=self.ranks.size)
+        for text in describe_lost_features():
+            client.output.notifier.say("torch_release", text)
         return client.network.identity.peer_index, client.network.identity.multiaddrs
 
     # Steps

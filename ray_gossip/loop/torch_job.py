@@ -28,6 +28,7 @@ from ray_gossip.loop.saving_notices import SavingNotices
 from ray_gossip.loop.stderr_reporter import StderrReporter
 from ray_gossip.loop.uneven_inputs import WatchedDataParallel
 from ray_gossip.state.tensors.hidden_state import hide_attribute
+from ray_gossip.state.torch_names import check_torch_targets
 from ray_gossip.swarm.access.secret_file import FILE, TEXT
 from ray_gossip.system.addresses import any_port_multiaddr, local_ip_for_multiaddr
 from ray_gossip.system.linux import machine_id, network_namespace
@@ -179,6 +180,7 @@ def _group_options(like: distributed.ProcessGroup | None) -> dict[str, Any]:
     """Returns the arguments of `new_group` for a similar group. By itself, a new group has torch's default timeout."""
     group: Any = like or distributed.group.WORLD
     arguments: dict[str, Any] = {} if like is None else {"backend": distributed.get_backend(like)}
+    check_torch_targets(group, "_device_types", "_get_backend")
     for device in group._device_types:
         options = getattr(group._get_backend(device), "options", None)  # not every backend has any
         if options is None:

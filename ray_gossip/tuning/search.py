@@ -26,6 +26,7 @@ from ray.tune.search import Searcher, SearchGenerator
 from ray_gossip.config.section import UNLIMITED
 from ray_gossip.errors import ConfigError
 from ray_gossip.system import storage
+from ray_gossip.system.patch_targets import TESTED_RAY, check_patch_targets
 from ray_gossip.system.tune_storage import resolve_filesystem
 from ray_gossip.tuning import earlier
 from ray_gossip.tuning.metrics import HOPELESS, comparable_objective_value
@@ -252,6 +253,7 @@ class _Remembering(_Sparing):
 
     def __init__(self, place: str, **options: Any) -> None:
         super().__init__(**options)
+        check_patch_targets(self, "_metric", tested_with=TESTED_RAY)
         self._place = place
 
     def on_trial_add(self, controller: Any, trial: Trial) -> None:
@@ -269,6 +271,7 @@ class _SparingMedian(_Remembering, MedianStoppingRule):
 
     def __init__(self, place: str, **options: Any) -> None:
         super().__init__(place, **options)
+        check_patch_targets(self, "_stopped_trials", tested_with=TESTED_RAY)
         self._seen_at: dict[Trial, float] = {}
 
     def on_trial_result(self, controller: Any, trial: Trial, result: dict[str, Any]) -> str:
@@ -292,6 +295,10 @@ class _Population(_Sparing, PopulationBasedTraining):
             perturbation_interval=sweep.settings.perturb_steps,
             burn_in_period=sweep.settings.grace_steps,
             hyperparam_mutations={key: _pbt_mutations(distribution) for key, distribution in sweep.space.items()},
+        )
+        check_patch_targets(self, "_metric", "_trial_state", tested_with=TESTED_RAY)
+        check_patch_targets(
+            PopulationBasedTraining, "_get_new_config(self, trial, trial_to_clone)", tested_with=TESTED_RAY
         )
         self._sweep = sweep
         self._num_at_once = num_at_once

@@ -34,6 +34,7 @@ from ray_gossip.system import storage
 from ray_gossip.system.environment import set_default_env_vars
 from ray_gossip.system.folders import lock_run_dir
 from ray_gossip.system.interrupts import is_duplicate_signal
+from ray_gossip.system.patch_targets import TESTED_RAY, check_patch_targets
 from ray_gossip.system.ray_job import is_remote, run_command
 from ray_gossip.system.tune_storage import filesystem_for_tune
 from ray_gossip.telemetry.outputs.trackers.tracker import tracker_environment
@@ -203,6 +204,7 @@ def _restore_tuner(
     """
     filesystem, path = filesystem_for_tune(place)
     tuner = tune.Tuner.restore(path, _build_trainable(sweep, place), resume_errored=True, storage_filesystem=filesystem)
+    check_patch_targets(tuner, "_local_tuner._tune_config", tested_with=TESTED_RAY)
     restored = tuner._local_tuner
     restored.get_run_config().callbacks = callbacks
     restored._tune_config = tune_config

@@ -12,6 +12,8 @@ import torch
 from torch.utils._pytree import tree_map
 from torch.utils.data import DataLoader
 
+from ray_gossip.state.torch_names import check_torch_targets
+
 _FROM_WORKER = "Original Traceback"  # in the message of each error that a worker has sent in place of a batch
 
 
@@ -30,6 +32,8 @@ class BatchReader:
     """Loads the batches of one pass in order, as they become known. Workers start with the first `read`."""
 
     def __init__(self, loader: DataLoader[Any], feed: Feed) -> None:
+        if loader.persistent_workers:
+            check_torch_targets(loader, "_iterator")
         self._loader = loader
         self._feed = feed
         self._waiting = deque[list[int]]()

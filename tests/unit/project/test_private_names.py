@@ -4,6 +4,7 @@ import ast
 import importlib
 import inspect
 import pkgutil
+import re
 import textwrap
 from pathlib import Path
 from typing import NamedTuple
@@ -14,7 +15,9 @@ import ray_gossip
 
 ROOT = Path(ray_gossip.__file__).parent
 PUBLIC = {"_exit", "_asdict", "_fields", "_make", "_replace"}  # of os and of named tuples: they are documented
-OWN_OBJECTS = {"self", "cls", "super()", "other", "earlier", "parent", "signals", "sweep"}  # of our own classes
+OWN_OBJECTS = {"self", "cls", "super()", "other", "each", "earlier", "parent", "signals", "sweep"}  # of our own classes
+UNDOCUMENTED = {"found_inf", "__dynamo_disable"}  # private, although their form does not say so
+SUFFIXES = {"_min", "_max", "_mean", "_per_second", "_selector", "_u", "_v"}  # they only look like names
 TESTS = Path(__file__).parents[2]
 
 
@@ -27,12 +30,14 @@ class Use(NamedTuple):
 HIVEMIND_TESTS = "swarm unit/swarm/network/test_patches.py"
 MODEL_TESTS = "unit/state/tensors/test_model_state.py unit/builtin/test_modes.py"
 SCHEDULER_TESTS = "unit/tuning/test_tuning.py job/test_population.py"
+GRADIENT_TESTS = "swarm/test_gradients_as_ddp.py swarm/test_gradient_loops.py"
 USES = [
     # hivemind 1.1.12
     Use("DecentralizedAverager", "_p2p _shutdown _register_allreduce_group _running_groups", HIVEMIND_TESTS),
     Use("Optimizer", "_make_state_averager _update_global_epoch", HIVEMIND_TESTS),
     Use("TrainingStateAverager", "_step _run_allreduce_inplace_", HIVEMIND_TESTS),
     Use("P2P", "_client _ping_daemon _UNIX_SOCKET_PREFIX", HIVEMIND_TESTS),
+    Use("PeerID, ControlClient", "_bytes _b58_str _pending_calls _handler_tasks", HIVEMIND_TESTS),
     Use("P2P", "_make_process_args _add_protobuf_stream_handler", HIVEMIND_TESTS),
     # torch 2.14. `state/optimizers/eager.py` also relies on how optimizers call the compiler; see test_eager.py.
     Use("torch", "_foreach_add_ _foreach_copy_", MODEL_TESTS),
@@ -55,6 +60,16 @@ USES = [
     Use("DTensor", "_local_tensor", "swarm/test_sharded.py"),
     Use("torch", "_foreach_lerp_", "unit/builtin/test_recipe.py"),
     Use("Module.state_dict", "_metadata", "unit/models/test_saved_weights.py"),
+    Use("torch", "_C _current_graph_task_id _current_autograd_node", GRADIENT_TESTS),
+    Use("Variable", "_execution_engine", GRADIENT_TESTS),
+    Use("DistributedDataParallel", "_pre_forward _update_process_group _JoinConfig", GRADIENT_TESTS),
+    Use("Reducer", "_get_zeros_like_grad_buckets _set_forward_pass_work_handle", GRADIENT_TESTS),
+    Use("torch._C", "_distributed_c10d", "unit/state/test_torch_names.py"),
+    Use("GradScaler", "found_inf", "unit/state/test_torch_names.py"),
+    Use("torch, Optimizer", "_dynamo _use_grad __dynamo_disable _init_group", "unit/state/optimizers"),
+    Use("OptimizedModule, CheckpointWrapper", "_orig_mod _checkpoint_wrapped_module", "unit/state swarm"),
+    Use("parametrizations", "_SpectralNorm", "unit/state"),
+    Use("Module", "_ddp_params_and_buffers_to_ignore", "swarm/test_ported_scripts.py"),
     # datasets 5.2
     Use("IterableDataset", "_ex_iterable", "unit/loop/work/test_streams.py"),
     # Lightning 2.6
@@ -62,6 +77,7 @@ USES = [
     Use("WeightAveraging", "_average_model", "swarm/test_lightning.py"),
     Use("fabric.wrappers", "_FabricModule", ""),  # no test wraps a model with Fabric
     Use("fit_loop", "_data_source _data_fetcher _combined_loader _flattened", "swarm/test_trainers_share_work.py"),
+    Use("fit_loop", "_should_accumulate", GRADIENT_TESTS),
     Use("epoch_loop", "_batches_that_stepped", "swarm/test_trainers_share_work.py"),
     # transformers 5.20
     Use("Trainer", "_run_epoch _globalstep_last_logged _initial_global_step", "swarm/test_trainers_share_work.py"),
@@ -78,6 +94,9 @@ USES = [
     Use("PopulationBasedTraining", "_trial_state _get_new_config", SCHEDULER_TESTS),
     Use("MedianStoppingRule", "_stopped_trials", SCHEDULER_TESTS),
     Use("Tuner, TunerInternal", "_local_tuner _tune_config", "job/test_sweep_folder.py"),
+    Use("ray.data", "_IterableFromIterator", "job/test_streams.py"),
+    # wandb 0.32
+    Use("Run.log", "_timestamp", "unit/telemetry/outputs/test_trackers.py"),
     # Python 3.11
     Use("multiprocessing", "_Popen _after_fork", HIVEMIND_TESTS),
     Use("atexit", "_run_exitfuncs", "job/test_script_job.py"),
@@ -85,7 +104,7 @@ USES = [
 
 
 def is_private(name):
-    return name.startswith("_") and not name.startswith("__") and name != "_"
+    return name in UNDOCUMENTED or (name.startswith("_") and not name.startswith("__") and name != "_")
 
 
 def trees():
@@ -105,19 +124,20 @@ def own_names():
                     found.add(name)
                 case ast.Attribute(value=ast.Name(id="self" | "cls"), attr=name, ctx=ast.Store()):
                     found.add(name)
-    return {name for name in found if is_private(name)}
+    return {name for name in found if is_private(name)} - UNDOCUMENTED
 
 
 def used_of_others():
     """Private names that are used here and defined elsewhere."""
     found = set()
     for tree in trees():
-        for node in ast.walk(tree):
+        fragments = {part for node in ast.walk(tree) if isinstance(node, ast.JoinedStr) for part in node.values}
+        for node in {*ast.walk(tree)} - fragments:
             match node:
                 case ast.Attribute(attr=name) | ast.keyword(arg=str(name)):
                     found.add(name)
-                case ast.Dict(keys=keys):  # it may hold keyword arguments
-                    found |= {str(key.value) for key in keys if isinstance(key, ast.Constant)}
+                case ast.Constant(value=str(text)) if re.fullmatch(r"[\w.]+", text):  # for getattr, or as a key
+                    found |= {*text.split(".")} - SUFFIXES
                 case ast.ImportFrom(module=str(module), level=0) if not module.startswith("ray_gossip"):
                     found |= {*module.split("."), *(alias.name for alias in node.names)}
     return {name for name in found if is_private(name)} - own_names() - PUBLIC

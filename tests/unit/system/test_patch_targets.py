@@ -18,5 +18,5 @@ def test_changed_target_names_the_tested_release(target):
     with pytest.raises(UserError) as raised:
         check_patch_targets(Library, "count.real", "run(self, first, second)", target, tested_with="library==1")
     assert str(raised.value) == (
-        f"ray_gossip patches Library.{target}, which the installed release has changed: pip install 'library==1'"
+        f"ray_gossip needs Library.{target}, which the installed release has changed: pip install 'library==1'"
     )

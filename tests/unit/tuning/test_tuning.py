@@ -14,7 +14,7 @@ from ray.tune.execution.tune_controller import TuneController
 
 from ray_gossip.config import parse
 from ray_gossip.driver.resources import num_swarms_that_fit
-from ray_gossip.errors import ConfigError
+from ray_gossip.errors import ConfigError, UserError
 from ray_gossip.events.records import Reported
 from ray_gossip.telemetry import SwarmState
 from ray_gossip.tuning import plots
@@ -215,6 +215,11 @@ class TestPopulationBasedTraining:
             sweep.config(point)
             assert 0.09 <= point["optimizer.lr"] <= 0.1
             assert point["gossip.steps"] in (1, 2, 3)
+
+    def test_pbt_is_refused_if_ray_would_not_call_our_perturbation(self, monkeypatch):
+        monkeypatch.delattr("ray.tune.schedulers.PopulationBasedTraining._get_new_config")
+        with pytest.raises(UserError, match=r"_get_new_config.*pip install 'ray=="):
+            build_scheduler(a_sweep(*self.words), max_steps=400, num_at_once=3, place="nowhere")
 
     def begun(self, trial, *, num_at_once):
         """Returns the decision function of a population in which this trial runs and another is paused."""
