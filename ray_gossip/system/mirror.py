@@ -141,7 +141,10 @@ class Mirror:
     def _upload_rest(self, _: object, run_error: BaseException | None, __: object) -> None:
         self._is_kept = True  # also if a second interrupt ends the upload
         command = shell_command(["ray-gossip", "upload", str(self.folder), mask_secrets_for_printing(self.uri)])
-        rescue = f"the run's files are in {self.folder} on {socket.gethostname()}; to deliver them, run: {command}"
+        rescue = (
+            f"the run's files are in {self.folder} on {socket.gethostname()}, and must arrive before any --resume; "
+            f"to deliver them, run: {command}"
+        )
         is_stopping = isinstance(run_error, (KeyboardInterrupt, SystemExit))
         try:
             with Patience(LAST_UPLOAD_S / 2 if is_stopping else math.inf):
