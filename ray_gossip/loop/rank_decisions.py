@@ -6,7 +6,7 @@ import threading
 import time
 
 from ray_gossip.loop.runtime import PeerRuntime
-from ray_gossip.loop.swarm_client import SwarmClient
+from ray_gossip.swarm.gossip.engine import GossipEngine
 
 _POLL_S, _STUCK_S = 1.0, 10.0
 _OWN_VALIDATION = (
@@ -23,9 +23,9 @@ _UNEVEN_COLLECTIVES = (
 class RankDecisions:
     """Runs in rank 0 of a peer, until that leaves."""
 
-    def __init__(self, runtime: PeerRuntime, client: SwarmClient) -> None:
+    def __init__(self, runtime: PeerRuntime, engine: GossipEngine) -> None:
         self._runtime = runtime
-        self._engine = client.gossip_engine
+        self._engine = engine
         self._collectives_at_eval: int | None = None
         self._expected_wait_step = -1
         threading.Thread(target=self._watch_collectives, name="uneven collectives", daemon=True).start()

@@ -20,6 +20,7 @@ from ray_gossip.state.eval_mode import has_train_and_eval_modes
 from ray_gossip.state.tensors.device import is_capturing_graph
 from ray_gossip.state.tensors.hidden_state import hide_hook
 from ray_gossip.state.tensors.late_changes import LateChanges
+from ray_gossip.swarm.gossip.engine import GossipEngine
 from ray_gossip.system.current_exception import current_exception
 
 _KEEPS_MODEL = (
@@ -35,8 +36,8 @@ class WrappedPeer:
     def __init__(self, wrapper: DistributedDataParallel, runtime: PeerRuntime, *, index: int) -> None:
         self.index = index  # of its `TorchJob`
         self.runtime = runtime
-        client = runtime.swarm_client
-        self.decisions = None if client is None or runtime.averages_gradients else RankDecisions(runtime, client)
+        engine = None if runtime.swarm_client is None else runtime.swarm_client.gossip_engine
+        self.decisions = RankDecisions(runtime, engine) if isinstance(engine, GossipEngine) else None
         self._wrapper = weakref.ref(wrapper)
         self._parameter_ids = {*map(id, runtime.model.parameters())}
         self._has_trained_wrapper = False
