@@ -93,6 +93,7 @@ class CheckpointCoordinator:
         self._last_timed_step = -1  # checkpoint step of the last timed request
         self._requested_step = self.latest_step = -1  # steps of the last requested and the last complete checkpoint
         self._kept_steps: list[int] = []  # checkpoints that this run may prune
+        self._failed_step = -1  # the latest for which a peer could not save
         self._stop_step = -1  # checkpoint step of a stop
         self._resumed_step = -1  # checkpoint step from which the run resumed
         # By step up to the resumed one: the peers that saved for it again.
@@ -165,6 +166,8 @@ class CheckpointCoordinator:
                 return
             case Saved():
                 self._peers_that_saved.add(record.peer_index)
+                if record.cause:
+                    self._failed_step = max(self._failed_step, record.mark)
                 self._pending.setdefault(record.mark, {})[record.peer_index] = record
                 # A requested checkpoint does not show at which steps the peer saves periodically.
                 if record.mark != self._requested_step:
@@ -216,7 +219,7 @@ class CheckpointCoordinator:
         every_steps = self._settings.every_steps
         reached = max(self._local_steps.values(), default=0)
         is_saved_anyway = every_steps is not None and reached % every_steps == 0 and not self._shares_work
-        return None if is_saved_anyway else self.checkpoint_step_for_stop(reached)
+        return None if is_saved_anyway and reached != self._failed_step else self.checkpoint_step_for_stop(reached)
 
     @property
     def is_requested_checkpoint_complete(self) -> bool:

@@ -28,10 +28,11 @@ from ray_gossip.checkpoints.parting import save_receipt
 from ray_gossip.errors import RayGossipError, ResourceError, SwarmError, first_line
 from ray_gossip.events.records import Saved
 from ray_gossip.system import storage
+from ray_gossip.system.outages import OUTAGE_S
 from ray_gossip.system.waiting import SLOW_BYTES_PER_S, wait_while_awake
 
 WITHOUT_FILE = "without_file"  # a key in the state of a peer that leaves it to others to store the model
-_STALL_S = 300.0  # a file server may take minutes to fail over
+_STALL_S = OUTAGE_S + 60.0  # with the last attempt; a file server may also take minutes to fail over
 
 
 @dataclass
@@ -134,14 +135,20 @@ class CheckpointWriter:
         try:
             if has_diverged := _has_non_finite_parameters(write.state):
                 raise SwarmError(f"the parameters of peer {self._peer_index} are not finite")
-            with storage.open_atomic(checkpoint_folder(self._place, write.step), name) as file:
-                write.file = _HashingFile(file)
-                torch.save(dict(write.state), cast("IO[bytes]", write.file))
+            digest = storage.outlast_outage(self._place, lambda: self._stream_state(write, name))
         except Exception as error:  # a user's state can make torch.save raise anything
-            # torch turns a full disk into a RuntimeError that does not name the cause.
-            reason = error if write.file is None or write.file.error is None else write.file.error
-            return replace(saved, cause=f"could not be saved: {first_line(reason)}", has_diverged=has_diverged)
-        return replace(saved, name=name, num_bytes=write.num_bytes, digest=write.file.digest.hexdigest())
+            return replace(saved, cause=f"could not be saved: {first_line(error)}", has_diverged=has_diverged)
+        return replace(saved, name=name, num_bytes=write.num_bytes, digest=digest)
+
+    def _stream_state(self, write: _Write, name: str) -> str:
+        """Makes one attempt to write the file, and returns its digest."""
+        with storage.open_atomic(checkpoint_folder(self._place, write.step), name) as stream:
+            write.file = file = _HashingFile(stream)
+            try:
+                torch.save(dict(write.state), cast("IO[bytes]", file))
+            except Exception as error:  # torch turns a full disk into a RuntimeError that does not name the cause
+                raise file.error or error from None
+        return file.digest.hexdigest()
 
     def _saved_record(self, step: int, state: Mapping[str, Any], *, cause: str = "") -> Saved:
         return Saved(
@@ -226,6 +233,10 @@ class CheckpointSaver:
         self._requested_step = deque[int](maxlen=1)  # a checkpoint step; a later request replaces it
         self._final_request: SimpleQueue[tuple[int, Manifest | None]] = SimpleQueue()  # the step, and see `write`
         self._has_saved_final = False
+
+    @property
+    def is_writing(self) -> bool:
+        return self._writer is not None and self._writer.is_busy
 
     def request_save(self, step: int) -> None:
         """Requests a save after the current local step. Thread-safe."""

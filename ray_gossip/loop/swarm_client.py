@@ -34,6 +34,7 @@ from ray_gossip.swarm.link.network_client import NetworkClient
 from ray_gossip.swarm.pacing import equal_steps
 from ray_gossip.swarm.pacing.pace_notices import PaceNotices
 from ray_gossip.swarm.pacing.pacer import Pacer
+from ray_gossip.system.outages import OUTAGE_S
 from ray_gossip.telemetry import format_peers
 from ray_gossip.telemetry.state.swarm_state import without_sketches
 
@@ -260,12 +261,17 @@ class SwarmClient:
         """
         if (session := self._session) is None:
             return
-        session.queue_records(PeerDone(peer_index=session.peer_index, wall_time=time.time(), local_step=local_step))
         session.last_step = local_step
+        unsent = [PeerDone(peer_index=session.peer_index, wall_time=time.time(), local_step=local_step)]
+        saver, deadline = session.checkpoint_saver, time.monotonic() + OUTAGE_S
         for _ in self.engine.wait_for_driver_peers(local_step, session.may_finish):
+            # The driver then asks for the last checkpoint, which a peer that still writes would skip.
+            if unsent and (saver is None or not saver.is_writing or time.monotonic() > deadline):
+                session.queue_records(unsent.pop())
             self.forward_reports()
             session.queue_records(*self.engine.take_external_records())
             session.checkpoint_while_waiting()
+        session.queue_records(*unsent)
         self.forward_reports()
         session.checkpoint_while_waiting()
 

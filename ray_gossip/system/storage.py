@@ -296,13 +296,13 @@ class _PatientReader(io.RawIOBase):
         return int(self._file.seek(offset, whence))
 
     def readinto(self, buffer: Any) -> int:
-        return outlast_outage(self._place, partial(self._file.readinto, buffer))
+        return int(outlast_outage(self._place, partial(self._file.readinto, buffer)))
 
     def readall(self) -> bytes:
-        return outlast_outage(self._place, self._file.read)
+        return bytes(outlast_outage(self._place, self._file.read))
 
     def read_at(self, num_bytes: int, offset: int) -> bytes:
-        return outlast_outage(self._place, partial(self._file.read_at, num_bytes, offset))
+        return bytes(outlast_outage(self._place, partial(self._file.read_at, num_bytes, offset)))
 
 
 def _repeat_if_replaced(read_file: Callable[[], T]) -> T:
