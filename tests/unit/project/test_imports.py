@@ -48,7 +48,7 @@ __main__ run gossip_trainer swarm
 
 HOMES = {
     "hivemind": {"swarm/network", "swarm/hivemind_engine"},
-    "ray": {"driver", "tuning", "cli"},
+    "ray": {"driver", "tuning", "cli", "loop/work"},  # the last only for a Ray Dataset that a loop passes in
     "optuna": {"tuning"},
     "pyarrow": {"system"},
     "tensorboard": {"telemetry", "tuning"},
@@ -134,7 +134,8 @@ def test_modules_do_not_import_each_other_in_a_circle() -> None:
 
 def test_submission_is_the_only_cli_module_that_imports_ray() -> None:
     importers = [path for path in MODULES if any(name.partition(".")[0] == "ray" for name in imported(path))]
-    assert [path for path in importers if noun(path) not in ("driver", "tuning")] == [PACKAGE / "cli/submission.py"]
+    others = {path for path in importers if noun(path) not in ("driver", "tuning")}
+    assert others == {PACKAGE / "cli/submission.py", PACKAGE / "loop/work/ray_datasets.py"}
 
 
 @pytest.mark.parametrize(

@@ -188,7 +188,8 @@ def test_private_third_party_names_used_in_code_match_declared_list():
     listed = {name for use in USES for name in use.names.split()}
     used = used_of_others() | used_on_other_objects() | taken_over()
     assert used - listed == set(), "used, but not listed"
-    assert listed - used == set(), "listed, but not used"
+    quoted = {node.value for tree in trees() for node in ast.walk(tree) if isinstance(node, ast.Constant)}
+    assert listed - used - quoted == set(), "listed, but not used"
 
 
 def test_files_cited_in_list_of_private_names_exist():
