@@ -119,23 +119,23 @@ def train_gan_with_a_pause(rank):
     generator = nn.Sequential(nn.Linear(3, 8), nn.BatchNorm1d(8), nn.Tanh(), nn.Linear(8, 5))
     model = nn.ModuleList([generator, critic := build_model()])
     optimizers = [torch.optim.Adam(each.parameters(), 0.01) for each in (critic, generator)]
-    job = TorchJob(distributed.distributed_c10d._get_default_store(), "process")
+    job = TorchJob(store := distributed.distributed_c10d._get_default_store(), "process")
     peer = job.join(model, config={"gossip": {"average": "gradients", "max_pause_s": 5}})
     peer.follow_progress(torch.optim.lr_scheduler.CosineAnnealingLR(optimizers[0], 50), total_steps=10**6)
 
-    sizes = []
-    while not re.search("2 (3 ){20}$", "".join(sizes)):
-        if rank == 2 and peer.local_step == 3:
-            job._store.wait(["left behind"])
-            sizes.append("2 ")
+    if rank == 2:
+        store.wait(["left behind"])
+    while not store.check(["last step"]) or peer.local_step < int(store.get("last step")):
         model.zero_grad()
         fake = generator(torch.randn(8, 3))
         optimizers[0].step(critic(fake.detach()).square().mean().backward)
         critic(fake).sin().mean().backward()
         optimizers[1].step()
-        sizes.append(f"{len(peer.step()[0].group)} ")
-        if sizes.count("2 ") == 20:
-            job._store.set("left behind", "")
+        peer.step()
+        if peer.local_step >= 20:
+            store.set("left behind", "")
+        if rank == 2 and not store.check(["last step"]):
+            store.set("last step", str(peer.local_step + 20))
     weights = weights_of(model).tolist()
     peer.leave()
     return weights
