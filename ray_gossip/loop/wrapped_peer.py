@@ -123,7 +123,8 @@ class WrappedPeer:
             )
             runtime.leave(agree=False)
         elif self._has_script_changed_model():
-            runtime.notifier.say("final_average", _KEEPS_MODEL)
+            if not runtime.averages_gradients:  # or its last step has given it the swarm's model already
+                runtime.notifier.say("final_average", _KEEPS_MODEL)
             if runtime.swarm_client is not None:
                 runtime.swarm_client.drift_check = None  # it would blame training for the change
             runtime.leave_at_exit()
