@@ -3,7 +3,7 @@
 # Which method reaches a target soonest, on which network? Four peers train on handwritten digits over three emulated
 # links, with gossip, averaged gradients, Local SGD, DiLoCo and DDP. It needs no GPU and no download.
 # docs/methods.md has more methods.
-# The model has only 96 kB, so the links are slow to match. The 30 trials take under ten minutes on two cores.
+# The model has only 96 kB, so the links are slow to match. The 30 trials take about ten minutes on two cores.
 #
 # More seeds, or each method's own best learning rate, without repeating a trial:
 #   ray-gossip tune --resume --run-dir DIR tune.seeds=5 'space.optimizer.lr.grid=[0.002, 0.005, 0.01]'
