@@ -19,7 +19,7 @@ from torch.nn.parallel import DistributedDataParallel
 from torch.optim import Optimizer
 from torch.optim.optimizer import register_optimizer_step_post_hook, register_optimizer_step_pre_hook
 
-from ray_gossip.config import Config, to_config
+from ray_gossip.config import Config, GossipConfig, to_config
 from ray_gossip.config.error_text import suggest_names
 from ray_gossip.errors import UserError
 from ray_gossip.events.records import Notice
@@ -133,6 +133,8 @@ def _check_ddp_arguments(module: nn.Module, args: tuple[Any, ...], options: dict
     """Returns the arguments of DDP by name. Raises UserError for those with which peers cannot work."""
     known = _DDP_SIGNATURE.parameters.keys()
     for name in options.keys() - known:
+        if name in GossipConfig.model_fields:
+            raise UserError(f'{name} is a key of the config: pass config={{"gossip": {{"{name}": ...}}}} instead')
         names = [*known, *_JOIN_OPTIONS, "peer_per", "average"]
         raise UserError(f"GossipDataParallel({name}=...) is unknown; {suggest_names(name, names)}")
     arguments = _DDP_SIGNATURE.bind(module, *args, **options).arguments

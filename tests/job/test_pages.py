@@ -34,7 +34,11 @@ from tests.published import write_cifar10
 pytestmark = pytest.mark.slow
 
 LONG = ("ray-gossip train", "ray-gossip tune", "ray-gossip chaos", "tensorboard")
-SHORT = ("ray-gossip train config.yaml", "ray-gossip train mine.yaml")  # exceptions, which run to their end
+SHORT = (  # exceptions, which run to their end
+    "ray-gossip train config.yaml",
+    "ray-gossip train mine.yaml",
+    "ray-gossip train gossip.average=gradients data.shards=label_sorted",
+)
 INTERRUPTED, UNHEALTHY = 130, 3  # exit codes: after Ctrl-C; of `status` and `why` for an interrupted run
 STOP_S = 20.0
 RUN = [command for command in commands() if command.is_run]
