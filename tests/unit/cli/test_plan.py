@@ -394,7 +394,7 @@ def test_plan_shows_and_advises_one_peer_for_each_node(capsys):
 
     assert cli.main(["plan", *RESNET, *TWO_NODES]) == 0
     (row,) = (line for line in capsys.readouterr().out.splitlines() if line.startswith("swarm.num_peers"))
-    assert row.split()[1:] == ["16", "16", "16", "2"]
+    assert row.split()[1:] == ["16", "16", "16", "16", "2"]
 
 
 def test_measuring_run_counts_the_peers_on_a_node(tmp_path):
