@@ -166,6 +166,7 @@ class Peer:
     world_size, bytes_sent = 3, 2_500_000
 
     def __init__(self) -> None:
+        self.runtime = SimpleNamespace(backward_hooks=SimpleNamespace())
         self.rounds = {"averaged": 4, "alone": 1}
         self.reported: list[dict[str, float]] = []
         self.left: list[bool] = []

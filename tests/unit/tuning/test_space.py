@@ -32,7 +32,7 @@ def points(*words):
     ("word", "named"),
     [
         ("space.gossip.group_siz.choice=[2]", "did you mean gossip.group_size?"),
-        ("space.gossip.choice=[2]", "gossip.group_size"),
+        ("space.gossip.choice=[2]", "gossip.average"),
         ("space.gossip.group_size.choice=[]", "space.gossip.group_size"),
         ("space.gossip.group_size.choice=[2, 4, 0]", "space.gossip.group_size=0"),
         ("space.gossip.alpha.uniform=[0.5, 1.5]", "space.gossip.alpha=1.5"),

@@ -67,10 +67,10 @@ def test_peer_that_has_nobody_to_compare_with_says_why(robust, reason):
     assert reason in text
 
 
-@pytest.mark.parametrize(("optimizer", "is_named"), [(torch.optim.AdamW, False), (torch.optim.Adamax, True)])
-def test_optimizer_whose_second_moments_are_not_averaged_is_named(optimizer, is_named):
+@pytest.mark.parametrize("optimizer", [torch.optim.AdamW, torch.optim.Adamax])
+def test_notice_of_rescaling_makes_no_promise_and_no_excuse(optimizer):
     (text,) = notices_after(128, interval=1, factor=1.5, optimizer=optimizer)
-    assert (f"with {optimizer.__name__}, steps may be shorter" in text) == is_named
+    assert text == "peers rescale their steps (gossip.rescale) for all parameters"
 
 
 def test_steps_that_run_no_hook_are_named():
