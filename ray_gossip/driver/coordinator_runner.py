@@ -19,7 +19,7 @@ class CoordinatorRunner:
     """Passes records to a `CheckpointCoordinator` in their order. The callbacks run in the driver's thread.
 
     Attributes:
-        patience: that of the thread with an outage.
+        patience: limits how long the coordinator's requests wait during an outage.
     """
 
     def __init__(

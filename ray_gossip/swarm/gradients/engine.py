@@ -73,7 +73,7 @@ class _ScriptSnapshot(Snapshot):
         self.optimizer_error = None
         try:
             self.live_state.script_optimizers.load(exported)
-        except Exception as error:  # `Snapshot` would go on without their state
+        except Exception as error:  # `_take_model` raises it; `Snapshot` would only warn
             self.optimizer_error = error
 
 
