@@ -68,8 +68,9 @@ class DataConfig(Section):
     """The folder that holds cifar-10-batches-py or tiny-imagenet-200 on every node. For name=folder, it holds a
     folder of images for each class, or such folders in train/ and val/. ~ is each node's home."""
     find_splits_by: Literal["structure", "name"] = "structure"
-    """How name=folder finds its splits. structure: it refuses a folder that has two readings. name: only folders such
-    as train/ and val/ in `root` are splits, and without them each folder is a class."""
+    """How name=folder finds its splits. name: only folders such as train/ and val/ in `root` are splits, and without
+    them each folder is a class. structure: it also finds other layouts. It reads an ambiguous tree by name, with a
+    notice."""
     train_split: NamePattern | None = None
     """For name=folder, the path within `root` that holds the training classes, such as trainset, train.X* or a dot.
     CLASS stands for the folder of a class, as in CLASS/Train. Unset: the run finds the splits, or says why not."""

@@ -1,7 +1,8 @@
 """Finds the splits and classes of `data.name=folder`. It opens no image, so a driver can call it too.
 
 The structure says which folders can be classes: they are siblings, and none of them holds the classes again. Names only
-say which split is which. If a tree has two plausible readings, it is refused, and `data.train_split` decides.
+say which split is which. If a tree has two plausible readings, it is read by its names, with a notice. If that fails
+too, it is refused. In both cases, `data.train_split` decides.
 """
 
 from __future__ import annotations
@@ -37,14 +38,15 @@ def find_class_folders(config: DataConfig) -> ClassFolders:
     """Returns the classes below `data.root`, sorted by name as in torchvision's ImageFolder. Raises DataError."""
     assert config.root is not None
     root = Folder(config.root.expanduser(), skip=config.skip)
+    notices: list[str] = []
     with report_unreadable_folder():
         if config.train_split is not None:
             train, test = _read_named_splits(root, config.train_split, config.val_split)
         elif config.find_splits_by == "name":
             train, test = _find_splits_by_name(root)
         else:
-            train, test = _find_layout(root)
-        notices = _describe_unread(root, [*_all_folders(train), *_all_folders(test)])
+            train, test, notices = _find_or_assume_layout(root)
+        notices += _describe_unread(root, [*_all_folders(train), *_all_folders(test)])
         if config.train_split is None and (shared := _shared_subfolders(_all_folders(train))):
             notices.append(
                 f"each class includes its subfolders {list_some(shared)}: data.skip leaves some out, and "
@@ -115,6 +117,21 @@ def _find_splits_by_name(root: Folder) -> tuple[_Classes, _Classes]:
     candidates = [each.children for each in tests if has_splits and each is not parent]
     test = next((each for each in candidates if len(each) > 1 or known & {*map(str.casefold, each)}), {})
     return _group_by_class(parent.children.items()), _group_by_class(test.items())
+
+
+def _find_or_assume_layout(root: Folder) -> ClassFolders:
+    """Reads a tree by its structure, or else by its names. A notice then states the doubt and what was assumed."""
+    try:
+        train, test = _find_layout(root)
+        return ClassFolders(train, _match_classes(test, train), [])
+    except DataError as doubt:
+        try:
+            train, test = _find_splits_by_name(root)
+            test = _match_classes(test, train)
+        except DataError:
+            raise doubt from None
+        folders = list_some([f"{each.relative_path}/" for each in _all_folders(train)])
+        return ClassFolders(train, test, [f"assuming that the classes are {folders}. Check {doubt}"])
 
 
 def _find_layout(root: Folder) -> tuple[_Classes, _Classes]:

@@ -1,4 +1,4 @@
-"""Seeded trees of folders with known classes and splits. A run finds the truth, or refuses and names the key."""
+"""Seeded trees of folders with known classes and splits. A run finds the truth, or names the key that tells it."""
 
 import random
 import shutil
@@ -33,7 +33,7 @@ class Tree:
     classes: list
     keys: dict = field(default_factory=dict)  # that state the truth
     files: dict = field(default_factory=dict)  # the split and the class of each image
-    may_be_refused: bool = False
+    may_be_ambiguous: bool = False
     has_hidden_splits: bool = False  # nothing tells cat/A and cat/B from cat/front and cat/back
 
 
@@ -60,10 +60,10 @@ def draw_tree(root, seed):
     }
     layout = draw.choice(["none", "above", *layouts])
     inside = draw.choice(["", "", "", "images", "masks", "mask files", "groups"])
-    tree.may_be_refused = layout == "beside" or (layout != "none" and names in UNKNOWN_SPLITS)
+    tree.may_be_ambiguous = layout == "beside" or (layout != "none" and names in UNKNOWN_SPLITS)
     tree.has_hidden_splits = layout == "below" and names in UNKNOWN_SPLITS
     if inside in ("groups", "masks"):  # these subfolders could be the classes of a split
-        tree.may_be_refused |= layout == "below" or (layout == "none" and "train" in tree.classes)
+        tree.may_be_ambiguous |= layout == "below" or (layout == "none" and "train" in tree.classes)
 
     for split, pattern in zip(("train", "val"), layouts[layout], strict=False):
         tree.keys[f"{split}_split"] = wrapper + pattern
@@ -80,7 +80,7 @@ def draw_tree(root, seed):
         name = draw.choice(["unlabeled", "to_predict", "seg_pred"])
         touch(top / name / draw.choice(["", name]))
         tree.keys["skip"] = [name]
-        tree.may_be_refused |= layout in ("none", "below")
+        tree.may_be_ambiguous |= layout in ("none", "below")
     elif extra == "notes":
         touch(top / "docs", ["a.txt"])
         touch(top, ["labels.csv", "preview.png"])
@@ -99,6 +99,10 @@ def write_class(folder, inside, label):
 
 def load(root, **keys):
     return data.load(DataConfig(name="folder", root=root, **keys))
+
+
+def has_assumed(dataset):
+    return any(each.startswith("assuming that the classes") and "data.train_split" in each for each in dataset.notices)
 
 
 def read_files(dataset, *, test_split):
@@ -123,10 +127,15 @@ def test_run_finds_the_truth_or_names_the_key_that_does(tmp_path, seeds):
         try:
             dataset = load(root)
         except DataError as error:
-            if not tree.may_be_refused or "data.train_split" not in str(error):
+            if not tree.may_be_ambiguous or "data.train_split" not in str(error):
                 raise
+            with pytest.raises(DataError):
+                load(root, find_splits_by="name")
         else:
-            if tree.has_hidden_splits:
+            if has_assumed(dataset):
+                assert tree.may_be_ambiguous, seed
+                assert dataset.class_names == load(root, find_splits_by="name").class_names, seed
+            elif tree.has_hidden_splits:
                 assert dataset.class_names == tuple(sorted(tree.classes)), seed
                 assert any("its subfolders" in each and "data.train_split" in each for each in dataset.notices), seed
             else:
@@ -145,8 +154,6 @@ def write_layout(root, layout):
     [
         "skin_part_1 skin_part_2 metadata.csv",
         "images_001/images images_002/images",
-        "train test labels.csv",
-        "train_images test_images",
         "images masks",
         "cat dog test",
         "cam1/left cam1/right cam2/left cam2/right",
@@ -160,10 +167,16 @@ def write_layout(root, layout):
         " ".join(f"fold{number}/{name}" for number in range(10) for name in ("cat", "dog")),
     ],
 )
-def test_folders_that_may_be_no_classes_are_refused_until_the_key_says_so(tmp_path, layout):
+def test_ambiguous_tree_gets_a_notice_until_the_key_decides(tmp_path, layout):
+    assert has_assumed(load(write_layout(tmp_path, layout)))
+    assert not has_assumed(load(tmp_path, train_split="train" if layout.startswith("train/") else "."))
+
+
+@pytest.mark.parametrize("layout", ["train test labels.csv", "train_images test_images"])
+def test_folders_that_hold_no_classes_are_refused_until_the_key_says_so(tmp_path, layout):
     with pytest.raises(DataError, match=r"data\.train_split"):
         load(write_layout(tmp_path, layout))
-    assert load(tmp_path, train_split="train" if layout.startswith("train/") else ".").num_classes > 1
+    assert load(tmp_path, train_split=".").num_classes > 1
 
 
 @pytest.mark.parametrize(
