@@ -150,11 +150,11 @@ def test_late_save_records_do_not_delete_complete_checkpoints(tmp_path):
 
 
 def test_checkpoint_counts_samples_of_lost_peers(driver):
-    driver.send(progress(1, 70), lost(1))
+    driver.send(replace(progress(1, 7), samples=70), lost(1))
     driver.saves(100, peers=[0])
     (manifest,) = list_manifests(str(driver.place))
     assert (manifest.num_peers, len(manifest.peers)) == (2, 1)
-    assert manifest.samples == 100 + manifest.other_samples > 100
+    assert manifest.samples == 170
 
 
 def test_pruning_after_rollback_keeps_resumed_checkpoint(tmp_path):

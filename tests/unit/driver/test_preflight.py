@@ -52,10 +52,12 @@ def test_gossip_settings_check_handles_any_valid_config(schedule, engine, num_pe
 def test_all_reduce_warning_suggests_valid_config(num_peers, least, schedule):
     words = [f"swarm.num_peers={num_peers}", f"gossip.schedule={schedule}"]
     words += [f"gossip.group_size={max(num_peers, least)}", f"gossip.min_group_size={least}"]
-    for finding in check_gossip_settings(load(None, words)):
-        if "all-reduce" in finding.problem:
-            assert schedule != "local"
-            assert load(None, [*words, *(word for word in finding.fix.split() if "=" in word)])
+    warnings = [each for each in check_gossip_settings(load(None, words)) if "all-reduce" in each.problem]
+
+    assert len(warnings) == (0 if schedule == "local" else 1)
+    for warning in warnings:
+        advised = load(None, [*words, *(word for word in warning.fix.split() if "=" in word)])
+        assert advised.gossip.schedule == "grid"
 
 
 @pytest.mark.parametrize(("num_peers", "group_size", "parts"), [(6, 3, 2), (8, 3, 8), (4, 3, 4), (9, 3, 1), (8, 4, 1)])
