@@ -43,7 +43,7 @@ driver
 tuning
 api
 cli
-__main__ run gossip_trainer swarm
+__main__ run gossip_trainer codec swarm
 """
 
 HOMES = {
