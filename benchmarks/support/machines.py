@@ -24,7 +24,6 @@ from torch import distributed
 from support.links import Link, Links
 
 _BENCHMARKS = Path(__file__).parents[1]
-_TIMEOUT_S = 1800.0
 
 
 def run_machines(
@@ -35,6 +34,7 @@ def run_machines(
     mbit_per_s: float | None = None,
     package: Path | None = None,
     environment: Mapping[str, str] = os.environ,
+    timeout_s: float = 1800.0,
     **arguments: Any,
 ) -> list[Any]:
     """Returns the result of each process. Arguments and results are JSON. The function creates the process group.
@@ -71,7 +71,7 @@ def run_machines(
             variables = {**environment, **{name: str(value) for name, value in own.items()}}
             processes.append(stack.enter_context(subprocess.Popen(words, env=variables, cwd=folder)))
             stack.callback(processes[-1].kill)
-        deadline = time.monotonic() + _TIMEOUT_S
+        deadline = time.monotonic() + timeout_s
         while {*(codes := [each.poll() for each in processes])} != {0}:
             if any(codes) or time.monotonic() > deadline:
                 raise RuntimeError(f"{function.__name__} has not ended well; the exit codes are {codes}")
