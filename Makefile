@@ -63,7 +63,7 @@ lint: setup ## ruff, mypy, and the links of the docs
 
 docs: setup ## build the manual as a site, in build/docs
 	$(SPHINX) -b html . build/docs
-	@echo "open build/docs/README.html"
+	@echo "open build/docs/index.html"
 
 format: setup ## let ruff lay out the code, and fix what it can
 	$(BIN)/ruff format

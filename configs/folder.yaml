@@ -5,7 +5,7 @@
 # Two peers fine-tune a pretrained ResNet-18 on a folder with a subfolder of images for each class: docs/images.md.
 #
 # On GPUs: swarm.gpus_per_peer=1 swarm.cpus_per_peer=12 train.precision=bf16 data.image_size=224
-# A core prepares 200 to 300 JPEGs a second at that size, so a fast GPU needs this many: docs/images.md#speed.
+# A fast GPU needs this many cores to prepare its images: docs/images.md#speed.
 swarm:
   num_peers: 2
 data:

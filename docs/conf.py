@@ -8,7 +8,7 @@ from ray_gossip import __version__
 
 project, author, release = "ray_gossip", "the ray_gossip authors", __version__
 extensions = ["myst_parser"]
-root_doc = "README"
+root_doc = "docs/README"
 source_suffix = {".md": "markdown"}
 include_patterns = [
     "README.md",
@@ -22,54 +22,47 @@ exclude_patterns = ["**/.*"]
 myst_heading_anchors = 3  # as GitHub makes them
 html_theme = "furo"
 html_title = f"ray_gossip {release}"
+html_extra_path = ["index.html"]  # leads from the root of the site to the start page
 
 _CONTENTS = {
-    "User guide": [
-        "training",
-        "fault-tolerance",
+    "Get started": ["jobs", "sweeps", "curves", "training", "checkpoints", "debugging", "trackers"],
+    "Your own code": [
+        "own-model",
         "images",
         "models",
-        "own-model",
         "from-ddp",
-        "gradients",
         "own-loop",
-        "optimizers",
+        "loaders",
         "integrations",
+        "optimizers",
         "multi-gpu",
-        "sweeps",
-        "methods",
-        "emulation",
-        "trackers",
-        "groups",
-        "waiting",
-        "cluster",
-        "debugging",
-        "peers",
-        "upgrading",
         "../examples/README",
     ],
+    "Operating a cluster": ["cluster", "slurm", "plan", "fault-tolerance", "peers", "upgrading"],
+    "Ways to average": ["gradients", "groups", "waiting", "methods", "emulation"],
     "Reference": [
+        "Overview <../README>",
         "keys",
         "reference/keys",
         "reference/api",
         "reference/events",
         "reference/notices",
-        "curves",
         "glossary",
         "limits",
         "security",
-        "evidence",
         "benchmarks/README",
+        "evidence",
+        "../CHANGELOG",
     ],
-    "Development": ["../CONTRIBUTING", "../ARCHITECTURE", "protocol", "../CHANGELOG"],
+    "Internals": ["protocol", "../ARCHITECTURE", "../CONTRIBUTING"],
 }
 
 
 def _add_contents(_: Any, page: str, source: list[str]) -> None:
-    """Appends the sidebar's table of contents to the README."""
+    """Appends the sidebar's table of contents to the start page."""
     if page == root_doc:
         for caption, pages in _CONTENTS.items():
-            names = "\n".join(f"docs/{name}" for name in pages)
+            names = "\n".join(pages)
             source[0] += f"\n```{{toctree}}\n:hidden:\n:caption: {caption}\n\n{names}\n```\n"
 
 

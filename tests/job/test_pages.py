@@ -38,6 +38,7 @@ SHORT = (  # exceptions, which run to their end
     "ray-gossip train config.yaml",
     "ray-gossip train mine.yaml",
     "ray-gossip train gossip.average=gradients data.shards=label_sorted",
+    "ray-gossip train gossip.schedule=all gossip.steps=20 gossip.delay=0 gossip.equal_steps=true",
 )
 INTERRUPTED, UNHEALTHY = 130, 3  # exit codes: after Ctrl-C; of `status` and `why` for an interrupted run
 STOP_S = 20.0
@@ -125,6 +126,8 @@ def test_commands_on_each_docs_page_succeed(page: str, ray: str, folder: Path) -
     save_files(page, folder)
     if page == "docs/sweeps.md":
         finish("ray-gossip init", folder, environment)
+    if page == "docs/from-ddp.md":
+        shutil.copytree(ROOT / "examples", folder / "examples")
     if page == "docs/integrations.md":
         for suffix in (".py", ".diff"):
             shutil.copy(ROOT / "tests" / "yours" / "loops" / f"lightning_script{suffix}", folder)
@@ -176,13 +179,12 @@ def test_documented_cluster_commands_succeed(folder: Path) -> None:
     with contextlib.ExitStack() as stack:
         head = Head(Path(stack.enter_context(tempfile.TemporaryDirectory(prefix="rg-", dir="/tmp"))))
         stack.callback(head.end)
-        ray_job_submit, doctor = (
+        doctor, ray_job_submit = (
             command.line.replace("http://HEAD:8265", head.dashboard)
             .replace("RAY_ADDRESS=auto", f"RAY_ADDRESS={head.address}")
             .replace("/shared", str(folder))
             for command in commands()
-            if command.page == "docs/cluster.md" and not command.is_run and not command.heading.startswith("Example")
-            if "ray_gossip.run" not in command.line  # test_script_job.py submits such a script
+            if command.heading in ("Check a cluster", "With `ray job submit`")
         )
         for line in (f"{doctor} {overrides}", f"{ray_job_submit} {overrides} swarm.num_peers=2"):
             finish(line, folder, head.environment)
@@ -223,7 +225,7 @@ def test_cluster_example_goes_from_laptop_to_cluster_and_back(folder: Path) -> N
         stack.callback(head.end)
         export, sweep, verdict, best, status, stop, resume, fetch, tensorboard = (
             line.replace("http://HEAD:8265", head.dashboard).replace("BUCKET", "bucket")
-            for line in example("docs/cluster.md")
+            for line in example("docs/jobs.md")
         )
 
         def output(line: str, code: int = 0) -> str:

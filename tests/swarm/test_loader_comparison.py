@@ -1,6 +1,6 @@
 """A seeded comparison: a drawn script observes the same with `peer.loader` in one peer as with a `DataLoader`.
 
-The draws leave out what must differ, which docs/own-loop.md lists.
+The draws leave out what must differ, which docs/loaders.md lists.
 """
 
 import multiprocessing

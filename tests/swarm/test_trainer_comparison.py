@@ -1,6 +1,6 @@
 """A seeded comparison: a drawn script observes the same with `share_work=True` in one peer as with the plain trainer.
 
-Every hook notes the trainer's counters and rate. The draws leave out what must differ, which docs/own-loop.md lists.
+Every hook notes the trainer's counters and rate. The draws leave out what must differ: see docs/integrations.md.
 """
 
 import random

@@ -10,6 +10,7 @@ import shutil
 from pathlib import Path
 
 import pytest
+from ray.scripts.scripts import start as ray_start
 
 from ray_gossip import config
 from ray_gossip.cli.arguments import parse_arguments
@@ -45,10 +46,16 @@ def test_documented_command_is_valid(command: Command, folder: Path) -> None:
             assert re.search(f"^{target}: ", (ROOT / "Makefile").read_text(), re.MULTILINE)
         case ["source", script]:
             assert f"BIN := {Path(script).parent}\n" in (ROOT / "Makefile").read_text()
-        case ["python", script, *_]:
+        case ["python", script, *_] | ["torchrun", *_, script]:
             assert Path(script).is_file()
         case ["ray-gossip", *arguments]:
             check(arguments)
+        case ["sbatch", script, *arguments]:
+            assert Path(script).is_file()
+            check(arguments if arguments[0] == "tune" else ["train", *arguments])
+        case ["ray", "start", *options]:
+            known = {name for parameter in ray_start.params for name in parameter.opts}
+            assert {option.partition("=")[0] for option in options} <= known
         case ["export", variable]:
             assert variable.startswith("RAY_API_SERVER_ADDRESS=")
         case ["ray", "job", "stop", *options]:
