@@ -103,9 +103,8 @@ audit: setup ## check the pinned packages for known vulnerabilities, if the pack
 		echo "audit: skipped, because this package index does not list vulnerabilities"; \
 	fi
 
-bench: setup ## compare with DDP on the digits, in a few minutes; as root, ARGS="--conditions slow" limits the links
-	$(BIN)/python benchmarks/compare.py --steps 256 --conditions fast \
-		--out runs/compare-$(shell date +%Y%m%d-%H%M%S).json $(ARGS)
+bench: setup ## compare the loss with DDP's for eight kinds of work, in a quarter of an hour
+	$(BIN)/python benchmarks/breadth.py $(ARGS)
 
 constraints: | $(UV) ## pin the new dependencies of pyproject.toml, and keep the existing pins
 	$(UV) pip compile --quiet --universal --python-version 3.10 --all-extras \

@@ -17,11 +17,9 @@ from __future__ import annotations
 import itertools
 import sys
 from dataclasses import replace
-from pathlib import Path
 from typing import Any
 
 from support.links import Link, why_not
-from support.methods.catalogue import Method
 from support.methods.run import perform
 from support.methods.task import Task
 from support.methods.workloads import build_workload
@@ -29,7 +27,6 @@ from support.report import conclude, make_parser, print_table
 
 from ray_gossip.mixing.ddp_time import ddp_step_s
 
-TEXT = Path(__file__).parents[1] / "docs" / "protocol.md"
 MAX_TIME_ERROR = 0.15
 MIN_DDP_RATIO, MAX_DDP_RATIO = 0.75, 1.05
 DDP_S, MIN_DDP_STEPS = 4.0, 10  # all steps of DDP are alike, and on a slow link a whole run would take minutes
@@ -41,9 +38,9 @@ Row = dict[str, Any]
 def measure(task: Task, *, mbit_per_s: float, latency_ms: float, slowdown: float) -> Row:
     link = Link(mbit_per_s, latency_ms)
     emulate = {"mbit_per_s": mbit_per_s, "latency_ms": latency_ms, "slowdown": [1] * (task.world - 1) + [slowdown]}
-    emulated = perform(Method("gossip"), replace(task, emulate=emulate), None)
+    emulated = perform("gossip", replace(task, emulate=emulate), None)
     task = replace(task, extra_s=emulated["compute_s"] * (1 - 1 / slowdown))
-    real = perform(Method("gossip"), task, link)
+    real = perform("gossip", task, link)
 
     calculated_s = ddp_step_s(
         emulated["compute_s"],
@@ -53,7 +50,7 @@ def measure(task: Task, *, mbit_per_s: float, latency_ms: float, slowdown: float
         latency_s=latency_ms / 1000,
     )
     ddp_task = replace(task, steps=max(MIN_DDP_STEPS, round(DDP_S / calculated_s)), marks=4)
-    ddp = perform(Method("ddp"), ddp_task, link, is_timing=True)
+    ddp = perform("ddp", ddp_task, link)
 
     return {
         "mbit_per_s": mbit_per_s,
@@ -101,7 +98,6 @@ def main() -> int:
         step_s=0.0,
         lr=0.003,
         batch_size=options.batch_size,
-        text=str(TEXT),
         width=options.width,
     )
     rows = [

@@ -3,9 +3,7 @@
 The work is `--epochs` of the digits in batches of 16, and each step sleeps for `--step_s`, as if it waited for a GPU.
 The time runs from the first step to the saved model. The ideal is the work divided by the peers' summed speed, which a
 plain loop measures first. ray_gossip runs on Ray: the built-in loop with `train.epochs`, the loop of `ray-gossip init`
-with `peer.loader`, and the two trainers with `share_work=True`. DDP gives each process an equal share. torchft's
-LocalSGD trains until its replicas together have committed the work; it needs `--extras`: see
-`support/methods/requirements.txt`.
+with `peer.loader`, and the two trainers with `share_work=True`. DDP gives each process an equal share.
 
 All methods train the model of `ray-gossip init` from the same weights, with its data and its constant learning rate.
 Only `train.epochs` has the built-in model and recipe, so its accuracy is not comparable. The table gives the means over
@@ -17,7 +15,7 @@ point below DDP's.
     killed             the second peer is killed when a quarter of the work is done, and is not replaced
     hung               its loop stops then, but its process lives on; ray_gossip only, which has `swarm.final_s` more
 
-    python benchmarks/slow_peers.py --extras FOLDER                        about 40 minutes on two idle cores
+    python benchmarks/slow_peers.py        about 40 minutes on two idle cores
     python benchmarks/slow_peers.py --only peer.loader DDP --conditions "slow 3" --seeds 0 1 2 3 4
 """
 
@@ -38,10 +36,9 @@ from pathlib import Path
 from typing import NamedTuple
 
 import torch
-from support.methods.catalogue import DDP, LOCAL_SGD, find_method
 from support.methods.run import LOCALHOST, Failed, Processes
 from support.methods.task import Task
-from support.methods.workloads import build_workload
+from support.methods.workloads import Template
 from support.processes import RAY_GOSSIP, ProcessTag
 from support.report import conclude, make_parser, print_table
 
@@ -52,7 +49,7 @@ NUM_PEERS, BATCH_SIZE, KILLED_PEER, KILLED_AT = 4, 16, 1, 0.25
 NUM_SAMPLES = Config().data.num_train or 0
 LOOPS = {"peer.loader": "loader_loop", "Lightning": "lightning_loop", "Hugging Face": "hugging_face_loop"}
 OURS = ("train.epochs", *LOOPS)
-OTHERS = (DDP, LOCAL_SGD)
+DDP = "DDP"
 MAX_TIMES_IDEAL = 1.15
 MAX_ACCURACY_LOSS = 0.015  # five of the test images
 MAX_GAP_TO_DDP, MIN_SEEDS = 0.01, 5  # single runs of DDP differ by more than that gap
@@ -126,15 +123,12 @@ def measure_compute_s(step_s: float, num_steps: int = 30) -> float:
 def main() -> int:
     parser = make_parser(__doc__)
     conditions = list(CONDITIONS)
-    parser.add_argument("--only", nargs="+", choices=[*OURS, *OTHERS], default=[*OURS, *OTHERS], metavar="METHOD")
+    parser.add_argument("--only", nargs="+", choices=[*OURS, DDP], default=[*OURS, DDP], metavar="METHOD")
     parser.add_argument("--conditions", nargs="+", choices=conditions, default=conditions)
     parser.add_argument("--seeds", type=int, nargs="+", default=[0], help="of the weights and the order of the samples")
     parser.add_argument("--epochs", type=int, default=18)
     parser.add_argument("--step_s", type=float, default=0.1)
-    parser.add_argument("--extras", type=Path, help="folder in which torchft is installed")
     options = parser.parse_args()
-    if LOCAL_SGD in options.only:
-        find_method(LOCAL_SGD, extras=options.extras)  # fails before the first run
     work = Work(options.epochs, options.step_s, measure_compute_s(options.step_s))
     by_seed = [measure_all(options, work, seed) for seed in options.seeds]
     results = {run: mean_result([each[run] for each in by_seed]) for run in by_seed[0]}
@@ -172,22 +166,22 @@ def mean_result(results: list[Result]) -> Result:
 
 
 def measure_all(options: argparse.Namespace, work: Work, seed: int) -> dict[tuple[str, str], Result]:
-    """Runs one method at a time. The longest runs, which hardly use the processor, go on beside the others."""
+    """Runs one method at a time. The longest run, which hardly uses the processor, goes on beside the others."""
 
     def measure(condition: str, method: str) -> Result:
         with tempfile.TemporaryDirectory() as folder:
             if method in OURS:
                 result = measure_ours(method, CONDITIONS[condition], work, seed, Path(folder))
             else:
-                result = measure_other(method, CONDITIONS[condition], work, seed, Path(folder), options.extras)
+                result = measure_ddp(CONDITIONS[condition], work, seed, Path(folder))
         figures = f"{result.seconds:.1f} s, accuracy {result.accuracy:.3f}"
         print(f"{condition}, {method}, seed {seed}: {figures} {result.note}", flush=True)
         return result
 
-    runs = [(each, method) for method in (*OTHERS, *OURS) if method in options.only for each in options.conditions]
+    runs = [(each, method) for method in (DDP, *OURS) if method in options.only for each in options.conditions]
     runs = [(condition, method) for condition, method in runs if method in OURS or not CONDITIONS[condition].hangs]
-    longest = [(condition, method) for condition, method in runs if condition == "slow 10" and method in OTHERS]
-    with ThreadPoolExecutor(max_workers=len(OTHERS)) as pool:
+    longest = [(condition, method) for condition, method in runs if condition == "slow 10" and method == DDP]
+    with ThreadPoolExecutor(max_workers=1) as pool:
         futures = {run: pool.submit(measure, *run) for run in longest}
         results = {run: measure(*run) for run in runs if run not in longest}
     return results | {run: future.result() for run, future in futures.items()}
@@ -245,12 +239,11 @@ def first_step_time(folder: Path) -> float:
     return (folder / "go").stat().st_mtime if (folder / "go").exists() else math.inf
 
 
-def measure_other(name: str, condition: Condition, work: Work, seed: int, folder: Path, extras: Path | None) -> Result:
+def measure_ddp(condition: Condition, work: Work, seed: int, folder: Path) -> Result:
     task = Task(
         folder=str(folder),
         world=NUM_PEERS,
         steps=max(1, round(work.quiet_s / work.step_s)),
-        interval=10,  # torchft's
         step_s=work.step_s,
         slowness=condition.slowness,
         is_template=True,
@@ -260,8 +253,8 @@ def measure_other(name: str, condition: Condition, work: Work, seed: int, folder
     )
     deadline = work.deadline(condition)
     ranks = list(range(NUM_PEERS))
-    with Processes(find_method(name, extras=extras), task, [LOCALHOST] * NUM_PEERS) as processes:
-        # The first process that finishes has the final model. torchft's slow replica may still be behind.
+    with Processes("ddp", task, [LOCALHOST] * NUM_PEERS) as processes:
+        # The first process that finishes has the final model.
         while not (finished := list(filter(processes.has_finished, ranks))):
             began = min((line["at"] for line in processes.lines(0)), default=math.inf)
             try:
@@ -277,8 +270,8 @@ def measure_other(name: str, condition: Condition, work: Work, seed: int, folder
     first, *_, last = processes.lines(finished[0])
     return Result(
         seconds=last["at"] - first["at"],
-        accuracy=build_workload(task).evaluate(processes.load_mean(finished[:1], task.marks)).accuracy,
-        work=last.get("batches", last["step"] * NUM_PEERS) * BATCH_SIZE / (work.epochs * NUM_SAMPLES),
+        accuracy=Template(task).measure_accuracy(processes.load_state(finished[0])),
+        work=last["step"] * NUM_PEERS * BATCH_SIZE / (work.epochs * NUM_SAMPLES),
     )
 
 

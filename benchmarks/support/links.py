@@ -32,7 +32,7 @@ class Place:
     interface: str
 
     def command(self, words: list[str]) -> list[str]:
-        """Returns a command that runs `words` here. The host name is the address, which gloo and torchft look up."""
+        """Returns a command that runs `words` here. The host name is the address, which gloo looks up."""
         named = ["unshare", "--uts", sys.executable, "-c", _WITH_HOSTNAME, self.ip_address]
         return ["ip", "netns", "exec", self.namespace, *named, *words]
 

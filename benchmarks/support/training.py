@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import time
-from collections.abc import Sequence
 from typing import Any
 
 import torch
@@ -11,8 +10,6 @@ from torch import nn
 
 from ray_gossip import data, models
 from ray_gossip.config import Config
-
-State = dict[str, torch.Tensor]
 
 
 class Paced(nn.Module):
@@ -47,11 +44,3 @@ def paced_overrides(num_peers: int, step_s: float) -> list[str]:
 
 def build_model(config: Config, dataset: data.Dataset) -> nn.Module:
     return models.build(config.model, in_shape=dataset.in_shape, num_classes=dataset.num_classes, seed=config.seed)
-
-
-def mean_state(states: Sequence[State]) -> State:
-    """Returns the mean of several state dicts. Integer tensors come from the first one."""
-    return {
-        name: torch.stack([state[name] for state in states]).mean(dim=0) if value.is_floating_point() else value
-        for name, value in states[0].items()
-    }

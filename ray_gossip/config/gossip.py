@@ -137,7 +137,7 @@ class GossipConfig(Section):
     """Weight each peer by its samples since its last round, which favours fast peers. Use it with `seconds`. Exact
     rounds ignore it."""
     robust: Literal["none", "clip", "trimmed"] = "none"
-    """Limits a faulty or malicious peer. clip: to twice the usual distance from the median; honest means are unchanged.
+    """Limits a faulty peer. clip: to twice the usual distance from the median; honest means are unchanged.
     trimmed: drops the top and bottom quarter of each value. Needs groups of 3 (trimmed: 4), better 5. Not for label
     skew or very unequal speeds."""
     average_momentum: bool = False

@@ -18,7 +18,7 @@ from tests.job.slurm_cluster import NODES, SlurmCluster, start_slurm, why_unavai
 from tests.job.waiting import wait_for
 from tests.yours.loops.resumable import seen
 
-pytestmark = pytest.mark.slow
+pytestmark = [pytest.mark.slow, pytest.mark.timeout(1800)]  # a test starts a Ray cluster up to four times
 
 NUM_SAMPLES = 1797
 ENDLESS = (*PACED, "train.epochs=100000")

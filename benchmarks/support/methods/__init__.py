@@ -1,1 +1,1 @@
-"""The parts of `compare.py` and `page.py`: one training program for each method, their runner, tables and plots."""
+"""Trains one network with ray_gossip or DDP, for `emulation.py` and `slow_peers.py`."""

@@ -1,7 +1,4 @@
-"""Starts the processes of all runs as forks of one that has imported torch, which would take each of them 3 s.
-
-That process imports no ray_gossip, so a fork can import another version of it.
-"""
+"""Starts the processes of all runs as forks of one that has imported torch, which would take each of them 3 s."""
 
 from __future__ import annotations
 
@@ -87,7 +84,7 @@ def _run_in_fork(request: dict[str, Any]) -> None:
         delay.enter(request["namespace"])
         if ctypes.CDLL(None, use_errno=True).unshare(_CLONE_NEWUTS):
             raise OSError(ctypes.get_errno(), "unshare failed")
-        socket.sethostname(request["hostname"])  # gloo and torchft look it up
+        socket.sethostname(request["hostname"])  # gloo looks it up
     os.environ.update(request["environment"])
     sys.path[:0] = os.environ["PYTHONPATH"].split(os.pathsep)
     sys.argv = request["argv"]
