@@ -437,9 +437,11 @@ def on_ray(size: Size, device: torch.device, failures: list[str]) -> dict[str, A
         "data.factory": "support.generated_images:generate",
         "data.args": {"num_train": 1280 * num_peers, "num_test": 200},
         "train.epochs": 20,
+        "optimizer.warmup_steps": 100,  # five epochs, as in the config
     }
     if size is TINY:
-        overrides |= {"model.name": size.model, "train.precision": "fp32", "train.epochs": 1, "data.batch_size": 16}
+        overrides |= {"model.name": size.model, "train.precision": "fp32", "train.epochs": 4, "data.batch_size": 16}
+        overrides |= {"optimizer.lr": 0.05, "optimizer.warmup_steps": 10}
 
     folder = Path(__file__).resolve().parent
     command = [*DEADLINE, sys.executable, "-m", "ray_gossip", "train", str(folder.parent / "configs" / "cifar10.yaml")]
