@@ -46,11 +46,23 @@ os.execvp("ray", sys.argv[1:])' ray start --num-cpus="$CPUS" --block "$@" > /dev
 run_node() {
     unset SLURM_PROCID # otherwise Lightning's loggers on this node would write nothing
     trap '' TERM
-    trap 'disown -a; kill -KILL $! 2> /dev/null || true; exit 0' USR2
+    trap 'children=$(jobs -p); disown -a; kill -KILL $children 2> /dev/null || true; exit 0' USR2
     while true; do
         start_ray "$@" &
         wait $! || true
         sleep 2
+    done
+}
+
+# With --no-kill, SLURM would let the job hold the other nodes after the first one has died with the driver.
+requeue_if_head_dies() {
+    local seen_at=""
+    while sleep 5; do
+        if timeout 5 bash -c ": < /dev/tcp/${RAY_ADDRESS%:*}/${RAY_ADDRESS##*:}" 2> /dev/null; then
+            seen_at=$SECONDS
+        elif [ -n "$seen_at" ] && [ $((SECONDS - seen_at)) -gt 30 ]; then
+            scontrol requeue "$SLURM_JOB_ID" && return
+        fi
     done
 }
 
@@ -91,7 +103,8 @@ if [ "$SLURM_NNODES" -gt 1 ]; then
     workers=$(
         setsid srun --nodes=$((SLURM_NNODES - 1)) --ntasks=$((SLURM_NNODES - 1)) --cpus-per-task="$CPUS" \
             --exclude="${SLURMD_NODENAME:-$(hostname)}" --no-kill --kill-on-bad-exit=0 --wait=0 \
-            bash -c "$(declare -f start_ray run_node); run_node --address=$RAY_ADDRESS" >&2 &
+            bash -c "$(declare -f start_ray run_node requeue_if_head_dies)
+                requeue_if_head_dies & run_node --address=$RAY_ADDRESS" >&2 &
         echo $!
     )
 fi
@@ -108,5 +121,6 @@ while sum(node["Alive"] for node in ray.nodes()) < int(sys.argv[1]):
     sleep 1
 done
 
+# swarm.stop_s fits the two minutes of USR1, and overrides the value in your config.
 # Lightning and Hugging Face scripts resume from their own checkpoints: see docs/integrations.md.
 run_command ray-gossip "$ACTION" swarm.stop_s=90 "$@" --run-dir "$RUN_DIR" --resume

@@ -12,6 +12,7 @@ from typing import Any
 import pytest
 
 from ray_gossip.checkpoints.manifest import list_manifests
+from ray_gossip.checkpoints.parting import list_checkpoints
 from tests.job.networks import PACED
 from tests.job.runs import ROOT, RUN_S
 from tests.job.slurm_cluster import NODES, SlurmCluster, start_slurm, why_unavailable
@@ -124,6 +125,7 @@ def test_job_saves_before_its_time_limit_and_requeues_itself(slurm: SlurmCluster
     slurm.run("scontrol", "update", f"JobId={job.id}", "EndTime=now+110")
     job.wait_for_state("PENDING")
     job.check_no_step_is_lost()
+    assert len([*job.run_dir.glob("checkpoints/parting/*.pt")]) == 2, "the saves would have counted without the driver"
 
     slurm.run_as_root("login", "scontrol", "update", f"JobId={job.id}", "TimeLimit=60")
     job.wait_for_training()
@@ -176,3 +178,14 @@ def test_other_peer_and_driver_go_on_when_worker_node_dies(slurm: SlurmCluster) 
     slurm.run("scancel", job.id)
     job.wait_for(lambda: "stopped by SIGTERM" in job.log)
     job.check_no_step_is_lost(num_peers=1)
+
+
+def test_job_requeues_itself_and_other_peer_saves_when_first_node_dies(slurm: SlurmCluster) -> None:
+    job = Job(slurm, *ENDLESS)
+    job.wait_for_training()
+    reported_step = max(each["local_step"] for each in job.events("Progress"))
+
+    slurm.crash("n1")
+    job.wait_for_state("PENDING")
+    (saved,) = list_checkpoints(str(job.run_dir / "checkpoints"))
+    assert saved.local_step > reported_step
