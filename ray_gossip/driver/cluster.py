@@ -12,6 +12,7 @@ import socket
 import subprocess
 import sys
 import threading
+import time
 from collections.abc import Iterable, Iterator
 from dataclasses import replace
 from typing import Any
@@ -173,6 +174,7 @@ class WorkerLaunchers:
         context = ray.get_runtime_context()
         self._is_used = is_used and not _CUSTOM_PYTHON_KEYS & {*context.runtime_env}
         self._commands: dict[str, Any] = {context.get_node_id(): _launcher_command()}  # a string or an ObjectRef
+        self._deadlines: dict[str, float] = {}  # for the answers, by the monotonic clock
 
     def prefetch_launcher_commands(self, nodes: Iterable[str]) -> None:
         """Requests the command of each new node without waiting for it."""
@@ -180,6 +182,14 @@ class WorkerLaunchers:
             return
         for node in {*nodes} - self._commands.keys():
             self._commands[node] = on_node(_remote_launcher_command, node).remote()
+            self._deadlines[node] = time.monotonic() + _LAUNCHER_TIMEOUT_S
+
+    def is_ready(self, node: str) -> bool:
+        """Returns whether `runtime_env` would answer at once, for a node whose command has been requested."""
+        command = self._commands.get(node, "")
+        if isinstance(command, str) or time.monotonic() > self._deadlines[node]:
+            return True
+        return bool(ray.wait([command], timeout=0)[0])
 
     def runtime_env(self, node: str) -> dict[str, Any]:
         """Returns the runtime environment for a worker on `node`, which is "" if Ray has not chosen one yet."""
@@ -187,8 +197,9 @@ class WorkerLaunchers:
             return _NORMAL_PRIORITY
         self.prefetch_launcher_commands([node])
         if not isinstance(self._commands[node], str):
+            timeout_s = max(0.0, self._deadlines[node] - time.monotonic())
             try:
-                self._commands[node] = ray.get(self._commands[node], timeout=_LAUNCHER_TIMEOUT_S)
+                self._commands[node] = ray.get(self._commands[node], timeout=timeout_s)
             except ray.exceptions.RayError:  # the node is slow or gone
                 self._commands[node] = ""
         command = self._commands[node]

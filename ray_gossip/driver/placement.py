@@ -132,6 +132,10 @@ class Placement:
         self._worker_launchers.prefetch_launcher_commands([node] if is_placed and node else [])
         return is_placed
 
+    def can_launch_at_once(self, index: int) -> bool:
+        """Like `is_placed`, but False while the launch would wait for a node that is slow or dead."""
+        return self.is_placed(index) and self._worker_launchers.is_ready(self.node_id_of_bundle(index))
+
     def placed_peer_indices(self) -> list[int]:
         return [index for index in range(self._swarm.num_peers) if self.is_placed(index)]
 

@@ -410,7 +410,7 @@ class Supervisor:
             waiting = [] if is_restarting else [peer for peer in waiting if peer.snapshot is not None][:1]
 
         for peer in waiting:
-            if peer.start_at <= time.monotonic() and self._placement.is_placed(peer.index):
+            if peer.start_at <= time.monotonic() and self._placement.can_launch_at_once(peer.index):
                 nearest = sorted(training, key=lambda other: (other.index - peer.index) % len(self._peers))
                 contacts = [other.started_record for other in nearest[:_NUM_CONTACTS] if other.started_record]
                 multiaddrs = [address for contact in contacts for address in contact.multiaddrs]

@@ -209,6 +209,9 @@ class Cluster:
     def is_placed(self, index):
         return self.nodes[index] is not None
 
+    def can_launch_at_once(self, index):
+        return self.is_placed(index)
+
     def placed_peer_indices(self):
         return [index for index in self.nodes if self.is_placed(index)]
 
