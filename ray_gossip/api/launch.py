@@ -38,7 +38,7 @@ from ray_gossip.telemetry.lease_file import LEASE_FILE, LeaseFile, moved_from, r
 from ray_gossip.telemetry.outputs.console import ProgressView, open_progress_view
 from ray_gossip.telemetry.outputs.status_text import print_summary
 from ray_gossip.telemetry.outputs.trackers.tracker import check_trackers
-from ray_gossip.telemetry.outputs.trackers.uploads import upload_finished_run
+from ray_gossip.telemetry.outputs.trackers.uploads import upload_ended_run
 from ray_gossip.text import format_count
 from ray_gossip.tuning.sampling import configs_to_validate
 from ray_gossip.tuning.sweep import REPORT_FILES, SWEEP_FILE, Sweep
@@ -173,7 +173,7 @@ def _update_trackers(config: Config, run_dir: Path, summary: Summary, *, stream:
 
     print(f"updating {' and '.join(config.tracking.to)}", file=stream, flush=True)
     as_trained = read_run_config(run_dir).model_copy(update={"tracking": config.tracking})
-    return upload_finished_run(as_trained, run_dir, summary, show=lambda line: print(line, file=stream, flush=True))
+    return upload_ended_run(as_trained, run_dir, summary, show=lambda line: print(line, file=stream, flush=True))
 
 
 def check_not_moved(run_dir: Path) -> None:

@@ -73,7 +73,11 @@ def prune_parting_saves(place: str, *, latest_step: int, spared: Collection[str]
     if not names:
         return
 
-    listed = {peer.name for manifest in list_manifests(place) for peer in manifest.peers}
+    unreadable: list[str] = []
+    listed = {peer.name for manifest in list_manifests(place, notices=unreadable) for peer in manifest.peers}
+    if unreadable:  # the error may pass, and such a manifest may name any file
+        return
+
     for name in set(names).difference(listed, spared):
         stem = _STEM.search(name)
         if stem is not None and int(stem["step"]) <= latest_step:

@@ -5,6 +5,8 @@ from __future__ import annotations
 import hashlib
 import io
 import secrets
+import shutil
+import tempfile
 import threading
 import time
 from collections import deque
@@ -26,8 +28,9 @@ from ray_gossip.checkpoints.manifest import (
 )
 from ray_gossip.checkpoints.parting import save_receipt
 from ray_gossip.errors import RayGossipError, ResourceError, SwarmError, first_line
-from ray_gossip.events.records import Saved
+from ray_gossip.events.records import Notice, Saved
 from ray_gossip.system import storage
+from ray_gossip.system.mirror import describe_rescue
 from ray_gossip.system.outages import OUTAGE_S
 from ray_gossip.system.waiting import SLOW_BYTES_PER_S, wait_while_awake
 
@@ -45,6 +48,7 @@ class _Write:
     file: _HashingFile | None = None  # once it is open
     has_ended: threading.Event = field(default_factory=threading.Event)
     is_reported: bool = False
+    began_at: float = field(default_factory=time.time)
 
     @property
     def num_bytes(self) -> int:
@@ -53,16 +57,22 @@ class _Write:
 
 
 class CheckpointWriter:
-    """Writes one peer's states in a thread, one at a time, and queues a `Saved` record for each."""
+    """Writes one peer's states in a thread, one at a time, and queues a `Saved` record for each.
 
-    def __init__(self, place: str, *, peer_index: int) -> None:
+    Args:
+        run: the header of the run's manifests. With it, a state that the bucket does not take stays on this machine.
+    """
+
+    def __init__(self, place: str, *, peer_index: int, run: Manifest | None = None) -> None:
+        self._run = run
+        self._kept_folder: str | None = None  # of the latest such state
         self._place = place
         self._peer_index = peer_index
         # Unique to this process, because a file of the peer's earlier incarnation may be part of a checkpoint.
         self._stem = f"peer-{peer_index:02d}-{secrets.token_hex(4)}"
         self._latest: _Write | None = None
         self._reporting = threading.Lock()
-        self.records: SimpleQueue[Saved] = SimpleQueue()
+        self.records: SimpleQueue[Saved | Notice] = SimpleQueue()
 
     @property
     def is_busy(self) -> bool:
@@ -131,18 +141,46 @@ class CheckpointWriter:
             return saved
 
         name = f"{stem}.pt"
+        folder = checkpoint_folder(self._place, write.step)
         has_diverged = False
         try:
             if has_diverged := _has_non_finite_parameters(write.state):
                 raise SwarmError(f"the parameters of peer {self._peer_index} are not finite")
-            digest = storage.outlast_outage(self._place, lambda: self._stream_state(write, name))
+            digest = storage.outlast_outage(self._place, lambda: self._stream_state(write, folder, name))
         except Exception as error:  # a user's state can make torch.save raise anything
+            if isinstance(error, OSError) and storage.is_passing_error(error):
+                self._keep_on_this_machine(write, saved)
             return replace(saved, cause=f"could not be saved: {first_line(error)}", has_diverged=has_diverged)
         return replace(saved, name=name, num_bytes=write.num_bytes, digest=digest)
 
-    def _stream_state(self, write: _Write, name: str) -> str:
+    def _keep_on_this_machine(self, write: _Write, saved: Saved) -> None:
+        """Writes a parting save to a temporary folder, in place of the previous one. It counts once it is uploaded."""
+        if self._run is None:
+            return
+        header = write.header or replace(self._run, mark=write.step, wall_time=write.began_at)
+        stem = f"{self._stem}-{header.mark:09d}"
+
+        unneeded = None
+        try:
+            place = unneeded = tempfile.mkdtemp(prefix="ray-gossip-")
+            digest = self._stream_state(write, checkpoint_folder(place, PARTING_STEP), f"{stem}.pt")
+            save_receipt(
+                place, stem, header, replace(saved, name=f"{stem}.pt", num_bytes=write.num_bytes, digest=digest)
+            )
+        except Exception as error:  # as in `_write_file`
+            text = f"its state cannot be kept on its machine either: {first_line(error)}"
+        else:
+            unneeded = self._kept_folder
+            self._kept_folder = place
+            text = f"the bucket lacks its state of step {saved.local_step}; {describe_rescue(Path(place), self._place)}"
+
+        if unneeded is not None:
+            shutil.rmtree(unneeded, ignore_errors=True)
+        self.records.put(Notice.create(text, peer_index=self._peer_index, code="incomplete_checkpoint"))
+
+    def _stream_state(self, write: _Write, folder: str, name: str) -> str:
         """Makes one attempt to write the file, and returns its digest."""
-        with storage.open_atomic(checkpoint_folder(self._place, write.step), name) as stream:
+        with storage.open_atomic(folder, name) as stream:
             write.file = file = _HashingFile(stream)
             try:
                 torch.save(dict(write.state), cast("IO[bytes]", file))
@@ -223,10 +261,13 @@ class CheckpointSaver:
     Args:
         place: the folder or URI of the checkpoints. If None, the peer never saves.
         every_steps: local steps between checkpoints. If None, the peer saves only on request.
+        run: see `CheckpointWriter`.
     """
 
-    def __init__(self, place: str | None, *, every_steps: int | None, peer_index: int) -> None:
-        self._writer = CheckpointWriter(place, peer_index=peer_index) if place is not None else None
+    def __init__(
+        self, place: str | None, *, every_steps: int | None, peer_index: int, run: Manifest | None = None
+    ) -> None:
+        self._writer = CheckpointWriter(place, peer_index=peer_index, run=run) if place is not None else None
         self._every_steps = every_steps
         self._saved_steps = deque[int](maxlen=100)  # never written twice, because the file may be part of a checkpoint
         self._previous_local_step: int | None = None  # of the previous call of `after_step`
@@ -291,9 +332,9 @@ class CheckpointSaver:
         if self._writer is not None:
             self._writer.wait()
 
-    def take_records(self) -> list[Saved]:
-        """Returns the `Saved` records since the previous call."""
-        records: list[Saved] = []
+    def take_records(self) -> list[Saved | Notice]:
+        """Returns the records since the previous call."""
+        records: list[Saved | Notice] = []
         while self._writer is not None and not self._writer.records.empty():
             records.append(self._writer.records.get())
         return records

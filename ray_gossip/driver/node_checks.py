@@ -39,6 +39,7 @@ from ray_gossip.system.addresses import (
     list_interfaces,
 )
 from ray_gossip.system.folders import node_temp_folder
+from ray_gossip.system.outages import OUTAGE_S
 from ray_gossip.system.usage import free_and_total_memory
 
 MISSING = "missing"  # the version of a package that is not installed
@@ -66,16 +67,17 @@ def check_storage(place: str, *, key: str = "--run-dir ") -> None:
         storage.write(place, name, b"written by the driver")
     except OSError as error:
         raise ConfigError(f"cannot write to {key}{place}: {first_line(error)}") from error
+    timeout_s = _CALL_TIMEOUT_S + (OUTAGE_S if storage.is_uri(place) else 0.0)
     try:
         hosts = {
             on_node(_probe_storage, node["NodeID"]).remote(place, name): node["NodeManagerHostname"]
             for node in (nodes if len(nodes) > 1 else ())
         }
-        ready, late = ray.wait(list(hosts), num_returns=len(hosts), timeout=_CALL_TIMEOUT_S) if hosts else ([], [])
+        ready, late = ray.wait(list(hosts), num_returns=len(hosts), timeout=timeout_s) if hosts else ([], [])
         failures = [
             f"{hosts[probe]} ({reason})" for probe in ready if (reason := _wait_for_probe_and_describe_error(probe))
         ]
-        failures += [f"{hosts[probe]} (no response within {_CALL_TIMEOUT_S:g} s)" for probe in late]
+        failures += [f"{hosts[probe]} (no response within {timeout_s:g} s)" for probe in late]
     finally:
         storage.remove(place, name)
     if failures:

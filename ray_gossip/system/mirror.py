@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import base64
 import contextlib
+import fnmatch
 import json
 import math
 import os
@@ -35,6 +36,8 @@ _MAX_UPLOAD_INTERVAL_S = 60.0  # the interval grows with the age of a run, becau
 _UPLOAD_BYTES_PER_S = 1e6  # on average, for a file that keeps changing: a large one is uploaded less often
 _FIRST = "events.jsonl"  # it tells `deliver` whose files are at the URI
 _LAST = "summary.json"  # it tells readers that the other files are complete
+_SWEEP = "sweep.yaml"
+_TUNE_STATE = "experiment_state-*.json"  # named by the time at which an attempt began
 _FETCHED = ".fetched.json"  # the origin of a fetched folder, and the versions of its files
 _END_OF_FILES = "end of files\n"
 _RUN_FILES = re.compile(
@@ -140,11 +143,7 @@ class Mirror:
 
     def _upload_rest(self, _: object, run_error: BaseException | None, __: object) -> None:
         self._is_kept = True  # also if a second interrupt ends the upload
-        command = shell_command(["ray-gossip", "upload", str(self.folder), mask_secrets_for_printing(self.uri)])
-        rescue = (
-            f"the run's files are in {self.folder} on {socket.gethostname()}, and must arrive before any --resume; "
-            f"to deliver them, run: {command}"
-        )
+        rescue = describe_rescue(self.folder, self.uri)
         is_stopping = isinstance(run_error, (KeyboardInterrupt, SystemExit))
         try:
             with Patience(LAST_UPLOAD_S / 2 if is_stopping else math.inf):
@@ -183,34 +182,69 @@ def _upload_in_order(folder: Path, uri: str, names: Collection[str]) -> None:
         storage.copy_files(str(folder), uri, sorted(group.intersection(names)))
 
 
+def describe_rescue(folder: Path, uri: str) -> str:
+    """Says where the files are that a URI has not taken, and ends with the command that delivers them."""
+    command = shell_command(["ray-gossip", "upload", str(folder), mask_secrets_for_printing(uri)])
+    return (
+        f"the run's files are in {folder} on {socket.gethostname()}, and must arrive before any --resume; "
+        f"to deliver them, run: {command}"
+    )
+
+
 def deliver(folder: Path, uri: str) -> list[str]:
-    """Uploads the copy that a run has kept after an outage. Returns the relative paths of its files.
+    """Uploads what a run, a sweep or a peer has kept after an outage. Returns the relative paths of the files.
 
     Raises:
-        ConfigError: the folder holds no run, the URI has results that it lacks, or the upload fails.
+        ConfigError: the folder holds no such files, the URI has results that it lacks, or the upload fails.
     """
-    if not (folder / _FIRST).is_file():
+    if (folder / _FIRST).is_file():
+        upload = _deliver_run
+    elif any(folder.glob(_TUNE_STATE)):
+        upload = _deliver_sweep
+    elif any(folder.glob("parting/*.json")):
+        upload = _deliver_parting_save
+    else:
         raise ConfigError(f"{folder} holds no run: name the folder that the run has printed, on its machine")
     if not storage.is_uri(uri):
         raise ConfigError(f"{uri} is no URI: write it as s3://bucket/name")
     storage.check_uri(uri)
 
+    names = [*storage.list_local_files(folder)]
     with reraise_as_config_error(f"cannot upload {folder} to {uri}"):
-        _check_no_other_driver(uri, is_successor=False, option="the URI")
-        if not _continues_run_at(folder, uri):
-            raise ConfigError(f"{uri} holds other or newer results than {folder}: name a new URI")
-        names = [*storage.list_local_files(folder)]
-        _upload_in_order(folder, uri, names)
-        for name in {_HEARTBEAT, "lease.json"}.difference(names):  # they would say that the run goes on
-            storage.remove_or_raise(uri, name)
+        upload(folder, uri, names)
     return names
+
+
+def _deliver_run(folder: Path, uri: str, names: Collection[str]) -> None:
+    _check_no_other_driver(uri, is_successor=False, option="the URI")
+    if not _continues_run_at(folder, uri):
+        raise ConfigError(f"{uri} holds other or newer results than {folder}: name a new URI")
+
+    _upload_in_order(folder, uri, names)
+    for name in {_HEARTBEAT, "lease.json"}.difference(names):  # they would say that the run goes on
+        storage.remove_or_raise(uri, name)
+
+
+def _deliver_sweep(folder: Path, uri: str, names: Collection[str]) -> None:
+    entries = storage.list_entries(uri)
+    if _SWEEP not in entries or storage.read(uri, _SWEEP) != (folder / _SWEEP).read_bytes():
+        raise ConfigError(f"{uri} does not hold the sweep of {folder}: name the URI that the sweep has printed")
+    if max(fnmatch.filter([*entries, *names], _TUNE_STATE)) not in names:
+        raise ConfigError(f"the sweep at {uri} has been resumed since, so it no longer needs {folder}")
+
+    storage.copy_files(str(folder), uri, names)
+
+
+def _deliver_parting_save(folder: Path, uri: str, names: Collection[str]) -> None:
+    for pattern in ("*.pt", "*.json"):  # a receipt says that its file is complete
+        storage.copy_files(str(folder), uri, fnmatch.filter(names, pattern))
 
 
 def _continues_run_at(folder: Path, uri: str) -> bool:
     """Returns whether the URI has no results, or only the beginning of a log that the folder has."""
     entries = storage.list_entries(uri)
     if _FIRST not in entries:
-        return {"model.pt", "sweep.yaml"}.isdisjoint(entries)
+        return {"model.pt", _SWEEP}.isdisjoint(entries)
     uploaded = storage.read(uri, _FIRST)
     return any(log.read_bytes().startswith(uploaded) for log in [folder / _FIRST, *folder.glob(f"attempt-*/{_FIRST}")])
 
@@ -247,7 +281,7 @@ def fetch(uri: str, folder: Path, *, source: str | None = None) -> list[str]:
 
 def _files_to_fetch(place: str) -> dict[str, FileVersion]:
     wanted = {name: each for name, each in storage.list_files(place).items() if not _NOT_FETCHED.fullmatch(name)}
-    if wanted.keys().isdisjoint(("events.jsonl", "sweep.yaml")):
+    if wanted.keys().isdisjoint((_FIRST, _SWEEP)):
         raise ConfigError(f"{place} holds no run and no sweep: name the --run-dir of one")
     return wanted
 

@@ -1,9 +1,15 @@
-"""Keeps Ray Tune from creating folders on S3, which takes rights for the whole bucket."""
+"""Ray Tune's access to S3. It outlasts outages, and creates no folders, which takes rights for the whole bucket."""
 
+import io
+from collections.abc import Callable
+from functools import partial
 from types import SimpleNamespace
 from typing import Any
 
+import pyarrow
 from pyarrow import fs
+
+from ray_gossip.system.storage import outlast_outage
 
 
 def filesystem_for_tune(place: str) -> tuple[Any, str]:
@@ -31,6 +37,42 @@ class S3WithoutFolders(SimpleNamespace):
         own: dict[str, Any] = {
             "create_dir": lambda path, recursive: None,
             "get_type_name": lambda: "s3",
-            "open_output_stream": lambda path, metadata: self.s3.open_output_stream(path, compression=None),
+            "normalize_path": self.s3.normalize_path,
         }
-        return own.get(name) or getattr(self.s3, name.removesuffix("_selector"))  # get_file_info takes selectors too
+        if name in own:
+            return own[name]
+        return partial(_request, getattr(self.s3, name.removesuffix("_selector")))  # get_file_info takes selectors too
+
+    def open_input_stream(self, path: str) -> Any:
+        return pyarrow.BufferReader(_request(self._read, path))
+
+    def open_output_stream(self, path: str, metadata: Any) -> Any:
+        return pyarrow.PythonFile(_BufferedUpload(partial(_request, self._write, path)), "w")
+
+    def _read(self, path: str) -> Any:
+        with self.s3.open_input_file(path) as file:
+            return file.read()
+
+    def _write(self, path: str, content: bytes) -> None:
+        with self.s3.open_output_stream(path, compression=None) as stream:
+            stream.write(content)
+
+
+class _BufferedUpload(io.BytesIO):
+    """Uploads its content when it is closed, because a stream could not be repeated."""
+
+    def __init__(self, upload: Callable[[bytes], None]) -> None:
+        super().__init__()
+        self._upload = upload
+
+    def close(self) -> None:
+        if not self.closed:
+            content = self.getvalue()
+            super().close()
+            self._upload(content)
+
+
+def _request(method: Callable[..., Any], target: Any, *arguments: Any, **options: Any) -> Any:
+    """Calls a method of the file system for a path, a list of paths or a selector."""
+    path = next(iter(target), "") if isinstance(target, list) else getattr(target, "base_dir", target)
+    return outlast_outage(f"s3://{path}", partial(method, target, *arguments, **options))

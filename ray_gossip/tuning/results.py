@@ -13,6 +13,7 @@ from ray.tune import ExperimentAnalysis
 from ray.tune.experiment import Trial
 
 from ray_gossip.errors import to_masked_printable_line
+from ray_gossip.system.tune_storage import filesystem_for_tune
 from ray_gossip.tuning.earlier import read_trial_results
 from ray_gossip.tuning.hardware import decode_node_uses
 from ray_gossip.tuning.metrics import DIVERGED, HOPELESS, METRICS, NODES, Metrics, user_metric_names
@@ -26,8 +27,9 @@ def read_outcomes(place: str, *, will_resume: bool = False) -> dict[str, Outcome
     Args:
         will_resume: exactly the trials that Tune will continue or restart count as unfinished.
     """
+    filesystem, path = filesystem_for_tune(place)
     try:
-        analysis = ExperimentAnalysis(place)
+        analysis = ExperimentAnalysis(path, storage_filesystem=filesystem)
     except ValueError:
         return {}
 

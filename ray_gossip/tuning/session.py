@@ -7,7 +7,6 @@ import json
 import logging
 import signal
 import sys
-import tempfile
 import time
 import warnings
 from collections.abc import Iterator
@@ -39,6 +38,7 @@ from ray_gossip.system.ray_job import is_remote, run_command
 from ray_gossip.system.tune_storage import filesystem_for_tune
 from ray_gossip.telemetry.outputs.trackers.tracker import tracker_environment
 from ray_gossip.text import format_count, shell_command
+from ray_gossip.tuning.delivery import TuneFiles, local_output_folder, update_trackers
 from ray_gossip.tuning.earlier import EarlierResults
 from ray_gossip.tuning.hparams import HParamsLogger
 from ray_gossip.tuning.outcome import Outcome, update_outcome
@@ -83,7 +83,7 @@ def run_sweep(
     """
     with (
         _redirect_sweep_log(stream),
-        _local_output_folder(place) as folder,
+        local_output_folder(place) as folder,
         connect_or_start_ray(address),
         contextlib.ExitStack() as stack,
     ):
@@ -126,6 +126,8 @@ def run_sweep(
     storage.remove(place, LIVE_REPORT_FILE)
     print_report(report, stream=stream)
     interrupt.reraise_signal()
+    with _redirect_sweep_log(stream):
+        update_trackers(sweep.base, [each.name for each in outcomes if each.end == "stopped_early"], place)
     return report
 
 
@@ -149,19 +151,6 @@ def check_saved_state(place: str) -> None:
     except ValueError:
         fix = f"remove it to resume from {files[-2]}" if files[1:] else "start a new sweep in another folder"
         raise ConfigError(f"{storage.join_path(place, files[-1])} is truncated or damaged: {fix}") from None
-
-
-@contextlib.contextmanager
-def _local_output_folder(place: str) -> Iterator[Path]:
-    """Yields the folder that the driver writes to. For a URI, it is a temporary folder that is uploaded on exit."""
-    if not storage.is_uri(place):
-        yield Path(place)
-        return
-    with tempfile.TemporaryDirectory(prefix="ray-gossip-") as folder:
-        try:
-            yield Path(folder)
-        finally:
-            storage.upload(Path(folder), place)
 
 
 def _build_tune_config(sweep: Sweep, searcher: Points, points: list[Point], place: str) -> tune.TuneConfig:
@@ -220,6 +209,7 @@ def _build_callbacks(sweep: Sweep, searcher: Points, stored: dict[str, Outcome],
         HParamsLogger(sweep, place),
         JsonLoggerCallback(),
         ProgressCsv(),
+        *([TuneFiles(place)] if storage.is_uri(place) else []),
     ]
 
 

@@ -5,7 +5,6 @@ Stored sweeps pickle `Spent`, so do not rename or move it.
 
 from __future__ import annotations
 
-import contextlib
 from typing import Any
 
 from ray.tune import Callback
@@ -13,6 +12,7 @@ from ray.tune.experiment import Trial
 
 from ray_gossip.driver.resume import CHECKPOINTS
 from ray_gossip.system import storage
+from ray_gossip.system.outages import Patience
 
 
 class Spent(Callback):
@@ -39,5 +39,9 @@ class Spent(Callback):
 
     def _remove_checkpoints(self, trials: tuple[str, ...]) -> None:
         for trial in trials:
-            with contextlib.suppress(OSError):  # it does not exist, or a peer is still writing to it
-                storage.remove_folder(storage.join_path(storage.join_path(self._place, trial), CHECKPOINTS))
+            try:
+                with Patience(0.0):  # Tune's loop must not wait for the bucket
+                    storage.remove_folder(storage.join_path(storage.join_path(self._place, trial), CHECKPOINTS))
+            except OSError as error:  # usually it does not exist, or a peer is still writing to it
+                if storage.is_passing_error(error):
+                    return

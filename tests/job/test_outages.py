@@ -137,3 +137,26 @@ def test_printed_commands_deliver_what_a_longer_outage_has_held_back(servers, tm
         assert done.returncode == 0, done
     shutil.rmtree(shlex.split(upload)[1])
     assert_everything_has_arrived(servers, run, tmp_path)
+
+
+def test_sweep_outlasts_a_short_outage_and_delivers_its_state_after_a_long_one(servers, tmp_path):
+    uri = f"s3://team/users/me/{tmp_path.name}"
+    words = ("swarm.num_peers=2", "train.local_steps=20", "tune.seeds=1")
+    program = [sys.executable, "-c", IMPATIENT]
+    servers.bucket.fail("503", for_s=8, at="tuner.pkl")
+    with Run(uri, *words, command="tune", address=servers.address, forked=False, program=program) as run:
+        wait_during(run, lambda: servers.bucket.is_outage_over, "the first outage")
+        servers.bucket.fail("503", at='"done": true')
+        assert run.finish().code == 1, run
+
+    print(run.stderr)
+    servers.bucket.recover()
+    (upload,) = re.findall("to deliver them, run: ray-gossip (.*)", run.stderr)
+    assert finish(*shlex.split(upload)).returncode == 0
+    with Run(uri, "--resume", command="tune", address=servers.address, forked=False) as resumed:
+        assert resumed.finish().code == 0, resumed
+    assert "keeping 1 trial" in resumed.stderr
+    assert "best.yaml" in fetch(uri, tmp_path / "copy")
+
+    assert "has been resumed since" in finish(*shlex.split(upload)).stderr
+    shutil.rmtree(shlex.split(upload)[1])

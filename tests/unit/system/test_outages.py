@@ -1,11 +1,16 @@
 """The rule for outside services, alone and with a bucket. `tests/job/test_outages.py` has whole runs."""
 
 import random
+import shlex
+import tempfile
 import time
 
 import pytest
 
-from ray_gossip.checkpoints.manifest import list_manifests
+from ray_gossip import cli
+from ray_gossip.checkpoints.manifest import Manifest, describe_checkpoint_damage, list_manifests
+from ray_gossip.checkpoints.parting import list_checkpoints
+from ray_gossip.checkpoints.writer import CheckpointWriter
 from ray_gossip.config import parse
 from ray_gossip.driver.coordinator_runner import CoordinatorRunner
 from ray_gossip.system import outages, storage
@@ -95,3 +100,22 @@ def test_driver_goes_on_while_its_commit_waits_for_the_bucket(bucket):
     assert runner.wait().latest_step == list_manifests(HOME)[0].mark == 100
     assert [*runner.take_notices()] == []
     runner.close()
+
+
+@pytest.mark.slow
+def test_printed_command_delivers_the_latest_state_that_a_peer_has_kept(bucket, tmp_path, monkeypatch):
+    monkeypatch.setattr(outages, "OUTAGE_S", 0.1)
+    monkeypatch.setattr(tempfile, "tempdir", str(tmp_path))
+    writer = CheckpointWriter(HOME, peer_index=0, run=Manifest.header(parse({}), run_id="a"))
+    bucket.fail("429")
+    for step in (10, 20):
+        writer.write(step, {"local_step": step, "samples": 32 * step})
+        writer.wait()
+        notice, saved = writer.records.get_nowait(), writer.records.get_nowait()
+        assert saved.cause
+    assert len([*tmp_path.iterdir()]) == 1
+
+    bucket.recover()
+    assert cli.main(shlex.split(notice.text.partition("run: ray-gossip ")[2])) == 0
+    (checkpoint,) = list_checkpoints(HOME)
+    assert (checkpoint.local_step, describe_checkpoint_damage(HOME, checkpoint)) == (20, "")

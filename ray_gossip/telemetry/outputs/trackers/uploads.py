@@ -19,6 +19,7 @@ from typing import Any
 from ray_gossip.config import Config, dump, read_yaml
 from ray_gossip.config.loading import dotted_items
 from ray_gossip.errors import first_line, mask_secrets_for_printing, to_masked_printable_line
+from ray_gossip.system import storage
 from ray_gossip.system.mirror import location
 from ray_gossip.system.outages import announce_wait, backoff_s
 from ray_gossip.system.ray_job import submit_command
@@ -31,6 +32,7 @@ from ray_gossip.text import shell_command
 
 _LOG = logging.getLogger(__name__)
 
+_POSITION_FILE = "tracker-{}.json"
 _INTERVAL_S = 2.0  # between two requests, while the tracker keeps up
 _SLOW_S = 60.0  # a tracker that has not been up to date for this long is reported
 _QUIET_WAIT_S = 20.0  # a longer wait at the end is announced
@@ -45,7 +47,7 @@ class Upload:
 
     def __init__(self, tracker: str, config: Config, run_dir: Path, *, identity: str) -> None:
         self._tracker = tracker
-        self._position_file = run_dir / f"tracker-{tracker}.json"
+        self._position_file = run_dir / _POSITION_FILE.format(tracker)
         try:
             self.position = Position.model_validate_json(self._position_file.read_bytes())
         except (FileNotFoundError, ValueError):
@@ -203,12 +205,20 @@ def finish_uploads(uploads: Sequence[Upload], status: Status, summary: Summary, 
             upload.wait(deadline - time.monotonic())
 
 
-def upload_finished_run(config: Config, run_dir: Path, summary: Summary, *, show: Callable[[str], None]) -> bool:
-    """Sends the trackers what they lack of a finished run, while they take it. Returns whether they have all."""
-    uploads = prepare_uploads(config, run_dir, identity=f"{summary['run_id']} {summary['wall_s']}")
+def has_unsent_points(place: str, trackers: Sequence[str]) -> bool:
+    """Returns whether a run has begun an entry in one of these trackers, and has not finished it. Raises OSError."""
+    names = [name for name in map(_POSITION_FILE.format, trackers) if storage.exists(place, name)]
+    return not all(Position.model_validate_json(storage.read(place, name)).is_finished for name in names)
+
+
+def upload_ended_run(
+    config: Config, run_dir: Path, summary: Summary, *, status: Status = "finished", show: Callable[[str], None]
+) -> bool:
+    """Sends the trackers what they lack of a run that has ended, while they take it. Returns whether they have all."""
+    uploads = prepare_uploads(config, run_dir, identity=f"{summary.get('run_id')} {summary.get('wall_s')}")
     for upload in uploads:
         upload.start()
-        finish_uploads([upload], "finished", summary, within_s=threading.TIMEOUT_MAX / 2)
+        finish_uploads([upload], status, summary, within_s=threading.TIMEOUT_MAX / 2)
         for line in upload.take_notices():
             show(to_masked_printable_line(line))
     return all(upload.position.is_finished for upload in uploads)

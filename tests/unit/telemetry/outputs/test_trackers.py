@@ -15,6 +15,8 @@ from ray_gossip import cli
 from ray_gossip.config import load
 from ray_gossip.telemetry import Observer, RunLog
 from ray_gossip.telemetry.outputs.trackers.tracker import check_trackers
+from ray_gossip.telemetry.outputs.trackers.uploads import has_unsent_points
+from ray_gossip.tuning.delivery import update_trackers
 from tests.job.waiting import wait_for
 from tests.outages import WandbBackend, forward_to, serve_flaky
 from tests.trackers import (
@@ -235,3 +237,17 @@ def test_outage_is_reported_and_resume_of_finished_run_sends_the_rest(mlflow, tm
     (run,) = mlflow.runs("outage")
     mlflow.assert_has_points_of(tmp_path, run)
     assert run["status"] == "FINISHED"
+
+
+@pytest.mark.slow
+def test_sweep_sends_the_points_that_a_stopped_trial_could_not(tmp_path, monkeypatch):
+    monkeypatch.setenv("WANDB_CACHE_DIR", str(tmp_path / "cache"))
+    run_dir = tmp_path / "trial-001"
+    with open_log(run_dir, "tracking.to=wandb", "tracking.wait_s=0.01") as log:
+        train(log, range(1, 20))
+        log.write_summary()
+    assert has_unsent_points(str(run_dir), ["wandb"])
+
+    update_trackers(load(None, ["tracking.to=wandb"]), [run_dir.name], str(tmp_path))
+    assert not has_unsent_points(str(run_dir), ["wandb"])
+    assert wandb_points(run_dir) == tensorboard_points(run_dir)
