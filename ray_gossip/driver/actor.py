@@ -151,7 +151,7 @@ class PeerActor:
                 node=machine_id(),
                 checkpoint_dir=checkpoint_dir,
             )
-            handle_sigterm_in_peer(lambda: self._worker.save_and_leave(run_id=role.run_id), stop_s=config.swarm.stop_s)
+            handle_sigterm_in_peer(self._worker.save_and_leave, stop_s=config.swarm.stop_s)
         except Exception as error:
             self._record_failure(error)
 

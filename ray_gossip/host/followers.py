@@ -167,7 +167,7 @@ def follower_context() -> Iterator[Follower]:
     if os.getppid() != parent_pid:  # rank 0 has died before that
         os._exit(1)
     # A node that shuts down signals all processes, and rank 0 needs this one for its last step.
-    handle_sigterm_in_peer(lambda: None, stop_s=spec.config.swarm.stop_s)
+    handle_sigterm_in_peer(_ignore_exits_of_children, stop_s=spec.config.swarm.stop_s)
     follower = Follower(spec)
     try:
         yield follower
@@ -178,6 +178,11 @@ def follower_context() -> Iterator[Follower]:
         os._exit(1)  # an orderly exit may wait for a collective that never completes
     if distributed.is_initialized():
         distributed.destroy_process_group()
+
+
+def _ignore_exits_of_children() -> None:
+    """The signal also ends the DataLoader's workers, for which torch's handler would raise in the middle of a step."""
+    signal.signal(signal.SIGCHLD, lambda *_: None)
 
 
 def _torchrun_environment(*, rank: int, size: int, port: int) -> dict[str, str]:

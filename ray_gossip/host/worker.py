@@ -5,12 +5,15 @@ from __future__ import annotations
 import contextlib
 import math
 import multiprocessing
+import os
 import pickle
 import threading
 import time
 from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass, replace
 from typing import NoReturn
+
+import torch
 
 from ray_gossip.builtin.host import BuiltinLoop
 from ray_gossip.checkpoints.manifest import Manifest, ResumeSource
@@ -116,7 +119,7 @@ class Worker:
             ranks.call_on_rank_zero(network, lambda network: replace(network.identity, secret=None))
             index = network.identity.peer_index
             self._checkpoint_saver = CheckpointSaver(
-                checkpoint_dir, every_steps=config.checkpoint.every_steps, peer_index=index
+                checkpoint_dir, every_steps=config.checkpoint.every_steps, peer_index=index, run=self._manifest_header()
             )
             self.session = Session(
                 config,
@@ -226,7 +229,12 @@ class Worker:
             saves: the loop ends at its next checkpoint instead, if that comes within a quarter of `swarm.stop_s`, and
                 waits there for a last `request_checkpoint`.
         """
+        # SLURM may kill the job while the driver waits for a slower peer, so this save must count by itself.
+        if saves and "SLURM_JOB_ID" in os.environ:
+            self._checkpoint_saver.request_parting_save(self._manifest_header())
         self.session.request_stop(saves_within_s=self.config.swarm.stop_s / 4 if saves else 0.0)
+        if saves and isinstance(self._loop, UserLoop):
+            self._interrupt_evaluation()
         return self.local_step
 
     def leave(self) -> None:
@@ -235,9 +243,9 @@ class Worker:
             self.session.is_moving = True
             self.stop()
 
-    def save_and_leave(self, *, run_id: str) -> None:
+    def save_and_leave(self) -> None:
         """Like `leave`, but the loop first writes a parting save, because the whole job may be ending."""
-        self._checkpoint_saver.request_parting_save(Manifest.header(self.config, run_id=run_id))
+        self._checkpoint_saver.request_parting_save(self._manifest_header())
         self.session.is_moving = True
         self.stop(saves=self._saves_checkpoints)
 
@@ -280,6 +288,9 @@ class Worker:
         finally:
             self._followers.kill()
 
+    def _manifest_header(self) -> Manifest:
+        return Manifest.header(self.config, run_id=self._network.identity.swarm_settings.run_id)
+
     def _raise_if_follower_failed(self) -> None:
         """Raises the failure of another rank, for which the loop would wait forever with NCCL.
 
@@ -288,6 +299,10 @@ class Worker:
         session = self.session
         if (failure := self._followers.poll_failure()) is not None:
             self._followers.kill()
+            if session.stopping.is_set():  # the driver kills a peer that has failed, even while it saves
+                self._thread.join(self.config.swarm.stop_s)
+                if self._is_over:
+                    return
             self.rank_failed_at = time.monotonic()
             if session.peer is None or session.peer.final is None:
                 raise failure
@@ -367,17 +382,31 @@ class Worker:
         self._followers.wait_for_exit(self.config.swarm.final_s)  # a user's script may have more to do in every rank
         return [_peer_finished_record(self.joined_peer, samples_before=session.earlier_samples)]
 
-    def _save_if_stopped_within_step(self) -> None:
-        """Makes the last save for a loop that a stop has ended while it waited, as for a batch or a groupmate."""
-        session = self.session
-        if not session.stopping.is_set() or session.get_checkpoint_state is None:
+    def _interrupt_evaluation(self) -> None:
+        """Ends a user's evaluation at its next forward pass, because it may take longer than a stop allows."""
+        peer = self.session.peer
+        if peer is None or peer.model.training or isinstance(peer.model, torch.jit.ScriptModule):  # it takes no hooks
             return
 
-        peer = self.joined_peer
-        # An evaluation may have swapped the weights, and a sharded model needs the other ranks.
-        is_unchanged = peer.has_begun and session.state_step == peer.local_step and peer.model.training
-        if is_unchanged and peer.final is None and not peer.state.is_sharded:
-            self._checkpoint_saver.save_final(session.get_checkpoint_state, within_s=0.0)
+        def stop_if_able_to_save(*_: object) -> None:
+            if threading.current_thread() is self._thread and self._can_save_within_step():
+                self.session.raise_if_stopping(may_save=False)
+
+        peer.model.register_forward_pre_hook(stop_if_able_to_save)
+
+    def _can_save_within_step(self) -> bool:
+        """Returns whether the loop's latest `checkpoint` still describes it. A sharded model needs the other ranks."""
+        session, peer = self.session, self.joined_peer
+        is_training = peer.has_begun and peer.final is None
+        if not is_training or session.state_step != peer.local_step or peer.state.is_sharded:
+            return False
+        return peer.model.training or not peer.has_swapped_weights()
+
+    def _save_if_stopped_within_step(self) -> None:
+        """Makes the last save for a loop that a stop has ended while it evaluated, or waited as for a batch."""
+        session = self.session
+        if session.stopping.is_set() and session.get_checkpoint_state is not None and self._can_save_within_step():
+            session.save_final(session.get_checkpoint_state)
 
     def _take_records(self) -> list[Record]:
         session = self.session

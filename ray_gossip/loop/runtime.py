@@ -17,6 +17,7 @@ from collections.abc import Callable, Mapping, Sequence
 from functools import partial
 from typing import Any, TypeVar
 
+from torch import Tensor
 from torch.nn.parallel import DistributedDataParallel
 from torch.optim import Optimizer
 
@@ -46,6 +47,7 @@ from ray_gossip.system.current_exception import current_exception
 _Result = TypeVar("_Result")
 
 _MAX_PENDING_REPORTS = 1000
+_NUM_SAMPLED_WEIGHTS = 256
 _ROUNDS_WITHOUT_STEP = 100  # more than a loop accumulates
 _OTHER_RANKS_S = 120.0  # rank 0 of a sharded model waits this long for the others to call `checkpoint` too
 
@@ -105,6 +107,7 @@ class PeerRuntime(ABC):
         self.final: FinalResult | None = None
         self._pid = os.getpid()
         self._all_ranks_save = False  # all ranks are known to call `checkpoint` and `state_dict`
+        self._sample_at_checkpoint: Tensor | None = None  # see `has_swapped_weights`
 
         # Steps and samples.
         self.local_step = 0
@@ -316,9 +319,21 @@ class PeerRuntime(ABC):
             # A value that cannot be stored must not end the run at its first save, ten minutes later.
             if session.checkpoint_saver is not None:
                 self.saved.check_own_state(own)
+                if session.config.train.loop is not None and not self.state.is_sharded:
+                    self._sample_at_checkpoint = self._sample_weights().clone()
             session.checkpoint_if_due(self.local_step, lambda: self.copy_state(own, is_checkpoint=True))
 
         self._run_save_action("checkpoint", save)
+
+    def has_swapped_weights(self) -> bool:
+        """Returns whether the weights may have changed since `checkpoint`, as for the evaluation of an EMA."""
+        return self._sample_at_checkpoint is None or not self._sample_at_checkpoint.equal(self._sample_weights())
+
+    def _sample_weights(self) -> Tensor:
+        """Returns some values of the last parameter that trains."""
+        parameters = self.state.parameters
+        last = next((each for each in reversed(parameters) if each.requires_grad), parameters[-1])
+        return last.detach().flatten()[:_NUM_SAMPLED_WEIGHTS]
 
     def state_dict(self, own: Mapping[str, Any]) -> dict[str, Any]:
         state: dict[str, Any] = {}

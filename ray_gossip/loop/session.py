@@ -283,13 +283,17 @@ class Session:
         self.state_step = local_step
         if self.stopping.is_set():
             self.report_progress()  # the driver counts the samples up to the last checkpoint
-            deadline = self._save_deadline
-            self._save_deadline = -math.inf
-            if self.checkpoint_saver is not None:
-                self.checkpoint_saver.save_final(state, within_s=deadline - time.monotonic())
+            self.save_final(state)
             self.raise_if_stopping(may_save=False)
         elif self.checkpoint_saver is not None:
             self.checkpoint_saver.after_step(local_step, state)
+
+    def save_final(self, state: Callable[[], dict[str, Any]]) -> None:
+        """Makes the last save of a stop, if that is requested in time."""
+        deadline = self._save_deadline
+        self._save_deadline = -math.inf
+        if self.checkpoint_saver is not None:
+            self.checkpoint_saver.save_final(state, within_s=deadline - time.monotonic())
 
     def checkpoint_while_waiting(self) -> None:
         """Saves a loop that waits for the other peers, if it has called `checkpoint` after its last step."""

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import contextlib
+import json
 import os
 import random
 import signal
@@ -49,6 +50,20 @@ def test_run_saves_and_ends_when_all_processes_get_sigterm(tmp_path: Path, num_p
     reported = {each["peer_index"]: each["local_step"] for each in run.events("Progress")}
     assert {peer.peer_index: peer.local_step for peer in manifest.peers} == reported, run
     assert f"checkpoint {manifest.mark} is saved" in run.stderr
+
+
+@pytest.mark.parametrize(("phase", "num_processes", "saving_peers"), [("training", 2, [0, 1]), ("validation", 1, [0])])
+def test_own_loop_saves_unless_it_has_swapped_its_weights(tmp_path: Path, phase, num_processes, saving_peers) -> None:
+    arguments = json.dumps({"folder": str(tmp_path), "phase": phase})
+    loop = ("train.loop=tests.yours.loops.validating:train_loop", f"train.loop_args={arguments}")
+    with Run(tmp_path / "run", *loop, "swarm.num_peers=2", f"swarm.processes_per_peer={num_processes}") as run:
+        wait_for(lambda: len([*tmp_path.glob("ready-*")]) == 2 or not run.running, within_s=240.0, what="ten steps")
+        send(run.look(), signal.SIGTERM)
+        assert run.finish().code == 128 + signal.SIGTERM, run
+
+    checkpoints = list_checkpoints(str(run.run_dir / "checkpoints"))
+    assert [[peer.peer_index for peer in each.peers] for each in checkpoints] == [saving_peers], run
+    assert checkpoints[0].local_step >= 10
 
 
 def test_peers_save_while_driver_and_ray_do_not_answer(tmp_path: Path) -> None:
