@@ -141,7 +141,7 @@ def test_printed_commands_deliver_what_a_longer_outage_has_held_back(servers, tm
 
 def test_sweep_outlasts_a_short_outage_and_delivers_its_state_after_a_long_one(servers, tmp_path):
     uri = f"s3://team/users/me/{tmp_path.name}"
-    words = ("swarm.num_peers=2", "train.local_steps=20", "tune.seeds=1")
+    words = ("swarm.num_peers=2", "train.local_steps=20", "tune.seeds=1", "space.optimizer.lr.grid=[0.05]")
     program = [sys.executable, "-c", IMPATIENT]
     servers.bucket.fail("503", for_s=8, at="tuner.pkl")
     with Run(uri, *words, command="tune", address=servers.address, forked=False, program=program) as run:

@@ -172,7 +172,7 @@ def test_other_peer_and_driver_go_on_when_worker_node_dies(slurm: SlurmCluster) 
     assert f"peer {indices['n2']} is lost: its node n2 " in job.log
     assert "although others are training" not in job.log
 
-    lines_at = [float(each) for each in re.findall(r"^ *([\d.]+) s .*step \d+ of", job.log, re.MULTILINE)]
+    lines_at = [float(each) for each in re.findall(r"^ *([\d.]+) s .*% done; step", job.log, re.MULTILINE)]
     assert max(later - earlier for earlier, later in pairwise(lines_at)) <= 15.0, job.log
 
     slurm.run("scancel", job.id)

@@ -50,7 +50,7 @@ class Processes:
         self.all: list[psutil.Process] = []
 
     def __enter__(self) -> Processes:
-        paths = [forks.BENCHMARKS, *sys.path]
+        paths = [str(forks.BENCHMARKS), *sys.path]
         environment = self._tag.environment() | {
             TEXT: secrets.token_hex(32),
             "PYTHONPATH": os.pathsep.join(str(Path(path).absolute()) for path in paths),
