@@ -53,6 +53,7 @@ class WandbTracker(Tracker):
         self.entry_id = self._run.path
         self.location = self._run.url or f"offline, in wandb/{Path(self._run.dir).parent.name}"
         if not (self._run.offline or self._run.disabled):
+            self._run.log({}, commit=False)  # W&B 0.32 reports step 0 until something is logged
             self.num_events = self._run.step  # a resumed run continues after the server's last row
 
     def add_points(self, events: Sequence[ScalarEvent]) -> None:
