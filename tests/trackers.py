@@ -138,7 +138,7 @@ def wandb_points(run_dir: Path) -> list[Point]:
 def points_of_wandb_rows(rows: Iterable[dict[str, Any]]) -> list[Point]:
     points = []
     for row in rows:
-        at = (row.pop("swarm/step"), round(1000 * row["_timestamp"]))
+        at = (row.pop("swarm/step", None), round(1000 * row["_timestamp"]))
         points += [(name, *at, str(float(value))) for name, value in row.items() if not name.startswith("_")]
     return sorted(points)
 
