@@ -440,7 +440,7 @@ def on_ray(size: Size, device: torch.device, failures: list[str]) -> dict[str, A
         "optimizer.warmup_steps": 100,  # five epochs, as in the config
     }
     if size is TINY:
-        overrides |= {"model.name": size.model, "train.precision": "fp32", "train.epochs": 4, "data.batch_size": 16}
+        overrides |= {"model.name": size.model, "train.precision": "fp32", "train.epochs": 6, "data.batch_size": 16}
         overrides |= {"optimizer.lr": 0.05, "optimizer.warmup_steps": 10}
 
     folder = Path(__file__).resolve().parent

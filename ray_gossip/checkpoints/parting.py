@@ -33,6 +33,7 @@ from ray_gossip.events.records import Saved
 from ray_gossip.system import storage
 
 SAME_STOP_S = 10.0  # signals within this time belong to one stop; it allows for clocks that differ by a few seconds
+REGULAR = ".regular"  # marks the receipt of a checkpoint that a bucket did not take; peers reach it at different times
 
 _STEM = re.compile(r"peer-(?P<peer>[0-9]+)-[0-9a-f]{8}-(?P<step>[0-9]{9})")
 
@@ -90,25 +91,26 @@ def _read_latest_receipts(place: str, notices: list[str]) -> dict[int, Manifest]
     names = [name for name in storage.list_entries(folder) if name.endswith(".json")]
     latest_step = latest_committed_step(place) if names else None
 
-    found: list[tuple[int, Manifest]] = []
+    found: list[tuple[int, Manifest, bool]] = []
     for name in names:
         stem = _STEM.match(name)
         if stem is None or (latest_step is not None and int(stem["step"]) <= latest_step):
             continue
         try:
             with contextlib.suppress(FileNotFoundError):  # a live run has just pruned it
-                found.append((int(stem["peer"]), read_manifest_file(folder, name)))
+                found.append((int(stem["peer"]), read_manifest_file(folder, name), REGULAR in name))
         except (ValueError, RecursionError) as error:
             notices.append(f"skipping the parting save {name}: it is damaged: {first_line(error)}")
     if not found:
         return {}
 
     found.sort(key=lambda each: each[1].wall_time)
-    _, newest = found[-1]
+    _, newest, _ = found[-1]
     return {
         index: receipt
-        for index, receipt in found
-        if receipt.run_id == newest.run_id and receipt.wall_time >= newest.wall_time - SAME_STOP_S
+        for index, receipt, is_regular in found
+        if receipt.run_id == newest.run_id
+        and (receipt.wall_time >= newest.wall_time - SAME_STOP_S or (is_regular and receipt.mark == newest.mark))
     }
 
 

@@ -26,7 +26,7 @@ from ray_gossip.checkpoints.manifest import (
     file_folder,
     latest_committed_step,
 )
-from ray_gossip.checkpoints.parting import save_receipt
+from ray_gossip.checkpoints.parting import REGULAR, save_receipt
 from ray_gossip.errors import RayGossipError, ResourceError, SwarmError, first_line
 from ray_gossip.events.records import Notice, Saved
 from ray_gossip.system import storage
@@ -165,7 +165,10 @@ class CheckpointWriter:
             place = unneeded = tempfile.mkdtemp(prefix="ray-gossip-")
             digest = self._stream_state(write, checkpoint_folder(place, PARTING_STEP), f"{stem}.pt")
             save_receipt(
-                place, stem, header, replace(saved, name=f"{stem}.pt", num_bytes=write.num_bytes, digest=digest)
+                place,
+                f"{stem}{REGULAR}",
+                header,
+                replace(saved, name=f"{stem}.pt", num_bytes=write.num_bytes, digest=digest),
             )
         except Exception as error:  # as in `_write_file`
             text = f"its state cannot be kept on its machine either: {first_line(error)}"

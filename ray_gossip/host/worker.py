@@ -406,6 +406,8 @@ class Worker:
         """Makes the last save for a loop that a stop has ended while it evaluated, or waited as for a batch."""
         session = self.session
         if session.stopping.is_set() and session.get_checkpoint_state is not None and self._can_save_within_step():
+            if not self.joined_peer.model.training:
+                session.notifier.say("stopping", "its loop was in eval mode; a resume does not repeat an evaluation")
             session.save_final(session.get_checkpoint_state)
 
     def _take_records(self) -> list[Record]:

@@ -236,6 +236,11 @@ def _deliver_sweep(folder: Path, uri: str, names: Collection[str]) -> None:
 
 
 def _deliver_parting_save(folder: Path, uri: str, names: Collection[str]) -> None:
+    if not {_FIRST, _SWEEP}.isdisjoint(storage.list_entries(uri)):
+        raise ConfigError(
+            f"{folder} belongs among the checkpoints, not in {uri}: name the URI that the peer has printed"
+        )
+
     for pattern in ("*.pt", "*.json"):  # a receipt says that its file is complete
         storage.copy_files(str(folder), uri, fnmatch.filter(names, pattern))
 

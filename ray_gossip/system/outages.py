@@ -46,7 +46,8 @@ class Patience:
         self.deadline = min(self.deadline, time.monotonic() + within_s)
 
 
-_patiences: ContextVar[tuple[Patience, ...]] = ContextVar("patiences", default=())
+PROCESS_PATIENCE = Patience()  # holds in all threads, also those of a library; for a process that is about to end
+_patiences: ContextVar[tuple[Patience, ...]] = ContextVar("patiences", default=(PROCESS_PATIENCE,))
 
 
 @contextlib.contextmanager

@@ -14,6 +14,7 @@ from dataclasses import replace
 from fnmatch import fnmatch
 from pathlib import Path
 from typing import Any, TextIO
+from unittest.mock import patch
 
 from ray import tune
 from ray.tune.execution.tune_controller import TuneController
@@ -30,9 +31,11 @@ from ray_gossip.errors import ConfigError, to_masked_printable_line
 from ray_gossip.events.notifier import lines_to_print
 from ray_gossip.events.records import Notice
 from ray_gossip.system import storage
-from ray_gossip.system.environment import set_default_env_vars
+from ray_gossip.system.environment import TRIAL_CLEANUP_S, set_default_env_vars
 from ray_gossip.system.folders import lock_run_dir
 from ray_gossip.system.interrupts import is_duplicate_signal
+from ray_gossip.system.mirror import LAST_UPLOAD_S
+from ray_gossip.system.outages import PROCESS_PATIENCE
 from ray_gossip.system.patch_targets import TESTED_RAY, check_patch_targets
 from ray_gossip.system.ray_job import is_remote, run_command
 from ray_gossip.system.tune_storage import filesystem_for_tune
@@ -117,7 +120,7 @@ def run_sweep(
         watch = run_command("status", place) if is_remote(place) else shell_command(["tensorboard", "--logdir", place])
         LOG.info("%s; %s", _describe_capacity(sweep, points), watch)
         interrupt = _GracefulInterrupt()
-        with interrupt, warnings.catch_warnings():
+        with interrupt, _let_trials_save_at_stop(), warnings.catch_warnings():
             # advice for scheduler=pbt: it does not apply, because starting the swarm dominates
             warnings.filterwarnings("ignore", message="Consider boosting PBT performance")
             tuner.fit()
@@ -259,6 +262,18 @@ def _max_local_steps(sweep: Sweep) -> int:
     return max(int(longest), sweep.base.train.local_steps)
 
 
+def _let_trials_save_at_stop() -> contextlib.AbstractContextManager[Any]:
+    """Tune kills the trials of a stopped sweep after 10 s, whatever TUNE_FORCE_TRIAL_CLEANUP_S says."""
+    initialize = TuneController.__init__
+
+    def initialize_with_more_time(controller: TuneController, *args: Any, **kwargs: Any) -> None:
+        initialize(controller, *args, **kwargs)
+        check_patch_targets(controller, "_actor_force_cleanup_timeout", tested_with=TESTED_RAY)
+        controller._actor_force_cleanup_timeout = TRIAL_CLEANUP_S
+
+    return patch.object(TuneController, "__init__", initialize_with_more_time)
+
+
 class _GracefulInterrupt:
     """Makes the first SIGINT, SIGTERM or SIGHUP save the sweep and stop its trials. The next goes to the old handler.
 
@@ -291,6 +306,7 @@ class _GracefulInterrupt:
             self._received_at = time.monotonic()
             self._number = number
             LOG.info("interrupted: stopping the trials; interrupt again to stop immediately")
+            PROCESS_PATIENCE.shorten(LAST_UPLOAD_S / 2)  # Tune stops the trials only after its upload
             signal.raise_signal(signal.SIGUSR1)
         elif not is_duplicate_signal(number, self._received_at):
             self.__exit__()

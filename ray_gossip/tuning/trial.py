@@ -29,7 +29,9 @@ from ray_gossip.driver.resume import ResumePoint, checkpoint_place, find_resume_
 from ray_gossip.driver.run import Run
 from ray_gossip.errors import ConfigError, DivergedError, OverflowsError, RayGossipError, to_masked_printable_line
 from ray_gossip.system import storage
+from ray_gossip.system.environment import TRIAL_CLEANUP_S
 from ray_gossip.system.mirror import Mirror
+from ray_gossip.system.outages import Patience
 from ray_gossip.telemetry import Summary, SwarmState, archive_earlier_attempt
 from ray_gossip.telemetry.run_log import MODEL_FILES
 from ray_gossip.tuning import earlier
@@ -167,7 +169,7 @@ class SwarmTrial(tune.Trainable):
         return dict(self._metrics)  # a copy, because Tune adds keys
 
     def cleanup(self) -> None:
-        with self._open:
+        with Patience(TRIAL_CLEANUP_S / 2), self._open:
             if self._run is not None and self._run.summary is None:
                 self._run.stop("stopped by the sweep")
 

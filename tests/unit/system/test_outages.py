@@ -116,6 +116,8 @@ def test_printed_command_delivers_the_latest_state_that_a_peer_has_kept(bucket, 
     assert len([*tmp_path.iterdir()]) == 1
 
     bucket.recover()
+    storage.write(f"{HOME}/run", "events.jsonl", b"")
+    assert cli.main(["upload", str(next(tmp_path.iterdir())), f"{HOME}/run"]) == 2
     assert cli.main(shlex.split(notice.text.partition("run: ray-gossip ")[2])) == 0
     (checkpoint,) = list_checkpoints(HOME)
     assert (checkpoint.local_step, describe_checkpoint_damage(HOME, checkpoint)) == (20, "")
