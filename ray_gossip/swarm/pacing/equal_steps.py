@@ -89,6 +89,7 @@ class EqualSteps:
 
         # The script's collectives:
         self._history = CollectiveHistory()
+        self._has_started = False
         self._count_at_start = 0
         self._count_at_step = self._count_at_round = 0
         self._num_passed = 0  # NCCL blocks the device and not the host, so only a step that it has finished shows this
@@ -107,9 +108,16 @@ class EqualSteps:
         self._timer.follow_calls()
         self._publish(max_pause_s=0.0)
 
-    def start_counting(self) -> None:
-        """Call it in peers that have waited for each other at the start, and so have passed the same collectives."""
-        self._count_at_start = self._host.count_collectives() or 0
+    def start(self, *, is_together: bool) -> None:
+        """Call it once the peer has joined. Until then, the script's earlier collectives would look like a barrier.
+
+        Args:
+            is_together: the peers have waited for each other at the start, and so have passed the same collectives.
+        """
+        with self._lock:
+            if is_together:
+                self._count_at_start = self._host.count_collectives() or 0
+            self._has_started = True
 
     def pause(self) -> None:
         """Lets the others train on until this peer's next step."""
@@ -213,7 +221,8 @@ class EqualSteps:
 
         with self._lock:
             self._asked_round = question.round
-            if self._is_waiting_for_sender(question):  # its data is shorter, or its GradScaler has skipped a step
+            # Its data may be shorter, or its GradScaler may have skipped a step.
+            if self._has_started and self._is_waiting_for_sender(question):
                 if self.is_enabled and question.step > self.step_at(self._finished_step):
                     self._num_lacking = question.step - self._finished_step
                     self._lacks_more_from = question.round

@@ -112,8 +112,7 @@ class Pacer:
         self._has_joined_late = is_late
         self.lag.reset()
         self.timer.start(self._position(local_step), round=first_round, is_late=is_late)
-        if not is_late and self.share == "fixed":
-            self.equal_steps.start_counting()
+        self.equal_steps.start(is_together=not is_late and self.share == "fixed")
         if not is_late and self.equal_steps.is_enabled:
             self.timer.fix_next_round(self.timer.due_at)
 
