@@ -23,6 +23,7 @@ NUM_EPOCHS, NUM_STEPS, STEP_S = 3, 60, 0.02
 # Shares of the loss. They follow from the scenario alone, and never from what the run prints.
 NOISE = 0.02
 ADAMW_GAP = 0.07  # on ranks with different data, its steps are shorter than DDP's
+CONSTANT_RATE_GAP = 0.05  # a model that is saved within the loop may lack a late mean, whose step is then large
 
 
 class Habits(NamedTuple):
@@ -145,7 +146,7 @@ def compare_with_ddp(habits, **options):
 def assert_loss_of_ddp(habits, **options):
     (final, saved), _ = compare_with_ddp(habits, **options)
     assert 1 - NOISE <= final <= 1 + (ADAMW_GAP if habits.optimizers == "AdamW" else NOISE)
-    assert saved == pytest.approx(final, abs=NOISE)
+    assert saved == pytest.approx(final, abs=NOISE if habits.has_scheduler else CONSTANT_RATE_GAP)
 
 
 def test_script_with_pauses_slow_rank_and_skipped_steps_has_loss_of_ddp():
