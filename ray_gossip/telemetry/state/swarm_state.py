@@ -352,6 +352,8 @@ class SwarmState:
                 for loss in self.losses if peer.started is None or peer.lost else ():
                     loss.is_replaced |= loss.peer_index == peer.peer_index
                 self.peers[peer.peer_index] = self._new_peer(peer.peer_index, started=record)
+                if not peer.lost:  # a resumed loop may end without another report
+                    self.peers[peer.peer_index].reported = peer.reported
             case Progress():
                 self.samples += record.samples - peer.progress.samples if peer.progress else 0
                 if peer.progress is None or peer.progress.local_step != record.local_step:

@@ -7,7 +7,7 @@ import torch
 
 from ray_gossip.checkpoints.export import averaged_state_dict
 from ray_gossip.checkpoints.manifest import Manifest, describe_checkpoint_damage, list_manifests
-from ray_gossip.checkpoints.parting import list_checkpoints
+from ray_gossip.checkpoints.parting import REGULAR, list_checkpoints
 from ray_gossip.checkpoints.position import EpochLayout, Position, SavedPosition
 from ray_gossip.checkpoints.writer import WITHOUT_FILE, CheckpointSaver
 from ray_gossip.config import parse
@@ -50,6 +50,14 @@ def test_saves_of_different_stops_are_not_mixed(tmp_path, earlier):
     part(tmp_path, 0, 10, **earlier)
     part(tmp_path, 1, 500)
     assert latest_steps(tmp_path) == {1: 500}
+
+
+def test_kept_files_of_one_regular_checkpoint_count_together_at_any_distance(tmp_path):
+    part(tmp_path, 0, 100)
+    part(tmp_path, 1, 100, at=60.0)
+    for receipt in [*tmp_path.glob("parting/*.json")]:
+        receipt.rename(receipt.with_suffix(f"{REGULAR}.json"))
+    assert latest_steps(tmp_path) == {0: 100, 1: 100}
 
 
 def test_file_without_receipt_does_not_count(tmp_path):

@@ -307,6 +307,11 @@ class TestSummary:
         summary = write([*begin, *fast, lost(1), slow]).write_summary()  # a lost peer's samples count too
         assert summary["samples_per_s"] == 4 * 32_000 / 100
 
+    def test_summary_keeps_the_metrics_from_before_a_resume(self, write):
+        resumed = RunResumed(peer_index=-1, wall_time=5000.0, local_step=10, num_peers=4)
+        report = reported(0, 10, 0.5)
+        assert write([started(0), report, resumed, started(0)]).write_summary()["reported"] == report.metrics
+
     def test_summary_adds_up_wall_time_across_resumes(self, tmp_path):
         observer = Observer(a_config())
         earlier = [started(0), progress(0, 10, wall_time=1600.0)]  # 600 s
