@@ -16,7 +16,7 @@ STEP_S = 0.1
 
 
 class ScriptedHost:
-    def __init__(self, share="shared", *, vote=0, is_late=False, **gossip):
+    def __init__(self, share="shared", *, vote=0, is_late=False, is_joining=False, **gossip):
         # What tests set:
         self.allreduce_s = 0.01
         self.late_s = 0.0  # until the groupmate comes to a round
@@ -45,7 +45,8 @@ class ScriptedHost:
         self.planner.num_axes, self.planner.references = 1, {0: Reference(1)}
         self.pacer = Pacer(config, self, self.planner)
         self.pacer.set_share(share, is_starting=not is_late)
-        self.pacer.start(0, is_late=is_late)
+        if not is_joining:
+            self.pacer.start(0, is_late=is_late)
 
     @property
     def codes(self):

@@ -225,6 +225,13 @@ def ask(host, round, step, num_collectives, common_rounds=()):
     return from_wire(Answer, host.notes[-1].removeprefix(NOTE_PREFIX + b"="))
 
 
+def test_peer_that_still_joins_does_not_take_earlier_collectives_for_a_barrier():
+    host = ScriptedHost("fixed", is_joining=True, steps=1, delay=0)
+    host.num_collectives = 3
+    ask(host, round=0, step=1, num_collectives=0)
+    assert host.own.is_awaited
+
+
 def host_in_collective(share="fixed"):
     """Returns a host that has done round 0 and seven steps, and has then begun its fourth collective."""
     host = ScriptedHost(share, steps=5, delay=0)
