@@ -9,7 +9,7 @@ Four processes train each recipe with the same weights, batches and learning rat
 
 The pace is fixed, so the losses do not depend on the load of the machine.
 
-    python benchmarks/breadth.py                                 about a quarter of an hour on two cores
+    python benchmarks/breadth.py                                 about half an hour on two cores
     python benchmarks/breadth.py --only Transformer --seeds 1
 """
 
