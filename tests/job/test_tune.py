@@ -164,7 +164,9 @@ def test_interrupted_sweep_resumes_unfinished_trial_from_checkpoint(ray: str, tm
     assert report(again)["trials"] == {"finished": 2, "stopped_early": 0, "failed": 0, "unfinished": 0}
     assert (run.run_dir / "trial-001" / "events.jsonl").read_bytes() == first
     for name, earlier in logs.items():
-        assert (run.run_dir / "trial-002" / name).read_bytes().startswith(earlier), name
+        lines = (run.run_dir / "trial-002" / name).read_bytes().splitlines()
+        assert len(lines) > len(earlier.splitlines()), name
+        assert all(map(bytes.startswith, lines, earlier.splitlines())), name  # the first evaluation adds a column
     assert logs["result.json"], "Tune logged results before the interrupt"
     began = [peer["local_step"] for peer in again.events("PeerStarted", trial="trial-002")]
     saved = [each["local_step"] for each in again.events("Saved", trial="trial-002")]
