@@ -22,8 +22,12 @@ BIN := .venv/bin
 READY := .venv/.ready
 TRACKERS := .venv/.trackers
 
+PYTEST = $(BIN)/python -m pytest -m "$(WHICH)" --dist loadscope --durations=10
+QUICK_SWARM := tests/swarm/test_loop.py
+QUICK_JOB := tests/job/test_jobs.py tests/job/test_tune.py
+
 .DEFAULT_GOAL := help
-.PHONY: help setup demo test test-slow test-gpu reference lint format unit swarm job versions oldest newest audit bench docs constraints clean
+.PHONY: help setup demo test test-more test-slow test-gpu reference lint format unit swarm job versions oldest newest audit bench docs constraints clean
 
 help: ## list these commands
 	@awk -F ':.*## ' '/^[a-z-]+:.*## / { printf "make %-11s %s\n", $$1, $$2 }' $(MAKEFILE_LIST)
@@ -34,9 +38,14 @@ demo: $(READY) ## train a swarm of four peers on this machine, in about a minute
 	$(BIN)/ray-gossip train configs/quickstart.yaml $(ARGS)
 
 # The linters use only one core. Tests of real processes have deadlines, so nothing runs beside them.
-test: setup ## what every change must pass: lint, types, and each feature once; about 20 minutes on two cores
-	$(MAKE) --jobs=2 lint unit
-	$(MAKE) --jobs=1 swarm job
+test: setup ## lint, types, the fast unit tests, and a real swarm, job and sweep; a few minutes
+	$(MAKE) --jobs=2 lint unit WHICH="not slow and not thorough"
+	$(PYTEST) $(QUICK_SWARM) -n 0 $(ARGS)
+	$(PYTEST) $(QUICK_JOB) -n $(or $(WORKERS),2) $(ARGS)
+
+test-more: setup ## the rest of what every change must pass: each feature once; about 20 minutes on two cores
+	$(MAKE) unit WHICH="thorough and not slow"
+	$(MAKE) --jobs=1 swarm job IGNORED="$(QUICK_SWARM) $(QUICK_JOB)"
 
 # With three workers on two cores, Ray's nodes miss their deadline to start.
 test-slow: ## the tests that take long: kills, stalls, several nodes, every documented command; two to three hours on two cores
@@ -74,7 +83,7 @@ unit: ## tests without peers and without Ray
 swarm: ## tests on real hivemind peers
 job: ## tests on real Ray, through the command line
 unit swarm job: setup
-	$(BIN)/python -m pytest tests/$@ -m "$(WHICH)" -n $(or $(WORKERS),3) --dist loadscope --durations=10 $(ARGS)
+	$(PYTEST) tests/$@ $(addprefix --ignore=,$(IGNORED)) -n $(or $(WORKERS),3) $(ARGS)
 
 versions: oldest newest ## install the wheel with the oldest and the newest releases that pyproject.toml admits, and train
 
@@ -103,7 +112,7 @@ audit: setup ## check the pinned packages for known vulnerabilities, if the pack
 		echo "audit: skipped, because this package index does not list vulnerabilities"; \
 	fi
 
-bench: setup ## compare the loss with DDP's for eight kinds of work, in a quarter of an hour
+bench: setup ## compare the loss with DDP's for eight kinds of work, in about half an hour
 	$(BIN)/python benchmarks/breadth.py $(ARGS)
 
 constraints: | $(UV) ## pin the new dependencies of pyproject.toml, and keep the existing pins

@@ -30,12 +30,11 @@ jobs:
       fail-fast: false
       matrix:
         python: ["3.10", "3.11", "3.12", "3.13"]
+        targets: [lint audit demo, unit, swarm, job] # together, all of `make test test-more`
     steps:
       - uses: actions/checkout@v4
       - uses: actions/setup-python@v5
         with:
           python-version: ${{ matrix.python }}
       - run: make setup PYTHON=python${{ matrix.python }}
-      - run: make test
-      - run: make audit
-      - run: make demo
+      - run: make ${{ matrix.targets }}

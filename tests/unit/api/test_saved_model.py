@@ -27,6 +27,7 @@ def write_run(folder, *overrides, in_shape=(1, 8, 8), num_classes=2, description
     return model
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize(
     ("overrides", "in_shape", "num_classes", "first_class"),
     [

@@ -3,6 +3,8 @@
 import subprocess
 import sys
 
+import pytest
+
 SCRIPT = """
 import atexit, multiprocessing, os, sys
 import neighbour
@@ -23,6 +25,7 @@ sys.exit(7)
 """
 
 
+@pytest.mark.thorough
 def test_killed_script_starts_again_and_knows_its_runs(tmp_path):
     (tmp_path / "script.py").write_text(SCRIPT)
     (tmp_path / "neighbour.py").touch()

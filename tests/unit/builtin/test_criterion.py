@@ -68,6 +68,7 @@ def one_argument(outputs):
 HERE = "tests.unit.builtin.test_criterion"
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize("label_shape", [(), (1,), (3,)])
 def test_regression_model_learns_with_mse_loss(label_shape):
     dataset = regression_data(*label_shape)

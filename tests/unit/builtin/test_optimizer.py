@@ -227,6 +227,7 @@ def trained(model, optimizer, *, steps):
     return [parameter.detach().clone() for parameter in model.parameters()]
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize("kind", KINDS)
 def test_training_after_state_import_matches_donor_bitwise(kind):
     donor, joining_peer = model_and_optimizer(kind, 0), model_and_optimizer(kind, 1)

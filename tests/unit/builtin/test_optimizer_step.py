@@ -54,6 +54,7 @@ def flat(model):
     return torch.cat([parameter.detach().flatten() for parameter in model.parameters()])
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize("clip_norm", [None, 0.5])
 @pytest.mark.parametrize("accumulate", [1, 4])
 @pytest.mark.parametrize("precision", ["fp32", "fp16"])

@@ -95,6 +95,7 @@ def test_norms_and_biases_do_not_decay():
     assert changed == ["1.weight", "4.weight"]
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize("more", ["data.auto_augment=none", "data.augment=resized_crop"])
 def test_whole_recipe_resumes_bit_for_bit(more):
     first, second = (image_trainer(*RECIPE, more, "model.name=resnet7", "data.batch_size=25") for _ in range(2))
@@ -115,6 +116,7 @@ def tinted():
     return replace(in_colour(), **splits, test_labels=labels[600:], num_classes=3)
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize(("num_samples", "is_spoilt"), [(1000, False), (3, False), (1000, True)])
 def test_final_statistics_are_no_worse_than_those_of_training(num_samples, is_spoilt):
     torch.manual_seed(0)

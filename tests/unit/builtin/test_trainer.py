@@ -33,6 +33,7 @@ from tests.unit.trainers import (
 )
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize("schedule", ["constant", "cosine"])
 def test_trainer_without_averaging_matches_plain_pytorch_sgd_bitwise(
     schedule: Literal["constant", "cosine"],
@@ -67,6 +68,7 @@ def test_trainer_without_averaging_matches_plain_pytorch_sgd_bitwise(
     assert not any(map(torch.equal, trainer.model.parameters(), build_model(config).parameters()))
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize(("num_shards", "at_least"), [(1, 0.97), (4, 0.93)])
 def test_cnn_learns_digits_in_400_steps_without_averaging(num_shards: int, at_least: float) -> None:
     trainer = make_trainer(shard=data.deal(DIGITS.train_labels, num_shards, seed=0)[0])
@@ -288,6 +290,7 @@ def test_bf16_training_keeps_float32_parameters_and_matches_fp32_loss() -> None:
     assert trainer.evaluate()[0] == pytest.approx(exact.evaluate()[0], abs=0.1)
 
 
+@pytest.mark.thorough
 def test_compiled_model_trains_identically_to_eager_model(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(torch, "compile", partial(torch.compile, backend="eager"))  # the others need a C++ compiler
     compiled, plain = make_trainer(train={"compile": True}), make_trainer()

@@ -67,6 +67,7 @@ def second(tmp_path):
     return tmp_path / "lr0.001" / "run"
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize("resume", [True, False])
 def test_new_run_with_same_name_starts_from_scratch(runs, first, second, resume):
     runs.run(first, 100)
@@ -157,6 +158,7 @@ def test_run_with_relative_run_dir_resumes_in_next_ray_job(runs, tmp_path, monke
         assert runs.run(Path("runs/long"), 100) == expected
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize("fate", ["unchanged", "renamed", "lost"])
 def test_run_resumes_from_legacy_checkpoint_folder(runs, first, tmp_path, fate):
     folder = runs.run_old_version(first, 100)

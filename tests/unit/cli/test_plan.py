@@ -44,6 +44,7 @@ def planned(capsys, *words):
     return json.loads(capsys.readouterr().out.splitlines()[-1])
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize(("num_peers", "group_size"), [(8, 2), (8, 4), (16, 4), (64, 8)])
 def test_random_schedule_forecast_matches_closed_form(num_peers, group_size):
     found = forecast(schedule="random", num_peers=num_peers, group_size=group_size)
@@ -55,6 +56,7 @@ def test_random_schedule_forecast_matches_closed_form(num_peers, group_size):
     assert found.part_sent == 2 * (1 - 1 / group_size)
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize(
     ("words", "answer"),
     [
@@ -70,6 +72,7 @@ def test_first_line_is_the_answer(words, answer, capsys):
     assert re.fullmatch(answer, capsys.readouterr().out.splitlines()[0])
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize(("bandwidth", "bits"), [("1e5", 8), ("10", 4)])
 def test_column_of_gradients_is_the_plan_of_a_config_that_averages_them(bandwidth, bits, capsys):
     column = planned(capsys, *OWN_MODEL, "--bandwidth", bandwidth)["gradients"]
@@ -78,6 +81,7 @@ def test_column_of_gradients_is_the_plan_of_a_config_that_averages_them(bandwidt
     assert column["link_bytes"] / column["ddp_link_bytes"] == pytest.approx(bits / 32, rel=0.2)
 
 
+@pytest.mark.thorough
 def test_grid_forecast_brackets_measured_contraction_rates():
     """Eight peers in groups of four measured 0.096 to 0.124 on the digits. Random groups do not depend on the data."""
     least, most = forecast(schedule="grid", num_peers=8, group_size=4).contraction
@@ -87,11 +91,13 @@ def test_grid_forecast_brackets_measured_contraction_rates():
     assert most - least < 0.02
 
 
+@pytest.mark.thorough
 def test_full_grid_reaches_consensus_after_one_round_per_axis():
     assert forecast(schedule="grid", num_peers=64, group_size=4).rounds_to_agree == 3
     assert forecast(schedule="grid", num_peers=64, group_size=4, fragments=5).rounds_to_agree == 15
 
 
+@pytest.mark.thorough
 def test_forecast_with_fragments_matches_direct_simulation():
     """The state has four fragments, and each round averages one of them."""
     num_peers, size, num_rounds, rng = 16, 256, 600, np.random.default_rng(0)
@@ -108,11 +114,13 @@ def test_forecast_with_fragments_matches_direct_simulation():
     assert found.distance == pytest.approx(math.sqrt(before / unit), rel=0.03)
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize(("group_size", "num_rounds"), [(2, 14), (4, 7), (8, 5), (16, 4)])
 def test_rounds_to_consensus_for_million_peers_match_closed_form_bound(group_size, num_rounds):
     assert forecast(schedule="grid", num_peers=10**6, group_size=group_size).rounds_to_agree == num_rounds
 
 
+@pytest.mark.thorough
 def test_forecast_predicts_divergence_for_heavy_ball_momentum_in_pairs():
     outer = partial(OuterMomentum, lr=0.7, momentum=0.9, nesterov=False)
     found = forecast(schedule="random", num_peers=16, group_size=2, outer=outer)
@@ -120,6 +128,7 @@ def test_forecast_predicts_divergence_for_heavy_ball_momentum_in_pairs():
     assert found.fresh.contraction == pytest.approx(1.086, abs=0.03)
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize("schedule", ["grid", "random", "ring", "all", "local"])
 def test_non_iid_data_increases_forecast_consensus_distance(schedule):
     found = forecast(schedule=schedule, num_peers=12, group_size=5, peers_per_node=4, fragments=3)
@@ -135,6 +144,7 @@ def test_planned_traffic_counts_momentum_as_uncompressed(compression, sent, caps
     assert planned(capsys, *words)["yours"]["sent_bytes"] == sent * 4 * 23_946
 
 
+@pytest.mark.thorough
 def test_plan_suggests_config_changes_for_slow_links(capsys):
     slow_link = (*OWN_MODEL, "--bandwidth", "10", "gossip.group_size=4", "--peers", "8")
     found = planned(capsys, *slow_link, "gossip.steps=20")
@@ -174,6 +184,7 @@ def test_invalid_plan_arguments_print_one_line_error_with_fix(words, fix, capsys
     assert fix in err
 
 
+@pytest.mark.thorough
 def test_plot_option_writes_svg_file(tmp_path, capsys):
     planned(capsys, *OWN_MODEL, "--peers", "64", "--plot", str(tmp_path / "plan.svg"))
     assert "<svg" in (tmp_path / "plan.svg").read_text()
@@ -225,6 +236,7 @@ def test_plan_names_settings_without_effect(capsys):
     assert sum("does not compress with gossip.robust=clip" in line for line in advice) == 1
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize(
     ("gossip", "fitting_bits", "bits", "share", "steps"),
     [
@@ -263,6 +275,7 @@ def test_plan_lets_steps_wait_where_running_peers_would(megabits, has_adam, is_w
     assert not is_waiting or found.interval_s == pytest.approx(1.0 + found.round_s)
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize(
     ("words", "starts"),
     [
@@ -292,6 +305,7 @@ def test_plan_gives_host_memory_of_peer(capsys, words, bytes_per_parameter):
     assert plan["yours"]["host_bytes"] == bytes_per_parameter * 1e6
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize("compression", ["auto", "2bit", "none", "fp16", "int8"])
 def test_costs_are_measured_for_every_width(compression):
     costs = measure_costs(GossipConfig(compression=compression), has_gpu=False)
@@ -300,6 +314,7 @@ def test_costs_are_measured_for_every_width(compression):
         assert 1e-11 < seconds < 1e-6
 
 
+@pytest.mark.thorough
 def test_fixed_cost_is_measured_on_the_model_of_the_config():
     resnet = prediction.build_averaged_state(
         config.load(overrides=["data.name=cifar10", "data.root=unused", "model.name=resnet20"])
@@ -309,6 +324,7 @@ def test_fixed_cost_is_measured_on_the_model_of_the_config():
     assert large_model(costs=Costs(fixed_s=0.003)).work_s == 0.003
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize(("group_size", "is_limited"), [(2, True), (8, False)])
 def test_plan_says_when_one_connection_must_carry_more_than_clouds_allow(group_size, is_limited, capsys):
     words = ("--parameters", "1e9", "--peers", "8", "--bandwidth", "25000", f"gossip.group_size={group_size}")
@@ -362,6 +378,7 @@ RESNET = ("--parameters", "11.2M", "--step-ms", "12", "swarm.gpus_per_peer=1", "
 TWO_NODES = ("--peers", "16", "--peers-per-node", "8", "gossip.group_size=8")
 
 
+@pytest.mark.thorough
 def test_ddp_reduces_within_a_node_first(capsys):
     found = planned(capsys, *RESNET, *TWO_NODES, "--bandwidth", "50000")["yours"]
     assert found["ddp_link_bytes"] == RESNET_BYTES
@@ -369,6 +386,7 @@ def test_ddp_reduces_within_a_node_first(capsys):
     assert found["time_to_loss"] > 1
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize(
     ("words", "num_messages"),
     [
@@ -385,6 +403,7 @@ def test_peers_of_a_node_share_its_link(words, num_messages, capsys):
     assert found["round_s"] == pytest.approx(prediction.MIN_ROUND_S + 8 * found["link_bytes"] / 1e9)
 
 
+@pytest.mark.thorough
 def test_plan_shows_and_advises_one_peer_for_each_node(capsys):
     found = planned(capsys, *RESNET, *TWO_NODES)
     (advice,) = (line for line in found["advice"] if line.startswith("one peer for each node"))
@@ -425,6 +444,7 @@ def test_plan_counts_the_copy_for_the_gain():
     assert large_model(has_gpu=False).host_bytes - large_model(has_gpu=False, has_adam=False).host_bytes == 28e9
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize(("gigabits", "moment_bits"), [(7, 16 / 40), (0.5, 0)])
 def test_late_rounds_count_second_moments_unless_fragments_are_small(gigabits, moment_bits):
     found = large_model(bytes_per_s=gigabits * 1e9 / 8)
@@ -432,6 +452,7 @@ def test_late_rounds_count_second_moments_unless_fragments_are_small(gigabits, m
     assert found.sent_bytes == pytest.approx(1.5 * 7e9 * (2.25 * found.fragment_share + moment_bits) / 8)
 
 
+@pytest.mark.thorough
 def test_own_groups_are_planned_beside_grids(capsys):
     chain = "gossip.groups=[[[0,1],[2,3]], [[1,2]]]"
     plan = planned(capsys, *OWN_MODEL, chain)

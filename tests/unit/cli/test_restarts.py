@@ -25,6 +25,7 @@ sys.exit(run_with_restarts(run, Namespace(command="train", run_dir="/run", resum
 """
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize(
     ("driver", "code", "output"),
     [

@@ -67,6 +67,7 @@ def dashboard(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Dashb
         server.shutdown()
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize(
     ("stage", "fix"),
     [

@@ -135,6 +135,7 @@ assigned = known.flatmap(lambda key: st.tuples(st.just(key), st.sampled_from(PLA
 overrides = (assigned | assigned | st.tuples(misspelt, values)).map("=".join)
 
 
+@pytest.mark.thorough
 @fuzz
 @given(override=overrides)
 def test_any_override_is_accepted_or_rejected_in_one_line_naming_its_key(folder, override):
@@ -165,6 +166,7 @@ def corrupted_configs(draw):
     )
 
 
+@pytest.mark.thorough
 @fuzz
 @given(content=corrupted_configs() | st.binary(max_size=40))
 @pytest.mark.parametrize("command", ["train", "tune"])
@@ -199,6 +201,7 @@ tuned = st.sampled_from([key for key in SWEEP_KEYS if key.startswith("tune.")])
 tunings = tuned.flatmap(lambda key: st.tuples(st.just(key), st.sampled_from(PLAUSIBLE[key]) | values))
 
 
+@pytest.mark.thorough
 @fuzz
 @given(space=spaces, tune=st.lists(tunings.map("=".join), max_size=2))
 def test_any_sweep_is_accepted_or_rejected_in_one_line(folder, space, tune):
@@ -231,6 +234,7 @@ def commands(draw):
     return words
 
 
+@pytest.mark.thorough
 @fuzz
 @given(words=commands())
 def test_any_option_is_accepted_or_rejected_in_one_line(folder, words):
@@ -247,6 +251,7 @@ plain = st.none() | st.booleans() | st.integers(-9, 9) | st.floats(allow_nan=Fal
 arguments = st.recursive(plain, lambda each: st.lists(each, max_size=3) | st.dictionaries(st.text(), each, max_size=3))
 
 
+@pytest.mark.thorough
 @fuzz
 @given(words=st.lists(overrides, max_size=3), argument=arguments)
 def test_config_round_trips_through_dump_and_parse(words, argument):

@@ -107,6 +107,7 @@ def counts(labels, shards):
     return [data.class_counts(labels[shard], num_classes=int(labels.max()) + 1) for shard in shards]
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize("config", [*ALL, *EXTREME], ids=lambda config: config.shards)
 @given(
     labels=st.lists(st.integers(0, 5), min_size=12, max_size=80),
@@ -154,6 +155,7 @@ def test_shards_by_size_have_requested_proportions():
     assert [len(shard) for shard in data.deal(labels, 3, config=BY_SIZE, seed=0)] == [167, 666, 167]
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize("alpha", [1e-9, 0.1, 1])
 @pytest.mark.parametrize(("num_classes", "num_shards"), [(10, 8), (2, 11), (10, 32)])
 def test_dirichlet_shards_have_at_least_half_the_mean_size(num_classes, num_shards, alpha):

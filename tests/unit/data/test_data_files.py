@@ -143,6 +143,7 @@ def test_failed_download_raises_one_line_error(cifar10, tmp_path, monkeypatch, d
     assert f"cannot download {dead_server}/" in load_error(elsewhere)
 
 
+@pytest.mark.thorough
 def test_tiny_imagenet_loads_correct_labels_and_converts_grayscale_to_rgb(tiny):
     dataset = data.load(tiny)
     assert dataset.train_inputs.shape == (200 * NUM_TRAIN_PER_CLASS, 3, 64, 64)
@@ -172,6 +173,7 @@ def flip_a_bit(array):
         file.write(bytes([byte ^ 1]))
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize(
     "damage",
     [
@@ -259,6 +261,7 @@ def test_validation_images_in_class_folders_give_same_data(tiny, tmp_path, place
 TRAIN_IMAGE = f"train/{WNIDS[4]}/images/{WNIDS[4]}_0.JPEG"
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize(
     ("name", "change", "message"),
     [
@@ -280,6 +283,7 @@ def test_malformed_dataset_folder_raises_one_line_error_and_leaves_no_cache(tiny
     assert not (tmp_path / "new").exists()
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize("damaged", [lambda image: b"no image", lambda image: b"", lambda image: image[:-200]])
 def test_corrupt_jpeg_is_named_in_error_and_leaves_no_cache(tiny, tmp_path, damaged):
     config, file = mirror_with_editable_file(tiny, tmp_path, TRAIN_IMAGE)
@@ -288,6 +292,7 @@ def test_corrupt_jpeg_is_named_in_error_and_leaves_no_cache(tiny, tmp_path, dama
     assert not list((tmp_path / "new").glob("[!.]*"))
 
 
+@pytest.mark.thorough
 def test_waiting_for_node_lock_times_out(tiny, tmp_path):
     config = tiny.model_copy(update={"cache": tmp_path / "new", "prepare_s": 0.2})
     with node_lock(tmp_path / "new", "tiny-imagenet-200", config), pytest.raises(DataError, match="prepare_s"):

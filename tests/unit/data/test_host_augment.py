@@ -47,6 +47,7 @@ def test_image_that_no_attempt_fits_gets_the_size_of_random_resized_crop(generat
     assert (bottom - top, right - left) == original[2:]
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize(
     ("policy", "original"), [("trivial", transforms.TrivialAugmentWide()), ("rand", transforms.RandAugment())]
 )
@@ -72,6 +73,7 @@ def test_each_operation_gives_the_pixels_of_torchvision(is_wide):
             assert (np.abs(np.asarray(own, int) - np.asarray(original)) > 1).mean() < 0.01, (name, step)
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize(("size", "min_area"), [((64, 64), 0.08), ((24, 32), 0.5)])
 def test_crops_of_whole_batches_have_the_boxes_and_pixels_of_random_resized_crop(generator, size, min_area):
     images = torch.randint(256, (50, 3, *size), dtype=torch.uint8)

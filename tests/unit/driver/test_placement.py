@@ -118,6 +118,7 @@ def test_reservation_is_retried_after_losing_race_to_another_job(monkeypatch):
     assert all(group.is_there for group in places._groups.values())
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize(
     ("num_cpus", "is_holder", "keys", "error"),
     [

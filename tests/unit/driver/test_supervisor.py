@@ -121,6 +121,7 @@ def test_peers_that_report_are_not_pinged():
     assert ["ping" in actor.calls for actor in cluster.actors.values()] == [False, True]
 
 
+@pytest.mark.thorough
 def test_large_swarm_gets_few_pings_and_still_loses_silent_peer():
     with training_cluster(num_peers=500, max_replacements=0) as cluster:
         cluster.actors[499].is_hung = True

@@ -101,6 +101,7 @@ class Search:
                 self.let_peers_work()
 
 
+@pytest.mark.thorough
 def test_run_does_all_its_work_wherever_its_driver_is_killed(tmp_path):
     killed_in, num_finished = Counter(), 0
     for seed in range(100):

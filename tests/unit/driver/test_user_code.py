@@ -198,6 +198,7 @@ def config_with_module(folder, code, *words):
     return load(None, ["model.factory=mine:build", *words])
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize(
     ("code", "message"),
     [
@@ -231,6 +232,7 @@ def test_slow_import_passes_check_and_spawned_processes_are_killed(tmp_path, mon
         time.sleep(0.02)
 
 
+@pytest.mark.thorough
 def test_module_calling_argparse_at_import_passes_check(tmp_path, monkeypatch):
     monkeypatch.syspath_prepend(tmp_path)
     code = "import argparse\n\nargparse.ArgumentParser().parse_args()\n\n\ndef build(**shapes):\n    ..."

@@ -117,6 +117,7 @@ def read_files(dataset, *, test_split):
     }
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize("seeds", [range(100), pytest.param(range(100, 2000), marks=pytest.mark.slow)])
 def test_run_finds_the_truth_or_names_the_key_that_does(tmp_path, seeds):
     for seed in seeds:

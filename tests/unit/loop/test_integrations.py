@@ -97,6 +97,7 @@ def hugging_face_stream() -> Any:
     return datasets.Dataset.from_dict({"number": [*range(10)]}).to_iterable_dataset(num_shards=2)
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize("stream", [Split, hugging_face_stream])
 @pytest.mark.parametrize("num_workers", [0, 2])
 def test_worker_aware_iterable_dataset_items_belong_to_exactly_one_shard(stream: Any, num_workers: int) -> None:

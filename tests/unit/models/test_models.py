@@ -87,6 +87,7 @@ def test_resnets_have_published_parameter_counts(name, in_shape, num_classes, ex
         assert network(torch.zeros(2, *in_shape)).shape == (2, num_classes)
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize(
     ("name", "in_shape", "resolution"),
     [

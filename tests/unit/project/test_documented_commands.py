@@ -35,6 +35,7 @@ def folder(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
     return tmp_path
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize("command", list(commands()), ids=lambda command: command.line)
 def test_documented_command_is_valid(command: Command, folder: Path) -> None:
     save_files(command.page, folder)

@@ -108,6 +108,7 @@ def find_imports(path: Path) -> Iterator[str]:
                 yield name if is_module or node.module == "ray_gossip" else str(node.module)
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize("path", MODULES, ids=lambda path: str(path.relative_to(PACKAGE)))
 def test_module_imports_only_from_lower_layers(path: Path) -> None:
     for name in imported(path):
@@ -117,6 +118,7 @@ def test_module_imports_only_from_lower_layers(path: Path) -> None:
             assert RANK[other] < RANK[noun(path)], f"{noun(path)} imports {other}, which stands below it"
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize("path", MODULES, ids=lambda path: str(path.relative_to(PACKAGE)))
 def test_heavy_libraries_are_imported_only_by_designated_modules(path: Path) -> None:
     for name in imported(path):
@@ -138,6 +140,7 @@ def test_submission_is_the_only_cli_module_that_imports_ray() -> None:
     assert others == {PACKAGE / "cli/submission.py", PACKAGE / "loop/work/ray_datasets.py"}
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize(
     "module", ["config", "cli", "events.records", "api.launch", "cli.status", "tuning.sweep", "swarm.pacing.pacer"]
 )
@@ -153,6 +156,7 @@ def test_pacing_reads_no_clock_and_does_no_io() -> None:
     assert not [name for name in names if name in ("time", "os", "socket") or name.startswith("ray_gossip.system")]
 
 
+@pytest.mark.thorough
 def test_driver_imports_neither_torch_nor_hivemind() -> None:
     modules = ", ".join(
         f"ray_gossip.{name}" for name in ("driver.run", "cli.doctor", "cli.submission", "tuning.session")

@@ -41,6 +41,7 @@ def test_host_name_with_underscore_is_rejected_with_suggested_fix() -> None:
         check_host("raygossip-training-cluster-headnode_1")
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize(
     "function", [check_host, check_peer_id, check_function_path, read_yaml, mask_secrets_for_printing, is_secret_name]
 )

@@ -30,6 +30,7 @@ def test_only_gradient_rounds_need_the_names_of_autograd(name, monkeypatch):
         ray_gossip.join(torch.nn.Linear(1, 1), config={"gossip": {"average": "gradients"}})
 
 
+@pytest.mark.thorough
 def test_peer_trains_without_the_count_of_collectives(monkeypatch, capfd):
     monkeypatch.setenv("GLOO_SOCKET_IFNAME", "lo")
     distributed.init_process_group("gloo", store=distributed.HashStore(), rank=0, world_size=1)

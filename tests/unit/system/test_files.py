@@ -116,6 +116,7 @@ def test_writing_without_stdout_does_not_raise():
     assert not failsafe_stream(None).isatty()
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize("words", [["--help"], ["train", "nonsense.yaml"]])
 def test_command_keeps_exit_code_when_output_pipe_is_closed(words):
     read, write = os.pipe()

@@ -57,6 +57,7 @@ def test_pidfd_supports_waiting_for_and_signaling_process():
     os.close(file)
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize("number", [errno.ENOSYS, errno.EPERM])
 def test_process_exit_is_detected_where_pidfd_is_missing_or_refused(monkeypatch, number):
     def none(pid):

@@ -227,6 +227,7 @@ class TestSavedState:
         assert summary["troubles"][0]["count"] == state.round_totals.num_bad_rounds > 1500  # a loss excuses some
         assert summary["peers_lost"] == [{"peer_index": 0, "cause": "no file \udc80", "is_replaced": True}]
 
+    @pytest.mark.thorough
     @pytest.mark.parametrize(
         "damage", [lambda text: text[:-9], lambda text: text.replace('"losses"', '"x"'), lambda _: "[]"]
     )

@@ -18,6 +18,7 @@ def resume(folder, sweep, *words):
     return load_resumed_sweep(str(folder), None, words)
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize(
     ("first", "more", "num_new"),
     [

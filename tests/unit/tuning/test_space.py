@@ -106,6 +106,7 @@ def test_pbt_accepts_gossip_lr_and_batch_size_keys():
     assert len(points("tune.scheduler=pbt", "tune.baselines=[hivemind]", "tune.num_samples=3", *words)) == 7
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize(
     "words",
     [
@@ -233,6 +234,7 @@ def test_baseline_trials_come_first_and_use_base_values():
     assert {point["baseline"] for point in others} == {"none"}
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize(
     "name", ["tune_digits.yaml", "tune_cifar10.yaml", "tune_methods.yaml", "tune_methods_cifar10.yaml"]
 )

@@ -115,6 +115,7 @@ class TestRanking:
         assert hyperparameter_importance(sweep, outcomes)["optimizer.lr"] > 0.8
         assert hyperparameter_importance(sweep, outcomes[:3]) == {}
 
+    @pytest.mark.thorough
     def test_sweep_plots_are_drawn_from_partial_results(self):
         sweep = a_sweep("space.optimizer.lr.loguniform=[0.01, 0.2]")
         some = [an_outcome("best", "finished", 0.9), an_outcome("stopped", "stopped_early", 0.4, lr=0.02)]
@@ -132,6 +133,7 @@ def a_trial(point):
 
 
 class TestStoredTrials:
+    @pytest.mark.thorough
     @pytest.mark.parametrize("values", ["betas.grid=[[0.9, 0.98], [0.9, 0.999]]", "grid=[{eps: 1e-8}, {eps: 1e-7}]"])
     def test_importance_and_plots_handle_list_and_dict_valued_hyperparameters(self, values):
         sweep = a_sweep("optimizer.name=Adam", f"space.optimizer.args.{values}", "space.seed.grid=[1, 2, 3, 4]")

@@ -44,12 +44,14 @@ def noisy(seed, gain=lambda _: 0.0):
     return lambda each: round(364 * (0.9 + gain(each) + by_seed[each.seed] + rng.gauss(0, 0.006))) / 364
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize("space", [RATES, "space.optimizer.lr.grid=[0.1]"], ids=["nine settings", "two settings"])
 def test_settings_that_do_not_differ_are_within_the_noise(space):
     verdicts = [report_of([space], noisy(seed))["verdict"] for seed in range(20)]
     assert sum("within the noise" in line for (line,) in verdicts) >= 18, verdicts
 
 
+@pytest.mark.thorough
 def test_clear_gain_is_named():
     gain = lambda each: 0.05 * (each.optimizer.lr == 0.08)  # noqa: E731
     verdicts = [report_of([RATES], noisy(seed, gain))["verdict"] for seed in range(20)]
@@ -74,6 +76,7 @@ def test_setting_that_diverges_with_one_seed_does_not_win():
     assert report_of([RATES], accuracy)["settings"][0]["label"] == "lr=0.08"
 
 
+@pytest.mark.thorough
 def test_swept_seeds_are_ranked_by_their_mean_and_best_config_keeps_its_own(tmp_path, capsys):
     sweep = sweeps.load(None, ["space.optimizer.lr.grid=[0.05, 0.1]", "space.seed.grid=[4, 5, 6]"])
     results = {0.05: {4: 0.90, 5: 0.90, 6: 0.91}, 0.1: {4: 0.80, 5: 0.99, 6: 0.80}}
@@ -92,6 +95,7 @@ def test_swept_seeds_are_ranked_by_their_mean_and_best_config_keeps_its_own(tmp_
         assert "the default is ahead of lr=0.1 by 0.04 in merged_accuracy, which is within" in capsys.readouterr().out
 
 
+@pytest.mark.thorough
 def test_best_config_begins_with_verdict_that_names_noise_and_bytes(tmp_path, capsys):
     sweep = sweeps.load(None, ["space.optimizer.lr.grid=[0.1]", "tune.baselines=ddp"])
     outcomes = run_sweep(sweep, lambda each: 0.9 + (each.optimizer.lr == 0.1) * (0.02, -0.01, 0.005)[each.seed])
@@ -192,6 +196,7 @@ def test_verdict_warns_of_rounds_that_settings_do_not_explain(space, rounds, bit
     assert warnings == ([True] if difference else [])
 
 
+@pytest.mark.thorough
 def test_ranking_shows_range_of_rounds_over_seeds(tmp_path, capsys):
     sweep = sweeps.load(None, ["space.seed.grid=[0, 1]"])
     first, second = run_sweep(sweep, noisy(0))

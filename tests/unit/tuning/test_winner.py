@@ -68,6 +68,7 @@ def setting_of(values):
     return values["variant"], values["optimizer.lr"]
 
 
+@pytest.mark.thorough
 def test_report_names_the_right_winner_of_each_condition():
     answers = []
     for seed in range(40):
@@ -81,6 +82,7 @@ def test_report_names_the_right_winner_of_each_condition():
         assert any(kind in answer for answer in answers), kind
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize("seed", [1, *(pytest.param(seed, marks=pytest.mark.slow) for seed in range(2, 25))])
 def test_all_outputs_name_the_same_winner(seed, tmp_path):
     sweep, outcomes, fates = drawn_sweep(seed)

@@ -149,6 +149,7 @@ def test_skipped_samples_are_counted():
     ]
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize("steps_s", [(0.02, 0.06), (0.02, 0.022), (0.02, 0.03, 0.05, 0.1)])
 @pytest.mark.parametrize("validation_s", [0, 5])
 @pytest.mark.parametrize("num_workers", [0, pytest.param(1, marks=pytest.mark.slow)])
@@ -168,6 +169,7 @@ def test_zip_with_plain_loader_of_same_length_trains_on_every_sample(owns_equall
     assert Counter(flatten(seen)) == dict.fromkeys(range(320), 3)
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize("seed", range(8))
 def test_returned_batches_are_trained_on_once_or_counted_as_skipped_if_notes_are_lost_or_late(seed):
     def train(peer, step_s):
@@ -189,6 +191,7 @@ def test_returned_batches_are_trained_on_once_or_counted_as_skipped_if_notes_are
     assert sum(each.trained + each.skipped for each in counts) == 3 * 360
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize("seed", range(6))
 @pytest.mark.parametrize("unit", ["steps", "epochs"])
 def test_zipped_loaders_train_on_all_samples_without_waiting_for_each_other(unit, seed):
@@ -297,6 +300,7 @@ def test_sorting_within_blocks_makes_batches_of_similar_samples_and_keeps_progre
     assert max(spreads) < 12
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize("options", [{}, {"num_workers": 2}, {"num_workers": 1, "persistent_workers": True}])
 @pytest.mark.parametrize("cut", [7, 25])
 def test_saved_position_counts_trained_batches_whatever_is_prefetched(options, cut):
@@ -352,6 +356,7 @@ def test_peeking_at_batch_loses_no_samples():
         assert sorted(flatten(train_on(loader, loader))) == list(range(20))
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize("num_workers", [0, 2])
 def test_peer_that_pauses_passes_over_loaded_batches_that_others_have_trained_on(num_workers):
     def train(peer, pause_s):

@@ -46,6 +46,7 @@ def random_world(seed):
     return world, train
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize("seed", SEEDS)
 def test_each_epoch_covers_every_sample_once_despite_membership_changes(seed):
     world, train = random_world(seed)
@@ -60,6 +61,7 @@ def test_each_epoch_covers_every_sample_once_despite_membership_changes(seed):
     assert not wanted - seen
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize("seed", SEEDS)
 def test_killing_peer_repeats_only_its_recently_seen_samples(seed):
     world, train = random_world(seed)
@@ -88,6 +90,7 @@ def train_four_peers(slowness, *, kill_at=None):
     return world
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize("slowness", [1, 3, 10])
 def test_slow_peer_does_not_delay_other_peers(slowness):
     world = train_four_peers(slowness)
@@ -100,6 +103,7 @@ def test_slow_peer_does_not_delay_other_peers(slowness):
         assert epochs == sorted(epochs)
 
 
+@pytest.mark.thorough
 def test_dead_peer_does_not_delay_other_peers():
     world = train_four_peers(1, kill_at=10.0)
     ideal_s = 10 + (24 * 100 * 0.05 - 4 * 10) / 3
@@ -131,6 +135,7 @@ def test_loop_with_set_epoch_shares_work_with_slow_and_joining_peers():
     assert len(world.peers[0].seen) > 5 * len(world.peers[1].seen)
 
 
+@pytest.mark.thorough
 @pytest.mark.timeout(1800)  # a thousand peers take seven minutes on a busy machine
 @pytest.mark.parametrize("num_peers", [40, pytest.param(1000, marks=pytest.mark.slow)])
 def test_traffic_per_peer_does_not_grow_with_swarm_size(num_peers):
@@ -213,6 +218,7 @@ def train_on(sampler, samples):
     return trained
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize("num_samples", [1, 7, 5000, 9001])
 def test_single_peer_sees_every_sample_once_per_epoch_in_new_order(num_samples):
     sampler = single_peer_sampler(num_samples)
@@ -340,6 +346,7 @@ def test_sample_order_does_not_depend_on_default_device():
         assert sample_indices(layout, 770, 780) == LATER_ORDER
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize("num_samples", [2**20 + 1, 3_000_000])
 def test_large_data_set_is_shuffled_without_table(num_samples):
     layout = sampler_layout(num_samples, seed=0, shuffle=True)

@@ -68,6 +68,7 @@ def test_each_of_n_peers_gets_every_nth_item():
     assert shares == [ITEMS[start::3] for start in range(3)]
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize("shuffle", SHUFFLES)
 @pytest.mark.parametrize(("splits_itself", "num_workers"), [(False, 0), (False, 2), (True, 2)])
 def test_shuffled_stream_loses_no_item_although_peers_have_different_seeds(shuffle, splits_itself, num_workers):
@@ -124,6 +125,7 @@ def test_ranks_get_equal_item_counts_without_dropping_items():
     assert sorted(Counter(item for items in shares for item in items)) == ITEMS
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize("split", [share, share_before_joining])
 @pytest.mark.parametrize("num_workers", [0, 2])
 def test_three_peers_tokenize_each_row_of_eight_hugging_face_files_once(split, num_workers):

@@ -88,6 +88,7 @@ class Attempt:
         return total
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize("uses_loader", [True, False], ids=["loader", "sampler"])
 @pytest.mark.parametrize("seed", SEEDS)
 def test_no_run_ends_with_work_missing_and_repeats_are_bounded(seed, uses_loader):
@@ -129,6 +130,7 @@ def test_peer_that_resumes_later_trains_on_its_part_of_an_epoch_in_that_epoch():
     assert world.count_seen() == world.every_sample_once(3) - world.every_sample_once(1)
 
 
+@pytest.mark.thorough
 def test_swarm_that_stands_still_raises_error_that_names_missing_work():
     world = World(2, 100)
     waiting, holding = world.peers

@@ -69,6 +69,7 @@ def sent(results):
     return [(each.plan.bits, each.fragment_share) if each.outcome == "averaged" else None for each in results]
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize(
     ("num_peers", "gossip", "spread"),
     [
@@ -99,6 +100,7 @@ def test_peers_agree_exactly_when_training_stops():
     assert swarm.error_of_mean < 0.01
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize("kept_of_64", [1, 6, 32])
 def test_rounds_stay_stable_if_the_loop_resets_most_values(kept_of_64):
     """As pruning does, and as the padding of the last block is."""
@@ -227,6 +229,7 @@ def test_exact_round_takes_no_outer_step_and_becomes_anchor():
 # The common reference, and the averaging state.
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize("outer", ["none", "nesterov"])
 @pytest.mark.parametrize("gossip", [{"compression": "none"}, {"compression": "int8"}, {"compression": "fp16"}], ids=str)
 @pytest.mark.usefixtures("each_arithmetic")  # it compares the bits of two runs
@@ -311,6 +314,7 @@ def test_every_stripe_is_averaged_although_references_are_lost_before_they_are_b
     assert swarm.values.std(dim=0).max() < 20 * UPDATE
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize(
     ("uncompressed_steps", "schedule", "bits", "share"),
     [

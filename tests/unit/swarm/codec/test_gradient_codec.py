@@ -59,6 +59,7 @@ def average(members, gradients, bits):
     return members["a"].model.weight.grad
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize(("bits", "error"), [(32, 1e-6), (8, 0.01), (4, 0.15), (2, 0.7)])
 def test_rounding_errors_do_not_add_up(bits, error):
     members, gradients = make_group(), torch.randn(3, 90, 101) + torch.zeros(40, 1, 1, 1)

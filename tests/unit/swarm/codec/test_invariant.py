@@ -54,6 +54,7 @@ EXAMPLES = {
 }
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize("name", EXAMPLES)
 def test_mean_moves_by_mean_of_updates_and_noise_is_bounded_by_their_size(name):
     check(**USUAL | EXAMPLES[name])

@@ -120,6 +120,7 @@ def exit_code_of(function, side):
     return subprocess.run([sys.executable, "-c", code], cwd=ROOT, timeout=120, check=False).returncode
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize("side", ["begin", "end"])
 def test_kernels_stay_within_their_buffers(side):
     assert exit_code_of(call_all_kernels, side) == 0

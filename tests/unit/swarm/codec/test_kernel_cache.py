@@ -36,10 +36,12 @@ def find_compilers(parent=None):
     return [each for each in children if "ray_gossip.swarm.codec.kernel_cache" in each.cmdline() or not each.cmdline()]
 
 
+@pytest.mark.thorough
 def test_warm_cache_gives_kernels_at_once(warm):
     assert KernelCache(warm).get() is not None
 
 
+@pytest.mark.thorough
 def test_peers_of_a_node_share_one_compiler_and_do_not_wait_for_it(tmp_path):
     caches = [KernelCache(tmp_path) for _ in range(3)]
     assert [each.get(may_compile=True) for each in caches] == [None] * 3
@@ -48,6 +50,7 @@ def test_peers_of_a_node_share_one_compiler_and_do_not_wait_for_it(tmp_path):
     assert not find_compilers()
 
 
+@pytest.mark.thorough
 def test_other_peer_takes_over_from_killed_compiler(tmp_path):
     first = KernelCache(tmp_path)
     first.get(may_compile=True)
@@ -58,6 +61,7 @@ def test_other_peer_takes_over_from_killed_compiler(tmp_path):
     assert KernelCache(tmp_path).wait()
 
 
+@pytest.mark.thorough
 def test_damaged_file_is_compiled_again(warm):
     (file,) = warm.glob("*.bin")
     file.write_bytes(file.read_bytes()[:-100])
@@ -107,6 +111,7 @@ def test_missing_llvm_is_reported(warm, monkeypatch):
     assert "llvmlite" in cache.failure
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize("is_changed", [False, True])
 def test_uploaded_sources_find_the_kernels_unless_they_differ(warm, tmp_path, is_changed):
     package = Path(ray_gossip.__file__).parent
@@ -118,6 +123,7 @@ def test_uploaded_sources_find_the_kernels_unless_they_differ(warm, tmp_path, is
     assert subprocess.check_output(command, cwd=tmp_path, env=environment, text=True) == f"{is_changed} None\n"
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize("is_killed", [False, True])
 def test_compiler_ends_with_its_peer(tmp_path, is_killed):
     command = [sys.executable, "-uc", f"{IMPORT}; print(CACHE.get(may_compile=True)); input()"]

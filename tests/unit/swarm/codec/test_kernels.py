@@ -120,6 +120,7 @@ def draw(request):
     return random.Random(request.param)
 
 
+@pytest.mark.thorough
 def test_fused_peer_sends_and_applies_what_torch_peer_does(draw):
     sizes = [draw.choice([1, 64, 9000, 70_000]), *draw.choices([1, 5, 63, 64, 65, 128, 1000], k=draw.randrange(8))]
     options = {"alpha": draw.choice([1.0, 0.3]), "dtype": draw.choice([torch.float32] * 3 + [torch.bfloat16])}

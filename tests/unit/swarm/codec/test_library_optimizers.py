@@ -20,6 +20,7 @@ def case(name, *, is_quick=False, recipe=None, **arguments):
     )
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize(
     "recipe",
     [

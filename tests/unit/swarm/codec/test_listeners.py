@@ -13,6 +13,7 @@ pytestmark = pytest.mark.usefixtures("mixed_arithmetic")
 SIZE = 20_000
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize("seed", range(6))
 def test_listeners_keep_their_weights_the_swarm_its_mean_and_groups_their_references(seed):
     rng, noise = random.Random(seed), torch.Generator().manual_seed(seed)

@@ -109,6 +109,7 @@ def check(recipe):
     return steps, said
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize(
     "seed",
     [pytest.param(each, marks=[pytest.mark.slow] * (each % 42 != 8)) for each in range(2 * len(OPTIMIZERS))],
@@ -121,6 +122,7 @@ def test_recipes_cover_all_optimizers_of_torch():
     assert {name for name, each in vars(torch.optim).items() if isinstance(each, type)} <= {"Optimizer", *ARGUMENTS}
 
 
+@pytest.mark.thorough
 @pytest.mark.usefixtures("mixed_arithmetic")
 @pytest.mark.parametrize(
     "recipe",
@@ -143,6 +145,7 @@ def test_known_recipe_gets_the_steps_of_one_process_and_no_warning(recipe):
     assert "DDP" not in said, "it neither promises nor excuses anything"
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize("where", ["before", "closure", "hook", "after"])
 @pytest.mark.parametrize("name", ["Adam", "Lion"])
 def test_gain_does_not_enlarge_what_the_loop_changes(name, where):
@@ -152,6 +155,7 @@ def test_gain_does_not_enlarge_what_the_loop_changes(name, where):
     assert "DDP" not in said, "it neither promises nor excuses anything"
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize("source", ["DDP", pytest.param("peer", marks=pytest.mark.slow)])
 @pytest.mark.parametrize(
     "name", ["AdamW", *(pytest.param(each, marks=pytest.mark.slow) for each in ("Adagrad", "RMSprop", "Adafactor"))]
@@ -161,6 +165,7 @@ def test_loaded_optimizer_takes_the_steps_of_one_process(name, source):
     assert steps == pytest.approx([1] * len(SHAPES), abs=0.15)
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize(
     ("recipe", "named"),
     [
@@ -184,6 +189,7 @@ def test_clip_that_shortens_the_steps_of_sgd_is_named():
     assert "up to 2 times DDP's limit" in said
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize("limit", [0.25, 0.5], ids=["DDP clips too", "only peers clip"])
 def test_advised_limit_gives_sgd_the_steps_of_one_process(limit):
     steps, _ = check(Recipe(CLIPPED_SGD, clip_norms=(limit, 2 * limit)))

@@ -66,6 +66,7 @@ SETTINGS = [
 ]
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize("width", WIDTHS + SETTINGS, ids=str)
 def test_gain_lengthens_steps_where_noise_dominates_and_not_where_peers_agree(width):
     start, swarm = train(noisy_and_clear, 60, num_tensors=2, **width)
@@ -79,6 +80,7 @@ def test_gain_lengthens_steps_where_noise_dominates_and_not_where_peers_agree(wi
     assert (unscaled / ddp).tolist() == pytest.approx([0.5, 1], abs=0.1)
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize("width", WIDTHS, ids=str)
 def test_values_without_gradient_decay_as_in_one_process(width):
     trains = torch.arange(SIZE) // 16 % 2 == 0  # rows that share each block with rows that train
@@ -105,6 +107,7 @@ def test_members_keep_equal_references_through_lost_round():
     assert (swarm.values - swarm.values[0]).abs().max() < LR
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize("pace", [Pace(), Pace(4)], ids=str)
 @pytest.mark.parametrize("compression", ["2bit", "4bit", "8bit"])
 @pytest.mark.parametrize("is_set_later", [False, True])
@@ -131,6 +134,7 @@ def second_moments(swarm):
     return torch.stack([peer.state.optimizer.state[peer.state.parameters[0]]["exp_avg_sq"] for peer in swarm.peers])
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize(("is_on", "ratio"), [(None, (1, 2)), (False, (500, 2000))])
 def test_peers_with_gradients_of_different_sizes_get_common_second_moments(is_on, ratio):
     _, swarm = train(noisy_and_clear, 100, scales=(1, 1, 1, 32), average_second_moments=is_on)

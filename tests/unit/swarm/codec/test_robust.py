@@ -34,6 +34,7 @@ def one_liar(draw):
     return torch.tensor(parts, dtype=torch.float32), liar
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize("rule", RULES)
 @given(group=one_liar())
 @settings(max_examples=300, deadline=None)
@@ -110,6 +111,7 @@ def test_settings_incompatible_with_robust_mean_are_rejected(config, key):
         parse(config)
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize("group_size", [3, 4, 5, 8])
 def test_exact_round_groups_are_large_enough_for_robust_mean(group_size):
     """Otherwise a pair would skip its stage, and the swarm's mean would move."""

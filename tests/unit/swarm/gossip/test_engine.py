@@ -137,6 +137,7 @@ class Finishing(Rounds):
 DIED = CallInterruptedError("it died")
 
 
+@pytest.mark.thorough
 def test_finished_peer_idles_until_run_ends():
     network, over = Finishing(DIED, "done"), threading.Event()
     engine = engine_on(network)
@@ -211,6 +212,7 @@ def busy_durations_during(call, signals):
     return {*durations, signals.trainer_busy_duration_s}
 
 
+@pytest.mark.thorough
 def test_peer_that_waits_for_its_mean_is_not_busy():
     network = EndlessAllReduce()
     engine = engine_on(network)

@@ -95,6 +95,7 @@ def test_initial_model_comes_from_next_peer_if_donor_dies(others):
     assert models.num_taken == len(others)
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize(
     ("answers", "error"),
     [((None,), "the network process of this peer has not answered for 1 s"), ((), "it died")],

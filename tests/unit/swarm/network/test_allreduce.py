@@ -109,6 +109,7 @@ def test_members_get_same_bits(weights):
 LARGE_SIZE = 9_000_000  # more chunks in a slice than a member sends ahead
 
 
+@pytest.mark.thorough
 def test_large_message_is_averaged_in_chunks():
     states = random_states(3, LARGE_SIZE)
     with group(states) as members:
@@ -117,6 +118,7 @@ def test_large_message_is_averaged_in_chunks():
         np.testing.assert_allclose(allreduce.mean, np.mean([*states.values()], axis=0), atol=1e-6)
 
 
+@pytest.mark.thorough
 def test_member_that_waits_for_means_is_not_blamed_for_a_silent_one(monkeypatch):
     monkeypatch.setattr(
         "ray_gossip.swarm.network.allreduce._VERDICT_S", 3.0
@@ -197,6 +199,7 @@ def play(messages, channel):
             channel.send(*message)
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize(("messages", "code"), FAULTS.values(), ids=FAULTS)
 def test_healthy_members_all_blame_faulty_member(messages, code):
     with three_members() as members:

@@ -156,6 +156,7 @@ def test_truncated_transfer_raises_eof_error(monkeypatch: pytest.MonkeyPatch) ->
         asyncio.run(receive_model(cut(), size=12_345, layout="abc"))
 
 
+@pytest.mark.thorough
 def test_slow_transfer_succeeds_and_stalled_transfer_times_out(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(transfer, "_PROGRESS_S", 0.3)
     monkeypatch.setattr(transfer, "_MIN_BYTES_PER_S", 1000.0)

@@ -18,12 +18,14 @@ def num_incomplete(peer):
     return sum(Code.IS_DONE not in cause_codes(each.causes) for each in peer.rounds if each.causes)
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize("seeds", [range(12), pytest.param(range(12, 300), marks=pytest.mark.slow)], ids=str)
 def test_drawn_runs_end_in_time_and_leave_nobody_out_silently(seeds):
     errors = {seed: ScriptedRun(draw_scenario(seed), seed=seed).find_errors() for seed in seeds}
     assert {seed: found for seed, found in errors.items() if found} == {}
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize("schedule", ["grid", "ring", "random"])
 def test_groups_and_means_of_a_fixed_pace_do_not_depend_on_speeds(schedule):
     def outcome(step_s):

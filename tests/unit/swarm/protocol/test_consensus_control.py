@@ -114,6 +114,7 @@ def scale_for(schedule, drift, *, distance):
     return 1e-3 * distance / max(train(schedule, drift, scale=1e-3, target=None)[0])
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize("drift", [noise, skewed])
 @pytest.mark.parametrize("schedule", SCHEDULES)
 def test_consensus_control_saves_rounds_and_keeps_distance_below_target(schedule, drift):

@@ -25,6 +25,7 @@ def without_votes(rounds, peers):
     return [each for each in rounds if each.round not in voted]
 
 
+@pytest.mark.thorough
 def test_each_group_sends_what_its_slowest_link_allows():
     simulation, peers = start(16, steps="auto", group_size=4, links=links(lambda index: 12 if index == 0 else 0.2))
     simulation.run(60)
@@ -32,6 +33,7 @@ def test_each_group_sends_what_its_slowest_link_allows():
     assert {sent_bits(each) for each in rounds_since(peers[5], 40)} == {4}
 
 
+@pytest.mark.thorough
 def test_very_slow_link_builds_references_in_fragments_and_keeps_averaging():
     simulation, peers = start(7, steps="auto", group_size=4, links=links(lambda index: 200 if index == 6 else 0.2))
     simulation.run(60)
@@ -53,6 +55,7 @@ def run_after_death(simulation, victim):
         assert {frozenset(each.group) - {victim.index} for each in rounds_since(peer, died_at)} == groups
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize("num_peers", [36, pytest.param(256, marks=pytest.mark.slow)])
 def test_swarm_on_mixed_links_averages_within_budget_through_deaths_and_scale_down(num_peers):
     rates = links(lambda index: 20 if index % 61 == 0 else 5 if index % 7 == 0 else 0.5)

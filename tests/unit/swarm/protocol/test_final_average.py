@@ -134,6 +134,7 @@ def test_peers_that_cannot_reach_each_other_give_up_and_the_others_agree():
     assert len({peer.model for peer in averaged}) == 1
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize("seed", range(4 * len(FAULTS)))
 def test_peers_that_report_averaged_hold_one_model_under_any_fault(seed):
     assert run_final_average_with_faults(seed, sizes=(2, 3, 4, 7, 17, 20)).errors == []

@@ -106,6 +106,7 @@ def test_members_of_a_split_round_get_its_mean_from_the_others(seed):
     assert all(len(mean.group) == len(peers) for mean in peers[0].means)
 
 
+@pytest.mark.thorough
 def test_healed_partition_ends_with_the_model_that_has_more_work(seed):
     simulation, peers = start(seed, num_peers=7)
     smaller, larger = peers[: 1 + seed % 2], peers[1 + seed % 2 :]

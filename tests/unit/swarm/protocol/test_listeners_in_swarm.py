@@ -20,6 +20,7 @@ def listened_axes(peer, num_axes):
     return {each.round % num_axes for each in peer.listened if each.outcome == "averaged"}
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize("alpha", [1.0, 0.5])
 @pytest.mark.parametrize(
     "slowness",
@@ -45,6 +46,7 @@ def test_peer_that_is_late_once_listens():
     assert {each.outcome for peer in peers for each in peer.rounds} == {"averaged"}
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize("pause", ["stall", "freeze"])
 @pytest.mark.parametrize("gossip", [{}, {"group_size": 2, "alpha": 0.5}, {"compression": "none"}], ids=str)
 def test_peer_that_returns_after_half_the_run_sets_nobody_back(pause, gossip):
@@ -56,6 +58,7 @@ def test_peer_that_returns_after_half_the_run_sets_nobody_back(pause, gossip):
         assert peer.weight == pytest.approx(others[0].local_step, abs=12), "the plain mean would lose 50 steps"
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize(
     "seed", [pytest.param(each, marks=[pytest.mark.slow] * (each not in (0, 1, 2, 15))) for each in range(48)]
 )

@@ -113,6 +113,7 @@ def test_isolated_peer_detects_isolation_and_removes_no_live_members():
     assert simulation.has_equal_views()
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize(("num_peers", "lasts_s"), [(2, 60.0), (24, 60.0), (4, 1000.0)])
 def test_both_sides_of_partition_average_and_then_reunite(num_peers, lasts_s):
     simulation, peers = start(num_peers, group_size=4, links=Links(loss=0.01))

@@ -109,6 +109,7 @@ def test_message_round_trips_through_serialization(message):
     assert from_wire(type(message), to_wire(message)) == message
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize("valid", MESSAGES, ids=lambda message: type(message).__name__)
 @given(data=st.data())
 @settings(max_examples=25)
@@ -150,6 +151,7 @@ def test_packet_of_each_kind_round_trips_through_serialization():
         assert type(parsed.message) is type(message)  # named tuples compare as plain ones
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize("kind", range(len(OF_PACKETS)), ids=[type(message).__name__ for message in OF_PACKETS])
 @given(data=st.data())
 @settings(max_examples=25)
@@ -236,6 +238,7 @@ RECORDS = st.builds(
 )
 
 
+@pytest.mark.thorough
 @given(
     st.one_of(
         WIRE, st.lists(WIRE, max_size=4).map(msgpack.packb), st.lists(RECORDS.map(msgpack.packb)).map(msgpack.packb)

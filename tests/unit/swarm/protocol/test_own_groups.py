@@ -58,6 +58,7 @@ def test_ring_sends_few_bits_and_its_slow_peer_listens():
     assert {each.round % 2 for each in peers[5].listened if each.outcome == "averaged"} == {0, 1}
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize("seed", seeds(3, 60))
 def test_swarm_stays_connected_while_peers_die_and_join(seed):
     rng = random.Random(seed)

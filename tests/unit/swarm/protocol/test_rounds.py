@@ -43,6 +43,7 @@ def swarms(draw):
     }
 
 
+@pytest.mark.thorough
 @SEARCH
 @given(swarms())
 def test_peers_of_any_speed_average_at_pace_of_fastest_peer(options):
@@ -55,6 +56,7 @@ def test_peers_of_any_speed_average_at_pace_of_fastest_peer(options):
         assert len(peer.rounds) >= (36 if 2 * max(options["step_s"]) < interval_s else 18)
 
 
+@pytest.mark.thorough
 @SEARCH
 @given(swarms(), st.sampled_from(["stall", "freeze", "die", "join"]), st.floats(0.5, 5.0))
 def test_averaging_recovers_after_peer_stalls_freezes_dies_or_joins(options, fault, intervals):
@@ -76,6 +78,7 @@ def test_averaging_recovers_after_peer_stalls_freezes_dies_or_joins(options, fau
         assert share_averaged(rounds_since(peer, over_at)) >= 0.9, peer.rounds
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize("schedule", ["grid", "random"])
 def test_lost_peer_disturbs_only_its_own_group(schedule):
     def groups(victim):
@@ -94,6 +97,7 @@ def lasting_groups(simulation):
     return {peer.index: {frozenset(each.group) for each in peer.rounds[-3:]} for peer in simulation.living}
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize(
     ("num_peers", "num_left", "group_size"), [(64, 48, 8), (40, 24, 4), (24, 24, 16)], ids=["8 x 6", "3 axes", "6 x 4"]
 )

@@ -21,6 +21,7 @@ def count_proposal_packets(simulation, seconds):
     return sum(isinstance(each.message, Proposal) for each in packets)
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize(
     ("num_peers", "schedule", "stands"), [(4, "grid", True), (16, "grid", True), (8, "random", False)]
 )
@@ -60,6 +61,7 @@ def disturb(simulation, rng):
             simulation.after(rng.choice([0.05, 2.0]), lambda: setattr(simulation, "cut_off", ()))
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize("seeds", [range(4), pytest.param(range(4, 80), marks=pytest.mark.slow)], ids=["few", "many"])
 def test_members_agree_and_recover_whenever_faults_strike(seeds):
     for seed in seeds:

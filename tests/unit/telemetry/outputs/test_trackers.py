@@ -67,6 +67,7 @@ def senders():
     return [each for each in children if "trackers.sender" in " ".join(each.cmdline())]
 
 
+@pytest.mark.thorough
 def test_resumed_run_continues_its_entry_in_wandb(tmp_path, monkeypatch):
     monkeypatch.setenv("WANDB_CACHE_DIR", str(tmp_path / "cache"))
     stop_and_resume(tmp_path, "tracking.to=wandb")
@@ -82,6 +83,7 @@ def test_resumed_run_continues_its_entry_in_wandb(tmp_path, monkeypatch):
     assert files_with(PASSWORD, tmp_path) == []
 
 
+@pytest.mark.thorough
 def test_server_that_never_answers_costs_only_the_last_wait(tmp_path):
     with socket.create_server(("127.0.0.1", 0)) as server:
         server.settimeout(120.0)

@@ -56,6 +56,7 @@ def make_swarm(**options):
     return LocalSwarm(4, torch.randn(SIZE, generator=torch.Generator().manual_seed(1)), **options)
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize("disagreement", [0.0, 30.0])
 @pytest.mark.parametrize(
     "options",
@@ -73,6 +74,7 @@ def test_rounds_that_keep_the_mean_give_no_warning(options, disagreement):
     assert warnings == []
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize("is_faulty", [False, True])
 def test_gain_counts_as_a_part_of_the_local_steps(is_faulty, monkeypatch):
     swarm = make_swarm(compression="4bit", pace=Pace(4), average_second_moments=False)

@@ -250,6 +250,7 @@ def test_late_or_blocking_rounds_warn_with_config_key_to_change(gossip, rounds, 
 
 
 class TestWarningSensitivity:
+    @pytest.mark.thorough
     @given(num_pairs=st.integers(1, 6), first=st.integers(0, 4), every=st.integers(5, 9), cause=A_CAUSE)
     def test_one_failed_round_in_five_does_not_warn(self, num_pairs, first, every, cause):
         swarm = Watched(2 * num_pairs)
