@@ -130,6 +130,10 @@ def _find_or_assume_layout(root: Folder) -> ClassFolders:
             test = _match_classes(test, train)
         except DataError:
             raise doubt from None
+
+        for name in find_splits(train, TEST_WORDS):
+            if len(_contents(train[name][0]).keys() & train.keys()) > 1:  # it holds the classes, so it is none of them
+                raise
         folders = list_some([f"{each.relative_path}/" for each in _all_folders(train)])
         return ClassFolders(train, test, [f"assuming that the classes are {folders}. Check {doubt}"])
 

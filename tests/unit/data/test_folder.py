@@ -100,9 +100,8 @@ def test_wrong_root_names_the_layout(tmp_path, below, message):
         load(tmp_path / "a" / below)
 
 
-@pytest.mark.parametrize("folders", [("", "val"), ("cats/train", "dogs/train")])
-def test_split_is_never_learned_as_a_class(tmp_path, folders):
-    for each in folders:
+def test_split_is_never_learned_as_a_class(tmp_path):
+    for each in ("", "val"):
         write_folder(tmp_path / each, per_class=2)
     with pytest.raises(DataError, match=r"data\.train_split"):
         load(tmp_path)

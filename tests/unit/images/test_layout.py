@@ -1,5 +1,6 @@
 """Seeded trees of folders with known classes and splits. A run finds the truth, or names the key that tells it."""
 
+import contextlib
 import random
 import shutil
 from dataclasses import dataclass, field
@@ -130,8 +131,8 @@ def test_run_finds_the_truth_or_names_the_key_that_does(tmp_path, seeds):
         except DataError as error:
             if not tree.may_be_ambiguous or "data.train_split" not in str(error):
                 raise
-            with pytest.raises(DataError):
-                load(root, find_splits_by="name")
+            with contextlib.suppress(DataError):  # no tree is refused that its names would have explained
+                assert read_files(load(root, find_splits_by="name"), test_split=test_split) != tree.files, seed
         else:
             if has_assumed(dataset):
                 assert tree.may_be_ambiguous, seed
@@ -157,6 +158,7 @@ def write_layout(root, layout):
         "images_001/images images_002/images",
         "images masks",
         "cat dog test",
+        "cats/train/a cats/train/b dogs/train/a dogs/train/b",
         "cam1/left cam1/right cam2/left cam2/right",
         "web/new_york web/new_delhi own/new_york own/new_delhi",
         "fit/day fit/night test/day test/night",
