@@ -8,6 +8,7 @@ from tests.unit.swarm.codec.recipes import DECAY, LR, Recipe
 from tests.unit.swarm.codec.test_one_process import check, compare
 
 timm = pytest.importorskip("timm")
+pytest.importorskip("timm.optim")
 pytest.importorskip("transformers")
 
 

@@ -256,8 +256,8 @@ def test_failed_network_start_leaks_no_file_descriptors(monkeypatch):
     monkeypatch.setattr(network_client, "NetworkProcess", fail)
     gc.collect()  # closes files of earlier tests
     before = num_files()
-    for _ in range(5):
+    for _ in range(before):  # a leak then outweighs the files that threads of earlier tests may still close
         with pytest.raises(SwarmError):
             network_client.NetworkClient(parse({}), listen=ListenOptions(), initial_peers=[])
     gc.collect()
-    assert num_files() == before
+    assert num_files() <= before
