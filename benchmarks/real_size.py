@@ -19,7 +19,6 @@ Target: gossip takes at most 0.45 of DDP's seconds. The model comes from the Hug
 
 from __future__ import annotations
 
-import math
 import os
 import resource
 import statistics
@@ -49,6 +48,7 @@ NUM_TOKENS = 64  # of a sample. A rank trains on one in each step
 NUM_TEST_SAMPLES = 64
 LR = 5e-5
 MAX_RATIO = 0.45
+MODEL_MBIT = 82 * 32
 
 
 def wrap(network: nn.Module, *, method: str, power_sgd_rank: int) -> DistributedDataParallel:
@@ -143,10 +143,11 @@ def main() -> int:
     files = ["config.json", "tokenizer*.json", "vocab.json", "merges.txt", "model.safetensors"]
     folder = snapshot_download(MODEL, allow_patterns=files)
     arguments = {"folder": folder, "num_steps": options.steps, "power_sgd_rank": options.power_sgd_rank}
+    timeout_s = 600 + options.steps * (30 + 3 * MODEL_MBIT / options.mbit_per_s)  # several times what DDP needs
     results: dict[str, list[dict[str, float]]] = {method: [] for method in options.only}
     for method in options.only:
         ranks = run_machines(
-            measure, NUM_RANKS, mbit_per_s=options.mbit_per_s, timeout_s=math.inf, method=method, **arguments
+            measure, NUM_RANKS, mbit_per_s=options.mbit_per_s, timeout_s=timeout_s, method=method, **arguments
         )
         results[method] += ranks
         print(method, ranks, flush=True)

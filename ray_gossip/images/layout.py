@@ -2,7 +2,7 @@
 
 The structure says which folders can be classes: they are siblings, and none of them holds the classes again. Names only
 say which split is which. If a tree has two plausible readings, it is read by its names, with a notice. If that fails
-too, it is refused. In both cases, `data.train_split` decides.
+too, or makes a class of a test split, it is refused. In both cases, `data.train_split` decides.
 """
 
 from __future__ import annotations
