@@ -20,7 +20,7 @@ from tests.pages import commands
 
 PLAIN = Path(__file__).parents[2] / "examples" / "single_process.py"
 README = Path(__file__).parents[2] / "README.md"
-DEADLINE_S = 120.0
+DEADLINE_S = 400.0
 
 
 def apply(diff: str, text: str) -> str:

@@ -24,7 +24,7 @@ from ray_gossip.errors import ConfigError, to_masked_printable_line
 from ray_gossip.tuning.settings import SweepConfig
 
 EXAMPLES = int(os.environ.get("BAD_INPUT_EXAMPLES", "40"))
-MAX_CPU_S = 4.0  # excludes the first command, which imports Ray
+MAX_CPU_S = 20.0  # catches a blow-up: a slow processor needs about 5 s to check the largest valid grid
 CONFIGS = Path(__file__).parents[3] / "configs"
 
 fuzz = settings(

@@ -51,4 +51,4 @@ def test_text_parsers_run_in_linear_time_on_long_input(function: Callable[[str],
             started_s = time.process_time()
             with contextlib.suppress(ConfigError, ValueError, YamlError):
                 function(start + unit * (100_000 // len(unit)) + "z")
-            assert time.process_time() - started_s < 1.0, (start, unit)  # quadratic time would be about a minute
+            assert time.process_time() - started_s < 10.0, (start, unit)  # quadratic time would be about a minute

@@ -40,6 +40,7 @@ def test_meter_measures_resource_usage_of_process_and_children(tmp_path):
             network_pid=lambda: NOBODY, place=str(tmp_path / "later"), device_bytes=lambda: 7, clock=lambda: now[0]
         )
         (found,) = meter.measure_if_due(peer_index=3, local_step=5)
+        assert found.open_files == pytest.approx(len(list(Path("/proc/self/fd").iterdir())), abs=3)
         assert meter.measure_if_due(peer_index=3, local_step=6) == []
         (as_network,) = UsageMeter(network_pid=lambda: helper.pid, place="s3://a/b", device_bytes=None).measure_if_due(
             peer_index=3, local_step=5
@@ -56,7 +57,6 @@ def test_meter_measures_resource_usage_of_process_and_children(tmp_path):
     assert 0.2 * rss < found.trainer_bytes <= 1.1 * rss
     assert found.disk_free_bytes == pytest.approx(psutil.disk_usage(str(tmp_path)).free, rel=0.05)
     assert (as_network.disk_free_bytes, as_network.device_bytes, found.device_bytes) == (None, None, 7)
-    assert found.open_files == pytest.approx(len(list(Path("/proc/self/fd").iterdir())), abs=3)
 
 
 def test_available_memory_respects_container_limit(tmp_path, monkeypatch):

@@ -2,9 +2,9 @@
 
 import math
 import random
-import time
 from collections import Counter
 from pathlib import Path
+from unittest import mock
 
 import pytest
 
@@ -12,7 +12,7 @@ from ray_gossip import config as configs
 from ray_gossip.errors import ConfigError
 from ray_gossip.tuning import sweep as sweeps
 from ray_gossip.tuning.points import is_spared
-from ray_gossip.tuning.space import Choice, Range
+from ray_gossip.tuning.space import MAX_POINTS, Choice, Range
 
 CONFIGS = Path(__file__).parents[3] / "configs"
 LOOP = "train.loop=mine:train_loop"
@@ -116,10 +116,12 @@ def test_pbt_accepts_gossip_lr_and_batch_size_keys():
     ids=["too many", "none is a config"],
 )
 def test_oversized_or_invalid_grid_is_rejected_quickly(words):
-    started = time.process_time()  # CPU time, because the machine may be busy
-    with pytest.raises(ConfigError, match=r"^space: "):
+    with (
+        mock.patch.object(configs.Config, "model_validate", wraps=configs.Config.model_validate) as validate,
+        pytest.raises(ConfigError, match=r"^space: "),
+    ):
         points(*words)
-    assert time.process_time() - started < 5.0
+    assert 0 < validate.call_count < 3 * MAX_POINTS  # each takes about a millisecond
 
 
 def test_sampled_points_are_within_space_and_reproducible_by_seed():
