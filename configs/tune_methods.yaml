@@ -1,9 +1,10 @@
 # ray-gossip tune configs/tune_methods.yaml
 #
-# Which method reaches a target soonest, on which network? Four peers train on handwritten digits over three emulated
+# Which method reaches a target soonest, on which network? Four peers train on handwritten digits over two emulated
 # links, with gossip, averaged gradients, Local SGD, DiLoCo and DDP. It needs no GPU and no download.
 # docs/methods.md has more methods.
-# The model has only 96 kB, so the links are slow to match. The 30 trials take about ten minutes on two cores.
+# The model has only 96 kB, so the slow link is slow to match. The 20 trials take under ten minutes on two cores.
+# That is a first try: for times that mean something, each peer needs a core, as in tune_methods_gpt.yaml.
 #
 # More seeds, or each method's own best learning rate, without repeating a trial:
 #   ray-gossip tune --resume --run-dir DIR tune.seeds=5 'space.optimizer.lr.grid=[0.002, 0.005, 0.01]'
@@ -16,7 +17,7 @@ train:
   local_steps: 80
   eval_every: 10  # a multiple of the intervals, so that Local SGD and DiLoCo are scored just after a round
 space:
-  emulate.mbit_per_s: {grid: [2, 20, 1000]}
+  emulate.mbit_per_s: {grid: [2, 1000]}
 tune:
   variants:
     gossip: {}

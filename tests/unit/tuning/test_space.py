@@ -238,7 +238,7 @@ def test_baseline_trials_come_first_and_use_base_values():
 
 @pytest.mark.thorough
 @pytest.mark.parametrize(
-    "name", ["tune_digits.yaml", "tune_cifar10.yaml", "tune_methods.yaml", "tune_methods_cifar10.yaml"]
+    "name", ["tune_digits.yaml", "tune_cifar10.yaml", *sorted(path.name for path in CONFIGS.glob("tune_methods*.yaml"))]
 )
 def test_example_sweeps_are_valid_and_survive_save_and_load(name, tmp_path):
     shipped = sweeps.load(CONFIGS / name, ())
