@@ -1,7 +1,7 @@
 # ray-gossip data prepare configs/cifar10_cpu.yaml data.download=true   # once: 170 MB
 # ray-gossip train configs/cifar10_cpu.yaml
 #
-# Eight peers train a small ResNet on CIFAR-10, on a machine without a GPU. docs/images.md has its accuracy.
+# Eight peers train a small ResNet on CIFAR-10, on a machine without a GPU.
 swarm:
   num_peers: 8
   cpus_per_peer: 0.25
