@@ -116,8 +116,9 @@ def test_pbt_accepts_gossip_lr_and_batch_size_keys():
     ids=["too many", "none is a config"],
 )
 def test_oversized_or_invalid_grid_is_rejected_quickly(words):
+    validate = mock.Mock(wraps=configs.Config.model_validate.__func__)
     with (
-        mock.patch.object(configs.Config, "model_validate", wraps=configs.Config.model_validate) as validate,
+        mock.patch.object(configs.Config, "model_validate", classmethod(validate)),
         pytest.raises(ConfigError, match=r"^space: "),
     ):
         points(*words)
