@@ -3,7 +3,8 @@
     start = d x_before                    d: what the decoupled weight decay leaves, which the gain must not enlarge
     x = start + f (x_after - start)
 
-The copy `start` lives only during the optimizer's step, when the activations are free.
+On a GPU, the copy `start` lives only during the optimizer's step, when the activations are free. On the CPU, its memory
+is kept: torch caches none there, and the page faults of new memory take several times as long as the copy.
 """
 
 from __future__ import annotations
@@ -25,7 +26,7 @@ from ray_gossip.state.tensors.device import is_capturing_graph, tensor_buckets_f
 from ray_gossip.state.tensors.flat_tensors import FlatTensors
 from ray_gossip.state.tensors.host_link import OutOfMemoryError
 from ray_gossip.state.tensors.model_state import ModelState
-from ray_gossip.state.tensors.tensor_memory import local_tensor
+from ray_gossip.state.tensors.tensor_memory import is_plain, local_tensor
 
 _BUCKET_SIZE = 2**25  # values that are converted to float32 at once
 _HAS_LERP_WITH_LIST = hasattr(torch.ops.aten._foreach_lerp_, "ScalarList")  # torch 2.4 lacks it
@@ -72,6 +73,7 @@ class StepGain:
         self._parameters: list[Tensor] = []
         self._positions: dict[int, int] = {}
         self._copies: dict[int, list[_Copy]] = {}  # by the id of an optimizer that is in its step
+        self._cpu_buffers: dict[int, Tensor] = {}  # by position
         self._num_steps = Counter[Optimizer]()  # in this local step
 
     @property
@@ -117,7 +119,7 @@ class StepGain:
                     decay = decay**num_listings
                 # Other steps round the decay by itself, as this copy does. A fused one rounds it with the update.
                 is_decayed = alike[0].itemsize >= 4 or not (options.get("fused") or rule.rounds_once)
-                starts = self._copy([*map(local_tensor, alike)], decay if is_decayed else 1.0)
+                starts = self._copy(alike, decay if is_decayed else 1.0)
                 for parameter, start in zip(alike, starts, strict=True):
                     position = positions[id(parameter)]
                     copies.append(_Copy(position, parameter, start, group, options, rule, decay, is_decayed))
@@ -165,16 +167,27 @@ class StepGain:
             self._positions = {id(each): position for position, each in enumerate(self._parameters)}
         return self._positions
 
-    def _copy(self, tensors: list[Tensor], decay: float | Tensor) -> Sequence[Tensor]:
+    def _copy(self, parameters: list[Tensor], decay: float | Tensor) -> Sequence[Tensor]:
         assert self.gains is not None
+        tensors = [*map(local_tensor, parameters)]
         if isinstance(decay, Tensor):
             decay = decay.to(tensors[0].device)
+        if tensors[0].is_cpu and all(map(is_plain, tensors)) and not torch.is_inference_mode_enabled():
+            return [torch.mul(local_tensor(each), decay, out=self._cpu_buffer(each)) for each in parameters]
+
         if not (self.is_on_host or self.gains.is_on_host):
             try:
                 return torch._foreach_mul(tensors, decay)
             except OutOfMemoryError:
                 self.has_run_out_of_memory = True
         return [torch._foreach_mul([each], decay)[0].cpu() for each in tensors]
+
+    def _cpu_buffer(self, parameter: Tensor) -> Tensor:
+        position, tensor = self._positions[id(parameter)], local_tensor(parameter)
+        buffer = self._cpu_buffers.get(position)
+        if buffer is None or (buffer.shape, buffer.dtype) != (tensor.shape, tensor.dtype):
+            buffer = self._cpu_buffers[position] = torch.empty_like(tensor)
+        return buffer
 
     def _add_parameters_to_copies(self, optimizer: Optimizer, *, sign: int) -> None:
         for bucket in _split_into_buckets(self._copies.get(id(optimizer), [])):

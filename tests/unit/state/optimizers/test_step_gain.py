@@ -50,6 +50,24 @@ def test_gain_equals_a_higher_rate_with_the_same_decay(options, has_closure):
     assert trained.unused.tolist() == [1, 1, 1]
 
 
+def test_later_steps_on_the_cpu_allocate_no_copy():
+    trained = Trained(fused=True)
+    for _ in range(3):
+        trained.step()
+    trained.state.step_gain.begin_local_step(trained.gains)
+    with torch.autograd.profiler.profile(profile_memory=True) as profile:
+        trained.optimizer.step()
+    assert "aten::_foreach_lerp_" in {each.name for each in profile.function_events}
+    assert max(each.self_cpu_memory_usage for each in profile.function_events) < trained.weights.nbytes
+
+
+def test_gain_works_after_a_step_in_inference_mode():
+    trained, expected = Trained(), with_higher_rate()
+    with torch.inference_mode():
+        torch.testing.assert_close(trained.step(), expected.step())
+    torch.testing.assert_close(trained.step(), expected.step())
+
+
 def test_gain_without_lerp_of_a_list(monkeypatch):
     monkeypatch.setattr(step_gain, "_HAS_LERP_WITH_LIST", False)
     torch.testing.assert_close(Trained().step(), with_higher_rate().step())
