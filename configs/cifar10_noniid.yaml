@@ -11,7 +11,7 @@ swarm:
   cpus_per_peer: 2
   gpus_per_peer: 1
 gossip:
-  average: gradients  # on such data, gossip on weights loses several points of accuracy
+  average: gradients  # on such data, gossip on weights learns less
 data:
   name: cifar10
   root: ~/data

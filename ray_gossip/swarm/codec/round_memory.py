@@ -29,7 +29,7 @@ def workspace_bytes(state_bytes: float) -> int:
 
 
 def gain_memory_bytes(gossip: GossipConfig, state_bytes: float, *, has_adam: bool) -> int:
-    """Returns the size of the copy that lives during a step of Adam, or of another optimizer that gets a gain."""
+    """Returns the size of the copy for a step of Adam, or of another optimizer that gets a gain."""
     return int(state_bytes) if has_adam and gossip.has_gain else 0
 
 

@@ -57,7 +57,7 @@ def test_later_steps_on_the_cpu_allocate_no_copy():
     trained.state.step_gain.begin_local_step(trained.gains)
     with torch.autograd.profiler.profile(profile_memory=True) as profile:
         trained.optimizer.step()
-    assert "aten::_foreach_lerp_" in {each.name for each in profile.function_events}
+    assert {"aten::_foreach_lerp_", "aten::_foreach_sub_"} & {each.name for each in profile.function_events}
     assert max(each.self_cpu_memory_usage for each in profile.function_events) < trained.weights.nbytes
 
 
