@@ -13,7 +13,7 @@ Seconds and bytes count from the first step to the final model. The forward pass
 time shows whether the machine was equally fast. Name methods repeatedly to alternate them.
 Target: gossip takes at most 0.45 of DDP's seconds. The model comes from the Hugging Face hub.
 
-    python benchmarks/real_size.py                                      about 45 minutes on two cores
+    python benchmarks/real_size.py                                      about an hour on two cores
     python benchmarks/real_size.py --steps 20 --only DDP gossip DDP gossip
 """
 
