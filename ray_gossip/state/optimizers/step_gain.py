@@ -172,6 +172,8 @@ class StepGain:
         tensors = [*map(local_tensor, parameters)]
         if isinstance(decay, Tensor):
             decay = decay.to(tensors[0].device)
+
+        # A buffer that is created in inference mode cannot be written outside it.
         if tensors[0].is_cpu and all(map(is_plain, tensors)) and not torch.is_inference_mode_enabled():
             return [torch.mul(local_tensor(each), decay, out=self._cpu_buffer(each)) for each in parameters]
 
