@@ -164,7 +164,7 @@ def random_faults(num_peers: int, *, minutes: float, rate: float, step_s: float,
         if figures[name] < least:
             failures.append(f"{name} {figures[name]:.3f} is below {least}")
     for name, most in (("back_median_s", MAX_MEDIAN_S), ("back_p90_s", MAX_P90_S)):
-        if figures[name] > most:
+        if figures[name] is not None and figures[name] > most:
             failures.append(f"{name} {figures[name]:.1f} is above {most:g}")
     if figures["loss"] > figures["loss_quiet"] + spread:
         failures.append(
@@ -195,15 +195,22 @@ def by_size(sizes: Sequence[int], *, steps: int, step_s: float, seed: int) -> in
         outcome = run(num_peers, *words, minutes=minutes, step_s=step_s)
         recovery = outcome.summary["recovery"]
         per_kill = recovery["rounds_lost"] / max(1, recovery["faults"])
-        rows.append([num_peers, recovery["faults"], recovery["back"], per_kill, recovery["most_rounds_lost"]])
+        rows.append(
+            {
+                "peers": num_peers,
+                "kills": recovery["faults"],
+                **{key: recovery[key] for key in ("back", "back_median_s", "back_p90_s")},
+                "lost_per_kill": per_kill,
+                "most_lost": recovery["most_rounds_lost"],
+            }
+        )
         if recovery["most_rounds_lost"] > GROUP_SIZE - 1:
             failures.append(f"{num_peers} peers: one kill cost the others {recovery['most_rounds_lost']} rounds")
         if outcome.leaked or recovery["back"] < recovery["faults"]:
             failures.append(f"{num_peers} peers: {recovery['back']} recovered, still running: {outcome.leaked}")
-    header = ["peers", "kills", "recovered", "mean", "max"]
-    print_table("rounds that other peers lose per kill", header, rows)
-    figures = [dict(zip(("peers", "kills", "back", "lost_per_kill", "most_lost"), row, strict=True)) for row in rows]
-    return conclude({"group_size": GROUP_SIZE, "steps": steps, "sizes": figures}, failures)
+    header = ["peers", "kills", "recovered", "median s", "p90 s", "mean lost", "most lost"]
+    print_table("recovery, and the rounds that other peers lose per kill", header, [[*row.values()] for row in rows])
+    return conclude({"group_size": GROUP_SIZE, "steps": steps, "sizes": rows}, failures)
 
 
 def main() -> int:

@@ -1,8 +1,8 @@
 """Checks that a fine-tuning with small updates keeps its progress at each width of quantized rounds.
 
 Three peers train the last block of distilbert/distilgpt2 (7 million parameters) on a text, with Adam at 5e-6. The
-outputs of the blocks before it are computed once, and the head predicts only the tokens of that text. Rounds
-take the plain mean, as those without compression do. The loss is that of the final model on the last tenth of the text.
+outputs of the blocks before it are computed once, and the head predicts only the tokens of that text. Each step
+waits for a round, which takes the plain mean. The loss is that of the final model on the last tenth of the text.
 The model comes from the Hugging Face hub.
 
     python benchmarks/fine_tuning.py input.txt                  about 15 minutes on two cores
@@ -103,7 +103,7 @@ def run(folder: Path, dtype: str, bits: int | None) -> tuple[dict[str, Tensor], 
     run_dir = folder / f"{dtype}-{bits}"
     arguments = json.dumps({"task": str(folder / "task.pt"), "dtype": dtype})
     words = ["train.loop=fine_tuning:train_loop", f"train.loop_args={arguments}", f"swarm.num_peers={NUM_PEERS}"]
-    words += ["gossip.rescale=false", "gossip.average_second_moments=false"]
+    words += ["gossip.steps=1", "gossip.delay=0", "gossip.rescale=false", "gossip.average_second_moments=false"]
     words += [f"gossip.compression={f'{bits}bit' if bits else 'none'}", "--run-dir", str(run_dir)]
     environment = {**ProcessTag().environment(), "OMP_NUM_THREADS": "1"}
     ended = subprocess.run(

@@ -106,10 +106,13 @@ def train_gossip(method: str, arguments: list[str], folder: Path) -> Row:
         "default": [],
         "killed": [f"faults.plan=[{{kind: kill, peer: 1, at_round: {count_steps(config, dataset) // 2}}}]"],
         "gossip": ["gossip.group_size=4", "faults.plan=[{kind: slow, peer: 1, at_round: 0, for_s: 86400}]"],
-        "late": ["gossip.steps=1", "gossip.overlap=true", "gossip.compression=2bit"],
+        "late": ["gossip.steps=1", "gossip.delay=1", "gossip.compression=2bit"],
     }[method]
     command = [sys.executable, "-m", "ray_gossip", "train", *arguments, *overrides, "--run-dir", str(folder), "--json"]
     summary = json.loads(subprocess.run(command, check=True, stdout=subprocess.PIPE).stdout.splitlines()[-1])
+    if method == "killed" and not summary["peers_lost"]:
+        raise SystemExit("error: the run had too few rounds to reach the kill: add gossip.steps=1")
+
     events = map(json.loads, (folder / "events.jsonl").read_text().splitlines())
     rounds = [each for each in events if each.get("outcome") == "averaged" and each.get("interval_steps")]
     return {

@@ -296,6 +296,8 @@ def main() -> int:
     parser.add_argument("--baseline", type=Path, metavar="FOLDER")
     parser.add_argument("--on-cpu", action="store_true", help="for sharded")
     options = parser.parse_args()
+    if unknown := set(options.parts) - set(PARTS):
+        parser.error(f"{min(unknown)} is no part: choose from {', '.join(PARTS)}")
     if why := cuda_runtime.why_not():
         parser.error(f"the stand-in for the CUDA runtime cannot run: {why}")
     ours = {"environment": os.environ if options.on_cpu else cuda_runtime.environment()}

@@ -17,6 +17,7 @@ import sys
 import time
 
 import torch
+from support.links import Link, why_not
 from support.machines import run_machines
 from support.processes import RAY_GOSSIP
 from support.report import conclude, make_parser, print_table
@@ -69,6 +70,9 @@ def main() -> int:
     parser.add_argument("--links", type=float, nargs="+", default=[10, 100, 1000], help="Mbit/s")
     parser.add_argument("--seconds", type=float, default=12.0, help="to settle, and again to measure")
     options = parser.parse_args()
+    if problem := why_not(Link(options.links[0])):
+        parser.error(problem)
+
     cases, failures = [], []
     for millions in options.millions:
         for link in options.links:

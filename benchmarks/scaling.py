@@ -111,6 +111,8 @@ def measure(swarm: Swarm, num_peers: int, seconds: float, num_kills: int) -> dic
     num_averaged, num_due = swarm.rounds_between(begin, time.time(), [pid for pid in pids if pid not in victims])
     found["rounds_after_kill"] = num_due
     found["lost_after_kill"] = num_due - num_averaged
+    # Peers with equal steps could avoid all losses by waiting.
+    found["speed_after_kill"] = num_due * INTERVAL_STEPS * STEP_S / AFTER_KILL_S / (num_peers - len(victims))
 
     (swarm.folder / "stop").touch()
     swarm.driver.wait(WAIT_S)

@@ -27,6 +27,7 @@ from typing import Any
 
 import psutil
 import torch
+from support.links import Link, why_not
 from support.machines import run_machines
 from support.processes import cpu_seconds, network_processes
 from support.report import conclude, make_parser, print_table
@@ -108,6 +109,9 @@ def main() -> int:
     parser.add_argument("--links", type=float, nargs="*", default=[0], help="Mbit/s; 0 means no limit")
     parser.add_argument("--baseline", type=Path, metavar="FOLDER")
     options = parser.parse_args()
+    if any(options.links) and (problem := why_not(Link(max(options.links)))):
+        parser.error(problem)
+
     from ray_gossip.swarm.codec.kernel_cache import CACHE  # a baseline's peers import this file too
 
     CACHE.wait()
