@@ -1,7 +1,7 @@
 # ray-gossip tune configs/tune_groups.yaml data.args.path=input.txt
 #
 # Eight peers train a small GPT on your text, with three group sizes and two values of alpha. All other gossip settings
-# are the defaults. It needs no GPU. docs/groups.md has a result.
+# are the defaults. It needs no GPU. docs/groups.md explains the keys.
 swarm:
   num_peers: 8
   cpus_per_peer: 0.25

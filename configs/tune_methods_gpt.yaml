@@ -2,7 +2,7 @@
 #
 # The sweep in the README's picture. Two peers train a GPT of 470,000 parameters on Python's manual, over three emulated
 # links. Each method tries three learning rates on each link, and its best one gets three seeds.
-# It needs no GPU, no download and no root. Its 80 or so trials take about 45 minutes on two cores.
+# It needs no GPU, no download and no root. It runs about 80 trials.
 # Keep the machine idle, because the result is a time.
 swarm:
   num_peers: 2  # each needs a core of its own
