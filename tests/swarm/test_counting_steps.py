@@ -33,7 +33,7 @@ def test_torch_compile_does_not_trace_ray_gossip_code(passes_optimizer):
     traced = {Path(code().co_filename) for code in torch._dynamo.convert_frame.input_codes.seen if code()}
     assert Path(__file__) in traced
     ours = {path.name for path in traced if path.is_relative_to(Path(ray_gossip.__file__).parent)}
-    assert ours <= {"optimizer.py"}  # wraps torch's steps if an earlier test has built the built-in loop's optimizer
+    assert ours <= {"eager.py"}  # wraps torch's steps if an earlier test has built the built-in loop's optimizer
 
 
 def test_peer_warns_during_training_and_on_leave_if_no_steps_counted(capsys, monkeypatch):
