@@ -108,11 +108,17 @@ def count_events(folder: Path, pattern: str) -> int:
     return sum(len(re.findall(pattern, log.read_text())) for log in folder.rglob("events.jsonl"))
 
 
+def serves_tensorboard(shell: Shell) -> bool:
+    """TensorBoard prints its address before it handles Ctrl-C, so this waits for an answer."""
+    found = re.search(r"TensorBoard \S+ at (http://localhost:\d+/)", shell.output())
+    return found is not None and "version" in get(f"{found[1]}data/environment")
+
+
 def interrupt_once_it_works(line: str, folder: Path, environment: Mapping[str, str]) -> None:
     num_rounds = count_events(folder, '"SwarmRound"')
     with start([*_SHELL, line], folder, environment) as shell:
         wait_for(
-            lambda: "TensorBoard" in shell.output() or count_events(folder, '"SwarmRound"') > num_rounds,
+            lambda: serves_tensorboard(shell) or count_events(folder, '"SwarmRound"') > num_rounds,
             within_s=RUN_S,
             what=lambda: f"{line}: {shell.output()}",
         )
