@@ -111,7 +111,7 @@ def _faults(home: Path) -> Iterator[str]:
         mount -t tmpfs tmpfs {home}/runs
         mount --bind {other} {metadata}
         mount --bind {changed} {source}
-        export PYTHONPATH={home}/late
+        export PYTHONPATH={home}/late:{ROOT}
         OPTIONS='--num-gpus={GPUS + 2} --plasma-directory={home}'
     """
     daemon = Path(hivemind.__file__).parent / "hivemind_cli" / "p2pd"
