@@ -50,9 +50,13 @@ def run_after_death(simulation, victim):
     victim.die()
     died_at = simulation.now
     before = {peer: {frozenset(each.group) - {victim.index} for each in peer.rounds[-4:]} for peer in simulation.living}
+    groupmates = {index for each in victim.rounds[-4:] for index in each.group}
     simulation.run(50)
     for peer, groups in before.items():
-        assert {frozenset(each.group) - {victim.index} for each in rounds_since(peer, died_at)} == groups
+        rounds = rounds_since(peer, died_at)
+        if peer.index in groupmates and rounds[0].outcome == "alone":  # it died while their group was forming
+            rounds = rounds[1:]
+        assert {frozenset(each.group) - {victim.index} for each in rounds} == groups
 
 
 @pytest.mark.thorough
