@@ -12,9 +12,13 @@ jobs:
   test-slow:
     runs-on: ubuntu-latest
     timeout-minutes: 300
+    strategy:
+      fail-fast: false
+      matrix:
+        tier: [unit, swarm, job] # together, all of `make test-slow`
     steps:
       - uses: actions/checkout@v4
-      - run: make test-slow
+      - run: make ${{ matrix.tier }} WHICH=slow WORKERS=2
 
   # These tests need root for their namespaces, so the job above skips them.
   slurm:
