@@ -46,7 +46,7 @@ def test_resumed_custom_loop_matches_uninterrupted_run_bitwise(ray: str, tmp_pat
         run.wait_for("Progress", count=len(run.events("Progress")) + 1)  # long before its end
         run.press_ctrl_c()
         assert run.finish().code == 130, run
-    stopped_at = max(record["local_step"] for record in run.events("Saved"))
+    stopped_at = run.events("Saved")[-1]["local_step"]  # the kill may have left a later checkpoint incomplete
     with Run(tmp_path / "run", *paced, "--resume", address=ray) as run:
         assert run.finish().code == 0, run
     began_at = [started["local_step"] for started in run.events("PeerStarted") if started["num_parameters"]]
