@@ -16,6 +16,7 @@ from ray_gossip.swarm.codec.round_result import FinalResult
 from ray_gossip.swarm.protocol.members import Roster
 from ray_gossip.system.screen import failsafe_stream
 from ray_gossip.telemetry import Observer, format_peers
+from ray_gossip.telemetry.warnings.advice import advice_for_final_round
 
 _FIRST_ROUNDS, _SAMPLE_S = 32, 1.0  # the detectors see the first 32 rounds, then one complete round a second
 _LONE_ROUNDS = 5
@@ -112,7 +113,8 @@ def _final_round_warnings(final: FinalResult, *, has_met: bool, how_to_meet: str
         return ["no other peer was left at the end, so the model is this peer's own", *silent]
     cause = f" ({final.cause})" if final.cause else ""
     model = "the mean of the remaining peers" if final.has_mean else "this peer's own"
+    fix = advice_for_final_round([final.causes])
     return [
-        f"no agreement in the end: the final round was {final.outcome}{cause}; the model is {model}",
+        f"no agreement in the end: the final round was {final.outcome}{cause}; the model is {model}; {fix}",
         *silent,
     ]

@@ -286,6 +286,15 @@ def start_averaging_pair(start: Start):
 
 
 @pytest.mark.slow
+def test_peer_that_ends_alone_is_told_to_wait_longer(start: Start) -> None:
+    first, _ = start_averaging_pair(start)
+    first.call(Loop.stop)
+    outcome, told = first.call(Loop.leave_and_tell)
+    assert outcome == "alone"
+    assert re.search(r"did not come within \d(\.\d)? s\); the model is this peer's own; raise swarm.final_s", told)
+
+
+@pytest.mark.slow
 def test_surviving_peer_reports_lost_peer_after_final_round(start: Start) -> None:
     first, second = start_averaging_pair(start)
     second.process.kill()

@@ -263,7 +263,7 @@ class FinalAverage:
             elif member.left and (member.mean != own.mean or own.mean == self._own_model):
                 causes[member.peer_index] = Cause(Code.HAS_LEFT)
             elif member.mean is None:
-                causes[member.peer_index] = Cause(Code.TOO_LATE, f"{self._wait_s:g}")
+                causes[member.peer_index] = Cause(Code.TOO_LATE, f"{round(self._wait_s, 1):g}")
             elif member.mean != own.mean:
                 causes[member.peer_index] = Cause(Code.SILENT)
             else:
