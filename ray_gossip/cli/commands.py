@@ -129,7 +129,12 @@ def handle_tune(options: Namespace, stop: GracefulStop) -> int:
     _check_run_dir_outlives_ray_job(place)
     # A job that is retried repeats its command, so --resume with a config also starts a sweep.
     resume = options.resume and not (options.config and place is not None and sweeps.holds_sweep(place) is False)
-    sweep = load_resumed_sweep(place, file, overrides) if resume else sweeps.load(file, overrides)
+    try:
+        sweep = load_resumed_sweep(place, file, overrides) if resume else sweeps.load(file, overrides)
+    except ConfigError as error:
+        if options.resume and not resume and file is None:  # the folder may be mistyped
+            raise ConfigError(f"--run-dir {place} holds no sweep to resume, and none can start: {error}") from None
+        raise
     extend_module_path(sweep.base.module_path)
     stop.exit_timeout_s = _SWEEP_STOP_S
     set_default_env_vars(RAY | TUNE)

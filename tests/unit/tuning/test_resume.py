@@ -2,6 +2,7 @@
 
 import pytest
 
+from ray_gossip import cli
 from ray_gossip.errors import ConfigError
 from ray_gossip.tuning import sweep as sweeps
 from ray_gossip.tuning.report import build_report
@@ -108,3 +109,8 @@ def test_ddp_of_an_earlier_version_has_no_seconds_but_has_not_missed_the_target(
 def test_larger_sweep_keeps_its_scheduler(tmp_path):
     sweep = sweeps.load(None, ["space.optimizer.lr.uniform=[0.1, 0.2]", "tune.num_samples=2"])
     assert resume(tmp_path, sweep, "tune.num_samples=30").settings.tune.scheduler == "none"
+
+
+def test_resume_of_mistyped_folder_names_it(tmp_path, capsys) -> None:
+    assert cli.main(["tune", "--resume", "--run-dir", str(tmp_path / "typo"), "tune.seeds=5"]) == 2
+    assert "typo holds no sweep to resume" in capsys.readouterr().err
