@@ -4,6 +4,9 @@
 # links. Each method tries three learning rates on each link, and its best one gets three seeds.
 # It needs no GPU, no download and no root. It runs about 80 trials.
 # Keep the machine idle, because the result is a time.
+#
+# For your own text, add data.name=text data.args.path=FILE, and choose another tune.target_loss.
+# Otherwise, a copy of this file needs python_manual.py beside it.
 swarm:
   num_peers: 2  # each needs a core of its own
 data:

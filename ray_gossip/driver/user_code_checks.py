@@ -223,7 +223,7 @@ def _find_spec(label: str, module_name: str, path: list[str] | None) -> ModuleSp
     for finder in sys.meta_path:
         if hasattr(finder, "find_spec") and (spec := finder.find_spec(module_name, path)) is not None:
             return spec
-    raise ConfigError(f"{label}: there is no module {module_name}; {_SEARCH_PATH}")
+    raise ConfigError(f"{label}: there is no module {module_name}; {_SEARCH_PATH}; set module_path to its folder")
 
 
 def _parse_module(label: str, module: ModuleSpec) -> ast.Module:
