@@ -11,7 +11,8 @@ models have a transformer's tensors, and train with AdamW. So the figures leave 
     sharded   two peers of two ranks with 100 million parameters. Targets: no parameter passes through gloo, the host
               holds at most 8 bytes for each, and the ranks pause for at most a third of the baseline's time.
     memory    two peers with 1.3 billion parameters and default settings; it needs 23 GB. Targets: rounds add to the
-              device's peak what they demand, within a quarter; no step waits for the device; one context.
+              device's peak at most what they demand, and at least three quarters of that without the gain's copy,
+              which may fit into freed memory; no step waits for the device; one context.
 
     python benchmarks/large_models.py --baseline FOLDER      which holds another version of the package
     python benchmarks/large_models.py sharded --on-cpu       with real arithmetic, and without the targets
@@ -279,7 +280,9 @@ def compare_sharded(versions: dict[str, Any], millions: float, device: str, fail
 
 def check_memory(options: dict[str, Any], millions: float, failures: list[str]) -> dict[str, Any]:
     found: dict[str, Any] = run_machines(measure_memory, 2, **options, millions=millions)[0]
-    if abs(found["added_gb"] / found["demanded_gb"] - 1) > 0.25 or found["waits"] or found["contexts"] != 1:
+    copy_gb = 4 * millions / 1000
+    is_predicted = 0.75 * (found["demanded_gb"] - copy_gb) <= found["added_gb"] <= found["demanded_gb"]
+    if not is_predicted or found["waits"] or found["contexts"] != 1:
         failures.append(f"the device: {found}")
     print_table(
         f"the device of a peer with {millions:g} million parameters",
