@@ -195,7 +195,7 @@ def measure_memory(millions: float) -> dict[str, Any]:
             step()
             reports += peer.step()
     client: Any = peer.runtime.swarm_client
-    counts, engine = cuda_runtime.read_counts().since(before), client.gossip_engine
+    counts, engine = cuda_runtime.read_counts().since(before), client.engine
     demanded = engine.exchange.memory_check.needed_bytes
     peer.leave(agree=False)
     added = torch.cuda.max_memory_allocated() - training_bytes

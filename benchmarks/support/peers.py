@@ -15,7 +15,6 @@ import torch
 
 from ray_gossip.config import Config
 from ray_gossip.events.records import RoundReport
-from ray_gossip.loop.engine_interface import Engine
 from ray_gossip.state.training_state import StateShape, TrainingState
 from ray_gossip.swarm.access.identity import ListenOptions, PeerSlot, SwarmSettings
 from ray_gossip.swarm.gossip.engine import GossipEngine
@@ -31,7 +30,7 @@ WAIT_S = 300.0  # for the answer of a peer, beyond the time for which it trains
 class Phase:
     """What one peer did in one call of `Peer.train`."""
 
-    step_s: tuple[float, ...]  # of each local step, including `Engine.after_step`
+    step_s: tuple[float, ...]  # of each local step, including `PeerEngine.after_step`
     reports: tuple[RoundReport, ...]
     notices: tuple[str, ...]
 
@@ -83,8 +82,8 @@ class Peer:
             config, listen=listen or ListenOptions(), initial_peers=self.initial_peers, place=place
         )
         self.network.open(StateShape(size=size, num_parameters=size), node=node, data="benchmark")
-        engine = GossipEngine(config, self.network)
-        self.engine: Engine = HivemindEngine(config, engine) if config.engine == "hivemind" else engine
+
+        self.engine = (HivemindEngine if config.engine == "hivemind" else GossipEngine)(config, self.network)
         self.engine.attach(state)
 
     def multiaddrs(self) -> list[str]:

@@ -106,12 +106,10 @@ def enter_session_swarm(
         else:
             client.set_share("fixed" if is_initial else "open", is_starting=not is_late)
         if is_late:
-            saved.restore_averaging_state(client.gossip_engine)
+            saved.restore_averaging_state(client.engine)
             peer.local_step = client.engine.join_running_swarm(own_step=saved.local_step if is_current else None)
         else:
-            peer.local_step = start_swarm(
-                client.gossip_engine, saved, num_initial_peers=session.num_initial_peers, wrapper=client.engine
-            )
+            peer.local_step = start_swarm(client.engine, saved, num_initial_peers=session.num_initial_peers)
         # Only the built-in loop's initial peers had their model when the driver asked for this record.
         if session.config.train.loop is not None or session.identity.slot.incarnation or not session.is_supervised:
             session.queue_records(session.peer_started_record())

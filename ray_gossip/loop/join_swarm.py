@@ -265,8 +265,9 @@ def _start_or_join_swarm(
     client: SwarmClient, *, saved: LoopCheckpointState, founders: int, has_dialed_swarm: bool
 ) -> int:
     """Returns the local step at which the peer begins."""
-    engine = client.gossip_engine
-    is_initial = not has_dialed_swarm or engine.joiner.can_become_initial_peer()
+    engine = client.engine
+    has_driver = client.network.identity.swarm_settings.has_driver
+    is_initial = not has_dialed_swarm or not (has_driver or engine.joiner.has_swarm_begun())
 
     # A script may pass `founders` in its first peer only.
     starts_with_others = founders > 1 or client.network.view.has_equal_steps

@@ -121,7 +121,7 @@ class RankZeroRuntime(PeerRuntime):
     def watch_weight_loads(self) -> None:
         sharded = self.state if isinstance(self.state, ShardedState) else None
         self._weight_loads = WeightLoads(self.averaged, self.optimizer, sharded)
-        self.swarm_client.gossip_engine.weight_loads = self._weight_loads
+        self.swarm_client.engine.weight_loads = self._weight_loads
 
     def copy_state(self, own: Mapping[str, Any], *, is_checkpoint: bool = False) -> dict[str, Any]:
         client = self.swarm_client
@@ -139,20 +139,20 @@ class RankZeroRuntime(PeerRuntime):
             local_step=self.local_step,
             samples=self._total_samples,
             positions=positions,
-            averaging_state=client.gossip_engine.copy_averaging_state(),
+            averaging_state=client.engine.copy_averaging_state(),
             averaged=self.averaged.averaged_names(),
             on_optimizer_error=self._warn_of_unsaved_optimizer if is_checkpoint else None,
         )
         state["round"] = client.network.last_started_round
         state["generation"] = self.status.generation
-        state["rescale"] = client.gossip_engine.gossip.rescale
-        state["equal_steps"] = client.gossip_engine.gossip.equal_steps
+        state["rescale"] = client.engine.gossip.rescale
+        state["equal_steps"] = client.engine.gossip.equal_steps
         return state
 
     def leave_at_exit(self) -> None:
         client = self.swarm_client
         if not self.has_left and not self.is_forked and self._is_safe_to_read_model():
-            client.gossip_engine.wait_for_round()
+            client.engine.wait_for_round()
             if not self.has_stepped_or_left.is_set():
                 self.notifier.say("no_steps", NO_STEPS)
             if not isinstance(client.output, Session):

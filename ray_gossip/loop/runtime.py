@@ -119,7 +119,7 @@ class PeerRuntime(ABC):
         self._began_at = self._stepped_at = time.monotonic()
 
         self.peer_index, self.multiaddrs = self.call_on_rank_zero(self._attach_engine)
-        gossip = self.call_on_rank_zero(lambda client: client.gossip_engine.gossip)
+        gossip = self.call_on_rank_zero(lambda client: client.engine.gossip)
         state.optimizer_steps.declare(gossip.normalized_optimizers)
 
         # Hooks into the loop.
@@ -188,7 +188,7 @@ class PeerRuntime(ABC):
 
     def _attach_engine(self, client: SwarmClient) -> tuple[int, tuple[str, ...]]:
         client.engine.attach(self.state)
-        if isinstance(engine := client.gossip_engine, GossipEngine) and can_count_collectives():
+        if isinstance(engine := client.engine, GossipEngine) and can_count_collectives():
             engine.host.count_collectives = partial(count_job_collectives, num_peer_ranks=self.ranks.size)
         for text in describe_lost_features():
             client.output.notifier.say("torch_release", text)
@@ -232,7 +232,7 @@ class PeerRuntime(ABC):
             raise UserError(f"start_generation({generation!r}): give a whole number from {lowest} on")
 
         self.call_on_rank_zero(
-            lambda client: client.forward_reports(client.gossip_engine.start_generation(self.local_step, generation))
+            lambda client: client.forward_reports(client.engine.start_generation(self.local_step, generation))
         )
 
     def _average_gradients(self) -> None:

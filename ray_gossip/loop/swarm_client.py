@@ -15,7 +15,6 @@ from ray_gossip.events.causes import NEEDS_SWARM_MODEL, Code
 from ray_gossip.events.notifier import Notifier
 from ray_gossip.events.records import Notice, Outcome, PeerDone, RoundReport
 from ray_gossip.loop.compute_timer import ComputeTimer
-from ray_gossip.loop.engine_interface import Engine
 from ray_gossip.loop.saving_notices import SavingNotices
 from ray_gossip.loop.session import Session, note_sign_of_life
 from ray_gossip.loop.stderr_reporter import StderrReporter
@@ -78,11 +77,9 @@ class SwarmClient:
         self._session = session
         self._between_steps = averaged.between_steps
         self.output: Session | StderrReporter = session or StderrReporter(config, network.identity.peer_index)
-        self.gossip_engine: PeerEngine
-        self.engine: Engine
         self.pacer: Pacer | None = None  # only gossip on weights has one
-        self._create_engine(config)
-        self.gossip_engine.is_round_sampled = lambda round: session is not None and session.is_round_sampled(round)
+        self.engine = self._create_engine(config)
+        self.engine.is_round_sampled = lambda round: session is not None and session.is_round_sampled(round)
         self._work: PeerWork | None = None  # once the peer has entered the swarm
         self._sharing_thread: SharingThread | None = None  # the same
         self.drift_check: DriftCheck | None = None  # once the peer has the swarm's model
@@ -97,36 +94,35 @@ class SwarmClient:
             slowdown=config.emulate.value_of_peer("slowdown", network.identity.peer_index)
         )
 
-    def _create_engine(self, config: Config) -> None:
+    def _create_engine(self, config: Config) -> PeerEngine:
         if config.gossip.averages_gradients:
-            self.engine = self.gossip_engine = GradientEngine(config, self.network, self._serve_while_waiting_for_mean)
-            return
-
-        self.engine = self.gossip_engine = engine = GossipEngine(config, self.network)
-        engine.host.while_waiting = self._serve_while_waiting_for_step
+            return GradientEngine(config, self.network, self._serve_while_waiting_for_mean)
         if config.engine == "hivemind":
             from ray_gossip.swarm.hivemind_engine.engine import HivemindEngine
 
-            self.engine = HivemindEngine(config, engine)
-        else:
-            self.pacer = engine.pacer
+            return HivemindEngine(config, self.network)
+
+        engine = GossipEngine(config, self.network)
+        engine.host.while_waiting = self._serve_while_waiting_for_step
+        self.pacer = engine.pacer
+        return engine
 
     def status(self) -> SwarmStatus:
-        roster = self.gossip_engine.roster
+        roster = self.engine.roster
         return SwarmStatus(
-            present=roster.present if roster is not None else (self.gossip_engine.peer_index,),
+            present=roster.present if roster is not None else (self.engine.peer_index,),
             peers_with_data_shard=self.engine.peers_with_data_shard,
             rounds=self._rounds,
             bytes_sent=self._bytes_sent,
             num_sampled=0 if self._work is None else self._work.num_yielded,
             progress=self.swarm_progress,
-            generation=self.gossip_engine.generation,
+            generation=self.engine.generation,
         )
 
     @property
     def is_leader(self) -> bool:
         """Whether no peer with a lower index is alive, or has left with the final average."""
-        own = self.gossip_engine.peer_index
+        own = self.engine.peer_index
         candidates = (each.peer_index for each in self.network.view.members if not each.left or each.mean)
         return next(candidates, own) >= own
 
@@ -187,7 +183,7 @@ class SwarmClient:
         self.network.restart_if_dead_or_hung()
         if self.pacer is not None and self.work.hands_out_samples:
             self.pacer.equal_steps.wait_for_work()
-        self.gossip_engine.snapshot.serve_model_requests(local_step)
+        self.engine.snapshot.serve_model_requests(local_step)
         self._save_and_stop_if_asked(local_step)
 
     def _save_and_stop_if_asked(self, local_step: int) -> None:
@@ -221,7 +217,7 @@ class SwarmClient:
         Raises:
             StopRequested: the driver has asked the loop to end.
         """
-        device = self.gossip_engine.snapshot.live_state.device
+        device = self.engine.snapshot.live_state.device
         self.compute_timer.end_step(device)
         if self._session is not None:
             self._session.raise_if_stopping()
@@ -281,12 +277,12 @@ class SwarmClient:
         self._compare_stream_orders()
         training = {member.peer_index for member in self.network.view.training} - {self.network.identity.peer_index}
         if training and self._session is None:  # the wait would look like a hang
-            wait_s = self.gossip_engine.swarm.final_s
+            wait_s = self.engine.swarm.final_s
             self.output.notifier.say(
                 "waiting_to_finish",
                 f"waiting for {format_peers(training)} to finish, for at most {wait_s:g} s (swarm.final_s)",
             )
-        self.gossip_engine.has_finished_shared_work = self.swarm_progress == 1
+        self.engine.has_finished_shared_work = self.swarm_progress == 1
         final = self.engine.run_final_round(local_step)
         self._bytes_sent += final.bytes_sent
         self.forward_reports(final.reports)
@@ -302,7 +298,7 @@ class SwarmClient:
             self._bytes_sent += report.bytes_sent
             if self.pacer is not None and self.is_leader:  # the measurements of the others would say nearly the same
                 self._pace_notices.record_round(report)
-        self.output.report_rounds(reports, self.gossip_engine.roster)
+        self.output.report_rounds(reports, self.engine.roster)
         while self.engine.notices:
             self.output.report_notice(self.engine.notices.pop(0))
 
@@ -327,7 +323,7 @@ class SwarmClient:
             self.output.report_notice(notice)
 
     def _serve_while_waiting_for_step(self, local_step: int) -> None:
-        self.gossip_engine.snapshot.serve_model_requests(local_step)
+        self.engine.snapshot.serve_model_requests(local_step)
         self.forward_reports()
         note_sign_of_life()
 
@@ -354,7 +350,7 @@ class SwarmClient:
         session.queue_records(*self.engine.take_external_records())
 
 
-def rejoin_if_absent(engine: Engine, local_step: int, reports: list[RoundReport]) -> int:
+def rejoin_if_absent(engine: PeerEngine, local_step: int, reports: list[RoundReport]) -> int:
     """Rejoins the swarm if a report says that this peer was absent, or lacks the saved weights of the others.
 
     Args:

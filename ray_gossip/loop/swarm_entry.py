@@ -12,7 +12,6 @@ from torch.optim import Optimizer
 
 from ray_gossip.events.records import Notice
 from ray_gossip.loop.checkpoint_state import LoopCheckpointState
-from ray_gossip.loop.engine_interface import Engine
 from ray_gossip.loop.loop_peer import LoopPeer
 from ray_gossip.loop.step_observers import observe_other_optimizers
 from ray_gossip.loop.swarm_client import SwarmClient
@@ -39,23 +38,20 @@ def enter_swarm(peer: LoopPeer, enter: Callable[[SwarmClient], int], *, founders
     peer.runtime.begin_at(local_step, num_peers=num_peers, is_first_start=is_first_start, **work)
 
 
-def start_swarm(
-    engine: PeerEngine, saved: LoopCheckpointState, *, num_initial_peers: int, wrapper: Engine | None = None
-) -> int:
+def start_swarm(engine: PeerEngine, saved: LoopCheckpointState, *, num_initial_peers: int) -> int:
     """Starts a swarm with the other initial peers, or resumes one from their saved models. Returns the local step."""
-    outer = wrapper or engine  # engine=hivemind wraps the gossip engine
     # A peer that is late for the start downloads the model, because its untrained one would set the others back.
-    if saved.user_state is None and engine.joiner.has_swarm_already_started():
+    if saved.user_state is None and engine.joiner.has_swarm_begun():
         if isinstance(engine, GossipEngine):
             engine.equal_steps.pause()
-        local_step = outer.join_running_swarm()
+        local_step = engine.join_running_swarm()
         text = f"the other peers started without it, so it continues from their model at local step {local_step}"
         engine.notices.append(Notice.create(text, code="took_swarm_model"))
         return local_step
     saved.restore_averaging_state(engine)
     if saved.local_step and saved.generation is not None:
         engine.joiner.set_generation(saved.generation)  # initial peers without saved weights take over this peer's
-    outer.join(
+    engine.join(
         num_initial_peers=num_initial_peers, local_step=saved.local_step, has_swarm_model=saved.user_state is not None
     )
     return engine.first_step

@@ -36,7 +36,7 @@ class WrappedPeer:
     def __init__(self, wrapper: DistributedDataParallel, runtime: PeerRuntime, *, index: int) -> None:
         self.index = index  # of its `TorchJob`
         self.runtime = runtime
-        engine = None if runtime.swarm_client is None else runtime.swarm_client.gossip_engine
+        engine = None if runtime.swarm_client is None else runtime.swarm_client.engine
         self.decisions = RankDecisions(runtime, engine) if isinstance(engine, GossipEngine) else None
         self._wrapper = weakref.ref(wrapper)
         self._parameter_ids = {*map(id, runtime.model.parameters())}
@@ -88,9 +88,7 @@ class WrappedPeer:
             or runtime.call_on_rank_zero(lambda client: client.pacer and client.pacer.share) == "shared"
         ):
             return
-        runtime.call_on_rank_zero(
-            lambda client: client.forward_reports(client.gossip_engine.finish_round(runtime.local_step))
-        )
+        runtime.call_on_rank_zero(lambda client: client.forward_reports(client.engine.finish_round(runtime.local_step)))
 
         if self.decisions is not None:
             self.decisions.expect_wait()

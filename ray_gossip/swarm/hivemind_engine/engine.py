@@ -14,9 +14,9 @@ from __future__ import annotations
 import asyncio
 import dataclasses
 import itertools
+import math
 import multiprocessing
 import time
-from collections.abc import Sequence
 from multiprocessing.context import ForkProcess
 from multiprocessing.process import BaseProcess
 from typing import Any, AsyncIterator, ClassVar  # noqa: UP035 - hivemind recognizes streaming RPCs by this type
@@ -32,11 +32,12 @@ from hivemind.utils import MPFuture
 from ray_gossip.config import Config
 from ray_gossip.errors import SwarmError, UserError, first_line
 from ray_gossip.events.causes import MAX_DETAIL_CHARS, Cause, Code
-from ray_gossip.events.records import Record, RoundReport
+from ray_gossip.events.records import RoundReport
 from ray_gossip.state.training_state import TrainingState
 from ray_gossip.swarm.access.identity import ListenOptions
-from ray_gossip.swarm.codec.round_result import FinalResult, RoundResult
+from ray_gossip.swarm.codec.round_result import RoundResult
 from ray_gossip.swarm.gossip.engine import GossipEngine
+from ray_gossip.swarm.link.network_client import NetworkClient
 from ray_gossip.swarm.network.dht import (
     DHTWatcher,
     configure_hivemind_logs,
@@ -46,6 +47,7 @@ from ray_gossip.swarm.network.dht import (
 )
 from ray_gossip.swarm.network.patches import CleanShutdownMixin
 from ray_gossip.swarm.network.peer_indices import exchange_peer_indices
+from ray_gossip.swarm.protocol.members import MembershipView
 from ray_gossip.system.addresses import PortReserver
 
 _MATCHMAKING_S = 3.0  # as in hivemind's quickstart
@@ -155,15 +157,13 @@ class _InstrumentedOptimizer(hivemind.Optimizer):
         )
 
 
-class HivemindEngine:
-    """hivemind's own local updates, with `GossipEngine` for joining and for the final round."""
+class HivemindEngine(GossipEngine):
+    """Replaces the rounds of `GossipEngine` by hivemind's own local updates. Joining and the final average stay."""
 
-    def __init__(self, config: Config, gossip_engine: GossipEngine) -> None:
-        identity = gossip_engine.network.identity
+    def __init__(self, config: Config, network: NetworkClient) -> None:
+        super().__init__(config, network)
+        identity = network.identity
         self.config = config
-        self._gossip_engine = gossip_engine
-        self.peer_index = identity.peer_index
-        self.peers_with_data_shard: tuple[int, ...] | None = None  # hivemind does not expose them
         install_fork_hooks()
         configure_hivemind_logs()
         self._ports = PortReserver(config.swarm.port_range)
@@ -173,11 +173,13 @@ class HivemindEngine:
         self.dht = start_dht(initial_peers=identity.multiaddrs, listen=listen, start_s=config.swarm.start_s)
         self._watcher = DHTWatcher(self.dht)
         self.run_id = identity.swarm_settings.run_id
-        self.notices = gossip_engine.notices
-        self.wait_for_driver_peers = gossip_engine.wait_for_driver_peers
-        self._averaged_bytes = 4 * gossip_engine.network.memory.snapshot.numel()
+        self._averaged_bytes = 4 * network.memory.snapshot.numel()
         self._peer_indices: dict[str, int] = {}  # peer id -> peer index
         self._optimizer: _InstrumentedOptimizer | None = None
+
+    @property
+    def peers_with_data_shard(self) -> None:
+        """hivemind does not expose them."""
 
     def attach(self, state: TrainingState) -> None:
         """Wraps the trainer's optimizer. hivemind runs one optimizer step with zero gradients here."""
@@ -209,42 +211,34 @@ class HivemindEngine:
                     "request_timeout": min(3.0, matchmaking_s / 2),
                 },
             )
-        self._gossip_engine.attach(state)
+        super().attach(state)
 
-    def join(self, *, num_initial_peers: int, local_step: int = 0, has_swarm_model: bool = False) -> None:
+    def join(self, *, num_initial_peers: int, local_step: int = 0, has_swarm_model: bool = False) -> MembershipView:
         """Joins like `GossipEngine.join`. hivemind's own rounds always count from 0."""
-        view = self._gossip_engine.join(
-            num_initial_peers=num_initial_peers, local_step=local_step, has_swarm_model=has_swarm_model
-        )
+        view = super().join(num_initial_peers=num_initial_peers, local_step=local_step, has_swarm_model=has_swarm_model)
         self._peer_indices = exchange_peer_indices(
             self.dht, self.run_id, self.peer_index, count=len(view.members), within_s=5.0
         )
         if self._optimizer is not None:  # restart its clock, so that the wait for others is not taken for a slow step
             self._optimizer.tracker.report_local_progress(self._optimizer.local_epoch, samples_accumulated=0)
+        return view
 
     def join_running_swarm(self, *, own_step: int | None = None) -> int:
         """Raises UserError: hivemind joins through its progress tracker, which has no round numbers."""
         raise UserError("engine=hivemind cannot join a running swarm here; use engine=gossip")
 
-    def finish_round(self, local_step: int, *, within_s: float) -> list[RoundReport]:
+    def finish_round(self, local_step: int, *, within_s: float = math.inf) -> list[RoundReport]:
         """Shuts hivemind's optimizer down and returns its last reports. Its rounds end within a local step."""
-        return [*self.after_step(local_step), *self._shutdown_optimizer(local_step, cancels=within_s < float("inf"))]
+        return [*self.after_step(local_step), *self._shutdown_optimizer(local_step, cancels=within_s < math.inf)]
 
     def restore_from_peer(self, local_step: int, why: str) -> list[RoundReport]:
         """Raises UserError: hivemind downloads models only through its progress tracker."""
         raise UserError("engine=hivemind cannot restore a diverged peer; use engine=gossip")
 
-    def send_to_driver(self, records: Sequence[Record], *, wait_s: float = 0.0) -> None:
-        """Does nothing, because this engine has no external peers."""
-
-    def take_external_records(self) -> list[Record]:
-        """Returns no records, because this engine has no external peers."""
-        return []
-
     def after_step(self, local_step: int) -> list[RoundReport]:
         """Returns reports of the rounds that hivemind has ended since the last call."""
-        self._gossip_engine.network.signals.record_step(0.0)
-        self._gossip_engine.network.restart_if_dead_or_hung()
+        self.network.signals.record_step(0.0)
+        self.network.restart_if_dead_or_hung()
         if death := self._watcher.wait_for_exit(within_s=0.0):
             raise SwarmError(death)
         if self._optimizer is None:
@@ -253,15 +247,10 @@ class HivemindEngine:
             raise SwarmError("the averager process of this peer died")
         return self._take_round_reports(self._optimizer, local_step)
 
-    def run_final_round(self, local_step: int) -> FinalResult:
-        """Runs the final round of the `gossip` engine."""
-        reports = self.finish_round(local_step, within_s=float("inf"))
-        return dataclasses.replace(self._gossip_engine.run_final_round(local_step), reports=reports)
-
     def shutdown(self) -> None:
         """Leaves the swarm and ends the processes of both engines."""
         self._shutdown_optimizer(0, cancels=True)
-        self._gossip_engine.shutdown()
+        super().shutdown()
         stop_dht(self.dht)
         self._ports.release()
 

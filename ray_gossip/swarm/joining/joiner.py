@@ -148,16 +148,9 @@ class SwarmJoiner:
         self._has_joined = True
         return local_step, from_round
 
-    def has_swarm_already_started(self) -> bool:
-        """Returns whether the others have started without this initial peer."""
+    def has_swarm_begun(self) -> bool:
+        """Returns whether the others have begun to train, so that this peer must join them late."""
         return self._read_progress() != SwarmProgress()
-
-    def can_become_initial_peer(self) -> bool:
-        """Returns whether the swarm that this peer has dialed may still begin with this peer's weights."""
-        return not self._network.identity.swarm_settings.has_driver and not self.have_rounds_begun()
-
-    def have_rounds_begun(self) -> bool:
-        return self._read_progress().latest_round >= 0
 
     def download_from_any_peer(self, deadline: float | None = None) -> int:
         """Downloads the model of any peer, by default within `swarm.start_s`. Returns its local step."""

@@ -86,14 +86,14 @@ class PeerEngine(ABC):
         Raises:
             SwarmError: see `join_running_swarm`.
         """
-        if self.joiner.have_rounds_begun():
+        if self.joiner.has_swarm_begun():
             return self.join_running_swarm()
         local_step = self.joiner.download_from_any_peer()
         self.join(num_initial_peers=num_initial_peers, local_step=local_step, has_swarm_model=True)
         return self.first_step
 
     def wait_for_driver_peers(self, local_step: int, over: threading.Event) -> Iterator[None]:
-        """Waits until all peers of the driver have finished; see `Engine.wait_for_driver_peers`.
+        """Waits until all peers of the driver have finished, which `over` says. Yields regularly meanwhile.
 
         They hold their GPUs until then anyway, so the wait is free. Without it, the final average would leave out every
         peer that is slower by more than `swarm.final_s`.
