@@ -14,6 +14,7 @@ from torch import Tensor
 from torch.nn import Parameter
 from torch.optim import Adagrad, Optimizer
 
+from ray_gossip.state.optimizers.group_keys import GroupKeys, find_group_keys
 from ray_gossip.state.tensors.tensor_memory import (
     cpu_copy,
     from_sparse_parts,
@@ -51,6 +52,7 @@ def flatten_optimizer_state(optimizer: Optimizer) -> tuple[str, list[Tensor]]:
             "options": _state_affecting_options(each),
             "state": _encode_value_for_json(_state_by_parameter_index(each), tensors),
             "counters": _encode_value_for_json(param_group_counters(each), tensors),
+            "counters_on_device": [_names_on_device(group) for group in param_group_counters(each)],
         }
         for each in _optimizer_and_wrapped_optimizers(optimizer)
     ]
@@ -80,7 +82,7 @@ def load_flattened_state(optimizer: Optimizer, description: str, tensors: Sequen
         each.state.clear()
         each.state.update(state)
         for group, own in zip(each.param_groups, counters, strict=True):
-            group.update(own)
+            _set_counters(each, group, own)
 
 
 def export_optimizer_state(
@@ -179,8 +181,7 @@ def _state_by_parameter_index(optimizer: Optimizer) -> dict[int | str, Any]:
 
 def _encode_value_for_json(value: Any, tensors: list[Tensor]) -> Any:
     """Returns a value as JSON can hold it, and appends its tensors to `tensors`."""
-    if isinstance(value, np.generic):
-        value = value.item()
+    value = _without_numpy(value)
     if value is None or type(value) in (bool, int, float, str):
         return value
     if type(value) in (list, tuple):
@@ -228,10 +229,7 @@ def _decode_state(
     for own, theirs in zip(_state_affecting_options(optimizer), given["options"], strict=True):
         if differing := {*own} ^ {*theirs}:
             raise NotTransferable(f"the donor's {name} differs from this one in {', '.join(sorted(differing))}")
-    counters = _decode(given["counters"], tensors)
-    num_groups = len(optimizer.param_groups)
-    if any(counters) and len(counters) != num_groups:
-        raise NotTransferable(f"the donor's {name} has another number of parameter groups")
+
     places = [(parameter, group) for group in optimizer.param_groups for parameter in group["params"]]
     state = {}
     for key, value in _decode(given["state"], tensors).items():
@@ -240,8 +238,26 @@ def _decode_state(
         else:
             parameter, group = places[key]
             state[parameter] = _to_expected_device_and_dtype(value, parameter, group)
-    initial = _initial_param_group_counters(optimizer)
-    return state, [{**initial, **own} for own in (counters if any(counters) else [{}] * num_groups)]
+    return state, _decode_counters(optimizer, given, tensors)
+
+
+def _decode_counters(optimizer: Optimizer, given: Mapping[str, Any], tensors: Sequence[Tensor]) -> list[dict[str, Any]]:
+    counters: list[dict[str, Any]] = _decode(given["counters"], tensors)
+    groups = optimizer.param_groups
+    if len(counters) != len(groups):
+        if any(own.keys() & _counter_names(optimizer) for own in counters):
+            raise NotTransferable(f"the donor's {type(optimizer).__name__} has another number of parameter groups")
+        return [{} for _ in groups]
+
+    for group, own, names in zip(groups, counters, given.get("counters_on_device", ()), strict=False):
+        for name in names:
+            parameter = next(iter(group["params"] or _optimizer_parameters(optimizer)))
+            own[name] = own[name].to(parameter.device)
+    return counters
+
+
+def _names_on_device(counters: Mapping[str, Any]) -> list[str]:
+    return [name for name, value in counters.items() if isinstance(value, Tensor) and not value.is_cpu]
 
 
 def _to_expected_device_and_dtype(value: Any, parameter: Tensor, group: Mapping[str, Any], name: str = "") -> Any:
@@ -268,24 +284,83 @@ def _with_parameter_strides(parameter: Tensor, value: Tensor) -> Tensor:
 
 
 def param_group_counters(optimizer: Optimizer) -> list[dict[str, Any]]:
-    """Returns the changed values of each parameter group that are not constructor arguments.
+    """Returns the values of each parameter group that may be state, and not hyperparameters.
 
-    Schedule-free optimizers and Prodigy keep counters there, such as the number of steps.
+    Schedule-free optimizers and Prodigy declare counters among their defaults, and Adan and Lamb create them at their
+    first step. Numbers of unknown origin are included, because `find_group_keys` can miss a key.
     """
     initial = _initial_param_group_counters(optimizer)
+    written = _undeclared_group_keys(optimizer).written
+
+    def may_be_state(name: object, value: Any) -> bool:
+        if not isinstance(name, str):
+            return False
+        if name in initial:
+            return isinstance(value, Tensor) or bool(value != initial[name])
+        if name in written:
+            return _is_encodable(value)
+
+        # A scheduler that is built later would prefer the donor's `initial_lr` to this peer's rate.
+        is_hyperparameter = name in getattr(optimizer, "defaults", {}) or name.startswith("initial_")
+        return not is_hyperparameter and _is_sendable_number(value)
+
     return [
-        {name: group[name] for name, value in initial.items() if group[name] != value}
+        {name: _without_numpy(value) for name, value in group.items() if may_be_state(name, value)}
         for group in optimizer.param_groups
     ]
 
 
+def _without_numpy(value: Any) -> Any:
+    """Returns NumPy's numbers as Python's, which JSON and checkpoints can hold."""
+    return value.item() if isinstance(value, np.generic) else value
+
+
+def _is_encodable(value: Any) -> bool:
+    try:
+        _encode_value_for_json(value, [])
+    except NotTransferable:
+        return False
+    return True
+
+
+def _is_sendable_number(value: Any) -> bool:
+    if type(value) is Tensor:
+        return is_plain(value) and value.numel() == 1 and bool(value.isfinite())
+    return type(_without_numpy(value)) in (int, float)
+
+
 def param_groups_with_counters(optimizer: Optimizer, counters: Sequence[Mapping[str, Any]]) -> list[dict[str, Any]]:
     """Returns parameter groups for `load_state_dict`, with the given counters and the current hyperparameters."""
-    groups: list[dict[str, Any]] = optimizer.state_dict()["param_groups"]
-    return [
-        {**group, **_initial_param_group_counters(optimizer), **own}
-        for group, own in zip(groups, counters, strict=True)
-    ]
+    groups = [dict(group) for group in optimizer.state_dict()["param_groups"]]
+    for group, own in zip(groups, counters, strict=True):
+        _set_counters(optimizer, group, own)
+    return groups
+
+
+def _set_counters(optimizer: Optimizer, group: dict[str, Any], counters: Mapping[str, Any]) -> None:
+    """Replaces the counters of a group. Those that are not given become what they were before the first step."""
+    group.update(_initial_param_group_counters(optimizer))
+    for name in _undeclared_group_keys(optimizer).created:
+        group.pop(name, None)
+
+    # Any other key that the group has may be a setting of the user or of a scheduler.
+    known = _counter_names(optimizer)
+    group.update({name: value for name, value in counters.items() if name in known or name not in group})
+
+
+def _counter_names(optimizer: Optimizer) -> set[str]:
+    return {*_initial_param_group_counters(optimizer), *_undeclared_group_keys(optimizer).written}
+
+
+def _undeclared_group_keys(optimizer: Optimizer) -> GroupKeys:
+    """Returns the keys that steps write, and that have no default. A wrapper usually shares the other's groups."""
+    written = created = frozenset[str]()
+    for each in _optimizer_and_wrapped_optimizers(optimizer):
+        optimizer_class: type = type(each)
+        keys = find_group_keys(optimizer_class)
+        written |= keys.written.difference(getattr(each, "defaults", {}))
+        created |= keys.created & written
+    return GroupKeys(written, created)
 
 
 def _initial_param_group_counters(optimizer: Optimizer) -> dict[str, Any]:
@@ -314,12 +389,7 @@ def _reset_one_optimizer(optimizer: Optimizer) -> None:
     if not isinstance(optimizer, Adagrad):
         optimizer.state.clear()
         for group in optimizer.param_groups:
-            group.update(
-                {
-                    **_initial_param_group_counters(optimizer),
-                    **{name: group[name] for name in group.keys() & {"train_mode"}},
-                }
-            )
+            _set_counters(optimizer, group, {name: group[name] for name in group.keys() & {"train_mode"}})
         return
     for state in optimizer.state.values():  # Adagrad creates its state only in its constructor
         state["step"].zero_()

@@ -1,0 +1,81 @@
+"""What a transfer, a reset and a checkpoint do to an optimizer's state."""
+
+import copy
+
+import pytest
+import torch
+
+from ray_gossip.state.optimizers.optimizer_state import (
+    export_optimizer_state,
+    import_optimizer_state,
+    param_group_counters,
+    param_groups_with_counters,
+    reset_optimizer_state,
+)
+
+
+@pytest.fixture(params=["adan", "lamb", "lookahead_lamb"])
+def counting(request):
+    """Builds an optimizer that creates `group["step"]`: an int for Adan, and a tensor for Lamb."""
+    optim = pytest.importorskip("timm.optim")
+    return lambda parameters: optim.create_optimizer_v2(parameters, request.param, lr=0.1)
+
+
+def trained(build, num_steps, dtype=torch.float32, **options):
+    optimizer = build([torch.nn.Parameter(torch.ones(4, 8, dtype=dtype).t())], **options)
+    for _ in range(num_steps):
+        step_from_ones(optimizer)
+    return optimizer
+
+
+def step_from_ones(optimizer):
+    (parameter,) = optimizer.param_groups[0]["params"]
+    parameter.data.fill_(1)
+    parameter.grad = torch.linspace(-1, 2, 32).view(4, 8).t().to(parameter.dtype)
+    optimizer.step()
+    return parameter.detach()
+
+
+def assert_same_next_step(one, other):
+    assert torch.equal(step_from_ones(one), step_from_ones(other))
+    assert one.param_groups[0]["step"] == other.param_groups[0]["step"]
+
+
+@pytest.mark.parametrize(("donor_steps", "own_steps"), [(3, 0), (3, 1), (0, 2)])
+def test_import_replaces_keys_created_by_first_step(counting, donor_steps, own_steps):
+    donor, joiner = trained(counting, donor_steps), trained(counting, own_steps)
+    import_optimizer_state(joiner, export_optimizer_state(donor))
+    assert_same_next_step(joiner, donor)
+
+
+def test_reset_removes_only_keys_created_by_first_step(counting):
+    optimizer = trained(counting, 3)
+    optimizer.param_groups[0]["layer"] = 7
+    reset_optimizer_state(optimizer)
+    assert optimizer.param_groups[0]["layer"] == 7
+    assert_same_next_step(optimizer, trained(counting, 0))
+
+
+@pytest.mark.parametrize("own_steps", [0, 1])
+def test_checkpoint_restores_keys_created_by_first_step(counting, own_steps):
+    saved, resumed = trained(counting, 3), trained(counting, own_steps)
+    groups = param_groups_with_counters(resumed, param_group_counters(saved))
+    resumed.load_state_dict(copy.deepcopy({"state": saved.state_dict()["state"], "param_groups": groups}))
+    assert_same_next_step(resumed, saved)
+
+
+def test_import_keeps_settings_and_adds_missing_numbers():
+    donor, joiner = trained(torch.optim.Adam, 1), trained(torch.optim.Adam, 0, lr=0.5)
+    torch.optim.lr_scheduler.StepLR(donor, 1)
+    donor.param_groups[0].update(scale=2.0, step=1, schedule=print, limit=torch.tensor(torch.inf), count=3)
+    joiner.param_groups[0].update(scale=4.0, step=9)
+    expected = {**joiner.param_groups[0], "count": 3}
+    import_optimizer_state(joiner, export_optimizer_state(donor))
+    assert joiner.param_groups[0] == expected
+
+
+def test_user_keys_do_not_require_same_number_of_groups():
+    donor, joiner = trained(torch.optim.Adam, 1), trained(torch.optim.Adam, 0)
+    donor.add_param_group({"params": [], "scale": 2.0})
+    import_optimizer_state(joiner, export_optimizer_state(donor))
+    assert joiner.state
