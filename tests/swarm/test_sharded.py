@@ -14,7 +14,11 @@ import ray_gossip
 from ray_gossip.errors import RayGossipError
 from ray_gossip.loop import runtime
 from ray_gossip.state.loop_state import LoopState
-from ray_gossip.state.optimizers.optimizer_state import reset_optimizer_state
+from ray_gossip.state.optimizers.optimizer_state import (
+    export_optimizer_state,
+    import_optimizer_state,
+    reset_optimizer_state,
+)
 from ray_gossip.state.optimizers.step_gain import Gains
 from ray_gossip.state.ranks.rank_group import RankGroup
 from ray_gossip.state.sharded_state import ShardedState
@@ -152,6 +156,13 @@ def exchange_with_plain_model(mesh):
         add_delta(state, delta[indices])
         add_delta(donor, delta)
         pairs["forward after delta"] = model(inputs), donor.model(inputs)
+
+    compact = in_rank_zero(lambda state: export_optimizer_state(optimizer, state.copy_to_host, is_compact=True))
+    in_rank_zero(lambda state: (import_optimizer_state(optimizer, compact), state.write_state(delta)))
+    for index, moments in optimizer.state_dict()["state"].items():
+        rounded = receiver.optimizer.state_dict()["state"][index]["exp_avg_sq"].bfloat16().float()
+        torch.testing.assert_close(moments["exp_avg_sq"].full_tensor(), rounded, rtol=0, atol=0)
+        torch.testing.assert_close(moments["exp_avg"].full_tensor(), torch.zeros_like(rounded))
 
     in_rank_zero(lambda state: (reset_optimizer_state(optimizer), state.write_state(delta)))
     pairs["states after reset"] = len(optimizer.state)

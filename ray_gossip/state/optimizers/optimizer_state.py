@@ -6,13 +6,13 @@ import hashlib
 import inspect
 import json
 from collections.abc import Callable, Iterator, Mapping, Sequence
-from typing import Any
+from typing import Any, NamedTuple
 
 import numpy as np
 import torch
 from torch import Tensor
 from torch.nn import Parameter
-from torch.optim import Adagrad, Optimizer
+from torch.optim import Adagrad, Adam, AdamW, Optimizer
 
 from ray_gossip.state.optimizers.group_keys import GroupKeys, find_group_keys
 from ray_gossip.state.tensors.tensor_memory import (
@@ -28,6 +28,7 @@ from ray_gossip.state.tensors.tensor_memory import (
 # An exported state maps the first key to JSON, and the others to the tensors that the JSON refers to by number.
 _DESCRIPTION = "optimizer/description/json"
 _TENSOR = "optimizer/{}/tensor"
+_ROUNDED_DTYPES = {str(each): each for each in (torch.float32, torch.float64)}  # a compact state sends bfloat16
 _STATE_OPTIONS = ("amsgrad", "centered", "momentum")  # a step expects more state if one of these is set
 
 
@@ -44,6 +45,11 @@ def flatten_optimizer_state(optimizer: Optimizer) -> tuple[str, list[Tensor]]:
         NotTransferable: the state is sharded while the parameters are not, is hidden, or holds other objects than
             tensors, numbers and containers.
     """
+    description, tensors = _describe_state(optimizer)
+    return json.dumps(description), [each.detach() for each in tensors]
+
+
+def _describe_state(optimizer: Optimizer) -> tuple[dict[str, Any], list[Tensor]]:
     _check_state_transferable(optimizer)
     tensors = list[Tensor]()
     optimizers = [
@@ -58,7 +64,7 @@ def flatten_optimizer_state(optimizer: Optimizer) -> tuple[str, list[Tensor]]:
     ]
     if any(map(is_dtensor, tensors)) and not any(map(is_dtensor, _optimizer_parameters(optimizer))):
         raise NotTransferable(f"{type(optimizer).__name__} shards its state")
-    return json.dumps({"optimizers": optimizers}), tensors
+    return {"optimizers": optimizers}, tensors
 
 
 def load_flattened_state(optimizer: Optimizer, description: str, tensors: Sequence[Tensor]) -> None:
@@ -86,13 +92,65 @@ def load_flattened_state(optimizer: Optimizer, description: str, tensors: Sequen
 
 
 def export_optimizer_state(
-    optimizer: Optimizer, copy_to_host: Callable[[Tensor], Tensor] = cpu_copy
+    optimizer: Optimizer, copy_to_host: Callable[[Tensor], Tensor] = cpu_copy, *, is_compact: bool = False
 ) -> dict[str, Tensor]:
-    """Returns a copy of the state on the CPU, for another peer. Raises NotTransferable."""
-    description, tensors = flatten_optimizer_state(optimizer)
-    return _pack_exported_state(description) | {
-        _TENSOR.format(number): copy_to_host(each) for number, each in enumerate(tensors)
-    }
+    """Returns a copy of the state on the CPU, for another peer. Raises NotTransferable.
+
+    Args:
+        is_compact: for torch's Adam and AdamW, leave out the first moment, which a few steps rebuild, and round the
+            second to bfloat16. That takes 2 bytes for each parameter instead of 8. Other optimizers stay whole.
+    """
+    description, tensors = _describe_state(optimizer)
+    compaction = _choose_compaction(optimizer, tensors, is_compact=is_compact)
+    description["omitted"] = [*compaction.omitted.items()]
+    description["rounded"] = [(number, str(tensors[number].dtype)) for number in sorted(compaction.rounded)]
+
+    exported = _pack_exported_state(json.dumps(description))
+    for number, tensor in enumerate(tensors):
+        if number not in compaction.omitted:
+            copy = copy_to_host(tensor.detach())  # before rounding: a sharded peer gathers only tensors that it knows
+            exported[_TENSOR.format(number)] = copy.bfloat16() if number in compaction.rounded else copy
+    return exported
+
+
+class _Compaction(NamedTuple):
+    """The tensors that do not travel whole, by their numbers."""
+
+    omitted: dict[int, int]  # for each, another tensor with the same shape and dtype
+    rounded: set[int]
+
+
+def _choose_compaction(optimizer: Optimizer, tensors: Sequence[Tensor], *, is_compact: bool) -> _Compaction:
+    if not is_compact:
+        return _Compaction({}, set())
+
+    # A subclass may give the same keys another meaning.
+    adams = [each for each in _optimizer_and_wrapped_optimizers(optimizer) if type(each) in (Adam, AdamW)]
+    states = [state for each in adams for state in each.state.values() if type(state) is dict and "exp_avg" in state]
+    second_by_first = {state["exp_avg"]: state["exp_avg_sq"] for state in states}
+    second_moments = {state[name] for state in states for name in ("exp_avg_sq", "max_exp_avg_sq") if name in state}
+
+    numbers = {tensor: number for number, tensor in enumerate(tensors)}
+    compaction = _Compaction({}, set())
+    for number, tensor in enumerate(tensors):
+        if tensor in second_by_first:
+            compaction.omitted[number] = numbers[second_by_first[tensor]]
+        elif tensor in second_moments and str(tensor.dtype) in _ROUNDED_DTYPES:
+            compaction.rounded.add(number)
+    return compaction
+
+
+def _restore_tensors(description: Mapping[str, Any], exported: Mapping[str, Tensor]) -> list[Tensor]:
+    """Returns all tensors of an exported state in their original dtypes, with zeros for the omitted ones."""
+    omitted = dict(description.get("omitted", ()))
+    numbers = range(len(exported) - 1 + len(omitted))
+    tensors = {number: exported[_TENSOR.format(number)] for number in numbers if number not in omitted}
+
+    for number, dtype in description.get("rounded", ()):
+        tensors[number] = tensors[number].to(_ROUNDED_DTYPES[dtype])
+    for number, similar in omitted.items():
+        tensors[number] = torch.zeros_like(tensors[similar])
+    return [tensors[number] for number in numbers]
 
 
 def export_untransferable_marker(reason: str) -> dict[str, Tensor]:
@@ -108,15 +166,23 @@ def import_optimizer_state(optimizer: Optimizer, exported: Mapping[str, Tensor])
     """
     if _DESCRIPTION not in exported:
         raise NotTransferable("the donor sent none")
-    tensors = [exported[_TENSOR.format(number)] for number in range(len(exported) - 1)]
+
+    description = tensor_to_bytes(exported[_DESCRIPTION]).decode()
+    tensors = _restore_tensors(json.loads(description), exported)
     if not all(is_finite(each.reshape(-1)) for each in tensors if each.element_size() > 1):  # float8 has no isfinite
         raise NotTransferable("the donor's is not finite")
-    load_flattened_state(optimizer, tensor_to_bytes(exported[_DESCRIPTION]).decode(), tensors)
+    load_flattened_state(optimizer, description, tensors)
 
 
-def optimizer_state_bytes(optimizer: Optimizer) -> int:
-    """Returns the bytes that `export_optimizer_state` copies. Raises NotTransferable."""
-    return sum(tensor.nbytes for tensor in flatten_optimizer_state(optimizer)[1])
+def optimizer_state_bytes(optimizer: Optimizer, *, is_compact: bool = False) -> int:
+    """Returns the bytes of the tensors that `export_optimizer_state` returns. Raises NotTransferable."""
+    _, tensors = _describe_state(optimizer)
+    compaction = _choose_compaction(optimizer, tensors, is_compact=is_compact)
+    return sum(
+        tensor.numel() * torch.bfloat16.itemsize if number in compaction.rounded else tensor.nbytes
+        for number, tensor in enumerate(tensors)
+        if number not in compaction.omitted
+    )
 
 
 def has_state(optimizer: Optimizer) -> bool:
@@ -194,7 +260,7 @@ def _encode_value_for_json(value: Any, tensors: list[Tensor]) -> Any:
             ]
         }
     if is_dtensor(value) or (type(value) in (Tensor, Parameter) and is_plain(value)):
-        tensors.append(value.detach())
+        tensors.append(value)
         return {"tensor": len(tensors) - 1}
     if type(value) is Tensor and value.is_sparse:
         return {"sparse": _encode_value_for_json([*sparse_parts(value).values()], tensors), "shape": [*value.shape]}

@@ -8,6 +8,7 @@ import torch
 from ray_gossip.state.optimizers.optimizer_state import (
     export_optimizer_state,
     import_optimizer_state,
+    optimizer_state_bytes,
     param_group_counters,
     param_groups_with_counters,
     reset_optimizer_state,
@@ -79,3 +80,25 @@ def test_user_keys_do_not_require_same_number_of_groups():
     donor.add_param_group({"params": [], "scale": 2.0})
     import_optimizer_state(joiner, export_optimizer_state(donor))
     assert joiner.state
+
+
+@pytest.mark.parametrize("build", [torch.optim.Adam, torch.optim.AdamW])
+@pytest.mark.parametrize("dtype", [torch.float32, torch.float64, torch.bfloat16])
+@pytest.mark.parametrize("options", [{}, {"fused": True}, {"amsgrad": True}])
+def test_compact_adam_sends_only_rounded_second_moment(build, dtype, options):
+    donor, joiner = trained(build, 3, dtype, **options), trained(build, 0, dtype, **options)
+    exported = {key: each.contiguous() for key, each in export_optimizer_state(donor, is_compact=True).items()}
+    sent_bytes = sum(each.nbytes for key, each in exported.items() if key.endswith("tensor"))
+    assert sent_bytes == optimizer_state_bytes(donor, is_compact=True) == 4 + 32 * (4 if "amsgrad" in options else 2)
+
+    import_optimizer_state(joiner, exported)
+    for name, value in donor.state_dict()["state"][0].items():
+        value.copy_(0 if name == "exp_avg" else value.bfloat16())
+    torch.testing.assert_close(joiner.state_dict()["state"], donor.state_dict()["state"], rtol=0, atol=0)
+    assert torch.equal(step_from_ones(joiner), step_from_ones(donor))
+
+
+@pytest.mark.parametrize("build", [torch.optim.NAdam, type("Adam", (torch.optim.Adam,), {})])
+def test_other_optimizers_with_adams_keys_travel_whole(build):
+    donor = trained(build, 3)
+    torch.testing.assert_close(export_optimizer_state(donor, is_compact=True), export_optimizer_state(donor))
