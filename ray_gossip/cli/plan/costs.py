@@ -64,9 +64,12 @@ def describe_peer(
     if is_sharded and config.gossip.averages_gradients:
         raise ConfigError("gossip.average=gradients does not work with a sharded model: leave it or --sharded out")
     has_gpu = config.swarm.gpus_per_peer > 0
+    optimizer_bytes, compact_optimizer_bytes = _optimizer_bytes(config)
     return replace(
         conditions,
         has_adam=assumes_adam(config),
+        optimizer_bytes=optimizer_bytes,
+        compact_optimizer_bytes=compact_optimizer_bytes,
         has_skewed_shards=config.has_skewed_shards,
         has_gpu=has_gpu,
         num_cores=max(1, config.swarm.cpus_per_peer),
@@ -79,6 +82,18 @@ def assumes_adam(config: Config) -> bool:
     """Returns whether the optimizer's steps get a gain. One that the user's code builds counts as Adam."""
     names = (None, *NORMALIZING_OPTIMIZERS, *config.gossip.normalized_optimizers)
     return config.train.loop is not None or config.optimizer.name in names
+
+
+def _optimizer_bytes(config: Config) -> tuple[int, int]:
+    """Returns the usual bytes of the optimizer's state for each parameter: whole, and in a compact export."""
+    name = config.optimizer.name
+    if config.train.loop is not None or name in (None, "Adam", "AdamW"):
+        return 8, 2
+
+    num_tensors = {"SGD": 0, "Adafactor": 0, "Adagrad": 1, "ASGD": 1, "Muon": 1, "RMSprop": 1}.get(name, 2)
+    if name in ("SGD", "RMSprop") and config.optimizer.momentum:
+        num_tensors += 1
+    return 4 * num_tensors, 4 * num_tensors
 
 
 def measure_costs(gossip: GossipConfig, *, has_gpu: bool, averaged: ModelState | None = None) -> Costs:

@@ -28,7 +28,7 @@ if TYPE_CHECKING:
 MIN_ROUND_S = 0.001  # a round with a tiny model: `benchmarks/wire.py`
 _SETTLING_TURNS, _SETTLED_TURNS = 40, 9  # simulated rounds of each group: in all, and those that count
 _SAMPLES_WITH_GRADIENT_BITS = {4: 1.1, 2: 1.5}  # with Adam, relative to DDP: estimates from the loss of a small GPT
-_REPLACEMENT_S = 6.0  # until the replacement of a lost peer trains: `benchmarks/chaos.py`
+_RESTART_S = 6.0  # until the replacement of a lost peer trains, without its download: `benchmarks/chaos.py`
 
 
 def build_averaged_state(config: Config) -> ModelState:
@@ -103,6 +103,8 @@ class Conditions:
     state_bytes: float  # size of the averaged state in float32
     peers_per_node: int = 1  # they share its link
     has_adam: bool = False  # or another optimizer whose steps get a gain
+    optimizer_bytes: int = 8  # of the optimizer's state, for each parameter
+    compact_optimizer_bytes: int = 2  # what a joiner downloads of them under gossip
     has_skewed_shards: bool = False
     has_gpu: bool = False
     num_cores: float = 1  # of a peer
@@ -144,6 +146,7 @@ class Prediction:
     samples_to_loss: float  # relative to DDP
     time_to_loss: float  # the same
     rounds_lost: float  # rounds that a lost peer costs its groupmates
+    replacement_s: float  # until the replacement of a lost peer has caught up
     host_bytes: int  # that a peer needs for averaging, at most
     gpu_bytes: int  # the same on its first GPU
 
@@ -256,12 +259,28 @@ def _choose_pace(gossip: GossipConfig, conditions: Conditions, mixing: Forecast)
     )
 
 
+def _download_s(gossip: GossipConfig, conditions: Conditions) -> float:
+    """Returns how long a joiner's download takes on an idle link."""
+    if conditions.num_nodes == 1:
+        return 0.0
+
+    if gossip.averages_gradients:
+        num_models = 1
+        optimizer_bytes = conditions.optimizer_bytes
+    else:
+        num_models = max(1, count_references(gossip, conditions.num_peers))
+        optimizer_bytes = conditions.compact_optimizer_bytes
+    num_parameters = conditions.state_bytes / (8 if gossip.average_momentum else 4)
+    return (num_models * conditions.state_bytes + optimizer_bytes * num_parameters) / conditions.bytes_per_s
+
+
 def _predict_gradients(gossip: GossipConfig, conditions: Conditions, *, bits: int | None) -> Prediction:
     """Such a round costs as much as one of weights in a single group, for which every step waits."""
 
     def predict_with(bits: int) -> Prediction:
         waiting = GossipConfig(steps=1, delay=0, schedule="all", compression="8bit" if bits < 32 else "none")
-        return predict(waiting, conditions.num_peers, replace(conditions, has_adam=False), compression=(bits, 1.0))
+        without_losses = replace(conditions, has_adam=False, lifetime_s=math.inf)
+        return predict(waiting, conditions.num_peers, without_losses, compression=(bits, 1.0))
 
     is_auto = gossip.compression == "auto"
     found = predict_with(bits or (8 if is_auto else gossip.bits))
@@ -270,12 +289,17 @@ def _predict_gradients(gossip: GossipConfig, conditions: Conditions, *, bits: in
         if do_four_bits_pay(compute_s=conditions.step_s, eight_bits_s=found.round_s, four_bits_s=fewer.round_s):
             found = fewer
 
+    download_s = _download_s(gossip, conditions)
+    idle_s = _RESTART_S + conditions.num_peers * download_s  # of all peers together: they wait for each download
+
     samples = _SAMPLES_WITH_GRADIENT_BITS.get(found.bits, 1.0) if conditions.has_adam else 1.0
     return replace(
         found,
         average="gradients",
         distance=(0.0, 0.0),
         rounds_lost=0.0,  # they are repeated
+        replacement_s=_RESTART_S + download_s,
+        steps_kept=found.steps_kept / (1 + idle_s / conditions.lifetime_s),
         samples_to_loss=samples,
         time_to_loss=found.time_to_loss * samples / found.samples_to_loss,
     )
@@ -342,6 +366,12 @@ def predict(
         step_s, gradient_bytes=state_bytes, num_nodes=conditions.num_nodes, bytes_per_s=conditions.bytes_per_s
     )
     ddp_steps_kept = step_s / ddp_s
+
+    # A joiner also replays the answers since its download began, which doubles the time if rounds fill the link.
+    link_bytes = fmean(loads) * sent_bytes
+    busy_share = min(1.0, link_bytes / conditions.bytes_per_s / interval_s)
+    replacement_s = _RESTART_S + (1 + busy_share) * _download_s(resized, conditions)
+
     return Prediction(
         num_peers=num_peers,
         schedule="own groups" if gossip.groups else gossip.schedule,
@@ -352,7 +382,7 @@ def predict(
         is_waiting=pace.bits > 0,
         num_references=num_references,
         sent_bytes=sent_bytes,
-        link_bytes=fmean(loads) * sent_bytes,
+        link_bytes=link_bytes,
         ddp_link_bytes=ddp_bytes,
         work_s=work_s,
         round_s=round_s,
@@ -362,11 +392,12 @@ def predict(
         interval_s=interval_s,
         steps_between=steps,
         distance=(mixing.fresh.distance * math.sqrt(steps), mixing.lasting.distance * steps),
-        steps_kept=between_s / interval_s / (1 + _REPLACEMENT_S / conditions.lifetime_s),
+        steps_kept=between_s / interval_s / (1 + replacement_s / conditions.lifetime_s),
         ddp_steps_kept=ddp_steps_kept,
         samples_to_loss=samples,
         time_to_loss=samples * ddp_steps_kept * interval_s / between_s,
         rounds_lost=mixing.num_groupmates * round_s / interval_s,
+        replacement_s=replacement_s,
         host_bytes=host_memory_bytes(
             resized, state_bytes, num_peers=num_peers, is_cpu=not conditions.has_gpu, has_adam=conditions.has_adam
         )

@@ -340,6 +340,7 @@ def _print_predictions(columns: list[Prediction], yours: Prediction, conditions:
         "samples to a loss, DDP = 1": [f"{each.samples_to_loss:.2f}" for each in columns],
         "time to a loss, DDP = 1": [f"{each.time_to_loss:.2f}" for each in columns],
         "rounds lost per lost peer": [f"{each.rounds_lost:.2f}" for each in columns],
+        "seconds to replace a peer": [_format_rounded_number(each.replacement_s) for each in columns],
         "GB of host memory per peer": [_format_rounded_number(each.host_bytes / 1e9) for each in columns],
     }
     if conditions.has_gpu:

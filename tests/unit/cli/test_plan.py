@@ -462,3 +462,30 @@ def test_own_groups_are_planned_beside_grids(capsys):
 
     assert cli.main(["plan", *OWN_MODEL, chain, "--peers", "8"]) == 2
     assert "lists the peers 0 to 3, but --peers is 8" in capsys.readouterr().err
+
+
+SLOW_LINK = Conditions(num_peers=4, step_s=1.0, bytes_per_s=100e6 / 8, lifetime_s=3600.0, state_bytes=400e6)
+
+
+@pytest.mark.parametrize(
+    ("group_size", "changes", "download_s"),
+    [(4, {}, 2 * 48), (2, {}, 2 * 80), (4, {"step_s": 1e4}, 48), (4, {"peers_per_node": 4}, 0)],
+    ids=["full link", "two axes", "idle link", "no link"],
+)
+def test_replacement_downloads_at_rate_of_link(group_size, changes, download_s):
+    found = predict(GossipConfig(), group_size, replace(SLOW_LINK, **changes))
+    assert found.replacement_s == pytest.approx(6 + download_s, rel=0.15)
+
+
+@pytest.mark.parametrize(("average", "num_waiting"), [("weights", 1), ("gradients", 4)])
+def test_download_lowers_throughput_of_peers_that_wait_for_it(average, num_waiting):
+    gossip = GossipConfig(average=average)
+    found, lasting = predict(gossip, 4, SLOW_LINK), predict(gossip, 4, replace(SLOW_LINK, lifetime_s=math.inf))
+    idle_s = 6 + num_waiting * (found.replacement_s - 6)
+    assert lasting.steps_kept / found.steps_kept == pytest.approx(1 + idle_s / 3600)
+
+
+@pytest.mark.parametrize(("name", "num_bytes"), [("AdamW", 12), ("SGD", 8)])
+def test_replacement_with_gradients_downloads_whole_optimizer_state(name, num_bytes, capsys):
+    found = planned(capsys, *OWN_MODEL, "--bandwidth", "8", f"optimizer.name={name}")
+    assert found["gradients"]["replacement_s"] == pytest.approx(6 + num_bytes)
