@@ -105,6 +105,12 @@ class Links:
         """Disconnects a host from all others, or reconnects it."""
         _run("ip", "-n", self._hub, "link", "set", f"to{self.places.index(place)}", state)
 
+    def limit(self, mbit_per_s: float, *, burst: str = _BURST) -> None:
+        """Limits all links to this rate from now on, in each direction."""
+        for number, place in enumerate(self.places):
+            _set_rate(place.namespace, place.interface, mbit_per_s, burst)
+            _set_rate(self._hub, f"to{number}", mbit_per_s, burst)
+
     def _add(self, namespace: str) -> None:
         _run("ip", "netns", "add", namespace)
         _run("ip", "-n", namespace, "link", "set", "lo", "up")
@@ -133,8 +139,7 @@ class Links:
     def _limit_rate(self, namespace: str, interface: str) -> None:
         if self._link.mbit_per_s is not None:
             burst = _FAST_BURST if self._link.mbit_per_s >= _FAST_MBIT_PER_S else _BURST
-            rate = ["rate", f"{self._link.mbit_per_s:g}mbit", "burst", burst, "latency", _QUEUE]
-            _run("ip", "netns", "exec", namespace, "tc", "qdisc", "add", "dev", interface, "root", "tbf", *rate)
+            _set_rate(namespace, interface, self._link.mbit_per_s, burst)
 
     def _remove(self) -> None:
         if self._forwarder is not None:
@@ -147,6 +152,11 @@ class Links:
         self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
     ) -> None:
         self._remove()
+
+
+def _set_rate(namespace: str, interface: str, mbit_per_s: float, burst: str) -> None:
+    rate = ["rate", f"{mbit_per_s:g}mbit", "burst", burst, "latency", _QUEUE]
+    _run("ip", "netns", "exec", namespace, "tc", "qdisc", "replace", "dev", interface, "root", "tbf", *rate)
 
 
 def _run(*words: str) -> str:
