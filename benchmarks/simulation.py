@@ -3,14 +3,18 @@
 Local steps take 1 s, and groups of four average every four steps. Packets take 1 to 20 ms, and 1 % of them are lost.
 Each minute, 1 % of the peers die and are replaced 20 s later. Packets are counted with their TCP and IP headers,
 without the all-reduces. Then half of the peers are cut off for a minute. Next come seeded final averages with faults.
-Last come drawn scripts on 2 to 64 peers, with any pace, unequal speeds, barriers, skipped steps, pauses and deaths.
+Then come drawn scripts on 2 to 64 peers, with any pace, unequal speeds, barriers, skipped steps, pauses and deaths.
+Last come drawn faults in both modes, with 2 to 16 peers, 1 million to 1 billion parameters, and 1 to 1,000 Mbit/s.
 
 Targets: 0.95 of the rounds that are due average. Packets and bytes for each peer and second grow by at most 1.5 times.
 The partition heals. All peers that report a final average hold one model. No script deadlocks, waits beyond a deadline,
-or loses a live peer with a fixed share from a round without a notice.
+or loses a live peer with a fixed share from a round without a notice. With drawn faults, no transfer that advances is
+aborted, nothing hangs, the larger side keeps its work, and no group rebuilds its reference because of one peer.
 
-    python benchmarks/simulation.py                    1,000 peers, 500 final averages, 2,000 scripts: 30 minutes
-    python benchmarks/simulation.py --peers 30 100 --finals 30 --scripts 100
+    python benchmarks/simulation.py                    all of it, with up to 1,000 peers: 40 minutes
+    python benchmarks/simulation.py --peers 30 100 --finals 30 --scripts 100 --faults 30
+    python benchmarks/simulation.py --only-faults      1,000 seeds of drawn faults
+    python benchmarks/simulation.py --only-faults --faults 1 --first-seed 17     repeats one, and prints its scenario
 """
 
 from __future__ import annotations
@@ -19,6 +23,7 @@ import gc
 import sys
 from collections import Counter, defaultdict
 
+from support.drawn_faults import FINDINGS, FaultRun, draw_faults
 from support.final_faults import FinalRun, run_final_average_with_faults
 from support.report import conclude, make_parser, print_table
 from support.simulation import Links, SimulatedPeer, Simulation
@@ -101,14 +106,40 @@ def check_waits(num_runs: int) -> tuple[dict[str, int], list[str]]:
     return counts, failures
 
 
+def check_faults(seeds: range) -> tuple[dict[str, Counter[str]], list[str]]:
+    """Runs drawn faults on limited links. Returns how many runs of each mode have had each finding, and examples."""
+    counts = {"weights": Counter[str](), "gradients": Counter[str]()}
+    failures = []
+    for seed in seeds:
+        scenario = draw_faults(seed)
+        if len(seeds) == 1:
+            print(scenario)
+        findings = FaultRun(scenario, seed=seed).findings
+        counts[scenario.mode].update(["runs", *findings])
+        failures += [f"faults {seed} ({scenario.mode}): {kind}: {example}" for kind, example in findings.items()]
+
+    columns = ["runs", *FINDINGS]
+    rows = [[mode, *(count[column] for column in columns)] for mode, count in counts.items()]
+    print_table("drawn faults, and the runs with a finding", ["mode", *columns], rows)
+    return counts, failures
+
+
 def main() -> int:
     parser = make_parser(__doc__)
     parser.add_argument("--peers", type=int, nargs="+", default=[100, 1000])
     parser.add_argument("--seconds", type=float, default=120.0, help="of simulated time with replacements")
     parser.add_argument("--finals", type=int, default=500)
     parser.add_argument("--scripts", type=int, default=2000, help="drawn runs with barriers, pauses and deaths")
+    parser.add_argument("--faults", type=int, default=1000, help="drawn runs with faults on limited links")
+    parser.add_argument("--first-seed", type=int, default=0, help="of these runs")
+    parser.add_argument("--only-faults", action="store_true", help="skip all other parts")
     options = parser.parse_args()
     gc.set_threshold(100_000)  # collections would take a third of the time
+    fault_seeds = range(options.first_seed, options.first_seed + options.faults)
+    if options.only_faults:
+        faults, findings = check_faults(fault_seeds)
+        return conclude({"faults": faults}, findings)
+
     found = {number: measure(number, options.seconds) for number in options.peers}
     few, many = found[min(found)], found[max(found)]
     header = ["peers", *(key.replace("_per_s", "/s").replace("_", " ") for key in few)]
@@ -136,7 +167,10 @@ def main() -> int:
     print_table("final averages", ["fault", "runs", "a peer reports that it lacks the mean", "two models"], rows)
 
     scripts, errors = check_waits(options.scripts)
-    return conclude({"peers": found, "finals": rows, "scripts": scripts}, failures + errors)
+    faults, findings = check_faults(fault_seeds)
+    return conclude(
+        {"peers": found, "finals": rows, "scripts": scripts, "faults": faults}, failures + errors + findings
+    )
 
 
 if __name__ == "__main__":

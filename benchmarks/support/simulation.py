@@ -1,8 +1,9 @@
 """Runs the real state machines of `swarm/protocol/` and `swarm/pacing/` on a simulated network and clock.
 
 The network delays, reorders and loses packets, and can be partitioned. Peers die, freeze, stall and join. They plan,
-vote, wait and listen as real peers do, and an all-reduce takes as long as its bytes need on the slowest member's link.
-Only the training loop, the all-reduce and the DHT's list of seeds are imitated. The same seed gives the same run.
+vote, wait and listen as real peers do. On limited links, all-reduces and downloads have their real sizes and deadlines,
+and share the links (`transfers.py`). Only the training loop, the transfers and the DHT's list of seeds are imitated.
+The same seed gives the same run.
 """
 
 from __future__ import annotations
@@ -11,7 +12,7 @@ import heapq
 import itertools
 import math
 import random
-from collections.abc import Callable, Collection, Iterable, Iterator
+from collections.abc import Callable, Collection, Iterable, Iterator, Sequence
 from dataclasses import dataclass
 from typing import Any, NamedTuple
 
@@ -30,6 +31,7 @@ from ray_gossip.swarm.codec.planning import (
 from ray_gossip.swarm.codec.quantization import BlockLayout
 from ray_gossip.swarm.codec.round_memory import count_references
 from ray_gossip.swarm.codec.round_result import RoundResult
+from ray_gossip.swarm.network.allreduce import AdaptiveTimeout
 from ray_gossip.swarm.network.listening import Listener, TrainerTimes
 from ray_gossip.swarm.pacing.equal_steps import GAVE_UP
 from ray_gossip.swarm.pacing.host import Wait, Work
@@ -52,8 +54,12 @@ from ray_gossip.swarm.protocol.messages import (
 from ray_gossip.swarm.protocol.peer import PeerProtocol
 from ray_gossip.swarm.protocol.rounds import Round, RoundAborted
 
+from .transfers import Transfer, Transfers
+
 ALLREDUCE_S = 0.05  # however little it sends
-ALLREDUCE_TIMEOUT_S = 5.0
+ALLREDUCE_TIMEOUT_S = 5.0  # on unlimited links
+MODEL_BYTES_PER_PARAMETER = 12  # the weights and Adam's two moments
+DOWNLOAD_SILENT_S, DOWNLOAD_MIN_BYTES_PER_S = 30.0, 20_000.0  # the deadlines of `state_transfer.py`
 OVERHEAD_BYTES = 73  # of each packet: TCP, IP and the channel's header and tag
 _SEED_TTL_S = 120.0
 _BASE58 = "123456789ABCDEFGHJKLMNPQRSTUVWXYZabcdefghijkmnopqrstuvwxyz"
@@ -64,7 +70,8 @@ class Links:
     """The quality of the network."""
 
     delay_s: tuple[float, float] = (0.001, 0.02)  # of each packet, drawn uniformly
-    bytes_per_s: Callable[[int], float] = lambda index: math.inf  # of a peer's link in an all-reduce
+    bytes_per_s: Callable[[int], float] = lambda index: math.inf  # of a peer's uplink, and of its downlink
+    time_lapse: float = 1.0  # see `Transfers`
     loss: float = 0.0  # share of the packets
     broken_allreduces: float = 0.0  # share in which a connection breaks, so that only some members get the mean
     parses: bool = False  # packets pass the real parser, which takes ten times as long
@@ -99,6 +106,7 @@ class AllReducePart(NamedTuple):
     weight: float
     on_end: Callable[[Model | None], None]
     num_bytes: int = 0  # of its message
+    kind: str = "round"  # or "exact round" or "final average", which have other deadlines
 
 
 class _Request(NamedTuple):
@@ -127,11 +135,27 @@ class Simulation:
         self.now = 0.0
         self.peers: dict[str, SimulatedPeer] = {}  # by peer id, including the dead
         self.seeds: dict[str, float] = {}  # the peers that are in the DHT, and until when
-        self.cut_off: Collection[int] = ()  # peer indices on the other side of a partition
-        self.broken_links: set[frozenset[int]] = set()
+        self._cut_off: Collection[int] = ()
+        self.broken_links: set[frozenset[int]] = set()  # running transfers notice a change at `transfers.update`
         self.num_packets = self.num_bytes = self.num_headers = 0
         self._events: list[tuple[float, int, Callable[[], None]]] = []
         self._order = itertools.count()
+        self.transfers = Transfers(
+            self, bytes_per_s=lambda index: self.links.bytes_per_s(index), time_lapse=self.links.time_lapse
+        )
+
+    @property
+    def cut_off(self) -> Collection[int]:
+        """The peer indices on the other side of a partition."""
+        return self._cut_off
+
+    @cut_off.setter
+    def cut_off(self, indices: Collection[int]) -> None:
+        self._cut_off = indices
+        self.transfers.update()
+
+    def is_limited(self, peer: SimulatedPeer) -> bool:
+        return self.links.bytes_per_s(peer.index) < math.inf
 
     @property
     def living(self) -> list[SimulatedPeer]:
@@ -171,7 +195,7 @@ class Simulation:
         return all({*peer.membership.view.present} == records for peer in members)
 
     def is_linked(self, one: SimulatedPeer, other: SimulatedPeer) -> bool:
-        is_same_side = (one.index in self.cut_off) == (other.index in self.cut_off)
+        is_same_side = (one.index in self._cut_off) == (other.index in self._cut_off)
         return is_same_side and not (self.broken_links and frozenset((one.index, other.index)) in self.broken_links)
 
     def send(self, sender: SimulatedPeer, peer_id: str, packet: Packet) -> None:
@@ -205,21 +229,63 @@ class Simulation:
             receiver.after(delay_s, lambda: receiver.protocol.receive_header(sender.peer_id, header))
 
     def join_allreduce(self, peer: SimulatedPeer, part: AllReducePart) -> None:
-        """Completes an all-reduce when its last member begins it. One that never completes times out."""
+        """Starts an all-reduce when its last member begins it. One that never starts times out."""
+
+        def end_unless_started() -> None:
+            if peer.allreduce_transfer is None:
+                peer.end_allreduce(part, None)
+
         peer.allreduce = part
         members = [self.peers[peer_id] for peer_id in part.group.members]
-        sent_bytes = 2 * part.num_bytes * (len(members) - 1) / len(members)
-        transfer_s = sent_bytes / min(self.links.bytes_per_s(member.index) for member in members)
-        peer.after(transfer_s + ALLREDUCE_TIMEOUT_S, lambda: peer.end_allreduce(part, None))
+        is_limited = any(map(self.is_limited, members))
+        peer.after(peer.allreduce_silent_s(part) if is_limited else ALLREDUCE_TIMEOUT_S, end_unless_started)
+
         parts = [each.allreduce for each in members if each.allreduce and each.allreduce.group.id == part.group.id]
-        if len(parts) < len(members) or not all(each.is_running and self.is_linked(each, peer) for each in members):
+        if len(parts) < len(members):
             return
+        if is_limited:
+            self._start_allreduce_transfer(members, parts)
+        elif all(each.is_running and self.is_linked(each, peer) for each in members):
+            self._deliver_mean(members, parts)
+
+    def _start_allreduce_transfer(self, members: list[SimulatedPeer], parts: list[AllReducePart]) -> None:
+        def on_end(transfer: Transfer) -> None:
+            if transfer.is_complete:
+                for member in members:
+                    member.allreduce_timeout.record(self.now - began_at + ALLREDUCE_S, part.num_bytes)
+                self._deliver_mean(members, parts)
+                return
+
+            quitters = [member for member in members if member.allreduce_transfer is not transfer]
+            for member, own in zip(members, parts, strict=True):
+                if transfer.ending in ("silent", "too long"):
+                    member.allreduce_timeout.reset()
+                # Across a partition, a member does not hear that another one has given up.
+                is_told = not quitters or any(self.is_linked(member, each) for each in quitters)
+                member.end_allreduce_after(self.rng.uniform(*self.links.delay_s) if is_told else silent_s, own, None)
+
+        gossip, part, began_at = self.config.gossip, parts[0], self.now
+        sent_bytes = 2 * part.num_bytes * (len(members) - 1) / len(members)
+        silent_s = min(member.allreduce_silent_s(part) for member in members)
+        timeout_s = gossip.allreduce_timeout_s if part.kind == "round" else gossip.exact_timeout_s
+        transfer = self.transfers.allreduce(
+            members,
+            num_bytes=sent_bytes,
+            on_end=on_end,
+            silent_s=silent_s,
+            longest_s=timeout_s(sent_bytes),
+            label=part.kind,
+        )
+        for member in members:
+            member.allreduce_transfer = transfer
+
+    def _deliver_mean(self, members: list[SimulatedPeer], parts: list[AllReducePart]) -> None:
         value = sum(each.weight * each.model.value for each in parts) / sum(each.weight for each in parts)
         mean = Model(value, frozenset().union(*(each.model.sources for each in parts if each.weight)))
         is_broken = self.rng.random() < self.links.broken_allreduces
         for member, own in zip(members, parts, strict=True):
             result = None if is_broken and self.rng.random() < 0.5 else mean
-            member.end_allreduce_after(transfer_s + ALLREDUCE_S + self.rng.uniform(*self.links.delay_s), own, result)
+            member.end_allreduce_after(ALLREDUCE_S + self.rng.uniform(*self.links.delay_s), own, result)
 
 
 def _train_forever(peer: SimulatedPeer) -> Iterator[float | Wait]:
@@ -270,6 +336,13 @@ class SimulatedPeer:
         self.reference_log: list[tuple[int, float]] = []  # each id and value that a reference has had
         self.listened: list[RoundResult] = []
         self.allreduce: AllReducePart | None = None
+        self.allreduce_transfer: Transfer | None = None  # on limited links, once all members have begun
+        self.allreduce_timeout = AdaptiveTimeout(self._gossip.allreduce_s)
+        self.downloads: list[Transfer] = []
+        self.averaged_at_s = -math.inf  # when it last got the mean of a round with others
+        self.num_lost_references = 0  # that it shared with all members of a group but one
+        self._has_one_outsider = False  # in the trainer's round
+        self.error = ""  # with which its process has ended
         self.rounds: list[EndedRound] = []
         self.age = ModelAge()
         self._final: FinalAverage | None = None
@@ -313,7 +386,7 @@ class SimulatedPeer:
         self._repeat_until(lambda: len(self.membership.view.members) >= self._simulation.config.swarm.num_peers, 0)
 
     def join(self) -> None:
-        """Joins the running swarm."""
+        """Joins the running swarm. On a limited link, it first downloads a model."""
 
         def enter() -> bool:
             if not self.membership.view.present:
@@ -324,16 +397,28 @@ class SimulatedPeer:
 
         self.refuses_connections = False
         self.pacer.set_share(self._simulation.share if self._record.incarnation else "open")
-        self.after(0.0, lambda: self._repeat_until(enter, 0))
+        if self._simulation.is_limited(self):
+            deadline = self._simulation.now + self._simulation.config.swarm.start_s
+            self.after(0.0, lambda: self._download_first_model(deadline, lambda: self._repeat_until(enter, 0)))
+        else:
+            self.after(0.0, lambda: self._repeat_until(enter, 0))
 
     def die(self, *, with_machine: bool = False) -> None:
         """Ends the peer. If its machine lives on, that refuses connections."""
         self.is_dead = True
         self.refuses_connections = not with_machine
+        self._simulation.transfers.update()
+
+    def fail(self, error: str) -> None:
+        """Ends the peer as a `SwarmError` does."""
+        self.error = error
+        self.die()
 
     def freeze(self, seconds: float) -> None:
         """Suspends all its processes. Packets wait for it."""
         self._frozen_until = self._simulation.now + seconds
+        self._simulation.transfers.update()
+        self._simulation.after(seconds, self._simulation.transfers.update)
 
     def stall(self, seconds: float) -> None:
         """Makes its next local step longer."""
@@ -347,15 +432,79 @@ class SimulatedPeer:
         else:
             self.after(0.0, self._begin_final_average)
 
+    def finish_with_trained_model(self) -> None:
+        """Like `finish`, but the final average gets the result of the rounds and its age, not a drawn model."""
+        self.model = Model(self.weight, frozenset({self.index}))
+        self.age = self.pacer.lag.final_age(
+            self.local_step,
+            usual_step_s=self.pacer.timer.usual_step_s,
+            has_shared_work=self._simulation.share == "shared",
+            is_guest=False,
+        )
+        self.finish()
+
     def restart_network_process(self) -> None:
         """Replaces the network process during the final average. The new one knows only the members."""
         if self._final is not None and self.outcome is None:
             known = self.membership.view.members
-            self.allreduce = None
+            self._leave_allreduce()
             self._new_protocol()
             self.membership.join(known=known, is_done=True)
             self._begin_final_average()
             self.after(0.0, lambda: None)
+
+    # ---- downloads ------------------------------------------------------------------------------------------------
+
+    def download(
+        self,
+        donors: Sequence[SimulatedPeer],
+        *,
+        num_bytes: float,
+        on_end: Callable[[bool], None],
+        label: str,
+        silent_s: float = DOWNLOAD_SILENT_S,
+        longest_s: float = math.inf,
+    ) -> Transfer:
+        """Fetches a part from each donor. Tells `on_end` whether all has arrived, as an event of this peer."""
+
+        def report(transfer: Transfer) -> None:
+            self.after(2 * self._simulation.links.delay_s[1], lambda: on_end(transfer.is_complete))
+
+        transfer = self._simulation.transfers.download(
+            self, donors=donors, num_bytes=num_bytes, on_end=report, silent_s=silent_s, longest_s=longest_s, label=label
+        )
+        self.downloads.append(transfer)
+        return transfer
+
+    def _download_model(self, donor: SimulatedPeer, on_end: Callable[[bool], None]) -> None:
+        num_bytes = MODEL_BYTES_PER_PARAMETER * self._simulation.layout.size
+        longest_s = DOWNLOAD_SILENT_S + num_bytes / DOWNLOAD_MIN_BYTES_PER_S
+        self.download([donor], num_bytes=num_bytes, on_end=on_end, label="model", longest_s=longest_s)
+
+    def _download_first_model(self, deadline: float, enter: Callable[[], None], tried: Collection[str] = ()) -> None:
+        """Imitates `SwarmJoiner.download_from_any_peer`, which looks at its deadline after it has tried all donors."""
+
+        def on_end(is_complete: bool) -> None:
+            if not is_complete:
+                self._download_first_model(deadline, enter, [*tried, donor.peer_id])
+                return
+            self.weight = weight
+            self.local_step = local_step
+            self.membership.sync_with(donor.peer_id)  # the swarm is at a later round by now
+            self.after(0.2, enter)
+
+        simulation = self._simulation
+        members = [simulation.peers[each.peer_id] for each in self.view.present if each.peer_id not in tried]
+        donors = [peer for peer in members if peer.is_running and simulation.is_linked(self, peer)]
+        if donors:
+            donor = max(donors, key=lambda peer: peer.local_step)
+            weight, local_step = donor.weight, donor.local_step
+            self._download_model(donor, on_end)
+        elif simulation.now > deadline:
+            self.fail("no peer sent its model within swarm.start_s")
+        else:
+            self._contact_seeds()
+            self.after(0.2, lambda: self._download_first_model(deadline, enter))
 
     # ---- the network process --------------------------------------------------------------------------------------
 
@@ -434,8 +583,21 @@ class SimulatedPeer:
 
     def end_allreduce(self, part: AllReducePart, mean: Model | None) -> None:
         if self.allreduce is part:
-            self.allreduce = None
+            self._leave_allreduce()
+            if mean is not None and len(part.group.members) > 1 and self._final is None:
+                self.averaged_at_s = self._simulation.now
             part.on_end(mean)
+
+    def _leave_allreduce(self) -> None:
+        if self.allreduce_transfer is not None:
+            self._simulation.transfers.cancel(self.allreduce_transfer)
+        self.allreduce = self.allreduce_transfer = None
+
+    def allreduce_silent_s(self, part: AllReducePart) -> float:
+        """Returns how long an all-reduce may go without progress."""
+        if part.kind == "final average":
+            return self._gossip.allreduce_s
+        return self.allreduce_timeout.timeout_s(part.num_bytes)
 
     def _send_request_if_written(self) -> None:
         if self._request is None or self.sent_at_s != math.inf or self._round is not None or self.is_device_blocked():
@@ -494,6 +656,8 @@ class SimulatedPeer:
 
         result.plan, fits = agree_on_plan(group, simulation.layout.num_stripes)
         if not fits:
+            num_sharing = sum(plan.reference_id == round.plan.reference_id for plan in group.plans.values())
+            self._has_one_outsider = not round.plan.is_listening and 2 <= num_sharing == len(group.members) - 1
             result.causes = (Cause(Code.NEW_REFERENCE),)
             self._end_round(round, result)
         elif result.plan.is_listening:
@@ -506,7 +670,8 @@ class SimulatedPeer:
             counts = not round.plan.is_listening and (not round.plan.is_behind or result.plan.is_behind)
             sent = Model(self._request.sent if self._request else 0.0, frozenset())
             num_bytes = simulation.layout.message_bytes(result.plan)
-            simulation.join_allreduce(self, AllReducePart(group, sent, float(counts), on_end, num_bytes))
+            kind = "exact round" if result.plan.kind == "exact" else "round"
+            simulation.join_allreduce(self, AllReducePart(group, sent, float(counts), on_end, num_bytes, kind))
 
     def _end_round(self, round: Round, result: RoundResult) -> None:
         self.protocol.rounds.end()
@@ -525,8 +690,11 @@ class SimulatedPeer:
 
     def _begin_final_average(self) -> None:
         self._mean = self.model
-        wait_s = self._simulation.config.swarm.final_s
-        self._final = self.protocol.begin_final_average(wait_s=wait_s, transfer_s=ALLREDUCE_TIMEOUT_S, age=self.age)
+        simulation, transfer_s = self._simulation, ALLREDUCE_TIMEOUT_S
+        if simulation.is_limited(self):
+            transfer_s = self._gossip.allreduce_timeout_s(2 * 4 * simulation.layout.size / simulation.links.time_lapse)
+        wait_s = simulation.config.swarm.final_s
+        self._final = self.protocol.begin_final_average(wait_s=wait_s, transfer_s=transfer_s, age=self.age)
 
     def _advance_final_average(self, final: FinalAverage) -> None:
         def on_end(mean: Model | None) -> None:
@@ -540,7 +708,9 @@ class SimulatedPeer:
             self.after(self._simulation.rng.uniform(0.0, 2.0), self.die)
         elif final.step is not None:
             weight = final.step.weight_of(self.peer_id)
-            self._simulation.join_allreduce(self, AllReducePart(final.step.group, self._mean, weight, on_end))
+            num_bytes = 4 * self._simulation.layout.size
+            part = AllReducePart(final.step.group, self._mean, weight, on_end, num_bytes, "final average")
+            self._simulation.join_allreduce(self, part)
 
     def _busy_s(self, round: int) -> float:
         pause_s = self._simulation.now - self._active_at
@@ -562,7 +732,7 @@ class SimulatedPeer:
         ]
         planner.references = {axis: Reference(0) for axis in axes}
         is_late = not self.own.began_as
-        if is_late and self._simulation.share == "fixed":
+        if is_late and self._simulation.share == "fixed" and not self._simulation.is_limited(self):  # it had no donor
             self.local_step = self.membership.progress.max_local_step
         self.pacer.start(self.local_step, first_round=self.own.from_round, is_late=is_late)
         self._loop = self._simulation.script(self)
@@ -675,8 +845,14 @@ class SimulatedPeer:
 
         mean = self._means.get(result.round, request.sent)
         self.weight += result.alpha(self._gossip) * (mean - request.sent)
+        reference, num_axes = self._planner.reference, self._planner.num_axes
         if self._planner.end_round(result):
             self._set_reference(axis_of_round(self._gossip, result.round, self._planner.num_axes), self._origin + mean)
+
+        # A new grid has new groups, which must build their references anyway.
+        if self._has_one_outsider and reference is not None and num_axes == self._planner.num_axes:
+            self.num_lost_references += all(each is not reference for each in self._planner.references.values())
+        self._has_one_outsider = False
 
         self.pacer.timer.record_round_work(0.0)
         self.pacer.end_round(result, self.local_step)
