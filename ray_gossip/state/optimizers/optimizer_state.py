@@ -14,7 +14,6 @@ from torch import Tensor
 from torch.nn import Parameter
 from torch.optim import Adagrad, Adam, AdamW, Optimizer
 
-from ray_gossip.state.optimizers.group_keys import GroupKeys, find_group_keys
 from ray_gossip.state.tensors.tensor_memory import (
     cpu_copy,
     from_sparse_parts,
@@ -30,6 +29,7 @@ _DESCRIPTION = "optimizer/description/json"
 _TENSOR = "optimizer/{}/tensor"
 _ROUNDED_DTYPES = {str(each): each for each in (torch.float32, torch.float64)}  # a compact state sends bfloat16
 _STATE_OPTIONS = ("amsgrad", "centered", "momentum")  # a step expects more state if one of these is set
+_SCHEDULER_KEYS = ("max_lr", "min_lr", "base_momentum", "max_momentum", "swa_lr")  # of torch, besides `initial_lr`
 
 
 class NotTransferable(Exception):
@@ -311,7 +311,7 @@ def _decode_counters(optimizer: Optimizer, given: Mapping[str, Any], tensors: Se
     counters: list[dict[str, Any]] = _decode(given["counters"], tensors)
     groups = optimizer.param_groups
     if len(counters) != len(groups):
-        if any(own.keys() & _counter_names(optimizer) for own in counters):
+        if any(own.keys() & {"step", *_initial_param_group_counters(optimizer)} for own in counters):
             raise NotTransferable(f"the donor's {type(optimizer).__name__} has another number of parameter groups")
         return [{} for _ in groups]
 
@@ -350,28 +350,24 @@ def _with_parameter_strides(parameter: Tensor, value: Tensor) -> Tensor:
 
 
 def param_group_counters(optimizer: Optimizer) -> list[dict[str, Any]]:
-    """Returns the values of each parameter group that may be state, and not hyperparameters.
+    """Returns the values of each parameter group that count as state, and not as hyperparameters.
 
     Schedule-free optimizers and Prodigy declare counters among their defaults, and Adan and Lamb create them at their
-    first step. Numbers of unknown origin are included, because `find_group_keys` can miss a key.
+    first step. A group does not show who has added a key. So all numbers and tensors count, as in `load_state_dict`,
+    unless they belong to the constructor or to a scheduler.
     """
     initial = _initial_param_group_counters(optimizer)
-    written = _undeclared_group_keys(optimizer).written
+    hyperparameters = _hyperparameter_names(optimizer)
 
-    def may_be_state(name: object, value: Any) -> bool:
+    def is_state(name: object, value: Any) -> bool:
         if not isinstance(name, str):
             return False
         if name in initial:
             return isinstance(value, Tensor) or bool(value != initial[name])
-        if name in written:
-            return _is_encodable(value)
-
-        # A scheduler that is built later would prefer the donor's `initial_lr` to this peer's rate.
-        is_hyperparameter = name in getattr(optimizer, "defaults", {}) or name.startswith("initial_")
-        return not is_hyperparameter and _is_sendable_number(value)
+        return name not in hyperparameters and _is_number_or_finite_tensor(value)
 
     return [
-        {name: _without_numpy(value) for name, value in group.items() if may_be_state(name, value)}
+        {name: _without_numpy(value) for name, value in group.items() if is_state(name, value)}
         for group in optimizer.param_groups
     ]
 
@@ -381,18 +377,16 @@ def _without_numpy(value: Any) -> Any:
     return value.item() if isinstance(value, np.generic) else value
 
 
-def _is_encodable(value: Any) -> bool:
-    try:
-        _encode_value_for_json(value, [])
-    except NotTransferable:
-        return False
-    return True
+def _hyperparameter_names(optimizer: Optimizer) -> set[str]:
+    """Returns the keys of the constructor and of schedulers, which keep a first value in a key like `initial_lr`."""
+    declared = {"lr", *getattr(optimizer, "defaults", {}), *inspect.signature(type(optimizer)).parameters}
+    return {*declared, *_SCHEDULER_KEYS, *(f"initial_{name}" for name in declared)}
 
 
-def _is_sendable_number(value: Any) -> bool:
+def _is_number_or_finite_tensor(value: Any) -> bool:
     if type(value) is Tensor:
-        return is_plain(value) and value.numel() == 1 and bool(value.isfinite())
-    return type(_without_numpy(value)) in (int, float)
+        return is_plain(value) and bool(value.isfinite().all())  # or an import would refuse the whole state
+    return type(_without_numpy(value)) in (bool, int, float)
 
 
 def param_groups_with_counters(optimizer: Optimizer, counters: Sequence[Mapping[str, Any]]) -> list[dict[str, Any]]:
@@ -404,29 +398,14 @@ def param_groups_with_counters(optimizer: Optimizer, counters: Sequence[Mapping[
 
 
 def _set_counters(optimizer: Optimizer, group: dict[str, Any], counters: Mapping[str, Any]) -> None:
-    """Replaces the counters of a group. Those that are not given become what they were before the first step."""
+    """Replaces the counters of a group. If they are not given, `step` and those with a default begin again.
+
+    Any other key stays, because it may be a setting that the user's loop reads.
+    """
+    if _is_number_or_finite_tensor(group.get("step")) and "step" not in _hyperparameter_names(optimizer):
+        group["step"] = 0 * group["step"]  # an int for Adan, and a tensor for Lamb
     group.update(_initial_param_group_counters(optimizer))
-    for name in _undeclared_group_keys(optimizer).created:
-        group.pop(name, None)
-
-    # Any other key that the group has may be a setting of the user or of a scheduler.
-    known = _counter_names(optimizer)
-    group.update({name: value for name, value in counters.items() if name in known or name not in group})
-
-
-def _counter_names(optimizer: Optimizer) -> set[str]:
-    return {*_initial_param_group_counters(optimizer), *_undeclared_group_keys(optimizer).written}
-
-
-def _undeclared_group_keys(optimizer: Optimizer) -> GroupKeys:
-    """Returns the keys that steps write, and that have no default. A wrapper usually shares the other's groups."""
-    written = created = frozenset[str]()
-    for each in _optimizer_and_wrapped_optimizers(optimizer):
-        optimizer_class: type = type(each)
-        keys = find_group_keys(optimizer_class)
-        written |= keys.written.difference(getattr(each, "defaults", {}))
-        created |= keys.created & written
-    return GroupKeys(written, created)
+    group.update(counters)
 
 
 def _initial_param_group_counters(optimizer: Optimizer) -> dict[str, Any]:

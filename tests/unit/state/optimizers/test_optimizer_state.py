@@ -49,7 +49,7 @@ def test_import_replaces_keys_created_by_first_step(counting, donor_steps, own_s
     assert_same_next_step(joiner, donor)
 
 
-def test_reset_removes_only_keys_created_by_first_step(counting):
+def test_reset_restarts_step_count_and_keeps_user_keys(counting):
     optimizer = trained(counting, 3)
     optimizer.param_groups[0]["layer"] = 7
     reset_optimizer_state(optimizer)
@@ -65,13 +65,17 @@ def test_checkpoint_restores_keys_created_by_first_step(counting, own_steps):
     assert_same_next_step(resumed, saved)
 
 
-def test_import_keeps_settings_and_adds_missing_numbers():
+def test_import_overwrites_numbers_and_tensors_but_keeps_hyperparameters():
     donor, joiner = trained(torch.optim.Adam, 1), trained(torch.optim.Adam, 0, lr=0.5)
-    torch.optim.lr_scheduler.StepLR(donor, 1)
-    donor.param_groups[0].update(scale=2.0, step=1, schedule=print, limit=torch.tensor(torch.inf), count=3)
-    joiner.param_groups[0].update(scale=4.0, step=9)
-    expected = {**joiner.param_groups[0], "count": 3}
+    torch.optim.lr_scheduler.OneCycleLR(donor, 1.0, total_steps=10)
+    torch.optim.swa_utils.SWALR(donor, 0.1)
+    numbers = {"scale": 2.0, "step": 1, "count": 3}
+    donor.param_groups[0].update(numbers, schedule=print, limit=torch.tensor(torch.inf), sums=torch.ones(2))
+    joiner.param_groups[0].update(scale=4.0, step=9, max_lr=7.0)
+    expected = joiner.param_groups[0] | numbers
+
     import_optimizer_state(joiner, export_optimizer_state(donor))
+    assert joiner.param_groups[0].pop("sums").tolist() == [1, 1]
     assert joiner.param_groups[0] == expected
 
 
@@ -102,3 +106,9 @@ def test_compact_adam_sends_only_rounded_second_moment(build, dtype, options):
 def test_other_optimizers_with_adams_keys_travel_whole(build):
     donor = trained(build, 3)
     torch.testing.assert_close(export_optimizer_state(donor, is_compact=True), export_optimizer_state(donor))
+
+
+def test_compact_import_keeps_the_momentum_that_rounds_can_average():
+    donor, joiner = (trained(torch.optim.SGD, num_steps, momentum=0.9) for num_steps in (3, 1))
+    import_optimizer_state(joiner, export_optimizer_state(donor, is_compact=True))
+    torch.testing.assert_close(joiner.state_dict()["state"], donor.state_dict()["state"], rtol=0, atol=0)
