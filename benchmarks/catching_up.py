@@ -3,7 +3,8 @@
 The model is a random walk with a drift, which Adam trains in steps that sleep. So its mean tells exactly how many steps
 it has come: its progress. The links are emulated in network namespaces, which needs Linux, root, `ip` and `tc`.
 
-    setback    the most progress that another peer loses against its own steps. Target: at most 5 steps
+    setback    the progress that the others have lost in the end, against their own steps. Target: at most 5 steps
+    dip        the largest such drop at any time. Rounding holds back a few steps, and more while peers mix less
     mixing     the share of the model that the others average in a second while the peer catches up, relative to the
                time before the fault: their mean, and the lowest. Target for the mean: at least 0.5
     frozen     the same from 2 s after a freeze until the thaw. It has that target if the peers share their work
@@ -54,6 +55,7 @@ ABSENCE_S = {"replacement": 2.0, "long_freeze": 12.0, "short_freeze": 3.0, "cut"
 DRIFT, LEARNING_RATE = 0.2, 1e-3
 SETTLING_S, BASELINE_S, FREEZE_GRACE_S, DEADLINE_S = 7.0, 5.0, 2.0, 90.0
 MAX_SETBACK, MIN_MIXING, MAX_START_SHARE, MAX_FINAL_SHARE = 5, 0.5, 0.01, 0.3
+LAST_STEPS = 20  # over which the setback is averaged
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -278,13 +280,20 @@ def start_swarm(setup: Setup, *, shows_timeline: bool) -> Iterator[Swarm]:
                 swarm.print_timeline()
 
 
-def largest_setback(progress: Sequence[float]) -> float:
-    """Returns the largest drop of a peer's progress minus its number of steps.
+def measure_setback(steps_by_peer: Sequence[Sequence[Step]]) -> dict[str, float]:
+    """Returns the lasting and the largest drop of the peers' mean progress minus their mean number of steps.
 
+    Rounds among these peers keep that mean, whereas a single peer loses whenever it is a little faster than the others.
     A step adds at least 1, so a change of the gain causes no drop. A gain above 1 hides a part of a gradual loss.
     """
-    leads = [value - number for number, value in enumerate(progress)]
-    return max((best - lead for best, lead in zip(itertools.accumulate(leads, max), leads, strict=True)), default=0.0)
+    changes = sorted(
+        (later.ended_at, (later.progress - earlier.progress - 1) / len(steps_by_peer))
+        for steps in steps_by_peer
+        for earlier, later in itertools.pairwise(steps)
+    )
+    leads = [*itertools.accumulate((change for _, change in changes), initial=0.0)]
+    dip = max(best - lead for best, lead in zip(itertools.accumulate(leads, max), leads, strict=True))
+    return {"setback": -fmean(leads[-LAST_STEPS * len(steps_by_peer) :]), "dip": dip}
 
 
 def mixing_per_s(rounds: Sequence[Round], start: float, end: float) -> float:
@@ -376,10 +385,10 @@ def measure_fault(swarm: Swarm, fault: str, *, after_s: float) -> dict[str, Any]
 
     mixing = relative_mixing(arrival.at, back_at)
     frozen = relative_mixing(fault_at + FREEZE_GRACE_S, arrival.at) if fault.endswith("freeze") else []
-    progress = [[step.progress for step in swarm.steps(host) if step.ended_at >= fault_at] for host in others]
+    steps = [[step for step in swarm.steps(host) if step.ended_at >= fault_at] for host in others]
     received_bytes = next(step.received_bytes for step in swarm.steps(arrival.host) if step.ended_at >= back_at)
     return {
-        "setback": max(map(largest_setback, progress)),
+        **measure_setback(steps),
         "mixing": fmean(mixing),
         "lowest": min(mixing),
         "frozen": fmean(frozen) if frozen else None,

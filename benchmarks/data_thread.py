@@ -73,9 +73,9 @@ def run_member(own: str, channels: dict[str, Channel], size: int, barrier: Any, 
         process_s, thread_s = time.process_time(), time.thread_time()
         slices = slicer.split(message, group, plan, round=number)
         allreduce = AllReduce(poller, slices, Header(group.id, 1.0), poller.connections)
-        allreduce.run(AdaptiveTimeout(TIMEOUT_S), longest_s=TIMEOUT_S)
+        allreduce.run(AdaptiveTimeout(TIMEOUT_S))
         assert allreduce.is_complete, allreduce.failures
-        slicer.finish(slices, plan, num_axes=1)
+        slicer.finish(plan, num_axes=1)
         found.append((time.process_time() - process_s, time.thread_time() - thread_s, allreduce.bytes_sent))
         barrier.wait(TIMEOUT_S)
     results.put(found[WARM_UP_ROUNDS:])

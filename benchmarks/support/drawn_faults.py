@@ -3,7 +3,7 @@
 Faults strike only a minority of the initial peers, or one of two. The other initial peers are the *larger side*.
 
 A billion parameters need nine hours at 1 Mbit/s, and simulating so many heartbeats would take minutes. So slow links
-run in time lapse: transfers and their deadlines shrink by one factor, until the weights cross a link in `_WEIGHTS_S`.
+run in time lapse: transfers shrink by one factor, until the weights cross a link in `_WEIGHTS_S`.
 The waits in the config shrink too, down to a floor. Steps, faults and failure detection keep their seconds.
 """
 
@@ -67,7 +67,7 @@ def draw_faults(seed: int) -> Scenario:
     """Returns the swarm, the link and the faults of a seed."""
 
     def draw_on_log_scale(low: float, high: float) -> float:
-        return low * (high / low) ** rng.random()
+        return low * math.pow(high / low, rng.random())
 
     def draw_fault(kind: str, at_s: float) -> Fault:
         num_victims = {"join": 0, "cut": rng.randint(1, len(minority))}.get(kind, 1)
@@ -256,7 +256,7 @@ class FaultRun:
         for transfer in reversed(self.simulation.transfers.failed):  # a final average is the worst example
             # A peer can be declared dead just after its return, for its silence before.
             follows_fault = any(0 <= transfer.updated_at_s - at_s < DEAD_S for at_s in self._disturbed_at)
-            is_aborted = transfer.ending == "too long" or (transfer.ending == "cancelled" and not follows_fault)
+            is_aborted = transfer.ending == "cancelled" and not follows_fault
             if is_aborted and transfer.advancing_s:
                 text = f"{transfer.label} of {transfer.num_bytes / 1e6:.0f} MB: {transfer.ending}"
                 self._report("aborted transfer", f"{text} after {transfer.elapsed_s:.0f} s")

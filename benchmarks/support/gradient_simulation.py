@@ -2,22 +2,23 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from functools import partial
 from typing import Any, NamedTuple
 
 from ray_gossip.swarm.codec.planning import agree_on_plan
 from ray_gossip.swarm.pacing.host import Wait
-from ray_gossip.swarm.protocol.gradient_rounds import Donor, GradientRounds, History
+from ray_gossip.swarm.protocol.gradient_rounds import GradientRounds
+from ray_gossip.swarm.protocol.history import History
 from ray_gossip.swarm.protocol.members import ModelAge
-from ray_gossip.swarm.protocol.membership import DEAD_S
-from ray_gossip.swarm.protocol.messages import RoundPlan
+from ray_gossip.swarm.protocol.messages import AnswerInfo, AnswersRequest, RoundPlan
 from ray_gossip.swarm.protocol.rounds import Round, RoundAborted
 
-from .simulation import AllReducePart, Model, SimulatedPeer
+from .simulated_catching_up import POLL_S, Content
+from .simulation import MODEL_BYTES_PER_PARAMETER, AllReducePart, Model, SimulatedPeer
 
 _BITS = 8
-_REFUSAL_S = 0.05  # until a peer knows that a donor has nothing for it
+_SETUP_S = 10.0  # for which a donor awaits the first gradient after a download
 
 
 class Mean(NamedTuple):
@@ -35,9 +36,10 @@ class GradientPeer(SimulatedPeer):
         self.means: list[Mean] = []
         self.steps: list[tuple[float, Mean]] = []  # that it has taken itself, with their times
         self.num_mean_downloads = self.num_model_downloads = 0
-        self._held_mean: Mean | None = None
+        self.history = History(digest=-2 - self.index, majority_size=self._simulation.config.swarm.num_peers)
+        self.awaited: dict[str, float] = {}  # see `Donor.awaited_peers`; until when
         self._is_downloading = False
-        self._plan = RoundPlan("lasting", _BITS, 0, 0, self._simulation.layout.num_stripes, _BITS)
+        self._plan = RoundPlan("gradients", _BITS, 0, 0, self._simulation.layout.num_stripes, _BITS)
         self._message_bytes = self._simulation.layout.message_bytes(self._plan)
 
     @property
@@ -52,21 +54,33 @@ class GradientPeer(SimulatedPeer):
 
     def finish_with_trained_model(self) -> None:
         self.model = Model(sum(mean.value for mean in self.means), frozenset({self.index}))
-        self.age = ModelAge(steps=self.history.num_gradients)
+        self.age = ModelAge(history=self.history.rank)
+        self._digest = str(self.history.digest)
         self.finish()
 
     def _begin_training(self) -> None:
-        self.history = History(0, 0, 0 if self.own.began_as else -1 - self.index)
+        if self.own.began_as:
+            self.history = History(1)
         super()._begin_training()
 
     def after_step(self) -> Iterator[Wait]:
+        while any(self._is_awaited(*each) for each in self.awaited.items()):
+            yield Wait("mean", 2 * POLL_S)
+        self.awaited.clear()
+
         self._begin_round()
         while self._round is not None or self._is_downloading:
             yield Wait("mean", 1.0)
 
+    def _is_awaited(self, peer_id: str, until: float) -> bool:
+        is_downloading = any(each.peer_id == peer_id for each in self.catch_up.receivers)
+        if is_downloading:
+            self.awaited[peer_id] = self._simulation.now + _SETUP_S
+        return (is_downloading or self._simulation.now < until) and not self._rounds.has_called(peer_id)
+
     def _begin_round(self) -> None:
         self._gradient = Model(self._simulation.rng.random(), frozenset({self.index}))
-        plan = self.history.to_plan(self._plan)
+        plan = self._plan._replace(reference_id=self.history.digest, history=self.history)
         self._run_round(Round(number=self.history.round, wait_s=self._gossip.max_pause_s, plan=plan))
 
     def _advance_round(self, round: Round) -> None:
@@ -75,65 +89,69 @@ class GradientPeer(SimulatedPeer):
                 self._rounds.retry()
             else:
                 self._rounds.complete(after)
-                self._apply(Mean(result.value, result.sources, self.history, after))
+                self._apply(Mean(result.value, result.sources, self.history, after), members)
 
         try:
             group = self._rounds.group()
         except RoundAborted:
-            if (donor := self._rounds.donor) is not None and not self._is_downloading:
-                self._begin_download(donor)
+            if (donors := self._rounds.donors) is not None and not self._is_downloading:
+                self._is_downloading = True
+                self.catch_up.run((self._take_mean if donors.may_hold_mean else self._take_model)(donors.peer_ids))
             return
         if group is not None:
-            self._held_mean = None
-            after = self.history.extend(agree_on_plan(group, self._plan.num_stripes)[0], group_size=len(group.members))
+            members = group.members
+            after = self.history.extend(
+                agree_on_plan(group, self._plan.num_stripes)[0].reference_id,
+                group_size=len(members),
+                num_founders=self._simulation.config.swarm.num_peers,
+            )
             self._simulation.join_allreduce(
                 self, AllReducePart(group, self._gradient, 1.0, on_end, self._message_bytes)
             )
 
-    def _apply(self, mean: Mean) -> None:
+    def _apply(self, mean: Mean, members: Sequence[str]) -> None:
         self.history, self._round = mean.after, None
-        self._held_mean = mean if len(mean.group) > 1 else None
+        if len(mean.group) > 1:
+            answer = AnswerInfo(
+                mean.before.digest, mean.before.round, self._plan._replace(reference_id=mean.after.digest)
+            )
+            self.catch_up.answers.add(0, answer, Content(mean, self._message_bytes), members=members)
+        else:
+            self.catch_up.answers.restart(0, mean.after.digest)
         self.means.append(mean)
         self.steps.append((self._simulation.now, mean))
         self.wake()
 
-    def _begin_download(self, donor: Donor) -> None:
-        self._is_downloading = True
-        other = self._simulation.peers[donor.peer_id]
-        assert isinstance(other, GradientPeer)
-        if donor.may_hold_mean:
-            self._take_mean(other)
+    async def _take_mean(self, donors: Sequence[str]) -> None:
+        answers = await self.catch_up.list_answers(donors, AnswersRequest(0, self.history.digest))
+        if answers and await self.catch_up.download_answers(donors, answers[:1]):
+            mean = self.catch_up.content_of(answers[0]).mean
+            self.num_mean_downloads += 1
+            self._rounds.skip_to(mean.after)
+            self._apply(mean, (self.peer_id, *donors))
         else:
-            self._take_model(other)
+            self._rounds.retry()
+        self._is_downloading = False
 
-    def _take_mean(self, donor: GradientPeer) -> None:
-        def on_end(is_complete: bool) -> None:
-            self._is_downloading = False
-            if is_complete and mean is not None and donor._held_mean is mean:  # its next all-reduce overwrites the mean
-                self.num_mean_downloads += 1
-                self._rounds.skip_to(mean.after)
-                self._apply(mean)
-            else:
-                self._rounds.retry()
-
-        mean = donor._held_mean
-        if mean is not None and mean.before == self.history:
-            self.download([donor], num_bytes=self._message_bytes, on_end=on_end, label="mean", silent_s=DEAD_S)
-        else:
-            self.after(_REFUSAL_S, lambda: on_end(False))
-
-    def _take_model(self, donor: GradientPeer) -> None:
-        def on_end(is_complete: bool) -> None:
-            self._is_downloading = False
-            if is_complete and is_in_round and history > self.history:
-                self.history = history
-                self.means = means
-                self.num_model_downloads += 1
-            self._begin_round()
-
+    async def _take_model(self, donors: Sequence[str]) -> None:
         self._round = None
         self._rounds.end()
+        for donor in await self.catch_up.find_donors(donors):
+            if await self._take_first_model(donor):
+                break
+        self._is_downloading = False
+        self._begin_round()
 
+    async def _take_first_model(self, donor: SimulatedPeer) -> bool:
+        assert isinstance(donor, GradientPeer)
         history, means = donor.history, [*donor.means]
-        is_in_round = donor._round is not None  # only then does it send its history
-        self._download_model(donor, on_end)
+        donor.awaited[self.peer_id] = self._simulation.now + _SETUP_S
+        donor.catch_up.answers.keep_for(self.peer_id, 0)
+        has_arrived = await self.catch_up.download(
+            [donor], MODEL_BYTES_PER_PARAMETER * self._simulation.layout.size, "model"
+        )
+        if has_arrived and history > self.history:
+            self.history = history
+            self.means = means
+            self.num_model_downloads += 1
+        return has_arrived

@@ -12,7 +12,7 @@ import heapq
 import itertools
 import math
 import random
-from collections.abc import Callable, Collection, Iterable, Iterator, Sequence
+from collections.abc import Callable, Collection, Iterable, Iterator
 from dataclasses import dataclass
 from typing import Any, NamedTuple
 
@@ -27,6 +27,7 @@ from ray_gossip.swarm.codec.planning import (
     RoundPlanner,
     agree_on_plan,
     axis_of_round,
+    weigh_by_age,
 )
 from ray_gossip.swarm.codec.quantization import BlockLayout
 from ray_gossip.swarm.codec.round_memory import count_references
@@ -37,11 +38,20 @@ from ray_gossip.swarm.pacing.equal_steps import GAVE_UP
 from ray_gossip.swarm.pacing.host import Wait, Work
 from ray_gossip.swarm.pacing.pacer import Pacer
 from ray_gossip.swarm.pacing.round_timing import busy_after_s
-from ray_gossip.swarm.protocol.final_average import OUTCOMES_WITH_MEAN, FinalAverage, FinalOutcome
+from ray_gossip.swarm.protocol.catching_up import CHEAP_BUDGET, find_holders
+from ray_gossip.swarm.protocol.final_average import (
+    DIFFERENCE_BITS,
+    OUTCOMES_WITH_MEAN,
+    FinalAverage,
+    FinalOutcome,
+    WantedReference,
+)
 from ray_gossip.swarm.protocol.group_formation import NOBODY, NOT_KNOWN_YET, Group, Missing
-from ray_gossip.swarm.protocol.members import Member, MembershipView, ModelAge
+from ray_gossip.swarm.protocol.members import NO_VERSION, Member, MembershipView, ModelAge, ReferenceVersion
 from ray_gossip.swarm.protocol.messages import (
     NO_REFERENCE,
+    AnswerInfo,
+    AnswersRequest,
     Header,
     Note,
     Packet,
@@ -54,12 +64,14 @@ from ray_gossip.swarm.protocol.messages import (
 from ray_gossip.swarm.protocol.peer import PeerProtocol
 from ray_gossip.swarm.protocol.rounds import Round, RoundAborted
 
+from .simulated_catching_up import POLL_S, Content, Offer, SimulatedCatchUp
 from .transfers import Transfer, Transfers
 
 ALLREDUCE_S = 0.05  # however little it sends
 ALLREDUCE_TIMEOUT_S = 5.0  # on unlimited links
 MODEL_BYTES_PER_PARAMETER = 12  # the weights and Adam's two moments
-DOWNLOAD_SILENT_S, DOWNLOAD_MIN_BYTES_PER_S = 30.0, 20_000.0  # the deadlines of `state_transfer.py`
+COMPACT_BYTES_PER_PARAMETER = 6  # a reference and the second moment in bfloat16
+_STALL_POLL_S = 0.25
 OVERHEAD_BYTES = 73  # of each packet: TCP, IP and the channel's header and tag
 _SEED_TTL_S = 120.0
 _BASE58 = "123456789ABCDEFGHJKLMNPQRSTUVWXYZabcdefghijkmnopqrstuvwxyz"
@@ -106,7 +118,7 @@ class AllReducePart(NamedTuple):
     weight: float
     on_end: Callable[[Model | None], None]
     num_bytes: int = 0  # of its message
-    kind: str = "round"  # or "exact round" or "final average", which have other deadlines
+    kind: str = "round"  # or "final average", which has another deadline
 
 
 class _Request(NamedTuple):
@@ -115,7 +127,7 @@ class _Request(NamedTuple):
     round: Round
     sent: float
     budget_s: float
-    listening_ids: tuple[int, ...]
+    reference_ids: tuple[int, ...]
 
 
 class Simulation:
@@ -207,6 +219,7 @@ class Simulation:
             return
         delay_s = self.rng.uniform(*self.links.delay_s)
         if receiver.refuses_connections:
+            sender.membership.record_exit(peer_id)
             sender.after(2 * delay_s, lambda: sender.protocol.on_unreachable(peer_id))
         else:
             packet = packet_from_wire(wire) if self.links.parses else packet
@@ -236,6 +249,7 @@ class Simulation:
                 peer.end_allreduce(part, None)
 
         peer.allreduce = part
+        peer.watch_allreduce(part)
         members = [self.peers[peer_id] for peer_id in part.group.members]
         is_limited = any(map(self.is_limited, members))
         peer.after(peer.allreduce_silent_s(part) if is_limited else ALLREDUCE_TIMEOUT_S, end_unless_started)
@@ -258,22 +272,20 @@ class Simulation:
 
             quitters = [member for member in members if member.allreduce_transfer is not transfer]
             for member, own in zip(members, parts, strict=True):
-                if transfer.ending in ("silent", "too long"):
+                if transfer.ending == "silent":
                     member.allreduce_timeout.reset()
                 # Across a partition, a member does not hear that another one has given up.
                 is_told = not quitters or any(self.is_linked(member, each) for each in quitters)
                 member.end_allreduce_after(self.rng.uniform(*self.links.delay_s) if is_told else silent_s, own, None)
 
-        gossip, part, began_at = self.config.gossip, parts[0], self.now
+        part, began_at = parts[0], self.now
         sent_bytes = 2 * part.num_bytes * (len(members) - 1) / len(members)
         silent_s = min(member.allreduce_silent_s(part) for member in members)
-        timeout_s = gossip.allreduce_timeout_s if part.kind == "round" else gossip.exact_timeout_s
         transfer = self.transfers.allreduce(
             members,
             num_bytes=sent_bytes,
             on_end=on_end,
             silent_s=silent_s,
-            longest_s=timeout_s(sent_bytes),
             label=part.kind,
         )
         for member in members:
@@ -331,6 +343,11 @@ class SimulatedPeer:
         self._request: _Request | None = None  # the trainer's round, until the trainer has applied it
         self._result: RoundResult | None = None  # of that round
         self._means: dict[int, float] = {}  # by round, until the trainer has applied them
+        self._fetched: dict[int, float] = {}  # the same by the id of the reference that each leads to
+        self._missed_axis: int | None = None
+        self._missed_age = 0
+        self._digest, self._final_reference = "", NO_VERSION
+        self._is_updating_reference = False
         self.weight = 0.0  # a model of one number for the rounds, to which each local step adds 1
         self._reference_values: dict[int, float] = {}  # by axis
         self.reference_log: list[tuple[int, float]] = []  # each id and value that a reference has had
@@ -359,6 +376,7 @@ class SimulatedPeer:
         self.num_collectives: int | None = None
         self.is_device_blocked: Callable[[], bool] = lambda: False
         self.pacer = Pacer(self._gossip, self, self._planner)
+        self.catch_up = SimulatedCatchUp(simulation, self)
         self._turn = 0  # of the loop, so that only one event resumes it
         self._is_waiting = False
 
@@ -398,8 +416,7 @@ class SimulatedPeer:
         self.refuses_connections = False
         self.pacer.set_share(self._simulation.share if self._record.incarnation else "open")
         if self._simulation.is_limited(self):
-            deadline = self._simulation.now + self._simulation.config.swarm.start_s
-            self.after(0.0, lambda: self._download_first_model(deadline, lambda: self._repeat_until(enter, 0)))
+            self.catch_up.run(self._download_first_model(lambda: self._repeat_until(enter, 0)))
         else:
             self.after(0.0, lambda: self._repeat_until(enter, 0))
 
@@ -441,6 +458,8 @@ class SimulatedPeer:
             has_shared_work=self._simulation.share == "shared",
             is_guest=False,
         )
+        if self._planner.num_axes == 1 and (reference := self._planner.complete_reference(0)):
+            self._final_reference = ReferenceVersion(reference.round, reference.id)
         self.finish()
 
     def restart_network_process(self) -> None:
@@ -455,56 +474,76 @@ class SimulatedPeer:
 
     # ---- downloads ------------------------------------------------------------------------------------------------
 
-    def download(
-        self,
-        donors: Sequence[SimulatedPeer],
-        *,
-        num_bytes: float,
-        on_end: Callable[[bool], None],
-        label: str,
-        silent_s: float = DOWNLOAD_SILENT_S,
-        longest_s: float = math.inf,
-    ) -> Transfer:
-        """Fetches a part from each donor. Tells `on_end` whether all has arrived, as an event of this peer."""
+    def offer_reference(self, receiver: SimulatedPeer, axis: int) -> Offer | None:
+        """Imitates `Donor.offer`."""
+        reference, log = self._planner.complete_reference(axis), self.catch_up.answers
+        if reference is None:
+            return None
+        log.keep_for(receiver.peer_id, axis)
+        if log.answers_since(axis, reference.id) is None:
+            log.restart(axis, reference.id)
+        return Offer(self._reference_values.get(axis, 0.0), reference.age, reference.id, reference.round)
 
-        def report(transfer: Transfer) -> None:
-            self.after(2 * self._simulation.links.delay_s[1], lambda: on_end(transfer.is_complete))
+    def offer_model(self, receiver: SimulatedPeer) -> Offer:
+        """Imitates `ReferenceSharing.share`."""
+        planner, own = self._planner, Offer(self.weight, self.pacer.lag.age(self.local_step))
+        if not planner.num_axes or planner.can_rebuild_cheaply(0):
+            return own
+        if not self.catch_up.receivers and (len(self.view.training) <= 1 or planner.was_alone(0)):
+            planner.references[0] = Reference(self._simulation.rng.getrandbits(32), age=own.age)
+            self._set_reference(0, self.weight)
+        return self.offer_reference(receiver, 0) or own
 
-        transfer = self._simulation.transfers.download(
-            self, donors=donors, num_bytes=num_bytes, on_end=report, silent_s=silent_s, longest_s=longest_s, label=label
-        )
-        self.downloads.append(transfer)
-        return transfer
+    def store_fetched_answer(self, axis: int, answer: AnswerInfo, mean: float) -> None:
+        self._fetched[answer.plan.reference_id] = mean
+        self._listener.record_fetched_answer(axis, answer)
 
-    def _download_model(self, donor: SimulatedPeer, on_end: Callable[[bool], None]) -> None:
-        num_bytes = MODEL_BYTES_PER_PARAMETER * self._simulation.layout.size
-        longest_s = DOWNLOAD_SILENT_S + num_bytes / DOWNLOAD_MIN_BYTES_PER_S
-        self.download([donor], num_bytes=num_bytes, on_end=on_end, label="model", longest_s=longest_s)
-
-    def _download_first_model(self, deadline: float, enter: Callable[[], None], tried: Collection[str] = ()) -> None:
-        """Imitates `SwarmJoiner.download_from_any_peer`, which looks at its deadline after it has tried all donors."""
-
-        def on_end(is_complete: bool) -> None:
-            if not is_complete:
-                self._download_first_model(deadline, enter, [*tried, donor.peer_id])
+    async def _download_first_model(self, enter: Callable[[], None]) -> None:
+        """Imitates `SwarmJoiner.join_running_swarm`, whose deadline counts only the time without a download."""
+        simulation, waited_s = self._simulation, 0.0
+        while waited_s < simulation.config.swarm.start_s:
+            groupmates = self.protocol.rounds.predict_groupmates()
+            members = sorted(self.view.present, key=lambda each: (each.is_sitting_out, each not in groupmates))
+            donor = next(filter(self.catch_up.reaches, (simulation.peers[each.peer_id] for each in members)), None)
+            if donor is not None and await self._take_first_model(donor):
+                for member in self.view.present:  # the swarm is at a later round by now
+                    self.membership.sync_with(member.peer_id)
+                self.after(0.2, enter)
                 return
-            self.weight = weight
-            self.local_step = local_step
-            self.membership.sync_with(donor.peer_id)  # the swarm is at a later round by now
-            self.after(0.2, enter)
-
-        simulation = self._simulation
-        members = [simulation.peers[each.peer_id] for each in self.view.present if each.peer_id not in tried]
-        donors = [peer for peer in members if peer.is_running and simulation.is_linked(self, peer)]
-        if donors:
-            donor = max(donors, key=lambda peer: peer.local_step)
-            weight, local_step = donor.weight, donor.local_step
-            self._download_model(donor, on_end)
-        elif simulation.now > deadline:
-            self.fail("no peer sent its model within swarm.start_s")
-        else:
             self._contact_seeds()
-            self.after(0.2, lambda: self._download_first_model(deadline, enter))
+            await self.catch_up.sleep(0.2)
+            waited_s += 0.2
+        self.fail("no peer sent its model within swarm.start_s")
+
+    async def _take_first_model(self, donor: SimulatedPeer) -> bool:
+        catch_up, offer, donors = self.catch_up, donor.offer_model(self), [donor]
+        if is_reference := offer.reference_id != NO_REFERENCE:
+            others = [self._simulation.peers[each] for each in donor.catch_up.answers.latest_members(0)]
+            donors += [
+                each
+                for each in others
+                if each is not donor and catch_up.reaches(each) and each.offer_reference(self, 0)
+            ]
+        size = COMPACT_BYTES_PER_PARAMETER if is_reference else MODEL_BYTES_PER_PARAMETER
+        if not await catch_up.download(donors, size * self._simulation.layout.size, "model"):
+            return False
+
+        self.weight = offer.value
+        if is_reference:
+            self._planner.references[0] = Reference(offer.reference_id, round=offer.round, age=offer.age)
+            self._set_reference(0, offer.value)
+            catch_up.start(catch_up.rules.after_download(0, offer.reference_id, [each.peer_id for each in donors]))
+            while not catch_up.is_current:
+                await catch_up.sleep(POLL_S)
+            self._move_references()
+            self.weight = self._reference_values[0]
+
+        self.local_step = max(each.local_step for each in donors)
+        self.pacer.lag.set_age(offer.age, self.local_step)
+        if self._missed_axis is not None:
+            self.pacer.lag.record_taken_reference(self._missed_age, self.local_step)
+        self.pacer.lag.is_downloaded = True
+        return True
 
     # ---- the network process --------------------------------------------------------------------------------------
 
@@ -588,6 +627,21 @@ class SimulatedPeer:
                 self.averaged_at_s = self._simulation.now
             part.on_end(mean)
 
+    def watch_allreduce(self, part: AllReducePart, stalled_s: float = 0.0) -> None:
+        """Tells the protocol for how long a round's all-reduce has stood still."""
+
+        def check() -> None:
+            if self.allreduce is not part or self.is_dead:
+                return
+            is_stalled = self.allreduce_transfer is None or not self.allreduce_transfer.is_advancing
+            if is_stalled and self.is_running:
+                self.protocol.rounds.on_stall(stalled_s + _STALL_POLL_S, part.group.members)
+                self._advance()
+            self.watch_allreduce(part, stalled_s + _STALL_POLL_S if is_stalled else 0.0)
+
+        if part.kind == "round":
+            self._simulation.after(_STALL_POLL_S, check)
+
     def _leave_allreduce(self) -> None:
         if self.allreduce_transfer is not None:
             self._simulation.transfers.cancel(self.allreduce_transfer)
@@ -626,6 +680,11 @@ class SimulatedPeer:
     def _run_round(self, round: Round) -> None:
         self._round = round
         self._round_began_at = self._simulation.now
+        if round.plan.is_lasting:
+            previous_id = self.catch_up.answers.previous_id(round.plan.reference_id)
+            round.plan = round.plan._replace(
+                previous_id=previous_id, asks_to_rebuild=self.catch_up.rules.asks_to_rebuild
+            )
         self.protocol.rounds.begin(round)
         if standing := self.protocol.rounds.header(1.0):
             header, group = standing
@@ -638,7 +697,9 @@ class SimulatedPeer:
             if mean is not None:
                 rounds.keep_group()
                 self._means[round.number] = mean.value
-            result.outcome, result.causes = "failed" if mean is None else "averaged", rounds.absent
+                result.is_behind = group.plans[self.peer_id].is_behind and not round.plan.is_listening
+                self._log_answer(round, group, result, mean.value)
+            result.outcome, result.causes = "failed" if mean is None else "averaged", left_out + rounds.absent
             result.matchmaking_s = began_at - self._round_began_at
             result.allreduce_s = simulation.now - began_at
             self._end_round(round, result)
@@ -646,18 +707,22 @@ class SimulatedPeer:
         simulation, rounds, began_at = self._simulation, self.protocol.rounds, self._simulation.now
         result = RoundResult(round=round.number, outcome="alone", group=(self.index,))
         try:
-            group = rounds.group()
+            if (formed := rounds.group()) is None:
+                return
+            group = weigh_by_age(find_holders(formed))
+            result.plan, fits = agree_on_plan(group, simulation.layout.num_stripes)
+            left_out = rounds.leave_out_other_references(formed, group)
         except RoundAborted as aborted:
             result.outcome, result.causes = aborted.outcome, aborted.causes
             self._end_round(round, result)
             return
-        if group is None:
-            return
 
-        result.plan, fits = agree_on_plan(group, simulation.layout.num_stripes)
         if not fits:
             num_sharing = sum(plan.reference_id == round.plan.reference_id for plan in group.plans.values())
-            self._has_one_outsider = not round.plan.is_listening and 2 <= num_sharing == len(group.members) - 1
+            is_costly = round.plan.bits < 32 and round.plan.bit_budget < CHEAP_BUDGET
+            self._has_one_outsider = (
+                is_costly and not round.plan.has_new_grid and 2 <= num_sharing == len(group.members) - 1
+            )
             result.causes = (Cause(Code.NEW_REFERENCE),)
             self._end_round(round, result)
         elif result.plan.is_listening:
@@ -667,11 +732,10 @@ class SimulatedPeer:
             result.group = tuple(sorted(simulation.peers[peer_id].index for peer_id in group.members))
             if self._gossip.is_quantized:
                 result.fragment_share = result.plan.num_stripes / simulation.layout.num_stripes
-            counts = not round.plan.is_listening and (not round.plan.is_behind or result.plan.is_behind)
+            counts = not round.plan.is_listening and not group.plans[self.peer_id].is_behind
             sent = Model(self._request.sent if self._request else 0.0, frozenset())
             num_bytes = simulation.layout.message_bytes(result.plan)
-            kind = "exact round" if result.plan.kind == "exact" else "round"
-            simulation.join_allreduce(self, AllReducePart(group, sent, float(counts), on_end, num_bytes, kind))
+            simulation.join_allreduce(self, AllReducePart(group, sent, float(counts), on_end, num_bytes))
 
     def _end_round(self, round: Round, result: RoundResult) -> None:
         self.protocol.rounds.end()
@@ -680,21 +744,42 @@ class SimulatedPeer:
         if round.plan.is_listening:
             self.listened.append(result)
             self._listener.record_missed_round(result)
+            self._catch_up_if_behind(round)
             self.after(0.0, lambda: None)  # it may be called to the next round already
             return
 
         assert self._request is not None
-        result.is_early, result.is_behind, result.num_axes = round.is_early, round.plan.is_behind, round.num_axes
+        result.is_early, result.num_axes = round.is_early, round.num_axes
         self._result, self._ended_at = result, self._simulation.now
-        self._listener.record_own_round(self._request.listening_ids, result)
+        self._listener.record_own_round(self._request.reference_ids, result)
+        self._catch_up_if_behind(round)
+
+    def _log_answer(self, round: Round, group: Group, result: RoundResult, mean: float) -> None:
+        if result.plan is None or not result.plan.is_lasting or not round.num_axes:
+            return
+        axis = axis_of_round(self._gossip, round.number, round.num_axes)
+        self.catch_up.rules.record_mean(axis, group.members)
+        members = [each for each in group.members if each != self.peer_id or not round.plan.is_listening]
+        if round.plan.reference_id != NO_REFERENCE:
+            answer = AnswerInfo(round.plan.reference_id, round.number, result.plan, result.group)
+            content = Content(mean, self._simulation.layout.message_bytes(result.plan))
+            self.catch_up.answers.add(axis, answer, content, members=members)
+
+    def _catch_up_if_behind(self, round: Round) -> None:
+        if round.holders and len(ids := self._listener.stop()) == round.num_axes and ids:
+            axis = axis_of_round(self._gossip, round.number, len(ids))
+            self.catch_up.start(self.catch_up.rules.after_round(round.number, axis, round.holders, ids))
 
     def _begin_final_average(self) -> None:
         self._mean = self.model
+        self.catch_up.stop()
         simulation, transfer_s = self._simulation, ALLREDUCE_TIMEOUT_S
         if simulation.is_limited(self):
             transfer_s = self._gossip.allreduce_timeout_s(2 * 4 * simulation.layout.size / simulation.links.time_lapse)
         wait_s = simulation.config.swarm.final_s
-        self._final = self.protocol.begin_final_average(wait_s=wait_s, transfer_s=transfer_s, age=self.age)
+        self._final = self.protocol.begin_final_average(
+            wait_s=wait_s, transfer_s=transfer_s, age=self.age, digest=self._digest, reference=self._final_reference
+        )
 
     def _advance_final_average(self, final: FinalAverage) -> None:
         def on_end(mean: Model | None) -> None:
@@ -706,11 +791,22 @@ class SimulatedPeer:
             self.vanished = self.membership.vanished
             self.model = self._mean if final.result.outcome in OUTCOMES_WITH_MEAN else self.model
             self.after(self._simulation.rng.uniform(0.0, 2.0), self.die)
+        elif final.wanted is not None and not self._is_updating_reference:
+            self._is_updating_reference = True
+            self.catch_up.run(self._update_final_reference(final, final.wanted))
         elif final.step is not None:
             weight = final.step.weight_of(self.peer_id)
-            num_bytes = 4 * self._simulation.layout.size
+            bits = {"weights": 32, "differences": DIFFERENCE_BITS, "nothing": 0}[final.step.sends]
+            num_bytes = 4 + bits * self._simulation.layout.size // 8
             part = AllReducePart(final.step.group, self._mean, weight, on_end, num_bytes, "final average")
             self._simulation.join_allreduce(self, part)
+
+    async def _update_final_reference(self, final: FinalAverage, wanted: WantedReference) -> None:
+        answers = await self.catch_up.list_answers(wanted.holders, AnswersRequest(0, self._final_reference.id))
+        has_arrived = answers and await self.catch_up.download_answers(wanted.holders, answers)
+        self._final_reference = wanted.version if has_arrived else NO_VERSION
+        self._is_updating_reference = False
+        final.set_reference(self._final_reference)
 
     def _busy_s(self, round: int) -> float:
         pause_s = self._simulation.now - self._active_at
@@ -730,7 +826,7 @@ class SimulatedPeer:
             *[COMMON] * planner.needs_common_reference,
             *range(planner.num_axes if self.membership.own.began_as else 0),
         ]
-        planner.references = {axis: Reference(0) for axis in axes}
+        planner.references |= {axis: Reference(0) for axis in axes}
         is_late = not self.own.began_as
         if is_late and self._simulation.share == "fixed" and not self._simulation.is_limited(self):  # it had no donor
             self.local_step = self.membership.progress.max_local_step
@@ -803,21 +899,36 @@ class SimulatedPeer:
             wait_s=pacer.timer.groupmate_wait_s,
             interval_s=pacer.timer.interval_s,
             plan=plan,
-            behind_from=pacer.lag.behind_from(self.local_step, self._simulation.now),
             awaits_groupmates=lambda: self.awaits_groupmates,
         )
-        self._request = _Request(round, self.weight - self._origin, conditions.within_s, planner.listening_ids)
+        self._request = _Request(round, self.weight - self._origin, conditions.within_s, planner.reference_ids)
         self.sent_at_s = math.inf
         self._send_request_if_written()
 
     def _apply_missed_rounds(self) -> None:
-        self.has_listened = self._is_listening_stopped = False
-        for missed in self._listener.take_missed():
-            self.pacer.timer.skip_past(missed.result.round)
-            if self._planner.end_missed_round(missed):
-                value = self._reference_values.get(missed.axis, 0.0) + self._means[missed.result.round]
-                self._set_reference(missed.axis, value)
+        if self.catch_up.is_current:
+            self.catch_up.stop()
+        self.has_listened = self.catch_up.task is not None
+        self._is_listening_stopped = False
+        self._move_references()
+
+        if not self.has_listened:
+            if self._missed_axis is not None and self.pacer.lag.is_far_behind(self.local_step):
+                self.weight = self._reference_values[self._missed_axis]
+                self.pacer.lag.record_taken_reference(self._missed_age, self.local_step)
+            self._missed_axis = None
+
+    def _move_references(self) -> None:
+        rounds = self._listener.take_missed()
+        self.pacer.record_missed_rounds(rounds)
+        for missed in rounds:
+            if (reference := self._planner.end_missed_round(missed)) is not None:
+                mean = self._fetched[reference.id] if missed.result.is_fetched else self._means[missed.result.round]
+                before = 0.0 if missed.reference_id == NO_REFERENCE else self._reference_values.get(missed.axis, 0.0)
+                self._set_reference(missed.axis, before + mean)
+                self._missed_axis, self._missed_age = missed.axis, reference.age
         self._means.clear()
+        self._fetched.clear()
 
     def _apply_round(self) -> None:
         request, result, began_at = self._request, self._result, self.pacer.round.local_step

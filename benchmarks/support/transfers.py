@@ -13,8 +13,8 @@ from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field
 from typing import Any, Literal, Protocol
 
-# "silent" and "too long" are the two deadlines. "closed": the process at an end has exited.
-Ending = Literal["complete", "silent", "too long", "closed", "cancelled"]
+# "silent": it has stood still until its deadline. "closed": the process at an end has exited.
+Ending = Literal["complete", "silent", "closed", "cancelled"]
 
 _TOLERANCE_S = 1e-7  # for the rounding of times
 
@@ -59,10 +59,9 @@ class Transfer:
     num_bytes: float
     on_end: Callable[[Transfer], None]
     silent_s: float
-    longest_s: float
     streams: list[_Stream]
     donors: list[Endpoint] = field(default_factory=list)  # that are not lost
-    elapsed_s: float = 0.0  # which counts towards `longest_s`
+    elapsed_s: float = 0.0
     advancing_s: float = 0.0  # since its beginning or its latest stall
     ending: Ending | None = None
     updated_at_s: float = 0.0  # for the last time at its end
@@ -85,7 +84,7 @@ class Transfers:
 
     Args:
         bytes_per_s: of a peer's link, by its index.
-        time_lapse: a transfer advances this many times faster, and approaches its `longest_s` as much faster.
+        time_lapse: a transfer advances this many times faster.
 
     Attributes:
         failed: the transfers that have ended incomplete.
@@ -106,7 +105,6 @@ class Transfers:
         num_bytes: float,
         on_end: Callable[[Transfer], None],
         silent_s: float,
-        longest_s: float = math.inf,
         label: str = "download",
     ) -> Transfer:
         """Starts to fetch an equal part from each donor. `on_end` is called once, even if the receiver is frozen.
@@ -117,7 +115,7 @@ class Transfers:
         if not donors:
             raise ValueError("a download needs a donor")
         streams = [_Stream([donor], [receiver], num_bytes / len(donors)) for donor in donors]
-        return self._start(Transfer(label, num_bytes, on_end, silent_s, longest_s, streams, [*donors]))
+        return self._start(Transfer(label, num_bytes, on_end, silent_s, streams, [*donors]))
 
     def allreduce(
         self,
@@ -126,12 +124,11 @@ class Transfers:
         num_bytes: float,
         on_end: Callable[[Transfer], None],
         silent_s: float,
-        longest_s: float = math.inf,
         label: str = "all-reduce",
     ) -> Transfer:
         """Starts a transfer in which each member sends and receives `num_bytes`. It stalls if any member does."""
         stream = _Stream(members, members, num_bytes, num_connections=max(1, len(members) - 1))
-        return self._start(Transfer(label, num_bytes, on_end, silent_s, longest_s, [stream]))
+        return self._start(Transfer(label, num_bytes, on_end, silent_s, [stream]))
 
     def cancel(self, transfer: Transfer) -> None:
         """Ends a transfer, unless it has ended already."""
@@ -222,8 +219,6 @@ class Transfers:
 
         if not transfer.streams:
             self._end(transfer, "complete")
-        elif transfer.elapsed_s >= transfer.longest_s:
-            self._end(transfer, "too long")
 
     def _share_links(self, streams: list[_Stream]) -> None:
         """Fixes the rates on the most crowded link, then on the next one, and so on (max-min fairness)."""
@@ -254,10 +249,7 @@ class Transfers:
         return all(self._network.is_linked(one, other) for one, other in itertools.combinations(stream.ends, 2))
 
     def _seconds_until_due(self, transfer: Transfer) -> float:
-        due_s = transfer.longest_s - transfer.elapsed_s
-        if transfer.is_advancing:
-            due_s /= self._time_lapse
-
+        due_s = math.inf
         for stream in transfer.streams:
             if stream.bytes_per_s:
                 due_s = min(due_s, stream.left_bytes / stream.bytes_per_s)

@@ -29,7 +29,7 @@ _EXPECTED_VALUES = {  # pydantic's own errors would not name all that these keys
     "delay": "a number of steps from 0 on, or null to unset it",
     "equal_steps": "true or false",
 }
-_MIN_BYTES_PER_S = 250e3  # a slow home connection
+_MIN_BYTES_PER_S = 10e3  # far below any link on which training is possible
 _BITS = {"none": 32, "fp16": 16, "int8": 8, "8bit": 8, "4bit": 4, "2bit": 2}  # for each parameter
 # Runs that were stored before these keys existed continue with these values: their learning rate suits the plain mean.
 PLAIN_MEAN = {"rescale": False, "average_second_moments": False}
@@ -43,7 +43,7 @@ _MIN_GROUP_SIZE_BY_RULE = {
 }
 # The keys that can contradict average=gradients, with the values besides their defaults that do not.
 _VALUES_FOR_GRADIENTS: dict[str, tuple[Any, ...]] = {
-    **dict.fromkeys(("seconds", "groups", "alpha", "outer", "robust", "fragments", "min_group_size"), ()),
+    **dict.fromkeys(("seconds", "groups", "alpha", "outer", "robust", "fragments"), ()),
     **dict.fromkeys(("weight_by_samples", "average_momentum", "matchmaking_s"), ()),
     **dict.fromkeys(("warmup_rounds", "exact_every", "consensus_target"), ()),
     "steps": (1,),
@@ -83,13 +83,15 @@ class GossipConfig(Section):
     average: Annotated[Literal["weights", "gradients"], Meaning(shared=True)] = "weights"
     """What rounds carry. weights: gossip, in which each peer steps on its own gradient. gradients: DDP's training in
     fewer bytes, for any optimizer and any data. All peers then form one group, and each backward pass waits for its
-    round. Of the other keys here, only compression, max_pause_s, allreduce_s and extra_tensors apply to that."""
+    round. Of the other keys, only compression, min_group_size, max_pause_s, allreduce_s and extra_tensors apply."""
     group_size: Annotated[Peers, _OPTION] = 16
     """The most peers that average together in a round. Lower it to 4 or 8 for more than 16 peers, or if peers fail
-    often. With 1, peers average only at the end of training. With `groups`, it applies only to exact rounds."""
+    often. With 1, peers average only at the end of training. With `groups`, it applies only to exact rounds.
+    Peers that join a full grid with quantized rounds enlarge its groups, until the swarm has grown by a quarter."""
     min_group_size: Annotated[int, Meaning(changeable=True, option=True)] = Field(2, ge=2, le=10_000)
     """The smallest group that still averages when groupmates are missing. A complete group always averages. Keep 2:
-    with more, the others lose their rounds while a member does not answer."""
+    with more, the others lose their rounds while a member does not answer. With average=gradients, a value above 2 is
+    a quorum: fewer peers take no step, and wait for the others."""
     alpha: Annotated[float, Meaning(changeable=True, option=True)] = Field(1.0, gt=0, le=1)
     """The fraction of the way that a peer moves to its group's mean: with 0.25, a weight of 10 and a mean of 6 give 9.
     Keep 1 unless the peers' models should stay different."""
@@ -178,7 +180,8 @@ class GossipConfig(Section):
     rounds are quantized, or with `delay` 5 s plus that many steps and one, also for busy members. Setting it turns off
     the default of equal_steps."""
     allreduce_s: Annotated[Seconds, _PER_PEER] = 60.0
-    """Deadline in seconds for an all-reduce, or 4 s per MB sent if that is longer. One that stalls fails sooner."""
+    """The most seconds for which an all-reduce may stand still. Once a few have shown their usual duration, one that
+    stalls fails sooner. One that advances may take any time."""
 
     @field_validator("normalized_optimizers", mode="before")
     @classmethod
@@ -205,6 +208,11 @@ class GossipConfig(Section):
     @property
     def averages_gradients(self) -> bool:
         return self.average == "gradients"
+
+    @property
+    def quorum(self) -> int:
+        """The fewest peers that take steps with averaged gradients."""
+        return self.min_group_size if self.min_group_size > 2 else 1
 
     @property
     def resolved_schedule(self) -> str | OwnGroups:
@@ -362,12 +370,8 @@ class GossipConfig(Section):
         return self.exact_every > 0 and (round + 1) % self.exact_every == 0
 
     def allreduce_timeout_s(self, sent_bytes: float) -> float:
-        """Returns the deadline for an all-reduce in which a peer sends `sent_bytes`."""
-        return max(self.allreduce_s, sent_bytes / _MIN_BYTES_PER_S)
-
-    def exact_timeout_s(self, sent_bytes: float) -> float:
-        """The same if the whole state travels uncompressed. A large group sends up to twice as much as a pair."""
-        return max(self.allreduce_timeout_s(sent_bytes), 2 * self.fragments * 32 // self.bits * self.allreduce_s)
+        """Returns after how long a peer that cannot see an all-reduce's progress may assume that it hangs."""
+        return self.allreduce_s + sent_bytes / _MIN_BYTES_PER_S
 
     @field_validator(*_EXPECTED_VALUES, mode="wrap")
     @classmethod
@@ -412,7 +416,7 @@ class GossipConfig(Section):
         if self.equal_steps is True and (self.seconds is not None or self.schedule == "hivemind"):
             other = "schedule=hivemind" if self.seconds is None else "seconds"
             raise ValueError(f"equal_steps=true needs rounds at fixed steps, unlike {other}; leave one of them out")
-        if self.group_size > 1 and self.min_group_size > self.group_size:
+        if 1 < self.group_size < self.min_group_size and not self.averages_gradients:
             raise ValueError(
                 f"min_group_size={self.min_group_size} is above group_size={self.group_size}, so no group could "
                 "ever start; lower min_group_size"

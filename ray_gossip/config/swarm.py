@@ -45,7 +45,8 @@ class SwarmConfig(Section):
     one port (two with engine=hivemind), and another for a moment when it connects to a groupmate. Rounds take longer if
     none is free. Unset: any free ports."""
     start_s: Seconds = 180.0
-    """Deadline in seconds for the swarm to come up. Raise it when many peers share few cores."""
+    """Deadline in seconds for the swarm to come up. Raise it when many peers share few cores. Peers wait longer
+    while a download of the model advances."""
     queue_s: Seconds | None = None
     """Seconds that a run waits while other jobs hold the resources that it needs. Unset: until they are free, but
     swarm.start_s if its own driver may hold them."""

@@ -34,7 +34,7 @@ _OVERLOADED = "machines are overloaded, or peers stall: start fewer on each mach
 _OTHER_RELEASE = "give all peers the same release of ray_gossip, and the same gossip.*"
 _WAIT_LONGER = "raise swarm.final_s"
 CHECK_NETWORK = "check the network between their machines"
-WHAT_ALONE_MEANS = "alone: no group formed, or it had to agree on new reference parameters"
+WHAT_ALONE_MEANS = "alone: no group formed, or this peer lacked its group's reference parameters"
 
 
 class Code(str, Enum):
@@ -136,7 +136,7 @@ class Code(str, Enum):
         is_expected=True,
     )
     RESTARTS = CodeInfo("its network side is started again", "its network process restarts: {}", is_expected=True)
-    WAS_AWAY = CodeInfo("was away for long", "this peer was away for long", is_expected=True)
+    CATCHING_UP = CodeInfo("is catching up", is_expected=True)
     NOT_LOADED = CodeInfo("has not loaded the saved weights that others began with", is_expected=True)
     WEIGHTS_REPLACED = CodeInfo("the loop replaced the weights during the round", is_expected=True)
     LEFT_BY_ITSELF = CodeInfo("the loop left by itself", final_advice="end it with peer.leave(), or by returning")
@@ -152,6 +152,7 @@ class Code(str, Enum):
     BAD_ANSWER = CodeInfo(
         "gives an answer that nobody understands", "sent an invalid answer", _OTHER_RELEASE, is_lasting=True
     )
+    WAS_AWAY = CodeInfo("was away for long", "this peer was away for long", is_expected=True)
     MISSED_GROUP = CodeInfo("came after its group had begun")
     DID_NOT_WAIT = CodeInfo("did not wait for the others")
     EXPIRED = CodeInfo("could not renew its declaration in the DHT, so that the others do not see it", is_expected=True)
@@ -168,7 +169,6 @@ class Cause(NamedTuple):
 
 
 Causes = tuple[Cause, ...]
-NEEDS_SWARM_MODEL = frozenset({Code.WAS_AWAY, Code.NOT_LOADED})  # the peer joins anew
 
 
 def attach_peer_indices_to_causes(causes: Mapping[str, Cause], indices: Mapping[str, int]) -> Causes:

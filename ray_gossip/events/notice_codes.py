@@ -55,7 +55,7 @@ NoticeCode = Literal[
     "pace",  # the interval, the bits, the delay and who waits, at the start and when that changes for good
     "waiting_for_step",  # a peer has been waiting for a slower one for 15 s
     "long_pause",  # it has waited for `gossip.max_pause_s`, and trains on
-    "catching_up",  # the others have trained on during a peer's pause
+    "catching_up",  # the others have trained on without a peer, which now gets their means or makes up its steps
     "left_out",  # a round lacks a live peer despite equal steps
     "models_differ",  # peers average their gradients, but their script lets them take different steps
     "missed_delay",  # a mean was applied later than `gossip.delay` asks for

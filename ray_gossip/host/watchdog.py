@@ -69,6 +69,8 @@ class Watchdog:
             return False
         self._pause_s += tick_s
         is_in_final_round = session.may_finish.is_set() and session.peer is not None and session.peer.final is None
+        if is_in_final_round and session.network is not None and session.network.signals.is_in_allreduce:
+            self._pause_s = 0.0  # that ends by itself if it stands still
         grace_s = _FINAL_ROUND_DEADLINES * session.config.swarm.final_s if is_in_final_round else 0.0
         if self._has_fired or self._pause_s <= hang_limit_s(session.config) + grace_s:
             return False

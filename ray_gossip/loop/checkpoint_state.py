@@ -23,6 +23,7 @@ from ray_gossip.state.optimizers.optimizer_state import (
 from ray_gossip.state.sharded_state import is_sharded, shard_like
 from ray_gossip.state.tensors.named_tensors import load_saved_state, strip_wrapper_prefix
 from ray_gossip.state.tensors.tensor_memory import copy_state_to_cpu
+from ray_gossip.swarm.joining.averaging_state import AveragingState, split_stored_vector
 from ray_gossip.swarm.joining.peer_engine import PeerEngine
 from ray_gossip.system.state_dicts import metadata_of, with_metadata
 
@@ -54,7 +55,7 @@ class LoopCheckpointState:
     Attributes:
         local_step: the step at which the state was saved.
         user_state: what the loop added to the state. None for a new run.
-        averaging_state: the gains, the reference parameters and the outer momentum.
+        averaging_state: see `averaging_state.py`. Earlier versions have stored it as one vector.
         round: the latest round that had begun.
         generation: of the weights. None for the built-in loop, which never changes them by itself.
         check_memory: called with a number of bytes before they are copied. It may raise if memory is short.
@@ -79,7 +80,7 @@ class LoopCheckpointState:
         self.round = -1
         self.generation: int | None = None
         self.user_state: dict[str, Any] | None = None
-        self.averaging_state: Tensor | None = None
+        self.averaging_state: AveragingState | Tensor | None = None
         self.check_memory: Callable[[int], None] = lambda _: None
         self.gather: Callable[[Tensor], Tensor] | None = None
         self._random: Mapping[str, Any] | None = None
@@ -140,8 +141,11 @@ class LoopCheckpointState:
         return saved
 
     def restore_averaging_state(self, engine: PeerEngine) -> None:
-        if self.averaging_state is not None:
-            engine.load_averaging_state(self.averaging_state)
+        saved = self.averaging_state
+        if isinstance(saved, Tensor):
+            saved = split_stored_vector(saved, num_parameters=engine.network.shape.num_parameters)
+        if saved is not None:
+            engine.load_averaging_state(saved)
             engine.network.first_round = self.round + 1
 
     def restore_rng_and_hook_optimizer(self) -> None:
@@ -158,7 +162,7 @@ class LoopCheckpointState:
         local_step: int,
         samples: int,
         positions: Sequence[Mapping[str, Any]] = (),
-        averaging_state: Tensor,
+        averaging_state: AveragingState,
         averaged: Sequence[str],
         on_optimizer_error: Callable[[str], None] | None = None,
     ) -> dict[str, Any]:
@@ -239,7 +243,8 @@ class LoopCheckpointState:
         kept = state["kept"]
         random = state.get("random")
         local_step = state["local_step"]
-        if not isinstance(kept, Tensor) or type(local_step) is not int or local_step < 0:
+        vectors = kept.values() if isinstance(kept, Mapping) else [kept]
+        if not all(isinstance(each, Tensor) for each in vectors) or type(local_step) is not int or local_step < 0:
             raise ValueError(f"local step {local_step}, and kept a {type(kept).__name__}")
         if random is not None and random.keys() != random_states().keys():
             raise ValueError(f"random numbers of {', '.join(random) or 'nothing'}")

@@ -102,9 +102,9 @@ def enter_session_swarm(
         config, num_peers = session.config, session.identity.swarm_settings.num_peers
         is_initial = num_peers > 1 and session.peer_index < num_peers
         if config.train.loop is None and config.shares_samples:  # a user's loop shows that with its first step
-            client.set_share("shared", is_starting=not is_late)
+            client.engine.set_share("shared", is_starting=not is_late)
         else:
-            client.set_share("fixed" if is_initial else "open", is_starting=not is_late)
+            client.engine.set_share("fixed" if is_initial else "open", is_starting=not is_late)
         if is_late:
             saved.restore_averaging_state(client.engine)
             peer.local_step = client.engine.join_running_swarm(own_step=saved.local_step if is_current else None)

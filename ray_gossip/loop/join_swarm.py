@@ -271,7 +271,7 @@ def _start_or_join_swarm(
 
     # A script may pass `founders` in its first peer only.
     starts_with_others = founders > 1 or client.network.view.has_equal_steps
-    client.set_share("fixed" if is_initial and starts_with_others else "open", is_starting=is_initial)
+    client.engine.set_share("fixed" if is_initial and starts_with_others else "open", is_starting=is_initial)
 
     if has_dialed_swarm and not (saved.local_step and is_initial):
         return engine.join_and_load_model(num_initial_peers=founders)

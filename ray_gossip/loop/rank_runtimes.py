@@ -171,7 +171,7 @@ class RankZeroRuntime(PeerRuntime):
 
     def _on_step(self) -> None:
         if self.swarm_client.work.has_samples_in_step:
-            self.swarm_client.set_share("shared")
+            self.swarm_client.engine.set_share("shared")
         self.swarm_client.work.count_step(is_reported=self._counts_samples)
         self._warn_of_restarted_schedule()
 

@@ -41,7 +41,6 @@ from ray_gossip.state.tensors.device import is_capturing_graph, without_cpu_auto
 from ray_gossip.state.torch_names import can_count_collectives, describe_lost_features
 from ray_gossip.state.weight_loads import WeightLoads
 from ray_gossip.swarm.codec.round_result import FinalResult
-from ray_gossip.swarm.gossip.engine import GossipEngine
 from ray_gossip.system.current_exception import current_exception
 
 _Result = TypeVar("_Result")
@@ -188,8 +187,8 @@ class PeerRuntime(ABC):
 
     def _attach_engine(self, client: SwarmClient) -> tuple[int, tuple[str, ...]]:
         client.engine.attach(self.state)
-        if isinstance(engine := client.engine, GossipEngine) and can_count_collectives():
-            engine.host.count_collectives = partial(count_job_collectives, num_peer_ranks=self.ranks.size)
+        if can_count_collectives():
+            client.engine.count_collectives = partial(count_job_collectives, num_peer_ranks=self.ranks.size)
         for text in describe_lost_features():
             client.output.notifier.say("torch_release", text)
         return client.network.identity.peer_index, client.network.identity.multiaddrs

@@ -9,9 +9,8 @@ from collections.abc import Sequence
 from typing import Any, NamedTuple
 
 from ray_gossip.config import Config
-from ray_gossip.config.gossip import WorkShare
 from ray_gossip.errors import SwarmError
-from ray_gossip.events.causes import NEEDS_SWARM_MODEL, Code
+from ray_gossip.events.causes import Cause, Code
 from ray_gossip.events.notifier import Notifier
 from ray_gossip.events.records import Notice, Outcome, PeerDone, RoundReport
 from ray_gossip.loop.compute_timer import ComputeTimer
@@ -79,6 +78,7 @@ class SwarmClient:
         self.output: Session | StderrReporter = session or StderrReporter(config, network.identity.peer_index)
         self.pacer: Pacer | None = None  # only gossip on weights has one
         self.engine = self._create_engine(config)
+        self.engine.joiner.show_notices = self._forward_notices
         self.engine.is_round_sampled = lambda round: session is not None and session.is_round_sampled(round)
         self._work: PeerWork | None = None  # once the peer has entered the swarm
         self._sharing_thread: SharingThread | None = None  # the same
@@ -134,11 +134,6 @@ class SwarmClient:
     def work(self) -> PeerWork:
         assert self._work is not None
         return self._work
-
-    def set_share(self, share: WorkShare, *, is_starting: bool = False) -> None:
-        """See `Pacer.set_share`."""
-        if self.pacer is not None:
-            self.pacer.set_share(share, is_starting=is_starting)
 
     def announce_emulation(self) -> None:
         """Says what is emulated, if anything. One peer speaks for those of a driver, which have the same config."""
@@ -227,7 +222,9 @@ class SwarmClient:
             self._pace_notices.record_step(self.pacer.share)
         with self._between_steps:
             reports = self.engine.after_step(local_step)
-        local_step = rejoin_if_absent(self.engine, local_step, reports)
+        local_step = rejoin_if_not_loaded(self.engine, local_step, reports)
+        if isinstance(self.engine, GossipEngine):
+            local_step = self.engine.skip_missed_steps(local_step)
         self.forward_reports(reports)
         if self.saving_notices is not None:
             self.saving_notices.record_step(reports, is_leader=self.is_leader)
@@ -299,6 +296,9 @@ class SwarmClient:
             if self.pacer is not None and self.is_leader:  # the measurements of the others would say nearly the same
                 self._pace_notices.record_round(report)
         self.output.report_rounds(reports, self.engine.roster)
+        self._forward_notices()
+
+    def _forward_notices(self) -> None:
         while self.engine.notices:
             self.output.report_notice(self.engine.notices.pop(0))
 
@@ -323,7 +323,6 @@ class SwarmClient:
             self.output.report_notice(notice)
 
     def _serve_while_waiting_for_step(self, local_step: int) -> None:
-        self.engine.snapshot.serve_model_requests(local_step)
         self.forward_reports()
         note_sign_of_life()
 
@@ -350,8 +349,8 @@ class SwarmClient:
         session.queue_records(*self.engine.take_external_records())
 
 
-def rejoin_if_absent(engine: PeerEngine, local_step: int, reports: list[RoundReport]) -> int:
-    """Rejoins the swarm if a report says that this peer was absent, or lacks the saved weights of the others.
+def rejoin_if_not_loaded(engine: PeerEngine, local_step: int, reports: list[RoundReport]) -> int:
+    """Rejoins the swarm if a report says that this peer lacks the saved weights of the others.
 
     Args:
         reports: of the rounds that have just ended. A round that ends during the call is appended.
@@ -359,12 +358,10 @@ def rejoin_if_absent(engine: PeerEngine, local_step: int, reports: list[RoundRep
     Returns:
         The local step to continue from.
     """
-    codes = NEEDS_SWARM_MODEL & {
-        cause.code for report in reports for cause in report.causes if cause.peer_index is None
-    }
-    if not codes:
+    if not any(Cause(Code.NOT_LOADED) in report.causes for report in reports):
         return local_step
-    why = "was suspended for long" if Code.WAS_AWAY in codes else "has not loaded saved weights as others have"
+
+    why = "has not loaded saved weights as others have"
     reports += engine.finish_round(local_step, within_s=math.inf)
     try:
         reached = engine.join_running_swarm()

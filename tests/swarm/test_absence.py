@@ -8,24 +8,18 @@ from collections.abc import Sequence
 import pytest
 
 from benchmarks.support.real_peers import RemotePeer, peer_processes
-from ray_gossip.swarm.network import absence_detection
-from tests.swarm.changed import patch_network_processes
 from tests.swarm.swarms import stopped, wait_until
 from tests.swarm.test_loop import Loop, multiaddrs
 
 pytestmark = pytest.mark.slow
 
 MEANWHILE = [9.0] * 4
-
-
-def shorten_absence() -> None:
-    absence_detection.LONG_S = 2.0
+FINAL_S = 1.0  # a peer that lags by more skips to the swarm's step
 
 
 class LightSleeper(Loop):
     def __init__(self, initial_peers: Sequence[str] = ()) -> None:
-        patch_network_processes(shorten_absence)
-        super().__init__(1.0, initial_peers, 1, 4, 1, None, 20.0, False)
+        super().__init__(1.0, initial_peers, 1, 4, 1, None, FINAL_S, False)
 
 
 def local_step(loop: Loop) -> int:

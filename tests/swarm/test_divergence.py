@@ -95,9 +95,7 @@ def test_restoring_peer_resets_outer_momentum_but_keeps_int8_compression_baselin
         swarm.call_with_per_peer_argument(GossipPeer.set_values, [values_of(0, SIZE), values_of(1, SIZE)])
         assert [ended.report.outcome for ended in swarm.call_all(gossip)] == ["averaged", "averaged"]
         model, before, after = swarm[1].call(restored_and_kept)
-        has_shared_reference, (outer_reference, velocity, shared_reference) = after[0], after[1:].split(SIZE)
-        assert torch.equal(outer_reference, model)
-        assert before[1 + SIZE : 1 + 2 * SIZE].any()
-        assert not velocity.any()
-        assert has_shared_reference
-        assert torch.equal(shared_reference, before[1 + 2 * SIZE :])
+        assert torch.equal(after["anchor"], model)
+        assert before["velocity"].any()
+        assert not after["velocity"].any()
+        assert torch.equal(after["reference"], before["reference"])

@@ -13,7 +13,6 @@ from benchmarks.support.real_peers import start_swarm
 from ray_gossip import config
 from ray_gossip.errors import UserError
 from ray_gossip.events.records import Notice, Progress
-from ray_gossip.swarm.link.commands import Commands
 from tests import simulated_device
 from tests.swarm.swarms import blocking, distance_from_mean, fill, finish
 from tests.swarm.test_connections import PATIENT, TOLERANCE, average, free_ports
@@ -34,7 +33,8 @@ def taking_at_least(seconds):
 
 
 def download_model(peer):
-    return len(peer.network.wait(peer.network.call(Commands.download, donor="", unaveraged_digest="")).state)
+    peer.network.memory.snapshot.fill_(-1)  # or it would have these parameters already
+    return len(peer.engine.joiner.download().state)
 
 
 def serve_model(peer):

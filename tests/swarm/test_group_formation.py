@@ -22,6 +22,7 @@ from tests.swarm.swarms import (
     network_processes,
     next_round,
     stopped,
+    wait_until,
     without,
 )
 
@@ -139,6 +140,8 @@ def test_group_averages_without_suspended_peer_after_short_delay(new_swarm: Remo
             started = time.monotonic()
             assert_average(without(swarm, victim), [4, 5, 6], cause=f"peer-{victim:02d} does not answer")
             assert time.monotonic() - started < MATCHMAKING_S + 3.0 + SLACK_S
+    # Nobody expects it until it has answered a ping.
+    wait_until(lambda: all(len(each.report.group) == 4 for each in at_one_round(swarm).call_all(gossip)))
     assert_average(at_one_round(swarm), [0, 1, 2, 3])
 
 

@@ -26,6 +26,7 @@ from ray_gossip.events.records import RoundReport
 from ray_gossip.swarm.access.secret_file import TEXT
 from ray_gossip.swarm.codec.round_result import FinalResult
 from ray_gossip.swarm.network.rpc_endpoints import GossipAverager
+from ray_gossip.swarm.network.sections import KEEP_ALIVE
 from tests.swarm.changed import die, fail_in, patch_network_processes
 from tests.swarm.swarms import (
     blocking,
@@ -172,16 +173,15 @@ class Impatient:
         )
 
     def ask(self, wait_s: float) -> int:
-        """Returns the number of messages that arrived."""
+        """Returns the number of offers that arrived."""
         return self._loop.run_until_complete(self._ask(wait_s))
 
     async def _ask(self, wait_s: float) -> int:
         messages = await self._stub.rpc_download_state(averaging_pb2.DownloadRequest())
         count = 0
         with contextlib.suppress(asyncio.TimeoutError, StopAsyncIteration):
-            while True:
-                await asyncio.wait_for(anext(messages), wait_s)
-                count += 1
+            while not count:
+                count += (await asyncio.wait_for(anext(messages), wait_s)).metadata != KEEP_ALIVE
         await messages.aclose()
         return count
 
@@ -192,7 +192,7 @@ def test_abandoned_download_does_not_disrupt_donor() -> None:
         with RemotePeerGroup([RemotePeer(Impatient, peers[0].call(GossipPeer.multiaddrs)[0])]) as (external,):
             external.receive(START_S)
             assert external.call(Impatient.ask, 0.05) == 0, "nobody trains, so the model comes later"
-            assert external.call(Impatient.ask, START_S) >= 3, "the first request has been answered by then"
+            assert external.call(Impatient.ask, START_S) == 1, "the first request has been answered by then"
         for peer in peers:
             peer.send(paced, TURN_S, 0.05)
         assert all(reports[-1].outcome == "averaged" for reports, _ in (peer.receive() for peer in peers))
@@ -205,6 +205,7 @@ def until_averaged(peer: GossipPeer, count: int) -> None:
     deadline = time.monotonic() + 60.0
     while count:
         assert time.monotonic() < deadline
+        peer.engine.pacer.lag.set_age(0, peer.step)  # its steps train nothing, so lost rounds outdate no model
         count -= peer.run_round().outcome == "averaged"
 
 
@@ -212,7 +213,7 @@ def until_averaged(peer: GossipPeer, count: int) -> None:
 def test_restarted_network_process_keeps_compression_reference_and_outer_momentum(words: str, atol: float) -> None:
     """Two swarms start alike and average four times, so they must end alike.
 
-    The peers' last bits differ, and a peer that falls behind during the restart has no weight in the next mean.
+    The peers' last bits differ.
     int8 adds rounding noise, and would not be used with a peer that has another reference.
     """
     ends = []

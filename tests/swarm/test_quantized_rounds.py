@@ -124,5 +124,6 @@ def test_references_and_final_models_are_equal_after_a_thousand_rounds_with_faul
             assert spread(peers) == 0.0
     lost = [report for report in reports if report.outcome != "averaged"]
     print(f"{len(lost)} of {len(reports)} rounds lost: {[report.cause for report in lost]}")
-    assert any(Code.NEW_REFERENCE in cause_codes(report.causes) for report in lost)
+    assert any(Code.CATCHING_UP in cause_codes(report.causes) for report in reports)
+    assert not any(Code.NEW_REFERENCE in cause_codes(report.causes) for report in lost)
     assert len(lost) <= 0.05 * len(reports)

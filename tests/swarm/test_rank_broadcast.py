@@ -79,7 +79,7 @@ def take_over_in_every_rank():
     model, optimizer = trained(ranks.rank)
     state, snapshot = LoopState(model, ModelState(model), optimizer, ranks), None
     if ranks.rank == 0:
-        snapshot = Snapshot(torch.empty(of_donor.size), averaging_state=list, usual_step_s=lambda: 0.0)
+        snapshot = Snapshot(torch.empty(of_donor.size), averaging_state=dict, usual_step_s=lambda: 0.0)
         snapshot.attach(state)
 
     found = {"donor": bits(donor, donors_optimizer)}

@@ -84,7 +84,7 @@ def whole_state(model):
 
 
 def snapshot_of(state):
-    snapshot = Snapshot(torch.empty(state.averaged.size), averaging_state=list, usual_step_s=lambda: 0.0)
+    snapshot = Snapshot(torch.empty(state.averaged.size), averaging_state=dict, usual_step_s=lambda: 0.0)
     snapshot.attach(state)
     return snapshot
 

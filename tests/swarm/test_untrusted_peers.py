@@ -6,6 +6,7 @@
 from __future__ import annotations
 
 import asyncio
+import contextlib
 import os
 import secrets
 import time
@@ -82,7 +83,8 @@ async def packet(p2p: P2P, callee: PeerID) -> Any:
 
 async def download(p2p: P2P, callee: PeerID) -> Any:
     stub = GossipAverager.get_stub(p2p, callee, namespace="test")
-    return [part async for part in await stub.rpc_download_state(averaging_pb2.DownloadRequest())]
+    async with contextlib.aclosing(await stub.rpc_download_state(averaging_pb2.DownloadRequest())) as stream:
+        return await anext(stream, None)
 
 
 ENDPOINTS: dict[str, Endpoint] = {"get": get, "packet": packet, "tell": tell, "download": download}

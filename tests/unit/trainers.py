@@ -58,7 +58,7 @@ def with_schedule(trainer: Trainer, config: Config) -> Trainer:
 
 def snapshot_of(trainer: Trainer, local_step: int = 0) -> dict[str, Any]:
     saved = LoopCheckpointState(trainer.model, None, trainer=trainer)
-    state = saved.state_dict({}, local_step=local_step, samples=0, averaging_state=torch.empty(0), averaged=[])
+    state = saved.state_dict({}, local_step=local_step, samples=0, averaging_state={}, averaged=[])
     return parse_snapshot(serialize_snapshot(state))
 
 

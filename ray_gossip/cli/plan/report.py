@@ -98,7 +98,7 @@ def _answer(gossip: GossipConfig, yours: Prediction, others: Sequence[Prediction
     bandwidth = _format_rounded_number(8 * conditions.bytes_per_s / 1e6)
     where = "On one node" if conditions.num_nodes == 1 else f"At {bandwidth} Mbit/s"
     where += f" with steps of {_format_rounded_number(1000 * conditions.step_s)} ms"
-    if not _converges(gossip, yours):
+    if not _converges(yours):
         return f"{where}, these settings do not train one model: see the warnings."
 
     method = "averaging gradients" if gossip.averages_gradients else "gossip"
@@ -109,7 +109,7 @@ def _answer(gossip: GossipConfig, yours: Prediction, others: Sequence[Prediction
     else:
         verdict = f"{method} and DDP reach a given loss in about the same time"
 
-    best = min((each for each in (yours, *others) if _converges(gossip, each)), key=lambda each: each.time_to_loss)
+    best = min((each for each in (yours, *others) if _converges(each)), key=lambda each: each.time_to_loss)
     if yours.time_to_loss <= _NEGLIGIBLE_SLOWDOWN * best.time_to_loss:
         return f"{where}, {verdict}."
     keys = f"gossip.group_size={best.group_size}"
@@ -120,9 +120,8 @@ def _answer(gossip: GossipConfig, yours: Prediction, others: Sequence[Prediction
     return f"{where}, {verdict}. With {keys}, gossip takes {1 - best.time_to_loss / yours.time_to_loss:.0%} less time."
 
 
-def _converges(gossip: GossipConfig, prediction: Prediction) -> bool:
-    ends_in_time = prediction.round_s <= gossip.allreduce_timeout_s(prediction.sent_bytes)
-    return ends_in_time and math.isfinite(prediction.mixing.fresh.distance)
+def _converges(prediction: Prediction) -> bool:
+    return math.isfinite(prediction.mixing.fresh.distance)
 
 
 def _predict_peer_per_node(config: Config, conditions: Conditions) -> Prediction | None:
@@ -219,11 +218,6 @@ def _warning_lines(config: Config, yours: Prediction, conditions: Conditions) ->
     yield from unused_setting_notices(config)
     if config.emulate.is_enabled:
         yield f"this prediction ignores {config.emulate.describe()}: give --bandwidth and --step-ms"
-    if yours.round_s > (longest_s := gossip.allreduce_timeout_s(yours.sent_bytes)):
-        yield (
-            f"no round would average: a round takes {yours.round_s:,.0f} s, but times out after {longest_s:,.0f} s; "
-            f"raise gossip.allreduce_s to {math.ceil(2 * yours.round_s)}"
-        )
     if yours.round_s >= yours.interval_s and gossip.fixed_delay is None and not gossip.has_auto_interval:
         between_s = gossip.seconds or gossip.interval_steps_or_default * conditions.step_s
         twice_s = 2 * yours.round_s  # otherwise any delay makes the next round late

@@ -13,7 +13,8 @@ from __future__ import annotations
 
 import functools
 import itertools
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterator, Mapping, Sequence
+from dataclasses import replace
 from typing import NamedTuple
 
 import numpy as np
@@ -22,7 +23,6 @@ from torch import Tensor
 
 from ray_gossip.config import GossipConfig
 from ray_gossip.mixing.outer_momentum import outer_step
-from ray_gossip.state.tensors.device import CPU
 from ray_gossip.state.tensors.flat_tensors import JoinedVectors
 from ray_gossip.state.tensors.host_link import HostLink
 from ray_gossip.state.tensors.shard import Concatenation, PaddedTensors, Shard
@@ -42,6 +42,7 @@ from ray_gossip.swarm.codec.quantization import (
 from ray_gossip.swarm.codec.round_result import MissedRound, RoundResult
 from ray_gossip.swarm.protocol.messages import RoundPlan
 
+_OUTER_NAMES = ("anchor", "velocity")
 _MASK = 2.0**16  # a mask, such as -1e9 on a logit, is below -_MASK times the smallest value of its block
 _MASK_PERIOD, _MASK_PAUSE = 61, 45  # masks are held back in 45 of 61 rounds; the rest send them, in case they train
 
@@ -67,7 +68,7 @@ class Codec:
         self.layout = layout
         self.planner = RoundPlanner(gossip, num_stripes=layout.num_stripes, num_parameters=layout.num_parameters)
         self._outer: list[Tensor] = []  # the anchor and the velocity of `mixing.OuterMomentum`
-        self._has_masks = False
+        self.has_masks = False
         # Of the round in flight:
         self._sent: Tensor | None = None
         self._to_anchor: Tensor | None = None  # the anchor minus the parameters
@@ -109,7 +110,7 @@ class Codec:
         """
         planner, parameters = self.planner, state[: self.layout.num_parameters]
         planner.num_axes = num_axes
-        self._has_masks = bool(parameters.min() < -_MASK)
+        self.has_masks = bool(parameters.min() < -_MASK)
         if self._gossip.outer != "none" and not self._outer:
             self._outer = [self._to_blocks(parameters), self._new_blocks()]
         compute_id = functools.cache(lambda: compute_reference_id(parameters))
@@ -121,35 +122,47 @@ class Codec:
         """Drops the references and the outer momentum of a replaced model. Call `start` before the next round."""
         self.planner.references, self._outer = {}, []
 
-    def saved_arrays(self) -> list[Tensor]:
-        """Returns the arrays of the averaging state, in blocks."""
-        common = self.planner.references.get(COMMON)
-        return [*self._outer, *([] if common is None or common.values is None else [common.values])]
+    def saved_arrays(self) -> dict[str, Tensor]:
+        """Returns the arrays of the averaging state by name, in blocks."""
+        arrays = dict(zip(_OUTER_NAMES, self._outer, strict=False))
+        if (common := self.planner.references.get(COMMON)) is not None and common.values is not None:
+            arrays["reference"] = common.values
+        return arrays
 
-    def averaging_state(self) -> list[Tensor]:
-        """Returns the parts of a vector to save: a flag (the last array is a reference), then arrays [shard.size]."""
-        arrays, runs = self.saved_arrays(), self._tensors.runs(0, self.shard.size)
-        flag = torch.full((1,), float(COMMON in self.planner.references), dtype=torch.float32, device=CPU)
-        return [flag, *(each.view(-1)[run] for each in arrays for run in runs)] if arrays else []
+    def averaging_state(self) -> dict[str, list[Tensor]]:
+        """Returns the same arrays as views that form vectors [shard.size]."""
+        runs = self._tensors.runs(0, self.shard.size)
+        return {name: [blocks.view(-1)[run] for run in runs] for name, blocks in self.saved_arrays().items()}
 
-    def pair_views(self, blocks: Tensor, parameters: Tensor) -> Iterator[tuple[Tensor, Tensor]]:
+    def read_blocks(self, blocks: Tensor, *, out: Tensor) -> None:
+        """Copies this rank's rows to a vector of all parameters."""
+        for source, target in self._pair_views(blocks, out):
+            target.copy_(source)
+
+    def set_reference(self, axis: int, reference: Reference, parameters: Tensor) -> None:
+        """Takes a vector of all parameters in host memory as the values of a reference."""
+        self.planner.references.pop(axis, None)  # a device may have no room for both
+        self.planner.references[axis] = replace(reference, values=self._to_blocks(parameters))
+
+    def _pair_views(self, blocks: Tensor, parameters: Tensor) -> Iterator[tuple[Tensor, Tensor]]:
         """Yields the same values as views of this rank's blocks, and of a vector of all parameters."""
         for span in self.shard.ranges:
             runs = self._tensors.runs(self.shard.count_before(span.start), self.shard.count_before(span.stop))
             own = [blocks.view(-1)[run] for run in runs]
             yield from zip(own, parameters[span.start : span.stop].split_with_sizes([*map(len, own)]), strict=True)
 
-    def load_averaging_state(self, saved: Tensor) -> None:
-        """Continues from the parts of a whole saved vector that fit the config. Call `start` before the next round."""
+    def load_averaging_state(self, saved: Mapping[str, Tensor]) -> None:
+        """Continues from the saved vectors that fit the config. Call `start` before the next round."""
+        # The references of lasting groups may be far from the new model, after it has diverged.
         common = self.planner.references.get(COMMON)
-        self.planner.references, self._outer = {} if common is None else {COMMON: common}, []
-        if len(saved) <= 1 or (len(saved) - 1) % self.layout.num_parameters:
-            return
-        arrays = torch.split(saved[1:], self.layout.num_parameters)
-        if len(arrays) >= 2 and self._gossip.outer != "none":
-            self._outer = [*map(self._to_blocks, arrays[:2])]
-        if saved[0] and self._gossip.is_compressed:
-            self.planner.references[COMMON] = Reference(compute_reference_id(arrays[-1]), self._to_blocks(arrays[-1]))
+        self.planner.references = {} if common is None else {COMMON: common}
+
+        arrays = {name: each for name, each in saved.items() if each.shape == (self.layout.num_parameters,)}
+        self._outer = []
+        if self._gossip.outer != "none" and arrays.keys() >= {*_OUTER_NAMES}:
+            self._outer = [self._to_blocks(arrays[name]) for name in _OUTER_NAMES]
+        if self._gossip.is_compressed and "reference" in arrays:
+            self.set_reference(COMMON, Reference(compute_reference_id(arrays["reference"])), arrays["reference"])
 
     def encode(self, state: TrainingState, out: Tensor) -> None:
         """Writes the message for `planner.plan` to `out`, uint8, which must stay unchanged until `end_round`.
@@ -173,7 +186,7 @@ class Codec:
                 values = layout.select_fragment(blocks, plan)
                 if references is not None:
                     values.sub_(origin := layout.select_fragment(references[chunk.rows], plan))
-                    if self._has_masks and plan.bits < 32 and self.planner.round % _MASK_PERIOD < _MASK_PAUSE:
+                    if self.has_masks and plan.bits < 32 and self.planner.round % _MASK_PERIOD < _MASK_PAUSE:
                         _hold_back_masks(values, origin)
                 encoded = values.new_empty((values.shape[0], *message.blocks.shape[1:]), dtype=torch.uint8)
                 quantize(values, plan.bits, out=encoded)
@@ -198,14 +211,17 @@ class Codec:
         """
         reference = self.planner.end_round(result)
         if result.plan is not None and answer is not None:
-            self._apply_mean(state, answer, result.plan, reference, result.alpha(self._gossip))
+            agreed = result.plan._replace(is_behind=True) if result.is_behind else result.plan
+            self._apply_mean(state, answer, agreed, reference, result.alpha(self._gossip))
         self._sent = self._to_anchor = None
 
     def apply_missed_round(self, missed: MissedRound, answers: Tensor) -> None:
-        """Moves a reference by the mean of a round in which this peer has listened. `answers` is uint8 on the host."""
+        """Moves a reference by the mean of a round that the trainer has missed. `answers` is uint8 on the host."""
         reference, agreed = self.planner.end_missed_round(missed), missed.result.plan
-        if reference is None or reference.values is None or agreed is None:
+        if reference is None or agreed is None:
             return
+        if reference.values is None:
+            reference.values = self._new_blocks()
         received = self.layout.message(answers[missed.offset :], agreed)
         for chunk in self._chunks:
             self._move_reference(reference.values[chunk.rows], self._read_mean(chunk, received, agreed), agreed)
@@ -227,7 +243,7 @@ class Codec:
         assert self._sent is not None
         layout, own, link = self.layout, self.planner.plan, self._link
         received, sent = layout.message(answer, agreed), layout.message(self._sent, own)
-        is_exact = agreed.kind == "exact"
+        takes_mean = agreed.kind == "exact" or agreed.is_behind
         if reference is not None and reference.values is None:
             reference.values = self._new_blocks()
         references = None if reference is None else reference.values
@@ -246,7 +262,7 @@ class Codec:
                     delta = change.new_zeros((len(change), *self._shape[1:]))
                 for stripes, positions in layout.stripe_ranges(agreed):
                     if self._to_anchor is not None:
-                        self._take_outer_step(change[:, positions], (chunk.rows, stripes), is_exact=is_exact)
+                        self._take_outer_step(change[:, positions], (chunk.rows, stripes), takes_mean=takes_mean)
                     if delta is not change:
                         delta[:, stripes].copy_(change[:, positions])
                 vector.add(views, chunk.values, delta if alpha == 1 else delta.mul_(alpha))
@@ -270,12 +286,12 @@ class Codec:
         for stripes, positions in self.layout.stripe_ranges(agreed):
             blocks[:, stripes].add_(mean[:, positions])
 
-    def _take_outer_step(self, change: Tensor, at: tuple[slice, slice], *, is_exact: bool) -> None:
-        """Replaces `change` by the move to the outer optimizer's new anchor. An exact round moves to its mean."""
+    def _take_outer_step(self, change: Tensor, at: tuple[slice, slice], *, takes_mean: bool) -> None:
+        """Replaces `change` by the move to the outer optimizer's new anchor, unless the peer `takes_mean`."""
         assert self._to_anchor is not None
         gossip, to_anchor, (anchor, velocity) = self._gossip, self._to_anchor[at], (each[at] for each in self._outer)
         step = to_anchor - change
-        if not is_exact:
+        if not takes_mean:
             is_nesterov = gossip.outer == "nesterov"
             step = outer_step(step, velocity, lr=gossip.outer_lr, momentum=gossip.outer_momentum, nesterov=is_nesterov)
             torch.sub(to_anchor, step, out=change)
@@ -329,7 +345,7 @@ class Codec:
     def _to_blocks(self, parameters: Tensor) -> Tensor:
         """Returns this rank's rows of all parameters."""
         blocks = self._new_blocks()
-        for target, source in self.pair_views(blocks, parameters):
+        for target, source in self._pair_views(blocks, parameters):
             target.copy_(source)
         return blocks
 

@@ -46,7 +46,7 @@ class FusedCodec(Codec):
 
     def encode(self, state: TrainingState, out: Tensor) -> None:
         reference, kernels = self.planner.reference, self._usable_kernels(state)
-        values = None if reference is None or self._has_masks else reference.values
+        values = None if reference is None or self.has_masks else reference.values
         if kernels is None or values is None or not self._encode_fused(kernels, state, out, values):
             super().encode(state, out)
 

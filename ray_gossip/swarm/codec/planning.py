@@ -13,9 +13,11 @@ from typing import TYPE_CHECKING, NamedTuple
 
 from ray_gossip.config import GossipConfig
 from ray_gossip.config.gossip import RARE_INTERVAL
+from ray_gossip.events.causes import Code, cause_codes
 from ray_gossip.mixing.bit_budget import ENOUGH_BITS, BitBudget, choose_bits, min_bits
 from ray_gossip.mixing.pace import Pace
 from ray_gossip.swarm.codec.round_result import MissedRound, RoundResult
+from ray_gossip.swarm.protocol.catching_up import CHEAP_BUDGET
 from ray_gossip.swarm.protocol.group_formation import Group
 from ray_gossip.swarm.protocol.messages import NO_REFERENCE, ROUND_KINDS, RoundKind, RoundPlan
 
@@ -27,6 +29,7 @@ MOMENT_PARTS = 20  # a round carries at most a twentieth of Adam's second moment
 
 _GOLDEN_RATIO = (5**0.5 - 1) / 2  # its multiples spread the fragments evenly, whatever their sizes
 _MIN_BYTES = 4096  # sending less saves no time
+_NOBODY_THERE = {Code.NO_OTHERS, Code.SCHEDULED_ALONE, Code.CUT_OFF, Code.NO_GROUP, Code.UNREACHABLE, Code.IS_DONE}
 
 
 @dataclass
@@ -37,6 +40,13 @@ class Reference:
     values: Tensor | None = None  # float32, in the shape of the layout; None while all are 0
     num_missing: int = 0  # stripes that hold no mean yet
     next_stripe: int = 0  # the first of them
+    round: int = -1  # of its latest answer
+    age: int = 0  # of the models in that round
+
+    def record_answer(self, agreed: RoundPlan, round: int) -> None:
+        self.id = agreed.reference_id
+        self.round = round
+        self.age = agreed.age
 
 
 class RoundConditions(NamedTuple):
@@ -179,6 +189,7 @@ class RoundPlanner:
         self.num_parameters = num_parameters
         self._budgets = defaultdict[int, BitBudget](BitBudget)  # by axis, or one slow link would slow the whole grid
         self._group_budgets: dict[int, float] = {}  # by axis: what its group has agreed on for its next round
+        self._lone_axes = set[int]()  # along which the latest round has found no live groupmate
         self._axis = COMMON
         self.num_axes = self.round = 0
         self.references: dict[int, Reference] = {}
@@ -195,10 +206,20 @@ class RoundPlanner:
         return self.plan.kind == "lasting" and (self.reference is None or self.reference.num_missing > 0)
 
     @property
-    def listening_ids(self) -> tuple[int, ...]:
-        """By axis, the id of the reference with which the network process may listen, or NO_REFERENCE."""
-        references = map(self.references.get, range(self.num_axes if self._gossip.allows_listening else 0))
+    def reference_ids(self) -> tuple[int, ...]:
+        """By axis, the id of the reference if that is complete, or else NO_REFERENCE."""
+        references = map(self.references.get, range(self.num_axes))
         return tuple([NO_REFERENCE if each is None or each.num_missing else each.id for each in references])
+
+    def complete_reference(self, axis: int) -> Reference | None:
+        reference = self.references.get(axis)
+        return None if reference is None or reference.num_missing else reference
+
+    def was_alone(self, axis: int) -> bool:
+        return axis in self._lone_axes
+
+    def can_rebuild_cheaply(self, axis: int) -> bool:
+        return self._group_budgets.get(axis, 0.0) >= CHEAP_BUDGET
 
     def choose(self, round: int, conditions: RoundConditions) -> RoundPlan:
         """Returns the plan of a round, which is in flight from now on."""
@@ -215,6 +236,10 @@ class RoundPlanner:
         if result.num_axes is not None and self._gossip.has_moving_references:
             self.num_axes = result.num_axes
         axis, agreed, moved = axis_of_round(self._gossip, result.round, self.num_axes), result.plan, None
+        self._lone_axes.discard(axis)
+        if agreed is None and cause_codes(result.causes) <= _NOBODY_THERE:
+            self._lone_axes.add(axis)
+
         if agreed is not None:
             if not self._gossip.is_exact_round(result.round):
                 self._record_budget(axis, agreed, result)
@@ -224,7 +249,7 @@ class RoundPlanner:
             elif result.outcome == "averaged" and agreed.is_lasting:
                 self.references.pop(self._axis, None)  # of another axis, if the grid has changed
                 if axis != COMMON:
-                    moved = self.references[axis] = self._advance_reference(agreed)
+                    moved = self.references[axis] = self._advance_reference(agreed, result.round)
             elif result.outcome == "averaged" and agreed.reference_id != NO_REFERENCE and self.needs_common_reference:
                 moved = self.references[COMMON] = Reference(agreed.reference_id)
         self.references = {axis: each for axis, each in self.references.items() if axis < self.num_axes}
@@ -232,8 +257,13 @@ class RoundPlanner:
         return moved
 
     def end_missed_round(self, missed: MissedRound) -> Reference | None:
-        """Records a round in which this peer has listened. Returns the reference to which to add its mean, if any."""
+        """Records a round that the trainer has missed. Returns the reference to which to add its mean, if any."""
         reference, result = self.references.get(missed.axis), missed.result
+        if missed.reference_id == NO_REFERENCE and result.outcome == "averaged" and result.plan is not None:
+            self.references[missed.axis] = reference = Reference(NO_REFERENCE)
+            reference.record_answer(result.plan, result.round)
+            return reference
+
         if reference is None or reference.id != missed.reference_id or result.plan is None:
             return None
         if result.needs_new_reference:
@@ -241,22 +271,31 @@ class RoundPlanner:
         if result.outcome != "averaged":
             return None
         self._record_budget(missed.axis, result.plan, result)
-        reference.id = result.plan.reference_id
+        reference.record_answer(result.plan, result.round)
         return reference
 
     def _record_budget(self, axis: int, agreed: RoundPlan, result: RoundResult) -> None:
         self._group_budgets[axis] = agreed.bit_budget
-        if result.outcome == "averaged":
+        if result.outcome == "averaged" and not result.is_fetched:
             is_smallest = agreed.num_stripes == 1 and not (agreed.is_lasting and agreed.bits == 32)
             bits = agreed.bits * agreed.num_stripes / self.num_stripes
             self._budgets[axis].record(bits=bits, seconds=result.allreduce_s, is_smallest=is_smallest)
 
-    def _advance_reference(self, agreed: RoundPlan) -> Reference:
+    def _advance_reference(self, agreed: RoundPlan, round: int) -> Reference:
         reference = self.reference or Reference(NO_REFERENCE, num_missing=self.num_stripes)
-        reference.id = agreed.reference_id
+        reference.record_answer(agreed, round)
         reference.num_missing = max(0, reference.num_missing - agreed.num_stripes)
         reference.next_stripe = (agreed.first_stripe + agreed.num_stripes) % self.num_stripes
         return reference
+
+
+def weigh_by_age(group: Group) -> Group:
+    """Returns the group with `is_behind` set in the plans of the members whose models are outdated."""
+    latest_age = max([plan.age for plan in group.plans.values()], default=0)
+    outdated = {
+        member: plan._replace(is_behind=True) for member, plan in group.plans.items() if plan.is_outdated_by(latest_age)
+    }
+    return group._replace(plans={**group.plans, **outdated}) if outdated else group
 
 
 def agree_on_plan(group: Group, num_stripes: int) -> tuple[RoundPlan, bool]:
@@ -276,7 +315,7 @@ def agree_on_plan(group: Group, num_stripes: int) -> tuple[RoundPlan, bool]:
         fits &= first < num_stripes >= count and first == (0 if count == num_stripes else smallest.first_stripe)
 
     reference_id = NO_REFERENCE
-    if kind == "lasting":
+    if kind in ("lasting", "gradients"):
         digest = hashlib.blake2b(b"%d " % plans[0].reference_id + group.id, digest_size=7).digest()
         reference_id = int.from_bytes(digest, "big")
     moments = {plan.second_moments for plan in senders}
@@ -294,6 +333,7 @@ def agree_on_plan(group: Group, num_stripes: int) -> tuple[RoundPlan, bool]:
         step=max([plan.step for plan in senders]),
         interval_steps=max([plan.interval_steps for plan in senders]),
         step_s=max([plan.step_s for plan in senders]),
+        num_founders=max([plan.num_founders for plan in senders]),
         second_moments=moments.pop() if len(moments) == 1 else (0, 0),
     )
     return agreed, fits

@@ -32,7 +32,7 @@ from ray_gossip.swarm.codec.kernel_cache import CACHE
 from ray_gossip.swarm.codec.kernels import BLOCK as BLOCK
 from ray_gossip.swarm.codec.kernels import FRAGMENT, HEADROOM, MAX_SKETCHED, MAX_SPACING, SAMPLE, TINY
 from ray_gossip.swarm.codec.planning import MOMENT_PARTS
-from ray_gossip.swarm.protocol.messages import RoundPlan
+from ray_gossip.swarm.protocol.messages import NO_REFERENCE, RoundPlan
 
 _SCALE_BYTES = 2
 _MIN_ROWS = 64  # so that padding adds little, and each member has rows
@@ -236,17 +236,27 @@ class BlockLayout:
         num_moments = self.num_parameters // MOMENT_PARTS + 1
         return 4 * num_floats + self.num_rows * self.num_stripes * block_bytes(bits) + 2 * num_moments
 
+    def whole_plan(self, bits: int) -> RoundPlan:
+        """Returns the plan of a lasting group's message with all parameters."""
+        return RoundPlan("lasting", bits, NO_REFERENCE, 0, self.num_stripes, float(bits))
+
+    def can_hold(self, plan: RoundPlan) -> bool:
+        """Returns whether another peer's plan describes a message of this layout."""
+        has_fragment = plan.first_stripe < self.num_stripes >= plan.num_stripes
+        return has_fragment and self.message_bytes(plan) <= self.max_message_bytes(plan.bits)
+
     def message(self, memory: Tensor, plan: RoundPlan) -> Message:
         """Returns the message at the beginning of `memory`, uint8."""
         key = memory.data_ptr(), plan.bits, plan.num_stripes, len(range(*plan.second_moments))
         if (message := self._messages.get(key)) is None:
             if len(self._messages) >= _MAX_CACHED_MESSAGES:
                 self._messages.clear()
-            message = self._messages[key] = self._split(memory, plan)
+            message = self._messages[key] = self.split_message(memory, plan)
         return message
 
     @torch.inference_mode(False)  # or rounds outside that mode could not write to the views
-    def _split(self, memory: Tensor, plan: RoundPlan) -> Message:
+    def split_message(self, memory: Tensor, plan: RoundPlan) -> Message:
+        """Does the same without the cache, which would keep the memory alive."""
         assert len(memory) >= self.message_bytes(plan)  # kernels check no bounds
         sizes = [1 + SKETCH_SIZE, self.size - self.num_parameters]
         summary, others = memory[: 4 * sum(sizes)].view(torch.float32).split_with_sizes(sizes)

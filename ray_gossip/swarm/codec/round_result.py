@@ -16,10 +16,10 @@ from ray_gossip.swarm.protocol.messages import RoundPlan
 
 
 class MissedRound(NamedTuple):
-    """A round in which the network process has listened."""
+    """A round in which the network process has listened, or whose answer it has fetched."""
 
     axis: int
-    reference_id: int  # before the round
+    reference_id: int  # before the round. NO_REFERENCE: the answer is a whole reference
     result: RoundResult
     offset: int  # of its answer in `SharedBuffers.missed_answers`, if it has averaged
 
@@ -46,12 +46,13 @@ class RoundResult:
     fragment_share: float | None = None  # of the parameters, if a quantized round has averaged
     is_overtaken: bool = False  # it did not run: the network process has listened, so the message is out of date
     is_behind: bool = False  # see `RoundPlan`
+    is_fetched: bool = False  # this peer has downloaded the answer afterwards
     is_only_sender: bool = False  # all other members have listened
     comparisons: tuple[Comparison, ...] = ()  # of the members' updates, since the trainer's previous round
     cpu_s: float = 0.0  # of the network process, since the previous round
     num_axes: int | None = None  # see `num_lasting_groups`; None if this round does not tell
     step_states: tuple[bytes, ...] = ()  # of the members of a round with gradients; see `StepState`
-    donor: str = ""  # the id of a member that waits until this peer has taken its model
+    donors: tuple[str, ...] = ()  # the ids of members that wait until this peer has taken their model
     plan: RoundPlan | None = None  # of the mean, if the group has formed
 
     @classmethod

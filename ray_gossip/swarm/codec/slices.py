@@ -10,6 +10,7 @@ from __future__ import annotations
 import itertools
 from collections import Counter
 from collections.abc import Mapping, Sequence
+from dataclasses import dataclass
 from typing import NamedTuple
 
 import numpy as np
@@ -18,7 +19,15 @@ from numpy.typing import NDArray
 from torch import Tensor
 
 from ray_gossip.config import GossipConfig
-from ray_gossip.swarm.codec.quantization import BLOCK, BlockLayout, block_bytes, compute_reference_id, has_finite_values
+from ray_gossip.swarm.codec.planning import axis_of_round
+from ray_gossip.swarm.codec.quantization import (
+    BLOCK,
+    BlockLayout,
+    Message,
+    block_bytes,
+    compute_reference_id,
+    has_finite_values,
+)
 from ray_gossip.swarm.codec.slice_mean import MeanTask, average
 from ray_gossip.swarm.protocol.group_formation import Group
 from ray_gossip.swarm.protocol.messages import RoundPlan
@@ -133,6 +142,14 @@ class Slices:
         cut = _cut([(values, out)], len(members), bits=32, is_robust=robust != "none")
         return cls(cut, members, own, robust=robust, part_bits=dict.fromkeys(members, 32))
 
+    @classmethod
+    def of_message(cls, sent: Message, members: Sequence[str], own: str, *, out: Message, bits: int) -> Slices:
+        """Returns the slices of a whole message. All members get the same rounded mean, and no residual is kept."""
+        cut = _cut([(sent.others, out.others), (sent.blocks, out.blocks)], len(members), bits=bits, is_robust=False)
+        slices = cls(cut, members, own, robust="none", part_bits=dict.fromkeys(members, bits))
+        slices.tasks = {each.rows.start: MeanTask("none", bits=bits) for chunk in slices.chunks[own] for each in chunk}
+        return slices
+
     @property
     def is_finite(self) -> bool:
         """Whether all values of the mean are finite. Read it after the all-reduce is complete."""
@@ -209,10 +226,29 @@ def _join(pieces: list[memoryview]) -> memoryview:
     return pieces[0] if len(pieces) == 1 else memoryview(b"".join(pieces))
 
 
+@dataclass(slots=True)
+class _Residual:
+    rows: slice
+    values: NDArray[np.float32]  # [rows, stripes, BLOCK]
+    num_senders: int  # that have applied its mean
+    unfinished: RoundPlan | None = None  # of an all-reduce that has begun to change it
+
+    def move_to(self, rows: slice) -> None:
+        values = np.zeros((rows.stop - rows.start, *self.values.shape[1:]), np.float32)
+        first, stop = max(rows.start, self.rows.start), min(rows.stop, self.rows.stop)
+        if first < stop:
+            values[first - rows.start : stop - rows.start] = self.values[
+                first - self.rows.start : stop - self.rows.start
+            ]
+        self.rows = rows
+        self.values = values
+
+
 class MessageSlicer:
     """Turns this peer's messages into slices, and keeps the residuals of its own.
 
-    A residual is the rounding error of the last mean. It is small, so a failed round or a new group just drops it.
+    A residual is the rounding error of the last mean. With small fragments it is worth a few local steps, so a failed
+    round drops only its own stripes, and a change of members only the rows that get another owner.
 
     Attributes:
         answer: uint8, the memory that receives the next answer.
@@ -224,9 +260,9 @@ class MessageSlicer:
         self._own = own
         self.answer = answer
         self._cuts: dict[tuple[object, ...], _Cut] = {}
-        # By reference and members, oldest first. Each has the number of the members that have applied its mean.
-        self._residuals: dict[tuple[object, ...], tuple[NDArray[np.float32], int]] = {}
-        self._residual: NDArray[np.float32] | None = None  # of the all-reduce in flight
+        self._residuals: dict[int, _Residual] = {}  # by axis
+        self._round = self._num_axes = 0  # of the latest all-reduce, and of the latest complete one
+        self._residual: _Residual | None = None  # of the all-reduce in flight
 
     def early_parts(self, sent: Tensor, plan: RoundPlan, members: Sequence[str], *, round: int) -> dict[str, bytes]:
         """Returns the parts that travel with the headers, by owner. It assumes that the group will accept `plan`."""
@@ -259,23 +295,26 @@ class MessageSlicer:
             layout.message(self.answer, agreed).others.copy_(layout.message(sent, plan).others)
 
         owned = [each.rows for chunk in slices.chunks[self._own] for each in chunk if each.num_blocks]
-        self._residual, num_senders = self._residuals.pop((plan.reference_id, *owners), (None, 0))
-        if not (owned and agreed.is_lasting and agreed.bits < 32):
-            self._residual = None
-        elif self._residual is None:
-            self._residual = np.zeros((owned[-1].stop - owned[0].start, layout.num_stripes, BLOCK), np.float32)
-        elif num_senders != len(bits):  # only senders apply a mean, and together they must make up for the whole error
-            self._residual *= num_senders / len(bits)
+        self._round = round
+        self._residual = None
+        axis = axis_of_round(self._gossip, round, self._num_axes)
+        if owned and agreed.keeps_residual and agreed.bits < 32:
+            self._residual = self._find_residual(axis, slice(owned[0].start, owned[-1].stop), len(bits))
+            self._residual.unfinished = agreed
+        elif agreed.keeps_residual:  # the group may be building a new reference
+            self._residuals.pop(axis, None)
         for rows in owned:
             slices.tasks[rows.start] = self._make_task(agreed, rows, owned[0].start)
         return slices
 
-    def finish(self, slices: Slices, agreed: RoundPlan, *, num_axes: int) -> None:
+    def finish(self, agreed: RoundPlan, *, num_axes: int) -> None:
         """Keeps the residual of a complete all-reduce."""
-        if self._residual is not None:
-            self._residuals[(agreed.reference_id, *slices.chunks)] = self._residual, len(slices.part_bits)
-        while agreed.is_lasting and len(self._residuals) > num_axes:
-            del self._residuals[next(iter(self._residuals))]
+        if agreed.keeps_residual and num_axes != self._num_axes:
+            self._num_axes = num_axes
+            self._residuals.clear()
+        if self._residual is not None and num_axes:
+            self._residual.unfinished = None
+            self._residuals[axis_of_round(self._gossip, self._round, num_axes)] = self._residual
 
     def name_common_reference(self, agreed: RoundPlan) -> RoundPlan:
         """Makes the swarm's mean the common reference, if the answer holds all weights and not differences."""
@@ -286,14 +325,31 @@ class MessageSlicer:
         parts = [mean[each] for each in layout.tensors.runs(0, layout.num_parameters)]
         return agreed._replace(reference_id=compute_reference_id(*parts))
 
+    def _find_residual(self, axis: int, rows: slice, num_senders: int) -> _Residual:
+        if (residual := self._residuals.get(axis)) is None:
+            shape = rows.stop - rows.start, self._layout.num_stripes, BLOCK
+            return _Residual(rows, np.zeros(shape, np.float32), num_senders)
+
+        if residual.unfinished is not None:
+            for stripes, _ in self._layout.stripe_ranges(residual.unfinished):
+                residual.values[:, stripes] = 0
+        if residual.rows != rows:
+            residual.move_to(rows)
+        elif residual.num_senders != num_senders:  # only senders apply a mean, and must make up for the whole error
+            residual.values *= residual.num_senders / num_senders
+        residual.num_senders = num_senders
+        return residual
+
     def _make_task(self, agreed: RoundPlan, rows: slice, first_row: int) -> MeanTask:
         return MeanTask(
             self._gossip.robust,
             bits=agreed.bits,
             is_relative=agreed.is_relative,
             stripe_ranges=[*self._layout.stripe_ranges(agreed)],
-            residual=None if self._residual is None else self._residual[rows.start - first_row : rows.stop - first_row],
-            has_gradients=self._gossip.averages_gradients,
+            residual=None
+            if self._residual is None
+            else self._residual.values[rows.start - first_row : rows.stop - first_row],
+            has_gradients=agreed.kind == "gradients",
         )
 
     def _cut_message(
@@ -319,4 +375,4 @@ class MessageSlicer:
 
 def _owners(members: Sequence[str], plan: RoundPlan) -> Sequence[str]:
     """Returns the members in the order of their slices. A lasting group keeps its order, so residuals stay valid."""
-    return sorted(members) if plan.is_lasting else members
+    return sorted(members) if plan.keeps_residual else members

@@ -3,13 +3,14 @@
 from __future__ import annotations
 
 import math
-import time
 from collections.abc import Iterable
 from dataclasses import replace
 
+import torch
 from torch import Tensor
 
 from ray_gossip.config import Config
+from ray_gossip.config.gossip import WorkShare
 from ray_gossip.events.causes import Cause, Code
 from ray_gossip.events.records import RoundReport
 from ray_gossip.state.tensors.tensor_memory import concatenate_on_cpu, is_finite
@@ -22,14 +23,17 @@ from ray_gossip.swarm.gossip.exchange import StateExchange
 from ray_gossip.swarm.gossip.gain_control import GainControl
 from ray_gossip.swarm.gossip.mean_notices import MeanNotices
 from ray_gossip.swarm.gossip.pacer_host import PacerHost
+from ray_gossip.swarm.gossip.reference_sharing import ReferenceSharing
 from ray_gossip.swarm.gossip.round_log import RoundLog
+from ray_gossip.swarm.joining.averaging_state import AveragingState
 from ray_gossip.swarm.joining.peer_engine import LEAVE_S, PeerEngine
 from ray_gossip.swarm.joining.snapshot import Snapshot
+from ray_gossip.swarm.link.ipc import StateTransfer
 from ray_gossip.swarm.link.network_client import NetworkClient
 from ray_gossip.swarm.link.round_link import PendingRound, RoundRequest
 from ray_gossip.swarm.pacing.host import Wait, Work
 from ray_gossip.swarm.pacing.pacer import Deadline, Pacer
-from ray_gossip.swarm.protocol.members import MembershipView, ModelAge
+from ray_gossip.swarm.protocol.members import NO_VERSION, MembershipView, ModelAge, ReferenceVersion
 
 _NUM_COMPARED = 10_000  # values, which tell whether the final average has changed a model
 _MIXED_NOTICE = (
@@ -51,6 +55,8 @@ class GossipEngine(PeerEngine):
             network.memory.snapshot,
             averaging_state=self._averaging_state,
             usual_step_s=lambda: self.pacer.timer.usual_step_s,
+            age=lambda local_step: self.pacer.lag.age(local_step),
+            share_reference=lambda *request: self._references.share(*request),
         )
         super().__init__(config, network, snapshot)
         self._is_guest = self._swarm_settings.has_driver and self.peer_index >= self._swarm_settings.num_peers
@@ -61,14 +67,22 @@ class GossipEngine(PeerEngine):
         self.exchange = StateExchange(config, network, self.codec)
         self.gain_control = GainControl(config.gossip, layout)
         self.host = PacerHost(network)
+        self.host.serve_model_requests = snapshot.serve_model_requests
+        self.host.count_collectives = lambda: self.count_collectives()
         self.pacer: Pacer = Pacer(
             config.gossip, self.host, self.codec.planner, has_skewed_shards=config.has_skewed_shards
         )
         self.equal_steps = self.pacer.equal_steps
+        self._references: ReferenceSharing = ReferenceSharing(
+            config.gossip, network, self.codec.planner, self.exchange, self.pacer
+        )
         self._round_log = RoundLog()
         self._mean_notices = MeanNotices(config.gossip, network, self.gain_control)
         self._snapshot_samples = self._earlier_samples = 0  # when the latest round began, and the one before
         self._loaded_after_step: int | None = None
+        self._latest_step = 0
+        self._model_age = 0  # of the latest download
+        self._num_missed_steps = 0  # by which a round has just found this peer's model outdated
         self._has_stepped = self._was_loaded_for_last_step = False
 
     @property
@@ -79,6 +93,7 @@ class GossipEngine(PeerEngine):
 
     def after_step(self, local_step: int) -> list[RoundReport]:
         pacer, state = self.pacer, self.snapshot.live_state
+        self._latest_step = local_step
         self.host.end_step(pacer.timer)
         self.network.restart_if_dead_or_hung()
         reports = self._handle_load_before_step(local_step)
@@ -96,10 +111,11 @@ class GossipEngine(PeerEngine):
                 case Work.APPLY_ROUND:
                     reports += self._apply_round(local_step)
                 case Work.APPLY_MISSED_ROUNDS:
-                    self._apply_missed_rounds()
+                    self._apply_missed_rounds(local_step)
 
         next_round = pacer.timer.next_round
-        num_peers = len(self.network.view.training_in_round(next_round - 1))
+        view = self.network.view
+        num_peers = len(view.training_in_round(next_round - 1)) - view.num_sitting_out
         state.optimizer_steps.end_local_step()
         self.gain_control.begin_local_step(state, num_peers=num_peers, next_round=next_round)
         self.host.begin_step()
@@ -109,10 +125,37 @@ class GossipEngine(PeerEngine):
         for wait in waits:
             self.host.wait(wait, local_step)
 
-    def _apply_missed_rounds(self, *, takes_mean: bool = False) -> None:
-        if missed := self.host.take_missed_rounds():
-            self.pacer.timer.skip_past(missed[-1].result.round)
-            self.exchange.apply_missed(missed, takes_mean=takes_mean)
+    def _apply_missed_rounds(self, local_step: int, *, is_last: bool = False) -> None:
+        self._references.apply_missed(self.host.take_missed_rounds())
+        if is_last or not self.host.has_listened:
+            lag, num_missed = self.pacer.lag, self.pacer.lag.lag(local_step)
+            if self._references.take_missed_mean(local_step, is_outdated=lag.is_far_behind(local_step)):
+                self._record_outdated_model(num_missed)
+
+    def _record_outdated_model(self, num_missed_steps: int) -> None:
+        self._num_missed_steps = num_missed_steps
+        if not self.pacer.lag.is_downloaded:
+            self._notifier.say_once("missed_rounds", _LAG_NOTICE)
+
+    def skip_missed_steps(self, local_step: int) -> int:
+        """Returns the local step at which to go on, which is the swarm's if this peer would miss the final average.
+
+        That happens after a laptop has slept. A driver waits for its own peers.
+        """
+        num_missed, self._num_missed_steps = self._num_missed_steps, 0
+        is_awaited = self._swarm_settings.has_driver and not self._is_guest
+        if is_awaited or num_missed * self.pacer.timer.usual_step_s <= self.swarm.final_s:
+            return local_step
+
+        reached = min(local_step + num_missed, self.joiner.read_progress().max_local_step)
+        if (reached - local_step) * self.pacer.timer.usual_step_s <= self.swarm.final_s:  # it has trained meanwhile
+            return local_step
+        self.pacer.skip_steps(local_step, reached)
+        self._notifier.say(
+            "took_swarm_model",
+            f"this peer was away for long, and continues with the swarm's model at local step {reached}",
+        )
+        return reached
 
     def _begin_round(self, local_step: int) -> PendingRound:
         """Plans a round, encodes its message, and hands it to `RoundRunner.run_round` in the network process."""
@@ -137,8 +180,7 @@ class GossipEngine(PeerEngine):
             weight=float(max(1, samples - self._snapshot_samples)) if self.gossip.weight_by_samples else 1.0,
             wait_s=pacer.timer.groupmate_wait_s,
             interval_s=pacer.timer.interval_s,
-            behind_from=pacer.lag.behind_from(local_step, time.monotonic()),
-            listening_ids=self.codec.planner.listening_ids,
+            reference_ids=self.codec.planner.reference_ids,
             update_sample=self.gain_control.take_sample(state, round),
         )
         self._earlier_samples, self._snapshot_samples = self._snapshot_samples, samples
@@ -162,6 +204,8 @@ class GossipEngine(PeerEngine):
         self.exchange.apply(result)
         pacer.round.blocked_s += host.end_work()
         host.end_round(pacer.timer)
+        if result.is_behind and result.plan is not None and not pacer.lag.is_taking_mean:
+            self._record_outdated_model(result.plan.age - pacer.lag.age(began_at))
         pacer.end_round(result, local_step)
         if result.is_overtaken:
             self._snapshot_samples = self._earlier_samples
@@ -171,8 +215,6 @@ class GossipEngine(PeerEngine):
             self._replace_diverged_model(f"at local step {began_at} its parameters are not finite")
         if result.outcome == "averaged":
             self.joiner.record_averaged_round()
-        if result.is_behind:
-            self._notifier.say_once("missed_rounds", _LAG_NOTICE)
         self.gain_control.record_round(result)
         self._update_roster(result)
 
@@ -198,15 +240,28 @@ class GossipEngine(PeerEngine):
 
     # ---- from joining to leaving ------------------------------------------------------------------------------------
 
-    def copy_averaging_state(self) -> Tensor:
-        return concatenate_on_cpu(self._averaging_state())
+    def copy_averaging_state(self) -> AveragingState:
+        saved = {name: concatenate_on_cpu(pieces) for name, pieces in self._averaging_state().items()}
+        if extra_age := self.pacer.lag.age(self._latest_step) - self._latest_step:
+            saved["extra_age"] = torch.tensor([extra_age], dtype=torch.float32, device="cpu")
+        return saved
 
-    def load_averaging_state(self, saved: Tensor) -> None:
-        """Continues with the gains, the outer momentum and the common reference of a checkpoint or another peer."""
-        self.exchange.load_averaging_state(self.gain_control.load_state(saved))
+    def load_averaging_state(self, saved: AveragingState) -> None:
+        self.gain_control.load_state(saved)
+        self.exchange.load_averaging_state(saved)
+        self.pacer.lag.set_age(int(saved.get("extra_age", 0)), 0)
 
-    def _averaging_state(self) -> list[Tensor]:
-        return [*self.gain_control.saved_state(), *self.exchange.averaging_state()]
+    def _averaging_state(self) -> dict[str, list[Tensor]]:
+        return self.gain_control.saved_state() | self.exchange.averaging_state()
+
+    def _on_model(self, model: StateTransfer) -> None:
+        self.load_averaging_state(model.averaging_state)
+        self._references.record_download(model)
+        self.pacer.lag.set_age(model.origin.age, model.local_step)
+        self._model_age = model.origin.age
+
+    def set_share(self, share: WorkShare, *, is_starting: bool = False) -> None:
+        self.pacer.set_share(share, is_starting=is_starting)
 
     def attach(self, state: TrainingState) -> None:
         self.exchange.attach(state)
@@ -221,15 +276,21 @@ class GossipEngine(PeerEngine):
             num_initial_peers=num_initial_peers, local_step=local_step, has_swarm_model=has_swarm_model
         )
         began_as = [member.began_as for member in self.network.view.present]
-        self.exchange.start(is_shared=len(began_as) > 1 and len({*began_as}) == 1)
+        is_shared = len({*began_as}) == 1 or not self.first_step  # those that built another model have the first's now
+        self.exchange.start(is_shared=len(began_as) > 1 and is_shared)
         self._start_rounds(self.first_step)
         return self.network.view
 
     def join_running_swarm(self, *, own_step: int | None = None) -> int:
-        local_step, from_round = self.joiner.join_running_swarm(own_step=own_step)
+        start = self.joiner.join_running_swarm(own_step=own_step, catch_up=self._references.catch_up_after_download)
+        local_step, lag = max(start.swarm_step, self._latest_step), self.pacer.lag
+        lag.set_age(lag.age(start.model_step), local_step)
+        lag.is_downloaded = True
+
+        self.snapshot.capture(local_step)
         self.exchange.start()
         self._is_external = True
-        self._start_rounds(local_step, from_round=from_round, is_late=True)
+        self._start_rounds(local_step, from_round=start.from_round, is_late=True)
         return local_step
 
     def start_generation(self, local_step: int, generation: int) -> list[RoundReport]:
@@ -264,6 +325,11 @@ class GossipEngine(PeerEngine):
             is_guest=self._is_guest,
         )
 
+    def _write_final_reference(self, local_step: int) -> ReferenceVersion:
+        if self.codec.has_masks:  # their differences would drown those of their neighbours
+            return NO_VERSION
+        return self._references.write_final_reference(local_step)
+
     def finish_round(self, local_step: int, *, within_s: float = math.inf) -> list[RoundReport]:
         if self._take_load():  # the loop has loaded weights after its last step, such as its best ones
             self._loaded_after_step = local_step
@@ -278,8 +344,7 @@ class GossipEngine(PeerEngine):
         if host.has_listened:
             self._wait(pacer.wait_until(host.stop_listening, Deadline("listener", min(within_s, LEAVE_S))), local_step)
             if host.stop_listening():  # no further round may come, in which a peer that is far behind could catch up
-                is_behind = host.called_round >= pacer.lag.behind_from(local_step, time.monotonic())
-                self._apply_missed_rounds(takes_mean=is_behind)
+                self._apply_missed_rounds(local_step, is_last=True)
         return reports
 
     def restore_from_peer(self, local_step: int, why: str) -> list[RoundReport]:
@@ -307,7 +372,6 @@ class GossipEngine(PeerEngine):
     def _restart_averaging(self, local_step: int) -> list[RoundReport]:
         """Discards the round in flight, the references and the outer momentum, after the loop has replaced weights."""
         reports = self._complete_round(local_step, discards=True)
-        self.pacer.lag.reset()
         self.exchange.reset()
         self.snapshot.capture(local_step)
         self.exchange.start()
@@ -317,10 +381,13 @@ class GossipEngine(PeerEngine):
 
     def _replace_diverged_model(self, why: str) -> None:
         self.joiner.restore_from_peer(why)
+        self.pacer.lag.set_age(self._model_age, self._latest_step)
+        self.pacer.lag.is_downloaded = True
         self.exchange.start()
 
     def _start_rounds(self, local_step: int, *, from_round: int = 0, is_late: bool = False) -> None:
         self._snapshot_samples = self.snapshot.live_state.samples
+        self._latest_step = local_step
         self._start_roster()
         self.pacer.start(local_step, first_round=max(from_round, self.network.first_round), is_late=is_late)
         self.host.begin_first_step()

@@ -24,10 +24,11 @@ from ray_gossip.state.tensors.host_link import DeviceLink, HostLink, HostLinkErr
 from ray_gossip.state.tensors.tensor_memory import local_tensor
 from ray_gossip.state.training_state import TrainingState
 from ray_gossip.swarm.codec.codec import Codec
-from ray_gossip.swarm.codec.planning import COMMON, RoundConditions
+from ray_gossip.swarm.codec.planning import COMMON, Reference, RoundConditions
 from ray_gossip.swarm.codec.quantization import BlockLayout
 from ray_gossip.swarm.codec.round_memory import codec_memory_bytes, count_references, gain_memory_bytes, workspace_bytes
 from ray_gossip.swarm.codec.round_result import MissedRound, RoundResult
+from ray_gossip.swarm.joining.averaging_state import AveragingState
 from ray_gossip.swarm.link.network_client import NetworkClient
 from ray_gossip.swarm.link.shared_memory import SharedBuffers
 from ray_gossip.system.usage import check_memory, check_memory_for_copy
@@ -86,42 +87,67 @@ class RankExchange:
         """See `Codec.reset`."""
         self._codec.reset()
 
-    def averaging_state(self) -> list[Tensor]:
-        """Returns the parts of the whole vector that `load_averaging_state` takes.
+    def averaging_state(self) -> dict[str, list[Tensor]]:
+        """Returns the pieces of each whole vector that `load_averaging_state` takes.
 
         Raises:
-            ResourceError: there is no memory to gather that of a sharded peer, and to copy it.
+            ResourceError: there is no memory to gather those of a sharded peer, and to copy them.
         """
         own = self._codec.averaging_state()
         if self._sharded is None or not own:
             return own
-        check_memory_for_copy(2 * len(self._codec.saved_arrays()) * 4 * self._codec.layout.num_parameters)
-        return [own[0], self._gather_averaging_state()]
+        check_memory_for_copy(2 * len(own) * 4 * self._codec.layout.num_parameters)
+        return {name: [self._gather(name)] for name in own}
 
-    def load_averaging_state(self, saved: Tensor) -> None:
+    def load_averaging_state(self, saved: AveragingState) -> None:
         """See `Codec.load_averaging_state`. A sharded state must be attached first."""
+        names = [name for name, each in saved.items() if each.shape == (self._codec.layout.num_parameters,)]
+        self._load_averaging_state(names, saved=saved)
+
+    def read_reference(self, axis: int, *, out: Tensor) -> None:
+        """Copies the reference of a lasting group to the beginning of a vector in host memory."""
         if self._sharded is None:
-            self._codec.load_averaging_state(saved)
+            self._codec.read_blocks(self._find_blocks(axis), out=out)
         else:
-            self._scatter_averaging_state(len(saved), saved=saved)
+            out[: self._codec.layout.num_parameters] = self._gather(axis)
 
     @_in_all_ranks
-    def _gather_averaging_state(self) -> Tensor:
-        arrays = self._codec.saved_arrays()
-        shared = self._ranks.share_vector(len(arrays) * self._codec.layout.num_parameters)
-        for whole, own in zip(shared.view(len(arrays), -1), arrays, strict=True):
-            for source, target in self._codec.pair_views(own, whole):
-                target.copy_(source)
+    def set_reference(self, axis: int, reference: Reference, *, state: Tensor | None = None) -> None:
+        """See `Codec.set_reference`. Only rank 0 has the `state`."""
+        self._codec.set_reference(axis, reference, self._share_parameters(state))
+
+    @_in_all_ranks
+    def _take_latest_mean(self, axis: int) -> None:
+        self._codec.take_latest_mean(self._state, axis)
+
+    def _find_blocks(self, key: int | str) -> Tensor:
+        """Returns the reference of an axis, or an array of the averaging state."""
+        blocks = self._codec.saved_arrays()[key] if isinstance(key, str) else self._codec.planner.references[key].values
+        assert blocks is not None
+        return blocks
+
+    @_in_all_ranks
+    def _gather(self, key: int | str) -> Tensor:
+        shared = self._ranks.share_vector(self._codec.layout.num_parameters)
+        self._codec.read_blocks(self._find_blocks(key), out=shared)
         self._ranks.wait_for_all()
         return shared
 
     @_in_all_ranks
-    def _scatter_averaging_state(self, size: int, saved: Tensor | None = None) -> None:
-        shared = self._ranks.share_vector(size)
-        if saved is not None:
-            shared.copy_(saved)
+    def _load_averaging_state(self, names: Sequence[str], saved: AveragingState | None = None) -> None:
+        self._codec.load_averaging_state({name: self._share_parameters((saved or {}).get(name)) for name in names})
+
+    def _share_parameters(self, of_rank_zero: Tensor | None) -> Tensor:
+        """Returns the parameters with which a vector of rank 0 begins. In a sharded peer, it is a collective call."""
+        num_parameters = self._codec.layout.num_parameters
+        if self._sharded is None and of_rank_zero is not None:
+            return of_rank_zero[:num_parameters]
+
+        shared = self._ranks.share_vector(num_parameters)
+        if of_rank_zero is not None:
+            shared.copy_(of_rank_zero[:num_parameters])
         self._ranks.wait_for_all()
-        self._codec.load_averaging_state(shared)
+        return shared
 
     @_in_all_ranks
     def _start(self, num_axes: int, is_shared: bool) -> None:
@@ -138,11 +164,9 @@ class RankExchange:
         self._codec.end_round(result, self._state, self._link_memory.answer if result.outcome == "averaged" else None)
 
     @_in_all_ranks
-    def _apply_missed(self, rounds: Sequence[MissedRound], takes_mean: bool) -> None:
+    def _apply_missed(self, rounds: Sequence[MissedRound]) -> None:
         for missed in rounds:
             self._codec.apply_missed_round(missed, self._link_memory.missed_answers)
-        if takes_mean and (axes := [each.axis for each in rounds if each.result.outcome == "averaged"]):
-            self._codec.take_latest_mean(self._state, axes[-1])
 
     @_in_all_ranks
     def _move_to_device(self, num_peers: int) -> str:
@@ -224,9 +248,13 @@ class StateExchange(RankExchange):
         """Ends the round in flight, which changes the state if it has averaged."""
         self._apply_or_fall_back(self._apply, result)
 
-    def apply_missed(self, rounds: Sequence[MissedRound], *, takes_mean: bool = False) -> None:
-        """Brings the references up to date. With `takes_mean`, the latest mean also replaces the parameters."""
-        self._apply_or_fall_back(self._apply_missed, rounds, takes_mean)
+    def apply_missed(self, rounds: Sequence[MissedRound]) -> None:
+        """Brings the references up to date."""
+        self._apply_or_fall_back(self._apply_missed, rounds)
+
+    def take_latest_mean(self, axis: int) -> None:
+        """See `Codec.take_latest_mean`."""
+        self._apply_or_fall_back(self._take_latest_mean, axis)
 
     def _apply_or_fall_back(self, apply: Callable[..., None], *arguments: Any) -> None:
         common = self._codec.planner.references.get(COMMON)

@@ -17,6 +17,7 @@ from ray_gossip.state.optimizers.step_gain import Gains
 from ray_gossip.state.training_state import TrainingState
 from ray_gossip.swarm.codec.quantization import BlockLayout
 from ray_gossip.swarm.codec.round_result import RoundResult
+from ray_gossip.swarm.joining.averaging_state import AveragingState
 
 _RECENT_STEPS = 24  # a multiple of the short intervals, so that their estimate does not swing
 
@@ -78,21 +79,17 @@ class GainControl:
             self._compute(state, num_peers, strength, turn)
         step_gain.begin_local_step(self.gains)
 
-    def saved_state(self) -> list[Tensor]:
-        """Returns the parts of a vector to save: their number of values, negated, and the values. Empty with SGD."""
+    def saved_state(self) -> dict[str, list[Tensor]]:
+        """Returns its part of the averaging state, which is empty with SGD."""
         values = self.estimator.state.ravel()
-        return [torch.from_numpy(np.insert(values, 0, -len(values)))] if values.any() else []
+        return {"gains": [torch.from_numpy(values)]} if values.any() else {}
 
-    def load_state(self, saved: Tensor) -> Tensor:
-        """Loads the `saved_state` with which a vector may begin, and returns the rest of that vector."""
-        if not len(saved) or not -len(saved) < saved[0] < 0:
-            return saved
-        state, end = self.estimator.state, 1 - int(saved[0])
-        if end - 1 == state.size and saved[:end].isfinite().all():
-            state[:] = saved[1:end].view(state.shape).numpy()
+    def load_state(self, saved: AveragingState) -> None:
+        state, gains = self.estimator.state, saved.get("gains")
+        if gains is not None and gains.numel() == state.size and gains.isfinite().all():
+            state[:] = gains.view(state.shape).numpy()
             self._has_moments_of_peer = True
             self._computed_for = None
-        return saved[end:]
 
     def _compute(self, state: TrainingState, num_peers: int, strength: float, turn: int) -> None:
         if num_peers < 2 or not strength or not state.optimizer_steps.normalizes(state.parameters):

@@ -30,8 +30,9 @@ class PacerHost:
 
     Attributes:
         state: the model. The engine sets it before the peer joins.
+        serve_model_requests: is called regularly during any wait for the network, with the local step.
         count_collectives: must be safe in any thread.
-        while_waiting: is called regularly during a wait for a slower groupmate, with the local step.
+        while_waiting: is called regularly while a groupmate is slower or a transfer runs, with the local step.
     """
 
     state: TrainingState
@@ -42,6 +43,7 @@ class PacerHost:
         self._signals = network.signals
         self.notifier = Notifier(network.notices.append)
         self.count_collectives: Callable[[], int | None] = lambda: None
+        self.serve_model_requests: Callable[[int], None] = lambda local_step: None
         self.while_waiting: Callable[[int], None] = lambda local_step: None
         self.pending_round: PendingRound | None = None
         self._missed_rounds: Future[list[MissedRound]] | None = None
@@ -59,13 +61,20 @@ class PacerHost:
         """Blocks as the pacer has asked."""
         if wait.reason == "listener" and self._missed_rounds is not None:
             concurrent.futures.wait([self._missed_rounds], wait.seconds)
+        elif wait.reason == "download":
+            time.sleep(wait.seconds)
+            self._network.restart_if_dead_or_hung()
+            self._signals.record_activity()
+            self.serve_model_requests(local_step)
+            self.while_waiting(local_step)
         elif self.pending_round is None or self.pending_round.outcome is not None:
             time.sleep(wait.seconds)
         elif not self.pending_round.wait(wait.seconds):
             self._network.restart_if_dead_or_hung()
             if wait.reason != "device":
                 self._signals.record_activity()  # or the others would consider this peer busy
-            if wait.reason == "groupmate":
+                self.serve_model_requests(local_step)
+            if wait.reason == "groupmate" or (wait.reason == "mean" and self.is_in_allreduce):
                 self.while_waiting(local_step)
 
     def take_missed_rounds(self) -> list[MissedRound]:
@@ -74,7 +83,7 @@ class PacerHost:
         arrived, self._missed_rounds = self._missed_rounds, None
         try:
             return arrived.result()
-        except CallInterruptedError:  # the means are lost, so the groups build new references
+        except CallInterruptedError:  # the means are lost, so the peer fetches them again
             return []
 
     # ---- stopwatches ----------------------------------------------------------------------------------------------

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import contextlib
 import math
-import struct
+import os
 import time
 import zlib
 from collections.abc import Callable, Mapping, Sequence
@@ -15,6 +15,7 @@ import torch
 from torch import Tensor
 
 from ray_gossip.config import Config
+from ray_gossip.config.gossip import WorkShare
 from ray_gossip.errors import DivergedError, SwarmError
 from ray_gossip.events.causes import Code, cause_codes, describe_causes
 from ray_gossip.events.records import RoundReport
@@ -24,6 +25,7 @@ from ray_gossip.state.training_state import TrainingState
 from ray_gossip.swarm.codec.round_result import FinalResult, RoundResult
 from ray_gossip.swarm.gossip.round_log import RoundLog
 from ray_gossip.swarm.gradients.exchange import GradientExchange
+from ray_gossip.swarm.gradients.script_models import ScriptModel, ScriptModels
 from ray_gossip.swarm.gradients.step_state import (
     LoaderPosition,
     StepState,
@@ -31,13 +33,15 @@ from ray_gossip.swarm.gradients.step_state import (
     relative_distance,
     sample_weights,
 )
+from ray_gossip.swarm.joining.averaging_state import AveragingState
 from ray_gossip.swarm.joining.peer_engine import PeerEngine
 from ray_gossip.swarm.joining.snapshot import MemoryBudget, Snapshot
+from ray_gossip.swarm.link.ipc import ModelRequest, StateTransfer
 from ray_gossip.swarm.link.network_client import CallInterruptedError, NetworkClient
 from ray_gossip.swarm.link.round_link import PendingRound, RoundRequest
-from ray_gossip.swarm.protocol.gradient_rounds import History
+from ray_gossip.swarm.protocol.history import History
 from ray_gossip.swarm.protocol.members import MembershipView, ModelAge
-from ray_gossip.swarm.protocol.messages import RoundPlan, from_wire, to_wire
+from ray_gossip.swarm.protocol.messages import ModelOrigin, RoundPlan, from_wire, to_wire
 
 _POLL_S = 0.05
 _BRIEF_WAIT_S = 1.0  # a peer that is to stop waits this long for a round, so that all stop at the same step
@@ -47,7 +51,6 @@ _MAX_REPEATS = 8  # of one round, after downloads of a model and restarts of the
 _ROUNDING, _FAR_APART = 1e-4, 1e-2  # distances between two models; different devices round a step differently
 _SETTLING_ROUNDS = 16  # after which a peer that has taken over a model has surely ended that step
 _STEPS_WITHOUT_ROUND = 8
-_HISTORY = struct.Struct("<3q")
 _HAS_GONE = {Code.HAS_LEFT, Code.IS_DONE, Code.NO_OTHERS}
 
 
@@ -66,7 +69,7 @@ class _ScriptSnapshot(Snapshot):
 
     optimizer_error: Exception | None = None  # from the latest model that it has taken over
 
-    def _export_optimizer_state(self, budget: MemoryBudget) -> dict[str, Tensor]:
+    def _export_optimizer_state(self, budget: MemoryBudget, *, is_compact: bool) -> dict[str, Tensor]:
         return self.live_state.script_optimizers.export(budget.reserve)
 
     def _import_optimizer_state(self, exported: Mapping[str, Tensor]) -> None:
@@ -88,14 +91,24 @@ class GradientEngine(PeerEngine):
     pending_round: PendingRound | None = None
 
     def __init__(self, config: Config, network: NetworkClient, while_waiting: Callable[[int], None]) -> None:
-        snapshot = _ScriptSnapshot(network.memory.snapshot, averaging_state=self._pack_history, usual_step_s=lambda: 0)
+        snapshot = _ScriptSnapshot(
+            network.memory.snapshot,
+            averaging_state=dict,
+            usual_step_s=lambda: self._step_s,
+            share_reference=self._describe_model,
+        )
         super().__init__(config, network, snapshot)
         self._while_waiting = while_waiting
         self._round_log = RoundLog()
         self._bit_choice = GradientBits()
         self._bits = 8 if self.gossip.compression == "auto" else self.gossip.bits
 
-        self.history = History(0, 0, 0)
+        self.history = History()
+        self._num_founders = 0
+        self._step_s: float = 0.0  # of the latest backward pass, with its round
+        self._joined_with: StateTransfer | None = None  # until the first backward pass
+        self._script, self._model = ScriptModels.of_this_thread(), ScriptModel()
+        self._script.models.add(self._model)
         self._since_round = 0  # see `StepState`
         self._step_began_in: int | None = None  # the first round of this local step, if the loop's steps are counted
         self._group: Sequence[int] = ()  # of the latest round
@@ -121,40 +134,60 @@ class GradientEngine(PeerEngine):
         if self.pending_round is not None:  # Ctrl-C has ended the previous wait
             self._wait_for_result(local_step)
         began_at, taken_step = time.monotonic(), None
-        begins_step = self._step_began_in in (None, self.history.round)
+        begins_iteration = self._script.begin_round(self._model) or self._step_began_in is None  # or no step counts
+        if (model := self._joined_with) is not None:  # since then, the script may have built its optimizers
+            taken_step = local_step = self._load_model(model, local_step)
+            del model
 
         for _ in range(_MAX_REPEATS):
-            plan = self._encode(is_behind=taken_step is not None)
+            plan = self._encode(is_behind=taken_step is not None, begins_iteration=begins_iteration)
             own = self._describe_step(plan, positions, compute_s)
             request = RoundRequest(plan, self.history.round, local_step, float(weight), self.gossip.max_pause_s, 0.0)
-            self.pending_round = self.network.start_round(
-                request._replace(update_sample=to_wire(own), begins_step=begins_step), None
-            )
+            request = request._replace(step_state=to_wire(own))
+            if len(self._script.models) > 1:  # their swarms would have to replay the same number of iterations
+                request = request._replace(invited=self._find_invited(), replays=False)
+            self.pending_round = self.network.start_round(request, None)
             result = self._wait_for_result(local_step)
 
             if result.plan is not None:
+                self._step_s = compute_s + result.allreduce_s
                 averaged = self._apply(result, own, local_step, blocked_s=time.monotonic() - began_at)
                 return averaged._replace(taken_step=taken_step)
 
             why = describe_causes(result.causes)
             if Code.RESTARTS in cause_codes(result.causes):
                 self.network.wait_for_restart(self.swarm.start_s)
-            elif not result.donor:
+            elif not result.donors:
                 break
-            elif not begins_step:  # the swarm's backward pass may be another one, as in a GAN
+            elif not begins_iteration:  # the swarm's backward pass may be another one, as in a GAN
                 return AveragedGradients()
-            elif isinstance(answer := self._take_model(result.donor, local_step), int):
+            elif isinstance(answer := self._take_model(result.donors, local_step), int):
                 taken_step = local_step = answer
             else:
                 why = answer
         raise SwarmError(f"this peer cannot average its gradients at local step {local_step}: {why}")
 
-    def _encode(self, *, is_behind: bool) -> RoundPlan:
-        num_stripes = self.exchange.layout.num_stripes
-        plan = RoundPlan("lasting", self._bits, 0, 0, num_stripes, self._bits, is_behind=is_behind, is_sampled=False)
+    def _encode(self, *, is_behind: bool, begins_iteration: bool) -> RoundPlan:
+        plan = RoundPlan(
+            kind="gradients",
+            bits=self._bits,
+            reference_id=self.history.digest,
+            first_stripe=0,
+            num_stripes=self.exchange.layout.num_stripes,
+            bit_budget=self._bits,
+            is_behind=is_behind,
+            is_sampled=False,
+            begins_iteration=begins_iteration,
+            num_founders=self._num_founders,
+            history=self.history,
+        )
         self.snapshot.invalidate()
         self.exchange.encode(plan)
-        return self.history.to_plan(plan)
+        return plan
+
+    def _find_invited(self) -> tuple[str, ...]:
+        processes = self._script.latest_group
+        return tuple(member.peer_id for member in self.network.view.training if member.process in processes)
 
     def _describe_step(self, plan: RoundPlan, positions: tuple[LoaderPosition, ...], compute_s: float) -> StepState:
         state = self.snapshot.live_state
@@ -174,8 +207,16 @@ class GradientEngine(PeerEngine):
         assert pending is not None
         while not pending.wait(_POLL_S):
             self.network.restart_if_dead_or_hung()
-            self.snapshot.serve_model_requests(local_step)
-            if not signals.is_in_allreduce:
+            if pending.request.plan.begins_iteration or waited_s >= _BRIEF_WAIT_S:
+                self.snapshot.serve_model_requests(local_step)
+            if self.network.view.has_download:
+                self._notifier.say_once(
+                    "catching_up",
+                    "training pauses while a peer downloads the model or its latest means",
+                    about="others",
+                )
+                waited_s = _BRIEF_WAIT_S
+            elif not signals.is_in_allreduce:
                 waited_s += _POLL_S  # not by the clock, which also runs while this process is suspended
             if waited_s >= _BRIEF_WAIT_S or signals.is_in_allreduce:
                 self._check_long_wait(waited_s)
@@ -186,24 +227,40 @@ class GradientEngine(PeerEngine):
     def _check_long_wait(self, waited_s: float) -> None:
         index, max_pause_s = self.network.signals.missing.peer_index, self.gossip.max_pause_s
         awaited = "the others to take it into their group" if index < 0 else f"the gradients of peer-{index:02d}"
+        advice = f"(gossip.max_pause_s={max_pause_s:g}); as under DDP, all peers must run the same backward passes"
+        if index < 0 and self.gossip.quorum > 1:
+            awaited = f"a group of at least {self.gossip.quorum} peers"
+            advice = "(gossip.min_group_size); start more peers, or lower that quorum"
+
         if waited_s > 2 * max_pause_s + _RECOVERY_S:
             raise SwarmError(f"this peer has waited {waited_s:.0f} s for {awaited}: can all peers reach each other?")
         if waited_s >= _NOTICE_S:
             self._notifier.say_once(
                 "waiting_for_step",
-                f"waiting for {awaited} (gossip.max_pause_s={max_pause_s:g}); as under DDP, all peers must run the "
-                "same backward passes",
+                f"waiting for {awaited} {advice}",
+                about=advice,
             )
 
     def _apply(self, result: RoundResult, own: StepState, local_step: int, *, blocked_s: float) -> AveragedGradients:
         assert result.plan is not None
         kinds = self.exchange.decode(result.plan) if result.outcome == "averaged" else []
-        self.history = self.history.extend(result.plan, group_size=len(result.group))
+        self.history = self.history.extend(
+            result.plan.reference_id, group_size=len(result.group), num_founders=result.plan.num_founders
+        )
+
+        members = sorted(from_wire(StepState, each) for each in result.step_states)
+        if self.peer_index not in result.group:
+            if members[0].hyperparameters != own.hyperparameters:  # it must repeat the step that the others took
+                self._since_round = self.history.round
+            result.group = tuple(sorted((*result.group, self.peer_index)))
+            self._notifier.say_once("catching_up", "it has missed steps, and repeats them with the others' gradients")
+        if len(self._script.models) > 1:
+            members_now = self.network.view.present
+            self._script.latest_group = {each.process for each in members_now if each.peer_index in result.group}
         self.network.signals.last_started_round = result.round
         self._group = result.group
         self._update_roster(result)
 
-        members = sorted(from_wire(StepState, each) for each in result.step_states)
         self._compare_with_leader(own, members[0], local_step)
         self._choose_bits(result, members)
         self._report_absent_members(result)
@@ -232,7 +289,7 @@ class GradientEngine(PeerEngine):
             text = f"each backward pass waits for the mean of all gradients, in {result.plan.bits} bits for each value"
             self._notifier.say_once("pace", text, about=result.plan.bits)
         if self.gossip.compression == "auto":
-            if result.allreduce_s:  # or it has downloaded the mean
+            if not result.is_fetched:
                 self._bit_choice.record(round=result.round, bits=result.plan.bits, seconds=result.allreduce_s)
             self._bits = max(each.wanted_bits for each in members)  # the slowest peer knows the time of a step
 
@@ -265,16 +322,19 @@ class GradientEngine(PeerEngine):
             "the same learning rate, and skip the same steps",
         )
 
-    def _take_model(self, donor: str, local_step: int) -> int | str:
+    def _take_model(self, donors: Sequence[str], local_step: int) -> int | str:
         """Returns the local step of the model that this peer has taken over, or the reason for the failure."""
-        answer = self.joiner.download(donor=donor)
+        answer = self.joiner.download(donors, axis=0)
         if isinstance(answer, str):
             return f"it got no model: {answer}"
-        packed = answer.averaging_state.numpy().tobytes()
-        if len(packed) != _HISTORY.size or (history := History(*_HISTORY.unpack(packed))) <= self.history:
+        if answer.origin.history is None or answer.origin.history <= self.history:
             return "the others did not wait until it had their model: raise gossip.max_pause_s"
+        return self._load_model(answer, local_step)
 
+    def _load_model(self, answer: StateTransfer, local_step: int) -> int:
+        """Takes over a model within a backward pass, and returns its local step."""
         self.joiner.load(answer)
+        self._joined_with = None
         if answer.local_step and (error := self.snapshot.optimizer_error) is not None:
             raise SwarmError(
                 f"this peer cannot take the swarm's steps without the state of its optimizer: {error}"
@@ -288,16 +348,20 @@ class GradientEngine(PeerEngine):
             )
             self._notifier.say("took_swarm_model", text)
 
-        self.history = history
-        self._since_round = max(1, history.round)
+        self._since_round = max(1, self.history.round)
         self._num_missed_steps += max(0, answer.local_step - local_step)
         return answer.local_step
 
-    def _pack_history(self) -> list[Tensor]:
-        """Returns nothing outside of a round, when the script may have applied only a part of the latest mean."""
+    def _on_model(self, model: StateTransfer) -> None:
+        if model.origin.history is not None:
+            self.history = model.origin.history
+            self._joined_with = model
+
+    def _describe_model(self, request: ModelRequest, local_step: int, state: Tensor) -> ModelOrigin | None:
+        """Returns None outside of a round, when the script may have applied only a part of the latest mean."""
         if self.pending_round is None:
-            return []
-        return [torch.frombuffer(bytearray(_HISTORY.pack(*self.history)), dtype=torch.float32)]
+            return None
+        return ModelOrigin(local_step, self.history.digest, history=self.history)
 
     def restore_from_peer(self, local_step: int, why: str) -> list[RoundReport]:
         advice = f"the training has diverged: lower {self.joiner.learning_rate_name}"
@@ -308,6 +372,14 @@ class GradientEngine(PeerEngine):
     def attach(self, state: TrainingState) -> None:
         self.exchange = GradientExchange(self.gossip, self.network, state)
         self.snapshot.attach(state)
+        self.network.update_record(process=f"{self._script.id} {os.getpid()}")
+
+    def set_share(self, share: WorkShare, *, is_starting: bool = False) -> None:
+        """Lets the ranks of a job await each other as under DDP, or one could run ahead into a collective."""
+        is_awaited = share != "shared" and self.count_collectives() is not None
+        max_silence_s = self.gossip.max_pause_s if is_awaited else 0.0
+        if max_silence_s != self.network.own_member.max_silence_s:
+            self.network.update_record(max_silence_s=max_silence_s)
 
     def join(self, *, num_initial_peers: int, local_step: int = 0, has_swarm_model: bool = False) -> MembershipView:
         self.first_step = self.joiner.start_swarm(
@@ -315,14 +387,19 @@ class GradientEngine(PeerEngine):
         )
         # Peers may have saved at different steps. Their first round then gives all of them the latest model.
         digest = zlib.crc32(self.snapshot.live_state.digest().encode()) if self.first_step else 0
-        self.history = History(self.first_step, max(0, self.network.first_round), digest)
+        self._num_founders = len(self.network.view.training)
+        self.history = History(1 + self.first_step, round=max(0, self.network.first_round), digest=digest)
         self._start_roster()
         return self.network.view
 
     def join_running_swarm(self, *, own_step: int | None = None) -> int:
-        local_step, _ = self.joiner.join_running_swarm(own_step=own_step)
-        # The swarm trains on until this peer's first round. Its model counts only if all others have gone by then.
-        self.history = History(local_step, 0, -1 - self.peer_index)
+        start = self.joiner.join_running_swarm(own_step=own_step)
+        local_step = start.model_step if own_step is None else start.swarm_step
+        if self._joined_with is None:  # its model counts only if all others have gone by its first round
+            num_peers = max(2, len(self.network.view.training))
+            self.history = History(
+                num_minority_rounds=start.model_step, digest=-2 - self.peer_index, majority_size=num_peers
+            )
         self._num_missed_steps = local_step
         self._is_external = True
         self._start_roster()
@@ -332,7 +409,8 @@ class GradientEngine(PeerEngine):
         self._check_step_had_round()
         self._step_began_in = self.history.round
         self.snapshot.live_state.optimizer_steps.end_local_step()
-        self.snapshot.serve_model_requests(local_step)
+        self._model.num_steps += 1
+        self.snapshot.record_step(local_step)
 
         finished = {each.peer_index for each in self.network.view.present if not each.is_training}
         self._num_steps_after_others = self._num_steps_after_others + 1 if finished - {*self._group} else 0
@@ -353,12 +431,12 @@ class GradientEngine(PeerEngine):
         self.joiner.set_generation(generation)
         return []
 
-    def copy_averaging_state(self) -> Tensor:
+    def copy_averaging_state(self) -> AveragingState:
         """Leaves out the residual. It is smaller than the rounding of one step, so it is not worth its bytes."""
-        return torch.tensor([self._since_round] if self._since_round else [], dtype=torch.float32, device="cpu")
+        return {"since_round": torch.tensor([self._since_round], dtype=torch.float32, device="cpu")}
 
-    def load_averaging_state(self, saved: Tensor) -> None:
-        self._since_round = int(saved) if saved.numel() == 1 else 0
+    def load_averaging_state(self, saved: AveragingState) -> None:
+        self._since_round = int(saved.get("since_round", 0))
 
     def finish_round(self, local_step: int, *, within_s: float = math.inf) -> list[RoundReport]:
         with contextlib.suppress(CallInterruptedError):  # the next process gets the same record
@@ -366,6 +444,10 @@ class GradientEngine(PeerEngine):
         if self.pending_round is not None and within_s == math.inf:  # it still reads the shared memory
             self._wait_for_result(local_step)
         return []
+
+    def shutdown(self) -> None:
+        self._script.models.discard(self._model)
+        super().shutdown()
 
     def run_final_round(self, local_step: int) -> FinalResult:
         """Gives all peers the model with the best history. Usually all hold it already, and it stays as it is."""
@@ -382,4 +464,4 @@ class GradientEngine(PeerEngine):
     def _final_age(self, local_step: int) -> ModelAge:
         # A loop that counts its own steps makes up for those that it has missed, on its own data alone.
         is_making_up = 0 < self._num_steps_after_others <= self._num_missed_steps
-        return ModelAge(steps=0 if is_making_up else self.history.num_gradients)
+        return ModelAge(history=() if is_making_up else self.history.rank)

@@ -30,6 +30,7 @@ from hivemind.proto import averaging_pb2
 from hivemind.utils import MPFuture
 
 from ray_gossip.config import Config
+from ray_gossip.config.gossip import WorkShare
 from ray_gossip.errors import SwarmError, UserError, first_line
 from ray_gossip.events.causes import MAX_DETAIL_CHARS, Cause, Code
 from ray_gossip.events.records import RoundReport
@@ -226,6 +227,9 @@ class HivemindEngine(GossipEngine):
     def join_running_swarm(self, *, own_step: int | None = None) -> int:
         """Raises UserError: hivemind joins through its progress tracker, which has no round numbers."""
         raise UserError("engine=hivemind cannot join a running swarm here; use engine=gossip")
+
+    def set_share(self, share: WorkShare, *, is_starting: bool = False) -> None:
+        """Does nothing, because hivemind decides who waits."""
 
     def finish_round(self, local_step: int, *, within_s: float = math.inf) -> list[RoundReport]:
         """Shuts hivemind's optimizer down and returns its last reports. Its rounds end within a local step."""

@@ -2,26 +2,28 @@
 
 from __future__ import annotations
 
+import concurrent.futures
 import math
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from concurrent.futures import Future
-
-from torch import Tensor
+from typing import NamedTuple
 
 from ray_gossip.config import Config
 from ray_gossip.errors import ConfigError, DivergedError, SwarmError
 from ray_gossip.events.notifier import Notifier
 from ray_gossip.state.optimizers.optimizer_state import reset_optimizer_state
 from ray_gossip.swarm.joining.snapshot import Snapshot
-from ray_gossip.swarm.link.commands import Commands
+from ray_gossip.swarm.link.commands import ALL_HAVE_ENDED, Commands
 from ray_gossip.swarm.link.ipc import StateTransfer
 from ray_gossip.swarm.link.network_client import CallInterruptedError, NetworkClient, Result
 from ray_gossip.swarm.protocol.members import BUILT_GENERATION, Member, MembershipView, SwarmProgress
+from ray_gossip.swarm.protocol.membership import DEAD_S
 
 _POLL_S = 0.2  # how often a waiting peer looks at its view
 _FIND_S = 1.0  # how often a peer looks for a swarm that has not begun
 _ROUNDS_AHEAD = 2  # a joining peer starts this many rounds ahead, so that all members hear of it first
+_NOTICE_S = 8.0  # a longer download would look like a hang
 _LARGE_MB = 100.0  # a model of this size takes noticeable time to download
 _RESTORE_S = 10.0  # how long a diverged peer tries to download a model
 _FORGET_RESTORES_S = 3600.0  # restores are forgotten after this time, or one per week would end a long run
@@ -32,20 +34,33 @@ _NO_OPTIMIZER = (
 )
 
 
+class LateStart(NamedTuple):
+    """Where a peer enters a running swarm."""
+
+    model_step: int  # the local step at which its model was copied
+    swarm_step: int  # the same, plus the steps that the swarm has taken since
+    from_round: int
+
+
 class SwarmJoiner:
-    """Connects one peer to its swarm and gives it the swarm's model."""
+    """Connects one peer to its swarm and gives it the swarm's model.
+
+    Args:
+        on_model: gets each model that this peer has loaded.
+    """
 
     def __init__(
-        self, network: NetworkClient, snapshot: Snapshot, load_averaging_state: Callable[[Tensor], None], config: Config
+        self, network: NetworkClient, snapshot: Snapshot, on_model: Callable[[StateTransfer], None], config: Config
     ) -> None:
         self._network = network
         self._snapshot = snapshot
-        self._load_averaging_state = load_averaging_state
+        self._on_model = on_model
         self._swarm = config.swarm
         self._peer_index = network.own_member.peer_index
         self._data_digest = network.own_member.data
         self._has_joined = False
         self._notifier = Notifier(network.notices.append)
+        self.show_notices: Callable[[], None] = lambda: None  # at once, and not after the next step
         self._max_restores = config.train.max_restores
         is_builtin_loop = network.identity.swarm_settings.has_driver and config.train.loop is None
         self.learning_rate_name = "optimizer.lr" if is_builtin_loop else "the learning rate"
@@ -54,15 +69,11 @@ class SwarmJoiner:
 
     def start_swarm(self, *, num_initial_peers: int, local_step: int, has_swarm_model: bool = False) -> int:
         """Starts a swarm; see `PeerEngine.join`. Returns the local step of the model that this peer holds now."""
-        deadline = self._new_startup_deadline()
         self._snapshot.capture(local_step)
         self._call_with_retry(self._network.enable_model_downloads)
         began_as = self._snapshot.live_state.digest()
         self._call_with_retry(lambda: self._network.join(from_round=0, began_as=began_as))
-        while self._num_missing_peers(num_initial_peers) and time.monotonic() < deadline:
-            self._network.restart_if_dead_or_hung()
-            self._network.signals.record_step(0.0)  # not busy: a peer that has seen everybody may call this one
-            self._snapshot.serve_model_requests(local_step, within_s=_POLL_S)  # other initial peers may ask for it
+        self._serve_others_while(lambda: self._num_missing_peers(num_initial_peers) > 0, local_step)
         if self._num_missing_peers(num_initial_peers):
             self._notifier.say(
                 "missing_peers",
@@ -72,11 +83,36 @@ class SwarmJoiner:
             # Until the first round, this is the only sign for late peers that the swarm has started.
             self._call_with_retry(lambda: self._network.record_progress(max(1, local_step)))
         self._check_same_dataset()
+        deadline = self._new_startup_deadline()
         saved_step = self._adopt_saved_model(deadline)
         if saved_step is None and not has_swarm_model:
             self._adopt_first_peer_model(began_as, deadline)
+        local_step = local_step if saved_step is None else saved_step
+        self._wait_for_downloads_of_others(local_step)
         self._has_joined = True
-        return local_step if saved_step is None else saved_step
+        return local_step
+
+    def _wait_for_downloads_of_others(self, local_step: int) -> None:
+        """Keeps the model as it is until all initial peers have it, so that it can be their first reference."""
+        network = self._network
+        first = _first_initial_peer(network.view).began_as
+        if network.own_member.began_as != first:
+            self._call_with_retry(lambda: network.update_record(has_first_model=True))
+
+        def is_any_downloading() -> bool:
+            return any(each.began_as not in ("", first) and not each.has_first_model for each in network.view.training)
+
+        self._serve_others_while(is_any_downloading, local_step)
+
+    def _serve_others_while(self, is_waiting: Callable[[], bool], local_step: int) -> None:
+        """Waits for other initial peers, until `swarm.start_s` have passed without a download."""
+        deadline = self._new_startup_deadline()
+        while is_waiting() and time.monotonic() < deadline:
+            self._network.restart_if_dead_or_hung()
+            self._network.signals.record_step(0.0)  # not busy: a peer that has seen everybody may call this one
+            self._snapshot.serve_model_requests(local_step, within_s=_POLL_S)
+            if self._network.view.has_download:
+                deadline = self._new_startup_deadline()
 
     def set_generation(self, generation: int) -> None:
         """Tells the swarm the generation of the weights that the snapshot holds."""
@@ -126,39 +162,55 @@ class SwarmJoiner:
         text = f"this peer began with another model than {first}, and has taken over that one's: {fix}"
         self._notifier.say("began_apart", text)
 
-    def join_running_swarm(self, *, own_step: int | None = None) -> tuple[int, int]:
-        """Returns the swarm's local step and this peer's first round; see `PeerEngine.join_running_swarm`."""
+    def join_running_swarm(
+        self, *, own_step: int | None = None, catch_up: Callable[[int], None] = lambda local_step: None
+    ) -> LateStart:
+        """See `PeerEngine.join_running_swarm`.
+
+        Args:
+            catch_up: brings the downloaded model of a local step up to date.
+        """
         deadline = self._new_startup_deadline()
-        progress = self._read_progress()
+        progress = self.read_progress()
         while not any(member.peer_index != self._peer_index for member in self._network.view.present):
             if time.monotonic() > deadline:
                 raise SwarmError("no running swarm was found: is the run id the same, and has it begun?")
             time.sleep(_FIND_S)
-            progress = self._read_progress()
+            progress = self.read_progress()
         self._check_same_dataset()
+
         if own_step is None:
-            local_step = self.download_from_any_peer(deadline)
+            local_step = self.download_from_any_peer(deadline, axis=0)
+            known_step = max(local_step, progress.max_local_step)  # the donor may be slower than others
+            catch_up(local_step)
         else:
-            local_step = max(own_step, progress.max_local_step)  # the others tell their step when they begin a round
+            local_step = known_step = own_step
             self._snapshot.capture(local_step)
+
         self._call_with_retry(self._network.enable_model_downloads)
-        from_round = self._read_progress().latest_round + _ROUNDS_AHEAD
+        progress = self.read_progress()
+        from_round = progress.latest_round + _ROUNDS_AHEAD
         self._network.signals.record_step(0.0)  # the others may call it at once
         self._call_with_retry(lambda: self._network.join(from_round))
         self._has_joined = True
-        return local_step, from_round
+        return LateStart(local_step, local_step + max(0, progress.max_local_step - known_step), from_round)
 
     def has_swarm_begun(self) -> bool:
         """Returns whether the others have begun to train, so that this peer must join them late."""
-        return self._read_progress() != SwarmProgress()
+        return self.read_progress() != SwarmProgress()
 
-    def download_from_any_peer(self, deadline: float | None = None) -> int:
-        """Downloads the model of any peer, by default within `swarm.start_s`. Returns its local step."""
+    def download_from_any_peer(self, deadline: float | None = None, *, axis: int | None = None) -> int:
+        """Downloads the model of any peer, and returns its local step. By default it tries for `swarm.start_s`."""
         deadline = deadline or self._new_startup_deadline()
         digest = self._snapshot.unaveraged_digest()  # computed once, because it takes seconds for a large model
-        while not isinstance(answer := self._try_download_model(unaveraged_digest=digest), int):
+        seen_at = time.monotonic()
+        while isinstance(answer := self.download(unaveraged_digest=digest, axis=axis), str):
+            if answer != ALL_HAVE_ENDED:
+                seen_at = time.monotonic()
+            elif time.monotonic() > seen_at + DEAD_S:  # a network process restarts sooner
+                raise SwarmError(f"this peer has come too late: {answer}; join while they train, or start a new swarm")
             self._pause_or_raise_timeout(deadline, answer)
-        return answer
+        return self.load(answer)
 
     def record_averaged_round(self) -> None:
         """Records a successful round, and resets the count of restores if the last one was long ago."""
@@ -214,38 +266,48 @@ class SwarmJoiner:
                     f"data: {member.name} has other samples, or in another order: every peer must read the same"
                 )
 
-    def download(self, *, donor: str = "", unaveraged_digest: str = "") -> StateTransfer | str:
-        """Returns the model of `donor`, or of any peer, or the reason for the failure."""
-        unaveraged_digest = unaveraged_digest or self._snapshot.unaveraged_digest()
-        return self._call_with_retry(
-            lambda: self._network.call(Commands.download, donor=donor, unaveraged_digest=unaveraged_digest),
-            within_s=math.inf,
-        )
+    def download(
+        self, donors: Sequence[str] = (), *, unaveraged_digest: str = "", axis: int | None = None
+    ) -> StateTransfer | str:
+        """Returns the model of one of `donors`, or of any peer, or the reason for the failure. See `OfferRequest`."""
+        digest = unaveraged_digest or self._snapshot.unaveraged_digest()
 
-    def _try_download_model(self, *, donor: str = "", unaveraged_digest: str = "") -> int | str:
+        def begin() -> Future[StateTransfer | str]:
+            downloading = self._network.call(Commands.download, donors=donors, unaveraged_digest=digest, axis=axis)
+            if not concurrent.futures.wait([downloading], _NOTICE_S).done:
+                megabytes = self._snapshot.values.nbytes / 1e6
+                self._notifier.say_once(
+                    "catching_up", f"downloading the swarm's model, whose weights take {megabytes:,.1f} MB"
+                )
+                self.show_notices()
+            return downloading
+
+        return self._call_with_retry(begin, within_s=math.inf)
+
+    def _try_download_model(self, *, donor: str) -> int | str:
         """Downloads and loads a model. Returns its local step, or the reason for the failure."""
-        answer = self.download(donor=donor, unaveraged_digest=unaveraged_digest)
+        answer = self.download([donor])
         return answer if isinstance(answer, str) else self.load(answer)
 
     def load(self, state_transfer: StateTransfer) -> int:
         """Loads another peer's model, and returns its local step."""
-        self._load_averaging_state(state_transfer.averaging_state)
         if self._has_joined and self._snapshot.live_state.optimizer is not None:
             reset_optimizer_state(self._snapshot.live_state.optimizer)  # the donor may send no state to replace it
         for warning in self._snapshot.load_transferred_model(state_transfer):
             self._notifier.say_once("model_download", warning, about=warning)
+        self._on_model(state_transfer)
         self.set_generation(state_transfer.generation)
         return state_transfer.local_step
 
     def _pause_or_raise_timeout(self, deadline: float, latest: str) -> None:
         """Pauses before the next attempt. Raises SwarmError if it is too late for one."""
-        if time.monotonic() > deadline:
+        if time.monotonic() > max(deadline, self._network.signals.last_download_ns / 1e9 + self._swarm.start_s):
             raise SwarmError(
                 f"no peer sent its model within swarm.start_s={self._swarm.start_s:g} s; the last one: {latest}"
             )
         time.sleep(_POLL_S)
 
-    def _read_progress(self) -> SwarmProgress:
+    def read_progress(self) -> SwarmProgress:
         return self._call_with_retry(lambda: self._network.call(Commands.read_progress))
 
     def _new_startup_deadline(self) -> float:

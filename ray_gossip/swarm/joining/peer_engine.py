@@ -11,22 +11,30 @@ from collections.abc import Callable, Iterator, Sequence
 from concurrent.futures import Future
 from dataclasses import replace
 
-from torch import Tensor
-
 from ray_gossip.config import Config
+from ray_gossip.config.gossip import WorkShare
 from ray_gossip.errors import SwarmError
 from ray_gossip.events.notifier import Notifier
 from ray_gossip.events.records import Record, RoundReport
 from ray_gossip.state.training_state import TrainingState
 from ray_gossip.state.weight_loads import WeightLoads
 from ray_gossip.swarm.codec.round_result import FinalResult, RoundResult
+from ray_gossip.swarm.joining.averaging_state import AveragingState
 from ray_gossip.swarm.joining.joiner import SwarmJoiner
 from ray_gossip.swarm.joining.snapshot import Snapshot
 from ray_gossip.swarm.link.commands import Commands
 from ray_gossip.swarm.link.external_records import pack_record
+from ray_gossip.swarm.link.ipc import StateTransfer
 from ray_gossip.swarm.link.network_client import TIMEOUTS, CallInterruptedError, NetworkClient
 from ray_gossip.swarm.link.round_link import PendingRound
-from ray_gossip.swarm.protocol.members import LOADED_GENERATION, MembershipView, ModelAge, Roster
+from ray_gossip.swarm.protocol.members import (
+    LOADED_GENERATION,
+    NO_VERSION,
+    MembershipView,
+    ModelAge,
+    ReferenceVersion,
+    Roster,
+)
 
 LEAVE_S = 3.0  # to announce a departure
 _IDLE_POLL_S = 1.0  # how often a peer that has finished checks for requests of its model
@@ -55,7 +63,7 @@ class PeerEngine(ABC):
 
         self.snapshot = snapshot
         network.set_state_provider(snapshot.copy_for_transfer)
-        self.joiner = SwarmJoiner(network, snapshot, self.load_averaging_state, config)
+        self.joiner = SwarmJoiner(network, snapshot, self._on_model, config)
 
         self.roster: Roster | None = None  # confirmed by two rounds in a row; None until the peer has joined
         self._last_roster = Roster()
@@ -67,6 +75,7 @@ class PeerEngine(ABC):
         self.is_round_sampled: Callable[[int], bool] = lambda round: True
         self.weight_loads: WeightLoads | None = None
         self.first_step = 0
+        self.count_collectives: Callable[[], int | None] = lambda: None  # see `Host`
 
     @property
     def peers_with_data_shard(self) -> tuple[int, ...] | None:
@@ -89,6 +98,8 @@ class PeerEngine(ABC):
         if self.joiner.has_swarm_begun():
             return self.join_running_swarm()
         local_step = self.joiner.download_from_any_peer()
+        if self.joiner.has_swarm_begun():  # during the download
+            return self.join_running_swarm(own_step=local_step)
         self.join(num_initial_peers=num_initial_peers, local_step=local_step, has_swarm_model=True)
         return self.first_step
 
@@ -121,8 +132,12 @@ class PeerEngine(ABC):
         while True:
             self.network.wait_for_restart(self.swarm.start_s)
             wait_s = max(_IDLE_POLL_S, deadline - time.monotonic())
+            reference = self._write_final_reference(local_step)
             with contextlib.suppress(CallInterruptedError):  # too many restarts raise SwarmError
-                final = self.network.wait(self.network.final_average(local_step=local_step, wait_s=wait_s, age=age))
+                averaging = self.network.final_average(
+                    local_step=local_step, wait_s=wait_s, age=age, reference=reference
+                )
+                final = self.network.wait(averaging)
                 return replace(final, agreed=final.has_mean or (final.agreed and not had_others))
 
     def send_to_driver(self, records: Sequence[Record], *, wait_s: float = 0.0) -> None:
@@ -230,12 +245,24 @@ class PeerEngine(ABC):
         """Averages with all peers, and leaves the swarm. Waits at most `swarm.final_s` for those that still train."""
 
     @abstractmethod
-    def copy_averaging_state(self) -> Tensor:
-        """Returns the vector that `load_averaging_state` takes, in host memory."""
+    def copy_averaging_state(self) -> AveragingState:
+        """Returns what `load_averaging_state` takes, in host memory."""
 
     @abstractmethod
-    def load_averaging_state(self, saved: Tensor) -> None:
+    def load_averaging_state(self, saved: AveragingState) -> None:
         """Continues with what the rounds of a checkpoint or of another peer have left."""
+
+    @abstractmethod
+    def set_share(self, share: WorkShare, *, is_starting: bool = False) -> None:
+        """Sets how this peer gets its work, which decides how long the others wait for it."""
+
+    @abstractmethod
+    def _on_model(self, model: StateTransfer) -> None:
+        """Continues from another peer's model, which this one has just loaded."""
+
+    def _write_final_reference(self, local_step: int) -> ReferenceVersion:
+        """Puts a reference into the place of the final mean, if this peer has one that is close to its model."""
+        return NO_VERSION
 
     @abstractmethod
     def _final_age(self, local_step: int) -> ModelAge:

@@ -31,10 +31,12 @@ from ray_gossip.state.tensors.tensor_memory import (
     split_sparse_tensors,
 )
 from ray_gossip.state.training_state import TrainingState
-from ray_gossip.swarm.link.ipc import StateTransfer
+from ray_gossip.swarm.link.ipc import ModelRequest, StateTransfer
 from ray_gossip.swarm.protocol.members import BUILT_GENERATION
+from ray_gossip.swarm.protocol.messages import NO_REFERENCE, ModelOrigin
 from ray_gossip.system import usage
 
+_WHOLE_MODEL = ModelRequest()
 _MAX_NAMES = 5  # tensors in a warning
 _STEP_WAIT_S = 2.0  # a joining peer waits this long for the donor's current step, and then gets the last snapshot
 
@@ -60,21 +62,32 @@ class Snapshot:
 
     Args:
         values: float32 [size], in the memory that is shared with the network process.
-        averaging_state: returns the parts of the averaging state; see `Codec`.
+        averaging_state: returns the pieces of each vector of the averaging state.
         usual_step_s: returns the usual duration of a local step.
+        age: returns the age of the model at a local step, in any thread.
+        share_reference: gets a request for a reference, the local step and a copy of the state. If this peer has one
+            to give, it writes that over the parameters of the copy, and describes it.
     """
 
     live_state: TrainingState  # the state that is copied; `attach` sets it
 
     def __init__(
-        self, values: torch.Tensor, *, averaging_state: Callable[[], list[Tensor]], usual_step_s: Callable[[], float]
+        self,
+        values: torch.Tensor,
+        *,
+        averaging_state: Callable[[], dict[str, list[Tensor]]],
+        usual_step_s: Callable[[], float],
+        age: Callable[[int], int] = lambda local_step: local_step,
+        share_reference: Callable[[ModelRequest, int, Tensor], ModelOrigin | None] = lambda *_: None,
     ) -> None:
         self.values = values
         self.generation = BUILT_GENERATION  # of the weights; set it after the snapshot holds them
         self._get_averaging_state = averaging_state
         self._usual_step_s = usual_step_s
+        self._age = age
+        self._share_reference = share_reference
         self._lock = threading.Lock()  # guards the snapshot, so that no reader sees a half-written one
-        self._requests = deque[Future[StateTransfer]]()  # for the model, from other threads to the training thread
+        self._requests = deque[tuple[ModelRequest, Future[StateTransfer]]]()  # from other threads
         self._wakeup = threading.Event()
         self._local_step = 0
         self._is_valid = False
@@ -96,6 +109,10 @@ class Snapshot:
         """Records that a round uses the memory of the snapshot in another way."""
         with self._lock:
             self._is_valid = False
+
+    def record_step(self, local_step: int) -> None:
+        """Records a local step after which the model is not served."""
+        self._live_step = local_step
 
     def load_transferred_model(self, state_transfer: StateTransfer) -> list[str]:
         """Loads another peer's model. Returns warnings about what was overwritten, or did not arrive."""
@@ -123,10 +140,10 @@ class Snapshot:
         if within_s > 0 and self._wakeup.wait(within_s):
             self._wakeup.clear()
         while self._requests:
-            request = self._requests.popleft()
+            wanted, request = self._requests.popleft()
             if request.set_running_or_notify_cancel():
                 try:
-                    state_transfer = self._copy_live_state(local_step)
+                    state_transfer = self._copy_live_state(local_step, wanted)
                 except BaseException as error:
                     request.set_exception(error)
                     if not isinstance(error, Exception):  # Ctrl-C
@@ -134,7 +151,7 @@ class Snapshot:
                 else:
                     request.set_result(state_transfer)
 
-    def copy_for_transfer(self) -> StateTransfer:
+    def copy_for_transfer(self, wanted: ModelRequest = _WHOLE_MODEL) -> StateTransfer:
         """Returns a copy of the model for a joining peer. Call it outside the training thread.
 
         The copy is taken after the current local step. If none ends soon, it is the last snapshot, or else the paused
@@ -146,7 +163,12 @@ class Snapshot:
         budget = MemoryBudget(self.values)
         if budget.num_bytes < 0:  # running out of memory would kill one donor after another
             raise SwarmError("its machine has no memory left for a copy of its model")
-        state_transfer = self._request_live_state(within_s=max(_STEP_WAIT_S, 2 * self._usual_step_s()))
+        state_transfer = self._request_live_state(wanted, within_s=max(_STEP_WAIT_S, 2 * self._usual_step_s()))
+        if not wanted.is_whole:
+            if state_transfer is None:
+                raise SwarmError("it has not finished a local step in time")
+            return state_transfer
+
         if state_transfer is None:
             unaveraged = self._copy_unaveraged_tensors(budget)
             marker = export_untransferable_marker("the donor did not finish a local step in time")
@@ -159,6 +181,7 @@ class Snapshot:
                 optimizer_state=marker,
                 is_current=False,
                 generation=generation,
+                origin=ModelOrigin(self._age(local_step)),
             )
         if not is_finite(state_transfer.state):
             raise SwarmError("its parameters are not finite")
@@ -184,10 +207,10 @@ class Snapshot:
             )
         return warnings
 
-    def _request_live_state(self, *, within_s: float) -> StateTransfer | None:
+    def _request_live_state(self, wanted: ModelRequest, *, within_s: float) -> StateTransfer | None:
         """Returns the model after the current local step, or None if no step ends in time. Copying may take longer."""
         request = Future[StateTransfer]()
-        self._requests.append(request)
+        self._requests.append((wanted, request))
         self._wakeup.set()
         try:
             return request.result(within_s)
@@ -205,37 +228,49 @@ class Snapshot:
         self.live_state.read_paused_state(state)
         return self._live_step, state
 
-    def _copy_live_state(self, local_step: int) -> StateTransfer:
-        budget = MemoryBudget(self.values)
+    def _copy_live_state(self, local_step: int, wanted: ModelRequest = _WHOLE_MODEL) -> StateTransfer:
+        budget, fresh = MemoryBudget(self.values), torch.empty_like(self.values)
+        self.live_state.read_state(fresh)
+        origin = None if wanted.axis is None else self._share_reference(wanted, local_step, fresh)
+        if origin is None and not wanted.is_whole:
+            raise SwarmError("it has no reference parameters to give")
+        origin = origin or ModelOrigin(self._age(local_step))
+        model = StateTransfer(local_step=local_step, state=fresh, generation=self.generation, origin=origin)
+        if not wanted.is_whole:
+            return model
+
+        return replace(
+            model,
+            averaging_state=self._copy_averaging_state(budget),
+            unaveraged_tensors=self._copy_unaveraged_tensors(budget),
+            optimizer_state=self._export_optimizer_state(budget, is_compact=origin.reference_id != NO_REFERENCE),
+        )
+
+    def _copy_averaging_state(self, budget: MemoryBudget) -> dict[str, Tensor]:
+        """Returns nothing if memory is short, because the model is worth sending without it."""
         try:
             current = self._get_averaging_state()
-        except ResourceError:  # the model is worth sending without it
-            current = []
-        has_room = budget.reserve(sum(each.nbytes for each in current))
-        fresh = torch.empty_like(self.values)
-        self.live_state.read_state(fresh)
-        return StateTransfer(
-            local_step=local_step,
-            state=fresh,
-            unaveraged_tensors=self._copy_unaveraged_tensors(budget),
-            averaging_state=concatenate_on_cpu(current if has_room else []),
-            optimizer_state=self._export_optimizer_state(budget),
-            generation=self.generation,
-        )
+        except ResourceError:
+            return {}
+        if not budget.reserve(sum(each.nbytes for pieces in current.values() for each in pieces)):
+            return {}
+        return {name: concatenate_on_cpu(pieces) for name, pieces in current.items()}
 
     def _import_optimizer_state(self, exported: Mapping[str, Tensor]) -> None:
         if self.live_state.optimizer is not None:
             import_optimizer_state(self.live_state.optimizer, exported)
 
-    def _export_optimizer_state(self, budget: MemoryBudget) -> dict[str, Tensor]:
+    def _export_optimizer_state(self, budget: MemoryBudget, *, is_compact: bool) -> dict[str, Tensor]:
         """Returns a copy of the optimizer's state, or the reason why there is none."""
         if (optimizer := self.live_state.optimizer) is None:
             return export_untransferable_marker("the donor did not pass its optimizer to join")
         try:
-            if budget.reserve(optimizer_state_bytes(optimizer)):
+            if budget.reserve(optimizer_state_bytes(optimizer, is_compact=is_compact)):
                 state = self.live_state
                 return export_optimizer_state(
-                    optimizer, state.copy_to_host if isinstance(state, ShardedState) else cpu_copy
+                    optimizer,
+                    state.copy_to_host if isinstance(state, ShardedState) else cpu_copy,
+                    is_compact=is_compact,
                 )
         except Exception as error:  # a user's optimizer may raise anything, and the model is worth sending without it
             return export_untransferable_marker(describe_transfer_error(error))

@@ -11,7 +11,9 @@ from ray_gossip.state.training_state import StateShape
 from ray_gossip.swarm.access.identity import ListenOptions, PeerIdentity, PeerSlot
 from ray_gossip.swarm.codec.round_result import FinalResult, MissedRound
 from ray_gossip.swarm.link.ipc import StateTransfer
-from ray_gossip.swarm.protocol.members import Member, ModelAge, SwarmProgress
+from ray_gossip.swarm.protocol.members import Member, ModelAge, ReferenceVersion, SwarmProgress
+
+ALL_HAVE_ENDED = "all other peers have finished or died"  # why there is no model to download
 
 
 class SwarmEntry(NamedTuple):
@@ -41,10 +43,22 @@ class Commands(Protocol):
     def end(self) -> None:
         """Ends the round in flight, stops answering other peers, and leaves the DHT."""
 
-    async def take_missed_rounds(self) -> list[MissedRound]:
-        """Returns the rounds in which the peer has listened. It listens no more until the trainer's next round."""
+    async def take_missed_rounds(self, *, is_ready: bool = True) -> list[MissedRound]:
+        """Returns the rounds that the peer has listened to or fetched. It listens no more until the trainer's next.
 
-    async def final_average(self, *, local_step: int, wait_s: float, age: ModelAge) -> FinalResult:
+        Args:
+            is_ready: the trainer can begin a round, so a peer that has caught up returns to its groups.
+        """
+
+    async def follow_download(self, *, reference_id: int) -> None:
+        """Begins to fetch the answers that follow the reference which `download` has returned as a model."""
+
+    async def has_caught_up(self) -> bool:
+        """Returns whether the missed rounds reach up to the latest."""
+
+    async def final_average(
+        self, *, local_step: int, wait_s: float, age: ModelAge, reference: ReferenceVersion
+    ) -> FinalResult:
         """Averages the snapshot with all members, and leaves the swarm; see `RoundRunner.run_final_average`."""
 
     async def join(self, /, *, known: tuple[Member, ...] = (), **fields: Any) -> None:
@@ -70,11 +84,12 @@ class Commands(Protocol):
     async def enable_model_downloads(self) -> None:
         """Lets joining peers download this peer's model from now on."""
 
-    async def download(self, *, donor: str, unaveraged_digest: str) -> StateTransfer | str:
-        """Returns the model of the peer `donor`, or of any if that is empty; or why there is none.
+    async def download(self, *, donors: Sequence[str], unaveraged_digest: str, axis: int | None) -> StateTransfer | str:
+        """Returns the model of one of `donors`, or of any peer if that is empty; or why there is none.
 
         Args:
             unaveraged_digest: of the tensors that are not averaged. They are left out if the donor has the same.
+            axis: see `OfferRequest`.
         """
 
     async def rank_donors(self) -> list[Member]:

@@ -17,6 +17,7 @@ import torch
 from torch import Tensor
 
 from ray_gossip.swarm.protocol.members import BUILT_GENERATION
+from ray_gossip.swarm.protocol.messages import ModelOrigin, from_wire, to_wire
 from ray_gossip.system.forking.launcher import socket_peer_credentials
 from ray_gossip.system.linux import create_memfd
 
@@ -35,17 +36,17 @@ class StateTransfer:
     unaveraged_tensors: Mapping[str, Tensor] | None = field(default_factory=dict)
     unaveraged_digest: str = ""  # see `unaveraged_tensors_digest`
     optimizer_state: Mapping[str, Tensor] = field(default_factory=dict)  # see `optimizer_state.py`
-    # float32: reference parameters and outer momentum
-    averaging_state: Tensor = field(default_factory=lambda: torch.empty(0, device="cpu"))
+    averaging_state: Mapping[str, Tensor] = field(default_factory=dict)  # see `averaging_state.py`
     layout: str = ""  # of the state
     is_current: bool = True  # False if the donor's trainer has stalled and this is its last snapshot
     generation: int = BUILT_GENERATION
+    origin: ModelOrigin = field(default_factory=ModelOrigin)
 
     @property
     def num_bytes(self) -> int:
         tensors = [
             self.state,
-            self.averaging_state,
+            *self.averaging_state.values(),
             *self.optimizer_state.values(),
             *(self.unaveraged_tensors or {}).values(),
         ]
@@ -81,8 +82,12 @@ class ReceivedNote(NamedTuple):
     payload: bytes
 
 
-class ModelRequest:
-    """The server asks for this peer's model, for a joining peer. It has at most one open request."""
+class ModelRequest(NamedTuple):
+    """The server asks for this peer's model, for another peer. It has at most one open request."""
+
+    axis: int | None = None  # see `OfferRequest`
+    is_whole: bool = True
+    is_reference_in_use: bool = False  # by another download, so the trainer must not replace it
 
 
 class MessageSocket:
@@ -161,7 +166,7 @@ def save_to_memfd(state_transfer: StateTransfer) -> int:
     file = create_memfd("ray_gossip model")
     try:
         with os.fdopen(os.dup(file), "wb") as stream:
-            torch.save(vars(state_transfer), stream)
+            torch.save(vars(state_transfer) | {"origin": to_wire(state_transfer.origin).hex()}, stream)
     except BaseException:
         os.close(file)
         raise
@@ -177,8 +182,14 @@ def load_from_memfd(file: int, *, is_read_only: bool = False) -> StateTransfer:
     if not is_read_only:  # with mmap, one tensor kept by an optimizer would hold the whole file in memory
         with os.fdopen(file, "rb") as stream:
             stream.seek(0)
-            return StateTransfer(**torch.load(stream, weights_only=True))
+            return _to_state_transfer(torch.load(stream, weights_only=True))
     try:
-        return StateTransfer(**torch.load(f"/proc/self/fd/{file}", weights_only=True, mmap=True))
+        return _to_state_transfer(torch.load(f"/proc/self/fd/{file}", weights_only=True, mmap=True))
     finally:
         os.close(file)
+
+
+def _to_state_transfer(fields: dict[str, Any]) -> StateTransfer:
+    """`weights_only` admits no class of ours, so the origin is stored as text."""
+    origin = from_wire(ModelOrigin, bytes.fromhex(fields.pop("origin")))
+    return StateTransfer(**fields, origin=origin)

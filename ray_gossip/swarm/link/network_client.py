@@ -49,7 +49,7 @@ from ray_gossip.swarm.link.ipc import (
 from ray_gossip.swarm.link.round_link import PendingRound, RoundLink, RoundRequest, ViewUpdate
 from ray_gossip.swarm.link.shared_memory import SharedBuffers, SharedSignals, SilenceTimer
 from ray_gossip.swarm.protocol.group_formation import NOT_KNOWN_YET
-from ray_gossip.swarm.protocol.members import Member, MembershipView, ModelAge
+from ray_gossip.swarm.protocol.members import Member, MembershipView, ModelAge, ReferenceVersion
 from ray_gossip.system import usage
 from ray_gossip.system.addresses import PortReserver
 from ray_gossip.system.forking.launcher import send_signal, start_server, wait_until_readable
@@ -74,7 +74,7 @@ _MAX_RESTARTS, _RESTART_WINDOW_S = 10, 300.0  # more restarts in this time mean 
 _MAX_DIALED = 16  # members that a restart dials
 _IMPORT_S = 60.0  # for the imports of the fork server, on busy cores
 _END_S = 5.0
-_PACE_FIELDS = ("pace", "min_interval_s", "max_pause_s", "is_paused", "last_round")
+_PACE_FIELDS = ("pace", "min_interval_s", "max_pause_s", "is_paused", "last_round", "max_silence_s")
 _RESTARTING = "the network process of this peer is restarting"
 
 
@@ -132,7 +132,7 @@ class NetworkClient:
 
         # The state that a restarted process takes over.
         self._initial_peers = tuple(initial_peers)
-        self._copy_for_transfer: Callable[[], StateTransfer] | None = None
+        self._copy_for_transfer: Callable[[ModelRequest], StateTransfer] | None = None
         self._has_joined = False
         self._shares_state = False
 
@@ -171,7 +171,7 @@ class NetworkClient:
             self._restart(str(died))
             self.restart_if_dead_or_hung()
 
-    def set_state_provider(self, copy_for_transfer: Callable[[], StateTransfer]) -> None:
+    def set_state_provider(self, copy_for_transfer: Callable[[ModelRequest], StateTransfer]) -> None:
         """Sets the function that copies this peer's model for a joining peer. It runs in a separate thread."""
         self._copy_for_transfer = self._process.copy_for_transfer = copy_for_transfer
 
@@ -266,9 +266,11 @@ class NetworkClient:
         self.own_member = self.own_member._replace(**fields)
         return self.call(Commands.update_record, **fields)
 
-    def final_average(self, *, local_step: int, wait_s: float, age: ModelAge) -> Future[FinalResult]:
+    def final_average(
+        self, *, local_step: int, wait_s: float, age: ModelAge, reference: ReferenceVersion
+    ) -> Future[FinalResult]:
         self.own_member = self.own_member._replace(is_done=True)
-        return self.call(Commands.final_average, local_step=local_step, wait_s=wait_s, age=age)
+        return self.call(Commands.final_average, local_step=local_step, wait_s=wait_s, age=age, reference=reference)
 
     def enable_model_downloads(self) -> Future[None]:
         self._shares_state = True
@@ -441,7 +443,7 @@ class NetworkProcess:
         self._lock = threading.Lock()  # guards `_futures`, `exit_reason` and `_pidfd`
         self.exit_reason = ""
         self.link: RoundLink | None = None
-        self.copy_for_transfer: Callable[[], StateTransfer] | None = None
+        self.copy_for_transfer: Callable[[ModelRequest], StateTransfer] | None = None
         self._wire, self.pid, self._folder = _spawn_network_process()
         self._pidfd: int | None = open_process_exit_fd(self.pid)
         threading.Thread(target=self._receive_loop, name="network client", daemon=True).start()
@@ -485,8 +487,8 @@ class NetworkProcess:
                 match self._wire.receive():
                     case Reply() as reply, files:
                         self._resolve_future(reply, *files)
-                    case ModelRequest(), _:
-                        threading.Thread(target=self._send_model, daemon=True).start()
+                    case ModelRequest() as request, _:
+                        threading.Thread(target=self._send_model, args=[request], daemon=True).start()
                     case (ReceivedNote() | ViewUpdate() | Notice()) as event, _:
                         self._on_event(event)
                     case ExitMessage() as message, _:
@@ -516,11 +518,11 @@ class NetworkProcess:
         else:
             future.set_result(value)
 
-    def _send_model(self) -> None:
+    def _send_model(self, request: ModelRequest) -> None:
         assert self.copy_for_transfer is not None
         self.call(Commands.begin_model_copy)
         try:
-            model = self.copy_for_transfer()
+            model = self.copy_for_transfer(request)
             if model.num_bytes > usage.free_and_total_memory()[0]:
                 raise SwarmError("its machine has no memory left for a copy of its model")
             file = ipc.save_to_memfd(model)

@@ -6,7 +6,6 @@ Both lie in shared memory, and an eventfd wakes the thread that needs them. No o
 from __future__ import annotations
 
 import dataclasses
-import math
 import operator
 import os
 import pickle
@@ -36,10 +35,11 @@ class RoundRequest(NamedTuple):
     weight: float
     wait_s: float  # see `Round`
     interval_s: float
-    behind_from: float = math.inf
-    listening_ids: tuple[int, ...] = ()  # see `RoundPlanner`
+    reference_ids: tuple[int, ...] = ()  # see `RoundPlanner`
     update_sample: bytes = b""  # a new one, for the next comparison; see `Header`
-    begins_step: bool = True  # see `Round`
+    step_state: bytes = b""  # see `Header`
+    invited: tuple[str, ...] = ()  # see `Round`
+    replays: bool = True
 
 
 class ViewUpdate(NamedTuple):

@@ -76,11 +76,12 @@ class SharedSignals:
     awaits_groupmates = _Signal(11)  # see `Round`
     # The network process writes these.
     latest_round_started_by_groupmate = _Signal(5)
-    has_listened = _Signal(6)  # in a round that the trainer has not taken yet
+    has_listened = _Signal(6)  # in a round that the trainer has not taken yet, or it is catching up
     is_in_allreduce = _Signal(7)
     last_heartbeat_ns = _Signal(8)
     _missing = _Signal(9)  # the trainer resets it before each round
     forming_round = _Signal(12)
+    last_download_ns = _Signal(13)  # when a download last got further than any before it
     num_long_pauses = _Signal(10)  # in which the others have stopped waiting for the trainer
 
     def __init__(self, values: NDArray[np.int64]) -> None:

@@ -85,6 +85,7 @@ class AllReduce:
         self._observed_failures: dict[str, Cause] = {}  # by member
         self._verdicts: dict[str, AbortMessage] = {}  # of members that gave up
         self.update_samples: list[bytes] = []  # from the headers of the others
+        self.step_states: list[bytes] = []
         self.is_complete = False  # every part of every member is in the mean, and this peer has it
         self.cut_off: Collection[str] = ()  # the members that this peer could not tell that it gave up
 
@@ -113,8 +114,12 @@ class AllReduce:
         others = {member: why for member, why in reported.items() if member != self._own}
         return (others | seen | confessed) or reported or observed
 
-    def run(self, timeout: AdaptiveTimeout, *, longest_s: float) -> None:
-        """Runs the all-reduce to its end. It gives up after `timeout` without progress, or `longest_s` in total."""
+    def run(self, timeout: AdaptiveTimeout, *, on_stall: Callable[[float], None] = lambda seconds: None) -> None:
+        """Runs the all-reduce to its end. It gives up after `timeout` without progress, and never while it advances.
+
+        Args:
+            on_stall: gets the seconds without progress, a few times a second.
+        """
         self._begin()
         began = checked_at = moved_at = time.monotonic()
         num_moved, poll_s = 0, min(_POLL_S, timeout.cap_s)
@@ -123,8 +128,10 @@ class AllReduce:
             if (now := time.monotonic()) >= checked_at + poll_s:
                 checked_at, before, num_moved = now, num_moved, self._count_moved_bytes()
                 moved_at = now if num_moved > before else moved_at
+                if now > moved_at:
+                    on_stall(now - moved_at)
                 silent_s = timeout.timeout_s(self._slices.num_bytes)
-                if now > min(moved_at + silent_s, began + longest_s) and not self._advance():
+                if now > moved_at + silent_s and not self._advance():
                     self._blame_silent_members()
                     break
 
@@ -191,9 +198,11 @@ class AllReduce:
         inbox = self._poller.inboxes.get(member)
         if inbox is None or (inbox.header.group_id != self._header.group_id and inbox.header.proposal is not None):
             return None  # it may have proposed a larger group before
-        group_id, self._weights[member], proposal, sample = self._poller.inboxes.pop(member).header
+        group_id, self._weights[member], proposal, sample, step_state = self._poller.inboxes.pop(member).header
         if sample:
             self.update_samples.append(sample)
+        if step_state:
+            self.step_states.append(step_state)
         if group_id != self._header.group_id or (self._equal_weights and self._weights[member] != self._header.weight):
             self._blame(member, Code.BAD_PART)
         if proposal is not None and member in self._slices.early:

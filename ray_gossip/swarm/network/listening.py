@@ -3,8 +3,8 @@
 The others then need not wait. The mean is that of the members that send. Before its next round, the trainer adds the
 missed means to its references, and leaves its weights alone. That keeps the swarm's mean, for any axis and any alpha.
 
-A peer listens to rounds in their order, and skips none. Otherwise a group would go on without it, and would have to
-build a new reference when it returns.
+A peer listens to rounds in their order, and skips none. Otherwise a group would go on without it, and it would have
+to catch up. The answers that it fetches for that reach the trainer in the same way.
 """
 
 from __future__ import annotations
@@ -21,7 +21,7 @@ from ray_gossip.swarm.codec.planning import axis_of_round
 from ray_gossip.swarm.codec.quantization import BlockLayout
 from ray_gossip.swarm.codec.round_result import MissedRound, RoundResult
 from ray_gossip.swarm.pacing.round_timing import MIN_WAIT_S, QUANTIZED_WAIT_STEPS
-from ray_gossip.swarm.protocol.messages import NO_REFERENCE, Proposal, RoundPlan
+from ray_gossip.swarm.protocol.messages import NO_REFERENCE, AnswerInfo, Proposal, RoundPlan
 from ray_gossip.swarm.protocol.rounds import Round
 
 # A wait costs every member its time, and listening costs one member about a step. So a group waits for this share of
@@ -50,6 +50,7 @@ class Listener:
 
     def __init__(self, gossip: GossipConfig, layout: BlockLayout, num_bytes: int) -> None:
         self._gossip = gossip
+        self._may_listen = gossip.allows_listening
         self._layout = layout
         half = num_bytes // 16 * 8
         self._half, self._other_half = range(half), range(half, 2 * half)
@@ -64,6 +65,8 @@ class Listener:
 
     def can_reach(self, round: int) -> bool:
         """Returns whether this peer can listen to all rounds up to this one."""
+        if not self._may_listen:
+            return False
         if not 0 <= round - self._next_round < len(self._reference_ids) or not self._has_room(self._usual_bits):
             return False
         rounds = range(self._next_round, round + 1)
@@ -98,7 +101,7 @@ class Listener:
         return Round(number=self._next_round, wait_s=max(MIN_WAIT_S, QUANTIZED_WAIT_STEPS * interval_s), plan=plan)
 
     def record_own_round(self, reference_ids: Sequence[int], result: RoundResult) -> None:
-        """Records a round of the trainer, and the `RoundPlanner.listening_ids` from before that round."""
+        """Records a round of the trainer, and the `RoundPlanner.reference_ids` from before that round."""
         self._reference_ids = [*reference_ids] if result.num_axes in (None, len(reference_ids)) else []
         if self._reference_ids:
             self._num_own_rounds += 1
@@ -108,19 +111,32 @@ class Listener:
     def record_missed_round(self, result: RoundResult) -> None:
         """Records a round in which this peer has listened. If it has averaged, its answer is in `free_bytes`."""
         axis = self._axis(result.round)
-        self._missed.append(MissedRound(axis, self._reference_ids[axis], result, self.free_bytes.start))
+        self._store(axis, self._reference_ids[axis], result)
         self._follow(result)
-        if result.outcome == "averaged" and result.plan is not None:
-            num_bytes = self._layout.message_bytes(result.plan)
-            self.free_bytes = self.free_bytes[num_bytes + -num_bytes % 8 :]  # a message begins with float32
+
+    def record_fetched_answer(self, axis: int, answer: AnswerInfo) -> None:
+        """Records that an answer from another member is in `free_bytes`."""
+        result = RoundResult(round=answer.round, outcome="averaged", is_fetched=True, plan=answer.plan)
+        self._store(axis, answer.reference_id, result)
+
+    def stop(self) -> list[int]:
+        """Stops listening until the trainer's next round. Returns the ids of the references after the missed rounds."""
+        reference_ids, self._reference_ids = self._reference_ids, []
+        return reference_ids
 
     def take_missed(self) -> list[MissedRound]:
         """Returns the missed rounds, and stops listening until the trainer's next round."""
         missed, self._missed = self._missed, []
-        self._reference_ids = []
+        self.stop()
         self._half, self._other_half = self._other_half, self._half
         self.free_bytes = self._half
         return missed
+
+    def _store(self, axis: int, reference_id: int, result: RoundResult) -> None:
+        self._missed.append(MissedRound(axis, reference_id, result, self.free_bytes.start))
+        if result.outcome == "averaged" and result.plan is not None:
+            num_bytes = self._layout.message_bytes(result.plan)
+            self.free_bytes = self.free_bytes[num_bytes + -num_bytes % 8 :]  # a message begins with float32
 
     def _wait_for_trainer_s(self, interval_s: float, trainer: TrainerTimes) -> float:
         """Returns how much longer the group should wait for this peer's trainer."""

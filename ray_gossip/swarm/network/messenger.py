@@ -164,6 +164,7 @@ class Messenger:
             target, multiaddrs = PeerID.from_base58(peer_id), [*map(Multiaddr, addresses)]
             # A peer behind a firewall may have connected to this one.
             if await _do_all_refuse(addresses) and all(each.peer_id != target for each in await self._p2p.list_peers()):
+                self._protocol.membership.record_exit(peer_id)
                 return False
             await asyncio.wait_for(self._p2p._client.connect(target, multiaddrs), ANSWER_S)
         except (*GONE, OSError, asyncio.TimeoutError, ValueError, LookupError) as error:  # the address may be bad

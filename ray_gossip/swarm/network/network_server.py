@@ -19,7 +19,7 @@ import sys
 import threading
 import time
 import traceback
-from collections.abc import Coroutine
+from collections.abc import Coroutine, Sequence
 from concurrent.futures import Future, ThreadPoolExecutor
 from dataclasses import replace
 from functools import lru_cache
@@ -45,7 +45,7 @@ from ray_gossip.swarm.codec.kernel_cache import CACHE
 from ray_gossip.swarm.codec.quantization import BlockLayout
 from ray_gossip.swarm.codec.round_result import FinalResult, MissedRound
 from ray_gossip.swarm.link import ipc
-from ray_gossip.swarm.link.commands import Commands, SwarmEntry
+from ray_gossip.swarm.link.commands import ALL_HAVE_ENDED, Commands, SwarmEntry
 from ray_gossip.swarm.link.external_records import ExternalRecordBuffer
 from ray_gossip.swarm.link.ipc import (
     ExitMessage,
@@ -59,8 +59,8 @@ from ray_gossip.swarm.link.ipc import (
 from ray_gossip.swarm.link.network_client import TIMEOUTS
 from ray_gossip.swarm.link.round_link import RoundLink, ViewUpdate
 from ray_gossip.swarm.link.shared_memory import SharedBuffers, SharedSignals
-from ray_gossip.swarm.network.absence_detection import AbsenceDetector
 from ray_gossip.swarm.network.auth import take_auth_refusal_messages
+from ray_gossip.swarm.network.catching_up import CatchUpRunner
 from ray_gossip.swarm.network.connections import ConnectionPool
 from ray_gossip.swarm.network.dht import (
     DHTWatcher,
@@ -74,18 +74,29 @@ from ray_gossip.swarm.network.dht import (
     write_new_identity,
 )
 from ray_gossip.swarm.network.discovery import Discovery, read_swarm_settings
+from ray_gossip.swarm.network.donor import Donor
+from ray_gossip.swarm.network.downloader import Downloader
 from ray_gossip.swarm.network.emulated_link import EmulatedLink, EmulatedStub
 from ray_gossip.swarm.network.gradient_rounds import GradientRoundRunner
 from ray_gossip.swarm.network.hivemind_matchmaking import WINDOW_S
+from ray_gossip.swarm.network.listening import Listener
 from ray_gossip.swarm.network.messenger import ANSWER_S, GONE, Messenger
 from ray_gossip.swarm.network.peer_indices import claim_index
 from ray_gossip.swarm.network.poller import Poller
 from ray_gossip.swarm.network.rounds import RoundRunner
 from ray_gossip.swarm.network.rpc_endpoints import GossipAverager
-from ray_gossip.swarm.network.state_transfer import download_model
+from ray_gossip.swarm.network.state_transfer import ModelDownload
 from ray_gossip.swarm.pacing.equal_steps import GAVE_UP, NOTE_PREFIX
-from ray_gossip.swarm.protocol.members import MAX_ADDRESSES, Member, MembershipView, ModelAge, SwarmProgress
-from ray_gossip.swarm.protocol.messages import Note, to_wire
+from ray_gossip.swarm.protocol.answer_log import AnswerLog
+from ray_gossip.swarm.protocol.members import (
+    MAX_ADDRESSES,
+    Member,
+    MembershipView,
+    ModelAge,
+    ReferenceVersion,
+    SwarmProgress,
+)
+from ray_gossip.swarm.protocol.messages import Note, OfferRequest, to_wire
 from ray_gossip.swarm.protocol.peer import PeerProtocol
 from ray_gossip.system.linux import keep_freed_memory, open_process_exit_fd
 from ray_gossip.system.log import configure_logger, suppress_and_log
@@ -156,6 +167,8 @@ class NetworkServer(Commands):
         # asyncio and hivemind hold only weak references, so a waiting task would be garbage collected.
         self._tasks: set[Future[None]] = set()
         self._requested_model: Future[StateTransfer] | None = None
+        self._latest_donors: Sequence[str] = ()
+        self._most_downloaded = 0  # bytes
         self._unsent: list[bytes] = []  # records for the driver
         self._sending = asyncio.Lock()
         self._replying = asyncio.Lock()
@@ -243,11 +256,21 @@ class NetworkServer(Commands):
 
     # ---- commands in the event loop -------------------------------------------------------------------------------
 
-    async def take_missed_rounds(self) -> list[MissedRound]:
-        return await self._rounds.call(self._rounds.take_missed_rounds)
+    async def take_missed_rounds(self, is_ready: bool = True) -> list[MissedRound]:
+        return await self._rounds.take_missed_rounds(is_ready=is_ready)
 
-    async def final_average(self, local_step: int, wait_s: float, age: ModelAge) -> FinalResult:
-        result = await self._rounds.run_final_average(local_step=local_step, wait_s=wait_s, age=age)
+    async def follow_download(self, reference_id: int) -> None:
+        await self._rounds.follow_download(reference_id, self._latest_donors)
+
+    async def has_caught_up(self) -> bool:
+        return self._catch_up.is_current
+
+    async def final_average(
+        self, local_step: int, wait_s: float, age: ModelAge, reference: ReferenceVersion
+    ) -> FinalResult:
+        result = await self._rounds.run_final_average(
+            local_step=local_step, wait_s=wait_s, age=age, reference=reference
+        )
         if self._emulated_link is not None:
             await self._emulated_link.drain(within_s=self._config.gossip.allreduce_s)
         return result
@@ -283,18 +306,22 @@ class NetworkServer(Commands):
             await self._emulated_link.drain(within_s=_SHUTDOWN_S)
 
     async def enable_model_downloads(self) -> None:
-        assert self._averager is not None
-        self._averager.shares_state = True
+        self._donor.shares_state = True
 
-    async def download(self, donor: str, unaveraged_digest: str) -> StateTransfer | str:
-        asked = [donor] if donor else [member.peer_id for member in await self.rank_donors()]
-        return await download_model(
-            asked,
-            stub=self._rpc_stub_for_peer,
-            size=self._shape.size,
-            layout=self._shape.layout,
-            unaveraged_digest=unaveraged_digest,
-        )
+    async def download(self, donors: Sequence[str], unaveraged_digest: str, axis: int | None) -> StateTransfer | str:
+        download = self._new_download(OfferRequest(axis), unaveraged_digest)
+        self._latest_donors = download.donors
+        answer = await download.run(donors or [member.peer_id for member in await self.rank_donors()])
+        if (
+            download.num_bytes > self._most_downloaded
+        ):  # only then, or a model that is always corrupt would never end it
+            self._most_downloaded = download.num_bytes
+            self._signals.last_download_ns = time.monotonic_ns()
+
+        membership = self._membership
+        others = [each for each in membership.view.members if each.peer_index != membership.own.peer_index]
+        have_all_ended = others and all(each.left or membership.has_exited(each.peer_id) for each in others)
+        return ALL_HAVE_ENDED if have_all_ended and isinstance(answer, str) else answer
 
     async def rank_donors(self) -> list[Member]:
         membership = self._membership
@@ -302,7 +329,8 @@ class NetworkServer(Commands):
             await self._discovery.find_members()
         shuffled = membership.sample_of_others(len(membership.view.present))
         others = [each for each in shuffled if each.peer_index != membership.own.peer_index]
-        sample = sorted(others, key=lambda member: -member.generation)[:_NUM_DONORS]
+        groupmates = self._protocol.rounds.predict_groupmates()
+        sample = sorted(others, key=lambda member: (-member.generation, member not in groupmates))[:_NUM_DONORS]
         for member in sample:
             membership.local_steps.pop(member.peer_id, None)
             membership.ping(member.peer_id)
@@ -310,7 +338,18 @@ class NetworkServer(Commands):
         await self._messenger.wait_for(lambda: all(each.peer_id in steps for each in sample), within_s=_TICK_S)
         answered = sorted(steps[each.peer_id] for each in sample if each.peer_id in steps)
         middle = answered[len(answered) // 2] if answered else 0
-        return sorted(sample, key=lambda member: (-member.generation, -min(steps.get(member.peer_id, -1), middle)))
+        groupmate_ids = {each.peer_id for each in self._protocol.rounds.predict_groupmates()}  # now without the dead
+
+        def rank(member: Member) -> tuple[int, ...]:
+            is_ready = member.peer_id in steps and not member.is_sitting_out
+            return (
+                member.generation,
+                is_ready,
+                member.peer_id in groupmate_ids,
+                min(steps.get(member.peer_id, -1), middle),
+            )
+
+        return sorted(sample, key=rank, reverse=True)
 
     async def send_to_driver(self, record: bytes) -> None:
         self._unsent.append(record)
@@ -363,7 +402,7 @@ class NetworkServer(Commands):
         threading.Thread(target=run, name="link", daemon=True).start()
         return link
 
-    def _start_task(self, coroutine: Coroutine[None, None, None]) -> None:
+    def _start_task(self, coroutine: Coroutine[None, None, None]) -> Future[None]:
         """Runs a coroutine in the event loop. Safe in any thread."""
 
         def on_done(task: Future[None]) -> None:
@@ -374,6 +413,7 @@ class NetworkServer(Commands):
         task = asyncio.run_coroutine_threadsafe(coroutine, self._loop)
         self._tasks.add(task)
         task.add_done_callback(on_done)
+        return task
 
     async def _start_serving(self) -> None:
         self._p2p = await self._dht.replicate_p2p()
@@ -412,15 +452,18 @@ class NetworkServer(Commands):
             request_timeout=min(3.0, window_s / 2),
             client_mode=False,
         )
+        layout = BlockLayout.from_shape(self._shape, gossip.fragments)
+        self._prepare_transfers(layout)
         kind = GradientRoundRunner if gossip.averages_gradients else RoundRunner
         self._rounds = kind(
             gossip,
             memory=self._memory,
-            layout=BlockLayout.from_shape(self._shape, gossip.fragments),
+            layout=layout,
             protocol=self._protocol,
             messenger=self._messenger,
             connections=connections,
-            absence=AbsenceDetector(self._settings),
+            donor=self._donor,
+            catch_up=self._catch_up,
             matchmaking=matchmaking,
         )
         averager = GossipAverager(
@@ -428,15 +471,43 @@ class NetworkServer(Commands):
             connections=connections,
             matchmaking=matchmaking,
             external=self._external_records if self._settings.has_driver else None,
-            layout=self._shape.layout,
-            request_model=self._request_model,
-            stream_mean=self._rounds.stream_mean if isinstance(self._rounds, GradientRoundRunner) else None,
+            donor=self._donor,
         )
         await averager.add_p2p_handlers(self._p2p, namespace=run_id)
         await connections.start()
         self._averager = averager
         self._start_task(self._heartbeat_loop())
         self._start_task(self._exit_if_child_hangs())
+
+    def _prepare_transfers(self, layout: BlockLayout) -> None:
+        gossip, max_bytes = self._config.gossip, len(self._memory.missed_answers)
+        num_arrays = 3 if gossip.averages_gradients else 1  # such a peer would also download Adam's two moments
+        answers = AnswerLog[torch.Tensor](download_bytes=num_arrays * 4 * layout.num_parameters, max_bytes=max_bytes)
+        self._donor = Donor(
+            self._protocol, answers, layout, layout_digest=self._shape.layout, request_model=self._request_model
+        )
+
+        self._downloader = Downloader(self._rpc_stub_for_peer, layout)
+        self._catch_up = CatchUpRunner(
+            self._membership,
+            self._messenger,
+            Listener(gossip, layout, max_bytes),
+            self._memory,
+            self._downloader,
+            new_download=self._new_download,
+            start_task=self._start_task,
+            notifier=self._notifier,
+        )
+
+    def _new_download(self, request: OfferRequest, unaveraged_digest: str = "") -> ModelDownload:
+        return ModelDownload(
+            self._downloader,
+            request,
+            own_id=self._membership.own.peer_id,
+            own_state=self._memory.snapshot,
+            layout_digest=self._shape.layout,
+            unaveraged_digest=unaveraged_digest,
+        )
 
     async def _stop_serving(self, averager: GossipAverager) -> None:
         for task in list(self._tasks):
@@ -508,11 +579,10 @@ class NetworkServer(Commands):
 
     # ---- this peer's model, for joining peers ---------------------------------------------------------------------
 
-    def _request_model(self) -> Future[StateTransfer]:
-        """Asks the training process for its model. Concurrent downloads share one request, and so one copy."""
-        if (future := self._requested_model) is None:
-            future = self._requested_model = Future()
-            self._wire.send(ModelRequest())
+    def _request_model(self, request: ModelRequest) -> Future[StateTransfer]:
+        """Asks the training process for its model."""
+        future = self._requested_model = Future()
+        self._wire.send(request)
         return future
 
     def begin_model_copy(self) -> None:
@@ -536,6 +606,10 @@ class NetworkServer(Commands):
     async def _heartbeat_loop(self) -> None:
         while True:
             self._rounds.request_heartbeat()
+            own = self._membership.own
+            if (is_donating := self._donor.drop_idle_receivers()) != own.is_donating and not own.left:
+                self._membership.update(is_donating=is_donating)
+                self._messenger.advance()
             if refusals := take_auth_refusal_messages():  # a stranger may retry many times
                 self._notifier.say_once("refused_peer", f"{refusals[0]}; further refusals are not shown")
             await asyncio.sleep(_TICK_S)

@@ -4,11 +4,12 @@ from __future__ import annotations
 
 import asyncio
 import functools
+import logging
 import math
 import os
 import time
 from collections import deque
-from collections.abc import Callable, Coroutine, Iterable, Mapping
+from collections.abc import Callable, Coroutine, Iterable, Mapping, Sequence
 from concurrent.futures import Future
 from typing import Any, NoReturn, TypeVar
 
@@ -23,28 +24,42 @@ from ray_gossip.errors import SwarmError
 from ray_gossip.events.causes import Cause, Causes, Code, attach_peer_indices_to_causes, cause_codes
 from ray_gossip.mixing import SKETCH_SIZE, Sketch
 from ray_gossip.mixing.update_samples import Comparison, SampleExchange
-from ray_gossip.swarm.codec.planning import agree_on_plan
-from ray_gossip.swarm.codec.quantization import BlockLayout, has_finite_values
+from ray_gossip.swarm.codec.final_values import FinalValues
+from ray_gossip.swarm.codec.planning import agree_on_plan, axis_of_round, weigh_by_age
+from ray_gossip.swarm.codec.quantization import BlockLayout
 from ray_gossip.swarm.codec.round_result import FinalResult, MissedRound, RoundResult
 from ray_gossip.swarm.codec.sketch import ChangeMeter
 from ray_gossip.swarm.codec.slices import MessageSlicer, Slices
 from ray_gossip.swarm.link.round_link import RoundLink, RoundRequest, ViewUpdate
 from ray_gossip.swarm.link.shared_memory import SharedBuffers, SharedSignals
-from ray_gossip.swarm.network.absence_detection import AbsenceDetector
 from ray_gossip.swarm.network.allreduce import AdaptiveTimeout, AllReduce
+from ray_gossip.swarm.network.catching_up import CatchUpRunner
 from ray_gossip.swarm.network.channel import MessageKind
 from ray_gossip.swarm.network.connections import CONNECT_S, ConnectionPool
+from ray_gossip.swarm.network.donor import Donor
+from ray_gossip.swarm.network.downloader import TRANSFER_ERRORS
 from ray_gossip.swarm.network.hivemind_matchmaking import find_group_with_hivemind
-from ray_gossip.swarm.network.listening import Listener, TrainerTimes
+from ray_gossip.swarm.network.listening import TrainerTimes
 from ray_gossip.swarm.network.messenger import ANSWER_S, Messenger
 from ray_gossip.swarm.network.poller import Connection
+from ray_gossip.swarm.protocol.catching_up import find_holders
 from ray_gossip.swarm.protocol.consensus_control import parameter_summary
-from ray_gossip.swarm.protocol.final_average import OUTCOMES_WITH_MEAN, Step
+from ray_gossip.swarm.protocol.final_average import OUTCOMES_WITH_MEAN, Step, WantedReference
 from ray_gossip.swarm.protocol.group_formation import FIRST_REPEAT_S, NOBODY, Group
-from ray_gossip.swarm.protocol.members import BUILT_GENERATION, ModelAge
-from ray_gossip.swarm.protocol.messages import Header, RoundPlan, header_to_wire
+from ray_gossip.swarm.protocol.members import BUILT_GENERATION, NO_VERSION, ModelAge, ReferenceVersion
+from ray_gossip.swarm.protocol.messages import (
+    NO_REFERENCE,
+    AnswerInfo,
+    AnswersRequest,
+    Header,
+    RoundPlan,
+    header_to_wire,
+)
 from ray_gossip.swarm.protocol.peer import PeerProtocol
 from ray_gossip.swarm.protocol.rounds import Round, RoundAborted
+from ray_gossip.system.log import suppress_and_log
+
+logger = logging.getLogger(__name__)
 
 _SMALL_STATE = 2**21  # elements; up to this size, the data thread does the arithmetic itself, in milliseconds
 _MAX_COMPARISONS = 8  # that wait for the trainer; older ones would hardly count
@@ -64,7 +79,8 @@ class RoundRunner:
         protocol: PeerProtocol,
         messenger: Messenger,
         connections: ConnectionPool,
-        absence: AbsenceDetector,
+        donor: Donor,
+        catch_up: CatchUpRunner,
         matchmaking: Matchmaking,
     ) -> None:
         self._gossip = gossip
@@ -78,13 +94,16 @@ class RoundRunner:
         self._messenger = messenger
         self._connections = connections
         self._poller = poller = connections.poller
-        self._absence = absence
+        self._donor = donor
+        self._answers = donor.answers  # the lock guards it
+        self._catch_up = catch_up
+        self._downloader = catch_up.downloader
         self._matchmaking = matchmaking  # for `gossip.schedule=hivemind`
         self._loop = asyncio.get_running_loop()
         self._slicer = MessageSlicer(gossip, layout, poller.own, memory.answer)
         self._deadline = AdaptiveTimeout(gossip.allreduce_s)
         self._meter = ChangeMeter(layout)
-        self.listener = Listener(gossip, layout, len(memory.missed_answers))  # the lock guards it
+        self.listener = catch_up.listener  # the lock guards it
         self._samples = SampleExchange(
             num_tensors=len(layout.tensors.sizes),
             num_parameters=layout.num_parameters,
@@ -133,9 +152,8 @@ class RoundRunner:
             wait_s=request.wait_s,
             interval_s=request.interval_s,
             plan=plan,
-            behind_from=request.behind_from,
             awaits_groupmates=lambda: bool(self._signals.awaits_groupmates),
-            excuse=lambda number: self._reason_to_skip_round(number, is_finite=math.isfinite(norm)),
+            excuse=lambda: self._reason_to_skip_round(is_finite=math.isfinite(norm)),
         )
         result = RoundResult(round=round.number, outcome="averaged", group=(membership.own.peer_index,))
         if plan.is_sampled:  # the sketch is NaN if the norm is
@@ -148,16 +166,16 @@ class RoundRunner:
 
         try:
             agreed = self._run_stages(round, request.weight, result)
-            result.round, result.is_behind = round.number, round.number >= round.behind_from
+            result.round = round.number
             self._describe_mean(plan, agreed, result)
-            self._absence.reset(round.number, membership)
         except RoundAborted as ended:
             result.outcome, result.causes = ended.outcome, (*ended.causes, *result.causes)
 
         result.round, result.is_early, result.num_axes = round.number, round.is_early, round.num_axes
         with self._lock:
             self._end_round()
-            self.listener.record_own_round(request.listening_ids, result)
+            self.listener.record_own_round(request.reference_ids, result)
+            self._catch_up_if_behind(round)
             result.interval_multiplier = 1 if control is None else control.end_round()
             result.is_isolated, result.is_diverged = membership.is_isolated, not math.isfinite(norm)
         if control is not None:  # it may have changed this peer's record
@@ -186,7 +204,7 @@ class RoundRunner:
             answer, averaged_with = self._memory.answer[: self._layout.message_bytes(agreed)], result.group
             sent = self._compute(self._spare[: len(answer)].copy_, answer)
             with self._lock:
-                round.plan = agreed
+                round.plan = agreed._replace(max_lag=round.plan.max_lag)
                 self._protocol.rounds.begin_next_stage()
             try:
                 agreed = self._run_stage(round, sent, 1.0, result)
@@ -209,15 +227,18 @@ class RoundRunner:
         group_size = len(round.stages[0]) if round.stages else self._gossip.group_size
         sample = self._samples.take_for_round(round.number, group_size=group_size)
         try:
-            proposed_id, proposed_to = self._propose_standing_group(round, sent, weight, sample)
-            group = self._wait_for_group(round)
+            proposed_id, proposed_to = self._propose_standing_group(round, sent, weight, update_sample=sample)
+            formed = self._wait_for_group(round)
         finally:
             result.matchmaking_s += (formed_at := time.monotonic()) - started
 
-        if self._gossip.robust != "none" and len(group.members) < MIN_ROBUST_GROUP:
-            raise RoundAborted("alone", Cause(Code.TOO_FEW, str(len(group.members))), *rounds.absent)
+        if self._gossip.robust != "none" and len(formed.members) < MIN_ROBUST_GROUP:
+            raise RoundAborted("alone", Cause(Code.TOO_FEW, str(len(formed.members))), *rounds.absent)
+
+        group = weigh_by_age(find_holders(formed))
         agreed, fits = agree_on_plan(group, self._layout.num_stripes)
         result.plan = agreed
+        result.causes += rounds.leave_out_other_references(formed, group)
         if not fits or self._layout.message_bytes(agreed) > len(self._slicer.answer):
             raise RoundAborted("alone", Cause(Code.NEW_REFERENCE))
         if agreed.is_listening:  # nobody has sent anything, so the reference stays
@@ -242,8 +263,24 @@ class RoundRunner:
         finally:
             self._add_allreduce_time(result, formed_at, early_from=started if proposed_to and slices.early else None)
         rounds.keep_group()
-        self._slicer.finish(slices, agreed, num_axes=round.num_axes or 0)
+        self._slicer.finish(agreed, num_axes=round.num_axes or 0)
+        result.is_behind |= self._poller.own in slices.behind
+        if agreed.is_lasting and round.num_axes:
+            self._record_mean(round, group, AnswerInfo(round.plan.reference_id, round.number, agreed, result.group))
         return agreed
+
+    def _record_mean(self, round: Round, group: Group, answer: AnswerInfo) -> None:
+        axis, members = axis_of_round(self._gossip, round.number, round.num_axes or 0), group.members
+        self._catch_up.rules.record_mean(axis, members)
+        if round.plan.is_listening:  # its trainer may give the reference from before this round to another peer
+            members = tuple(each for each in members if each != self._poller.own)
+        if answer.reference_id != NO_REFERENCE:
+            self._log_answer(axis, answer, members)
+
+    def _log_answer(self, axis: int, answer: AnswerInfo, members: Sequence[str]) -> None:
+        content = self._compute(self._slicer.answer[: self._layout.message_bytes(answer.plan)].clone)
+        with self._lock:
+            self._answers.add(axis, answer, content, members=members)
 
     def _add_allreduce_time(self, result: RoundResult, formed_at: float, *, early_from: float | None) -> None:
         took_s = time.monotonic() - formed_at
@@ -255,7 +292,7 @@ class RoundRunner:
     # ---- the group ------------------------------------------------------------------------------------------------
 
     def _propose_standing_group(
-        self, round: Round, sent: Tensor, weight: float, sample: bytes
+        self, round: Round, sent: Tensor, weight: float, *, update_sample: bytes = b"", step_state: bytes = b""
     ) -> tuple[bytes, dict[str, Connection]]:
         """Sends this peer's header if its group stands. Returns the group's id, and the connections that it took."""
         with self._lock:
@@ -263,7 +300,7 @@ class RoundRunner:
         if found is None:
             return b"", {}
         (header, group), taken = found, {}
-        wire = header_to_wire(header._replace(update_sample=sample))
+        wire = header_to_wire(header._replace(update_sample=update_sample, step_state=step_state))
         parts = self._slicer.early_parts(sent, round.plan, group.members, round=round.number)
         for member in group.members:
             if (connection := self._poller.connections.get(member)) is not None:
@@ -309,6 +346,11 @@ class RoundRunner:
             self._poller.wake()
 
     def _begin_round(self, round: Round, answer: Tensor) -> None:
+        if round.plan.is_lasting:
+            previous_id = self._answers.previous_id(round.plan.reference_id)
+            round.plan = round.plan._replace(
+                previous_id=previous_id, asks_to_rebuild=self._catch_up.rules.asks_to_rebuild
+            )
         self._slicer.answer = answer
         self._poller.is_expecting = True
         self._protocol.rounds.begin(round)
@@ -318,10 +360,8 @@ class RoundRunner:
         self._signals.is_in_allreduce = False
         self._poller.stop_expecting()
 
-    def _reason_to_skip_round(self, round: int, *, is_finite: bool) -> Cause | None:
+    def _reason_to_skip_round(self, *, is_finite: bool) -> Cause | None:
         """Returns why this peer cannot take part in a round, if it cannot."""
-        if self._absence.is_stale(round, self._membership, step_s=self._signals.usual_step_s):
-            return Cause(Code.WAS_AWAY)
         if self._membership.own.generation == BUILT_GENERATION and self._membership.view.has_loaded_weights:
             return Cause(Code.NOT_LOADED)
         return None if is_finite else Cause(Code.NOT_FINITE)
@@ -345,9 +385,8 @@ class RoundRunner:
         allreduce = AllReduce(
             self._poller, slices, header, connections, proposed_to=proposed_to, equal_weights=equal_weights
         )
-        sent_bytes = 2 * slices.num_bytes * (1 - 1 / len(slices.chunks))
-        longest_s = gossip.exact_timeout_s(sent_bytes) if is_exact else gossip.allreduce_timeout_s(sent_bytes)
-        allreduce.run(self._deadline if agreed else AdaptiveTimeout(gossip.allreduce_s), longest_s=longest_s)
+        timeout = self._deadline if agreed else AdaptiveTimeout(gossip.allreduce_s)
+        allreduce.run(timeout, on_stall=lambda stalled_s: self._on_stall(stalled_s, slices))
         self._bytes_sent += allreduce.bytes_sent
         if allreduce.is_complete:
             return self._accept_mean(allreduce, slices, header)
@@ -360,6 +399,11 @@ class RoundRunner:
             self._deadline.reset()
             raise RoundAborted("failed", Cause(Code.TOOK_LONGER, f"{time.monotonic() - started:.1f}"), *causes)
         raise RoundAborted("partial" if share > 0 else "failed", Cause(Code.INCOMPLETE, f"{share:.0%}"), *causes)
+
+    def _on_stall(self, stalled_s: float, slices: Slices) -> None:
+        with self._lock:
+            self._protocol.rounds.on_stall(stalled_s, slices.chunks)
+        self._messenger.advance_soon()
 
     def _accept_mean(self, allreduce: AllReduce, slices: Slices, header: Header) -> Causes:
         """Returns the outliers of a complete all-reduce. Raises RoundAborted if its mean is not finite."""
@@ -401,13 +445,38 @@ class RoundRunner:
     def _name_members(self, causes: Mapping[str, Cause]) -> Causes:
         return attach_peer_indices_to_causes(causes, self._peer_indices(causes))
 
-    # ---- listening ------------------------------------------------------------------------------------------------
+    # ---- listening and catching up --------------------------------------------------------------------------------
 
-    def take_missed_rounds(self) -> list[MissedRound]:
-        """See `Listener.take_missed`."""
-        self._signals.has_listened = False
+    async def take_missed_rounds(self, *, is_ready: bool = True) -> list[MissedRound]:
+        """See `Commands.take_missed_rounds`."""
+        async with self._catch_up.storing:
+            if is_ready and self._catch_up.is_active and self._catch_up.is_current:
+                await self._catch_up.stop()
+            return await self.call(self._take_missed_rounds)
+
+    async def follow_download(self, reference_id: int, donors: Sequence[str]) -> None:
+        """See `Commands.follow_download`."""
+        await self._drop_missed_rounds()
+        self._signals.has_listened = True
+        self._catch_up.start(self._catch_up.rules.after_download(0, reference_id, donors))
+
+    async def _drop_missed_rounds(self) -> None:
+        async with self._catch_up.storing:
+            await self.call(self.listener.stop)  # or a listener's round could begin to catch up again
+            await self._catch_up.stop()
+            await self.call(self._take_missed_rounds)
+
+    def _take_missed_rounds(self) -> list[MissedRound]:
+        self._signals.has_listened = self._catch_up.is_active
         with self._lock:
             return self.listener.take_missed()
+
+    def _catch_up_if_behind(self, round: Round) -> None:
+        """Begins to catch up if a round has left this peer out. If the grid has just changed, the next one decides."""
+        if round.holders and len(reference_ids := self.listener.stop()) == round.num_axes and reference_ids:
+            axis = axis_of_round(self._gossip, round.number, len(reference_ids))
+            self._signals.has_listened = True
+            self._catch_up.start(self._catch_up.rules.after_round(round.number, axis, round.holders, reference_ids))
 
     def _choose_round_to_listen(self) -> Round | float:
         signals, own = self._signals, self._membership.own
@@ -435,31 +504,52 @@ class RoundRunner:
         with self._lock:
             self._end_round()
             self.listener.record_missed_round(result)
+            self._catch_up_if_behind(round)
 
     # ---- the final average ----------------------------------------------------------------------------------------
 
-    async def run_final_average(self, *, local_step: int, wait_s: float, age: ModelAge) -> FinalResult:
-        """Averages the snapshot with all members. If the result `has_mean`, shared memory holds the mean."""
+    async def run_final_average(
+        self, *, local_step: int, wait_s: float, age: ModelAge, reference: ReferenceVersion
+    ) -> FinalResult:
+        """Averages the snapshot with all members. If the result `has_mean`, shared memory holds the mean.
+
+        Args:
+            reference: describes the values that are in the place of the mean.
+        """
         if self._membership.is_replaced:
             raise _replaced_error()
-        snapshot = self._memory.snapshot
-        is_finite = await asyncio.to_thread(has_finite_values, snapshot[:, None].view(torch.uint8).numpy())
+
+        snapshot, robust = self._memory.snapshot, self._gossip.robust
+        values = FinalValues(self._layout, snapshot, self._memory.mean, robust=robust, spare=lambda: self._spare)
+        is_finite, digest = await asyncio.gather(asyncio.to_thread(values.is_finite), asyncio.to_thread(values.digest))
+        if reference != NO_VERSION and await asyncio.to_thread(values.is_pruned):
+            reference = NO_VERSION
+        await self._drop_missed_rounds()
         await self.call(self._expect_final_steps)
+
         with self._lock:
             self._membership.record_progress(local_step=local_step)
             transfer_s = self._gossip.allreduce_timeout_s(2 * snapshot.nbytes)
-            final = self._protocol.begin_final_average(wait_s=wait_s, transfer_s=transfer_s, age=age)
+            final = self._protocol.begin_final_average(
+                wait_s=wait_s, transfer_s=transfer_s, age=age, digest=digest, reference=reference
+            )
             if not is_finite:
                 final.give_up(Cause(Code.NOT_SENT), Cause(Code.NOT_FINITE))
+
         outliers: list[Cause] = []
-        while isinstance(step := await self._messenger.wait_for(lambda: final.result or final.step), Step):
-            found, failures = await self.call(self._run_final_step, step)
-            outliers += found
-            with self._lock:
-                final.end_step(failures)
+        while final.result is None:
+            task = await self._messenger.wait_for(lambda: final.result or final.step or final.wanted)
+            if isinstance(task, Step):
+                found, failures = await self.call(self._run_final_step, values, task)
+                outliers += found
+                with self._lock:
+                    final.end_step(failures)
+            elif isinstance(task, WantedReference):
+                reference = await self._update_final_reference(values, reference, task)
+                with self._lock:
+                    final.set_reference(reference)
         await self.call(self._poller.stop_expecting)
         await self._messenger.flush(within_s=ANSWER_S / 2)  # the others wait for the news of this peer's departure
-        assert final.result is not None
         outcome, causes, had_others = final.result
         has_mean = outcome in OUTCOMES_WITH_MEAN
         # Running statistics are left out because their scale is arbitrary, and momentum because it stays noisy.
@@ -476,23 +566,34 @@ class RoundRunner:
         )
 
     def _expect_final_steps(self) -> None:
-        self.take_missed_rounds()  # it listens no more
         self._poller.is_expecting = True
 
-    def _run_final_step(self, step: Step) -> tuple[Causes, Causes]:
+    async def _update_final_reference(
+        self, values: FinalValues, own: ReferenceVersion, wanted: WantedReference
+    ) -> ReferenceVersion:
+        """Replays the answers since this peer's last round. Returns the reference that it has then."""
+        request = AnswersRequest(0, own.id, last_id=wanted.version.id)
+        answers = await self._downloader.list_answers(wanted.holders, request)
+        if answers and answers[-1].plan.reference_id == wanted.version.id:
+            with suppress_and_log(logger, "download the last means", *TRANSFER_ERRORS):  # then all send whole weights
+                async for answer, content in self._downloader.fetch_answers(wanted.holders, 0, answers):
+                    await asyncio.to_thread(values.move_reference, answer.plan, content)
+                return wanted.version
+        return NO_VERSION
+
+    def _run_final_step(self, values: FinalValues, step: Step) -> tuple[Causes, Causes]:
         """Runs one all-reduce, and keeps its mean in shared memory. Returns the outliers, and why it has failed."""
-        own, values, out = self._membership.own, self._memory.snapshot, self._memory.mean
-        if holds_mean := own.mean is not None and own.mean.level > 0:  # a step that fails must not change that
-            values, out = out, self._spare.view(torch.float32)[: len(out)]
-        is_robust = len(step.members) >= MIN_ROBUST_GROUP and len({*step.weights}) == 1  # it takes no weights
-        robust = self._gossip.robust if is_robust else "none"
-        slices = Slices.of_floats(values, step.group.members, own.peer_id, out=out, robust=robust)
+        with self._lock:
+            self._answers.clear()  # the step needs their memory
+        slices = self._compute(values.begin_step, step, self._poller.own)
+        self._signals.is_in_allreduce = True
         try:
-            outliers = self._allreduce(slices, Header(step.group.id, step.weight_of(own.peer_id)), {}, None)
+            outliers = self._allreduce(slices, Header(step.group.id, step.weight_of(self._poller.own)), {}, None)
         except RoundAborted as failed:
             return (), failed.causes
-        if holds_mean:
-            self._compute(values.copy_, out)
+        finally:
+            self._signals.is_in_allreduce = False
+        self._compute(values.complete_step, step)
         return outliers, ()
 
     # ---- threads --------------------------------------------------------------------------------------------------

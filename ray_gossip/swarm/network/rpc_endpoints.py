@@ -2,20 +2,18 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
-from concurrent.futures import Future
 from dataclasses import dataclass
 from typing import AsyncIterator  # noqa: UP035 - hivemind recognises a streaming RPC only by this one
 
 from hivemind.averaging.matchmaking import Matchmaking
 from hivemind.p2p import P2PContext, ServicerBase
-from hivemind.proto.averaging_pb2 import NO_CODE, DownloadData, DownloadRequest, JoinRequest, MessageFromLeader
+from hivemind.proto.averaging_pb2 import NO_CODE, DownloadData, JoinRequest, MessageFromLeader
 
 from ray_gossip.swarm.link.external_records import ExternalRecordBuffer, unpack_record_batch
-from ray_gossip.swarm.link.ipc import StateTransfer
 from ray_gossip.swarm.network.connections import ConnectionPool
+from ray_gossip.swarm.network.donor import Donor
 from ray_gossip.swarm.network.messenger import Messenger
-from ray_gossip.swarm.network.state_transfer import stream_model
+from ray_gossip.swarm.protocol.messages import AnswersRequest, OfferRequest, PartRequest, from_wire
 
 
 @dataclass(kw_only=True, eq=False)
@@ -26,10 +24,7 @@ class GossipAverager(ServicerBase):
     connections: ConnectionPool
     matchmaking: Matchmaking
     external: ExternalRecordBuffer | None  # None if the swarm has no driver
-    layout: str  # a digest of the tensors that this peer averages
-    request_model: Callable[[], Future[StateTransfer]]  # asks the training process for this peer's model
-    stream_mean: Callable[[JoinRequest], AsyncIterator[DownloadData]] | None = None  # if rounds carry gradients
-    shares_state: bool = False  # not before this peer holds the swarm's model
+    donor: Donor
 
     async def rpc_packet(self, request: JoinRequest, context: P2PContext) -> MessageFromLeader:
         """Passes a packet on to the protocol."""
@@ -45,22 +40,33 @@ class GossipAverager(ServicerBase):
         async for message in self.matchmaking.rpc_join_group(request, context):
             yield message
 
-    async def rpc_download_state(self, request: DownloadRequest, context: P2PContext) -> AsyncIterator[DownloadData]:
-        """Streams this peer's model to a joining peer."""
-        if self.shares_state:
-            async for message in stream_model(self.request_model(), layout=self.layout):
-                yield await self._pass_emulated_link(message)
+    async def rpc_download_state(self, request: JoinRequest, context: P2PContext) -> AsyncIterator[DownloadData]:
+        """Offers this peer's model."""
+        wanted = from_wire(OfferRequest, request.gather) if request.gather else OfferRequest()
+        async for message in self.donor.offer(context.remote_id.to_base58(), wanted):
+            yield await self._pass_emulated_link(message)
 
-    async def rpc_download_mean(self, request: JoinRequest, context: P2PContext) -> AsyncIterator[DownloadData]:
-        """Streams the latest mean of gradients to a member that lacks it."""
-        if self.stream_mean is not None:
-            async for message in self.stream_mean(request):
-                yield await self._pass_emulated_link(message)
+    async def rpc_list_answers(self, request: JoinRequest, context: P2PContext) -> AsyncIterator[DownloadData]:
+        """Describes the answers that a peer has missed."""
+        wanted = from_wire(AnswersRequest, request.gather)
+        async for message in self.donor.list_answers(context.remote_id.to_base58(), wanted):
+            yield await self._pass_emulated_link(message)
 
-    async def _pass_emulated_link(self, message: DownloadData) -> DownloadData:
+    async def rpc_download_part(self, request: JoinRequest, context: P2PContext) -> AsyncIterator[DownloadData]:
+        """Streams a part of the offered model, or of those answers."""
+        wanted = from_wire(PartRequest, request.gather)
+        async for message in self.donor.send_part(context.remote_id.to_base58(), wanted):
+            yield await self._pass_emulated_link(message)
+
+    async def rpc_release_state(self, request: JoinRequest, context: P2PContext) -> MessageFromLeader:
+        """Frees the offered model."""
+        self.donor.release(context.remote_id.to_base58())
+        return MessageFromLeader(code=NO_CODE)
+
+    async def _pass_emulated_link(self, message: bytes) -> DownloadData:
         if self.connections.emulated_link is not None:
-            await self.connections.emulated_link.send(message.ByteSize())
-        return message
+            await self.connections.emulated_link.send(len(message))
+        return DownloadData(metadata=message)
 
     async def rpc_tell(self, request: JoinRequest, context: P2PContext) -> MessageFromLeader:
         """Accepts records of an external peer for the driver."""

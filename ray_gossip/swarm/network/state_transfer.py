@@ -1,230 +1,267 @@
-"""Transfers a model to a joining peer, in chunks with a checksum.
+"""Downloads a model: its parameters from all donors that hold the same, and the rest from one of them.
 
-The order is: the averaged state, the averaging state, the optimizer's state, and last the non-averaged tensors, which
-the receiver skips if it has the same.
-
-hivemind serializes everything before it sends the first byte, and allows 2.5 s for that. Here the first message goes
-out at once, and the receiver waits as long as chunks keep arriving, however large the model is.
+Each section has a digest. A section that this peer has is not sent, and one that a lost donor has begun is continued by
+the next.
 """
 
 from __future__ import annotations
 
 import asyncio
-import contextlib
-import hashlib
 import logging
 import math
-from collections.abc import AsyncIterator, Callable, Iterator, Mapping, Sequence
-from concurrent.futures import Future
-from time import monotonic
-from typing import Any
+import random
+import time
+from collections.abc import Mapping, Sequence
+from dataclasses import replace
 
 import torch
-from hivemind.p2p import P2PHandlerError
-from hivemind.proto import averaging_pb2, runtime_pb2
+from hivemind.proto.averaging_pb2 import JoinRequest
 from torch import Tensor
 
 from ray_gossip.errors import SwarmError
-from ray_gossip.state.tensors.tensor_memory import tensor_to_bytes
 from ray_gossip.swarm.link.ipc import StateTransfer
-from ray_gossip.swarm.network.messenger import GONE
-from ray_gossip.swarm.protocol.messages import MalformedMessageError, TensorInfo, TransferHeader, from_wire, to_wire
+from ray_gossip.swarm.network.downloader import (
+    MAX_DONORS,
+    TRANSFER_ERRORS,
+    BadTransferError,
+    Download,
+    Downloader,
+    describe_download_error,
+)
+from ray_gossip.swarm.network.sections import Section, split_into_sections
+from ray_gossip.swarm.protocol.messages import (
+    NO_REFERENCE,
+    AnswersRequest,
+    OfferRequest,
+    SectionName,
+    TensorInfo,
+    TransferHeader,
+)
 from ray_gossip.system import usage
+from ray_gossip.system.log import suppress_and_log
 
 logger = logging.getLogger(__name__)
 
-_CHUNK_BYTES = 2**19
-_DIGEST_BYTES = 16
-_KEEP_ALIVE = b"copies"  # keep-alive message while the donor copies its model
 _CURRENT_ATTEMPTS = 3  # donors to ask for a current model before an old one is accepted
-_PROGRESS_S = 30.0  # timeout between two chunks
-_MAX_COPY_S = 600.0  # timeout for the donor's copy
-_MIN_BYTES_PER_S = 20_000.0  # bytes per second; a slower donor is dropped
+_MAX_COPY_S = 600.0  # for a donor's copy
+_GROUPMATES_S = 2.0  # for the offers of further donors, beyond twice the time of the first
+_RELEASE_S = 1.0
 _QUANTIZED = ("quint8", "qint8", "qint32", "quint4x2", "quint2x4")  # not plain numbers
 
 
-class BadTransferError(Exception):
-    """A donor's model is corrupt or unusable. Another peer may have a better one."""
-
-
-async def stream_model(model: Future[StateTransfer], *, layout: str) -> AsyncIterator[averaging_pb2.DownloadData]:
-    """Yields the messages of a donor.
-
-    While the training process finishes its step and copies the model, it yields keep-alive messages. It yields none
-    until the future is running, because the training process may be stopped.
-    """
-    copied = asyncio.wrap_future(model)
-    while not (await asyncio.wait({copied}, timeout=_PROGRESS_S / 6))[0]:
-        if model.running():
-            yield averaging_pb2.DownloadData(metadata=_KEEP_ALIVE)
-    state_transfer = copied.result()
-    head = TransferHeader(
-        state_transfer.local_step,
-        state_transfer.is_current,
-        layout,
-        state_transfer.state.numel(),
-        None if state_transfer.unaveraged_tensors is None else _describe_tensors(state_transfer.unaveraged_tensors),
-        _describe_tensors(state_transfer.optimizer_state),
-        state_transfer.unaveraged_digest,
-        state_transfer.averaging_state.numel(),
-        state_transfer.generation,
-    )
-    yield averaging_pb2.DownloadData(metadata=to_wire(head))
-    loop = asyncio.get_running_loop()
-    digest = hashlib.blake2b(digest_size=_DIGEST_BYTES)
-    for tensors in (
-        [state_transfer.state, state_transfer.averaging_state, *state_transfer.optimizer_state.values()],
-        [*(state_transfer.unaveraged_tensors or {}).values()],
-    ):
-        for chunk in _split_into_chunks(tensors):
-            payload = await loop.run_in_executor(None, tensor_to_bytes, chunk)
-            digest.update(payload)
-            yield averaging_pb2.DownloadData(tensor_part=runtime_pb2.Tensor(buffer=payload))
-        yield averaging_pb2.DownloadData(metadata=digest.digest())
-
-
-async def download_model(
-    asked: Sequence[str], *, stub: Callable[[str], Any], size: int, layout: str, unaveraged_digest: str = ""
-) -> StateTransfer | str:
-    """Returns the model of one of these peers, preferably a current one, or the reason why none sent any.
+class ModelDownload:
+    """One download.
 
     Args:
-        unaveraged_digest: of this peer's non-averaged tensors, which are skipped if the donor's are the same.
+        own_state: this peer's, float32 [size]. Its parameters are not downloaded if the donor has the same.
+        unaveraged_digest: the same for the tensors that are not averaged.
 
-    Raises:
-        SwarmError: all of the peers average different tensors.
+    Attributes:
+        donors: the peers that have offered their model.
     """
-    why = "no other peer was found"
-    others = dict[str, SwarmError]()
-    tries = [(peer_id, False) for peer_id in asked[:_CURRENT_ATTEMPTS]] if len(asked) > 1 else []
-    for peer_id, accepts_stale in [*tries, *((peer_id, True) for peer_id in asked)]:
+
+    def __init__(
+        self,
+        downloader: Downloader,
+        request: OfferRequest,
+        *,
+        own_id: str,
+        own_state: Tensor,
+        layout_digest: str,
+        unaveraged_digest: str = "",
+    ) -> None:
+        self._downloader = downloader
+        self._request = request
+        self._own_id = own_id
+        self._own_state = own_state
+        self._layout_digest = layout_digest
+        self._unaveraged_digest = unaveraged_digest
+        self._num_parameters = downloader.layout.num_parameters
+        self.donors: list[str] = []
+        self._has_seen_corruption = False  # a checksum does not show which of several donors is at fault
+
+        # What has arrived so far, and the headers that describe it:
+        self._model = StateTransfer(local_step=0, state=torch.empty_like(own_state), layout=layout_digest)
+        self._downloads: dict[SectionName, Download] = {}
+        self._headers: dict[SectionName, TransferHeader] = {}
+
+    @property
+    def num_bytes(self) -> int:
+        """That it holds so far."""
+        return sum(each.section.num_bytes - sum(map(len, each.missing)) for each in self._downloads.values())
+
+    async def run(self, asked: Sequence[str]) -> StateTransfer | str:
+        """Returns the model of one of these peers, preferably a current one, or the reason why none sent any.
+
+        Raises:
+            SwarmError: all of the peers average different tensors.
+        """
         try:
-            stream = await stub(peer_id).rpc_download_state(averaging_pb2.DownloadRequest())
-            async with contextlib.aclosing(stream):
-                state_transfer = await receive_model(
-                    stream, size=size, layout=layout, unaveraged_digest=unaveraged_digest, accepts_stale=accepts_stale
-                )
-        except SwarmError as error:
-            why, others[peer_id] = str(error), error
-            continue
-        except (*GONE, asyncio.TimeoutError, EOFError, BadTransferError) as error:
-            why = _describe_download_error(error)
-            logger.info("could not download the model of %s: %r", peer_id, error)
-            continue
-        if state_transfer is not None:
-            return state_transfer
-        why = "it does not share its model yet"
-    if others and others.keys() == {*asked}:
-        raise next(iter(others.values()))
-    return why
+            model = await self._try_donors(asked)
+            if isinstance(model, str) and self._has_seen_corruption:
+                model = await self._try_donors(asked)
+            return model
+        finally:
+            await asyncio.gather(*map(self._release, {*self.donors}))
 
+    async def _try_donors(self, asked: Sequence[str]) -> StateTransfer | str:
+        why = "no other peer was found"
+        others = dict[str, SwarmError]()
+        tries = [(peer_id, False) for peer_id in asked[:_CURRENT_ATTEMPTS]] if len(asked) > 1 else []
+        for peer_id, accepts_stale in [*tries, *((peer_id, True) for peer_id in asked)]:
+            try:
+                return await self._download_from(peer_id, accepts_stale=accepts_stale)
+            except SwarmError as error:
+                why, others[peer_id] = str(error), error
+            except TRANSFER_ERRORS as error:
+                why = describe_download_error(error)
+                logger.info("could not download the model of %s: %r", peer_id, error)
 
-def _describe_download_error(error: BaseException) -> str:
-    text = str(error) or type(error).__name__
-    if isinstance(error, P2PHandlerError):
-        return text.partition(": ")[2] or text  # drops the prefix that names the callee
-    return "could not be reached" if isinstance(error, GONE) else text
+        if others and others.keys() == {*asked}:
+            raise next(iter(others.values()))
+        return why
 
+    async def _download_from(self, donor: str, *, accepts_stale: bool) -> StateTransfer:
+        began_at = time.monotonic()
+        header = await self._ask_for_offer(donor, self._request)
+        if not (header.is_current or accepts_stale):
+            raise BadTransferError(f"its training has stalled at local step {header.local_step}")
+        within_s = _GROUPMATES_S + 2 * (time.monotonic() - began_at)
 
-async def receive_model(
-    messages: AsyncIterator[averaging_pb2.DownloadData],
-    *,
-    size: int,
-    layout: str,
-    unaveraged_digest: str = "",
-    accepts_stale: bool = False,
-) -> StateTransfer | None:
-    """Reads a model from a donor's messages. Returns None if the donor shares none.
+        # If this donor fails, the others still complete the parameters.
+        own_sections = self._prepare_own_sections(header) if self._request.is_whole else []
+        fetching = [self._fetch(name, [donor]) for name in own_sections]
+        fetching.append(self._fetch_parameters(donor, header, within_s))
+        for outcome in await asyncio.gather(*fetching, return_exceptions=True):
+            if isinstance(outcome, BaseException):
+                raise outcome
 
-    Args:
-        accepts_stale: accept the last snapshot of a stalled donor.
-
-    Raises:
-        SwarmError: the donor averages different tensors.
-        BadTransferError: the model is old, is corrupt, or cannot be held.
-        EOFError: the stream ended early.
-        asyncio.TimeoutError: the donor is silent or too slow.
-    """
-    try:
-        head = await _skip_keep_alives(messages)
-    except StopAsyncIteration:
-        return None
-    try:
-        offered = from_wire(TransferHeader, head.metadata)
-    except MalformedMessageError as error:
-        raise BadTransferError(f"the header of its model is invalid: {error}") from None
-    if (offered.num_elements, offered.layout) != (size, layout):
-        theirs = offered.num_elements
-        other = f"{theirs:,} elements, this peer has {size:,}" if theirs != size else "other tensors"
-        raise SwarmError(
-            f"the swarm averages {other}: use the same model, with the same parts frozen and the same extra_tensors"
+        described = self._headers["parameters"]
+        return replace(
+            self._model,
+            local_step=header.local_step,
+            is_current=header.is_current,
+            generation=described.generation,
+            origin=described.origin,
         )
-    if not (offered.is_current or accepts_stale):
-        raise BadTransferError(f"its training has stalled at local step {offered.local_step}")
-    is_known = bool(unaveraged_digest) and offered.unaveraged_digest == unaveraged_digest
-    coming = () if is_known else offered.unaveraged_tensors
-    if coming is None:
-        raise BadTransferError(
-            "its machine has no memory left for a copy of its frozen tensors, which differ from this peer's"
-        )
-    _check_dtypes_and_free_memory(
-        [*offered.optimizer_state, *coming], more_bytes=4 * (size + offered.averaging_state_size)
-    )
-    state = torch.empty(size, dtype=torch.float32)
-    averaging_state = torch.empty(offered.averaging_state_size, dtype=torch.float32)
-    optimizer_state = _allocate_tensors(offered.optimizer_state)
-    unaveraged = _allocate_tensors(coming)
-    digest = hashlib.blake2b(digest_size=_DIGEST_BYTES)
-    began = monotonic()
-    num_bytes = 0
-    sections = [[state, averaging_state, *optimizer_state.values()]]  # a checksum follows each
-    if not is_known:
-        sections.append([*unaveraged.values()])
-    for tensors in sections:
-        for chunk in _split_into_chunks(tensors):
-            payload = bytearray((await _wait_for_next_message(messages)).tensor_part.buffer)
-            if len(payload) != chunk.nbytes:
-                raise BadTransferError(f"a part of its model has {len(payload)} bytes, not {chunk.nbytes}")
-            num_bytes += len(payload)
-            if monotonic() - began > _PROGRESS_S + num_bytes / _MIN_BYTES_PER_S:
-                raise asyncio.TimeoutError("its model arrives too slowly")
-            digest.update(payload)
-            chunk.copy_(torch.frombuffer(payload, dtype=chunk.dtype))
-        if (await _wait_for_next_message(messages)).metadata != digest.digest():
+
+    async def _ask_for_offer(self, donor: str, request: OfferRequest) -> TransferHeader:
+        header = await self._downloader.ask(donor, "rpc_download_state", request, TransferHeader, within_s=_MAX_COPY_S)
+        self.donors.append(donor)
+
+        size, theirs = len(self._own_state), header.num_elements
+        if (theirs, header.layout) != (size, self._layout_digest):
+            other = f"{theirs:,} elements, this peer has {size:,}" if theirs != size else "other tensors"
+            raise SwarmError(
+                f"the swarm averages {other}: use the same model, with the same parts frozen and the same extra_tensors"
+            )
+        return header
+
+    async def _release(self, donor: str) -> None:
+        with suppress_and_log(logger, f"release the model of {donor}", *TRANSFER_ERRORS):  # it expires by itself
+            await self._downloader.stub(donor).rpc_release_state(JoinRequest(), timeout=_RELEASE_S)
+
+    # ---- the sections ---------------------------------------------------------------------------------------------
+
+    def _prepare_own_sections(self, header: TransferHeader) -> list[SectionName]:
+        """Allocates the sections that only this donor sends, and returns their names."""
+        is_known = bool(self._unaveraged_digest) and header.unaveraged_digest == self._unaveraged_digest
+        unaveraged = () if is_known else header.unaveraged_tensors
+        if unaveraged is None:
+            raise BadTransferError(
+                "its machine has no memory left for a copy of its frozen tensors, which differ from this peer's"
+            )
+        coming = [*header.optimizer_state, *header.averaging_state, *unaveraged]
+        _check_dtypes_and_free_memory(coming, more_bytes=self._own_state.nbytes)
+
+        if not self._has_begun("rest", header):
+            optimizer_state, averaging_state = _allocate(header.optimizer_state), _allocate(header.averaging_state)
+            self._model = replace(self._model, optimizer_state=optimizer_state, averaging_state=averaging_state)
+            self._begin("rest", header)
+        if is_known:
+            self._model = replace(self._model, unaveraged_tensors=None)
+            self._headers.pop("unaveraged", None)
+            return ["rest"]
+        if not self._has_begun("unaveraged", header):
+            self._model = replace(self._model, unaveraged_tensors=_allocate(unaveraged))
+            self._begin("unaveraged", header)
+        return ["rest", "unaveraged"]
+
+    async def _fetch_parameters(self, donor: str, header: TransferHeader, within_s: float) -> None:
+        earlier = self._headers.get("parameters")
+        if earlier is not None and _is_reference(earlier) and not self._downloads["parameters"].missing:
+            return  # answers will bring it up to date
+        if self._request.is_whole and await self._take_own_parameters(header):
+            return
+
+        offers = {donor: header, **await self._ask_groupmates(donor, header, within_s)}
+        if _is_reference(header):  # a donor can add answers, but not take them back
+            donors = [each for each, offer in offers.items() if _is_reference(offer)]
+            header = max((offers[each] for each in donors), key=lambda offer: offer.origin.round)
+        else:
+            donors = [each for each, offer in offers.items() if _have_same("parameters", offer, header)]
+
+        if not self._has_begun("parameters", header):
+            self._begin("parameters", header)
+        self._headers["parameters"] = header
+        await self._fetch("parameters", donors)
+
+    async def _take_own_parameters(self, header: TransferHeader) -> bool:
+        """Returns whether this peer has the offered parameters already."""
+        own = self._own_state[: self._num_parameters]
+        if await asyncio.to_thread(Section([own]).digest) != header.digests.get("parameters"):
+            return False
+
+        await asyncio.to_thread(self._model.state[: len(own)].copy_, own)
+        self._begin("parameters", header)
+        self._downloads["parameters"].missing.clear()
+        return True
+
+    async def _ask_groupmates(
+        self, donor: str, header: TransferHeader, within_s: float
+    ) -> Mapping[str, TransferHeader]:
+        """Returns the offers of some groupmates of a donor, of those that come in time."""
+        if self._has_seen_corruption:
+            return {}
+        offers = {}
+
+        async def ask(peer_id: str) -> None:
+            with suppress_and_log(logger, f"get an offer from {peer_id}", SwarmError, *TRANSFER_ERRORS):
+                asking = self._ask_for_offer(peer_id, self._request._replace(is_whole=False))
+                offers[peer_id] = await asyncio.wait_for(asking, within_s)
+
+        others = [each for each in header.groupmates if each not in (donor, self._own_id)]
+        await asyncio.gather(*map(ask, random.sample(others, min(len(others), MAX_DONORS - 1))))
+        return offers
+
+    def _has_begun(self, name: SectionName, header: TransferHeader) -> bool:
+        if self._has_seen_corruption:
+            return False
+        return name in self._headers and _have_same(name, self._headers[name], header)
+
+    def _begin(self, name: SectionName, header: TransferHeader) -> None:
+        position = AnswersRequest(0, NO_REFERENCE)
+        if name == "parameters" and _is_reference(header):
+            position = AnswersRequest(self._request.axis or 0, header.origin.reference_id, header.origin.round)
+        self._downloads[name] = Download(name, split_into_sections(self._model, self._num_parameters)[name], position)
+        self._headers[name] = header
+
+    async def _fetch(self, name: SectionName, donors: Sequence[str]) -> None:
+        download = self._downloads[name]
+        await self._downloader.fill(download, donors)
+        if await asyncio.to_thread(download.section.digest) != self._headers[name].digests.get(name):
+            del self._headers[name]
+            self._has_seen_corruption = True
             raise BadTransferError("the checksum of its model does not match")
-    return StateTransfer(
-        local_step=offered.local_step,
-        state=state,
-        unaveraged_tensors=None if is_known else unaveraged,
-        optimizer_state=optimizer_state,
-        averaging_state=averaging_state,
-        layout=layout,
-        is_current=offered.is_current,
-        generation=offered.generation,
-    )
 
 
-async def _skip_keep_alives(
-    messages: AsyncIterator[averaging_pb2.DownloadData],
-) -> averaging_pb2.DownloadData:
-    began = monotonic()  # no outer `wait_for`: before Python 3.12, nested ones can lose a timeout
-    while (message := await asyncio.wait_for(anext(messages), _PROGRESS_S)).metadata == _KEEP_ALIVE:
-        if monotonic() - began > _MAX_COPY_S:
-            raise asyncio.TimeoutError("it has not copied its model in time")
-    return message
+def _is_reference(header: TransferHeader) -> bool:
+    """Returns whether the parameters are a sum of answers. With gradients, only an optimizer can apply those."""
+    return header.origin.reference_id != NO_REFERENCE and header.origin.history is None
 
 
-async def _wait_for_next_message(messages: AsyncIterator[averaging_pb2.DownloadData]) -> averaging_pb2.DownloadData:
-    try:
-        return await asyncio.wait_for(anext(messages), _PROGRESS_S)
-    except StopAsyncIteration:
-        raise EOFError("the transfer ended early") from None
-
-
-def _describe_tensors(tensors: Mapping[str, Tensor]) -> tuple[TensorInfo, ...]:
-    return tuple(
-        TensorInfo(name, str(each.dtype).removeprefix("torch."), tuple(each.shape)) for name, each in tensors.items()
-    )
+def _have_same(name: SectionName, header: TransferHeader, other: TransferHeader) -> bool:
+    return header.digests.get(name) == other.digests.get(name)
 
 
 def _check_dtypes_and_free_memory(described: Sequence[TensorInfo], *, more_bytes: int) -> None:
@@ -239,12 +276,5 @@ def _check_dtypes_and_free_memory(described: Sequence[TensorInfo], *, more_bytes
         raise BadTransferError(f"its model takes {num_bytes:,} bytes, and this machine has {room:,} left")
 
 
-def _allocate_tensors(described: Sequence[TensorInfo]) -> dict[str, Tensor]:
+def _allocate(described: Sequence[TensorInfo]) -> dict[str, Tensor]:
     return {each.name: torch.empty(each.shape, dtype=getattr(torch, each.dtype)) for each in described}
-
-
-def _split_into_chunks(tensors: Sequence[Tensor]) -> Iterator[Tensor]:
-    """Yields the chunks of these tensors, in order. Those of a contiguous tensor are views."""
-    for tensor in tensors:
-        if tensor.numel():
-            yield from tensor.reshape(-1).split(max(1, _CHUNK_BYTES // tensor.element_size()))

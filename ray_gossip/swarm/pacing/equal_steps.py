@@ -37,6 +37,7 @@ _MAX_QUESTION_INTERVAL_S = 0.5
 _NOTICE_S = 15.0  # a longer wait would look like a hang
 _REPLY_S = 2.0  # for a member to answer, or to mark itself as paused
 _LOAN_S = 0.5  # a loader gets work sooner from a peer that has some left, whether or not that one takes steps
+_SLOWDOWN = 1.25  # of the steps of a group, by its rounds and by a download from its members
 _MAX_STEP = 2**52  # whatever a groupmate claims, this peer's messages stay valid
 _HAS_GONE = {Code.UNREACHABLE, Code.HAS_LEFT, Code.IS_DONE}  # other messages report these
 
@@ -75,6 +76,7 @@ class EqualSteps:
         self._timer = timer
         self.is_enabled = False
         self.active_at_s = host.clock()
+        self.is_lagging = False  # it takes two steps for each of its groupmates'
         self.answers: dict[str, Answer] = {}
         self.overdue = set[int]()
 
@@ -83,6 +85,7 @@ class EqualSteps:
         self._num_long_pauses = 0
         self._finished_step = 0  # the latest local step, once its rounds have begun
         self._num_lacking = 0  # steps
+        self._group_step, self._group_step_at_s = 0, -math.inf  # in the latest round
         self._lacks_more_from = math.inf  # a round, which shows the others' further steps before the latest collective
         self._begun_round = self._previous_round = self._asked_round = -1
         self._lacks_work_since_s = math.inf
@@ -134,6 +137,11 @@ class EqualSteps:
     def step_at(self, local_step: int) -> int:
         return local_step + self._num_lacking
 
+    def is_ahead(self, local_step: int) -> bool:
+        """Estimates whether this peer has taken more steps than its latest group, which has trained on without it."""
+        lead = self.step_at(local_step) - self._group_step
+        return lead * _SLOWDOWN * self._timer.slowest_step_s > self._host.clock() - self._group_step_at_s
+
     # ---- steps and rounds -------------------------------------------------------------------------------------------
 
     def before_rounds(self) -> None:
@@ -176,6 +184,7 @@ class EqualSteps:
             self._report_absent_members(result)
         if not self.is_enabled or (agreed := result.plan) is None:
             return
+        self._group_step, self._group_step_at_s = agreed.step, self._host.clock()
 
         with self._lock:
             lag = max(0, min(agreed.step, _MAX_STEP) - self.step_at(began_at))
@@ -183,6 +192,7 @@ class EqualSteps:
                 self._lacks_more_from = math.inf
                 self._num_lacking += lag
                 lag = 0
+        self.is_lagging = lag > 2 * agreed.interval_steps
         self._timer.fix_next_round(began_at + agreed.interval_steps + min(lag, agreed.interval_steps))
 
     def _report_absent_members(self, result: RoundResult) -> None:

@@ -14,6 +14,7 @@ WaitReason = Literal[
     "groupmate",  # the same, while it lacks a member that keeps equal steps
     "device",  # the accelerator still has steps to finish, so the wait costs nothing
     "listener",  # the round to which the network process is listening
+    "download",  # the peer catches up, and its steps would be lost
 ]
 
 
@@ -90,7 +91,7 @@ class Host(Protocol):
 
     @property
     def has_listened(self) -> bool:
-        """Whether the network process has missed rounds for the trainer."""
+        """Whether the network process has missed rounds for the trainer, or is still fetching them."""
 
     def stop_listening(self) -> bool:
         """Asks for the missed rounds, and returns whether they have arrived."""

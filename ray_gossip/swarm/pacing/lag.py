@@ -1,56 +1,95 @@
-"""Decides whether a peer is so far *behind* that its weights would set its groupmates back.
+"""Keeps the *age* of a peer's model, which decides whether it counts in rounds and in the final average.
 
-Such a peer has the weight 0 in its next means, and moves all the way to them, as if it had joined. The final
-average leaves its model out.
+A local step adds one to the age, and a mean has the highest age among its parts. A model that lags too far behind the
+latest in its group is *outdated*, however that came about. It has the weight 0, and moves all the way to the mean.
 """
 
 from __future__ import annotations
 
 import math
+import statistics
+from collections import deque
 
+from ray_gossip.events.causes import Code
 from ray_gossip.swarm.codec.round_result import RoundResult
-from ray_gossip.swarm.protocol.members import ModelAge
+from ray_gossip.swarm.protocol.members import MembershipView, ModelAge
 
-_MIN_MISSED_STEPS = 64  # in a simulation, a peer that is 30 times slower did no harm
-_MIN_MISSED_ROUNDS = 8  # with a long interval, a few lost rounds are bad luck
+_MAX_LAG_STEPS = 64  # in a simulation, a peer that is 30 times slower did no harm
+_MAX_LAG_ROUNDS = 8  # with a long interval, a few lost rounds are bad luck
+_SHORT_LAG_STEPS, _SHORT_LAG_ROUNDS = 8, 2  # the same for a peer that is new or was left out, and not merely slow
+_LONE_STEP = 1 / 8  # the age of a step apart from most of the swarm, so that the larger side of a partition wins
 _ENOUGH_BITS = 8  # for each parameter; rounding then leaves about 1 % of the distance
 _MAX_AGE = 2**52  # whatever a groupmate claims, this peer's messages stay valid
 _USUAL_TAIL_S = 2.0  # peers with the same work finish this far apart, and their mean is still better than any of them
-_EARLY_STOP_SHARE, _MIN_EARLY_STOP_STEPS = 0.05, 8  # in a short run, a peer that stops early is outdated sooner
+_EARLY_STOP_SHARE = 0.05  # in a short run, a peer that stops early is outdated sooner
+_OUT_OF_REACH = (Code.SILENT, Code.UNREACHABLE)
 
 
 class LagTracker:
-    """Compares what this peer and the swarm have done since this peer's latest mean."""
+    """Compares the age of this peer's model with those that its rounds show.
+
+    Attributes:
+        is_downloaded: the model is another peer's, and has not been up to date in a round yet.
+    """
 
     def __init__(self, num_stripes: int) -> None:
         self._num_stripes = num_stripes
-        self._inherited_steps = 0  # the age of the model, minus the local step
-        self.reset()
+        self.is_downloaded = False
+        self._was_left_out = False  # of a round, since its model was last up to date
+        self._next_round = math.inf  # after the latest of which it has the result
+        self._taken_share = 0.0  # of its groups' means, that an outdated model has got so far
+        self._latest_age = 0  # of any member's model
 
-    def reset(self) -> None:
-        """Forgets the earlier rounds, because the peer has new weights."""
-        self._missing_share = 0.0  # of the group's mean, that a peer which is behind has yet to take
-        # Of the latest round that has averaged:
-        self._round = self._local_step = 0
-        self._began_at_s = math.inf
+        # The age at a local step, and what each later one adds:
+        self._base_age = 0.0
+        self._base_step = 0
+        self._step_age = 1.0
+
+        # Of the latest rounds that have averaged:
+        self._round = self._round_age = -1
+        self._local_step = 0
         self._interval_steps = 1.0
-        self._interval_s = 0.0  # of the fastest member
+        self._ages_per_round = deque[float](maxlen=4)  # a faster groupmate takes more steps in an interval
 
-    def behind_from(self, local_step: int, now_s: float) -> float:
-        """Returns the first round in which this peer would be behind, or infinity.
+        # For `_is_in_minority`:
+        self._view = MembershipView()
+        self._known_ids = set[str]()
+        self._num_out_of_reach = 0
 
-        The time must show the lag too, because the numbers of rounds also jump when a partition heals.
-        """
-        if self._missing_share > 0:
-            return 0
-        missed_steps = _MIN_MISSED_STEPS + 2 * (local_step - self._local_step)
-        missed_rounds = max(_MIN_MISSED_ROUNDS, missed_steps / self._interval_steps)
-        has_had_time = now_s - self._began_at_s >= missed_rounds * self._interval_s
-        return self._round + missed_rounds if has_had_time else math.inf
+    @property
+    def is_taking_mean(self) -> bool:
+        """Whether the model was outdated, and has got only a part of its groups' means since."""
+        return self._taken_share > 0
 
     def age(self, local_step: int) -> int:
-        """Returns `ModelAge.steps`. A mean has the age of its most trained part, and each local step adds one."""
-        return local_step + self._inherited_steps
+        """Returns `ModelAge.steps`."""
+        return max(0, int(self._base_age + self._step_age * (local_step - self._base_step)))
+
+    def set_age(self, age: int, local_step: int) -> None:
+        self._base_age = min(age, _MAX_AGE)
+        self._base_step = local_step
+
+    def max_lag(self, interval_steps: float) -> int:
+        """Returns the steps by which this peer's model may lag behind the latest, and still count in a round."""
+        if self.is_taking_mean:
+            return 0
+
+        steps, rounds = _MAX_LAG_STEPS, _MAX_LAG_ROUNDS
+        if self.is_downloaded or self._was_left_out:
+            steps, rounds = _SHORT_LAG_STEPS, _SHORT_LAG_ROUNDS
+        by_groupmates = rounds * statistics.median_high(self._ages_per_round or [0.0])
+        return int(min(_MAX_AGE, max(self._to_age(max(steps, rounds * interval_steps)), by_groupmates)))
+
+    def lag(self, local_step: int) -> int:
+        """Returns the steps by which the model lags behind the latest that this peer has heard of."""
+        return self._latest_age - self.age(local_step)
+
+    def is_far_behind(self, local_step: int) -> bool:
+        """Returns whether the model is outdated by any limit, so that even its group's reference is better."""
+        return self.lag(local_step) > max(_MAX_LAG_STEPS, self.max_lag(self._interval_steps))
+
+    def is_outdated(self, local_step: int) -> bool:
+        return self.lag(local_step) > self.max_lag(self._interval_steps)
 
     def final_age(self, local_step: int, *, usual_step_s: float, has_shared_work: bool, is_guest: bool) -> ModelAge:
         """Describes this peer's model for the final average.
@@ -60,23 +99,73 @@ class LagTracker:
             is_guest: it has joined a driver's run by itself. Its steps after the run's end must not replace the result.
         """
         age = self.age(self._local_step if is_guest else local_step)
-        two_intervals = 2 * self._interval_steps
-        max_lag = round(max(_MIN_MISSED_STEPS, two_intervals, _USUAL_TAIL_S / (usual_step_s or math.inf)))
-        early_lag = round(max(_MIN_EARLY_STOP_STEPS, two_intervals, min(_MIN_MISSED_STEPS, _EARLY_STOP_SHARE * age)))
+        intervals = _SHORT_LAG_ROUNDS * self._interval_steps
+        max_lag = self._to_age(max(_MAX_LAG_STEPS, intervals, _USUAL_TAIL_S / (usual_step_s or math.inf)))
+        early_lag = self._to_age(max(_SHORT_LAG_STEPS, intervals, min(_MAX_LAG_STEPS, _EARLY_STOP_SHARE * age)))
         return ModelAge(age, local_step, max_lag, max_lag if has_shared_work else early_lag)
 
-    def record_round(self, result: RoundResult, *, local_step: int, began_at_s: float, interval_steps: float) -> None:
+    # ---- events ---------------------------------------------------------------------------------------------------
+
+    def begin_round(self, round: int) -> None:
+        self._was_left_out |= round > self._next_round
+
+    def record_taken_reference(self, age: int, local_step: int) -> None:
+        """Records that the model is its group's reference now. That lacks what the members have not sent yet."""
+        self.set_age(age - _SHORT_LAG_STEPS, local_step)
+        self._taken_share = 0.5
+
+    def record_missed_round(self, result: RoundResult) -> None:
+        self._next_round = result.round + 1
+        if result.plan is not None:
+            self._latest_age = max(self._latest_age, result.plan.age)
+        self._was_left_out |= result.is_fetched or any(cause.code is Code.CAME_LATE for cause in result.causes)
+
+    def record_round(self, result: RoundResult, *, local_step: int, interval_steps: float) -> None:
+        """Records a round of this peer, which began at `local_step`."""
+        self._num_out_of_reach = sum([cause.code in _OUT_OF_REACH for cause in result.causes])
+        self.record_missed_round(result)
         agreed = result.plan
         if result.outcome != "averaged" or agreed is None:
+            self._was_left_out |= self._is_in_minority
             return
-        self._inherited_steps = max(self._inherited_steps, min(agreed.age, _MAX_AGE) - local_step)
+
+        if 0 <= self._round < result.round and not result.is_behind:
+            self._ages_per_round.append((agreed.age - self._round_age) / (result.round - self._round))
         self._round = result.round
+        self._round_age = agreed.age
         self._local_step = local_step
-        self._began_at_s = began_at_s
         self._interval_steps = max(1.0, interval_steps)
-        self._interval_s = agreed.interval_s
+
+        # An outdated model keeps its age until it has got enough of the mean.
         if result.is_behind:
-            taken = agreed.num_stripes / self._num_stripes * min(1.0, agreed.bits / _ENOUGH_BITS)
-            if agreed.is_behind:  # it has met nobody who is ahead, and there may be no such peer left
-                taken /= _MIN_MISSED_ROUNDS
-            self._missing_share = max(0.0, round((self._missing_share or 1.0) - taken, 9))
+            self._taken_share += agreed.num_stripes / self._num_stripes * min(1.0, agreed.bits / _ENOUGH_BITS)
+            if round(self._taken_share, 9) < 1:
+                return
+        elif self.is_taking_mean and self._latest_age > max(agreed.age, self.age(local_step)):
+            return  # on a grid, it has met other outdated models
+        self._taken_share = 0.0
+        self.is_downloaded = self._was_left_out = False
+        if agreed.age > self.age(local_step):
+            self.set_age(agreed.age, local_step)
+
+    def record_members(self, view: MembershipView, local_step: int, *, is_sitting_out: bool = False) -> None:
+        """Sets what the next local steps add to the age."""
+        if view is not self._view:
+            self._view = view
+            ids = {member.peer_id for member in view.members}
+            if not ids <= self._known_ids:  # a new member knows of no earlier loss, and all must count alike
+                self._known_ids = ids
+
+        step_age = _LONE_STEP if is_sitting_out or self._is_in_minority else 1.0
+        if step_age != self._step_age:
+            self.set_age(self.age(local_step), local_step)
+            self._step_age = step_age
+
+    @property
+    def _is_in_minority(self) -> bool:
+        """Whether this peer has lost more members than it reaches."""
+        num_lost = len(self._known_ids) - len(self._view.members) + self._num_out_of_reach
+        return num_lost > 0 and num_lost > max(1, len(self._view.present) - self._num_out_of_reach)
+
+    def _to_age(self, num_steps: float) -> int:
+        return round(num_steps * _LONE_STEP if self._is_in_minority else num_steps)

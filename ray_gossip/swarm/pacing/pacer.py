@@ -15,16 +15,17 @@ them, a late member listens (`swarm/network/listening.py`), or is left out after
 from __future__ import annotations
 
 import math
-from collections.abc import Callable, Generator, Iterator
+from collections.abc import Callable, Generator, Iterator, Sequence
 from dataclasses import dataclass
 from typing import NamedTuple
 
 from ray_gossip.config import GossipConfig
 from ray_gossip.config.gossip import WorkShare
 from ray_gossip.errors import SwarmError
+from ray_gossip.events.causes import Code, cause_codes
 from ray_gossip.mixing.pace import Pace
 from ray_gossip.swarm.codec.planning import RoundConditions, RoundPlanner
-from ray_gossip.swarm.codec.round_result import RoundResult
+from ray_gossip.swarm.codec.round_result import MissedRound, RoundResult
 from ray_gossip.swarm.pacing.auto_pace import AutoPace
 from ray_gossip.swarm.pacing.equal_steps import FIRST_QUESTION_S, EqualSteps, GroupmateWatch
 from ray_gossip.swarm.pacing.host import Host, Wait, WaitReason, Work
@@ -42,6 +43,7 @@ _MAX_STAGES = 16  # of one round: the axes of an exact round, and the skips of a
 _MIN_POLL_S, _MAX_POLL_S, _POLL_SHARE = 0.02, 0.5, 0.25  # of the wait so far
 _DEVICE_POLL_S = 0.001
 _MAX_GAP_S = 5.0  # a longer gap between two polls means that this peer was suspended, perhaps with all others
+_ON_ITS_WAY_BACK = {Code.CAME_LATE, Code.CATCHING_UP}
 
 
 class Deadline(NamedTuple):
@@ -110,7 +112,6 @@ class Pacer:
             is_late: the swarm is running already.
         """
         self._has_joined_late = is_late
-        self.lag.reset()
         self.timer.start(self._position(local_step), round=first_round, is_late=is_late)
         self.equal_steps.start(is_together=not is_late and self.share == "fixed")
         if not is_late and self.equal_steps.is_enabled:
@@ -122,10 +123,20 @@ class Pacer:
             self._host.update_record(last_round=self.timer.next_round - 1)
         self.equal_steps.disable()
 
+    def skip_steps(self, local_step: int, reached: int) -> None:
+        """Goes on at a later local step, which makes the model no older."""
+        self.lag.set_age(self.lag.age(local_step), reached)
+        self.round.local_step += reached - local_step
+
     @property
     def is_repeatable(self) -> bool:
         """Whether no measurement decides anything, so that the result depends only on the seed."""
         return self.equal_steps.is_enabled and self._gossip.has_fixed_pace
+
+    @property
+    def max_lag(self) -> int:
+        """See `LagTracker.max_lag`. An automatic interval does not count, because it grows while rounds find nobody."""
+        return self.lag.max_lag(1.0 if self._is_auto else self.timer.interval_steps)
 
     # ---- what happens after a step ----------------------------------------------------------------------------------
 
@@ -176,18 +187,46 @@ class Pacer:
         return self._gossip.group_size > 1 and timer.is_due(self._position(local_step), called=host.called_round)
 
     def _prepare_round(self, local_step: int) -> Generator[Work | Wait, None, bool]:
-        """Returns whether a round should begin now. A peer that has listened first needs the means that it missed."""
-        host, timer, is_due = self._host, self.timer, self._is_due(local_step)
+        """Returns whether a round should begin now. A peer that has missed rounds first needs their means."""
+        host, is_due = self._host, self._is_due(local_step)
         if not host.has_listened:
             return is_due
 
         yield from self._wait_for_device(0)  # so that it listens for as long as it cannot send
+        deadline = host.clock() + self._gossip.max_pause_s
+        while not (yield from self._take_missed_rounds(local_step)):
+            if not self._waits_for_download(local_step) or host.is_leaving or host.clock() > deadline:
+                return False
+            yield Wait("download", max(_LATE_AFTER_S, min(_MAX_POLL_S, self.timer.usual_step_s)))
+        return (self._gossip.allows_listening and not self.equal_steps.is_enabled) or self._is_due(local_step)
+
+    def _waits_for_download(self, local_step: int) -> bool:
+        """Returns whether a peer that catches up should take no step now."""
+        is_awaited = self.equal_steps.is_enabled or self._gossip.fixed_delay is not None
+        if is_awaited and not self._is_sitting_out:  # its group waits for it at this step
+            return self._is_due(local_step)
+        if not self.lag.is_outdated(local_step):
+            return False
+
+        # Its steps would be lost. With shared work, others can use its samples. With equal steps, it only keeps up.
+        return self.equal_steps.is_ahead(local_step) if self.equal_steps.is_enabled else self.share == "shared"
+
+    @property
+    def _is_sitting_out(self) -> bool:
+        own = self._host.view.find_training(self._host.own.peer_index)  # with the fields of the network process
+        return own is not None and own.is_sitting_out
+
+    def _take_missed_rounds(self, local_step: int) -> Generator[Work | Wait, None, bool]:
+        """Returns whether the references are up to date now."""
+        host, timer = self._host, self.timer
         limit_s = max(timer.usual_step_s, _MAX_WAIT_S if timer.is_waiting else _LATE_AFTER_S)
         yield from self.wait_until(host.stop_listening, Deadline("listener", limit_s))
         if not host.stop_listening():
             return False
+
         yield Work.APPLY_MISSED_ROUNDS
-        return True
+        self.lag.record_members(host.view, local_step, is_sitting_out=self._is_sitting_out)
+        return not host.has_listened
 
     def _wait_if_mean_is_due(self, local_step: int) -> Generator[Wait, None, bool]:
         """Waits as the table at the top says. Returns whether to apply the round in flight now."""
@@ -235,7 +274,7 @@ class Pacer:
     def _longest_round_s(self) -> float:
         """The network process ends each round sooner, so this limit matters only if the device or a thread hangs."""
         gossip, timer = self._gossip, self.timer
-        stage_s = gossip.exact_timeout_s(2 * 4 * self._planner.num_parameters) + timer.groupmate_wait_s
+        stage_s = gossip.allreduce_timeout_s(2 * 4 * self._planner.num_parameters) + timer.groupmate_wait_s
         return gossip.max_pause_s + _MAX_STAGES * (stage_s + timer.interval_s)
 
     def _own_round_limit_s(self) -> float:
@@ -344,6 +383,7 @@ class Pacer:
             delay = min(delay, int(timer.interval_before_round(timer.next_round)))
 
         self.equal_steps.begin_round(number)
+        self.lag.begin_round(number)
         self.round = PacedRound(
             number=number,
             local_step=local_step,
@@ -368,16 +408,18 @@ class Pacer:
     def add_steps_to_plan(self, plan: RoundPlan) -> RoundPlan:
         """Returns the plan of that round, with what groupmates must know of this peer's steps."""
         timer, local_step = self.timer, self.round.local_step
-        age = self.lag.age(local_step)
+        self.lag.record_members(self._host.view, local_step)
+        age, max_lag = self.lag.age(local_step), self.max_lag
         if not self.equal_steps.is_enabled:
-            return plan._replace(age=age, step_s=timer.usual_step_s if self.round.delay else 0.0)
+            return plan._replace(age=age, max_lag=max_lag, step_s=timer.usual_step_s if self.round.delay else 0.0)
 
         interval = int(timer.interval_before_round(timer.next_round))
         if self._is_auto and self.round.delay is None and not timer.is_waiting:
             interval = max(interval, self._auto.steps_for_allreduce())
         timer.fix_next_round(local_step + interval)  # until the group has agreed on one
         step = self.equal_steps.step_at(local_step)
-        return plan._replace(age=age, step=step, interval_steps=interval, step_s=timer.usual_step_s)
+        step_s = 2 * timer.usual_step_s if self.equal_steps.is_lagging else timer.usual_step_s
+        return plan._replace(age=age, max_lag=max_lag, step=step, interval_steps=interval, step_s=step_s)
 
     def end_round(self, result: RoundResult, local_step: int) -> None:
         """Records the result that the host has just applied."""
@@ -396,7 +438,7 @@ class Pacer:
         if result.plan is not None:
             timer.groupmate_step_s = result.plan.step_s if self.equal_steps.is_enabled or round.delay else 0.0
         if self._is_auto:
-            self._auto.choose_interval(has_averaged=result.outcome == "averaged")
+            self._auto.choose_interval(has_averaged=not self._may_idle(result))
         timer.end_round(
             result.round,
             interval_multiplier=result.interval_multiplier,
@@ -407,13 +449,24 @@ class Pacer:
         self.equal_steps.end_round(result, began_at=round.local_step)
 
         # Later rounds.
-        self.lag.record_round(
-            result, local_step=round.local_step, began_at_s=round.began_at_s, interval_steps=timer.interval_steps
-        )
+        self.lag.record_round(result, local_step=round.local_step, interval_steps=timer.interval_steps)
+        self.lag.record_members(self._host.view, round.local_step)
         if self._is_auto:
             # With equal steps, the run lasts as long as its slowest peer needs, so waiting for that peer is free.
             lost_s = max(0.0, round.waited_s - (round.awaited_s or 0.0))
             self._auto.record_round(result, round.pace, began_at=round.local_step, lost_s=lost_s)
+
+    def record_missed_rounds(self, missed: Sequence[MissedRound]) -> None:
+        for each in missed:
+            self.timer.skip_past(each.result.round)
+            self.lag.record_missed_round(each.result)
+
+    def _may_idle(self, result: RoundResult) -> bool:
+        """Returns whether a round has found nobody, so that the next may come later."""
+        if result.outcome == "averaged" or cause_codes(result.causes) & _ON_ITS_WAY_BACK:
+            return False
+        # With equal steps, its next group would wait for a longer interval, and then take it too.
+        return not self.equal_steps.is_enabled or len(self._host.view.training) <= 1
 
     def _report_missed_delay(self, result: RoundResult, local_step: int) -> None:
         round = self.round

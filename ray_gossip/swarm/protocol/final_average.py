@@ -1,4 +1,4 @@
-"""The final average: the exact mean of all members, as a tree of all-reduces. All end with the same bits.
+"""The final average: the mean of all members, as a tree of all-reduces. All end with the same bits.
 
 Each member publishes in its record which *partial mean* it holds, at first its own model. The next step of every member
 is a pure function of these records (`next_step`):
@@ -7,6 +7,9 @@ is a pure function of these records (`next_step`):
   Only the latest generation of the weights counts, and of that only the models that have not missed much training.
 - **Down.** When a member holds the mean of the whole swarm, it sends it to one member of each subcell that lacks it.
 - **End.** When all members hold that mean, each applies it and leaves.
+
+Members with equal models send nothing. Members with the same reference send their differences from it in eight bits.
+Those that have finished early first fetch the answers that they have missed since.
 
 A step that fails changes nothing, so it is repeated, and a step that only some complete is complete. If the holders of
 a mean die, their cell computes it again. If two groups with different views both compute the swarm's mean, the one with
@@ -19,17 +22,25 @@ from __future__ import annotations
 import hashlib
 import math
 from collections import Counter
-from typing import NamedTuple
+from typing import Literal, NamedTuple
 
 from ray_gossip.events.causes import Cause, Causes, Code
 from ray_gossip.events.records import Outcome
 from ray_gossip.swarm.protocol.group_formation import Group
-from ray_gossip.swarm.protocol.members import Member, MembershipView, ModelAge, PartialMean
+from ray_gossip.swarm.protocol.members import (
+    NO_VERSION,
+    Member,
+    MembershipView,
+    ModelAge,
+    PartialMean,
+    ReferenceVersion,
+)
 from ray_gossip.swarm.protocol.membership import DEAD_S, Membership
 from ray_gossip.swarm.protocol.messages import GROUP_ID_BYTES, FinalProposal, Message
 from ray_gossip.swarm.protocol.tree import Cell, cell_containing, split_cell
 
 ARITY = 16  # the largest group; a swarm of this size needs one all-reduce
+DIFFERENCE_BITS = 8
 OUTCOMES_WITH_MEAN = ("averaged", "partial")  # the peer applies the mean that it holds
 _REPEAT_S = 0.5
 _LATE_NEWS_S = 3.0
@@ -43,6 +54,7 @@ class Step(NamedTuple):
     weights: tuple[int, ...]  # 0 for an earlier generation or an outdated model; on the way down, all but one are 0
     id: int  # it changes with the members' records, so a repeated step has a new one
     result: PartialMean
+    sends: Literal["weights", "differences", "nothing"] = "weights"
 
     @property
     def group(self) -> Group:
@@ -50,6 +62,18 @@ class Step(NamedTuple):
 
     def weight_of(self, peer_id: str) -> int:
         return self.weights[self.group.members.index(peer_id)]
+
+    @property
+    def references(self) -> dict[str, ReferenceVersion]:
+        """By peer id, if the members send differences. They cannot begin until all have the same."""
+        return {each.peer_id: each.mean.reference for each in self.members if each.mean and self.sends == "differences"}
+
+
+class WantedReference(NamedTuple):
+    """The reference that a peer needs for its next step."""
+
+    version: ReferenceVersion
+    holders: list[str]  # peer ids
 
 
 class FinalOutcome(NamedTuple):
@@ -91,7 +115,11 @@ def _plan_step_up(level: int, cells: list[Cell]) -> Step | None:
         0 if mean.generation < generation or mean.age.is_outdated_by(age) else mean.weight for mean in means
     )
     step_id = _step_id(holders)
-    return Step(holders, weights, step_id, PartialMean(level, sum(weights), step_id, generation, age))
+    result = PartialMean(level, sum(weights), step_id, generation, age)
+    if _have_equal_models(holders):
+        return Step(holders, weights, step_id, result._replace(digest=means[0].digest), "nothing")
+    have_references = all(mean.reference != NO_VERSION for mean in means)
+    return Step(holders, weights, step_id, result, "differences" if have_references else "weights")
 
 
 def _plan_step_down(holder: Member, members: Cell, cells: list[Cell]) -> Step | None:
@@ -101,7 +129,13 @@ def _plan_step_down(holder: Member, members: Cell, cells: list[Cell]) -> Step | 
     if source is None or source.mean is None or not receivers:
         return None
     group = (source, *receivers)
-    return Step(group, (1,) + (0,) * len(receivers), _step_id(group), source.mean)
+    weights = (1,) + (0,) * len(receivers)
+    return Step(group, weights, _step_id(group), source.mean, "nothing" if _have_equal_models(group) else "weights")
+
+
+def _have_equal_models(members: Cell) -> bool:
+    digests = {member.mean.digest if member.mean else "" for member in members}
+    return len(digests) == 1 and "" not in digests
 
 
 def _step_id(members: Cell) -> int:
@@ -113,16 +147,18 @@ class FinalAverage:
     """One peer's part in the final average. The host runs each `step`, and calls `end_step`, until there is a `result`.
 
     Args:
+        model: describes this peer's own.
         wait_s: for members that still train.
         transfer_s: the longest time that other members' all-reduce may take.
     """
 
-    def __init__(self, membership: Membership, *, wait_s: float, transfer_s: float, age: ModelAge) -> None:
+    def __init__(self, membership: Membership, model: PartialMean, *, wait_s: float, transfer_s: float) -> None:
         self._membership = membership
         self._wait_s = wait_s
         self._patience_s = wait_s + 2 * DEAD_S + _MAX_FAILURES * transfer_s
         self._began_at = self._progressed_at = membership.clock()
         self._had_others = membership.is_isolated
+        self._vanished = membership.vanished  # shortly before the final average
         self._members: dict[str, Member] = {}  # all that were present at some time
         self._ages: dict[int, ModelAge] = {}  # of their own models, by peer index
         self._is_overdue = False
@@ -137,8 +173,10 @@ class FinalAverage:
 
         self.step: Step | None = None  # set while all members of the planned step are ready, or run it
         self.result: FinalOutcome | None = None
-        self._own_model = PartialMean(level=0, weight=1, id=0, generation=membership.own.generation, age=age)
-        membership.update(status="alive", is_done=True, is_overdue=False, mean=self._own_model)
+        self.wanted: WantedReference | None = None  # the host tries to get it, and calls `set_reference`
+        self._own_model = model
+        num_cut_off = sum(map(self._may_be_cut_off, self._vanished))
+        membership.update(status="alive", is_done=True, is_overdue=False, mean=model, num_cut_off=num_cut_off)
 
     @property
     def outdated_peers(self) -> dict[int, int]:
@@ -151,13 +189,22 @@ class FinalAverage:
         assert self.step is not None
         step = self.step
         self.step = None
+        self._progressed_at = self._membership.clock()
         # `_plan` withdraws a failed step from its members, who may still wait for a connection.
         self._planned = step if failure else None
         self._failures[step.group.members] += bool(failure) and step.id != self._abandoned_id
         if self._failures[step.group.members] == _MAX_FAILURES:
             self.give_up(*failure)
+        elif failure and step.sends == "weights" and self._membership.own.mean == self._own_model:
+            self.set_reference(NO_VERSION)  # the step has used its memory
         else:
             self._membership.update(mean=self._membership.own.mean if failure else step.result)
+
+    def set_reference(self, reference: ReferenceVersion) -> None:
+        """Publishes the reference that this peer has now. If it has none, its group sends whole weights."""
+        self.wanted = None
+        self._own_model = self._own_model._replace(reference=reference)
+        self._membership.update(mean=self._own_model)
 
     def give_up(self, *causes: Cause) -> None:
         """Leaves the others to finish without this peer."""
@@ -179,10 +226,12 @@ class FinalAverage:
             for peer_id in self.step.group.members:
                 if not self._membership.is_present(peer_id):  # nobody leaves with the result while this peer lacks it
                     self._abandon_step(self.step, peer_id)
-        if self.result is not None or self.step is not None:
+        if self.result is not None or self.step is not None or self.wanted is not None:
             return math.inf
         now = self._membership.clock()
         overdue_at = math.inf if self._is_overdue else self._began_at + self._wait_s
+        if self._membership.view.has_download:
+            self._progressed_at = now
         if now >= overdue_at and any(member.mean is None for member in self._membership.view.present):
             self._membership.update(is_overdue=True)
         if self._view is not self._membership.view:
@@ -220,7 +269,7 @@ class FinalAverage:
         # A member leaves with a mean only after it has seen that all hold it. This peer may have missed some of that.
         is_decided = own.mean and own.mean.level and any(each.left and each.mean == own.mean for each in view.members)
         self._finish_at = min(self._finish_at, now + _LATE_NEWS_S) if is_decided else math.inf
-        step = next_step(own, members)
+        step = self._hold_until_references_agree(next_step(own, members))
         if step is None or self._planned is None or step.id != self._planned.id:
             told = {member.peer_id for each in (step, self._planned) if each is not None for member in each.members}
             self._withdrawn_id = self._planned.id if self._planned is not None else self._withdrawn_id
@@ -228,6 +277,16 @@ class FinalAverage:
             self._repeat_at = now + _REPEAT_S + self._membership.latency_s
             for peer_id in sorted(told - {own.peer_id}):
                 self._propose_to(peer_id)
+
+    def _hold_until_references_agree(self, step: Step | None) -> Step | None:
+        if step is None or len({each.id for each in step.references.values()}) <= 1:
+            return step
+
+        latest = max(step.references.values())
+        if latest.id != self._own_model.reference.id:
+            holders = [peer_id for peer_id, each in step.references.items() if each.id == latest.id]
+            self.wanted = WantedReference(latest, holders)
+        return None
 
     def _wait_for_members(self, step: Step, now: float) -> None:
         others = [member for member in step.members if member.peer_id != self._membership.own.peer_id]
@@ -282,13 +341,19 @@ class FinalAverage:
     def _has_majority(self) -> bool:
         """Returns whether more members end with this peer's model than may end with another. The first breaks ties."""
         holders: list[int] = []
-        others: list[int] = []
+        others = [each.peer_index for each in self._vanished if self._may_be_cut_off(each)]
         for member in map(self._latest_record, self._members.values()):
             if member.status != "dead" and member.mean == self._membership.own.mean:
                 holders.append(member.peer_index)
             elif member.status == "dead" or member.mean is not None:  # these may be beyond a partition
                 others.append(member.peer_index)
+        if any(member.num_cut_off > len(holders) for member in self._members.values()):  # a new member knows of none
+            return False
         return (len(holders), -min(holders)) > (len(others), -min(others, default=0))
+
+    def _may_be_cut_off(self, vanished: Member) -> bool:
+        is_counted = any(member.peer_index == vanished.peer_index for member in self._members.values())
+        return not is_counted and not self._membership.has_exited(vanished.peer_id)
 
     def _latest_record(self, seen: Member) -> Member:
         return self._membership.record_of(seen.peer_id) or seen._replace(status="dead")

@@ -12,7 +12,7 @@ A model is the result of its *history*, the means that it has received. Only pee
 
 A group consists of the previous one and of the peers that have *called* since. So a dead peer costs one wait, and a
 new one is awaited only when its first gradient is ready. Each group also calls the members outside it, which is how
-the two sides of a partition find each other again.
+the two sides of a partition find each other again. A side below `GossipConfig.quorum` only calls.
 """
 
 from __future__ import annotations
@@ -22,6 +22,7 @@ from typing import Any, NamedTuple
 
 from ray_gossip.events.causes import Cause, Code
 from ray_gossip.swarm.protocol.group_formation import FIRST_REPEAT_S, GroupFormation, short_id
+from ray_gossip.swarm.protocol.history import History
 from ray_gossip.swarm.protocol.members import Member
 from ray_gossip.swarm.protocol.membership import DEAD_S
 from ray_gossip.swarm.protocol.messages import Proposal, RoundPlan, Stage
@@ -34,42 +35,24 @@ _STILL_ALIVE = (Code.OTHER_VIEW, Code.GAVE_UP, Code.HAS_MET)  # causes of an abs
 _SIGN_OF_LIFE = Proposal(Stage(-1))
 
 
-class History(NamedTuple):
-    """Identifies the means that a model has received. Of two histories, the greater one wins."""
+class Donors(NamedTuple):
+    """Members with a better history."""
 
-    num_gradients: int  # in all these means, so that the side of a partition wins that has done more work
-    round: int  # the next one
-    digest: int  # of the groups of all rounds
-
-    @classmethod
-    def of(cls, round: int, plan: RoundPlan) -> History:
-        return cls(plan.age, round, plan.reference_id)
-
-    def extend(self, agreed: RoundPlan, *, group_size: int) -> History:
-        return History(self.num_gradients + group_size, self.round + 1, agreed.reference_id)
-
-    def to_plan(self, plan: RoundPlan) -> RoundPlan:
-        return plan._replace(age=self.num_gradients, reference_id=self.digest)
-
-
-class Donor(NamedTuple):
-    """A member with a better history."""
-
-    peer_id: str
-    may_hold_mean: bool  # it is one round ahead. Otherwise it waits until this peer has taken its model
+    peer_ids: tuple[str, ...]
+    may_hold_mean: bool  # that follows this peer's history. Otherwise they wait until this peer has taken their model
 
 
 class GradientRounds(Rounds):
     """Takes one peer through its rounds. The position of a `Stage` counts the attempts.
 
     Attributes:
-        donor: set if an attempt is aborted because this peer is behind.
+        donors: set if an attempt is aborted because this peer is behind.
     """
 
     def __init__(self, *arguments: Any, **options: Any) -> None:
         super().__init__(*arguments, **options)
-        self.history = History(-1, -1, 0)
-        self.donor: Donor | None = None
+        self.history = History(digest=-1)
+        self.donors: Donors | None = None
         self._plan: RoundPlan | None = None  # the latest, which carries the history between rounds
         self._attempt = -1
 
@@ -87,8 +70,9 @@ class GradientRounds(Rounds):
     # ---- what the host does ---------------------------------------------------------------------------------------
 
     def begin(self, round: Round) -> None:
-        if (history := History.of(round.number, round.plan)) != self.history:
-            self.skip_to(history)
+        assert round.plan.history is not None
+        if round.plan.history != self.history:
+            self.skip_to(round.plan.history)
         self._round, self._plan = round, round.plan
         self._membership.announces_rounds = False
         self._membership.record_progress(round=round.number)
@@ -98,11 +82,11 @@ class GradientRounds(Rounds):
         """Begins the next attempt."""
         assert self._round is not None
         self._record_absent_members()
-        self._round.aborted = self._formation = self.donor = None
+        self._round.aborted = self._formation = self.donors = None
         self._round.stages, self._round.stands = [[self._membership.own]], False
         self._attempt += 1
         self._due_at = math.inf
-        if self._find_members_ahead():
+        if self._find_members_ahead() or self._lacks_quorum(self._round):
             self._call_at = -math.inf
         else:
             self._begin_forming(self._round)
@@ -130,6 +114,9 @@ class GradientRounds(Rounds):
     def give_up(self, cut_off: object) -> None:
         """Does nothing, because the proposal of the next attempt ends the all-reduce in the other members."""
 
+    def has_called(self, peer_id: str) -> bool:
+        return self._membership.clock() < self._called_at.get(peer_id, -math.inf) + _CALL_S
+
     @property
     def calls(self) -> list[Proposal]:
         return []  # nobody listens
@@ -140,8 +127,11 @@ class GradientRounds(Rounds):
         proposal = proposal._replace(generation=self._membership.own.generation)  # the history decides instead
         history = self._record_history(sender, proposal)
         is_named = short_id(self._membership.own.peer_id) in proposal.members
-        if history is not None and (is_named or proposal.wants_answer):
+        can_enter = history == self.history or (proposal.plan is not None and proposal.plan.begins_iteration)
+        if history is not None and can_enter and (is_named or proposal.wants_answer):
             self._called_at[sender] = self._membership.clock()
+            if self._formation is None:  # this peer may need it for its quorum
+                self._left_out.pop(sender, None)
 
         # Keep the latest proposal, which may be for a later attempt or round.
         if history is not None:
@@ -153,7 +143,7 @@ class GradientRounds(Rounds):
 
         is_calling = self._round is not None and formation is None
         if is_calling and is_named and proposal.wants_answer and history is not None and history > self.history:
-            self._choose_donor(waiting_id=sender)  # only a repeated proposal shows that its group really waits
+            self._choose_donors(waiting_id=sender)  # only a repeated proposal shows that its group really waits
         is_outdated = history is not None and (history, proposal.stage.position) < (self.history, self._attempt)
         if proposal.wants_answer or (is_named and is_outdated):
             is_groupmate = history == self.history and formation is not None and formation.includes(sender)
@@ -190,13 +180,17 @@ class GradientRounds(Rounds):
             return math.inf
 
         if formation is None and self._find_members_ahead():
-            self._choose_donor()
+            self._choose_donors()
+            return self._call_at
+        if formation is None and self._lacks_quorum(round):
             return self._call_at
         if formation is not None and not self._is_overtaken(formation):
+            if self._membership.view.has_download:
+                formation.postpone_deadline(self._membership.clock() + round.wait_s)
             self._due_at = formation.advance()
             if not formation.has_ended:
                 return min(self._due_at, self._call_at)
-            if _may_average(formation):
+            if _may_average(formation, min_size=self._min_size):
                 return self._watch_groupmates(formation)
         self.retry()
         return self.advance()
@@ -222,7 +216,6 @@ class GradientRounds(Rounds):
             deadline=membership.clock() + round.wait_s,
             plan=round.plan,
             stands=round.stands,
-            suspect_s=math.inf,  # a member that is left out must download a model, so it is awaited until it is dead
         )
         for sender, proposal in proposals.items():
             if proposal.stage == stage and proposal.members:
@@ -237,8 +230,19 @@ class GradientRounds(Rounds):
             return False
         if peer_id in self._previous_group or peer_id in self._scheduled_ids or not self._previous_group:
             return True
-        has_called = self._membership.clock() < self._called_at.get(peer_id, -math.inf) + _CALL_S
-        return has_called and (round.begins_step or self._histories.get(peer_id) == self.history)
+        if round.plan.begins_iteration:
+            return self.has_called(peer_id) or peer_id in round.invited
+        return self.has_called(peer_id) and self._histories.get(peer_id) == self.history
+
+    @property
+    def _min_size(self) -> int:
+        """The quorum, less the members that have finished. They will not train on elsewhere."""
+        return self._gossip.quorum - sum(member.is_done for member in self._membership.view.members)
+
+    def _lacks_quorum(self, round: Round) -> bool:
+        if self._gossip.quorum == 1:
+            return False
+        return sum(self._is_scheduled(member, round) for member in self._membership.view.training) < self._min_size
 
     def _is_overtaken(self, formation: GroupFormation) -> bool:
         """Returns whether an attempt that still forms must make way for the next."""
@@ -282,9 +286,9 @@ class GradientRounds(Rounds):
     def _record_history(self, sender: str, proposal: Proposal) -> History | None:
         """Returns the sender's history, or None if the proposal is outdated, or of no member with the same model."""
         member = self._membership.record_of(sender)
-        if proposal.plan is None or member is None or member.layout != self._membership.own.layout:
+        history = None if proposal.plan is None else proposal.plan.history
+        if history is None or member is None or member.layout != self._membership.own.layout:
             return None
-        history = History.of(proposal.stage.round, proposal.plan)
         known = self._histories.get(sender, history)
         if history < known:
             return None
@@ -308,19 +312,26 @@ class GradientRounds(Rounds):
         return found
 
     def _may_hold_mean(self, peer_id: str) -> bool:
-        is_next = self._histories[peer_id].round == self.history.round + 1
-        return is_next and peer_id not in self._asked_for_mean and self._membership.is_present(peer_id)
+        is_later = self._histories[peer_id].round > self.history.round
+        return is_later and peer_id not in self._asked_for_mean and self._membership.is_present(peer_id)
 
-    def _choose_donor(self, *, waiting_id: str = "") -> None:
+    def _choose_donors(self, *, waiting_id: str = "") -> None:
         assert self._round is not None
         if self._round.aborted is not None:
             return
-        if holder := next(filter(self._may_hold_mean, self._find_members_ahead()), None):
-            self._asked_for_mean.add(holder)
-            self.donor = Donor(holder, may_hold_mean=True)
+
+        ahead = sorted(self._find_members_ahead(), key=self._histories.__getitem__, reverse=True)
+        if holders := tuple(filter(self._may_hold_mean, ahead)):
+            self._asked_for_mean.update(holders)
+            self.donors = Donors(holders, may_hold_mean=True)
         elif waiting_id:
-            self.donor = Donor(waiting_id, may_hold_mean=False)
-        if self.donor is not None:
+            alike = [
+                each for each in ahead if each != waiting_id and self._histories[each] == self._histories[waiting_id]
+            ]
+            self.donors = Donors((waiting_id, *alike), may_hold_mean=False)
+        elif ahead and not self._round.plan.begins_iteration:  # nobody will wait, so the trainer must go on to the next
+            self.donors = Donors(tuple(ahead), may_hold_mean=False)
+        if self.donors is not None:
             self._round.aborted = RoundAborted("alone", Cause(Code.AHEAD))
 
     def _call_outsiders(self) -> None:
@@ -338,15 +349,17 @@ class GradientRounds(Rounds):
         """Returns a proposal without members, which tells this peer's history and attempt."""
         if self._plan is None:
             return _SIGN_OF_LIFE
-        return Proposal(Stage(self.history.round, max(0, self._attempt)), plan=self.history.to_plan(self._plan))
+        return Proposal(
+            Stage(self.history.round, max(0, self._attempt)), plan=self._plan._replace(history=self.history)
+        )
 
 
 def _order_in_time(proposal: Proposal) -> tuple[Stage, bool, int]:
     return proposal.stage, bool(proposal.members), -len(proposal.members)
 
 
-def _may_average(formation: GroupFormation) -> bool:
+def _may_average(formation: GroupFormation, *, min_size: int) -> bool:
     """Returns whether a formation has ended with a group. A peer goes on alone only if all others are really gone."""
-    if formation.group is None:
+    if formation.group is None or len(formation.group.members) < min_size:
         return False
     return len(formation.group.members) > 1 or not any(cause.code in _STILL_ALIVE for cause in formation.absent)

@@ -17,7 +17,7 @@ import hashlib
 import math
 import struct
 import zlib
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from typing import NamedTuple
 
 from ray_gossip.events.causes import Cause, Causes, Code
@@ -29,7 +29,7 @@ FIRST_REPEAT_S = 0.25  # a proposal is repeated to missing members, which shows 
 _MAX_REPEAT_S = 5.0
 _REPEAT_SHARE = 0.1  # in a long wait, the pause between repeats grows to this share of it
 _ANSWER_S = 0.5  # a member that has not answered a repeat for this long is silent, rather than late
-_SUSPECT_S = 1.0  # a member that was silent this long before the round is awaited only for `_ANSWER_S`
+_SUSPECT_S = 1.0  # a member that has not answered for this long may be frozen or cut off
 _AGREE_S = 2.0  # after the deadline, for the members that have come to agree on a smaller group
 _GROUP_ID = struct.Struct("<10sqH")  # a digest of the members, and the stage
 
@@ -40,6 +40,11 @@ class Group(NamedTuple):
     id: bytes
     members: tuple[str, ...]  # peer ids, in the order of their slices
     plans: Mapping[str, RoundPlan] = {}  # by peer id, in the order of the peer indices; none in the final average
+
+    def keep_only(self, peer_ids: Sequence[str]) -> Group:
+        """Returns a smaller group for the same stage."""
+        smaller = _make_group(tuple(peer_ids), Stage(*_GROUP_ID.unpack(self.id)[1:]))
+        return smaller._replace(plans={each: plan for each, plan in self.plans.items() if each in peer_ids})
 
 
 class Lateness(enum.IntEnum):
@@ -72,7 +77,8 @@ class GroupFormation:
         awaits_groupmates: see `Round`.
         excuse: set if this peer cannot take part, so that nobody waits for it.
         stands: the group stands, so the caller sends this peer's first proposal in the header of the all-reduce.
-        suspect_s: a member that was silent for this long before the round is awaited only for a moment.
+        absent: by peer id, why further members are left out from the start.
+        is_impatient: a silent member is left out after `_SUSPECT_S`, before the deadline.
     """
 
     def __init__(
@@ -87,14 +93,15 @@ class GroupFormation:
         awaits_groupmates: Callable[[], bool] = lambda: False,
         excuse: Cause | None = None,
         stands: bool = False,
-        suspect_s: float = _SUSPECT_S,
+        absent: Mapping[str, Cause] | None = None,
+        is_impatient: bool = False,
     ) -> None:
         self._membership = membership
         self._own = membership.own
         self.stage = stage
-        self.min_size = min(min_size, len(scheduled))
+        self.min_size = min(min_size, len(scheduled) + len(absent or ()))
         self._deadline = deadline
-        self._suspect_s = suspect_s
+        self._is_impatient = is_impatient
         self._awaits_groupmates = awaits_groupmates
         self._is_overdue = False  # the first deadline has passed
         self._plan = plan
@@ -104,7 +111,8 @@ class GroupFormation:
         self._remaining = dict(self._groupmates)  # those in this peer's proposal
         self._proposals: dict[str, Proposal] = {}
         self._asked_at: dict[str, float] = {}  # members that have not answered a repeat
-        self._absent: dict[str, Cause] = {}
+        self._pinged_at = -math.inf  # during the all-reduce
+        self._absent = dict(absent or {})
         self._has_changed = not stands  # since this peer last sent its proposal
         self._is_in_header = stands  # this peer's proposal has gone out only in a header, not in packets
         self.stands = stands  # stays true while only the expected headers arrive
@@ -245,6 +253,22 @@ class GroupFormation:
         if not self.has_ended and peer_id in self._remaining:
             self._remove(peer_id, Cause(Code.UNREACHABLE))
 
+    def on_stall(self, stalled_s: float, peer_ids: Iterable[str]) -> None:
+        """Finds out which of these members hold up an all-reduce that has not advanced for so long."""
+        membership, now = self._membership, self._membership.clock()
+        is_new = now - stalled_s > self._pinged_at
+        if is_new:
+            self._pinged_at = now
+        for peer_id in filter(self.includes, peer_ids):
+            if is_new:
+                membership.ping(peer_id)
+            elif self._is_too_silent(peer_id, min(stalled_s, now - self._pinged_at + FIRST_REPEAT_S)):
+                membership.record_silence(peer_id)
+                membership.disconnects.append(peer_id)
+
+    def postpone_deadline(self, deadline: float) -> None:
+        self._deadline = max(self._deadline, deadline)
+
     def advance(self) -> float:
         """Does what is due, and returns the time at which to call this again."""
         now = self._membership.clock()
@@ -282,9 +306,12 @@ class GroupFormation:
         answer_s = _ANSWER_S + 4 * self._membership.latency_s
         for peer_id in list(self._remaining):
             record = self._membership.record_of(peer_id)
-            was_silent = waited_s >= answer_s and self._membership.silent_s(peer_id) >= waited_s + self._suspect_s
-            if record is None or record.status == "dead" or was_silent:
+            if record is None or record.status == "dead":
                 self._remove(peer_id, Cause(Code.SILENT))
+            elif self._is_too_silent(peer_id, now - self._asked_at.get(peer_id, now)):
+                self._remove_silent_member(peer_id)
+            elif record.is_sitting_out:
+                self._remove(peer_id, Cause(Code.CATCHING_UP))
             elif not record.is_training:
                 self._remove(peer_id, Cause(Code.HAS_LEFT if record.left else Code.IS_DONE))
             elif record.layout != self._own.layout:
@@ -299,13 +326,22 @@ class GroupFormation:
             self._is_overdue = True
             for peer_id in late:
                 if now - self._asked_at.get(peer_id, now) >= answer_s:
-                    self._remove(peer_id, Cause(Code.SILENT))
-                    self._membership.disconnects.append(peer_id)  # TCP would retry ever more rarely on the old one
+                    self._remove_silent_member(peer_id)
                 else:
                     self._remove(peer_id, Cause(Code.TOO_LATE, f"{waited_s:.2g}"))
 
+    def _is_too_silent(self, peer_id: str, silent_s: float) -> bool:
+        is_long = silent_s >= _SUSPECT_S + 4 * self._membership.latency_s
+        return is_long and self._is_impatient and self._membership.owes_answer(peer_id)
+
+    def _remove_silent_member(self, peer_id: str) -> None:
+        self._remove(peer_id, Cause(Code.SILENT))
+        self._membership.disconnects.append(peer_id)  # TCP would retry ever more rarely on the old one
+
     def _remove(self, peer_id: str, cause: Cause) -> None:
         self._absent[peer_id] = cause._replace(peer_index=self._remaining.pop(peer_id).peer_index)
+        if cause.code is Code.SILENT and self._membership.owes_answer(peer_id):
+            self._membership.record_silence(peer_id)
         self.fall_back()
 
     def _withdraw(self) -> None:

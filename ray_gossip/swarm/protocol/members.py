@@ -34,10 +34,23 @@ class ModelAge(NamedTuple):
     local_step: Count = 0
     max_lag: Count = 0
     max_lag_if_stopped_early: Count = 0
+    history: Annotated[tuple[Count, ...], Field(max_length=4)] = ()  # with gradients, only `History.rank` counts
 
     def is_outdated_by(self, latest: ModelAge) -> bool:
+        if self.history < latest.history:
+            return True
         lag = latest.steps - self.steps
         return lag > self.max_lag or min(lag, latest.local_step - self.local_step) > self.max_lag_if_stopped_early
+
+
+class ReferenceVersion(NamedTuple):
+    """Identifies the reference of a lasting group."""
+
+    round: Annotated[int, Field(ge=-1, lt=2**53)]  # of its latest answer
+    id: int
+
+
+NO_VERSION = ReferenceVersion(-1, -1)  # there is no reference
 
 
 class PartialMean(NamedTuple):
@@ -48,6 +61,8 @@ class PartialMean(NamedTuple):
     id: int  # above level 0, equal ids mean equal bits
     generation: Generation = BUILT_GENERATION  # of the models in it
     age: ModelAge = ModelAge()  # of the latest model in it
+    digest: _Text = ""  # of its bits, while these are still those of a member's own model
+    reference: ReferenceVersion = NO_VERSION  # from which its member can send differences, at level 0
 
 
 class Slot(NamedTuple):
@@ -82,6 +97,12 @@ class Member(NamedTuple):
     max_pause_s: Annotated[float, Field(ge=0)] = 0.0  # for which others wait to keep their steps equal to its own
     is_paused: bool = False  # it hangs or waits for the others, so their steps must not wait for it
     last_round: Annotated[int, Field(ge=-1, lt=2**53)] = -1  # set when it has finished with equal steps
+    has_first_model: bool = False  # it has begun with another model than the first peer, but needs no more download
+    num_cut_off: Count = 0  # members that may be beyond a partition, when it began the final average
+    is_sitting_out: bool = False  # its groups meet without it while it catches up
+    is_donating: bool = False  # a long download from it advances, so no wait for that may end
+    max_silence_s: Annotated[float, Field(ge=0)] = 0.0  # before it counts as dead, if that is longer than usual
+    process: _Text = ""  # with gradients, the same in the swarms of all models of its script
 
     @property
     def name(self) -> str:
@@ -158,6 +179,14 @@ class MembershipView:
     @cached_property
     def has_equal_steps(self) -> bool:
         return any(member.has_equal_steps for member in self.training)
+
+    @cached_property
+    def has_download(self) -> bool:
+        return any(member.is_donating for member in self.present)
+
+    @cached_property
+    def num_sitting_out(self) -> int:
+        return sum(member.is_sitting_out for member in self.training)
 
     @cached_property
     def has_loaded_weights(self) -> bool:

@@ -42,6 +42,7 @@ from ray_gossip.swarm.protocol.tree import tree_neighbours
 
 DEAD_S = 10.0  # of silence; a network process restarts in less
 PING_S = 2.0  # a peer pings its successor if it has not heard from it for this long
+_SILENT_S = 2.0  # counted in ticks, so at least a second. Groups then meet without that member until it is heard from
 _WATCHED_S = 5.0  # for this long after a round began, a peer needs no pings: the round would notice a death
 _MAX_SUCCESSORS = 16
 _MAX_PINGS = 4  # of suspects in one tick, or an overloaded machine would drown in them
@@ -114,6 +115,8 @@ class Membership:
         self._latency = (0.0, clock())  # the highest recent one, and its time
         self._heard_at: dict[str, float] = {}
         self._silent_s: dict[str, float] = {}  # members that owe an answer
+        self._unreachable = set[str]()  # those of them to which a packet has failed at once
+        self._exited = set[str]()  # members whose machines have refused a connection, so that their process has ended
         self._tick_at = self._pinged_dead_at = clock() + _TICK_S
 
     # ---- the view -------------------------------------------------------------------------------------------------
@@ -158,6 +161,19 @@ class Membership:
     def silent_s(self, peer_id: str) -> float:
         """Returns for how long a member has owed an answer."""
         return self._silent_s.get(peer_id, 0.0)
+
+    def is_silent(self, peer_id: str) -> bool:
+        return self._silent_s.get(peer_id, 0.0) >= _SILENT_S
+
+    def is_unreachable(self, peer_id: str) -> bool:
+        return peer_id in self._unreachable
+
+    def has_exited(self, peer_id: str) -> bool:
+        """Returns whether a member is known to be gone. Any other dead one may only be beyond a partition."""
+        return peer_id in self._exited
+
+    def owes_answer(self, peer_id: str) -> bool:
+        return peer_id in self._silent_s
 
     @property
     def latency_s(self) -> float:
@@ -222,6 +238,21 @@ class Membership:
         """Suspects a member until it is heard from."""
         if self.is_present(peer_id):
             self._silent_s.setdefault(peer_id, 0.0)
+
+    def record_silence(self, peer_id: str) -> None:
+        """Records that a round has waited for a member in vain, so that the next ones do not."""
+        if self.is_present(peer_id):
+            self._silent_s[peer_id] = max(self.silent_s(peer_id), _SILENT_S)
+
+    def record_unreachable(self, peer_id: str) -> None:
+        """Records that a member's machine has refused a packet, or that there is no route to it."""
+        if self.is_present(peer_id):
+            self.expect_answer(peer_id)
+            self._unreachable.add(peer_id)
+
+    def record_exit(self, peer_id: str) -> None:
+        if peer_id in self._records:
+            self._exited.add(peer_id)
 
     def send(self, peer_id: str, message: Message) -> None:
         if peer_id in self._records:
@@ -343,6 +374,8 @@ class Membership:
 
     def _record_sign_of_life(self, peer_id: str) -> None:
         self._heard_at[peer_id] = self.clock()
+        self._unreachable.discard(peer_id)
+        self._exited.discard(peer_id)
         self._silent_s.pop(peer_id, None)
 
     # ---- the table ------------------------------------------------------------------------------------------------
@@ -363,6 +396,7 @@ class Membership:
         self._records[member.peer_id] = self._by_peer_index[member.peer_index] = member
         self._ids_by_bucket[_bucket_of(member.peer_id)][member.peer_id] = None
         self._silent_s.pop(member.peer_id, None)
+        self._unreachable.discard(member.peer_id)
         self._gone_at.pop(member.peer_id, None)
         if source is not None:
             self._news[member.peer_id] = source
@@ -382,6 +416,8 @@ class Membership:
 
     def _forget(self, peer_id: str) -> None:
         member = self._records.pop(peer_id)
+        self._unreachable.discard(peer_id)
+        self._exited.discard(peer_id)
         self._replace_in_view(member, None)
         del self._ids_by_bucket[_bucket_of(peer_id)][peer_id]
         if self._by_peer_index.get(member.peer_index) is member:
@@ -456,7 +492,8 @@ class Membership:
     def _detect_failures(self) -> None:
         for peer_id, silent_s in list(self._silent_s.items()):
             self._silent_s[peer_id] = silent_s + _TICK_S
-            if silent_s >= DEAD_S:
+            is_awaited = silent_s < self._records[peer_id].max_silence_s and peer_id not in self._exited
+            if silent_s >= DEAD_S and not is_awaited:
                 self._store(self._records[peer_id]._replace(status="dead"), source=self.own.peer_id)
         # The first request may have been sent just before this tick.
         suspects = [peer_id for peer_id, silent_s in self._silent_s.items() if silent_s > _TICK_S]

@@ -17,10 +17,13 @@ from pydantic import AfterValidator, Field, TypeAdapter, ValidationError
 from ray_gossip.config.gossip import MAX_FRAGMENTS
 from ray_gossip.events.causes import Cause
 from ray_gossip.mixing.bit_budget import BIT_WIDTHS
+from ray_gossip.swarm.protocol.history import History
 from ray_gossip.swarm.protocol.members import BUILT_GENERATION, Count, Generation, Member, PeerId, SwarmProgress
 
 MAX_RECORDS = 2000  # in one message; libp2p's daemon takes 2 MB
 NUM_BUCKETS = 128  # into which a repair divides the members
+MAX_LISTED_ANSWERS = 4096  # in one message
+MAX_AXES = 32  # of a grid
 MAX_NOTE_BYTES = 48 * 1024
 NO_REFERENCE = -1  # the id of a reference that does not exist yet
 SUMMARY_SKETCH_SIZE = 32  # estimates a distance with a standard deviation of at most 13 %
@@ -31,12 +34,15 @@ _MAX_INT = 2**63  # TensorBoard accepts no larger integers
 _MAX_STRING_CHARS = 2**20
 _MAX_ITEMS = 100_000
 GROUP_ID_BYTES = 20  # as hivemind's
-_HEADER = struct.Struct(f"<{GROUP_ID_BYTES}sdI")
-_PROPOSAL = struct.Struct("<7Q Iq BBqHHdd???QQIf 3x")  # padded, so that float32 can follow
+_HEADER = struct.Struct(f"<{GROUP_ID_BYTES}sdII")
+_PROPOSAL = struct.Struct("<7Q Iq BBqHHdd???QQIfQq???I")  # a multiple of four bytes, so that float32 can follow
+_HISTORY = struct.Struct("<4QqQ")  # follows the proposal in a round of gradients
 HEADER_BYTES = _HEADER.size + _PROPOSAL.size  # in a standing group, without a sample of updates
 
 _Text = Annotated[str, Field(max_length=1000)]
 _Size = Annotated[int, Field(ge=0)]
+_Axis = Annotated[int, Field(ge=0, lt=MAX_AXES)]
+_RoundOrNone = Annotated[int, Field(ge=-1, lt=2**53)]
 
 
 class MalformedMessageError(ValueError):
@@ -86,6 +92,7 @@ RoundKind = Literal[
     "exact",  # the same along all axes of the grid, which gives the mean of the swarm
     "common",  # they send their differences from a reference of the whole swarm
     "lasting",  # they send their differences from the group's previous mean
+    "gradients",  # they hold one model, and send their gradients
 ]
 ROUND_KINDS: tuple[RoundKind, ...] = get_args(RoundKind)
 
@@ -95,12 +102,12 @@ class RoundPlan(NamedTuple):
 
     kind: RoundKind
     bits: Annotated[int, AfterValidator(_check_bit_width)]
-    reference_id: int  # equal only for equal references
+    reference_id: int  # equal only for equal references. With gradients, the reference is the model
     first_stripe: Annotated[int, Field(ge=0, lt=MAX_FRAGMENTS)]  # of its fragment; 0 if that is everything
     num_stripes: Annotated[int, Field(ge=1, le=MAX_FRAGMENTS)]
     bit_budget: Annotated[float, Field(ge=0, le=32)]  # for each parameter, that it wants for the group's next round
     interval_s: Annotated[float, Field(ge=0, allow_inf_nan=False)] = 0.0  # of the sender's rounds; a group's shortest
-    is_behind: bool = False  # it has the weight 0, unless all senders are behind; see `swarm/pacing/lag.py`
+    is_behind: bool = False  # it has the weight 0, unless all senders are behind; see `weigh_by_age`
     is_listening: bool = (
         False  # it sends nothing, and has room for an answer of `bits`; see `swarm/network/listening.py`
     )
@@ -110,7 +117,18 @@ class RoundPlan(NamedTuple):
     step: Count = 0
     interval_steps: Annotated[int, Field(ge=0, lt=2**32)] = 0  # until the next round
     step_s: Annotated[float, Field(ge=0, allow_inf_nan=False)] = 0.0
+
+    max_lag: Count = 2**52  # by which its `age` may lag; see `swarm/pacing/lag.py`
+    previous_id: int = NO_REFERENCE  # of its reference, if it has the answer since; see `find_holders`
+    asks_to_rebuild: bool = False  # it cannot get its group's reference
+    has_new_grid: bool = False  # all groups have just changed
+    begins_iteration: bool = True  # new members can start with this round of gradients; see `ScriptModels`
+    num_founders: Annotated[int, Field(ge=0, lt=2**32)] = 0  # that it knows of; see `History.extend`
     second_moments: tuple[Count, Count] = (0, 0)  # the range of the parameters whose second moments it sends
+    history: History | None = None  # of its model, in a round of gradients
+
+    def is_outdated_by(self, latest_age: int) -> bool:
+        return latest_age - self.age > self.max_lag
 
     @property
     def is_lasting(self) -> bool:
@@ -118,9 +136,14 @@ class RoundPlan(NamedTuple):
         return self.kind == "lasting"
 
     @property
+    def keeps_residual(self) -> bool:
+        """Whether the same group meets again, and can then make up for the rounding of this mean."""
+        return self.kind in ("lasting", "gradients")
+
+    @property
     def is_relative(self) -> bool:
-        """Whether each member gets the mean minus its own part. Only a lasting group can use a rounded mean."""
-        return self.bits < 32 and not self.is_lasting
+        """Whether each member gets the mean minus its own part, because the group cannot use a rounded mean."""
+        return self.bits < 32 and not self.keeps_residual
 
 
 class Proposal(NamedTuple):
@@ -205,7 +228,8 @@ class Header(NamedTuple):
     group_id: bytes  # GROUP_ID_BYTES
     weight: float
     proposal: Packet | None = None  # a `Proposal` without its list of members, which `group_id` identifies
-    update_sample: bytes = b""  # see `mixing/update_samples.py`; with gradients, `swarm/gradients/step_state.py`
+    update_sample: bytes = b""  # see `mixing/update_samples.py`
+    step_state: bytes = b""  # in a round of gradients; see `swarm/gradients/step_state.py`
 
 
 class AbortMessage(NamedTuple):
@@ -223,8 +247,27 @@ class TensorInfo(NamedTuple):
     shape: Annotated[tuple[_Size, ...], Field(max_length=64)]
 
 
+SectionName = Literal["parameters", "rest", "unaveraged", "answers"]  # see `swarm/network/sections.py`
+
+
+class OfferRequest(NamedTuple):
+    """Asks a donor to copy its model. The reply is a `TransferHeader`."""
+
+    axis: _Axis | None = None  # of the group whose reference the sender wants as parameters
+    is_whole: bool = True  # otherwise it wants only that reference
+
+
+class ModelOrigin(NamedTuple):
+    """What training the parameters of a transfer hold."""
+
+    age: Count = 0  # see `ModelAge.steps`
+    reference_id: int = NO_REFERENCE  # if they are a group's reference
+    round: _RoundOrNone = -1  # of its latest answer
+    history: History | None = None  # if the donor waits in a round of gradients
+
+
 class TransferHeader(NamedTuple):
-    """The header of a state transfer. The tensors follow in chunks."""
+    """Describes the model that a donor offers."""
 
     local_step: _Size
     is_current: bool
@@ -232,9 +275,44 @@ class TransferHeader(NamedTuple):
     num_elements: _Size
     unaveraged_tensors: tuple[TensorInfo, ...] | None  # None if the donor cannot send them
     optimizer_state: tuple[TensorInfo, ...]
-    unaveraged_digest: _Text  # a receiver with the same digest stops before these tensors
-    averaging_state_size: _Size  # elements of the averaging state, sent between the state and the optimizer's state
+    averaging_state: tuple[TensorInfo, ...]
+    unaveraged_digest: _Text  # a receiver with the same digest skips these tensors
+    digests: dict[SectionName, _Text]  # of the bytes
     generation: Generation = BUILT_GENERATION
+    origin: ModelOrigin = ModelOrigin()
+    groupmates: Annotated[tuple[PeerId, ...], Field(max_length=_MAX_GROUP_SIZE)] = ()  # have the same reference
+
+
+class AnswersRequest(NamedTuple):
+    """Asks which answers follow a reference. The reply is an `AnswerList`."""
+
+    axis: _Axis
+    reference_id: int
+    after_round: _RoundOrNone = -1  # the donor first waits for the end of this round, if it is running
+    last_id: int = NO_REFERENCE  # if given, they must lead to this reference
+
+
+class AnswerInfo(NamedTuple):
+    """Describes the answer of a past round."""
+
+    reference_id: int  # before that round
+    round: Count
+    plan: RoundPlan
+    group: Annotated[tuple[Count, ...], Field(max_length=_MAX_GROUP_SIZE)] = ()  # peer indices
+    step_states: tuple[bytes, ...] = ()  # see `Header`
+
+
+class AnswerList(NamedTuple):
+    answers: Annotated[tuple[AnswerInfo, ...], Field(max_length=MAX_LISTED_ANSWERS)] | None  # None: they are gone
+
+
+class PartRequest(NamedTuple):
+    """Asks for a range of bytes, of the offered model or of answers."""
+
+    section: SectionName
+    begin: _Size
+    end: _Size
+    position: AnswersRequest  # the reference that the parameters must be, or that the answers follow
 
 
 _Form = TypeVar("_Form")
@@ -270,40 +348,48 @@ def packet_from_wire(wire: bytes) -> Packet:
 
 def header_to_wire(header: Header) -> bytes:
     """Packs a header by hand, because msgpack and pydantic would take longer than the rest of a small round."""
-    sample = header.update_sample
-    wire = _HEADER.pack(header.group_id, header.weight, len(sample)) + sample + bytes(-len(sample) % 4)
+    extra = header.update_sample + header.step_state
+    wire = _HEADER.pack(header.group_id, header.weight, len(header.update_sample), len(extra))
+    wire += extra + bytes(-len(extra) % 4)
     if header.proposal is None:
         return wire
     digest, progress, local_step, proposal = header.proposal
     assert isinstance(proposal, Proposal)
     assert proposal.plan is not None
-    kind, *numbers, moments = proposal.plan
+    kind, *numbers, moments, history = proposal.plan
     counts = *progress, local_step, *proposal.stage, *moments
-    return wire + _PROPOSAL.pack(*counts, digest, proposal.generation, ROUND_KINDS.index(kind), *numbers)
+    wire += _PROPOSAL.pack(*counts, digest, proposal.generation, ROUND_KINDS.index(kind), *numbers)
+    return wire if history is None else wire + _HISTORY.pack(*history)
 
 
 def header_from_wire(wire: memoryview) -> tuple[Header, memoryview]:
     """Returns a header, and the bytes that follow it. Raises MalformedMessageError."""
     try:
-        group_id, weight, size = _HEADER.unpack_from(wire)
+        group_id, weight, sample_size, size = _HEADER.unpack_from(wire)
         if not 0 <= weight < math.inf:
             raise MalformedMessageError("its weight is out of range")
-        sample, rest = bytes(wire[_HEADER.size :][:size]), wire[_HEADER.size + size + -size % 4 :]
+        extra, rest = bytes(wire[_HEADER.size :][:size]), wire[_HEADER.size + size + -size % 4 :]
+        sample, step_state = extra[:sample_size], extra[sample_size:]
         if not rest:
-            return Header(group_id, weight, None, sample), rest
-        fields = _PROPOSAL.unpack_from(rest)
+            return Header(group_id, weight, None, sample, step_state), rest
+
+        fields, rest = _PROPOSAL.unpack_from(rest), rest[_PROPOSAL.size :]
         latest_round, max_step, local_step, round, position, begin, end, digest, generation, kind = fields[:10]
-        plan = RoundPlan._make((ROUND_KINDS[kind], *fields[10:], (begin, end)))
+        history = None
+        if ROUND_KINDS[kind] == "gradients":
+            history, rest = History._make(_HISTORY.unpack_from(rest)), rest[_HISTORY.size :]
+        plan = RoundPlan._make((ROUND_KINDS[kind], *fields[10:], (begin, end), history))
     except (struct.error, IndexError):
         raise MalformedMessageError("it is no header") from None
     has_fragment = plan.bits in BIT_WIDTHS and plan.first_stripe < MAX_FRAGMENTS >= plan.num_stripes > 0
-    has_counts = max(*fields[:7], plan.age, plan.step) < 2**53 and BUILT_GENERATION <= generation < 2**53
+    has_counts = max(*fields[:7], plan.age, plan.step, plan.max_lag) < 2**53 and BUILT_GENERATION <= generation < 2**53
+    has_counts &= history is None or max(*history.rank, history.majority_size) < 2**53
     has_times = 0 <= plan.interval_s < math.inf and 0 <= plan.step_s < math.inf
     if not (has_fragment and has_counts and has_times and 0 <= plan.bit_budget <= 32):
         raise MalformedMessageError("a number is out of range")
     proposal = Proposal(Stage(round, position), (), (), False, plan, generation)
     packet = Packet(digest, SwarmProgress(latest_round, max_step), local_step, proposal)
-    return Header(group_id, weight, packet, sample), rest[_PROPOSAL.size :]
+    return Header(group_id, weight, packet, sample, step_state), rest
 
 
 def _validate(form: type[_Form], value: Any) -> _Form:

@@ -15,7 +15,7 @@ from ray_gossip.config import Config
 from ray_gossip.swarm.protocol.consensus_control import ConsensusControl
 from ray_gossip.swarm.protocol.final_average import FinalAverage
 from ray_gossip.swarm.protocol.gradient_rounds import GradientRounds
-from ray_gossip.swarm.protocol.members import Member, ModelAge
+from ray_gossip.swarm.protocol.members import NO_VERSION, Member, ModelAge, PartialMean, ReferenceVersion
 from ray_gossip.swarm.protocol.membership import Membership
 from ray_gossip.swarm.protocol.messages import Header, Packet, ParameterSummary, Proposal
 from ray_gossip.swarm.protocol.rounds import Rounds
@@ -48,8 +48,17 @@ class PeerProtocol:
         self.consensus_control = None if target is None else ConsensusControl(self.membership, target)
         self.final_average: FinalAverage | None = None
 
-    def begin_final_average(self, *, wait_s: float, transfer_s: float, age: ModelAge) -> FinalAverage:
-        self.final_average = FinalAverage(self.membership, wait_s=wait_s, transfer_s=transfer_s, age=age)
+    def begin_final_average(
+        self,
+        *,
+        wait_s: float,
+        transfer_s: float,
+        age: ModelAge,
+        digest: str = "",
+        reference: ReferenceVersion = NO_VERSION,
+    ) -> FinalAverage:
+        model = PartialMean(0, 1, 0, self.membership.own.generation, age, digest, reference)
+        self.final_average = FinalAverage(self.membership, model, wait_s=wait_s, transfer_s=transfer_s)
         return self.final_average
 
     def receive(self, sender: str, packet: Packet) -> None:
@@ -72,7 +81,10 @@ class PeerProtocol:
 
     def on_unreachable(self, peer_id: str) -> None:
         """Handles a packet that the peer's machine has refused, or for which there is no route."""
-        self.membership.expect_answer(peer_id)
+        record = self.membership.record_of(peer_id)
+        if record is not None and record.max_silence_s and not self.membership.has_exited(peer_id):
+            return  # after a timeout, libp2p fails at once for a while, also if that machine has only stalled
+        self.membership.record_unreachable(peer_id)
         self.rounds.on_unreachable(peer_id)
 
     def advance(self) -> float:

@@ -19,7 +19,7 @@ from dataclasses import dataclass
 from ray_gossip.config import GossipConfig
 from ray_gossip.config.gossip import MIN_ROBUST_GROUP
 from ray_gossip.config.own_groups import OwnGroups
-from ray_gossip.events.causes import NEEDS_SWARM_MODEL, Cause, Causes, Code, describe_causes
+from ray_gossip.events.causes import Cause, Causes, Code, describe_causes
 from ray_gossip.events.records import Outcome
 from ray_gossip.mixing.own_groups import fit_own_groups
 from ray_gossip.mixing.schedule import (
@@ -32,12 +32,13 @@ from ray_gossip.mixing.schedule import (
 from ray_gossip.swarm.protocol.group_formation import NOBODY, Group, GroupFormation, Missing, short_id
 from ray_gossip.swarm.protocol.members import Member, Slot, member_order
 from ray_gossip.swarm.protocol.membership import DEAD_S, Membership
-from ray_gossip.swarm.protocol.messages import Header, Proposal, RoundPlan, Stage
-from ray_gossip.swarm.protocol.slots import assign_slots, claimed_slot
+from ray_gossip.swarm.protocol.messages import MAX_AXES, Header, Proposal, RoundPlan, Stage
+from ray_gossip.swarm.protocol.slots import assign_slots, claimed_slot, keep_grid
 
 _MAX_SKIPS = 3  # how often a late peer may skip to a later round
-_MAX_AXES = 32
+_NEW_GRID_TURNS = 4  # of all axes, within which each new group has surely met
 _MAX_NAMED = 16  # finished members that the causes of a round name
+_BACK_SOON = (Code.OTHER_VIEW, Code.AHEAD, Code.HAS_MET, Code.GAVE_UP)  # causes of an absence
 
 
 class RoundAborted(Exception):
@@ -57,12 +58,12 @@ class Round:
     wait_s: float  # for groupmates that are late
     interval_s: float = 0.0  # until this peer's next round is due
     plan: RoundPlan
-    behind_from: float = math.inf  # see `LagTracker`
     # Returns whether it still waits beyond `wait_s` for members with equal steps. The trainer's deadline ends that.
     awaits_groupmates: Callable[[], bool] = lambda: False
     # Returns why this peer cannot take part in a round.
-    excuse: Callable[[int], Cause | None] = lambda round: None
-    begins_step: bool = True  # it is the first round of gradients in a local step, so new members can start with it
+    excuse: Callable[[], Cause | None] = lambda: None
+    invited: Sequence[str] = ()  # peer ids that a round of gradients awaits without their call; see `ScriptModels`
+    replays: bool = True  # a peer that is behind may get the mean of gradients in which it had no part
 
     stages: Sequence[Sequence[Member]] = ()  # the scheduled group of each; none for hivemind's matchmaking
     num_axes: int | None = None  # see `num_lasting_groups`; None in an exact round
@@ -71,6 +72,7 @@ class Round:
     num_skips: int = 0
     calls_at: float = -math.inf  # after a skip, the peer calls nobody before this time
     aborted: RoundAborted | None = None
+    holders: Sequence[str] = ()  # of the reference that the group keeps, if this peer lacks it
 
     def weight_of(self, samples: float) -> float:
         """Returns this peer's weight in the mean. Exact rounds use 1: later stages lack the weights of whole groups."""
@@ -108,11 +110,13 @@ class Rounds:
         self._formation: GroupFormation | None = None  # of the latest stage; it answers late peers
         self._early_proposals: dict[str, Proposal] = {}  # the latest proposal of each peer that is at a later stage
         self._slots: tuple[tuple[Member, ...], int, list[Member | None], int] | None = None  # a cache
+        self._num_claimed = 0  # of those slots; see `keep_grid`
         self._schedule: dict[int, tuple[list[list[Member]], int]] = {}  # of lasting groups, by axis
         self._num_axes = 1  # of that cache
         self._early_headers: dict[str, tuple[bytes, Proposal]] = {}  # like the early proposals, with their group's id
-        self._standing = deque[frozenset[str]](maxlen=_MAX_AXES)  # the members of the groups that stand
+        self._standing = deque[frozenset[str]](maxlen=MAX_AXES)  # the members of the groups that stand
         self._resized_at = -math.inf  # when the number of slots last changed
+        self._regrouped_in = -math.inf  # the round in which that last gave another grid
 
     def begin(self, round: Round) -> None:
         """Begins a round. A peer that is several rounds behind skips to the swarm's, unless its groups await it."""
@@ -152,12 +156,39 @@ class Rounds:
     def end(self) -> None:
         self._round = None
 
+    def is_running(self, round: int) -> bool:
+        current = self._round  # read it once: another thread may end it
+        return current is not None and current.number == round
+
     def group(self) -> Group | None:
         """Returns the group of the current stage, or None while it forms. Raises RoundAborted."""
         assert self._round is not None
         if self._round.aborted is not None:
             raise self._round.aborted
         return self._formation.group if self._formation is not None else None
+
+    def leave_out_other_references(self, formed: Group, holders: Group) -> Causes:
+        """Returns why members of a group that has formed do not average. Raises RoundAborted if this peer does not."""
+        assert self._round is not None
+        if len(holders.members) == len(formed.members):
+            # Members that have only missed this round may share this peer's reference, so it must not drop that yet.
+            is_partial = any(cause.code in _BACK_SOON for cause in self.absent)
+            if (
+                is_partial
+                and self._round.plan.is_lasting
+                and len({each.reference_id for each in formed.plans.values()}) > 1
+            ):
+                raise RoundAborted("alone", *self.absent)
+            return ()
+
+        records = filter(None, (self._membership.record_of(each) for each in formed.plans if each not in holders.plans))
+        causes = tuple(Cause(Code.CATCHING_UP, peer_index=member.peer_index) for member in records)
+        if self._membership.own.peer_id not in holders.members:
+            self._round.holders = holders.members
+            raise RoundAborted("alone", *causes)
+        if len(holders.members) < self._gossip.min_group_size:
+            raise RoundAborted("alone", *causes)
+        return causes
 
     @property
     def calls(self) -> list[Proposal]:
@@ -255,6 +286,11 @@ class Rounds:
         if self._formation is not None:
             self._formation.on_unreachable(peer_id)
 
+    def on_stall(self, stalled_s: float, peer_ids: Iterable[str]) -> None:
+        """Call it a few times a second while the all-reduce with these members does not advance."""
+        if self._round is not None and self._formation is not None:
+            self._formation.on_stall(stalled_s, peer_ids)
+
     def advance(self) -> float:
         """Does what is due, and returns the time at which to call this again."""
         round, formation = self._round, self._formation
@@ -280,29 +316,32 @@ class Rounds:
             return
         if self._gossip.exact_every and self._fits_any_round:  # it may have skipped
             round.plan = round.plan._replace(kind="exact" if self._gossip.is_exact_round(round.number) else "weights")
-        if round.number >= round.behind_from:
-            round.plan = round.plan._replace(is_behind=True)
         round.stages, round.num_axes = self._scheduled_groups(round.number)
+        if round.number < self._regrouped_in + _NEW_GRID_TURNS * (round.num_axes or 0) * self._gossip.fragments:
+            round.plan = round.plan._replace(has_new_grid=True)
         membership.announces_rounds = not round.stages or len(round.stages[0]) < len(membership.view.training)
         if round.stages:
             self._begin_stage(round)
         else:
             self._formation = None
-            if excuse := round.excuse(round.number):
+            if excuse := round.excuse():
                 round.aborted = _error_for_excuse(excuse)
 
     def _begin_stage(self, round: Round) -> None:
         scheduled = round.stages[round.position]
         stage = Stage(round.number, round.position)
-        excuse = round.excuse(round.number)
-        members = frozenset([member.peer_id for member in scheduled])
+        excuse = round.excuse()
+        absent = {member.peer_id: cause for member in scheduled if (cause := self._cause_to_leave_out(member))}
+        expected = [member for member in scheduled if member.peer_id not in absent]
+        members = frozenset([member.peer_id for member in expected])
         if has_stood := members in self._standing:
             self._standing.remove(members)
-        round.stands = has_stood and not excuse and not round.num_skips
+        is_enough = not absent or (round.plan.kind != "exact" and len(expected) >= self._gossip.min_group_size)
+        round.stands = has_stood and is_enough and not excuse and not round.num_skips
         self._formation = formation = GroupFormation(
             self._membership,
             stage,
-            scheduled,
+            expected,
             # An incomplete stage would weigh its members more than those of other groups: the mean would move.
             min_size=len(scheduled) if self._gossip.is_exact_round(round.number) else self._gossip.min_group_size,
             deadline=max(self._membership.clock(), round.calls_at) + round.wait_s,
@@ -310,6 +349,8 @@ class Rounds:
             awaits_groupmates=round.awaits_groupmates,
             excuse=excuse,
             stands=round.stands,
+            absent=absent,
+            is_impatient=round.plan.is_lasting and self._gossip.allows_listening and not self._gossip.matchmaking_s,
         )
         for sender, proposal in self._early_proposals.items():
             formation.receive(sender, proposal)
@@ -319,11 +360,21 @@ class Rounds:
         headers, self._early_headers = self._early_headers, {}
         for sender, header in headers.items():
             self.receive_header(sender, *header)
-        if excuse and (len(scheduled) > 1 or excuse.code in NEEDS_SWARM_MODEL):
+        if excuse and (len(scheduled) > 1 or excuse.code is Code.NOT_LOADED):
             round.aborted = _error_for_excuse(excuse)
             formation.advance()  # tells the groupmates
         elif len(scheduled) == 1:
             round.aborted = RoundAborted("alone", *self._causes_of_being_alone(round.number))
+
+    def _cause_to_leave_out(self, member: Member) -> Cause | None:
+        """Returns why the group should not even wait for a member."""
+        membership = self._membership
+        if member.is_sitting_out and member.peer_id != membership.own.peer_id:
+            return Cause(Code.CATCHING_UP, peer_index=member.peer_index)
+        if membership.is_silent(member.peer_id):
+            code = Code.UNREACHABLE if membership.is_unreachable(member.peer_id) else Code.SILENT
+            return Cause(code, peer_index=member.peer_index)
+        return None
 
     def _skip_or_abort(self, round: Round, formation: GroupFormation) -> None:
         """Ends a round without a group, or waits in the swarm's next round if this peer came too late.
@@ -366,7 +417,7 @@ class Rounds:
             return self._listed_group(gossip.groups, round)
         is_single_group = len(slots) - slots.count(None) <= gossip.group_size
         if not is_single_group:
-            self._claim_slot(Slot(own_slot, len(slots)))
+            self._claim_slot(Slot(own_slot, self._num_claimed))
         if not is_exact and (known := self._schedule.get(round // gossip.fragments % self._num_axes)):
             return known
         turns = [(gossip.schedule, round // gossip.fragments)]
@@ -374,18 +425,22 @@ class Rounds:
         if is_exact or is_slow_mixing(gossip.schedule) or is_single_group:
             own_slot = sum(member is not None for member in slots[:own_slot])
             slots = [member for member in slots if member is not None]
+        num_cells = len(slots)
         if is_exact:
             sides = grid_shape(len(slots), gossip.group_size)
             has_grid = sides and (gossip.robust == "none" or min(sides) >= MIN_ROBUST_GROUP)
             turns = [("grid", turn) for turn in range(len(sides))] if sides and has_grid else [("all", 0)]
-        elif gossip.is_quantized and gossip.schedule == "grid":
-            slots = [*slots, *[None] * (padded_grid_size(len(slots), gossip.group_size) - len(slots))]
-        num_axes = None if is_exact else num_lasting_groups(gossip.schedule, len(slots), gossip.group_size)
+        elif gossip.is_quantized and gossip.schedule == "grid" and not is_single_group:
+            num_cells = padded_grid_size(self._num_claimed, gossip.group_size)
+            slots = [*slots, *[None] * (num_cells - len(slots))]
+        num_axes = None if is_exact else num_lasting_groups(gossip.schedule, num_cells, gossip.group_size)
         if num_axes:  # lasting groups repeat, so they come from the cache
             turns = [(schedule, turn % num_axes) for schedule, turn in turns]
         nodes = tuple(member and member.node for member in slots) if gossip.schedule == "local" else None
         groups = [
-            _groups_by_slot(schedule, turn, len(slots), gossip.group_size, self._seed, nodes, gossip.cross_every)
+            _groups_by_slot(
+                schedule, turn, num_cells, len(slots), gossip.group_size, self._seed, nodes, gossip.cross_every
+            )
             for schedule, turn in turns
         ]
         stages = [[member for slot in each[own_slot] if (member := slots[slot]) is not None] for each in groups]
@@ -410,14 +465,50 @@ class Rounds:
         if self._slots is None or self._slots[0] is not training or round >= self._slots[1]:
             known = self._membership.view.training_in_round(round)
             members = [member for member in known if member.from_round <= round] if own.is_training else [own]
-            slots = assign_slots(members, num_initial_peers=self._num_initial_peers)
+            slots, num_claimed = self._assign_slots(members)
             changes = [change for member in known for change in (member.from_round, member.last_round + 1)]
             next_change = min((change for change in changes if change > round), default=2**63)
-            if self._slots is not None and len(slots) != len(self._slots[2]):
+            if self._slots is not None and num_claimed != self._num_claimed:
                 self._resized_at = self._membership.clock()
+                if self._count_cells(num_claimed) != self._count_cells(self._num_claimed):
+                    self._regrouped_in = round
+            self._num_claimed = num_claimed
             self._slots = (training, next_change, slots, slots.index(own))
             self._schedule = {}
         return self._slots[2:]
+
+    def _assign_slots(self, members: Sequence[Member]) -> tuple[list[Member | None], int]:
+        """Returns the member in each slot, and the number of slots that the members claim."""
+        gossip, num_initial_peers = self._gossip, self._num_initial_peers
+        keeps_grid = gossip.has_moving_references and gossip.schedule == "grid"
+        if keeps_grid and (
+            kept := keep_grid(members, num_initial_peers=num_initial_peers, group_size=gossip.group_size)
+        ):
+            return kept
+        slots = assign_slots(members, num_initial_peers=num_initial_peers)
+        return slots, len(slots)
+
+    def _count_cells(self, num_slots: int) -> int:
+        """Returns the size of the grid for so many slots, or 0 if the groups do not depend on that."""
+        gossip = self._gossip
+        is_grid = gossip.resolved_schedule == "grid" and num_slots > gossip.group_size
+        return padded_grid_size(num_slots, gossip.group_size) if is_grid else 0
+
+    def predict_groupmates(self) -> list[Member]:
+        """Returns the members that a joining peer will probably meet along the first axis of a grid."""
+        gossip, membership, own = self._gossip, self._membership, self._membership.own
+        others = [each for each in membership.view.training if each.peer_index != own.peer_index]
+        others = [each for each in others if not membership.is_unreachable(each.peer_id)]
+        if gossip.resolved_schedule != "grid" or not gossip.has_moving_references or len(others) < gossip.group_size:
+            return []
+
+        slots, num_claimed = self._assign_slots(sorted([own, *others], key=member_order))
+        num_cells = padded_grid_size(num_claimed, gossip.group_size)
+        slots += [None] * (num_cells - len(slots))
+        groups = _groups_by_slot(
+            "grid", 0, num_cells, len(slots), gossip.group_size, self._seed, None, gossip.cross_every
+        )
+        return [member for slot in groups[slots.index(own)] if (member := slots[slot]) and member is not own]
 
     def _claim_slot(self, slot: Slot) -> None:
         """Publishes this peer's slot once a wave of deaths is over, so the swarm does not keep an interim size."""
@@ -427,7 +518,7 @@ class Rounds:
 
 
 def _error_for_excuse(excuse: Cause) -> RoundAborted:
-    if excuse.code in NEEDS_SWARM_MODEL:
+    if excuse.code is Code.NOT_LOADED:
         return RoundAborted("alone", excuse)
     return RoundAborted("failed", Cause(Code.NOT_SENT), excuse)
 
@@ -436,6 +527,7 @@ def _error_for_excuse(excuse: Cause) -> RoundAborted:
 def _groups_by_slot(
     schedule: str,
     turn: int,
+    num_cells: int,
     num_slots: int,
     group_size: int,
     seed: int,
@@ -445,10 +537,12 @@ def _groups_by_slot(
     groups = groups_for_round(
         schedule,
         round=turn,
-        num_members=num_slots,
+        num_members=num_cells,
         group_size=group_size,
         seed=seed,
         nodes=nodes,
         cross_every=cross_every,
     )
-    return {slot: group for group in groups for slot in group}
+    # The slots beyond the cells are dealt out to the groups.
+    larger = [(*group, *range(num_cells + number, num_slots, len(groups))) for number, group in enumerate(groups)]
+    return {slot: group for group in larger for slot in group}

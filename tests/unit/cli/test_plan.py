@@ -64,7 +64,10 @@ def test_random_schedule_forecast_matches_closed_form(num_peers, group_size):
         ("--bandwidth 1e5", r".*, gossip and DDP reach a given loss in about the same time\."),
         ("--bandwidth 1e5 gossip.steps=50", r".*, DDP reaches a given loss about 2\.0 times sooner than gossip\."),
         ("--peers 32 gossip.group_size=2", r".*\. With gossip.group_size=16, gossip takes \d+% less time\."),
-        ("--bandwidth 0.01 gossip.compression=none", r".*, these settings do not train one model: see the warnings\."),
+        (
+            "gossip.outer=heavy_ball gossip.outer_momentum=0.99 gossip.outer_lr=5 gossip.group_size=2",
+            r".*, these settings do not train one model: see the warnings\.",
+        ),
     ],
 )
 def test_first_line_is_the_answer(words, answer, capsys):
@@ -161,7 +164,8 @@ def test_plan_suggests_config_changes_for_slow_links(capsys):
     assert chosen["steps_kept"] == pytest.approx(1.0, rel=0.01), "peers choose an interval in which nobody waits"
     assert chosen["interval_s"] == pytest.approx(found["yours"]["round_s"], abs=0.1)
     slow = planned(capsys, "--peers", "8", "--parameters", "0.8M", "--bandwidth", "0.4", "gossip.steps=20")["advice"]
-    assert "gossip.allreduce_s" in slow[0]
+    assert slow
+    assert "gossip.allreduce_s" not in str(slow), "a round that advances has no deadline"
 
 
 @pytest.mark.parametrize(

@@ -37,7 +37,7 @@ ROUND_TRIP: dict[str, Any] = {
 OF_STATE: Any = {
     "local_step": 7,
     "samples": 56,
-    "averaging_state": torch.ones(2),
+    "averaging_state": {"gains": torch.ones(2)},
     "averaged": [],
 }
 
@@ -72,7 +72,7 @@ def test_resume_restores_model_optimizer_rng_and_user_state() -> None:
     first, second = (each.state_dict()["state"][0]["exp_avg"] for each in (optimizer, other_optimizer))
     assert torch.equal(first, second)
     assert saved.local_step == 7
-    assert saved.averaging_state is not None
+    torch.testing.assert_close(saved.averaging_state, OF_STATE["averaging_state"])
     assert saved.user_state is not None
     assert torch.equal(saved.user_state.pop("mask"), ROUND_TRIP["mask"])
     assert saved.user_state == {"epoch": 3, "best": 0.5, "names": ["a", "b"], "nothing": None}
@@ -122,7 +122,7 @@ def test_saved_state_is_unaffected_by_later_in_place_changes() -> None:
     model, optimizer = stepped_model_and_optimizer(0)
     weight = torch.ones(2)
     state = LoopCheckpointState(model, optimizer).state_dict(
-        {"weight": weight}, local_step=1, samples=1, averaging_state=torch.ones(1), averaged=[]
+        {"weight": weight}, local_step=1, samples=1, averaging_state={"gains": torch.ones(1)}, averaged=[]
     )
     before = state["model"]["0.weight"].clone()
     weight.zero_()
@@ -185,7 +185,7 @@ def test_mismatched_parameter_groups_raise_error_describing_difference(
         LoopCheckpointState.from_state_dict(model, optimizer, state)
 
 
-@pytest.mark.parametrize("damage", [{"random": {}}, {"kept": 3}, {"local_step": -5}])
+@pytest.mark.parametrize("damage", [{"random": {}}, {"kept": 3}, {"kept": {"gains": 3}}, {"local_step": -5}])
 def test_corrupt_saved_state_raises_one_line_error(damage: dict[str, Any]) -> None:
     with pytest.raises(
         UserError, match=r"join\(resumed=\.\.\.\) was saved from a different model or optimizer: [^\n]+$"

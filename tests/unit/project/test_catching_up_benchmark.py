@@ -15,7 +15,8 @@ def catching_up(monkeypatch):
 
 @pytest.mark.parametrize(("progress", "setback"), [([0, 2, 4, 5, 6], 0), ([10, 11, 4, 5], 8), ([3, 3, 3, 3], 3)])
 def test_setback_counts_sudden_and_gradual_losses_but_no_change_of_gain(catching_up, progress, setback):
-    assert catching_up.largest_setback(progress) == setback
+    steps = [catching_up.Step(number, value, 0) for number, value in enumerate(progress)]
+    assert catching_up.measure_setback([steps, steps])["dip"] == setback
 
 
 def test_round_at_border_mixes_in_part(catching_up):

@@ -11,7 +11,7 @@ from ray_gossip.loop.checkpoint_state import LoopCheckpointState
 from ray_gossip.state.checkpoint_state import seed_random_generators
 from tests.unit.trainers import EVERYTHING, make_trainer
 
-KEPT = torch.arange(3.0)
+KEPT = {"gains": torch.arange(3.0)}
 
 
 class Restless(nn.Sequential):

@@ -149,7 +149,7 @@ class LocalSwarm:
                 if len(peers) == len(self.peers):
                     agreed = peer.slicer.name_common_reference(agreed)
                 if int(name) not in failing:
-                    peer.slicer.finish(slices[name], agreed, num_axes=num_axes)
+                    peer.slicer.finish(agreed, num_axes=num_axes)
         share = agreed.num_stripes / num_stripes
         return RoundResult(
             round=self.round,

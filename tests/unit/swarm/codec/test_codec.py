@@ -11,6 +11,7 @@ from ray_gossip.mixing import OuterMomentum
 from ray_gossip.state.tensors.tensor_memory import concatenate_on_cpu
 from ray_gossip.swarm.codec.planning import COMMON, RoundConditions, RoundPlanner
 from ray_gossip.swarm.codec.sketch import ChangeMeter
+from ray_gossip.swarm.joining.averaging_state import split_stored_vector
 from tests.unit.swarm.codec.local_swarm import LocalPeer, LocalSwarm
 
 pytestmark = pytest.mark.usefixtures("mixed_arithmetic")
@@ -55,7 +56,7 @@ class Swarm(LocalSwarm):
         self.peers[index] = LocalPeer(self.gossip, self.peers[index].weights, num_peers=len(self.peers), saved=saved)
 
     def averaging_state(self, index):
-        return concatenate_on_cpu(self.peers[index].codec.averaging_state())
+        return {name: concatenate_on_cpu(each) for name, each in self.peers[index].codec.averaging_state().items()}
 
     def assert_references_are_equal_within_groups(self):
         for axis in range(self.peers[0].codec.planner.num_axes):
@@ -245,19 +246,22 @@ def test_peer_continues_from_its_averaging_state(gossip, outer):
 @pytest.mark.parametrize(
     ("compression", "flag", "arrays", "expected"),
     [
-        ("int8", 1, [2, 3, 4], [1, 2, 3, 4]),
-        ("int8", 0, [2, 3, 0], [1, 2, 3, 9]),
-        ("fp16", 0, [2, 3], [1, 2, 3, 9]),
-        ("none", 1, [2, 3, 4], [0, 2, 3]),
-        ("int8", 1, [4], [1, 9, 0, 4]),
+        ("int8", 1, [2, 3, 4], [2, 3, 4]),
+        ("int8", 0, [2, 3, 0], [2, 3, 9]),
+        ("fp16", 0, [2, 3], [2, 3, 9]),
+        ("none", 1, [2, 3, 4], [2, 3]),
+        ("int8", 1, [4], [9, 0, 4]),
     ],
 )
 def test_stored_averaging_state_is_flag_anchor_velocity_and_reference(compression, flag, arrays, expected):
     """What it lacks starts from the weights, which are 9."""
     gossip = GossipConfig(compression=compression, outer="nesterov")
     saved = torch.tensor([flag, *np.repeat(arrays, 100)], dtype=torch.float32)
-    peer = LocalPeer(gossip, torch.full((100,), 9.0), num_peers=2, saved=saved)
-    assert concatenate_on_cpu(peer.codec.averaging_state()).tolist() == [expected[0], *np.repeat(expected[1:], 100)]
+    peer = LocalPeer(gossip, torch.full((100,), 9.0), num_peers=2, saved=split_stored_vector(saved, num_parameters=100))
+    found = {name: concatenate_on_cpu(each).tolist() for name, each in peer.codec.averaging_state().items()}
+    assert found == {
+        name: [value] * 100 for name, value in zip(("anchor", "velocity", "reference"), expected, strict=False)
+    }
 
 
 def test_lasting_groups_store_no_reference():

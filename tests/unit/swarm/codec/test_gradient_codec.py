@@ -36,7 +36,7 @@ def make_group(build=lambda: nn.Linear(101, 90)):
 @torch.no_grad()
 def average(members, gradients, bits):
     """Gives each member's `weight` a gradient, runs a round, and returns the mean, which is the same in all."""
-    plan = RoundPlan("lasting", bits, 0, 0, members["a"].layout.num_stripes, bits)
+    plan = RoundPlan("gradients", bits, 0, 0, members["a"].layout.num_stripes, bits)
     group, slices = Group(b"", NAMES, dict.fromkeys(NAMES, plan)), {}
     for (name, member), gradient in zip(members.items(), gradients, strict=True):
         member.model.weight.grad = None if gradient is None else gradient.clone()
@@ -50,8 +50,8 @@ def average(members, gradients, bits):
         )
         assert all(slices[name].store_mean(owner, 0, means[name]) for name in others)
 
-    for name, member in members.items():
-        member.slicer.finish(slices[name], plan, num_axes=1)
+    for member in members.values():
+        member.slicer.finish(plan, num_axes=1)
         member.codec.decode(plan, member.answer)
         torch.testing.assert_close(
             member.model.weight.grad, members["a"].model.weight.grad, rtol=0, atol=0, equal_nan=True

@@ -1,8 +1,7 @@
 """A donor survives any request for its model, and the joining peer gets the optimizer's state or says why not."""
 
-import asyncio
 import json
-from concurrent.futures import Future, ThreadPoolExecutor
+from concurrent.futures import ThreadPoolExecutor
 from dataclasses import replace
 
 import pytest
@@ -14,10 +13,10 @@ from ray_gossip.state.loop_state import LoopState
 from ray_gossip.state.tensors.model_state import ModelState
 from ray_gossip.swarm.joining.snapshot import Snapshot
 from ray_gossip.swarm.link.ipc import load_from_memfd, save_to_memfd
-from ray_gossip.swarm.network.state_transfer import receive_model, stream_model
 from ray_gossip.system import usage
 from tests.unit.members import member
 from tests.unit.swarm.joining.test_joining import ScriptedNetwork, entry
+from tests.unit.swarm.network.local_donors import DonorStub, download
 
 NO_STATE = "this peer got the swarm's model, but no optimizer state: "
 
@@ -27,7 +26,7 @@ class Peer:
         self.model = model or nn.Embedding(6, 4)
         self.optimizer = make_optimizer and make_optimizer(self.model.parameters())
         averaged = ModelState(self.model)
-        self.snapshot = Snapshot(torch.empty(averaged.size), averaging_state=list, usual_step_s=lambda: 30.0)
+        self.snapshot = Snapshot(torch.empty(averaged.size), averaging_state=dict, usual_step_s=lambda: 30.0)
         self.snapshot.attach(LoopState(self.model, averaged, self.optimizer))
 
     def train(self):
@@ -51,14 +50,9 @@ class Peer:
 
     def download(self, donor):
         """Returns the donor's model after the whole way through both network processes."""
-        model = Future()
-        model.set_result(load_from_memfd(save_to_memfd(donor.request().result()), is_read_only=True))
-        options = {
-            "size": len(self.snapshot.values),
-            "layout": "",
-            "unaveraged_digest": self.snapshot.unaveraged_digest(),
-        }
-        return load_from_memfd(save_to_memfd(asyncio.run(receive_model(stream_model(model, layout=""), **options))))
+        model = load_from_memfd(save_to_memfd(donor.request().result()), is_read_only=True)
+        arrived = download(DonorStub(model), unaveraged_digest=self.snapshot.unaveraged_digest())
+        return load_from_memfd(save_to_memfd(arrived))
 
     def join(self, donor):
         """Takes over the donor's model, and returns the warnings."""

@@ -51,7 +51,7 @@ def entry(network, snapshot=None, *, peer_index=0, data="", max_restores=3):
 
 def test_command_is_retried_after_network_process_dies():
     running = SwarmProgress(latest_round=4)
-    assert entry(ScriptedNetwork(CallInterruptedError("it died"), running)).have_rounds_begun()
+    assert entry(ScriptedNetwork(CallInterruptedError("it died"), running)).has_swarm_begun()
 
 
 class Models:
@@ -104,7 +104,7 @@ def test_initial_model_comes_from_next_peer_if_donor_dies(others):
 def test_join_times_out_if_network_process_does_not_answer(answers, error):
     started = time.monotonic()
     with pytest.raises(SwarmError, match=error):
-        entry(ScriptedNetwork(*answers)).have_rounds_begun()
+        entry(ScriptedNetwork(*answers)).has_swarm_begun()
     assert START_S <= time.monotonic() - started < START_S + 5.0
 
 
@@ -126,14 +126,14 @@ def join_with_own_model(*, own_step, before, after):
 def test_peer_joining_with_own_model_resumes_at_latest_step(swarm_step, resumes_at):
     """The swarm's step is 0 until a member begins a round."""
     progress = SwarmProgress(max_local_step=swarm_step)
-    local_step, _ = join_with_own_model(own_step=70, before=progress, after=progress)
-    assert local_step == resumes_at
+    start = join_with_own_model(own_step=70, before=progress, after=progress)
+    assert (start.model_step, start.swarm_step) == (70, resumes_at)
 
 
 def test_joining_peer_takes_part_two_rounds_after_it_is_ready(monkeypatch):
     monkeypatch.setattr(time, "sleep", lambda _: pytest.fail("it waits"))
-    _, from_round = join_with_own_model(own_step=0, before=SwarmProgress(25), after=SwarmProgress(39))
-    assert from_round == 41
+    start = join_with_own_model(own_step=0, before=SwarmProgress(25), after=SwarmProgress(39))
+    assert start.from_round == 41
 
 
 @pytest.mark.parametrize("gives_memory", [True, False])
@@ -146,7 +146,7 @@ def test_peer_restored_from_donor_discards_own_optimizer_state(gives_memory):
         remembered["exp_avg"].fill_(1e30)
     memory = export_optimizer_state(donor.optimizer) if gives_memory else {}
     given = StateTransfer(local_step=1, state=state_of(donor), optimizer_state=memory, unaveraged_tensors=None)
-    snapshot = Snapshot(torch.empty(sick.averaged.size), averaging_state=list, usual_step_s=lambda: 0.0)
+    snapshot = Snapshot(torch.empty(sick.averaged.size), averaging_state=dict, usual_step_s=lambda: 0.0)
     snapshot.attach(sick)
     assert entry(ScriptedNetwork([member("B", 1)], given, "done"), snapshot)._download_from_advanced_peer() == "peer-01"
     assert torch.equal(state_of(sick), state_of(donor))

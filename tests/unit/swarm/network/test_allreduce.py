@@ -66,8 +66,8 @@ def group(states, *, weights=None, robust="none", unlinked=(), make_slices=None)
         channel.close()
 
 
-def run(allreduces, *, silent_s=CAP_S, longest_s=CAP_S):
-    for running in [THREADS.submit(each.run, AdaptiveTimeout(silent_s), longest_s=longest_s) for each in allreduces]:
+def run(allreduces, *, silent_s=CAP_S):
+    for running in [THREADS.submit(each.run, AdaptiveTimeout(silent_s)) for each in allreduces]:
         running.result(2 * SOON_S)
 
 

@@ -2,36 +2,31 @@
 
 from __future__ import annotations
 
-import asyncio
+import gc
 import threading
 import time
-from collections.abc import AsyncIterator
+import weakref
 from concurrent.futures import Future, ThreadPoolExecutor
 from dataclasses import replace
-from typing import Any
+from types import SimpleNamespace
 
 import pytest
 import torch
-from hivemind.proto import averaging_pb2
 from torch import nn
 
 from ray_gossip.errors import SwarmError
 from ray_gossip.state.loop_state import LoopState
 from ray_gossip.state.tensors.model_state import ModelState
 from ray_gossip.state.tensors.tensor_memory import is_finite
+from ray_gossip.swarm.codec.quantization import BlockLayout
 from ray_gossip.swarm.joining.snapshot import Snapshot, unaveraged_tensors_digest
-from ray_gossip.swarm.link.ipc import StateTransfer
+from ray_gossip.swarm.link.ipc import ModelRequest, StateTransfer
+from ray_gossip.swarm.network import sections
 from ray_gossip.swarm.network import state_transfer as transfer
-from ray_gossip.swarm.network.state_transfer import BadTransferError, download_model, receive_model, stream_model
-from ray_gossip.swarm.protocol.messages import TensorInfo, TransferHeader, to_wire
+from ray_gossip.swarm.protocol.messages import OfferRequest
 from ray_gossip.system import usage
-
-
-def sent(state_transfer: StateTransfer) -> AsyncIterator[averaging_pb2.DownloadData]:
-    model = Future[StateTransfer]()
-    model.set_result(state_transfer)
-    return stream_model(model, layout=state_transfer.layout)
-
+from tests.unit.asynchronous import asynchronous
+from tests.unit.swarm.network.local_donors import RECEIVER, DonorStub, ScriptedStub, download, downloader_for
 
 REST = {
     "mask": torch.full((3, 3), -torch.inf).triu(1),
@@ -55,20 +50,18 @@ def a_model(size: int) -> StateTransfer:
         state=torch.randn(size),
         unaveraged_tensors=REST,
         optimizer_state=MEMORY,
-        averaging_state=KEPT,
+        averaging_state={"gains": KEPT},
         layout="abc",
     )
 
 
-def test_received_model_matches_sent_model_bitwise(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(transfer, "_CHUNK_BYTES", 1000)
-    given = a_model(12_345)
-    arrived = asyncio.run(receive_model(sent(given), size=12_345, layout="abc"))
-    assert arrived is not None
+def test_received_model_matches_sent_model_bitwise() -> None:
+    given = a_model(123_456)
+    arrived = download(DonorStub(given, BlockLayout(123_456, 100_001), layout_digest="abc"), layout_digest="abc")
     assert arrived.unaveraged_tensors is not None
     assert (arrived.local_step, arrived.layout, list(arrived.unaveraged_tensors)) == (300, "abc", list(REST))
     assert torch.equal(arrived.state, given.state)
-    assert torch.equal(arrived.averaging_state, KEPT)
+    assert torch.equal(arrived.averaging_state["gains"], KEPT)
     for name, tensor in REST.items():
         assert (arrived.unaveraged_tensors[name].dtype, arrived.unaveraged_tensors[name].shape) == (
             tensor.dtype,
@@ -79,209 +72,176 @@ def test_received_model_matches_sent_model_bitwise(monkeypatch: pytest.MonkeyPat
     assert all(torch.equal(arrived.optimizer_state[name], tensor) for name, tensor in MEMORY.items())
 
 
-def test_unaveraged_tensors_are_downloaded_only_when_different() -> None:
-    given = replace(a_model(100), unaveraged_digest=unaveraged_tensors_digest(REST))
-    counted_on = {**REST, "norm.num_batches_tracked": torch.tensor(70)}
-    for unaveraged_digest, num_messages in (
-        (unaveraged_tensors_digest(counted_on), 6),
-        (unaveraged_tensors_digest({**REST, "count": torch.tensor(8)}), 14),
-    ):
-        taken = 0
-
-        async def counted() -> AsyncIterator[averaging_pb2.DownloadData]:
-            nonlocal taken
-            async for message in sent(given):
-                taken += 1
-                yield message
-
-        arrived = asyncio.run(receive_model(counted(), size=100, layout="abc", unaveraged_digest=unaveraged_digest))
-        assert arrived is not None
-        assert torch.equal(arrived.state, given.state)
-        assert all(torch.equal(arrived.optimizer_state[name], tensor) for name, tensor in MEMORY.items())
-        assert (taken, arrived.unaveraged_tensors is None) == (num_messages, num_messages == 6)
+@pytest.mark.parametrize(("changed", "is_sent"), [("norm.num_batches_tracked", False), ("count", True)])
+def test_unaveraged_tensors_are_downloaded_only_when_different(changed, is_sent):
+    stub = DonorStub(replace(a_model(100), unaveraged_digest=unaveraged_tensors_digest(REST)))
+    arrived = download(stub, unaveraged_digest=unaveraged_tensors_digest({**REST, changed: torch.tensor(70)}))
+    assert torch.equal(arrived.state, stub.model.state)
+    assert all(torch.equal(arrived.optimizer_state[name], tensor) for name, tensor in MEMORY.items())
+    assert (arrived.unaveraged_tensors is not None) == (stub.sent_bytes["unaveraged"] > 0) == is_sent
 
 
-def test_corrupted_model_fails_checksum_and_is_rejected() -> None:
-    async def changed() -> AsyncIterator[averaging_pb2.DownloadData]:
-        messages = [message async for message in sent(a_model(100))]
-        spoiled = bytearray(messages[1].tensor_part.buffer)
-        spoiled[7] ^= 1
-        messages[1].tensor_part.buffer = bytes(spoiled)
-        for message in messages:
-            yield message
-
-    with pytest.raises(BadTransferError, match="checksum"):
-        asyncio.run(receive_model(changed(), size=100, layout="abc"))
+def test_equal_parameters_are_not_sent():
+    stub = DonorStub(a_model(100), BlockLayout(100, 90))
+    arrived = download(stub, own_state=torch.cat([stub.model.state[:90], torch.zeros(10)]))
+    assert torch.equal(arrived.state, stub.model.state)
+    assert stub.sent_bytes["parameters"] == 0
 
 
-def test_header_is_sent_before_tensors_are_serialized() -> None:
-    async def test() -> None:
-        messages = sent(a_model(50_000_000))
-        started = time.monotonic()
-        first = await anext(messages)
-        assert time.monotonic() - started < 0.5
-        assert first.metadata
-        assert len(first.SerializeToString()) < 1000
-        await messages.aclose()  # type: ignore[attr-defined]
+@pytest.mark.parametrize(
+    ("alter", "reason"),
+    [
+        pytest.param(lambda chunk: bytes([chunk[0] ^ 1]) + chunk[1:], "checksum", id="one bit"),
+        pytest.param(lambda chunk: None, "ended early", id="truncated"),
+        pytest.param(lambda chunk: chunk[:1], "were due", id="single bytes"),
+        pytest.param(lambda chunk: chunk + b"more", "were due", id="too long"),
+    ],
+)
+def test_damaged_model_is_rejected_and_comes_from_next_donor(alter, reason):
+    given = a_model(12_345)
+    faulty = DonorStub(given)
+    faulty.alter = alter
+    assert reason in download(faulty)
+    assert torch.equal(download(faulty, DonorStub(given)).state, given.state)
 
-    asyncio.run(test())
+
+@asynchronous
+async def test_offer_of_large_model_is_only_a_small_header():
+    messages = [each async for each in DonorStub(a_model(1_000_000)).donor.offer(RECEIVER, OfferRequest())]
+    assert 0 < sum(map(len, messages)) < 1000
 
 
 def test_model_with_different_layout_or_size_is_rejected() -> None:
     with pytest.raises(SwarmError, match="averages other tensors"):
-        asyncio.run(receive_model(sent(a_model(10)), size=10, layout="another"))
+        download(DonorStub(a_model(10)), layout_digest="another")
     with pytest.raises(SwarmError, match="averages 10 elements, this peer has 11"):
-        asyncio.run(receive_model(sent(a_model(10)), size=11, layout="abc"))
+        download(DonorStub(a_model(10)), own_state=torch.zeros(11))
 
 
-async def nothing() -> AsyncIterator[averaging_pb2.DownloadData]:
-    messages: list[averaging_pb2.DownloadData] = []
-    for message in messages:
-        yield message
+def test_donor_without_the_swarms_model_sends_nothing():
+    stub = DonorStub(a_model(10))
+    stub.donor.shares_state = False
+    assert download(stub) == "it does not share its model yet"
 
 
-def test_receive_returns_none_when_donor_sends_nothing() -> None:
-    assert asyncio.run(receive_model(nothing(), size=1, layout="abc")) is None
+def test_stalled_donor_is_the_last_choice():
+    stalled = DonorStub(replace(a_model(10), is_current=False))
+    assert download(stalled, DonorStub(a_model(10))).is_current
+    assert not stalled.sent_bytes
+    assert not download(stalled).is_current
 
 
-def test_truncated_transfer_raises_eof_error(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(transfer, "_CHUNK_BYTES", 1000)
+def test_next_donor_continues_an_equal_model():
+    given = a_model(100_000)
+    first, second = DonorStub(given), DonorStub(given)
+    first.dies_after_bytes = 200_000
+    assert torch.equal(download(first, second).state, given.state)
+    assert 0 < second.sent_bytes["parameters"] == 400_000 - first.sent_bytes["parameters"]
 
-    async def cut() -> AsyncIterator[averaging_pb2.DownloadData]:
-        messages = sent(a_model(12_345))
-        for _ in range(4):
-            yield await anext(messages)
 
-    with pytest.raises(EOFError):
-        asyncio.run(receive_model(cut(), size=12_345, layout="abc"))
+@pytest.fixture
+def short_silence(monkeypatch):
+    monkeypatch.setattr(sections, "SILENT_S", 0.5)
 
 
 @pytest.mark.thorough
-def test_slow_transfer_succeeds_and_stalled_transfer_times_out(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(transfer, "_PROGRESS_S", 0.3)
-    monkeypatch.setattr(transfer, "_MIN_BYTES_PER_S", 1000.0)
-    monkeypatch.setattr(transfer, "_CHUNK_BYTES", 1000)
+@pytest.mark.usefixtures("short_silence")
+def test_slow_transfer_succeeds_and_stalled_transfer_times_out():
+    stub = DonorStub(a_model(32_768))
 
-    async def paused(pause_s: float) -> AsyncIterator[averaging_pb2.DownloadData]:
-        async for message in sent(a_model(2_000)):
-            await asyncio.sleep(pause_s)
-            yield message
+    def delay_s(chunk):
+        stub.donor.drop_idle_receivers()
+        return 0.1  # 16 chunks take 1.6 s, which is also longer than an unused copy lasts
 
-    assert asyncio.run(receive_model(paused(0.1), size=2_000, layout="abc")) is not None  # 16 chunks, 1.6 s
-    with pytest.raises(asyncio.TimeoutError):
-        asyncio.run(receive_model(paused(0.6), size=2_000, layout="abc"))
+    stub.delay_s = delay_s
+    assert torch.equal(download(stub).state, stub.model.state)
+    stub.delay_s = lambda chunk: 60.0
+    assert download(stub) == "it has stopped answering"
 
 
-def asked_for() -> Future[StateTransfer]:
-    """Returns the future of a model whose donor has begun to copy it."""
-    model = Future[StateTransfer]()
+@pytest.mark.usefixtures("short_silence")
+def test_download_advances_again_after_a_fast_link_has_become_slow():
+    stub = DonorStub(a_model(100_000))
+    downloader = downloader_for(stub)
+    download(stub, downloader=downloader, is_whole=False)
+
+    stub.sent_bytes.clear()
+    stub.delay_s = lambda chunk: 60.0 if len(chunk) > 2**13 else 0.0  # only the smallest chunks arrive in time
+    for _ in range(2):
+        download(stub, downloader=downloader, is_whole=False)
+    assert stub.sent_bytes["parameters"] > 0
+
+
+@pytest.mark.usefixtures("short_silence")
+def test_transfer_waits_while_donor_copies_model():
+    model = Future()
     model.set_running_or_notify_cancel()
-    return model
-
-
-def test_transfer_waits_while_donor_copies_model(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(transfer, "_PROGRESS_S", 0.3)
-    model = asked_for()
-    threading.Timer(1.0, model.set_result, [a_model(100)]).start()
-    assert asyncio.run(receive_model(stream_model(model, layout="abc"), size=100, layout="abc")) is not None
+    threading.Timer(1.2, model.set_result, [a_model(100)]).start()
+    assert isinstance(download(DonorStub(model, BlockLayout(100, 100))), StateTransfer)
 
 
 def test_transfer_times_out_when_donor_never_finishes_copying(monkeypatch: pytest.MonkeyPatch) -> None:
     """Regression test: a keep-alive just before the deadline made joining peers wait forever."""
     monkeypatch.setattr(transfer, "_MAX_COPY_S", 0.05)
 
-    async def copying() -> AsyncIterator[averaging_pb2.DownloadData]:
+    def copying():
         began = time.monotonic()
         while time.monotonic() - began < 2.0:
-            yield averaging_pb2.DownloadData(metadata=b"copies")
-            await asyncio.sleep(0)
+            yield sections.KEEP_ALIVE
 
     for _ in range(10):
-        with pytest.raises(asyncio.TimeoutError, match="has not copied its model in time"):
-            asyncio.run(receive_model(copying(), size=100, layout="abc"))
+        assert download(ScriptedStub(copying())) == "it has not copied its model in time"
 
 
-def test_transfer_times_out_quickly_when_donor_training_process_is_suspended(monkeypatch: pytest.MonkeyPatch) -> None:
+@pytest.mark.usefixtures("short_silence")
+def test_transfer_times_out_quickly_when_donor_training_process_is_suspended():
     """Its network process is alive and has requested the model."""
-    monkeypatch.setattr(transfer, "_PROGRESS_S", 0.3)
-    coming = receive_model(stream_model(Future(), layout="abc"), size=100, layout="abc")
     started = time.monotonic()
-    with pytest.raises(asyncio.TimeoutError):
-        asyncio.run(asyncio.wait_for(coming, 10.0))
+    assert download(DonorStub(Future(), BlockLayout(100, 100))) == "it has stopped answering"
     assert time.monotonic() - started < 5.0
 
 
+@pytest.mark.parametrize("is_cut_off", [False, True])
+def test_donor_frees_its_copy_after_a_download(monkeypatch, is_cut_off):
+    values = torch.ones(100_000).numpy().copy()  # every view of the state keeps this array alive
+    stub, copy = DonorStub(StateTransfer(local_step=1, state=torch.from_numpy(values))), weakref.ref(values)
+    if is_cut_off:
+        stub.dies_after_bytes = 1
+    download(stub)
+    del values, stub.model
+
+    if is_cut_off:
+        assert copy() is not None
+        later = time.monotonic() + 2 * sections.SILENT_S
+        monkeypatch.setattr("ray_gossip.swarm.network.donor.time", SimpleNamespace(monotonic=lambda: later))
+        assert not stub.donor.drop_idle_receivers()
+        gc.collect()  # the receiver's errors refer to frames of the stub
+    assert copy() is None
+
+
 def test_model_requests_are_answered_between_steps_or_time_out() -> None:
-    snapshot, model = Snapshot(torch.empty(10), averaging_state=list, usual_step_s=float), a_model(10)
-    snapshot._copy_live_state = lambda local_step: model
+    snapshot, model = Snapshot(torch.empty(10), averaging_state=dict, usual_step_s=float), a_model(10)
+    snapshot._copy_live_state = lambda *_: model
     with ThreadPoolExecutor(3) as pool:
-        asking = [pool.submit(snapshot._request_live_state, within_s=10.0) for _ in range(3)]
+        asking = [pool.submit(snapshot._request_live_state, ModelRequest(), within_s=10.0) for _ in range(3)]
         assert snapshot._wakeup.wait(10.0)
         while not all(each.done() for each in asking):  # a later request is answered after the next step
             snapshot.serve_model_requests(1)
             time.sleep(0.01)
     assert [each.result() for each in asking] == [model] * 3
-    assert snapshot._request_live_state(within_s=0.05) is None
-    snapshot._copy_live_state = lambda local_step: pytest.fail("the model was copied although nobody waits for it")
+    assert snapshot._request_live_state(ModelRequest(), within_s=0.05) is None
+    snapshot._copy_live_state = lambda *_: pytest.fail("the model was copied although nobody waits for it")
     snapshot.serve_model_requests(2)
     assert not snapshot._requests
 
 
-def test_transfer_below_minimum_throughput_times_out(monkeypatch: pytest.MonkeyPatch) -> None:
-    now = 0.0
-    monkeypatch.setattr(transfer, "monotonic", lambda: now)
-
-    async def trickles() -> AsyncIterator[averaging_pb2.DownloadData]:
-        nonlocal now
-        many = StateTransfer(
-            local_step=1,
-            state=torch.zeros(1),
-            unaveraged_tensors={f"{n}": torch.zeros(1) for n in range(99)},
-            layout="",
-        )
-        async for message in sent(many):
-            yield message
-            now += 10.0
-
-    with pytest.raises(asyncio.TimeoutError, match="too slowly"):
-        asyncio.run(receive_model(trickles(), size=1, layout=""))
-    assert now < 60.0
-
-
-class Donor:
-    """Sends a model with this layout, or is unreachable if the layout is None."""
-
-    def __init__(self, layout: str | None) -> None:
-        self._layout = layout
-
-    async def rpc_download_state(self, _: Any) -> AsyncIterator[averaging_pb2.DownloadData]:
-        if self._layout is None:
-            raise ConnectionError("nobody is there")
-        return sent(StateTransfer(local_step=1, state=torch.zeros(1), unaveraged_tensors={}, layout=self._layout))
-
-
-def fetched(**layouts: str | None) -> StateTransfer | str:
-    donors = {name: Donor(layout) for name, layout in layouts.items()}
-    return asyncio.run(download_model([*donors], stub=donors.__getitem__, size=1, layout="mine"))
-
-
 def test_fetch_skips_mismatched_donor_and_raises_if_all_mismatch() -> None:
-    assert isinstance(fetched(liar="another", honest="mine"), StateTransfer)
-    answer = fetched(liar="another", gone=None)
-    assert isinstance(answer, str)
+    other, another, fitting, gone = (DonorStub(a_model(1), layout_digest=each) for each in ("a", "b", "", ""))
+    gone.dies_after_bytes = 0
+    assert isinstance(download(other, fitting), StateTransfer)
+    assert isinstance(download(other, gone), str)
     with pytest.raises(SwarmError, match="averages other tensors"):
-        fetched(one="another", other="another")
-
-
-def test_unsupported_tensor_dtypes_are_rejected() -> None:
-    for dtype in ("quint8", "qint32", "Tensor", "nothing"):
-        head = TransferHeader(1, True, "", 1, (TensorInfo("x", dtype, (3,)),), (), "", 0)
-
-        async def offered(head: TransferHeader = head) -> AsyncIterator[averaging_pb2.DownloadData]:
-            yield averaging_pb2.DownloadData(metadata=to_wire(head))
-
-        with pytest.raises(BadTransferError, match="unsupported type"):
-            asyncio.run(receive_model(offered(), size=1, layout=""))
+        download(other, another)
 
 
 # A donor with a large frozen base and little free memory.
@@ -296,8 +256,8 @@ def model():
 
 
 def snapshot_of(own):
-    averaged, kept = ModelState(own), torch.empty(0)
-    snapshot = Snapshot(torch.empty(averaged.size), averaging_state=lambda: [kept], usual_step_s=lambda: 30.0)
+    averaged = ModelState(own)
+    snapshot = Snapshot(torch.empty(averaged.size), averaging_state=dict, usual_step_s=lambda: 30.0)
     snapshot.attach(LoopState(own, averaged))
     return snapshot
 
@@ -312,10 +272,7 @@ def given_by(snapshot):
 
 
 def received(given, joining_peer):
-    size = given.state.numel()
-    return asyncio.run(
-        receive_model(sent(given), size=size, layout="", unaveraged_digest=joining_peer.unaveraged_digest())
-    )
+    return download(DonorStub(given), unaveraged_digest=joining_peer.unaveraged_digest())
 
 
 def test_low_memory_donor_serves_only_peers_with_same_frozen_weights(monkeypatch):
@@ -336,8 +293,7 @@ def test_low_memory_donor_serves_only_peers_with_same_frozen_weights(monkeypatch
     assert another.load_transferred_model(arrived) == [
         "frozen parameters differed from the swarm's and were overwritten: 0.weight"
     ]
-    with pytest.raises(BadTransferError, match="no memory left"):
-        received(without, snapshot_of(model()))
+    assert "no memory left" in received(without, snapshot_of(model()))
 
 
 def test_donor_without_memory_for_state_copy_raises(monkeypatch):

@@ -1,19 +1,22 @@
 """Which models are too old for a round, or for the final average."""
 
-import math
-
 import pytest
 
+from ray_gossip.events.causes import Cause, Code
+from ray_gossip.swarm.codec.planning import weigh_by_age
 from ray_gossip.swarm.codec.round_result import RoundResult
 from ray_gossip.swarm.pacing.lag import LagTracker
+from ray_gossip.swarm.protocol.group_formation import Group
+from ray_gossip.swarm.protocol.members import MembershipView
 from ray_gossip.swarm.protocol.messages import RoundPlan
+from tests.unit.members import member
 
 
 def age_after(met_at, num_later_steps, *, interval=1, has_shared_work=False, is_guest=False):
     """Returns the age of a peer that has got a mean with 400 steps at its local step `met_at`."""
     tracker, plan = LagTracker(1), RoundPlan("weights", 32, -1, 0, 1, 32.0, age=400)
     result = RoundResult(round=9, outcome="averaged", plan=plan)
-    tracker.record_round(result, local_step=met_at, began_at_s=0.0, interval_steps=interval)
+    tracker.record_round(result, local_step=met_at, interval_steps=interval)
     local_step = met_at + num_later_steps
     return tracker.final_age(local_step, usual_step_s=0.1, has_shared_work=has_shared_work, is_guest=is_guest)
 
@@ -37,35 +40,96 @@ def test_model_is_outdated_if_it_has_missed_much_training(own, latest, is_outdat
     assert not latest.is_outdated_by(own)
 
 
-def record(tracker, *, interval=1, is_behind=False, outcome="averaged", **fields):
-    """Records round 100 at step 100 and second 10, in a swarm whose rounds are 0.1 s apart."""
-    plan = RoundPlan("lasting", 4, 1, 0, 2, 4.0, interval_s=0.1)._replace(**fields)
-    result = RoundResult(round=100, outcome=outcome, plan=plan, is_behind=is_behind)
-    tracker.record_round(result, local_step=100, began_at_s=10.0, interval_steps=interval)
+PLAN = RoundPlan("lasting", 4, 1, 0, 2, 4.0, age=100)
+
+
+def record(tracker, *, round=100, interval=1, is_behind=False, outcome="averaged", **fields):
+    """Records a round at local step 100."""
+    result = RoundResult(round=round, outcome=outcome, plan=PLAN._replace(**fields), is_behind=is_behind)
+    tracker.record_round(result, local_step=100, interval_steps=interval)
 
 
 @pytest.mark.parametrize(
-    ("interval", "local_step", "now_s", "round"),
+    ("interval", "local_step", "max_age"),
     [
-        pytest.param(1, 100, 99.0, 164, id="took no step"),
-        pytest.param(1, 150, 99.0, 264, id="trained on"),
-        pytest.param(4, 100, 99.0, 116, id="rarer rounds"),
-        pytest.param(50, 100, 99.0, 108, id="a few lost rounds are bad luck"),
-        pytest.param(1, 100, 16.0, math.inf, id="only the numbers have jumped"),
+        pytest.param(1, 100, 164, id="took no step"),
+        pytest.param(1, 150, 214, id="trained on"),
+        pytest.param(4, 100, 164, id="rarer rounds"),
+        pytest.param(50, 100, 500, id="a few lost rounds are bad luck"),
     ],
 )
-def test_peer_is_behind_if_the_swarm_has_done_far_more_since_its_latest_mean(interval, local_step, now_s, round):
+def test_peer_is_behind_if_the_swarm_has_done_far_more_since_its_latest_mean(interval, local_step, max_age):
     tracker = LagTracker(2)
-    record(tracker, outcome="failed")
-    assert tracker.behind_from(local_step, now_s) == math.inf
     record(tracker, interval=interval)
-    assert tracker.behind_from(local_step, now_s) == round
+    record(tracker, outcome="failed", round=10_000, age=max_age)  # the number of the round does not matter
+    assert not tracker.is_outdated(local_step)
+    record(tracker, outcome="failed", round=10_001, age=max_age + 1)
+    assert tracker.is_outdated(local_step)
 
 
 @pytest.mark.parametrize(("bits", "num_stripes", "num_rounds"), [(32, 2, 1), (32, 1, 2), (4, 2, 2), (2, 1, 8)])
 def test_peer_is_behind_until_it_has_got_eight_bits_of_each_parameter(bits, num_stripes, num_rounds):
-    tracker, are_behind = LagTracker(2), []
+    tracker, found = LagTracker(2), []
     for _ in range(num_rounds):
-        record(tracker, is_behind=True, bits=bits, num_stripes=num_stripes)
-        are_behind.append(tracker.behind_from(100, 10.0) == 0)
-    assert are_behind == [True] * (num_rounds - 1) + [False]
+        record(tracker, is_behind=True, bits=bits, num_stripes=num_stripes, age=500)
+        found.append((tracker.is_outdated(100), tracker.age(100)))
+    assert found == [(True, 100)] * (num_rounds - 1) + [(False, 500)]
+
+
+def test_peer_stops_taking_the_mean_once_its_model_counts_again():
+    """The member that was ahead has died, and the others keep equal steps."""
+    tracker = LagTracker(2)
+    record(tracker, is_behind=True, age=500)
+    for round in range(101, 200):
+        record(tracker, round=round)
+    assert tracker.max_lag(1) == 0, "on a grid, that member may be in its other group"
+    record(tracker, round=600, age=600)
+    assert tracker.max_lag(1) == 64
+
+
+def test_downloaded_model_may_lag_less_until_its_first_mean():
+    tracker = LagTracker(2)
+    tracker.is_downloaded = True
+    assert tracker.max_lag(1) == 8
+    record(tracker)
+    assert tracker.max_lag(1) == 64
+
+
+def test_slow_peer_may_lag_by_eight_rounds_of_its_fastest_groupmate():
+    tracker = LagTracker(2)
+    for round in range(1, 4):
+        record(tracker, round=round, age=100 * round)
+    assert tracker.max_lag(1) == 800
+
+
+def view_of(names):
+    return MembershipView(tuple(member(name, index) for index, name in enumerate(names)))
+
+
+@pytest.mark.parametrize(("names", "age"), [("ABCDE", 180), ("ABC", 180), ("AB", 110), ("A", 110), ("AF", 180)])
+def test_steps_apart_from_most_of_the_swarm_count_an_eighth(names, age):
+    tracker = LagTracker(2)
+    tracker.record_members(view_of("ABCDE"), 0)
+    tracker.record_members(view_of(names), 100)
+    tracker.record_members(view_of("ABCDE"), 180)
+    assert (tracker.age(180), tracker.age(190)) == (age, age + 10)
+
+
+@pytest.mark.parametrize(("num_silent", "is_sitting_out", "age"), [(1, False, 80), (3, False, 10), (0, True, 10)])
+def test_steps_count_less_before_any_member_is_dropped(num_silent, is_sitting_out, age):
+    tracker = LagTracker(2)
+    result = RoundResult(round=0, outcome="alone", causes=(Cause(Code.SILENT),) * num_silent)
+    tracker.record_round(result, local_step=0, interval_steps=1)
+    tracker.record_members(view_of("ABCD"), 0, is_sitting_out=is_sitting_out)
+    assert tracker.age(80) == age
+
+
+def test_group_weighs_each_member_by_its_own_limit():
+    plans = {
+        "latest": PLAN._replace(age=164, max_lag=0),
+        "at its limit": PLAN._replace(max_lag=64),
+        "outdated": PLAN._replace(max_lag=63),
+    }
+    weighed = weigh_by_age(Group(b"", tuple(plans), plans))
+    assert [plan.is_behind for plan in weighed.plans.values()] == [False, False, True]
+    assert weigh_by_age(Group(b"", ("A",))) == Group(b"", ("A",))

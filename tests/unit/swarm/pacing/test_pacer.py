@@ -397,7 +397,7 @@ def test_age_of_a_late_mean_counts_from_the_step_at_which_its_round_began():
     host.train(10)
     assert host.plan.age == 105
     host.pacer.start(10, is_late=True)
-    assert host.pacer.lag.behind_from(10, 1e9) == math.inf
+    assert host.pacer.lag.age(10) == 105
 
 
 def test_last_round_awaits_a_slow_member_before_it_has_a_deadline():

@@ -34,12 +34,25 @@ def test_each_group_sends_what_its_slowest_link_allows():
 
 
 @pytest.mark.thorough
-def test_very_slow_link_builds_references_in_fragments_and_keeps_averaging():
+def test_very_slow_link_keeps_its_references_when_a_peer_joins():
     simulation, peers = start(7, steps="auto", group_size=4, links=links(lambda index: 200 if index == 6 else 0.2))
     simulation.run(60)
     SimulatedPeer(simulation, 7).join()
     simulation.run(600)
     averaged = [each for each in rounds_since(peers[6], 60) if each.outcome == "averaged"]
+    assert len(averaged) > 600 / 8
+    assert {each.plan.bits for each in without_votes(averaged, peers)} == {2}
+    assert any(7 in each.group for each in averaged[-2:])
+
+
+@pytest.mark.thorough
+def test_very_slow_link_builds_references_in_fragments_and_keeps_averaging():
+    simulation, peers = start(8, steps="auto", group_size=4, links=links(lambda index: 200 if index == 0 else 0.2))
+    simulation.run(60)
+    for peer in peers[1:3]:  # the others form another grid
+        peer.die()
+    simulation.run(600)
+    averaged = [each for each in rounds_since(peers[0], 60) if each.outcome == "averaged"]
     assert len(averaged) > 600 / 8
     assert {each.plan.num_stripes for each in without_votes(averaged, peers) if each.plan.bits == 32} == {1}
     assert averaged[-1].plan.bits == 2

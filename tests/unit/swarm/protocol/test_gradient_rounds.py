@@ -13,8 +13,8 @@ STEP_S = 0.05  # about as long as a round, so that half of the faults hit one
 pytestmark = pytest.mark.parametrize("seed", [1, *(pytest.param(n, marks=pytest.mark.slow) for n in range(2, 31))])
 
 
-def start(seed, *, num_peers=None, max_pause_s=600, **links):
-    gossip = {"average": "gradients", "max_pause_s": max_pause_s}
+def start(seed, *, num_peers=None, max_pause_s=600, quorum=2, **links):
+    gossip = {"average": "gradients", "max_pause_s": max_pause_s, "min_group_size": quorum}
     settings = config.parse({"gossip": gossip, "swarm": {"num_peers": num_peers or 2 + seed % 5}})
     simulation = Simulation(settings, seed=seed, links=Links(**links), num_parameters=64)
     simulation.peer_class = GradientPeer
@@ -107,10 +107,12 @@ def test_members_of_a_split_round_get_its_mean_from_the_others(seed):
 
 
 @pytest.mark.thorough
-def test_healed_partition_ends_with_the_model_that_has_more_work(seed):
+def test_healed_partition_ends_with_the_model_that_has_more_members(seed):
     simulation, peers = start(seed, num_peers=7)
     smaller, larger = peers[: 1 + seed % 2], peers[1 + seed % 2 :]
     simulation.cut_off = {peer.index for peer in smaller}
+    for peer in larger:
+        peer.step_s *= 10
     simulation.run(30)
     assert smaller[0].means[-1].group == simulation.cut_off
     kept = [*larger[0].means]
@@ -119,6 +121,28 @@ def test_healed_partition_ends_with_the_model_that_has_more_work(seed):
     simulation.run(20)
     assert_one_model(simulation)
     assert smaller[0].means[: len(kept)] == kept
+
+
+@pytest.mark.thorough
+def test_side_below_the_quorum_takes_no_step_until_the_partition_heals(seed):
+    simulation, peers = start(seed, num_peers=5, quorum=3 + seed % 2)
+    simulation.cut_off = {peer.index for peer in peers[:2]}
+    simulation.run(30)
+    simulation.cut_off = ()
+    simulation.run(20)
+    assert_one_model(simulation)
+    assert min(len(mean.group) for peer in peers for _, mean in peer.steps) in ((4, 5) if seed % 2 else (3,))
+
+
+def test_peer_replays_a_few_missed_means_instead_of_taking_a_model(seed):
+    simulation, (victim, *others) = start(seed, num_peers=4, max_pause_s=5)
+    for peer in others:
+        peer.step_s = 1.0
+    victim.stall(10)
+    simulation.run(20)
+    assert victim.means[-1].group == {0, 1, 2, 3}
+    assert victim.num_mean_downloads == sum(victim.index not in mean.group for mean in victim.means) > 1
+    assert not victim.num_model_downloads
 
 
 def test_any_sequence_of_faults_ends_with_one_model(seed):

@@ -1,6 +1,5 @@
 """Every input from the network is either parsed or refused with a defined error."""
 
-import asyncio
 import contextlib
 import itertools
 import json
@@ -9,7 +8,6 @@ from typing import get_args
 
 import msgpack
 import pytest
-from hivemind.proto import averaging_pb2
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
@@ -19,7 +17,7 @@ from ray_gossip.events.records import KINDS, Notice, RoundReport
 from ray_gossip.swarm.access.identity import SwarmSettings
 from ray_gossip.swarm.link.external_records import ExternalRecordBuffer, pack_record, unpack_record_batch
 from ray_gossip.swarm.network import discovery, peer_indices
-from ray_gossip.swarm.network.state_transfer import BadTransferError, receive_model
+from ray_gossip.swarm.protocol.history import History
 from ray_gossip.swarm.protocol.members import Member, PartialMean, SwarmProgress
 from ray_gossip.swarm.protocol.messages import (
     GROUP_ID_BYTES,
@@ -28,15 +26,21 @@ from ray_gossip.swarm.protocol.messages import (
     NUM_BUCKETS,
     SUMMARY_SKETCH_SIZE,
     AbortMessage,
+    AnswerInfo,
+    AnswerList,
+    AnswersRequest,
     ConnectReply,
     ConnectRequest,
     FinalProposal,
     Header,
     MalformedMessageError,
     Message,
+    ModelOrigin,
     Note,
+    OfferRequest,
     Packet,
     ParameterSummary,
+    PartRequest,
     Ping,
     Proposal,
     Records,
@@ -54,6 +58,7 @@ from ray_gossip.swarm.protocol.messages import (
     unpack_untrusted,
 )
 from tests.unit.members import joined_peer, member
+from tests.unit.swarm.network.local_donors import ScriptedStub, download
 
 PROTOCOL = SwarmSettings.protocol
 MEMBER = Member(
@@ -72,7 +77,21 @@ OF_PACKETS = [
     ParameterSummary(7, bytes(4 * (1 + SUMMARY_SKETCH_SIZE))),
     Note(b"note"),
 ]
-TRANSFER = TransferHeader(3, True, "abc", 100, (TensorInfo("mask", "float32", (3, 4)),), (), "id", 7)
+HISTORY = History(5, 2, num_minority_rounds=17, round=6, digest=2**55, majority_size=4)
+TRANSFER = TransferHeader(
+    3,
+    True,
+    "abc",
+    100,
+    (TensorInfo("mask", "float32", (3, 4)),),
+    (),
+    (),
+    "id",
+    {"rest": "digest"},
+    7,
+    ModelOrigin(40, 5, 9, HISTORY),
+    ("B",),
+)
 MESSAGES = [
     *OF_PACKETS,
     MEMBER,
@@ -80,6 +99,9 @@ MESSAGES = [
     ConnectReply(9, bytes(16)),
     AbortMessage("B", Cause(Code.LOST)),
     TRANSFER,
+    OfferRequest(1, False),
+    AnswerList((AnswerInfo(5, 9, PROPOSAL.plan, (0, 3), (b"state",)),)),
+    PartRequest("answers", 4, 8, AnswersRequest(1, 5, 9, 6)),
 ]
 PROGRESS = SwarmProgress(7, 140)
 LEAVES = st.one_of(
@@ -119,20 +141,27 @@ def test_arbitrary_bytes_parse_as_message_or_raise_malformed(valid, data):
         assert from_wire(type(valid), to_wire(message)) == message
 
 
-HEADER_PLAN = RoundPlan("lasting", 4, -1, 3, 5, 0.5, 0.25, True, False, True, 40, 30, 2, 0.125, (7, 9))
+HEADER_PLAN = RoundPlan(
+    "lasting", 4, -1, 3, 5, 0.5, 0.25, True, False, True, 40, 30, 2, 0.125, 64, 5, True, True, False, 6, (7, 9)
+)
 HEADER = Header(
     bytes(GROUP_ID_BYTES), 3.0, Packet(2**32 - 1, PROGRESS, 120, Proposal(Stage(7, 1), plan=HEADER_PLAN)), b"sample"
 )
+GRADIENTS_PROPOSAL = Proposal(Stage(7), plan=HEADER_PLAN._replace(kind="gradients", history=HISTORY))
+GRADIENTS_HEADER = HEADER._replace(proposal=HEADER.proposal._replace(message=GRADIENTS_PROPOSAL), step_state=b"state")
+each_header = pytest.mark.parametrize("valid", [HEADER, GRADIENTS_HEADER], ids=["weights", "gradients"])
 
 
-def test_header_round_trips_and_leaves_the_part_aligned():
-    wire = header_to_wire(HEADER)
-    assert header_from_wire(memoryview(wire + b"part")) == (HEADER, b"part")
+@each_header
+def test_header_round_trips_and_leaves_the_part_aligned(valid):
+    wire = header_to_wire(valid)
+    assert header_from_wire(memoryview(wire + b"part")) == (valid, b"part")
     assert len(wire) % 4 == 0
 
 
-def test_altered_header_is_malformed_or_passes_the_checks_of_a_packet():
-    wire = header_to_wire(HEADER)
+@each_header
+def test_altered_header_is_malformed_or_passes_the_checks_of_a_packet(valid):
+    wire = header_to_wire(valid)
     for position, byte in itertools.product(range(len(wire)), (b"", b"\0", b"\x7f", b"\xff")):
         try:
             header, _ = header_from_wire(memoryview(wire[:position] + byte + wire[position + 1 :]))
@@ -299,19 +328,23 @@ def test_swarm_settings_with_invalid_run_id_protocol_or_nesting_are_ignored():
         assert discovery._parse_swarm_settings(json.dumps([run_id, 4, True, {}, *protocol])) is None
 
 
-async def messages_of(*sent):
-    for each in sent:
-        yield averaging_pb2.DownloadData(metadata=each)
-
-
 @given(WIRE | altered(TRANSFER))
 def test_arbitrary_transfer_header_raises_only_expected_errors(wire):
-    with contextlib.suppress(BadTransferError, SwarmError, EOFError):
-        asyncio.run(receive_model(messages_of(wire), size=100, layout="abc", accepts_stale=True))
+    with contextlib.suppress(SwarmError):
+        assert isinstance(download(ScriptedStub([wire]), layout_digest="abc"), str)
 
 
-@pytest.mark.parametrize("described", [TensorInfo("mask", "load", ()), TensorInfo("mask", "float32", (2**40,))])
-def test_transfer_with_invalid_dtype_or_oversized_tensor_is_rejected(described):
-    offered = TRANSFER._replace(unaveraged_tensors=(described,))
-    with pytest.raises(BadTransferError):
-        asyncio.run(receive_model(messages_of(to_wire(offered)), size=100, layout="abc"))
+@pytest.mark.parametrize("field", ["unaveraged_tensors", "optimizer_state", "averaging_state"])
+@pytest.mark.parametrize(
+    ("described", "reason"),
+    [
+        *(
+            (TensorInfo("mask", each, (3,)), "unsupported type")
+            for each in ("load", "quint8", "qint32", "Tensor", "no")
+        ),
+        (TensorInfo("mask", "float32", (2**40,)), "its model takes"),
+    ],
+)
+def test_transfer_with_invalid_dtype_or_oversized_tensor_is_rejected(field, described, reason):
+    offered = TRANSFER._replace(**{field: (described,)})
+    assert reason in download(ScriptedStub([to_wire(offered)]), layout_digest="abc")

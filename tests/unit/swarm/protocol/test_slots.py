@@ -1,10 +1,11 @@
 """Slots and the tree: both change little when a member comes or goes."""
 
+import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
 from ray_gossip.swarm.protocol.members import MAX_PEER_INDEX, Member, Slot, member_order
-from ray_gossip.swarm.protocol.slots import assign_slots
+from ray_gossip.swarm.protocol.slots import assign_slots, keep_grid
 from ray_gossip.swarm.protocol.tree import tree_neighbours
 
 INDICES = st.lists(st.integers(0, 70) | st.integers(0, MAX_PEER_INDEX), min_size=1, max_size=70)
@@ -66,6 +67,21 @@ def test_peer_that_returns_from_a_partition_displaces_nobody():
     members = members_with(range(20))
     members[7] = members[7]._replace(slot=Slot(0, 13))
     assert assign_slots(members, num_initial_peers=20) == members
+
+
+@pytest.mark.parametrize(
+    ("indices", "expected"),
+    [
+        ([0, 2, 3], [0, None, 2, 3, None]),
+        ([0, 2, 3, 4], [0, 4, 2, 3, None]),
+        ([0, 1, 2, 3, 9], [0, 1, 2, 3, 9]),
+        ([2, 3], None),
+        (range(6), None),
+    ],
+)
+def test_grid_of_quantized_rounds_outlasts_one_loss_and_a_quarter_more_members(indices, expected):
+    kept = keep_grid(members_with(indices), num_initial_peers=4, group_size=2)
+    assert (kept and [member and member.peer_index for member in kept[0]]) == expected
 
 
 def test_external_peer_fills_an_empty_slot():

@@ -1,0 +1,203 @@
+"""Brings a peer that lacks its group's reference up to date, while the others keep that reference and go on averaging.
+
+    a round finds other references ──► the members with the most common one average; each of the others
+        ├─ lacks a few answers ──► replays them, while the next round waits for it
+        └─ lacks more ──► *sits out* the rounds ──► downloads the reference, if the answers are gone
+                                                └─► replays answers until it gains no more, and returns
+
+A joining peer has downloaded a reference as its model, and begins with the last step. A peer that fails again and again
+asks its group to build a new reference, which needs nothing but rounds.
+"""
+
+from __future__ import annotations
+
+import math
+from collections import Counter
+from collections.abc import Sequence
+from typing import Protocol
+
+from ray_gossip.events.notifier import Notifier
+from ray_gossip.swarm.protocol.answer_log import FEW_ANSWERS
+from ray_gossip.swarm.protocol.group_formation import Group
+from ray_gossip.swarm.protocol.membership import Membership
+from ray_gossip.swarm.protocol.messages import NO_REFERENCE, AnswerInfo, AnswersRequest, RoundPlan
+
+CHEAP_BUDGET = 16  # bits for each parameter. Two such rounds build a reference, sooner than any download would end
+_MAX_DOWNLOADS, _MAX_ATTEMPTS = 2, 8  # without a round in between
+_CURRENT_ANSWERS = 3  # on each axis; about so many are new by the time that the previous ones have arrived
+_MAX_IDLE_PASSES, _GAINING = 2, 0.9  # passes in which the missing answers have not fallen below this share
+_POLL_S = 0.1
+
+
+def find_holders(group: Group) -> Group:
+    """Returns the members whose reference the group keeps, or the whole group if it should build a new one.
+
+    The reference with the most members wins. A member that lacks only its latest answer counts for it, because the
+    others could not take that answer back.
+    """
+    if len({plan.reference_id for plan in group.plans.values()}) == 1:
+        return group
+    plans = [plan for plan in group.plans.values() if plan.is_lasting and plan.reference_id > NO_REFERENCE]
+    is_new_group = 2 * sum(plan.has_new_grid for plan in group.plans.values()) > len(group.plans)
+    if not plans or is_new_group or any(plan.asks_to_rebuild for plan in group.plans.values()):
+        return group
+
+    def supporters(candidate: RoundPlan) -> list[RoundPlan]:
+        return [plan for plan in plans if plan.reference_id in (candidate.reference_id, candidate.previous_id)]
+
+    def rank(candidate: RoundPlan) -> tuple[int, ...]:
+        num_current = sum(not plan.is_outdated_by(latest_age) for plan in supporters(candidate))
+        return num_current, len(supporters(candidate)), candidate.age, candidate.reference_id
+
+    latest_age = max(plan.age for plan in plans)
+    best = max(plans, key=rank)
+    senders = [plan for plan in supporters(best) if not plan.is_listening]
+    is_building = any(plan.bits == 32 for plan in senders)
+    is_cheap = min((plan.bit_budget for plan in senders), default=0) >= CHEAP_BUDGET
+    if len(supporters(best)) < 2 or is_building or is_cheap:  # a new reference averages while it travels
+        return group
+    return group.keep_only([each for each, plan in group.plans.items() if plan.reference_id == best.reference_id])
+
+
+class Transfers(Protocol):
+    """The I/O of catching up. What arrives is stored for the trainer, like the answers to which it has listened."""
+
+    async def list_answers(self, donors: Sequence[str], request: AnswersRequest) -> Sequence[AnswerInfo] | None:
+        """Returns the answers that follow a reference, or None if no donor has them."""
+
+    async def fetch_answers(self, donors: Sequence[str], axis: int, answers: Sequence[AnswerInfo]) -> bool:
+        """Returns whether all have arrived."""
+
+    async def fetch_reference(self, donors: Sequence[str], axis: int) -> int | str:
+        """Returns the id of the reference that has arrived, or the reason why none has."""
+
+    async def sleep(self, seconds: float) -> None: ...
+
+    def set_sitting_out(self, is_sitting_out: bool) -> None:
+        """Publishes `Member.is_sitting_out`."""
+
+
+class CatchUp:
+    """Decides what one peer fetches. The host runs one of its coroutines at a time.
+
+    Attributes:
+        is_current: it fetches the answers as they come. The host cancels that when the trainer is ready for a round.
+    """
+
+    def __init__(self, membership: Membership, transfers: Transfers, notifier: Notifier) -> None:
+        self._membership = membership
+        self._transfers = transfers
+        self._notifier = notifier
+        self.is_current = False
+        self.asks_to_rebuild = False
+        self._problem = ""
+
+        # By axis:
+        self._reference_ids: dict[int, int] = {}  # after the answers that have arrived
+        self._donors: dict[int, Sequence[str]] = {}
+        # The same, since this peer's latest mean along that axis:
+        self._num_attempts = Counter[int]()
+        self._num_downloads = Counter[int]()
+        self._followed = set[int]()
+
+    def record_mean(self, axis: int, members: Sequence[str]) -> None:
+        """Records a round in which this peer has had its group's reference."""
+        self._donors[axis] = members
+        self._followed.discard(axis)
+        self._num_downloads.pop(axis, 0)
+        if self._num_attempts.pop(axis, 0):
+            self.asks_to_rebuild = False
+
+    async def after_round(self, round: int, axis: int, holders: Sequence[str], reference_ids: Sequence[int]) -> None:
+        """Gets the reference that `holders` have after a round."""
+        self._reference_ids = dict(enumerate(reference_ids))
+        self._donors[axis] = holders
+        self._num_attempts[axis] += 1
+        answers = await self._list_answers(axis, after_round=round)
+
+        has_no_way = answers is None and self._num_downloads[axis] >= _MAX_DOWNLOADS
+        if has_no_way or self._num_attempts[axis] > _MAX_ATTEMPTS:
+            self._give_up()
+        elif answers is not None and (len(answers) <= FEW_ANSWERS or axis in self._followed):
+            await self._replay(axis, answers)
+        else:
+            await self._sit_out(axis, answers)
+
+    async def after_download(self, axis: int, reference_id: int, donors: Sequence[str]) -> None:
+        """Follows the reference that a joining peer has got as its model."""
+        self._reference_ids = {axis: reference_id}
+        self._donors[axis] = donors
+        self._transfers.set_sitting_out(True)
+        await self._follow()
+
+    async def _sit_out(self, axis: int, answers: Sequence[AnswerInfo] | None) -> None:
+        self._transfers.set_sitting_out(True)
+        missing = "their latest mean" if answers is None else f"the means of {len(answers)} rounds"
+        text = f"its groupmates average without it until it has downloaded {missing}"
+        self._notifier.say_once("catching_up", text, about=answers is None)
+
+        # Asking also makes the other groups keep their answers meanwhile.
+        lacking = [axis] if answers is None else []
+        for other in sorted(self._reference_ids.keys() - {axis}):
+            if await self._list_answers(other) is None and self._live_donors(other):
+                lacking.append(other)
+
+        for each in lacking:
+            self._num_downloads[each] += 1
+            arrived = await self._transfers.fetch_reference(self._live_donors(each), each)
+            if isinstance(arrived, str):
+                self._problem = arrived
+            else:
+                self._reference_ids[each] = arrived
+        await self._follow()
+
+    async def _follow(self) -> None:
+        """Replays the answers of all axes, until it is cancelled or the donors have none that fit."""
+        fewest, num_idle_passes = math.inf, 0
+        while self._reference_ids and self._membership.own.is_training:
+            num_answers = 0
+            for axis in [*self._reference_ids]:
+                answers = await self._list_answers(axis)
+                if answers and len(answers) > 2 * max(fewest, FEW_ANSWERS) and self.is_current:
+                    self.is_current, fewest = False, math.inf  # it has waited for its trainer
+                if answers is not None and await self._replay(axis, answers):
+                    num_answers += len(answers)
+                    self._followed.add(axis)
+                else:  # the next round along this axis decides
+                    del self._reference_ids[axis]
+
+            # If its link is too slow to gain on the others, they must wait for the rest.
+            num_idle_passes = 0 if num_answers < _GAINING * fewest else num_idle_passes + 1
+            fewest = min(fewest, num_answers)
+            is_near = num_answers <= _CURRENT_ANSWERS * len(self._reference_ids)
+            self.is_current = is_near or num_idle_passes >= _MAX_IDLE_PASSES
+            if self.is_current:
+                await self._transfers.sleep(_POLL_S)
+
+    async def _list_answers(self, axis: int, *, after_round: int = -1) -> Sequence[AnswerInfo] | None:
+        if self._reference_ids[axis] == NO_REFERENCE:
+            return None
+        request = AnswersRequest(axis, self._reference_ids[axis], after_round)
+        return await self._transfers.list_answers(self._live_donors(axis), request)
+
+    async def _replay(self, axis: int, answers: Sequence[AnswerInfo]) -> bool:
+        if not answers:
+            return True
+
+        members = [each.peer_id for each in self._membership.view.present if each.peer_index in answers[-1].group]
+        self._donors[axis] = members or self._donors[axis]
+        self._reference_ids[axis] = answers[-1].plan.reference_id
+        return await self._transfers.fetch_answers(self._live_donors(axis), axis, answers)
+
+    def _live_donors(self, axis: int) -> list[str]:
+        membership = self._membership
+        others = [each for each in self._donors.get(axis, ()) if each != membership.own.peer_id]
+        return sorted(filter(membership.is_present, others), key=membership.is_silent)
+
+    def _give_up(self) -> None:
+        self.asks_to_rebuild = True
+        why, self._problem = self._problem or "its link is too slow for their means", ""
+        text = (
+            f"it cannot catch up with its groupmates, so they mix less until they have new reference parameters: {why}"
+        )
+        self._notifier.say_once("catching_up", text, about=why)
