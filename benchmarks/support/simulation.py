@@ -731,7 +731,7 @@ class SimulatedPeer:
         else:
             result.group = tuple(sorted(simulation.peers[peer_id].index for peer_id in group.members))
             if self._gossip.is_quantized:
-                result.fragment_share = result.plan.num_stripes / simulation.layout.num_stripes
+                result.fragment_share = result.plan.share
             counts = not round.plan.is_listening and not group.plans[self.peer_id].is_behind
             sent = Model(self._request.sent if self._request else 0.0, frozenset())
             num_bytes = simulation.layout.message_bytes(result.plan)

@@ -100,6 +100,7 @@ def plan_round(
         bit_budget=wanted_bits,
         interval_s=interval_s,
         is_sampled=is_sampled,
+        share=count / num_stripes,
         second_moments=moments,
     )
 
@@ -278,8 +279,9 @@ class RoundPlanner:
         self._group_budgets[axis] = agreed.bit_budget
         if result.outcome == "averaged" and not result.is_fetched:
             is_smallest = agreed.num_stripes == 1 and not (agreed.is_lasting and agreed.bits == 32)
-            bits = agreed.bits * agreed.num_stripes / self.num_stripes
-            self._budgets[axis].record(bits=bits, seconds=result.allreduce_s, is_smallest=is_smallest)
+            self._budgets[axis].record(
+                bits=agreed.bits_per_parameter, seconds=result.allreduce_s, is_smallest=is_smallest
+            )
 
     def _advance_reference(self, agreed: RoundPlan, round: int) -> Reference:
         reference = self.reference or Reference(NO_REFERENCE, num_missing=self.num_stripes)
@@ -334,6 +336,7 @@ def agree_on_plan(group: Group, num_stripes: int) -> tuple[RoundPlan, bool]:
         interval_steps=max([plan.interval_steps for plan in senders]),
         step_s=max([plan.step_s for plan in senders]),
         num_founders=max([plan.num_founders for plan in senders]),
+        share=smallest.share,
         second_moments=moments.pop() if len(moments) == 1 else (0, 0),
     )
     return agreed, fits

@@ -56,7 +56,7 @@ class GainControl:
             self.estimator.add(comparison)
             self._computed_for = None
         if result.outcome == "averaged" and result.plan is not None and not result.is_only_sender:
-            self._averaged_shares[-1] += result.plan.num_stripes / self._layout.num_stripes
+            self._averaged_shares[-1] += result.plan.share
 
     def begin_local_step(self, state: TrainingState, *, num_peers: int, next_round: int) -> None:
         """Gives this rank its next gains."""

@@ -432,7 +432,7 @@ class RoundRunner:
     def _describe_mean(self, plan: RoundPlan, agreed: RoundPlan, result: RoundResult) -> None:
         result.plan = agreed
         if agreed.is_lasting or (self._gossip.is_quantized and agreed.kind != "exact"):
-            result.fragment_share = agreed.num_stripes / self._layout.num_stripes
+            result.fragment_share = agreed.share
         alpha = result.alpha(self._gossip)
         change = self._meter.measure(self._memory.message, plan, self._memory.answer, agreed)
         result.delta_norm = alpha * change.norm

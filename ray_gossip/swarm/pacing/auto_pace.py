@@ -136,7 +136,7 @@ class AutoPace:
         if self._usage is not None:
             peers_per_core = view.num_training_by_node[self._host.own.node] / self._usage.num_cores
 
-        bit_s = result.allreduce_s / self._count_bits(result, agreed, pace)
+        bit_s = result.allreduce_s / self._count_bits(agreed, pace)
         # Peers that share cores take turns in an all-reduce. If that explains its time, the link is no limit.
         is_link_limit = result.allreduce_s > result.cpu_s * peers_per_core
         return RoundCost(
@@ -166,9 +166,9 @@ class AutoPace:
             return self._gossip.bits
         return None if self._planner.num_axes else min_bits(is_lasting=False, has_reference=True)
 
-    def _count_bits(self, result: RoundResult, agreed: RoundPlan, pace: Pace) -> float:
+    def _count_bits(self, agreed: RoundPlan, pace: Pace) -> float:
         """Returns what an all-reduce has sent for each parameter, in the unit of `Pace.bits`."""
-        sent_bits = agreed.bits * (result.fragment_share or 1 / self._gossip.fragments)
+        sent_bits = agreed.bits_per_parameter
         if self._fixed_bits is None:  # a tiny model sends more bits than the pace asks for, at no cost in time
             return min(sent_bits, max(ENOUGH_BITS, pace.bits))
         return ENOUGH_BITS * sent_bits * self._gossip.fragments / self._fixed_bits

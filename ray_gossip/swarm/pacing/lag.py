@@ -32,8 +32,7 @@ class LagTracker:
         is_downloaded: the model is another peer's, and has not been up to date in a round yet.
     """
 
-    def __init__(self, num_stripes: int) -> None:
-        self._num_stripes = num_stripes
+    def __init__(self) -> None:
         self.is_downloaded = False
         self._was_left_out = False  # of a round, since its model was last up to date
         self._next_round = math.inf  # after the latest of which it has the result
@@ -138,7 +137,7 @@ class LagTracker:
 
         # An outdated model keeps its age until it has got enough of the mean.
         if result.is_behind:
-            self._taken_share += agreed.num_stripes / self._num_stripes * min(1.0, agreed.bits / _ENOUGH_BITS)
+            self._taken_share += agreed.share * min(1.0, agreed.bits / _ENOUGH_BITS)
             if round(self._taken_share, 9) < 1:
                 return
         elif self.is_taking_mean and self._latest_age > max(agreed.age, self.age(local_step)):

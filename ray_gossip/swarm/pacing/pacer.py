@@ -88,7 +88,7 @@ class Pacer:
         self._planner = planner
         self._is_auto = gossip.has_auto_interval
         self.timer = RoundTimer(gossip, position=0.0)
-        self.lag = LagTracker(planner.num_stripes)
+        self.lag = LagTracker()
         self.equal_steps = EqualSteps(gossip, host, self.timer)
         self._auto = AutoPace(gossip, host, self.timer, planner, has_skewed_shards=has_skewed_shards)
         self.share: WorkShare = "open"

@@ -35,7 +35,7 @@ _MAX_STRING_CHARS = 2**20
 _MAX_ITEMS = 100_000
 GROUP_ID_BYTES = 20  # as hivemind's
 _HEADER = struct.Struct(f"<{GROUP_ID_BYTES}sdII")
-_PROPOSAL = struct.Struct("<7Q Iq BBqHHdd???QQIfQq???I")  # a multiple of four bytes, so that float32 can follow
+_PROPOSAL = struct.Struct("<7Q Iq BBqHHdd???QQIfQq???Id")  # a multiple of four bytes, so that float32 can follow
 _HISTORY = struct.Struct("<4QqQ")  # follows the proposal in a round of gradients
 HEADER_BYTES = _HEADER.size + _PROPOSAL.size  # in a standing group, without a sample of updates
 
@@ -124,11 +124,17 @@ class RoundPlan(NamedTuple):
     has_new_grid: bool = False  # all groups have just changed
     begins_iteration: bool = True  # new members can start with this round of gradients; see `ScriptModels`
     num_founders: Annotated[int, Field(ge=0, lt=2**32)] = 0  # that it knows of; see `History.extend`
+    share: Annotated[float, Field(gt=0, le=1)] = 1.0  # the values of its message, relative to the parameters
     second_moments: tuple[Count, Count] = (0, 0)  # the range of the parameters whose second moments it sends
     history: History | None = None  # of its model, in a round of gradients
 
     def is_outdated_by(self, latest_age: int) -> bool:
         return latest_age - self.age > self.max_lag
+
+    @property
+    def bits_per_parameter(self) -> float:
+        """What the round costs, for each parameter of the whole model."""
+        return self.bits * self.share
 
     @property
     def is_lasting(self) -> bool:
@@ -385,7 +391,7 @@ def header_from_wire(wire: memoryview) -> tuple[Header, memoryview]:
     has_counts = max(*fields[:7], plan.age, plan.step, plan.max_lag) < 2**53 and BUILT_GENERATION <= generation < 2**53
     has_counts &= history is None or max(*history.rank, history.majority_size) < 2**53
     has_times = 0 <= plan.interval_s < math.inf and 0 <= plan.step_s < math.inf
-    if not (has_fragment and has_counts and has_times and 0 <= plan.bit_budget <= 32):
+    if not (has_fragment and has_counts and has_times and 0 <= plan.bit_budget <= 32 and 0 < plan.share <= 1):
         raise MalformedMessageError("a number is out of range")
     proposal = Proposal(Stage(round, position), (), (), False, plan, generation)
     packet = Packet(digest, SwarmProgress(latest_round, max_step), local_step, proposal)

@@ -150,14 +150,13 @@ class LocalSwarm:
                     agreed = peer.slicer.name_common_reference(agreed)
                 if int(name) not in failing:
                     peer.slicer.finish(agreed, num_axes=num_axes)
-        share = agreed.num_stripes / num_stripes
         return RoundResult(
             round=self.round,
             outcome="averaged" if fits else "alone",
             causes=() if fits else (Cause(Code.NEW_REFERENCE),),
-            allreduce_s=self.uncompressed_steps * agreed.bits * share / 32,
+            allreduce_s=self.uncompressed_steps * agreed.bits_per_parameter / 32,
             plan=agreed,
-            fragment_share=share,
+            fragment_share=agreed.share,
             num_axes=num_axes,
         )
 

@@ -14,7 +14,7 @@ from tests.unit.members import member
 
 def age_after(met_at, num_later_steps, *, interval=1, has_shared_work=False, is_guest=False):
     """Returns the age of a peer that has got a mean with 400 steps at its local step `met_at`."""
-    tracker, plan = LagTracker(1), RoundPlan("weights", 32, -1, 0, 1, 32.0, age=400)
+    tracker, plan = LagTracker(), RoundPlan("weights", 32, -1, 0, 1, 32.0, age=400)
     result = RoundResult(round=9, outcome="averaged", plan=plan)
     tracker.record_round(result, local_step=met_at, interval_steps=interval)
     local_step = met_at + num_later_steps
@@ -59,7 +59,7 @@ def record(tracker, *, round=100, interval=1, is_behind=False, outcome="averaged
     ],
 )
 def test_peer_is_behind_if_the_swarm_has_done_far_more_since_its_latest_mean(interval, local_step, max_age):
-    tracker = LagTracker(2)
+    tracker = LagTracker()
     record(tracker, interval=interval)
     record(tracker, outcome="failed", round=10_000, age=max_age)  # the number of the round does not matter
     assert not tracker.is_outdated(local_step)
@@ -69,16 +69,16 @@ def test_peer_is_behind_if_the_swarm_has_done_far_more_since_its_latest_mean(int
 
 @pytest.mark.parametrize(("bits", "num_stripes", "num_rounds"), [(32, 2, 1), (32, 1, 2), (4, 2, 2), (2, 1, 8)])
 def test_peer_is_behind_until_it_has_got_eight_bits_of_each_parameter(bits, num_stripes, num_rounds):
-    tracker, found = LagTracker(2), []
+    tracker, found = LagTracker(), []
     for _ in range(num_rounds):
-        record(tracker, is_behind=True, bits=bits, num_stripes=num_stripes, age=500)
+        record(tracker, is_behind=True, bits=bits, share=num_stripes / 2, age=500)
         found.append((tracker.is_outdated(100), tracker.age(100)))
     assert found == [(True, 100)] * (num_rounds - 1) + [(False, 500)]
 
 
 def test_peer_stops_taking_the_mean_once_its_model_counts_again():
     """The member that was ahead has died, and the others keep equal steps."""
-    tracker = LagTracker(2)
+    tracker = LagTracker()
     record(tracker, is_behind=True, age=500)
     for round in range(101, 200):
         record(tracker, round=round)
@@ -88,7 +88,7 @@ def test_peer_stops_taking_the_mean_once_its_model_counts_again():
 
 
 def test_downloaded_model_may_lag_less_until_its_first_mean():
-    tracker = LagTracker(2)
+    tracker = LagTracker()
     tracker.is_downloaded = True
     assert tracker.max_lag(1) == 8
     record(tracker)
@@ -96,7 +96,7 @@ def test_downloaded_model_may_lag_less_until_its_first_mean():
 
 
 def test_slow_peer_may_lag_by_eight_rounds_of_its_fastest_groupmate():
-    tracker = LagTracker(2)
+    tracker = LagTracker()
     for round in range(1, 4):
         record(tracker, round=round, age=100 * round)
     assert tracker.max_lag(1) == 800
@@ -108,7 +108,7 @@ def view_of(names):
 
 @pytest.mark.parametrize(("names", "age"), [("ABCDE", 180), ("ABC", 180), ("AB", 110), ("A", 110), ("AF", 180)])
 def test_steps_apart_from_most_of_the_swarm_count_an_eighth(names, age):
-    tracker = LagTracker(2)
+    tracker = LagTracker()
     tracker.record_members(view_of("ABCDE"), 0)
     tracker.record_members(view_of(names), 100)
     tracker.record_members(view_of("ABCDE"), 180)
@@ -117,7 +117,7 @@ def test_steps_apart_from_most_of_the_swarm_count_an_eighth(names, age):
 
 @pytest.mark.parametrize(("num_silent", "is_sitting_out", "age"), [(1, False, 80), (3, False, 10), (0, True, 10)])
 def test_steps_count_less_before_any_member_is_dropped(num_silent, is_sitting_out, age):
-    tracker = LagTracker(2)
+    tracker = LagTracker()
     result = RoundResult(round=0, outcome="alone", causes=(Cause(Code.SILENT),) * num_silent)
     tracker.record_round(result, local_step=0, interval_steps=1)
     tracker.record_members(view_of("ABCD"), 0, is_sitting_out=is_sitting_out)

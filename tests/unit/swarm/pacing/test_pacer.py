@@ -370,7 +370,7 @@ def test_voter_learns_what_the_peers_of_a_machine_need_of_its_cores(monkeypatch,
     host.cpu_usage, host.needs_gain = lambda: CpuUsage(0.05 * host.local_step, 0.0, 1), lambda: True
     far = host.view.members[0]._replace(peer_index=3, node="far", min_interval_s=0.38)
     host.view = MembershipView((*host.view.members, far, far._replace(peer_index=4, is_done=True)))
-    host.allreduce_s, host.agreed = 0.04, {"bits": 8, "num_stripes": 2}
+    host.allreduce_s, host.agreed = 0.04, {"bits": 8, "num_stripes": 2, "share": 0.5}
     for _ in range(30):
         host.result = {"cpu_s": network_cpu_s, "fragment_share": 0.5}
         host.train()
