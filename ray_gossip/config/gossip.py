@@ -34,7 +34,8 @@ _BITS = {"none": 32, "fp16": 16, "int8": 8, "8bit": 8, "4bit": 4, "2bit": 2}  # 
 # Runs that were stored before these keys existed continue with these values: their learning rate suits the plain mean.
 PLAIN_MEAN = {"rescale": False, "average_second_moments": False}
 MAX_FRAGMENTS = 1000
-RARE_INTERVAL = 4  # steps between two means of a parameter, from which on a gain no longer helps
+RARE_INTERVAL = 4  # steps between two rounds, from which on a gain no longer helps
+RARE_CYCLE = 32  # the same for the steps in which fragments of two bits cover the model
 MIN_ROBUST_GROUP = 3  # the smallest group in which a majority can outvote one peer
 _MIN_GROUP_SIZE_BY_RULE = {
     "none": 1,
@@ -279,9 +280,11 @@ class GossipConfig(Section):
 
     @property
     def has_frequent_rounds(self) -> bool:
-        """Whether rounds may average each parameter at least every third step, without an outer optimizer."""
-        interval = self.fragments * (self.steps if isinstance(self.steps, int) else 1)
-        return interval < RARE_INTERVAL and self.outer == "none" and self.group_size > 1
+        """Whether rounds may be frequent enough for a gain, and have no outer optimizer. See `gain_strength`."""
+        steps = self.steps if isinstance(self.steps, int) else 1
+        max_cycle = RARE_CYCLE if self.compression == "2bit" else RARE_INTERVAL
+        is_frequent = steps < RARE_INTERVAL and steps * self.fragments < max_cycle
+        return is_frequent and self.outer == "none" and self.group_size > 1
 
     @property
     def has_gain(self) -> bool:

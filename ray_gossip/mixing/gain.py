@@ -16,12 +16,13 @@ References:
 
 from __future__ import annotations
 
+import math
 from collections.abc import Mapping, Sequence
 
 import numpy as np
 from numpy.typing import NDArray
 
-from ray_gossip.config.gossip import RARE_INTERVAL
+from ray_gossip.config.gossip import RARE_CYCLE, RARE_INTERVAL
 from ray_gossip.mixing.update_samples import Comparison
 
 # Classes of torch.optim. Not Rprop, whose step size depends on how often this peer's gradient has changed its sign.
@@ -29,7 +30,7 @@ _ADAM_FAMILY = ("Adam", "AdamW", "Adamax", "NAdam", "RAdam", "SparseAdam")
 NORMALIZING_OPTIMIZERS = (*_ADAM_FAMILY, "Adafactor", "Adagrad", "Muon", "RMSprop")
 
 _MAX_PEERS = 64  # the estimate of the agreement has an error of about 1 / 64, so a larger N would only amplify that
-_FREQUENT_INTERVAL = 2
+_FREQUENT_INTERVAL, _SHORT_CYCLE = 2, 9  # steps, up to which the whole gain helps
 # What a comparison leaves of the earlier ones. It sees hundreds of values for the agreement, but few peers for the use.
 _KEPT_AGREEMENT, _KEPT_USE = 0.7, 0.95
 
@@ -131,12 +132,19 @@ class GainEstimator:
         return use
 
 
-def gain_strength(interval: float) -> float:
-    """Returns how much of the gain to apply, from 0 to 1, if averaging all parameters takes `interval` steps.
+def gain_strength(interval: float, *, cycle: float = 1.0) -> float:
+    """Returns how much of the gain to apply, from 0 to 1.
 
-    Longer steps also drive the peers apart faster. With rare rounds, that costs as much as the gain wins.
+    Longer steps also drive the peers apart faster. With rare rounds, that costs as much as the gain wins. Small rounds
+    at every step hold them together for much longer.
+
+    Args:
+        interval: the steps between two rounds.
+        cycle: the steps in which rounds mix the whole model once.
     """
-    return min(1.0, max(0.0, (RARE_INTERVAL - interval) / (RARE_INTERVAL - _FREQUENT_INTERVAL)))
+    by_interval = (RARE_INTERVAL - interval) / (RARE_INTERVAL - _FREQUENT_INTERVAL)
+    by_cycle = math.log(cycle / RARE_CYCLE) / math.log(_SHORT_CYCLE / RARE_CYCLE)
+    return max(0.0, min(1.0, by_interval, by_cycle))
 
 
 def _divide_or_one(part: Vector, whole: Vector) -> Vector:

@@ -21,6 +21,7 @@ _MIN_WIDTH, _MAX_WIDTH = 32, 512  # values of a tensor
 _MAX_VALUES = 2**18  # of all tensors
 _ENOUGH_VALUES = 3 * _MAX_WIDTH  # of a tensor, from all groupmates together
 _BYTES_PER_PARAMETER = 1 / 8  # to all groupmates together; it adds 3 % to rounds of four bits
+_BYTES_PER_BIT = 1 / 32  # the same for rounds below two bits, for each of their bits
 
 
 class Comparison(NamedTuple):
@@ -58,17 +59,19 @@ class SampleExchange:
 
     def __init__(self, *, num_tensors: int, num_parameters: int, is_robust: bool) -> None:
         self._num_tensors = num_tensors
-        self._num_values = min(_ENOUGH_VALUES, int(_BYTES_PER_PARAMETER * num_parameters / num_tensors))
+        self._num_parameters = num_parameters
         self._is_robust = is_robust
         self.unsent = b""
 
-    def take_for_round(self, round: int, *, group_size: int) -> bytes:
+    def take_for_round(self, round: int, *, group_size: int, bits_per_parameter: float = 32.0) -> bytes:
         """Returns what to send to each groupmate. A large group has many pairs, and so needs few values of each."""
         if round % COMPARE_EVERY or not self.unsent:
             return b""
         scales, codes = self._unpack(self.unsent)
         self.unsent = b""
-        width = max(_MIN_WIDTH, self._num_values // max(1, group_size - 1))
+        allowance = _BYTES_PER_BIT * bits_per_parameter if bits_per_parameter < 2 else _BYTES_PER_PARAMETER
+        num_values = min(_ENOUGH_VALUES, int(allowance * self._num_parameters / self._num_tensors))
+        width = max(_MIN_WIDTH, num_values // max(1, group_size - 1))
         # The columns are spread over the tensor, and change with the round. A narrower sample has the first of them.
         columns = (round + 317 * np.arange(min(width, codes.shape[1]))) % codes.shape[1]
         return round.to_bytes(_ROUND_BYTES, "little") + scales.tobytes() + codes[:, columns].tobytes()

@@ -35,7 +35,8 @@ class GainControl:
         self._is_enabled = gossip.has_gain
         self._layout = layout
         self.estimator = GainEstimator(len(layout.tensors.sizes))
-        self._averaged_shares = deque([0.0], maxlen=_RECENT_STEPS)  # of the parameters, in each local step
+        self._num_rounds = deque([0.0], maxlen=_RECENT_STEPS)  # in each local step
+        self._mixed_shares = deque([0.0], maxlen=_RECENT_STEPS)  # the same
         self._loaded_moments = LoadedMoments()
         self._has_moments_of_peer = False  # it continues from a peer's state, and so not from DDP's
         self._sent_turn = -1
@@ -56,15 +57,18 @@ class GainControl:
             self.estimator.add(comparison)
             self._computed_for = None
         if result.outcome == "averaged" and result.plan is not None and not result.is_only_sender:
-            self._averaged_shares[-1] += result.plan.share
+            # The longer cycle was fitted for two bits. Wider fragments count as a round once they cover the model.
+            self._num_rounds[-1] += 1.0 if result.plan.bits == 2 else result.plan.share
+            self._mixed_shares[-1] += result.plan.share
 
     def begin_local_step(self, state: TrainingState, *, num_peers: int, next_round: int) -> None:
         """Gives this rank its next gains."""
         if not self._is_enabled or not (self.gains or state.optimizer_steps.has_normalizing_optimizer):
             return
-        step_gain, shares = state.step_gain, self._averaged_shares
-        strength = gain_strength(len(shares) / sum(shares) if any(shares) else math.inf)
-        shares.append(0.0)
+        step_gain = state.step_gain
+        strength = gain_strength(_steps_for_one(self._num_rounds), cycle=_steps_for_one(self._mixed_shares))
+        self._num_rounds.append(0.0)
+        self._mixed_shares.append(0.0)
         for position, divisor, num_seen_steps in step_gain.sampler.take_divisors():
             self.estimator.linear_shares[position] = divisor.linear_share()
             if not self._has_moments_of_peer:
@@ -107,3 +111,7 @@ class GainControl:
         )
         self.gains = Gains(factors.tolist(), decay_powers.tolist(), turn, state.step_gain.is_on_host)
         self.mean_gain = float(factors @ sizes / sum(sizes))
+
+
+def _steps_for_one(by_step: deque[float]) -> float:
+    return len(by_step) / sum(by_step) if any(by_step) else math.inf

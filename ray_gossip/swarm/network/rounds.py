@@ -225,7 +225,8 @@ class RoundRunner:
         """Averages the message `sent` with the group of the current stage. Raises RoundAborted."""
         rounds, started = self._protocol.rounds, time.monotonic()
         group_size = len(round.stages[0]) if round.stages else self._gossip.group_size
-        sample = self._samples.take_for_round(round.number, group_size=group_size)
+        bits = round.plan.bits_per_parameter
+        sample = self._samples.take_for_round(round.number, group_size=group_size, bits_per_parameter=bits)
         try:
             proposed_id, proposed_to = self._propose_standing_group(round, sent, weight, update_sample=sample)
             formed = self._wait_for_group(round)

@@ -199,6 +199,17 @@ def test_tensor_whose_sample_misses_its_updates_gets_the_gain_of_the_others():
     assert swarm.peers[0].gain_control.gains.factors == pytest.approx([2, 2], abs=0.15)
 
 
+def test_fragments_of_two_bits_keep_the_gain_until_their_cycle_is_long():
+    def gain_with(fragments):
+        _, swarm = train(lambda noise: torch.randn(SIZE, generator=noise), compression="2bit", fragments=fragments)
+        return swarm.peers[0].gain_control.mean_gain
+
+    whole = gain_with(1)
+    assert gain_with(8) == pytest.approx(whole)
+    assert 1 < gain_with(20) < (1 + whole) / 2
+    assert gain_with(32) is None
+
+
 def test_gain_fades_with_small_fragments():
     gains = [
         train(lambda noise: torch.randn(SIZE, generator=noise), fragments=each)[1].peers[0].gain_control.mean_gain
