@@ -3,8 +3,8 @@
 The model is a random walk with a drift, which Adam trains in steps that sleep. So its mean tells exactly how many steps
 it has come: its progress. The links are emulated in network namespaces, which needs Linux, root, `ip` and `tc`.
 
-    setback    the progress that the others have lost in the end, against their own steps. Target: at most 5 steps
-    dip        the largest such drop at any time. Rounding holds back a few steps, and more while peers mix less
+    setback    the progress that the others have lost in the end, against their own steps
+    dip        the largest such drop at any time. It includes a few steps that rounding holds back. Target: at most 5
     mixing     the share of the model that the others average in a second while the peer catches up, relative to the
                time before the fault: their mean, and the lowest. Target for the mean: at least 0.5
     frozen     the same from 2 s after a freeze until the thaw. It has that target if the peers share their work
@@ -227,7 +227,7 @@ class Swarm:
         peer = join(
             torch.nn.ParameterList([weights]),
             founders=setup.num_founders,
-            config={"gossip": {"group_size": setup.group_size}},
+            config={"gossip": {"group_size": setup.group_size, "rescale": False}},
             initial_peers=self._addresses(),
             host_maddrs=[f"/ip4/{place.ip_address}/tcp/0"],
         )
@@ -284,7 +284,7 @@ def measure_setback(steps_by_peer: Sequence[Sequence[Step]]) -> dict[str, float]
     """Returns the lasting and the largest drop of the peers' mean progress minus their mean number of steps.
 
     Rounds among these peers keep that mean, whereas a single peer loses whenever it is a little faster than the others.
-    A step adds at least 1, so a change of the gain causes no drop. A gain above 1 hides a part of a gradual loss.
+    Each step adds 1, because the gain is off: it would hide a loss.
     """
     changes = sorted(
         (later.ended_at, (later.progress - earlier.progress - 1) / len(steps_by_peer))
@@ -432,9 +432,10 @@ def measure(setup: Setup, scenario: str, *, after_s: float, shows_timeline: bool
 
 def find_missed_targets(setup: Setup, scenario: str, found: dict[str, Any]) -> Iterator[str]:
     if scenario in FAULTS:
-        if found["setback"] > MAX_SETBACK:
-            yield f"the others are set back by {found['setback']:.1f} steps"
-        if found["mixing"] < MIN_MIXING:
+        if found["dip"] > MAX_SETBACK:
+            yield f"the others are set back by {found['dip']:.1f} steps"
+        is_awaited = scenario == "short_freeze" and not setup.shares_work  # equal steps wait for it, as DDP would
+        if found["mixing"] < MIN_MIXING and not is_awaited:
             yield f"the others mix {found['mixing']:.2f} times as much while the peer catches up"
         if setup.shares_work and found["frozen"] is not None and found["frozen"] < MIN_MIXING:
             yield f"the others mix {found['frozen']:.2f} times as much while the peer is frozen"

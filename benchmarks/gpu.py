@@ -57,6 +57,7 @@ MIN_TRAINER_SPEED = 0.95
 MIN_PEER_SPEED = {"default": 0.85, "timed": 0.97}
 MOVING_ROUNDS, SETTLING_ROUNDS = 6, 10  # the latter send what rounding has left out
 MAX_ERROR = 0.01  # of the mean, relative to its norm
+RANK, MAX_LOW_RANK_ERROR = 40, 0.25  # its means are rounded at random, which leaves about 0.15
 TRAINING_STEPS = 100
 # From DDP on the CPU, relative to its loss. The overflow has the default pace, whose means may be late.
 MAX_LOSS_GAP = {"DDP": 0.01, "gradients": 0.01, "gossip": 0.05, "pairs": 0.05, "overflow": 0.25}
@@ -234,6 +235,8 @@ def copies(size: Size, device: torch.device) -> dict[str, float]:
 class VectorPeer(GossipPeer):
     """A peer whose vector moves at random. That of the first peer is on the device."""
 
+    matrix_width = 1000
+
     def check_rounds(self, device_name: str) -> dict[str, Any]:
         device = CPU if self.engine.peer_index else torch.device(device_name)
         self.state.values = self.state.values.to(device)
@@ -246,6 +249,9 @@ class VectorPeer(GossipPeer):
         mean = torch.zeros(len(self.state.values))
         for _ in range(MOVING_ROUNDS):
             changes = torch.randn(2, len(mean), generator=generator)
+            if self.engine.gossip.fixed_rank:  # a change of rank one, so that a few rounds can send all of it
+                rows = changes.view(2, -1, self.matrix_width)
+                changes = (rows[:, :, :1] * rows[:, :1]).flatten(1)
             mean += changes.mean(dim=0)
             self.state.values += changes[self.engine.peer_index].to(device)
             self.run_round()
@@ -282,15 +288,18 @@ def _timed(function: Callable[..., Any], device: torch.device, seconds: list[flo
 def mixed_pair(size: Size, device: torch.device, failures: list[str]) -> dict[str, dict[str, float]]:
     """Returns, by compression, the figures of a peer on the device that averages with one on the CPU."""
     found = {}
-    for compression in ("none", "8bit", "4bit", "2bit"):
+    for compression in ("none", "8bit", "4bit", "2bit", "low rank"):
         gossip = {"group_size": 2, "steps": 1, "overlap": False, "compression": compression, "matchmaking_s": 60.0}
+        if compression == "low rank":
+            gossip |= {"compression": "4bit", "low_rank": RANK}
         config = parse({"swarm": {"num_peers": 2}, "gossip": gossip})
         with start_swarm(config, size.vector_size, build=VectorPeer) as peers:
             own, of_cpu = call_all(peers, VectorPeer.check_rounds, str(device))
         references = own.pop("references")
         if references != of_cpu["references"] or bool(references) != config.gossip.is_quantized:
             failures.append(f"{compression}: the references on {device} and on the CPU differ")
-        if own["averaged"] < 1.0 or not all(each["error"] < MAX_ERROR for each in (own, of_cpu)):
+        max_error = MAX_LOW_RANK_ERROR if config.gossip.fixed_rank else MAX_ERROR
+        if own["averaged"] < 1.0 or not all(each["error"] < max_error for each in (own, of_cpu)):
             failures.append(f"{compression}: {own['averaged']:.0%} averaged, with an error of {own['error']:.2g}")
         failures += [f"{compression}: {text}" for text in own.pop("notices") if any(each in text for each in FALLBACKS)]
         found[compression] = own
@@ -470,7 +479,7 @@ def costs_for_plan() -> dict[str, float]:
     }
     print_table(
         "ns for each round, for each parameter at four bits, and for each byte",
-        ["round", "scan", "quantize and apply", "mean", "AES and TCP"],
+        ["round", "scan", "quantize and apply", "direction", "mean", "AES and TCP", "chunk"],
         [[1e9 * each for each in costs.values()]],
     )
     return costs

@@ -205,7 +205,7 @@ def measure_memory(millions: float) -> dict[str, Any]:
 
 def measure_launches() -> dict[str, dict[str, float]]:
     # A baseline of the other parts may lack what that module imports.
-    from support.lone_rounds import LonePeer, build_gpt2, build_resnet18, count_resnet18_step, count_round
+    from support.lone_rounds import GPT2_RANK, LonePeer, build_gpt2, build_resnet18, count_resnet18_step, count_round
 
     distributed.init_process_group("gloo")
     cuda_runtime.skip_pinned_writes()
@@ -214,6 +214,7 @@ def measure_launches() -> dict[str, dict[str, float]]:
         "the same, with a sketch": LonePeer(*build_resnet18("channels_last"), is_sampled=True),
         "ResNet-18, contiguous": LonePeer(*build_resnet18("contiguous_format")),
         "GPT-2, float32": LonePeer(*build_gpt2(torch.float32)),
+        "GPT-2, low rank": LonePeer(*build_gpt2(torch.float32), rank=GPT2_RANK),
         "GPT-2, bfloat16": LonePeer(*build_gpt2(torch.bfloat16)),
     }
     turns = [  # so that a change of the machine's speed meets all of them

@@ -8,6 +8,8 @@ and a clip. Only the wrapper differs:
     bf16         DDP with torch's bf16_compress_hook
     PowerSGD     DDP with torch's powerSGD_hook, from the third step on
     gradients    GossipDataParallel(average="gradients")
+    stripes      gossip with `low_rank=false`, which differs only on a slow link
+    alone        no wrapper: each rank is one machine
 
 Seconds and bytes count from the first step to the final model. The forward pass is the same in all methods, so its
 time shows whether the machine was equally fast. Name methods repeatedly to alternate them.
@@ -15,6 +17,7 @@ Target: gossip takes at most 0.45 of DDP's seconds. The model comes from the Hug
 
     python benchmarks/real_size.py                                      about an hour on two cores
     python benchmarks/real_size.py --steps 20 --only DDP gossip DDP gossip
+    python benchmarks/real_size.py --steps 40 --batch_size 4 --mbit_per_s 5 --only gossip stripes alone
 """
 
 from __future__ import annotations
@@ -44,14 +47,18 @@ from ray_gossip import GossipDataParallel
 MODEL = "distilbert/distilgpt2"
 METHODS = ("DDP", "gossip", "bf16", "PowerSGD", "gradients")
 NUM_RANKS = 2
-NUM_TOKENS = 64  # of a sample. A rank trains on one in each step
+NUM_TOKENS = 64  # of a sample
 NUM_TEST_SAMPLES = 64
 LR = 5e-5
 MAX_RATIO = 0.45
 MODEL_MBIT = 82 * 32
 
 
-def wrap(network: nn.Module, *, method: str, power_sgd_rank: int) -> DistributedDataParallel:
+def wrap(network: nn.Module, *, method: str, power_sgd_rank: int) -> nn.Module:
+    if method == "alone":
+        return network
+    if method == "stripes":
+        return GossipDataParallel(network, config={"gossip": {"low_rank": False}})
     if method == "gossip":
         return GossipDataParallel(network)
     if method == "gradients":
@@ -78,14 +85,14 @@ def load_samples(folder: str) -> tuple[Tensor, Tensor]:
     return train, test
 
 
-def train(model: nn.Module, samples: Tensor, *, num_steps: int) -> float:
-    """Returns the median processor time of a forward pass, in seconds."""
+def train(model: nn.Module, samples: Tensor, *, num_steps: int, batch_size: int) -> dict[str, float]:
+    """Returns the median processor time of a forward pass and of a whole step with its round, in seconds."""
     optimizer = torch.optim.AdamW(model.parameters(), lr=LR, fused=True)
     schedule = torch.optim.lr_scheduler.LinearLR(optimizer, 1.0, 0.0, num_steps)
     torch.manual_seed(distributed.get_rank())
-    forward_times = []
+    forward_times, step_times = [], []
     for step in range(num_steps):
-        tokens = samples[step % len(samples)]
+        tokens = samples[(step * batch_size + torch.arange(batch_size)) % len(samples), 0]
         began_at = time.thread_time()
         loss = model(tokens, labels=tokens).loss
         forward_times.append(time.thread_time() - began_at)
@@ -95,14 +102,15 @@ def train(model: nn.Module, samples: Tensor, *, num_steps: int) -> float:
         optimizer.step()
         optimizer.zero_grad()
         schedule.step()
-    return statistics.median(forward_times)
+        step_times.append(time.thread_time() - began_at)
+    return {"forward_s": statistics.median(forward_times), "step_s": statistics.median(step_times)}
 
 
 def count_sent_bytes() -> int:
     return int(psutil.net_io_counters(pernic=True)[os.environ["GLOO_SOCKET_IFNAME"]].bytes_sent)
 
 
-def measure(method: str, folder: str, num_steps: int, power_sgd_rank: int) -> dict[str, float]:
+def measure(method: str, folder: str, num_steps: int, batch_size: int, power_sgd_rank: int) -> dict[str, float]:
     """Runs in each rank. Its memory is the peak of its own process, plus its network processes at the last step."""
     distributed.init_process_group("gloo")
     train_samples, test_samples = load_samples(folder)
@@ -111,7 +119,8 @@ def measure(method: str, folder: str, num_steps: int, power_sgd_rank: int) -> di
 
     began_at = time.monotonic()
     earlier_bytes = count_sent_bytes()
-    forward_s = train(model, train_samples, num_steps=num_steps)
+    times = train(model, train_samples, num_steps=num_steps, batch_size=batch_size)
+    training_s = time.monotonic() - began_at
     network_mb = sum(map(pss_megabytes, network_processes()))
     if isinstance(model, GossipDataParallel) and model.peer.leave() != "averaged":
         raise RuntimeError(f"the final average has failed: {model.peer.final}")
@@ -119,7 +128,8 @@ def measure(method: str, folder: str, num_steps: int, power_sgd_rank: int) -> di
         "seconds": time.monotonic() - began_at,
         "sent_gb": (count_sent_bytes() - earlier_bytes) / 1e9,
         "memory_gb": (resource.getrusage(resource.RUSAGE_SELF).ru_maxrss + 1000 * network_mb) * 1024 / 1e9,
-        "forward_s": forward_s,
+        "training_s": training_s,
+        **times,
     }
 
     network.eval()
@@ -129,20 +139,26 @@ def measure(method: str, folder: str, num_steps: int, power_sgd_rank: int) -> di
 
 def main() -> int:
     parser = make_parser(__doc__)
-    parser.add_argument("--only", nargs="+", choices=METHODS, default=METHODS)
+    parser.add_argument("--only", nargs="+", choices=[*METHODS, "stripes", "alone"], default=METHODS)
     parser.add_argument("--steps", type=int, default=200)
+    parser.add_argument("--batch_size", type=int, default=1, help=f"samples of {NUM_TOKENS} tokens, for each rank")
     parser.add_argument("--mbit_per_s", type=float, default=1000)
     parser.add_argument("--power_sgd_rank", type=int, default=16)
     options = parser.parse_args()
-    if min(options.steps, options.mbit_per_s, options.power_sgd_rank) <= 0:
-        parser.error("--steps, --mbit_per_s and --power_sgd_rank must be positive")
+    if min(options.steps, options.batch_size, options.mbit_per_s, options.power_sgd_rank) <= 0:
+        parser.error("--steps, --batch_size, --mbit_per_s and --power_sgd_rank must be positive")
     if problem := why_not(Link(options.mbit_per_s)):
         parser.error(problem)
 
     # The namespaces have no route to the hub.
     files = ["config.json", "tokenizer*.json", "vocab.json", "merges.txt", "model.safetensors"]
     folder = snapshot_download(MODEL, allow_patterns=files)
-    arguments = {"folder": folder, "num_steps": options.steps, "power_sgd_rank": options.power_sgd_rank}
+    arguments = {
+        "folder": folder,
+        "num_steps": options.steps,
+        "batch_size": options.batch_size,
+        "power_sgd_rank": options.power_sgd_rank,
+    }
     timeout_s = 600 + options.steps * (30 + 3 * MODEL_MBIT / options.mbit_per_s)  # several times what DDP needs
     results: dict[str, list[dict[str, float]]] = {method: [] for method in options.only}
     for method in options.only:

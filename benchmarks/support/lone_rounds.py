@@ -29,6 +29,7 @@ from ray_gossip.swarm.link.shared_memory import SharedBuffers
 
 from . import cuda_runtime
 
+GPT2_RANK = 72  # a quarter of a bit
 _NUM_CALLS = 20  # in so many rounds, all second moments have their turn
 _LAUNCH_MS = 0.004  # what a real driver adds to each kernel or copy
 
@@ -36,13 +37,15 @@ _LAUNCH_MS = 0.004  # what a real driver adds to each kernel or copy
 class LonePeer:
     """A peer whose rounds of four bits all average, with the mean that is in `memory.answer`. Its reference is 0."""
 
-    def __init__(self, model: nn.Module, optimizer: Optimizer, *, is_sampled: bool = False) -> None:
+    def __init__(self, model: nn.Module, optimizer: Optimizer, *, is_sampled: bool = False, rank: int = 0) -> None:
         self.state = LoopState(model, averaged := ModelState(model), optimizer)
         for parameter in model.parameters():
             parameter.grad = parameter.detach().clone()
         optimizer.step()
         self.state.optimizer_steps.record(optimizer)
-        options = config.load(overrides=["gossip.compression=4bit", "swarm.num_peers=4"])
+        options = config.load(
+            overrides=["gossip.compression=4bit", "swarm.num_peers=4", f"gossip.low_rank={rank or False}"]
+        )
         self.memory = SharedBuffers(averaged.size, len(averaged.checked_parameters))
         self.notices: list[Notice] = []
         self.codec = Codec(options.gossip, BlockLayout.from_shape(StateShape.from_model_state(averaged)))

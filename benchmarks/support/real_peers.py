@@ -218,13 +218,16 @@ def _serve(connection: Connection, build: Callable[..., Any], arguments: tuple[A
 class GossipPeer:
     """A real peer whose model is one vector. It requires tokens if the environment holds a secret."""
 
+    matrix_width = 1  # low-rank rounds see the vector as rows of this length
+
     def __init__(self, config: Config, peer_index: int, size: int, initial_peers: Sequence[str]) -> None:
         torch.set_num_threads(1)  # as in an actor; idle threads of several peers would spin on the same cores
         swarm_settings = SwarmSettings.from_config(config, run_id="test", has_driver=True)
         listen, place = ListenOptions(secret=read_secret(None)), PeerSlot(swarm_settings, peer_index)
         self.network = NetworkClient(config, listen=listen, initial_peers=initial_peers, place=place)
         data = self.data_digest(peer_index)
-        self.network.open(StateShape(size=size, num_parameters=size), data=data)
+        shapes = ((size // self.matrix_width, self.matrix_width),)
+        self.network.open(StateShape(size=size, num_parameters=size, tensor_shapes=shapes), data=data)
         self.engine = GossipEngine(config, self.network)
         self.state = VectorState(torch.zeros(size))
         self.engine.attach(self.state)

@@ -682,9 +682,7 @@ class SimulatedPeer:
         self._round_began_at = self._simulation.now
         if round.plan.is_lasting:
             previous_id = self.catch_up.answers.previous_id(round.plan.reference_id)
-            round.plan = round.plan._replace(
-                previous_id=previous_id, asks_to_rebuild=self.catch_up.rules.asks_to_rebuild
-            )
+            round.plan = self.catch_up.rules.describe(round.plan._replace(previous_id=previous_id))
         self.protocol.rounds.begin(round)
         if standing := self.protocol.rounds.header(1.0):
             header, group = standing
@@ -710,20 +708,21 @@ class SimulatedPeer:
             if (formed := rounds.group()) is None:
                 return
             group = weigh_by_age(find_holders(formed))
-            result.plan, fits = agree_on_plan(group, simulation.layout.num_stripes)
+            result.plan, misfit = agree_on_plan(group, simulation.layout.num_stripes)
             left_out = rounds.leave_out_other_references(formed, group)
         except RoundAborted as aborted:
             result.outcome, result.causes = aborted.outcome, aborted.causes
             self._end_round(round, result)
             return
 
-        if not fits:
-            num_sharing = sum(plan.reference_id == round.plan.reference_id for plan in group.plans.values())
+        if misfit:
+            # By the rules, outdated models cannot outvote a current one, and a new grid builds new references.
+            plans = group.plans.values()
+            num_sharing = sum(plan.reference_id == round.plan.reference_id and not plan.is_behind for plan in plans)
             is_costly = round.plan.bits < 32 and round.plan.bit_budget < CHEAP_BUDGET
-            self._has_one_outsider = (
-                is_costly and not round.plan.has_new_grid and 2 <= num_sharing == len(group.members) - 1
-            )
-            result.causes = (Cause(Code.NEW_REFERENCE),)
+            has_new_grid = round.plan.has_new_grid or 2 * sum(plan.has_new_grid for plan in plans) > len(plans)
+            self._has_one_outsider = is_costly and not has_new_grid and 2 <= num_sharing == len(group.members) - 1
+            result.causes = (Cause(misfit),)
             self._end_round(round, result)
         elif result.plan.is_listening:
             rounds.keep_group()

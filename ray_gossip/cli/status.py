@@ -274,7 +274,7 @@ def status_exit_code(run: ReplayedRun) -> int:
 def status_as_json(run: ReplayedRun) -> dict[str, Any]:
     """Returns the output of `ray-gossip status --json`."""
     state = run.state
-    bits, fragment_share = state.compression()
+    bits, fragment_share, rank = state.compression()
     return {
         "run_dir": mask_secrets_for_printing(location(run.run_dir)),
         "stands": _describe_status(run),
@@ -289,6 +289,7 @@ def status_as_json(run: ReplayedRun) -> dict[str, Any]:
         "consensus_distance": run.summary["consensus_distance"] if run.summary else state.consensus_distance,
         "bits": bits,
         "fragment_share": fragment_share,
+        "low_rank": rank,
         "troubles": [warning.text for warning in state.active_warnings()],
         "lost": {str(lost.peer_index): lost.cause for lost in _lost_peers(state)},
         "plain_mean": "".join(state.plain_mean_lines()) or None,

@@ -28,12 +28,13 @@ _EXPECTED_VALUES = {  # pydantic's own errors would not name all that these keys
     "steps": "auto or an integer of at least 1",
     "delay": "a number of steps from 0 on, or null to unset it",
     "equal_steps": "true or false",
+    "low_rank": "auto, false, or a rank from 1 to 1000",
 }
 _MIN_BYTES_PER_S = 10e3  # far below any link on which training is possible
 _BITS = {"none": 32, "fp16": 16, "int8": 8, "8bit": 8, "4bit": 4, "2bit": 2}  # for each parameter
 # Runs that were stored before these keys existed continue with these values: their learning rate suits the plain mean.
 PLAIN_MEAN = {"rescale": False, "average_second_moments": False}
-MAX_FRAGMENTS = 1000
+MAX_FRAGMENTS = MAX_RANK = 1000
 RARE_INTERVAL = 4  # steps between two rounds, from which on a gain no longer helps
 RARE_CYCLE = 32  # the same for the steps in which fragments of two bits cover the model
 MIN_ROBUST_GROUP = 3  # the smallest group in which a majority can outvote one peer
@@ -51,6 +52,7 @@ _VALUES_FOR_GRADIENTS: dict[str, tuple[Any, ...]] = {
     "delay": (0,),
     "equal_steps": (True, "if_auto"),
     "schedule": ("all",),
+    "low_rank": (False,),
 }
 
 WorkShare = Literal[
@@ -65,7 +67,16 @@ def earlier_gossip_values(stored: Mapping[str, Any]) -> dict[str, Any]:
     values: dict[str, Any] = {key: value for key, value in PLAIN_MEAN.items() if key not in stored}
     if "delay" not in stored and stored.get("equal_steps") is None:
         values["equal_steps"] = "if_auto"
+    if "low_rank" not in stored:
+        values |= values_before_low_rank(stored)
     return values
+
+
+def values_before_low_rank(section: Mapping[str, Any]) -> dict[str, Any]:
+    """Returns the values for a run that began without that key. Its fixed fragments had no gain."""
+    steps, fragments = section.get("steps"), section.get("fragments", 1)
+    is_rare = fragments > 1 and fragments * (steps if isinstance(steps, int) else 1) >= RARE_INTERVAL
+    return {"low_rank": False} | ({"rescale": False} if is_rare and section.get("compression") == "2bit" else {})
 
 
 def describe_conflict_with_gradients(setting: str, key: str, fitting: object) -> str:
@@ -150,11 +161,16 @@ class GossipConfig(Section):
     Give their names or those of their modules, in which * matches any text."""
     compression: Literal["auto", "none", "8bit", "4bit", "2bit", "fp16", "int8"] = "auto"
     """The bits that a round sends for each parameter. auto: two to eight, as the link allows, and on a very slow link
-    only a part of the parameters. auto does not compress if `steps` is a number, or with seconds, outer, robust,
+    less, see `low_rank`. auto does not compress if `steps` is a number, or with seconds, outer, robust,
     fragments or average_momentum. none: float32. 8bit, 4bit, 2bit: a fixed number of bits for the difference from the
     group's previous mean. fp16, int8: 16 or 8 bits, also in random groups and with `robust`. These two send the
     difference from the start or from the last exact round, which keeps growing, so set exact_every with int8. With
     average=gradients, auto is eight bits, or four if that saves a quarter of a step's time."""
+    low_rank: Annotated[int, Field(ge=1, le=MAX_RANK)] | Literal["auto"] | Literal[False] = "auto"
+    """Rounds send only the main directions in which each weight matrix moves, as PowerSGD does. auto: where
+    compression=auto has fewer than 1.25 bits for each parameter, unless the products would slow the steps down. false:
+    such a link gets fragments. A number fixes the rank, on any link and with any `steps`; it is lowered to what the
+    model's matrices allow. Sharded peers and groups that change never use it."""
     fragments: Annotated[int, Field(ge=1, le=MAX_FRAGMENTS)] = 1
     """Each round averages 1/n of the state, and the swarm mixes n times more slowly. Use it when rounds take longer
     than the interval. Exact and final rounds send everything."""
@@ -251,8 +267,18 @@ class GossipConfig(Section):
         return self.delay if self.overlap else 0
 
     @property
+    def fixed_rank(self) -> int:
+        """The number in `low_rank`, or 0."""
+        return 0 if self.low_rank == "auto" else int(self.low_rank)
+
+    @property
+    def may_use_low_rank(self) -> bool:
+        is_auto = self.low_rank == "auto" and not self.has_fixed_bits and not self.averages_gradients
+        return is_auto or self.fixed_rank > 0
+
+    @property
     def has_fixed_bits(self) -> bool:
-        return self.compression != "auto" or not self.is_quantized
+        return self.compression != "auto" or not self.is_quantized or self.fixed_rank > 0
 
     @property
     def has_fixed_pace(self) -> bool:
@@ -346,7 +372,7 @@ class GossipConfig(Section):
             "fragments": self.fragments > 1,
             "average_momentum": self.average_momentum,
         }
-        return self._first_setting(is_in_the_way) if self.compression == "auto" else ""
+        return self._first_setting(is_in_the_way) if self.compression == "auto" and not self.fixed_rank else ""
 
     def _first_setting(self, is_chosen: Mapping[str, bool]) -> str:
         return next((self.format_settings(key) for key in is_chosen if is_chosen[key]), "")
@@ -362,7 +388,7 @@ class GossipConfig(Section):
     @property
     def bits(self) -> int:
         """The bits for each parameter in a round. With compression=auto, the most that it may choose."""
-        return _BITS.get(self.compression, 32)
+        return _BITS.get("4bit" if self.fixed_rank else self.compression, 32)
 
     @property
     def interval_steps_or_default(self) -> int:
@@ -408,6 +434,8 @@ class GossipConfig(Section):
             self._check_keys_beside_gradients()
         if self.groups:
             self._check_keys_beside_groups()
+        if self.fixed_rank:
+            self._check_keys_beside_rank()
         if self.delay and not self.overlap:
             raise ValueError(f"delay={self.delay} contradicts overlap=false, which means delay=0; leave overlap out")
         has_fixed_steps = self.seconds is None and not self.has_auto_interval
@@ -450,6 +478,18 @@ class GossipConfig(Section):
             default = GossipConfig.model_fields[key].default
             if getattr(self, key) not in (default, *fitting):
                 raise ValueError(describe_conflict_with_gradients(self.format_settings(key), f"gossip.{key}", default))
+
+    def _check_keys_beside_rank(self) -> None:
+        is_in_the_way = {
+            "compression": self.compression not in ("auto", "4bit"),
+            "fragments": self.fragments > 1,
+            "outer": self.outer != "none",
+            "robust": self.robust != "none",
+            "average_momentum": self.average_momentum,
+            "schedule": self.schedule in ("random", "hivemind"),
+        }
+        if setting := self._first_setting(is_in_the_way):
+            raise ValueError(f"low_rank={self.low_rank} does not work with {setting}; leave one of them out")
 
     def _check_keys_beside_groups(self) -> None:
         if self.schedule != "grid":

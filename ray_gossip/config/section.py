@@ -66,7 +66,8 @@ class Section(BaseModel):
     def _reject_bool_for_non_bool_field(cls, value: Any, info: ValidationInfo) -> Any:
         """Rejects booleans for other types: YAML reads yes and on as true, which Python would accept as 1."""
         annotation = cls.model_fields[info.field_name or ""].annotation
-        if isinstance(value, bool) and bool not in (annotation, *get_args(annotation)):
+        allowed = annotation, *get_args(annotation)
+        if isinstance(value, bool) and bool not in allowed and (value or Literal[False] not in allowed):
             fix = f"; write one of {', '.join(get_args(annotation))}" if get_origin(annotation) is Literal else ""
             raise ValueError(f"this key does not take true or false, got {str(value).lower()}{fix}")
         return value

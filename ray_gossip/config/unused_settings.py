@@ -129,6 +129,9 @@ def _skipped_by_own_loop(config: Config) -> Iterator[SkippedSetting]:
 
 
 def _skipped_by_hivemind(config: Config) -> Iterator[SkippedSetting]:
+    if rank := config.gossip.fixed_rank:
+        text = f"gossip.low_rank={rank} is skipped: engine=hivemind has no such setting"
+        yield SkippedSetting(("gossip.low_rank",), text)
     if keys := _changed_keys(config, "checkpoint"):
         yield SkippedSetting(keys, "checkpoint.* is skipped: engine=hivemind makes no checkpoints")
     for name in _UNSUPPORTED_BY_HIVEMIND:
@@ -150,6 +153,7 @@ def _skipped_gossip_settings(config: Config) -> Iterator[SkippedSetting]:
         reasons |= dict.fromkeys(("outer_lr", "outer_momentum"), "it needs gossip.outer")
     if gossip.group_size == 1:
         names = [*_KEYS_OF_ROUNDS, "cross_every", "outer_lr", "outer_momentum"]
+        names += ["low_rank"] if gossip.fixed_rank else []
         reasons |= dict.fromkeys(names, "with gossip.group_size=1, peers average only at the end")
     if gossip.averages_gradients:
         names = ["group_size", "steps", "delay", "overlap", "equal_steps", "schedule"]

@@ -135,6 +135,9 @@ class Code(str, Enum):
         "the group agrees on new reference parameters, because a member has joined or missed a round",
         is_expected=True,
     )
+    OTHER_LAYOUT = CodeInfo(
+        "switches between low rank and fragments", "the group switches between low rank and fragments", is_expected=True
+    )
     RESTARTS = CodeInfo("its network side is started again", "its network process restarts: {}", is_expected=True)
     CATCHING_UP = CodeInfo("is catching up", is_expected=True)
     NOT_LOADED = CodeInfo("has not loaded the saved weights that others began with", is_expected=True)

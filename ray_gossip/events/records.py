@@ -181,6 +181,7 @@ class RoundReport(Record):
     interval_steps: int | None = None  # local steps since this peer's previous round began; None if unknown
     bits: int | None = None  # for each parameter that was sent; None unless the round was quantized and averaged
     fragment_share: float | None = None  # of the parameters that were sent, 0..1; None if `bits` is
+    low_rank: int | None = None  # the rank of a low-rank round, whose `fragment_share` counts its coefficients
     awaited_s: float | None = None  # with equal steps, the part of `blocked_s` that was a wait for slower peers
     rescale_factor: float | None = None  # the mean gain of this peer's latest step; None if it had none
     moved: float | None = None  # L2 norm of the change to this peer's parameters; None if not measured

@@ -15,7 +15,7 @@ from torch import distributed, nn
 from torch.optim import Optimizer
 
 from ray_gossip.config import Config, replace_values, to_config
-from ray_gossip.config.gossip import PLAIN_MEAN
+from ray_gossip.config.gossip import PLAIN_MEAN, values_before_low_rank
 from ray_gossip.errors import UserError
 from ray_gossip.events.notifier import Notifier
 from ray_gossip.events.records import Notice
@@ -233,12 +233,16 @@ def join_without_driver(
 
 
 def _keep_behaviour_of_saved_state(config: Config, resumed: Mapping[str, Any]) -> Config:
-    """Lets a run that began without the gain or equal steps go on without them, unless the config says otherwise."""
+    """Lets a run that began without the gain, equal steps or low rank go on so, unless the config says otherwise."""
     given, kept = config.gossip.model_fields_set, dict[str, Any]()
     if not resumed.get("rescale") and "rescale" not in given:
         kept |= PLAIN_MEAN
     if resumed.get("equal_steps", "if_auto") == "if_auto":
         kept["equal_steps"] = "if_auto"
+    if "low_rank" not in resumed:
+        kept |= values_before_low_rank(vars(config.gossip))
+    elif resumed["low_rank"] is False:
+        kept["low_rank"] = False
     values = {f"gossip.{key}": value for key, value in kept.items() if key not in given}
     if not values:
         return config

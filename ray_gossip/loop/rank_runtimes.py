@@ -147,6 +147,7 @@ class RankZeroRuntime(PeerRuntime):
         state["generation"] = self.status.generation
         state["rescale"] = client.engine.gossip.rescale
         state["equal_steps"] = client.engine.gossip.equal_steps
+        state["low_rank"] = client.engine.gossip.low_rank
         return state
 
     def leave_at_exit(self) -> None:

@@ -12,6 +12,8 @@ from collections import deque
 BIT_WIDTHS = (32, 16, 8, 4, 2)
 ENOUGH_BITS = 4  # for each value of an update: with a plain mean, more learn no faster
 MAX_STRIPES = 32  # the smallest fragment that a budget chooses is one stripe
+LOW_RANK_BITS = 4  # for each coefficient
+MAX_LOW_RANK_BUDGET = 1.25  # bits for each parameter. Above it, a fragment holds most of the model for less work
 STEP_SHARE = 0.9  # of a local step, for the all-reduce; the rest is for forming the group
 
 _RECENT_ROUNDS = 9
@@ -41,6 +43,14 @@ def choose_bits(budget: float, *, fewest: int) -> tuple[int, float]:
     return bits, min(1.0, budget / bits)
 
 
+def mixed_share(share: float, *, is_low_rank: bool) -> float:
+    """Returns the fragment that mixes as well as a message with this share of the model's values.
+
+    A small GPT learns from low rank what it learns from fragments of twice the bytes, and so four times the values.
+    """
+    return min(1.0, 4 * share) if is_low_rank else share
+
+
 class BitBudget:
     """Estimates from recent all-reduces how many bits for each parameter fit into a given time.
 
@@ -59,11 +69,11 @@ class BitBudget:
         if is_smallest:
             self._probes_s.append(seconds)
 
-    def bits(self, within_s: float, *, turn: int, fewest: int) -> float:
+    def bits(self, within_s: float, *, turn: int | None, fewest: int) -> float:
         """Returns the bits for each parameter that fit into `within_s`, or 0 to ask for a probe.
 
         Args:
-            turn: counts the rounds of the group, so that all its members probe in the same ones.
+            turn: counts the rounds of the group, so that all its members probe in the same ones. None: no probe.
             fewest: bits for each parameter, below which the group sends fragments.
         """
         if not self._recent:
@@ -71,8 +81,10 @@ class BitBudget:
         budget = statistics.median(bits * STEP_SHARE * within_s / seconds for bits, seconds in self._recent)
         if budget >= fewest:
             return min(budget, BIT_WIDTHS[0])
-        if len(self._probes_s) < _NUM_PROBES or turn % _PROBE_EVERY == 0:
+        if turn is not None and (len(self._probes_s) < _NUM_PROBES or turn % _PROBE_EVERY == 0):
             return 0.0
+        if not self._probes_s:
+            return budget
         fixed_s = statistics.median(self._probes_s)
         nearly_free = (bits * fixed_s / max(seconds - fixed_s, fixed_s / 4) for bits, seconds in self._recent)
         return min(fewest, max(budget, statistics.median(nearly_free)))

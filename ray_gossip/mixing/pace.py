@@ -5,6 +5,7 @@ Running peers and `ray-gossip plan` both use it. docs/protocol.md gives the meas
 
 from __future__ import annotations
 
+import math
 from collections.abc import Mapping
 from typing import Literal, NamedTuple
 
@@ -22,6 +23,8 @@ _GROUPS_EXPONENT = 0.1  # of the number of groups
 # Of the number of peers, if means are late: with SGD, with the whole gain, and if rounds are too rare for the gain.
 _SGD_EXPONENT, _GAIN_EXPONENT, _RARE_EXPONENT = 0.07, 0.1, 0.2
 _DELAY_EXPONENT = 0.1  # of the steps that a late round takes
+_FRAGMENT_COST = 0.033  # for each further round that covering the model takes, and each doubling of the peers
+_DDP_EXPONENT = 0.9  # of the number of peers, while their batches are small
 _MAX_PEERS = 64  # nothing was measured beyond
 
 
@@ -45,6 +48,16 @@ def auto_interval(*, step_s: float, work_s: float, core_wait_s: float = 0.0) -> 
     return max(1, round(max(work_s / WORK_BUDGET / step_s, shortness * min(6.0, shortness))))
 
 
+def ddp_speedup(num_peers: int) -> float:
+    """Returns how many times more steps one machine needs than DDP for the same loss. It is a rule of thumb."""
+    return float(num_peers**_DDP_EXPONENT)
+
+
+def does_low_rank_pay(*, step_s: float, work_s: float) -> bool:
+    """Returns whether its products leave time for a round at each step. At every second, fragments mix as well."""
+    return round(work_s / WORK_BUDGET / step_s) <= 1
+
+
 class PaceChoices(NamedTuple):
     """The paces among which a swarm chooses, and how many samples each needs to reach a given loss."""
 
@@ -66,13 +79,16 @@ class PaceChoices(NamedTuple):
         by_bits = _SKEWED_SAMPLES_BY_BITS if self.has_skewed_shards else _SAMPLES_BY_BITS
         return float(by_bits.get(pace.bits, 1.0) * num_groups ** (_GROUPS_EXPONENT if self.has_gain else 0))
 
-    def samples_if_late(self, delay: float) -> float:
-        """Returns the samples that reach a given loss if it takes `delay` steps to average all parameters."""
-        exponent = _SGD_EXPONENT
+    def samples_if_late(self, delay: float, *, mixed_share: float = 1.0) -> float:
+        """Returns the samples for a given loss if a round takes `delay` steps, and mixes a share of the model."""
+        exponent, num_peers = _SGD_EXPONENT, min(self.num_peers, _MAX_PEERS)
         if self.has_gain:
             exponent = _RARE_EXPONENT + gain_strength(delay) * (_GAIN_EXPONENT - _RARE_EXPONENT)
-        lateness = min(self.num_peers, _MAX_PEERS) ** exponent * delay**_DELAY_EXPONENT
-        return float(self.samples_if_waiting(Pace(4)) * lateness)
+        samples = float(self.samples_if_waiting(Pace(4)) * (num_peers**exponent * delay**_DELAY_EXPONENT))
+
+        # Peers that hardly mix learn no less than one machine.
+        by_fragments = 1 + _FRAGMENT_COST * math.log2(num_peers) * (1 / mixed_share - 1)
+        return max(samples, min(samples * by_fragments, ddp_speedup(self.num_peers)))
 
     def choose(self, wait_s: Mapping[Pace, float], *, step_s: float, work_s: float, interval: int) -> Pace:
         """Returns the pace that reaches a given loss in the fewest seconds.

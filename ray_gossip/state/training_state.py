@@ -26,6 +26,7 @@ class StateShape:
     num_parameters: int  # the leading elements that are trainable parameters
     layout: str = ""  # a digest of names, shapes and types
     tensor_sizes: tuple[int, ...] = ()  # of the parameters, if they are several tensors
+    tensor_shapes: tuple[tuple[int, ...], ...] = ()  # the same
     num_flags: int = 0  # that a message holds besides the state; see `ModelGradients`
 
     @classmethod
@@ -37,6 +38,7 @@ class StateShape:
             num_parameters=averaged.num_parameters,
             layout=averaged.layout_digest,
             tensor_sizes=sizes,
+            tensor_shapes=tuple(tuple(each.shape) for each in averaged.checked_parameters),
             num_flags=ModelGradients(averaged).num_flags if has_gradients else 0,
         )
 

@@ -76,6 +76,8 @@ def _effective_rounds(config: Config) -> dict[str, Any]:
         values["steps"] = gossip.interval_steps_or_default
     if not gossip.is_compressed:
         values["compression"] = "none"
+    if not gossip.may_use_low_rank:
+        values["low_rank"] = False
 
     is_builtin = config.train.loop is None
     is_sgd = is_builtin and config.optimizer.name == "SGD"

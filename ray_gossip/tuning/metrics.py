@@ -17,7 +17,7 @@
 | `rounds_averaged`, `_partial`, `_alone`, `_failed` | rounds so far, counted once per peer |
 | `rounds_per_peer`, `rounds_missed_share` | the rounds in which a peer averaged, and the share of its other rounds |
 | `rounds_rescaled_share` | the share of the averaged rounds after a rescaled step, among those reported in full |
-| `round_bits`, `round_fragment_share` | what the latest quantized rounds have sent |
+| `round_bits`, `round_fragment_share`, `round_low_rank` | what the latest quantized rounds have sent |
 | `samples_per_s`, `live_peers`, `active_warnings` | current values |
 | `lost_peers` | peers that currently have no replacement |
 | `share_done` | the fraction of the work that is done; nan for a user's loop without shared work |
@@ -83,6 +83,7 @@ METRICS = (
     "rounds_rescaled_share",
     "round_bits",
     "round_fragment_share",
+    "round_low_rank",
     "active_warnings",
     "lost_peers",
     "local_step",
@@ -188,7 +189,7 @@ class Scores:
         state, before = self._state, self._before
         peers = state.live_peers()
         rounds = {f"rounds_{name}": before.get(f"rounds_{name}", 0) + count for name, count in state.rounds.items()}
-        bits, fragment_share = state.compression()
+        bits, fragment_share, rank = state.compression()
         rescaled_share = before.get("rounds_rescaled_share", math.nan)
         if num_reported := state.rescaled_rounds.total():
             rescaled_share = state.rescaled_rounds["rescaled"] / num_reported
@@ -202,6 +203,7 @@ class Scores:
             "rounds_rescaled_share": rescaled_share,
             "round_bits": _none_to_nan(bits),
             "round_fragment_share": _none_to_nan(fragment_share),
+            "round_low_rank": _none_to_nan(rank),
             "active_warnings": len(state.active_warnings()),
             "samples_per_s": sum(peer.samples_per_s for peer in peers),
             "live_peers": len(peers),

@@ -162,6 +162,8 @@ def _format_bits(trials: Sequence[dict[str, Any]]) -> str:
     """Returns what the rounds have sent, which may differ from the setting."""
     bits = _format_range(trials, "round_bits", ".2g")
     share = _format_range(trials, "round_fragment_share", ".0%")
+    if (rank := _format_range(trials, "round_low_rank", ".0f")) != "-":
+        return f"{bits}, rank {rank}"
     return bits if share in ("-", "100%") else f"{bits} of {share}"
 
 

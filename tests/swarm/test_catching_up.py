@@ -53,18 +53,32 @@ class WalkingPeer(GossipPeer):
     def downloads(self):
         return self.downloaded.tolist()
 
+    def notice_codes(self):
+        return {each.code for each in self.engine.notices}
+
     def lost_steps(self):
         return self.step - float(self.state.values.mean())
 
+    def uses_expected_layout(self):
+        return any(each.low_rank for each in self.reports) == (self.matrix_width > 1)
+
     def sent_bits(self):
         return {each.bits for each in self.reports}
+
+
+class LowRankPeer(WalkingPeer):
+    matrix_width = 500
+
+
+each_layout = pytest.mark.parametrize("build", [WalkingPeer, LowRankPeer])
 
 
 def count_downloads(counts):
     write = Section.write
 
     def count_and_write(section, begin, content):
-        counts[int(section.num_bytes != MODEL_BYTES)] += len(content)
+        is_model = len(section._pieces[0]) == MODEL_BYTES  # a basis may follow it
+        counts[0 if is_model else 1] += len(content[: max(0, MODEL_BYTES - begin)] if is_model else content)
         write(section, begin, content)
 
     Section.write = count_and_write
@@ -84,6 +98,7 @@ def assert_unharmed(others, returned):
     assert sum(peer.call(WalkingPeer.lost_steps) for peer in others) / len(others) < 20
 
     peers = RemotePeerGroup([*others, returned])
+    assert all(peers.call_all(WalkingPeer.uses_expected_layout))
     exact = torch.stack(peers.call_all(GossipPeer.get_values)).mean()
     for final in peers.call_all(finish):
         assert final.outcome == "averaged"
@@ -93,11 +108,13 @@ def assert_unharmed(others, returned):
     assert first.mean() == pytest.approx(exact, abs=1)
 
 
-def test_joining_peer_downloads_the_model_once_and_harms_nobody(tmp_path):
-    with start_swarm(SETTINGS, SIZE, build=WalkingPeer) as founders:
+@each_layout
+def test_joining_peer_downloads_the_model_once_and_harms_nobody(tmp_path, build):
+    with start_swarm(SETTINGS, SIZE, build=build) as founders:
         assert founders.call_all(WalkingPeer.downloads) == [[0, 0]] * 3
+        train_together(founders[1:], founders[0], tmp_path / "warm")
         addresses = founders[0].call(GossipPeer.multiaddrs)
-        with RemotePeerGroup([RemotePeer(WalkingPeer, SETTINGS, 3, SIZE, addresses)]) as (joiner,):
+        with RemotePeerGroup([RemotePeer(build, SETTINGS, 3, SIZE, addresses)]) as (joiner,):
             for peer in founders:
                 peer.send(WalkingPeer.train_until, tmp_path / "end")
             joiner.receive(START_S)
@@ -106,14 +123,15 @@ def test_joining_peer_downloads_the_model_once_and_harms_nobody(tmp_path):
             for peer in (joiner, *founders):
                 peer.receive(DEADLINE_S)
 
-            assert joiner.call(WalkingPeer.downloads)[0] <= MODEL_BYTES
+            assert joiner.call(WalkingPeer.downloads)[0] == MODEL_BYTES
             assert_unharmed(founders, joiner)
 
 
 @pytest.mark.slow
+@each_layout
 @pytest.mark.parametrize(("frozen_s", "num_models"), [(3.5, 0), (20, 1)])
-def test_thawed_peer_fetches_its_missed_answers_unless_the_model_is_smaller(tmp_path, frozen_s, num_models):
-    with start_swarm(SETTINGS, SIZE, build=WalkingPeer) as (*others, frozen):
+def test_thawed_peer_fetches_its_missed_answers_unless_the_model_is_smaller(tmp_path, frozen_s, num_models, build):
+    with start_swarm(SETTINGS, SIZE, build=build) as (*others, frozen):
         train_together(others, frozen, tmp_path / "warm")
         with stopped([each.pid for each in peer_processes(frozen.process.pid)]):
             for peer in others:
@@ -126,4 +144,5 @@ def test_thawed_peer_fetches_its_missed_answers_unless_the_model_is_smaller(tmp_
         model_bytes, answer_bytes = frozen.call(WalkingPeer.downloads)
         assert model_bytes == num_models * MODEL_BYTES
         assert answer_bytes > 0
+        assert "catching_up" in frozen.call(WalkingPeer.notice_codes)
         assert_unharmed(others, frozen)

@@ -12,7 +12,7 @@ from torch import distributed, nn
 import ray_gossip
 from benchmarks.support import cuda_runtime
 from benchmarks.support.device_batches import measure_batches
-from benchmarks.support.lone_rounds import LonePeer, build_gpt2, build_resnet18, count_gain, count_round
+from benchmarks.support.lone_rounds import GPT2_RANK, LonePeer, build_gpt2, build_resnet18, count_gain, count_round
 from benchmarks.support.real_peers import START_S, RemotePeer, RemotePeerGroup
 from ray_gossip import config
 from ray_gossip.cli.plan.costs import measure_costs
@@ -152,6 +152,27 @@ def test_round_of_resnet_with_channels_last_takes_few_launches(on_cuda):
     found = on_cuda(count_launches, build_resnet18, "channels_last")
     assert found["kernels"] + found["copies"] <= 60
     assert found["waits"] == 0
+
+
+def count_round_of_gpt2(rank):
+    gc.collect()
+    peer = LonePeer(*build_gpt2(torch.float32), rank=rank, is_sampled=True)
+    torch.cuda.reset_peak_memory_stats()
+    found, size = count_round(peer), peer.codec.layout.num_parameters
+    peer.encode()
+    memory = {"peak": torch.cuda.max_memory_allocated() / size, "held": torch.cuda.memory_allocated() / size}
+    return found | memory | {"bits": peer.codec.planner.plan.bits_per_parameter}
+
+
+@pytest.mark.slow
+def test_low_rank_round_of_gpt2_takes_few_launches_and_little_memory(on_cuda):
+    whole, found, widest = (on_cuda(count_round_of_gpt2, rank) for rank in (0, GPT2_RANK, 5 * GPT2_RANK))
+    print(whole, found, widest, sep="\n")
+    assert found["bits"] == pytest.approx(0.25, rel=0.1)
+    assert found["kernels"] + found["copies"] <= 400
+    for each in (found, widest):
+        assert each["waits"] == 0
+        assert max(each["peak"] - whole["peak"], each["held"] - whole["held"]) <= 1  # bytes for each parameter
 
 
 def count_values_per_thread_block(bits):

@@ -1,4 +1,4 @@
-// Replaces what torch calls of the CUDA runtime, the driver, cuBLAS and NCCL. See __init__.py for what that shows.
+// Replaces what torch calls of the CUDA runtime, the driver, cuBLAS, cuSOLVER and NCCL. See __init__.py.
 // A function declares only the leading arguments that it reads, which the calling conventions of Linux allow.
 
 #include <dlfcn.h>
@@ -345,7 +345,11 @@ SUCCEEDS(cublasSetStream_v2)
 SUCCEEDS(cublasSetWorkspace_v2)
 ANSWERS_ZERO(cublasGetMathMode)
 ANSWERS_ZERO(cublasGetPointerMode_v2)
+ENQUEUES(kKernels, cublasDgemmStridedBatched)
+ENQUEUES(kKernels, cublasDgemm_v2)
 ENQUEUES(kKernels, cublasDotEx)
+ENQUEUES(kKernels, cublasDtrsmBatched)
+ENQUEUES(kKernels, cublasDtrsm_v2)
 ENQUEUES(kKernels, cublasGemmEx)
 ENQUEUES(kKernels, cublasGemmStridedBatchedEx)
 ENQUEUES(kKernels, cublasLtMatmul)
@@ -357,6 +361,21 @@ ENQUEUES(kKernels, cublasSgemv_v2)
 
 int cublasLtMatmulAlgoGetHeuristic(void*, void*, void*, void*, void*, void*, void*, int, void*, int* num_found) {
   return answer(num_found, 1);
+}
+
+// cuSOLVER. Each call counts as one launch, although the real one may take several.
+
+CREATES_HANDLE(cusolverDnCreate)
+CREATES_HANDLE(cusolverDnCreateParams)
+SUCCEEDS(cusolverDnDestroy)
+SUCCEEDS(cusolverDnDestroyParams)
+SUCCEEDS(cusolverDnSetStream)
+ENQUEUES(kKernels, cusolverDnDpotrfBatched)
+ENQUEUES(kKernels, cusolverDnXpotrf)
+
+int cusolverDnXpotrf_bufferSize(void*, void*, int, long, int, void*, long, int, size_t* on_device, size_t* on_host) {
+  *on_device = *on_host = 0;
+  return 0;
 }
 
 // NCCL. A communicator holds its number of ranks.

@@ -43,6 +43,7 @@ _CHUNK_COST_BYTES = 2**17  # the calls for a chunk take as long as moving this m
 # Without a GPU to measure: the bytes that the operations of a round read and write for each parameter, and usual rates
 # of an A100's memory and of PCIe 4.
 _GPU_BYTES_PER_S, _PCIE_BYTES_PER_S = 1.5e12, 25e9
+_GPU_FLOPS = 10e12  # half of its peak in float32
 _SCAN_BYTES = 36
 _SEND_BYTES, _FLOAT_SEND_BYTES = 96, 24
 _LAUNCHES_S = 50 * 12e-6  # what the launches of a round add to the same calls on the CPU: `benchmarks/large_models.py`
@@ -74,6 +75,7 @@ def describe_peer(
         has_gpu=has_gpu,
         num_cores=max(1, config.swarm.cpus_per_peer),
         num_shards=config.processes_per_peer if is_sharded else 1,
+        tensor_shapes=() if averaged is None else StateShape.from_model_state(averaged).tensor_shapes,
         costs=measure_costs(config.gossip, has_gpu=has_gpu, averaged=averaged),
     )
 
@@ -112,6 +114,7 @@ def measure_costs(gossip: GossipConfig, *, has_gpu: bool, averaged: ModelState |
         scan_s = _SCAN_BYTES / _GPU_BYTES_PER_S
         send_s = (_FLOAT_SEND_BYTES if bits == 32 else _SEND_BYTES) / _GPU_BYTES_PER_S
         send_s += 3 * bits / 8 / _PCIE_BYTES_PER_S  # the message goes to the host, and returns with the mean
+        direction_s = 6 / _GPU_FLOPS
         source = "calculated for an A100, since this machine has no GPU; those of the host were measured here"
     else:
         size = _CPU_VALUES if device == CPU else _GPU_VALUES
@@ -121,12 +124,14 @@ def measure_costs(gossip: GossipConfig, *, has_gpu: bool, averaged: ModelState |
         )
         send_s = max(0.0, whole_s - fragment_s) / (1 - 1 / MAX_STRIPES)
         scan_s = max(0.0, whole_s - send_s)
+        direction_s = _measure_direction_s(device)
         source = f"measured here, on {'one core' if device == CPU else describe_device(device)}"
     mean_s, byte_s = _measure_mean_s(bits), _measure_byte_s()
     return Costs(
         fixed_s=fixed_s,
         scan_s=scan_s,
         send_s=send_s,
+        direction_s=direction_s,
         mean_s=_ALLREDUCE_SLOWDOWN * mean_s,
         byte_s=_ALLREDUCE_SLOWDOWN * byte_s,
         chunk_s=_CHUNK_COST_BYTES * byte_s,
@@ -169,6 +174,17 @@ def _prepare_round(
         link.mark_queued_work()()
 
     return run_round
+
+
+def _measure_direction_s(device: torch.device) -> float:
+    rank, width = 32, 1024 if device == CPU else 8192
+    matrix = torch.ones(width, width, dtype=torch.float32, device=device)
+
+    def multiply() -> None:
+        torch.mm(matrix[:rank], matrix)
+        torch.get_device_module(device).synchronize(device)
+
+    return 3 * _time_shortest(multiply) / rank / matrix.numel()
 
 
 def _measure_mean_s(bits: int) -> float:

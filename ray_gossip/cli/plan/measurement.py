@@ -58,7 +58,7 @@ def measure_run(run_dir: Path, *, bytes_per_s: float, peers_per_node: int | None
     num_peers = max((each.num_peers for each in rounds), default=0)
     complete = [each for each in rounds if each.num_peers == num_peers and each.consensus_distance_before > 0]
     complete = [each for each in complete if each.round not in unusual] or complete
-    contractions = [each.contraction or 0.0 for each in complete]
+    contractions = [each.contraction for each in complete if each.contraction is not None] or [math.nan]
     intervals = [*_round_intervals(reports)]
     started = [each.averaged_bytes for each in records if isinstance(each, PeerStarted)]
     if not (complete and averaged and intervals and started):

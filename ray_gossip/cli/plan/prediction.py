@@ -12,12 +12,15 @@ from ray_gossip.cli.plan.links import ddp_link_bytes, link_loads
 from ray_gossip.config import Config, GossipConfig
 from ray_gossip.errors import ConfigError, DataError
 from ray_gossip.mixing import Forecast, OuterMomentum, forecast
+from ray_gossip.mixing.bit_budget import mixed_share
 from ray_gossip.mixing.ddp_time import ddp_step_s
 from ray_gossip.mixing.gradient_bits import do_four_bits_pay
 from ray_gossip.mixing.pace import (
     Pace,
     PaceChoices,
     auto_interval,
+    ddp_speedup,
+    does_low_rank_pay,
 )
 from ray_gossip.swarm.codec.round_memory import count_references, device_memory_bytes, host_memory_bytes
 
@@ -28,6 +31,7 @@ if TYPE_CHECKING:
 MIN_ROUND_S = 0.001  # a round with a tiny model: `benchmarks/wire.py`
 _SETTLING_TURNS, _SETTLED_TURNS = 40, 9  # simulated rounds of each group: in all, and those that count
 _SAMPLES_WITH_GRADIENT_BITS = {4: 1.1, 2: 1.5}  # with Adam, relative to DDP: estimates from the loss of a small GPT
+_ASSUMED_MATRICES = 64  # square ones, in a model of which only the size is known
 _RESTART_S = 6.0  # until the replacement of a lost peer trains, without its download: `benchmarks/chaos.py`
 
 
@@ -70,6 +74,7 @@ class Costs:
     fixed_s: float = 0.0  # of the training thread in each round: it grows with the tensors, but not with their size
     scan_s: float = 0.0  # to read and to change a parameter, whether the round sends it or not
     send_s: float = 0.0  # further, to quantize one and to apply its mean
+    direction_s: float = 0.0  # further, for the three products of one direction in a low-rank round
     mean_s: float = 0.0  # of a core in any case: to average a peer's slice, for each parameter that the round sends
     byte_s: float = 0.0  # the same: to encrypt and send a byte, and to receive and decrypt one
     chunk_s: float = 0.0  # of the data thread: to send and to receive a chunk, whatever its size
@@ -109,6 +114,7 @@ class Conditions:
     has_gpu: bool = False
     num_cores: float = 1  # of a peer
     num_shards: int = 1  # the ranks that share the work of quantizing
+    tensor_shapes: tuple[tuple[int, ...], ...] = ()  # of the parameters, if they are known
     costs: Costs = Costs()
 
     @property
@@ -127,6 +133,7 @@ class Prediction:
     mixing: Forecast
     bits: int  # for each parameter that is sent
     fragment_share: float  # of the parameters that a round sends, 0..1
+    low_rank: int | None = None  # the rank of a low-rank round
     is_waiting: bool  # every step waits for its round
     num_references: int  # that a peer can keep, one for each group in which it meets again and again
     num_stages: int = 1  # the all-reduces of a round; `--json` prints it
@@ -145,16 +152,18 @@ class Prediction:
     ddp_steps_kept: float  # the same for DDP on these links, if no peer is lost
     samples_to_loss: float  # relative to DDP
     time_to_loss: float  # the same
+    speedup: float  # the time of one peer alone over that of the swarm
     rounds_lost: float  # rounds that a lost peer costs its groupmates
     replacement_s: float  # until the replacement of a lost peer has caught up
     host_bytes: int  # that a peer needs for averaging, at most
     gpu_bytes: int  # the same on its first GPU
 
 
-def _work_s(share: float, conditions: Conditions) -> float:
+def _work_s(share: float, conditions: Conditions, *, rank: int = 0) -> float:
     """Returns a peer's time to quantize and to apply a round that sends this share of the parameters."""
     costs = conditions.costs
-    return costs.fixed_s + conditions.state_bytes / 4 / conditions.num_shards * (costs.scan_s + share * costs.send_s)
+    parameter_s = costs.scan_s + share * costs.send_s + rank * costs.direction_s
+    return costs.fixed_s + conditions.state_bytes / 4 / conditions.num_shards * parameter_s
 
 
 def _link_loads(gossip: GossipConfig, conditions: Conditions) -> tuple[float, ...]:
@@ -191,10 +200,16 @@ class _Round(NamedTuple):
     sent_bytes: float
     transfer_s: float
     cpu: CpuTime
+    rank: int  # 0 unless it is a low-rank round
 
     @property
     def seconds(self) -> float:
         return MIN_ROUND_S + self.transfer_s
+
+
+def _assume_shapes(num_parameters: int) -> list[tuple[int, int]]:
+    width = 64 * max(2, round(math.sqrt(num_parameters / _ASSUMED_MATRICES) / 64))
+    return [(width, width)] * round(num_parameters / width**2)
 
 
 def _simulate_rounds(
@@ -212,24 +227,35 @@ def _simulate_rounds(
 
     size = math.ceil(conditions.state_bytes / 4)
     num_parameters = size // 2 if gossip.average_momentum else size  # momentum is not compressed
-    num_stripes = BlockLayout(size, num_parameters, gossip.fragments).num_stripes
+    shapes = conditions.tensor_shapes or _assume_shapes(num_parameters)
+    layout = BlockLayout(size, num_parameters, gossip.fragments, tensor_shapes=shapes)
     without_exact = gossip.model_copy(update={"exact_every": 0})
-    planner = RoundPlanner(without_exact, num_stripes=num_stripes, num_parameters=num_parameters)
+    planner = RoundPlanner(
+        without_exact, num_stripes=layout.num_stripes, num_parameters=num_parameters, tiles=layout.tiles
+    )
     planner.num_axes = count_references(gossip, conditions.num_peers)
     axes = [COMMON] if planner.needs_common_reference else range(planner.num_axes)
     planner.references = {axis: Reference(0) for axis in axes}
     loads = _link_loads(gossip, conditions)
     rounds, share, num_groups = [], 1.0, max(1, planner.num_axes)
+    allows_low_rank = conditions.num_shards == 1 and compression is None
     for number in range(_SETTLING_TURNS * num_groups):
         within_s = conditions.step_s * max(1, _interval_steps(gossip, 0.0, share, conditions) / 2)
-        known = RoundConditions(within_s=within_s, pace=pace, has_second_moments=conditions.has_adam)
+        known = RoundConditions(
+            within_s=within_s, pace=pace, has_second_moments=conditions.has_adam, allows_low_rank=allows_low_rank
+        )
         plan = planner.choose(number, known)
-        bits, share = compression or (plan.bits, plan.num_stripes / num_stripes)
+        bits, share = compression or (plan.bits, plan.share)
         message_bytes = share * num_parameters * block_bytes(bits) / BLOCK + 4 * (size - num_parameters)
         message_bytes += 2 * len(range(*plan.second_moments))
         sent_bytes = mixing.part_sent * gossip.fragments * message_bytes
         cpu = conditions.costs.allreduce_time(sent_bytes, num_values=share * size, num_groupmates=mixing.num_groupmates)
-        rounds.append(_Round(bits, share, sent_bytes, _transfer_s(sent_bytes, cpu, loads, conditions), cpu))
+        rounds.append(
+            _Round(bits, share, sent_bytes, _transfer_s(sent_bytes, cpu, loads, conditions), cpu, plan.rank or 0)
+        )
+        if plan.rank and not gossip.fixed_rank:
+            work_s = _work_s(share, conditions, rank=plan.rank)
+            allows_low_rank = does_low_rank_pay(step_s=max(conditions.step_s, rounds[-1].seconds), work_s=work_s)
         planner.end_round(RoundResult(round=number, outcome="averaged", plan=plan, allreduce_s=rounds[-1].seconds))
     settled = sorted(rounds[-_SETTLED_TURNS * num_groups :])
     return settled[len(settled) // 2]
@@ -247,7 +273,7 @@ def _choose_pace(gossip: GossipConfig, conditions: Conditions, mixing: Forecast)
         conditions.num_peers,
         gossip.group_size,
         has_gain,
-        gossip.compression != "auto" or not num_axes,
+        gossip.compression != "auto" or gossip.fixed_rank > 0 or not num_axes,
         conditions.has_skewed_shards,
     )
     share = 1 / gossip.fragments
@@ -302,6 +328,7 @@ def _predict_gradients(gossip: GossipConfig, conditions: Conditions, *, bits: in
         steps_kept=found.steps_kept / (1 + idle_s / conditions.lifetime_s),
         samples_to_loss=samples,
         time_to_loss=found.time_to_loss * samples / found.samples_to_loss,
+        speedup=found.speedup * found.samples_to_loss / samples,
     )
 
 
@@ -335,10 +362,11 @@ def predict(
     num_references = count_references(resized, conditions.num_peers)
     pace = _choose_pace(resized, conditions, mixing)
     usual = _simulate_rounds(resized, conditions, mixing, pace, compression=compression)
-    bits, share, sent_bytes, moving_s, cpu = usual
-    if (num_fragments := round(1 / share)) != gossip.fragments:
+    bits, share, sent_bytes, moving_s, cpu, rank = usual
+    mixed = mixed_share(share, is_low_rank=rank > 0)
+    if (num_fragments := round(1 / mixed)) != gossip.fragments:
         mixing = forecast_mixing(fragments=num_fragments)
-    step_s, work_s = conditions.step_s, _work_s(share, conditions)
+    step_s, work_s = conditions.step_s, _work_s(share, conditions, rank=rank)
     round_s = usual.seconds
     between_s = gossip.seconds or _interval_steps(gossip, round_s, share, conditions) * step_s
     # Local steps wait for a late round. On CPUs they also lose the time that the all-reduce takes on their cores.
@@ -356,7 +384,9 @@ def predict(
         conditions.num_peers, round(mixing.num_groupmates) + 1, conditions.has_adam, has_fixed_bits=False
     )
     samples = choices.samples_if_late(steps / share)
-    if pace.bits:
+    if rank or bits == 2:  # these keep the gain
+        samples = choices.samples_if_late(steps, mixed_share=mixed)
+    if pace.bits and not rank:
         # The rule gives eight bits an advantage over four, but no width learns faster than DDP.
         samples = max(1.0, choices.samples_if_waiting(pace._replace(bits=2) if bits == 2 else pace))
     num_peers, state_bytes = conditions.num_peers, conditions.state_bytes
@@ -379,6 +409,7 @@ def predict(
         mixing=mixing,
         bits=bits,
         fragment_share=share,
+        low_rank=rank or None,
         is_waiting=pace.bits > 0,
         num_references=num_references,
         sent_bytes=sent_bytes,
@@ -396,6 +427,7 @@ def predict(
         ddp_steps_kept=ddp_steps_kept,
         samples_to_loss=samples,
         time_to_loss=samples * ddp_steps_kept * interval_s / between_s,
+        speedup=ddp_speedup(num_peers) / samples * between_s / interval_s,
         rounds_lost=mixing.num_groupmates * round_s / interval_s,
         replacement_s=replacement_s,
         host_bytes=host_memory_bytes(

@@ -14,6 +14,8 @@ from ray_gossip.config import Config, GossipConfig, unused_setting_notices
 from ray_gossip.driver.preflight import check_gossip_settings
 from ray_gossip.errors import ConfigError, to_masked_printable_line
 from ray_gossip.mixing import MOST_SIMULATED, schedule
+from ray_gossip.mixing.bit_budget import mixed_share
+from ray_gossip.mixing.pace import ddp_speedup
 from ray_gossip.system.storage import open_atomic, reraise_as_config_error
 from ray_gossip.telemetry import read_run_config
 from ray_gossip.telemetry.outputs.status_text import format_compression
@@ -76,7 +78,7 @@ def print_plan(config: Config, conditions: Conditions, *, plot: Path | None, str
     answer = _answer(gossip, yours, others, conditions)
     if gradients is not yours:
         columns.append(gradients)
-    stream.write(f"{answer}\n\n")
+    stream.write(f"{answer}\n{_describe_speedup(yours)}\n")
     _print_predictions(columns if per_node is None else [*columns, per_node], yours, conditions, stream)
     if plot is not None:
         stream.write(f"saved the plot to {to_masked_printable_line(str(plot))}\n")
@@ -120,6 +122,20 @@ def _answer(gossip: GossipConfig, yours: Prediction, others: Sequence[Prediction
     return f"{where}, {verdict}. With {keys}, gossip takes {1 - best.time_to_loss / yours.time_to_loss:.0%} less time."
 
 
+def _describe_speedup(yours: Prediction) -> str:
+    if not _converges(yours):
+        return ""
+    worth = (
+        f"are about {yours.speedup:,.1f} times as fast as"
+        if yours.speedup > _NEGLIGIBLE_SLOWDOWN
+        else "are no faster than"
+    )
+    return (
+        f"These {yours.num_peers:,} peers {worth} one of them alone. That is a rule of thumb from a small GPT; large "
+        "batches gain less.\n"
+    )
+
+
 def _converges(prediction: Prediction) -> bool:
     return math.isfinite(prediction.mixing.fresh.distance)
 
@@ -141,7 +157,8 @@ def _predict_peer_per_node(config: Config, conditions: Conditions) -> Prediction
     gossip = config.gossip
     if gossip.schedule == "local":
         gossip = gossip.model_copy(update={"schedule": "grid"})
-    return predict(gossip, _largest_group_size(config, merged), merged)
+    found = predict(gossip, _largest_group_size(config, merged), merged)
+    return dataclasses.replace(found, speedup=found.speedup * ddp_speedup(per_node))
 
 
 def compare_run_with_plan(
@@ -169,6 +186,8 @@ def compare_run_with_plan(
     lost = planned.mixing.num_groupmates * actual.num_lost * hit
     deviation = planned.mixing.num_groupmates * math.sqrt(actual.num_lost * hit * (1 - hit))
     left = f"{actual.contraction:.3f} ± {actual.contraction_error:.3f}"
+    if math.isnan(actual.contraction):
+        left = "unknown at low rank"
     cost = f"{lost:.1f} ± {deviation:.1f}"
     rows = {
         "spread left after a round": (_format_contraction(planned), left),
@@ -242,9 +261,12 @@ def _warning_lines(config: Config, yours: Prediction, conditions: Conditions) ->
 def _note_lines(gossip: GossipConfig, yours: Prediction, conditions: Conditions) -> Iterator[str]:
     if conditions.has_gpu and conditions.num_shards == 1 and conditions.state_bytes > _MAX_UNSHARDED_BYTES:
         yield "a model of this size hardly trains on one GPU: add --sharded if the GPUs of a peer share it"
-    if yours.steps_between / yours.fragment_share > _MAX_MEASURED_DELAY:
+    cycle = yours.steps_between / mixed_share(yours.fragment_share, is_low_rank=bool(yours.low_rank))
+    if yours.low_rank and not conditions.tensor_shapes:
+        yield "the rank assumes that the model consists of about 64 square matrices"
+    if cycle > _MAX_MEASURED_DELAY:
         yield (
-            f"all parameters are averaged only every {yours.steps_between / yours.fragment_share:,.0f} steps, which is "
+            f"all parameters are averaged only every {cycle:,.0f} steps, which is "
             "beyond what was measured: the swarm may need far more samples than shown"
         )
     if not yours.is_link_bound and yours.round_s > _NEGLIGIBLE_S:
@@ -283,9 +305,10 @@ def _compression_warning_lines(gossip: GossipConfig, yours: Prediction, conditio
             else "set gossip.schedule=grid"
         )
         yield f"groups that change in every round cannot send fewer than {yours.bits} bits, only fragments: {fix}"
-    elif gossip.compression == "auto" and yours.fragment_share < 1:
+    elif not gossip.has_fixed_bits and yours.fragment_share < 1:
+        sent = format_compression(yours.bits, yours.fragment_share, yours.low_rank)
         yield (
-            f"a local step has time for {format_compression(yours.bits, yours.fragment_share)}, so the swarm mixes "
+            f"a local step has time for {sent}, so the swarm mixes "
             "more slowly: longer steps help, with a larger data.batch_size or train.accumulate"
         )
 
@@ -321,6 +344,7 @@ def _print_predictions(columns: list[Prediction], yours: Prediction, conditions:
         "distance, in local steps": [_format_distance(each) for each in columns],
         "bits for each parameter": [str(each.bits) for each in columns],
         "parameters sent per round": [f"{each.fragment_share:.0%}" for each in columns],
+        **({"rank": [str(each.low_rank or "-") for each in columns]} if any(each.low_rank for each in columns) else {}),
         "MB sent per round": [_format_rounded_number(each.sent_bytes / 1e6) for each in columns],
         "MB on a link per round": [_format_rounded_number(each.link_bytes / 1e6) for each in columns],
         "DDP's MB on a link per step": [_format_rounded_number(each.ddp_link_bytes / 1e6) for each in columns],
@@ -333,6 +357,7 @@ def _print_predictions(columns: list[Prediction], yours: Prediction, conditions:
         "DDP's relative throughput": [f"{each.ddp_steps_kept:.3f}" for each in columns],
         "samples to a loss, DDP = 1": [f"{each.samples_to_loss:.2f}" for each in columns],
         "time to a loss, DDP = 1": [f"{each.time_to_loss:.2f}" for each in columns],
+        "speed-up over one peer": [f"{each.speedup:,.1f}" for each in columns],
         "rounds lost per lost peer": [f"{each.rounds_lost:.2f}" for each in columns],
         "seconds to replace a peer": [_format_rounded_number(each.replacement_s) for each in columns],
         "GB of host memory per peer": [_format_rounded_number(each.host_bytes / 1e9) for each in columns],

@@ -4,7 +4,8 @@
     x_i += alpha (mean(q) - q_i)
 
 The changes of a group sum to zero, and what rounding leaves out stays in `x_i - r` and is sent later. A round that
-fails changes nothing. `planning.py` says which r a round uses, and `slice_mean.py` computes the mean.
+fails changes nothing. `planning.py` says which r a round uses, and `slice_mean.py` computes the mean. On a slow
+link, `low_rank.py` puts a linear map before the rounding.
 
 The arithmetic takes a few rows at a time, and messages stay in host memory. So a device holds little but references.
 """
@@ -27,6 +28,7 @@ from ray_gossip.state.tensors.flat_tensors import JoinedVectors
 from ray_gossip.state.tensors.host_link import HostLink
 from ray_gossip.state.tensors.shard import Concatenation, PaddedTensors, Shard
 from ray_gossip.state.training_state import TrainingState
+from ray_gossip.swarm.codec.low_rank import Bases, LowRankCodec, SentMessage
 from ray_gossip.swarm.codec.planning import COMMON, Reference, RoundPlanner
 from ray_gossip.swarm.codec.quantization import (
     BLOCK,
@@ -55,6 +57,9 @@ class _Chunk(NamedTuple):
     message_rows: Sequence[slice]
     sampled: Tensor  # the indices of its blocks that are in the sketch's sample
 
+    def select_sample(self, blocks: Tensor) -> Tensor:
+        return blocks.view(-1, BLOCK).index_select(0, self.sampled)
+
 
 class Codec:
     """Encodes the state for a round, and applies the result. Neither waits for the device.
@@ -66,11 +71,14 @@ class Codec:
     def __init__(self, gossip: GossipConfig, layout: BlockLayout) -> None:
         self._gossip = gossip
         self.layout = layout
-        self.planner = RoundPlanner(gossip, num_stripes=layout.num_stripes, num_parameters=layout.num_parameters)
+        self.planner = RoundPlanner(
+            gossip, num_stripes=layout.num_stripes, num_parameters=layout.num_parameters, tiles=layout.tiles
+        )
         self._outer: list[Tensor] = []  # the anchor and the velocity of `mixing.OuterMomentum`
         self.has_masks = False
         # Of the round in flight:
         self._sent: Tensor | None = None
+        self._bases: Bases = []
         self._to_anchor: Tensor | None = None  # the anchor minus the parameters
         self.set_shard(Shard([range(layout.num_parameters)]))
 
@@ -101,6 +109,9 @@ class Codec:
         self._outer = [each.to(link.device) for each in self._outer]
         for reference in self.planner.references.values():
             reference.values = None if reference.values is None else reference.values.to(link.device)
+            reference.basis = reference.basis.to(link.device)
+        if self._gossip.may_use_low_rank and self.layout.tiles.max_rank:
+            self._low_rank = LowRankCodec(self.layout.tiles, link)
 
     def start(self, state: Tensor, *, num_axes: int, is_shared: bool = False) -> None:
         """Initializes any missing reference and outer momentum with `state`, float32 [size] in host memory.
@@ -142,7 +153,8 @@ class Codec:
     def set_reference(self, axis: int, reference: Reference, parameters: Tensor) -> None:
         """Takes a vector of all parameters in host memory as the values of a reference."""
         self.planner.references.pop(axis, None)  # a device may have no room for both
-        self.planner.references[axis] = replace(reference, values=self._to_blocks(parameters))
+        basis = reference.basis.to(self._device)
+        self.planner.references[axis] = replace(reference, values=self._to_blocks(parameters), basis=basis)
 
     def _pair_views(self, blocks: Tensor, parameters: Tensor) -> Iterator[tuple[Tensor, Tensor]]:
         """Yields the same values as views of this rank's blocks, and of a vector of all parameters."""
@@ -169,28 +181,12 @@ class Codec:
 
         It is complete when the device has finished the work that is queued now.
         """
-        layout, plan, reference, link = self.layout, self.planner.plan, self.planner.reference, self._link
-        message, extremes, samples = layout.message(out, plan), [self._zero], []
-        self._to_anchor = torch.empty_like(self._outer[0]) if self._outer else None
-        references = None if reference is None else reference.values
+        plan, link = self.planner.plan, self._link
+        message = self.layout.message(out, plan)
         with state.flat_views() as views:
             vector = self._join(views)
-            for chunk in self._chunks:
-                size = (chunk.rows.stop - chunk.rows.start) * layout.row_size
-                blocks = vector.read(views, chunk.values, size=size).view(-1, *self._shape[1:])
-                extremes += blocks.aminmax()
-                if plan.is_sampled:
-                    samples.append(blocks.view(-1, BLOCK).index_select(0, chunk.sampled))
-                if self._to_anchor is not None:
-                    torch.sub(self._outer[0][chunk.rows], blocks, out=self._to_anchor[chunk.rows])
-                values = layout.select_fragment(blocks, plan)
-                if references is not None:
-                    values.sub_(origin := layout.select_fragment(references[chunk.rows], plan))
-                    if self.has_masks and plan.bits < 32 and self.planner.round % _MASK_PERIOD < _MASK_PAUSE:
-                        _hold_back_masks(values, origin)
-                encoded = values.new_empty((values.shape[0], *message.blocks.shape[1:]), dtype=torch.uint8)
-                quantize(values, plan.bits, out=encoded)
-                link.to_host(encoded, [message.blocks[rows] for rows in chunk.message_rows])
+            encode_blocks = self._encode_low_rank if plan.is_low_rank else self._encode_fragment
+            extremes, samples = encode_blocks(views, message)
             if self._others:
                 others = vector.read(views, self._others)
                 extremes += others.aminmax()
@@ -200,8 +196,41 @@ class Codec:
                 moments = torch.empty(sum(map(len, targets)), dtype=torch.bfloat16, device=self._device)
                 state.read_second_moments(span, moments)
                 link.to_host(moments, targets)
-        self._write_summary(message, samples, zero_if_finite=torch.stack(extremes).mul_(0).sum())
+        self._write_summary(message, samples, zero_if_finite=torch.stack([self._zero, *extremes]).mul_(0).sum())
         self._sent = out
+
+    def _encode_fragment(self, views: Sequence[Tensor], message: Message) -> tuple[list[Tensor], list[Tensor]]:
+        """Returns numbers that are finite only if all parameters are, and the blocks for the sketch."""
+        layout, plan, reference = self.layout, self.planner.plan, self.planner.reference
+        extremes, samples = list[Tensor](), []
+        self._to_anchor = torch.empty_like(self._outer[0]) if self._outer else None
+        references = None if reference is None else reference.values
+        for chunk in self._chunks:
+            blocks = self._read_chunk(views, chunk)
+            extremes += blocks.aminmax()
+            if plan.is_sampled:
+                samples.append(chunk.select_sample(blocks))
+            if self._to_anchor is not None:
+                torch.sub(self._outer[0][chunk.rows], blocks, out=self._to_anchor[chunk.rows])
+
+            values = layout.select_fragment(blocks, plan)
+            if references is not None:
+                values.sub_(origin := layout.select_fragment(references[chunk.rows], plan))
+                if self.has_masks and plan.bits < 32 and self.planner.round % _MASK_PERIOD < _MASK_PAUSE:
+                    _hold_back_masks(values, origin)
+            encoded = values.new_empty((values.shape[0], *message.blocks.shape[1:]), dtype=torch.uint8)
+            quantize(values, plan.bits, out=encoded)
+            self._link.to_host(encoded, [message.blocks[rows] for rows in chunk.message_rows])
+        return extremes, samples
+
+    def _encode_low_rank(self, views: Sequence[Tensor], message: Message) -> tuple[list[Tensor], list[Tensor]]:
+        """Returns the same."""
+        reference = self.planner.reference
+        assert reference is not None
+        origins = self._split_reference(reference)
+        self._bases, extremes = self._low_rank.encode(views, origins, reference.basis, out=message.blocks)
+        sampled_chunks = self._chunks if self.planner.plan.is_sampled else []
+        return extremes, [chunk.select_sample(self._read_chunk(views, chunk)) for chunk in sampled_chunks]
 
     def end_round(self, result: RoundResult, state: TrainingState, answer: Tensor | None) -> None:
         """Applies a round's result, and remembers what its group has agreed on.
@@ -214,6 +243,7 @@ class Codec:
             agreed = result.plan._replace(is_behind=True) if result.is_behind else result.plan
             self._apply_mean(state, answer, agreed, reference, result.alpha(self._gossip))
         self._sent = self._to_anchor = None
+        self._bases = []
 
     def apply_missed_round(self, missed: MissedRound, answers: Tensor) -> None:
         """Moves a reference by the mean of a round that the trainer has missed. `answers` is uint8 on the host."""
@@ -222,7 +252,11 @@ class Codec:
             return
         if reference.values is None:
             reference.values = self._new_blocks()
+            reference.basis = reference.basis.to(self._device)
         received = self.layout.message(answers[missed.offset :], agreed)
+        if agreed.is_low_rank:
+            self._apply_low_rank(received, agreed, reference)
+            return
         for chunk in self._chunks:
             self._move_reference(reference.values[chunk.rows], self._read_mean(chunk, received, agreed), agreed)
 
@@ -243,32 +277,65 @@ class Codec:
         assert self._sent is not None
         layout, own, link = self.layout, self.planner.plan, self._link
         received, sent = layout.message(answer, agreed), layout.message(self._sent, own)
-        takes_mean = agreed.kind == "exact" or agreed.is_behind
         if reference is not None and reference.values is None:
             reference.values = self._new_blocks()
-        references = None if reference is None else reference.values
         with state.flat_views(write=True) as views:
             if span := range(*agreed.second_moments):
                 moments = (link.to_device(self._own_second_moments(each, span)) for each in (received, sent))
                 state.update_second_moments(span, *moments)
             vector = self._join(views)
-            for chunk in self._chunks:
-                mean = self._read_mean(chunk, received, agreed)
-                if references is not None:
-                    self._move_reference(references[chunk.rows], mean, agreed)
-                sent_blocks = link.to_device([sent.blocks[rows] for rows in chunk.message_rows])
-                delta = change = decode_change(mean, agreed, layout.select_fragment(sent_blocks, agreed), own.bits)
-                if agreed.num_stripes < layout.num_stripes:
-                    delta = change.new_zeros((len(change), *self._shape[1:]))
-                for stripes, positions in layout.stripe_ranges(agreed):
-                    if self._to_anchor is not None:
-                        self._take_outer_step(change[:, positions], (chunk.rows, stripes), takes_mean=takes_mean)
-                    if delta is not change:
-                        delta[:, stripes].copy_(change[:, positions])
-                vector.add(views, chunk.values, delta if alpha == 1 else delta.mul_(alpha))
+            if not agreed.is_low_rank:
+                self._apply_fragment(views, received, sent, agreed, reference, alpha)
+            elif reference is not None:  # or its groups have just ceased to last
+                self._apply_low_rank(received, agreed, reference, SentMessage(views, sent.blocks, self._bases, alpha))
             if self._others:
                 mean, before = link.to_device([received.others]), link.to_device([sent.others])
                 vector.add(views, self._others, mean - before if alpha == 1 else (mean - before).mul_(alpha))
+
+    def _apply_fragment(
+        self,
+        views: Sequence[Tensor],
+        received: Message,
+        sent: Message,
+        agreed: RoundPlan,
+        reference: Reference | None,
+        alpha: float,
+    ) -> None:
+        layout, own_bits = self.layout, self.planner.plan.bits
+        takes_mean = agreed.kind == "exact" or agreed.is_behind
+        for chunk in self._chunks:
+            mean = self._read_mean(chunk, received, agreed)
+            if reference is not None and reference.values is not None:
+                self._move_reference(reference.values[chunk.rows], mean, agreed)
+
+            sent_blocks = self._link.to_device([sent.blocks[rows] for rows in chunk.message_rows])
+            delta = change = decode_change(mean, agreed, layout.select_fragment(sent_blocks, agreed), own_bits)
+            if agreed.num_stripes < layout.num_stripes:
+                delta = change.new_zeros((len(change), *self._shape[1:]))
+            for stripes, positions in layout.stripe_ranges(agreed):
+                if self._to_anchor is not None:
+                    self._take_outer_step(change[:, positions], (chunk.rows, stripes), takes_mean=takes_mean)
+                if delta is not change:
+                    delta[:, stripes].copy_(change[:, positions])
+            self._join(views).add(views, chunk.values, delta if alpha == 1 else delta.mul_(alpha))
+
+    def _apply_low_rank(
+        self, received: Message, agreed: RoundPlan, reference: Reference, sent: SentMessage | None = None
+    ) -> None:
+        origins = self._split_reference(reference)
+        reference.basis = self._low_rank.apply(
+            received.blocks, origins, reference.basis, is_probe=agreed.is_probe, sent=sent
+        )
+
+    def _split_reference(self, reference: Reference) -> list[Tensor]:
+        """Returns a view of each tensor."""
+        assert reference.values is not None
+        flat, tensors = reference.values.view(-1), self._tensors
+        return [flat.narrow(0, *place) for place in zip(tensors.padded.begins, tensors.sizes, strict=False)]
+
+    def _read_chunk(self, views: Sequence[Tensor], chunk: _Chunk) -> Tensor:
+        size = (chunk.rows.stop - chunk.rows.start) * self.layout.row_size
+        return self._join(views).read(views, chunk.values, size=size).view(-1, *self._shape[1:])
 
     def _join(self, views: Sequence[Tensor]) -> JoinedVectors:
         if self._vector is None:

@@ -10,8 +10,9 @@ from torch import Tensor
 
 from ray_gossip.config.gossip import MIN_ROBUST_GROUP
 from ray_gossip.state.tensors.device import CPU
+from ray_gossip.swarm.codec.basis import BasisSource
 from ray_gossip.swarm.codec.host_vector import add_answer, write_blocks
-from ray_gossip.swarm.codec.quantization import BlockLayout, has_finite_values, values_at_a_time
+from ray_gossip.swarm.codec.quantization import BlockLayout, compute_reference_id, has_finite_values, values_at_a_time
 from ray_gossip.swarm.codec.slices import Slices
 from ray_gossip.swarm.protocol.final_average import DIFFERENCE_BITS, Step
 from ray_gossip.swarm.protocol.messages import RoundPlan
@@ -39,12 +40,16 @@ class FinalValues:
         self._reference = mean[: layout.num_parameters]
         self._plan = layout.whole_plan(DIFFERENCE_BITS)
         self._has_mean = False
+        self.basis = BasisSource()  # of the reference
 
     def is_finite(self) -> bool:
         return has_finite_values(self._snapshot[:, None].view(torch.uint8).numpy())
 
     def digest(self) -> str:
         return hashlib.sha256(self._snapshot.numpy().data).hexdigest()[:24]
+
+    def reference_checksum(self) -> int:
+        return compute_reference_id(self._reference)
 
     def is_pruned(self) -> bool:
         """Returns whether the loop has set weights to zero, which rounded differences would not keep at zero."""
@@ -56,7 +61,7 @@ class FinalValues:
         return num_zeroed > _MAX_ZEROED_SHARE * len(self._reference)
 
     def move_reference(self, plan: RoundPlan, answer: Tensor) -> None:
-        add_answer(self._layout, self._reference, plan, answer)
+        self.basis = add_answer(self._layout, self._reference, self.basis, plan, answer)
 
     def begin_step(self, step: Step, own: str) -> Slices:
         """Returns what the peer `own` sends in a step."""

@@ -32,8 +32,8 @@ class _Tables(NamedTuple):
 class FusedCodec(Codec):
     """Uses the CPU kernels where it can. It falls back to `Codec` for other rounds, and while they are compiled.
 
-    They cover rounds with a reference and without outer momentum, in a peer that is not sharded. Unlike torch, they do
-    not advance autograd's version counters. The optimizer's step before a round does.
+    They cover rounds with a reference and without outer momentum or low rank, in a peer that is not sharded. Unlike
+    torch, they do not advance autograd's version counters. The optimizer's step before a round does.
     """
 
     def __init__(self, gossip: GossipConfig, layout: BlockLayout) -> None:
@@ -46,14 +46,15 @@ class FusedCodec(Codec):
 
     def encode(self, state: TrainingState, out: Tensor) -> None:
         reference, kernels = self.planner.reference, self._usable_kernels(state)
-        values = None if reference is None or self.has_masks else reference.values
+        values = None if reference is None or self.has_masks or self.planner.plan.is_low_rank else reference.values
         if kernels is None or values is None or not self._encode_fused(kernels, state, out, values):
             super().encode(state, out)
 
     def _apply_mean(
         self, state: TrainingState, answer: Tensor, agreed: RoundPlan, reference: Reference | None, alpha: float
     ) -> None:
-        kernels = None if agreed.kind == "exact" or agreed.is_relative else self._usable_kernels(state)
+        is_covered = agreed.kind != "exact" and not agreed.is_relative and not agreed.is_low_rank
+        kernels = self._usable_kernels(state) if is_covered else None
         values = None if reference is None else reference.values
         if kernels is None or values is None or not self._apply_fused(kernels, state, answer, agreed, values, alpha):
             super()._apply_mean(state, answer, agreed, reference, alpha)

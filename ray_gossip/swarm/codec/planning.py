@@ -1,4 +1,4 @@
-"""Chooses the plan of each round: its reference parameters, its bits and its fragment.
+"""Chooses the plan of each round: its reference parameters, its bits, and its fragment or rank.
 
 It touches no tensor, so the simulated swarm runs it too. docs/protocol.md gives the rules and their reasons.
 """
@@ -8,15 +8,24 @@ from __future__ import annotations
 import hashlib
 import math
 from collections import defaultdict
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, NamedTuple
 
 from ray_gossip.config import GossipConfig
 from ray_gossip.config.gossip import RARE_INTERVAL
 from ray_gossip.events.causes import Code, cause_codes
-from ray_gossip.mixing.bit_budget import ENOUGH_BITS, BitBudget, choose_bits, min_bits
+from ray_gossip.mixing.bit_budget import (
+    ENOUGH_BITS,
+    LOW_RANK_BITS,
+    MAX_LOW_RANK_BUDGET,
+    BitBudget,
+    choose_bits,
+    min_bits,
+)
 from ray_gossip.mixing.pace import Pace
+from ray_gossip.swarm.codec.basis import BasisSource
 from ray_gossip.swarm.codec.round_result import MissedRound, RoundResult
+from ray_gossip.swarm.codec.tiles import TileLayout
 from ray_gossip.swarm.protocol.catching_up import CHEAP_BUDGET
 from ray_gossip.swarm.protocol.group_formation import Group
 from ray_gossip.swarm.protocol.messages import NO_REFERENCE, ROUND_KINDS, RoundKind, RoundPlan
@@ -27,7 +36,7 @@ if TYPE_CHECKING:
 COMMON = -1  # in place of an axis, the key of the reference that the whole swarm shares
 MOMENT_PARTS = 20  # a round carries at most a twentieth of Adam's second moments
 
-_GOLDEN_RATIO = (5**0.5 - 1) / 2  # its multiples spread the fragments evenly, whatever their sizes
+GOLDEN_RATIO = (5**0.5 - 1) / 2  # its multiples spread the fragments evenly, whatever their sizes
 _MIN_BYTES = 4096  # sending less saves no time
 _NOBODY_THERE = {Code.NO_OTHERS, Code.SCHEDULED_ALONE, Code.CUT_OFF, Code.NO_GROUP, Code.UNREACHABLE, Code.IS_DONE}
 
@@ -42,6 +51,7 @@ class Reference:
     next_stripe: int = 0  # the first of them
     round: int = -1  # of its latest answer
     age: int = 0  # of the models in that round
+    basis: BasisSource = field(default_factory=BasisSource)
 
     def record_answer(self, agreed: RoundPlan, round: int) -> None:
         self.id = agreed.reference_id
@@ -57,6 +67,7 @@ class RoundConditions(NamedTuple):
     has_second_moments: bool = False
     interval_s: float = 0.0  # between this peer's rounds, by which groupmates know whether they are slow
     is_sampled: bool = True  # the round will be reported in full, so it needs sketches
+    allows_low_rank: bool = True  # this peer can compute such rounds, and soon enough
 
 
 class GroupHistory(NamedTuple):
@@ -66,6 +77,7 @@ class GroupHistory(NamedTuple):
     reference: Reference | None
     own_budget: BitBudget
     group_budget: float | None  # bits for each parameter, as the group agreed in its previous round
+    uses_low_rank: bool = False  # follows from that round too
 
 
 def plan_round(
@@ -75,6 +87,7 @@ def plan_round(
     history: GroupHistory,
     num_parameters: int,
     num_stripes: int,
+    tiles: TileLayout,
 ) -> RoundPlan:
     """Returns what a peer sends in a round. It has no side effects."""
     interval_s, is_sampled = conditions.interval_s, conditions.is_sampled
@@ -85,12 +98,25 @@ def plan_round(
 
     num_exact = round // gossip.exact_every if gossip.exact_every else 0  # they must not take one fragment's turns
     turn = round - num_exact if gossip.fragments > 1 else own_turn
-    bits, share, wanted_bits = _choose_bits(gossip, turn, conditions, history, num_parameters, num_stripes)
-    first, count = _choose_fragment(gossip, turn, history, share, num_stripes)
+    budget, fewest, wanted_bits = _choose_budget(gossip, turn, conditions, history, num_parameters, num_stripes)
+    is_possible = kind == "lasting" and gossip.may_use_low_rank and tiles.max_rank > 0
+    allows_low_rank = (
+        is_possible and conditions.allows_low_rank and (tiles.has_mostly_matrices or gossip.fixed_rank > 0)
+    )
+
+    is_low_rank, side = False, 0
+    if allows_low_rank and history.uses_low_rank and reference is not None and not reference.num_missing:
+        is_low_rank, side = True, reference.basis.side
+        bits, first, count = LOW_RANK_BITS, 0, _choose_rank(gossip, budget, tiles)
+        share = min(1.0, count * tiles.share_per_rank)
+    else:
+        bits, share = choose_bits(budget, fewest=fewest) if gossip.is_quantized else (fewest, 1 / gossip.fragments)
+        first, count = _choose_fragment(gossip, turn, history, share, num_stripes)
+        share = count / num_stripes
 
     moments = 0, 0
-    if conditions.has_second_moments and _sends_second_moments(gossip, count / num_stripes):
-        moments = _choose_second_moments(own_turn, bits * count / num_stripes, num_parameters)
+    if conditions.has_second_moments and _sends_second_moments(gossip, share):
+        moments = _choose_second_moments(own_turn, bits * share, num_parameters)
     return RoundPlan(
         kind=kind,
         bits=bits,
@@ -100,7 +126,11 @@ def plan_round(
         bit_budget=wanted_bits,
         interval_s=interval_s,
         is_sampled=is_sampled,
-        share=count / num_stripes,
+        share=share,
+        is_low_rank=is_low_rank,
+        side=side,
+        is_probe=not budget,
+        allows_low_rank=allows_low_rank,
         second_moments=moments,
     )
 
@@ -109,22 +139,22 @@ def axis_of_round(gossip: GossipConfig, round: int, num_axes: int) -> int:
     return round // gossip.fragments % num_axes if num_axes else COMMON
 
 
-def _choose_bits(
+def _choose_budget(
     gossip: GossipConfig,
     turn: int,
     conditions: RoundConditions,
     history: GroupHistory,
     num_parameters: int,
     num_stripes: int,
-) -> tuple[int, float, float]:
-    """Returns the bits of a value, the share of the parameters to send, and `RoundPlan.bit_budget`."""
+) -> tuple[float, int, float]:
+    """Returns the bits to send for each parameter, the fewest bits of a value, and `RoundPlan.bit_budget`."""
     is_ready = history.reference is not None and not history.reference.num_missing
     fewest = min_bits(is_lasting=history.num_axes > 0, has_reference=history.num_axes > 0 or is_ready)
     fixed = gossip.bits / gossip.fragments
     if not gossip.is_quantized:
-        return gossip.bits if is_ready else 32, 1 / gossip.fragments, fixed
-    if gossip.compression != "auto":
-        return *choose_bits(fixed, fewest=max(fewest, gossip.bits) if is_ready else 32), fixed
+        return fixed, gossip.bits if is_ready else 32, fixed
+    if gossip.has_fixed_bits:
+        return fixed, max(fewest, gossip.bits) if is_ready else 32, fixed
 
     free = min(32.0, 8 * _MIN_BYTES / max(1, num_parameters))
     wanted = history.own_budget.bits(conditions.within_s, turn=turn, fewest=fewest)
@@ -132,13 +162,20 @@ def _choose_bits(
         wanted = max(wanted, free)
 
     # Use the budget that the group agreed on last round. A probe (wanted == 0) thus runs once, in the next round.
-    budget = wanted if history.group_budget is None else min(history.group_budget, wanted or 32.0)
+    budget = wanted if history.group_budget is None else history.group_budget
+    if not history.uses_low_rank:  # ranks are so fine that one would always differ, and the others would send twice
+        budget = min(budget, wanted or history.own_budget.bits(conditions.within_s, turn=None, fewest=fewest))
     waiting_bits = conditions.pace.bits
     if is_ready:  # more bits learn no faster; only building a reference needs all that the link can carry
         budget = min(budget, max(waiting_bits or ENOUGH_BITS, free, fewest))
     if waiting_bits:  # steps wait for these bits, however long they take
         wanted, budget = max(wanted, waiting_bits), max(budget, waiting_bits, fewest)
-    return *choose_bits(budget, fewest=fewest if is_ready else 32), wanted
+    return budget, fewest if is_ready else 32, wanted
+
+
+def _choose_rank(gossip: GossipConfig, budget: float, tiles: TileLayout) -> int:
+    fitting = round(min(budget, MAX_LOW_RANK_BUDGET) / LOW_RANK_BITS / tiles.share_per_rank)
+    return min(tiles.max_rank, gossip.fixed_rank or max(1, fitting))
 
 
 def _choose_fragment(
@@ -153,8 +190,8 @@ def _choose_fragment(
     count = max(1, int(share * num_stripes + 1e-6))  # rounded down, to stay within the budget
     if reference is not None and reference.num_missing:
         first, count = reference.next_stripe, min(count, reference.num_missing)
-    elif gossip.is_quantized and (gossip.compression == "auto" or not history.num_axes or reference is None):
-        first = int(turn * _GOLDEN_RATIO % 1 * num_stripes)
+    elif gossip.is_quantized and (not gossip.has_fixed_bits or not history.num_axes or reference is None):
+        first = int(turn * GOLDEN_RATIO % 1 * num_stripes)
     else:
         first = turn * count % num_stripes
     return 0 if count == num_stripes else first, count
@@ -184,12 +221,16 @@ class RoundPlanner:
         round, plan, reference: of the round in flight.
     """
 
-    def __init__(self, gossip: GossipConfig, *, num_stripes: int, num_parameters: int) -> None:
+    def __init__(
+        self, gossip: GossipConfig, *, num_stripes: int, num_parameters: int, tiles: TileLayout | None = None
+    ) -> None:
         self._gossip = gossip
+        self._tiles = tiles or TileLayout(())
         self.num_stripes = num_stripes
         self.num_parameters = num_parameters
         self._budgets = defaultdict[int, BitBudget](BitBudget)  # by axis, or one slow link would slow the whole grid
         self._group_budgets: dict[int, float] = {}  # by axis: what its group has agreed on for its next round
+        self._uses_low_rank: dict[int, bool] = {}  # the same
         self._lone_axes = set[int]()  # along which the latest round has found no live groupmate
         self._axis = COMMON
         self.num_axes = self.round = 0
@@ -227,8 +268,13 @@ class RoundPlanner:
         self.round = round
         self._axis = axis_of_round(self._gossip, round, self.num_axes)
         axis, reference = self._axis, self.references.get(self._axis)
-        history = GroupHistory(self.num_axes, reference, self._budgets[axis], self._group_budgets.get(axis))
-        self.plan = plan_round(self._gossip, round, conditions, history, self.num_parameters, self.num_stripes)
+        uses_low_rank = self._uses_low_rank.get(axis, self._gossip.fixed_rank > 0)
+        history = GroupHistory(
+            self.num_axes, reference, self._budgets[axis], self._group_budgets.get(axis), uses_low_rank
+        )
+        self.plan = plan_round(
+            self._gossip, round, conditions, history, self.num_parameters, self.num_stripes, self._tiles
+        )
         self.reference = None if self.plan.reference_id == NO_REFERENCE else reference
         return self.plan
 
@@ -261,7 +307,7 @@ class RoundPlanner:
         """Records a round that the trainer has missed. Returns the reference to which to add its mean, if any."""
         reference, result = self.references.get(missed.axis), missed.result
         if missed.reference_id == NO_REFERENCE and result.outcome == "averaged" and result.plan is not None:
-            self.references[missed.axis] = reference = Reference(NO_REFERENCE)
+            self.references[missed.axis] = reference = Reference(NO_REFERENCE, basis=missed.basis or BasisSource())
             reference.record_answer(result.plan, result.round)
             return reference
 
@@ -277,6 +323,9 @@ class RoundPlanner:
 
     def _record_budget(self, axis: int, agreed: RoundPlan, result: RoundResult) -> None:
         self._group_budgets[axis] = agreed.bit_budget
+        # Messages of both layouts cannot be averaged, so only what all members know decides. A probe keeps the layout.
+        is_slow = agreed.bit_budget < MAX_LOW_RANK_BUDGET if agreed.bit_budget else agreed.is_low_rank
+        self._uses_low_rank[axis] = agreed.allows_low_rank and (is_slow or self._gossip.fixed_rank > 0)
         if result.outcome == "averaged" and not result.is_fetched:
             is_smallest = agreed.num_stripes == 1 and not (agreed.is_lasting and agreed.bits == 32)
             self._budgets[axis].record(
@@ -300,8 +349,8 @@ def weigh_by_age(group: Group) -> Group:
     return group._replace(plans={**group.plans, **outdated}) if outdated else group
 
 
-def agree_on_plan(group: Group, num_stripes: int) -> tuple[RoundPlan, bool]:
-    """Returns the plan of a group's mean, and whether the messages of all its members fit together.
+def agree_on_plan(group: Group, num_stripes: int) -> tuple[RoundPlan, Code | None]:
+    """Returns the plan of a group's mean, and why the group cannot compute that mean, if so.
 
     The mean has the fewest bits and the smallest fragment of any member. Its reference id is that of the reference
     which the mean makes, if any.
@@ -313,8 +362,12 @@ def agree_on_plan(group: Group, num_stripes: int) -> tuple[RoundPlan, bool]:
 
     fits = len(plans) == len(group.members) and len({(plan.kind, plan.reference_id) for plan in plans}) == 1
     fits &= kind == "lasting" or not any(plan.is_listening for plan in plans)
-    for first, count in {(plan.first_stripe, plan.num_stripes) for plan in senders}:
-        fits &= first < num_stripes >= count and first == (0 if count == num_stripes else smallest.first_stripe)
+    has_one_layout = len({(plan.is_low_rank, plan.side) for plan in senders}) == 1
+    for first, count in {(plan.first_stripe, plan.num_stripes) for plan in senders} if has_one_layout else ():
+        if smallest.is_low_rank:
+            fits &= first == 0
+        else:
+            fits &= first < num_stripes >= count and first == (0 if count == num_stripes else smallest.first_stripe)
 
     reference_id = NO_REFERENCE
     if kind in ("lasting", "gradients"):
@@ -323,7 +376,7 @@ def agree_on_plan(group: Group, num_stripes: int) -> tuple[RoundPlan, bool]:
     moments = {plan.second_moments for plan in senders}
     agreed = RoundPlan(
         kind=kind,
-        bits=min([plan.bits for plan in plans]),
+        bits=LOW_RANK_BITS if smallest.is_low_rank else min([plan.bits for plan in plans]),
         reference_id=reference_id,
         first_stripe=smallest.first_stripe,
         num_stripes=smallest.num_stripes,
@@ -337,6 +390,14 @@ def agree_on_plan(group: Group, num_stripes: int) -> tuple[RoundPlan, bool]:
         step_s=max([plan.step_s for plan in senders]),
         num_founders=max([plan.num_founders for plan in senders]),
         share=smallest.share,
+        is_low_rank=smallest.is_low_rank,
+        side=smallest.side,
+        is_probe=any(plan.is_probe for plan in senders),
+        allows_low_rank=all(plan.allows_low_rank for plan in plans),
         second_moments=moments.pop() if len(moments) == 1 else (0, 0),
     )
-    return agreed, fits
+    if group.has_only_returning_members:
+        return agreed, Code.CATCHING_UP
+    if not fits:
+        return agreed, Code.NEW_REFERENCE
+    return agreed, None if has_one_layout else Code.OTHER_LAYOUT

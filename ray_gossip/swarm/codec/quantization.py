@@ -25,13 +25,15 @@ from torch import Tensor
 
 from ray_gossip.config.gossip import MAX_FRAGMENTS
 from ray_gossip.mixing import SKETCH_SIZE
-from ray_gossip.mixing.bit_budget import MAX_STRIPES
+from ray_gossip.mixing.bit_budget import LOW_RANK_BITS, MAX_STRIPES
 from ray_gossip.state.tensors.shard import PaddedTensors
 from ray_gossip.state.training_state import StateShape
+from ray_gossip.swarm.codec.basis import BasisSource
 from ray_gossip.swarm.codec.kernel_cache import CACHE
 from ray_gossip.swarm.codec.kernels import BLOCK as BLOCK
 from ray_gossip.swarm.codec.kernels import FRAGMENT, HEADROOM, MAX_SKETCHED, MAX_SPACING, SAMPLE, TINY
 from ray_gossip.swarm.codec.planning import MOMENT_PARTS
+from ray_gossip.swarm.codec.tiles import TileLayout
 from ray_gossip.swarm.protocol.messages import NO_REFERENCE, RoundPlan
 
 _SCALE_BYTES = 2
@@ -88,6 +90,14 @@ def quantize(values: Tensor, bits: int, *, out: Tensor) -> None:
         _pack(levels.add_(half - 0.5), bits, out=codes)
     else:
         codes.view(_INTEGERS[bits]).copy_(levels.round_())
+
+
+def quantize_without_bias(values: Tensor, random: np.random.Generator, *, out: Tensor) -> None:
+    """Is like `quantize` with four bits on the host, but rounds up or down at random, so that errors average out."""
+    scales = _scales(out)
+    torch.mul(values.abs().amax(dim=-1, keepdim=True), HEADROOM / 7, out=scales)
+    offsets = torch.from_numpy(random.random(values.shape, np.float32))
+    _pack(offsets.addcdiv_(values, scales.float().clamp_(min=TINY)).add_(7), 4, out=out[..., :-_SCALE_BYTES])
 
 
 def _pack(positions: Tensor, bits: int, *, out: Tensor) -> None:
@@ -204,10 +214,16 @@ class BlockLayout:
         size: elements of the state, of which the first `num_parameters` are quantized.
         num_fragments: the value of `gossip.fragments`. It divides the number of stripes.
         tensor_sizes: of the parameters. Each begins a block, because a block has one scale.
+        tensor_shapes: the same tensors, for low-rank messages, whose rows are those of `tiles` instead.
     """
 
     def __init__(
-        self, size: int, num_parameters: int, num_fragments: int = 1, tensor_sizes: Sequence[int] = ()
+        self,
+        size: int,
+        num_parameters: int,
+        num_fragments: int = 1,
+        tensor_sizes: Sequence[int] = (),
+        tensor_shapes: Sequence[Sequence[int]] = (),
     ) -> None:
         self.size = size
         self.num_parameters = num_parameters
@@ -216,19 +232,28 @@ class BlockLayout:
         self.num_stripes = num_fragments * max(1, min(MAX_STRIPES, num_blocks // _MIN_ROWS) // num_fragments)
         self.num_rows = math.ceil(num_blocks / self.num_stripes)
         self.row_size = self.num_stripes * BLOCK
+        self.tiles = TileLayout(tensor_shapes)
         self._messages: dict[tuple[int, ...], Message] = {}  # a round asks for the same views many times
 
     @classmethod
     def from_shape(cls, shape: StateShape, num_fragments: int = 1) -> BlockLayout:
-        return cls(shape.size + shape.num_flags, shape.num_parameters, num_fragments, shape.tensor_sizes)
+        return cls(
+            shape.size + shape.num_flags, shape.num_parameters, num_fragments, shape.tensor_sizes, shape.tensor_shapes
+        )
 
     def __getstate__(self) -> dict[str, Any]:
         return vars(self) | {"_messages": {}}  # other ranks get the layout, but not the memory
 
+    def message_rows(self, plan: RoundPlan) -> int:
+        return self.tiles.num_rows(plan.side) if plan.is_low_rank else self.num_rows
+
+    def blocks_bytes(self, plan: RoundPlan) -> int:
+        return self.message_rows(plan) * plan.num_stripes * block_bytes(plan.bits)
+
     def message_bytes(self, plan: RoundPlan) -> int:
         num_floats = 1 + SKETCH_SIZE + self.size - self.num_parameters
         num_moments = len(range(*plan.second_moments))
-        return 4 * num_floats + self.num_rows * plan.num_stripes * block_bytes(plan.bits) + 2 * num_moments
+        return 4 * num_floats + self.blocks_bytes(plan) + 2 * num_moments
 
     def max_message_bytes(self, bits: int) -> int:
         """Returns the room for any message with these bits."""
@@ -243,11 +268,18 @@ class BlockLayout:
     def can_hold(self, plan: RoundPlan) -> bool:
         """Returns whether another peer's plan describes a message of this layout."""
         has_fragment = plan.first_stripe < self.num_stripes >= plan.num_stripes
+        if plan.is_low_rank:
+            has_fragment = plan.bits == LOW_RANK_BITS and plan.num_stripes <= self.tiles.max_rank
         return has_fragment and self.message_bytes(plan) <= self.max_message_bytes(plan.bits)
+
+    def can_hold_basis(self, source: BasisSource) -> bool:
+        """Returns the same for another peer's basis."""
+        expected = self.tiles.num_tile_rows[1 - source.side], block_bytes(LOW_RANK_BITS)
+        return source.blocks is None or source.blocks.shape[::2] == expected
 
     def message(self, memory: Tensor, plan: RoundPlan) -> Message:
         """Returns the message at the beginning of `memory`, uint8."""
-        key = memory.data_ptr(), plan.bits, plan.num_stripes, len(range(*plan.second_moments))
+        key = memory.data_ptr(), plan.bits, self.message_rows(plan), plan.num_stripes, len(range(*plan.second_moments))
         if (message := self._messages.get(key)) is None:
             if len(self._messages) >= _MAX_CACHED_MESSAGES:
                 self._messages.clear()
@@ -260,8 +292,8 @@ class BlockLayout:
         assert len(memory) >= self.message_bytes(plan)  # kernels check no bounds
         sizes = [1 + SKETCH_SIZE, self.size - self.num_parameters]
         summary, others = memory[: 4 * sum(sizes)].view(torch.float32).split_with_sizes(sizes)
-        end = 4 * sum(sizes) + self.num_rows * plan.num_stripes * block_bytes(plan.bits)
-        blocks = memory[4 * sum(sizes) : end].view(self.num_rows, plan.num_stripes, -1)
+        end = 4 * sum(sizes) + self.blocks_bytes(plan)
+        blocks = memory[4 * sum(sizes) : end].view(self.message_rows(plan), plan.num_stripes, -1)
         return Message(summary, others, blocks, memory[end : self.message_bytes(plan)].view(torch.bfloat16))
 
     def pack_fragment(self, message: Message, plan: RoundPlan) -> bytes:

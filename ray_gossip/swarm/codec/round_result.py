@@ -5,7 +5,7 @@ from __future__ import annotations
 import time
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
-from typing import Any, NamedTuple
+from typing import TYPE_CHECKING, Any, NamedTuple
 
 from ray_gossip.config import GossipConfig
 from ray_gossip.events.causes import MAX_DETAIL_CHARS, Cause, Causes, Code, cause_codes, describe_causes
@@ -13,6 +13,9 @@ from ray_gossip.events.records import Outcome, RoundReport
 from ray_gossip.mixing.update_samples import Comparison
 from ray_gossip.swarm.protocol.final_average import OUTCOMES_WITH_MEAN
 from ray_gossip.swarm.protocol.messages import RoundPlan
+
+if TYPE_CHECKING:
+    from ray_gossip.swarm.codec.basis import BasisSource
 
 
 class MissedRound(NamedTuple):
@@ -22,6 +25,7 @@ class MissedRound(NamedTuple):
     reference_id: int  # before the round. NO_REFERENCE: the answer is a whole reference
     result: RoundResult
     offset: int  # of its answer in `SharedBuffers.missed_answers`, if it has averaged
+    basis: BasisSource | None = None  # of a whole reference
 
 
 @dataclass(slots=True)
@@ -106,6 +110,7 @@ class RoundResult:
             interval_steps=interval_steps,
             bits=self.plan.bits if self.plan and self.fragment_share and self.outcome == "averaged" else None,
             fragment_share=self.fragment_share,
+            low_rank=self.plan.rank if self.plan and self.outcome == "averaged" else None,
             rescale_factor=gain if self.outcome == "averaged" else None,
             moved=self.delta_norm,
             sketch_before=self.sketch_before,

@@ -19,7 +19,10 @@ _BLOCKS_FOR_NORM = 64  # the sample of a round without sketches
 
 
 class RoundChange(NamedTuple):
-    """The group's mean minus a peer's parameters. Only a round that is reported in full has a sketch of it."""
+    """The group's mean minus a peer's parameters.
+
+    Only a round that is reported in full has a sketch of it. A low-rank round has none, for lack of its bases here.
+    """
 
     norm: float
     sketch: NDArray[np.float64] | None = None
@@ -37,6 +40,8 @@ class ChangeMeter:
 
     def measure(self, sent: Tensor, plan: RoundPlan, answer: Tensor, agreed: RoundPlan) -> RoundChange:
         """Returns the change from the message `sent` to the message `answer`, both uint8."""
+        if agreed.is_low_rank:
+            return self._measure_coefficients(sent, plan, answer, agreed)
         layout, sketch = self._layout, self._sketch if plan.is_sampled else self._small_sketch
         if (kernels := CACHE.get()) is None:
             return self._measure_with_torch(sketch, sent, plan, answer, agreed)
@@ -45,6 +50,14 @@ class ChangeMeter:
         sample, out = sketch.pack(sketch.stride), self._sums_address
         norm = kernels.sketch_change(own, received, agreed.is_relative, sample, sketch.num_sampled, out)
         return RoundChange(norm, self._sums.astype(np.float64) if plan.is_sampled else None)
+
+    def _measure_coefficients(self, sent: Tensor, plan: RoundPlan, answer: Tensor, agreed: RoundPlan) -> RoundChange:
+        """The bases are orthonormal, so the change is as long as that of the coefficients."""
+        received, own = self._layout.message(answer, agreed).blocks, self._layout.message(sent, plan).blocks
+        stride = 1 + len(received) // _BLOCKS_FOR_NORM
+        mean = dequantize(received[::stride], agreed.bits)
+        change = decode_change(mean, agreed, own[::stride, : agreed.num_stripes], plan.bits)
+        return RoundChange(float(torch.linalg.vector_norm(change)) * (len(received) / len(change)) ** 0.5)
 
     def _measure_with_torch(
         self, sketch: BlockSketch, sent: Tensor, plan: RoundPlan, answer: Tensor, agreed: RoundPlan

@@ -2,7 +2,7 @@
 
 A lasting group gets `round(mean(q) + e)`, where the *residual* e is what this rounding has left over so far. In any
 other group, member i gets `round(mean(q) - q_i)`. Either way, the error is relative to the change that the answer
-causes.
+causes. A low-rank mean has another basis in each round, so it is rounded at random instead.
 """
 
 from __future__ import annotations
@@ -25,6 +25,7 @@ from ray_gossip.swarm.codec.quantization import (
     block_bytes,
     dequantize,
     quantize,
+    quantize_without_bias,
     values_at_a_time,
 )
 from ray_gossip.swarm.codec.robust_mean import robust_mean
@@ -41,6 +42,7 @@ class MeanTask(NamedTuple):
     stripe_ranges: Sequence[tuple[slice, slice]] = ()  # see `BlockLayout`
     residual: NDArray[np.float32] | None = None  # [the task's rows, all stripes, BLOCK]; the task updates it
     has_gradients: bool = False  # their residual follows `add_residual`
+    seed: tuple[int, ...] = ()  # if given, the mean is rounded at random
 
 
 def average(task: MeanTask, parts: Sequence[memoryview], answers: Sequence[NDArray[np.uint8]]) -> Sequence[int]:
@@ -54,7 +56,7 @@ def average(task: MeanTask, parts: Sequence[memoryview], answers: Sequence[NDArr
             for each part if the task `is_relative`, and otherwise one for all.
     """
     kernels = CACHE.get()
-    if kernels is None or task.robust != "none" or task.is_relative:
+    if kernels is None or task.robust != "none" or task.is_relative or task.seed:
         return _average_with_torch(task, parts, answers)
     _average_fused(kernels, task, parts, answers[0])
     return ()
@@ -106,6 +108,8 @@ def _average_with_torch(
         targets = [torch.from_numpy(each[rows]) for each in answers]
         if task.is_relative:
             _answer_each_member(mean, values, task, targets)
+        elif task.seed:
+            quantize_without_bias(mean, np.random.default_rng([*task.seed, begin]), out=targets[0])
         else:
             residual = None if task.residual is None else torch.from_numpy(task.residual[rows])
             _answer_all_members(mean, task, targets[0], residual)

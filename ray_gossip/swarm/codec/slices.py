@@ -8,6 +8,7 @@ but short pieces of statistics and second moments travel with its first blocks.
 from __future__ import annotations
 
 import itertools
+import math
 from collections import Counter
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
@@ -19,7 +20,7 @@ from numpy.typing import NDArray
 from torch import Tensor
 
 from ray_gossip.config import GossipConfig
-from ray_gossip.swarm.codec.planning import axis_of_round
+from ray_gossip.swarm.codec.planning import GOLDEN_RATIO, axis_of_round
 from ray_gossip.swarm.codec.quantization import (
     BLOCK,
     BlockLayout,
@@ -35,6 +36,7 @@ from ray_gossip.swarm.protocol.messages import RoundPlan
 _MIN_CHUNK_BYTES, _MAX_CHUNK_BYTES = 2**18, 2**21  # each chunk has a fixed cost
 _CHUNKS_PER_SLICE = 4  # so that the means of the first are ready when the parts of the last have arrived
 _MAX_CACHED_CUTS = 16
+_STATISTICS_SHARE = 0.1  # the most that they add to a low-rank message
 
 
 class _Piece(NamedTuple):
@@ -291,12 +293,16 @@ class MessageSlicer:
             slices.stripes = (
                 agreed.first_stripe - plan.first_stripe + np.arange(agreed.num_stripes)
             ) % plan.num_stripes
-        if self._gossip.fragments > 1:  # the round leaves most statistics as they are
+        if self._choose_statistics(agreed, round)[1] > 1:  # the round leaves most statistics as they are
             layout.message(self.answer, agreed).others.copy_(layout.message(sent, plan).others)
 
         owned = [each.rows for chunk in slices.chunks[self._own] for each in chunk if each.num_blocks]
         self._round = round
         self._residual = None
+        if agreed.is_low_rank:
+            slices.tasks = {rows.start: MeanTask("none", bits=agreed.bits, seed=(round, rows.start)) for rows in owned}
+            return slices
+
         axis = axis_of_round(self._gossip, round, self._num_axes)
         if owned and agreed.keeps_residual and agreed.bits < 32:
             self._residual = self._find_residual(axis, slice(owned[0].start, owned[-1].stop), len(bits))
@@ -352,13 +358,23 @@ class MessageSlicer:
             has_gradients=agreed.kind == "gradients",
         )
 
+    def _choose_statistics(self, agreed: RoundPlan, round: int) -> tuple[int, int]:
+        """Returns the part of the running statistics that a round averages, and the number of parts."""
+        if agreed.is_low_rank:
+            layout = self._layout
+            allowed_bytes = _STATISTICS_SHARE * layout.blocks_bytes(agreed)
+            num_parts = max(1, math.ceil(4 * (layout.size - layout.num_parameters) / allowed_bytes))
+            return int(round * GOLDEN_RATIO % 1 * num_parts), num_parts
+        num_parts = 1 if agreed.kind == "exact" else self._gossip.fragments
+        return round % num_parts, num_parts
+
     def _cut_message(
         self, sent: Tensor, plan: RoundPlan, agreed: RoundPlan, num_members: int, bits: int, round: int
     ) -> _Cut:
-        num_fragments = 1 if agreed.kind == "exact" else self._gossip.fragments
-        fragment, num_moments = round % num_fragments, len(range(*agreed.second_moments))
+        fragment, num_fragments = self._choose_statistics(agreed, round)
+        num_rows, num_moments = self._layout.message_rows(agreed), len(range(*agreed.second_moments))
         shapes = plan.bits, plan.num_stripes, agreed.bits, agreed.num_stripes, num_moments, fragment, num_fragments
-        key = sent.data_ptr(), self.answer.data_ptr(), num_members, bits, shapes
+        key = sent.data_ptr(), self.answer.data_ptr(), num_members, bits, num_rows, shapes
         if key not in self._cuts:
             if len(self._cuts) >= _MAX_CACHED_CUTS:
                 self._cuts.clear()

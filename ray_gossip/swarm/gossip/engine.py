@@ -13,8 +13,10 @@ from ray_gossip.config import Config
 from ray_gossip.config.gossip import WorkShare
 from ray_gossip.events.causes import Cause, Code
 from ray_gossip.events.records import RoundReport
+from ray_gossip.state.tensors.device import CPU
 from ray_gossip.state.tensors.tensor_memory import concatenate_on_cpu, is_finite
 from ray_gossip.state.training_state import TrainingState
+from ray_gossip.swarm.codec.basis import BasisSource
 from ray_gossip.swarm.codec.fused import FusedCodec
 from ray_gossip.swarm.codec.kernel_cache import CACHE
 from ray_gossip.swarm.codec.quantization import BlockLayout
@@ -57,6 +59,7 @@ class GossipEngine(PeerEngine):
             usual_step_s=lambda: self.pacer.timer.usual_step_s,
             age=lambda local_step: self.pacer.lag.age(local_step),
             share_reference=lambda *request: self._references.share(*request),
+            read_basis=self._read_basis,
         )
         super().__init__(config, network, snapshot)
         self._is_guest = self._swarm_settings.has_driver and self.peer_index >= self._swarm_settings.num_peers
@@ -166,6 +169,10 @@ class GossipEngine(PeerEngine):
             is_sampled=self.gossip.consensus_target is not None or self.is_round_sampled(round),
             has_second_moments=state.optimizer_steps.has_second_moments(state.parameters),
         )
+        if obstacle := self._find_obstacle_to_low_rank(state):
+            conditions = conditions._replace(allows_low_rank=False)
+            if rank := self.gossip.fixed_rank:
+                self._notifier.say_once("unused_setting", f"gossip.low_rank={rank} is skipped: {obstacle}")
 
         self.host.begin_work(pacer.timer)
         self.snapshot.invalidate()
@@ -185,6 +192,17 @@ class GossipEngine(PeerEngine):
         )
         self._earlier_samples, self._snapshot_samples = self._snapshot_samples, samples
         return self.network.start_round(request, wait_for_message)
+
+    def _find_obstacle_to_low_rank(self, state: TrainingState) -> str:
+        if state.is_sharded:
+            return "the model is sharded"
+        if self.codec.has_masks:
+            return "the model has huge negative parameters, such as masks, which would drown the others"
+        if not self.codec.layout.tiles.max_rank:
+            return "the model has no weight matrix of at least 16 rows and columns"
+        if not self.codec.planner.num_axes and len(self.network.view.training) > self.gossip.resolved_group_size:
+            return "the groups change in every round; set gossip.schedule=grid"
+        return ""
 
     def _apply_round(self, local_step: int, *, discards: bool = False) -> list[RoundReport]:
         """Applies the result of the round that has ended. Returns its report, unless it was overtaken.
@@ -329,6 +347,10 @@ class GossipEngine(PeerEngine):
         if self.codec.has_masks:  # their differences would drown those of their neighbours
             return NO_VERSION
         return self._references.write_final_reference(local_step)
+
+    def _read_basis(self, axis: int) -> BasisSource:
+        reference = self.codec.planner.references.get(axis)
+        return BasisSource() if reference is None else reference.basis.to(CPU)
 
     def finish_round(self, local_step: int, *, within_s: float = math.inf) -> list[RoundReport]:
         if self._take_load():  # the loop has loaded weights after its last step, such as its best ones

@@ -10,6 +10,7 @@ import functools
 import os
 import traceback
 from collections.abc import Callable, Sequence
+from dataclasses import replace
 from typing import Any, TypeVar, cast
 
 import torch
@@ -20,10 +21,12 @@ from ray_gossip.events.notifier import Notifier
 from ray_gossip.state.loop_state import LoopState
 from ray_gossip.state.ranks.rank_group import RankGroup
 from ray_gossip.state.sharded_state import ShardedState
+from ray_gossip.state.tensors.device import CPU
 from ray_gossip.state.tensors.host_link import DeviceLink, HostLink, HostLinkError, MemoryCheck, OutOfMemoryError
 from ray_gossip.state.tensors.tensor_memory import local_tensor
 from ray_gossip.state.training_state import TrainingState
 from ray_gossip.swarm.codec.codec import Codec
+from ray_gossip.swarm.codec.host_vector import add_answer
 from ray_gossip.swarm.codec.planning import COMMON, Reference, RoundConditions
 from ray_gossip.swarm.codec.quantization import BlockLayout
 from ray_gossip.swarm.codec.round_memory import codec_memory_bytes, count_references, gain_memory_bytes, workspace_bytes
@@ -31,6 +34,7 @@ from ray_gossip.swarm.codec.round_result import MissedRound, RoundResult
 from ray_gossip.swarm.joining.averaging_state import AveragingState
 from ray_gossip.swarm.link.network_client import NetworkClient
 from ray_gossip.swarm.link.shared_memory import SharedBuffers
+from ray_gossip.swarm.protocol.messages import RoundPlan
 from ray_gossip.system.usage import check_memory, check_memory_for_copy
 
 _RECHECK_ROUNDS = 16  # until a device that had no room for rounds is checked again; later pauses about double
@@ -250,7 +254,25 @@ class StateExchange(RankExchange):
 
     def apply_missed(self, rounds: Sequence[MissedRound]) -> None:
         """Brings the references up to date."""
-        self._apply_or_fall_back(self._apply_missed, rounds)
+        if self._sharded is None or not any(each.result.plan and each.result.plan.is_low_rank for each in rounds):
+            self._apply_or_fall_back(self._apply_missed, rounds)
+            return
+
+        for missed in rounds:
+            if missed.result.outcome == "averaged" and missed.result.plan and missed.result.plan.is_low_rank:
+                self._apply_to_gathered_reference(missed, missed.result.plan)
+            else:
+                self._apply_missed([missed])
+
+    def _apply_to_gathered_reference(self, missed: MissedRound, agreed: RoundPlan) -> None:
+        """Lets a sharded peer catch up with a group of others, which sends low rank until this peer has arrived."""
+        own = self._codec.planner.references.get(missed.axis)
+        if own is not None and own.id == missed.reference_id:
+            values, answer = self._gather(missed.axis), self._memory.missed_answers[missed.offset :]
+            basis = add_answer(self._codec.layout, values, own.basis.to(CPU), agreed, answer)
+            moved = replace(own, values=None, basis=basis)
+            moved.record_answer(agreed, missed.result.round)
+            self.set_reference(missed.axis, moved, state=values)
 
     def take_latest_mean(self, axis: int) -> None:
         """See `Codec.take_latest_mean`."""

@@ -57,9 +57,10 @@ class GainControl:
             self.estimator.add(comparison)
             self._computed_for = None
         if result.outcome == "averaged" and result.plan is not None and not result.is_only_sender:
-            # The longer cycle was fitted for two bits. Wider fragments count as a round once they cover the model.
-            self._num_rounds[-1] += 1.0 if result.plan.bits == 2 else result.plan.share
-            self._mixed_shares[-1] += result.plan.share
+            # Fragments of more than two bits count as a round once they cover the model.
+            plan = result.plan
+            self._num_rounds[-1] += 1.0 if plan.bits == 2 or plan.is_low_rank else plan.share
+            self._mixed_shares[-1] += plan.mixed_share
 
     def begin_local_step(self, state: TrainingState, *, num_peers: int, next_round: int) -> None:
         """Gives this rank its next gains."""

@@ -10,6 +10,7 @@ from torch import Tensor
 
 from ray_gossip.config import GossipConfig
 from ray_gossip.state.tensors.tensor_memory import is_finite
+from ray_gossip.swarm.codec.basis import BasisSource
 from ray_gossip.swarm.codec.planning import Reference, RoundPlanner
 from ray_gossip.swarm.codec.quantization import compute_reference_id
 from ray_gossip.swarm.codec.round_result import MissedRound
@@ -88,7 +89,8 @@ class ReferenceSharing:
         origin = model.origin
         self._downloaded_id = origin.reference_id
         if origin.reference_id != NO_REFERENCE:
-            reference = Reference(origin.reference_id, round=origin.round, age=origin.age)
+            basis = BasisSource.unpack(model.basis)
+            reference = Reference(origin.reference_id, round=origin.round, age=origin.age, basis=basis)
             self._exchange.set_reference(0, reference, state=model.state)
 
     def catch_up_after_download(self, local_step: int) -> None:

@@ -18,6 +18,7 @@ from ray_gossip.events.notifier import Notifier
 from ray_gossip.events.records import Record, RoundReport
 from ray_gossip.state.training_state import TrainingState
 from ray_gossip.state.weight_loads import WeightLoads
+from ray_gossip.swarm.codec.basis import BasisSource
 from ray_gossip.swarm.codec.round_result import FinalResult, RoundResult
 from ray_gossip.swarm.joining.averaging_state import AveragingState
 from ray_gossip.swarm.joining.joiner import SwarmJoiner
@@ -135,7 +136,7 @@ class PeerEngine(ABC):
             reference = self._write_final_reference(local_step)
             with contextlib.suppress(CallInterruptedError):  # too many restarts raise SwarmError
                 averaging = self.network.final_average(
-                    local_step=local_step, wait_s=wait_s, age=age, reference=reference
+                    local_step=local_step, wait_s=wait_s, age=age, reference=reference, basis=self._read_basis(0)
                 )
                 final = self.network.wait(averaging)
                 return replace(final, agreed=final.has_mean or (final.agreed and not had_others))
@@ -263,6 +264,10 @@ class PeerEngine(ABC):
     def _write_final_reference(self, local_step: int) -> ReferenceVersion:
         """Puts a reference into the place of the final mean, if this peer has one that is close to its model."""
         return NO_VERSION
+
+    def _read_basis(self, axis: int) -> BasisSource:
+        """Returns that of a reference, in host memory."""
+        return BasisSource()
 
     @abstractmethod
     def _final_age(self, local_step: int) -> ModelAge:

@@ -31,6 +31,7 @@ from ray_gossip.state.tensors.tensor_memory import (
     split_sparse_tensors,
 )
 from ray_gossip.state.training_state import TrainingState
+from ray_gossip.swarm.codec.basis import BasisSource
 from ray_gossip.swarm.link.ipc import ModelRequest, StateTransfer
 from ray_gossip.swarm.protocol.members import BUILT_GENERATION
 from ray_gossip.swarm.protocol.messages import NO_REFERENCE, ModelOrigin
@@ -67,6 +68,7 @@ class Snapshot:
         age: returns the age of the model at a local step, in any thread.
         share_reference: gets a request for a reference, the local step and a copy of the state. If this peer has one
             to give, it writes that over the parameters of the copy, and describes it.
+        read_basis: returns that of an axis's reference.
     """
 
     live_state: TrainingState  # the state that is copied; `attach` sets it
@@ -79,6 +81,7 @@ class Snapshot:
         usual_step_s: Callable[[], float],
         age: Callable[[int], int] = lambda local_step: local_step,
         share_reference: Callable[[ModelRequest, int, Tensor], ModelOrigin | None] = lambda *_: None,
+        read_basis: Callable[[int], BasisSource] = lambda axis: BasisSource(),
     ) -> None:
         self.values = values
         self.generation = BUILT_GENERATION  # of the weights; set it after the snapshot holds them
@@ -86,6 +89,7 @@ class Snapshot:
         self._usual_step_s = usual_step_s
         self._age = age
         self._share_reference = share_reference
+        self._read_basis = read_basis
         self._lock = threading.Lock()  # guards the snapshot, so that no reader sees a half-written one
         self._requests = deque[tuple[ModelRequest, Future[StateTransfer]]]()  # from other threads
         self._wakeup = threading.Event()
@@ -236,6 +240,8 @@ class Snapshot:
             raise SwarmError("it has no reference parameters to give")
         origin = origin or ModelOrigin(self._age(local_step))
         model = StateTransfer(local_step=local_step, state=fresh, generation=self.generation, origin=origin)
+        if origin.reference_id != NO_REFERENCE:
+            model = replace(model, basis=self._read_basis(wanted.axis or 0).pack())
         if not wanted.is_whole:
             return model
 

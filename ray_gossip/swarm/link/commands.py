@@ -9,6 +9,7 @@ from ray_gossip.config import Config
 from ray_gossip.events.records import Record
 from ray_gossip.state.training_state import StateShape
 from ray_gossip.swarm.access.identity import ListenOptions, PeerIdentity, PeerSlot
+from ray_gossip.swarm.codec.basis import BasisSource
 from ray_gossip.swarm.codec.round_result import FinalResult, MissedRound
 from ray_gossip.swarm.link.ipc import StateTransfer
 from ray_gossip.swarm.protocol.members import Member, ModelAge, ReferenceVersion, SwarmProgress
@@ -57,7 +58,7 @@ class Commands(Protocol):
         """Returns whether the missed rounds reach up to the latest."""
 
     async def final_average(
-        self, *, local_step: int, wait_s: float, age: ModelAge, reference: ReferenceVersion
+        self, *, local_step: int, wait_s: float, age: ModelAge, reference: ReferenceVersion, basis: BasisSource
     ) -> FinalResult:
         """Averages the snapshot with all members, and leaves the swarm; see `RoundRunner.run_final_average`."""
 

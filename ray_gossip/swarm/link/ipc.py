@@ -16,6 +16,7 @@ from typing import Any, NamedTuple
 import torch
 from torch import Tensor
 
+from ray_gossip.swarm.codec.basis import BasisSource
 from ray_gossip.swarm.protocol.members import BUILT_GENERATION
 from ray_gossip.swarm.protocol.messages import ModelOrigin, from_wire, to_wire
 from ray_gossip.system.forking.launcher import socket_peer_credentials
@@ -41,11 +42,13 @@ class StateTransfer:
     is_current: bool = True  # False if the donor's trainer has stalled and this is its last snapshot
     generation: int = BUILT_GENERATION
     origin: ModelOrigin = field(default_factory=ModelOrigin)
+    basis: Tensor = field(default_factory=BasisSource().pack)  # if the parameters are a reference
 
     @property
     def num_bytes(self) -> int:
         tensors = [
             self.state,
+            self.basis,
             *self.averaging_state.values(),
             *self.optimizer_state.values(),
             *(self.unaveraged_tensors or {}).values(),

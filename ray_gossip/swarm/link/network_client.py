@@ -32,6 +32,7 @@ from ray_gossip.events.notifier import Notifier
 from ray_gossip.events.records import Notice
 from ray_gossip.state.training_state import StateShape
 from ray_gossip.swarm.access.identity import ListenOptions, PeerIdentity, PeerSlot
+from ray_gossip.swarm.codec.basis import BasisSource
 from ray_gossip.swarm.codec.kernel_cache import cache_environment
 from ray_gossip.swarm.codec.round_result import FinalResult, RoundResult
 from ray_gossip.swarm.link import ipc
@@ -267,10 +268,12 @@ class NetworkClient:
         return self.call(Commands.update_record, **fields)
 
     def final_average(
-        self, *, local_step: int, wait_s: float, age: ModelAge, reference: ReferenceVersion
+        self, *, local_step: int, wait_s: float, age: ModelAge, reference: ReferenceVersion, basis: BasisSource
     ) -> Future[FinalResult]:
         self.own_member = self.own_member._replace(is_done=True)
-        return self.call(Commands.final_average, local_step=local_step, wait_s=wait_s, age=age, reference=reference)
+        return self.call(
+            Commands.final_average, local_step=local_step, wait_s=wait_s, age=age, reference=reference, basis=basis
+        )
 
     def enable_model_downloads(self) -> Future[None]:
         self._shares_state = True

@@ -13,6 +13,7 @@ from torch import Tensor
 
 from ray_gossip.errors import SwarmError
 from ray_gossip.events.notifier import Notifier
+from ray_gossip.swarm.codec.basis import BasisSource
 from ray_gossip.swarm.codec.host_vector import write_blocks
 from ray_gossip.swarm.codec.quantization import has_finite_values
 from ray_gossip.swarm.link.shared_memory import SharedBuffers
@@ -122,7 +123,8 @@ class CatchUpRunner:
         layout, origin = self.downloader.layout, model.origin
         plan = layout.whole_plan(32)._replace(reference_id=origin.reference_id, age=origin.age)
         answer = AnswerInfo(NO_REFERENCE, max(0, origin.round), plan)
-        await self._store(axis, answer, lambda blocks: write_blocks(layout, model.state, 32, out=blocks))
+        basis = BasisSource.unpack(model.basis)
+        await self._store(axis, answer, lambda blocks: write_blocks(layout, model.state, 32, out=blocks), basis)
         return origin.reference_id
 
     async def sleep(self, seconds: float) -> None:
@@ -133,7 +135,9 @@ class CatchUpRunner:
             self._membership.update(is_sitting_out=is_sitting_out)
             self._messenger.advance()
 
-    async def _store(self, axis: int, answer: AnswerInfo, write: Callable[[Tensor], None]) -> None:
+    async def _store(
+        self, axis: int, answer: AnswerInfo, write: Callable[[Tensor], None], basis: BasisSource | None = None
+    ) -> None:
         """Lets a function write the blocks of an answer, once the trainer has made room for them."""
         layout, listener = self.downloader.layout, self.listener
         while len(listener.free_bytes) < layout.message_bytes(answer.plan):
@@ -145,7 +149,7 @@ class CatchUpRunner:
             message = layout.split_message(self._memory.missed_answers[listener.free_bytes.start :], answer.plan)
             await asyncio.to_thread(write, message.blocks)
             with self._membership.lock:
-                listener.record_fetched_answer(axis, answer)
+                listener.record_fetched_answer(axis, answer, basis)
 
 
 def _copy_blocks(source: Tensor, target: Tensor) -> None:

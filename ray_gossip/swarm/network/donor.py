@@ -14,15 +14,15 @@ from concurrent.futures import Future
 from dataclasses import dataclass, field
 from typing import Any, NamedTuple
 
-import torch
 from torch import Tensor
 
 from ray_gossip.errors import SwarmError
+from ray_gossip.swarm.codec.basis import BasisSource
 from ray_gossip.swarm.codec.host_vector import add_answer
 from ray_gossip.swarm.codec.quantization import BlockLayout
 from ray_gossip.swarm.link.ipc import ModelRequest, StateTransfer
 from ray_gossip.swarm.network import sections
-from ray_gossip.swarm.network.sections import KEEP_ALIVE, Section, split_into_sections
+from ray_gossip.swarm.network.sections import KEEP_ALIVE, MIN_CHUNK_BYTES, Section, split_into_sections
 from ray_gossip.swarm.protocol.answer_log import AnswerLog
 from ray_gossip.swarm.protocol.messages import (
     MAX_LISTED_ANSWERS,
@@ -38,8 +38,9 @@ from ray_gossip.swarm.protocol.messages import (
     to_wire,
 )
 from ray_gossip.swarm.protocol.peer import PeerProtocol
+from ray_gossip.system.usage import check_memory_for_copy
 
-_MIN_CHUNK_BYTES, _MAX_CHUNK_BYTES = 2**13, 2**19  # on any link, a chunk must arrive within `SILENT_S`
+_MAX_CHUNK_BYTES = 2**19
 _CHUNKS_PER_PART = 16
 _POLL_S = 0.005
 _BRIEF_S = 2.0  # a shorter transfer is not worth news to the whole swarm
@@ -51,6 +52,7 @@ class _Copy(NamedTuple):
 
     header: TransferHeader
     sections: Mapping[SectionName, Section]
+    model: StateTransfer
 
 
 @dataclass
@@ -60,6 +62,7 @@ class _Receiver:
     began_at: float = field(default_factory=time.monotonic)
     active_until: float = math.inf
     copy: _Copy | None = None
+    later_reference: tuple[int, asyncio.Task[Section]] | None = None  # its id, and the copy plus the answers up to it
     is_awaited: bool = False  # see `Donor.awaited_peers`
 
 
@@ -139,7 +142,7 @@ class Donor:
         """Frees a peer's copy. Waiting for its first gradient is worth as much time as a second download takes."""
         if (receiver := self._receivers.get(peer_id)) is not None:
             now = time.monotonic()
-            receiver.copy = None
+            receiver.copy = receiver.later_reference = None
             receiver.active_until = now + (min(now - receiver.began_at, _MAX_SETUP_S) if receiver.is_awaited else 0.0)
 
     def _begin_copy(self, request: OfferRequest) -> asyncio.Task[_Copy]:
@@ -185,8 +188,9 @@ class Donor:
             generation=model.generation,
             origin=model.origin,
             groupmates=tuple(groupmates),
+            basis_bytes=len(model.basis),
         )
-        return _Copy(header, parts)
+        return _Copy(header, parts, model)
 
     # ---- answers and parts ----------------------------------------------------------------------------------------
 
@@ -201,15 +205,15 @@ class Donor:
     async def send_part(self, peer_id: str, request: PartRequest) -> AsyncIterator[bytes]:
         """Yields a range of bytes in chunks. Raises SwarmError if this peer does not have them."""
         await self._end_of_round(request.position.after_round)
-        read = self._find_bytes(peer_id, request)
-        size = min(max(_MIN_CHUNK_BYTES, (request.end - request.begin) // _CHUNKS_PER_PART), _MAX_CHUNK_BYTES) // 4 * 4
+        section = await self._find_section(peer_id, request)
+        size = min(max(MIN_CHUNK_BYTES, (request.end - request.begin) // _CHUNKS_PER_PART), _MAX_CHUNK_BYTES) // 4 * 4
         for begin in range(request.begin, request.end, size):
             if (receiver := self._receivers.get(peer_id)) is not None and receiver.copy is not None:
                 receiver.active_until = time.monotonic() + 2 * sections.SILENT_S
             elif receiver is None or receiver.active_until < time.monotonic() + _BRIEF_S:
                 self._receivers.setdefault(peer_id, _Receiver()).active_until = time.monotonic() + _BRIEF_S
 
-            if not (chunk := await asyncio.to_thread(read, begin, min(request.end, begin + size))):
+            if not (chunk := await asyncio.to_thread(section.read, begin, min(request.end, begin + size))):
                 raise SwarmError("it was asked for more bytes than it has")
             yield chunk
 
@@ -225,32 +229,37 @@ class Donor:
             self.answers.keep_for(peer_id, request.axis, num_latest=len(found))
         return found if request.last_id == NO_REFERENCE else _answers_up_to(request.last_id, found)
 
-    def _find_bytes(self, peer_id: str, request: PartRequest) -> Callable[[int, int], bytes]:
-        """Returns a function that reads a range of the requested bytes."""
+    async def _find_section(self, peer_id: str, request: PartRequest) -> Section:
         if request.section == "answers":
             if not (found := self._find_answers(peer_id, request.position)):
                 raise SwarmError("it no longer has these means")
-            return Section(content for _, content in found).read
+            return Section(content for _, content in found)
 
         receiver = self._receivers.get(peer_id)
         if receiver is None or receiver.copy is None:
             raise SwarmError("it no longer has the copy of its model")
         section, own_id = receiver.copy.sections[request.section], receiver.copy.header.origin.reference_id
         if request.section != "parameters" or request.position.reference_id in (own_id, NO_REFERENCE):
-            return section.read
+            return section
 
-        with self._lock:
-            later = self.answers.answers_since(request.position.axis, own_id) or []
-        if not (missing := _answers_up_to(request.position.reference_id, later)):
-            raise SwarmError("it has other reference parameters")
+        wanted_id = request.position.reference_id
+        if receiver.later_reference is None or receiver.later_reference[0] != wanted_id:
+            with self._lock:
+                later = self.answers.answers_since(request.position.axis, own_id) or []
+            if not (missing := _answers_up_to(wanted_id, later)):
+                raise SwarmError("it has other reference parameters")
+            adding = asyncio.to_thread(self._add_answers, receiver.copy.model, missing)
+            receiver.later_reference = wanted_id, asyncio.create_task(adding)
+        return await asyncio.shield(receiver.later_reference[1])
 
-        def read_later_reference(begin: int, end: int) -> bytes:
-            values = torch.frombuffer(bytearray(section.read(begin, end)), dtype=torch.float32)
-            for answer, content in missing:
-                add_answer(self._layout, values, answer.plan, content, begin=begin // 4)
-            return values.numpy().tobytes()
-
-        return read_later_reference
+    def _add_answers(self, model: StateTransfer, answers: Sequence[tuple[AnswerInfo, Tensor]]) -> Section:
+        """Returns the parameters of a later reference. A low-rank answer cannot be added to a range alone."""
+        values, basis = model.state[: self._layout.num_parameters], BasisSource.unpack(model.basis)
+        check_memory_for_copy(values.nbytes)
+        values = values.clone()
+        for answer, content in answers:
+            basis = add_answer(self._layout, values, basis, answer.plan, content)
+        return Section([values, basis.pack()])
 
 
 def _answers_up_to(

@@ -9,7 +9,6 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import logging
-import math
 import time
 from collections import deque
 from collections.abc import AsyncGenerator, AsyncIterator, Callable, Sequence
@@ -23,7 +22,7 @@ from torch import Tensor
 from ray_gossip.swarm.codec.quantization import BlockLayout
 from ray_gossip.swarm.network import sections
 from ray_gossip.swarm.network.messenger import GONE
-from ray_gossip.swarm.network.sections import KEEP_ALIVE, Section
+from ray_gossip.swarm.network.sections import KEEP_ALIVE, MIN_CHUNK_BYTES, Section
 from ray_gossip.swarm.protocol.messages import (
     AnswerInfo,
     AnswerList,
@@ -41,7 +40,7 @@ logger = logging.getLogger(__name__)
 MAX_DONORS = 16  # each shares its link among its groupmates, so only a whole group fills the receiver's
 _MIN_PART_BYTES, _FIRST_PART_BYTES = 2**14, 2**16
 _PART_S = 1.0  # a part should take this long, because each costs a round trip or two
-_MIN_CHUNK_BYTES = 2**13  # so that no donor can keep a transfer alive with single bytes
+_MAX_REPLY_S = 600.0  # for a donor's copy, or for the end of its round
 _MAX_BATCH_BYTES = 2**26  # of answers that are in memory at once, unless one is larger
 
 _Reply = TypeVar("_Reply")
@@ -86,16 +85,15 @@ class Downloader:
         self._failed = set[str]()  # donors whose latest transfer has failed. They are asked last
 
     async def ask(
-        self, donor: str, method: str, request: NamedTuple, form: type[_Reply], *, within_s: float = math.inf
+        self, donor: str, method: str, request: NamedTuple, form: type[_Reply], *, within_s: float = _MAX_REPLY_S
     ) -> _Reply:
         """Returns a donor's reply. Raises one of `TRANSFER_ERRORS`."""
-        deadline = (
-            time.monotonic() + within_s
-        )  # no outer `wait_for`: before Python 3.12, nested ones can lose a timeout
+        # No outer `wait_for`: before Python 3.12, nested ones can lose a timeout.
+        deadline = time.monotonic() + within_s
         async with self._open_stream(donor, method, request) as stream:
             while (reply := await _next_message(stream)) == KEEP_ALIVE:
                 if time.monotonic() > deadline:
-                    raise asyncio.TimeoutError("it has not copied its model in time")
+                    raise asyncio.TimeoutError("it has not answered in time")
         if not reply:
             raise BadTransferError("it does not share its model yet")
         try:
@@ -161,7 +159,7 @@ class Downloader:
             async with self._open_stream(donor, "rpc_download_part", request) as stream:
                 while rest:
                     chunk = await _next_message(stream)
-                    if not min(len(rest), _MIN_CHUNK_BYTES) <= len(chunk) <= len(rest):
+                    if not min(len(rest), MIN_CHUNK_BYTES) <= len(chunk) <= len(rest):
                         raise BadTransferError(f"it has sent {len(chunk):,} bytes where {len(rest):,} were due")
                     download.section.write(rest.start, chunk)
                     rest = rest[len(chunk) :]

@@ -105,8 +105,8 @@ class GradientRoundRunner(RoundRunner):
         formed_at = time.monotonic()
         result.matchmaking_s += formed_at - started
 
-        agreed, fits = agree_on_plan(group, self._layout.num_stripes)
-        if not fits or not self._is_whole(agreed):
+        agreed, misfit = agree_on_plan(group, self._layout.num_stripes)
+        if misfit or not self._is_whole(agreed):
             raise RoundAborted("failed", Cause(Code.BAD_PART))
         indices = tuple(sorted(self._peer_indices(group.members).values()))
         if len(indices) < len(group.members):  # it has just been replaced

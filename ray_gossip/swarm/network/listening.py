@@ -17,6 +17,7 @@ from typing import NamedTuple
 from ray_gossip.config import GossipConfig
 from ray_gossip.events.causes import Code, cause_codes
 from ray_gossip.mixing.bit_budget import BIT_WIDTHS
+from ray_gossip.swarm.codec.basis import BasisSource
 from ray_gossip.swarm.codec.planning import axis_of_round
 from ray_gossip.swarm.codec.quantization import BlockLayout
 from ray_gossip.swarm.codec.round_result import MissedRound, RoundResult
@@ -56,6 +57,7 @@ class Listener:
         self._half, self._other_half = range(half), range(half, 2 * half)
         self.free_bytes = self._half  # where the next answer goes
         self._reference_ids: list[int] = []  # by axis; empty while this peer does not listen
+        self.allows_low_rank = False  # as in the trainer's latest plan
         self._next_round = 0
         self._usual_bits = BIT_WIDTHS[-1]
         self._lone_axes = set[int]()
@@ -97,6 +99,7 @@ class Listener:
             bit_budget=32.0,
             interval_s=interval_s,
             is_listening=True,
+            allows_low_rank=self.allows_low_rank,
         )
         return Round(number=self._next_round, wait_s=max(MIN_WAIT_S, QUANTIZED_WAIT_STEPS * interval_s), plan=plan)
 
@@ -114,10 +117,10 @@ class Listener:
         self._store(axis, self._reference_ids[axis], result)
         self._follow(result)
 
-    def record_fetched_answer(self, axis: int, answer: AnswerInfo) -> None:
+    def record_fetched_answer(self, axis: int, answer: AnswerInfo, basis: BasisSource | None = None) -> None:
         """Records that an answer from another member is in `free_bytes`."""
         result = RoundResult(round=answer.round, outcome="averaged", is_fetched=True, plan=answer.plan)
-        self._store(axis, answer.reference_id, result)
+        self._store(axis, answer.reference_id, result, basis)
 
     def stop(self) -> list[int]:
         """Stops listening until the trainer's next round. Returns the ids of the references after the missed rounds."""
@@ -132,8 +135,8 @@ class Listener:
         self.free_bytes = self._half
         return missed
 
-    def _store(self, axis: int, reference_id: int, result: RoundResult) -> None:
-        self._missed.append(MissedRound(axis, reference_id, result, self.free_bytes.start))
+    def _store(self, axis: int, reference_id: int, result: RoundResult, basis: BasisSource | None = None) -> None:
+        self._missed.append(MissedRound(axis, reference_id, result, self.free_bytes.start, basis))
         if result.outcome == "averaged" and result.plan is not None:
             num_bytes = self._layout.message_bytes(result.plan)
             self.free_bytes = self.free_bytes[num_bytes + -num_bytes % 8 :]  # a message begins with float32

@@ -41,6 +41,7 @@ from ray_gossip.events.records import Notice, Record
 from ray_gossip.state.training_state import StateShape
 from ray_gossip.swarm.access.identity import ListenOptions, PeerIdentity, PeerSlot
 from ray_gossip.swarm.access.secret_file import share_secret_with_local_peers
+from ray_gossip.swarm.codec.basis import BasisSource
 from ray_gossip.swarm.codec.kernel_cache import CACHE
 from ray_gossip.swarm.codec.quantization import BlockLayout
 from ray_gossip.swarm.codec.round_result import FinalResult, MissedRound
@@ -266,10 +267,10 @@ class NetworkServer(Commands):
         return self._catch_up.is_current
 
     async def final_average(
-        self, local_step: int, wait_s: float, age: ModelAge, reference: ReferenceVersion
+        self, local_step: int, wait_s: float, age: ModelAge, reference: ReferenceVersion, basis: BasisSource
     ) -> FinalResult:
         result = await self._rounds.run_final_average(
-            local_step=local_step, wait_s=wait_s, age=age, reference=reference
+            local_step=local_step, wait_s=wait_s, age=age, reference=reference, basis=basis
         )
         if self._emulated_link is not None:
             await self._emulated_link.drain(within_s=self._config.gossip.allreduce_s)

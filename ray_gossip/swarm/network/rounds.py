@@ -24,6 +24,7 @@ from ray_gossip.errors import SwarmError
 from ray_gossip.events.causes import Cause, Causes, Code, attach_peer_indices_to_causes, cause_codes
 from ray_gossip.mixing import SKETCH_SIZE, Sketch
 from ray_gossip.mixing.update_samples import Comparison, SampleExchange
+from ray_gossip.swarm.codec.basis import BasisSource
 from ray_gossip.swarm.codec.final_values import FinalValues
 from ray_gossip.swarm.codec.planning import agree_on_plan, axis_of_round, weigh_by_age
 from ray_gossip.swarm.codec.quantization import BlockLayout
@@ -174,6 +175,7 @@ class RoundRunner:
         result.round, result.is_early, result.num_axes = round.number, round.is_early, round.num_axes
         with self._lock:
             self._end_round()
+            self.listener.allows_low_rank = plan.allows_low_rank
             self.listener.record_own_round(request.reference_ids, result)
             self._catch_up_if_behind(round)
             result.interval_multiplier = 1 if control is None else control.end_round()
@@ -237,11 +239,11 @@ class RoundRunner:
             raise RoundAborted("alone", Cause(Code.TOO_FEW, str(len(formed.members))), *rounds.absent)
 
         group = weigh_by_age(find_holders(formed))
-        agreed, fits = agree_on_plan(group, self._layout.num_stripes)
+        agreed, misfit = agree_on_plan(group, self._layout.num_stripes)
         result.plan = agreed
         result.causes += rounds.leave_out_other_references(formed, group)
-        if not fits or self._layout.message_bytes(agreed) > len(self._slicer.answer):
-            raise RoundAborted("alone", Cause(Code.NEW_REFERENCE))
+        if misfit or self._layout.message_bytes(agreed) > len(self._slicer.answer):
+            raise RoundAborted("alone", Cause(misfit or Code.NEW_REFERENCE))
         if agreed.is_listening:  # nobody has sent anything, so the reference stays
             rounds.keep_group()
             raise RoundAborted("alone")
@@ -349,9 +351,7 @@ class RoundRunner:
     def _begin_round(self, round: Round, answer: Tensor) -> None:
         if round.plan.is_lasting:
             previous_id = self._answers.previous_id(round.plan.reference_id)
-            round.plan = round.plan._replace(
-                previous_id=previous_id, asks_to_rebuild=self._catch_up.rules.asks_to_rebuild
-            )
+            round.plan = self._catch_up.rules.describe(round.plan._replace(previous_id=previous_id))
         self._slicer.answer = answer
         self._poller.is_expecting = True
         self._protocol.rounds.begin(round)
@@ -510,12 +510,13 @@ class RoundRunner:
     # ---- the final average ----------------------------------------------------------------------------------------
 
     async def run_final_average(
-        self, *, local_step: int, wait_s: float, age: ModelAge, reference: ReferenceVersion
+        self, *, local_step: int, wait_s: float, age: ModelAge, reference: ReferenceVersion, basis: BasisSource
     ) -> FinalResult:
         """Averages the snapshot with all members. If the result `has_mean`, shared memory holds the mean.
 
         Args:
             reference: describes the values that are in the place of the mean.
+            basis: belongs to that reference.
         """
         if self._membership.is_replaced:
             raise _replaced_error()
@@ -525,6 +526,9 @@ class RoundRunner:
         is_finite, digest = await asyncio.gather(asyncio.to_thread(values.is_finite), asyncio.to_thread(values.digest))
         if reference != NO_VERSION and await asyncio.to_thread(values.is_pruned):
             reference = NO_VERSION
+        if reference != NO_VERSION:
+            values.basis = basis
+            reference = reference._replace(checksum=await asyncio.to_thread(values.reference_checksum))
         await self._drop_missed_rounds()
         await self.call(self._expect_final_steps)
 
@@ -579,7 +583,7 @@ class RoundRunner:
             with suppress_and_log(logger, "download the last means", *TRANSFER_ERRORS):  # then all send whole weights
                 async for answer, content in self._downloader.fetch_answers(wanted.holders, 0, answers):
                     await asyncio.to_thread(values.move_reference, answer.plan, content)
-                return wanted.version
+                return wanted.version._replace(checksum=await asyncio.to_thread(values.reference_checksum))
         return NO_VERSION
 
     def _run_final_step(self, values: FinalValues, step: Step) -> tuple[Causes, Causes]:

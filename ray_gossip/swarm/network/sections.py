@@ -14,6 +14,7 @@ from ray_gossip.swarm.protocol.messages import SectionName
 
 KEEP_ALIVE = b"waits"  # a donor sends it until its reply is ready
 SILENT_S = 15.0  # either side gives up a transfer after so long without a message
+MIN_CHUNK_BYTES = 2**13  # on any link, so many arrive in that time. Fewer do not keep a transfer alive
 
 
 class Section:
@@ -43,7 +44,7 @@ def split_into_sections(model: StateTransfer, num_parameters: int) -> dict[Secti
     """Returns the sections of a model. Several donors may have the same parameters, but the rest is each one's own."""
     rest = [model.state[num_parameters:], *model.averaging_state.values(), *model.optimizer_state.values()]
     return {
-        "parameters": Section([model.state[:num_parameters]]),
+        "parameters": Section([model.state[:num_parameters], model.basis]),
         "rest": Section(rest),
         "unaveraged": Section((model.unaveraged_tensors or {}).values()),
     }

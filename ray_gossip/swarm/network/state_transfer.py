@@ -7,6 +7,7 @@ the next.
 from __future__ import annotations
 
 import asyncio
+import contextlib
 import logging
 import math
 import random
@@ -19,6 +20,7 @@ from hivemind.proto.averaging_pb2 import JoinRequest
 from torch import Tensor
 
 from ray_gossip.errors import SwarmError
+from ray_gossip.swarm.codec.basis import BasisSource
 from ray_gossip.swarm.link.ipc import StateTransfer
 from ray_gossip.swarm.network.downloader import (
     MAX_DONORS,
@@ -43,7 +45,6 @@ from ray_gossip.system.log import suppress_and_log
 logger = logging.getLogger(__name__)
 
 _CURRENT_ATTEMPTS = 3  # donors to ask for a current model before an old one is accepted
-_MAX_COPY_S = 600.0  # for a donor's copy
 _GROUPMATES_S = 2.0  # for the offers of further donors, beyond twice the time of the first
 _RELEASE_S = 1.0
 _QUANTIZED = ("quint8", "qint8", "qint32", "quint4x2", "quint2x4")  # not plain numbers
@@ -146,7 +147,7 @@ class ModelDownload:
         )
 
     async def _ask_for_offer(self, donor: str, request: OfferRequest) -> TransferHeader:
-        header = await self._downloader.ask(donor, "rpc_download_state", request, TransferHeader, within_s=_MAX_COPY_S)
+        header = await self._downloader.ask(donor, "rpc_download_state", request, TransferHeader)
         self.donors.append(donor)
 
         size, theirs = len(self._own_state), header.num_elements
@@ -155,6 +156,8 @@ class ModelDownload:
             raise SwarmError(
                 f"the swarm averages {other}: use the same model, with the same parts frozen and the same extra_tensors"
             )
+        if header.basis_bytes > self._own_state.nbytes:
+            raise BadTransferError("its basis is larger than its model")
         return header
 
     async def _release(self, donor: str) -> None:
@@ -205,11 +208,19 @@ class ModelDownload:
             self._begin("parameters", header)
         self._headers["parameters"] = header
         await self._fetch("parameters", donors)
+        self._check_basis()
+
+    def _check_basis(self) -> None:
+        with contextlib.suppress(ValueError):
+            if self._downloader.layout.can_hold_basis(BasisSource.unpack(self._model.basis)):
+                return
+        del self._headers["parameters"]
+        raise BadTransferError("its basis does not fit this peer's model")
 
     async def _take_own_parameters(self, header: TransferHeader) -> bool:
         """Returns whether this peer has the offered parameters already."""
         own = self._own_state[: self._num_parameters]
-        if await asyncio.to_thread(Section([own]).digest) != header.digests.get("parameters"):
+        if header.basis_bytes or await asyncio.to_thread(Section([own]).digest) != header.digests.get("parameters"):
             return False
 
         await asyncio.to_thread(self._model.state[: len(own)].copy_, own)
@@ -241,6 +252,8 @@ class ModelDownload:
 
     def _begin(self, name: SectionName, header: TransferHeader) -> None:
         position = AnswersRequest(0, NO_REFERENCE)
+        if name == "parameters":
+            self._model = replace(self._model, basis=torch.empty(header.basis_bytes, dtype=torch.uint8))
         if name == "parameters" and _is_reference(header):
             position = AnswersRequest(self._request.axis or 0, header.origin.reference_id, header.origin.round)
         self._downloads[name] = Download(name, split_into_sections(self._model, self._num_parameters)[name], position)

@@ -12,7 +12,7 @@ import statistics
 
 from ray_gossip.config import GossipConfig
 from ray_gossip.mixing.bit_budget import ENOUGH_BITS, min_bits
-from ray_gossip.mixing.pace import Pace, PaceChoices
+from ray_gossip.mixing.pace import Pace, PaceChoices, does_low_rank_pay
 from ray_gossip.mixing.pace_vote import PaceVoter, RoundCost
 from ray_gossip.swarm.codec.planning import RoundPlanner
 from ray_gossip.swarm.codec.round_result import RoundResult
@@ -25,6 +25,7 @@ _MAX_CREDIT = 2.0  # local steps that it may lose beyond that share
 _MIN_PAUSE, _MAX_PAUSE = 16, 1024  # rounds for which a peer stops waiting after it has exceeded that budget
 _SATURATED = 0.25  # a thread that waits for a core for this share of its time is on a saturated machine
 _SMOOTHING = 0.1  # the weight of the latest round in that share
+_LOW_RANK_TRIAL, _LOW_RANK_PAUSE = 16, 512  # rounds that measure its work, and until the next try if that is too much
 _TOLERATED_STEPS = 0.5  # with equal steps, peers wait this long for a mean before they lengthen the interval
 
 
@@ -40,6 +41,8 @@ class AutoPace:
         self._planner = planner
         self._has_skewed_shards = has_skewed_shards
         self._voter = PaceVoter()
+        self._num_low_rank_rounds = 0
+        self._low_rank_resumes_at = 0  # in rounds
 
         # The budget for waits after the next step:
         self._num_rounds = 0
@@ -52,6 +55,10 @@ class AutoPace:
         self._usage = host.cpu_usage()
         self._measured_at_s = host.clock()
         self._local_step = 0
+
+    @property
+    def allows_low_rank(self) -> bool:
+        return self._num_rounds >= self._low_rank_resumes_at
 
     def steps_for_allreduce(self) -> int:
         """Returns the shortest interval with which peers with equal steps hardly wait for a late mean."""
@@ -103,14 +110,25 @@ class AutoPace:
         step_cpu_s = self._measure_cpu(self._host.cpu_usage(), began_at)
 
         agreed = result.plan
+        if agreed is not None and agreed.is_low_rank and not self._gossip.fixed_rank:
+            self._check_work_of_low_rank()
         if result.outcome != "averaged" or agreed is None or not self._gossip.may_wait_at_every_step:
             return
         is_probe = agreed.num_stripes == 1 and (result.fragment_share or 1) < 1  # it measures only latency
-        if is_probe or not self._timer.usual_step_s:
+        if (is_probe and not self._gossip.fixed_rank) or not self._timer.usual_step_s:
             return
         self._voter.record_round(self._round_cost(result, agreed, pace, lost_s, step_cpu_s), self._choices())
         if self._voter.pace != self._host.own.pace:
             self._host.update_record(pace=self._voter.pace)
+
+    def _check_work_of_low_rank(self) -> None:
+        timer = self._timer
+        self._num_low_rank_rounds += 1
+        if self._num_low_rank_rounds < _LOW_RANK_TRIAL or not timer.usual_step_s:
+            return
+        if not does_low_rank_pay(step_s=max(timer.slowest_step_s, timer.usual_allreduce_s), work_s=timer.usual_work_s):
+            self._num_low_rank_rounds = 0
+            self._low_rank_resumes_at = self._num_rounds + _LOW_RANK_PAUSE
 
     def _measure_cpu(self, usage: CpuUsage | None, local_step: int) -> float:
         """Returns the processor time of a local step since the previous round, and notes the waits for a core."""
@@ -168,6 +186,8 @@ class AutoPace:
 
     def _count_bits(self, agreed: RoundPlan, pace: Pace) -> float:
         """Returns what an all-reduce has sent for each parameter, in the unit of `Pace.bits`."""
+        if self._gossip.fixed_rank and agreed.is_low_rank:
+            return ENOUGH_BITS
         sent_bits = agreed.bits_per_parameter
         if self._fixed_bits is None:  # a tiny model sends more bits than the pace asks for, at no cost in time
             return min(sent_bits, max(ENOUGH_BITS, pace.bits))

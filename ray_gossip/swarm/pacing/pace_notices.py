@@ -28,6 +28,7 @@ class MeasuredPace(NamedTuple):
     delay: int
     bits: int
     fragment_share: float
+    rank: int = 0  # of a low-rank round
 
     def is_like(self, other: MeasuredPace) -> bool:
         """Returns whether both have the same bits, both or neither have late means, and both average about as often."""
@@ -56,7 +57,8 @@ class PaceNotices:
         if not self._gossip.has_auto_interval or report.outcome != "averaged" or self._share is None:
             return
         bits, interval = report.bits or self._gossip.bits, report.interval_steps or 1
-        self._recent.append(MeasuredPace(interval, report.staleness_steps, bits, report.fragment_share or 1.0))
+        share, rank = report.fragment_share or 1.0, report.low_rank or 0
+        self._recent.append(MeasuredPace(interval, report.staleness_steps, bits, share, rank))
         if len(self._recent) < self._num_rounds:
             return
 
@@ -110,6 +112,12 @@ def _describe_bits(gossip: GossipConfig, measured: MeasuredPace | None) -> str:
     share = 1 / gossip.fragments if measured is None else measured.fragment_share
     if share < 1:
         text += f" for {share:.1%} of the model"
+    if measured is not None and measured.rank:
+        text = f"rank {measured.rank}, which takes {measured.bits * share:.2g} bits per parameter"
+        setting = gossip.format_settings("low_rank")
+    elif measured is None and gossip.fixed_rank:
+        text = f"up to {format_count(gossip.fixed_rank, 'direction')} of each matrix"
+        setting = gossip.format_settings("low_rank")
     if gossip.exact_every:
         return f"{text} ({setting}), and float32 in exact rounds ({gossip.format_settings('exact_every')})"
     return f"{text} ({setting})"

@@ -403,6 +403,7 @@ class Pacer:
             has_second_moments=has_second_moments,
             interval_s=timer.interval_steps * (timer.usual_step_s - timer.usual_core_wait_s),
             is_sampled=is_sampled,
+            allows_low_rank=self._auto.allows_low_rank,
         )
 
     def add_steps_to_plan(self, plan: RoundPlan) -> RoundPlan:

@@ -26,6 +26,7 @@ CHEAP_BUDGET = 16  # bits for each parameter. Two such rounds build a reference,
 _MAX_DOWNLOADS, _MAX_ATTEMPTS = 2, 8  # without a round in between
 _CURRENT_ANSWERS = 3  # on each axis; about so many are new by the time that the previous ones have arrived
 _MAX_IDLE_PASSES, _GAINING = 2, 0.9  # passes in which the missing answers have not fallen below this share
+_RETURNING_ROUNDS = 8  # after these, its donors may be gone
 _POLL_S = 0.1
 
 
@@ -36,6 +37,8 @@ def find_holders(group: Group) -> Group:
     others could not take that answer back.
     """
     if len({plan.reference_id for plan in group.plans.values()}) == 1:
+        return group
+    if group.has_only_returning_members:
         return group
     plans = [plan for plan in group.plans.values() if plan.is_lasting and plan.reference_id > NO_REFERENCE]
     is_new_group = 2 * sum(plan.has_new_grid for plan in group.plans.values()) > len(group.plans)
@@ -91,6 +94,7 @@ class CatchUp:
         self.is_current = False
         self.asks_to_rebuild = False
         self._problem = ""
+        self._returning_rounds = 0  # that are left
 
         # By axis:
         self._reference_ids: dict[int, int] = {}  # after the answers that have arrived
@@ -99,6 +103,16 @@ class CatchUp:
         self._num_attempts = Counter[int]()
         self._num_downloads = Counter[int]()
         self._followed = set[int]()
+
+    def describe(self, plan: RoundPlan) -> RoundPlan:
+        """Adds this peer's state to the plan of its next round.
+
+        Peers that return together may come to a round that the others run without them. If they averaged with each
+        other then, they would lose the group's reference again.
+        """
+        is_returning = bool(self._followed) and self._returning_rounds > 0
+        self._returning_rounds -= is_returning
+        return plan._replace(asks_to_rebuild=self.asks_to_rebuild, is_returning=is_returning)
 
     def record_mean(self, axis: int, members: Sequence[str]) -> None:
         """Records a round in which this peer has had its group's reference."""
@@ -163,6 +177,7 @@ class CatchUp:
                 if answers is not None and await self._replay(axis, answers):
                     num_answers += len(answers)
                     self._followed.add(axis)
+                    self._returning_rounds = _RETURNING_ROUNDS
                 else:  # the next round along this axis decides
                     del self._reference_ids[axis]
 

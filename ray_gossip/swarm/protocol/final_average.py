@@ -118,7 +118,8 @@ def _plan_step_up(level: int, cells: list[Cell]) -> Step | None:
     result = PartialMean(level, sum(weights), step_id, generation, age)
     if _have_equal_models(holders):
         return Step(holders, weights, step_id, result._replace(digest=means[0].digest), "nothing")
-    have_references = all(mean.reference != NO_VERSION for mean in means)
+    versions = {(mean.reference.id, mean.reference.checksum) for mean in means}
+    have_references = all(mean.reference != NO_VERSION for mean in means) and len(dict(versions)) == len(versions)
     return Step(holders, weights, step_id, result, "differences" if have_references else "weights")
 
 

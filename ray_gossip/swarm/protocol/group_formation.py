@@ -41,6 +41,10 @@ class Group(NamedTuple):
     members: tuple[str, ...]  # peer ids, in the order of their slices
     plans: Mapping[str, RoundPlan] = {}  # by peer id, in the order of the peer indices; none in the final average
 
+    @property
+    def has_only_returning_members(self) -> bool:
+        return all(plan.is_returning for plan in self.plans.values())
+
     def keep_only(self, peer_ids: Sequence[str]) -> Group:
         """Returns a smaller group for the same stage."""
         smaller = _make_group(tuple(peer_ids), Stage(*_GROUP_ID.unpack(self.id)[1:]))

@@ -48,6 +48,7 @@ class ReferenceVersion(NamedTuple):
 
     round: Annotated[int, Field(ge=-1, lt=2**53)]  # of its latest answer
     id: int
+    checksum: int = 0  # of its bits, which can differ between unlike devices after low-rank rounds
 
 
 NO_VERSION = ReferenceVersion(-1, -1)  # there is no reference

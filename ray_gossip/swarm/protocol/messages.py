@@ -16,7 +16,7 @@ from pydantic import AfterValidator, Field, TypeAdapter, ValidationError
 
 from ray_gossip.config.gossip import MAX_FRAGMENTS
 from ray_gossip.events.causes import Cause
-from ray_gossip.mixing.bit_budget import BIT_WIDTHS
+from ray_gossip.mixing.bit_budget import BIT_WIDTHS, mixed_share
 from ray_gossip.swarm.protocol.history import History
 from ray_gossip.swarm.protocol.members import BUILT_GENERATION, Count, Generation, Member, PeerId, SwarmProgress
 
@@ -35,7 +35,7 @@ _MAX_STRING_CHARS = 2**20
 _MAX_ITEMS = 100_000
 GROUP_ID_BYTES = 20  # as hivemind's
 _HEADER = struct.Struct(f"<{GROUP_ID_BYTES}sdII")
-_PROPOSAL = struct.Struct("<7Q Iq BBqHHdd???QQIfQq???Id")  # a multiple of four bytes, so that float32 can follow
+_PROPOSAL = struct.Struct("<7Q Iq BBqHHdd???QQIfQq???Id?B???xxx")  # aligned for the float32 that follows
 _HISTORY = struct.Struct("<4QqQ")  # follows the proposal in a round of gradients
 HEADER_BYTES = _HEADER.size + _PROPOSAL.size  # in a standing group, without a sample of updates
 
@@ -125,6 +125,11 @@ class RoundPlan(NamedTuple):
     begins_iteration: bool = True  # new members can start with this round of gradients; see `ScriptModels`
     num_founders: Annotated[int, Field(ge=0, lt=2**32)] = 0  # that it knows of; see `History.extend`
     share: Annotated[float, Field(gt=0, le=1)] = 1.0  # the values of its message, relative to the parameters
+    is_low_rank: bool = False  # each stripe is a direction; see `swarm/codec/tiles.py`
+    side: Annotated[int, Field(ge=0, le=1)] = 0  # the same
+    is_probe: bool = False  # it is as small as possible, to measure the latency; see `BitBudget`
+    allows_low_rank: bool = False  # in the group's next round, which needs all members' consent
+    is_returning: bool = False  # it has caught up, but not averaged since; see `CatchUp.describe`
     second_moments: tuple[Count, Count] = (0, 0)  # the range of the parameters whose second moments it sends
     history: History | None = None  # of its model, in a round of gradients
 
@@ -135,6 +140,15 @@ class RoundPlan(NamedTuple):
     def bits_per_parameter(self) -> float:
         """What the round costs, for each parameter of the whole model."""
         return self.bits * self.share
+
+    @property
+    def mixed_share(self) -> float:
+        """How much of the model the round mixes."""
+        return mixed_share(self.share, is_low_rank=self.is_low_rank)
+
+    @property
+    def rank(self) -> int | None:
+        return self.num_stripes if self.is_low_rank else None
 
     @property
     def is_lasting(self) -> bool:
@@ -287,6 +301,7 @@ class TransferHeader(NamedTuple):
     generation: Generation = BUILT_GENERATION
     origin: ModelOrigin = ModelOrigin()
     groupmates: Annotated[tuple[PeerId, ...], Field(max_length=_MAX_GROUP_SIZE)] = ()  # have the same reference
+    basis_bytes: _Size = 0  # see `StateTransfer.basis`
 
 
 class AnswersRequest(NamedTuple):
@@ -388,6 +403,7 @@ def header_from_wire(wire: memoryview) -> tuple[Header, memoryview]:
     except (struct.error, IndexError):
         raise MalformedMessageError("it is no header") from None
     has_fragment = plan.bits in BIT_WIDTHS and plan.first_stripe < MAX_FRAGMENTS >= plan.num_stripes > 0
+    has_fragment &= plan.side < 2
     has_counts = max(*fields[:7], plan.age, plan.step, plan.max_lag) < 2**53 and BUILT_GENERATION <= generation < 2**53
     has_counts &= history is None or max(*history.rank, history.majority_size) < 2**53
     has_times = 0 <= plan.interval_s < math.inf and 0 <= plan.step_s < math.inf

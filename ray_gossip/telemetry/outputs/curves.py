@@ -79,7 +79,11 @@ def custom_scalars_layout(config: Config) -> Any:
     mixing = [
         _line_chart("consensus distance, before and after a round", "swarm/consensus_distance.*"),
         _line_chart("rounds so far, counted for each peer", *(f"swarm/rounds_{outcome}" for outcome in OUTCOMES)),
-        *([_line_chart("bits and fragment share, by peer", "round/(bits|fragment_share)")] if is_quantized else []),
+        *(
+            [_line_chart("bits, fragment share and rank, by peer", "round/(bits|fragment_share|low_rank)")]
+            if is_quantized
+            else []
+        ),
         _line_chart("active warnings", "swarm/trouble"),
     ]
     speed = [
@@ -416,6 +420,7 @@ def _peer_scalars_by_tag(record: _Measure | RoundReport | Usage) -> dict[str, fl
         "round/interval_steps": record.interval_steps,
         "round/bits": record.bits,
         "round/fragment_share": record.fragment_share,
+        "round/low_rank": record.low_rank,
         "round/rescale_factor": record.rescale_factor,
     }
     return {

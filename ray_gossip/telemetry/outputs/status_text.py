@@ -55,12 +55,14 @@ def _format_pace(state: SwarmState) -> str:
         return ""
     steps = round(statistics.median(intervals))
     pace = "a round every step" if steps == 1 else f"a round every {steps} steps"
-    bits, fragment_share = state.compression()
-    return pace if bits is None else f"{pace}, with {format_compression(bits, fragment_share)}"
+    bits, fragment_share, rank = state.compression()
+    return pace if bits is None else f"{pace}, with {format_compression(bits, fragment_share, rank)}"
 
 
-def format_compression(bits: int, fragment_share: float | None) -> str:
+def format_compression(bits: int, fragment_share: float | None, rank: int | None = None) -> str:
     """Returns what a round sends, such as "2 bits for each of 25% of the parameters"."""
+    if rank and fragment_share:
+        return f"rank {rank}, or {bits * fragment_share:.2g} bits for each parameter"
     if fragment_share in (None, 1):
         return f"{bits} bits for each parameter"
     return f"{bits} bits for each of {fragment_share:.0%} of the parameters"
@@ -302,7 +304,7 @@ def print_summary(summary: Mapping[str, Any], run_dir: Path, *, stream: TextIO, 
         tensors = format_count(summary["averaged_tensors"], "tensor")
         lines.append(("size", f"{tensors}, {_format_byte_size(summary['averaged_bytes'])}, in each average"))
     if summary.get("bits"):  # earlier versions stored none
-        sent = format_compression(summary["bits"], summary["fragment_share"])
+        sent = format_compression(summary["bits"], summary["fragment_share"], summary.get("low_rank"))
         lines.append(("sent", f"{sent}, in the last rounds"))
     start_s = summary["time_to_first_step_s"]
     start = "" if start_s is None else f", {start_s:.1f} s of them before the first step"

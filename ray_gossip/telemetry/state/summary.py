@@ -43,7 +43,7 @@ def summarize(
     is_over = not state.live_peers()  # then a peer that left still counts, because it may have been the only one
     gone = {peer.peer_index for peer in peers if peer.lost or (peer.left and not is_over)}
     averaged = [part for peer in peers if peer.started for part in peer.started.averaged]
-    bits, fragment_share = state.compression()
+    bits, fragment_share, rank = state.compression()
     return {
         "run_id": run_id,
         "engine": engine,
@@ -72,6 +72,7 @@ def summarize(
         "pace": state.pace_notice or None,
         "bits": bits,
         "fragment_share": fragment_share,
+        "low_rank": rank,
         "indirect_connections": state.indirect_connections(),
         "averaged_tensors": len(averaged) or None,
         "averaged_bytes": sum(part.num_bytes for part in averaged) or None,

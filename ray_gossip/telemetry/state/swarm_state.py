@@ -133,7 +133,7 @@ class PeerState:
     evaluating: Evaluating | None = None  # the evaluation in progress
     last_round_report: RoundReport | None = None
     interval_steps: int | None = None  # before its latest round that averaged; a lone peer waits longer
-    recent_compression: tuple[tuple[int, float], ...] = ()  # bits and fragment share of its latest quantized rounds
+    recent_compression: tuple[tuple[int, float, int], ...] = ()  # of its latest quantized rounds; see `compression`
     round: int = -1  # the latest that it has reported or summed up
     finished: PeerFinished | None = None
     is_done: bool = False  # with its local steps
@@ -381,7 +381,7 @@ class SwarmState:
                 peer.last_round_report = without_sketches(record)
                 peer.round = record.round
                 if record.bits is not None:
-                    latest = (record.bits, record.fragment_share or 1.0)
+                    latest = (record.bits, record.fragment_share or 1.0, record.low_rank or 0)
                     peer.recent_compression = (*peer.recent_compression, latest)[-_NUM_RECENT_ROUNDS:]
                 self._count_rounds(record.outcome, record.causes, 1)
                 if record.outcome == "averaged":
@@ -542,11 +542,12 @@ class SwarmState:
         lost = {index for index, peer in self.peers.items() if peer.lost}
         return sorted(sorted(pair) for pair in pairs if len(pair) == 2 and lost.isdisjoint(pair))
 
-    def compression(self) -> tuple[int, float] | tuple[None, None]:
-        """Returns the usual bits and fragment share of the latest rounds, or None twice if none was quantized."""
+    def compression(self) -> tuple[int | None, float | None, int | None]:
+        """Returns the usual bits, fragment share and rank of the latest quantized rounds. Each may be None."""
         peers = self.live_peers() or self.peers.values()
         recent = [each for peer in peers for each in peer.recent_compression]
-        return median_low(recent) if recent else (None, None)
+        bits, share, rank = median_low(recent) if recent else (None, None, 0)
+        return bits, share, rank or None
 
     def live_peers(self) -> list[PeerState]:
         return [peer for _, peer in sorted(self.peers.items()) if peer.is_live]
@@ -596,6 +597,7 @@ class SwarmState:
         before = consensus_distance_from_sketches([report.sketch_before for report in reports])
         # a round that did not average leaves the parameters unchanged, and has no second sketch
         after = consensus_distance_from_sketches([report.sketch_after or report.sketch_before for report in reports])
+        has_measured_change = not any(report.low_rank for report in reports)  # see `RoundChange`
         return SwarmRound(
             peer_index=-1,
             wall_time=wall_time,
@@ -604,8 +606,8 @@ class SwarmState:
             num_peers=len(reports),
             consensus_distance_before=before,
             consensus_distance=after,
-            contraction=(after / before) ** 2 if before > 0 else None,
-            mean_shift=self._mean_shift.add_round(reports, distance=before),
+            contraction=(after / before) ** 2 if before > 0 and has_measured_change else None,
+            mean_shift=self._mean_shift.add_round(reports, distance=before) if has_measured_change else None,
             swarm_step=None if self.swarm_step is None else median_low(map(self.step_of, reports)),
         )
 

@@ -259,7 +259,7 @@ def test_plan_chooses_most_bits_that_fit_into_a_step(gossip, fitting_bits, bits,
     conditions = Conditions(
         num_peers=4, step_s=1.0, bytes_per_s=1e6 * fitting_bits / 8 / 0.89, lifetime_s=math.inf, state_bytes=4e6
     )
-    found = predict(GossipConfig(**gossip), 2, conditions)
+    found = predict(GossipConfig(**gossip, low_rank=False), 2, conditions)
     assert (found.bits, found.fragment_share, found.steps_between) == pytest.approx((bits, share, steps))
     assert found.sent_bytes == pytest.approx(1e6 * share * (4 if bits == 32 else bits / 8 + 2 / 64))
     if found.schedule == "grid":
@@ -493,3 +493,15 @@ def test_download_lowers_throughput_of_peers_that_wait_for_it(average, num_waiti
 def test_replacement_with_gradients_downloads_whole_optimizer_state(name, num_bytes, capsys):
     found = planned(capsys, *OWN_MODEL, "--bandwidth", "8", f"optimizer.name={name}")
     assert found["gradients"]["replacement_s"] == pytest.approx(6 + num_bytes)
+
+
+def test_plan_knows_low_rank_and_what_the_swarm_is_worth():
+    """Eight peers at a quarter of a bit."""
+    conditions = Conditions(
+        num_peers=8, step_s=1.0, bytes_per_s=6.5e6, lifetime_s=math.inf, state_bytes=4e8, has_adam=True
+    )
+    found, fragments = (predict(GossipConfig(low_rank=each), 8, conditions) for each in ("auto", False))
+    assert found.low_rank == pytest.approx(80, rel=0.1)
+    assert (fragments.speedup, found.speedup) == pytest.approx((2.8, 3.9), rel=0.1)
+    for obstacle in ({"num_shards": 2}, {"costs": Costs(direction_s=1e-10)}):
+        assert predict(GossipConfig(), 8, Conditions(**vars(conditions) | obstacle)).low_rank is None

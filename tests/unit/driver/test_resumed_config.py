@@ -139,3 +139,11 @@ def test_checkpoint_without_its_run_keeps_its_dirichlet_shards(tmp_path, fields)
     write_checkpoint(tmp_path / "checkpoints", 100, model=config.model.model_dump(mode="json"), **fields)
     _, start = prepare_starting_point(config, tmp_path, run_id="a", resume=True)
     assert start.keep_shards(config).data.dirichlet_balance == bool(fields)
+
+
+def test_run_that_began_without_low_rank_resumes_with_fragments(tmp_path):
+    save_run(tmp_path)
+    assert config_for_resume(tmp_path, None, [])[0].gossip.low_rank == "auto"
+    file = tmp_path / "config.yaml"
+    file.write_text(file.read_text().replace("  low_rank: auto\n", ""))
+    assert config_for_resume(tmp_path, None, [])[0].gossip.low_rank is False

@@ -14,14 +14,14 @@ from ray_gossip.telemetry.outputs.status_text import print_summary
 from tests.unit.telemetry_records import a_config, curve, progress, report, started
 
 
-def write_run(run_dir, compression_by_round):
+def write_run(run_dir, compression_by_round, **fields):
     """Writes a run of two peers, and returns its log and its summary."""
     with RunLog(run_dir, Observer(a_config(2)), run_id="a") as log:
         for record in (started(0), started(1), progress(0, 1, wall_time=1003.0)):
             log.write(record)
         for number, (bits, share) in enumerate(compression_by_round):
             for peer in range(2):
-                log.write(replace(report(peer, number), bits=bits, fragment_share=share, interval_steps=1))
+                log.write(replace(report(peer, number), bits=bits, fragment_share=share, interval_steps=1, **fields))
         return log, log.write_summary(model=log.save_file("model.pt", b"model"))
 
 
@@ -70,3 +70,11 @@ def test_warns_once_about_setting_that_disables_compression(overrides, obstacle,
     StderrReporter(config, peer_index=0)  # a loop without a driver
     lines = capsys.readouterr().err.splitlines()
     assert lines == [f"ray_gossip: [side_effect] {notice}" for notice in notices]
+
+
+def test_rank_is_shown(tmp_path, capsys):
+    log, summary = write_run(tmp_path, [(4, 1 / 16)] * 3, low_rank=9)
+    assert summary["low_rank"] == 9
+    assert [value for _, value in curve(log, "peer-00", "round/low_rank")] == [9] * 3
+    assert cli.main(["status", str(tmp_path)]) == 0
+    assert "with rank 9, or 0.25 bits for each parameter" in capsys.readouterr().out

@@ -6,7 +6,7 @@ import torch
 from torch import nn
 
 from ray_gossip.config import GossipConfig
-from ray_gossip.events.causes import Cause, Code
+from ray_gossip.events.causes import Cause
 from ray_gossip.mixing.pace import Pace
 from ray_gossip.mixing.schedule import groups_for_round, padded_grid_size
 from ray_gossip.mixing.update_samples import SampleExchange
@@ -138,8 +138,8 @@ class LocalSwarm:
         self._compare_updates([*peers.values()])
         group = Group(f"{self.round} {indices}".encode(), tuple(peers), plans)
         num_stripes, num_axes = self.peers[0].layout.num_stripes, count_references(self.gossip, len(self.peers))
-        agreed, fits = agree_on_plan(group, num_stripes)
-        if fits:
+        agreed, misfit = agree_on_plan(group, num_stripes)
+        if not misfit:
             slices = {
                 name: peer.slicer.split(peer.message, group, agreed, round=self.round) for name, peer in peers.items()
             }
@@ -152,8 +152,8 @@ class LocalSwarm:
                     peer.slicer.finish(agreed, num_axes=num_axes)
         return RoundResult(
             round=self.round,
-            outcome="averaged" if fits else "alone",
-            causes=() if fits else (Cause(Code.NEW_REFERENCE),),
+            outcome="alone" if misfit else "averaged",
+            causes=(Cause(misfit),) if misfit else (),
             allreduce_s=self.uncompressed_steps * agreed.bits_per_parameter / 32,
             plan=agreed,
             fragment_share=agreed.share,

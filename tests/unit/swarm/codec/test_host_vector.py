@@ -1,12 +1,11 @@
 """The network process computes the same bits on a plain vector as the trainer's codec does on its blocks."""
 
-import random
-
 import pytest
 import torch
 
 from ray_gossip.config import GossipConfig
 from ray_gossip.swarm.codec import host_vector
+from ray_gossip.swarm.codec.basis import BasisSource
 from ray_gossip.swarm.codec.host_vector import add_answer, write_blocks
 from ray_gossip.swarm.codec.quantization import BLOCK, quantize
 from ray_gossip.swarm.codec.round_result import MissedRound, RoundResult
@@ -37,8 +36,8 @@ def apply_answer(peer, reference_id, plan):
 
 
 @pytest.mark.parametrize("bits", [2, 4, 8, 16, 32])
-def test_answer_moves_any_range_to_the_bits_of_the_codec(peer, bits):
-    layout, rng = peer.layout, random.Random(bits)
+def test_answer_moves_a_vector_to_the_bits_of_the_codec(peer, bits):
+    layout = peer.layout
     last = layout.num_stripes - 1
     for first, count in [(last, max(1, last)), (last // 2, 1), (0, last + 1)]:  # the first wraps around
         plan = layout.whole_plan(bits)._replace(first_stripe=first, num_stripes=count)
@@ -47,12 +46,8 @@ def test_answer_moves_any_range_to_the_bits_of_the_codec(peer, bits):
         apply_answer(peer, peer.references[0].id, plan)
         after = reference_of(peer)
         assert not torch.equal(before, after)
-
-        cuts = [*layout.tensors.packed.begins, *rng.choices(range(len(before)), k=5)]
-        for begin, end in [(0, len(before)), *(sorted(rng.sample(cuts, 2)) for _ in range(8))]:
-            values = before[begin:end].clone()
-            add_answer(layout, values, plan, peer.answer, begin=begin)
-            assert torch.equal(values.view(torch.int32), after[begin:end].view(torch.int32))
+        add_answer(layout, before, BasisSource(), plan, peer.answer)
+        assert torch.equal(before.view(torch.int32), after.view(torch.int32))
 
 
 def test_downloaded_reference_reaches_the_codec_with_all_its_bits(peer):

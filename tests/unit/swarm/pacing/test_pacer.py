@@ -427,3 +427,14 @@ def test_steps_that_wait_for_a_long_allreduce_keep_a_round_at_every_step():
     host.allreduce_s = 0.5
     host.train(6)
     assert host.begun == [2, 3, 4, 5, 6]
+
+
+@pytest.mark.parametrize(("work_share", "is_allowed"), [(0.3, True), (0.5, False)])
+def test_low_rank_ends_if_its_work_would_make_rounds_rarer(work_share, is_allowed):
+    host = ScriptedHost()
+    timer, host.agreed = host.pacer.timer, {"is_low_rank": True}
+    timer.record_round_work = lambda work_s: None
+    for _ in range(60):
+        timer.usual_work_s = work_share * timer.usual_step_s
+        host.train()
+    assert host.pacer.describe_round().allows_low_rank == is_allowed

@@ -142,8 +142,8 @@ def test_arbitrary_bytes_parse_as_message_or_raise_malformed(valid, data):
 
 
 HEADER_PLAN = RoundPlan(
-    "lasting", 4, -1, 3, 5, 0.5, 0.25, True, False, True, 40, 30, 2, 0.125, 64, 5, True, True, False, 6, 0.25, (7, 9)
-)
+    "lasting", 4, -1, 3, 5, 0.5, 0.25, True, False, True, 40, 30, 2, 0.125, 64, 5, True, True, False, 6
+)._replace(share=0.25, is_low_rank=True, side=1, allows_low_rank=True, second_moments=(7, 9))
 HEADER = Header(
     bytes(GROUP_ID_BYTES), 3.0, Packet(2**32 - 1, PROGRESS, 120, Proposal(Stage(7, 1), plan=HEADER_PLAN)), b"sample"
 )
