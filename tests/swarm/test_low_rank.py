@@ -30,7 +30,7 @@ def train_and_resume_in_pairs_of_ranks():
         model, peer = ray_gossip.join_torchrun(model, config={"gossip": FIXED_RANK}, resumed=saved[0])
         steps = take_steps(model, distributed.get_rank(), 30, optimizer)
         ranks = [report.low_rank for _ in steps for report in peer.step()]
-        saved, trained = [peer.state_dict()], weights_of(model)
+        saved, trained = [None if distributed.get_rank() % 2 else peer.state_dict()], weights_of(model)
         distributed.broadcast_object_list(saved, distributed.get_rank() // 2 * 2, group=pair)
         found.append((ranks[-5:], peer.local_step, peer.leave()))
     distributed.destroy_process_group()

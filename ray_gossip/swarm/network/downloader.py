@@ -176,8 +176,12 @@ class Downloader:
     ) -> AsyncIterator[AsyncIterator[DownloadData]]:
         try:
             opening = getattr(self.stub(donor), method)(JoinRequest(gather=to_wire(request)))
-            async with contextlib.aclosing(await asyncio.wait_for(opening, sections.SILENT_S)) as stream:
+            stream = await asyncio.wait_for(opening, sections.SILENT_S)
+            try:
                 yield stream
+            finally:
+                if not stream.ag_running:  # a second cancellation has overtaken the first, which will end it
+                    await stream.aclose()
         except TRANSFER_ERRORS as error:
             if not isinstance(error, P2PHandlerError):  # a refusal comes at once, and costs no time
                 self._failed.add(donor)

@@ -182,12 +182,15 @@ class Messenger:
         self.advance()
 
     async def _send_through_daemon(self, peer_id: str, wire: bytes) -> None:
-        started = time.monotonic()
+        started, membership = time.monotonic(), self._protocol.membership
+        # A frozen peer answers when it thaws, which says nothing about the network.
+        was_away = membership.is_silent(peer_id) or not membership.is_present(peer_id)
+        max_latency_s = _MAX_CPU_WAIT_S if was_away else math.inf
         with suppress_and_log(logger, f"reach {peer_id}", *GONE, ValueError, asyncio.TimeoutError):
             if await self.dial(peer_id):
                 await self._connections.stub(peer_id).rpc_packet(JoinRequest(gather=wire), timeout=ANSWER_S)
                 self._dialed.add(peer_id)
-                self._protocol.membership.record_latency(time.monotonic() - started)
+                membership.record_latency(min(time.monotonic() - started, max_latency_s))
                 return
         if time.monotonic() - started >= ANSWER_S:  # it may be only busy
             return

@@ -26,7 +26,7 @@ CHEAP_BUDGET = 16  # bits for each parameter. Two such rounds build a reference,
 _MAX_DOWNLOADS, _MAX_ATTEMPTS = 2, 8  # without a round in between
 _CURRENT_ANSWERS = 3  # on each axis; about so many are new by the time that the previous ones have arrived
 _MAX_IDLE_PASSES, _GAINING = 2, 0.9  # passes in which the missing answers have not fallen below this share
-_RETURNING_ROUNDS = 8  # after these, its donors may be gone
+_RETURNING_ROUNDS = 32  # after these, its donors may be gone
 _POLL_S = 0.1
 
 

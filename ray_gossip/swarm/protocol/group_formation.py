@@ -214,8 +214,10 @@ class GroupFormation:
         if sender not in self._remaining or proposal.stage < self.stage:
             return
         proposal = Proposal(proposal.stage, self._short_ids, *proposal[2:])
-        if proposal.stage == self.stage and group_id != self.scheduled.id:  # its packet will name the members
+        if proposal.stage == self.stage and group_id != self.scheduled.id:
+            # Only a packet names its members, and it sends none unasked if this peer's proposal suits it.
             self.fall_back()
+            self._repeat_at = self._membership.clock()
         elif not self.stands or (proposal.stage, proposal.generation) != (self.stage, self._own.generation):
             self.receive(sender, proposal)
         else:

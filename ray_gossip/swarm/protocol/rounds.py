@@ -388,7 +388,9 @@ class Rounds:
         if later is None:
             round.aborted = RoundAborted("alone", Cause(Code.NO_GROUP, str(formation.min_size)), *formation.absent)
         elif round.num_skips == _MAX_SKIPS or is_in_order or not self._fits_any_round:
-            round.aborted = RoundAborted("alone", Cause(Code.CAME_LATE, str(later)))
+            # The news that a peer has caught up needs a moment to spread.
+            returning = [Cause(Code.CATCHING_UP, peer_index=self._membership.own.peer_index)] * round.plan.is_returning
+            round.aborted = RoundAborted("alone", Cause(Code.CAME_LATE, str(later)), *returning)
         else:
             round.num_skips += 1
             round.number = max(later, self._membership.progress.latest_round)

@@ -7,8 +7,8 @@ import pytest
 from benchmarks.support.final_faults import FAULTS, run_final_average_with_faults
 from benchmarks.support.simulation import ALLREDUCE_TIMEOUT_S, SimulatedPeer
 from ray_gossip.events.causes import Code
-from ray_gossip.swarm.protocol.final_average import ARITY
-from ray_gossip.swarm.protocol.members import ModelAge
+from ray_gossip.swarm.protocol.final_average import ARITY, next_step
+from ray_gossip.swarm.protocol.members import Member, ModelAge, PartialMean, ReferenceVersion
 from tests.unit.swarm.protocol.swarms import named, start
 
 
@@ -138,3 +138,10 @@ def test_peers_that_cannot_reach_each_other_give_up_and_the_others_agree():
 @pytest.mark.parametrize("seed", range(4 * len(FAULTS)))
 def test_peers_that_report_averaged_hold_one_model_under_any_fault(seed):
     assert run_final_average_with_faults(seed, sizes=(2, 3, 4, 7, 17, 20)).errors == []
+
+
+@pytest.mark.parametrize(("checksum", "sends"), [(1, "differences"), (2, "weights")])
+def test_references_whose_bits_differ_are_not_used(checksum, sends):
+    means = [PartialMean(0, 1, 0, reference=ReferenceVersion(9, 77, each)) for each in (1, checksum)]
+    members = [Member("AB"[index], index, mean=mean) for index, mean in enumerate(means)]
+    assert next_step(members[0], members).sends == sends
