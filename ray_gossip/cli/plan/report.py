@@ -15,7 +15,6 @@ from ray_gossip.driver.preflight import check_gossip_settings
 from ray_gossip.errors import ConfigError, to_masked_printable_line
 from ray_gossip.mixing import MOST_SIMULATED, schedule
 from ray_gossip.mixing.bit_budget import mixed_share
-from ray_gossip.mixing.pace import ddp_speedup
 from ray_gossip.system.storage import open_atomic, reraise_as_config_error
 from ray_gossip.telemetry import read_run_config
 from ray_gossip.telemetry.outputs.status_text import format_compression
@@ -157,8 +156,7 @@ def _predict_peer_per_node(config: Config, conditions: Conditions) -> Prediction
     gossip = config.gossip
     if gossip.schedule == "local":
         gossip = gossip.model_copy(update={"schedule": "grid"})
-    found = predict(gossip, _largest_group_size(config, merged), merged)
-    return dataclasses.replace(found, speedup=found.speedup * ddp_speedup(per_node))
+    return predict(gossip, _largest_group_size(config, merged), merged)
 
 
 def compare_run_with_plan(

@@ -3,12 +3,11 @@
 from __future__ import annotations
 
 import struct
-from typing import NamedTuple
+from typing import TYPE_CHECKING, NamedTuple
 
-import torch
-from torch import Tensor
-
-from ray_gossip.state.tensors.device import CPU
+if TYPE_CHECKING:
+    import torch
+    from torch import Tensor
 
 _HEAD = struct.Struct("<Q4I")
 
@@ -25,8 +24,10 @@ class BasisSource(NamedTuple):
 
     def pack(self) -> Tensor:
         """Returns a vector of bytes in host memory, which is empty before the first round. It waits for the device."""
+        import torch  # not at the top: the planner must load without it
+
         if self.blocks is None:
-            return torch.empty(0, dtype=torch.uint8, device=CPU)
+            return torch.empty(0, dtype=torch.uint8, device="cpu")
         head = bytearray(_HEAD.pack(self.num_directions, self.side, *self.blocks.shape))
         return torch.cat([torch.frombuffer(head, dtype=torch.uint8), self.blocks.cpu().view(-1)])
 

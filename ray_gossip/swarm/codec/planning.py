@@ -25,13 +25,14 @@ from ray_gossip.mixing.bit_budget import (
 from ray_gossip.mixing.pace import Pace
 from ray_gossip.swarm.codec.basis import BasisSource
 from ray_gossip.swarm.codec.round_result import MissedRound, RoundResult
-from ray_gossip.swarm.codec.tiles import TileLayout
 from ray_gossip.swarm.protocol.catching_up import CHEAP_BUDGET
 from ray_gossip.swarm.protocol.group_formation import Group
 from ray_gossip.swarm.protocol.messages import NO_REFERENCE, ROUND_KINDS, RoundKind, RoundPlan
 
 if TYPE_CHECKING:
     from torch import Tensor
+
+    from ray_gossip.swarm.codec.tiles import TileLayout
 
 COMMON = -1  # in place of an axis, the key of the reference that the whole swarm shares
 MOMENT_PARTS = 20  # a round carries at most a twentieth of Adam's second moments
@@ -87,7 +88,7 @@ def plan_round(
     history: GroupHistory,
     num_parameters: int,
     num_stripes: int,
-    tiles: TileLayout,
+    tiles: TileLayout | None,
 ) -> RoundPlan:
     """Returns what a peer sends in a round. It has no side effects."""
     interval_s, is_sampled = conditions.interval_s, conditions.is_sampled
@@ -99,13 +100,10 @@ def plan_round(
     num_exact = round // gossip.exact_every if gossip.exact_every else 0  # they must not take one fragment's turns
     turn = round - num_exact if gossip.fragments > 1 else own_turn
     budget, fewest, wanted_bits = _choose_budget(gossip, turn, conditions, history, num_parameters, num_stripes)
-    is_possible = kind == "lasting" and gossip.may_use_low_rank and tiles.max_rank > 0
-    allows_low_rank = (
-        is_possible and conditions.allows_low_rank and (tiles.has_mostly_matrices or gossip.fixed_rank > 0)
-    )
+    allows_low_rank = kind == "lasting" and conditions.allows_low_rank and _suits_low_rank(gossip, tiles)
 
     is_low_rank, side = False, 0
-    if allows_low_rank and history.uses_low_rank and reference is not None and not reference.num_missing:
+    if tiles and allows_low_rank and history.uses_low_rank and reference is not None and not reference.num_missing:
         is_low_rank, side = True, reference.basis.side
         bits, first, count = LOW_RANK_BITS, 0, _choose_rank(gossip, budget, tiles)
         share = min(1.0, count * tiles.share_per_rank)
@@ -173,6 +171,12 @@ def _choose_budget(
     return budget, fewest if is_ready else 32, wanted
 
 
+def _suits_low_rank(gossip: GossipConfig, tiles: TileLayout | None) -> bool:
+    if tiles is None or not tiles.max_rank or not gossip.may_use_low_rank:
+        return False
+    return tiles.has_mostly_matrices or gossip.fixed_rank > 0
+
+
 def _choose_rank(gossip: GossipConfig, budget: float, tiles: TileLayout) -> int:
     fitting = round(min(budget, MAX_LOW_RANK_BUDGET) / LOW_RANK_BITS / tiles.share_per_rank)
     return min(tiles.max_rank, gossip.fixed_rank or max(1, fitting))
@@ -225,7 +229,7 @@ class RoundPlanner:
         self, gossip: GossipConfig, *, num_stripes: int, num_parameters: int, tiles: TileLayout | None = None
     ) -> None:
         self._gossip = gossip
-        self._tiles = tiles or TileLayout(())
+        self._tiles = tiles
         self.num_stripes = num_stripes
         self.num_parameters = num_parameters
         self._budgets = defaultdict[int, BitBudget](BitBudget)  # by axis, or one slow link would slow the whole grid

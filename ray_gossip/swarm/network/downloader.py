@@ -84,12 +84,10 @@ class Downloader:
         self._part_bytes: dict[str, int] = {}  # by donor
         self._failed = set[str]()  # donors whose latest transfer has failed. They are asked last
 
-    async def ask(
-        self, donor: str, method: str, request: NamedTuple, form: type[_Reply], *, within_s: float = _MAX_REPLY_S
-    ) -> _Reply:
+    async def ask(self, donor: str, method: str, request: NamedTuple, form: type[_Reply]) -> _Reply:
         """Returns a donor's reply. Raises one of `TRANSFER_ERRORS`."""
         # No outer `wait_for`: before Python 3.12, nested ones can lose a timeout.
-        deadline = time.monotonic() + within_s
+        deadline = time.monotonic() + _MAX_REPLY_S
         async with self._open_stream(donor, method, request) as stream:
             while (reply := await _next_message(stream)) == KEEP_ALIVE:
                 if time.monotonic() > deadline:

@@ -38,6 +38,7 @@ class LagTracker:
         self._next_round = math.inf  # after the latest of which it has the result
         self._taken_share = 0.0  # of its groups' means, that an outdated model has got so far
         self._latest_age = 0  # of any member's model
+        self._has_low_rank = False  # in the latest round
 
         # The age at a local step, and what each later one adds:
         self._base_age = 0.0
@@ -84,7 +85,9 @@ class LagTracker:
         return self._latest_age - self.age(local_step)
 
     def is_far_behind(self, local_step: int) -> bool:
-        """Returns whether the model is outdated by any limit, so that even its group's reference is better."""
+        """Returns whether the model is so outdated that even its group's reference is better."""
+        if self._has_low_rank and not self.is_taking_mean:  # such rounds would never replace most of its directions
+            return self.is_outdated(local_step)
         return self.lag(local_step) > max(_MAX_LAG_STEPS, self.max_lag(self._interval_steps))
 
     def is_outdated(self, local_step: int) -> bool:
@@ -117,6 +120,7 @@ class LagTracker:
         self._next_round = result.round + 1
         if result.plan is not None:
             self._latest_age = max(self._latest_age, result.plan.age)
+            self._has_low_rank = result.plan.is_low_rank
         self._was_left_out |= result.is_fetched or any(cause.code is Code.CAME_LATE for cause in result.causes)
 
     def record_round(self, result: RoundResult, *, local_step: int, interval_steps: float) -> None:

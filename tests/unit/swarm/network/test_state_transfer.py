@@ -22,7 +22,6 @@ from ray_gossip.swarm.codec.quantization import BlockLayout
 from ray_gossip.swarm.joining.snapshot import Snapshot, unaveraged_tensors_digest
 from ray_gossip.swarm.link.ipc import ModelRequest, StateTransfer
 from ray_gossip.swarm.network import sections
-from ray_gossip.swarm.network import state_transfer as transfer
 from ray_gossip.swarm.protocol.messages import OfferRequest
 from ray_gossip.system import usage
 from tests.unit.asynchronous import asynchronous
@@ -182,7 +181,7 @@ def test_transfer_waits_while_donor_copies_model():
 
 def test_transfer_times_out_when_donor_never_finishes_copying(monkeypatch: pytest.MonkeyPatch) -> None:
     """Regression test: a keep-alive just before the deadline made joining peers wait forever."""
-    monkeypatch.setattr(transfer, "_MAX_COPY_S", 0.05)
+    monkeypatch.setattr("ray_gossip.swarm.network.downloader._MAX_REPLY_S", 0.05)
 
     def copying():
         began = time.monotonic()
@@ -190,7 +189,7 @@ def test_transfer_times_out_when_donor_never_finishes_copying(monkeypatch: pytes
             yield sections.KEEP_ALIVE
 
     for _ in range(10):
-        assert download(ScriptedStub(copying())) == "it has not copied its model in time"
+        assert download(ScriptedStub(copying())) == "it has not answered in time"
 
 
 @pytest.mark.usefixtures("short_silence")

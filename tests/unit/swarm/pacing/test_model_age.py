@@ -133,3 +133,11 @@ def test_group_weighs_each_member_by_its_own_limit():
     weighed = weigh_by_age(Group(b"", tuple(plans), plans))
     assert [plan.is_behind for plan in weighed.plans.values()] == [False, False, True]
     assert weigh_by_age(Group(b"", ("A",))) == Group(b"", ("A",))
+
+
+@pytest.mark.parametrize("is_low_rank", [False, True])
+def test_outdated_model_is_replaced_sooner_after_low_rank_rounds(is_low_rank):
+    tracker, plan = LagTracker(), PLAN._replace(age=140, is_low_rank=is_low_rank)
+    tracker.record_missed_round(RoundResult(round=140, outcome="averaged", is_fetched=True, plan=plan))
+    assert tracker.is_outdated(100)
+    assert tracker.is_far_behind(100) == is_low_rank
