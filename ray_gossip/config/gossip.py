@@ -170,7 +170,8 @@ class GossipConfig(Section):
     """Rounds send only the main directions in which each weight matrix moves, as PowerSGD does. auto: where
     compression=auto has fewer than 1.25 bits for each parameter, unless the products would slow the steps down. false:
     such a link gets fragments. A number fixes the rank, on any link and with any `steps`; it is lowered to what the
-    model's matrices allow. Sharded peers and groups that change never use it."""
+    model's matrices allow. It needs compression=auto or 4bit, and excludes fragments, outer, robust and
+    average_momentum. Sharded peers and groups that change never use low rank."""
     fragments: Annotated[int, Field(ge=1, le=MAX_FRAGMENTS)] = 1
     """Each round averages 1/n of the state, and the swarm mixes n times more slowly. Use it when rounds take longer
     than the interval. Exact and final rounds send everything."""
