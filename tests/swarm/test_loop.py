@@ -149,6 +149,7 @@ def test_joining_peer_loads_swarm_parameters_and_leaves_without_blocking_others(
     joining_peer = start(5.0, first.call(multiaddrs))
     joining_peer.receive()
     assert joining_peer.call(Loop.weights) == [1.0] * 4
+    assert ("averaged", 2) in joining_peer.call(Loop.steps, 5)  # until then its model may be outdated, and not count
     joining_peer.call(Loop.set, 3.0)
     assert ("averaged", 2) in joining_peer.call(Loop.steps, 5)
     first.call(Loop.stop)
