@@ -115,7 +115,7 @@ class GroupFormation:
         self._remaining = dict(self._groupmates)  # those in this peer's proposal
         self._proposals: dict[str, Proposal] = {}
         self._asked_at: dict[str, float] = {}  # members that have not answered a repeat
-        self._pinged_at: dict[str, float] = {}  # during the all-reduce
+        self._pinged_at = -math.inf  # during the all-reduce
         self._absent = dict(absent or {})
         self._has_changed = not stands  # since this peer last sent its proposal
         self._is_in_header = stands  # this peer's proposal has gone out only in a header, not in packets
@@ -262,13 +262,13 @@ class GroupFormation:
     def on_stall(self, stalled_s: float, peer_ids: Iterable[str]) -> None:
         """Finds out which of these members hold up an all-reduce that has not advanced for so long."""
         membership, now = self._membership, self._membership.clock()
+        is_new = now - stalled_s > self._pinged_at
+        if is_new:
+            self._pinged_at = now
         for peer_id in filter(self.includes, peer_ids):
-            since_ping_s = now - self._pinged_at.get(peer_id, -math.inf)
-            # What looked like an answer may have been sent before the member froze, so it is asked again.
-            if since_ping_s > stalled_s or (since_ping_s >= _SUSPECT_S and not membership.owes_answer(peer_id)):
-                self._pinged_at[peer_id] = now
+            if is_new:
                 membership.ping(peer_id)
-            elif self._is_too_silent(peer_id, min(stalled_s, since_ping_s + FIRST_REPEAT_S)):
+            elif self._is_too_silent(peer_id, min(stalled_s, now - self._pinged_at + FIRST_REPEAT_S)):
                 membership.record_silence(peer_id)
                 membership.disconnects.append(peer_id)
 
