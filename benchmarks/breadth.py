@@ -138,12 +138,12 @@ def main() -> int:
     parser.add_argument("--only", nargs="+", choices=RECIPES, default=[*RECIPES])
     parser.add_argument("--seeds", type=int, default=3, help="their number")
     parser.add_argument("--steps", type=int, default=300)
-    parser.add_argument("--bits", type=float, help="for each parameter, from 0.01 to 1.5")
+    parser.add_argument("--bits", type=float, help="for each parameter, from 0.01 to 1.25")
     options = parser.parse_args()
     if min(options.seeds, options.steps) < 1:
         parser.error("--seeds and --steps must be at least 1")
-    if options.bits is not None and not 0.01 <= options.bits <= 1.5:
-        parser.error("--bits must be from 0.01 to 1.5")
+    if options.bits is not None and not 0.01 <= options.bits <= 1.25:
+        parser.error("--bits must be from 0.01 to 1.25")
 
     methods = ["one machine", "stripes", "low rank"] if options.bits else [*GOSSIP_SETTINGS]
     results: dict[str, Losses] = {}
