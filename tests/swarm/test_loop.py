@@ -304,7 +304,7 @@ def test_surviving_peer_reports_lost_peer_after_final_round(start: Start) -> Non
     outcome, told = first.call(Loop.leave_and_tell)
     assert outcome == "alone"
     assert "no other peer was left at the end, so the model is this peer's own" in told
-    assert "the final average lacks peer-01, which vanished shortly before it" in told
+    assert "the final average lacks peer-01, which vanished before it" in told
     assert re.search(r"^ray_gossip: \[round_counts\] rounds of this peer: [1-9]\d* averaged\b", told, re.MULTILINE)
 
 

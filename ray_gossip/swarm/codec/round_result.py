@@ -148,4 +148,4 @@ class FinalResult:
     @property
     def vanished_peers_warning(self) -> str:
         """A sentence about the `vanished_peers` peers, which may be dead or about to return."""
-        return f"the final average lacks {', '.join(self.vanished_peers)}, which vanished shortly before it"
+        return f"the final average lacks {', '.join(self.vanished_peers)}, which vanished before it"

@@ -114,11 +114,11 @@ class AllReduce:
         others = {member: why for member, why in reported.items() if member != self._own}
         return (others | seen | confessed) or reported or observed
 
-    def run(self, timeout: AdaptiveTimeout, *, on_stall: Callable[[float], None] = lambda seconds: None) -> None:
+    def run(self, timeout: AdaptiveTimeout, *, on_stall: Callable[[float, list[str]], None] = lambda *_: None) -> None:
         """Runs the all-reduce to its end. It gives up after `timeout` without progress, and never while it advances.
 
         Args:
-            on_stall: gets the seconds without progress, a few times a second.
+            on_stall: gets the seconds without progress and the members that may cause that, a few times a second.
         """
         self._begin()
         began = checked_at = moved_at = time.monotonic()
@@ -129,10 +129,11 @@ class AllReduce:
                 checked_at, before, num_moved = now, num_moved, self._count_moved_bytes()
                 moved_at = now if num_moved > before else moved_at
                 if now > moved_at:
-                    on_stall(now - moved_at)
+                    on_stall(now - moved_at, self._find_awaited_members())
                 silent_s = timeout.timeout_s(self._slices.num_bytes)
                 if now > moved_at + silent_s and not self._advance():
-                    self._blame_silent_members()
+                    for member in self._find_awaited_members():
+                        self._blame(member, Code.NO_ANSWER)
                     break
 
         for mate in self._mates:
@@ -301,14 +302,14 @@ class AllReduce:
                 self._poller.read(connection)
         return sum(each.channel.bytes_sent + each.channel.bytes_received - each.packet_bytes for each in connections)
 
-    def _blame_silent_members(self) -> None:
-        """Blames members whose parts are missing, or else those whose means are, or else those that do not read."""
+    def _find_awaited_members(self) -> list[str]:
+        """Returns members whose parts are missing, or else those whose means are, or else those that do not read."""
         senders = [mate for mate in self._mates if mate.peer_id in self._slices.part_bits]
         missing = [mate for mate in senders if mate.num_parts_received == self._num_averaged < len(self._parts)]
         missing += [mate for mate in self._mates if mate.inbox is None]
         unanswered = [mate for mate in self._mates if mate.num_means_received < mate.num_chunks]
-        for mate in missing or unanswered or [mate for mate in self._mates if mate.connection.channel.unsent]:
-            self._blame(mate.peer_id, Code.NO_ANSWER)
+        unread = [mate for mate in self._mates if mate.connection.channel.unsent]
+        return [*dict.fromkeys(mate.peer_id for mate in missing or unanswered or unread)]
 
     def _give_up(self) -> None:
         """Tells the other members whom this peer blames for the failure, and collects their verdicts."""

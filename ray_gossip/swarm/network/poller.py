@@ -43,7 +43,7 @@ class Connection:
     inbox: Inbox | None = None  # of the latest header
     is_in_use: bool = False  # by an all-reduce
     is_busy: bool = False  # with a large all-reduce, behind which a packet would wait for long
-    packet_bytes: int = 0  # received as protocol packets, which are no progress of an all-reduce
+    packet_bytes: int = 0  # received as packets or as a verdict, which are no progress of an all-reduce
     has_ended: bool = False
     verdict: AbortMessage | None = None  # why the other peer has given up, if it has said so
 
@@ -165,6 +165,7 @@ class Poller:
                     connection.packet_bytes += len(payload) + OVERHEAD_BYTES
                     self.on_packet(peer_id, bytes(payload))
                 elif kind == MessageKind.VOID:
+                    connection.packet_bytes += len(payload) + OVERHEAD_BYTES
                     return self._end(connection, from_wire(AbortMessage, bytes(payload)))
                 elif connection.inbox is not None and len(connection.inbox.messages) < _MAX_QUEUED:
                     connection.inbox.messages.append((kind, payload))

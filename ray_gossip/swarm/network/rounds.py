@@ -387,7 +387,7 @@ class RoundRunner:
             self._poller, slices, header, connections, proposed_to=proposed_to, equal_weights=equal_weights
         )
         timeout = self._deadline if agreed else AdaptiveTimeout(gossip.allreduce_s)
-        allreduce.run(timeout, on_stall=lambda stalled_s: self._on_stall(stalled_s, slices))
+        allreduce.run(timeout, on_stall=self._on_stall)
         self._bytes_sent += allreduce.bytes_sent
         if allreduce.is_complete:
             return self._accept_mean(allreduce, slices, header)
@@ -401,9 +401,9 @@ class RoundRunner:
             raise RoundAborted("failed", Cause(Code.TOOK_LONGER, f"{time.monotonic() - started:.1f}"), *causes)
         raise RoundAborted("partial" if share > 0 else "failed", Cause(Code.INCOMPLETE, f"{share:.0%}"), *causes)
 
-    def _on_stall(self, stalled_s: float, slices: Slices) -> None:
+    def _on_stall(self, stalled_s: float, awaited: list[str]) -> None:
         with self._lock:
-            self._protocol.rounds.on_stall(stalled_s, slices.chunks)
+            self._protocol.rounds.on_stall(stalled_s, awaited)
         self._messenger.advance_soon()
 
     def _accept_mean(self, allreduce: AllReduce, slices: Slices, header: Header) -> Causes:

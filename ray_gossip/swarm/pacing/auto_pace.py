@@ -114,8 +114,8 @@ class AutoPace:
             self._check_work_of_low_rank()
         if result.outcome != "averaged" or agreed is None or not self._gossip.may_wait_at_every_step:
             return
-        is_probe = agreed.num_stripes == 1 and (result.fragment_share or 1) < 1  # it measures only latency
-        if (is_probe and not self._gossip.fixed_rank) or not self._timer.usual_step_s:
+        is_smallest = agreed.num_stripes == 1 and (result.fragment_share or 1) < 1  # its time is mostly latency
+        if (is_smallest and not self._gossip.fixed_rank) or not self._timer.usual_step_s:
             return
         self._voter.record_round(self._round_cost(result, agreed, pace, lost_s, step_cpu_s), self._choices())
         if self._voter.pace != self._host.own.pace:

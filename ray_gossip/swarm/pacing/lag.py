@@ -123,8 +123,12 @@ class LagTracker:
             self._has_low_rank = result.plan.is_low_rank
         self._was_left_out |= result.is_fetched or any(cause.code is Code.CAME_LATE for cause in result.causes)
 
-    def record_round(self, result: RoundResult, *, local_step: int, interval_steps: float) -> None:
-        """Records a round of this peer, which began at `local_step`."""
+    def record_round(self, result: RoundResult, *, local_step: int, interval_steps: float, waiting_steps: int = 0) -> None:
+        """Records a round of this peer, which began at `local_step`.
+
+        Args:
+            waiting_steps: those that it took until its group was complete. The age of the last member includes them.
+        """
         self._num_out_of_reach = sum([cause.code in _OUT_OF_REACH for cause in result.causes])
         self.record_missed_round(result)
         agreed = result.plan
@@ -148,8 +152,8 @@ class LagTracker:
             return  # on a grid, it has met other outdated models
         self._taken_share = 0.0
         self.is_downloaded = self._was_left_out = False
-        if agreed.age > self.age(local_step):
-            self.set_age(agreed.age, local_step)
+        if agreed.age > self.age(local_step + waiting_steps):
+            self.set_age(agreed.age, local_step + waiting_steps)
 
     def record_members(self, view: MembershipView, local_step: int, *, is_sitting_out: bool = False) -> None:
         """Sets what the next local steps add to the age."""

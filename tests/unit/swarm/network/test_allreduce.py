@@ -212,6 +212,26 @@ def test_healthy_members_all_blame_faulty_member(messages, code):
             assert allreduce.failures == {SECOND: Cause(code)}
 
 
+def test_verdict_of_a_groupmate_does_not_restart_the_wait_for_a_silent_member():
+    stalls = []
+
+    def on_stall(stalled_s, awaited):
+        stalls.append((stalled_s, awaited))
+        if len(stalls) == 1:
+            play([verdict(SECOND, Code.LOST)], members[THIRD].channels[FIRST])
+        elif len(stalls) == 2:
+            play([CLOSE], members[SECOND].channels[FIRST])
+
+    with group(dict(zip((FIRST, SECOND, THIRD), random_states(3, 3).values(), strict=True))) as members:
+        play([header(), (MessageKind.PART, ONE_NUMBER)], members[SECOND].channels[FIRST])
+        play([header(), (MessageKind.PART, ONE_NUMBER), (MessageKind.MEAN, ONE_NUMBER)], members[THIRD].channels[FIRST])
+        members[FIRST].run(AdaptiveTimeout(CAP_S), on_stall=on_stall)
+
+    (before_s, awaited), (after_s, _) = stalls[:2]
+    assert awaited == [SECOND]
+    assert after_s >= before_s + 0.25
+
+
 def test_member_unreachable_from_one_peer_is_blamed_by_all():
     with three_members(unlinked=[(FIRST, THIRD)]) as members:
         run([members[FIRST], members[SECOND]], silent_s=1.0)

@@ -141,3 +141,10 @@ def test_outdated_model_is_replaced_sooner_after_low_rank_rounds(is_low_rank):
     tracker.record_missed_round(RoundResult(round=140, outcome="averaged", is_fetched=True, plan=plan))
     assert tracker.is_outdated(100)
     assert tracker.is_far_behind(100) == is_low_rank
+
+
+def test_steps_during_a_wait_for_the_group_count_once():
+    tracker = LagTracker()
+    result = RoundResult(round=100, outcome="averaged", plan=PLAN._replace(age=140))  # a member came 40 steps later
+    tracker.record_round(result, local_step=100, interval_steps=1, waiting_steps=40)
+    assert tracker.age(141) == 141
