@@ -38,8 +38,6 @@ def train(trainer: Trainer, peer: LoopPeer, session: Session) -> int:
         due_step = step - step % config.train.eval_every
         if evaluated_step is not None and evaluated_step < due_step:
             _evaluate(trainer, session, "peer", due_step)
-            if peer.runtime.swarm_client is not None:  # the evaluation is no part of the next step
-                peer.runtime.swarm_client.compute_timer.begin_step(session.device)
         evaluated_step = max(due_step, evaluated_step or 0)
         with trainer.lock.hold():
             num_samples = _take_step(trainer, peer)
@@ -108,6 +106,7 @@ def _evaluate(
         num_sampled = session.config.train.eval_samples
         if model == "peer" and num_sampled is not None and num_sampled < len(trainer.dataset.test_labels):
             result["num_samples"] = num_sampled
+        result["clock"] = session.end_evaluation()
         session.queue_records(
             Evaluation(
                 peer_index=index, wall_time=time.time(), local_step=step, model=model, batch_norm=batch_norm, **result

@@ -205,6 +205,7 @@ def _add_tune_command(subparsers: _Subparsers) -> None:
     )
     text = "resume the sweep in --run-dir, or start it if there is none"
     parser.add_argument("--resume", action="store_true", help=text)
+    parser.add_argument("--dry-run", action="store_true", help="list the trials, and start none")
     _add_json_option(parser, "report.json")
 
 

@@ -126,7 +126,8 @@ def handle_tune(options: Namespace, stop: GracefulStop) -> int:
 
     file, overrides = resolve_config_arguments(options.config)
     place: str | None = options.run_dir
-    _check_run_dir_outlives_ray_job(place)
+    if not options.dry_run:
+        _check_run_dir_outlives_ray_job(place)
     # A job that is retried repeats its command, so --resume with a config also starts a sweep.
     resume = options.resume and not (options.config and place is not None and sweeps.holds_sweep(place) is False)
     try:
@@ -135,6 +136,13 @@ def handle_tune(options: Namespace, stop: GracefulStop) -> int:
         if options.resume and not resume and file is None:  # the folder may be mistyped
             raise ConfigError(f"--run-dir {place} holds no sweep to resume, and none can start: {error}") from None
         raise
+    if options.dry_run:
+        from ray_gossip.tuning.preview import preview_sweep
+
+        preview = preview_sweep(sweep, resumed_place=place if resume else None, stream=_progress_stream(options))
+        _print_json_if_requested(options, preview)
+        return 0
+
     extend_module_path(sweep.base.module_path)
     stop.exit_timeout_s = _SWEEP_STOP_S
     set_default_env_vars(RAY | TUNE)

@@ -48,7 +48,7 @@ from ray_gossip.telemetry.replay import read_records_backwards
 from ray_gossip.telemetry.state.summary import mean_metrics
 from ray_gossip.telemetry.warnings.advice import advice_for_failed_rounds
 from ray_gossip.text import format_count
-from ray_gossip.tuning.outcome import format_value
+from ray_gossip.tuning.names import format_value
 from ray_gossip.tuning.sweep import LIVE_REPORT_FILE, REPORT_FILE, holds_sweep
 
 HEALTHY = 0

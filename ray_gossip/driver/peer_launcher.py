@@ -15,6 +15,7 @@ from ray_gossip.driver.placement import Placement
 from ray_gossip.driver.supervised_peer import PeerLifecycle, SupervisedPeer
 from ray_gossip.swarm.access.auth_tokens import Secret
 from ray_gossip.swarm.access.identity import InitialPeer
+from ray_gossip.system.environment import IN_TRIAL
 from ray_gossip.system.log import level_environment
 
 logger = logging.getLogger(__name__)
@@ -68,7 +69,7 @@ class PeerLauncher:
             # A replacement takes the model of a live peer, which is newer than the checkpoint.
             resumed=self.resumed[peer.index] if self.resumed and not peer.incarnation else None,
             secret=self.secret,
-            environment=level_environment(),
+            environment=level_environment() | ({IN_TRIAL: "1"} if self.placement.is_in_trial else {}),
             live_actors=live_actors,
         )
         peer.state = PeerLifecycle.STARTING

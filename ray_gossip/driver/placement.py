@@ -81,6 +81,10 @@ class Placement:
         self._draining: frozenset[str] = frozenset()
         self._draining_polled_at = -math.inf
 
+    @property
+    def is_in_trial(self) -> bool:
+        return self._shared_group is not None
+
     @cached_property
     def _worker_launchers(self) -> WorkerLaunchers:
         return WorkerLaunchers(is_used=self._swarm.preload, preloads_dynamo=self._is_user_loop)

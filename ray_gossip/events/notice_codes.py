@@ -15,6 +15,7 @@ NoticeCode = Literal[
     "short_run",  # the run ends within its warmup, or after one step
     "gossip_settings",  # the gossip settings are valid, but probably unintended
     "emulated",  # `emulate` slows the links or the steps of this run
+    "emulated_rate",  # rounds stay far below the rate of the emulated link
     "open_swarm",  # anybody who can reach a peer can join
     "unused_gpus",  # a peer trains on fewer GPUs or processes than it has
     "torch_release",  # a feature is off, because the installed torch lacks a private name

@@ -66,6 +66,7 @@ class PeerStarted(Record):
     pid_namespace: int = 0  # the kernel's id of the namespace in which `pid` is valid
     processor: str = ""  # the model of its node's CPU
     num_cores: int = 0  # that it may use
+    digests: tuple[tuple[str, str], ...] = ()  # of each of the user's modules by its name, and of the data set by ""
 
 
 class FinishedModel(NamedTuple):
@@ -73,6 +74,15 @@ class FinishedModel(NamedTuple):
 
     description: bytes | None = None  # the content of `model.json`, for the built-in loop
     records: Sequence[Record] = ()  # the model's evaluation, unless the peer has reported that before
+
+
+class ClockReading(NamedTuple):
+    """When a peer has ended a step, and the seconds until then in which its process did not train."""
+
+    wall_time: float
+    evaluation_s: float = 0.0
+    groupmate_wait_s: float = 0.0
+    core_wait_s: float = 0.0
 
 
 class SampleCounts(NamedTuple):
@@ -102,6 +112,7 @@ class Progress(Record):
     swarm_step: int | None = None  # the work that the swarm has done, in swarm steps; None if `share_done` is
     data_wait_share: float | None = None  # of the time, 0..1, in which the device waited for a batch; None if unknown
     compute_s: float | None = None  # of a usual local step so far, without rounds, waits and pauses; None if unknown
+    clock: ClockReading | None = None
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -132,6 +143,7 @@ class Evaluation(Record):
     metrics: Mapping[str, float] = field(default_factory=dict)  # the user's own metrics
     num_samples: int | None = None  # the value of `train.eval_samples`, if that applies
     batch_norm: Statistics = "none"  # where the averaged model's statistics come from
+    clock: ClockReading | None = None
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -156,6 +168,7 @@ class Reported(Record):
 
     local_step: int
     metrics: Mapping[str, float]
+    clock: ClockReading | None = None
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -267,6 +280,7 @@ class PeerFinished(Record):
     final_cause: str  # `final_causes` in words
     final_causes: Causes = ()
     sketch: tuple[float, ...]  # projection of its final parameters
+    clock: ClockReading | None = None
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -360,8 +374,9 @@ class Notice(Record):
 KINDS: dict[str, type[Record]] = {kind.__name__: kind for kind in Record.__subclasses__()}  # all that are above
 
 
-NOT_STORED = ("sketch", "positions", "pixels")  # events.jsonl lacks the fields whose names begin so
-_OMITTED_IF_EMPTY = ("causes", "final_causes", "indirect_peers", "incomplete", "groupmates")
+# events.jsonl lacks the fields whose names begin so.
+NOT_STORED = ("sketch", "positions", "pixels", "clock", "digests")
+_OMITTED_IF_EMPTY = ("causes", "final_causes", "indirect_peers", "incomplete", "groupmates", "digests")
 
 
 def to_json(record: Record, *, with_sketches: bool = False) -> dict[str, Any]:

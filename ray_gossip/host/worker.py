@@ -461,4 +461,5 @@ def _peer_finished_record(peer: PeerRuntime, *, samples_before: int) -> PeerFini
         final_cause=describe_causes(causes),
         final_causes=causes,
         sketch=final.sketch if final is not None else (),
+        clock=peer.swarm_client.training_clock.reading if peer.swarm_client is not None else None,
     )

@@ -10,6 +10,7 @@ import statistics
 import time
 from collections import Counter, deque
 from collections.abc import Iterator
+from typing import Literal
 
 import torch
 
@@ -20,6 +21,8 @@ _BIN_RATIO = 1.005  # between neighbouring bins of the histogram, which stays sm
 _MIN_STEP_S = 1e-6
 _RECENT_STEPS = 16
 
+_LapEnd = Literal["step", "round", "evaluation", "report"]
+
 
 class ComputeTimer:
     """Times the loop between two calls of its peer, by the clock of the device.
@@ -27,16 +30,20 @@ class ComputeTimer:
     The pacer's steps also hold the peer's reports and the emulated delay, so this has its own stopwatch. It takes
     medians, which ignore a compilation, an evaluation or a wait for work. It leaves out the waits for a CPU core,
     because rounds and other peers cause them.
+
+    Attributes:
+        evaluation_s, core_wait_s: the totals so far. A wait that the slowdown hides does not count.
     """
 
     def __init__(self, *, slowdown: float = 1.0) -> None:
         self._slowdown = slowdown
         self._stopwatch = DeviceStopwatch()
         self._core_wait_s: float | None = None  # this thread's total when the step began; None in the first step
-        self._laps = deque[
-            tuple[float, bool]
-        ]()  # for each of the stopwatch: its wait for a core, and if it ends a step
+        self._laps = deque[tuple[float, _LapEnd]]()  # for each of the stopwatch: its wait for a core, and its end
         self._step_s = 0.0  # the sum of the finished laps of a step
+        self._step_wait_s = 0.0  # their waits for a core
+        self._until_report_s = 0.0  # the part of `_step_s` that counts as an evaluation so far
+        self.evaluation_s = self.core_wait_s = 0.0
         self._histogram = Counter[int]()
         self._recent_s = deque([0.0], maxlen=_RECENT_STEPS)  # the zero keeps one slow step from being the median
 
@@ -48,20 +55,36 @@ class ComputeTimer:
         """Ends the step. It waits for the device only with a slowdown."""
         if self._core_wait_s is None:
             return
-        self._end_lap(device, ends_step=True)
+        self._end_lap(device, "step")
 
         is_slowed = self._slowdown > 1
         if is_slowed:  # or the device would work while the host sleeps
             self._stopwatch.wait()
         self._record_laps()
-        if is_slowed:
-            time.sleep((self._slowdown - 1) * statistics.median_low(self._recent_s))
+
+        # A wait for a core is a part of the delay, so that slow peers can share cores.
+        delay_s = (self._slowdown - 1) * statistics.median_low(self._recent_s) - self._step_wait_s
+        self._step_wait_s = 0.0
+        if delay_s > 0:
+            time.sleep(delay_s)
+        else:
+            self.core_wait_s -= delay_s
+
+    def end_evaluation(self, device: torch.device, *, may_have_trained: bool) -> None:
+        """Counts the time since the latest step as an evaluation.
+
+        Args:
+            may_have_trained: a user's loop may report within a step. So a usual step always remains.
+        """
+        self._end_lap(device, "report" if may_have_trained else "evaluation")
+        self._record_laps()
+        self.begin_step(device)
 
     @contextlib.contextmanager
     def pause(self, device: torch.device) -> Iterator[None]:
         """Leaves a round within the step out of its time."""
         is_running = self._core_wait_s is not None
-        self._end_lap(device, ends_step=False)
+        self._end_lap(device, "round")
         yield
         if is_running:
             self.begin_step(device)
@@ -88,17 +111,33 @@ class ComputeTimer:
         median_bin = bins[bisect.bisect_left(totals, totals[-1] / 2)]
         return self._slowdown * _BIN_RATIO**median_bin
 
-    def _end_lap(self, device: torch.device, *, ends_step: bool) -> None:
+    def _end_lap(self, device: torch.device, end: _LapEnd) -> None:
         if self._core_wait_s is not None:
             waited_s = max(0.0, core_wait_s() - self._core_wait_s) if device.type == "cpu" else 0.0
             self._stopwatch.stop(device)
-            self._laps.append((waited_s, ends_step))
+            self._laps.append((waited_s, end))
 
     def _record_laps(self) -> None:
         for lap_s in self._stopwatch.take_laps():
-            waited_s, ends_step = self._laps.popleft()
-            self._step_s += lap_s - waited_s
-            if ends_step:
-                step_s, self._step_s = max(_MIN_STEP_S, self._step_s), 0.0
-                self._recent_s.append(step_s)
-                self._histogram[round(math.log(step_s, _BIN_RATIO))] += 1
+            waited_s, end = self._laps.popleft()
+            if end in ("evaluation", "report"):
+                self.evaluation_s += lap_s
+            else:
+                self._step_wait_s += waited_s
+
+            if end != "evaluation":
+                self._step_s += lap_s - waited_s
+            if end == "report":
+                self._until_report_s += lap_s - waited_s
+            elif end == "step":
+                self._record_step()
+
+    def _record_step(self) -> None:
+        step_s = max(_MIN_STEP_S, self._step_s)
+        self._recent_s.append(step_s)
+        self._histogram[round(math.log(step_s, _BIN_RATIO))] += 1
+
+        if self._until_report_s:
+            missing_s = statistics.median_low(self._recent_s) - (step_s - self._until_report_s)
+            self.evaluation_s -= max(0.0, min(missing_s, self._until_report_s))
+        self._step_s = self._until_report_s = 0.0

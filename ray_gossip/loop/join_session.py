@@ -65,7 +65,10 @@ def connect_session(session: Session, averaged: ModelState, *, data: str = "") -
     """Returns the client through which rank 0 talks to the swarm, or None in the other ranks."""
     if session.network is None:
         return None
-    return SwarmClient(session.config, session.network, averaged, session=session, node=session.node, data=data)
+    client = SwarmClient(session.config, session.network, averaged, session=session, node=session.node, data=data)
+    session.training_clock = client.training_clock
+    session.data_digest = data
+    return client
 
 
 def create_session_peer(

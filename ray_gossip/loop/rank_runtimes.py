@@ -111,6 +111,7 @@ class RankZeroRuntime(PeerRuntime):
             swarm_step=self.swarm_step,
             data_wait_share=self.state.data_waits.take_share(),
             compute_s=self.swarm_client.compute_timer.usual_s(may_wait=is_last),
+            clock=self.swarm_client.training_clock.reading,
         )
         return [progress]
 

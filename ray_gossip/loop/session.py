@@ -22,6 +22,7 @@ from ray_gossip.config import Config
 from ray_gossip.errors import UserError
 from ray_gossip.events.notifier import Notifier
 from ray_gossip.events.records import (
+    ClockReading,
     Evaluating,
     Notice,
     PeerStarted,
@@ -32,6 +33,7 @@ from ray_gossip.events.records import (
     SampleCounts,
 )
 from ray_gossip.loop.metrics import metrics_to_scalars
+from ray_gossip.loop.training_clock import TrainingClock
 from ray_gossip.loop.work.streams import StreamOrders
 from ray_gossip.state.ranks.rank_group import RankGroup
 from ray_gossip.state.tensors.device import describe_device
@@ -43,6 +45,7 @@ from ray_gossip.swarm.link.network_client import NetworkClient
 from ray_gossip.swarm.protocol.members import Roster
 from ray_gossip.system.linux import pid_namespace, processor_name
 from ray_gossip.system.usage import count_cores
+from ray_gossip.system.user_modules import digest_user_modules
 
 _LONG_RUN_REPORTS_PER_S = 20.0  # of all peers together
 # These may come often, so they travel with the next record.
@@ -96,6 +99,8 @@ class Session:
     take_progress: Callable[[], Sequence[Record]] = list  # returns the records of the steps since the last call
     shard_size: int = 0  # known for the built-in loop
     class_counts: tuple[int, ...] = ()  # the same
+    data_digest: str = ""  # the same
+    training_clock: TrainingClock | None = None  # in rank 0
     shards: list[Any] = field(default_factory=list)  # what `shard_of` has returned
     stream_orders: StreamOrders = field(default_factory=StreamOrders)  # it may split streams before it joins
     get_checkpoint_state: Callable[[], dict[str, Any]] | None = None  # returns a copy; None: the loop saves none
@@ -191,7 +196,15 @@ class Session:
             num_parameters=sum(parameter.numel() for parameter in peer.model.parameters()),
             averaged_bytes=4 * peer.averaged.size,
             averaged=peer.averaged.describe_tensors() if self.peer_index == 0 or not self.is_supervised else (),
+            digests=(("", self.data_digest), *digest_user_modules()) if self.is_supervised else (),
         )
+
+    def end_evaluation(self, *, may_have_trained: bool = False) -> ClockReading | None:
+        """Returns the moment to which the score belongs. See `ComputeTimer.end_evaluation`."""
+        if self.training_clock is None:
+            return None
+        self.training_clock.end_evaluation(may_have_trained=may_have_trained)
+        return self.training_clock.reading
 
     @property
     def age_s(self) -> float:
@@ -230,8 +243,11 @@ class Session:
         for name, why in skipped.items():
             if self.peer_index == 0:
                 self.notifier.say_once("skipped_metric", f"peer.report skips {name}: {why}", about=name)
+        clock = self.end_evaluation(may_have_trained=True)
         self.queue_records(
-            Reported(peer_index=self.peer_index, wall_time=time.time(), local_step=local_step, metrics=points)
+            Reported(
+                peer_index=self.peer_index, wall_time=time.time(), local_step=local_step, metrics=points, clock=clock
+            )
         )
 
     # Requests of the driver, from any thread

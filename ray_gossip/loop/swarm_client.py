@@ -14,9 +14,11 @@ from ray_gossip.events.causes import Cause, Code
 from ray_gossip.events.notifier import Notifier
 from ray_gossip.events.records import Notice, Outcome, PeerDone, RoundReport
 from ray_gossip.loop.compute_timer import ComputeTimer
+from ray_gossip.loop.link_check import LinkCheck
 from ray_gossip.loop.saving_notices import SavingNotices
 from ray_gossip.loop.session import Session, note_sign_of_life
 from ray_gossip.loop.stderr_reporter import StderrReporter
+from ray_gossip.loop.training_clock import TrainingClock
 from ray_gossip.loop.work.lockstep_queue import LockstepQueue
 from ray_gossip.loop.work.peer_work import PeerWork
 from ray_gossip.loop.work.sharing_thread import SharingThread
@@ -93,6 +95,8 @@ class SwarmClient:
         self.compute_timer = ComputeTimer(
             slowdown=config.emulate.value_of_peer("slowdown", network.identity.peer_index)
         )
+        self.training_clock = TrainingClock(self.compute_timer)
+        self._link_check = LinkCheck(config.emulate, self.output.notifier)
 
     def _create_engine(self, config: Config) -> PeerEngine:
         if config.gossip.averages_gradients:
@@ -230,6 +234,8 @@ class SwarmClient:
             self.saving_notices.record_step(reports, is_leader=self.is_leader)
         self.warn_of_drift(only_if_due=True)
         self._compare_stream_orders()
+        pending = self.engine.pending_round
+        self.training_clock.end_step(device, round_sent_at_s=None if pending is None else pending.sent_at_s)
         self.compute_timer.begin_step(device)
         # The sketches are for the driver: a loop that keeps its reports would keep 16 KB of each.
         return local_step, [*map(without_sketches, reports)]
@@ -242,7 +248,8 @@ class SwarmClient:
         """Waits for the round in flight and applies its result. For after the last local step."""
         if self._session is not None:
             self._report_progress(self._session)
-        self.forward_reports(self.engine.finish_round(local_step, within_s=within_s))
+        with self.training_clock.count_after_last_step():
+            self.forward_reports(self.engine.finish_round(local_step, within_s=within_s))
         if self.pacer is not None:
             self.pacer.stop()
 
@@ -280,7 +287,8 @@ class SwarmClient:
                 f"waiting for {format_peers(training)} to finish, for at most {wait_s:g} s (swarm.final_s)",
             )
         self.engine.has_finished_shared_work = self.swarm_progress == 1
-        final = self.engine.run_final_round(local_step)
+        with self.training_clock.count_after_last_step():
+            final = self.engine.run_final_round(local_step)
         self._bytes_sent += final.bytes_sent
         self.forward_reports(final.reports)
         self._explain_final_average(final)
@@ -295,6 +303,9 @@ class SwarmClient:
             self._bytes_sent += report.bytes_sent
             if self.pacer is not None and self.is_leader:  # the measurements of the others would say nearly the same
                 self._pace_notices.record_round(report)
+            if self._emulate.mbit_per_s is not None and self.is_leader:
+                self._link_check.record_round(report)
+        self.training_clock.record_rounds(reports)
         self.output.report_rounds(reports, self.engine.roster)
         self._forward_notices()
 

@@ -19,6 +19,7 @@ RAY = {
     # Otherwise a local Ray first starts an unused worker per core, which delays the peers by 3 s.
     "RAY_prestart_worker_first_driver": "0",
 }
+IN_TRIAL = "RAY_GOSSIP_IN_TRIAL"  # is set in the peers of a sweep, which further peers will soon follow
 TRIAL_CLEANUP_S = 60  # then Tune kills a trial that does not stop
 TUNE = {
     "TUNE_DISABLE_AUTO_CALLBACK_LOGGERS": "1",  # we add two of the three loggers; the third would write its own HParams

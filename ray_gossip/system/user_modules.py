@@ -10,6 +10,7 @@ import os
 import site
 import sys
 import sysconfig
+import zlib
 from collections.abc import Mapping, Sequence
 from functools import cache
 from importlib.machinery import ModuleSpec, PathFinder, SourceFileLoader
@@ -36,6 +37,12 @@ def pin_user_modules(sources: Sources) -> None:
     sys.meta_path.insert(sys.meta_path.index(PathFinder), _PinningFinder(sources))
 
 
+def digest_user_modules() -> list[tuple[str, str]]:
+    """Returns the name and a checksum of each module that was imported since `pin_user_modules`."""
+    sources = next((each.sources for each in sys.meta_path if isinstance(each, _PinningFinder)), {})
+    return [(name, f"{zlib.crc32(source):08x}") for name, source in sorted(sources.items())]
+
+
 def changed_modules(sources: Mapping[str, bytes]) -> list[str]:
     """Returns the modules whose files on `sys.path` have another source. Imports none of them."""
     changed = []
@@ -52,7 +59,7 @@ class _PinningFinder:
     """Lets the finders after it find a module. It changes only how an edited one is loaded."""
 
     def __init__(self, sources: Sources) -> None:
-        self._sources = sources
+        self.sources = sources
 
     def find_spec(self, name: str, path: Sequence[str] | None, target: ModuleType | None = None) -> ModuleSpec | None:
         later = [each for each in sys.meta_path[sys.meta_path.index(self) + 1 :] if hasattr(each, "find_spec")]
@@ -62,7 +69,7 @@ class _PinningFinder:
             return spec
 
         current = Path(spec.loader.path).read_bytes()
-        pinned = self._sources.setdefault(name, current)
+        pinned = self.sources.setdefault(name, current)
         if pinned != current:
             spec.loader = _PinnedLoader(name, spec.loader.path, pinned)
         return spec

@@ -1,31 +1,47 @@
-"""The first sentence of a verdict: what to use under one condition."""
+"""The first lines of a verdict: what to use under one condition, and a row for each method."""
 
 from __future__ import annotations
 
 import math
 from statistics import fmean
 
+from ray_gossip.telemetry.outputs.status_text import shorten
 from ray_gossip.tuning.comparison import compare
-from ray_gossip.tuning.outcome import Ranking, Setting, closest_score
+from ray_gossip.tuning.outcome import Ranking, Setting, best_of_each_method, closest_score
 from ray_gossip.tuning.settings import TARGET_OBJECTIVES, Objective, objective_metric_name
 from ray_gossip.tuning.sweep import Sweep
+
+_MAX_NAME_WIDTH = 50
 
 
 def answer(sweep: Sweep, ranking: Ranking) -> str:
     """Returns a sentence such as `At 100 Mbit/s, gossip reaches the target in 41 s, 5.2 times sooner than DDP.`"""
     objective = sweep.settings.tune.objectives[0]
     best = ranking.best
-    if not any(each.mean.end != "unfinished" or each.values(objective) for each in ranking.swarms):
+    if not any(each.mean.end != "unfinished" or each.values(objective) for each in ranking.measured):
         text = "no setting has a result yet"
-    elif all(each.mean.end == "failed" for each in ranking.swarms):
+    elif all(each.mean.end == "failed" for each in ranking.measured):
         text = "every setting has failed"
     elif objective in TARGET_OBJECTIVES:
-        text = _answer_for_target(sweep, ranking) + _describe_noise_beside_ddp(ranking, objective)
+        text = _answer_for_target(sweep, ranking)
     elif best is None or not best.values(objective):
         text = f"no setting has finished with a value of {objective_metric_name(objective)}"
     else:
         text = f"{best.name} is best, with a {objective_metric_name(objective)} of {_mean(best, objective):.4g}"
     return f"At {ranking.label}, {text}." if ranking.label else f"{text}."
+
+
+def method_rows(sweep: Sweep, ranking: Ranking) -> list[str]:
+    """Returns each method's best setting with its costs to the target, if several methods race to one."""
+    methods = best_of_each_method(ranking.settings)
+    if sweep.settings.tune.objectives[0] not in TARGET_OBJECTIVES or len(methods) < 2:
+        return []
+
+    names = [shorten(each.name, _MAX_NAME_WIDTH) for each in methods]
+    width = max(map(len, names))
+    return [
+        f"- {name:<{width}}  {_format_costs(sweep, ranking, each)}" for name, each in zip(names, methods, strict=True)
+    ]
 
 
 def is_ddp_ahead(ranking: Ranking, objective: Objective) -> bool:
@@ -47,39 +63,68 @@ def format_ratio(ratio: float) -> str:
     return f"{ratio:.2f}" if ratio < 2 else format_amount(ratio)
 
 
+def _format_costs(sweep: Sweep, ranking: Ranking, setting: Setting) -> str:
+    metrics = setting.mean.metrics
+    num_reached, num_missed = len(setting.values("bytes_to_target")), setting.num_misses("bytes_to_target")
+    if setting.mean.end == "failed":
+        return "has failed"
+    if not num_reached:
+        score = closest_score(sweep, setting)
+        best = f"; best score {score:.4g} in {metrics['local_step']:,.0f} steps" if math.isfinite(score) else ""
+        return f"{'misses the target' if num_missed else 'has no result yet'}{best}"
+
+    seconds, megabytes = format_amount(metrics["seconds_to_target"]), format_amount(metrics["bytes_to_target"] / 1e6)
+    cells = [f"{metrics['steps_to_target']:6,.0f} steps", f"{seconds:>5} s", f"{megabytes:>6} MB"]
+    if math.isfinite(speedup := ranking.speedup(setting.mean)):
+        cells.append(f" speedup {format_ratio(speedup):<4}")
+    if num_missed:
+        cells.append(f"{num_reached} of {num_reached + num_missed} seeds")
+    return " ".join(cells).rstrip()
+
+
 def _answer_for_target(sweep: Sweep, ranking: Ranking) -> str:
     objective = sweep.settings.tune.objectives[0]
-    best, ddp = ranking.best, ranking.ddp
-    if ddp is not None and is_ddp_ahead(ranking, objective):
-        text = f"use {ddp.name}: it reaches the target {_describe_cost(ddp, objective)}"
-        if best is not None and best.values(objective):
-            return f"{text}, and {best.name} {_describe_cost(best, objective)}"
-        return f"{text}, and no setting does{_describe_closest(sweep, best)}"
-    if best is None or not best.values(objective):
-        return f"no setting reaches the target{_describe_closest(sweep, best)}"
+    winner, runner_up = ranking.best, ranking.best_swarm
+    if is_ddp_ahead(ranking, objective):
+        winner, runner_up = ranking.ddp, ranking.best
+    if winner is None or not winner.values(objective):
+        return f"no setting reaches the target{_describe_closest(sweep, winner)}"
 
-    text = f"{best.name} reaches the target {_describe_cost(best, objective)}"
-    if ddp is None or not (ddp.values(objective) or ddp.num_misses(objective)):
-        return text
-    if not ddp.values(objective):
-        return f"{text}, and {ddp.name} {'has failed' if ddp.mean.end == 'failed' else 'does not'}"
-    if ddp.num_misses(objective) or objective != "seconds_to_target" or not _mean(best, objective):
-        return f"{text}, and {ddp.name} {_describe_cost(ddp, objective)}"
-    return f"{text}, {format_ratio(_mean(ddp, objective) / _mean(best, objective))} times sooner than {ddp.name}"
+    cost = _describe_cost(winner, objective)
+    if winner.kind.is_swarm:  # the rows have DDP too, but one machine is the first alternative
+        rival = ranking.one_peer or ranking.ddp
+        return f"{winner.name} reaches the target {cost}{_describe_lead(winner, rival, ranking, objective)}"
+
+    text = f"use {winner.name}: it reaches the target {cost}"
+    if runner_up is None or not runner_up.values(objective):
+        return f"{text}, and no swarm does{_describe_closest(sweep, runner_up)}"
+    noise = _describe_noise(winner, runner_up, ranking, objective)
+    return f"{text}, and {runner_up.name} {_describe_cost(runner_up, objective)}{noise}"
 
 
-def _describe_noise_beside_ddp(ranking: Ranking, objective: Objective) -> str:
-    if ranking.best is None or ranking.ddp is None:
+def _describe_lead(best: Setting, rival: Setting | None, ranking: Ranking, objective: Objective) -> str:
+    if rival is None or not (rival.values(objective) or rival.num_misses(objective)):
         return ""
-    found = compare(ranking.best, ranking.ddp, ranking.settings, objective)
-    is_noise = found is not None and found.num_seeds > 1 and abs(found.gain) <= found.noise
-    return "; that gap is within the noise" if is_noise else ""
+    name = rival.kind.title
+    if not rival.values(objective):
+        return f", and {name} {'has failed' if rival.mean.end == 'failed' else 'does not'}"
+
+    noise = _describe_noise(best, rival, ranking, objective)
+    own, other = _mean(best, objective), _mean(rival, objective)
+    if rival.num_misses(objective) or objective != "seconds_to_target" or not 0 < own <= other:
+        return f", and {name} {_describe_cost(rival, objective)}{noise}"
+    return f", {format_ratio(other / own)} times sooner than {name}{noise}"
+
+
+def _describe_noise(one: Setting, other: Setting, ranking: Ranking, objective: Objective) -> str:
+    found = compare(one, other, ranking.settings, objective)
+    return "; that gap is within the noise" if found and found.num_seeds > 1 and found.may_be_luck else ""
 
 
 def _describe_cost(setting: Setting, objective: Objective) -> str:
     cost = _mean(setting, objective)
     text = f"in {format_amount(cost)} s" if objective == "seconds_to_target" else f"with {format_amount(cost / 1e6)} MB"
-    if setting.baseline == "ddp":
+    if setting.kind.is_calculated:
         text += " (calculated)"
     num_reached, num_missed = len(setting.values(objective)), setting.num_misses(objective)
     return f"{text} (only {num_reached} of {num_reached + num_missed} seeds)" if num_missed else text

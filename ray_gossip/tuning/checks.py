@@ -9,12 +9,9 @@ from ray_gossip import config as configs
 from ray_gossip.config import Config, flags_by_key
 from ray_gossip.errors import ConfigError
 from ray_gossip.tuning.conditions import is_condition_key
-from ray_gossip.tuning.points import (
-    BASELINE,
-    SearchSpace,
-)
+from ray_gossip.tuning.points import SearchSpace
 from ray_gossip.tuning.settings import UNDECIDED
-from ray_gossip.tuning.space import MAX_POINTS, Choice, Range
+from ray_gossip.tuning.space import MAX_POINTS, Choice, Range, Space
 
 
 def check_sweep(sweep: SearchSpace) -> None:
@@ -22,17 +19,10 @@ def check_sweep(sweep: SearchSpace) -> None:
     tune = sweep.settings.tune
     if not (sweep.space or tune.variants or tune.baselines):
         raise ConfigError("space: nothing is swept; add keys such as gossip.group_size: {choice: [2, 4]}")
-    if not sweep.choices_of(None) and tune.searcher == "optuna":
+    if not any(map(sweep.choices_of, sweep.variants)) and tune.searcher == "optuna":
         raise ConfigError("tune.searcher=optuna needs keys in space:; add some, or use searcher=random")
     _check_variants(sweep)
-    for key, distribution in sweep.choices_of(None).items():
-        if tune.searcher == "grid" and isinstance(distribution, Range):
-            raise ConfigError(
-                f"space.{key}: tune.searcher=grid cannot enumerate a {distribution.kind} range; write "
-                "{choice: [...]}, or use searcher=random"
-            )
-        if tune.searcher == "optuna" and isinstance(distribution, Choice) and distribution.each:
-            raise ConfigError(f"space.{key}: tune.searcher=optuna does not support grid; write choice instead")
+    _check_searcher(sweep, sweep.choices_of(None), "space")
     if tune.scheduler == "pbt":
         _check_pbt_compatible(sweep)
     if tune.scheduler not in UNDECIDED and sweep.base.train.loop is None:
@@ -42,23 +32,32 @@ def check_sweep(sweep: SearchSpace) -> None:
         raise ConfigError("tune.searcher=optuna needs the package optuna: pip install optuna")
 
 
+def _check_searcher(sweep: SearchSpace, space: Space, section: str) -> None:
+    searcher = sweep.settings.tune.searcher
+    for key, distribution in space.items():
+        if searcher == "grid" and isinstance(distribution, Range):
+            raise ConfigError(
+                f"{section}.{key}: tune.searcher=grid cannot enumerate a {distribution.kind} range; write "
+                "{choice: [...]}, or use searcher=random"
+            )
+        if searcher == "optuna" and isinstance(distribution, Choice) and distribution.each:
+            raise ConfigError(f"{section}.{key}: tune.searcher=optuna does not support grid; write choice instead")
+
+
 def _check_variants(sweep: SearchSpace) -> None:
     for name, values in sweep.settings.tune.variants.items():
         if "train.loop" in values and (values["train.loop"] is None) != (sweep.base.train.loop is None):
             raise ConfigError(f"tune.variants.{name}: the built-in loop and a train.loop have other metrics; use one")
         try:
-            for key, value in values.items():
+            for key, value in sweep.values_of_variant(name).items():
                 configs.check_value(sweep.base, key, value)
         except ConfigError as error:
             raise ConfigError(f"tune.variants.{name}: {error}") from None
 
-
-def check_baselines(sweep: SearchSpace) -> None:
-    for point in sweep.baseline_points():
-        try:
-            sweep.config(point)
-        except ConfigError as error:
-            raise ConfigError(f"tune.baselines={point[BASELINE]}: {error}") from None
+        _check_searcher(sweep, sweep.own_spaces[name], f"tune.variants.{name}")
+        for key, each in sweep.own_spaces[name].items():
+            if isinstance(each, Choice) and each.with_masked_secrets(key) != each:
+                raise ConfigError(f"tune.variants.{name}.{key} sweeps secrets, which only space: can; move it there")
 
 
 def _check_pbt_compatible(sweep: SearchSpace) -> None:
@@ -87,7 +86,7 @@ def _check_trials_comparable(sweep: SearchSpace) -> None:
     """Raises ConfigError unless all trials evaluate at the same local steps and reach the first comparison."""
     scheduler = f"tune.scheduler={sweep.settings.tune.scheduler}"
     settings = sweep.settings
-    if "train.eval_every" in sweep.space:
+    if "train.eval_every" in sweep.swept_keys:
         raise ConfigError(
             f"space.train.eval_every: {scheduler} compares trials at the same local steps; give train.eval_every one "
             "value, or set tune.scheduler=none"
@@ -106,9 +105,10 @@ def _check_trials_comparable(sweep: SearchSpace) -> None:
 
 def _check_num_points(sweep: SearchSpace) -> None:
     """Raises ConfigError if the sweep has too many points."""
-    grid_sizes = [len(each.values) for each in sweep.space.values() if isinstance(each, Choice) and sweep.is_grid(each)]
-    num = math.prod(grid_sizes) * (sweep.settings.tune.num_samples if len(grid_sizes) < len(sweep.space) else 1)
-    num *= len(sweep.variants)
+    num = 0
+    for space in map(sweep.space_of, sweep.variants):
+        sizes = [len(each.values) for each in space.values() if isinstance(each, Choice) and sweep.is_grid(each)]
+        num += math.prod(sizes) * (sweep.settings.tune.num_samples if len(sizes) < len(space) else 1)
     if num > MAX_POINTS:
         raise ConfigError(
             f"space: its grids have {num:,} points, above {MAX_POINTS:,}; lower tune.num_samples, or write "

@@ -26,12 +26,17 @@ class Comparison:
     noise: float  # a gain up to this may be luck; infinite with one seed
     num_seeds: int
 
+    @property
+    def may_be_luck(self) -> bool:
+        return abs(self.gain) <= self.noise
+
 
 def compare(one: Setting, other: Setting, settings: Sequence[Setting], objective: Objective) -> Comparison | None:
     """Compares two of a sweep's settings by a paired t-test. Returns None if they have no seed in common.
 
-    The best of many settings is partly the luckiest, so the level is divided by their number (Bonferroni). Two settings
-    with three seeds say little about the noise, so all repeated settings estimate it, unless this pair is noisier.
+    The best of many settings is partly the luckiest, so the level is divided by the number of those with a result
+    (Bonferroni). Two settings with three seeds say little about the noise, so all repeated settings estimate it, unless
+    this pair is noisier.
     """
     from scipy.special import stdtrit
 
@@ -47,7 +52,8 @@ def compare(one: Setting, other: Setting, settings: Sequence[Setting], objective
     ]
     pooled = pair + [values for values in others if values.keys() >= {*seeds}]
     variance = max(_residual_variance([[values[seed] for seed in seeds] for values in rows]) for rows in (pair, pooled))
-    threshold = stdtrit((len(pooled) - 1) * (len(seeds) - 1), 1 - _SIGNIFICANCE / 2 / (len(settings) - 1))
+    num_rivals = sum(bool(each.values(objective)) for each in settings) - 1
+    threshold = stdtrit((len(pooled) - 1) * (len(seeds) - 1), 1 - _SIGNIFICANCE / 2 / num_rivals)
     return Comparison(gain, float(threshold * math.sqrt(2 * variance / len(seeds))), len(seeds))
 
 

@@ -7,6 +7,7 @@ from typing import Any
 Condition = tuple[tuple[str, Any], ...]  # the swept keys of `emulate` with their values; empty if none is swept
 
 RATE_KEY = "emulate.mbit_per_s"
+LINK_KEYS = (RATE_KEY, "emulate.latency_ms")
 _WORDS = {  # for a value, and for none
     RATE_KEY: ("{} Mbit/s", "the real bandwidth"),
     "emulate.latency_ms": ("{} ms", "the real latency"),

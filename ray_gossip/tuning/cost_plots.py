@@ -3,9 +3,9 @@
 from __future__ import annotations
 
 import math
-from collections.abc import Sequence
-from statistics import fmean
-from typing import Any
+from collections.abc import Callable, Sequence
+from statistics import fmean, median
+from typing import Any, NamedTuple
 
 import numpy as np
 from matplotlib import colormaps
@@ -15,6 +15,8 @@ from matplotlib.figure import Figure
 from matplotlib.ticker import LogLocator, NullFormatter
 
 from ray_gossip.telemetry.outputs.status_text import shorten
+from ray_gossip.tuning.answer import format_amount
+from ray_gossip.tuning.baselines import DDP, ONE_PEER
 from ray_gossip.tuning.conditions import RATE_KEY, format_condition, format_numbers
 from ray_gossip.tuning.outcome import Outcome, Ranking, Setting, best_of_each_method
 from ray_gossip.tuning.sweep import Sweep
@@ -23,7 +25,19 @@ from ray_gossip.tuning.target import Score
 _MAX_PANELS = 24
 _MAX_SETTINGS = 6  # in a panel of a sweep without variants, besides the default and the baselines
 _LOG_RATIO = 8  # an axis is logarithmic if its values differ by this factor
+_MARKERS = "os^Dv<>P"
+_EXAMPLE_BYTES, _EXAMPLE_STEP_S = 4 * 124e6, 0.5  # GPT-2 in float32
+_CHARACTERS_PER_INCH, _HANDLE_CHARACTERS = 16, 7  # of a legend
 _COSTS = {"bytes_sent": ("megabytes sent by all peers", 1e6), "train_s": ("seconds of training", 1.0)}
+
+
+class _Dot(NamedTuple):
+    """A method's result on one link."""
+
+    position: float
+    mean: float
+    seeds: list[float]
+    setting: Setting
 
 
 def make_panels(titles: Sequence[str], *, height: float = 4.0) -> tuple[Figure, list[Axes]]:
@@ -43,17 +57,19 @@ def plot_score_over_cost(sweep: Sweep, rankings: Sequence[Ranking], cost: str) -
     """Plots a panel for each condition, with the best setting of each method."""
     score, target = sweep.settings.score, sweep.settings.target
     figure, panels = make_panels([each.label for each in rankings])
+    styles = _choose_styles(sweep, [setting for each in rankings for setting in _settings_to_show(sweep, each)])
     for axes, ranking in zip(panels, rankings, strict=False):
-        for place, setting in enumerate(_settings_to_show(sweep, ranking)):
-            _draw_curves(axes, setting, score, cost, _style(sweep, setting, place))
+        for setting in _settings_to_show(sweep, ranking):
+            if cost == "train_s" or setting.kind is not ONE_PEER:
+                _draw_curves(axes, setting, score, cost, styles[_line_name(setting)])
         if target is not None and target.score == score:
             axes.axhline(target.value, color="0.3", linestyle=":", linewidth=1.0, label=" target")
 
         axes.set(xlabel=_COSTS[cost][0], ylabel=score.label)
         _choose_scales(axes, may_log_score=not score.is_maximized)
-        _finish_panel(axes)
+        axes.grid(alpha=0.3)
 
-    figure.supxlabel("Lines: the peers' models, mean and range of the seeds. Dots: the final result.", fontsize=8)
+    figure.supxlabel("Lines: the peers' models, mean and range of the seeds. Large dots: the final result.", fontsize=8)
     return figure
 
 
@@ -67,6 +83,52 @@ def split_by_other_conditions(sweep: Sweep, rankings: Sequence[Ranking]) -> dict
 
 
 def plot_time_over_bandwidth(sweep: Sweep, rankings: Sequence[Ranking]) -> Figure:
+    return _plot_over_bandwidth(
+        sweep, rankings, "seconds to the target", lambda _, trial: trial.final_value("seconds_to_target")
+    )
+
+
+def plot_speedup_over_bandwidth(sweep: Sweep, rankings: Sequence[Ranking], *, is_small: bool = False) -> Figure:
+    figure = _plot_over_bandwidth(sweep, rankings, "speedup over one machine", Ranking.speedup)
+    for axes, alike in zip(figure.axes, split_by_other_conditions(sweep, rankings).values(), strict=False):
+        axes.set_yscale("linear")
+        axes.set_ylim(bottom=0)
+        if not is_small and all(dict(each.condition)[RATE_KEY] for each in alike):
+            _add_rates_of_real_model(axes, alike[0])
+    return figure
+
+
+def add_legend(figure: Figure) -> None:
+    """Puts one legend above the panels, where it covers no curve. Call it once the figure has its size."""
+    lines = {label: line for axes in figure.axes for line, label in zip(*axes.get_legend_handles_labels(), strict=True)}
+    if lines:
+        width = max(map(len, lines)) + _HANDLE_CHARACTERS
+        num_columns = max(1, int(figure.get_figwidth() * _CHARACTERS_PER_INCH / width))
+        figure.legend(
+            [*lines.values()],
+            [*lines],
+            loc="outside upper center",
+            ncols=num_columns,
+            fontsize=8,
+            frameon=False,
+            columnspacing=1,
+        )
+
+
+def _add_rates_of_real_model(axes: Axes, ranking: Ranking) -> None:
+    """Names the links on which a well-known model could send as many bits for each parameter and step."""
+    means = [each.mean.metrics for each in ranking.settings if each.kind.is_swarm]
+    ratios = [each["compute_s"] / each["averaged_bytes"] for each in means if each.get("averaged_bytes")]
+    if ratios := [*filter(math.isfinite, ratios)]:
+        factor = median(ratios) * _EXAMPLE_BYTES / _EXAMPLE_STEP_S
+        top = axes.secondary_xaxis("top", xlabel="the same link for GPT-2 with steps of 0.5 s, in Mbit/s")
+        top.set_xticks(axes.get_xticks(), [format_amount(float(f"{rate * factor:.2g}")) for rate in axes.get_xticks()])
+        top.set_xticks([], minor=True)
+
+
+def _plot_over_bandwidth(
+    sweep: Sweep, rankings: Sequence[Ranking], label: str, value_of: Callable[[Ranking, Outcome], float]
+) -> Figure:
     """Plots a line for each method, in a panel for each combination of the other conditions."""
     by_title = split_by_other_conditions(sweep, rankings)
     rates = sweep.space[RATE_KEY].values_to_validate()
@@ -76,19 +138,25 @@ def plot_time_over_bandwidth(sweep: Sweep, rankings: Sequence[Ranking]) -> Figur
 
     figure, panels = make_panels([*by_title])
     for axes, alike in zip(panels, by_title.values(), strict=False):
-        by_method: dict[str | None, list[tuple[float, Setting]]] = {}
+        by_method: dict[str | None, list[_Dot]] = {}
         for ranking in alike:
+            position = positions[dict(ranking.condition)[RATE_KEY]]
             for setting in best_of_each_method(ranking.settings):
-                by_method.setdefault(setting.method, []).append((positions[dict(ranking.condition)[RATE_KEY]], setting))
-        for place, line in enumerate(by_method.values()):
-            _draw_times(axes, sorted(line, key=lambda each: each[0]), _style(sweep, line[0][1], place))
+                seeds = [*filter(math.isfinite, (value_of(ranking, each) for each in setting.by_seed.values()))]
+                dot = _Dot(position, value_of(ranking, setting.mean), seeds, setting)
+                by_method.setdefault(setting.method, []).append(dot)
+
+        styles = _choose_styles(sweep, [line[0].setting for line in by_method.values()])
+        for method, line in by_method.items():
+            style = styles[_line_name(line[0].setting)] | ({} if method else {"label": " the best setting"})
+            _draw_dots(axes, sorted(line, key=lambda each: each.position), style)
 
         axes.set_xlim(min(positions.values()) / 1.5, max(positions.values()) * 1.5)
         _choose_scales(axes, may_log_score=True)
-        axes.set(xscale="log", xlabel="bandwidth in Mbit/s", ylabel="seconds to the target")
+        axes.set(xscale="log", xlabel="bandwidth in Mbit/s", ylabel=label)
         axes.set_xticks([*positions.values()], ["real" if rate is None else format_numbers(rate) for rate in positions])
         axes.set_xticks([], minor=True)
-        _finish_panel(axes)
+        axes.grid(alpha=0.3)
 
     figure.supxlabel("Mean and range of the seeds. Hollow: some seeds miss the target. No dot: all do.", fontsize=8)
     return figure
@@ -100,13 +168,29 @@ def _settings_to_show(sweep: Sweep, ranking: Ranking) -> list[Setting]:
     return [each for at, each in enumerate(ranking.settings) if at < _MAX_SETTINGS or each.baseline or each.is_default]
 
 
-def _style(sweep: Sweep, setting: Setting, place: int) -> dict[str, Any]:
-    """A variant has the same colour in all pictures."""
-    if setting.baseline == "ddp":
-        return {"color": "black", "linestyle": "--"}
-    methods = [*sweep.settings.tune.variants, *sweep.settings.tune.baselines, None]
-    number = methods.index(setting.method) if sweep.settings.tune.variants else place
-    return {"color": colormaps["tab10"](number % 10), "linestyle": "-" if number < 10 else "-."}
+def _line_name(setting: Setting) -> str:
+    """A method's line stands for its best setting, whose values the verdict has."""
+    if setting.baseline:
+        return setting.kind.title + ", calculated" * setting.kind.is_calculated
+    return setting.method or setting.name
+
+
+def _choose_styles(sweep: Sweep, settings: Sequence[Setting]) -> dict[str, dict[str, Any]]:
+    """Returns the style of each line by its name. A variant has the same in all pictures."""
+    styles: dict[str, dict[str, Any]] = {}
+    names = [*sweep.settings.tune.variants, *(_line_name(each) for each in settings)]
+    for number, name in enumerate(dict.fromkeys(names)):
+        styles[name] = {
+            "label": f" {shorten(name, 50)}",  # matplotlib hides a label that begins with an underscore
+            "color": colormaps["tab10"](number % 10),
+            "linestyle": "-" if number < 10 else "-.",
+            "marker": _MARKERS[number % len(_MARKERS)],
+        }
+    for setting in settings:
+        if not setting.kind.is_swarm:
+            colour, line = ("black", "--") if setting.kind is DDP else ("0.5", "-.")
+            styles[_line_name(setting)] |= {"color": colour, "linestyle": line, "marker": "."}
+    return styles
 
 
 def _draw_curves(axes: Axes, setting: Setting, score: Score, cost: str, style: dict[str, Any]) -> None:
@@ -115,13 +199,12 @@ def _draw_curves(axes: Axes, setting: Setting, score: Score, cost: str, style: d
     if not curves:
         return
 
-    # The seeds of a user's loop may report at different steps.
-    steps = curves[0][:, 0]
+    # The seeds of a user's loop may report at different steps, and a trial may end at the target.
+    steps = max(curves, key=len)[:, 0]
     costs, scores = (np.array([np.interp(steps, each[:, 0], each[:, at]) for each in curves]) for at in (1, 2))
-    note = ", calculated" if setting.baseline == "ddp" else ""
-    if setting.mean.end != "finished":
-        note += f", {setting.mean.end.replace('_', ' ')}"
-    axes.plot(costs.mean(axis=0), scores.mean(axis=0), label=f" {shorten(setting.name, 60)}{note}", **style)
+    note = "" if setting.mean.end == "finished" else f", {setting.mean.end.replace('_', ' ')}"
+    marks = {"label": style["label"] + note, "markersize": 3, "markevery": 1 + len(steps) // 8}
+    axes.plot(costs.mean(axis=0), scores.mean(axis=0), **(style | marks))
     band: dict[str, Any] = {"color": style["color"], "alpha": 0.15, "linewidth": 0}
     axes.fill_between(costs.mean(axis=0), scores.min(axis=0), scores.max(axis=0), **band)
     axes.fill_betweenx(scores.mean(axis=0), costs.min(axis=0), costs.max(axis=0), **band)
@@ -146,19 +229,14 @@ def _curve(trial: Outcome, score: Score, cost: str) -> np.ndarray:
     return np.array(sorted(by_step.values()))
 
 
-def _draw_times(axes: Axes, line: Sequence[tuple[float, Setting]], style: dict[str, Any]) -> None:
-    means = []
-    for position, setting in line:
-        times = [*setting.values("seconds_to_target").values()]
-        means.append(fmean(times) if times else math.nan)
-        if times:
-            face = "white" if setting.num_misses("seconds_to_target") else style["color"]
-            axes.errorbar(position, means[-1], _range(times), marker="o", capsize=3, markerfacecolor=face, **style)
-
-    first = line[0][1]
-    name = "DDP, calculated" if first.baseline == "ddp" else first.method or "the best setting"
-    note = "" if any(map(math.isfinite, means)) else ", never"
-    axes.plot([position for position, _ in line], means, label=f" {name}{note}", zorder=1, **style)
+def _draw_dots(axes: Axes, line: Sequence[_Dot], style: dict[str, Any]) -> None:
+    note = "" if any(dot.seeds for dot in line) else ", never"
+    axes.plot([dot.position for dot in line], [dot.mean for dot in line], **(style | {"label": style["label"] + note}))
+    for position, mean, seeds, setting in line:
+        if seeds:
+            axes.vlines(position, min(seeds), max(seeds), color=style["color"], linewidth=1)
+        if seeds and setting.num_misses("seconds_to_target"):
+            axes.plot(position, mean, marker=style["marker"], color=style["color"], markerfacecolor="white")
 
 
 def _range(values: Sequence[float]) -> list[list[float]]:
@@ -182,10 +260,3 @@ def _label_log_axis(axis: Axis, *, ratio: float) -> None:
     axis.set_major_locator(LogLocator(subs=(1, 2, 5) if ratio < 200 else (1,)))
     axis.set_major_formatter("{x:,g}")
     axis.set_minor_formatter(NullFormatter())
-
-
-def _finish_panel(axes: Axes) -> None:
-    """Labels begin with a space, because matplotlib hides those that begin with an underscore."""
-    axes.grid(alpha=0.3)
-    if axes.get_legend_handles_labels()[0]:
-        axes.legend(fontsize=8, loc="best").set_in_layout(False)

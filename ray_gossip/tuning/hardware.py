@@ -70,13 +70,6 @@ def timing_doubts(trials: Sequence[Sequence[NodeUse]], *, compared: Sequence[Seq
             f"the times are not comparable, because trials ran on unlike nodes ({'; '.join(sorted(kinds))}); choose "
             "one kind with swarm.accelerator_type or swarm.resources_per_peer"
         )
-
-    crowded = next((use for use in uses if use.num_processes > use.num_cores), None)
-    if crowded is not None:
-        doubts.append(
-            f"the times are not comparable with those of a cluster, because {crowded.num_processes} training "
-            f"processes of a trial shared the {format_count(crowded.num_cores, 'core')} of node {crowded.node}"
-        )
     return doubts
 
 

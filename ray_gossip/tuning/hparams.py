@@ -27,10 +27,10 @@ from tensorboard.plugins.hparams import summary_v2 as hparams
 from ray_gossip.system import storage
 from ray_gossip.telemetry.outputs.curves import plain_text_panel
 from ray_gossip.telemetry.outputs.event_file import EventFile, RewritableEventFile, image_value
-from ray_gossip.tuning.conditions import format_condition
-from ray_gossip.tuning.metrics import DIVERGED, displayed_metric_names
-from ray_gossip.tuning.outcome import Ranking, format_setting, format_value
-from ray_gossip.tuning.points import NO_BASELINE, VARIANT, Point, baseline_of
+from ray_gossip.tuning.baselines import NO_BASELINE, VARIANT, Point, baseline_of
+from ray_gossip.tuning.metrics import DIVERGED, Metrics, displayed_metric_names
+from ray_gossip.tuning.names import format_trial, format_value
+from ray_gossip.tuning.outcome import Outcome, Ranking
 from ray_gossip.tuning.settings import objective_metric_name
 from ray_gossip.tuning.sweep import Sweep
 from ray_gossip.tuning.target import TARGET_METRICS
@@ -39,7 +39,7 @@ FILE = "events.out.tfevents.trial"  # TensorBoard reads only files with tfevents
 _ROW_FOLDER = "hparams"
 _OVERVIEW = "0. sweep"  # the group of tags that TensorBoard shows first
 _RESULT, _DETAIL = "trial/", "trial_details/"  # the table shows the first five tags in sorted order
-_MAIN_METRICS = ("bytes_sent", "merged_accuracy", "merged_loss", "rank", "seconds_to_target", "train_s")
+_MAIN_METRICS = ("bytes_sent", "merged_accuracy", "merged_loss", "rank", "seconds_to_target", "speedup", "train_s")
 _TEXT_KEYS = ("gossip.steps", "gossip.equal_steps", "emulate.slowdown")  # another sweep may have values of another type
 _MAX_NAME_BYTES = 200  # of a folder
 _EventFile = RewritableEventFile  # the name under which stored sweeps have pickled it
@@ -56,15 +56,17 @@ class _Table:
 
         others = [*sweep.baseline_points(), sweep.complete_point({}), *({VARIANT: name} for name in sweep.variants)]
         self._is_text = {"seed": False}
-        for key, each in sweep.space.items():
-            values = [*each.values_to_validate(), *(sweep.values_at(point, [key]).get(key) for point in others)]
+        for key in sweep.swept_keys:
+            spaces = [each for each in (sweep.space, *sweep.own_spaces.values()) if key in each]
+            swept = [value for each in spaces for value in each[key].values_to_validate()]
+            values = [*swept, *(sweep.values_at(point, [key]).get(key) for point in others)]
             types = {type(_to_hparam_value(value)) for value in values if value is not None}
             self._is_text[key] = key in _TEXT_KEYS or len(types) > 1  # a column has a single type
 
     def begin_row(self, trial_folder: Path, point: Point) -> RewritableEventFile:
         values = {
             key: format_value(value) if self._is_text[key] else _to_hparam_value(value)
-            for key, value in self._sweep.values_at(point, self._is_text).items()
+            for key, value in self._sweep.effective_values_at(point, self._is_text).items()
             if value is not None
         }
         method = point.get(VARIANT) or baseline_of(point) or NO_BASELINE
@@ -75,7 +77,9 @@ class _Table:
         return _new_file(trial_folder / _ROW_FOLDER, hparams.hparams_pb(values, trial_id=row_id))
 
     def result_event(self, result: Mapping[str, Any]) -> Event:
-        tags = {name: f"{_RESULT if name in self._main else _DETAIL}{name}" for name in (*self.metrics, "rank")}
+        tags = {
+            name: f"{_RESULT if name in self._main else _DETAIL}{name}" for name in (*self.metrics, "rank", "speedup")
+        }
         return _scalars_event(result, tags)
 
 
@@ -118,10 +122,9 @@ class HParamsLogger(LoggerCallback):
 
     def _run_name(self, trial: Trial) -> str:
         """Returns a folder name such as `007 pairs (lr=0.1), 100 Mbps, seed=1`."""
-        point = trial.config
-        condition = format_condition(self._sweep.condition(point)).replace("Mbit/s", "Mbps")
-        parts = [format_setting(point), condition, f"seed={point['seed']}" if "seed" in point else ""]
-        name = f"{str(trial).removeprefix('trial-')} {', '.join(filter(None, parts))}"
+        name = f"{str(trial).removeprefix('trial-')} {format_trial(self._sweep, trial.config)}".replace(
+            "Mbit/s", "Mbps"
+        )
         return re.sub(r"[/\\:*?\"<>|#%]", "_", name).encode()[:_MAX_NAME_BYTES].decode(errors="ignore")
 
 
@@ -133,15 +136,20 @@ def write_final_rows(sweep: Sweep, rankings: Sequence[Ranking], *, place: str, f
         folder: the same folder, or one that is uploaded to that URI.
     """
     table = _Table(sweep, place)
-    for ranking in rankings:
-        for rank, setting in enumerate(ranking.settings, start=1):
-            is_ranked = setting.baseline != "ddp" and setting.mean.has_trained_without_failing
-            for trial in setting.trials:
-                _remove_row(storage.join_path(place, trial.name), folder / trial.name)
-                row = table.begin_row(folder / trial.name, trial.point)
-                row.add(table.result_event(trial.metrics | {"rank": rank if is_ranked else math.nan}))
-                if trial.end != "unfinished":
-                    row.add(_end_event(has_failed=trial.end == "failed"))
+    rows: dict[str, tuple[Outcome, Metrics]] = {}  # a trial of several conditions gets its best rank
+    ranked = [(rank, setting, each) for each in rankings for rank, setting in enumerate(each.settings, start=1)]
+    for rank, setting, ranking in sorted(ranked, key=lambda each: each[0]):
+        is_ranked = not setting.kind.is_calculated and setting.mean.has_trained_without_failing
+        for trial in setting.trials:
+            figures = {"speedup": ranking.speedup(trial), **trial.metrics, "rank": rank if is_ranked else math.nan}
+            rows.setdefault(trial.name, (trial, figures))
+
+    for trial, figures in rows.values():
+        _remove_row(storage.join_path(place, trial.name), folder / trial.name)
+        row = table.begin_row(folder / trial.name, trial.point)
+        row.add(table.result_event(figures))
+        if trial.end != "unfinished":
+            row.add(_end_event(has_failed=trial.end == "failed"))
 
 
 def write_first_screen(pictures: Mapping[str, bytes], verdict: Sequence[str], *, place: str, folder: Path) -> None:

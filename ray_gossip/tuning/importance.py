@@ -36,7 +36,7 @@ def hyperparameter_importance(sweep: Sweep, outcomes: Sequence[Outcome]) -> dict
 
     study = optuna.create_study()
     for point, value in scored:
-        add_result(study, sweep.space, point, [value])
+        add_result(study, sweep.space_of(sweep.variants[0]), point, [value])
     evaluator = optuna.importance.FanovaImportanceEvaluator(seed=0)
     with warnings.catch_warnings():
         warnings.simplefilter("ignore")

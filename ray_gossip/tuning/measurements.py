@@ -11,8 +11,9 @@ from collections import defaultdict, deque
 from dataclasses import dataclass, replace
 from statistics import fmean
 
-from ray_gossip.events.records import Evaluation, PeerStarted, Record, Reported
+from ray_gossip.events.records import ClockReading, Evaluation, PeerFinished, PeerStarted, Progress, Record, Reported
 from ray_gossip.telemetry import PeerState, SwarmState, mean_metrics
+from ray_gossip.tuning.swarm_clock import SwarmClock
 
 _MAX_LEAD = 10_000  # measurements that are kept of a peer that is ahead of the others
 
@@ -26,19 +27,31 @@ class Measurement:
     bytes_sent: int
     share_done: float
     scores: dict[str, float]
+    evaluation_s: float = 0.0  # that `train_s` leaves out
+    clock: ClockReading | None = None  # of a peer
 
 
-def measure_now(state: SwarmState) -> Measurement:
+def measure_now(state: SwarmState, clock: SwarmClock) -> Measurement:
     """Returns the latest figures of a swarm. At its end, they include the final average."""
     peers = state.live_peers()
-    times = [record.wall_time for peer in peers for record in (peer.progress, peer.evaluation, peer.finished) if record]
+    readings = _latest_readings(state)
+    latest_at = max((each.wall_time for each in readings.values()), default=0.0)
+    evaluation_s = clock.stopped_s(readings)
     return Measurement(
         step=min((peer.local_step for peer in peers), default=0),
-        train_s=_seconds_until(max(times), state) if times else 0.0,
+        train_s=_seconds_until(latest_at - evaluation_s, state),
+        evaluation_s=evaluation_s,
         bytes_sent=state.bytes_sent,
         share_done=share_done(state),
         scores=mean_metrics(map(_latest_scores, peers)),
     )
+
+
+def core_wait_share(state: SwarmState) -> float:
+    """Returns the share of their time for which the peers' steps have waited for a core, or nan."""
+    readings = _latest_readings(state).values()
+    total_s = sum(_seconds_until(each.wall_time - each.evaluation_s, state) for each in readings)
+    return min(1.0, sum(each.core_wait_s for each in readings) / total_s) if total_s else math.nan
 
 
 def latest_step_measured_by_all(state: SwarmState) -> int:
@@ -65,6 +78,7 @@ class Measurements:
     def __init__(self, state: SwarmState, metric: str | None = None) -> None:
         self._state = state
         self._metric = metric
+        self.clock = SwarmClock()
         self._by_peer = defaultdict[int, deque[Measurement]](lambda: deque(maxlen=_MAX_LEAD))
         self._step = 0  # of the swarm's latest measurement
 
@@ -73,6 +87,7 @@ class Measurements:
         match record:
             case PeerStarted():
                 self._by_peer[record.peer_index].clear()
+                self.clock.forget(record.peer_index)
             case Evaluation(model="peer"):
                 self._add(record)
             case Reported() if record.local_step and (self._metric is None or self._metric in record.metrics):
@@ -92,8 +107,10 @@ class Measurements:
         share = step / state.total_steps if state.total_steps else math.nan
         if peer.progress and peer.progress.share_done and peer.progress.swarm_step:
             share = min(1.0, peer.progress.share_done * step / peer.progress.swarm_step)
-        train_s = _seconds_until(record.wall_time, state)
-        self._by_peer[peer.peer_index].append(Measurement(step, train_s, peer.bytes_sent, share, _latest_scores(peer)))
+        clock = _reading_of(record)
+        train_s = _seconds_until(clock.wall_time, state)
+        measurement = Measurement(step, train_s, peer.bytes_sent, share, _latest_scores(peer), clock=clock)
+        self._by_peer[peer.peer_index].append(measurement)
 
     def _next_complete_step(self) -> int | None:
         """Returns the first new step that a peer has measured, and that every other has measured or passed."""
@@ -119,6 +136,7 @@ class Measurements:
     def _join_peers(self, step: int) -> Measurement:
         """Returns the swarm's measurement. On shared work, the steps at which loops report differ a little."""
         parts = []
+        readings = _latest_readings(self._state)  # for the peers that do not report
         bytes_sent = self._state.bytes_sent
         for peer in self._state.live_peers():
             kept = self._by_peer[peer.peer_index]
@@ -126,15 +144,30 @@ class Measurements:
                 kept.popleft()
             if kept:
                 parts.append(kept[0])
+                readings[peer.peer_index] = kept[0].clock or readings[peer.peer_index]
                 bytes_sent -= peer.bytes_sent - kept[0].bytes_sent
 
         latest = max(parts, key=lambda each: each.step)
+        evaluation_s = self.clock.advance(readings)
         return replace(
             latest,
-            train_s=max(each.train_s for each in parts),
+            train_s=max(0.0, max(each.train_s for each in parts) - evaluation_s),
+            evaluation_s=evaluation_s,
             bytes_sent=bytes_sent,
             scores=mean_metrics(each.scores for each in parts),
         )
+
+
+def _reading_of(record: Progress | Evaluation | Reported | PeerFinished) -> ClockReading:
+    return record.clock or ClockReading(record.wall_time)
+
+
+def _latest_readings(state: SwarmState) -> dict[int, ClockReading]:
+    readings = {}
+    for peer in state.live_peers():
+        if known := [_reading_of(each) for each in (peer.progress, peer.evaluation, peer.finished) if each]:
+            readings[peer.peer_index] = max(known)
+    return readings
 
 
 def _latest_scores(peer: PeerState) -> dict[str, float]:

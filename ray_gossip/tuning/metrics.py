@@ -7,7 +7,11 @@
 | `train_loss` | mean over the live peers |
 | `merged_accuracy`, `merged_loss` | of the averaged model, at the end |
 | `bytes_sent` | by all peers until that evaluation; in the last result, also in the final average |
-| `train_s` | seconds from the first local step of any peer until the same moment |
+| `train_s` | seconds from the first local step of any peer until the same moment, without `evaluation_s` |
+| `evaluation_s` | see `swarm_clock.py`; nan in a sweep of an earlier version, whose seconds include the evaluations |
+| `core_wait_share` | the share of `train_s` for which steps have waited for a CPU core |
+| `link_missed_rate` | 1 if rounds have stayed far below `emulate.mbit_per_s` |
+| `averaged_bytes` | the size of the model in float32 |
 | `elapsed_s` | seconds from that step until now |
 | `seconds_to_target`, `bytes_to_target`, `steps_to_target` | of the first result whose score has reached `target` |
 | `best_score` | with a target: the best value of its metric so far |
@@ -21,7 +25,7 @@
 | `samples_per_s`, `live_peers`, `active_warnings` | current values |
 | `lost_peers` | peers that currently have no replacement |
 | `share_done` | the fraction of the work that is done; nan for a user's loop without shared work |
-| `finished` | 1 if the trial did all its local steps, else 0 |
+| `finished` | 1 if the trial did all its local steps, or has ended at the target, else 0 |
 
 Metrics that a user's loop reports keep their names and are averaged over the live peers. A built-in metric with the
 same name wins unless it is nan. Names that Tune reserves, such as `done`, get the prefix `reported/`.
@@ -42,7 +46,7 @@ from ray_gossip.config.error_text import suggest_names
 from ray_gossip.errors import ConfigError
 from ray_gossip.telemetry import Summary, SwarmState
 from ray_gossip.tuning.ddp_costs import DdpCosts, slowest_compute_s
-from ray_gossip.tuning.measurements import Measurement, measure_now
+from ray_gossip.tuning.measurements import Measurement, core_wait_share, measure_now
 from ray_gossip.tuning.settings import (
     COST_OBJECTIVES,
     RESERVED_BY_TUNE,
@@ -51,6 +55,7 @@ from ray_gossip.tuning.settings import (
     is_maximized,
     objective_metric_name,
 )
+from ray_gossip.tuning.swarm_clock import SwarmClock
 from ray_gossip.tuning.target import TARGET_METRICS
 
 Metrics = dict[str, float]
@@ -58,8 +63,9 @@ Metrics = dict[str, float]
 HOPELESS = "hopeless"  # a key in the last result of a trial that diverged or ran out of memory, and would again
 DIVERGED = "diverged_because"  # a text in the last result of a trial that has diverged
 NODES = "node_uses"  # a text: see `hardware.py`
+DIGESTS = "work_digests"  # a text: see `work.py`
 _OTHER_KEYS = (
-    *(HOPELESS, DIVERGED, NODES, "elapsed_s", "rounds_partial", "rounds_alone", "samples_per_s", "live_peers"),
+    *(HOPELESS, DIVERGED, NODES, DIGESTS, "elapsed_s", "rounds_partial", "rounds_alone", "samples_per_s", "live_peers"),
     *("checkpoint_dir_name", *RESERVED_BY_TUNE),
 )
 
@@ -73,6 +79,10 @@ METRICS = (
     "bytes_sent",
     "train_s",
     *TARGET_METRICS,
+    "evaluation_s",
+    "core_wait_share",
+    "link_missed_rate",
+    "averaged_bytes",
     "compute_s",
     "ddp_step_s",
     "consensus_distance",
@@ -110,6 +120,8 @@ class Scores:
         settings: those of the sweep; None within a user's own Tuner.
         before: the metrics of the checkpoint that the trial continues from, if any.
         ddp: set if the trial is the baseline `ddp`.
+        clock: that of the trial's measurements.
+        counts_evaluations: the seconds include them, as those of the sweep's earlier trials do.
     """
 
     def __init__(
@@ -119,11 +131,16 @@ class Scores:
         *,
         before: Metrics | None = None,
         ddp: DdpCosts | None = None,
+        clock: SwarmClock | None = None,
+        counts_evaluations: bool = False,
     ) -> None:
         self._state = state
         self._settings = settings
         self._before = before or {}
         self._ddp = ddp
+        self._clock = clock or SwarmClock()
+        self._counts_evaluations = counts_evaluations
+        self.has_link_missed_rate = False
         self._target_metrics = {name: self._before.get(name, math.nan) for name in TARGET_METRICS}
 
     def compute_trial_metrics(
@@ -141,7 +158,7 @@ class Scores:
                 an objective.
         """
         state, before = self._state, self._before
-        now = measure_now(state)
+        now = measure_now(state, self._clock)
         self._check_objectives_available(now.scores, has_finished=summary is not None)
         measured = self._with_total_costs(measurement or now)
 
@@ -152,6 +169,7 @@ class Scores:
             "merged_loss": _none_to_nan(summary["merged_loss"] if summary else None),
             "bytes_sent": measured.bytes_sent,
             "train_s": measured.train_s,
+            "evaluation_s": math.nan if self._counts_evaluations else measured.evaluation_s,
             "elapsed_s": self._with_total_costs(now).train_s,
             "compute_s": slowest_compute_s(state) if self._ddp is None else _none_to_nan(self._ddp.compute_s),
             "ddp_step_s": math.nan if self._ddp is None else self._ddp.step_s(state),
@@ -170,7 +188,6 @@ class Scores:
             self._target_metrics = self._settings.target.metrics_after(self._target_metrics, result)
             result |= self._target_metrics
         if self._ddp is not None and local_step:
-            result["rounds_missed_share"] = math.nan  # its single peer has nobody to average with
             # Its step time gets more exact as it trains, and an earlier version had none.
             result["seconds_to_target"] = measured.train_s * result["steps_to_target"] / local_step
         return result
@@ -179,9 +196,11 @@ class Scores:
         if self._ddp is not None:
             return self._ddp.apply_to(measurement, self._state)
         before = self._before
+        train_s = measurement.train_s + (measurement.evaluation_s if self._counts_evaluations else 0.0)
         return replace(
             measurement,
-            train_s=measurement.train_s + before.get("elapsed_s", before.get("train_s", 0.0)),
+            evaluation_s=measurement.evaluation_s + before.get("evaluation_s", 0.0),
+            train_s=train_s + before.get("elapsed_s", before.get("train_s", 0.0)),
             bytes_sent=measurement.bytes_sent + int(before.get("bytes_sent", 0)),
         )
 
@@ -189,6 +208,7 @@ class Scores:
         state, before = self._state, self._before
         peers = state.live_peers()
         rounds = {f"rounds_{name}": before.get(f"rounds_{name}", 0) + count for name, count in state.rounds.items()}
+        missed_share = 1 - _ratio(rounds["rounds_averaged"], sum(rounds.values()))
         bits, fragment_share, rank = state.compression()
         rescaled_share = before.get("rounds_rescaled_share", math.nan)
         if num_reported := state.rescaled_rounds.total():
@@ -199,7 +219,10 @@ class Scores:
             "consensus_distance": state.last_round.consensus_distance if state.last_round else math.nan,
             **rounds,
             "rounds_per_peer": _ratio(rounds["rounds_averaged"], len(state.initial_peers)),
-            "rounds_missed_share": 1 - _ratio(rounds["rounds_averaged"], sum(rounds.values())),
+            "rounds_missed_share": missed_share if len(state.initial_peers) > 1 else math.nan,
+            "core_wait_share": core_wait_share(state),
+            "link_missed_rate": int(self.has_link_missed_rate),
+            "averaged_bytes": max((peer.started.averaged_bytes for peer in peers if peer.started), default=0),
             "rounds_rescaled_share": rescaled_share,
             "round_bits": _none_to_nan(bits),
             "round_fragment_share": _none_to_nan(fragment_share),

@@ -10,9 +10,10 @@ import optuna
 from optuna.study import StudyDirection
 
 from ray_gossip.errors import ConfigError
+from ray_gossip.tuning.baselines import VARIANT, Point
 from ray_gossip.tuning.metrics import HOPELESS, Metrics, comparable_objective_value
 from ray_gossip.tuning.outcome import Outcome
-from ray_gossip.tuning.points import VARIANT, Contest, Point, is_spared
+from ray_gossip.tuning.points import Contest, is_spared
 from ray_gossip.tuning.settings import is_maximized
 from ray_gossip.tuning.space import Choice, Distribution, Space, list_to_tuple
 from ray_gossip.tuning.sweep import Sweep

@@ -3,29 +3,30 @@
 from __future__ import annotations
 
 import math
-from collections.abc import Iterable, Sequence
-from dataclasses import dataclass, replace
+from collections.abc import Sequence
+from dataclasses import dataclass, field, replace
 from functools import cached_property
 from statistics import fmean, stdev
 from typing import Any, Literal
 
-from ray_gossip.errors import to_masked_printable_line
-from ray_gossip.tuning.conditions import Condition, format_condition, is_condition_key
-from ray_gossip.tuning.hardware import NodeUse
-from ray_gossip.tuning.metrics import Metrics, comparable_objective_value
-from ray_gossip.tuning.points import (
-    BASELINE,
+from ray_gossip.tuning.baselines import (
+    BASELINES,
     COMPUTE_S,
-    DDP_OF,
+    DDP,
     DEFAULT,
-    NO_BASELINE,
-    NO_CONFIG_KEYS,
+    ONE_PEER,
     REPEAT,
     VARIANT,
+    Baseline,
     Point,
     baseline_of,
-    is_spared,
+    find_baseline,
 )
+from ray_gossip.tuning.conditions import Condition, format_condition
+from ray_gossip.tuning.hardware import NodeUse
+from ray_gossip.tuning.metrics import Metrics, comparable_objective_value
+from ray_gossip.tuning.names import format_setting
+from ray_gossip.tuning.points import is_spared
 from ray_gossip.tuning.settings import TARGET_OBJECTIVES, Objective, is_maximized, objective_metric_name
 from ray_gossip.tuning.sweep import Sweep
 from ray_gossip.tuning.target import COSTS_TO_TARGET, TARGET_METRICS
@@ -47,10 +48,20 @@ class Outcome:
     cause: str  # why it failed; else empty
     num_failures: int
     node_uses: tuple[NodeUse, ...] = ()
+    digests: dict[str, str] = field(default_factory=dict)  # see `work.py`
 
     @property
     def baseline(self) -> str | None:
         return baseline_of(self.point)
+
+    @property
+    def kind(self) -> Baseline:
+        return find_baseline(self.point)
+
+    @property
+    def counts_evaluations(self) -> bool:
+        """Whether it has seconds that include the evaluations, as in earlier versions."""
+        return bool(self.metrics.get("train_s")) and math.isnan(self.metrics.get("evaluation_s", math.nan))
 
     @property
     def has_trained_without_failing(self) -> bool:
@@ -66,7 +77,7 @@ class Outcome:
 def update_outcome(sweep: Sweep, outcome: Outcome) -> Outcome:
     """Returns an outcome as this sweep sees it. Its trial may have run in an earlier version, or for another target."""
     results = [*outcome.history[:-1], outcome.metrics]
-    if outcome.baseline == "ddp" and outcome.metrics:
+    if outcome.kind.is_calculated and outcome.metrics:
         # Earlier versions stored the seconds of one peer that did the work of all.
         unknown = {"train_s": math.nan, "seconds_to_target": math.nan}
         results = [each if "ddp_step_s" in each else each | unknown for each in results]
@@ -111,6 +122,10 @@ class Setting:
     by_seed: dict[int, Outcome]
 
     @property
+    def kind(self) -> Baseline:
+        return BASELINES[self.baseline]
+
+    @property
     def method(self) -> str | None:
         """The name of its variant or baseline."""
         return self.point.get(VARIANT, self.baseline)
@@ -118,9 +133,14 @@ class Setting:
     @property
     def name(self) -> str:
         """The label within a sentence."""
-        if self.baseline == "ddp":
-            return self.label.replace("baseline ddp", "DDP", 1)
+        if self.baseline:
+            return self.label.replace(f"baseline {self.baseline}", self.kind.title, 1)
         return "the default" if self.label == DEFAULT else self.label
+
+    @property
+    def in_order(self) -> list[Outcome]:
+        """Its trials by name, but first the one that stands for it."""
+        return sorted(self.trials, key=lambda each: (each.name != self.mean.name, each.name))
 
     def values(self, objective: Objective) -> dict[int, float]:
         """Returns the result of each seed that has one."""
@@ -152,10 +172,11 @@ class Setting:
 
 
 def split_by_condition(sweep: Sweep, outcomes: Sequence[Outcome]) -> dict[Condition, list[Outcome]]:
-    """Returns the trials of each condition, in the order of the config."""
+    """Returns the trials of each condition, in the order of the config. Several may share a trial."""
     by_condition: dict[Condition, list[Outcome]] = {condition: [] for condition in sweep.conditions}
     for outcome in outcomes:
-        by_condition.setdefault(sweep.condition(outcome.point), []).append(outcome)
+        for condition in sweep.conditions_of(outcome.point):
+            by_condition.setdefault(condition, []).append(outcome)
     return by_condition
 
 
@@ -169,16 +190,40 @@ class Ranking:
 
     @property
     def best(self) -> Setting | None:
-        return next((each for each in self.swarms if each.mean.has_trained_without_failing), None)
+        return next((each for each in self.measured if each.mean.has_trained_without_failing), None)
 
     @property
-    def swarms(self) -> list[Setting]:
-        return [each for each in self.settings if each.baseline != "ddp"]
+    def measured(self) -> list[Setting]:
+        """The settings that can win, because `ray-gossip train` can run them."""
+        return [each for each in self.settings if not each.kind.is_calculated]
+
+    @property
+    def best_swarm(self) -> Setting | None:
+        return next(
+            (each for each in self.settings if each.kind.is_swarm and each.mean.has_trained_without_failing), None
+        )
 
     @property
     def ddp(self) -> Setting | None:
         """DDP's best setting."""
-        return next((each for each in self.settings if each.baseline == "ddp"), None)
+        return next((each for each in self.settings if each.kind is DDP), None)
+
+    @property
+    def one_peer(self) -> Setting | None:
+        return next((each for each in self.settings if each.kind is ONE_PEER), None)
+
+    def speedup(self, outcome: Outcome) -> float:
+        """Returns one machine's mean seconds to the target over those of a trial or of a setting's mean, or nan."""
+        alone_s = self.one_peer.values("seconds_to_target") if self.one_peer else {}
+        own_s = outcome.final_value("seconds_to_target")
+        return fmean(alone_s.values()) / own_s if alone_s and own_s > 0 else math.nan
+
+
+def distinct_trials(rankings: Sequence[Ranking]) -> list[Outcome]:
+    """Returns each trial once, in the order of the rankings."""
+    return [
+        *{trial.name: trial for each in rankings for setting in each.settings for trial in setting.in_order}.values()
+    ]
 
 
 def rank_conditions(sweep: Sweep, outcomes: Sequence[Outcome]) -> list[Ranking]:
@@ -197,20 +242,23 @@ def rank_settings(sweep: Sweep, outcomes: Sequence[Outcome]) -> list[Setting]:
     objectives, then to the default, then to the earlier trial.
     """
     objective, *further = sweep.settings.tune.objectives
-    is_complete = not is_cut_short(sweep, outcomes)  # otherwise more seeds are still to come
+    wanted_seeds = math.inf if "seed" in sweep.space else sweep.settings.tune.seeds  # a resume may have lowered that
+    if is_cut_short(sweep, outcomes):  # more seeds are still to come
+        wanted_seeds = 0
 
     def key(setting: Setting) -> tuple[Any, ...]:
         values = setting.values(objective)
         if values:
             mean = _objective_value_to_minimize(setting.mean, objective)
-            place: tuple[Any, ...] = (0, setting.miss_share(objective), -len(values) * is_complete, mean)
+            place: tuple[Any, ...] = (0, setting.miss_share(objective), -min(len(values), wanted_seeds), mean)
         elif objective in TARGET_OBJECTIVES:
             has_failed = any(each.end == "failed" for each in setting.by_seed.values())
             place = (1, not setting.mean.has_trained_without_failing, has_failed, _distance_to_target(sweep, setting))
         else:
             place = (1, not setting.mean.has_trained_without_failing, *_rank_key(setting.mean, objective))
         ties = [_objective_value_to_minimize(setting.mean, each) for each in further]
-        return setting.baseline == "ddp", place, ties, not setting.is_default, min(each.name for each in setting.trials)
+        first_name = min(each.name for each in setting.trials)
+        return setting.kind.is_calculated, place, ties, not setting.is_default, first_name
 
     return sorted(_group_into_settings(sweep, rank_trials(outcomes, objective)), key=key)
 
@@ -244,6 +292,12 @@ def _distance_to_target(sweep: Sweep, setting: Setting) -> float:
     return abs(score - sweep.settings.target.value) if math.isfinite(score) else math.inf
 
 
+def default_point_beside(sweep: Sweep, trials: Sequence[Outcome]) -> Point | None:
+    """Returns `Sweep.default_point` for the condition of these trials."""
+    point = next((each.point for each in trials if each.kind.needs_link(each.point)), None)
+    return None if point is None else sweep.default_point(sweep.condition(point))
+
+
 def _group_into_settings(sweep: Sweep, ranked: Sequence[Outcome]) -> list[Setting]:
     def identify(point: Point) -> str:
         return sweep.identity(point | {"seed": 0})
@@ -251,9 +305,7 @@ def _group_into_settings(sweep: Sweep, ranked: Sequence[Outcome]) -> list[Settin
     groups: dict[str, list[Outcome]] = {}
     for outcome in ranked:
         groups.setdefault(identify(outcome.point), []).append(outcome)
-    default = sweep.default_point(sweep.condition(ranked[0].point)) if ranked else None
-    ddp_points = [each.point for each in ranked if each.baseline == "ddp"]
-    ddp_keys = {key for each in ddp_points for key in each if each[key] != ddp_points[0].get(key)}
+    default = default_point_beside(sweep, ranked)
 
     settings = []
     for identity, trials in groups.items():
@@ -262,10 +314,7 @@ def _group_into_settings(sweep: Sweep, ranked: Sequence[Outcome]) -> list[Settin
         first = min(trials, key=lambda each: (VARIANT not in each.point, each.baseline != baseline, each.name))
         point = {key: value for key, value in first.point.items() if key not in ("seed", REPEAT, COMPUTE_S)}
 
-        label = DEFAULT if is_default and not baseline else format_setting(point)
-        if baseline == "ddp":
-            own = {key: value for key, value in point.items() if key in ddp_keys and not key.startswith("gossip.")}
-            label = format_setting({VARIANT: f"{label} as {own[DDP_OF]}" if own.get(DDP_OF) else label} | own)
+        label = DEFAULT if is_default and not baseline else format_setting(sweep, point)
 
         by_seed: dict[int, Outcome] = {}
         for trial in sorted(trials, key=lambda each: (each.end != "finished", REPEAT not in each.point, each.name)):
@@ -302,39 +351,3 @@ def pareto_front(outcomes: Sequence[Outcome], objectives: Sequence[Objective]) -
 def _objective_value_to_minimize(outcome: Outcome, objective: Objective) -> float:
     value = comparable_objective_value(objective, outcome.metrics)
     return -value if is_maximized(objective) else value
-
-
-def format_point(point: Point) -> str:
-    """Returns a point of the space as one line."""
-    items = [(key, value) for key, value in point.items() if key not in (REPEAT, DDP_OF, COMPUTE_S)]
-    return _format_items(item for item in items if item != (BASELINE, NO_BASELINE)) or "the base config"
-
-
-def format_setting(point: Point) -> str:
-    """Returns a short name for a point without seed and condition: `lr=0.1`, `pairs (lr=0.1)` or `baseline ddp`."""
-    if (baseline := baseline_of(point)) is not None:
-        return DEFAULT if baseline == DEFAULT else f"baseline {baseline}"
-
-    keys = [key for key in point if key not in ("seed", *NO_CONFIG_KEYS) and not is_condition_key(key)]
-    names = [key.rpartition(".")[2] for key in keys]
-    shown = [name if names.count(name) == 1 and name != "name" else key for key, name in zip(keys, names, strict=True)]
-    values = _format_items(zip(shown, map(point.get, keys), strict=True))
-    if VARIANT in point:
-        return f"{point[VARIANT]} ({values})" if values else str(point[VARIANT])
-    return values or DEFAULT
-
-
-def label_with_values(label: str, point: Point) -> str:
-    """Returns the label of a setting, and for the default also its values."""
-    values = format_setting(point | {BASELINE: NO_BASELINE})
-    return f"{DEFAULT}: {values}" if label == DEFAULT != values else label
-
-
-def _format_items(items: Iterable[tuple[str, Any]]) -> str:
-    return to_masked_printable_line(", ".join(f"{key}={format_value(value)}" for key, value in items))
-
-
-def format_value(value: Any) -> str:
-    if isinstance(value, tuple):
-        return str(list(value))
-    return f"{value:.4g}" if isinstance(value, float) else str(value)

@@ -11,10 +11,17 @@ Within each condition:
 from __future__ import annotations
 
 import math
-from collections.abc import Hashable, Sequence
+from collections.abc import Sequence
 
-from ray_gossip.tuning.outcome import Outcome, Setting, best_of_each_method, rank_settings, split_by_condition
-from ray_gossip.tuning.points import COMPUTE_S, REPEAT, Point, baseline_of
+from ray_gossip.tuning.baselines import COMPUTE_S, REPEAT, Point, baseline_of, find_baseline
+from ray_gossip.tuning.outcome import (
+    Outcome,
+    Setting,
+    best_of_each_method,
+    default_point_beside,
+    rank_settings,
+    split_by_condition,
+)
 from ray_gossip.tuning.settings import objective_metric_name
 from ray_gossip.tuning.sweep import Sweep
 
@@ -23,16 +30,12 @@ _NUM_LEADERS = 3
 
 def first_points(sweep: Sweep, points: Sequence[Point]) -> list[Point]:
     """Returns the points of step 1. A time budget may end the sweep before step 2, so DDP then does not wait."""
-    return [point for point in points if baseline_of(point) != "ddp" or sweep.settings.tune.time_budget_s]
+    return [point for point in points if not find_baseline(point).is_calculated or sweep.settings.tune.time_budget_s]
 
 
 def untried_points(sweep: Sweep, points: Sequence[Point], outcomes: Sequence[Outcome]) -> list[Point]:
     """Returns the points that have no trial yet."""
-
-    def trial_key(point: Point) -> Hashable:
-        baseline = baseline_of(point)
-        return sweep.condition(point), sweep.identity(point), baseline in sweep.settings.tune.baselines and baseline
-
+    trial_key = sweep.trial_key
     tried = {trial_key(each.point) for each in outcomes}
     if sweep.settings.tune.scheduler != "pbt":
         return [point for point in points if trial_key(point) not in tried]
@@ -43,20 +46,20 @@ def untried_points(sweep: Sweep, points: Sequence[Point], outcomes: Sequence[Out
     return baselines + population[sum(not each.baseline for each in outcomes) :]
 
 
-def follow_up_points(sweep: Sweep, ddp_points: Sequence[Point], outcomes: Sequence[Outcome]) -> list[Point]:
+def follow_up_points(sweep: Sweep, all_points: Sequence[Point], outcomes: Sequence[Outcome]) -> list[Point]:
     """Returns the points of steps 2 to 4 that can start now. All points of step 1 must have a trial."""
-    ddp_points = untried_points(sweep, ddp_points, outcomes)
+    ddp_points = untried_points(sweep, [each for each in all_points if find_baseline(each).is_calculated], outcomes)
     points = []
     for condition, trials in split_by_condition(sweep, outcomes).items():
-        first_swarms = [each for each in trials if each.baseline != "ddp" and REPEAT not in each.point]
+        first_swarms = [each for each in trials if not each.kind.is_calculated and REPEAT not in each.point]
         if _is_any_running(first_swarms):
             continue
 
         wanted = [point for point in ddp_points if sweep.condition(point) == condition]
         wanted += _repeat_points(sweep, trials, is_ddp_pending=bool(wanted))
-        times = _lowest_compute_times(sweep, first_swarms) if "ddp" in map(baseline_of, wanted) else {}
+        times = _lowest_compute_times(sweep, first_swarms) if wanted else {}
         points += [_with_compute_time(sweep, point, times) for point in wanted]
-    return points
+    return _without_duplicates(sweep, points)
 
 
 def estimate_num_trials(sweep: Sweep, points: Sequence[Point], outcomes: Sequence[Outcome]) -> int:
@@ -67,7 +70,13 @@ def estimate_num_trials(sweep: Sweep, points: Sequence[Point], outcomes: Sequenc
     trials = [each for each in outcomes if each.end != "unfinished"]
     trials += [Outcome("", point, "finished", success, [], "", 0) for point in waiting]
     by_condition = split_by_condition(sweep, trials).values()
-    return len(trials) + sum(len(_repeat_points(sweep, each, is_ddp_pending=False)) for each in by_condition)
+    repeats = [point for each in by_condition for point in _repeat_points(sweep, each, is_ddp_pending=False)]
+    return len(trials) + len(_without_duplicates(sweep, repeats))
+
+
+def _without_duplicates(sweep: Sweep, points: Sequence[Point]) -> list[Point]:
+    """Several conditions may ask for the same trial of one peer."""
+    return [*{sweep.trial_key(point): point for point in points}.values()]
 
 
 def _is_any_running(trials: Sequence[Outcome]) -> bool:
@@ -89,13 +98,13 @@ def _repeat_points(sweep: Sweep, trials: Sequence[Outcome], *, is_ddp_pending: b
     if not _is_any_running(trials):
         leaders += best_of_each_method([each for each in settings if not each.is_default and each.values(objective)])
     if is_ddp_pending or _is_any_running(first_trials):
-        leaders = [each for each in leaders if each.baseline != "ddp"]
+        leaders = [each for each in leaders if not each.kind.is_calculated]
 
     # A trial that has failed is not tried again.
     identities = {each.identity for each in leaders}
     chosen = [each for each in settings if each.is_default or each.identity in identities]
     wanted = [(each.point, _seeds_that_have_run(each)) for each in chosen]
-    default = sweep.default_point(sweep.condition(trials[0].point))
+    default = default_point_beside(sweep, trials)
     if default is not None and not any(each.is_default for each in settings):
         wanted.insert(0, (sweep.mask_secrets_in_point(default), set()))
     return [point | {"seed": seed, REPEAT: True} for seed in sweep.seeds for point, done in wanted if seed not in done]
@@ -111,18 +120,18 @@ def _lowest_compute_times(sweep: Sweep, swarms: Sequence[Outcome]) -> dict[str, 
     lowest: dict[str, float] = {}
     for trial in swarms:
         time_s = trial.metrics.get("compute_s", math.nan)
-        if trial.end != "failed" and math.isfinite(time_s):
+        if trial.kind.is_swarm and trial.end != "failed" and math.isfinite(time_s):
             kind = _kind_of_step(sweep, trial.point)
             lowest[kind] = min(time_s, lowest.get(kind, math.inf))
     return lowest
 
 
 def _with_compute_time(sweep: Sweep, point: Point, times: dict[str, float]) -> Point:
-    kind = _kind_of_step(sweep, sweep.swarm_point_of_ddp(point)) if baseline_of(point) == "ddp" else ""
+    kind = _kind_of_step(sweep, point) if find_baseline(point).is_calculated else ""
     return point | {COMPUTE_S: times[kind]} if kind in times else point
 
 
 def _kind_of_step(sweep: Sweep, point: Point) -> str:
-    config = sweep.config(point)
+    config = sweep.swarm_config(point)
     sections = config.model_dump_json(include={"swarm", "model", "data", "train"})
     return f"{sections} {config.optimizer.name or config.optimizer.factory}"

@@ -18,16 +18,20 @@ from matplotlib.figure import Figure
 from ray_gossip.telemetry.outputs.status_text import shorten
 from ray_gossip.telemetry.run_log import figure_to_png
 from ray_gossip.text import format_count
+from ray_gossip.tuning.baselines import VARIANT
 from ray_gossip.tuning.conditions import RATE_KEY
 from ray_gossip.tuning.cost_plots import (
+    add_legend,
     make_panels,
     plot_score_over_cost,
+    plot_speedup_over_bandwidth,
     plot_time_over_bandwidth,
     split_by_other_conditions,
 )
 from ray_gossip.tuning.metrics import comparable_objective_value
-from ray_gossip.tuning.outcome import Outcome, Ranking, Setting, format_value
-from ray_gossip.tuning.points import VARIANT, is_spared
+from ray_gossip.tuning.names import format_value
+from ray_gossip.tuning.outcome import Outcome, Ranking, Setting
+from ray_gossip.tuning.points import is_spared
 from ray_gossip.tuning.settings import (
     COST_OBJECTIVES,
     TARGET_OBJECTIVES,
@@ -36,7 +40,7 @@ from ray_gossip.tuning.settings import (
     objective_metric_name,
 )
 from ray_gossip.tuning.space import Choice, Distribution, Range
-from ray_gossip.tuning.sweep import BANDWIDTH_PLOT, PLOT_FILES, RANKING_PLOT, Sweep
+from ray_gossip.tuning.sweep import BANDWIDTH_PLOT, PLOT_FILES, RANKING_PLOT, SPEEDUP_PLOT, Sweep
 
 _MAX_NAMED = 10  # settings in the plot of the ranking, besides the default
 _PLAIN_TEXT: dict[Any, Any] = {"text.parse_math": False, "text.usetex": False}  # users' names may contain $
@@ -57,11 +61,15 @@ def draw_plots(sweep: Sweep, rankings: Sequence[Ranking]) -> dict[str, bytes]:
         figures = {}
         if _has_times_at_several_rates(rankings):
             figures[BANDWIDTH_PLOT] = plot_time_over_bandwidth(sweep, rankings)
+            if _has_speedups(rankings):
+                figures[SPEEDUP_PLOT] = plot_speedup_over_bandwidth(sweep, rankings)
         figures[seconds_plot] = plot_score_over_cost(sweep, rankings, "train_s")
         figures[bytes_plot] = plot_score_over_cost(sweep, rankings, "bytes_sent")
-        if any(setting.values(sweep.settings.tune.objectives[0]) for each in rankings for setting in each.swarms):
+        for figure in figures.values():
+            add_legend(figure)
+        if any(setting.values(sweep.settings.tune.objectives[0]) for each in rankings for setting in each.measured):
             figures[RANKING_PLOT] = _plot_rankings(sweep, rankings)
-        if varied and sweep.choices_of(None):
+        if varied and any(map(sweep.choices_of, sweep.variants)):
             figures[parallel_plot] = _plot_parallel_coordinates(sweep, varied)
         return {name: _render(figure) for name, figure in figures.items()}
 
@@ -72,7 +80,9 @@ def draw_cards(sweep: Sweep, rankings: Sequence[Ranking], verdict: Sequence[str]
     with rc_context(_PLAIN_TEXT):
         figures = {"1. verdict": _plot_sentences(verdict)}
         alike = next(iter(split_by_other_conditions(sweep, rankings).values()))
-        if _has_times_at_several_rates(alike):
+        if _has_times_at_several_rates(alike) and _has_speedups(alike):
+            figures["2. speedup over one machine"] = plot_speedup_over_bandwidth(sweep, alike, is_small=True)
+        elif _has_times_at_several_rates(alike):
             figures["2. time to the target"] = plot_time_over_bandwidth(sweep, alike)
         for number, ranking in enumerate(shown, start=1):
             figures[f"3.{number} score over seconds"] = plot_score_over_cost(sweep, [ranking], "train_s")
@@ -81,6 +91,7 @@ def draw_cards(sweep: Sweep, rankings: Sequence[Ranking], verdict: Sequence[str]
         for figure in figures.values():
             figure.supxlabel("")
             figure.set(size_inches=_CARD_INCHES, dpi=_CARD_DPI)
+            add_legend(figure)
         return {title: _render(figure) for title, figure in figures.items()}
 
 
@@ -89,8 +100,14 @@ def _has_times_at_several_rates(rankings: Sequence[Ranking]) -> bool:
     return len(rates) > 1 and any(setting.values("seconds_to_target") for each in rankings for setting in each.settings)
 
 
+def _has_speedups(rankings: Sequence[Ranking]) -> bool:
+    return any(each.one_peer and each.one_peer.values("seconds_to_target") for each in rankings)
+
+
 def _ranked_rows(ranking: Ranking) -> list[tuple[int, Setting]]:
-    return [(rank, each) for rank, each in enumerate(ranking.swarms, start=1) if rank <= _MAX_NAMED or each.is_default]
+    return [
+        (rank, each) for rank, each in enumerate(ranking.measured, start=1) if rank <= _MAX_NAMED or each.is_default
+    ]
 
 
 def _plot_rankings(sweep: Sweep, rankings: Sequence[Ranking]) -> Figure:
@@ -143,21 +160,25 @@ def _render(figure: Figure) -> bytes:
 def _plot_parallel_coordinates(sweep: Sweep, outcomes: Sequence[Outcome]) -> Figure:
     """Plots parallel coordinates: a line through each trial's values, coloured by the first objective."""
     objective = sweep.settings.tune.objectives[0]
-    space = ({VARIANT: Choice(tuple(sweep.variants))} if sweep.settings.tune.variants else {}) | dict(sweep.space)
+    points = {each.name: sweep.effective_values_at(each.point, [VARIANT, *sweep.swept_keys]) for each in outcomes}
+    space = _axes_of_swept_keys(sweep)
     values = {outcome.name: comparable_objective_value(objective, outcome.metrics) for outcome in outcomes}
     finite = [value for value in values.values() if math.isfinite(value)] or [0.0, 1.0]
     low, high = min(finite), max(finite)
     scale = Normalize(low, high)
     figure = Figure(figsize=(max(6.0, 1.9 * (len(space) + 1)), 5.0), dpi=110, layout="constrained")
     axes = figure.subplots()
-    for outcome in sorted(outcomes, key=lambda each: values[each.name]):
+    # The best trials are drawn last, and so on top.
+    for outcome in sorted(outcomes, key=lambda each: values[each.name], reverse=not is_maximized(objective)):
         value = values[outcome.name]
-        heights = [_axis_position(distribution, outcome.point.get(key)) for key, distribution in space.items()]
+        heights = [_axis_position(each, points[outcome.name].get(key)) for key, each in space.items()]
         if math.isfinite(value):
             heights.append(float(scale(value)) if high > low else 0.5)
         finished = outcome.end == "finished"
         colour = colormaps["viridis"](scale(value)) if math.isfinite(value) else "0.8"
-        axes.plot(heights, color=colour, linewidth=2.0 if finished else 1.0, linestyle="-" if finished else ":")
+        known = [at for at, height in enumerate(heights) if not math.isnan(height)]
+        style: dict[str, Any] = {"linewidth": 2.0 if finished else 1.0, "linestyle": "-" if finished else ":"}
+        axes.plot(known, [heights[at] for at in known], color=colour, marker="o", **style)
     for position, distribution in enumerate(space.values()):
         axes.axvline(position, color="0.3", linewidth=1.0)
         for height, text in _axis_ticks(distribution):
@@ -168,10 +189,25 @@ def _plot_parallel_coordinates(sweep: Sweep, outcomes: Sequence[Outcome]) -> Fig
     axes.set_ylim(-0.05, 1.05)
     axes.set_xlim(-0.15, len(space) + 0.15)
     axes.spines[["left", "right", "top", "bottom"]].set_visible(False)
-    axes.set_title("Every trial's values; dotted: not finished; grey: no result", fontsize=10)
+    axes.set_title("A dot for each value of a trial; dotted: not finished; grey: no result", fontsize=10)
     label = objective if is_user_metric(objective) else objective.replace("_", " ")
     figure.colorbar(ScalarMappable(norm=scale, cmap="viridis"), ax=axes, label=label)
     return figure
+
+
+def _axes_of_swept_keys(sweep: Sweep) -> dict[str, Distribution]:
+    """Returns what all variants together try of each key."""
+    axes: dict[str, Distribution] = {VARIANT: Choice(tuple(sweep.variants))} if sweep.settings.tune.variants else {}
+    for key in sweep.swept_keys:
+        parts = [each[key] for each in (sweep.space, *sweep.own_spaces.values()) if key in each]
+        values = [*{repr(value): value for each in parts for value in each.values_to_validate()}.values()]
+        numbers = [each for each in values if isinstance(each, int | float)]
+        ranges = [each for each in parts if isinstance(each, Range)]
+        if ranges:
+            axes[key] = Range(ranges[0].kind if len(parts) == 1 else "uniform", min(numbers), max(numbers))
+        else:
+            axes[key] = Choice(tuple(values))
+    return axes
 
 
 def _axis_position(distribution: Distribution, value: Any) -> float:

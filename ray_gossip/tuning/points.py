@@ -1,4 +1,4 @@
-"""A point is the config that Tune stores for a trial: its swept values, and its role in the sweep."""
+"""The points that a sweep may try, and the config of each."""
 
 from __future__ import annotations
 
@@ -7,7 +7,7 @@ import hashlib
 import itertools
 import json
 import re
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Hashable, Iterable, Mapping, Sequence
 from dataclasses import dataclass
 from functools import cached_property
 from typing import Any, NamedTuple
@@ -15,33 +15,27 @@ from typing import Any, NamedTuple
 from ray_gossip import config as configs
 from ray_gossip.config import Config, SwarmConfig
 from ray_gossip.config.loading import EXCLUSIVE_KEYS
-from ray_gossip.config.unused_settings import side_effect_notices
+from ray_gossip.config.unused_settings import side_effect_notices, skipped_settings
 from ray_gossip.errors import ConfigError
-from ray_gossip.tuning.conditions import Condition, is_condition_key
+from ray_gossip.tuning import space as spaces
+from ray_gossip.tuning.baselines import (
+    BASELINE,
+    BASELINES,
+    DEFAULT,
+    NO_BASELINE,
+    NO_CONFIG_KEYS,
+    REPEAT,
+    VARIANT,
+    Point,
+    baseline_of,
+    find_baseline,
+    variant_of,
+)
+from ray_gossip.tuning.conditions import LINK_KEYS, Condition, is_condition_key
 from ray_gossip.tuning.equivalence import effective_config_json
-from ray_gossip.tuning.settings import Baseline, SweepConfig
+from ray_gossip.tuning.settings import SweepConfig
 from ray_gossip.tuning.space import Choice, Space, list_to_tuple
 
-# A value for each key of the space that its variant does not set, and optionally for `seed` and the following names.
-Point = dict[str, Any]
-
-VARIANT = "variant"
-DDP_OF = "ddp_of"  # in a point of DDP: the variant whose model, data and optimizer it has, or None
-COMPUTE_S = "ddp_compute_s"  # in a point of DDP: the slowest rank's time to compute a step
-BASELINE = "baseline"  # the name of a point's baseline, or NO_BASELINE
-NO_BASELINE = "none"
-DEFAULT = "default"  # the baseline of the config's own values, which a sweep adds when it repeats its leaders
-REPEAT = "repeat"  # true in a point that repeats a setting with another seed
-NO_CONFIG_KEYS = (VARIANT, DDP_OF, COMPUTE_S, BASELINE, REPEAT)
-
-
-_BASELINES: Mapping[Baseline, Point] = {
-    "all": {"gossip.schedule": "all"},
-    "no_averaging": {"gossip.group_size": 1},
-    "hivemind": {"engine": "hivemind"},
-    "one_peer": {"swarm.num_peers": 1},
-}
-_DDP_KEYS = ("swarm.num_peers", "swarm.min_peers", "train.accumulate")  # earlier versions stored them in its points
 _UNSET = object()
 
 
@@ -50,11 +44,6 @@ class Contest(NamedTuple):
 
     condition: Condition
     variant: str | None
-
-
-def baseline_of(point: Mapping[str, Any]) -> str | None:
-    name = point.get(BASELINE, NO_BASELINE)
-    return None if name == NO_BASELINE else str(name)
 
 
 def is_spared(point: Mapping[str, Any]) -> bool:
@@ -77,24 +66,17 @@ class SearchSpace:
 
     def config(self, point: Mapping[str, Any]) -> Config:
         """Returns the config at a point, which may be masked. Raises ConfigError if its values are invalid together."""
-        if baseline_of(point) == "ddp":
-            swarm = self.config(self.swarm_point_of_ddp(point))
-            has_own_data = swarm.train.loop is not None or swarm.has_skewed_shards
-            if has_own_data and DDP_OF in point:  # a trial of an earlier version goes on as it began
-                return _swarm_with_steps_of_ddp(swarm)
-            return _single_peer_with_steps_of_ddp(swarm)
+        return find_baseline(point).config(self.swarm_config(point), point)
 
+    def swarm_config(self, point: Mapping[str, Any]) -> Config:
+        """Does the same, but for DDP and one peer it returns the swarm with which they are compared."""
         values = {key: value for key, value in point.items() if key not in NO_CONFIG_KEYS}
         for key, real, masked in self._real_and_masked_secrets:
             if key in point and list_to_tuple(point[key]) == masked:
                 values[key] = real
-        values |= self.values_of_variant(point.get(VARIANT))
-        if baseline_of(point) == "one_peer":  # a single peer has no link, and is not the slow one
-            values = {key: value for key, value in values.items() if not is_condition_key(key)} | {"emulate": {}}
-        if baseline_of(point) in _BASELINES:
-            values |= {"gossip.groups": None, "gossip.average": "weights"}
+        values |= self.values_of_variant(variant_of(point))
 
-        config = configs.replace_values(self.base, values)
+        config = configs.replace_values(self.base, find_baseline(point).swarm_values(values, point))
         config.gossip.check_groups_fit(config.swarm.num_peers)
         return config
 
@@ -103,8 +85,8 @@ class SearchSpace:
         key = json.dumps(point, default=str)
         if key not in self._identities:
             text = effective_config_json(self.config(point))
-            if baseline_of(point) == "ddp":
-                text += f" for {self.config(self.swarm_point_of_ddp(point)).swarm.num_peers} ranks"
+            if find_baseline(point).is_calculated:
+                text += f" for {self.swarm_config(point).swarm.num_peers} ranks"
             self._identities[key] = hashlib.sha256(text.encode()).hexdigest()
         return self._identities[key]
 
@@ -119,15 +101,33 @@ class SearchSpace:
         return [*self.settings.tune.variants] or [None]
 
     def values_of_variant(self, variant: str | None) -> Mapping[str, Any]:
-        """Returns its keys, with None for those that they replace, as `train.steps` replaces `train.epochs`."""
+        """Returns its fixed keys, with None for those that they replace, as `train.steps` replaces `train.epochs`."""
         own = {} if variant is None else self.settings.tune.variants[variant]
         replaced = [f"{section}.{other}" for section, key, other in EXCLUSIVE_KEYS if own.get(f"{section}.{key}")]
-        return dict.fromkeys(replaced) | own
+        return dict.fromkeys(replaced) | {key: value for key, value in own.items() if not spaces.is_distribution(value)}
+
+    @cached_property
+    def own_spaces(self) -> dict[str | None, Space]:
+        """The keys that only one variant sweeps, by its name. Raises ConfigError."""
+        found: dict[str | None, Space] = {None: {}}
+        for name, values in self.settings.tune.variants.items():
+            tree = {key: value for key, value in values.items() if spaces.is_distribution(value)}
+            found[name] = spaces.parse(tree, self.base, section=f"tune.variants.{name}")
+        return found
+
+    def space_of(self, variant: str | None) -> Space:
+        """Returns all keys that a variant sweeps."""
+        fixed = self.values_of_variant(variant)
+        return {key: each for key, each in {**self.space, **self.own_spaces[variant]}.items() if key not in fixed}
 
     def choices_of(self, variant: str | None) -> Space:
-        """Returns the part of the space in which the settings of a variant differ."""
-        own = self.values_of_variant(variant)
-        return {key: each for key, each in self.space.items() if key not in own and not is_condition_key(key)}
+        """Returns those in which its settings differ."""
+        return {key: each for key, each in self.space_of(variant).items() if not is_condition_key(key)}
+
+    @property
+    def swept_keys(self) -> list[str]:
+        """The keys that any variant sweeps."""
+        return [*dict.fromkeys(itertools.chain(self.space, *self.own_spaces.values()))]
 
     @property
     def conditions(self) -> list[Condition]:
@@ -145,6 +145,13 @@ class SearchSpace:
         own = {f"emulate.{name}": value for name, value in self.base.emulate}
         return tuple((key, list_to_tuple(point.get(key, own[key]))) for key in self.space if is_condition_key(key))
 
+    def conditions_of(self, point: Point) -> tuple[Condition, ...]:
+        """Returns the conditions under which the trial of a point counts."""
+        if find_baseline(point).needs_link(point):
+            return (self.condition(point),)
+        valid = [each for each in self.conditions if self.is_valid(point | dict(each))]
+        return tuple(each for each in valid if self.identity(point | dict(each)) == self.identity(point))
+
     @property
     def contests(self) -> list[Contest]:
         return [Contest(condition, variant) for condition in self.conditions for variant in self.variants]
@@ -154,8 +161,7 @@ class SearchSpace:
 
     def complete_point(self, point: Point) -> Point:
         """Returns a trial's point with the swept keys and the variant that were added to the sweep after it began."""
-        own = self.values_of_variant(point.get(VARIANT) or point.get(DDP_OF))
-        added = {key: value for key, value in self.point_from_base_config().items() if key not in own}
+        added = self.point_from_base_config(variant_of(point))
         if "optimizer.lr" in added.keys() - point.keys():  # its default depends on the trial's optimizer
             added["optimizer.lr"] = self.config(point).optimizer.lr_kwargs.get("lr")
         point = {key: list_to_tuple(value) for key, value in (added | point).items()}
@@ -192,24 +198,26 @@ class SearchSpace:
         """Returns a point for each baseline and condition, with the base config's values of the swept keys.
 
         Args:
-            tried: the points of the variants. DDP tries their values instead, such as their learning rates.
+            tried: the points of the search. DDP and one peer may try their values instead, such as learning rates.
         """
         base = self.point_from_base_config() | ({"seed": self.seeds[0]} if "seed" in self.space and self.seeds else {})
-        points: dict[tuple[Condition, str, str], Point] = {}
+        points: dict[Hashable, Point] = {}
         for condition, name in itertools.product(self.conditions, self.settings.tune.baselines):
-            if name != "ddp":
-                points[condition, name, ""] = base | dict(condition) | _BASELINES[name] | {BASELINE: name}
-                continue
-            for swarm in [each for each in tried if self.condition(each) == condition] or [base | dict(condition)]:
-                values = {key: value for key, value in swarm.items() if key != VARIANT}
-                point = values | {BASELINE: name, DDP_OF: swarm.get(VARIANT)}
-                points.setdefault((condition, name, self.identity(point)), point)
+            baseline = BASELINES[name]
+            swarms = [each for each in tried if self.condition(each) == condition]
+            for swarm in swarms if swarms and baseline.tries_swept_values(self.settings) else [base | dict(condition)]:
+                point = baseline.point_for(swarm, self.settings) | {BASELINE: name}
+                try:
+                    points.setdefault(self.trial_key(point), point)
+                except ConfigError as error:
+                    raise ConfigError(f"tune.baselines={name}: {error}") from None
         return [*points.values()]
 
-    def swarm_point_of_ddp(self, point: Mapping[str, Any]) -> Point:
-        """Returns the point of the swarm whose peers stand for the ranks of DDP."""
-        removed = (BASELINE, DDP_OF) if DDP_OF in point else (BASELINE, *_DDP_KEYS)
-        return {key: value for key, value in point.items() if key not in removed} | {VARIANT: point.get(DDP_OF)}
+    def trial_key(self, point: Point) -> Hashable:
+        """Returns a key that is equal for points that one trial serves."""
+        name = baseline_of(point)
+        condition = self.condition(point) if find_baseline(point).needs_link(point) else None
+        return condition, self.identity(point), name if name in self.settings.tune.baselines else None
 
     def default_point(self, condition: Condition = ()) -> Point | None:
         """Returns the config's own values, or None if variants replace them, or see `key_without_default`."""
@@ -241,18 +249,35 @@ class SearchSpace:
     def values_at(self, point: Point, keys: Iterable[str]) -> Point:
         """Returns the values of these keys at a point, also of those that it does not set."""
         tree = self.base.model_dump(mode="json")
-        point = {**point, **self.values_of_variant(point.get(VARIANT) or point.get(DDP_OF))}
+        point = {**point, **self.values_of_variant(variant_of(point))}
         values = {key: point[key] if key in point else _get_dotted_key(tree, key) for key in keys}
         return {key: value for key, value in values.items() if value is not _UNSET}
 
-    def point_from_base_config(self) -> Point:
+    def effective_values_at(self, point: Point, keys: Iterable[str]) -> Point:
+        """Does the same without the keys that have no effect there, as `gossip.outer_lr` has none on Local SGD."""
+        return {key: value for key, value in self.values_at(point, keys).items() if not self._is_unused(key, point)}
+
+    def _is_unused(self, key: str, point: Point) -> bool:
+        baseline = find_baseline(point)
+        if is_condition_key(key):
+            return key in LINK_KEYS and not baseline.needs_link(point)
+        if not baseline.is_swarm and key.startswith(("gossip.", "faults.", "engine")):
+            return True
+
+        # A key counts as skipped only while it differs from its default.
+        swept = [each[key] for each in (self.space, *self.own_spaces.values()) if key in each]
+        points = [point, *(point | {key: value} for each in swept[:1] for value in each.values_to_validate()[:2])]
+        skipped = (each for other in filter(self.is_valid, points) for each in skipped_settings(self.config(other)))
+        return any(key in each.keys for each in skipped)
+
+    def point_from_base_config(self, variant: str | None = None) -> Point:
         tree = self.base.model_dump(mode="json")
         tree["optimizer"] |= self.base.optimizer.lr_kwargs  # the effective value, if optimizer.lr is unset
-        return {key: value for key in self.space if (value := _get_dotted_key(tree, key)) is not _UNSET}
+        return {key: value for key in self.space_of(variant) if (value := _get_dotted_key(tree, key)) is not _UNSET}
 
     def is_valid(self, point: Point) -> bool:
         try:
-            self.config(point)
+            self.identity(point)
         except ConfigError:
             return False
         return True
@@ -264,30 +289,16 @@ class SearchSpace:
     def distinct_swarm_configs(self, points: Sequence[Point]) -> list[SwarmConfig]:
         """Returns every distinct swarm that a trial may need."""
         possible = [self.config(point).swarm for point in points]
-        if self.settings.tune.searcher == "optuna":
-            sizes = {key: d.values_to_validate() for key, d in self.space.items() if key.startswith("swarm.")}
-            for *values, variant in itertools.product(*sizes.values(), self.variants):
+        for variant in self.variants if self.settings.tune.searcher == "optuna" else ():
+            space = self.space_of(variant)
+            sizes = {key: each.values_to_validate() for key, each in space.items() if key.startswith("swarm.")}
+            for values in itertools.product(*sizes.values()):
                 with contextlib.suppress(ConfigError):  # such a suggestion of Optuna is skipped too
                     possible.append(self.config(dict(zip(sizes, values, strict=True)) | {VARIANT: variant}).swarm)
         return list({swarm.model_dump_json(): swarm for swarm in possible}.values())
 
     def mark_as_non_baseline(self, point: Point) -> Point:
         return point | ({BASELINE: NO_BASELINE} if self.settings.tune.baselines else {})
-
-
-def _swarm_with_steps_of_ddp(swarm: Config) -> Config:
-    """Returns the config with which all peers average their gradients in float32."""
-    kept = {key: getattr(swarm.gossip, key) for key in ("extra_tensors", "max_pause_s", "allreduce_s")}
-    gossip = {"average": "gradients", "compression": "none", **kept}
-    values = {"swarm.min_peers": None, "train.loss_spike": None, "engine": "gossip"}
-    return configs.replace_values(swarm, values | {"gossip": gossip, "faults": {}, "emulate": {}})
-
-
-def _single_peer_with_steps_of_ddp(swarm: Config) -> Config:
-    """Returns the config with which one peer accumulates the batches of all, and so needs only its own GPUs."""
-    accumulate = swarm.train.accumulate * swarm.swarm.num_peers
-    values = {"swarm.num_peers": 1, "swarm.min_peers": None, "train.accumulate": accumulate, "engine": "gossip"}
-    return configs.replace_values(swarm, values | {"gossip": {}, "faults": {}, "emulate": {}})
 
 
 def _get_dotted_key(tree: Mapping[str, Any], key: str) -> Any:

@@ -9,6 +9,7 @@ import time
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import replace
 from pathlib import Path
+from statistics import fmean
 from typing import Any
 
 from ray.tune import Callback
@@ -17,14 +18,15 @@ from ray.tune.experiment import Trial
 from ray_gossip.system import storage
 from ray_gossip.system.outages import Patience
 from ray_gossip.telemetry import dump_json
-from ray_gossip.telemetry.outputs.status_text import LINE_WIDTH, shorten
+from ray_gossip.telemetry.outputs.status_text import LINE_WIDTH, format_duration, shorten
 from ray_gossip.text import format_count
 from ray_gossip.tuning.answer import format_amount
 from ray_gossip.tuning.metrics import DIVERGED, user_metric_names
-from ray_gossip.tuning.outcome import Outcome, format_point
+from ray_gossip.tuning.names import format_point
+from ray_gossip.tuning.outcome import Outcome
 from ray_gossip.tuning.report import build_report
 from ray_gossip.tuning.results import build_outcome, trial_failure_cause
-from ray_gossip.tuning.settings import SweepConfig, objective_metric_name
+from ray_gossip.tuning.settings import objective_metric_name
 from ray_gossip.tuning.sweep import LIVE_REPORT_FILE, REPORT_FILE, Sweep
 
 LOG = logging.getLogger("ray_gossip.sweep")  # Tune pickles its callbacks, so they cannot hold a stream
@@ -40,7 +42,12 @@ class Progress(Callback):
         count_remaining: returns about how many trials have not ended.
     """
 
-    def __init__(self, settings: SweepConfig, count_remaining: Callable[[], int]) -> None:
+    def __init__(self, sweep: Sweep, count_remaining: Callable[[], int]) -> None:
+        settings = sweep.settings
+        self._sweep = sweep
+        self._started_at: dict[str, float] = {}  # by trial id
+        self._durations_s: list[float] = []
+        self._most_at_once = 1
         self._told_at = time.monotonic()
         self._count_remaining = count_remaining
         self._built_in = ("loss", "accuracy") if settings.scheduler_objective == "merged_loss" else ("accuracy", "loss")
@@ -48,37 +55,50 @@ class Progress(Callback):
 
     def on_trial_start(self, iteration: int, trials: list[Trial], trial: Trial, **info: Any) -> None:
         self._told_at = time.monotonic()
+        self._started_at.setdefault(trial.trial_id, self._told_at)
+        self._most_at_once = max(self._most_at_once, sum(each.status == Trial.RUNNING for each in trials))
+
         checkpoint = trial.latest_checkpoint_result
         if checkpoint is None:
-            LOG.info("%s starts: %s", trial, format_point(trial.config))
+            LOG.info("%s starts: %s", trial, format_point(self._sweep, trial.config))
             return
         origin = Path(checkpoint.checkpoint.path).parent.name  # the folder of the trial that was saved
         source = f" from {origin}" if origin != str(trial) else ""
         step = checkpoint.metrics["local_step"]
-        values = format_point(trial.config)
+        values = format_point(self._sweep, trial.config)
         LOG.info("%s continues%s at step %d with %s", trial, source, step, values)
 
     def on_trial_recover(self, iteration: int, trials: list[Trial], trial: Trial, **info: Any) -> None:
         LOG.info("%s failed and restarts: %s", trial, trial_failure_cause(trial))
 
     def on_trial_error(self, iteration: int, trials: list[Trial], trial: Trial, **info: Any) -> None:
-        self._log_end(f"{trial} failed: {trial_failure_cause(trial)}")
+        self._log_end(trial, f"{trial} failed: {trial_failure_cause(trial)}")
 
     def on_trial_complete(self, iteration: int, trials: list[Trial], trial: Trial, **info: Any) -> None:
         result = trial.last_result
         if DIVERGED in result:
-            self._log_end(f"{trial} failed: {result[DIVERGED]}")
+            self._log_end(trial, f"{trial} failed: {result[DIVERGED]}")
         elif result.get("finished"):
             target_s = result.get("seconds_to_target", math.nan)
             reached = f", target after {format_amount(target_s)} s" if math.isfinite(target_s) else ""
-            self._log_end(f"{trial} finished: {self._describe_quality(result, 'merged')}{reached}")
+            is_merged = math.isfinite(result.get("merged_loss", math.nan)) or not reached
+            self._log_end(
+                trial, f"{trial} finished: {self._describe_quality(result, 'merged' if is_merged else 'peer')}{reached}"
+            )
         else:
             step = result.get("local_step", 0)
-            self._log_end(f"{trial} was stopped early at step {step}: {self._describe_quality(result, 'peer')}")
+            self._log_end(trial, f"{trial} was stopped early at step {step}: {self._describe_quality(result, 'peer')}")
 
-    def _log_end(self, text: str) -> None:
+    def _log_end(self, trial: Trial, text: str) -> None:
         self._told_at = time.monotonic()
-        LOG.info("%s; %s", text, format_remaining(self._count_remaining()))
+        if trial.trial_id in self._started_at:
+            self._durations_s.append(self._told_at - self._started_at[trial.trial_id])
+
+        num_left = self._count_remaining()
+        left = format_remaining(num_left)
+        if num_left and self._durations_s:
+            left += f" ({format_duration(fmean(self._durations_s) * math.ceil(num_left / self._most_at_once))})"
+        LOG.info("%s; %s", text, left)
 
     def on_step_end(self, iteration: int, trials: list[Trial], **info: Any) -> None:
         if time.monotonic() - self._told_at < _STATUS_S:

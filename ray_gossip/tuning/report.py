@@ -19,10 +19,12 @@ from ray_gossip.system import storage
 from ray_gossip.system.storage import write_atomically
 from ray_gossip.telemetry import dump_json
 from ray_gossip.tuning.answer import answer, is_ddp_ahead
+from ray_gossip.tuning.baselines import BASELINES
 from ray_gossip.tuning.comparison import compare
 from ray_gossip.tuning.conditions import RATE_KEY, format_condition
 from ray_gossip.tuning.importance import hyperparameter_importance
-from ray_gossip.tuning.outcome import ENDS, Outcome, Ranking, Setting, format_point, pareto_front, rank_conditions
+from ray_gossip.tuning.names import format_point
+from ray_gossip.tuning.outcome import ENDS, Outcome, Ranking, Setting, distinct_trials, pareto_front, rank_conditions
 from ray_gossip.tuning.results_csv import format_results_csv
 from ray_gossip.tuning.settings import is_maximized, objective_metric_name
 from ray_gossip.tuning.space import list_to_tuple
@@ -50,9 +52,9 @@ def build_report(sweep: Sweep, outcomes: Sequence[Outcome], *, place: str) -> Re
 
 def _report_of(sweep: Sweep, rankings: Sequence[Ranking], verdict: Verdict, place: str) -> Report:
     objectives = sweep.settings.tune.objectives
-    trials = [trial for each in rankings for setting in each.settings for trial in _trials_in_order(setting)]
+    trials = distinct_trials(rankings)
     conditions = [_condition_as_json(sweep, each, rankings) for each in rankings]
-    fronts = [pareto_front([setting.mean for setting in each.swarms], objectives) for each in rankings]
+    fronts = [pareto_front([setting.mean for setting in each.measured], objectives) for each in rankings]
     return {
         "run_dir": mask_secrets_for_printing(place),
         "objectives": objectives,
@@ -95,8 +97,8 @@ def write_report(sweep: Sweep, outcomes: Sequence[Outcome], *, place: str, folde
     for name in {*REPORT_FILES} - {REPORT_FILE, *texts, *pictures}:  # of an earlier report, which had another target
         storage.remove(place, name)
 
-    sentences = [*(answer(sweep, each) for each in rankings), *verdict.doubts]
-    cards = draw_cards(sweep, rankings, sentences if verdict.answers else [*sentences, verdict.comparisons[0][0]])
+    sentences = [*(answer(sweep, each) for each in rankings), *replace(verdict, answers=[]).lines]
+    cards = draw_cards(sweep, rankings, sentences)
     write_first_screen(cards, [*verdict.lines, *report["assumptions"]], place=place, folder=folder)
     write_final_rows(sweep, rankings, place=place, folder=folder)
     return dict(json.loads(report_json))
@@ -121,12 +123,12 @@ def _assumptions(sweep: Sweep, rankings: Sequence[Ranking]) -> list[str]:
     if rankings[0].label:
         fixed = f"; all trials have {format_condition(sweep.fixed_condition)}" if sweep.fixed_condition else ""
         lines.append(f"the conditions are emulated{fixed}")
-    if "ddp" not in sweep.settings.tune.baselines:
+    if not any(BASELINES[name].is_calculated for name in sweep.settings.tune.baselines):
         return lines
 
     lines.append(
         "DDP's bytes and seconds are calculated: the slowest peer's measured step, and a ring all-reduce at the full "
-        "rate of the link, without evaluations or waits for a core"
+        "rate of the link, without waits for a core"
     )
     if any(dict((*sweep.fixed_condition, *each.condition)).get(RATE_KEY) is None for each in rankings):
         lines.append("without emulate.mbit_per_s, DDP sends for free; set it to the rate of your link")
@@ -150,7 +152,7 @@ def _best_config_files(sweep: Sweep, rankings: Sequence[Ranking], verdict: Verdi
     files: dict[str, str] = {}
     for number, ranking in enumerate(rankings):
         if ranking.best is not None:
-            lines = [*verdict.answers[number : number + 1], *verdict.doubts, *verdict.comparisons[number]]
+            lines = [*verdict.lines_of_condition(number), *_assumptions(sweep, rankings)]
             text = _best_config_yaml(sweep, ranking.best, lines)
             files[_best_file_name(ranking, rankings)] = text
             files.setdefault(BEST_FILE, text)
@@ -163,15 +165,13 @@ def _best_config_yaml(sweep: Sweep, best: Setting, verdict: Sequence[str]) -> st
 
     lines = ["The verdict of the sweep:"]
     for sentence in verdict:
-        lines += textwrap.wrap(to_masked_printable_line(sentence), 118, initial_indent="- ", subsequent_indent="  ")
-    lines.append(f"This is the best setting: {format_point(chosen)}")
+        lines += textwrap.wrap(
+            to_masked_printable_line(sentence).removeprefix("- "), 118, initial_indent="- ", subsequent_indent="  "
+        )
+    lines.append(f"This is the best setting: {format_point(sweep, chosen)}")
     lines.append("It has the keys that differ from their defaults, and runs on the real network.")
     lines.append("Train or submit it from the folder in which the sweep was started.")
     return "".join(f"# {line}\n" for line in lines) + dump_changes(config)
-
-
-def _trials_in_order(setting: Setting) -> list[Outcome]:
-    return sorted(setting.trials, key=lambda each: (each.name != setting.mean.name, each.name))
 
 
 def _condition_as_json(sweep: Sweep, ranking: Ranking, rankings: Sequence[Ranking]) -> dict[str, Any]:
@@ -181,14 +181,14 @@ def _condition_as_json(sweep: Sweep, ranking: Ranking, rankings: Sequence[Rankin
         "values": dict((*ranking.condition, *sweep.fixed_condition)),
         "answer": answer(sweep, ranking),
         "is_ddp_ahead": is_ddp_ahead(ranking, sweep.settings.tune.objectives[0]),
-        "best": None if best is None else _outcome_as_json(_trials_in_order(best)[0]),
+        "best": None if best is None else _outcome_as_json(best.in_order[0]),
         "best_config": None if best is None else _best_file_name(ranking, rankings),
     }
 
 
 def _setting_as_json(sweep: Sweep, setting: Setting, ranking: Ranking) -> dict[str, Any]:
     objective, quality = sweep.settings.tune.objectives[0], sweep.settings.scheduler_objective
-    ddp = None if setting.baseline == "ddp" else ranking.ddp
+    ddp = None if setting.kind.is_calculated else ranking.ddp
     found = None if ddp is None else compare(setting, ddp, [setting, ddp], quality)
     return {
         "label": setting.label,
@@ -198,10 +198,11 @@ def _setting_as_json(sweep: Sweep, setting: Setting, ranking: Ranking) -> dict[s
         "baseline": setting.baseline,
         "is_default": setting.is_default,
         "end": setting.mean.end,
-        "trials": [each.name for each in _trials_in_order(setting)],
+        "trials": [each.name for each in setting.in_order],
         "seeds": sorted(seed for seed, each in setting.by_seed.items() if each.end == "finished"),
         "num_misses": setting.num_misses(objective),
         "mean": setting.mean.metrics,
+        "speedup": ranking.speedup(setting.mean),
         "std": setting.standard_deviation(objective),
         "gap_to_ddp": None if found is None else found.gain * (1 if is_maximized(quality) else -1),
     }

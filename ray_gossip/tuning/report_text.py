@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import textwrap
 import time
 from collections.abc import Sequence
 from typing import Any, TextIO
@@ -13,14 +14,14 @@ from rich.text import Text
 from ray_gossip.errors import to_masked_printable_line
 from ray_gossip.system import storage
 from ray_gossip.system.ray_job import is_remote, run_command, submit_command
-from ray_gossip.telemetry.outputs.status_text import format_labelled_lines
+from ray_gossip.telemetry.outputs.status_text import LINE_WIDTH, format_labelled_lines
 from ray_gossip.text import format_count, shell_command
-from ray_gossip.tuning.outcome import (
-    label_with_values,
-)
+from ray_gossip.tuning.baselines import BASELINES
+from ray_gossip.tuning.names import label_with_values
 from ray_gossip.tuning.report import Report
 from ray_gossip.tuning.settings import OBJECTIVES, objective_metric_name
 
+_LABEL_WIDTH = 10
 _HEADINGS = {  # of the built-in metrics
     **{name: name.replace("_", " ") for name in OBJECTIVES},
     **{"bytes_sent": "total MB", "bytes_to_target": "MB to target", "train_s": "total seconds"},
@@ -34,7 +35,7 @@ _ROUND_COLUMNS = {  # the metric and the format of each heading
 
 def print_report(report: Report, *, stream: TextIO) -> None:
     """Prints the results of a sweep, and where to find its files."""
-    verdict = [("verdict" if not number else "", line) for number, line in enumerate(report["verdict"])]
+    verdict = [("verdict" if not number else "", line) for number, line in enumerate(_wrap(report["verdict"]))]
     stream.write("\n" + format_labelled_lines(verdict))
 
     console = Console(file=stream, width=None if stream.isatty() else 200)
@@ -46,6 +47,13 @@ def print_report(report: Report, *, stream: TextIO) -> None:
 
     stream.write("\n" + format_labelled_lines([*_legend_lines(report), *_file_lines(report)]))
     stream.flush()
+
+
+def _wrap(sentences: Sequence[str]) -> list[str]:
+    wrapper = textwrap.TextWrapper(
+        LINE_WIDTH - _LABEL_WIDTH, subsequent_indent="  ", break_long_words=False, break_on_hyphens=False
+    )
+    return [line for each in sentences for line in wrapper.wrap(to_masked_printable_line(each))]
 
 
 def _legend_lines(report: Report) -> list[tuple[str, str]]:
@@ -104,12 +112,12 @@ def _ranking_table(report: Report, condition: dict[str, Any]) -> Table:
         is_best = condition["best"] is not None and name == condition["best"]["trial"]
         trials = [metrics_by_trial[trial] for trial in each["trials"]]
         trials = [metrics for metrics in trials if metrics.get("finished")] or [each["mean"]]
-        trials = [] if each["baseline"] == "ddp" else trials  # its rounds, if it has any, are not DDP's
+        trials = trials if BASELINES[each["baseline"]].is_swarm else []  # its rounds, if it has any, are not DDP's
         cells = [
             ("trial", name + "*" * is_best + "+" * (name in report["pareto"])),
             ("setting", label_with_values(each["label"], each["values"])),
             ("seeds", _format_seeds(each)),
-            *_metric_cells(report, each, has_ddp=settings[-1]["baseline"] == "ddp"),
+            *_metric_cells(report, each, has_ddp=any(other["gap_to_ddp"] is not None for other in settings)),
             *((heading, _format_range(trials, *column)) for heading, column in round_columns.items()),
             ("bits", _format_bits(trials)),
         ]
@@ -125,7 +133,8 @@ def _metric_cells(report: Report, setting: dict[str, Any], *, has_ddp: bool) -> 
     """Returns the heading and the text of the objectives, the score with its difference from DDP, and the costs."""
     objectives = [*map(objective_metric_name, report["objectives"])]
     cells = []
-    for name in dict.fromkeys([*objectives, report["gap_metric"], "bytes_sent", "train_s"]):
+    has_score = any(each["mean"].get(report["gap_metric"]) is not None for each in report["settings"])
+    for name in dict.fromkeys([*objectives, *[report["gap_metric"]] * has_score, "bytes_sent", "train_s"]):
         text = _format_metric(name, setting["mean"].get(name))
         if name == objectives[0] and setting["std"] is not None:
             text += f" ± {_format_metric(name, setting['std'], digits=2)}"

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import json
 import math
 import re
 from collections.abc import Iterable, Mapping
@@ -16,7 +17,7 @@ from ray_gossip.errors import to_masked_printable_line
 from ray_gossip.system.tune_storage import filesystem_for_tune
 from ray_gossip.tuning.earlier import read_trial_results
 from ray_gossip.tuning.hardware import decode_node_uses
-from ray_gossip.tuning.metrics import DIVERGED, HOPELESS, METRICS, NODES, Metrics, user_metric_names
+from ray_gossip.tuning.metrics import DIGESTS, DIVERGED, HOPELESS, METRICS, NODES, Metrics, user_metric_names
 from ray_gossip.tuning.outcome import End, Outcome
 from ray_gossip.tuning.space import list_to_tuple
 
@@ -59,7 +60,7 @@ def end_after(result: Mapping[str, Any]) -> End:
 
 def build_outcome(trial: Trial, results: Iterable[dict[str, Any]]) -> Outcome:
     """Returns the outcome of a trial with these results."""
-    nodes = "[]"
+    nodes, digests = "[]", "{}"
     history: list[Metrics] = []
     for row in results:
         if row.get("iterations_since_restore") == 1:  # it restarted, from a checkpoint or from the beginning
@@ -68,6 +69,7 @@ def build_outcome(trial: Trial, results: Iterable[dict[str, Any]]) -> Outcome:
             history.pop()  # keep only the first and last result per evaluation, of possibly thousands
         history.append(select_metrics(row))
         nodes = row.get(NODES, nodes)
+        digests = row.get(DIGESTS, digests)
     return Outcome(
         name=str(trial),
         point={key: list_to_tuple(value) for key, value in trial.config.items()},
@@ -77,6 +79,7 @@ def build_outcome(trial: Trial, results: Iterable[dict[str, Any]]) -> Outcome:
         cause=trial_failure_cause(trial) if trial.status == Trial.ERROR else trial.last_result.get(DIVERGED, ""),
         num_failures=trial.num_failures,
         node_uses=decode_node_uses(nodes),
+        digests=json.loads(digests),
     )
 
 

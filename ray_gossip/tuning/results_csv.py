@@ -1,4 +1,4 @@
-"""Formats `results.csv`: one row for each trial, with its swept keys and its metrics under their own names."""
+"""Formats `results.csv`: a row for each trial and condition, with its swept keys and its metrics."""
 
 from __future__ import annotations
 
@@ -9,8 +9,8 @@ import math
 from collections.abc import Iterator, Sequence
 from typing import Any
 
+from ray_gossip.tuning.baselines import NO_BASELINE, VARIANT
 from ray_gossip.tuning.outcome import Ranking
-from ray_gossip.tuning.points import NO_BASELINE, VARIANT
 from ray_gossip.tuning.sweep import Sweep
 
 
@@ -27,7 +27,7 @@ def format_results_csv(sweep: Sweep, rankings: Sequence[Ranking]) -> str:
 
 
 def _rows_of_condition(sweep: Sweep, ranking: Ranking) -> Iterator[dict[str, Any]]:
-    keys = [*sweep.space, *dict(sweep.fixed_condition), "seed"]
+    keys = [*sweep.swept_keys, *dict(sweep.fixed_condition), "seed"]
     best = ranking.best
     for rank, setting in enumerate(ranking.settings, start=1):
         for trial in sorted(setting.trials, key=lambda each: each.name):
@@ -35,10 +35,12 @@ def _rows_of_condition(sweep: Sweep, ranking: Ranking) -> Iterator[dict[str, Any
                 "trial": trial.name,
                 VARIANT: setting.method or NO_BASELINE,
                 **dict.fromkeys(keys),
-                **sweep.values_at(trial.point, keys),
+                **sweep.effective_values_at(trial.point, keys),
+                **dict((*ranking.condition, *sweep.fixed_condition)),
                 "setting": setting.label,
-                "rank": None if setting.baseline == "ddp" else rank,
+                "rank": None if setting.kind.is_calculated else rank,
                 "is_best": setting is best,
+                **({"speedup": ranking.speedup(trial)} if ranking.one_peer else {}),
                 "end": trial.end,
                 "cause": trial.cause,
             }

@@ -15,8 +15,11 @@ from ray_gossip.tuning import sweep as sweeps
 from ray_gossip.tuning.space import Choice, Distribution, Range
 from ray_gossip.tuning.sweep import Sweep
 
-_MAY_CHANGE = ("silence", "tune.objectives", "tune.target_accuracy", "tune.target_loss", "tune.max_concurrent")
-_MAY_GROW = ("tune.seeds", "tune.num_samples")
+_MAY_CHANGE = (
+    *("silence", "tune.objectives", "tune.target_accuracy", "tune.target_loss", "tune.max_concurrent"),
+    *("tune.seeds", "tune.num_samples"),
+)
+_MAY_BE_SET = ("tune.time_budget_s", "tune.stop_at_target")  # but not unset: they explain why trials have ended
 
 
 def load_resumed_sweep(place: str | None, file: Path | None, overrides: Sequence[str]) -> Sweep:
@@ -37,8 +40,8 @@ def load_resumed_sweep(place: str | None, file: Path | None, overrides: Sequence
 
     for change in _refused_changes(saved, requested):
         raise ConfigError(
-            f"--resume cannot {change}: a sweep takes only more seeds, samples, values, variants or baselines, and "
-            "other objectives or targets; undo that change, or start a new sweep in another --run-dir"
+            f"--resume cannot {change}: a sweep takes only more values, variants or baselines, and other seeds, "
+            "budgets, objectives or targets; undo that change, or start a new sweep in another --run-dir"
         )
     return requested
 
@@ -56,8 +59,14 @@ def _refused_changes(saved: Sweep, requested: Sweep) -> Iterator[str]:
     if old.settings.tune.scheduler == "pbt" and (old.space, old.settings.target) != (new.space, new.settings.target):
         yield "change the space or the target with tune.scheduler=pbt"
 
-    for name, values in old.settings.tune.variants.items():
-        if new.settings.tune.variants.get(name) != values:
+    target, new_target = old.settings.target, new.settings.target
+    if old.settings.tune.stop_at_target and target and new_target:
+        is_easier = new_target.score == target.score and new_target.is_reached_by(target.value)
+        if not is_easier:
+            yield f"take a target beyond {target.value:g}, at which tune.stop_at_target ends the trials"
+
+    for name in old.settings.tune.variants:
+        if name not in new.variants or not _is_variant_included(new, old, name):
             yield f"change or remove tune.variants.{name}"
     for baseline in old.settings.tune.baselines:
         if baseline not in new.settings.tune.baselines:
@@ -65,9 +74,15 @@ def _refused_changes(saved: Sweep, requested: Sweep) -> Iterator[str]:
 
     before, after = _other_values(saved), _other_values(requested)
     for key in before | after:
-        is_allowed = key in _MAY_CHANGE or (key in _MAY_GROW and after[key] >= before[key])
+        is_allowed = key in _MAY_CHANGE or (key in _MAY_BE_SET and after[key])
         if before.get(key) != after.get(key) and not is_allowed:
             yield f"change {key} from {masked_repr(before.get(key))} to {masked_repr(after.get(key))}"
+
+
+def _is_variant_included(new: Sweep, old: Sweep, name: str) -> bool:
+    space = new.space_of(name)
+    has_all_values = all(key in space and _includes(space[key], each) for key, each in old.space_of(name).items())
+    return has_all_values and new.values_of_variant(name) == old.values_of_variant(name)
 
 
 def _includes(new: Distribution, old: Distribution) -> bool:

@@ -13,15 +13,10 @@ from ray_gossip.errors import ConfigError
 from ray_gossip.events.records import Notice
 from ray_gossip.text import format_count
 from ray_gossip.tuning import space as spaces
+from ray_gossip.tuning.baselines import VARIANT, Point
 from ray_gossip.tuning.equivalence import explain_equal_configs
-from ray_gossip.tuning.points import (
-    VARIANT,
-    Contest,
-    Point,
-    SearchSpace,
-    is_spared,
-)
-from ray_gossip.tuning.space import Choice, Range
+from ray_gossip.tuning.points import Contest, SearchSpace, is_spared
+from ray_gossip.tuning.space import Choice, Range, Space
 
 _MAX_FAILED_DRAWS = 200  # the space counts as exhausted after this many draws in a row without a new point
 _NUM_OPTUNA_PROBES = 50  # random points that are checked in place of Optuna's suggestions
@@ -50,7 +45,7 @@ def sample_points(sweep: SearchSpace, earlier: Sequence[Point] = ()) -> tuple[li
         found, skipped = _without_equal_points(sweep, found)
         texts += skipped
     notices = [Notice.create(text, code="sweep_settings") for text in texts] + _side_effect_notices(sweep, found)
-    return [*sweep.baseline_points(found if tune.variants else ()), *map(sweep.mark_as_non_baseline, found)], notices
+    return [*sweep.baseline_points(found), *map(sweep.mark_as_non_baseline, found)], notices
 
 
 def configs_to_validate(sweep: SearchSpace, points: Sequence[Point]) -> list[Config]:
@@ -76,14 +71,34 @@ def configs_to_validate(sweep: SearchSpace, points: Sequence[Point]) -> list[Con
 
 def sample_valid_points(sweep: SearchSpace, num: int, earlier: Sequence[Point] = ()) -> tuple[list[Point], list[str]]:
     """Returns the valid points of up to `num` distinct draws, and the notices described in `sample_points`."""
+    # Variants without a space of their own share their draws.
+    plain = [each for each in sweep.variants if not sweep.own_spaces[each]]
+    groups = [*([plain] if plain else []), *([each] for each in sweep.variants if each not in plain)]
+    points, errors = list[Point](), list[tuple[Contest, str]]()
+    for variants in groups:
+        own_points, own_errors = _sample_for_variants(sweep, variants, num, earlier)
+        points += own_points
+        errors += own_errors
+
+    _require_valid_point_in_each_contest(sweep, points, errors)
+    skipped = [f"space: skipping {format_count(len(errors), 'invalid point')}: {errors[0][1]}"] if errors else []
+    return points, [*skipped, *_notices_for_untried_values(sweep, points)]
+
+
+def _sample_for_variants(
+    sweep: SearchSpace, variants: Sequence[str | None], num: int, earlier: Sequence[Point]
+) -> tuple[list[Point], list[tuple[Contest, str]]]:
+    """Returns the valid points of variants with the same space, and what is wrong with the others."""
+    space = {**sweep.space, **sweep.own_spaces[variants[0]]}
+    earlier = [each for each in earlier if each.get(VARIANT) in variants] or earlier
     found: dict[str, Point] = {}
     errors: list[tuple[Contest, str]] = []
     seen: set[str] = set()
     num_useful = num_failed = 0
-    for draw in _generate_random_draws(sweep, earlier):
+    for draw in _generate_random_draws(sweep, space, earlier):
         is_useful = False
         identity = json.dumps(draw, default=str)
-        for point in _combine_with_grid(sweep, draw) if identity not in seen else ():
+        for point in _combine_with_grid(sweep, space, variants, draw) if identity not in seen else ():
             try:
                 sweep.config(point)
             except ConfigError as error:
@@ -96,16 +111,12 @@ def sample_valid_points(sweep: SearchSpace, num: int, earlier: Sequence[Point] =
         num_failed = 0 if is_useful else num_failed + 1
         if num_useful == num or num_failed == _MAX_FAILED_DRAWS or len(errors) > spaces.MAX_POINTS:
             break
-
-    points = [*found.values()]
-    _require_valid_point_in_each_contest(sweep, points, errors)
-    skipped = [f"space: skipping {format_count(len(errors), 'invalid point')}: {errors[0][1]}"] if errors else []
-    return points, [*skipped, *_notices_for_untried_values(sweep, points)]
+    return [*found.values()], errors
 
 
-def _generate_random_draws(sweep: SearchSpace, earlier: Sequence[Point]) -> Iterator[Point]:
+def _generate_random_draws(sweep: SearchSpace, space: Space, earlier: Sequence[Point]) -> Iterator[Point]:
     """Yields the draws of earlier trials, and then new ones forever. Without random keys, yields an empty draw."""
-    sampled = {key: each for key, each in sweep.space.items() if isinstance(each, Range) or not sweep.is_grid(each)}
+    sampled = {key: each for key, each in space.items() if isinstance(each, Range) or not sweep.is_grid(each)}
     for point in earlier if sampled else ():
         if not is_spared(point) and all(key in point and each.contains(point[key]) for key, each in sampled.items()):
             yield {key: point[key] for key in sampled}
@@ -118,12 +129,14 @@ def _generate_random_draws(sweep: SearchSpace, earlier: Sequence[Point]) -> Iter
     yield {}
 
 
-def _combine_with_grid(sweep: SearchSpace, draw: Point) -> Iterator[Point]:
+def _combine_with_grid(
+    sweep: SearchSpace, space: Space, variants: Sequence[str | None], draw: Point
+) -> Iterator[Point]:
     """Yields the draw with each combination of the grid's keys, and each variant."""
-    choices = [[draw[key]] if key in draw else each.values_to_validate() for key, each in sweep.space.items()]
-    for *values, variant in itertools.product(*choices, sweep.variants):
+    choices = [[draw[key]] if key in draw else each.values_to_validate() for key, each in space.items()]
+    for *values, variant in itertools.product(*choices, variants):
         own = sweep.values_of_variant(variant)
-        point = {key: value for key, value in zip(sweep.space, values, strict=True) if key not in own}
+        point = {key: value for key, value in zip(space, values, strict=True) if key not in own}
         yield point if variant is None else {VARIANT: variant} | point
 
 

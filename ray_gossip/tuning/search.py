@@ -29,10 +29,11 @@ from ray_gossip.system import storage
 from ray_gossip.system.patch_targets import TESTED_RAY, check_patch_targets
 from ray_gossip.system.tune_storage import resolve_filesystem
 from ray_gossip.tuning import earlier
+from ray_gossip.tuning.baselines import Point
 from ray_gossip.tuning.metrics import HOPELESS, comparable_objective_value
 from ray_gossip.tuning.outcome import Outcome
 from ray_gossip.tuning.planning import estimate_num_trials, first_points, follow_up_points, untried_points
-from ray_gossip.tuning.points import Contest, Point, baseline_of, is_spared
+from ray_gossip.tuning.points import Contest, is_spared
 from ray_gossip.tuning.progress import LOG
 from ray_gossip.tuning.results import end_after, select_metrics
 from ray_gossip.tuning.settings import Objective, is_maximized, is_user_metric, objective_metric_name
@@ -86,7 +87,7 @@ class Points(Searcher):
     def _plan_next_points(self, outcomes: list[Outcome]) -> list[Point]:
         if self._optuna is not None and (point := self._optuna.suggest(outcomes)) is not None:
             return [point]
-        return follow_up_points(self._sweep, [each for each in self._points if baseline_of(each) == "ddp"], outcomes)
+        return follow_up_points(self._sweep, self._points, outcomes)
 
     def count_remaining(self) -> int:
         """Returns about how many trials have not ended yet. The repeats depend on results that are still to come."""

@@ -20,6 +20,7 @@ from ray import tune
 from ray.tune.execution.tune_controller import TuneController
 from ray.tune.experiment import Trial
 from ray.tune.logger import JsonLoggerCallback
+from ray.tune.stopper import TimeoutStopper
 
 from ray_gossip.config.loading import with_absolute_paths
 from ray_gossip.config.section import UNLIMITED
@@ -41,11 +42,12 @@ from ray_gossip.system.ray_job import is_remote, run_command
 from ray_gossip.system.tune_storage import filesystem_for_tune
 from ray_gossip.telemetry.outputs.trackers.tracker import tracker_environment
 from ray_gossip.text import format_count, shell_command
+from ray_gossip.tuning.baselines import Point
 from ray_gossip.tuning.delivery import TuneFiles, local_output_folder, update_trackers
 from ray_gossip.tuning.earlier import EarlierResults
+from ray_gossip.tuning.fairness import find_handicaps
 from ray_gossip.tuning.hparams import HParamsLogger
 from ray_gossip.tuning.outcome import Outcome, update_outcome
-from ray_gossip.tuning.points import Point
 from ray_gossip.tuning.progress import LOG, LiveReport, Progress, format_remaining
 from ray_gossip.tuning.progress_csv import ProgressCsv
 from ray_gossip.tuning.report import Report, write_report
@@ -90,7 +92,7 @@ def run_sweep(
         connect_or_start_ray(address),
         contextlib.ExitStack() as stack,
     ):
-        stored = _read_stored_trials(sweep, place) if resume else {}
+        stored = read_stored_trials(sweep, place) if resume else {}
         # Only the trials get the secrets: Tune saves all else that it is given.
         masked = sweep.with_masked_secrets()
         points, skipped = masked.sample_points([each.point for each in stored.values()])
@@ -99,7 +101,10 @@ def run_sweep(
         if not storage.is_uri(place):
             stack.enter_context(lock_run_dir(folder))
         check_storage(place)
-        if not resume or load_saved_sweep(place).dump() != sweep.dump():
+        saved = load_saved_sweep(place) if resume else None
+        budget_s = sweep.settings.tune.time_budget_s
+        new_budget_s = budget_s if saved and saved.settings.tune.time_budget_s != budget_s else None
+        if saved is None or saved.dump() != sweep.dump():
             storage.write(place, SWEEP_FILE, sweep.dump().encode())
 
         # An autoscaler sees only the trials that are pending, and Tune's default for a searcher is one.
@@ -107,8 +112,15 @@ def run_sweep(
         searcher = Points(masked, points, stored)
         tune_config = _build_tune_config(masked, searcher, points, place)
         callbacks = _build_callbacks(masked, searcher, stored, place)
-        tuner = (_restore_tuner if resume else _build_tuner)(sweep, tune_config, callbacks, place)
+        trainable = _build_trainable(
+            sweep, place, counts_evaluations=any(each.counts_evaluations for each in stored.values())
+        )
+        if resume:
+            tuner = _restore_tuner(trainable, tune_config, callbacks, place)
+        else:
+            tuner = _build_tuner(sweep, trainable, tune_config, callbacks, place)
 
+        skipped += [Notice.create(text, code="sweep_settings") for text in find_handicaps(masked, points)]
         for line in lines_to_print([*skipped, *notices], sweep.base.silence):
             LOG.info(line)
         plan = format_remaining(searcher.count_remaining())
@@ -120,7 +132,7 @@ def run_sweep(
         watch = run_command("status", place) if is_remote(place) else shell_command(["tensorboard", "--logdir", place])
         LOG.info("%s; %s", _describe_capacity(sweep, points), watch)
         interrupt = _GracefulInterrupt()
-        with interrupt, _let_trials_save_at_stop(), warnings.catch_warnings():
+        with interrupt, _adjust_controller(new_budget_s=new_budget_s), warnings.catch_warnings():
             # advice for scheduler=pbt: it does not apply, because starting the swarm dominates
             warnings.filterwarnings("ignore", message="Consider boosting PBT performance")
             tuner.fit()
@@ -134,7 +146,7 @@ def run_sweep(
     return report
 
 
-def _read_stored_trials(sweep: Sweep, place: str) -> dict[str, Outcome]:
+def read_stored_trials(sweep: Sweep, place: str) -> dict[str, Outcome]:
     """Returns the trials of a sweep that is about to resume, by their id, without their secrets and histories."""
     check_saved_state(place)
     outcomes = {key: update_outcome(sweep, each) for key, each in read_outcomes(place, will_resume=True).items()}
@@ -163,15 +175,19 @@ def _build_tune_config(sweep: Sweep, searcher: Points, points: list[Point], plac
         scheduler=build_scheduler(sweep, max_steps=_max_local_steps(sweep), num_at_once=num_at_once, place=place),
         num_samples=UNLIMITED,  # the searcher ends the sweep
         time_budget_s=sweep.settings.tune.time_budget_s,
+        # A process that waits for its next trial is not told to stop, so a stopped trial's swarm would train on.
+        reuse_actors=sweep.settings.tune.scheduler == "none",
         trial_name_creator=_name,
         trial_dirname_creator=_name,
     )
 
 
-def _build_tuner(sweep: Sweep, tune_config: tune.TuneConfig, callbacks: list[tune.Callback], place: str) -> tune.Tuner:
+def _build_tuner(
+    sweep: Sweep, trainable: Any, tune_config: tune.TuneConfig, callbacks: list[tune.Callback], place: str
+) -> tune.Tuner:
     filesystem, path = filesystem_for_tune(place)
     return tune.Tuner(
-        _build_trainable(sweep, place),
+        trainable,
         tune_config=tune_config,
         run_config=tune.RunConfig(
             name=storage.basename(place),
@@ -187,7 +203,7 @@ def _build_tuner(sweep: Sweep, tune_config: tune.TuneConfig, callbacks: list[tun
 
 
 def _restore_tuner(
-    sweep: Sweep, tune_config: tune.TuneConfig, callbacks: list[tune.Callback], place: str
+    trainable: Any, tune_config: tune.TuneConfig, callbacks: list[tune.Callback], place: str
 ) -> tune.Tuner:
     """Restores the Tuner with a new searcher, a new scheduler and new callbacks.
 
@@ -195,7 +211,7 @@ def _restore_tuner(
     original's files.
     """
     filesystem, path = filesystem_for_tune(place)
-    tuner = tune.Tuner.restore(path, _build_trainable(sweep, place), resume_errored=True, storage_filesystem=filesystem)
+    tuner = tune.Tuner.restore(path, trainable, resume_errored=True, storage_filesystem=filesystem)
     check_patch_targets(tuner, "_local_tuner._tune_config", tested_with=TESTED_RAY)
     restored = tuner._local_tuner
     restored.get_run_config().callbacks = callbacks
@@ -205,7 +221,7 @@ def _restore_tuner(
 
 def _build_callbacks(sweep: Sweep, searcher: Points, stored: dict[str, Outcome], place: str) -> list[tune.Callback]:
     return [
-        Progress(sweep.settings, searcher.count_remaining),
+        Progress(sweep, searcher.count_remaining),
         Spent(place),
         LiveReport(sweep, place, stored),
         EarlierResults(place),
@@ -216,12 +232,19 @@ def _build_callbacks(sweep: Sweep, searcher: Points, stored: dict[str, Outcome],
     ]
 
 
-def _build_trainable(sweep: Sweep, place: str) -> Any:
+def _build_trainable(sweep: Sweep, place: str, *, counts_evaluations: bool) -> Any:
     modules = [str(Path(folder).absolute()) for folder in sys.path]  # "" is the current folder
     sweep = Sweep(sweep.settings, with_absolute_paths(sweep.base), sweep.space)  # a trial has its node's current folder
     environment = tracker_environment(sweep.base.tracking)
     return tune.with_resources(
-        tune.with_parameters(SwarmTrial, sweep=sweep, place=place, modules=modules, environment=environment),
+        tune.with_parameters(
+            SwarmTrial,
+            sweep=sweep,
+            place=place,
+            modules=modules,
+            environment=environment,
+            counts_evaluations=counts_evaluations,
+        ),
         lambda point: resources(sweep.config(point)),
     )
 
@@ -262,16 +285,22 @@ def _max_local_steps(sweep: Sweep) -> int:
     return max(int(longest), sweep.base.train.local_steps)
 
 
-def _let_trials_save_at_stop() -> contextlib.AbstractContextManager[Any]:
-    """Tune kills the trials of a stopped sweep after 10 s, whatever TUNE_FORCE_TRIAL_CLEANUP_S says."""
+def _adjust_controller(*, new_budget_s: float | None) -> contextlib.AbstractContextManager[Any]:
+    """Sets what Tune has no option for.
+
+    It kills the trials of a stopped sweep after 10 s, whatever TUNE_FORCE_TRIAL_CLEANUP_S says. And it restores the
+    time budget with which a sweep began.
+    """
     initialize = TuneController.__init__
 
-    def initialize_with_more_time(controller: TuneController, *args: Any, **kwargs: Any) -> None:
+    def initialize_and_adjust(controller: TuneController, *args: Any, **kwargs: Any) -> None:
         initialize(controller, *args, **kwargs)
-        check_patch_targets(controller, "_actor_force_cleanup_timeout", tested_with=TESTED_RAY)
+        check_patch_targets(controller, "_actor_force_cleanup_timeout", "_stopper", tested_with=TESTED_RAY)
         controller._actor_force_cleanup_timeout = TRIAL_CLEANUP_S
+        if new_budget_s is not None:
+            controller._stopper = TimeoutStopper(new_budget_s)
 
-    return patch.object(TuneController, "__init__", initialize_with_more_time)
+    return patch.object(TuneController, "__init__", initialize_and_adjust)
 
 
 class _GracefulInterrupt:

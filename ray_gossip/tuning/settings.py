@@ -23,7 +23,7 @@ OBJECTIVES: tuple[Objective, ...] = (
     "train_s",
     "peer_accuracy",
 )
-Baseline = Literal["ddp", "all", "no_averaging", "hivemind", "one_peer"]
+BaselineName = Literal["ddp", "all", "no_averaging", "hivemind", "one_peer"]
 
 TARGET_OBJECTIVES = frozenset[Objective](("seconds_to_target", "bytes_to_target"))
 TIME_OBJECTIVES = frozenset[Objective](("seconds_to_target", "train_s"))
@@ -77,7 +77,8 @@ class TuneConfig(Section):
 
     variants: dict[str, Args] = Field(default_factory=dict)
     """The methods to compare, each a name with its keys: {gossip: {}, pairs: {gossip.group_size: 2}}. Each variant is
-    combined with the whole space, and its own keys win. docs/methods.md has the keys of published methods."""
+    combined with the whole space, and its own keys win. A value may be a distribution, such as {grid: [5, 20]}, which
+    only this variant sweeps. docs/methods.md has the keys of published methods."""
     searcher: Literal["random", "grid", "optuna"] = "random"
     """How points are chosen. random: `num_samples` distinct draws. grid: all combinations; the space must have no
     ranges. optuna: each point is chosen from the results so far; needs the package optuna, and pays off from about 20
@@ -115,12 +116,15 @@ class TuneConfig(Section):
     target_loss: float | None = Field(None, ge=-1e15, le=1e15)
     """The test loss to reach, instead of an accuracy. For a train.loop, it is a value of the first min:NAME in
     `objectives`, or else of its metric loss."""
-    baselines: tuple[Baseline, ...] = ()
+    stop_at_target: bool = False
+    """End each trial when it reaches the target. It then has no averaged model, and --resume takes no harder target."""
+    baselines: tuple[BaselineName, ...] = ()
     """Extra trials with the config's own values, which are never stopped early. ddp: computes DDP's updates, on one
     peer that accumulates the batches of all, or for an own loop or skewed shards on peers that average gradients. Its
     bytes and seconds are calculated, and with `variants` it tries the swept values too. all: one group of all peers.
     no_averaging: peers train alone until the end. hivemind: engine=hivemind. one_peer: a single peer with its own
-    batch, on all data."""
+    batch, on all data. With a target, it tries the swept values, may train on as many samples as the whole swarm, and
+    gives each method its speedup."""
     seeds: int = Field(3, ge=1, le=100)
     """The three leading settings, the best of each variant or else the config's own, and the baselines end up with
     this many seeds each, so that the report can tell a gain from noise. A `grid` of `seed` in the space replaces these
@@ -177,11 +181,24 @@ class TuneConfig(Section):
         for name in self.variants.keys() & {*self.baselines}:
             raise ValueError(f"{name} is both a variant and a baseline; give the variant another name")
         self._check_scheduler()
+        if self.stop_at_target:
+            self._check_can_stop_at_target()
         if self.searcher == "optuna" and self.scheduler == "pbt":
             raise ValueError(
                 "searcher=optuna needs fixed values, but scheduler=pbt changes them during a trial; use searcher=random"
             )
         return self
+
+    def _check_can_stop_at_target(self) -> None:
+        if self.objectives[0] not in TARGET_OBJECTIVES:
+            raise ValueError(
+                "stop_at_target needs a cost as the first objective; set tune.objectives=seconds_to_target"
+            )
+        for objective in self.objectives:
+            if objective not in TARGET_OBJECTIVES and not is_user_metric(objective):
+                raise ValueError(f"objectives={objective} needs whole trials; remove it, or stop_at_target")
+        if self.scheduler == "pbt":
+            raise ValueError("stop_at_target would end the trials that scheduler=pbt copies; remove one of them")
 
     def _check_scheduler(self) -> None:
         """Raises ValueError if a key is set that this scheduler does not use."""

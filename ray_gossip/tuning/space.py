@@ -113,22 +113,36 @@ Distribution = Choice | Range
 _KINDS = ("choice", "grid", "uniform", "loguniform", "randint")
 
 
-def parse(tree: Any, base: Config) -> dict[str, Distribution]:
+def parse(tree: Any, base: Config, *, section: str = "space") -> dict[str, Distribution]:
     """Returns the distribution of each dotted key.
 
     Checks that every choice and both ends of every range are valid in the config `base`.
+
+    Args:
+        section: where the config has this tree, for messages.
 
     Raises:
         ConfigError: one line that names the key and the fix.
     """
     if not isinstance(tree, Mapping):
         raise ConfigError(f"space={tree!r} must hold keys such as gossip.group_size: {{choice: [2, 4]}}")
-    leaves = flatten(tree)
+    try:
+        return _parse_leaves(flatten(tree), base)
+    except ConfigError as error:
+        raise ConfigError(section + str(error).removeprefix("space")) from None
+
+
+def _parse_leaves(leaves: list[tuple[str, Any]], base: Config) -> dict[str, Distribution]:
     space = {key: _parse_distribution(key, leaf) for key, leaf in leaves}
     _check_swept_keys([key for key, _ in leaves])
     for key, distribution in space.items():
         _check_distribution_values(key, distribution, base)
     return space | {key: _to_conditions(key, each) for key, each in space.items() if is_condition_key(key)}
+
+
+def is_distribution(value: Any) -> bool:
+    """Returns whether a value in YAML is meant as one."""
+    return isinstance(value, Mapping) and bool(value) and value.keys() <= {*_KINDS}
 
 
 def _to_conditions(key: str, distribution: Distribution) -> Choice:

@@ -17,20 +17,18 @@ from ray_gossip.errors import ConfigError
 from ray_gossip.events.records import Notice
 from ray_gossip.system import storage
 from ray_gossip.tuning import space as spaces
-from ray_gossip.tuning.checks import check_baselines, check_sweep
-from ray_gossip.tuning.points import (
-    Point,
-    SearchSpace,
-)
+from ray_gossip.tuning.baselines import Point
+from ray_gossip.tuning.checks import check_sweep
+from ray_gossip.tuning.points import SearchSpace
 from ray_gossip.tuning.sampling import sample_points, sample_valid_points
 from ray_gossip.tuning.settings import TARGET_OBJECTIVES, WITHOUT_REPEATS, SweepConfig
 from ray_gossip.tuning.space import Choice
 
 SWEEP_FILE = "sweep.yaml"  # the sweep's config, in its folder; `--resume` reads it
 PLOT_FILES = ("bytes.png", "seconds.png", "parallel.png")
-RANKING_PLOT, BANDWIDTH_PLOT = "ranking.png", "bandwidth.png"
+RANKING_PLOT, BANDWIDTH_PLOT, SPEEDUP_PLOT = "ranking.png", "bandwidth.png", "speedup.png"
 REPORT_FILE, RESULTS_FILE, BEST_FILE = "report.json", "results.csv", "best.yaml"
-REPORT_FILES = (REPORT_FILE, RESULTS_FILE, BEST_FILE, RANKING_PLOT, BANDWIDTH_PLOT, *PLOT_FILES)  # written at the end
+REPORT_FILES = (REPORT_FILE, RESULTS_FILE, BEST_FILE, RANKING_PLOT, BANDWIDTH_PLOT, SPEEDUP_PLOT, *PLOT_FILES)
 LIVE_REPORT_FILE = "report-so-far.json"  # exists while the sweep runs
 
 _MIN_TRIALS_FACTOR = 3  # scheduler=auto stops trials early only if there are this many times `tune.reduction`
@@ -116,7 +114,7 @@ def load_tree(tree: Tree, overrides: Sequence[str], *, auto_scheduler: str | Non
     check_sweep(sweep)
     if sweep.settings.tune.scheduler == "auto":
         sweep = _with_scheduler(sweep, auto_scheduler or _choose_scheduler(sweep))
-    check_baselines(sweep)
+    sweep.baseline_points()  # raises ConfigError if one is invalid
     return sweep
 
 

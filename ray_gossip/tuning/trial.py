@@ -28,6 +28,7 @@ from ray_gossip.driver.resources import peer_bundle
 from ray_gossip.driver.resume import ResumePoint, checkpoint_place, find_resume_point
 from ray_gossip.driver.run import Run
 from ray_gossip.errors import ConfigError, DivergedError, OverflowsError, RayGossipError, to_masked_printable_line
+from ray_gossip.events.records import Notice
 from ray_gossip.system import storage
 from ray_gossip.system.environment import TRIAL_CLEANUP_S
 from ray_gossip.system.mirror import Mirror
@@ -35,23 +36,26 @@ from ray_gossip.system.outages import Patience
 from ray_gossip.telemetry import Summary, SwarmState, archive_earlier_attempt
 from ray_gossip.telemetry.run_log import MODEL_FILES
 from ray_gossip.tuning import earlier
-from ray_gossip.tuning.ddp_costs import DdpCosts
+from ray_gossip.tuning.baselines import find_baseline
 from ray_gossip.tuning.hardware import encode_node_uses
 from ray_gossip.tuning.measurements import Measurement, Measurements, latest_step_measured_by_all, measure_now
-from ray_gossip.tuning.metrics import DIVERGED, HOPELESS, NODES, Metrics, Scores
-from ray_gossip.tuning.points import COMPUTE_S, baseline_of
+from ray_gossip.tuning.metrics import DIGESTS, DIVERGED, HOPELESS, NODES, Metrics, Scores
 from ray_gossip.tuning.settings import STOPPING
 from ray_gossip.tuning.sweep import Sweep
 from ray_gossip.tuning.target import Target
+from ray_gossip.tuning.work import encode_digests
 
 _MIN_INTERVAL_S, _MAX_INTERVAL_S = 2.0, 10.0  # the time between two results, for a new trial and for an old one
 _SNAPSHOT, _METRICS = "swarm.pt", "metrics.json"  # the files of a Tune checkpoint
 _FROM_SCRATCH = ResumePoint()
-_RESTORED_METRICS = ("local_step", "peer_accuracy", "peer_loss", "train_s", "elapsed_s")
+_RESTORED_METRICS = ("local_step", "peer_accuracy", "peer_loss", "train_s", "elapsed_s", "evaluation_s")
 
 
 class SwarmTrial(tune.Trainable):
-    """Runs one swarm. Returns a result after each evaluation of its peers, and every few seconds."""
+    """Runs one swarm. Returns a result after each evaluation of its peers, and every few seconds.
+
+    Tune reuses this process for the next trial. It runs no code of the user's: each trial has new peers.
+    """
 
     def setup(
         self,
@@ -61,6 +65,7 @@ class SwarmTrial(tune.Trainable):
         place: str,
         modules: list[str],
         environment: dict[str, str] | None = None,
+        counts_evaluations: bool = False,
     ) -> None:
         """Prepares the trial. The swarm starts in the first `step`.
 
@@ -69,7 +74,23 @@ class SwarmTrial(tune.Trainable):
             place: the sweep's folder, or a URI.
             modules: the module search path of the sweep's driver, e.g. for `model.factory`.
             environment: that driver's variables for the trackers.
+            counts_evaluations: see `Scores`.
         """
+        sys.path += [folder for folder in modules if folder not in sys.path]
+        os.environ.update(environment or {})
+        self._sweep = sweep
+        self._settings = sweep.settings
+        self._tune = sweep.settings.tune
+        self._place = place
+        self._counts_evaluations = counts_evaluations
+        self._prepare(config)
+
+    def reset_config(self, new_config: dict[str, Any]) -> bool:
+        self.cleanup()
+        self._prepare(new_config)
+        return True
+
+    def _prepare(self, point: dict[str, Any]) -> None:
         self._run: Run | None = None
         self._error: RayGossipError | None = None  # raised in the next step
         self._open = ExitStack()
@@ -77,26 +98,24 @@ class SwarmTrial(tune.Trainable):
         self._metrics: Metrics = {}
         self._scores: Scores
         self._measurement: Measurement | None = None  # the latest that was reported
+        self._joined: Measurements
         self._measurements: Iterator[Measurement | None]
         self._local_step: int  # of the latest evaluation that was reported
         self._began_at: float  # by the monotonic clock
-        sys.path += [folder for folder in modules if folder not in sys.path]
-        os.environ.update(environment or {})
-        self._place = place
+
+        sweep, place = self._sweep, self._place
         self._folder_name = Path(self.logdir).name
         self._run_dir = Path(place, self._folder_name)  # for a URI, `_start_run` replaces it with a local copy
         # A trial keeps its checkpoints in its own folder, where `Spent` removes them.
-        own_config = replace_values(sweep.config(config), {"checkpoint.place": None})
+        own_config = replace_values(sweep.config(point), {"checkpoint.place": None})
         if own_config.tracking.to and own_config.tracking.group is None:
             own_config = replace_values(own_config, {"tracking.group": storage.basename(place)})
-        self._settings = sweep.settings
-        self._tune = sweep.settings.tune
-        self._config = scale_eval_interval(own_config, sweep.base, is_compared=self._tune.scheduler in STOPPING)
-        self._ddp: DdpCosts | None = None
-        if baseline_of(config) == "ddp":
-            ranks = sweep.config(sweep.swarm_point_of_ddp(config))
-            is_single_peer = sweep.config(config).swarm.num_peers == 1
-            self._ddp = DdpCosts(ranks.swarm.num_peers, ranks.emulate, config.get(COMPUTE_S), is_single_peer)
+
+        baseline = find_baseline(point)
+        self._ddp = baseline.costs(sweep.swarm_config(point), point)
+        self._config = own_config
+        if not baseline.counts_own_steps(point):
+            self._config = scale_eval_interval(own_config, sweep.base, is_compared=self._tune.scheduler in STOPPING)
         self._step_size = own_config.train.eval_every / self._config.train.eval_every  # in steps of the sweep
 
     def load_checkpoint(self, checkpoint: Any) -> None:
@@ -133,17 +152,24 @@ class SwarmTrial(tune.Trainable):
             if measurement is not None and self._is_reported_now(measurement, run.state):
                 self._measurement = measurement
                 self._local_step = round(measurement.step * self._step_size)
-                return self._build_result(measurement) | {NODES: encode_node_uses(run.state, self._config)}
+                result = self._build_result(measurement) | self._describe_run(run)
+                if self._tune.stop_at_target and math.isfinite(result["steps_to_target"]):
+                    with self._open:
+                        run.stop("it has reached the target (tune.stop_at_target)")
+                    result |= {"finished": 1, "done": True}
+                return result
             if time.monotonic() >= report_by:
                 return self._build_result(self._measurement or self._measure_without_score(run.state))
 
-        nodes = encode_node_uses(run.state, self._config)
+        description = self._describe_run(run)
         summary = run.finish()
-        if storage.is_uri(self._place) or self._config.tracking.to:  # upload now: Tune gives `cleanup` little time
-            self._open.close()
+        self._open.close()  # now, because Tune gives `cleanup` little time for uploads
         last_step = max(peer.measured_step for peer in run.state.peers.values())
         step = max(self._local_step, round(last_step * self._step_size))
-        return {**self._scores.compute_trial_metrics(local_step=step, summary=summary), NODES: nodes, "done": True}
+        return {**self._scores.compute_trial_metrics(local_step=step, summary=summary), **description, "done": True}
+
+    def _describe_run(self, run: Run) -> dict[str, Any]:
+        return {NODES: encode_node_uses(run.state, self._config), DIGESTS: encode_digests(run.state, self._config)}
 
     def _is_reported_now(self, measurement: Measurement, state: SwarmState) -> bool:
         """The last measurement waits for the last result, so that no scheduler stops a finished trial."""
@@ -155,7 +181,7 @@ class SwarmTrial(tune.Trainable):
 
     def _measure_without_score(self, state: SwarmState) -> Measurement:
         """Returns the figures before the first complete measurement. The score of only some peers would mislead."""
-        now = measure_now(state)
+        now = measure_now(state, self._joined.clock)
         if not state.is_user_loop:
             return replace(now, scores={})
 
@@ -197,10 +223,25 @@ class SwarmTrial(tune.Trainable):
         if before.manifest is not None:
             self._metrics = _metrics_of_earlier_attempt(self._place, self._folder_name, self._settings.target)
         self._local_step = int(self._metrics.get("local_step", 0))
-        self._scores = Scores(run.state, self._settings, before=self._metrics, ddp=self._ddp)
         metric = self._settings.score.of_peers if self._settings.user_objectives else None
-        self._measurements = _train_and_measure(run, metric)
+        self._joined = Measurements(run.state, metric)
+        self._scores = Scores(
+            run.state,
+            self._settings,
+            before=self._metrics,
+            ddp=self._ddp,
+            clock=self._joined.clock,
+            counts_evaluations=self._counts_evaluations,
+        )
+        self._measurements = self._train_and_measure(run)
         return run
+
+    def _train_and_measure(self, run: Run) -> Iterator[Measurement | None]:
+        """Trains to the end. Yields each measurement of the swarm, and None several times a second between them."""
+        for record in run.train_and_yield_records():
+            self._scores.has_link_missed_rate |= isinstance(record, Notice) and record.code == "emulated_rate"
+            yield from self._joined.observe(record)
+            yield None
 
     def _find_checkpoint(self) -> tuple[str | None, ResumePoint]:
         """Returns where the peers save checkpoints, or None if Tune saves the trial, and what they resume from."""
@@ -213,14 +254,6 @@ class SwarmTrial(tune.Trainable):
             return place, ResumePoint(notices=[f"restarting from scratch: {error}"])
         archive_earlier_attempt(self._run_dir)
         return place, _FROM_SCRATCH
-
-
-def _train_and_measure(run: Run, metric: str | None) -> Iterator[Measurement | None]:
-    """Trains to the end. Yields each measurement of the swarm, and None several times a second between them."""
-    measurements = Measurements(run.state, metric)
-    for record in run.train_and_yield_records():
-        yield from measurements.observe(record)
-        yield None
 
 
 def _result_interval_s(age_s: float) -> float:

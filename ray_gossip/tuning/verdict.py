@@ -5,14 +5,23 @@ from __future__ import annotations
 import math
 from collections.abc import Sequence
 from dataclasses import dataclass
+from itertools import chain
 
 from ray_gossip.errors import ConfigError
 from ray_gossip.text import format_count
-from ray_gossip.tuning.answer import answer, format_amount, format_ratio
+from ray_gossip.tuning.answer import answer, format_amount, format_ratio, method_rows
+from ray_gossip.tuning.baselines import Point
 from ray_gossip.tuning.comparison import Comparison, compare
-from ray_gossip.tuning.hardware import timing_doubts
-from ray_gossip.tuning.outcome import Outcome, Ranking, Setting, best_of_each_method, closest_score, is_cut_short
-from ray_gossip.tuning.points import Point
+from ray_gossip.tuning.fairness import doubt_times, find_edges, find_handicaps
+from ray_gossip.tuning.outcome import (
+    Outcome,
+    Ranking,
+    Setting,
+    best_of_each_method,
+    closest_score,
+    distinct_trials,
+    is_cut_short,
+)
 from ray_gossip.tuning.settings import (
     TARGET_OBJECTIVES,
     TIME_OBJECTIVES,
@@ -20,6 +29,7 @@ from ray_gossip.tuning.settings import (
     objective_metric_name,
 )
 from ray_gossip.tuning.sweep import Sweep
+from ray_gossip.tuning.work import describe_changed_work
 
 # Trials have averaged unequally if their rounds differ by both of these. The start and the end of a run cost a few.
 _ROUNDS_FACTOR, _ROUNDS_GAP = 1.25, 5
@@ -40,39 +50,42 @@ _KEYS_WITHOUT_COST = (  # they change neither the time of a step nor that of a r
 class Verdict:
     """The sentences about a sweep."""
 
-    answers: list[str]  # one for each condition, unless the first comparison says it all
+    answers: list[list[str]]  # for each condition, with its rows; empty if the first comparison says it all
     doubts: list[str]  # why the answers may be wrong
     comparisons: list[list[str]]  # for each condition
     advice: list[str]
 
     @property
     def lines(self) -> list[str]:
-        return [*self.answers, *self.doubts, *(line for each in self.comparisons for line in each), *self.advice]
+        return [*chain(*self.answers), *self.doubts, *chain(*self.comparisons), *self.advice]
+
+    def lines_of_condition(self, number: int) -> list[str]:
+        return [*self.answers[number], *self.doubts, *self.comparisons[number], *self.advice]
 
 
 def build_verdict(sweep: Sweep, rankings: Sequence[Ranking]) -> Verdict:
     objective = sweep.settings.tune.objectives[0]
-    comparisons = [_compare_with_rivals(sweep, each) for each in rankings]
+    comparisons = [_compare_with_rivals(sweep, each) + find_edges(sweep, each) for each in rankings]
     if len(rankings) > 1:
         pairs = zip(rankings, comparisons, strict=True)
         comparisons = [[f"at {ranking.label}, {line}" for line in lines] for ranking, lines in pairs]
 
     needs_answers = objective in TARGET_OBJECTIVES or rankings[0].label or not comparisons[0]
-    answers = [answer(sweep, each) for each in rankings] if needs_answers else []
-    advice = [line for each in rankings for line in _advise(sweep, each)]
+    answers = [[answer(sweep, each), *method_rows(sweep, each)] if needs_answers else [] for each in rankings]
+    advice = find_handicaps(sweep, [setting.point for each in rankings for setting in each.settings])
+    advice += [line for each in rankings for line in _advise(sweep, each)]
     return Verdict(answers, _doubts(sweep, rankings), comparisons, [*dict.fromkeys(advice)])
 
 
 def _doubts(sweep: Sweep, rankings: Sequence[Ranking]) -> list[str]:
-    trials = [trial for ranking in rankings for setting in ranking.settings for trial in setting.trials]
-    doubts = []
+    trials = distinct_trials(rankings)
+    doubts = describe_changed_work({each.name: each.digests for each in trials})
     if is_cut_short(sweep, trials):
         budget_s = sweep.settings.tune.time_budget_s
         limit = f"; it ends for good after tune.time_budget_s={budget_s:g}" if budget_s else ""
         doubts.append(f"the sweep has not finished, so its ranking may change{limit}")
     if TIME_OBJECTIVES.intersection(sweep.settings.tune.objectives) or sweep.settings.target is not None:
-        swarms = [each.node_uses for each in trials if each.baseline not in ("ddp", "one_peer")]
-        doubts += timing_doubts([each.node_uses for each in trials], compared=swarms)
+        doubts += doubt_times(rankings)
     return doubts
 
 
@@ -82,6 +95,9 @@ def _compare_with_rivals(sweep: Sweep, ranking: Ranking) -> list[str]:
     settings, best = ranking.settings, ranking.best
     if best is None or not best.values(objective):
         return []
+
+    if method_rows(sweep, ranking):
+        return _name_close_methods(best, settings, objective)
 
     others = [each for each in settings if each is not best]
     rival = next((each for each in others if each.is_default), None)
@@ -95,8 +111,18 @@ def _compare_with_rivals(sweep: Sweep, ranking: Ranking) -> list[str]:
 
     # DDP has the config's own values, so only its gap to the default is the cost of gossip in quality.
     default = next((each for each in settings if each.is_default and each.values(objective)), best)
-    beside_ddp = best if objective in TARGET_OBJECTIVES else default
-    return [_describe(sweep, beside_ddp if each.baseline == "ddp" else best, each, settings) for each in rivals]
+    return [_describe(sweep, default if each.kind.is_calculated else best, each, settings) for each in rivals]
+
+
+def _name_close_methods(best: Setting, settings: Sequence[Setting], objective: Objective) -> list[str]:
+    """The rows have the figures, so this says only which gaps may be luck."""
+    close = [
+        each.kind.title or each.method or each.name
+        for each in (*best_of_each_method(settings), *(each for each in settings if each.is_default))
+        if each is not best and (found := compare(best, each, settings, objective)) and found.may_be_luck
+    ]
+    seeds = format_count(len(best.values(objective)), "seed")
+    return [f"with {seeds}, {best.name} is within the noise of {', '.join(dict.fromkeys(close))}"] if close else []
 
 
 def _advise(sweep: Sweep, ranking: Ranking) -> list[str]:
@@ -111,6 +137,9 @@ def _advise(sweep: Sweep, ranking: Ranking) -> list[str]:
         return [f"to rank the same trials by an easier target, add --resume {target.key}=VALUE"]
 
     lines = []
+    if target and ranking.one_peer and ranking.one_peer.miss_share("seconds_to_target") == 1:
+        fix = "your loop must let it train for longer" if sweep.base.train.loop else f"try --resume {target.key}=VALUE"
+        lines.append(f"there is no speedup, because one machine has not reached the target: {fix}")
     if len(settings) > 1 and len(best.values(objective)) == 1 and not sweep.seeds and tune.scheduler != "pbt":
         fix = "write space.seed as a grid" if "seed" in sweep.space else "add --resume tune.seeds=3"
         if tune.time_budget_s:
@@ -222,7 +251,7 @@ def _describe_gap(best: Setting, other: Setting, found: Comparison, objective: O
     noise = f"(with {found.num_seeds} seeds, luck explains up to {luck})"
     if found.num_seeds == 1:
         return f"{position}, but one seed cannot tell that from noise"
-    if abs(found.gain) <= found.noise:
+    if found.may_be_luck:
         return f"{position}, which is within the noise {noise}"
     return f"{clear_position}, which is beyond the noise {noise}"
 
@@ -234,7 +263,7 @@ def _describe_traffic(best: Setting, other: Setting) -> str:
         return ""
 
     ratio = sent / sent_by_other
-    if other.baseline == "ddp":
+    if other.kind.is_calculated:
         return f"; it sends {100 * ratio:.3g}% of DDP's bytes"
     if ratio >= _BYTES_FACTOR:
         return f"; it sends {ratio:.1f} times the bytes"

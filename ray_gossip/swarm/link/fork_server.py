@@ -1,7 +1,7 @@
 """The process that forks all network processes of a machine, so that their imports happen only once.
 
-It starts with the first network process and ends with the last. It kills a network process whose training process has
-died. Its own death ends no network process.
+It starts with the first network process and ends with the last, unless a sweep's next trial may need it. It kills a
+network process whose training process has died. Its own death ends no network process.
 """
 
 from __future__ import annotations
@@ -25,9 +25,11 @@ from typing import Any
 from ray_gossip.swarm.access.auth_tokens import PEER_FOLDERS
 from ray_gossip.swarm.access.identity import network_process_name
 from ray_gossip.swarm.link.ipc import ExitMessage, MessageSocket
+from ray_gossip.system.environment import IN_TRIAL
 from ray_gossip.system.folders import node_temp_folder
 from ray_gossip.system.forking.launcher import latest_package_source_mtime_ns, socket_peer_credentials
 from ray_gossip.system.forking.server import Child, ForkServer, bind_socket_and_preload_modules
+from ray_gossip.system.forking.workers import IDLE_S
 from ray_gossip.system.linux import open_process_exit_fd, pid_namespace, set_process_name
 from ray_gossip.system.usage import raise_open_file_limit
 
@@ -66,7 +68,10 @@ class NetworkForkServer(ForkServer):
     """Forks network processes. The owner of each child is its training process."""
 
     def __init__(self, listener: socket.socket, serve: Callable[..., None]) -> None:
-        super().__init__(listener, idle_s=_IDLE_S)
+        raylet = os.environ.get("RAY_RAYLET_PID") if IN_TRIAL in os.environ else None
+        super().__init__(listener, idle_s=IDLE_S if raylet else _IDLE_S)
+        if raylet:
+            self._register_client(int(raylet))
         self._serve = serve
         self._folders: dict[int, str] = {}  # temporary folders by process id
 

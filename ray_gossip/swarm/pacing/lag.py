@@ -123,7 +123,9 @@ class LagTracker:
             self._has_low_rank = result.plan.is_low_rank
         self._was_left_out |= result.is_fetched or any(cause.code is Code.CAME_LATE for cause in result.causes)
 
-    def record_round(self, result: RoundResult, *, local_step: int, interval_steps: float, waiting_steps: int = 0) -> None:
+    def record_round(
+        self, result: RoundResult, *, local_step: int, interval_steps: float, waiting_steps: int = 0
+    ) -> None:
         """Records a round of this peer, which began at `local_step`.
 
         Args:

@@ -451,7 +451,9 @@ class Pacer:
 
         # Later rounds.
         waiting_steps = min(local_step - round.local_step, int(result.matchmaking_s / (timer.usual_step_s or math.inf)))
-        self.lag.record_round(result, local_step=round.local_step, interval_steps=timer.interval_steps, waiting_steps=waiting_steps)
+        self.lag.record_round(
+            result, local_step=round.local_step, interval_steps=timer.interval_steps, waiting_steps=waiting_steps
+        )
         self.lag.record_members(self._host.view, round.local_step)
         if self._is_auto:
             # With equal steps, the run lasts as long as its slowest peer needs, so waiting for that peer is free.

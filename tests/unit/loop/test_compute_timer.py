@@ -45,6 +45,6 @@ def test_second_step_gives_the_first_value(take_steps):
 
 def test_slowdown_lengthens_neither_compilations_nor_evaluations_nor_rounds(take_steps):
     timer = ComputeTimer(slowdown=3)
-    assert take_steps(timer, [9000, 9000, 100, 100, 700, 100]) == pytest.approx([0, 200, 200, 200, 200], rel=0.01)
+    assert take_steps(timer, [9000, 9000, 100, 100, 700, 100]) == pytest.approx([200, 200, 200, 200], rel=0.01)
     take_steps(timer, [100] * 3)
     assert timer.usual_s() == pytest.approx(300, rel=0.01)

@@ -15,7 +15,7 @@ from ray_gossip.tuning.results import build_outcome
 from ray_gossip.tuning.search import Points
 
 VARIANTS = "tune.variants={gossip: {}, pairs: {gossip.group_size: 2}, local_sgd: {gossip: {steps: 20, delay: 0}}}"
-TARGET = ("tune.objectives=seconds_to_target", "tune.target_loss=1")
+TARGET = ("tune.objectives=seconds_to_target", "tune.target_loss=1", "optimizer.schedule=constant")
 
 
 class MadeUpTrial(SimpleNamespace):
@@ -40,6 +40,7 @@ def results_of(sweep, trial):
             "peer_loss": loss,
             "merged_loss": loss if is_finished else math.nan,
             "train_s": number * trial.interval_s,
+            "evaluation_s": 0.5,
             "bytes_sent": number * 1e6,
             "compute_s": trial.compute_s,
             "ddp_step_s": math.nan,

@@ -42,6 +42,11 @@ def verdict_of(sweep, fate_of):
         ("tune.variants.a={emulate.mbit_per_s: 10}", "all variants must share"),
         ("tune.variants.a={gossip.groups: [[[0, 1, 2]]]}", "tune.variants.a: gossip.groups lists the peers 0 to 2"),
         ("tune.variants.a={train.loop: 'a:b'}", "train.loop"),
+        ("tune.variants.a.gossip.steps.grid=[5, 0]", "tune.variants.a.gossip.steps"),
+        ("tune.variants.a.gossip.steps.grid=5", "tune.variants.a.gossip.steps: grid needs a list"),
+        ("tune.variants.a.gossip.steps.randint=[2, 9]; tune.searcher=grid", "tune.variants.a.gossip.steps: tune."),
+        ("tune.variants.a.model.args.token.grid=[hunter2-a, hunter2-b]", "sweeps secrets"),
+        (f"{LRS}; tune.stop_at_target=true", "set tune.objectives=seconds_to_target"),
         ("tune.variants.ddp={}; tune.baselines=ddp", "both a variant and a baseline"),
         (f"{VARIANTS}; {LRS}; tune.scheduler=pbt", "cannot compare tune.variants"),
         ("space.emulate.mbit_per_s.uniform=[1, 10]", "is a condition"),
@@ -139,9 +144,9 @@ def test_ddp_also_gets_the_optimizer_and_the_peers_of_each_variant():
     (ranking,) = rank_conditions(sweep, run_made_up(sweep))
     found = {each.name: sweep.config(each.point) for each in ranking.settings if each.baseline}
     assert {name: (each.optimizer.name, each.train.accumulate) for name, each in found.items()} == {
-        "DDP as a": ("SGD", 4),
-        "DDP as per_token": ("AdamW", 4),
-        "DDP as many": ("SGD", 8),
+        "DDP (optimizer.name=SGD, num_peers=4)": ("SGD", 4),
+        "DDP (optimizer.name=AdamW, num_peers=4)": ("AdamW", 4),
+        "DDP (optimizer.name=SGD, num_peers=8)": ("SGD", 8),
     }
 
 
@@ -149,7 +154,7 @@ def test_time_budget_drops_neither_ddp_nor_a_leader_whose_seed_it_ends():
     sweep = load("space.optimizer.lr.grid=[0.1]", *TARGET, "tune={baselines: ddp, time_budget_s: 60, seeds: 2}")
     fates = {(0.1, 0): fate([1, 1]), (0.1, 1): fate([2], end="stopped")}
     outcomes = run_made_up(sweep, lambda point: fates.get((point["optimizer.lr"], point.get("seed", 0)), fate()))
-    answer, doubt, *_ = build_report(sweep, outcomes, place="")["verdict"]
+    answer, _, _, doubt, *_ = build_report(sweep, outcomes, place="")["verdict"]
     assert outcomes[0].baseline == "ddp"
     assert answer.startswith("lr=0.1 reaches the target in 1 s")
     assert doubt.startswith("the sweep has not finished")
@@ -160,7 +165,7 @@ def test_verdict_begins_with_an_answer_for_each_condition():
         ddp_s = 213.2 if point["emulate.mbit_per_s"] == 100 else 30
         return fate(interval_s={"gossip": 41, None: ddp_s}.get(point.get("variant"), 90) / 2)
 
-    assert verdict_of(load(VARIANTS, RATES, *TARGET, "tune.baselines=ddp"), timed)[:2] == [
+    assert verdict_of(load(VARIANTS, RATES, *TARGET, "tune.baselines=ddp"), timed)[:6:5] == [
         "At 100 Mbit/s, gossip reaches the target in 41 s, 5.2 times sooner than DDP.",
         "At 10,000 Mbit/s, use DDP: it reaches the target in 30 s (calculated), and gossip in 41 s.",
     ]
@@ -192,7 +197,6 @@ def test_unreached_target_ranks_by_closeness_and_repeats_nothing():
         ({"began_at": 5, "num_processes": 1}, None),
         ({"began_at": 5, "num_processes": 1, "shares_gpus": True}, "trials shared the GPUs of node a"),
         ({"node": "b", "kind": "T4"}, "unlike nodes (H100; T4)"),
-        ({"num_processes": 8}, "8 training processes of a trial shared the 4 cores"),
     ],
 )
 def test_verdict_says_when_times_are_not_comparable(second, doubt):

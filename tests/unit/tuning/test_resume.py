@@ -24,6 +24,11 @@ def resume(folder, sweep, *words):
     ("first", "more", "num_new"),
     [
         (METHODS, METHODS, 0),
+        (METHODS, ["tune.seeds=2", "tune.time_budget_s=60", "tune.stop_at_target=true"], 0),
+        (METHODS, ["tune.baselines=[ddp, one_peer]"], 3),
+        ((*METHODS, "tune.baselines=one_peer"), ["space.emulate.mbit_per_s.grid=[10, 100]"], 3 * 3),
+        ((*GRID, "tune.variants.a.gossip.steps.grid=[2, 4]"), ["tune.variants.a.gossip.steps.grid=[2, 4, 8]"], 2),
+        ((*DRAWS, "tune.variants={a: {gossip.alpha: {uniform: [0.5, 1]}}, b: {}}"), ["tune.num_samples=4"], 2),
         (METHODS, ["tune.seeds=5"], 4 * 2),
         (METHODS, ["space.emulate.mbit_per_s.grid=[10, 100]"], 4 * 3),
         (METHODS, ["space.emulate.latency_ms.grid=[null, 5]"], 4 * 3),
@@ -77,7 +82,6 @@ def test_other_target_ranks_the_same_trials_again(tmp_path):
         ("seed=1", "change seed from 0 to 1"),
         ("emulate.latency_ms=5", "emulate.latency_ms"),
         ("space.emulate.latency_ms.grid=[5]", "emulate.latency_ms without null"),
-        ("tune.seeds=2", "tune.seeds from 3 to 2"),
         ("tune.baselines=[]", "ddp from tune.baselines"),
         ("tune.variants.pairs.gossip.alpha=0.5", "tune.variants.pairs"),
         ("space.emulate.mbit_per_s.grid=[10]", "space.emulate.mbit_per_s"),
@@ -104,6 +108,13 @@ def test_ddp_of_an_earlier_version_has_no_seconds_but_has_not_missed_the_target(
     assert build_report(larger, outcomes, place="")["verdict"][0].startswith(
         "use DDP: it reaches the target in 2 s (calculated),"
     )
+
+
+def test_trials_that_ended_at_the_target_take_only_an_easier_one(tmp_path):
+    sweep = sweeps.load(None, [*GRID, "tune.stop_at_target=true"])
+    assert resume(tmp_path, sweep, "tune.target_loss=2").settings.target.value == 2
+    with pytest.raises(ConfigError, match="a target beyond 1,"):
+        resume(tmp_path, sweep, "tune.target_loss=0.5")
 
 
 def test_larger_sweep_keeps_its_scheduler(tmp_path):

@@ -59,7 +59,7 @@ def test_progress_csv_keeps_earlier_columns_after_resume(tmp_path):
 def test_progress_line_lists_available_metrics_when_objective_is_missing():
     result = {"local_step": 5, "val_loss": 1.0, "live_peers": 2, "peer_loss": math.nan, "config/lr": 1, "done": False}
     assert (
-        Progress(loop_sweep("tune.baselines=all", objective="min:val_los").settings, int)._describe_progress(result)
+        Progress(loop_sweep("tune.baselines=all", objective="min:val_los"), int)._describe_progress(result)
         == "at step 5, val_los not reported so far, only val_loss"
     )
 

@@ -48,7 +48,7 @@ def noisy(seed, gain=lambda _: 0.0):
 @pytest.mark.parametrize("space", [RATES, "space.optimizer.lr.grid=[0.1]"], ids=["nine settings", "two settings"])
 def test_settings_that_do_not_differ_are_within_the_noise(space):
     verdicts = [report_of([space], noisy(seed))["verdict"] for seed in range(20)]
-    assert sum("within the noise" in line for (line,) in verdicts) >= 18, verdicts
+    assert sum("within the noise" in line for line, *_ in verdicts) >= 18, verdicts
 
 
 @pytest.mark.thorough
@@ -111,8 +111,9 @@ def test_best_config_begins_with_verdict_that_names_noise_and_bytes(tmp_path, ca
 
 
 def test_single_seed_gives_no_verdict():
-    first, second = report_of([RATES, "tune.seeds=1"], lambda each: each.optimizer.lr)["verdict"]
+    first, edge, second = report_of([RATES, "tune.seeds=1"], lambda each: each.optimizer.lr)["verdict"]
     assert first == "lr=0.09 is ahead of lr=0.08 by 0.01 in merged_accuracy, but one seed cannot tell that from noise"
+    assert edge.endswith("try optimizer.lr above 0.09")
     assert "tune.seeds=3" in second
 
 

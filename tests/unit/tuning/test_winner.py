@@ -15,24 +15,31 @@ from ray_gossip.tuning import sweep as sweeps
 from ray_gossip.tuning.points import is_spared
 from ray_gossip.tuning.report import build_report, write_report
 from ray_gossip.tuning.report_text import print_report
-from tests.unit.tuning.made_up import TARGET, VARIANTS, fate, hparams_table, open_board, run_made_up
+from tests.unit.tuning.made_up import TARGET, fate, hparams_table, open_board, run_made_up
 
 RATES = (100, 1000)
 SPACE = (f"space.emulate.mbit_per_s.grid={[*RATES]}", "space.optimizer.lr.grid=[0.1, 0.2]")
+VARIANTS = (
+    "tune.variants={gossip: {}, pairs: {gossip.group_size: 2}, "
+    "local_sgd: {gossip: {steps: 20, delay: 0}, optimizer.lr: {grid: [0.2, 0.4]}}}"
+)
 
 
 def drawn_sweep(seed):
     """Returns a sweep, its outcomes, and each trial's point and fate. Few distinct numbers make ties common."""
     rng = random.Random(seed)
     goal = TARGET if seed % 4 else ("tune.objectives=merged_loss",)
-    sweep = sweeps.load(None, [*SPACE, VARIANTS, *goal, "tune.baselines=ddp", f"tune.seeds={rng.randint(1, 3)}"])
+    baselines = "[ddp, one_peer]" if seed % 4 == 1 else "ddp"
+    sweep = sweeps.load(
+        None, [*SPACE, VARIANTS, *goal, f"tune.baselines={baselines}", f"tune.seeds={rng.randint(1, 3)}"]
+    )
     losses = {rate: rng.choice([(0.5, 1, 2), (0.5, 1.5, 2, 3, 4), (1.25, 1.5, 2, 3)]) for rate in RATES}
     ends = ["finished"] * rng.choice([1, 3, 12]) + ["diverged", "died"]
     fates = []
 
     def draw(point):
         end = rng.choice(ends if is_spared(point) else [*ends, "stopped"])
-        curve = rng.choices(losses[point["emulate.mbit_per_s"]], k=3 if end == "finished" else 2)
+        curve = rng.choices(losses[point.get("emulate.mbit_per_s") or RATES[0]], k=3 if end == "finished" else 2)
         fates.append((point, fate(curve, interval_s=rng.choice([1, 2]), end=end)))
         return fates[-1][1]
 
@@ -43,8 +50,8 @@ def right_winner(fates, rate, *, has_target):
     """Applies the manual's rules to the made-up fates. Returns a variant and a learning rate, or None."""
     by_setting = {}
     for point, trial in fates:
-        if point["emulate.mbit_per_s"] == rate and "variant" in point:
-            by_setting.setdefault((point["variant"], point["optimizer.lr"]), {})[point.get("seed", 0)] = trial
+        if point.get("emulate.mbit_per_s") in (rate, None) and point["baseline"] != "ddp":
+            by_setting.setdefault(setting_of(point), {})[point.get("seed", 0)] = trial
 
     def result(trial):
         if not has_target:
@@ -65,20 +72,28 @@ def right_winner(fates, rate, *, has_target):
 
 
 def setting_of(values):
-    return values["variant"], values["optimizer.lr"]
+    return values.get("variant") or values["baseline"], values["optimizer.lr"]
 
 
 @pytest.mark.thorough
 def test_report_names_the_right_winner_of_each_condition():
     answers = []
-    for seed in range(40):
+    for seed in range(80):
         sweep, outcomes, fates = drawn_sweep(seed)
         for rate, condition in zip(RATES, build_report(sweep, outcomes, place="")["conditions"], strict=True):
             named = condition["best"] and setting_of(condition["best"]["values"])
             assert named == right_winner(fates, rate, has_target=bool(sweep.settings.target)), (seed, rate)
             answers.append(condition["answer"])
 
-    for kind in ("times sooner than DDP", "use DDP", "comes closest", "(only ", "is best"):
+    for kind in (
+        "times sooner than DDP",
+        "use DDP",
+        "sooner than one machine",
+        "use one machine",
+        "comes closest",
+        "(only ",
+        "is best",
+    ):
         assert any(kind in answer for answer in answers), kind
 
 
@@ -91,7 +106,7 @@ def test_all_outputs_name_the_same_winner(seed, tmp_path):
     winners = {rate: winner for rate, winner in winners.items() if winner}
     expected = {(rate, *winner) for rate, winner in winners.items()}
 
-    starred = re.findall(r"trial-\d+\* +(\w+) \(lr=([\d.]+)\)", stream.getvalue())
+    starred = re.findall(r"trial-\d+\* +(?:baseline )?(\w+) \(lr=([\d.]+)\)", stream.getvalue())
     assert [(name, float(lr)) for name, lr in starred] == [*winners.values()]
 
     report = json.loads((tmp_path / "report.json").read_text())
@@ -100,25 +115,31 @@ def test_all_outputs_name_the_same_winner(seed, tmp_path):
     assert all((tmp_path / name).exists() for name in re.findall(r"[\w-]+\.(?:png|csv|yaml)", stream.getvalue()))
 
     table = pd.read_csv(tmp_path / "results.csv")
-    assert sorted(table.trial) == [each.name for each in outcomes]
+    assert sorted({*table.trial}) == [each.name for each in outcomes]
     assert {(row["emulate.mbit_per_s"], *setting_of(row)) for _, row in table[table.is_best].iterrows()} == expected
 
-    configs = [sweep.config({"variant": name, "optimizer.lr": lr}) for name, lr in winners.values()]
+    roles = {"one_peer": {"baseline": "one_peer", "one_peer_of": None}}
+    configs = [sweep.config(roles.get(name, {"variant": name}) | {"optimizer.lr": lr}) for name, lr in winners.values()]
     assert [config.load(tmp_path / each["best_config"]) for each in conditions] == configs
     assert config.load(tmp_path / "best.yaml") == configs[0]
     assert not configs[0].emulate.is_enabled
 
     *_, rows = hparams_table(tmp_path)
     first = [row for row in rows.values() if row.get("trial/rank") == 1]
-    assert {(row["emulate.mbit_per_s"], row["(variant)"], row["optimizer.lr"]) for row in first} == expected
+    assert {(row.get("emulate.mbit_per_s"), row["(variant)"], row["optimizer.lr"]) for row in first} == {
+        (None if name == "one_peer" else rate, name, lr) for rate, name, lr in expected
+    }
     (text,) = open_board(tmp_path).Tensors(".", "0. sweep/verdict")
     for condition, (name, lr) in zip(conditions, winners.values(), strict=True):
-        assert f"{name} (lr={lr})" in condition["answer"] or "no setting has finished" in condition["answer"]
-        assert condition["answer"] in stream.getvalue()
+        title = name.replace("one_peer", "one machine")
+        assert f"{title} (lr={lr})" in condition["answer"] or "no setting has finished" in condition["answer"]
+        assert condition["answer"] in " ".join(stream.getvalue().split())
         assert condition["answer"] in text.tensor_proto.string_val[0].decode()
 
     for trial, (_, row) in zip(
-        sorted(report["ranking"], key=lambda each: each["trial"]), table.sort_values("trial").iterrows(), strict=True
+        sorted(report["ranking"], key=lambda each: each["trial"]),
+        table.drop_duplicates("trial").sort_values("trial").iterrows(),
+        strict=True,
     ):
         for name in ("train_s", "bytes_sent", "merged_loss", "seconds_to_target"):
             in_table = None if pd.isna(row.get(name)) else row[name]
