@@ -96,7 +96,7 @@ def measure_ddp(folder: Path, package: Path) -> tuple[dict[str, float], list[str
     keys |= {"data": {"factory": "python_manual:load", "args": {"length": 32}, "batch_size": 16}}
     keys |= {
         "model": {"name": "gpt", "args": {"width": 128, "num_layers": 2}},
-        "module_path": [str(package / "configs")],
+        "module_path": str(package.absolute() / "configs"),
     }
     seconds = race(folder / "ddp", keys, package)
 

@@ -40,13 +40,13 @@ class TrainingClock:
             self._timer.end_evaluation(self._device, may_have_trained=may_have_trained)
 
     def record_rounds(self, reports: Sequence[RoundReport]) -> None:
-        for report in reports:
-            self._groupmate_wait_s += min(report.blocked_s, report.matchmaking_s)
+        waits_s = [min(report.blocked_s, report.matchmaking_s) for report in reports]
+        self._groupmate_wait_s += sum(waits_s)
 
         if reports and self._round_sent_at_s is not None:
             stopped_s = self._evaluation_s - self._evaluation_s_before_round
             ended_at_s = time.monotonic() - (time.time() - reports[0].wall_time)
-            counted_s = ended_at_s - self._round_sent_at_s - stopped_s
+            counted_s = ended_at_s - self._round_sent_at_s - stopped_s - waits_s[0]
             self._charged_s += max(0.0, min(stopped_s, reports[0].allreduce_s - counted_s))
             self._round_sent_at_s = None
 

@@ -13,7 +13,7 @@ from statistics import fmean
 
 from ray_gossip.events.records import ClockReading, Evaluation, PeerFinished, PeerStarted, Progress, Record, Reported
 from ray_gossip.telemetry import PeerState, SwarmState, mean_metrics
-from ray_gossip.tuning.swarm_clock import SwarmClock
+from ray_gossip.tuning.swarm_clock import SwarmClock, join_clocks
 
 _MAX_LEAD = 10_000  # measurements that are kept of a peer that is ahead of the others
 
@@ -35,12 +35,12 @@ def measure_now(state: SwarmState, clock: SwarmClock) -> Measurement:
     """Returns the latest figures of a swarm. At its end, they include the final average."""
     peers = state.live_peers()
     readings = _latest_readings(state)
-    latest_at = max((each.wall_time for each in readings.values()), default=0.0)
-    evaluation_s = clock.stopped_s(readings)
+    wall_s = {index: _seconds_until(each.wall_time, state) for index, each in readings.items()}
+    train_s = join_clocks(wall_s, clock.stopped_s(readings), shares_work=_shares_work(state))
     return Measurement(
         step=min((peer.local_step for peer in peers), default=0),
-        train_s=_seconds_until(latest_at - evaluation_s, state),
-        evaluation_s=evaluation_s,
+        train_s=train_s,
+        evaluation_s=max(wall_s.values(), default=0.0) - train_s,
         bytes_sent=state.bytes_sent,
         share_done=share_done(state),
         scores=mean_metrics(map(_latest_scores, peers)),
@@ -135,7 +135,7 @@ class Measurements:
 
     def _join_peers(self, step: int) -> Measurement:
         """Returns the swarm's measurement. On shared work, the steps at which loops report differ a little."""
-        parts = []
+        parts, wall_s = [], {}
         readings = _latest_readings(self._state)  # for the peers that do not report
         bytes_sent = self._state.bytes_sent
         for peer in self._state.live_peers():
@@ -144,18 +144,23 @@ class Measurements:
                 kept.popleft()
             if kept:
                 parts.append(kept[0])
+                wall_s[peer.peer_index] = kept[0].train_s
                 readings[peer.peer_index] = kept[0].clock or readings[peer.peer_index]
                 bytes_sent -= peer.bytes_sent - kept[0].bytes_sent
 
         latest = max(parts, key=lambda each: each.step)
-        evaluation_s = self.clock.advance(readings)
+        train_s = join_clocks(wall_s, self.clock.advance(readings), shares_work=_shares_work(self._state))
         return replace(
             latest,
-            train_s=max(0.0, max(each.train_s for each in parts) - evaluation_s),
-            evaluation_s=evaluation_s,
+            train_s=train_s,
+            evaluation_s=max(wall_s.values()) - train_s,
             bytes_sent=bytes_sent,
             scores=mean_metrics(each.scores for each in parts),
         )
+
+
+def _shares_work(state: SwarmState) -> bool:
+    return any(peer.progress and peer.progress.swarm_step is not None for peer in state.live_peers())
 
 
 def _reading_of(record: Progress | Evaluation | Reported | PeerFinished) -> ClockReading:

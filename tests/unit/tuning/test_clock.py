@@ -14,7 +14,7 @@ from ray_gossip.loop.compute_timer import ComputeTimer
 from ray_gossip.loop.link_check import LinkCheck
 from ray_gossip.loop.training_clock import TrainingClock
 from ray_gossip.tuning.metrics import Scores
-from ray_gossip.tuning.swarm_clock import SwarmClock
+from ray_gossip.tuning.swarm_clock import SwarmClock, join_clocks
 from tests.unit.telemetry_records import a_swarm, fold, progress, report
 
 CPU = torch.device("cpu")
@@ -60,7 +60,17 @@ def test_report_within_a_step_does_not_hide_that_step(loop):
 
 @pytest.mark.parametrize(("waited_s", "stopped_s"), [(0, 4), (8, 8), (50, 8)])
 def test_wait_is_left_out_only_as_far_as_another_peer_has_evaluated(waited_s, stopped_s):
-    assert SwarmClock().advance({0: ClockReading(100, 8, 0), 1: ClockReading(100, 0, waited_s)}) == stopped_s
+    by_peer = SwarmClock().advance({0: ClockReading(100, 8, 0), 1: ClockReading(100, 0, waited_s)})
+    assert join_clocks({0: 100}, by_peer, shares_work=True) == 100 - stopped_s
+
+
+@pytest.mark.parametrize("shares_work", [False, True])
+def test_unequal_evaluations_cost_nothing_even_if_a_peer_waits_only_later(shares_work):
+    clock = SwarmClock()
+    by_peer = clock.advance({0: ClockReading(18, 8, 0), 1: ClockReading(12, 2, 0)})
+    assert join_clocks({0: 18, 1: 12}, by_peer, shares_work=shares_work) == 10
+    by_peer = clock.advance({0: ClockReading(29, 9, 0), 1: ClockReading(29, 3, 6)})
+    assert join_clocks({0: 29, 1: 29}, by_peer, shares_work=shares_work) == 20
 
 
 @pytest.mark.parametrize(("counts_evaluations", "train_s"), [(False, 4), (True, 10)])
