@@ -90,10 +90,10 @@ def measure_clock(folder: Path, package: Path, *, length_key: str) -> tuple[dict
     return changes, failures + ["the winner changes"] * (next(iter(usual)) != next(iter(slow)))
 
 
-def measure_ddp(folder: Path, package: Path) -> tuple[dict[str, float], list[str]]:
+def measure_ddp(folder: Path, package: Path, *, batch_size: int) -> tuple[dict[str, float], list[str]]:
     gradients = {"gossip": {"average": "gradients", "compression": "none"}}
     keys: dict[str, Any] = {"tune.variants.gradients": gradients, "tune.baselines": "ddp", "tune.target_loss": 2.6}
-    keys |= {"data": {"factory": "python_manual:load", "args": {"length": 32}, "batch_size": 16}}
+    keys |= {"data": {"factory": "python_manual:load", "args": {"length": 32}, "batch_size": batch_size}}
     keys |= {
         "model": {"name": "gpt", "args": {"width": 128, "num_layers": 2}},
         "module_path": str(package.absolute() / "configs"),
@@ -119,12 +119,13 @@ def main() -> int:
     parser = make_parser(__doc__)
     parser.add_argument("--only", nargs="+", choices=["clock", "ddp", "start"], default=["clock", "ddp", "start"])
     parser.add_argument("--length", choices=["train.local_steps", "train.steps"], default="train.local_steps")
+    parser.add_argument("--batch_size", type=int, default=96, help="for ddp; short steps show the cost of a round")
     parser.add_argument("--package", type=Path, default=Path(__file__).resolve().parents[1])
     options = parser.parse_args()
 
     parts: dict[str, Callable[..., Any]] = {
         "clock": partial(measure_clock, length_key=options.length),
-        "ddp": measure_ddp,
+        "ddp": partial(measure_ddp, batch_size=options.batch_size),
         "start": measure_start,
     }
     figures, failures = {}, []

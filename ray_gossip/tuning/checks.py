@@ -35,6 +35,8 @@ def check_sweep(sweep: SearchSpace) -> None:
 def _check_searcher(sweep: SearchSpace, space: Space, section: str) -> None:
     searcher = sweep.settings.tune.searcher
     for key, distribution in space.items():
+        if isinstance(distribution, Choice) and distribution.per_link:
+            _check_per_link(sweep, distribution, section, key)
         if searcher == "grid" and isinstance(distribution, Range):
             raise ConfigError(
                 f"{section}.{key}: tune.searcher=grid cannot enumerate a {distribution.kind} range; write "
@@ -42,6 +44,18 @@ def _check_searcher(sweep: SearchSpace, space: Space, section: str) -> None:
             )
         if searcher == "optuna" and isinstance(distribution, Choice) and distribution.each:
             raise ConfigError(f"{section}.{key}: tune.searcher=optuna does not support grid; write choice instead")
+
+
+def _check_per_link(sweep: SearchSpace, choice: Choice, section: str, key: str) -> None:
+    if section == "space" or sweep.settings.tune.searcher == "optuna":
+        raise ConfigError(
+            f"{section}.{key}: per_link works only in a variant, and without Optuna; write choice instead"
+        )
+    if len(choice.per_link) != len(sweep.rates):
+        raise ConfigError(
+            f"{section}.{key}: per_link needs a value for each of the {len(sweep.rates)} rates in "
+            f"space.emulate.mbit_per_s, but has {len(choice.per_link)}; change one of the lists"
+        )
 
 
 def _check_variants(sweep: SearchSpace) -> None:

@@ -131,7 +131,7 @@ def _plot_over_bandwidth(
 ) -> Figure:
     """Plots a line for each method, in a panel for each combination of the other conditions."""
     by_title = split_by_other_conditions(sweep, rankings)
-    rates = sweep.space[RATE_KEY].values_to_validate()
+    rates = sweep.rates
     positions = {rate: float(np.min(rate)) for rate in rates if rate is not None}
     if None in rates:
         positions[None] = 10 * max(positions.values(), default=1.0)

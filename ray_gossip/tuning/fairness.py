@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
+import math
 from collections.abc import Iterator, Sequence
+from statistics import median
 
 from ray_gossip.config import Config
 from ray_gossip.tuning.baselines import VARIANT, Point, variant_of
@@ -13,6 +15,7 @@ from ray_gossip.tuning.space import Choice
 from ray_gossip.tuning.sweep import Sweep
 
 _MAX_CORE_WAIT_SHARE = 0.1
+_MAX_STEP_RATIO = 1.2
 
 
 def doubt_times(rankings: Sequence[Ranking]) -> Iterator[str]:
@@ -28,6 +31,12 @@ def doubt_times(rankings: Sequence[Ranking]) -> Iterator[str]:
         yield (
             f"in {len(shares)} of {len(measured)} trials, steps waited for a core, for up to {max(shares):.0%} of the "
             "time: free the cores, or multiply emulate.slowdown and divide the link's rate by one factor"
+        )
+    alone = [each for each in measured if not each.kind.is_swarm]
+    if (ratio := _median_compute_s(swarms) / _median_compute_s(alone)) > _MAX_STEP_RATIO:
+        yield (
+            f"a step computes {ratio:.1f} times as long in a swarm's slowest peer as on one machine; if that is "
+            "because peers share a processor, the speedups are too low"
         )
     for ranking in rankings:
         if any(trial.metrics.get("link_missed_rate") for each in ranking.settings for trial in each.trials):
@@ -89,6 +98,10 @@ def _hints_beyond_grid(sweep: Sweep, best: Setting, tried: Sequence[Setting]) ->
         beyond = best.point | {key: value + step if is_highest else value - step}
         if sweep.is_valid(beyond) and sweep.identity(beyond) != sweep.identity(best.point):
             yield f"{key} {'above' if is_highest else 'below'} {value:g}"
+
+
+def _median_compute_s(trials: Sequence[Outcome]) -> float:
+    return median([time_s for each in trials if (time_s := each.metrics.get("compute_s", 0.0)) > 0] or [math.nan])
 
 
 def _core_wait_share(trial: Outcome) -> float:

@@ -31,7 +31,7 @@ from ray_gossip.tuning.baselines import (
     find_baseline,
     variant_of,
 )
-from ray_gossip.tuning.conditions import LINK_KEYS, Condition, is_condition_key
+from ray_gossip.tuning.conditions import LINK_KEYS, RATE_KEY, Condition, is_condition_key
 from ray_gossip.tuning.equivalence import effective_config_json
 from ray_gossip.tuning.settings import SweepConfig
 from ray_gossip.tuning.space import Choice, Space, list_to_tuple
@@ -134,6 +134,11 @@ class SearchSpace:
         """All combinations of the swept values of `emulate`, in the order of the config."""
         swept = {key: each.values_to_validate() for key, each in self.space.items() if is_condition_key(key)}
         return [tuple(zip(swept, values, strict=True)) for values in itertools.product(*swept.values())]
+
+    @property
+    def rates(self) -> Sequence[Any]:
+        """The swept values of `emulate.mbit_per_s`."""
+        return self.space[RATE_KEY].values_to_validate() if RATE_KEY in self.space else ()
 
     @property
     def fixed_condition(self) -> Condition:

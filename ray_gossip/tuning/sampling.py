@@ -14,6 +14,7 @@ from ray_gossip.events.records import Notice
 from ray_gossip.text import format_count
 from ray_gossip.tuning import space as spaces
 from ray_gossip.tuning.baselines import VARIANT, Point
+from ray_gossip.tuning.conditions import RATE_KEY
 from ray_gossip.tuning.equivalence import explain_equal_configs
 from ray_gossip.tuning.points import Contest, SearchSpace, is_spared
 from ray_gossip.tuning.space import Choice, Range, Space
@@ -133,10 +134,13 @@ def _combine_with_grid(
     sweep: SearchSpace, space: Space, variants: Sequence[str | None], draw: Point
 ) -> Iterator[Point]:
     """Yields the draw with each combination of the grid's keys, and each variant."""
+    per_link = {key: each.per_link for key, each in space.items() if isinstance(each, Choice) and each.per_link}
+    draw = draw | dict.fromkeys(per_link)
     choices = [[draw[key]] if key in draw else each.values_to_validate() for key, each in space.items()]
     for *values, variant in itertools.product(*choices, variants):
         own = sweep.values_of_variant(variant)
         point = {key: value for key, value in zip(space, values, strict=True) if key not in own}
+        point |= {key: each[sweep.rates.index(point[RATE_KEY])] for key, each in per_link.items()}
         yield point if variant is None else {VARIANT: variant} | point
 
 

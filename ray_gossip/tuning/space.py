@@ -14,7 +14,7 @@ import json
 import math
 import random
 from collections.abc import Mapping, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from typing import Any, Literal
 
 from ray_gossip import config as configs
@@ -34,6 +34,7 @@ class Choice:
 
     values: tuple[Any, ...]
     each: bool = False  # True for `grid`, which tries all values instead of a random one
+    per_link: tuple[Any, ...] = ()  # the only value that is tried at each rate of the space, in their order
 
     def sample_stratified(self, num: int, rng: random.Random) -> list[Any]:
         """Returns `num` draws, in which every value appears once before any repeats."""
@@ -56,7 +57,7 @@ class Choice:
             if safe != value or configs.keys_with_masked_secrets({key: value}):
                 safe = list_to_tuple(json.loads(json.dumps(safe).replace(MASK, f"{MASK}{number}")))
             values.append(safe)
-        return Choice(tuple(values), each=self.each)
+        return replace(self, values=tuple(values))
 
     def values_to_validate(self) -> Sequence[Any]:
         """Returns the values to validate before the sweep starts."""
@@ -110,7 +111,8 @@ MAX_POINTS = 2000  # per sweep: each point is a swarm, which takes seconds to st
 _MAX_BOUND = 1e15  # floats represent integers exactly up to here
 
 Distribution = Choice | Range
-_KINDS = ("choice", "grid", "uniform", "loguniform", "randint")
+_SHARED_KINDS = ("choice", "grid", "uniform", "loguniform", "randint")
+_KINDS = (*_SHARED_KINDS, "per_link")
 
 
 def parse(tree: Any, base: Config, *, section: str = "space") -> dict[str, Distribution]:
@@ -174,7 +176,7 @@ def _parse_distribution(key: str, leaf: Any) -> Distribution:
         choices = leaf if isinstance(leaf, list) else [leaf]
         kind = key.rpartition(".")[2]
         hint = did_you_mean_suffix(kind, _KINDS) if kind not in _KINDS else ""
-        fix = hint or f"; write {{choice: {choices}}}, or {', '.join(_KINDS[1:])}"
+        fix = hint or f"; write {{choice: {choices}}}, or {', '.join(_SHARED_KINDS[1:])}"
         raise ConfigError(f"space.{key}={leaf!r} is not a distribution{fix}")
     if len(leaf) != 1:
         raise ConfigError(f"space.{key} has {len(leaf)} distributions ({', '.join(map(str, leaf))}); keep one of them")
@@ -183,11 +185,15 @@ def _parse_distribution(key: str, leaf: Any) -> Distribution:
         raise ConfigError(f"space.{key}: {kind} is not a distribution; use one of {', '.join(_KINDS)}")
     if not isinstance(values, list):
         raise ConfigError(f"space.{key}: {kind} needs a list, not {values!r}; write {{{kind}: [...]}}")
-    if kind in ("choice", "grid"):
+    if kind in ("choice", "grid", "per_link"):
         if not values:
             raise ConfigError(f"space.{key}: {kind} is empty; give it at least one value")
         if len(values) > MAX_POINTS:
             raise ConfigError(f"space.{key}: {kind} has {len(values)} values, above {MAX_POINTS}; use a range")
+        if kind == "per_link":
+            by_link = tuple(map(list_to_tuple, values))
+            distinct = tuple(value for at, value in enumerate(by_link) if by_link.index(value) == at)
+            return Choice(distinct, each=True, per_link=by_link)
         twice = next((value for value in values if values.count(value) > 1), None)
         if twice is not None:
             raise ConfigError(f"space.{key}: {kind} lists {twice!r} twice; remove one")

@@ -94,3 +94,37 @@ def test_local_sgd_on_shared_work_is_evaluated_just_after_its_rounds(ray: str, t
     for step in range(10, 90, 10):
         losses = [each["loss"] for each in run.events("Evaluation") if each["local_step"] == step]
         assert losses == pytest.approx([losses[0]] * 3, rel=1e-4), step
+
+
+POLLUTING_LOOP = """
+import os, signal, zlib
+import ray_gossip, torch
+
+def main(config):
+    model = torch.nn.Sequential(torch.nn.Linear(4, 64), torch.nn.Dropout(), torch.nn.Linear(64, 1))
+    optimizer = torch.optim.SGD(model.parameters(), lr=1e9 if config["fate"] == "diverges" else 0.01)
+    peer = ray_gossip.join(model, optimizer=optimizer)
+    for _ in range(20):
+        optimizer.zero_grad()
+        model(torch.randn(8, 4)).square().mean().backward()
+        optimizer.step()
+        if config["fate"] == "dies":
+            os.kill(os.getpid(), signal.SIGKILL)
+    peer.leave()
+    peer.report({"digest": zlib.crc32(model[0].weight.detach().numpy()) % 2**24, "process": os.getpid()})
+    torch.set_default_dtype(torch.bfloat16)
+    torch.nn.Dropout = torch.nn.Identity
+"""
+
+
+def test_trial_inherits_nothing_from_one_that_changed_settings_diverged_or_died(ray: str, tmp_path: Path) -> None:
+    (tmp_path / "polluting.py").write_text(POLLUTING_LOOP)
+    words = (
+        *("train.loop=polluting:main", f"module_path={tmp_path}", "swarm.num_peers=2", "swarm.max_replacements=0"),
+        *("gossip.steps=2", "gossip.delay=0", "space.train.loop_args.fate.grid=[a, b, diverges, c, dies, d]"),
+        *("tune.objectives=[max:digest, max:process]", "tune.seeds=1", "tune.max_concurrent=1", "tune.max_failures=0"),
+    )
+    with Run(tmp_path / "sweep", *words, command="tune", address=ray) as run:
+        assert run.finish(within_s=SWEEP_S).code == 0, run
+    table = pd.read_csv(run.run_dir / "results.csv", index_col="train.loop_args.fate").loc[[*"abcd"]]
+    assert (table.digest.count(), table.digest.nunique(), table.process.nunique()) == (4, 1, 4)

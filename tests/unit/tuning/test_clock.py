@@ -38,7 +38,7 @@ def step(loop, seconds, *, allreduce_s=None):
     loop.now += seconds
     loop.timer.end_step(CPU)
     if allreduce_s:
-        loop.clock.record_rounds([replace(report(0, 1), wall_time=loop.now, allreduce_s=allreduce_s)])
+        loop.clock.record_rounds([replace(report(0, 1), wall_time=loop.now, allreduce_s=allreduce_s, blocked_s=0)])
     loop.clock.end_step(CPU, round_sent_at_s=loop.now)
     loop.timer.begin_step(CPU)
     return loop.clock.reading.wall_time - loop.clock.reading.evaluation_s

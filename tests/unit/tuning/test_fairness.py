@@ -7,6 +7,7 @@ import pandas as pd
 import pytest
 
 from ray_gossip import cli
+from ray_gossip.errors import ConfigError
 from ray_gossip.tuning.outcome import rank_conditions
 from ray_gossip.tuning.report import build_report
 from ray_gossip.tuning.report_text import print_report
@@ -114,3 +115,23 @@ def test_dry_run_counts_the_trials_and_writes_nothing(tmp_path, capsys):
     assert json.loads(printed.out)["num_trials"] == len(run_made_up(load(*RACE, RATES)))
     assert "local_sgd (steps=20), 100 Mbit/s: 4 peers" in printed.err
     assert not any(tmp_path.iterdir())
+
+
+def test_variant_tries_only_the_value_of_each_link():
+    winners = "tune.variants.local_sgd={gossip.steps: {per_link: [50, 5]}, optimizer.lr: {per_link: [0.1, 0.2]}}"
+    sweep = load(winners, RATES, *TARGET, "tune.baselines=one_peer", "tune.seeds=1")
+    configs = [sweep.config(each.point) for each in run_made_up(sweep, timed)]
+    assert {(each.emulate.mbit_per_s, each.gossip.steps, each.optimizer.lr) for each in configs} == {
+        *((100, 50, 0.1), (10_000, 5, 0.2)),
+        *((None, "auto", 0.1), (None, "auto", 0.2)),
+    }
+    with pytest.raises(ConfigError, match="a value for each of the 0 rates"):
+        load(winners)
+
+
+def test_verdict_says_if_peers_compute_more_slowly_than_one_machine():
+    sweep = load(*RACE)
+    outcomes = run_made_up(sweep, timed)
+    for each in outcomes:
+        each.metrics["compute_s"] = 0.1 if each.baseline else 0.15
+    assert "a step computes 1.5 times as long" in " ".join(build_report(sweep, outcomes, place="")["verdict"])
