@@ -112,7 +112,7 @@ audit: setup ## check the pinned packages for known vulnerabilities, if the pack
 		echo "audit: skipped, because this package index does not list vulnerabilities"; \
 	fi
 
-bench: setup ## compare the loss with DDP's for eight kinds of work, in about half an hour
+bench: setup ## compare the loss with DDP's for nine kinds of work, in about half an hour
 	$(BIN)/python benchmarks/breadth.py $(ARGS)
 
 constraints: | $(UV) ## pin the new dependencies of pyproject.toml, and keep the existing pins

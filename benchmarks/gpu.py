@@ -10,6 +10,7 @@
                 for the GPU that torch reports
     trainer     images per second of the built-in trainer, compared with a plain PyTorch loop on one fixed batch
     state       the time of the blocking copies to which rounds fall back, and images per second of augmented batches
+    gradients   the GPU's time to quantize gradients and to apply their mean, and whether the CPU decodes the same bits
     costs       what `ray-gossip plan` measures on this GPU
 
 Checks: the means are right, the references are equal, shared memory is pinned, no round falls back to the CPU,
@@ -17,7 +18,7 @@ no step waits for the GPU, the short trainings end with the same loss, and the r
 Targets: without augmentation, the trainer reaches 0.95 of the plain loop's speed. Peers keep 0.85 of their speed with
 the default settings, and 0.97 with a round every 2 s.
 
-    python benchmarks/gpu.py             ResNet-18 on CIFAR-shaped batches of 512 in bf16: planned for 10 minutes
+    python benchmarks/gpu.py             ResNet-18 on CIFAR-shaped batches of 512: planned for 10 minutes
     python benchmarks/gpu.py --tiny      the checks without the targets, on any device
 """
 
@@ -34,7 +35,7 @@ import time
 import traceback
 import warnings
 from collections.abc import Callable, Sequence
-from dataclasses import asdict, dataclass
+from dataclasses import asdict, dataclass, replace
 from pathlib import Path
 from typing import Any
 
@@ -50,7 +51,14 @@ from ray_gossip.builtin.trainer import Trainer
 from ray_gossip.cli.plan.costs import measure_costs
 from ray_gossip.config import Config, GossipConfig, parse
 from ray_gossip.events.records import RoundReport
+from ray_gossip.state.gradients import ModelGradients
 from ray_gossip.state.tensors.device import CPU, collective_backend, describe_device, gpu_count, standalone_device
+from ray_gossip.state.tensors.host_link import DeviceLink
+from ray_gossip.state.tensors.model_state import ModelState
+from ray_gossip.state.training_state import StateShape
+from ray_gossip.swarm.codec.gradient_codec import GradientCodec
+from ray_gossip.swarm.codec.quantization import BlockLayout
+from ray_gossip.swarm.link.shared_memory import SharedBuffers
 
 WARM_UP, TURNS = 10, 3
 MIN_TRAINER_SPEED = 0.95
@@ -311,6 +319,32 @@ def mixed_pair(size: Size, device: torch.device, failures: list[str]) -> dict[st
     return found
 
 
+def gradient_rounds(size: Size, device: torch.device, failures: list[str]) -> dict[str, float]:
+    """Times the arithmetic of a round in eight bits, with its copies. The peer's own message stands for the mean."""
+    states = [
+        ModelState(torch.nn.ParameterList([torch.zeros(size.vector_size, device=each)])) for each in (device, CPU)
+    ]
+    shape = StateShape.from_model_state(states[0], has_gradients=True)
+    layout, memory = BlockLayout.from_shape(shape), SharedBuffers.from_shape(shape)
+    own, of_cpu = (GradientCodec(ModelGradients(each), layout) for each in states)
+    if device != CPU:
+        own.move_to(DeviceLink(device, memory.whole, trial=memory.trial))
+    states[0].checked_parameters[0].grad = torch.randn(size.vector_size).to(device)
+
+    plan, quantize_s, apply_s = layout.whole_plan(8), list[float](), list[float]()
+    for _ in range(WARM_UP):
+        _timed(own.encode, device, quantize_s)(plan, memory.message)
+        _timed(own.decode, device, apply_s)(plan, memory.message)
+    of_cpu.decode(plan, memory.message)
+    first, second = (each.checked_parameters[0].grad for each in states)
+    if first is None or second is None or not first.cpu().equal(second):
+        failures.append(f"the mean gradients on {device} and on the CPU differ")
+
+    found = {"quantize_s": statistics.median(quantize_s), "apply_s": statistics.median(apply_s)}
+    print_table(f"gradients of {4 * size.vector_size / 1e6:g} MB", ["s to quantize", "s to apply"], [[*found.values()]])
+    return found
+
+
 class GpuPeer(ReusablePeer):
     """A peer that trains on a device that it shares with other peers."""
 
@@ -445,11 +479,12 @@ def on_ray(size: Size, device: torch.device, failures: list[str]) -> dict[str, A
         "data.root": None,
         "data.factory": "support.generated_images:generate",
         "data.args": {"num_train": 1280 * num_peers, "num_test": 200},
+        "train.precision": size.precision,
         "train.epochs": 20,
         "optimizer.warmup_steps": 100,  # five epochs, as in the config
     }
-    if size is TINY:
-        overrides |= {"model.name": size.model, "train.precision": "fp32", "train.epochs": 6, "data.batch_size": 16}
+    if size == TINY:
+        overrides |= {"model.name": size.model, "train.epochs": 6, "data.batch_size": 16}
         overrides |= {"optimizer.lr": 0.05, "optimizer.warmup_steps": 10}
 
     folder = Path(__file__).resolve().parent
@@ -494,6 +529,8 @@ def main() -> int:
     if device == CPU and not options.tiny:
         parser.error("no GPU found: use --tiny to check the program on a CPU")
     size = TINY if options.tiny else FULL
+    if device.type == "cuda" and not torch.cuda.is_bf16_supported(including_emulation=False):  # such as a T4
+        size = replace(size, precision="fp32")  # with fp16, each step waits for its GradScaler
 
     failures: list[str] = []
     parts: dict[str, Callable[[], object]] = {
@@ -502,6 +539,7 @@ def main() -> int:
         "on_ray": lambda: on_ray(size, device, failures),
         "peers": lambda: sharing(size, device, failures),  # before this process takes memory on the GPU
         "images_per_s": lambda: trainers(size, device),
+        "gradients": lambda: gradient_rounds(size, device, failures),
         "state": lambda: copies(size, device),
     }
     if not options.tiny:

@@ -5,7 +5,7 @@ from __future__ import annotations
 import functools
 
 import torch
-from sklearn.datasets import load_digits
+from sklearn.datasets import load_digits, load_wine
 from torch import Tensor, nn, optim
 from torch.nn import functional
 
@@ -186,6 +186,20 @@ class DifferentClasses(Recipe):
 
     def forward(self, rows: Tensor) -> Tensor:
         return functional.cross_entropy(self.network(_noisy_pixels(rows)), rows[:, -1].long())
+
+
+class UnscaledFeatures(Recipe):
+    """A perceptron classifies wines, with AdamW. The columns of its table range from 0.1 to 1,000."""
+
+    def __init__(self) -> None:
+        super().__init__()
+        self.network = nn.Sequential(nn.Linear(13, 64), nn.ReLU(), nn.Linear(64, 3))
+
+    def load_rows(self) -> Tensor:
+        return torch.column_stack([*map(torch.tensor, load_wine(return_X_y=True))]).float()
+
+    def forward(self, rows: Tensor) -> Tensor:
+        return functional.cross_entropy(self.network(rows[:, :-1]), rows[:, -1].long())
 
 
 RECIPES = {each.__name__: each for each in Recipe.__subclasses__()}

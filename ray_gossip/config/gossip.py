@@ -165,7 +165,7 @@ class GossipConfig(Section):
     fragments or average_momentum. none: float32. 8bit, 4bit, 2bit: a fixed number of bits for the difference from the
     group's previous mean. fp16, int8: 16 or 8 bits, also in random groups and with `robust`. These two send the
     difference from the start or from the last exact round, which keeps growing, so set exact_every with int8. With
-    average=gradients, auto is eight bits, or four if that saves a quarter of a step's time."""
+    average=gradients, auto is eight bits, or with SGD four if that saves a quarter of a step's time."""
     low_rank: Annotated[int, Field(ge=1, le=MAX_RANK)] | Literal["auto"] | Literal[False] = "auto"
     """Rounds send only the main directions in which each weight matrix moves, as PowerSGD does. auto: where
     compression=auto has fewer than 1.25 bits for each parameter, unless the products would slow the steps down. false:

@@ -392,7 +392,7 @@ class Worker:
             if threading.current_thread() is self._thread and self._can_save_within_step():
                 self.session.raise_if_stopping(may_save=False)
 
-        peer.model.register_forward_pre_hook(stop_if_able_to_save)
+        peer.model.register_forward_pre_hook(torch.compiler.disable(stop_if_able_to_save))
 
     def _can_save_within_step(self) -> bool:
         """Returns whether the loop's latest `checkpoint` still describes it. A sharded model needs the other ranks."""

@@ -19,6 +19,7 @@ from ray_gossip.integrations.trainer_peer import (
 )
 from ray_gossip.loop import shard_of
 from ray_gossip.loop.session import note_sign_of_life
+from ray_gossip.state.optimizers.eager import exclude_from_compilation
 from ray_gossip.state.optimizers.overflows import OverflowFilter
 from ray_gossip.state.sharded_state import reshard
 from ray_gossip.state.tensors.named_tensors import NamedTensor, iter_named_tensors
@@ -100,7 +101,9 @@ class GossipCallback(*lightning_classes("callbacks", "Callback")):  # type: igno
             is_accumulating=lambda: _is_accumulating(trainer),
         )
         self._num_steps = 0
-        self._step_hook = first.register_step_post_hook(self._on_optimizer_step) if others else None
+        self._step_hook = (
+            first.register_step_post_hook(exclude_from_compilation(self._on_optimizer_step)) if others else None
+        )
         self._attach_logger(trainer)
 
     def on_train_batch_start(self, trainer: Trainer, pl_module: LightningModule, batch: Any, batch_idx: int) -> None:

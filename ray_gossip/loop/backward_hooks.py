@@ -3,8 +3,10 @@
 from __future__ import annotations
 
 import contextlib
+import threading
 from collections.abc import Callable, Iterator, Sequence
-from weakref import WeakSet
+from functools import partial
+from weakref import WeakKeyDictionary, WeakSet
 
 import torch
 from torch.autograd import Variable
@@ -12,13 +14,21 @@ from torch.nn.parallel import DistributedDataParallel
 from torch.utils.hooks import RemovableHandle
 
 from ray_gossip.errors import UserError
+from ray_gossip.loop.ddp_hooks import DdpHooks, has_reducer
+from ray_gossip.state.optimizers.eager import exclude_from_compilation
 from ray_gossip.state.tensors.device import is_capturing_graph
-from ray_gossip.state.tensors.hidden_state import hide_hook
 from ray_gossip.state.tensors.model_state import ModelState
+
+_in_main_thread: WeakSet[BackwardHooks] = WeakSet()  # those that keep backward passes there
 
 
 class BackwardHooks:
     """Calls `on_backward` after the ranks of the peer have reduced their gradients, and before `backward` returns.
+
+    The reducer of a DDP wrapper says which passes those are. Only parameters without one get hooks.
+
+    Args:
+        before_broadcast: see `DdpHooks`.
 
     Attributes:
         is_accumulating: a trainer that keeps its DDP wrapper to itself sets this function. It returns whether the
@@ -26,7 +36,12 @@ class BackwardHooks:
     """
 
     def __init__(
-        self, averaged: ModelState, ddp_models: Sequence[DistributedDataParallel], *, on_backward: Callable[[], None]
+        self,
+        averaged: ModelState,
+        ddp_models: Sequence[DistributedDataParallel],
+        *,
+        on_backward: Callable[[], None],
+        before_broadcast: Callable[[list[torch.Tensor]], None],
     ) -> None:
         self.is_accumulating: Callable[[], bool] | None = None
         self._averaged = averaged
@@ -34,26 +49,35 @@ class BackwardHooks:
         self._on_backward = on_backward
         self._handles: list[RemovableHandle] = []
         self._num_open_blocks = 0  # of `no_sync`
-        self._graph_task = -1  # the latest that has reached a parameter
-
-        self._wrappers = {id(each): id(model) for model in ddp_models for each in model.parameters()}
-        self._reached = set[int | None]()  # the wrappers of the current pass; None: a parameter without one
-        self._prepared = set[int]()  # those that will reduce the gradients of their next backward pass
-        self._has_seen_forward = False
+        self._graph_task = -1  # the latest whose end is awaited
+        self._is_round_due = False
+        self._before_broadcast = before_broadcast
+        self.of_wrapper = WeakKeyDictionary[DistributedDataParallel, DdpHooks]()
 
     def install(self) -> None:
+        self._end_pass = exclude_from_compilation(self._on_end_of_pass)
+        self._await_outer_pass = exclude_from_compilation(lambda *_: self._await_end_of_pass())
+        for wrapper in filter(has_reducer, self._ddp_models):
+            self.of_wrapper[wrapper] = DdpHooks(
+                wrapper, on_reduction=self._request_round, before_broadcast=self._before_broadcast
+            )
+
+        wrapped_ids = {id(each) for wrapper in self.of_wrapper for each in wrapper.parameters()}
+        on_gradient = exclude_from_compilation(self._on_gradient)
         for parameter in self._averaged.current_parameters():
-            is_trainable = parameter.requires_grad  # an extra tensor may be unfrozen later
-            parameter.requires_grad_()
-            self._handles.append(parameter.register_post_accumulate_grad_hook(self._on_gradient))  # type: ignore[no-untyped-call]
-            parameter.requires_grad_(is_trainable)
-        for model in self._ddp_models:
-            self._handles.append(model.register_forward_pre_hook(torch.compiler.disable(self._on_forward)))
-            hide_hook(model._forward_pre_hooks, self._handles[-1].id)
+            if id(parameter) not in wrapped_ids:
+                self._add_hook(parameter, on_gradient)
+        self._keep_passes_in_main_thread()
 
     def close(self) -> None:
         while self._handles:
             self._handles.pop().remove()
+        for hooks in self.of_wrapper.values():
+            hooks.close()
+
+        if self in _in_main_thread:
+            _in_main_thread.remove(self)
+            torch.autograd.set_multithreading_enabled(not _in_main_thread)
 
     @contextlib.contextmanager
     def no_sync(self) -> Iterator[None]:
@@ -79,37 +103,40 @@ class BackwardHooks:
                 "DistributedDataParallel to join, not its module"
             )
 
-    def _on_forward(self, model: DistributedDataParallel, _: object) -> None:
-        """Notes what DDP notes: the forward pass decides whether the next backward pass is reduced."""
-        if torch.is_grad_enabled():
-            self._has_seen_forward = True
-            if model.require_backward_grad_sync:
-                self._prepared.add(id(model))
+    def _keep_passes_in_main_thread(self) -> None:
+        """Autograd has a thread for each GPU, but Python handles signals only here. They must end a wait for a mean."""
+        is_main = threading.current_thread() is threading.main_thread()
+        if is_main and (_in_main_thread or torch.autograd.is_multithreading_enabled()):
+            _in_main_thread.add(self)
+            torch.autograd.set_multithreading_enabled(False)
 
-    def _on_gradient(self, parameter: torch.Tensor) -> None:
-        self._reached.add(self._wrappers.get(id(parameter)))
-        self._queue_callback()
+    def _add_hook(self, parameter: torch.Tensor, hook: Callable[[torch.Tensor], None]) -> None:
+        is_trainable = parameter.requires_grad  # an extra tensor may be unfrozen later
+        parameter.requires_grad_()
+        self._handles.append(parameter.register_post_accumulate_grad_hook(hook))  # type: ignore[no-untyped-call]
+        parameter.requires_grad_(is_trainable)
 
-    def _queue_callback(self, *_: object) -> None:
+    def _on_gradient(self, _: torch.Tensor) -> None:
+        if all(wrapper.require_backward_grad_sync for wrapper in self._ddp_models):
+            self._request_round()
+
+    def _request_round(self) -> None:
+        self._is_round_due = True
+        self._await_end_of_pass()
+
+    def _await_end_of_pass(self) -> None:
         if (task := torch._C._current_graph_task_id()) != self._graph_task:
             self._graph_task = task
             queue = Variable._execution_engine.queue_callback
-            queue(lambda: queue(self._on_end_of_pass))  # twice, to come after the callback that DDP has yet to queue
+            queue(partial(queue, self._end_pass))  # twice, to come after the callback that DDP has yet to queue
 
     def _on_end_of_pass(self) -> None:
         if (outer := torch._C._current_autograd_node()) is not None:  # a reentrant checkpoint nests backward passes
-            outer.register_hook(self._queue_callback)
+            outer.register_hook(self._await_outer_pass)
             return
 
-        reached, self._reached = self._reached, set()
-        wrappers = {each for each in reached if each is not None}
-        if self._has_seen_forward:
-            is_reduced = bool(wrappers & self._prepared)
-        else:  # the script calls `forward` itself, which runs no hooks
-            is_reduced = any(each.require_backward_grad_sync for each in self._ddp_models if id(each) in wrappers)
-        self._prepared -= wrappers
-
+        is_due, self._is_round_due = self._is_round_due, False
         is_accumulating = self._num_open_blocks > 0 or (self.is_accumulating is not None and self.is_accumulating())
-        if reached and (is_reduced or not wrappers) and not is_accumulating:
+        if is_due and not is_accumulating:
             with torch.no_grad():
                 self._on_backward()

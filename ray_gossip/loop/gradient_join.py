@@ -27,7 +27,7 @@ class GradientJoinHook(JoinHook):
 
     def __init__(self, wrapper: DistributedDataParallel, runtime: PeerRuntime, **options: Any) -> None:
         check_torch_targets(wrapper, "_pre_forward", "_update_process_group", "_join_config")
-        check_torch_targets(wrapper.reducer, "_get_zeros_like_grad_buckets", "_set_forward_pass_work_handle")
+        check_torch_targets(wrapper.reducer, "_get_zeros_like_grad_buckets")
         self._wrapper: Any = wrapper
         self._runtime = runtime
         for earlier in [each for each in _open_hooks if each._wrapper is wrapper]:  # an error has ended its block
@@ -36,7 +36,7 @@ class GradientJoinHook(JoinHook):
         self._ddp_hook = DistributedDataParallel.join_hook(wrapper)  # type: ignore[no-untyped-call]
         self._divides_by_all_ranks = options.get("divide_by_initial_world_size", True)
         self._counts_ranks = False
-        self._count: distributed.Work | None = None
+        self._hooks = runtime.backward_hooks.of_wrapper[wrapper]
 
         _open_hooks.append(self)
         vars(wrapper)["_pre_forward"] = torch.compiler.disable(self._pre_forward)
@@ -83,11 +83,10 @@ class GradientJoinHook(JoinHook):
 
     def _count_active_ranks(self) -> None:
         num_active = torch.ones(1, device=self._wrapper.device)
-        self._count = count = distributed.all_reduce(num_active, async_op=True)
-        count.wait()
+        distributed.all_reduce(num_active)
         if num_active.item() < distributed.get_world_size():
             _span_job()
-            self._wrapper.reducer._set_forward_pass_work_handle(count, self._divides_by_all_ranks)
+            self._hooks.num_active_ranks = None if self._divides_by_all_ranks else int(num_active)
 
     def _max_of_ranks(self, *numbers: int) -> list[int]:
         tensor = torch.tensor(numbers, device=self._wrapper.device)
@@ -98,8 +97,7 @@ class GradientJoinHook(JoinHook):
         if self._runtime.are_rounds_paused:
             self._runtime.are_rounds_paused = False
             self._wrapper._update_process_group(self._peer_group)
-        if self._count is not None:  # the reducer would go on dividing by the last count
-            self._wrapper.reducer._set_forward_pass_work_handle(self._count, True)
+        self._hooks.num_active_ranks = None
         if self in _open_hooks:
             _open_hooks.remove(self)
             del self._wrapper._pre_forward

@@ -166,7 +166,7 @@ class RankZeroRuntime(PeerRuntime):
         client = self.swarm_client
         client.announce_emulation()
         client.forward_reports()
-        client.drift_check = DriftCheck(self.averaged, self.optimizer)
+        client.drift_check = DriftCheck(self.averaged, self.optimizer, self.state.gradients.broadcast_names)
         client.start_sharing(
             saved=self.saved.positions, on_wait=self._serve_while_waiting, notifier=self.notifier, **work
         )

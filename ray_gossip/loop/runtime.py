@@ -27,6 +27,7 @@ from ray_gossip.events.records import Outcome, Progress, RoundReport, SampleCoun
 from ray_gossip.loop.backward_hooks import BackwardHooks
 from ray_gossip.loop.checkpoint_state import LoopCheckpointState
 from ray_gossip.loop.collectives import count_job_collectives
+from ray_gossip.loop.ddp_hooks import has_reducer
 from ray_gossip.loop.session import Session
 from ray_gossip.loop.stderr_reporter import NO_STEPS
 from ray_gossip.loop.step_hooks import StepHooks
@@ -124,7 +125,11 @@ class PeerRuntime(ABC):
         # Hooks into the loop.
         self.averages_gradients = gossip.averages_gradients
         self.are_rounds_paused = False  # DDP itself averages the gradients, until the end of a `Join` block
-        self.backward_hooks = BackwardHooks(state.averaged, ddp_models, on_backward=self._average_gradients)
+        self.backward_hooks = BackwardHooks(
+            state.averaged, ddp_models, on_backward=self._average_gradients, before_broadcast=self._broadcast_buffers
+        )
+        for wrapper in filter(has_reducer, ddp_models) if self.averages_gradients else ():
+            state.gradients.follow_wrapper(wrapper.modules_buffers, are_broadcast=wrapper.broadcast_buffers)
         self.schedule_followers: list[ScheduleFollower] = []
         self._uneven_inputs = UnevenInputs(
             ddp_models if self.ranks.size > 1 else (), self.ranks, catch_up=self._sync_ranks_after_uneven_steps
@@ -233,6 +238,13 @@ class PeerRuntime(ABC):
         self.call_on_rank_zero(
             lambda client: client.forward_reports(client.engine.start_generation(self.local_step, generation))
         )
+
+    def _broadcast_buffers(self, buffers: list[Tensor]) -> None:
+        """Gives rank 0 the buffers of the swarm's leader. DDP then passes them on to the other ranks."""
+        if self.swarm_client is None or self.is_forked or self.are_rounds_paused or is_capturing_graph():
+            return
+        if shared := self.state.gradients.select_broadcast(buffers):
+            self.swarm_client.broadcast_buffers(shared, self.local_step)
 
     def _average_gradients(self) -> None:
         """Ends a backward pass with a round, and gives all ranks its mean."""

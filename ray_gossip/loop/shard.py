@@ -48,7 +48,8 @@ def _split(dataset: Any, session: Session) -> Any:
     num_peers = session.num_peers
     own = session.peer_index % num_peers
     if is_instance_of(dataset, "ray.data", "Dataset"):
-        return split_ray_dataset(dataset, index=own, num_parts=num_peers)
+        has_equal_parts = session.config.gossip.averages_gradients
+        return split_ray_dataset(dataset, index=own, num_parts=num_peers, has_equal_parts=has_equal_parts)
     if is_instance_of(dataset, "datasets", "IterableDataset"):
         session.stream_orders.add(dataset, seed=session.config.seed).record_digest(describe_shuffling(dataset))
         return _split_hugging_face_stream(dataset, index=own, num_parts=num_peers)

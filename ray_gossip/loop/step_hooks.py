@@ -9,8 +9,8 @@ import torch
 from torch.optim import Optimizer
 
 from ray_gossip.errors import UserError
-from ray_gossip.loop.found_optimizers import FoundOptimizers
 from ray_gossip.state.loop_state import LoopState
+from ray_gossip.state.optimizers.found_optimizers import FoundOptimizers
 from ray_gossip.state.optimizers.overflows import OverflowFilter
 from ray_gossip.state.weight_loads import EmptyStepFilter
 
@@ -40,7 +40,7 @@ class StepHooks:
             has_equal_gradients: all ranks of the job have the same, so one optimizer may span them.
         """
         num_ranks = torch.distributed.get_world_size() if has_equal_gradients else self._state.ranks.size
-        self._found_optimizers = FoundOptimizers(model, num_peer_ranks=num_ranks)
+        self._found_optimizers = FoundOptimizers(model, self._state.optimizer_steps.registry, num_peer_ranks=num_ranks)
 
     def check_loop_counts_steps(self) -> None:
         """Raises UserError if the hooks count the steps, so that `peer.step()` would count them twice."""

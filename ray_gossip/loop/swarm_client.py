@@ -8,6 +8,8 @@ from collections import Counter
 from collections.abc import Sequence
 from typing import Any, NamedTuple
 
+from torch import Tensor
+
 from ray_gossip.config import Config
 from ray_gossip.errors import SwarmError
 from ray_gossip.events.causes import Cause, Code
@@ -28,6 +30,7 @@ from ray_gossip.state.tensors.model_state import ModelState
 from ray_gossip.state.training_state import StateShape
 from ray_gossip.swarm.codec.round_result import FinalResult
 from ray_gossip.swarm.gossip.engine import GossipEngine
+from ray_gossip.swarm.gradients import buffers
 from ray_gossip.swarm.gradients.engine import AveragedGradients, GradientEngine
 from ray_gossip.swarm.joining.peer_engine import PeerEngine
 from ray_gossip.swarm.link.network_client import NetworkClient
@@ -206,6 +209,12 @@ class SwarmClient:
             self.forward_reports(averaged.reports)
         return averaged
 
+    def broadcast_buffers(self, tensors: list[Tensor], local_step: int) -> None:
+        engine = self.engine
+        assert isinstance(engine, GradientEngine)
+        with self.compute_timer.pause(engine.snapshot.live_state.device):
+            engine.broadcast_buffers(tensors, local_step)
+
     def after_step(self, local_step: int) -> tuple[int, list[RoundReport]]:
         """Begins a round if one is due, and applies the result of one that has ended.
 
@@ -346,6 +355,8 @@ class SwarmClient:
     def _on_note(self, sender: str, payload: bytes) -> None:
         if payload.startswith(equal_steps.NOTE_PREFIX) and self.pacer is not None:
             self.pacer.equal_steps.on_note(sender, payload)
+        elif payload.startswith(buffers.NOTE_PREFIX) and isinstance(self.engine, GradientEngine):
+            self.engine.buffers.on_note(sender, payload)
         elif payload.startswith(NOTE_PREFIX):
             self.stream_orders.on_note(payload)
         elif self._sharing_thread is not None:

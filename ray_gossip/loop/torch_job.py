@@ -19,6 +19,7 @@ from torch.nn.parallel import DistributedDataParallel
 
 from ray_gossip.config import to_config
 from ray_gossip.errors import UserError, to_masked_printable_line
+from ray_gossip.loop.ddp_hooks import REPLACED_METHODS
 from ray_gossip.loop.gradient_join import GradientJoinHook
 from ray_gossip.loop.invitations import Invitations
 from ray_gossip.loop.join_swarm import join_without_driver
@@ -56,7 +57,7 @@ class PeerDataParallel(WatchedDataParallel):
     def __reduce_ex__(self, protocol: SupportsIndex) -> Any:
         plain = DistributedDataParallel.__new__(DistributedDataParallel)
         vars(plain).update(vars(self), process_group=distributed.group.WORLD)  # DDP pickles no other group
-        for name in ("peer", "_wrapped_peer", "gradient_runtime", "_pre_forward"):
+        for name in ("peer", "_wrapped_peer", "gradient_runtime", "_pre_forward", *REPLACED_METHODS):
             vars(plain).pop(name, None)
         return object.__new__, (DistributedDataParallel,), plain.__getstate__()  # type: ignore[no-untyped-call]
 

@@ -14,6 +14,7 @@ from collections.abc import Callable, Sequence
 from typing import Any
 from weakref import WeakKeyDictionary, WeakSet
 
+import torch
 from torch.distributed.algorithms.join import JoinHook
 from torch.nn.parallel import DistributedDataParallel
 from torch.utils.hooks import RemovableHandle
@@ -79,7 +80,7 @@ class UnevenInputs:
     def watch(self, model: DistributedDataParallel) -> None:
         """Starts to announce the forward passes of a model that enters a `Join`."""
         if model not in self._forward_hooks:
-            self._forward_hooks[model] = model.register_forward_pre_hook(_announce_forward_pass)
+            self._forward_hooks[model] = model.register_forward_pre_hook(torch.compiler.disable(_announce_forward_pass))
             hide_hook(model._forward_pre_hooks, self._forward_hooks[model].id)
 
     def announce(self, event: _Event) -> None:

@@ -84,7 +84,9 @@ class WorkFactory:
     def shard_of(self, stream: Any) -> Any:
         if is_instance_of(stream, "ray.data", "Dataset"):
             index, num_peers = self._place_among_live_peers()
-            return split_ray_dataset(stream, index=index, num_parts=num_peers)
+            return split_ray_dataset(
+                stream, index=index, num_parts=num_peers, has_equal_parts=self._runtime.averages_gradients
+            )
 
         runtime = self._runtime
         share = PeerStream(

@@ -78,7 +78,8 @@ class WrappedPeer:
         """Call it if a new wrapper of `model` has ended this peer. Refuses to train what nobody averages now."""
         wrapper = self._wrapper()
         if wrapper is not None and trainable_parameter_ids(wrapper) - trainable_parameter_ids(model):
-            hide_hook(wrapper._forward_pre_hooks, wrapper.register_forward_pre_hook(_refuse_training).id)
+            handle = wrapper.register_forward_pre_hook(torch.compiler.disable(_refuse_training))
+            hide_hook(wrapper._forward_pre_hooks, handle.id)
 
     def end_join_block(self, num_steps: int) -> None:
         """Gives all ranks of the job the mean of those that took the most steps. Peers that share work stay apart."""

@@ -1,6 +1,7 @@
 """Chooses the bits of rounds that carry gradients, for `gossip.compression=auto`.
 
-Eight bits learn as DDP does. Four cost Adam about 1 % of its loss, so they must save much more time than that.
+Eight bits learn as DDP does. Four round the small gradients of a block to zero, which can cost an adaptive optimizer
+half of its loss. So only SGD gets them, and only if they save much time.
 """
 
 from __future__ import annotations

@@ -10,6 +10,8 @@ from torch import Tensor, nn
 
 from ray_gossip.state.ranks.rank_group import RankGroup
 from ray_gossip.state.tensors.model_state import ModelState
+from ray_gossip.state.tensors.named_tensors import iter_named_tensors
+from ray_gossip.state.tensors.tensor_memory import is_plain
 
 
 class GradientKind(enum.IntEnum):
@@ -23,7 +25,11 @@ class ModelGradients:
 
     A flag is a float, and its mean over the peers is above 0 if any of them has set it. Each parameter has two: its
     gradient is dense, or it is sparse. Each row of a sparse embedding has one too, because an optimizer treats a row
-    with a gradient of 0 differently from a row without any.
+    with a gradient of 0 differently from a row without any. The flag of a statistic says that the peer sends it.
+
+    Attributes:
+        is_leader: the other peers take this one's buffers.
+        broadcast_names: of the buffers that a DDP wrapper broadcasts.
     """
 
     def __init__(self, averaged: ModelState) -> None:
@@ -32,7 +38,28 @@ class ModelGradients:
         sparse_ids = {id(each.weight) for each in embeddings if each.sparse}
         parameters = averaged.checked_parameters
         self._num_rows = {index: len(each) for index, each in enumerate(parameters) if id(each) in sparse_ids}
-        self.num_flags = 2 * len(parameters) + sum(self._num_rows.values())
+        self._statistic_names = averaged.averaged_names()[len(parameters) : len(averaged.checked_tensors)]
+        self.num_flags = 2 * len(parameters) + sum(self._num_rows.values()) + len(self._statistic_names)
+        self.is_leader = False
+        self.broadcast_names = set[str]()
+        self._own_names = set[str]()  # of the buffers that each rank keeps
+
+    def follow_wrapper(self, buffers: Sequence[Tensor], *, are_broadcast: bool) -> None:
+        """Stops averaging the buffers of a DDP wrapper, except those that the user has named as extra tensors."""
+        ids, averaged = {*map(id, buffers)}, self.averaged
+        names = (each.name for each in iter_named_tensors(averaged.model) if id(each.tensor) in ids)
+        found = self.broadcast_names if are_broadcast else self._own_names
+        found.update(name for name in names if not averaged.is_extra_tensor(name))
+
+    def select_broadcast(self, buffers: Sequence[Tensor]) -> list[Tensor]:
+        """Returns those of a wrapper's buffers that rounds do not average."""
+        statistics = self.averaged.current_tensors()[len(self.averaged.checked_parameters) :]
+        pairs = zip(self._statistic_names, statistics, strict=True)
+        averaged_ids = {id(each) for name, each in pairs if name not in self.broadcast_names}
+        return [each for each in buffers if id(each) not in averaged_ids and each.numel() and is_plain(each)]
+
+    def statistic_flags(self, flags: Tensor) -> Tensor:
+        return flags[self.num_flags - len(self._statistic_names) : self.num_flags]
 
     @property
     def statistics(self) -> list[Tensor]:
@@ -44,6 +71,10 @@ class ModelGradients:
         gradients = [each.grad for each in self.averaged.current_parameters()]
         values = flags.numpy()
         values[:] = 0
+        self.statistic_flags(flags).numpy()[:] = [
+            self.is_leader if name in self.broadcast_names else name not in self._own_names
+            for name in self._statistic_names
+        ]
         for index, gradient in enumerate(gradients):
             if gradient is None:
                 continue
@@ -88,7 +119,8 @@ class ModelGradients:
         if ranks.rank > 0:
             self.allocate([GradientKind.MISSING if kind == GradientKind.SPARSE else kind for kind in kinds])
         dense = [each.grad for each in parameters if each.grad is not None and not each.grad.is_sparse]
-        ranks.broadcast([*dense, *self.statistics])
+        pairs = zip(self._statistic_names, self.statistics, strict=True)
+        ranks.broadcast([*dense, *(each for name, each in pairs if name not in self._own_names)])
 
         for index, kind in enumerate(kinds):
             if kind == GradientKind.SPARSE:

@@ -119,9 +119,9 @@ class LoopState:
         self.ranks = ranks or RankGroup()
         self.set_optimizer(optimizer)
         self.gradients = ModelGradients(averaged)
-        self.script_optimizers = ScriptOptimizers(averaged)
         self.step_gain = StepGain(averaged, self.ranks)
         self.optimizer_steps = OptimizerSteps(self.step_gain)  # the creator makes optimizers report to it
+        self.script_optimizers = ScriptOptimizers(averaged, self.optimizer_steps.registry)
         # Changed by a round, and not yet sent to the other ranks.
         self._changed_moments: tuple[tuple[int, str], ...] = ()
         self.lock = FairLock()  # of the built-in loop, whose state other threads read between its steps

@@ -12,7 +12,6 @@ import zlib
 from collections import defaultdict
 from collections.abc import Callable, Collection, Mapping
 from typing import Any
-from weakref import WeakKeyDictionary
 
 import msgpack
 import torch
@@ -26,6 +25,7 @@ from ray_gossip.state.optimizers.optimizer_state import (
     import_optimizer_state,
     optimizer_state_bytes,
 )
+from ray_gossip.state.optimizers.registry import OptimizerRegistry
 from ray_gossip.state.ranks.rank_group import RankGroup
 from ray_gossip.state.tensors.model_state import ModelState
 from ray_gossip.state.tensors.tensor_memory import tensor_to_bytes
@@ -37,14 +37,14 @@ _PROXY_PACKAGES = ("accelerate", "lightning", "pytorch_lightning", "lightning_fa
 class ScriptOptimizers:
     """Names each optimizer by its class and its parameters, so that peers can match theirs."""
 
-    def __init__(self, averaged: ModelState) -> None:
+    def __init__(self, averaged: ModelState, registry: OptimizerRegistry) -> None:
         self._averaged = averaged
-        self._names = WeakKeyDictionary[Optimizer, str]()  # empty for one that does not train this model
+        self._registry = registry
 
     def add(self, optimizer: Optimizer) -> None:
         """Records an optimizer that steps. It hides an earlier one with the same name."""
-        if optimizer not in self._names:
-            self._names[optimizer] = self._make_name(optimizer)
+        if (entry := self._registry.entry(optimizer)).name is None:
+            entry.name = self._make_name(optimizer)
 
     def hyperparameters(self) -> bytes:
         """Returns the numbers in the parameter groups, such as the learning rates."""
@@ -104,17 +104,16 @@ class ScriptOptimizers:
             self.load(exported)
 
     def _by_name(self) -> dict[str, Optimizer]:
-        return {name: optimizer for optimizer, name in self._names.items() if name}
+        stepped_last = sorted(self._registry.items(), key=lambda item: item[1].hooks is not None)
+        named = {entry.name: optimizer for optimizer, entry in stepped_last if entry.name}
+        return {name: named[name] for name in sorted(named)}  # in the same order in all peers
 
     def _search(self) -> GradScaler | None:
         """Adds the optimizers that have not stepped yet. Returns the GradScaler, if the process has exactly one."""
         gc.collect()  # or those of an earlier run in a notebook would count
         found = [each for each in gc.get_objects() if issubclass(type(each), (Optimizer, GradScaler))]
-        optimizers = [
-            *(each for each in found if isinstance(each, Optimizer) and each not in self._names),
-            *self._names,
-        ]
-        self._names = WeakKeyDictionary({each: self._make_name(each) for each in optimizers})
+        for optimizer in [*self._registry, *(each for each in found if isinstance(each, Optimizer))]:
+            self._registry.entry(optimizer).name = self._make_name(optimizer)
         scalers = [each for each in found if isinstance(each, GradScaler) and each.is_enabled()]
         return scalers[0] if len(scalers) == 1 else None
 
@@ -129,7 +128,8 @@ class ScriptOptimizers:
 def _numbers_in(group: Mapping[str, Any]) -> dict[str, Any]:
     numbers: dict[str, Any] = {}
     for key, value in group.items():
-        if type(value) is int or (type(value) is tuple and all(type(each) is float for each in value)):
+        is_count = type(value) is int and abs(value) < 2**63  # a message takes no larger one
+        if is_count or (type(value) is tuple and all(type(each) is float for each in value)):
             numbers[key] = value
         elif isinstance(value, float) or (type(value) is Tensor and value.numel() == 1):
             numbers[key] = float(value)

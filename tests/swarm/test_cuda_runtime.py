@@ -2,6 +2,7 @@
 
 import gc
 import os
+import threading
 import time
 from pathlib import Path
 
@@ -283,7 +284,7 @@ def check_full_device_falls_back_to_cpu():
 def check_only_repeated_peak_keeps_rounds_on_cpu():
     peer = make_lone_peer()
     with pytest.MonkeyPatch.context() as patch:
-        patch.setattr("ray_gossip.swarm.gossip.exchange._RECHECK_ROUNDS", 0)  # it checks in the rounds 1, 2 and 4
+        patch.setattr("ray_gossip.swarm.link.exchange._RECHECK_ROUNDS", 0)  # it checks in the rounds 1, 2 and 4
         for has_peak in (True, True, False, False):
             assert len(peer.notices) <= 1
             if has_peak:
@@ -359,6 +360,42 @@ def test_overflow_in_one_rank_does_not_deadlock_although_nccl_blocks_only_the_de
     environment = cuda_runtime.environment() | {"ALLREDUCES_FILE": str(tmp_path / "counts")}
     num_steps, _ = run_ranks(train_with_reduced_loss_and_overflows, 2, environment=environment)
     assert num_steps == [[30] * 3, [27] * 3]
+
+
+def train_two_pairs_with_gradients():
+    """The first rank's device fills up midway."""
+    rank = int(os.environ["RANK"])
+    os.environ["GROUP_RANK"] = str(rank // 2)
+    torch.cuda.set_device(rank)
+    distributed.init_process_group("nccl")
+    plain = nn.Sequential(nn.Linear(4096, 2048), nn.BatchNorm1d(2048)).cuda()
+    # The stand-in's collectives return zeros, so DDP could neither compare the shapes nor rebuild its buckets.
+    options = {"init_sync": False, "find_unused_parameters": True, "gradient_as_bucket_view": True}
+    model = ray_gossip.GossipDataParallel(plain, average="gradients", **options)
+    optimizer, threads, held = torch.optim.AdamW(model.parameters(), fused=True), set(), []
+    plain[0].weight.register_hook(lambda _: threads.add(threading.current_thread().name))
+
+    for step in range(8):
+        if (rank, step) == (0, 5):
+            spare = torch.empty(40 * 10**6, dtype=torch.uint8, device="cuda")  # room for one gradient
+            held.append(fill_device())
+            del spare
+        optimizer.zero_grad()
+        model(torch.zeros(8, 4096, device="cuda")).square().mean().backward()
+        optimizer.step()
+    counts = cuda_runtime.read_counts()
+    held.clear()
+    distributed.destroy_process_group()
+    return model.peer.rounds, threads, counts
+
+
+@pytest.mark.slow
+def test_peers_of_two_ranks_average_gradients_in_the_main_thread_and_survive_a_full_device():
+    ranks, printed = run_ranks(train_two_pairs_with_gradients, 4, environment=cuda_runtime.environment())
+    for rank, (rounds, threads, counts) in enumerate(ranks):
+        assert (rounds, threads, counts.contexts) == ({"averaged": 8}, {"MainThread"}, [rank])
+    assert ranks[2][2].pinned_bytes > 0
+    assert printed.count("[round_device]") == printed.count("cuda:0 ran out of memory in a round") == 1
 
 
 def check_resized_crops():

@@ -14,6 +14,7 @@ from typing import NamedTuple
 import pytest
 import torch
 from torch import distributed, nn
+from torch.distributed.algorithms.ddp_comm_hooks.default_hooks import allreduce_hook
 from torch.nn.parallel import DistributedDataParallel
 
 from ray_gossip import GossipDataParallel
@@ -189,3 +190,123 @@ def test_script_with_drawn_habits_and_averaged_gradients_has_weights_of_ddp(seed
     own, other = (torch.tensor([each for rank in ranks for each in rank.result]) for ranks in (ours, ddp))
     print(habits, (own - other).abs().max(), *(rank.stderr for rank in ours), sep="\n")
     torch.testing.assert_close(own, other, atol=1e-5, rtol=0)
+
+
+# ---- how a script calls its model, which matters only with averaged gradients ----------------------------------------
+
+CALLS = {
+    "call": ["wrapper", "forward", "both", "reducer"],
+    "passes": ["one", "two forward", "two backward", "retained", "extra in one rank", "none in one rank"],
+    "subclass": [False, True],
+    "buffers": ["constant", "in forward", "by rank 0", "by all ranks"],
+    "broadcast_buffers": [True, True, False],
+    "compiled": ["no", "no", "no", "model", "step"],
+    "hook": [False, False, True],
+    "static_graph": [False, True],
+}
+
+
+def draw_calls(seed):
+    choose = random.Random(seed).choice
+    calls = {name: choose(values) for name, values in CALLS.items()}
+    calls["static_graph"] &= calls["passes"] == "one" and calls["call"] != "reducer"  # DDP refuses the others
+    return calls
+
+
+class Normalized(nn.Module):
+    def __init__(self, tracks_inputs):
+        super().__init__()
+        self.tracks_inputs = tracks_inputs
+        self.register_buffer("mean", torch.zeros(6))
+        self.body = nn.Sequential(nn.Linear(6, 8), nn.BatchNorm1d(8), nn.Tanh(), nn.Linear(8, 3))
+
+    def forward(self, inputs):
+        if self.tracks_inputs and self.training:
+            self.mean = self.mean.lerp(inputs.detach().mean(0), 0.3)
+        return self.body((inputs - self.mean).sin()).square().mean(), inputs.sum()
+
+
+def wrap_for_calls(base, calls, options):
+    plain = Normalized(calls["buffers"] == "in forward")
+    if calls["subclass"]:
+        base = type("Subclass", (base,), {})
+        base._set_params_and_buffers_to_ignore_for_model(plain, ["body.3.bias"])
+    options |= {name: calls[name] for name in ("broadcast_buffers", "static_graph")}
+    model = base(plain, find_unused_parameters=calls["passes"] == "none in one rank", **options)
+
+    def halve(group, bucket):
+        bucket.buffer().div_(2)
+        return allreduce_hook(group, bucket)
+
+    if calls["hook"]:
+        model.register_comm_hook(model.process_group, halve)
+    return model
+
+
+def train_with_calls(rank, base, calls, **options):
+    torch.manual_seed(rank)
+    torch.compiler.reset()
+    model = wrap_for_calls(base, calls, options)
+    called = torch.compile(model, backend="eager") if calls["compiled"] == "model" else model
+    optimizer, passes = torch.optim.SGD(model.parameters(), 0.1, momentum=0.5), calls["passes"]
+
+    def forward(inputs, is_odd):
+        if calls["call"] == "reducer" and passes != "none in one rank":  # as Lightning's manual_backward does
+            outputs = model.module(inputs)
+            model.reducer._rebuild_buckets()
+            model.reducer.prepare_for_backward([])
+            return outputs
+        return (called.forward if calls["call"] == "forward" or (calls["call"] == "both" and is_odd) else called)(
+            inputs
+        )
+
+    def step(inputs, is_odd):
+        optimizer.zero_grad()
+        if passes == "extra in one rank" and rank == 1:
+            model.module(-inputs)[0].backward()
+        if passes == "two backward":
+            forward(-inputs, is_odd)[0].backward()
+        loss, without_parameters = forward(inputs, is_odd)
+        if passes == "two forward":
+            loss = loss + forward(-inputs, is_odd)[0]
+        if passes == "none in one rank" and rank == 1 and is_odd:
+            loss = without_parameters
+        loss.backward(retain_graph=passes == "retained")
+        if passes == "retained":  # DDP reduces only the first
+            (0 * loss).backward()
+        optimizer.step()
+
+    run_step = torch.compile(step, backend="eager") if calls["compiled"] == "step" else step
+    for number in range(6):
+        if number % 3 == 0 and (calls["buffers"] == "by all ranks" or (calls["buffers"], rank) == ("by rank 0", 0)):
+            model.module.mean += 1 + rank
+        run_step((torch.randn(8, 6) + rank).requires_grad_(), number % 2 == 1)
+
+    with torch.no_grad():  # a validation, before which DDP broadcasts the latest statistics
+        model.eval()(torch.zeros(2, 6))
+    return model
+
+
+def compare_calls(rank, seeds):
+    for calls in map(draw_calls, seeds):
+        expected = train_with_calls(rank, DistributedDataParallel, calls).state_dict()
+        config = {"gossip": {"compression": "none"}}
+        model = train_with_calls(rank, GossipDataParallel, calls, average="gradients", config=config)
+        torch.testing.assert_close(model.state_dict(), expected, atol=1e-5, rtol=0, msg=partial("{}\n{}".format, calls))
+        assert model.peer.rounds == {"averaged": 12 if calls["passes"] == "two backward" else 6}, calls
+        model.peer.leave()
+
+
+@pytest.mark.parametrize(
+    ("seeds", "machines"),
+    [
+        (range(4), (2,)),
+        *(
+            pytest.param(range(4 * part, 4 * part + 4), machines, marks=pytest.mark.slow)
+            for part, machines in enumerate([(2,)] * 5 + [(3,)] * 3 + [(2, 2)] * 3, start=1)
+        ),
+    ],
+)
+def test_script_with_drawn_calls_has_weights_and_buffers_of_ddp(seeds, machines):
+    ranks = run_job(compare_calls, seeds, machines=machines)
+    assert not any("[models_differ]" in rank.stderr for rank in ranks)

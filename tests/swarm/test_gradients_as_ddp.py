@@ -8,6 +8,7 @@ from functools import partial
 
 import pytest
 import torch
+from sklearn.datasets import load_breast_cancer, load_wine
 from torch import distributed, nn
 from torch.nn.parallel import DistributedDataParallel
 from torch.utils.checkpoint import checkpoint
@@ -140,3 +141,44 @@ def test_uncompressed_gradients_give_the_weights_of_ddp(features, machines):
 @pytest.mark.parametrize("compression", ["4bit", *map(slow, ["auto", "8bit", "2bit", "fp16", "int8"])])
 def test_all_ranks_hold_the_same_bits_after_every_step(compression):
     assert 0 < compare("clip scaler sparse checkpoint", (3,), compression) < 0.1
+
+
+def load_wide_table(return_X_y):
+    """A thousand features, whose scales differ by 10,000. All matter equally."""
+    torch.manual_seed(0)
+    features, scales = torch.randn(2048, 1000), torch.logspace(-2, 2, 1000)[torch.randperm(1000)]
+    return features * scales, (features @ torch.randn(1000, 3)).argmax(1)
+
+
+def loss_on_table(rank, wrapper, load, seed):
+    inputs, labels = map(torch.as_tensor, load(return_X_y=True))
+    inputs, losses = inputs.float(), []
+    width, num_steps, lr = (1000, 100, 1e-4) if load is load_wide_table else (64, 400, 1e-3)
+    torch.manual_seed(2 * seed + rank)
+    model = wrapper(nn.Sequential(nn.Linear(inputs.shape[1], width), nn.ReLU(), nn.Linear(width, 3)))
+    optimizer = torch.optim.AdamW(model.parameters(), lr, fused=True)
+    for step in range(num_steps):
+        batch = torch.randint(len(inputs), (32,))
+        optimizer.zero_grad()
+        nn.functional.cross_entropy(model(inputs[batch]), labels[batch]).backward()
+        optimizer.step()
+        if step >= 0.9 * num_steps:
+            losses.append(nn.functional.cross_entropy(model.module(inputs), labels).item())
+    return sum(losses)
+
+
+def compare_on_table(rank, load, mbit_per_s):
+    wrapper = partial(GossipDataParallel, average="gradients", config={"emulate": {"mbit_per_s": mbit_per_s}})
+    own, ddp = (
+        sum(loss_on_table(rank, each, load, seed) for seed in range(4)) for each in (wrapper, DistributedDataParallel)
+    )
+    distributed.destroy_process_group()
+    return own / ddp
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(("load", "mbit_per_s"), [(load_wine, 0.8), (load_breast_cancer, 1.5), (load_wide_table, 200)])
+def test_adam_has_loss_of_ddp_on_unscaled_features_although_the_link_is_slow(load, mbit_per_s):
+    ratio = run_job(compare_on_table, load, mbit_per_s)[0].result
+    print(load.__name__, ratio)
+    assert ratio == pytest.approx(1, abs=0.02)

@@ -310,7 +310,7 @@ def _predict_gradients(gossip: GossipConfig, conditions: Conditions, *, bits: in
 
     is_auto = gossip.compression == "auto"
     found = predict_with(bits or (8 if is_auto else gossip.bits))
-    if is_auto and bits is None:
+    if is_auto and bits is None and not conditions.has_adam:
         fewer = predict_with(4)
         if do_four_bits_pay(compute_s=conditions.step_s, eight_bits_s=found.round_s, four_bits_s=fewer.round_s):
             found = fewer

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 from itertools import accumulate, pairwise
 from typing import Any
 
@@ -10,8 +11,11 @@ from ray_gossip.loop.work.streams import is_instance_of
 from ray_gossip.text import format_count
 
 
-def split_ray_dataset(dataset: Any, *, index: int, num_parts: int) -> Any:
+def split_ray_dataset(dataset: Any, *, index: int, num_parts: int, has_equal_parts: bool = False) -> Any:
     """Returns one of several parts whose sizes differ by at most one row.
+
+    Args:
+        has_equal_parts: a shorter part also gets the first row of the next one.
 
     Raises:
         UserError: it is not materialized, or has too few rows.
@@ -24,7 +28,9 @@ def split_ray_dataset(dataset: Any, *, index: int, num_parts: int) -> Any:
     num_rows = dataset.count()
     if num_rows < num_parts:
         raise UserError(f"shard_of(dataset): it has {format_count(num_rows, 'row')}, and there are {num_parts} peers")
-    return _select_rows(dataset, start=index * num_rows // num_parts, stop=(index + 1) * num_rows // num_parts)
+
+    start, stop = index * num_rows // num_parts, (index + 1) * num_rows // num_parts
+    return _select_rows(dataset, start=start, stop=start + math.ceil(num_rows / num_parts) if has_equal_parts else stop)
 
 
 def _select_rows(dataset: Any, *, start: int, stop: int) -> Any:

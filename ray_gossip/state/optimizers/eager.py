@@ -32,7 +32,7 @@ def avoid_dynamo_import() -> None:
 
 
 def exclude_from_compilation(hook: Callable[..., Any]) -> Callable[..., Any]:
-    """Keeps torch.compile from tracing an optimizer's hook, if this process has imported the compiler."""
+    """Keeps torch.compile from tracing a hook, if this process has imported the compiler."""
     return torch.compiler.disable(hook) if _COMPILER in sys.modules else hook
 
 

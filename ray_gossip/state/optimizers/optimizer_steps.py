@@ -2,20 +2,19 @@
 
 from __future__ import annotations
 
-import sys
 from collections import defaultdict
 from collections.abc import Callable, Mapping, Sequence
 from functools import partial
 from typing import Any, NamedTuple, cast
-from weakref import WeakKeyDictionary
 
-import torch
 from torch import Tensor
 from torch.optim import Optimizer
 from torch.utils.hooks import RemovableHandle
 
 from ray_gossip.state.optimizers.clip_detector import ClipDetector
+from ray_gossip.state.optimizers.eager import exclude_from_compilation
 from ray_gossip.state.optimizers.optimizer_group import OptimizerGroup, SecondMoment
+from ray_gossip.state.optimizers.registry import OptimizerRegistry
 from ray_gossip.state.optimizers.step_gain import StepGain
 from ray_gossip.state.tensors.device import without_cpu_autocast
 
@@ -27,7 +26,7 @@ class ParameterStatus(NamedTuple):
     is_partly_used: bool  # it has had no gradient in some steps
 
 
-class _StepHooks:
+class OptimizerHooks:
     """Marks where an optimizer's own step begins and ends. Changes by other hooks or a closure count as outside it."""
 
     def __init__(self, optimizer: Optimizer, declared: Mapping[str, str], gain: StepGain | None) -> None:
@@ -39,7 +38,7 @@ class _StepHooks:
         self._gain = gain
         self._groups: list[OptimizerGroup] = []
         self._is_in_step = False
-        self._before = optimizer.register_step_pre_hook(_without_compiler(self._before_step))
+        self._before = optimizer.register_step_pre_hook(exclude_from_compilation(self._before_step))
         self._after: RemovableHandle | None = None  # registered later, because torch is iterating over its post hooks
 
     def current_groups(self, optimizer: Optimizer) -> list[OptimizerGroup]:
@@ -72,7 +71,7 @@ class _StepHooks:
             return _with_closure(args, kwargs, closure) if callable(closure) else None
 
         if self._after is None:  # first, so that other hooks, such as that of an EMA, see the whole step
-            self._after = optimizer.register_step_post_hook(_without_compiler(self._after_step))
+            self._after = optimizer.register_step_post_hook(exclude_from_compilation(self._after_step))
             cast(Any, optimizer._optimizer_step_post_hooks).move_to_end(self._after.id, last=False)
         # torch calls the hooks again if a subclass calls its parent's step.
         is_inherited, self._is_in_step = self._is_in_step, True
@@ -123,7 +122,7 @@ class OptimizerSteps:
         self._declared: Mapping[str, str] = {}
         self._gain = gain
         self._groups: list[OptimizerGroup] = []  # in the order of their latest steps
-        self._hooks = WeakKeyDictionary[Optimizer, _StepHooks]()
+        self.registry = OptimizerRegistry()
         self._assignment = _Assignment([], [])
         self._local_step = 0
 
@@ -137,6 +136,10 @@ class OptimizerSteps:
         """All that have stepped in this process."""
         return [*self._hooks]
 
+    @property
+    def _hooks(self) -> dict[Optimizer, OptimizerHooks]:
+        return {optimizer: entry.hooks for optimizer, entry in self.registry.items() if entry.hooks}
+
     def declare(self, normalized_optimizers: Mapping[str, str]) -> None:
         """Takes the value of `gossip.normalized_optimizers`."""
         if normalized_optimizers != self._declared:
@@ -145,9 +148,9 @@ class OptimizerSteps:
 
     def forget_optimizers(self) -> None:
         """Removes all hooks, so that later steps are the optimizers' own."""
-        for hooks in self._hooks.values():
+        for optimizer, hooks in self._hooks.items():
             hooks.remove()
-        self._hooks.clear()
+            self.registry[optimizer].hooks = None
         self._groups = []
 
     def record(self, optimizer: Optimizer, *_: Any) -> Any:
@@ -156,8 +159,8 @@ class OptimizerSteps:
         Returns:
             False for a step that is recorded already: torch calls hooks twice if a subclass calls its parent's step.
         """
-        if (hooks := self._hooks.get(optimizer)) is None:
-            hooks = self._hooks[optimizer] = _StepHooks(optimizer, self._declared, self._gain)
+        entry = self.registry.entry(optimizer)
+        hooks = entry.hooks = entry.hooks or OptimizerHooks(optimizer, self._declared, self._gain)
         if not hooks.has_begun_step:
             return False
         hooks.has_begun_step = False
@@ -241,7 +244,7 @@ def _with_closure(args: tuple[Any, ...], kwargs: dict[str, Any], closure: Callab
 
 
 def _surround(closure: Callable[..., Any], before: Callable[[], None], after: Callable[[], None]) -> Callable[..., Any]:
-    before, after = _without_compiler(before), _without_compiler(after)
+    before, after = exclude_from_compilation(before), exclude_from_compilation(after)
 
     def run_closure(*arguments: Any, **options: Any) -> Any:
         before()
@@ -250,8 +253,3 @@ def _surround(closure: Callable[..., Any], before: Callable[[], None], after: Ca
         return loss
 
     return run_closure
-
-
-def _without_compiler(hook: Callable[..., Any]) -> Any:
-    """Keeps torch.compile from tracing a hook. It does not import the compiler for that, which takes seconds."""
-    return torch.compiler.disable(hook) if "torch._dynamo" in sys.modules else hook

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import hashlib
 import time
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
 from typing import Literal, NamedTuple
 
 import torch
@@ -18,7 +18,7 @@ from ray_gossip.state.tensors.tensor_memory import MemoryRegion, is_plain, iter_
 
 _TIME_SHARE = 0.002  # of training, for checks: each reads all frozen tensors
 _MIN_INTERVAL_S = 1.0
-_ROW_WORDS = 1024
+_ROW_WORDS = 1021  # odd, or a row of equal floats could sum to zero
 _MAX_NAMES = 8
 
 _Fix = Literal["name", "register", "convert", "join"]
@@ -54,12 +54,13 @@ class DriftCheck:
 
     Args:
         optimizer: its parameters must be part of the model. None if the loop keeps it to itself.
+        broadcast: the names of tensors that all peers take from their leader.
     """
 
-    def __init__(self, averaged: ModelState, optimizer: Optimizer | None = None) -> None:
+    def __init__(self, averaged: ModelState, optimizer: Optimizer | None = None, broadcast: Iterable[str] = ()) -> None:
         self._averaged = averaged
         self._optimizer = optimizer
-        self._reported: set[str] = set()
+        self._reported = {*broadcast}
         self._readings: list[_Reading] | None = None  # of the check that has begun
         self._reset()
 

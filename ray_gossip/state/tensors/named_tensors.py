@@ -18,8 +18,6 @@ _WRAPPERS = {
     "OptimizedModule": "_orig_mod",  # of torch.compile
     "DataParallel": "module",
     "DistributedDataParallel": "module",
-    "PeerDataParallel": "module",
-    "GossipDataParallel": "module",
     "_FabricModule": "module",  # of Lightning Fabric
 }
 _PREFIXES = ("_orig_mod.", "module.")  # that the wrappers add to the keys of a state_dict
@@ -77,8 +75,8 @@ def to_state_dict_key(name: str) -> str:
 
 
 def unwrap_model(model: nn.Module) -> nn.Module:
-    """Returns the model inside of torch.compile, DistributedDataParallel and similar wrappers."""
-    while attribute := _WRAPPERS.get(type(model).__name__):
+    """Returns the model inside of torch.compile, DistributedDataParallel and similar wrappers, or their subclasses."""
+    while attribute := next(filter(None, (_WRAPPERS.get(each.__name__) for each in type(model).__mro__)), None):
         model = getattr(model, attribute)
     return model
 

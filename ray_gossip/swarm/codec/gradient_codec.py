@@ -9,6 +9,7 @@ The *residual* e_i makes up later for what rounding has left out (Seide et al., 
 
 from __future__ import annotations
 
+import itertools
 from collections.abc import Iterator, Sequence
 
 import torch
@@ -19,7 +20,14 @@ from ray_gossip.state.tensors.flat_tensors import FlatTensors, JoinedVectors, is
 from ray_gossip.state.tensors.host_link import HostLink
 from ray_gossip.swarm.codec.kernel_cache import CACHE, Kernels
 from ray_gossip.swarm.codec.kernels import PIECE
-from ray_gossip.swarm.codec.quantization import BLOCK, BlockLayout, add_residual, dequantize, quantize, values_at_a_time
+from ray_gossip.swarm.codec.quantization import (
+    BLOCK,
+    BlockLayout,
+    add_residual,
+    dequantize_gradients,
+    quantize_gradients,
+    values_at_a_time,
+)
 from ray_gossip.swarm.protocol.messages import RoundPlan
 
 
@@ -29,7 +37,7 @@ class GradientCodec:
     def __init__(self, gradients: ModelGradients, layout: BlockLayout) -> None:
         self._gradients = gradients
         self._layout = layout
-        self._finite_statistics: Tensor | None = None
+        self._finite_statistics: tuple[Tensor, list[bool]] | None = None
         self.move_to(HostLink())
         CACHE.get(may_compile=True)  # also for a model on a GPU, whose network process computes the mean
 
@@ -37,10 +45,15 @@ class GradientCodec:
         """Makes the link's device that of the arithmetic, and drops the residual."""
         self.link = link
         self._residual: Tensor | None = None
-        zero = torch.zeros(1, dtype=torch.float32, device=link.device)
+        self._is_residual_applied = True
+        self._zero = zero = torch.zeros(1, dtype=torch.float32, device=link.device)
         self._zeros = [zero.expand(size) for size in self._layout.tensors.sizes]  # for the missing gradients
         begins = self._layout.tensors.padded.begins[:-1]
         self._vector = JoinedVectors(self._zeros, begins, link.device, max_padding=self._layout.row_size)
+
+    def keep_residual(self) -> None:
+        """Call it if the latest message has counted in a mean. Otherwise no later gradient makes up for its errors."""
+        self._is_residual_applied = True
 
     def encode(self, plan: RoundPlan, out: Tensor) -> None:
         """Writes the message to `out`, uint8. It is complete when the device has finished its queued work."""
@@ -48,8 +61,15 @@ class GradientCodec:
         message = layout.message(out, plan)
         gradients = self._gradients.read(message.others[:num_flags])
         if statistics := self._gradients.statistics:
-            joined = torch.cat([each.reshape(-1).to(link.device, torch.float32) for each in statistics])
-            link.to_host(joined, [message.others[num_flags:]])
+            pairs = zip(statistics, self._gradients.statistic_flags(message.others).tolist(), strict=True)
+            sent = [each.reshape(-1) if flag else self._zero.expand(each.numel()) for each, flag in pairs]
+            link.to_host(
+                torch.cat([each.to(link.device, torch.float32) for each in sent]), [message.others[num_flags:]]
+            )
+
+        if self._residual is not None and not self._is_residual_applied:
+            self._residual.zero_()
+        self._is_residual_applied = False
         if self._residual is None and plan.bits < 32:
             shape = (layout.num_rows, layout.num_stripes, BLOCK)
             self._residual = torch.zeros(shape, dtype=torch.float32, device=link.device)
@@ -65,15 +85,15 @@ class GradientCodec:
             size = (rows.stop - rows.start) * layout.row_size
             values = self._vector.read(vectors, span, size=size).view(-1, layout.num_stripes, BLOCK)
             if self._residual is not None:
-                add_residual(values, self._residual[rows])
+                add_residual(values, self._residual[rows], plan.bits)
             encoded = values.new_empty(message.blocks[rows].shape, dtype=torch.uint8)
-            quantize(values, plan.bits, out=encoded)
+            quantize_gradients(values, plan.bits, out=encoded)
             link.to_host(encoded, [message.blocks[rows]])
             if self._residual is not None:
-                torch.sub(values, dequantize(encoded, plan.bits), out=self._residual[rows])
+                torch.sub(values, dequantize_gradients(encoded, plan.bits), out=self._residual[rows])
 
-    def decode(self, agreed: RoundPlan, answer: Tensor) -> list[GradientKind]:
-        """Replaces the gradients and the running statistics by those of `answer`, uint8. Returns what each is now."""
+    def decode(self, agreed: RoundPlan, answer: Tensor) -> None:
+        """Replaces the gradients and the running statistics by those of `answer`, uint8."""
         message, num_flags = self._layout.message(answer, agreed), self._gradients.num_flags
         kinds = self._gradients.kinds_in(message.others)
         gradients = self._gradients.allocate(kinds)
@@ -85,7 +105,8 @@ class GradientCodec:
             remaining = iter(present)
             vectors = [None if each is None else next(remaining) for each in gradients]
             for rows, span in self._chunks():
-                self._vector.write(vectors, span, dequantize(self.link.to_device([message.blocks[rows]]), agreed.bits))
+                mean = dequantize_gradients(self.link.to_device([message.blocks[rows]]), agreed.bits)
+                self._vector.write(vectors, span, mean)
             flat.write(present)
 
         if GradientKind.SPARSE in kinds:
@@ -93,21 +114,23 @@ class GradientCodec:
                 if kind == GradientKind.SPARSE:
                     self._gradients.make_sparse(index, message.others)
         if len(message.others) > num_flags:
-            self._write_statistics(message.others[num_flags:])
-        return kinds
+            self._write_statistics(message.others[num_flags:], self._gradients.statistic_flags(message.others))
 
-    def _write_statistics(self, mean: Tensor) -> None:
-        """After an overflow in one peer's forward pass, all go back to the previous mean, which heals that peer."""
-        if mean.isfinite().all():
-            self._finite_statistics = mean.clone()
-            mean = self.link.to_device([mean])
-        elif self._finite_statistics is None:
-            return
-        else:
-            mean = self._finite_statistics
+    def _write_statistics(self, total: Tensor, shares: Tensor) -> None:
+        """Writes the mean of the members that have sent a statistic, who have this share of the group's weight.
+
+        After an overflow in one peer's forward pass, all go back to the previous mean, which heals that peer.
+        """
         statistics = self._gradients.statistics
-        pieces = mean.split_with_sizes([each.numel() for each in statistics])
-        flat = FlatTensors(statistics)
+        sizes = [each.numel() for each in statistics]
+        if total.isfinite().all():
+            self._finite_statistics = total / torch.from_numpy(shares.numpy().repeat(sizes)), (shares > 0).tolist()
+        if self._finite_statistics is None or not any(self._finite_statistics[1]):
+            return
+
+        mean, are_sent = self._finite_statistics
+        pieces = itertools.compress(mean.to(self.link.device, non_blocking=True).split_with_sizes(sizes), are_sent)
+        flat = FlatTensors([*itertools.compress(statistics, are_sent)])
         vectors = flat.read(will_write=True)
         torch._foreach_copy_(vectors, [piece.to(each.device) for piece, each in zip(pieces, vectors, strict=True)])
         flat.write(vectors)

@@ -21,6 +21,7 @@ BLOCK = 64  # values that share a scale
 HEADROOM = 1.005  # the scale may be rounded down by 0.4 %, and must not clip even then
 TINY = 2.0**-126  # the smallest normal float32
 MAX_SPACING = 2.0**61  # between two-bit levels; it caps the norm of a block, which can overflow to infinity
+ROOT_BITS = (8, 16)  # see `quantize_gradients`
 MAX_SKETCHED = 1e15  # the squares of a sample of such values still have a sum in float32
 
 # Arguments that are packed into bytes. A table is a sequence of PIECE or PART.
@@ -171,20 +172,20 @@ def encode_gradients(table: Address, count: Int, residual: Address, out: Address
                     for mask in piece.masks(block):
                         values.value = _stream(piece.locate(block), mask)
                 if bits < 32:
-                    values.value += _small_residual(values.value, _stream(residual + block * _FLOATS))
-                _write_block(target, values.value, _choose_spacing(values.value, bits), bits)
+                    values.value += _small_residual(values.value, _stream(residual + block * _FLOATS), bits)
+                roots = _to_roots(values.value, bits)
+                _write_block(target, roots, _choose_spacing(roots, bits), bits)
                 if bits < 32:
-                    levels, scale = _read_levels(target, bits)
-                    store(residual + block * _FLOATS, ir.call("fmuladd", levels, scale * -1, values.value))
+                    store(residual + block * _FLOATS, values.value - _read_gradients(target, bits))
 
 
 def decode_gradients(table: Address, count: Int, answer: Address) -> None:
     """Replaces the gradients by a fragment of all stripes. It skips a piece without address."""
     received = _Fragment(answer)
     for piece in _pieces(table, count):
-        with when(piece.address > 0):
+        for bits in switch(ir.where(piece.address > 0, received.bits, 0), _WIDTHS):
             for block in _blocks(piece.begin, piece.end):
-                mean = received.read(block)
+                mean = _read_gradients(_locate_block(received.address, block, bits), bits)
                 _prefetch_block(piece.locate(block) + _AHEAD)
                 for mask in piece.masks(block):
                     store(piece.locate(block), mean, mask)
@@ -235,7 +236,7 @@ def average_blocks(
     answer, scratch, inverse = _Fragment(out), ir.allocate(_TILE * _SLOT), ir.constant(1) / divisor
     for first in loop(0, num_blocks, _TILE):
         tile = _Tile(first, ir.minimum(first + _TILE, num_blocks), scratch)
-        _sum_parts(table, count, tile)
+        _sum_parts(table, count, tile, has_gradients)
         for bits in switch(answer.bits, _WIDTHS):
             for block, total, spare in tile:
                 values = Variable(_floats(total) * inverse)
@@ -243,17 +244,19 @@ def average_blocks(
                     _prefetch_block(residual + answer.model_block(block + _TILE) * _FLOATS)
                     errors = Variable(_floats(residual + answer.model_block(block) * _FLOATS))
                     with when(has_gradients > 0):
-                        errors.value = _small_residual(values.value, errors.value)
+                        errors.value = _small_residual(values.value, errors.value, bits)
                     values.value += errors.value
+                    store(residual + answer.model_block(block) * _FLOATS, values.value)
+                with when(has_gradients > 0):
+                    values.value = _to_roots(values.value, bits)
                 store(total, values.value)
                 store(spare, _choose_spacing(values.value, bits))
             for block, mean, spacing in tile:
                 _write_block(_locate_block(answer.address, block, bits), _floats(mean), load(spacing), bits)
             with when(residual > 0):
-                for block, mean, _ in tile:
+                for block, _, _ in tile:
                     target = residual + answer.model_block(block) * _FLOATS
-                    levels, scale = _read_levels(_locate_block(answer.address, block, bits), bits)
-                    store(target, ir.call("fmuladd", levels, scale * -1, _floats(mean)))
+                    _add_block(target, _locate_block(answer.address, block, bits), bits, ir.constant(-1), has_gradients)
 
 
 def average_floats(table: Address, count: Int, out: Address, length: Int, itemsize: Int) -> None:
@@ -303,7 +306,7 @@ KERNELS: list[Callable[..., Value | None]] = [
 ]
 
 
-def _sum_parts(table: Address, count: Int, tile: _Tile) -> None:
+def _sum_parts(table: Address, count: Int, tile: _Tile, has_gradients: Int) -> None:
     """Writes the weighted sum of each block."""
     for _, total, _ in tile:
         store(total, ir.constant([0] * BLOCK))
@@ -312,8 +315,29 @@ def _sum_parts(table: Address, count: Int, tile: _Tile) -> None:
         for bits in switch(part_bits, _WIDTHS):
             for block, total, _ in tile:
                 ir.prefetch(_locate_block(address, block + _TILE, bits))
-                levels, scale = _read_levels(_locate_block(address, block, bits), bits)
-                store(total, ir.call("fmuladd", levels, scale * weight, _floats(total)))
+                _add_block(total, _locate_block(address, block, bits), bits, weight, has_gradients)
+
+
+def _add_block(total: Value, address: Value, bits: int, weight: Value, has_gradients: Int) -> None:
+    """Adds a multiple of a quantized block to the floats at `total`."""
+    for has_roots in switch(has_gradients, (0, 1)) if bits in ROOT_BITS else [0]:
+        levels, scale = (_read_gradients(address, bits), ir.constant(1)) if has_roots else _read_levels(address, bits)
+        store(total, ir.call("fmuladd", levels, scale * weight, _floats(total)))
+
+
+def _to_roots(gradients: Value, bits: int) -> Value:
+    if bits not in ROOT_BITS:
+        return gradients
+    return ir.call("copysign", ir.call("sqrt", ir.call("sqrt", ir.call("fabs", gradients))), gradients)
+
+
+def _read_gradients(address: Value, bits: int) -> Value:
+    levels, scale = _read_levels(address, bits)
+    values = levels * scale
+    if bits in ROOT_BITS:
+        values *= ir.call("fabs", values)
+        values *= ir.call("fabs", values)
+    return values
 
 
 def _read_levels(address: Value, bits: int) -> tuple[Value, Value]:
@@ -334,9 +358,12 @@ def _magnitudes(values: Value) -> Value:
     return values.view("i32") & 0x7FFFFFFF
 
 
-def _small_residual(gradients: Value, residual: Value) -> Value:
+def _small_residual(gradients: Value, residual: Value, bits: int) -> Value:
     """Returns what `add_residual` adds."""
-    return ir.where(_magnitudes(residual) < _magnitudes(gradients).reduce(ir.maximum), residual, 0)
+    limits = _magnitudes(gradients)
+    if bits not in ROOT_BITS:
+        limits = ir.where(limits.equals(0), limits, limits.reduce(ir.maximum))
+    return ir.where(_magnitudes(residual) < limits, residual, 0)
 
 
 def _choose_spacing(values: Value, bits: int) -> Value:

@@ -31,7 +31,7 @@ from ray_gossip.state.training_state import StateShape
 from ray_gossip.swarm.codec.basis import BasisSource
 from ray_gossip.swarm.codec.kernel_cache import CACHE
 from ray_gossip.swarm.codec.kernels import BLOCK as BLOCK
-from ray_gossip.swarm.codec.kernels import FRAGMENT, HEADROOM, MAX_SKETCHED, MAX_SPACING, SAMPLE, TINY
+from ray_gossip.swarm.codec.kernels import FRAGMENT, HEADROOM, MAX_SKETCHED, MAX_SPACING, ROOT_BITS, SAMPLE, TINY
 from ray_gossip.swarm.codec.planning import MOMENT_PARTS
 from ray_gossip.swarm.codec.tiles import TileLayout
 from ray_gossip.swarm.protocol.messages import NO_REFERENCE, RoundPlan
@@ -152,14 +152,35 @@ def _levels_of_byte(bits: int, device: torch.device, dtype: torch.dtype) -> Tens
     return codes.to(dtype).sub_(2 ** (bits - 1) - 1)
 
 
-def add_residual(gradients: Tensor, residual: Tensor) -> None:
-    """Adds earlier rounding errors to [..., BLOCK], except those above the largest value of their block.
+def quantize_gradients(gradients: Tensor, bits: int, *, out: Tensor) -> None:
+    """Is like `quantize`, but with 8 or 16 bits it rounds the fourth roots (companding).
 
-    Such an error stems from an overflow or a spike, which the loop has skipped or clipped, and it would drown the next
-    gradients. The rule also keeps a block of zeros at zero.
+    An adaptive optimizer needs the small values of a block as much as the large ones. Eight bits then have an error of
+    1 % for the largest, and of 9 % for one that is 10,000 times smaller. Fewer bits have too few levels for that.
     """
-    is_small = residual.abs() < gradients.abs().amax(dim=-1, keepdim=True)
-    gradients.add_(residual.where(is_small, 0))
+    quantize(gradients.abs().sqrt_().sqrt_().copysign_(gradients) if bits in ROOT_BITS else gradients, bits, out=out)
+
+
+def dequantize_gradients(blocks: Tensor, bits: int) -> Tensor:
+    """Undoes `quantize_gradients`. It only multiplies, so all devices get the same bits."""
+    values = dequantize(blocks, bits)
+    if bits in ROOT_BITS:
+        values.mul_(values.abs())
+        values.mul_(values.abs())
+    return values
+
+
+def add_residual(gradients: Tensor, residual: Tensor, bits: int) -> None:
+    """Adds earlier rounding errors to [..., BLOCK], except those that outweigh their gradients.
+
+    Such an error stems from a spike that the loop has skipped or clipped, or from a weight that it has pruned since.
+    With two or four bits, small values get through only as a sum of errors. There, the largest value of the block is
+    the limit, except for a zero.
+    """
+    limits = gradients.abs()
+    if bits not in ROOT_BITS:
+        limits = limits.amax(dim=-1, keepdim=True).where(limits > 0, 0)
+    gradients.add_(residual.where(residual.abs() < limits, 0))
 
 
 def decode_change(answer: Tensor, agreed: RoundPlan, sent: Tensor, sent_bits: int) -> Tensor:

@@ -24,7 +24,9 @@ from ray_gossip.swarm.codec.quantization import (
     address_of,
     block_bytes,
     dequantize,
+    dequantize_gradients,
     quantize,
+    quantize_gradients,
     quantize_without_bias,
     values_at_a_time,
 )
@@ -41,7 +43,7 @@ class MeanTask(NamedTuple):
     is_relative: bool = False  # see `RoundPlan`
     stripe_ranges: Sequence[tuple[slice, slice]] = ()  # see `BlockLayout`
     residual: NDArray[np.float32] | None = None  # [the task's rows, all stripes, BLOCK]; the task updates it
-    has_gradients: bool = False  # their residual follows `add_residual`
+    has_gradients: bool = False  # see `quantize_gradients` and `add_residual`
     seed: tuple[int, ...] = ()  # if given, the mean is rounded at random
 
 
@@ -96,7 +98,7 @@ def _average_with_torch(
     outliers: Sequence[int] = ()
     for begin in range(0, length, num_rows):
         rows = slice(begin, begin + num_rows)
-        values = _decode([each[rows] for each in arrays], task.part_bits)
+        values = _decode([each[rows] for each in arrays], task)
         if task.robust == "none" and width == 2:  # in second moments, 0 is a missing value
             present = _weighted_mean((values != 0).float(), task, torch.float64)
             mean = _weighted_mean(values, task, torch.float64).div_(present.clamp_(min=TINY))
@@ -116,14 +118,15 @@ def _average_with_torch(
     return outliers
 
 
-def _decode(parts: Sequence[NDArray[np.uint8]], bits: Sequence[int]) -> Tensor:
+def _decode(parts: Sequence[NDArray[np.uint8]], task: MeanTask) -> Tensor:
     """Returns float32 [members, ...]. It copies the parts, because torch needs aligned and writable memory."""
     if parts[0].ndim == 2:
         dtype = torch.bfloat16 if parts[0].shape[1] == 2 else torch.float32
         return torch.from_numpy(np.stack(parts)).view(dtype).float()
+    bits, decode = task.part_bits, dequantize_gradients if task.has_gradients else dequantize
     if len({*bits}) == 1:
-        return dequantize(torch.from_numpy(np.stack(parts)), bits[0])
-    return torch.stack([*map(dequantize, (torch.from_numpy(each.copy()) for each in parts), bits)])
+        return decode(torch.from_numpy(np.stack(parts)), bits[0])
+    return torch.stack([*map(decode, (torch.from_numpy(each.copy()) for each in parts), bits)])
 
 
 def _weighted_mean(values: Tensor, task: MeanTask, dtype: torch.dtype) -> Tensor:
@@ -141,14 +144,18 @@ def _answer_all_members(mean: Tensor, task: MeanTask, answer: Tensor, residual: 
     if answer.shape[1:] == (2,):
         answer.view(torch.bfloat16).copy_(mean)
         return
+    encode, decode = (quantize_gradients, dequantize_gradients) if task.has_gradients else (quantize, dequantize)
     if residual is None:
-        quantize(mean, task.bits, out=answer)
+        encode(mean, task.bits, out=answer)
         return
+
     for stripes, positions in task.stripe_ranges:
-        add = add_residual if task.has_gradients else Tensor.add_
-        add(mean[:, positions], residual[:, stripes])
-    quantize(mean, task.bits, out=answer)
-    rounded = dequantize(answer, task.bits)
+        if task.has_gradients:
+            add_residual(mean[:, positions], residual[:, stripes], task.bits)
+        else:
+            mean[:, positions].add_(residual[:, stripes])
+    encode(mean, task.bits, out=answer)
+    rounded = decode(answer, task.bits)
     for stripes, positions in task.stripe_ranges:
         torch.sub(mean[:, positions], rounded[:, positions], out=residual[:, stripes])
 

@@ -7,8 +7,6 @@ reads and writes its own rows in it. Any other peer needs only rank 0.
 from __future__ import annotations
 
 import functools
-import os
-import traceback
 from collections.abc import Callable, Sequence
 from dataclasses import replace
 from typing import Any, TypeVar, cast
@@ -19,10 +17,9 @@ from torch import Tensor
 from ray_gossip.config import Config, GossipConfig
 from ray_gossip.events.notifier import Notifier
 from ray_gossip.state.loop_state import LoopState
-from ray_gossip.state.ranks.rank_group import RankGroup
 from ray_gossip.state.sharded_state import ShardedState
 from ray_gossip.state.tensors.device import CPU
-from ray_gossip.state.tensors.host_link import DeviceLink, HostLink, HostLinkError, MemoryCheck, OutOfMemoryError
+from ray_gossip.state.tensors.host_link import DeviceLink
 from ray_gossip.state.tensors.tensor_memory import local_tensor
 from ray_gossip.state.training_state import TrainingState
 from ray_gossip.swarm.codec.codec import Codec
@@ -32,13 +29,11 @@ from ray_gossip.swarm.codec.quantization import BlockLayout
 from ray_gossip.swarm.codec.round_memory import codec_memory_bytes, count_references, gain_memory_bytes, workspace_bytes
 from ray_gossip.swarm.codec.round_result import MissedRound, RoundResult
 from ray_gossip.swarm.joining.averaging_state import AveragingState
+from ray_gossip.swarm.link.exchange import Exchange
 from ray_gossip.swarm.link.network_client import NetworkClient
 from ray_gossip.swarm.link.shared_memory import SharedBuffers
 from ray_gossip.swarm.protocol.messages import RoundPlan
 from ray_gossip.system.usage import check_memory, check_memory_for_copy
-
-_RECHECK_ROUNDS = 16  # until a device that had no room for rounds is checked again; later pauses about double
-_ON_CPU = "its rounds compute on the CPU and pause the local steps, because "
 
 _Method = TypeVar("_Method", bound=Callable[..., Any])
 
@@ -61,21 +56,19 @@ def _call_in_other_rank(state: ShardedState, method: Callable[..., Any], *argume
 
 def _create_in_other_rank(state: ShardedState, gossip: GossipConfig, layout: BlockLayout) -> None:
     memory = SharedBuffers(layout.size, len(layout.tensors.sizes), file=state.ranks.share_file(None))
-    state.rank_exchange = RankExchange(gossip, Codec(gossip, layout), memory)
+    state.rank_exchange = RankExchange(gossip, Codec(gossip, layout), memory, Notifier())
     state.rank_exchange.attach(state)
 
 
-class RankExchange:
+class RankExchange(Exchange):
     """Connects one rank's codec with its state and with the shared memory."""
 
-    def __init__(self, gossip: GossipConfig, codec: Codec, memory: SharedBuffers) -> None:
+    def __init__(self, gossip: GossipConfig, codec: Codec, memory: SharedBuffers, notifier: Notifier) -> None:
+        super().__init__(memory, notifier)
         self._gossip = gossip
         self._codec = codec
-        self._memory = self._link_memory = memory  # a `DeviceLink` gets a mapping of its own
-        self._link = HostLink()
         self._sharded: ShardedState | None = None
-        self._ranks = RankGroup()
-        self.memory_check = MemoryCheck()
+        self._swarm_size = 1  # for which the device needs room
 
     def attach(self, state: TrainingState) -> None:
         self._state = state
@@ -175,50 +168,36 @@ class RankExchange:
     @_in_all_ranks
     def _move_to_device(self, num_peers: int) -> str:
         """Moves the arithmetic to the state's device. Returns why a rank computes on the CPU instead, if one does."""
-        device, ranks, why = self._state.device, self._ranks, ""
-        if device != self._link.device:
-            try:
-                self._use_link(HostLink() if device.type == "cpu" else self._open_link(device, num_peers))
-            except HostLinkError as error:
-                why = str(error)
-                self._use_link(HostLink())
+        self._swarm_size = num_peers
+        ranks, why = self._ranks, self._try_device()
         return why if ranks.size == 1 else max(ranks.broadcast_value_from_rank(rank, why) for rank in range(ranks.size))
 
-    def _open_link(self, device: torch.device, num_peers: int) -> DeviceLink:
+    def _require_memory(self, device: torch.device) -> None:
         shard_bytes = 4 * self._codec.shard.size
         lasting_bytes, passing_bytes = self._state.copy_memory_bytes()
-        lasting_bytes += codec_memory_bytes(self._gossip, shard_bytes, num_peers=num_peers)
+        lasting_bytes += codec_memory_bytes(self._gossip, shard_bytes, num_peers=self._swarm_size)
         passing_bytes += workspace_bytes(shard_bytes)
         self.memory_check.require(
             device, lasting_bytes=lasting_bytes, passing_bytes=passing_bytes, step_bytes=self._gain_bytes()
         )
-        self._link_memory = memory = SharedBuffers(
-            self._memory.size, self._memory.num_tensors, file=os.dup(self._memory.file)
-        )
-        return DeviceLink(device, memory.whole, trial=memory.trial.chunk(self._ranks.size)[self._ranks.rank])
 
     def _gain_bytes(self) -> int:
         parameters = self._state.parameters
         num_bytes = sum(local_tensor(each).nbytes for each in parameters)
         return gain_memory_bytes(self._gossip, num_bytes, has_adam=self._state.optimizer_steps.normalizes(parameters))
 
-    def _use_link(self, link: HostLink) -> None:
-        self._link = link
-        self._state.keep_copies_on_host(link.device.type != self._state.device.type)
-        self._codec.move_to(link)
+    def _move_codec(self) -> None:
+        self._state.keep_copies_on_host(self._link.device.type != self._state.device.type)
+        self._codec.move_to(self._link)
 
 
 class StateExchange(RankExchange):
     """The exchange of rank 0. It carries one round at a time, and decides where rounds compute."""
 
     def __init__(self, config: Config, network: NetworkClient, codec: Codec) -> None:
-        super().__init__(config.gossip, codec, network.memory)
+        super().__init__(config.gossip, codec, network.memory, Notifier(network.notices.append))
         self._num_peers = config.swarm.num_peers
         self._network = network
-        self._device: torch.device | None = None  # of the model at the latest round
-        self._num_rounds = 0
-        self._recheck_at: int | None = None  # the round in which to try the device again, if it was refused
-        self._notifier = Notifier(network.notices.append)
 
     def start(self, *, is_shared: bool = False) -> None:
         """Starts averaging from the snapshot; see `Codec.start`."""
@@ -230,21 +209,19 @@ class StateExchange(RankExchange):
         Returns:
             A function, for any thread, that waits until the device has written the message. None if it is complete.
         """
-        device = self._state.device
-        self._num_rounds += 1
-        try:
-            if device != self._device or self._num_rounds == self._recheck_at:
-                self._prepare_for_device(device)
+
+        def choose_and_encode() -> None:
+            self._choose_device_if_due(self._prepare_device)
             self._encode(round, conditions)
-        except OutOfMemoryError as error:
-            self._fall_back_to_cpu(error)
+
+        if not self._run_or_fall_back(choose_and_encode, may_fall_back=self._is_only_rank):
             self._encode(round, conditions)
         if not isinstance(self._link, DeviceLink):
             return None
         if not self._link.is_pinned:
             self._notifier.say_once(
                 "unpinned_memory",
-                f"its steps wait for the copies of each round, because {device} cannot pin shared memory",
+                f"its steps wait for the copies of each round, because {self._device} cannot pin shared memory",
             )
         return self._link.mark_queued_work()
 
@@ -280,34 +257,22 @@ class StateExchange(RankExchange):
 
     def _apply_or_fall_back(self, apply: Callable[..., None], *arguments: Any) -> None:
         common = self._codec.planner.references.get(COMMON)
-        try:
-            apply(*arguments)
-        except OutOfMemoryError as error:
+        if not self._run_or_fall_back(lambda: apply(*arguments), may_fall_back=self._is_only_rank):
             # Only some rows have got the mean. The model tolerates that, but a partly updated reference is wrong.
             self._codec.planner.references = {} if common is None else {COMMON: common}
-            self._fall_back_to_cpu(error)
+
+    @property
+    def _is_only_rank(self) -> bool:
+        """Other ranks would wait in a collective of the work that has failed."""
+        return not isinstance(self._state, LoopState) or self._state.ranks.size == 1
 
     def _count_peers(self) -> int:
         return max(self._num_peers, len(self._network.view.present))
 
-    def _prepare_for_device(self, device: torch.device) -> None:
-        """Runs at a round and not before, because only a local step shows how much device memory training needs."""
-        self._device = device
+    def _prepare_device(self) -> str:
         why = self._move_to_device(self._count_peers())
-        if bool(why) != (self._recheck_at is not None):
-            self._notifier.say("round_device", _ON_CPU + why if why else f"its rounds now compute on {device}")
-        self._recheck_at = 2 * self._num_rounds + _RECHECK_ROUNDS if why else None
         if not isinstance(self._link, DeviceLink):
             num_bytes = codec_memory_bytes(self._gossip, 4 * self._codec.shard.size, num_peers=self._count_peers())
             num_bytes += self._gain_bytes()
             check_memory(num_bytes - self._codec.host_bytes, what=f"quantizing {4 * self._memory.size / 1e6:,.0f} MB")
-
-    def _fall_back_to_cpu(self, error: Exception) -> None:
-        has_ranks = isinstance(self._state, LoopState) and self._state.ranks.size > 1  # which wait in a collective
-        if has_ranks or not isinstance(self._link, DeviceLink):
-            raise error
-        traceback.clear_frames(error.__traceback__)  # they hold the round's tensors
-        self._link.wait_for_queued_work()  # or a late copy could overwrite the next message
-        self._use_link(HostLink())
-        self._recheck_at = None
-        self._notifier.say("round_device", f"{_ON_CPU}{self._device} ran out of memory in a round")
+        return why

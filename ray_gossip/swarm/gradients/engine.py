@@ -24,12 +24,14 @@ from ray_gossip.state.gradients import GradientKind
 from ray_gossip.state.training_state import TrainingState
 from ray_gossip.swarm.codec.round_result import FinalResult, RoundResult
 from ray_gossip.swarm.gossip.round_log import RoundLog
+from ray_gossip.swarm.gradients.buffers import BufferBroadcast
 from ray_gossip.swarm.gradients.exchange import GradientExchange
 from ray_gossip.swarm.gradients.script_models import ScriptModel, ScriptModels
 from ray_gossip.swarm.gradients.step_state import (
     LoaderPosition,
     StepState,
     has_diverged,
+    parse_step_state,
     relative_distance,
     sample_weights,
 )
@@ -41,7 +43,7 @@ from ray_gossip.swarm.link.network_client import CallInterruptedError, NetworkCl
 from ray_gossip.swarm.link.round_link import PendingRound, RoundRequest
 from ray_gossip.swarm.protocol.history import History
 from ray_gossip.swarm.protocol.members import MembershipView, ModelAge
-from ray_gossip.swarm.protocol.messages import ModelOrigin, RoundPlan, from_wire, to_wire
+from ray_gossip.swarm.protocol.messages import ModelOrigin, RoundPlan, to_wire
 
 _POLL_S = 0.05
 _BRIEF_WAIT_S = 1.0  # a peer that is to stop waits this long for a round, so that all stop at the same step
@@ -112,6 +114,8 @@ class GradientEngine(PeerEngine):
         self._since_round = 0  # see `StepState`
         self._step_began_in: int | None = None  # the first round of this local step, if the loop's steps are counted
         self._group: Sequence[int] = ()  # of the latest round
+        self._leader: int | None = None  # of that group, unless this peer was no member
+        self.buffers = BufferBroadcast(network.send_note)
         self._num_steps_without_round = 0
         self._num_missed_steps = 0
         self._num_steps_after_others = 0  # since another member has finished
@@ -182,6 +186,9 @@ class GradientEngine(PeerEngine):
             history=self.history,
         )
         self.snapshot.invalidate()
+        self.buffers.skip_to(self.history.round + 1)
+        self.snapshot.live_state.gradients.is_leader = self._leader == self.peer_index and not is_behind
+        self._leader = None
         self.exchange.encode(plan)
         return plan
 
@@ -191,11 +198,12 @@ class GradientEngine(PeerEngine):
 
     def _describe_step(self, plan: RoundPlan, positions: tuple[LoaderPosition, ...], compute_s: float) -> StepState:
         state = self.snapshot.live_state
+        has_only_sgd = {*map(type, state.optimizer_steps.optimizers)} == {torch.optim.SGD}
         return StepState(
             is_behind=plan.is_behind,
             since_round=self._since_round,
             peer_index=self.peer_index,
-            wanted_bits=self._bit_choice.wanted(compute_s),
+            wanted_bits=self._bit_choice.wanted(compute_s) if has_only_sgd else 8,
             weights=sample_weights(state.parameters, self.history.round),
             hyperparameters=state.script_optimizers.hyperparameters(),
             positions=positions,
@@ -248,8 +256,12 @@ class GradientEngine(PeerEngine):
             result.plan.reference_id, group_size=len(result.group), num_founders=result.plan.num_founders
         )
 
-        members = sorted(from_wire(StepState, each) for each in result.step_states)
-        if self.peer_index not in result.group:
+        members = self._parse_members(result) or [own]
+        if self.peer_index in result.group:
+            self._leader = members[0].peer_index
+            if result.outcome == "averaged" and not own.is_behind:
+                self.exchange.codec.keep_residual()
+        else:
             if members[0].hyperparameters != own.hyperparameters:  # it must repeat the step that the others took
                 self._since_round = self.history.round
             result.group = tuple(sorted((*result.group, self.peer_index)))
@@ -270,6 +282,14 @@ class GradientEngine(PeerEngine):
         )
         self._round_log.record_round(report)
         return AveragedGradients([report], members, kinds, None, self._hyperparameters_to_take(own, members[0]))
+
+    def _parse_members(self, result: RoundResult) -> list[StepState]:
+        """Returns the leader first. No other peer's message may end this peer's training."""
+        members = [*map(parse_step_state, result.step_states)]
+        if None in members:
+            text = "a peer describes its steps in a form that this one cannot read: use the same version in all peers"
+            self._notifier.say_once("models_differ", text, about="malformed")
+        return sorted(filter(None, members))
 
     def _hyperparameters_to_take(self, own: StepState, leader: StepState) -> bytes:
         if not self._since_round or leader.hyperparameters == own.hyperparameters:
@@ -301,6 +321,31 @@ class GradientEngine(PeerEngine):
                 self._notifier.say_once("left_out", text, about=cause.peer_index)
 
     # ---- one model ------------------------------------------------------------------------------------------------
+
+    def broadcast_buffers(self, buffers: Sequence[Tensor], local_step: int) -> None:
+        """Gives this peer the leader's buffers. A peer that is catching up, or has lost its leader, keeps its own."""
+        others = {each.peer_index: each.peer_id for each in self.network.view.present}
+        others.pop(self.peer_index, None)
+        leader = self._leader
+
+        def keeps_waiting(waited_s: float) -> bool:
+            if waited_s >= _BRIEF_WAIT_S:
+                self.network.restart_if_dead_or_hung()
+                self._while_waiting(local_step)
+            if waited_s >= min(_NOTICE_S, self.gossip.max_pause_s):
+                self._notifier.say_once(
+                    "waiting_for_step",
+                    f"waiting for the buffers of peer-{leader:02d} (gossip.max_pause_s={self.gossip.max_pause_s:g}); "
+                    "as under DDP, call model.module for a forward pass that only some ranks run",
+                    about="buffers",
+                )
+            is_present = any(each.peer_id == leader_id for each in self.network.view.present)
+            return is_present and waited_s < self.gossip.max_pause_s
+
+        if leader == self.peer_index and others:
+            self.buffers.publish(buffers, [*others.values()])
+        elif leader is not None and (leader_id := others.get(leader)):
+            self.buffers.receive(buffers, leader_id, keeps_waiting=keeps_waiting)
 
     def _compare_with_leader(self, own: StepState, leader: StepState, local_step: int) -> None:
         """Notices a script that turns equal gradients into different steps."""
@@ -389,6 +434,8 @@ class GradientEngine(PeerEngine):
         digest = zlib.crc32(self.snapshot.live_state.digest().encode()) if self.first_step else 0
         self._num_founders = len(self.network.view.training)
         self.history = History(1 + self.first_step, round=max(0, self.network.first_round), digest=digest)
+        self._leader = min((each.peer_index for each in self.network.view.training), default=None)
+        self.buffers.skip_to(self.history.round)
         self._start_roster()
         return self.network.view
 
@@ -439,6 +486,7 @@ class GradientEngine(PeerEngine):
         self._since_round = int(saved.get("since_round", 0))
 
     def finish_round(self, local_step: int, *, within_s: float = math.inf) -> list[RoundReport]:
+        self.buffers.skip_to(self.history.round + 1)
         with contextlib.suppress(CallInterruptedError):  # the next process gets the same record
             self.network.wait(self.network.record_progress(local_step, is_done=True), within_s=self.swarm.start_s)
         if self.pending_round is not None and within_s == math.inf:  # it still reads the shared memory

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import functools
 import math
 from collections.abc import Sequence
 from typing import Literal, NamedTuple
@@ -10,6 +11,7 @@ import numpy as np
 from torch import Tensor
 
 from ray_gossip.swarm.protocol.members import Count
+from ray_gossip.swarm.protocol.messages import MalformedMessageError, from_wire
 
 _NUM_SAMPLED = 32  # values of one parameter
 
@@ -34,6 +36,21 @@ class StepState(NamedTuple):
     weights: bytes  # see `sample_weights`
     hyperparameters: bytes  # see `ScriptOptimizers`
     positions: tuple[LoaderPosition, ...]
+
+
+def parse_step_state(wire: bytes) -> StepState | None:
+    """Returns None if it is malformed."""
+    try:
+        state = from_wire(StepState, wire)
+        _check_hyperparameters(state.hyperparameters)
+    except MalformedMessageError:
+        return None
+    return state
+
+
+@functools.lru_cache(maxsize=1)  # all members usually have the same
+def _check_hyperparameters(packed: bytes) -> None:
+    from_wire(dict[str, tuple[dict[str, int | float | tuple[float, ...]], ...]], packed)
 
 
 def sample_weights(parameters: Sequence[Tensor], round: int) -> bytes:

@@ -171,6 +171,7 @@ class SharedBuffers:
         sizes += [message_bytes, message_bytes, missed_bytes]
         self.size = size
         self.num_tensors = num_tensors
+        self.num_flags = num_flags
         self.file = create_memfd("ray_gossip") if file is None else file
         weakref.finalize(self, os.close, self.file)  # an open descriptor keeps the memory alive, like the mapping
         if file is None:

@@ -53,6 +53,7 @@ def average(members, gradients, bits):
     for member in members.values():
         member.slicer.finish(plan, num_axes=1)
         member.codec.decode(plan, member.answer)
+        member.codec.keep_residual()
         torch.testing.assert_close(
             member.model.weight.grad, members["a"].model.weight.grad, rtol=0, atol=0, equal_nan=True
         )
@@ -60,7 +61,7 @@ def average(members, gradients, bits):
 
 
 @pytest.mark.thorough
-@pytest.mark.parametrize(("bits", "error"), [(32, 1e-6), (8, 0.01), (4, 0.15), (2, 0.7)])
+@pytest.mark.parametrize(("bits", "error"), [(32, 1e-6), (8, 0.02), (4, 0.15), (2, 0.7)])
 def test_rounding_errors_do_not_add_up(bits, error):
     members, gradients = make_group(), torch.randn(3, 90, 101) + torch.zeros(40, 1, 1, 1)
     gradients = gradients / 2 + torch.randn_like(gradients)
@@ -78,7 +79,7 @@ def test_overflow_or_spike_reaches_all_and_leaves_no_trace(bits, factor):
 
 def test_zeros_stay_zeros_and_missing_gradients_count_as_zeros():
     members, gradients = make_group(), torch.randn(3, 90, 101)
-    torch.testing.assert_close(average(members, [None, gradients[1], None], 8), gradients[1] / 3, atol=0.02, rtol=0)
+    torch.testing.assert_close(average(members, [None, gradients[1], None], 8), gradients[1] / 3, atol=0.005, rtol=0.04)
     assert not average(members, 0 * gradients, 8).any()
     assert average(members, [None] * 3, 8) is None
     assert all(each.model.bias.grad is None for each in members.values())
@@ -109,3 +110,24 @@ def test_statistic_that_overflows_in_one_member_goes_back_to_the_previous_mean()
         members["b"].model.running_var.fill_(value)
         average(members, torch.ones(3, 5), 8)
         assert [each.model.running_var[0].item() for each in members.values()] == pytest.approx([expected] * 3)
+
+
+def test_eight_bits_keep_columns_that_are_ten_thousand_times_smaller():
+    members, scales = make_group(), torch.logspace(-4, 0, 101)[torch.randperm(101)]
+    gradients = torch.randn(3, 90, 101) * scales
+    errors = (average(members, gradients, 8) - gradients.mean(0)).norm(dim=0) / gradients.mean(0).norm(dim=0)
+    assert errors.max() < 0.2
+
+
+@pytest.mark.parametrize("bits", [16, 8, 4, 2])
+def test_residual_does_not_revive_a_pruned_weight(bits):
+    members, gradients, is_kept = make_group(), torch.randn(3, 90, 101), torch.rand(90, 101) < 0.5
+    average(members, gradients, bits)
+    assert not average(members, gradients * is_kept / 10, bits)[~is_kept].any()
+
+
+def test_message_that_no_mean_has_counted_leaves_no_residual():
+    members, gradients = make_group(), torch.randn(3, 90, 101)
+    members["a"].model.weight.grad = torch.randn(90, 101)
+    members["a"].codec.encode(RoundPlan("gradients", 4, 0, 0, members["a"].layout.num_stripes, 4), members["a"].message)
+    assert average(members, gradients, 4).equal(average(make_group(), gradients, 4))

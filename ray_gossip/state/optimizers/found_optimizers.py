@@ -3,20 +3,20 @@
 from __future__ import annotations
 
 from dataclasses import dataclass, field
-from weakref import WeakKeyDictionary
 
 from torch import distributed, nn
 from torch.optim import Optimizer
 
 from ray_gossip.errors import UserError
 from ray_gossip.state.optimizers.overflows import OverflowFilter
+from ray_gossip.state.optimizers.registry import OptimizerRegistry
 from ray_gossip.state.weight_loads import EmptyStepFilter
 
 _MAX_ALIKE = 3  # optimizers of the same parameters in one turn, such as one and its wrappers
 
 
 @dataclass(eq=False)
-class _History:
+class StepHistory:
     """What the steps of one optimizer have shown."""
 
     parameter_ids: set[int]
@@ -37,11 +37,11 @@ class FoundOptimizers:
         num_peer_ranks: the ranks that average their gradients.
     """
 
-    def __init__(self, model: nn.Module, *, num_peer_ranks: int) -> None:
+    def __init__(self, model: nn.Module, registry: OptimizerRegistry, *, num_peer_ranks: int) -> None:
         self._parameter_ids = {id(parameter) for parameter in model.parameters()}
         self._num_peer_ranks = num_peer_ranks
-        self._histories = WeakKeyDictionary[Optimizer, _History]()
-        self._turn: list[_History] = []
+        self._registry = registry
+        self._turn: list[StepHistory] = []
         self._is_turn_counted = False
         self._are_rebuilt = False  # the script builds a new optimizer for each step
 
@@ -51,7 +51,7 @@ class FoundOptimizers:
 
     def trains_model(self, optimizer: Optimizer) -> bool:
         """Returns whether an optimizer holds any parameter of the model. Raises UserError if it spans several peers."""
-        if optimizer in self._histories:
+        if self._registry.entry(optimizer).history is not None:
             return True
         if not any(id(each) in self._parameter_ids for group in optimizer.param_groups for each in group["params"]):
             return False
@@ -62,18 +62,17 @@ class FoundOptimizers:
                 f"{type(optimizer).__name__} shares its work among ranks of several peers, whose gradients differ: "
                 "give it process_group=model.process_group"
             )
-        held = {id(each) for group in optimizer.param_groups for each in group["params"]}
-        self._histories[optimizer] = _History(held)
+        self._history_of(optimizer)
         return True
 
     def has_updated(self, optimizer: Optimizer) -> bool:
         """Returns False for a step that only creates the optimizer's state, or that an overflow has cancelled."""
-        history = self._histories[optimizer]
+        history = self._history_of(optimizer)
         return not history.empty_steps.is_empty(optimizer) and not history.overflows.is_skipped(optimizer)
 
     def ends_step(self, optimizer: Optimizer) -> bool:
         """Records a step of an optimizer, and returns whether a local step ends with it."""
-        history = self._histories[optimizer]
+        history = self._history_of(optimizer)
         num_alike = sum(each.parameter_ids == history.parameter_ids for each in self._turn)
         is_new, history.has_stepped = not history.has_stepped, True
         self._are_rebuilt |= is_new and num_alike >= _MAX_ALIKE
@@ -89,3 +88,9 @@ class FoundOptimizers:
             return False
         self._is_turn_counted = True
         return True
+
+    def _history_of(self, optimizer: Optimizer) -> StepHistory:
+        entry = self._registry.entry(optimizer)
+        if entry.history is None:
+            entry.history = StepHistory({id(each) for group in optimizer.param_groups for each in group["params"]})
+        return entry.history

@@ -4,7 +4,8 @@ import pytest
 import torch
 from torch import nn
 
-from ray_gossip.loop.found_optimizers import FoundOptimizers
+from ray_gossip.state.optimizers.found_optimizers import FoundOptimizers
+from ray_gossip.state.optimizers.registry import OptimizerRegistry
 
 
 @pytest.mark.parametrize(
@@ -26,6 +27,6 @@ def test_each_turn_of_the_optimizers_is_one_local_step(steps):
     model = nn.Linear(2, 2)
     optimizers = {name: torch.optim.SGD(model.parameters()) for name in "abcdef"}
     optimizers["x"] = torch.optim.SGD(nn.Linear(2, 2).parameters())
-    found = FoundOptimizers(model, num_peer_ranks=1)
+    found = FoundOptimizers(model, OptimizerRegistry(), num_peer_ranks=1)
     ends = [found.trains_model(each) and found.ends_step(each) for each in map(optimizers.get, steps.lower())]
     assert ends == [each.isupper() for each in steps]

@@ -1,0 +1,97 @@
+"""Decides where the arithmetic of rounds runs: on the model's device if that has room, and otherwise on the CPU."""
+
+from __future__ import annotations
+
+import os
+import traceback
+from abc import ABC, abstractmethod
+from collections.abc import Callable
+
+import torch
+
+from ray_gossip.events.notifier import Notifier
+from ray_gossip.state.ranks.rank_group import RankGroup
+from ray_gossip.state.tensors.host_link import DeviceLink, HostLink, HostLinkError, MemoryCheck, OutOfMemoryError
+from ray_gossip.state.training_state import TrainingState
+from ray_gossip.swarm.link.shared_memory import SharedBuffers
+
+_RECHECK_ROUNDS = 16  # until a device that had no room for rounds is checked again; later pauses about double
+_ON_CPU = "its rounds compute on the CPU and pause the local steps, because "
+
+
+class Exchange(ABC):
+    """Connects a codec of weights or of gradients with the memory that the network process shares."""
+
+    _state: TrainingState
+
+    def __init__(self, memory: SharedBuffers, notifier: Notifier) -> None:
+        self._memory = self._link_memory = memory  # a `DeviceLink` gets a mapping of its own
+        self._notifier = notifier
+        self._link = HostLink()
+        self._ranks = RankGroup()  # that share the arithmetic
+        self.memory_check = MemoryCheck()
+        self._device: torch.device | None = None  # of the model at the latest choice
+        self._num_rounds = 0
+        self._recheck_at: int | None = None  # the round in which to try the device again, if it was refused
+
+    @abstractmethod
+    def _require_memory(self, device: torch.device) -> None:
+        """Raises HostLinkError unless the device has room for rounds."""
+
+    @abstractmethod
+    def _move_codec(self) -> None:
+        """Makes the codec use the current link."""
+
+    def _choose_device_if_due(self, move: Callable[[], str]) -> None:
+        """Call it for each round, once local steps have shown how much memory training needs.
+
+        Args:
+            move: runs `_try_device` in all ranks that compute.
+        """
+        self._num_rounds += 1
+        if self._state.device == self._device and self._num_rounds != self._recheck_at:
+            return
+
+        self._device = self._state.device
+        why = move()
+        if bool(why) != (self._recheck_at is not None):
+            self._notifier.say("round_device", _ON_CPU + why if why else f"its rounds now compute on {self._device}")
+        self._recheck_at = 2 * self._num_rounds + _RECHECK_ROUNDS if why else None
+
+    def _try_device(self) -> str:
+        """Moves the arithmetic to the state's device. Returns why it runs on the CPU instead, if it does."""
+        device = self._state.device
+        if device != self._link.device:
+            try:
+                self._use_link(HostLink() if device.type == "cpu" else self._open_link(device))
+            except HostLinkError as error:
+                self._use_link(HostLink())
+                return str(error)
+        return ""
+
+    def _run_or_fall_back(self, work: Callable[[], object], *, may_fall_back: bool = True) -> bool:
+        """Returns False if the device has run out of memory during the work. Rounds then compute on the CPU."""
+        try:
+            work()
+        except OutOfMemoryError as error:
+            if not may_fall_back or not isinstance(self._link, DeviceLink):
+                raise
+            traceback.clear_frames(error.__traceback__)  # they hold the round's tensors
+            self._link.wait_for_queued_work()  # or a late copy could overwrite the next message
+            self._use_link(HostLink())
+            self._recheck_at = None
+            self._notifier.say("round_device", f"{_ON_CPU}{self._device} ran out of memory in a round")
+            return False
+        return True
+
+    def _open_link(self, device: torch.device) -> DeviceLink:
+        self._require_memory(device)
+        shared = self._memory
+        self._link_memory = own = SharedBuffers(
+            shared.size, shared.num_tensors, num_flags=shared.num_flags, file=os.dup(shared.file)
+        )
+        return DeviceLink(device, own.whole, trial=own.trial.chunk(self._ranks.size)[self._ranks.rank])
+
+    def _use_link(self, link: HostLink) -> None:
+        self._link = link
+        self._move_codec()
