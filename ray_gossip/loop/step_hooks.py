@@ -10,9 +10,9 @@ from torch.optim import Optimizer
 
 from ray_gossip.errors import UserError
 from ray_gossip.state.loop_state import LoopState
+from ray_gossip.state.optimizers.empty_steps import EmptyStepFilter
 from ray_gossip.state.optimizers.found_optimizers import FoundOptimizers
 from ray_gossip.state.optimizers.overflows import OverflowFilter
-from ray_gossip.state.weight_loads import EmptyStepFilter
 
 
 class StepHooks:

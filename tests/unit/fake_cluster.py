@@ -131,6 +131,8 @@ class Actor:
 class Cluster:
     """Stands in for Ray, the clock and the Placement."""
 
+    is_in_trial = False
+
     def __init__(self, **swarm):
         config = parse({"swarm": swarm})
         self.now = 100.0

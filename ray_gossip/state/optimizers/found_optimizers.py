@@ -2,29 +2,13 @@
 
 from __future__ import annotations
 
-from dataclasses import dataclass, field
-
 from torch import distributed, nn
 from torch.optim import Optimizer
 
 from ray_gossip.errors import UserError
-from ray_gossip.state.optimizers.overflows import OverflowFilter
-from ray_gossip.state.optimizers.registry import OptimizerRegistry
-from ray_gossip.state.weight_loads import EmptyStepFilter
+from ray_gossip.state.optimizers.registry import OptimizerRegistry, StepHistory
 
 _MAX_ALIKE = 3  # optimizers of the same parameters in one turn, such as one and its wrappers
-
-
-@dataclass(eq=False)
-class StepHistory:
-    """What the steps of one optimizer have shown."""
-
-    parameter_ids: set[int]
-    has_stepped: bool = False
-    empty_steps: EmptyStepFilter = field(default_factory=lambda: EmptyStepFilter(None))
-    overflows: OverflowFilter = field(default_factory=OverflowFilter)
-    was_followed: bool = False  # by another optimizer in the same local step
-    was_awaited_in_vain: bool = False  # that other optimizer has not always come
 
 
 class FoundOptimizers:

@@ -2,15 +2,26 @@
 
 from __future__ import annotations
 
-from dataclasses import dataclass
-from typing import TYPE_CHECKING
+from dataclasses import dataclass, field
 from weakref import WeakKeyDictionary
 
 from torch.optim import Optimizer
 
-if TYPE_CHECKING:
-    from ray_gossip.state.optimizers.found_optimizers import StepHistory
-    from ray_gossip.state.optimizers.optimizer_steps import OptimizerHooks
+from ray_gossip.state.optimizers.empty_steps import EmptyStepFilter
+from ray_gossip.state.optimizers.optimizer_hooks import OptimizerHooks
+from ray_gossip.state.optimizers.overflows import OverflowFilter
+
+
+@dataclass(eq=False)
+class StepHistory:
+    """What the steps of one optimizer have shown."""
+
+    parameter_ids: set[int]
+    has_stepped: bool = False
+    empty_steps: EmptyStepFilter = field(default_factory=lambda: EmptyStepFilter(None))
+    overflows: OverflowFilter = field(default_factory=OverflowFilter)
+    was_followed: bool = False  # by another optimizer in the same local step
+    was_awaited_in_vain: bool = False  # that other optimizer has not always come
 
 
 @dataclass

@@ -8,8 +8,9 @@ import torch
 from torch import nn
 from torch.distributed.checkpoint.state_dict import get_state_dict
 
+from ray_gossip.state.optimizers.empty_steps import EmptyStepFilter
 from ray_gossip.state.tensors.model_state import ModelState
-from ray_gossip.state.weight_loads import EmptyStepFilter, WeightLoads
+from ray_gossip.state.weight_loads import WeightLoads
 
 
 def build():
