@@ -2,7 +2,7 @@
 #
 # The sweep in the README's picture. Four peers train a GPT of 470,000 parameters on Python's manual, over three emulated
 # links. Local SGD and DiLoCo have the values that have won a search for each link; see docs/benchmarks/README.md.
-# It needs no GPU, no download and no root, and takes about 40 minutes on two cores.
+# It needs no GPU, no download and no root, and takes about an hour on two cores.
 # Keep the machine idle, because the result is a time.
 #
 # For your own text, add data.name=text data.args.path=FILE, and choose another tune.target_loss.
@@ -12,7 +12,7 @@ swarm:
 data:
   factory: python_manual:load
   args: {length: 32}
-  batch_size: 1  # so that one machine needs three times DDP's steps
+  batch_size: 1  # so that one machine needs about three times DDP's steps
 model:
   factory: slow_gpt:SlowGPT
   args: {width: 128, num_layers: 2, step_s: 0.15}

@@ -101,6 +101,7 @@ import os, signal, zlib
 import ray_gossip, torch
 
 def main(config):
+    torch.manual_seed(0)
     model = torch.nn.Sequential(torch.nn.Linear(4, 64), torch.nn.Dropout(), torch.nn.Linear(64, 1))
     optimizer = torch.optim.SGD(model.parameters(), lr=1e9 if config["fate"] == "diverges" else 0.01)
     peer = ray_gossip.join(model, optimizer=optimizer)

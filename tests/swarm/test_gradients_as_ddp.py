@@ -3,7 +3,9 @@
 import contextlib
 import copy
 import hashlib
+import os
 import re
+import signal
 from functools import partial
 
 import pytest
@@ -141,6 +143,28 @@ def test_uncompressed_gradients_give_the_weights_of_ddp(features, machines):
 @pytest.mark.parametrize("compression", ["4bit", *map(slow, ["auto", "8bit", "2bit", "fp16", "int8"])])
 def test_all_ranks_hold_the_same_bits_after_every_step(compression):
     assert 0 < compare("clip scaler sparse checkpoint", (3,), compression) < 0.1
+
+
+def train_until_and_after_rank_zero_dies(rank):
+    plain = nn.Sequential(nn.Linear(4, 4), nn.BatchNorm1d(4))
+    plain.register_buffer("owner", torch.zeros(()))
+    model, owners = wrapper_with("auto")(plain), []
+    optimizer = torch.optim.SGD(model.parameters(), 0.01)
+    for step in range(6):
+        if (rank, step) == (0, 3):
+            os.kill(os.getpid(), signal.SIGKILL)
+        plain.owner.fill_(rank)
+        model(torch.randn(8, 4) + rank).sin().mean().backward()
+        optimizer.step()
+        owners.append(int(plain.owner))
+    model.peer.leave(agree=False)
+    return owners, plain[1].running_mean.tolist()
+
+
+@pytest.mark.slow
+def test_next_peer_gives_its_buffers_once_rank_zero_is_dead():
+    _, second, third = run_job(train_until_and_after_rank_zero_dies, machines=(3,))
+    assert third.result == ([0, 0, 0, 2, 1, 1], second.result[1])
 
 
 def load_wide_table(return_X_y):

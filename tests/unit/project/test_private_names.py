@@ -98,7 +98,7 @@ USES = [
     Use("PopulationBasedTraining", "_trial_state _get_new_config", SCHEDULER_TESTS),
     Use("MedianStoppingRule", "_stopped_trials", SCHEDULER_TESTS),
     Use("Tuner, TunerInternal", "_local_tuner _tune_config", "job/test_sweep_folder.py"),
-    Use("TuneController", "_actor_force_cleanup_timeout", "job/test_stopping.py"),
+    Use("TuneController", "_actor_force_cleanup_timeout _stopper", "job/test_stopping.py"),
     Use("ray.data", "_IterableFromIterator", "job/test_streams.py"),
     # wandb 0.32
     Use("Run.log", "_timestamp", "unit/telemetry/outputs/test_trackers.py"),
