@@ -69,7 +69,8 @@ def plot_score_over_cost(sweep: Sweep, rankings: Sequence[Ranking], cost: str) -
         _choose_scales(axes, may_log_score=not score.is_maximized)
         axes.grid(alpha=0.3)
 
-    figure.supxlabel("Lines: the peers' models, mean and range of the seeds. Large dots: the final result.", fontsize=8)
+    dots = " Large dots: the final result." * any(axes.containers for axes in panels)
+    figure.supxlabel(f"Lines: the peers' models, mean and range of the seeds.{dots}", fontsize=8)
     return figure
 
 

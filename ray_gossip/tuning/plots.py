@@ -11,7 +11,6 @@ from typing import Any
 
 from matplotlib import colormaps, rc_context
 from matplotlib.axes import Axes
-from matplotlib.cm import ScalarMappable
 from matplotlib.colors import Normalize
 from matplotlib.figure import Figure
 
@@ -36,7 +35,6 @@ from ray_gossip.tuning.settings import (
     COST_OBJECTIVES,
     TARGET_OBJECTIVES,
     is_maximized,
-    is_user_metric,
     objective_metric_name,
 )
 from ray_gossip.tuning.space import Choice, Distribution, Range
@@ -45,6 +43,7 @@ from ray_gossip.tuning.sweep import BANDWIDTH_PLOT, PLOT_FILES, RANKING_PLOT, SP
 _MAX_NAMED = 10  # settings in the plot of the ranking, besides the default
 _PLAIN_TEXT: dict[Any, Any] = {"text.parse_math": False, "text.usetex": False}  # users' names may contain $
 _CARD_INCHES, _CARD_DPI = (3.9, 2.7), 80  # TensorBoard shrinks a larger picture without smoothing it
+_UNUSED_HEIGHT, _SPREAD = -0.25, 0.08  # in parallel coordinates, whose axes run from 0 to 1
 _MAX_CARD_LINES = 16
 _MAX_CARD_CONDITIONS = 4
 
@@ -158,7 +157,7 @@ def _render(figure: Figure) -> bytes:
 
 
 def _plot_parallel_coordinates(sweep: Sweep, outcomes: Sequence[Outcome]) -> Figure:
-    """Plots parallel coordinates: a line through each trial's values, coloured by the first objective."""
+    """Plots parallel coordinates: a line through each trial's values, coloured by its rank."""
     objective = sweep.settings.tune.objectives[0]
     points = {each.name: sweep.effective_values_at(each.point, [VARIANT, *sweep.swept_keys]) for each in outcomes}
     space = _axes_of_swept_keys(sweep)
@@ -168,30 +167,36 @@ def _plot_parallel_coordinates(sweep: Sweep, outcomes: Sequence[Outcome]) -> Fig
     scale = Normalize(low, high)
     figure = Figure(figsize=(max(6.0, 1.9 * (len(space) + 1)), 5.0), dpi=110, layout="constrained")
     axes = figure.subplots()
-    # The best trials are drawn last, and so on top.
-    for outcome in sorted(outcomes, key=lambda each: values[each.name], reverse=not is_maximized(objective)):
-        value = values[outcome.name]
+
+    # The best trials are drawn last, and so on top. Each is shifted a little, so that it hides no other.
+    ranked = sorted(outcomes, key=lambda each: values[each.name], reverse=not is_maximized(objective))
+    has_unused_keys = False
+    for number, outcome in enumerate(ranked):
+        value, share = values[outcome.name], (number + 0.5) / len(ranked)
         heights = [_axis_position(each, points[outcome.name].get(key)) for key, each in space.items()]
+        has_unused_keys |= any(map(math.isnan, heights))
+        heights = [(_UNUSED_HEIGHT if math.isnan(each) else each) + _SPREAD * (share - 0.5) for each in heights]
         if math.isfinite(value):
             heights.append(float(scale(value)) if high > low else 0.5)
+
         finished = outcome.end == "finished"
-        colour = colormaps["viridis"](scale(value)) if math.isfinite(value) else "0.8"
-        known = [at for at, height in enumerate(heights) if not math.isnan(height)]
+        colour = colormaps["turbo"](share) if math.isfinite(value) else "0.8"
         style: dict[str, Any] = {"linewidth": 2.0 if finished else 1.0, "linestyle": "-" if finished else ":"}
-        axes.plot(known, [heights[at] for at in known], color=colour, marker="o", **style)
+        axes.plot(heights, color=colour, marker="o", markersize=3, **style)
+
+    for height, value in [(0.0, low), (1.0, high)] if high > low else [(0.5, low)]:
+        _draw_text_label(axes, len(space), height, f"{value:.4g}")
     for position, distribution in enumerate(space.values()):
         axes.axvline(position, color="0.3", linewidth=1.0)
         for height, text in _axis_ticks(distribution):
             _draw_text_label(axes, position, height, text)
     axes.axvline(len(space), color="0.3", linewidth=1.0)
     axes.set_xticks(range(len(space) + 1), [*space, objective], fontsize=9)
-    axes.set_yticks([])
-    axes.set_ylim(-0.05, 1.05)
+    axes.set_yticks([_UNUSED_HEIGHT] * has_unused_keys, ["not swept"] * has_unused_keys)
+    axes.set_ylim(_UNUSED_HEIGHT * has_unused_keys - _SPREAD, 1 + _SPREAD)
     axes.set_xlim(-0.15, len(space) + 0.15)
     axes.spines[["left", "right", "top", "bottom"]].set_visible(False)
-    axes.set_title("A dot for each value of a trial; dotted: not finished; grey: no result", fontsize=10)
-    label = objective if is_user_metric(objective) else objective.replace("_", " ")
-    figure.colorbar(ScalarMappable(norm=scale, cmap="viridis"), ax=axes, label=label)
+    axes.set_title("A line for each trial; red: best; dotted: not finished; grey: no result", fontsize=10)
     return figure
 
 

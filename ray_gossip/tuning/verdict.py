@@ -121,6 +121,8 @@ def _name_close_methods(best: Setting, settings: Sequence[Setting], objective: O
         for each in (*best_of_each_method(settings), *(each for each in settings if each.is_default))
         if each is not best and (found := compare(best, each, settings, objective)) and found.may_be_luck
     ]
+    if close and len(best.values(objective)) == 1:
+        return ["one seed cannot tell these gaps from noise"]
     seeds = format_count(len(best.values(objective)), "seed")
     return [f"with {seeds}, {best.name} is within the noise of {', '.join(dict.fromkeys(close))}"] if close else []
 

@@ -306,7 +306,7 @@ def _compression_warning_lines(gossip: GossipConfig, yours: Prediction, conditio
     elif not gossip.has_fixed_bits and yours.fragment_share < 1:
         sent = format_compression(yours.bits, yours.fragment_share, yours.low_rank)
         yield (
-            f"a local step has time for {sent}, so the swarm mixes "
+            f"a round has time for {sent}, so the swarm mixes "
             "more slowly: longer steps help, with a larger data.batch_size or train.accumulate"
         )
 
@@ -354,7 +354,9 @@ def _print_predictions(columns: list[Prediction], yours: Prediction, conditions:
         "relative throughput": [f"{each.steps_kept:.3f}" for each in columns],
         "DDP's relative throughput": [f"{each.ddp_steps_kept:.3f}" for each in columns],
         "samples to a loss, DDP = 1": [f"{each.samples_to_loss:.2f}" for each in columns],
-        "time to a loss, DDP = 1": [f"{each.time_to_loss:.2f}" for each in columns],
+        "time to a loss, DDP = 1": [
+            f"{each.time_to_loss:{'.2f' if each.time_to_loss >= 0.01 else '.1g'}}" for each in columns
+        ],
         "speed-up over one peer": [f"{each.speedup:,.1f}" for each in columns],
         "rounds lost per lost peer": [f"{each.rounds_lost:.2f}" for each in columns],
         "seconds to replace a peer": [_format_rounded_number(each.replacement_s) for each in columns],
