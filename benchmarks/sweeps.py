@@ -119,7 +119,7 @@ def main() -> int:
     parser = make_parser(__doc__)
     parser.add_argument("--only", nargs="+", choices=["clock", "ddp", "start"], default=["clock", "ddp", "start"])
     parser.add_argument("--length", choices=["train.local_steps", "train.steps"], default="train.local_steps")
-    parser.add_argument("--batch_size", type=int, default=96, help="for ddp; short steps show the cost of a round")
+    parser.add_argument("--batch_size", type=int, default=16, help="for ddp; short steps show the cost of a round")
     parser.add_argument("--package", type=Path, default=Path(__file__).resolve().parents[1])
     options = parser.parse_args()
 

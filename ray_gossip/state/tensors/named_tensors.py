@@ -76,8 +76,9 @@ def to_state_dict_key(name: str) -> str:
 
 def unwrap_model(model: nn.Module) -> nn.Module:
     """Returns the model inside of torch.compile, DistributedDataParallel and similar wrappers, or their subclasses."""
-    while attribute := next(filter(None, (_WRAPPERS.get(each.__name__) for each in type(model).__mro__)), None):
-        model = getattr(model, attribute)
+    for kind in type(model).__mro__:
+        if attribute := _WRAPPERS.get(kind.__name__):
+            return unwrap_model(getattr(model, attribute))
     return model
 
 

@@ -56,5 +56,3 @@ class GradientExchange(Exchange):
 
     def _move_codec(self) -> None:
         self.codec.move_to(self._link)
-        if self._link.device.type == "cpu":  # the other mapping may be pinned in part
-            self._link_memory = self._memory

@@ -94,4 +94,6 @@ class Exchange(ABC):
 
     def _use_link(self, link: HostLink) -> None:
         self._link = link
+        if not isinstance(link, DeviceLink):  # the other mapping may be pinned in part
+            self._link_memory = self._memory
         self._move_codec()
