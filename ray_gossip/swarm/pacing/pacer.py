@@ -93,6 +93,7 @@ class Pacer:
         self._auto = AutoPace(gossip, host, self.timer, planner, has_skewed_shards=has_skewed_shards)
         self.share: WorkShare = "open"
         self._has_joined_late = False
+        self._is_idle = False  # its latest round has found nobody, so its interval grows
         self._previous_round_step: int | None = None
 
     def set_share(self, share: WorkShare, *, is_starting: bool = False) -> None:
@@ -182,6 +183,11 @@ class Pacer:
     def _is_due(self, local_step: int) -> bool:
         """Returns whether the next round is due, or a groupmate has called this peer to it."""
         timer, host = self.timer, self._host
+        if self._is_idle and self.equal_steps.is_enabled and len(host.view.training) > 1:
+            # It would ignore the call of a peer that is back, whose message would grow stale for a whole interval.
+            self._is_idle = False
+            timer.end_idle_interval()
+
         may_wait = self._is_auto and not self._gossip.delay and timer.interval_multiplier == 1
         timer.is_waiting = may_wait and host.view.pace.bits > 0
         return self._gossip.group_size > 1 and timer.is_due(self._position(local_step), called=host.called_round)
@@ -439,7 +445,8 @@ class Pacer:
         if result.plan is not None:
             timer.groupmate_step_s = result.plan.step_s if self.equal_steps.is_enabled or round.delay else 0.0
         if self._is_auto:
-            self._auto.choose_interval(has_averaged=not self._may_idle(result))
+            self._is_idle = self._may_idle(result)
+            self._auto.choose_interval(has_averaged=not self._is_idle)
         timer.end_round(
             result.round,
             interval_multiplier=result.interval_multiplier,

@@ -190,6 +190,11 @@ class RoundTimer:
             wanted = wanted if has_averaged else max(wanted, _IDLE_INTERVAL)
             self.auto_interval = min(wanted, 2 * self.auto_interval)  # the first rounds are the slowest
 
+    def end_idle_interval(self) -> None:
+        """Makes the next round due, after rounds that have found nobody."""
+        self.auto_interval = 1
+        self.follow_calls()
+
     def min_interval_to_request(self, *, own_s: float, swarm_s: float) -> float:
         """Returns the `min_interval_s` for this peer's record, given the present one and the swarm's."""
         needed_s = min(MAX_MIN_INTERVAL_S, self.usual_work_s / _MAX_WORK_SHARE)
