@@ -45,6 +45,7 @@ NoticeCode = Literal[
     "members",  # peers have come or gone
     "alone",  # no other peer is in the swarm
     "refused_peer",  # a caller has failed to prove that it knows the secret
+    "unreachable_peer",  # two members cannot connect to each other in either direction
     "began_apart",  # a peer built a different model than the first peer, and loaded that peer's model
     "took_swarm_model",  # a peer was late or absent, and continues from the swarm's model
     "kept_own_model",  # such a peer could not get the swarm's model
@@ -67,6 +68,7 @@ NoticeCode = Literal[
     "weak_decay",  # weight decay misses the steps without a gradient
     "missed_rounds",  # a peer is far behind, and drops its own latest steps
     "slow_peer",  # a peer is much slower than the others
+    "slow_link",  # the link to some peers limits what their groups send
     "shared_link",  # one peer for each node would send less
     "no_kernels",  # rounds run without the fast CPU kernels
     "round_device",  # rounds have moved between the accelerator and the CPU

@@ -191,6 +191,7 @@ class RoundReport(Record):
     blocked_s: float  # how long local steps waited for this round
     bytes_sent: int
     indirect_peers: tuple[int, ...] = ()  # members, of any group, that it reaches only through a libp2p stream
+    slow_links: tuple[int, ...] = ()  # members whose part of the mean came far later than the first
     interval_steps: int | None = None  # local steps since this peer's previous round began; None if unknown
     bits: int | None = None  # for each parameter that was sent; None unless the round was quantized and averaged
     fragment_share: float | None = None  # of the parameters that were sent, 0..1; None if `bits` is
@@ -376,7 +377,7 @@ KINDS: dict[str, type[Record]] = {kind.__name__: kind for kind in Record.__subcl
 
 # events.jsonl lacks the fields whose names begin so.
 NOT_STORED = ("sketch", "positions", "pixels", "clock", "digests")
-_OMITTED_IF_EMPTY = ("causes", "final_causes", "indirect_peers", "incomplete", "groupmates", "digests")
+_OMITTED_IF_EMPTY = ("causes", "final_causes", "indirect_peers", "slow_links", "incomplete", "groupmates", "digests")
 
 
 def to_json(record: Record, *, with_sketches: bool = False) -> dict[str, Any]:

@@ -37,6 +37,7 @@ from ray_gossip.swarm.link.network_client import NetworkClient
 from ray_gossip.swarm.pacing import equal_steps
 from ray_gossip.swarm.pacing.pace_notices import PaceNotices
 from ray_gossip.swarm.pacing.pacer import Pacer
+from ray_gossip.swarm.pacing.slow_links import SlowLinkNotice
 from ray_gossip.system.outages import OUTAGE_S
 from ray_gossip.telemetry import format_peers
 from ray_gossip.telemetry.state.swarm_state import without_sketches
@@ -91,6 +92,7 @@ class SwarmClient:
         self.stream_orders = StreamOrders() if session is None else session.stream_orders
         network.on_note = self._on_note
         self._pace_notices = PaceNotices(config.gossip, Notifier(self._report_pace))
+        self._slow_link_notice = None if config.gossip.has_fixed_bits else SlowLinkNotice(self.output.notifier)
         self._rounds = Counter[Outcome]()
         self._bytes_sent = 0
         self.saving_notices: SavingNotices | None = None  # for the peers of one torch job
@@ -312,6 +314,8 @@ class SwarmClient:
             self._bytes_sent += report.bytes_sent
             if self.pacer is not None and self.is_leader:  # the measurements of the others would say nearly the same
                 self._pace_notices.record_round(report)
+            if self._slow_link_notice is not None:
+                self._slow_link_notice.record_round(report)
             if self._emulate.mbit_per_s is not None and self.is_leader:
                 self._link_check.record_round(report)
         self.training_clock.record_rounds(reports)

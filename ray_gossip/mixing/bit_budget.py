@@ -63,6 +63,11 @@ class BitBudget:
         self._recent = deque[tuple[float, float]](maxlen=_RECENT_ROUNDS)  # bits for each parameter, seconds
         self._probes_s = deque[float](maxlen=_NUM_PROBES)
 
+    @property
+    def seconds_per_bit(self) -> float | None:
+        """What the fastest recent all-reduce took for each bit of a parameter. None before the first."""
+        return min((seconds / bits for bits, seconds in self._recent), default=None)
+
     def record(self, *, bits: float, seconds: float, is_smallest: bool) -> None:
         """Records an all-reduce that sent `bits` for each parameter of the model."""
         self._recent.append((bits, max(seconds, 1e-6)))

@@ -38,6 +38,7 @@ COMMON = -1  # in place of an axis, the key of the reference that the whole swar
 MOMENT_PARTS = 20  # a round carries at most a twentieth of Adam's second moments
 
 GOLDEN_RATIO = (5**0.5 - 1) / 2  # its multiples spread the fragments evenly, whatever their sizes
+_SLOW_LINK_FACTOR = 4  # equal links differ by less, even on busy cores
 _MIN_BYTES = 4096  # sending less saves no time
 _NOBODY_THERE = {Code.NO_OTHERS, Code.SCHEDULED_ALONE, Code.CUT_OFF, Code.NO_GROUP, Code.UNREACHABLE, Code.IS_DONE}
 
@@ -266,6 +267,17 @@ class RoundPlanner:
 
     def can_rebuild_cheaply(self, axis: int) -> bool:
         return self._group_budgets.get(axis, 0.0) >= CHEAP_BUDGET
+
+    def is_link_too_slow_to_wait(self, round: int, *, bits: int, step_s: float) -> bool:
+        """Returns whether the group of a round is, or may be, far slower than those on which the vote rests."""
+        axis = axis_of_round(self._gossip, round, self.num_axes)
+        if self.num_axes <= 1 or self.was_alone(axis) or self._gossip.is_exact_round(round):
+            return False
+        if (own_s := self._budgets[axis].seconds_per_bit) is None:
+            return True
+
+        fastest_s = min(each.seconds_per_bit or math.inf for each in self._budgets.values())
+        return own_s > _SLOW_LINK_FACTOR * fastest_s and bits * own_s > step_s
 
     def choose(self, round: int, conditions: RoundConditions) -> RoundPlan:
         """Returns the plan of a round, which is in flight from now on."""

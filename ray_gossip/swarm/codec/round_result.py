@@ -47,6 +47,7 @@ class RoundResult:
     is_isolated: bool = False  # the peer has lost sight of all other members, of which there were several
     is_diverged: bool = False  # this peer's parameters were not finite before the round
     indirect_peers: tuple[int, ...] = ()  # members that this peer reaches only through a libp2p stream
+    slow_links: tuple[int, ...] = ()  # see `RoundReport`
     fragment_share: float | None = None  # of the parameters, if a quantized round has averaged
     is_overtaken: bool = False  # it did not run: the network process has listened, so the message is out of date
     is_behind: bool = False  # see `RoundPlan`
@@ -107,6 +108,7 @@ class RoundResult:
             awaited_s=awaited_s,
             bytes_sent=self.bytes_sent,
             indirect_peers=self.indirect_peers,
+            slow_links=self.slow_links,
             interval_steps=interval_steps,
             bits=self.plan.bits if self.plan and self.fragment_share and self.outcome == "averaged" else None,
             fragment_share=self.fragment_share,

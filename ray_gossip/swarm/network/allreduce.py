@@ -34,6 +34,7 @@ _MIN_DEADLINE_S = 5.0  # a machine may stall for a second or two
 _DEADLINE_FACTOR = 4.0  # times the slowest recent all-reduce
 _MIN_SAMPLES = 3  # all-reduces needed to learn a deadline
 _RECENT_SAMPLES = 16
+_LATE_FACTOR, _LATE_MARGIN_S = 1.5, 0.01  # all means wait for the parts on a slow link, and then its own passes it
 
 
 class _Groupmate:
@@ -46,6 +47,7 @@ class _Groupmate:
         self.inbox: Inbox | None = None
         self.num_parts_sent = self.num_parts_received = self.num_means_sent = self.num_means_received = 0
         self.bytes_sent = 0
+        self.answered_at = 0.0  # when its latest mean has arrived
         self.sending: Future[None] | None = None
 
 
@@ -84,6 +86,7 @@ class AllReduce:
         self._averaging = deque[Future[None]]()
         self._observed_failures: dict[str, Cause] = {}  # by member
         self._verdicts: dict[str, AbortMessage] = {}  # of members that gave up
+        self._began_at = 0.0
         self.update_samples: list[bytes] = []  # from the headers of the others
         self.step_states: list[bytes] = []
         self.is_complete = False  # every part of every member is in the mean, and this peer has it
@@ -114,6 +117,13 @@ class AllReduce:
         others = {member: why for member, why in reported.items() if member != self._own}
         return (others | seen | confessed) or reported or observed
 
+    @property
+    def late_members(self) -> list[str]:
+        """Those whose means have come much later than the first member's."""
+        seconds = {mate.peer_id: mate.answered_at - self._began_at for mate in self._mates if mate.answered_at}
+        first_s = min(seconds.values(), default=0.0)
+        return [member for member, each in seconds.items() if each > _LATE_FACTOR * first_s + _LATE_MARGIN_S]
+
     def run(self, timeout: AdaptiveTimeout, *, on_stall: Callable[[float, list[str]], None] = lambda *_: None) -> None:
         """Runs the all-reduce to its end. It gives up after `timeout` without progress, and never while it advances.
 
@@ -121,7 +131,7 @@ class AllReduce:
             on_stall: gets the seconds without progress and the members that may cause that, a few times a second.
         """
         self._begin()
-        began = checked_at = moved_at = time.monotonic()
+        self._began_at = checked_at = moved_at = time.monotonic()
         num_moved, poll_s = 0, min(_POLL_S, timeout.cap_s)
         while not self._advance():
             self._poller.poll(poll_s)
@@ -140,7 +150,7 @@ class AllReduce:
             if mate.inbox is not None:
                 mate.inbox.on_chunk = None  # the answer must not change any more
         if self.is_complete:
-            timeout.record(time.monotonic() - began, self._slices.num_bytes)
+            timeout.record(time.monotonic() - self._began_at, self._slices.num_bytes)
         else:
             self._give_up()
         for mate in self._mates:
@@ -188,6 +198,7 @@ class AllReduce:
         slices, member = self._slices, mate.peer_id
         if kind == MessageKind.MEAN and slices.store_mean(member, mate.num_means_received, payload):
             mate.num_means_received += 1
+            mate.answered_at = time.monotonic()
         elif kind == MessageKind.PART and slices.is_part(member, mate.num_parts_received, payload):
             self._parts[mate.num_parts_received][member] = payload
             mate.num_parts_received += 1

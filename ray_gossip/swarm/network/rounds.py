@@ -115,6 +115,7 @@ class RoundRunner:
         self._is_forming_group = False
         self._sent_view = self._membership.view
         self._bytes_sent = 0  # since the latest result
+        self._late_members: list[str] = []  # of the latest all-reduce since then
         self._cpu_s = time.process_time()
         self._heartbeat_event = os.eventfd(0)
         poller.watch(self._heartbeat_event, self._record_heartbeat)
@@ -191,6 +192,9 @@ class RoundRunner:
         if indirect := self._connections.indirect_peers:
             present = filter(self._membership.is_present, indirect)
             result.indirect_peers = tuple(sorted(self._peer_indices(present).values()))
+        if self._late_members:
+            result.slow_links = tuple(sorted(self._peer_indices(self._late_members).values()))
+            self._late_members = []
         result.bytes_sent, self._bytes_sent = self._bytes_sent, 0
         result.cpu_s = time.process_time() - self._cpu_s
         self._cpu_s += result.cpu_s
@@ -390,6 +394,7 @@ class RoundRunner:
         allreduce.run(timeout, on_stall=self._on_stall)
         self._bytes_sent += allreduce.bytes_sent
         if allreduce.is_complete:
+            self._late_members = allreduce.late_members
             return self._accept_mean(allreduce, slices, header)
         if agreed is not None:
             with self._lock:
