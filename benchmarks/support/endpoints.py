@@ -16,7 +16,7 @@ from ray_gossip.events.records import Notice
 from ray_gossip.swarm.link.external_records import pack_record
 from ray_gossip.swarm.network.rpc_endpoints import GossipAverager
 from ray_gossip.swarm.protocol.members import SwarmProgress
-from ray_gossip.swarm.protocol.messages import ConnectRequest, Packet, Records, packet_to_wire, to_wire
+from ray_gossip.swarm.protocol.messages import CallBackRequest, ConnectRequest, Packet, Records, packet_to_wire, to_wire
 from support.target_swarm import RUN_ID
 
 Endpoint = Callable[[P2P, PeerID], Awaitable[Any]]
@@ -65,6 +65,11 @@ async def _connect(p2p: P2P, callee: PeerID) -> None:
     )
 
 
+async def _call_back(p2p: P2P, callee: PeerID) -> None:
+    request = CallBackRequest("nobody", p2p.peer_id.to_base58(), ())
+    await _averager_stub(p2p, callee).rpc_call_back(averaging_pb2.JoinRequest(gather=to_wire(request)))
+
+
 async def _download(p2p: P2P, callee: PeerID) -> None:
     await _first(await _averager_stub(p2p, callee).rpc_download_state(averaging_pb2.DownloadRequest()))
 
@@ -82,5 +87,6 @@ ENDPOINTS: dict[str, Endpoint] = {
     "tell": _tell,
     "join_group": _join_group,
     "connect": _connect,
+    "call_back": _call_back,
     "download": _download,
 }

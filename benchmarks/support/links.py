@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import contextlib
 import os
+import re
 import shutil
 import subprocess
 import sys
@@ -18,6 +19,7 @@ from typing import Literal
 from support import delay
 
 _WITH_HOSTNAME = "import os, socket, sys; socket.sethostname(sys.argv[1]); os.execvp(sys.argv[2], sys.argv[2:])"
+_SUBNET = "10.77.0.0/24"
 _BURST, _FAST_BURST = "16kbit", "1mbit"  # the kernel cuts what exceeds it into packets, which costs CPU time
 _FAST_MBIT_PER_S = 500
 _QUEUE = "100ms"  # a packet that waits longer for a slow link is dropped, as in a router
@@ -110,6 +112,20 @@ class Links:
         for number, place in enumerate(self.places):
             _set_rate(place.namespace, place.interface, mbit_per_s, burst)
             _set_rate(self._hub, f"to{number}", mbit_per_s, burst)
+
+    def set_tcp(self, *, allows_bbr: bool, send_buffer_bytes: int = 2**22) -> None:
+        """Gives all hosts the usual settings of Linux, whatever this machine has: CUBIC, and buffers of 4 and 6 MB."""
+        cubic = ["cubic"] if allows_bbr else ["lock", "cubic"]
+        buffers = [f"net.ipv4.tcp_wmem=4096 16384 {send_buffer_bytes}", "net.ipv4.tcp_rmem=4096 131072 6291456"]
+        for place in self.places:
+            _run("ip", "-n", place.namespace, "route", "replace", _SUBNET, "dev", place.interface, "congctl", *cubic)
+            _run("ip", "netns", "exec", place.namespace, "sysctl", "-q", *buffers)
+
+    def list_congestion_controls(self, place: Place, *, min_bytes: int) -> list[str]:
+        """Returns the congestion control of each connection on which a host has sent so many bytes."""
+        text = _run("ip", "netns", "exec", place.namespace, "ss", "-HtinO", "dst", _SUBNET)
+        found = re.findall(r" (\w+) wscale:.* bytes_sent:(\d+)", text)
+        return [name for name, num_bytes in found if int(num_bytes) >= min_bytes]
 
     def _add(self, namespace: str) -> None:
         _run("ip", "netns", "add", namespace)

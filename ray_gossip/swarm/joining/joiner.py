@@ -17,7 +17,7 @@ from ray_gossip.swarm.joining.snapshot import Snapshot
 from ray_gossip.swarm.link.commands import ALL_HAVE_ENDED, Commands
 from ray_gossip.swarm.link.ipc import StateTransfer
 from ray_gossip.swarm.link.network_client import CallInterruptedError, NetworkClient, Result
-from ray_gossip.swarm.protocol.members import BUILT_GENERATION, Member, MembershipView, SwarmProgress
+from ray_gossip.swarm.protocol.members import BUILT_GENERATION, Member, MembershipView, SwarmProgress, member_order
 from ray_gossip.swarm.protocol.membership import DEAD_S
 
 _POLL_S = 0.2  # how often a waiting peer looks at its view
@@ -56,6 +56,7 @@ class SwarmJoiner:
         self._snapshot = snapshot
         self._on_model = on_model
         self._swarm = config.swarm
+        self._gossip = config.gossip
         self._peer_index = network.own_member.peer_index
         self._data_digest = network.own_member.data
         self._has_joined = False
@@ -83,6 +84,7 @@ class SwarmJoiner:
             # Until the first round, this is the only sign for late peers that the swarm has started.
             self._call_with_retry(lambda: self._network.record_progress(max(1, local_step)))
         self._check_same_dataset()
+        self._check_members_are_reachable()
         deadline = self._new_startup_deadline()
         saved_step = self._adopt_saved_model(deadline)
         if saved_step is None and not has_swarm_model:
@@ -178,6 +180,8 @@ class SwarmJoiner:
             time.sleep(_FIND_S)
             progress = self.read_progress()
         self._check_same_dataset()
+        if not self._has_joined:
+            self._check_members_are_reachable()
 
         if own_step is None:
             local_step = self.download_from_any_peer(deadline, axis=0)
@@ -265,6 +269,26 @@ class SwarmJoiner:
                 raise ConfigError(
                     f"data: {member.name} has other samples, or in another order: every peer must read the same"
                 )
+
+    def _check_members_are_reachable(self) -> None:
+        """Raises SwarmError if this peer would spoil every round. A driver has tested the nodes of its own peers."""
+        network, settings = self._network, self._network.identity.swarm_settings
+        if settings.has_driver and self._peer_index < settings.num_peers:
+            return
+        if not (unreachable := self._call_with_retry(lambda: network.call(Commands.find_unreachable_members))):
+            return
+
+        names = ", ".join(member.name for member in sorted(unreachable, key=member_order))
+        text = (
+            f"this peer cannot reach {names}, nor be reached from there, as behind two NATs or firewalls: put all "
+            "peers into one VPN, or forward this peer's port and give its public address by --announce_maddr "
+            "(announce_maddrs in join)"
+        )
+        num_peers = len({self._peer_index, *(member.peer_index for member in network.view.training)})
+        is_one_group = not self._gossip.groups and num_peers <= self._gossip.group_size
+        if is_one_group or self._gossip.averages_gradients:
+            raise SwarmError(text)
+        self._notifier.say("unreachable_peer", text)  # they may never be groupmates
 
     def download(
         self, donors: Sequence[str] = (), *, unaveraged_digest: str = "", axis: int | None = None

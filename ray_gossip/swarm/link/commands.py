@@ -93,6 +93,9 @@ class Commands(Protocol):
             axis: see `OfferRequest`.
         """
 
+    async def find_unreachable_members(self) -> list[Member]:
+        """Returns live members that this peer cannot connect to, and that cannot connect to it."""
+
     async def rank_donors(self) -> list[Member]:
         """Returns some other members, the latest generation and the more advanced half first.
 

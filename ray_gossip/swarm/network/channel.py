@@ -4,6 +4,8 @@ Each message is encrypted and authenticated with AES-GCM. The key serves one con
 libp2p, which has authenticated both. Each direction derives its own key from it, and a new one after at most 64 GiB,
 well below the 390 GB that TLS 1.3 allows. A nonce is the number of the message, so none is used twice with one key, and
 a message that is changed, repeated or left out ends the channel. The cipher releases the GIL.
+
+To a far peer, the dialer opens further connections to the same port, and `ParallelTcp` joins them into one stream.
 """
 
 from __future__ import annotations
@@ -11,17 +13,20 @@ from __future__ import annotations
 import contextlib
 import hmac
 import itertools
+import select
 import socket
 import struct
 import threading
 import time
 from collections import deque
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Sequence
 from enum import IntEnum
 
 import numpy as np
 from cryptography.exceptions import InvalidTag
 from cryptography.hazmat.primitives.ciphers.aead import AESGCM
+
+from ray_gossip.swarm.network.parallel_tcp import ParallelTcp, ask_for_bbr, is_far, read_tcp_info
 
 KEY_BYTES = 16
 MAX_MESSAGE_BYTES = 2**22  # has room for the largest chunk: 2 MB, plus one row of blocks and two short pieces
@@ -34,12 +39,14 @@ _NONCE = struct.Struct("!4xQ")
 _READ_BYTES = 2**16  # one call reads all short messages that have arrived
 _WAKE_BYTES = 2**20  # of a long message; waking for each segment of TCP would cost more than decrypting it
 _KEEPALIVE_S = 30  # routers drop idle connections
+_TOKEN_BYTES = 16
+_DIAL_ROUND_TRIPS = 3  # for further connections; one whose first packet is lost would take a second more
 
 Buffer = bytes | memoryview
 
 
 class MessageKind(IntEnum):
-    HELLO = 0  # proves that the sender has the key
+    HELLO = 0  # proves that the sender has the key. The dialer's has a byte for each further connection
     HEADER = 1  # begins an all-reduce. In a standing group, a small part follows in the same message
     PART = 2  # a chunk of the sender's values
     MEAN = 3  # the mean of a chunk
@@ -64,6 +71,8 @@ class Channel:
     Attributes:
         unsent: encrypted messages that the socket has not taken yet. They stay here if the connection is lost.
         on_backlog: is called when `unsent` fills or empties, with whether to call `flush` once the socket has room.
+        is_far: it is direct, and has a long round trip.
+        parallel: carries it, if it has several connections.
     """
 
     def __init__(self, connection: socket.socket, key: bytes, *, is_dialer: bool) -> None:
@@ -78,10 +87,10 @@ class Channel:
         self._partial_message = self._missing = memoryview(b"")  # `_missing` views the part still to be received
         self.bytes_sent = self.bytes_received = 0
         self.is_direct = connection.family != socket.AF_UNIX  # a libp2p stream is a socket to the local daemon
+        self.is_far = self.is_direct and is_far(connection)
+        self.parallel: ParallelTcp | None = None
         if self.is_direct:
-            connection.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
-            connection.setsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE, 1)
-            connection.setsockopt(socket.IPPROTO_TCP, socket.TCP_KEEPIDLE, _KEEPALIVE_S)
+            _set_tcp_options(connection, is_far=self.is_far)
 
     def fileno(self) -> int:
         """Returns the descriptor, or -1 once this end has closed the channel."""
@@ -90,6 +99,13 @@ class Channel:
     def reroute(self, relay: Callable[[socket.socket], socket.socket]) -> None:
         """Hands the connection to `relay`, and uses the socket that it returns. Call it before a poller reads."""
         self._socket = relay(self._socket)
+
+    def add_connections(self, further: Sequence[socket.socket]) -> None:
+        """Spreads the channel over these connections too. Both ends call it after their greetings."""
+        for connection in further:
+            _set_tcp_options(connection, is_far=True)
+        self.parallel = ParallelTcp([self._socket, *further])
+        self._socket = self.parallel.socket
 
     def send(self, kind: MessageKind, payload: Buffer = b"") -> int:
         """Sends at most MAX_MESSAGE_BYTES, and returns their size on the wire. Only `receive` reports a loss."""
@@ -186,40 +202,133 @@ def _allocate(num_bytes: int) -> memoryview:
     return memoryview(bytearray(num_bytes)) if num_bytes < _READ_BYTES else np.empty(num_bytes, np.uint8).data
 
 
-def dial(address: str, port: int, key: bytes, within_s: float) -> Channel:
+def _set_tcp_options(connection: socket.socket, *, is_far: bool) -> None:
+    connection.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
+    connection.setsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE, 1)
+    connection.setsockopt(socket.IPPROTO_TCP, socket.TCP_KEEPIDLE, _KEEPALIVE_S)
+    if is_far:
+        ask_for_bbr(connection)
+
+
+def dial(address: str, port: int, key: bytes, within_s: float, max_connections: int = 1) -> Channel:
     """Connects to a peer that is listening for this one. Raises OSError if it cannot be reached."""
-    return handshake(socket.create_connection((address, port), timeout=within_s), key, is_dialer=True)
+    connection = socket.create_connection((address, port), timeout=within_s)
+    channel = Channel(connection, key, is_dialer=True)
+    with contextlib.ExitStack() as on_failure:
+        on_failure.callback(channel.close)
+        _receive_greeting(channel)
+
+        further = []
+        if channel.is_far:
+            further = _dial_further(connection, _make_tokens(key, max_connections - 1), on_failure)
+        channel.send(MessageKind.HELLO, bytes(len(further)))
+        connection.setblocking(False)
+        if further:
+            channel.add_connections(further)
+        on_failure.pop_all()
+    return channel
 
 
-def accept(listening: socket.socket, key: bytes, within_s: float) -> Channel:
+def accept(listening: socket.socket, key: bytes, within_s: float, max_connections: int = 1) -> Channel:
     """Waits for the peer that has the key, and closes the listening socket. Raises OSError on a timeout."""
     deadline = time.monotonic() + within_s
-    with listening:
-        while True:
-            listening.settimeout(max(0.001, deadline - time.monotonic()))
-            connection, _ = listening.accept()
-            connection.settimeout(within_s)
-            with contextlib.suppress(OSError):  # a connection without the key
-                return handshake(connection, key, is_dialer=False)
+    with listening, contextlib.ExitStack() as on_failure:
+        num_further = None
+        while num_further is None:
+            connection = _accept_before(listening, deadline)
+            channel = Channel(connection, key, is_dialer=False)
+            try:
+                channel.send(MessageKind.HELLO)
+                num_further = len(_receive_greeting(channel))
+            except OSError:  # a connection without the key
+                channel.close()
+        on_failure.callback(channel.close)
+
+        connection.setblocking(False)
+        if num_further:
+            tokens = _make_tokens(key, max_connections - 1)
+            channel.add_connections(_accept_further(listening, tokens, num_further, deadline, on_failure))
+        on_failure.pop_all()
+    return channel
 
 
 def handshake(connection: socket.socket, key: bytes, is_dialer: bool) -> Channel:
-    """Verifies that the other end has the key, within the socket's timeout. Raises OSError otherwise.
+    """Makes a libp2p stream a channel, if the other end proves within the socket's timeout that it has the key.
 
     The accepting end sends first, so that no data reaches the dialer before it has taken over the socket.
     """
     channel = Channel(connection, key, is_dialer=is_dialer)
-    try:
-        for sends in (not is_dialer, is_dialer):
-            if sends:
-                channel.send(MessageKind.HELLO)
-                continue
-            while not (messages := channel.receive(_HEAD_BYTES)):  # it must not read beyond the greeting
-                pass
-            if messages[0][0] != MessageKind.HELLO:
-                raise ConnectionError("the other end sent no greeting")
-    except BaseException:
-        channel.close()
-        raise
+    with contextlib.ExitStack() as on_failure:
+        on_failure.callback(channel.close)
+        if is_dialer:
+            _receive_greeting(channel)
+        channel.send(MessageKind.HELLO)
+        if not is_dialer:
+            _receive_greeting(channel)
+        on_failure.pop_all()
     connection.setblocking(False)
     return channel
+
+
+def _receive_greeting(channel: Channel) -> memoryview:
+    while not (messages := channel.receive(_HEAD_BYTES)):  # it must not read beyond the greeting
+        pass
+    kind, payload = messages[0]
+    if kind != MessageKind.HELLO:
+        raise ConnectionError("the other end sent no greeting")
+    return payload
+
+
+def _make_tokens(key: bytes, count: int) -> list[bytes]:
+    """Returns the first bytes of each further connection, which show that it belongs to the channel."""
+    return [hmac.digest(key, b"connection %d" % index, "sha256")[:_TOKEN_BYTES] for index in range(count)]
+
+
+def _dial_further(first: socket.socket, tokens: list[bytes], on_failure: contextlib.ExitStack) -> list[socket.socket]:
+    """Opens a connection for each token at once, and returns those that succeed in time."""
+    dialing, poll = {}, select.poll()
+    for _ in tokens:
+        connection = on_failure.enter_context(socket.socket(first.family))
+        connection.setblocking(False)
+        connection.connect_ex(first.getpeername())
+        dialing[connection.fileno()] = connection
+        poll.register(connection, select.POLLOUT)
+
+    further = []
+    deadline = time.monotonic() + _DIAL_ROUND_TRIPS * read_tcp_info(first).round_trip_s
+    while dialing and (left_s := deadline - time.monotonic()) > 0:
+        for file, mask in poll.poll(1000 * left_s):
+            poll.unregister(file)
+            if mask == select.POLLOUT:
+                further.append(dialing.pop(file))
+                further[-1].sendall(tokens.pop())
+
+    for connection in dialing.values():
+        connection.close()
+    return further
+
+
+def _accept_further(
+    listening: socket.socket, tokens: list[bytes], count: int, deadline: float, on_failure: contextlib.ExitStack
+) -> list[socket.socket]:
+    further: list[socket.socket] = []
+    while len(further) < count:
+        connection = on_failure.enter_context(_accept_before(listening, deadline))
+        token = b""
+        with contextlib.suppress(OSError):
+            token = connection.recv(_TOKEN_BYTES)  # so few bytes travel in one packet
+        if token in tokens:
+            tokens.remove(token)
+            further.append(connection)
+        else:
+            connection.close()
+    return further
+
+
+def _accept_before(listening: socket.socket, deadline: float) -> socket.socket:
+    """Returns the next connection, with a timeout of the time that was left."""
+    left_s = max(0.001, deadline - time.monotonic())
+    listening.settimeout(left_s)
+    connection, _ = listening.accept()
+    connection.settimeout(left_s)
+    return connection

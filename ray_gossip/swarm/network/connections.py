@@ -7,6 +7,8 @@ libp2p. The other answers with a fresh key and a port on which it listens briefl
 Both ends of a stream keep dialing in the background, because a firewall may let only one of them through. A connection
 that succeeds becomes the stream's *successor*. Each end sends on it from its next all-reduce on, and reads the stream
 until that falls silent, so no message is lost in the switch.
+
+A download from a far peer opens a connection of its own in the same way.
 """
 
 from __future__ import annotations
@@ -19,7 +21,8 @@ import os
 import random
 import secrets
 import socket
-from collections.abc import Callable, Collection
+import time
+from collections.abc import Awaitable, Callable, Collection
 from typing import Any
 
 from hivemind.p2p import P2P, P2PDaemonError, P2PHandlerError, PeerID
@@ -28,6 +31,7 @@ from hivemind.proto.averaging_pb2 import NO_CODE, JoinRequest, MessageFromLeader
 from ray_gossip.errors import SwarmError
 from ray_gossip.swarm.network.channel import KEY_BYTES, Channel, accept, dial, handshake
 from ray_gossip.swarm.network.emulated_link import EmulatedLink
+from ray_gossip.swarm.network.parallel_tcp import MAX_CONNECTIONS, count_connections
 from ray_gossip.swarm.network.poller import Poller
 from ray_gossip.swarm.protocol.messages import (
     ConnectReply,
@@ -45,6 +49,7 @@ _DIAL_S = 2.0  # a firewall may drop the attempt silently
 CONNECT_S = 10.0  # for the whole setup in a round, and for each of its steps
 _MIN_RETRY_S, _MAX_RETRY_S = 1.0, 600.0  # until a direct connection is tried again; the pause doubles each time
 _LINGER_S = 60.0  # a replaced stream closes after this silence, because libp2p may drop data in flight then
+_DRAIN_POLL_S = 0.005
 _ERRORS = (P2PDaemonError, P2PHandlerError, OSError, EOFError, MalformedMessageError, SwarmError, asyncio.TimeoutError)
 
 
@@ -56,6 +61,9 @@ class ConnectionPool:
         name: the protocol name of the fallback streams, shared by the swarm and used for nothing else.
         stub: returns the RPC stub of a peer.
         ports: the value of `swarm.port_range`.
+        group_size: the most peers with which this one averages at once, including itself.
+        count_peers: returns the size of the swarm.
+        serve_download: gets the id of a far peer that downloads, and the channel that it has opened.
         poller: gets the channels. Its threads run the blocking parts of opening a connection.
         emulated_link: if set, all channels pass through it.
     """
@@ -67,6 +75,9 @@ class ConnectionPool:
         name: str,
         stub: Callable[[str], Any],
         ports: tuple[int, int] | None,
+        group_size: int,
+        count_peers: Callable[[], int],
+        serve_download: Callable[[str, Channel], Awaitable[None]],
         poller: Poller,
         emulated_link: EmulatedLink | None = None,
     ) -> None:
@@ -76,11 +87,14 @@ class ConnectionPool:
         self._name = name
         self.stub = stub
         self._ports = ports
+        self._group_size = group_size
+        self._count_peers = count_peers
+        self._serve_download = serve_download
         self.emulated_link = emulated_link
         self._loop = asyncio.get_running_loop()
         self._awaited: dict[str, asyncio.Future[None]] = {}  # cancelled when the wait for a peer is over
         self._keys: dict[str, bytes] = {}  # by the id of the peer that asked to connect
-        self._listening: dict[str, socket.socket] = {}  # by the same id, until that peer connects
+        self._listening: dict[tuple[str, bool], socket.socket] = {}  # by that id and `is_for_download`
         self._streams: dict[str, Channel] = {}  # by peer id, if the latest connection is a stream, open or not
         self._retries: dict[str, asyncio.Task[None]] = {}  # by the same ids
         self._tasks: set[asyncio.Task[None]] = set()
@@ -113,6 +127,27 @@ class ConnectionPool:
         while self._awaited:
             self._awaited.popitem()[1].cancel()
 
+    async def connect_for_download(self, peer_id: str) -> Channel | None:
+        """Returns a new direct channel to a far peer, or None if that peer is near or allows none."""
+        with suppress_and_log(logger, f"connect to {peer_id} for a download", *_ERRORS):
+            dialing = self._dial_direct_connection(peer_id, is_successor=False, is_for_download=True)
+            channel = await asyncio.wait_for(dialing, CONNECT_S)
+            if channel is not None and channel.is_far:
+                return self._pass_emulated_link(channel)
+            if channel is not None:
+                channel.close()
+        return None
+
+    async def drain(self, *, within_s: float) -> None:
+        """Waits until the kernel has all that was sent. It delivers the last bytes of a process; a thread cannot."""
+        deadline = time.monotonic() + within_s
+        if self.emulated_link is not None:
+            await self.emulated_link.drain(within_s=within_s)
+
+        streams = [each.channel.parallel for each in list(self.poller.connections.values())]
+        while any(each is not None and each.has_unsent_bytes for each in streams) and time.monotonic() < deadline:
+            await asyncio.sleep(_DRAIN_POLL_S)
+
     def disconnect(self, peer_id: str) -> None:
         """Closes the connection to a peer. An all-reduce that waits for that peer fails at once."""
         self.poller.disconnect(peer_id)
@@ -131,15 +166,18 @@ class ConnectionPool:
             self.disconnect(peer_id)  # this also ends the wait for that peer in `connect`
         elif peer_id in self._streams:
             self._close_when_silent(self._streams[peer_id])
-        if self.emulated_link is not None:
-            channel.reroute(self.emulated_link.relay)
-        self.poller.add(peer_id, channel)
+        self.poller.add(peer_id, self._pass_emulated_link(channel))
         if not channel.is_direct:
             self._streams[peer_id] = channel
             if peer_id not in self._retries:
                 self._retries[peer_id] = asyncio.create_task(self._retry_direct_connection(peer_id))
         elif self._streams.pop(peer_id, None) is not None:
             self._retries.pop(peer_id).cancel()
+
+    def _pass_emulated_link(self, channel: Channel) -> Channel:
+        if self.emulated_link is not None:
+            channel.reroute(self.emulated_link.relay)
+        return channel
 
     # ---- the dialing side -----------------------------------------------------------------------------------------
 
@@ -156,16 +194,18 @@ class ConnectionPool:
         writer.write(b"\0")  # the first write carries the token
         return await self._run_in_thread(handshake, await _detach_socket_from_event_loop(writer), reply.key, True)
 
-    async def _dial_direct_connection(self, peer_id: str, *, is_successor: bool) -> Channel | None:
+    async def _dial_direct_connection(
+        self, peer_id: str, *, is_successor: bool, is_for_download: bool = False
+    ) -> Channel | None:
         """Returns a direct connection, or None if the peer cannot listen or cannot be reached."""
         if not (address := await self._peer_ip_address(peer_id)):
             # Any request connects the two daemons.
-            await self._send_connect_request(peer_id, ConnectRequest("", is_successor))
+            await self._send_connect_request(peer_id, ConnectRequest("", is_successor, is_for_download))
             address = await self._peer_ip_address(peer_id)
-        reply = await self._send_connect_request(peer_id, ConnectRequest(address, is_successor))
+        reply = await self._send_connect_request(peer_id, ConnectRequest(address, is_successor, is_for_download))
         if reply.port:
             with suppress_and_log(logger, f"dial {address} port {reply.port}", OSError):
-                return await self._run_in_thread(dial, address, reply.port, reply.key, _DIAL_S)
+                return await self._run_in_thread(dial, address, reply.port, reply.key, _DIAL_S, reply.max_connections)
         return None
 
     async def _send_connect_request(self, peer_id: str, request: ConnectRequest) -> ConnectReply:
@@ -207,44 +247,52 @@ class ConnectionPool:
 
     async def handle_connect_request(self, request: JoinRequest, peer_id: str) -> MessageFromLeader:
         """Listens on the address at which the caller sees this peer. Behind a NAT that fails, and the port is 0."""
-        address, is_successor = from_wire(ConnectRequest, request.gather)
-        key, port = secrets.token_bytes(KEY_BYTES), 0
-        if not is_successor:
-            self._keys[peer_id] = key
-        if (before := self._listening.pop(peer_id, None)) is not None:  # a repeated request replaces the earlier one
+        wanted = from_wire(ConnectRequest, request.gather)
+        group_size = 2 if wanted.is_for_download else self._group_size
+        max_connections = count_connections(group_size=group_size, num_peers=self._count_peers())
+        reply = ConnectReply(0, secrets.token_bytes(KEY_BYTES), max_connections)
+        if not wanted.is_successor and not wanted.is_for_download:
+            self._keys[peer_id] = reply.key
+
+        purpose = peer_id, wanted.is_for_download
+        if (before := self._listening.pop(purpose, None)) is not None:  # a repeated request replaces the earlier one
             with contextlib.suppress(OSError):
                 before.shutdown(socket.SHUT_RDWR)
-        with suppress_and_log(logger, f"listen on {address}", OSError, ValueError, SwarmError):
-            listening, ports = self._open_listener(address)
-            port, self._listening[peer_id] = listening.getsockname()[1], listening
-            task = asyncio.create_task(
-                self._accept_direct_connection(peer_id, listening, ports, key, is_successor=is_successor)
-            )
+        with suppress_and_log(logger, f"listen on {wanted.address}", OSError, ValueError, SwarmError):
+            listening, ports = self._open_listener(wanted.address)
+            self._listening[purpose] = listening
+            reply = reply._replace(port=listening.getsockname()[1])
+            task = asyncio.create_task(self._accept_direct_connection(peer_id, listening, ports, wanted, reply))
             self._tasks.add(task)
             task.add_done_callback(self._tasks.discard)
-        return MessageFromLeader(code=NO_CODE, gathered=[to_wire(ConnectReply(port, key))])
+        return MessageFromLeader(code=NO_CODE, gathered=[to_wire(reply)])
 
     def _open_listener(self, address: str) -> tuple[socket.socket, PortReserver]:
         is_v6, ports = ipaddress.ip_address(address).version == 6, PortReserver(self._ports)  # rejects host names
         port = int(ports.reserve_port(f"/ip{6 if is_v6 else 4}/{address}/tcp/0").rpartition("/")[2])
         try:
             family = socket.AF_INET6 if is_v6 else socket.AF_INET
-            return socket.create_server((address, port), family=family, backlog=4), ports
+            return socket.create_server((address, port), family=family, backlog=2 * MAX_CONNECTIONS), ports
         except OSError:
             ports.release()
             raise
 
     async def _accept_direct_connection(
-        self, peer_id: str, listening: socket.socket, ports: PortReserver, key: bytes, *, is_successor: bool
+        self, peer_id: str, listening: socket.socket, ports: PortReserver, wanted: ConnectRequest, reply: ConnectReply
     ) -> None:
         try:
-            with contextlib.suppress(OSError):
-                channel = await self._run_in_thread(accept, listening, key, CONNECT_S / 2)
-                self._add_channel(peer_id, channel, is_successor=is_successor)
+            channel = await self._run_in_thread(accept, listening, reply.key, CONNECT_S / 2, reply.max_connections)
+        except OSError:  # the dialer falls back on libp2p
+            return
         finally:
             ports.release()
-            if self._listening.get(peer_id) is listening:
-                del self._listening[peer_id]
+            if self._listening.get(purpose := (peer_id, wanted.is_for_download)) is listening:
+                del self._listening[purpose]
+
+        if wanted.is_for_download:
+            await self._serve_download(peer_id, self._pass_emulated_link(channel))
+        else:
+            self._add_channel(peer_id, channel, is_successor=wanted.is_successor)
 
     async def _accept_stream(self, stream: Any, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
         peer_id = stream.peer_id.to_base58()

@@ -1,4 +1,4 @@
-"""Fetches bytes from several donors at once, over libp2p. It runs in the event loop.
+"""Fetches bytes from several donors at once. It runs in the event loop.
 
 Each donor sends one *part* after another, so fast donors send more, and one that fails costs only the rest of its part.
 No transfer has a deadline while its bytes keep arriving.
@@ -11,7 +11,7 @@ import contextlib
 import logging
 import time
 from collections import deque
-from collections.abc import AsyncGenerator, AsyncIterator, Callable, Sequence
+from collections.abc import AsyncGenerator, AsyncIterator, Callable, Iterator, Sequence
 from typing import Any, NamedTuple, TypeVar
 
 import torch
@@ -21,6 +21,7 @@ from torch import Tensor
 
 from ray_gossip.swarm.codec.quantization import BlockLayout
 from ray_gossip.swarm.network import sections
+from ray_gossip.swarm.network.download_channels import DownloadChannels
 from ray_gossip.swarm.network.messenger import GONE
 from ray_gossip.swarm.network.sections import KEEP_ALIVE, MIN_CHUNK_BYTES, Section
 from ray_gossip.swarm.protocol.messages import (
@@ -76,10 +77,12 @@ class Downloader:
 
     Args:
         stub: returns the RPC stub for a peer id.
+        channels: carry the parts from far donors. All else travels over libp2p.
     """
 
-    def __init__(self, stub: Callable[[str], Any], layout: BlockLayout) -> None:
+    def __init__(self, stub: Callable[[str], Any], layout: BlockLayout, channels: DownloadChannels) -> None:
         self.stub = stub
+        self._channels = channels
         self.layout = layout
         self._part_bytes: dict[str, int] = {}  # by donor
         self._failed = set[str]()  # donors whose latest transfer has failed. They are asked last
@@ -88,10 +91,11 @@ class Downloader:
         """Returns a donor's reply. Raises one of `TRANSFER_ERRORS`."""
         # No outer `wait_for`: before Python 3.12, nested ones can lose a timeout.
         deadline = time.monotonic() + _MAX_REPLY_S
-        async with self._open_stream(donor, method, request) as stream:
-            while (reply := await _next_message(stream)) == KEEP_ALIVE:
-                if time.monotonic() > deadline:
-                    raise asyncio.TimeoutError("it has not answered in time")
+        with self._record_outcome(donor):
+            async with self._open_stream(donor, method, request) as stream:
+                while (reply := await _next_message(stream)) == KEEP_ALIVE:
+                    if time.monotonic() > deadline:
+                        raise asyncio.TimeoutError("it has not answered in time")
         if not reply:
             raise BadTransferError("it does not share its model yet")
         try:
@@ -153,33 +157,48 @@ class Downloader:
         max_bytes, began_at = self._part_bytes.pop(donor, _FIRST_PART_BYTES), time.monotonic()
         part = rest = download.take_part(max_bytes, num_donors=num_donors)
         request = PartRequest(download.name, part.start, part.stop, download.position)
+        fetch = self._channels.fetch if self._channels.is_ready(donor) else self._fetch_through_daemon
         try:
-            async with self._open_stream(donor, "rpc_download_part", request) as stream:
-                while rest:
-                    chunk = await _next_message(stream)
-                    if not min(len(rest), MIN_CHUNK_BYTES) <= len(chunk) <= len(rest):
-                        raise BadTransferError(f"it has sent {len(chunk):,} bytes where {len(rest):,} were due")
-                    download.section.write(rest.start, chunk)
-                    rest = rest[len(chunk) :]
+            with self._record_outcome(donor):
+                async with contextlib.aclosing(fetch(donor, request)) as chunks:
+                    async for chunk in chunks:
+                        if not min(len(rest), MIN_CHUNK_BYTES) <= len(chunk) <= len(rest):
+                            raise BadTransferError(f"it has sent {len(chunk):,} bytes where {len(rest):,} were due")
+                        download.section.write(rest.start, chunk)
+                        rest = rest[len(chunk) :]
         finally:
             if rest:
                 download.missing.appendleft(rest)
 
-        fitting_bytes = int(len(part) * _PART_S / (time.monotonic() - began_at))
+        fitting_bytes = int((len(part) - len(rest)) * _PART_S / (time.monotonic() - began_at))
         self._part_bytes[donor] = max(_FIRST_PART_BYTES, fitting_bytes)
+        if sum(map(len, download.missing)) > num_donors * self._part_bytes[donor]:  # it takes over a second more
+            self._channels.open_soon(donor)
+
+    async def _fetch_through_daemon(self, donor: str, request: PartRequest) -> AsyncGenerator[bytes, None]:
+        num_missing = request.end - request.begin
+        async with self._open_stream(donor, "rpc_download_part", request) as stream:
+            while num_missing > 0:
+                chunk = await _next_message(stream)
+                num_missing -= len(chunk)
+                yield chunk
 
     @contextlib.asynccontextmanager
     async def _open_stream(
         self, donor: str, method: str, request: NamedTuple
     ) -> AsyncIterator[AsyncIterator[DownloadData]]:
+        opening = getattr(self.stub(donor), method)(JoinRequest(gather=to_wire(request)))
+        stream = await asyncio.wait_for(opening, sections.SILENT_S)
         try:
-            opening = getattr(self.stub(donor), method)(JoinRequest(gather=to_wire(request)))
-            stream = await asyncio.wait_for(opening, sections.SILENT_S)
-            try:
-                yield stream
-            finally:
-                if not stream.ag_running:  # a second cancellation has overtaken the first, which will end it
-                    await stream.aclose()
+            yield stream
+        finally:
+            if not stream.ag_running:  # a second cancellation has overtaken the first, which will end it
+                await stream.aclose()
+
+    @contextlib.contextmanager
+    def _record_outcome(self, donor: str) -> Iterator[None]:
+        try:
+            yield
         except TRANSFER_ERRORS as error:
             if not isinstance(error, P2PHandlerError):  # a refusal comes at once, and costs no time
                 self._failed.add(donor)

@@ -22,7 +22,7 @@ import traceback
 from collections.abc import Coroutine, Sequence
 from concurrent.futures import Future, ThreadPoolExecutor
 from dataclasses import replace
-from functools import lru_cache
+from functools import lru_cache, partial
 from pathlib import Path
 from types import TracebackType
 from typing import Any, NoReturn
@@ -76,6 +76,7 @@ from ray_gossip.swarm.network.dht import (
 )
 from ray_gossip.swarm.network.discovery import Discovery, read_swarm_settings
 from ray_gossip.swarm.network.donor import Donor
+from ray_gossip.swarm.network.download_channels import DownloadChannels, serve_parts
 from ray_gossip.swarm.network.downloader import Downloader
 from ray_gossip.swarm.network.emulated_link import EmulatedLink, EmulatedStub
 from ray_gossip.swarm.network.gradient_rounds import GradientRoundRunner
@@ -84,6 +85,7 @@ from ray_gossip.swarm.network.listening import Listener
 from ray_gossip.swarm.network.messenger import ANSWER_S, GONE, Messenger
 from ray_gossip.swarm.network.peer_indices import claim_index
 from ray_gossip.swarm.network.poller import Poller
+from ray_gossip.swarm.network.reachability import Reachability
 from ray_gossip.swarm.network.rounds import RoundRunner
 from ray_gossip.swarm.network.rpc_endpoints import GossipAverager
 from ray_gossip.swarm.network.state_transfer import ModelDownload
@@ -272,8 +274,7 @@ class NetworkServer(Commands):
         result = await self._rounds.run_final_average(
             local_step=local_step, wait_s=wait_s, age=age, reference=reference, basis=basis
         )
-        if self._emulated_link is not None:
-            await self._emulated_link.drain(within_s=self._config.gossip.allreduce_s)
+        await self._connections.drain(within_s=self._config.gossip.allreduce_s)
         return result
 
     async def join(self, *, known: tuple[Member, ...] = (), **fields: Any) -> None:
@@ -303,8 +304,7 @@ class NetworkServer(Commands):
         with self._membership.lock:
             self._membership.leave()
         await self._messenger.flush(within_s=_SHUTDOWN_S)
-        if self._emulated_link is not None:
-            await self._emulated_link.drain(within_s=_SHUTDOWN_S)
+        await self._connections.drain(within_s=_SHUTDOWN_S)
 
     async def enable_model_downloads(self) -> None:
         self._donor.shares_state = True
@@ -323,6 +323,9 @@ class NetworkServer(Commands):
         others = [each for each in membership.view.members if each.peer_index != membership.own.peer_index]
         have_all_ended = others and all(each.left or membership.has_exited(each.peer_id) for each in others)
         return ALL_HAVE_ENDED if have_all_ended and isinstance(answer, str) else answer
+
+    async def find_unreachable_members(self) -> list[Member]:
+        return await self._reachability.find_unreachable_members()
 
     async def rank_donors(self) -> list[Member]:
         membership = self._membership
@@ -427,6 +430,9 @@ class NetworkServer(Commands):
             name=f"{run_id}::rounds",
             stub=self._rpc_stub_for_peer,
             ports=config.swarm.port_range,
+            group_size=gossip.resolved_group_size,
+            count_peers=lambda: max(self._settings.num_peers, len(self._membership.view.present)),
+            serve_download=lambda peer_id, channel: serve_parts(channel, partial(self._donor.send_part, peer_id)),
             poller=Poller(self._membership.own.peer_id, ThreadPoolExecutor(_MAX_THREADS, "all-reduce")),
             emulated_link=self._emulated_link,
         )
@@ -467,7 +473,9 @@ class NetworkServer(Commands):
             catch_up=self._catch_up,
             matchmaking=matchmaking,
         )
+        self._reachability = Reachability(self._membership, self._messenger, self._rpc_stub_for_peer)
         averager = GossipAverager(
+            reachability=self._reachability,
             messenger=self._messenger,
             connections=connections,
             matchmaking=matchmaking,
@@ -488,7 +496,8 @@ class NetworkServer(Commands):
             self._protocol, answers, layout, layout_digest=self._shape.layout, request_model=self._request_model
         )
 
-        self._downloader = Downloader(self._rpc_stub_for_peer, layout)
+        channels = DownloadChannels(self._connections.connect_for_download)
+        self._downloader = Downloader(self._rpc_stub_for_peer, layout, channels)
         self._catch_up = CatchUpRunner(
             self._membership,
             self._messenger,

@@ -13,7 +13,15 @@ from ray_gossip.swarm.link.external_records import ExternalRecordBuffer, unpack_
 from ray_gossip.swarm.network.connections import ConnectionPool
 from ray_gossip.swarm.network.donor import Donor
 from ray_gossip.swarm.network.messenger import Messenger
-from ray_gossip.swarm.protocol.messages import AnswersRequest, OfferRequest, PartRequest, from_wire
+from ray_gossip.swarm.network.reachability import Reachability
+from ray_gossip.swarm.protocol.messages import (
+    AnswersRequest,
+    CallBackRequest,
+    OfferRequest,
+    PartRequest,
+    from_wire,
+    to_wire,
+)
 
 
 @dataclass(kw_only=True, eq=False)
@@ -25,6 +33,7 @@ class GossipAverager(ServicerBase):
     matchmaking: Matchmaking
     external: ExternalRecordBuffer | None  # None if the swarm has no driver
     donor: Donor
+    reachability: Reachability
 
     async def rpc_packet(self, request: JoinRequest, context: P2PContext) -> MessageFromLeader:
         """Passes a packet on to the protocol."""
@@ -34,6 +43,11 @@ class GossipAverager(ServicerBase):
     async def rpc_connect(self, request: JoinRequest, context: P2PContext) -> MessageFromLeader:
         """Offers a direct connection to a groupmate."""
         return await self.connections.handle_connect_request(request, context.remote_id.to_base58())
+
+    async def rpc_call_back(self, request: JoinRequest, context: P2PContext) -> MessageFromLeader:
+        """Helps a joining peer that cannot connect to a member."""
+        reply = await self.reachability.handle_request(from_wire(CallBackRequest, request.gather))
+        return MessageFromLeader(code=NO_CODE, gathered=[to_wire(reply)])
 
     async def rpc_join_group(self, request: JoinRequest, context: P2PContext) -> AsyncIterator[MessageFromLeader]:
         """Serves hivemind's matchmaking, for `gossip.schedule=hivemind`."""

@@ -18,7 +18,15 @@ from ray_gossip.config.gossip import MAX_FRAGMENTS
 from ray_gossip.events.causes import Cause
 from ray_gossip.mixing.bit_budget import BIT_WIDTHS, mixed_share
 from ray_gossip.swarm.protocol.history import History
-from ray_gossip.swarm.protocol.members import BUILT_GENERATION, Count, Generation, Member, PeerId, SwarmProgress
+from ray_gossip.swarm.protocol.members import (
+    BUILT_GENERATION,
+    MAX_ADDRESSES,
+    Count,
+    Generation,
+    Member,
+    PeerId,
+    SwarmProgress,
+)
 
 MAX_RECORDS = 2000  # in one message; libp2p's daemon takes 2 MB
 NUM_BUCKETS = 128  # into which a repair divides the members
@@ -233,6 +241,7 @@ class ConnectRequest(NamedTuple):
 
     address: _Text  # empty: the sender only wants the key for a libp2p stream
     is_successor: bool = False  # the connection is to replace a stream that is in use
+    is_for_download: bool = False  # it is to carry the parts of a download, and no rounds
 
 
 class ConnectReply(NamedTuple):
@@ -240,6 +249,19 @@ class ConnectReply(NamedTuple):
 
     port: Annotated[int, Field(ge=0, le=65535)]
     key: Annotated[bytes, Field(min_length=16, max_length=16)]
+    max_connections: Annotated[int, Field(ge=1, le=16)] = 1  # that the dialer may open to this port, if it is far
+
+
+class CallBackRequest(NamedTuple):
+    """Asks a member, through another one, to connect to a peer that cannot connect to it."""
+
+    member: PeerId
+    caller: PeerId
+    addresses: Annotated[tuple[_Text, ...], Field(max_length=MAX_ADDRESSES)]  # of the caller
+
+
+class CallBackReply(NamedTuple):
+    has_failed: bool  # the member is alive, but has not reached the caller
 
 
 class Header(NamedTuple):

@@ -13,6 +13,7 @@ from hivemind.proto.averaging_pb2 import DownloadData
 from ray_gossip.errors import SwarmError
 from ray_gossip.swarm.codec.quantization import BlockLayout
 from ray_gossip.swarm.network.donor import Donor
+from ray_gossip.swarm.network.download_channels import DownloadChannels
 from ray_gossip.swarm.network.downloader import Downloader
 from ray_gossip.swarm.network.state_transfer import ModelDownload
 from ray_gossip.swarm.protocol.answer_log import AnswerLog
@@ -98,9 +99,9 @@ class ScriptedStub:
         pass
 
 
-def downloader_for(*stubs):
+def downloader_for(*stubs, connect=lambda donor: asyncio.sleep(0)):
     """Returns a downloader for which the stubs have the peer ids "0", "1" and so on."""
-    return Downloader(lambda peer_id: stubs[int(peer_id)], stubs[0].layout)
+    return Downloader(lambda peer_id: stubs[int(peer_id)], stubs[0].layout, DownloadChannels(connect))
 
 
 def download(*stubs, axis=None, is_whole=True, downloader=None, **options):

@@ -1,0 +1,108 @@
+"""Channels of several connections, and peers that cannot reach each other."""
+
+import contextlib
+import socket
+import subprocess
+from functools import partial
+
+import psutil
+import pytest
+
+from benchmarks.support.real_peers import start_swarm
+from ray_gossip.swarm.network import channel, parallel_tcp
+from tests.pages import ROOT
+from tests.swarm.changed import PatchedPeer
+from tests.swarm.swarms import blocking, gossip, network_pid
+from tests.swarm.test_connections import PATIENT, SIZE, average, connections_of, free_ports
+
+
+def count_as_far(folder, peer_index):
+    """Also breaks one connection while it sends, whenever the file `break` appears."""
+    parallel_tcp.FAR_S = 0.0
+    channel._DIAL_ROUND_TRIPS = 10**6
+    flush = parallel_tcp._Connection.flush
+
+    def flush_or_break(connection):
+        with contextlib.suppress(FileNotFoundError):
+            if len(connection.unsent) > 2**13:
+                (folder / "break").unlink()
+                connection.socket.shutdown(socket.SHUT_RDWR)
+        flush(connection)
+
+    parallel_tcp._Connection.flush = flush_or_break
+
+
+def test_broken_connection_costs_one_round_and_a_pair_needs_no_further_port(tmp_path):
+    first, last = free_ports(3)
+    config = blocking(2, PATIENT, f"swarm.port_range=[{first}, {last}]")
+    with start_swarm(config, SIZE, build=partial(PatchedPeer, count_as_far, tmp_path)) as peers:
+        for _ in range(3):
+            assert average(peers) == [(), ()]
+            assert peers.call_all(connections_of) == [16, 16]
+            (tmp_path / "break").touch()
+            assert "averaged" not in {each.report.outcome for each in peers.call_all(gossip)}
+        assert average(peers) == [(), ()]
+
+
+def count_open_files(peer):
+    return psutil.Process(network_pid(peer)).num_fds()
+
+
+@pytest.mark.slow
+def test_far_peer_of_64_stays_below_the_usual_limit_of_files(tmp_path):
+    config = blocking(
+        64, "gossip.group_size=2", "gossip.schedule=random", "gossip.matchmaking_s=60", "swarm.start_s=600"
+    )
+    with start_swarm(config, 1000, build=partial(PatchedPeer, count_as_far, tmp_path)) as peers:
+        for _ in range(200):
+            peers.call_all(gossip)
+        counts = peers.call_all(count_open_files)
+    print("open files:", min(counts), "to", max(counts))
+    assert 300 < min(counts) <= max(counts) < 1024
+
+
+@contextlib.contextmanager
+def three_hosts(monkeypatch, *, blocked):
+    """Yields a function that starts a peer on each host. `blocked` lists who cannot connect to whom."""
+    monkeypatch.syspath_prepend(ROOT / "benchmarks")
+    from support.linked_peers import LinkedPeer
+    from support.links import Link, Links, why_not
+    from support.peers import start_peers
+
+    if reason := why_not(Link()):
+        pytest.skip(reason)
+    with Links(3) as links:
+        for source, target in blocked:
+            # An attempt to connect has no source address yet when it gets its route, unlike an answer.
+            rule = ["rule", "add", "from", "0.0.0.0/32", "to", links.places[target].ip_address, "prohibit"]
+            subprocess.run(["ip", "-n", links.places[source].namespace, *rule], check=True)
+        with start_peers(partial(LinkedPeer, links.places, 1000, {}), 3) as peers:
+            yield peers
+
+
+@pytest.mark.slow
+def test_peer_that_cannot_reach_a_member_is_refused_with_the_fix(monkeypatch):
+    with three_hosts(monkeypatch, blocked=[(1, 2), (2, 1)]) as peers:
+        from support.peers import Peer
+
+        for peer in peers:
+            peer.send(Peer.join)
+        with pytest.raises(AssertionError, match=r"cannot reach peer-01.*VPN.*announce_maddr"):
+            peers[2].receive()
+        peers[2].call(Peer.close)
+
+        for peer in peers[:2]:
+            peer.receive()
+            peer.send(Peer.train, 0.05, 60, 100)
+        reports = [report for peer in peers[:2] for report in peer.receive().reports]
+    assert sum(each.outcome == "averaged" for each in reports) > 0.9 * len(reports) > 50
+
+
+@pytest.mark.slow
+def test_peer_joins_if_only_the_member_can_connect(monkeypatch):
+    with three_hosts(monkeypatch, blocked=[(2, 1)]) as peers:
+        from support.peers import Peer
+
+        peers.call_all(Peer.join)
+        reports = [report for phase in peers.call_all(Peer.train, 0.05, 60, 100) for report in phase.reports]
+    assert sum(len(each.group) == 3 and each.outcome == "averaged" for each in reports) > 0.8 * len(reports) > 50
