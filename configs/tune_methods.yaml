@@ -3,7 +3,7 @@
 # Which method reaches a target soonest, on which network? Four peers train on handwritten digits over two emulated
 # links, with gossip, averaged gradients, Local SGD, DiLoCo and DDP, and one machine trains alone.
 # It needs no GPU and no download. docs/methods.md has more methods.
-# The model has only 96 kB, so the slow link is slow to match. The 22 trials take under ten minutes on two cores.
+# The model has only 96 kB, so the slow link is slow to match. The 22 trials take five minutes on two cores.
 # That is a first try: for times that mean something, peers must not wait for a core, as in tune_methods_gpt.yaml.
 #
 # More seeds, or each method's own best learning rate, without repeating a trial:

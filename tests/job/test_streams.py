@@ -18,6 +18,7 @@ from ray.train import ScalingConfig
 
 import ray_gossip
 from ray_gossip.errors import UserError
+from ray_gossip.loop.work.ray_datasets import split_ray_dataset
 
 
 def train_loop(config):
@@ -48,6 +49,10 @@ ray_gossip.GossipTrainer(
     train_loop_config={**data, "folder": str(Path.cwd())},
     scaling_config=ScalingConfig(num_workers=2, resources_per_worker={"CPU": ray.cluster_resources()["CPU"] / 2}),
 ).fit()
+
+dataset = ray.data.range(7, override_num_blocks=2).materialize()
+parts = [split_ray_dataset(dataset, index=index, num_parts=3, has_equal_parts=True) for index in range(3)]
+Path("equal.json").write_text(json.dumps([sorted(row["id"] for row in part.iter_rows()) for part in parts]))
 """
 
 
@@ -62,5 +67,6 @@ def test_each_row_of_materialized_ray_dataset_goes_to_one_peer(ray, tmp_path):
         assert sorted(first[name] + second[name]) == list(range(200))
     assert "put dataset.materialize() into train_loop_config" in first["lazy"]
     assert "has 1 row, and there are 2 peers" in first["one row"]
+    assert json.loads((tmp_path / "equal.json").read_text()) == [[0, 1, 2], [2, 3, 4], [4, 5, 6]]
     assert "magic_token" not in done.stdout + done.stderr
     assert "Ray Data yields its batches in any order" in done.stdout
