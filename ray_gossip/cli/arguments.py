@@ -154,7 +154,7 @@ def _add_json_option(parser: argparse.ArgumentParser, content: str) -> None:
 
 
 def _add_address_option(parser: argparse.ArgumentParser) -> None:
-    text = "address of the cluster's dashboard (default: RAY_API_SERVER_ADDRESS, else http://127.0.0.1:8265)"
+    text = "the cluster's dashboard (default: RAY_API_SERVER_ADDRESS, else RAY_ADDRESS, else http://127.0.0.1:8265)"
     parser.add_argument("--address", metavar="URL", help=text)
 
 

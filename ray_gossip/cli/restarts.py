@@ -26,6 +26,8 @@ def run_with_restarts(run_command: Callable[[Namespace], int], options: Namespac
     """Runs `train` or `tune`, and after a restart with --resume. Returns the exit code."""
 
     def drive(is_restart: bool) -> int:
+        if not is_restart:  # `ray-gossip stop` waits for a job's first line, because an earlier signal may be lost
+            print("ray-gossip: starting", file=failsafe_stream(sys.stderr), flush=True)
         options.resume = options.resume or is_restart
         return run_command(options)
 

@@ -6,6 +6,7 @@ import asyncio
 import contextlib
 import inspect
 import itertools
+import json
 import logging
 import math
 import os
@@ -53,6 +54,9 @@ _MAX_UPLOAD_BYTES = 100 * 1024**2  # the dashboard's limit for a request, althou
 _ZIP_ENTRY_BYTES = 76  # per file, plus its name twice and its content, which Ray does not compress
 _ANSWER_S = 30.0  # the deadline of a request to the dashboard
 _MIN_UPLOAD_BYTES_PER_S = 100e3  # an upload gets this much more time
+_FIRST_OUTPUT_S = 5.0  # a websocket that brings nothing for this long may be one that a firewall drops
+_WHOLE_LOG_S = 600.0  # the deadline of a request for a job's log, which holds a whole run for `fetch`
+_POLLED_BYTES_PER_S = 100e3  # on average: plain HTTP gives only the whole log, so a long one is read less often
 _MIN_STOP_WAIT_S = 60  # between the stop signal and the kill of a job
 ENVIRONMENT: dict[str, Any] = {  # jobs/runtime_env.yaml has the same values and explains them
     "env_vars": {
@@ -83,7 +87,7 @@ def submit(
     """Uploads the current folder and ray_gossip, and runs a command of `ray-gossip` on the head node.
 
     Args:
-        address: the cluster's dashboard. Default: RAY_API_SERVER_ADDRESS, or else the one on this machine.
+        address: the cluster's dashboard. Default: see `_select_dashboard`.
         job_id: if None, Ray chooses one. If that job has ended, the new one gets a number, and the name stands for it.
         wait: copy the job's output to `stream` until it ends. Ctrl-C stops that, but not the job.
         config_file: is uploaded separately if the folder's upload lacks it.
@@ -106,7 +110,7 @@ def submit(
                 f"the job would lack {missing[0]}, because the upload leaves out other folders, runs/ and all in "
                 ".gitignore: move it, or give its absolute path on the cluster"
             )
-        client = _call_with_timeout(answer_s, JobSubmissionClient, address)
+        client = _connect(address, answer_s)
         metadata = {"job": "ray_gossip", DASHBOARD_KEY: mask_secrets_for_printing(address)}
         if job_id is not None:
             metadata[NAME_KEY] = job_id
@@ -147,7 +151,8 @@ def submit(
         return mask_secrets_for_printing(text.replace(entrypoint, masked_entrypoint))
 
     try:
-        return follow_job(client, job_id, stream, answer_s=answer_s, mask=mask)
+        with _reraise_as_user_error(f"cannot follow job {job_id}, which continues", address):
+            return follow_job(client, job_id, stream, answer_s=answer_s, mask=mask)
     except KeyboardInterrupt:
         stream.write(f"\nthe job continues\n{hints}")
         return 130
@@ -157,7 +162,7 @@ def find_job(job_id: str, *, address: str | None) -> tuple[str, str]:
     """Returns the folder or URI of a job's results, and a line about its state. Raises UserError."""
     address = _select_dashboard(address)
     with _reraise_as_user_error(f"{job_id} is no folder here, and no job that {address} can show", address):
-        client = _call_with_timeout(_ANSWER_S, JobSubmissionClient, address)
+        client = _connect(address)
         job = _latest_attempt(job_id, _call_with_timeout(_ANSWER_S, client.list_jobs))
         if job is None:
             raise UserError(f"{job_id} is no folder here, and no job that {address} can show: name one of them")
@@ -177,7 +182,7 @@ def live_job_start_time(job_id: str, *, address: str | None) -> float | None:
     """Returns when a job was submitted, or None if it has ended. Raises UserError."""
     address = _select_dashboard(address)
     with _reraise_as_user_error(f"cannot look for job {job_id} on {address}", address):
-        job = _latest_attempt(job_id, _call_with_timeout(_ANSWER_S, lambda: JobSubmissionClient(address).list_jobs()))
+        job = _latest_attempt(job_id, _call_with_timeout(_ANSWER_S, _connect(address).list_jobs))
     if job is None or job.start_time is None or job.status.is_terminal():
         return None
     return float(job.start_time) / 1000
@@ -187,7 +192,7 @@ def stop_job(name: str, *, address: str | None, stream: TextIO) -> bool:
     """Stops the live job with this id, folder or URI, and copies its last output. Returns False if there is none."""
     address = _select_dashboard(address)
     with _reraise_as_user_error(f"cannot look for the job of {name} on {address}", address):
-        client = _call_with_timeout(_ANSWER_S, JobSubmissionClient, address)
+        client = _connect(address)
         jobs = _call_with_timeout(_ANSWER_S, client.list_jobs)
         live = [job for job in jobs if job.submission_id and not job.status.is_terminal()]
         if "/" in name:
@@ -199,10 +204,27 @@ def stop_job(name: str, *, address: str | None, stream: TextIO) -> bool:
             return False
 
         job_id = str(job.submission_id)
-        earlier_output = _call_with_timeout(_ANSWER_S, client.get_job_logs, job_id)
+        earlier_output = _wait_for_first_output(client, job_id)
         _call_with_timeout(_ANSWER_S, client.stop_job, job_id)
-    follow_job(client, job_id, stream, retry_s=0.5, num_shown=len(earlier_output))
+        follow_job(client, job_id, stream, retry_s=0.5, num_shown=len(earlier_output))
     return True
+
+
+def _wait_for_first_output(client: JobSubmissionClient, job_id: str) -> str:
+    """Returns a job's log once its program has printed something, and so handles the stop signal.
+
+    Ray signals a job only once, even if it has just begun. If the cluster was started in the background of a shell,
+    Python ignores that signal at first, and the job would train until Ray kills it.
+    """
+    deadline = time.monotonic() + _ANSWER_S
+    while True:
+        status = _call_with_timeout(_ANSWER_S, client.get_job_status, job_id)
+        log: str = _call_with_timeout(_ANSWER_S, client.get_job_logs, job_id)
+        if status == JobStatus.PENDING:  # Ray cannot stop it yet, and fails it after its own deadline
+            deadline = time.monotonic() + _ANSWER_S
+        elif status.is_terminal() or _RAY_LOG_LINE.sub("", log) or time.monotonic() > deadline:
+            return log
+        time.sleep(0.2)
 
 
 def _latest_attempt(name: str, jobs: Sequence[JobDetails]) -> JobDetails | None:
@@ -287,7 +309,7 @@ def _run_short_job(
     address = _select_dashboard(address)
     environment = {"py_modules": [str(_PACKAGE)], "excludes": ["__pycache__"], "env_vars": {"COLUMNS": "120"}}
     with _reraise_as_user_error(f"cannot run {arguments[0]} on {address}", address):
-        client = _call_with_timeout(_ANSWER_S, JobSubmissionClient, address)
+        client = _connect(address)
         entrypoint = _entrypoint(arguments)
         metadata = {DASHBOARD_KEY: mask_secrets_for_printing(address)}
         job_id = _call_with_timeout(
@@ -308,14 +330,27 @@ def _entrypoint(arguments: Sequence[str]) -> str:
 
 
 def _select_dashboard(address: str | None) -> str:
-    """Returns the dashboard's address, and makes Ray's client use it quietly."""
-    address = address or os.environ.get("RAY_API_SERVER_ADDRESS") or _DEFAULT_DASHBOARD
+    """Returns the address, by default from the variables of `ray job`, and makes Ray's client use it quietly."""
+    address = address or os.environ.get("RAY_API_SERVER_ADDRESS") or os.environ.get("RAY_ADDRESS")
+    if not address or address == "local":
+        address = _DEFAULT_DASHBOARD
     # Ray prefers these variables to the address that it is given. Older versions read only RAY_ADDRESS.
     os.environ["RAY_API_SERVER_ADDRESS"] = os.environ["RAY_ADDRESS"] = address
     for module in (dashboard_sdk, sdk):  # their messages repeat ours
         module.logger.setLevel(logging.ERROR)
     packaging.default_logger.setLevel(logging.WARNING)  # it logs every .gitignore
     return address
+
+
+def _connect(address: str, answer_s: float = _ANSWER_S) -> JobSubmissionClient:
+    """Returns a client that sends RAY_JOB_HEADERS, which only Ray's command line reads by itself."""
+    try:
+        headers = json.loads(os.environ.get("RAY_JOB_HEADERS") or "{}")
+    except ValueError:
+        headers = None
+    if not isinstance(headers, dict) or not all(isinstance(value, str) for value in headers.values()):
+        raise UserError('RAY_JOB_HEADERS is no JSON object of strings: write it as {"NAME": "VALUE"}')
+    return _call_with_timeout(answer_s, JobSubmissionClient, address, headers=headers)
 
 
 @contextlib.contextmanager
@@ -333,12 +368,19 @@ def _reraise_as_user_error(problem: str, address: str, *, late: str = f"check {_
         reason = first_line(error).split(". ")[0].rstrip(".")
         if type(error).__name__ == "AuthenticationError":  # older versions lack the class
             raise UserError(
-                f"the cluster at {address} requires a token: {reason}; set RAY_AUTH_MODE=token and RAY_AUTH_TOKEN"
+                f"the cluster at {address} requires a token: {reason.removesuffix(': <html>')}; set "
+                "RAY_AUTH_MODE=token and RAY_AUTH_TOKEN, or the headers for its proxy in RAY_JOB_HEADERS"
             ) from None
         raise UserError(f"{problem}: {reason}; check {_DASHBOARD_HINT}") from None
     except (OSError, RuntimeError, ValueError) as error:
         if taken := re.search(r"Job with submission_id (.*) already exists", str(error)):
             raise UserError(f"the cluster already has a job {taken[1]}: give another --job-id, or none") from None
+        if "status code 413" in str(error):
+            raise UserError(
+                f"{problem}: the upload is too large for its proxy; raise that limit, in nginx client_max_body_size"
+            ) from None
+        if page := re.search("<title>(.*)</title>", str(error)):  # of a proxy; its last line would be </html>
+            raise UserError(f"{problem}: {page[1]}; check {_DASHBOARD_HINT}") from None
         raise UserError(f"{problem}: {last_traceback_line(error)}") from error
 
 
@@ -356,6 +398,8 @@ def follow_job(
 ) -> int:
     """Copies a job's output to `stream` until the job ends, reconnecting as needed. Returns the job's exit code.
 
+    The output comes by a websocket. Many proxies pass none, so plain HTTP brings what the websocket has not.
+
     Args:
         retry_s: the pause between connections.
         idle_s: reconnect after this long without output. A connection that broke while a laptop slept raises no error.
@@ -365,22 +409,37 @@ def follow_job(
         num_shown: how many characters of it to skip.
     """
 
-    async def copy_log() -> None:
+    def show(text: str, *, start: int) -> None:
         nonlocal num_shown
+        stream.write(mask(text[max(0, num_shown - start) :]))
+        stream.flush()
+        num_shown = max(num_shown, start + len(text))
+
+    async def copy_by_websocket() -> bool:
+        """Returns whether it has reached the end of the log."""
         num_received = 0  # each connection replays the log from its start
+        timeout_s = min(idle_s, _FIRST_OUTPUT_S)
         texts = client.tail_job_logs(job_id)
-        while (text := await asyncio.wait_for(anext(texts, None), idle_s)) is not None:
-            stream.write(mask(text[max(0, num_shown - num_received) :]))
-            stream.flush()
-            num_received += len(text)
-            num_shown = max(num_shown, num_received)
+        with contextlib.suppress(OSError, RuntimeError, ClientError, asyncio.TimeoutError):  # plain HTTP decides
+            while (text := await asyncio.wait_for(anext(texts, None), timeout_s)) is not None:
+                show(text, start=num_received)
+                num_received += len(text)
+                timeout_s = idle_s
+            return num_received > 0
+        return False
 
     lost_at = None
+    polled_at = -math.inf
     while True:
-        with contextlib.suppress(OSError, RuntimeError, ClientError, asyncio.TimeoutError):  # the next call decides
-            asyncio.run(copy_log())
+        is_complete = asyncio.run(copy_by_websocket())
         try:
             job = _call_with_timeout(answer_s, client.get_job_info, job_id)
+            has_ended = job.status.is_terminal()
+            is_due = has_ended or time.monotonic() > polled_at + num_shown / _POLLED_BYTES_PER_S
+            if is_due and not is_complete:
+                log = _call_with_timeout(_WHOLE_LOG_S, client.get_job_logs, job_id)
+                show(log if has_ended else log[: log.rfind("\n") + 1], start=0)  # `mask` needs whole lines
+                polled_at = time.monotonic()
         except (OSError, RuntimeError) as error:
             reason = to_masked_printable_line(str(error))
             if lost_at is None:
@@ -391,7 +450,7 @@ def follow_job(
                 raise SwarmError(f"the cluster has not answered for {duration}: {reason}") from error
         else:
             lost_at = None
-            if job.status.is_terminal():
+            if has_ended:
                 break
         time.sleep(retry_s)
     if job.status == JobStatus.SUCCEEDED:

@@ -297,6 +297,29 @@ def test_printed_commands_stop_export_resume_and_fetch_a_job(head: Head, tmp_pat
     assert "has ended already" in paste("stop", submitted)
 
 
+STOP_AT_ONCE = """
+import sys, time
+from ray_gossip.cli import main
+
+folder, *words = sys.argv[1:]
+for attempt in range(3):
+    assert main(["submit", *words, f"--run-dir={folder}/{attempt}", f"--job-id=early{attempt}", "--no-wait"]) == 0
+    began_at = time.monotonic()
+    assert main(["stop", f"early{attempt}"]) == 0
+    print(f"stopped after {time.monotonic() - began_at:.0f} s")
+"""
+
+
+@pytest.mark.slow
+def test_stop_just_after_submit_is_not_lost(head: Head, tmp_path: Path) -> None:
+    (tmp_path / "laptop").mkdir()
+    command = [sys.executable, "-c", STOP_AT_ONCE, str(tmp_path), "swarm.num_peers=2", "train.local_steps=1000000"]
+    done = finish_in(tmp_path / "laptop", command, environment=head.environment | {"RAY_ADDRESS": head.address})
+    print(done.stdout)
+    assert done.returncode == 0, done
+    assert done.stdout.count("stopped by SIGINT") == 3, done
+
+
 @pytest.mark.slow
 def test_three_jobs_on_a_cluster_that_holds_one_all_finish(head: Head, tmp_path: Path) -> None:
     words = ("swarm.num_peers=2", "swarm.cpus_per_peer=4", "train.local_steps=400", *PACED)

@@ -25,6 +25,7 @@ class Dashboard(ThreadingHTTPServer):
         super().__init__(("127.0.0.1", 0), Handler)
         self.address = f"http://127.0.0.1:{self.server_port}"
         self.silent_at = "nothing"
+        self.logins = set[str | None]()
         self.was_silent = threading.Event()
         self.is_closed = threading.Event()
 
@@ -33,6 +34,7 @@ class Handler(BaseHTTPRequestHandler):
     server: Dashboard
 
     def answer(self) -> None:
+        self.server.logins.add(self.headers["X-Login"])
         if self.requestline.startswith(self.server.silent_at):
             self.server.was_silent.set()
             self.server.is_closed.wait()
@@ -99,6 +101,22 @@ def test_follow_job_times_out_on_unresponsive_dashboard(dashboard: Dashboard) ->
     client = JobSubmissionClient(dashboard.address)
     with pytest.raises(SwarmError, match="the cluster has not answered"):
         submission.follow_job(client, "a", io.StringIO(), retry_s=0.01, idle_s=0.1, answer_s=0.1, give_up_s=0.1)
+
+
+def test_address_and_headers_come_from_the_variables_of_ray_job(
+    dashboard: Dashboard, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.delenv("RAY_API_SERVER_ADDRESS")
+    monkeypatch.setenv("RAY_JOB_HEADERS", '{"X-Login": "me"}')
+    assert submission.live_job_start_time("a", address=None) is None
+    assert dashboard.logins == {"me"}
+
+
+@pytest.mark.parametrize("headers", ["X-Login: me", '["me"]', '{"X-Login": 1}'])
+def test_invalid_headers_are_one_line(headers: str, dashboard: Dashboard, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setenv("RAY_JOB_HEADERS", headers)
+    with pytest.raises(UserError, match=r"^RAY_JOB_HEADERS is no JSON object"):
+        submission.find_job("a", address=dashboard.address)
 
 
 def test_printed_stop_command_quotes_arguments_and_masks_password(dashboard: Dashboard) -> None:

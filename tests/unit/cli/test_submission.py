@@ -6,7 +6,7 @@ import asyncio
 import io
 import os
 import sys
-from collections.abc import AsyncIterator
+from collections.abc import AsyncIterator, Sequence
 from pathlib import Path
 from typing import Any
 
@@ -23,6 +23,12 @@ from ray_gossip.system.environment import TUNE
 
 SLEPT = -1
 LOG = ("peer 0 is up\n", "round 1\n", "the end\n")
+
+
+@pytest.fixture(autouse=True)
+def _same_addresses_afterwards(monkeypatch: pytest.MonkeyPatch) -> None:
+    for name in ("RAY_ADDRESS", "RAY_API_SERVER_ADDRESS"):
+        monkeypatch.setenv(name, "")  # restores what `submit` sets
 
 
 class Cluster:
@@ -46,6 +52,39 @@ class Cluster:
         return JobDetails(type=JobType.SUBMISSION, entrypoint="", status=JobStatus.SUCCEEDED)
 
 
+class ClusterWithoutWebsockets:
+    """Its job has the next of these states and logs after each request for its state."""
+
+    def __init__(self, *stages: tuple[JobStatus, str], tail: Sequence[str] = (), hangs: bool = False) -> None:
+        self._stages = iter(stages)
+        self._tail = tail
+        self._hangs = hangs
+        self._log = ""
+        self.log_at_stop: str | None = None
+
+    async def tail_job_logs(self, _job_id: str) -> AsyncIterator[str]:
+        for text in self._tail:
+            yield text
+        await asyncio.sleep(3600 if self._hangs else 0)
+        raise ConnectionError("no upgrade")
+
+    def get_job_status(self, _job_id: str) -> JobStatus:
+        status, self._log = next(self._stages)
+        return status
+
+    def get_job_info(self, job_id: str) -> JobDetails:
+        return JobDetails(type=JobType.SUBMISSION, entrypoint="", status=self.get_job_status(job_id))
+
+    def get_job_logs(self, _job_id: str) -> str:
+        return self._log
+
+    def list_jobs(self) -> list[JobDetails]:
+        return [JobDetails(type=JobType.SUBMISSION, entrypoint="", status=JobStatus.PENDING, submission_id="a-job")]
+
+    def stop_job(self, _job_id: str) -> None:
+        self.log_at_stop = self._log
+
+
 def followed(cluster: Any, **timeouts: float) -> tuple[int, str]:
     stream = io.StringIO()
     return submission.follow_job(cluster, "a-job", stream, retry_s=0.001, **timeouts), stream.getvalue()
@@ -61,6 +100,31 @@ def test_idle_log_connection_is_reopened() -> None:
     assert followed(Cluster(1, SLEPT, None), idle_s=0.01) == (0, "".join(LOG))
 
 
+@pytest.mark.parametrize("websocket", [{}, {"hangs": True}, {"tail": ["a\n"]}], ids=["refused", "dropped", "cut off"])
+def test_log_arrives_once_and_masked_without_websocket(websocket: dict[str, Any]) -> None:
+    stages = [(JobStatus.RUNNING, "a\ntok"), (JobStatus.SUCCEEDED, "a\ntoken=abcdefgh\nend")]
+    assert followed(ClusterWithoutWebsockets(*stages, **websocket), idle_s=0.01) == (0, "a\ntoken=***\nend")
+
+
+def test_running_job_is_shown_without_websocket_but_a_long_log_is_read_less_often() -> None:
+    first = "a\n" * 10**6
+    stages = [(JobStatus.RUNNING, first), (JobStatus.RUNNING, f"{first}b\n"), (JobStatus.SUCCEEDED, f"{first}b\nc\n")]
+    shown = list[str]()
+    cluster: Any = ClusterWithoutWebsockets(*stages)
+    submission.follow_job(cluster, "a-job", io.StringIO(), retry_s=0.001, mask=lambda text: shown.append(text) or "")
+    assert shown == [first, "b\nc\n"]
+
+
+def test_stop_waits_until_a_new_job_handles_the_signal(monkeypatch: pytest.MonkeyPatch) -> None:
+    begun = "Running entrypoint for job a-job: python\n"
+    up = f"{begun}starting\n"
+    stages = [(JobStatus.PENDING, ""), (JobStatus.RUNNING, begun), (JobStatus.RUNNING, up), (JobStatus.STOPPED, up)]
+    cluster = ClusterWithoutWebsockets(*stages)
+    monkeypatch.setattr(submission, "JobSubmissionClient", lambda *_, **__: cluster)
+    assert submission.stop_job("a-job", address=None, stream=io.StringIO())
+    assert cluster.log_at_stop == up
+
+
 def test_follow_job_raises_when_cluster_stays_unreachable() -> None:
     with pytest.raises(SwarmError, match=r"has not answered for .* minutes: the network is down"):
         followed(Cluster(2), give_up_s=0.05)
@@ -69,7 +133,7 @@ def test_follow_job_raises_when_cluster_stays_unreachable() -> None:
 def test_explicit_address_overrides_environment_variables(monkeypatch: pytest.MonkeyPatch) -> None:
     asked = list[str]()
 
-    def refuse(address: str) -> None:
+    def refuse(address: str, **_: Any) -> None:
         asked.append(get_address_for_submission_client(address))
         raise ConnectionError("nobody listens")
 
@@ -90,7 +154,7 @@ def test_oversized_working_directory_is_rejected_before_upload(tmp_path: Path, m
             os.truncate(file.fileno(), megabytes * 10**6)
     (tmp_path / ".gitignore").write_text("/old/\n")
     monkeypatch.chdir(tmp_path)
-    monkeypatch.setattr(submission, "JobSubmissionClient", lambda _: pytest.fail("it was asked"))
+    monkeypatch.setattr(submission, "JobSubmissionClient", lambda *_, **__: pytest.fail("it was asked"))
     with pytest.raises(
         UserError, match=r"has 105\.0 MB in 3 files .* takes 104\.9 MB: .*\.gitignore.* data/train\.bin \(70\.0 MB\)"
     ):
@@ -104,7 +168,7 @@ def test_job_stop_timeout_exceeds_run_stop_timeout(
     submitted = dict[str, Any]()
 
     class AcceptingClient:
-        def __init__(self, _address: str) -> None: ...
+        def __init__(self, _address: str, **_: Any) -> None: ...
 
         def submit_job(self, **job: Any) -> str:
             submitted.update(job)
@@ -129,9 +193,7 @@ def test_secrets_are_masked_in_job_log(tmp_path: Path, monkeypatch: pytest.Monke
             yield f"Running entrypoint: {self._entrypoint}\n"
 
     monkeypatch.chdir(tmp_path)
-    for name in ("RAY_ADDRESS", "RAY_API_SERVER_ADDRESS"):
-        monkeypatch.setenv(name, "")  # restores what `submit` sets
-    monkeypatch.setattr(submission, "JobSubmissionClient", lambda _: EchoingCluster())
+    monkeypatch.setattr(submission, "JobSubmissionClient", lambda *_, **__: EchoingCluster())
     stream = io.StringIO()
     options = {"run_dir": "s3://key:abc@bucket", "address": None, "job_id": None, "wait": True, "stream": stream}
     submission.submit("train", ["data.args={password: a b}"], **options)
@@ -147,7 +209,7 @@ def submitted(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> dict[str, Any]
     job = dict[str, Any]()
 
     class AcceptingClient:
-        def __init__(self, _address: str) -> None: ...
+        def __init__(self, _address: str, **_: Any) -> None: ...
 
         def submit_job(self, **given: Any) -> str:
             extra = [Path(each) for each in given["runtime_env"]["py_modules"] if each.endswith(SUBMITTED)]
@@ -157,8 +219,6 @@ def submitted(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> dict[str, Any]
     (tmp_path / "laptop" / "runs").mkdir(parents=True)
     monkeypatch.chdir(tmp_path / "laptop")
     monkeypatch.setattr(sys, "path", [*sys.path])
-    for name in ("RAY_ADDRESS", "RAY_API_SERVER_ADDRESS"):
-        monkeypatch.setenv(name, "")  # restores what `submit` sets
     monkeypatch.setattr(submission, "JobSubmissionClient", AcceptingClient)
     return job
 
@@ -192,7 +252,7 @@ def test_stopped_sweep_outlives_the_cleanup_of_its_trials(tmp_path: Path, monkey
     variables = dict[str, str]()
 
     class AcceptingClient:
-        def __init__(self, _address: str) -> None: ...
+        def __init__(self, _address: str, **_: Any) -> None: ...
 
         def submit_job(self, **job: Any) -> str:
             variables.update(job["runtime_env"]["env_vars"])
