@@ -17,6 +17,7 @@ import importlib
 from typing import TYPE_CHECKING, Any
 
 from ray_gossip.errors import ConfigError, DataError, RayGossipError, ResourceError, SwarmError, UserError
+from ray_gossip.system.installation import refuse_windows
 
 if TYPE_CHECKING:
     from ray_gossip.api.gossip_trainer import GossipTrainer
@@ -58,6 +59,7 @@ def __getattr__(name: str) -> Any:
     """Imports a public name at its first use, so that `import ray_gossip` loads neither torch nor Ray."""
     if name not in _HOMES:
         raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
+    refuse_windows()
     return getattr(importlib.import_module(_HOMES[name]), name)
 
 

@@ -63,6 +63,11 @@ def example(page: str) -> list[str]:
     return [each.line for each in commands() if each.page == page and each.heading.startswith("Example")]
 
 
+def client_install_command() -> str:
+    (line,) = (each.line for each in commands() if each.heading == "Install only the client")
+    return line
+
+
 def save_files(page: str, folder: Path) -> None:
     """Writes the files that a reader of the page saves: the blocks whose first line is a comment with a file name."""
     for block in blocks("python", "yaml"):

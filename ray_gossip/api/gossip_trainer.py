@@ -29,6 +29,7 @@ from ray_gossip.config.masking import remember_secrets
 from ray_gossip.errors import ConfigError, ResourceError
 from ray_gossip.events.notifier import lines_to_print
 from ray_gossip.events.records import Notice
+from ray_gossip.system.installation import require_linux
 from ray_gossip.system.interrupts import exit_on_sigterm
 from ray_gossip.system.mirror import LAST_UPLOAD_S, Mirror
 from ray_gossip.system.screen import failsafe_stream
@@ -152,6 +153,7 @@ class GossipTrainer:
             SwarmError: the run could not continue. What it wrote so far is readable in its folder.
             KeyboardInterrupt, SystemExit: after a graceful stop by Ctrl-C or SIGTERM.
         """
+        require_linux("GossipTrainer.fit")
         from ray_gossip.api.launch import new_run_id
 
         if (folder := self.config.module_path) is not None and (folder := str(Path(folder).absolute())) not in sys.path:

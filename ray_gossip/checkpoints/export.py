@@ -9,13 +9,12 @@ from typing import Any
 import torch
 from torch import Tensor
 
+from ray_gossip.checkpoints.export_path import check_export_path
 from ray_gossip.checkpoints.manifest import Manifest
 from ray_gossip.checkpoints.writer import load_peer_file
 from ray_gossip.errors import UserError
 from ray_gossip.system import storage
 from ray_gossip.system.state_dicts import metadata_of, with_metadata
-
-SUFFIXES = (".pt", ".safetensors")
 
 
 def averaged_state_dict(place: str, manifest: Manifest) -> dict[str, Tensor]:
@@ -56,30 +55,19 @@ def export_averaged_model(place: str, manifest: Manifest, path: Path) -> None:
     """Writes the averaged model as a state_dict, in the format that the suffix of `path` names.
 
     Raises:
-        UserError: as for `check_export_path`.
+        UserError: as for `check_export_path`, or safetensors is needed and not installed.
         SwarmError: a file of the checkpoint cannot be read.
         OSError: `path` cannot be written.
     """
     check_export_path(path)
-    model = averaged_state_dict(place, manifest)
-    if path.suffix == ".safetensors":
-        from safetensors.torch import save
-
-        content = save({name: tensor.clone(memory_format=torch.contiguous_format) for name, tensor in model.items()})
-    else:
-        torch.save(model, buffer := io.BytesIO())
-        content = buffer.getvalue()
-    storage.write(str(path.absolute().parent), path.name, content)
-
-
-def check_export_path(path: Path) -> None:
-    """Raises UserError if the suffix is unknown, the file exists, or safetensors is needed and not installed."""
-    if path.suffix not in SUFFIXES:
-        raise UserError(f"--export {path}: name a file that ends in {' or '.join(SUFFIXES)}")
-    if path.exists():
-        raise UserError(f"--export {path} already exists: name another file")
     if path.suffix == ".safetensors":
         try:
-            import safetensors.torch  # noqa: F401
+            from safetensors.torch import save
         except ImportError:
             raise UserError(f"--export {path} needs safetensors: pip install safetensors") from None
+        model = averaged_state_dict(place, manifest)
+        content = save({name: tensor.clone(memory_format=torch.contiguous_format) for name, tensor in model.items()})
+    else:
+        torch.save(averaged_state_dict(place, manifest), buffer := io.BytesIO())
+        content = buffer.getvalue()
+    storage.write(str(path.absolute().parent), path.name, content)

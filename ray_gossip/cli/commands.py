@@ -33,6 +33,7 @@ from ray_gossip.errors import ConfigError, to_masked_printable_line
 from ray_gossip.events.notifier import lines_to_print
 from ray_gossip.events.records import Notice
 from ray_gossip.system.environment import RAY, TRIAL_CLEANUP_S, TUNE, set_default_env_vars
+from ray_gossip.system.installation import require_linux, require_torch
 from ray_gossip.system.interrupts import GracefulStop
 from ray_gossip.system.mirror import LAST_UPLOAD_S, Mirror, deliver, fetch, print_files
 from ray_gossip.system.screen import failsafe_stream
@@ -51,6 +52,7 @@ _TEMPLATES = ("config.yaml", "train.py")
 
 
 def handle_train(options: Namespace, stop: GracefulStop) -> int:
+    _require_peer_machine("train")
     if options.resume and options.run_dir is not None and split_config_arguments(options.config)[0] is None:
         from ray_gossip.tuning.sweep import holds_sweep
 
@@ -61,6 +63,7 @@ def handle_train(options: Namespace, stop: GracefulStop) -> int:
 
 
 def handle_chaos(options: Namespace, stop: GracefulStop) -> int:
+    _require_peer_machine("chaos")
     with _writable_run_dir(options) as run_dir:
         config, _ = _load_run_config(options, run_dir)
         overrides = [] if config.train.loop else ["train.epochs=null", f"train.local_steps={UNLIMITED}"]
@@ -127,6 +130,7 @@ def handle_tune(options: Namespace, stop: GracefulStop) -> int:
     file, overrides = resolve_config_arguments(options.config)
     place: str | None = options.run_dir
     if not options.dry_run:
+        _require_peer_machine("tune")
         _check_run_dir_outlives_ray_job(place)
     # A job that is retried repeats its command, so --resume with a config also starts a sweep.
     resume = options.resume and not (options.config and place is not None and sweeps.holds_sweep(place) is False)
@@ -154,6 +158,7 @@ def handle_tune(options: Namespace, stop: GracefulStop) -> int:
 
 
 def handle_doctor(options: Namespace, stop: GracefulStop) -> int:
+    _require_peer_machine("doctor")
     config = load_config(options.config)
     stop.exit_timeout_s = 10.0
     set_default_env_vars(RAY)
@@ -165,6 +170,7 @@ def handle_doctor(options: Namespace, stop: GracefulStop) -> int:
 
 
 def handle_plan(options: Namespace, _: GracefulStop) -> int:
+    require_torch("plan")
     from ray_gossip.cli.plan import prediction, report
     from ray_gossip.cli.status import latest_run_dir
     from ray_gossip.telemetry import dump_json
@@ -279,6 +285,7 @@ def _stop_s(config: Config, place: str | None) -> float:
 
 
 def handle_peer(options: Namespace, stop: GracefulStop) -> int:
+    _require_peer_machine("peer")
     config = load_config(options.config)
     stop.exit_timeout_s = config.swarm.stop_s + 4.0
     from ray_gossip.cli import standalone
@@ -289,6 +296,7 @@ def handle_peer(options: Namespace, stop: GracefulStop) -> int:
 
 
 def handle_data_prepare(options: Namespace, _: GracefulStop) -> int:
+    _require_peer_machine("data prepare")
     config = load_config(options.config)
     from ray_gossip.cli.data_prepare import prepare
 
@@ -427,6 +435,7 @@ def handle_checkpoints(options: Namespace, _: GracefulStop) -> int:
     with status.open_run(place) as (run_dir, _refresh):
         if options.export is None:
             return status.show_checkpoints(run_dir, stream)
+        require_torch("--export")
         if options.print_files:
             with tempfile.TemporaryDirectory() as folder:
                 line = status.export_checkpoint(run_dir, Path(folder, options.export), step=options.checkpoint)
@@ -438,7 +447,7 @@ def handle_checkpoints(options: Namespace, _: GracefulStop) -> int:
 
 
 def _export_from_cluster(place: str, options: Namespace) -> int:
-    from ray_gossip.checkpoints.export import check_export_path
+    from ray_gossip.checkpoints.export_path import check_export_path
     from ray_gossip.cli.submission import export_from_cluster
 
     check_export_path(options.export)
@@ -477,6 +486,7 @@ def handle_upload(options: Namespace, _: GracefulStop) -> int:
 
 
 def handle_sample(options: Namespace, _: GracefulStop) -> int:
+    require_torch("sample")
     import torch
 
     from ray_gossip.models import gpt
@@ -494,6 +504,7 @@ def handle_sample(options: Namespace, _: GracefulStop) -> int:
 
 
 def handle_predict(options: Namespace, _: GracefulStop) -> int:
+    require_torch("predict")
     from ray_gossip.cli.predict import predict
 
     stream, error_stream = failsafe_stream(sys.stdout), failsafe_stream(sys.stderr)
@@ -552,6 +563,11 @@ def _load_run_config(options: Namespace, run_dir: Path | None, more: Sequence[st
     if not options.resume or run_dir is None:
         return load_config([*options.config, *more]), []
     return load_resumed_config(run_dir, [*options.config, *more])
+
+
+def _require_peer_machine(command: str) -> None:
+    require_linux(command)
+    require_torch(command)
 
 
 def _check_run_dir_outlives_ray_job(place: str | Path | None) -> None:

@@ -20,6 +20,7 @@ from rich.live import Live
 from rich.table import Table
 from rich.text import Text
 
+from ray_gossip.checkpoints.export_path import check_export_path
 from ray_gossip.checkpoints.manifest import (
     describe_checkpoint_damage,
     latest_committed_step,
@@ -231,7 +232,7 @@ def export_checkpoint(run_dir: Path, path: Path, *, step: int | None) -> str:
     Raises:
         UserError: there is no such checkpoint, or the file cannot be written.
     """
-    from ray_gossip.checkpoints.export import check_export_path, export_averaged_model  # loads torch
+    from ray_gossip.checkpoints.export import export_averaged_model  # loads torch
 
     check_export_path(path)
     with _reading_checkpoints(run_dir) as place:

@@ -20,6 +20,7 @@ import warnings
 from collections.abc import Callable, Iterator, Sequence
 from functools import lru_cache, partial
 from importlib.machinery import ModuleSpec
+from importlib.util import find_spec
 from inspect import Parameter
 from itertools import accumulate
 from typing import Any
@@ -38,6 +39,7 @@ from ray_gossip.config.factory import (
     signature_or_none,
 )
 from ray_gossip.errors import ConfigError, UserError
+from ray_gossip.system.installation import has_torch
 from ray_gossip.text import did_you_mean_suffix
 
 _SignatureCheck = Callable[[str, str, inspect.Signature], object]  # called with key, name and signature
@@ -204,8 +206,12 @@ def _config_for_import_checks(config: Config, factories: Factories, *, import_mo
 def _find_module(label: str, module_name: str) -> ModuleSpec | None:
     """Locates a module without importing its parent packages, which `importlib.util.find_spec` would do.
 
-    Returns None if a parent package changes its `__path__`.
+    Returns None if a parent package changes its `__path__`, or if only the cluster can have the package.
     """
+    library = module_name.partition(".")[0]
+    if not (has_torch() or sys.modules.get(library) or find_spec(library)):  # a client lacks the nodes' libraries
+        return None
+
     path: list[str] | None = None  # None means sys.path
     *packages, _ = accumulate(module_name.split("."), "{}.{}".format)
     for package in packages:

@@ -43,6 +43,7 @@ from ray_gossip.swarm.access.identity import ListenOptions, PeerSlot, SwarmSetti
 from ray_gossip.swarm.access.secret_file import secret_for_swarm, store_secret
 from ray_gossip.swarm.link.network_client import NetworkClient
 from ray_gossip.system.addresses import check_identity_file, check_multiaddr
+from ray_gossip.system.installation import require_linux
 from ray_gossip.system.linux import machine_id
 
 _SHARED_KEYS = ("engine", "seed", "gossip.")  # the data, the model and the number of steps are each loop's own
@@ -160,6 +161,7 @@ def join_without_driver(
     Args:
         invitations: for `join_torchrun`, whose peers find each other through them.
     """
+    require_linux("a peer")
     model, optimizer, group, ddp_models = unwrap_arguments(model, optimizer, process_group)
     settings = to_config(config)
     check_join_arguments(model, optimizer, settings)

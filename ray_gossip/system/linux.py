@@ -11,6 +11,7 @@ import ctypes
 import errno
 import logging
 import os
+import tempfile
 import threading
 import time
 import weakref
@@ -58,6 +59,9 @@ def create_memfd(name: str) -> int:
     """Returns a descriptor of anonymous memory, which is freed with its last descriptor. Raises OSError."""
     if hasattr(os, "memfd_create"):
         return os.memfd_create(name)
+    if not hasattr(_C_LIBRARY, "memfd_create"):  # macOS, where `plan` times a round
+        with tempfile.TemporaryFile() as file:
+            return os.dup(file.fileno())
     return _check_syscall_result(_C_LIBRARY.memfd_create(name.encode(), _CLOSE_ON_EXEC))
 
 

@@ -106,7 +106,10 @@ class _DiskSpaceMonitor:
 
 def _own_and_ancestor_cgroups(controller: str) -> list[Path]:
     """Returns this process's cgroup and its ancestors, whose limits apply in a container or a batch job."""
-    own = _OWN_CGROUPS.read_text().splitlines()
+    try:
+        own = _OWN_CGROUPS.read_text().splitlines()
+    except FileNotFoundError:  # macOS has none
+        return []
     path = next((line.split(":", 2)[2] for line in own if controller in line.split(":", 2)[1].split(",")), "/")
     inside = _CGROUP_ROOT / controller / path.strip("/")
     return [group for group in [inside, *inside.parents] if group.is_relative_to(_CGROUP_ROOT / controller)]
@@ -114,7 +117,8 @@ def _own_and_ancestor_cgroups(controller: str) -> list[Path]:
 
 def count_cores() -> int:
     """Returns how many cores this process can keep busy. A container sees all of them, but may have a quota."""
-    return math.ceil(min(len(os.sched_getaffinity(0)), _cpu_quota()))
+    visible = len(os.sched_getaffinity(0)) if hasattr(os, "sched_getaffinity") else os.cpu_count() or 1  # macOS
+    return math.ceil(min(visible, _cpu_quota()))
 
 
 @functools.cache  # each round counts the cores

@@ -57,6 +57,8 @@ def test_documented_command_is_valid(command: Command, folder: Path) -> None:
         case ["ray", "start", *options]:
             known = {name for parameter in ray_start.params for name in parameter.opts}
             assert {option.partition("=")[0] for option in options} <= known
+        case ["pip", "install", *_, last]:  # see `tests/unit/cli/test_laptops.py`
+            assert last == "."
         case ["export", variable]:
             assert variable.startswith("RAY_API_SERVER_ADDRESS=")
         case ["ray", "job", "stop", *options]:

@@ -142,7 +142,8 @@ def test_submission_is_the_only_cli_module_that_imports_ray() -> None:
 
 @pytest.mark.thorough
 @pytest.mark.parametrize(
-    "module", ["config", "cli", "events.records", "api.launch", "cli.status", "tuning.sweep", "swarm.pacing.pacer"]
+    "module",
+    ["config", "cli.arguments", "events.records", "api.launch", "cli.status", "tuning.sweep", "swarm.pacing.pacer"],
 )
 def test_lightweight_modules_do_not_import_torch_ray_or_hivemind(module: str) -> None:
     code = f"import ray_gossip.{module}, sys; print(*(set(sys.modules) & {HEAVY!r}))"
