@@ -6,6 +6,7 @@ import json
 import os
 import re
 import time
+import traceback
 import zlib
 from collections.abc import Mapping, Sequence
 from typing import Any
@@ -39,8 +40,8 @@ class MlflowTracker(Tracker):
 
         if not isinstance(error, MlflowException):
             return super().is_passing(error)
-        status: int = error.get_http_status_code()  # 500 if the server has not answered
-        return status == 429 or status >= 500
+        status = _http_status(error)
+        return status in (408, 429) or status >= 500
 
     def __init__(self, entry: Entry, settings: TrackingConfig) -> None:
         set_default_env_vars({"MLFLOW_HTTP_REQUEST_MAX_RETRIES": "0"})  # they would hide an outage for minutes
@@ -135,6 +136,19 @@ def valid_name(name: str) -> str:
     if name and valid == name:
         return name
     return f"{valid} {zlib.crc32(name.encode(errors='replace')):08x}"
+
+
+def _http_status(error: Any) -> int:
+    """Returns the status of the answer behind an MlflowException, or 500 if the server has not answered.
+
+    The exception itself says 500 for any answer that lacks MLflow's format, such as a gateway's 401 or its login page.
+    Only the frames that raised it still have the answer.
+    """
+    import requests
+
+    values = [value for frame, _ in traceback.walk_tb(error.__traceback__) for value in frame.f_locals.values()]
+    answers = [value for value in values if isinstance(value, requests.Response)]
+    return int(answers[-1].status_code if answers else error.get_http_status_code())
 
 
 def _server_uri(settings: TrackingConfig) -> str:

@@ -14,7 +14,8 @@ import pytest
 from ray_gossip import cli
 from ray_gossip.config import load
 from ray_gossip.telemetry import Observer, RunLog
-from ray_gossip.telemetry.outputs.trackers.tracker import check_trackers
+from ray_gossip.telemetry.outputs.trackers.mlflow import MlflowTracker
+from ray_gossip.telemetry.outputs.trackers.tracker import Entry, check_trackers
 from ray_gossip.telemetry.outputs.trackers.uploads import has_unsent_points
 from ray_gossip.tuning.delivery import update_trackers
 from tests.job.waiting import wait_for
@@ -131,6 +132,20 @@ def test_run_does_not_wait_for_tracker_that_refuses_its_login(tracker, wandb, tm
         log.write_summary(model=log.save_file("model.pt", b""))
     assert time.monotonic() - began_at < 100, warnings(tmp_path)
     assert f"{tracker} has failed" in warnings(tmp_path)[-1]
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("body", [b"<html>Sign in</html>", b'{"message": "no"}', b'{"error_code": "expired"}'])
+@pytest.mark.parametrize("status", [200, 401, 403, 408, 429, 500, 502, 503, 504])
+def test_only_outage_of_mlflow_is_passing_whatever_its_gateway_writes(status, body, tmp_path, monkeypatch):
+    from mlflow import MlflowException
+
+    monkeypatch.setenv("MLFLOW_HTTP_REQUEST_MAX_RETRIES", "0")  # restores what the tracker sets
+    with serve_flaky(lambda *_: (status, [], body if status != 200 else b"<html>Sign in</html>")) as gateway:
+        settings = load(None, [f"tracking.mlflow_uri={gateway.uri}"]).tracking
+        with pytest.raises(MlflowException) as raised:
+            MlflowTracker(Entry("key", "name", {}, tmp_path), settings)
+    assert MlflowTracker.is_passing(raised.value) == (status >= 408)
 
 
 @pytest.fixture
