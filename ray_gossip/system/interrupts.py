@@ -138,7 +138,7 @@ def handle_sigterm_in_peer(leave: Callable[[], None], *, stop_s: float) -> None:
 
     def handle(number: int, _: object) -> None:
         nonlocal is_leaving
-        if os.getpid() != pid:  # a forked child has inherited this handler
+        if os.getpid() != pid:  # in a forked child, called by a trainer's handler that has replaced this one
             signal.signal(number, signal.SIG_DFL)
             signal.raise_signal(number)
         elif not is_leaving:
@@ -154,3 +154,30 @@ def handle_sigterm_in_peer(leave: Callable[[], None], *, stop_s: float) -> None:
 def unblock_sigterm() -> None:
     """Lets this thread, and all that it starts, receive SIGTERM. Ray's workers may have inherited a blocked one."""
     signal.pthread_sigmask(signal.SIG_UNBLOCK, [signal.SIGTERM])
+
+
+# A forked child must not inherit this module's handlers of SIGTERM. Python runs no handler while the child is in C
+# code, so `terminate()` would not end it.
+
+_forking_thread = threading.local()
+
+
+def _hold_sigterm_for_fork() -> None:
+    """Python would drop a signal that the child gets before its handler is reset."""
+    has_our_handler = getattr(signal.getsignal(signal.SIGTERM), "__module__", None) == __name__
+    _forking_thread.mask = signal.pthread_sigmask(signal.SIG_BLOCK, [signal.SIGTERM]) if has_our_handler else None
+
+
+def _release_sigterm_after_fork(*, is_child: bool) -> None:
+    mask = vars(_forking_thread).pop("mask", None)
+    if mask is not None:
+        if is_child:
+            signal.signal(signal.SIGTERM, signal.SIG_DFL)
+        signal.pthread_sigmask(signal.SIG_SETMASK, mask)
+
+
+os.register_at_fork(
+    before=_hold_sigterm_for_fork,
+    after_in_parent=lambda: _release_sigterm_after_fork(is_child=False),
+    after_in_child=lambda: _release_sigterm_after_fork(is_child=True),
+)

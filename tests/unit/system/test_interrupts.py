@@ -102,6 +102,35 @@ def test_script_survives_the_second_sigterm_of_timeout():
         signal.raise_signal(signal.SIGTERM)
 
 
+TERMINATES_CHILDREN = """
+import multiprocessing, signal, sys, time
+from ray_gossip.system.interrupts import GracefulStop, exit_on_sigterm, handle_sigterm_in_peer
+
+def terminate_children():
+    for delay_s in (0, 0, 0, 0.05):
+        child = multiprocessing.get_context("fork").Process(target=sum, args=[range(10**15)])  # one call of C code
+        child.start()
+        time.sleep(delay_s)
+        child.terminate()
+        child.join(5)
+        child.kill()
+        assert child.exitcode == -signal.SIGTERM, child.exitcode
+
+with GracefulStop():
+    terminate_children()
+with exit_on_sigterm(within_s=60):
+    terminate_children()
+handle_sigterm_in_peer(lambda: print("the parent leaves"), stop_s=60)
+terminate_children()
+signal.raise_signal(signal.SIGTERM)
+"""
+
+
+def test_terminate_ends_forked_child_within_c_code():
+    done = subprocess.run([sys.executable, "-c", TERMINATES_CHILDREN], capture_output=True, text=True, timeout=60)
+    assert (done.returncode, done.stdout) == (0, "the parent leaves\n"), done
+
+
 def test_delayed_interrupt_comes_after_its_block(monkeypatch):
     monkeypatch.setattr(GracefulStop, "signal_received_at", math.inf)  # restores it for other tests
     done = []
