@@ -112,9 +112,7 @@ class CheckpointWriter:
                     write.is_reported = True
 
     def _write_and_report(self, write: _Write) -> None:
-        saved = (
-            self._write_file(write, self._stem) if write.header is None else self._write_parting(write, write.header)
-        )
+        saved = self._save(write)
         with self._reporting:
             if not write.is_reported:  # otherwise the driver has given up this checkpoint
                 self.records.put(replace(saved, wall_time=time.time()))
@@ -123,41 +121,43 @@ class CheckpointWriter:
             write.has_ended.set()
             write.is_reported = True
 
-    def _write_parting(self, write: _Write, header: Manifest) -> Saved:
-        try:
-            earliest_step = max(header.mark, (latest_committed_step(self._place) or 0) + 1)
-            stem = f"{self._stem}-{earliest_step:09d}"
-            saved = self._write_file(write, stem)
-            if not saved.cause:
-                save_receipt(self._place, stem, replace(header, mark=earliest_step), saved)
-        except OSError as error:
-            return self._saved_record(write.step, write.state, cause=f"could not be saved: {first_line(error)}")
-        return saved
-
-    def _write_file(self, write: _Write, stem: str) -> Saved:
-        """Returns the record that describes the file, or says why there is none."""
+    def _save(self, write: _Write) -> Saved:
+        """Writes the file, and the receipt of a parting save. Returns their record, or says why there is no file."""
         saved = self._saved_record(write.step, write.state)
-        if write.state.get(WITHOUT_FILE):
-            return saved
-
-        name = f"{stem}.pt"
-        folder = checkpoint_folder(self._place, write.step)
+        has_file = not write.state.get(WITHOUT_FILE)
         has_diverged = False
         try:
-            if has_diverged := _has_non_finite_parameters(write.state):
+            if has_diverged := has_file and _has_non_finite_parameters(write.state):
                 raise SwarmError(f"the parameters of peer {self._peer_index} are not finite")
-            digest = storage.outlast_outage(self._place, lambda: self._stream_state(write, folder, name))
+
+            stem, header = self._stem, write.header
+            if header is not None:
+                header = replace(header, mark=max(header.mark, (latest_committed_step(self._place) or 0) + 1))
+                stem = f"{stem}-{header.mark:09d}"
+
+            written = saved
+            if has_file:
+                folder, name = checkpoint_folder(self._place, write.step), f"{stem}.pt"
+                digest = storage.outlast_outage(self._place, lambda: self._stream_state(write, folder, name))
+                written = replace(saved, name=name, num_bytes=write.num_bytes, digest=digest)
+            if header is not None:
+                save_receipt(self._place, stem, header, written)
         except Exception as error:  # a user's state can make torch.save raise anything
-            if isinstance(error, OSError) and storage.is_passing_error(error):
+            if has_file and isinstance(error, OSError):
                 self._keep_on_this_machine(write, saved)
             return replace(saved, cause=f"could not be saved: {first_line(error)}", has_diverged=has_diverged)
-        return replace(saved, name=name, num_bytes=write.num_bytes, digest=digest)
+        return written
 
     def _keep_on_this_machine(self, write: _Write, saved: Saved) -> None:
-        """Writes a parting save to a temporary folder, in place of the previous one. It counts once it is uploaded."""
-        if self._run is None:
+        """Writes a parting save to a temporary folder, in place of the previous one. It counts once it is uploaded.
+
+        Any error of a bucket may last until the run has ended, such as an outage or an expired token.
+        """
+        if self._run is None or not storage.is_uri(self._place):
             return
-        header = write.header or replace(self._run, mark=write.step, wall_time=write.began_at)
+        header = replace(self._run, mark=write.step, wall_time=write.began_at)
+        if write.header is not None:  # the bucket cannot say which checkpoints this save must lie above
+            header = replace(write.header, mark=max(write.header.mark, saved.local_step + 1))
         stem = f"{self._stem}-{header.mark:09d}"
 
         unneeded = None
@@ -170,7 +170,7 @@ class CheckpointWriter:
                 header,
                 replace(saved, name=f"{stem}.pt", num_bytes=write.num_bytes, digest=digest),
             )
-        except Exception as error:  # as in `_write_file`
+        except Exception as error:  # as in `_save`
             text = f"its state cannot be kept on its machine either: {first_line(error)}"
         else:
             unneeded = self._kept_folder

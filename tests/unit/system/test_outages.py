@@ -4,11 +4,12 @@ import random
 import shlex
 import tempfile
 import time
+from dataclasses import replace
 
 import pytest
 
 from ray_gossip import cli
-from ray_gossip.checkpoints.manifest import Manifest, describe_checkpoint_damage, list_manifests
+from ray_gossip.checkpoints.manifest import PARTING_STEP, Manifest, describe_checkpoint_damage, list_manifests
 from ray_gossip.checkpoints.parting import list_checkpoints
 from ray_gossip.checkpoints.writer import CheckpointWriter
 from ray_gossip.config import parse
@@ -119,5 +120,24 @@ def test_printed_command_delivers_the_latest_state_that_a_peer_has_kept(bucket, 
     storage.write(f"{HOME}/run", "events.jsonl", b"")
     assert cli.main(["upload", str(next(tmp_path.iterdir())), f"{HOME}/run"]) == 2
     assert cli.main(shlex.split(notice.text.partition("run: ray-gossip ")[2])) == 0
+    (checkpoint,) = list_checkpoints(HOME)
+    assert (checkpoint.local_step, describe_checkpoint_damage(HOME, checkpoint)) == (20, "")
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("is_parting", [False, True], ids=["regular", "after SIGTERM"])
+def test_peer_keeps_its_state_at_once_when_its_token_has_expired(bucket, tmp_path, monkeypatch, is_parting):
+    monkeypatch.setattr(tempfile, "tempdir", str(tmp_path))
+    run = Manifest.header(parse({}), run_id="a")
+    writer = CheckpointWriter(HOME, peer_index=0, run=run)
+    s3, began_at = bucket.backend, time.monotonic()
+    bucket.backend = lambda *_: (400, [], b"<Error><Code>ExpiredToken</Code><Message>It has expired.</Message></Error>")
+    state = {"local_step": 20, "samples": 640}
+    writer.write(PARTING_STEP if is_parting else 20, state, header=replace(run, mark=1) if is_parting else None)
+    writer.wait()
+    assert time.monotonic() - began_at < 20
+
+    bucket.backend = s3
+    assert cli.main(shlex.split(writer.records.get_nowait().text.partition("run: ray-gossip ")[2])) == 0
     (checkpoint,) = list_checkpoints(HOME)
     assert (checkpoint.local_step, describe_checkpoint_damage(HOME, checkpoint)) == (20, "")
