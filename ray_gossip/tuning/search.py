@@ -136,6 +136,8 @@ class TrialGenerator(SearchGenerator):
 
     def __init__(self, searcher: Points, place: str) -> None:
         super().__init__(searcher)
+        # Not in `set_state`: after an error there, Tune would start the sweep from its beginning.
+        check_patch_targets(self, "_finished", "_total_samples", "_experiment", tested_with=TESTED_RAY)
         self._place = place
         self._is_out_of_time = False
 
@@ -148,15 +150,16 @@ class TrialGenerator(SearchGenerator):
         return {**super().get_state(), "is_out_of_time": self._is_out_of_time}
 
     def set_state(self, state: dict[str, Any]) -> None:
-        self._is_out_of_time = state.get("is_out_of_time", False)
+        super().set_state(state)
+        self._total_samples = UNLIMITED
+        self._finished = self._is_out_of_time = state.get("is_out_of_time", False)
         if self._is_out_of_time:
             LOG.info("tune.time_budget_s is used up, so no further trial starts")
 
-        location = state["experiment"].spec["storage"]
+        location = self._experiment.spec["storage"]
         location.storage_filesystem, path = resolve_filesystem(self._place)
         location.storage_fs_path = storage.dirname(path)
         location.experiment_dir_name = storage.basename(path)
-        super().set_state(state | {"finished": self._is_out_of_time, "total_samples": UNLIMITED})
 
 
 def build_scheduler(sweep: Sweep, *, max_steps: int, num_at_once: int, place: str) -> TrialScheduler:

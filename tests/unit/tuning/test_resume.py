@@ -1,12 +1,16 @@
 """A resumed sweep may grow, and then runs only what is new."""
 
+from types import SimpleNamespace
+
 import pytest
+from ray.tune.search import SearchGenerator
 
 from ray_gossip import cli
-from ray_gossip.errors import ConfigError
+from ray_gossip.errors import ConfigError, UserError
 from ray_gossip.tuning import sweep as sweeps
 from ray_gossip.tuning.report import build_report
 from ray_gossip.tuning.resume import load_resumed_sweep
+from ray_gossip.tuning.search import Points, TrialGenerator
 from tests.unit.tuning.made_up import TARGET, VARIANTS, fate, run_made_up
 
 GRID = ("space.optimizer.lr.grid=[0.1, 0.2]", *TARGET, "tune.seeds=1")
@@ -120,6 +124,30 @@ def test_trials_that_ended_at_the_target_take_only_an_easier_one(tmp_path):
 def test_larger_sweep_keeps_its_scheduler(tmp_path):
     sweep = sweeps.load(None, ["space.optimizer.lr.uniform=[0.1, 0.2]", "tune.num_samples=2"])
     assert resume(tmp_path, sweep, "tune.num_samples=30").settings.tune.scheduler == "none"
+
+
+def build_generator(folder):
+    sweep = sweeps.load(None, GRID)
+    return TrialGenerator(Points(sweep, sweep.sample_points()[0]), str(folder))
+
+
+@pytest.mark.parametrize("prefix", ["", "renamed_"])
+def test_finished_sweep_continues_whatever_tune_calls_the_keys_of_its_state(prefix, tmp_path, monkeypatch):
+    experiment = SimpleNamespace(spec={"storage": SimpleNamespace()})
+    state = build_generator(tmp_path).get_state() | {"finished": True, "experiment": experiment}
+    set_state = SearchGenerator.set_state
+    monkeypatch.setattr(
+        SearchGenerator, "set_state", lambda self, saved: set_state(self, {key: saved[prefix + key] for key in state})
+    )
+    generator = build_generator(tmp_path)
+    generator.set_state({prefix + key: value for key, value in state.items()})
+    assert not generator.is_finished()
+
+
+def test_renamed_attribute_of_tune_is_one_line_before_the_sweep_starts(tmp_path, monkeypatch):
+    monkeypatch.setattr(SearchGenerator, "__init__", lambda self, searcher: None)
+    with pytest.raises(UserError, match=r"which the installed release has changed: pip install 'ray=="):
+        build_generator(tmp_path)
 
 
 def test_resume_of_mistyped_folder_names_it(tmp_path, capsys) -> None:
