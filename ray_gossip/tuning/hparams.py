@@ -41,6 +41,9 @@ _OVERVIEW = "0. sweep"  # the group of tags that TensorBoard shows first
 _RESULT, _DETAIL = "trial/", "trial_details/"  # the table shows the first five tags in sorted order
 _MAIN_METRICS = ("bytes_sent", "merged_accuracy", "merged_loss", "rank", "seconds_to_target", "speedup", "train_s")
 _TEXT_KEYS = ("gossip.steps", "gossip.equal_steps", "emulate.slowdown")  # another sweep may have values of another type
+# TensorBoard deals seven colours out to the runs in the order of their first events. Between the runs of its peers, each
+# trial's overview may get the same one. So all overviews claim to have begun first.
+_FIRST_OF_ALL = 1.0
 _MAX_NAME_BYTES = 200  # of a folder
 _EventFile = RewritableEventFile  # the name under which stored sweeps have pickled it
 
@@ -103,7 +106,7 @@ class HParamsLogger(LoggerCallback):
         row = self._table.begin_row(folder, trial.config)
 
         curves = _keep_only_curves(folder / FILE)
-        overview = _new_file(folder.with_name("curves") / self._run_name(trial), Summary())
+        overview = _new_file(folder.with_name("curves") / self._run_name(trial), Summary(), began_at=_FIRST_OF_ALL)
         self._files[trial.trial_id] = (row, curves, overview)
 
     def log_trial_result(self, iteration: int, trial: Trial, result: dict[str, Any]) -> None:
@@ -187,11 +190,11 @@ def _keep_only_curves(path: Path) -> RewritableEventFile:
     return file
 
 
-def _new_file(folder: Path, first: Summary) -> RewritableEventFile:
+def _new_file(folder: Path, first: Summary, *, began_at: float | None = None) -> RewritableEventFile:
     """A TensorBoard that is open notices only a file with a later name."""
     folder.mkdir(parents=True, exist_ok=True)
     file = RewritableEventFile(folder / f"events.out.tfevents.{time.time_ns()}")
-    file.rewrite(_summary_event(first), keep_prefix=_RESULT)
+    file.rewrite(Event(wall_time=began_at or time.time(), summary=first), keep_prefix=_RESULT)
     return file
 
 

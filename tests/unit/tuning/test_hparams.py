@@ -59,6 +59,7 @@ def test_logger_keeps_no_results_in_memory_and_survives_restart(tmp_path):
     board = open_board(tmp_path)
     assert [event.step for event in board.Tensors("trial-001", "trial/peer_accuracy")] == [50, 100, 150, 200]
     assert [event.step for event in board.Tensors("curves/001 lr=0.1", "0. sweep/test accuracy")] == [50, 100, 150]
+    assert min(board.Runs(), key=board.FirstEventTimestamp).startswith("curves/")  # so that their colours differ
     assert hparams_table(tmp_path)[2]["trial-001/hparams"]["optimizer.lr"] == 0.2
 
 
