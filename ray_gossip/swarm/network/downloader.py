@@ -41,6 +41,7 @@ logger = logging.getLogger(__name__)
 MAX_DONORS = 16  # each shares its link among its groupmates, so only a whole group fills the receiver's
 _MIN_PART_BYTES, _FIRST_PART_BYTES = 2**14, 2**16
 _PART_S = 1.0  # a part should take this long, because each costs a round trip or two
+_FAR_PART_S = 4.0  # the same on the channel to a far donor
 _MAX_REPLY_S = 600.0  # for a donor's copy, or for the end of its round
 _MAX_BATCH_BYTES = 2**26  # of answers that are in memory at once, unless one is larger
 
@@ -157,7 +158,8 @@ class Downloader:
         max_bytes, began_at = self._part_bytes.pop(donor, _FIRST_PART_BYTES), time.monotonic()
         part = rest = download.take_part(max_bytes, num_donors=num_donors)
         request = PartRequest(download.name, part.start, part.stop, download.position)
-        fetch = self._channels.fetch if self._channels.is_ready(donor) else self._fetch_through_daemon
+        is_far = self._channels.is_ready(donor)
+        fetch = self._channels.fetch if is_far else self._fetch_through_daemon
         try:
             with self._record_outcome(donor):
                 async with contextlib.aclosing(fetch(donor, request)) as chunks:
@@ -170,7 +172,8 @@ class Downloader:
             if rest:
                 download.missing.appendleft(rest)
 
-        fitting_bytes = int((len(part) - len(rest)) * _PART_S / (time.monotonic() - began_at))
+        bytes_per_s = (len(part) - len(rest)) / (time.monotonic() - began_at)
+        fitting_bytes = int(bytes_per_s * (_FAR_PART_S if is_far else _PART_S))
         self._part_bytes[donor] = max(_FIRST_PART_BYTES, fitting_bytes)
         if sum(map(len, download.missing)) > num_donors * self._part_bytes[donor]:  # it takes over a second more
             self._channels.open_soon(donor)

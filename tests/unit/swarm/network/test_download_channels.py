@@ -18,6 +18,7 @@ SIZE = 1_000_000
 @pytest.mark.parametrize("breaks_after_chunks", [None, 0, 5])
 def test_each_byte_travels_once_whether_or_not_the_channel_breaks(breaks_after_chunks, monkeypatch):
     monkeypatch.setattr(downloader, "_PART_S", 0.0)  # small parts, as on a slow link
+    monkeypatch.setattr(downloader, "_FAR_PART_S", 0.0)
     donor = DonorStub(StateTransfer(local_step=3, state=torch.randn(SIZE)))
     direct_bytes, serving = [], []
 
