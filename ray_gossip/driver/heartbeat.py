@@ -12,6 +12,7 @@ import psutil
 
 from ray_gossip.driver.actor import get_or_none, ready_object_refs
 from ray_gossip.driver.placement import Placement
+from ray_gossip.events.awake_timer import AwakeTimer
 from ray_gossip.events.records import PeerStarted
 
 _PING_EVERY_S = 1.0
@@ -46,7 +47,7 @@ class HeartbeatMonitor:
         self._placement = placement
         self._pings: dict[int, _Ping] = {}  # by peer index
         self._heard_at: dict[int, float] = {}  # by peer index: when it last reported or was pinged
-        self._checked_at = time.monotonic()
+        self._timer = AwakeTimer(time.monotonic, max_lap_s=_MAX_TICK_S)
 
     def note_sign_of_life(self, index: int) -> None:
         """Puts off the next ping of a peer whose report has arrived."""
@@ -59,8 +60,7 @@ class HeartbeatMonitor:
             peers: the actor of each peer to watch and its start record, by peer index.
         """
         now = time.monotonic()
-        tick_s = min(now - self._checked_at, _MAX_TICK_S)
-        self._checked_at = now
+        tick_s = self._timer.lap_s()
         # A ping that failed counts as answered: the peer's stream reports the failure.
         answered = set(ready_object_refs([ping.answer for ping in self._pings.values()]))
         for index, ping in list(self._pings.items()):

@@ -10,6 +10,7 @@ from collections.abc import Callable
 from dataclasses import replace
 
 from ray_gossip.config import Config
+from ray_gossip.events.awake_timer import AwakeTimer
 from ray_gossip.events.pauses import PAUSE_MARGIN
 from ray_gossip.events.records import Paused, Progress
 from ray_gossip.loop.session import Session
@@ -17,7 +18,6 @@ from ray_gossip.system.linux import create_memfd
 
 _DEFAULT_HANG_S = 1800.0  # compiling a large model, or a first batch from a cold file server, takes minutes
 _STANDSTILL_S = 90.0  # without a report of a local step, after which the peer's speed counts as 0
-_MAX_TICK_S = 5.0  # a longer gap between two checks means that the whole process was suspended
 _FINAL_ROUND_DEADLINES = 3  # the final round may be repeated
 _PAUSE_GROWTH = 1.2  # between two reports of one pause, so that one of a day takes fewer than 50 records
 _FRESH_S = 2.0  # what the peer knows this early in a pause counts as seen by its loop
@@ -35,8 +35,7 @@ class Watchdog:
 
     def __init__(self, session: Session, *, clock: Callable[[], float] = time.monotonic) -> None:
         self._session = session
-        self._clock = clock
-        self._ticked_at: float | None = None
+        self._timer = AwakeTimer(clock)
         self._signs_of_life = (0, 0)
         self._pause_s = 0.0
         self._progress: Progress | None = None  # the latest one
@@ -56,9 +55,7 @@ class Watchdog:
 
     def tick(self) -> bool:
         """Returns True once for each pause that exceeds the limit."""
-        session, now = self._session, self._clock()
-        tick_s = 0.0 if self._ticked_at is None else min(now - self._ticked_at, _MAX_TICK_S)
-        self._ticked_at = now
+        session, tick_s = self._session, self._timer.lap_s()
         self._report_zero_speed_if_overdue(tick_s)
         signs_of_life = (session.peer.local_step if session.peer is not None else 0, session.num_signs_of_life)
         self._report_pause(tick_s, is_alive=signs_of_life != self._signs_of_life or session.last_step is not None)

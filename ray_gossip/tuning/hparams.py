@@ -41,8 +41,8 @@ _OVERVIEW = "0. sweep"  # the group of tags that TensorBoard shows first
 _RESULT, _DETAIL = "trial/", "trial_details/"  # the table shows the first five tags in sorted order
 _MAIN_METRICS = ("bytes_sent", "merged_accuracy", "merged_loss", "rank", "seconds_to_target", "speedup", "train_s")
 _TEXT_KEYS = ("gossip.steps", "gossip.equal_steps", "emulate.slowdown")  # another sweep may have values of another type
-# TensorBoard deals seven colours out to the runs in the order of their first events. Between the runs of its peers, each
-# trial's overview may get the same one. So all overviews claim to have begun first.
+# TensorBoard deals seven colours out to the runs in the order of their first events. With the runs of peers in
+# between, all trials' overviews may get the same colour. So they claim to have begun first.
 _FIRST_OF_ALL = 1.0
 _MAX_NAME_BYTES = 200  # of a folder
 _EventFile = RewritableEventFile  # the name under which stored sweeps have pickled it

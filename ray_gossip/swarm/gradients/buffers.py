@@ -20,6 +20,7 @@ import torch
 from torch import Tensor
 
 from ray_gossip.errors import UserError
+from ray_gossip.events.awake_timer import AwakeTimer
 from ray_gossip.state.tensors.drift import summarize_tensor
 from ray_gossip.state.tensors.shard import Concatenation
 from ray_gossip.state.tensors.tensor_memory import iter_tensor_bytes, narrow_expanded_dims, untracked
@@ -138,6 +139,7 @@ class BufferBroadcast:
         self._pieces = {(leader, key): pieces}
         num_pieces = num_asked = 0  # without a gap
         waited_s, retry_at_s = 0.0, _FIRST_RETRY_S
+        timer = AwakeTimer(time.monotonic, max_lap_s=_POLL_S)
 
         while keeps_waiting(waited_s):
             with self._arrival:
@@ -154,9 +156,8 @@ class BufferBroadcast:
                     num_asked = num_pieces + _WINDOW if digest is not None or num_pieces else 0
                     retry_at_s = waited_s + min(_MAX_RETRY_S, _FIRST_RETRY_S + waited_s)
 
-                began_at = time.monotonic()
                 self._arrival.wait(_POLL_S)
-                waited_s += min(_POLL_S, time.monotonic() - began_at)  # the clock also runs during a suspension
+                waited_s += timer.lap_s()
         return b""
 
     def _answer(self, sender: str, request: _Request) -> None:

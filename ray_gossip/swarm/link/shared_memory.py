@@ -11,6 +11,7 @@ import torch
 from numpy.typing import NDArray
 from torch import Tensor
 
+from ray_gossip.events.awake_timer import AwakeTimer
 from ray_gossip.state.tensors.tensor_memory import map_file
 from ray_gossip.state.training_state import StateShape
 from ray_gossip.swarm.codec.quantization import max_message_bytes
@@ -19,20 +20,16 @@ from ray_gossip.swarm.protocol.group_formation import Lateness, Missing
 from ray_gossip.system.linux import create_memfd
 from ray_gossip.system.usage import check_memory
 
-_MAX_GAP_S = 5.0  # the gap between two checks counts as at most this much silence
 _LATENESSES = tuple(Lateness)  # each round needs them several times, and an enum's own lookup is slow
 
 
 class SilenceTimer:
-    """Measures how long another process has been silent.
-
-    Time in which this process was suspended hardly counts, because the whole machine may have been suspended.
-    """
+    """Measures how long another process has been silent, while this one was awake."""
 
     def __init__(self) -> None:
         self._beat = -1
         self._silent_s = 0.0
-        self._checked_at = time.monotonic()
+        self._timer = AwakeTimer(time.monotonic)
 
     def silence_s(self, beat: int) -> float:
         """Returns the seconds since `beat` last changed.
@@ -40,10 +37,9 @@ class SilenceTimer:
         Args:
             beat: any number that changes with each heartbeat.
         """
-        now = time.monotonic()
-        self._silent_s = 0.0 if beat != self._beat else self._silent_s + min(now - self._checked_at, _MAX_GAP_S)
+        lap_s = self._timer.lap_s()
+        self._silent_s = 0.0 if beat != self._beat else self._silent_s + lap_s
         self._beat = beat
-        self._checked_at = now
         return self._silent_s
 
 

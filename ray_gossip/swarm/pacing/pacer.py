@@ -22,6 +22,7 @@ from typing import NamedTuple
 from ray_gossip.config import GossipConfig
 from ray_gossip.config.gossip import WorkShare
 from ray_gossip.errors import SwarmError
+from ray_gossip.events.awake_timer import AwakeTimer
 from ray_gossip.events.causes import Code, cause_codes
 from ray_gossip.mixing.pace import Pace
 from ray_gossip.swarm.codec.planning import RoundConditions, RoundPlanner
@@ -42,7 +43,6 @@ _LATE_AFTER_S = 0.05  # a groupmate that has not arrived by then counts as late
 _MAX_STAGES = 16  # of one round: the axes of an exact round, and the skips of a late peer
 _MIN_POLL_S, _MAX_POLL_S, _POLL_SHARE = 0.02, 0.5, 0.25  # of the wait so far
 _DEVICE_POLL_S = 0.001
-_MAX_GAP_S = 5.0  # a longer gap between two polls means that this peer was suspended, perhaps with all others
 _ON_ITS_WAY_BACK = {Code.CAME_LATE, Code.CATCHING_UP}
 
 
@@ -363,16 +363,13 @@ class Pacer:
 
     def _wait(self, find_deadline: Callable[[float], Deadline]) -> Iterator[Wait]:
         """The only loop that waits. `find_deadline` gets the seconds so far."""
-        waited_s, polled_at = 0.0, self._host.clock()
+        waited_s, timer = 0.0, AwakeTimer(self._host.clock)
         while (deadline := find_deadline(waited_s)).seconds > waited_s:
             poll_s = min(_MAX_POLL_S, max(_MIN_POLL_S, _POLL_SHARE * waited_s))
             if deadline.reason == "device":  # nothing wakes the host, and the device must not run out of work
                 poll_s = _DEVICE_POLL_S
             yield Wait(deadline.reason, min(poll_s, deadline.seconds - waited_s))
-
-            now = self._host.clock()
-            waited_s += min(now - polled_at, _MAX_GAP_S)
-            polled_at = now
+            waited_s += timer.lap_s()
 
     # ---- what the host reports --------------------------------------------------------------------------------------
 
