@@ -34,7 +34,7 @@ _MIN_DEADLINE_S = 5.0  # a machine may stall for a second or two
 _DEADLINE_FACTOR = 4.0  # times the slowest recent all-reduce
 _MIN_SAMPLES = 3  # all-reduces needed to learn a deadline
 _RECENT_SAMPLES = 16
-_LATE_FACTOR, _LATE_MARGIN_S = 1.5, 0.01  # all means wait for the parts on a slow link, and then its own passes it
+_LATE_FACTOR, _LATE_MARGIN_S = 1.5, 0.002  # all means wait for the parts on a slow link, and then its own passes it
 
 
 class _Groupmate:

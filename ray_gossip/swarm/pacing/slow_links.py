@@ -9,9 +9,10 @@ from collections.abc import Sequence
 from ray_gossip.events.notifier import Notifier
 from ray_gossip.events.records import RoundReport
 
-_NUM_ROUNDS = 48  # for one decision
-_MIN_GROUP_ROUNDS = 6  # of them
-_STEADY_SHARE = 0.75  # of a group's rounds
+_NUM_ROUNDS = 96  # for one decision
+_MIN_GROUP_ROUNDS = 12  # of them
+# Of a group's rounds. With equal links on busy cores, one member was late in 66 % of them, but then another in 40 %.
+_STEADY_SHARE, _CHANCE_SHARE = 0.7, 0.35
 _SLOW_GROUP_FACTOR = 4  # between the rates of two groups
 
 
@@ -38,10 +39,12 @@ class SlowLinkNotice:
                 self._check_group(reports, best_mbit_per_s=max(map(_usual_mbit_per_s, groups)))
 
     def _check_group(self, reports: Sequence[RoundReport], *, best_mbit_per_s: float) -> None:
-        own, group, mbit_per_s = reports[0].peer_index, reports[0].group, _usual_mbit_per_s(reports)
+        own, group = reports[0].peer_index, reports[0].group
         counts = Counter(index for each in reports for index in each.slow_links)
         slow = {index for index, count in counts.items() if count >= _STEADY_SHARE * len(reports)}
-        if not slow and _SLOW_GROUP_FACTOR * mbit_per_s < best_mbit_per_s:
+        if any(count > _CHANCE_SHARE * len(reports) for index, count in counts.items() if index not in slow):
+            slow = set()
+        if not slow and _SLOW_GROUP_FACTOR * _usual_mbit_per_s(reports) < best_mbit_per_s:
             slow = {*group} - {group[0]}
         if not slow or own != min({*group} - slow):
             return
@@ -51,7 +54,7 @@ class SlowLinkNotice:
         self._notifier.say_once(
             "slow_link",
             f"the link to {names} is slower than the others, so their group sends only {bits:.2g} bits per "
-            f"parameter, at {mbit_per_s:.3g} Mbit/s: use a faster link, or use it in fewer rounds (gossip.groups)",
+            "parameter: use a faster link, or use it in fewer rounds (gossip.groups)",
             about=names,
         )
 

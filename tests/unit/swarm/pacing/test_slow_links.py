@@ -26,7 +26,6 @@ def test_one_member_names_the_late_one_once():
     late = LIMITED | {"group": (0, 1, 2, 3), "slow_links": (3,)}
     (text,) = notices_after(late)
     assert "the link to peer-03 is slower" in text
-    assert "4 Mbit/s" in text
     assert notices_after(late, peer_index=1) == []
 
 
@@ -40,9 +39,10 @@ def test_pair_between_two_sites_is_named():
     [
         [LIMITED | {"group": (0, 1, 2, 3)}, LIMITED | {"group": (0, 4)}],
         [LIMITED | {"group": (0, 1, 2, 3), "slow_links": (index,)} for index in (1, 2, 3)],
+        [LIMITED | {"group": (0, 1, 2, 3), "slow_links": late} for late in [(3,), (2, 3)]],
         [FAST | {"group": (0, 1, 2, 3), "slow_links": (3,)}],
     ],
-    ids=["equal links", "late in turn", "it limits nothing"],
+    ids=["equal links", "late in turn", "several are often late", "it limits nothing"],
 )
 def test_nothing_is_said_without_a_link_that_limits(rounds):
     assert notices_after(*rounds) == []
