@@ -53,7 +53,7 @@ test-slow: ## the tests that take long: kills, stalls, several nodes, every docu
 
 # The driver's tool decides, not torch: a GPU that torch cannot use must fail this check.
 DEVICE ?= $(if $(shell command -v nvidia-smi || command -v rocm-smi),gpu,simulated)
-test-gpu: $(READY) ## check a GPU against the CPU and beside DDP, and write build/gpu-report.json
+test-gpu: $(READY) ## check a GPU against the CPU and DDP, and write build/gpu-report.json
 ifeq ($(DEVICE),simulated)
 	@echo "using the simulated device, which says nothing about a real GPU; DEVICE=gpu requires one"
 	$(BIN)/python -m tests.simulated_device benchmarks/gpu.py --tiny --report build/gpu-report.json

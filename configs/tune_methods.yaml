@@ -1,6 +1,6 @@
 # ray-gossip tune configs/tune_methods.yaml
 #
-# Which method reaches a target soonest, on which network? Four peers train on handwritten digits over two emulated
+# Which method reaches a target first, on which network? Four peers train on handwritten digits over two emulated
 # links, with gossip, averaged gradients, Local SGD, DiLoCo and DDP, and one machine trains alone.
 # It needs no GPU and no download. docs/methods.md has more methods.
 # The model has only 96 kB, so the slow link is slow to match. The 22 trials take five minutes on two cores.

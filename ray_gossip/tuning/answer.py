@@ -7,7 +7,7 @@ from statistics import fmean
 
 from ray_gossip.telemetry.outputs.status_text import shorten
 from ray_gossip.tuning.comparison import compare
-from ray_gossip.tuning.outcome import Ranking, Setting, best_of_each_method, closest_score
+from ray_gossip.tuning.outcome import Ranking, Setting, best_of_each_method, closest_score, has_run_out_of_time
 from ray_gossip.tuning.settings import TARGET_OBJECTIVES, Objective, objective_metric_name
 from ray_gossip.tuning.sweep import Sweep
 
@@ -18,7 +18,8 @@ def answer(sweep: Sweep, ranking: Ranking) -> str:
     """Returns a sentence such as `At 100 Mbit/s, gossip reaches the target in 41 s, 5.2 times sooner than DDP.`"""
     objective = sweep.settings.tune.objectives[0]
     best = ranking.best
-    if not any(each.mean.end != "unfinished" or each.values(objective) for each in ranking.measured):
+    pending = [each.mean.end == "unfinished" or has_run_out_of_time(sweep, each.mean) for each in ranking.measured]
+    if all(pending) and not any(each.values(objective) for each in ranking.measured):
         text = "no setting has a result yet"
     elif all(each.mean.end == "failed" for each in ranking.measured):
         text = "every setting has failed"

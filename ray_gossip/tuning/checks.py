@@ -51,6 +51,11 @@ def _check_per_link(sweep: SearchSpace, choice: Choice, section: str, key: str) 
         raise ConfigError(
             f"{section}.{key}: per_link works only in a variant, and without Optuna; write choice instead"
         )
+    if not sweep.rates:
+        raise ConfigError(
+            f"{section}.{key}: per_link needs a grid in space.emulate.mbit_per_s, but this sweep has one link; "
+            "write a single value instead"
+        )
     if len(choice.per_link) != len(sweep.rates):
         raise ConfigError(
             f"{section}.{key}: per_link needs a value for each of the {len(sweep.rates)} rates in "

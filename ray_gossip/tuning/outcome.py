@@ -264,11 +264,20 @@ def rank_settings(sweep: Sweep, outcomes: Sequence[Outcome]) -> list[Setting]:
 
 
 def is_cut_short(sweep: Sweep, outcomes: Sequence[Outcome]) -> bool:
-    """Returns whether a trial has not ended, or was ended by `tune.time_budget_s` and surely not by a scheduler."""
+    """Returns whether a trial has not ended or has run out of time, unless a resume has repeated it."""
+    incomplete = {each.name: each for each in outcomes if each.end == "unfinished" or has_run_out_of_time(sweep, each)}
+    if not incomplete or not sweep.settings.tune.time_budget_s:
+        return bool(incomplete)
+
+    complete = {sweep.trial_key(each.point) for each in outcomes if each.name not in incomplete}
+    return any(sweep.trial_key(each.point) not in complete for each in incomplete.values())
+
+
+def has_run_out_of_time(sweep: Sweep, outcome: Outcome) -> bool:
+    """Returns whether `tune.time_budget_s` has ended a trial, and surely no scheduler."""
     tune = sweep.settings.tune
-    stopped = [each for each in outcomes if each.end == "stopped_early" and tune.time_budget_s]
-    is_out_of_time = any(is_spared(each.point) or tune.scheduler == "none" for each in stopped)
-    return is_out_of_time or any(each.end == "unfinished" for each in outcomes)
+    is_stopped = outcome.end == "stopped_early" and bool(tune.time_budget_s)
+    return is_stopped and (is_spared(outcome.point) or tune.scheduler == "none")
 
 
 def best_of_each_method(settings: Sequence[Setting]) -> list[Setting]:

@@ -31,7 +31,7 @@ from ray_gossip.system.tune_storage import resolve_filesystem
 from ray_gossip.tuning import earlier
 from ray_gossip.tuning.baselines import Point
 from ray_gossip.tuning.metrics import HOPELESS, comparable_objective_value
-from ray_gossip.tuning.outcome import Outcome
+from ray_gossip.tuning.outcome import Outcome, has_run_out_of_time
 from ray_gossip.tuning.planning import estimate_num_trials, first_points, follow_up_points, untried_points
 from ray_gossip.tuning.points import Contest, is_spared
 from ray_gossip.tuning.progress import LOG
@@ -51,13 +51,14 @@ class Points(Searcher):
 
     Args:
         stored: the trials of a resumed sweep, by their id. They count only once Tune has restored them too.
+            Those that have run out of time are repeated.
     """
 
     def __init__(self, sweep: Sweep, points: list[Point], stored: Mapping[str, Outcome] | None = None) -> None:
         super().__init__()
         self._sweep = sweep
         self._points = points
-        self._stored = stored or {}
+        self._stored = {key: each for key, each in (stored or {}).items() if not has_run_out_of_time(sweep, each)}
         self._left = first_points(sweep, points)
         self._outcomes: dict[str, Outcome] = {}  # by trial id
         self._is_waiting = False  # no point can follow until another trial has ended
@@ -132,13 +133,15 @@ class TrialGenerator(SearchGenerator):
 
     Args:
         place: the sweep's folder, or a URI.
+        has_new_budget: the resume has changed `tune.time_budget_s`.
     """
 
-    def __init__(self, searcher: Points, place: str) -> None:
+    def __init__(self, searcher: Points, place: str, *, has_new_budget: bool = False) -> None:
         super().__init__(searcher)
         # Not in `set_state`: after an error there, Tune would start the sweep from its beginning.
         check_patch_targets(self, "_finished", "_total_samples", "_experiment", tested_with=TESTED_RAY)
         self._place = place
+        self._has_new_budget = has_new_budget
         self._is_out_of_time = False
 
     def set_finished(self) -> None:
@@ -152,9 +155,9 @@ class TrialGenerator(SearchGenerator):
     def set_state(self, state: dict[str, Any]) -> None:
         super().set_state(state)
         self._total_samples = UNLIMITED
-        self._finished = self._is_out_of_time = state.get("is_out_of_time", False)
+        self._finished = self._is_out_of_time = state.get("is_out_of_time", False) and not self._has_new_budget
         if self._is_out_of_time:
-            LOG.info("tune.time_budget_s is used up, so no further trial starts")
+            LOG.info("tune.time_budget_s is used up, so no further trial starts: resume with another value")
 
         location = self._experiment.spec["storage"]
         location.storage_filesystem, path = resolve_filesystem(self._place)

@@ -47,7 +47,7 @@ from ray_gossip.tuning.delivery import TuneFiles, local_output_folder, update_tr
 from ray_gossip.tuning.earlier import EarlierResults
 from ray_gossip.tuning.fairness import find_handicaps
 from ray_gossip.tuning.hparams import HParamsLogger
-from ray_gossip.tuning.outcome import Outcome, update_outcome
+from ray_gossip.tuning.outcome import Outcome, has_run_out_of_time, update_outcome
 from ray_gossip.tuning.progress import LOG, LiveReport, Progress, format_remaining
 from ray_gossip.tuning.progress_csv import ProgressCsv
 from ray_gossip.tuning.report import Report, write_report
@@ -110,7 +110,7 @@ def run_sweep(
         # An autoscaler sees only the trials that are pending, and Tune's default for a searcher is one.
         set_default_env_vars({"TUNE_MAX_PENDING_TRIALS_PG": str(sweep.settings.max_concurrent or 1)})
         searcher = Points(masked, points, stored)
-        tune_config = _build_tune_config(masked, searcher, points, place)
+        tune_config = _build_tune_config(masked, searcher, points, place, has_new_budget=new_budget_s is not None)
         callbacks = _build_callbacks(masked, searcher, stored, place)
         trainable = _build_trainable(
             sweep, place, counts_evaluations=any(each.counts_evaluations for each in stored.values())
@@ -126,7 +126,8 @@ def run_sweep(
         plan = format_remaining(searcher.count_remaining())
         if sweep.seeds:
             plan += f", including those that give the leaders the seeds {', '.join(map(str, sweep.seeds))} (tune.seeds)"
-        if num_kept := sum(each.end != "unfinished" for each in stored.values()):
+        ended = [each for each in stored.values() if each.end != "unfinished"]
+        if num_kept := sum(not has_run_out_of_time(sweep, each) for each in ended):
             plan = f"keeping {format_count(num_kept, 'trial')}; {plan}"
         LOG.info(plan)
         watch = run_command("status", place) if is_remote(place) else shell_command(["tensorboard", "--logdir", place])
@@ -168,10 +169,12 @@ def check_saved_state(place: str) -> None:
         raise ConfigError(f"{storage.join_path(place, files[-1])} is truncated or damaged: {fix}") from None
 
 
-def _build_tune_config(sweep: Sweep, searcher: Points, points: list[Point], place: str) -> tune.TuneConfig:
+def _build_tune_config(
+    sweep: Sweep, searcher: Points, points: list[Point], place: str, *, has_new_budget: bool
+) -> tune.TuneConfig:
     num_at_once = min(_concurrent_trial_counts(sweep, points))
     return tune.TuneConfig(
-        search_alg=TrialGenerator(searcher, place),
+        search_alg=TrialGenerator(searcher, place, has_new_budget=has_new_budget),
         scheduler=build_scheduler(sweep, max_steps=_max_local_steps(sweep), num_at_once=num_at_once, place=place),
         num_samples=UNLIMITED,  # the searcher ends the sweep
         time_budget_s=sweep.settings.tune.time_budget_s,

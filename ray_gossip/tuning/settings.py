@@ -89,7 +89,7 @@ class TuneConfig(Section):
     scheduler: Literal["auto", "asha", "median", "pbt", "none"] = "auto"
     """What happens to trials whose score is poor among those of their variant and condition. auto: asha if these are
     at least 3 x `reduction`, they are long enough to compare, `seed` is not swept, because a mean over seeds needs all
-    of them, and the first objective is no cost to a target, because a poor score at a step may come soonest; otherwise
+    of them, and the first objective is no cost to a target, because a poor score at a step may come earliest; otherwise
     none. asha: stops trials that are not in the best 1/`reduction` so far, at `grace_steps` and at each `reduction`
     times later step. median: stops trials below the median of the others. pbt: population based training; every
     `perturb_steps`, a trial in the worst quarter continues from one in the best quarter with perturbed values; use it

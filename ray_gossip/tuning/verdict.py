@@ -82,7 +82,7 @@ def _doubts(sweep: Sweep, rankings: Sequence[Ranking]) -> list[str]:
     doubts = describe_changed_work({each.name: each.digests for each in trials})
     if is_cut_short(sweep, trials):
         budget_s = sweep.settings.tune.time_budget_s
-        limit = f"; it ends for good after tune.time_budget_s={budget_s:g}" if budget_s else ""
+        limit = f"; after tune.time_budget_s={budget_s:g}, --resume it with another budget" if budget_s else ""
         doubts.append(f"the sweep has not finished, so its ranking may change{limit}")
     if TIME_OBJECTIVES.intersection(sweep.settings.tune.objectives) or sweep.settings.target is not None:
         doubts += doubt_times(rankings)
@@ -144,8 +144,6 @@ def _advise(sweep: Sweep, ranking: Ranking) -> list[str]:
         lines.append(f"there is no speedup, because one machine has not reached the target: {fix}")
     if len(settings) > 1 and len(best.values(objective)) == 1 and not sweep.seeds and tune.scheduler != "pbt":
         fix = "write space.seed as a grid" if "seed" in sweep.space else "add --resume tune.seeds=3"
-        if tune.time_budget_s:
-            fix = fix.replace("add --resume", "start a sweep with")
         lines.append(f"{fix} to repeat the leaders with other seeds")
     if sweep.seeds and not tune.variants and (key := sweep.key_without_default()) is not None:
         lines.append(f"there is no default to compare with: set {key} in the config to one of its swept values")

@@ -129,3 +129,18 @@ def test_trial_inherits_nothing_from_one_that_changed_settings_diverged_or_died(
         assert run.finish(within_s=SWEEP_S).code == 0, run
     table = pd.read_csv(run.run_dir / "results.csv", index_col="train.loop_args.fate").loc[[*"abcd"]]
     assert (table.digest.count(), table.digest.nunique(), table.process.nunique()) == (4, 1, 4)
+
+
+def test_sweep_that_has_used_up_its_time_finishes_with_a_new_budget(ray: str, tmp_path: Path) -> None:
+    words = ("swarm.num_peers=2", "train.local_steps=40", "space.optimizer.lr.grid=[0.05, 0.1]", "tune.seeds=1")
+    with Run(
+        tmp_path / "sweep", *words, "tune.scheduler=none", "tune.time_budget_s=1", command="tune", address=ray
+    ) as run:
+        run.finish(within_s=SWEEP_S)
+    assert "finished" not in {*pd.read_csv(run.run_dir / "results.csv").end}
+
+    with Run(run.run_dir, "--resume", "tune.time_budget_s=600", command="tune", address=ray) as run:
+        assert run.finish(within_s=SWEEP_S).code == 0, run
+    table = pd.read_csv(run.run_dir / "results.csv")
+    assert sorted(table[table.end == "finished"]["optimizer.lr"]) == [0.05, 0.1]
+    assert "has not finished" not in (run.run_dir / "report.json").read_text()

@@ -125,7 +125,7 @@ def test_variant_tries_only_the_value_of_each_link():
         *((100, 50, 0.1), (10_000, 5, 0.2)),
         *((None, "auto", 0.1), (None, "auto", 0.2)),
     }
-    with pytest.raises(ConfigError, match="a value for each of the 0 rates"):
+    with pytest.raises(ConfigError, match="per_link needs a grid in space"):
         load(winners)
 
 
