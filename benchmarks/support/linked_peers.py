@@ -31,6 +31,10 @@ class LinkedPeer(Peer):
         torch.manual_seed(peer_index)
         self.state = VectorState(torch.zeros(size))
         listen = ListenOptions(host_maddrs=(f"/ip4/{place.ip_address}/tcp/0",))
+        if place.public_address:
+            listen = ListenOptions(
+                host_maddrs=("/ip4/0.0.0.0/tcp/4011",), announce_maddrs=(f"/ip4/{place.public_address}/tcp/4011",)
+            )
         config = parse({**settings, "swarm": {"num_peers": len(places), **settings.get("swarm", {})}})
         self.connect(config, "linked", self.state, size, listen=listen, node=place.namespace)
 

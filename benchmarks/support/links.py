@@ -11,7 +11,7 @@ import re
 import shutil
 import subprocess
 import sys
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from pathlib import Path
 from types import TracebackType
 from typing import Literal
@@ -32,6 +32,7 @@ class Place:
     namespace: str
     ip_address: str
     interface: str
+    public_address: str = ""  # see `Links.hide_behind_nat`
 
     def command(self, words: list[str]) -> list[str]:
         """Returns a command that runs `words` here. The host name is the address, which gloo looks up."""
@@ -112,6 +113,22 @@ class Links:
         for number, place in enumerate(self.places):
             _set_rate(place.namespace, place.interface, mbit_per_s, burst)
             _set_rate(self._hub, f"to{number}", mbit_per_s, burst)
+
+    def hide_behind_nat(self) -> None:
+        """Gives each host a public address that it cannot listen on, as clouds do. It needs `nft`."""
+        self.places = [replace(each, public_address=f"10.77.1.{n + 1}") for n, each in enumerate(self.places)]
+        for place in self.places:
+            private, public = place.ip_address, place.public_address
+            incoming = f"type nat hook prerouting priority -100; ip daddr {public} dnat to {private};"
+            outgoing = f"type nat hook postrouting priority 100; oif {place.interface} snat to {public};"
+            private_traffic = (
+                f"type filter hook prerouting priority -200; iif {place.interface} ip daddr {private} drop;"
+            )
+            chains = f"chain a {{ {incoming} }}; chain b {{ {outgoing} }}; chain c {{ {private_traffic} }};"
+            _run("ip", "netns", "exec", place.namespace, "nft", f"table ip nat {{ {chains} }}")
+            for other in self.places:
+                if other is not place:
+                    _run("ip", "-n", other.namespace, "route", "add", public, "via", private)
 
     def set_tcp(self, *, allows_bbr: bool, send_buffer_bytes: int = 2**22) -> None:
         """Gives all hosts the usual settings of Linux, whatever this machine has: CUBIC, and buffers of 4 and 6 MB."""

@@ -1,6 +1,7 @@
 """Channels of several connections, and peers that cannot reach each other."""
 
 import contextlib
+import shutil
 import socket
 import subprocess
 from functools import partial
@@ -62,8 +63,8 @@ def test_far_peer_of_64_stays_below_the_usual_limit_of_files(tmp_path):
 
 
 @contextlib.contextmanager
-def three_hosts(monkeypatch, *, blocked):
-    """Yields a function that starts a peer on each host. `blocked` lists who cannot connect to whom."""
+def three_hosts(monkeypatch, *, blocked=(), has_nats=False):
+    """Yields a peer on each host. `blocked` lists who cannot connect to whom."""
     monkeypatch.syspath_prepend(ROOT / "benchmarks")
     from support.linked_peers import LinkedPeer
     from support.links import Link, Links, why_not
@@ -72,6 +73,8 @@ def three_hosts(monkeypatch, *, blocked):
     if reason := why_not(Link()):
         pytest.skip(reason)
     with Links(3) as links:
+        if has_nats:
+            links.hide_behind_nat()
         for source, target in blocked:
             # An attempt to connect has no source address yet when it gets its route, unlike an answer.
             rule = ["rule", "add", "from", "0.0.0.0/32", "to", links.places[target].ip_address, "prohibit"]
@@ -106,3 +109,15 @@ def test_peer_joins_if_only_the_member_can_connect(monkeypatch):
         peers.call_all(Peer.join)
         reports = [report for phase in peers.call_all(Peer.train, 0.05, 60, 100) for report in phase.reports]
     assert sum(len(each.group) == 3 and each.outcome == "averaged" for each in reports) > 0.8 * len(reports) > 50
+
+
+@pytest.mark.slow
+@pytest.mark.skipif(not shutil.which("nft"), reason="needs nftables")
+def test_peers_that_announce_public_addresses_connect_directly(monkeypatch):
+    with three_hosts(monkeypatch, has_nats=True) as peers:
+        from support.peers import Peer
+
+        peers.call_all(Peer.join)
+        reports = [report for phase in peers.call_all(Peer.train, 0.05, 60, 40) for report in phase.reports]
+    assert sum(len(each.group) == 3 and each.outcome == "averaged" for each in reports) > 0.8 * len(reports) > 20
+    assert {each.indirect_peers for each in reports} == {()}

@@ -96,6 +96,11 @@ class ListenOptions:
         own = map(local_ip_for_multiaddr, initial_peers)  # a peer that listens everywhere may list 127.0.0.1 first
         return (any_port_multiaddr(min(own, key=lambda address: ipaddress.ip_address(address).is_loopback)),)
 
+    @property
+    def private_address(self) -> str:
+        """The IP address on which the peer listens, if it announces another one. Otherwise empty."""
+        return self.host_maddrs[0].split("/")[2] if self.announce_maddrs and self.host_maddrs else ""
+
     def with_absolute_path(self) -> ListenOptions:
         """Returns a copy that is valid in a process with another working directory."""
         return self if self.identity_path is None else replace(self, identity_path=self.identity_path.absolute())

@@ -61,6 +61,7 @@ class ConnectionPool:
         name: the protocol name of the fallback streams, shared by the swarm and used for nothing else.
         stub: returns the RPC stub of a peer.
         ports: the value of `swarm.port_range`.
+        private_address: on which this peer listens if it announces another one, as behind a NAT. Otherwise empty.
         group_size: the most peers with which this one averages at once, including itself.
         count_peers: returns the size of the swarm.
         serve_download: gets the id of a far peer that downloads, and the channel that it has opened.
@@ -75,6 +76,7 @@ class ConnectionPool:
         name: str,
         stub: Callable[[str], Any],
         ports: tuple[int, int] | None,
+        private_address: str,
         group_size: int,
         count_peers: Callable[[], int],
         serve_download: Callable[[str, Channel], Awaitable[None]],
@@ -87,6 +89,7 @@ class ConnectionPool:
         self._name = name
         self.stub = stub
         self._ports = ports
+        self._private_address = private_address
         self._group_size = group_size
         self._count_peers = count_peers
         self._serve_download = serve_download
@@ -246,7 +249,7 @@ class ConnectionPool:
     # ---- the accepting side ---------------------------------------------------------------------------------------
 
     async def handle_connect_request(self, request: JoinRequest, peer_id: str) -> MessageFromLeader:
-        """Listens on the address at which the caller sees this peer. Behind a NAT that fails, and the port is 0."""
+        """Listens on the address at which the caller sees this peer. If that fails, the port is 0."""
         wanted = from_wire(ConnectRequest, request.gather)
         group_size = 2 if wanted.is_for_download else self._group_size
         max_connections = count_connections(group_size=group_size, num_peers=self._count_peers())
@@ -268,6 +271,14 @@ class ConnectionPool:
         return MessageFromLeader(code=NO_CODE, gathered=[to_wire(reply)])
 
     def _open_listener(self, address: str) -> tuple[socket.socket, PortReserver]:
+        try:
+            return self._listen_on(address)
+        except (OSError, SwarmError):
+            if not self._private_address:
+                raise
+        return self._listen_on(self._private_address)  # its NAT may forward all ports, as those of clouds do
+
+    def _listen_on(self, address: str) -> tuple[socket.socket, PortReserver]:
         is_v6, ports = ipaddress.ip_address(address).version == 6, PortReserver(self._ports)  # rejects host names
         port = int(ports.reserve_port(f"/ip{6 if is_v6 else 4}/{address}/tcp/0").rpartition("/")[2])
         try:

@@ -217,6 +217,7 @@ class NetworkServer(Commands):
             swarm_settings.check_config_matches(config, only=shared)
             place = PeerSlot(swarm_settings, claim_index(self._dht, swarm_settings, within_s=start_s))
         self._config = config
+        self._private_address = listen.private_address
         self._initial_peers = initial_peers
         self._settings = place.swarm_settings
         peer_id = self._dht.peer_id.to_base58()
@@ -430,6 +431,7 @@ class NetworkServer(Commands):
             name=f"{run_id}::rounds",
             stub=self._rpc_stub_for_peer,
             ports=config.swarm.port_range,
+            private_address=self._private_address,
             group_size=gossip.resolved_group_size,
             count_peers=lambda: max(self._settings.num_peers, len(self._membership.view.present)),
             serve_download=lambda peer_id, channel: serve_parts(channel, partial(self._donor.send_part, peer_id)),
