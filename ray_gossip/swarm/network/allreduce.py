@@ -34,6 +34,7 @@ _MIN_DEADLINE_S = 5.0  # a machine may stall for a second or two
 _DEADLINE_FACTOR = 4.0  # times the slowest recent all-reduce
 _MIN_SAMPLES = 3  # all-reduces needed to learn a deadline
 _RECENT_SAMPLES = 16
+_SUSPENDED_S = 1.0  # a longer gap between two polls; the others may go on without a member that is silent so long
 _LATE_FACTOR, _LATE_MARGIN_S = 1.5, 0.002  # all means wait for the parts on a slow link, and then its own passes it
 
 
@@ -58,6 +59,7 @@ class AllReduce:
         connections: by peer id. A member without one counts as lost.
         proposed_to: the members that have already got this peer's header on that connection, as its proposal.
         equal_weights: reject members whose weight differs from this peer's.
+        is_final: members may exit as soon as they have the mean.
     """
 
     def __init__(
@@ -69,6 +71,7 @@ class AllReduce:
         *,
         proposed_to: Collection[str] = (),
         equal_weights: bool = False,
+        is_final: bool = False,
     ) -> None:
         self._poller = poller
         self._slices = slices
@@ -76,6 +79,7 @@ class AllReduce:
         self._own = own = poller.own
         self._proposed_to = proposed_to
         self._equal_weights = equal_weights
+        self._is_final = is_final
         self._weights = {own: header.weight}
         self._mates = [_Groupmate(each, num_chunks=len(slices.chunks[member])) for member, each in connections.items()]
         self._window = max(_MIN_WINDOW, _GROUP_WINDOW // len(slices.chunks))
@@ -130,12 +134,14 @@ class AllReduce:
         Args:
             on_stall: gets the seconds without progress and the members that may cause that, a few times a second.
         """
-        self._begin()
         self._began_at = checked_at = moved_at = time.monotonic()
+        self._begin()
+        longest_gap_s = 0.0
         num_moved, poll_s = 0, min(_POLL_S, timeout.cap_s)
         while not self._advance():
             self._poller.poll(poll_s)
             if (now := time.monotonic()) >= checked_at + poll_s:
+                longest_gap_s = max(longest_gap_s, now - checked_at)
                 checked_at, before, num_moved = now, num_moved, self._count_moved_bytes()
                 moved_at = now if num_moved > before else moved_at
                 if now > moved_at:
@@ -146,6 +152,8 @@ class AllReduce:
                         self._blame(member, Code.NO_ANSWER)
                     break
 
+        if self.is_complete and not self._is_final and max(longest_gap_s, time.monotonic() - checked_at) > _SUSPENDED_S:
+            self._check_others_have_waited()
         for mate in self._mates:
             if mate.inbox is not None:
                 mate.inbox.on_chunk = None  # the answer must not change any more
@@ -302,6 +310,15 @@ class AllReduce:
             self._blame(mate.peer_id, Code.LOST)
         elif mate.inbox is not None and incoming.inbox is not mate.inbox and mate.num_means_received < mate.num_chunks:
             self._blame(mate.peer_id, Code.HAD_ENDED)
+
+    def _check_others_have_waited(self) -> None:
+        """A peer that thaws may find all that it needs in its sockets, although the others have given it up."""
+        for mate in self._mates:
+            if not mate.connection.has_ended:
+                self._poller.read(mate.connection)
+            if mate.connection.has_ended:
+                self._blame(mate.peer_id, Code.HAD_ENDED)
+                self.is_complete = False
 
     def _count_moved_bytes(self) -> int:
         """Returns the bytes of data moved so far, without packets. It first moves those too few to wake the poller."""

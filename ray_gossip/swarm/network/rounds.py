@@ -388,7 +388,13 @@ class RoundRunner:
             connections = self._connect(slices.chunks.keys() - {self._poller.own}, header, agreed) | proposed_to
         equal_weights = agreed is not None and (is_exact or not (gossip.weight_by_samples or gossip.averages_gradients))
         allreduce = AllReduce(
-            self._poller, slices, header, connections, proposed_to=proposed_to, equal_weights=equal_weights
+            self._poller,
+            slices,
+            header,
+            connections,
+            proposed_to=proposed_to,
+            equal_weights=equal_weights,
+            is_final=agreed is None,
         )
         timeout = self._deadline if agreed else AdaptiveTimeout(gossip.allreduce_s)
         allreduce.run(timeout, on_stall=self._on_stall)

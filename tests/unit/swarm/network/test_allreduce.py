@@ -139,6 +139,22 @@ def test_every_member_notices_a_mean_that_is_not_finite(position, size):
         assert [(each.is_complete, each.slices.is_finite) for each in members.values()] == [(True, False)] * 3
 
 
+def test_thawed_member_does_not_keep_a_mean_that_the_others_have_given_up(monkeypatch):
+    monkeypatch.setattr("ray_gossip.swarm.network.allreduce._SUSPENDED_S", 0.2)
+    with group(random_states(2, 100)) as members:
+        frozen, other = members.values()
+        poll, waiting = frozen.poller.poll, THREADS.submit(other.run, AdaptiveTimeout(0.3))
+
+        def freeze_and_poll(timeout_s):
+            waiting.result(2 * SOON_S)
+            poll(timeout_s)
+
+        monkeypatch.setattr(frozen.poller, "poll", freeze_and_poll)
+        run([frozen])
+        assert frozen.received_share == 1.0
+        assert (frozen.is_complete, other.is_complete) == (False, False)
+
+
 def test_bytes_sent_match_closed_form():
     with group(random_states(4, SIZE)) as members:
         run(members.values())
