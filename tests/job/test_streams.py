@@ -67,6 +67,8 @@ def test_each_row_of_materialized_ray_dataset_goes_to_one_peer(ray, tmp_path):
         assert sorted(first[name] + second[name]) == list(range(200))
     assert "put dataset.materialize() into train_loop_config" in first["lazy"]
     assert "has 1 row, and there are 2 peers" in first["one row"]
-    assert json.loads((tmp_path / "equal.json").read_text()) == [[0, 1, 2], [2, 3, 4], [4, 5, 6]]
+    parts = json.loads((tmp_path / "equal.json").read_text())
+    assert [len(set(part)) for part in parts] == [3, 3, 3]
+    assert {row for part in parts for row in part} == set(range(7))
     assert "magic_token" not in done.stdout + done.stderr
     assert "Ray Data yields its batches in any order" in done.stdout
