@@ -118,8 +118,15 @@ class AutoPace:
         if (is_smallest and not self._gossip.fixed_rank) or not self._timer.usual_step_s:
             return
         self._voter.record_round(self._round_cost(result, agreed, pace, lost_s, step_cpu_s), self._choices())
-        if self._voter.pace != self._host.own.pace:
-            self._host.update_record(pace=self._voter.pace)
+        vote = Pace() if self._has_slow_link(result.round) else self._voter.pace
+        if vote != self._host.own.pace:
+            self._host.update_record(pace=vote)
+
+    def _has_slow_link(self, round: int) -> bool:
+        """Waiting in its other groups looks free to such a peer, because it is the one for which they wait."""
+        bits, step_s = self._voter.pace.bits, self._timer.slowest_step_s
+        rounds = range(round, round + self._planner.num_axes)
+        return any(self._planner.is_link_too_slow_to_wait(each, bits=bits, step_s=step_s) for each in rounds)
 
     def _check_work_of_low_rank(self) -> None:
         timer = self._timer

@@ -65,6 +65,7 @@ class PacedRound:
     began_at_s: float
     interval_steps: int | None  # since the previous round
     pace: Pace
+    follows_vote: bool  # only then does it tell the vote anything
     delay: int | None  # the steps after which its mean must be applied. None: when it has arrived
     blocked_s: float = 0.0  # the training time that it has cost
     waited_s: float = 0.0  # the part of it for which its own step has waited
@@ -94,7 +95,6 @@ class Pacer:
         self.share: WorkShare = "open"
         self._has_joined_late = False
         self._is_idle = False  # its latest round has found nobody, so its interval grows
-        self._follows_vote = True  # in the latest round
         self._previous_round_step: int | None = None
 
     def set_share(self, share: WorkShare, *, is_starting: bool = False) -> None:
@@ -389,7 +389,6 @@ class Pacer:
         pace = host.view.pace if timer.is_waiting else Pace()
         if pace.bits and self._planner.is_link_too_slow_to_wait(number, bits=pace.bits, step_s=timer.slowest_step_s):
             pace = Pace()  # most voters have never seen this link
-        self._follows_vote = bool(pace.bits) == timer.is_waiting
 
         self.equal_steps.begin_round(number)
         self.lag.begin_round(number)
@@ -399,6 +398,7 @@ class Pacer:
             began_at_s=host.clock(),
             interval_steps=None if self._previous_round_step is None else local_step - self._previous_round_step,
             pace=pace,
+            follows_vote=bool(pace.bits) == timer.is_waiting,
             delay=delay,
         )
         return self.round
@@ -465,7 +465,7 @@ class Pacer:
             result, local_step=round.local_step, interval_steps=timer.interval_steps, waiting_steps=waiting_steps
         )
         self.lag.record_members(self._host.view, round.local_step)
-        if self._is_auto and self._follows_vote:
+        if self._is_auto and round.follows_vote:
             # With equal steps, the run lasts as long as its slowest peer needs, so waiting for that peer is free.
             lost_s = max(0.0, round.waited_s - (round.awaited_s or 0.0))
             self._auto.record_round(result, round.pace, began_at=round.local_step, lost_s=lost_s)

@@ -56,6 +56,7 @@ def test_very_slow_link_builds_references_in_fragments_and_keeps_averaging():
     assert len(averaged) > 600 / 8
     assert {each.plan.num_stripes for each in without_votes(averaged, peers) if each.plan.bits == 32} == {1}
     assert averaged[-1].plan.bits == 2
+    assert min(peer.local_step for peer in simulation.living) > 600  # the vote does not make them wait for that link
 
 
 def run_after_death(simulation, victim):
