@@ -269,6 +269,17 @@ class SearchSpace:
         if not baseline.is_swarm and key.startswith(("gossip.", "faults.", "engine")):
             return True
 
+        asked = key, json.dumps(point, default=str)
+        if asked not in self._skipped:
+            self._skipped[asked] = self._is_skipped(key, point)
+        return self._skipped[asked]
+
+    @cached_property
+    def _skipped(self) -> dict[tuple[str, str], bool]:
+        """A cache: every ranking names every setting, and each answer takes several configs."""
+        return {}
+
+    def _is_skipped(self, key: str, point: Point) -> bool:
         # A key counts as skipped only while it differs from its default.
         swept = [each[key] for each in (self.space, *self.own_spaces.values()) if key in each]
         points = [point, *(point | {key: value} for each in swept[:1] for value in each.values_to_validate()[:2])]

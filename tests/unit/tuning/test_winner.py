@@ -75,16 +75,25 @@ def setting_of(values):
     return values.get("variant") or values["baseline"], values["optimizer.lr"]
 
 
-@pytest.mark.thorough
-def test_report_names_the_right_winner_of_each_condition():
-    answers = []
-    for seed in range(80):
-        sweep, outcomes, fates = drawn_sweep(seed)
-        for rate, condition in zip(RATES, build_report(sweep, outcomes, place="")["conditions"], strict=True):
-            named = condition["best"] and setting_of(condition["best"]["values"])
-            assert named == right_winner(fates, rate, has_target=bool(sweep.settings.target)), (seed, rate)
-            answers.append(condition["answer"])
+def check_winners(seed):
+    """Returns the answer for each condition."""
+    sweep, outcomes, fates = drawn_sweep(seed)
+    conditions = build_report(sweep, outcomes, place="")["conditions"]
+    for rate, condition in zip(RATES, conditions, strict=True):
+        named = condition["best"] and setting_of(condition["best"]["values"])
+        assert named == right_winner(fates, rate, has_target=bool(sweep.settings.target)), (seed, rate)
+    return [condition["answer"] for condition in conditions]
 
+
+@pytest.mark.thorough
+@pytest.mark.parametrize("seed", range(20))
+def test_report_names_the_right_winner_of_each_condition(seed):
+    assert all(check_winners(seed))
+
+
+@pytest.mark.slow
+def test_winner_is_right_with_every_kind_of_answer():
+    answers = [answer for seed in range(80) for answer in check_winners(seed)]
     for kind in (
         "times sooner than DDP",
         "use DDP",
