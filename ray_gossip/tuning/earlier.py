@@ -22,12 +22,10 @@ _FILES = (EXPR_RESULT_FILE, FILE)
 
 
 def read_trial_results(place: str, trial: str) -> Iterator[dict[str, Any]]:
-    """Yields the results of all attempts of a trial, or nothing if it has not started."""
+    """Yields the results of all attempts of a trial, or nothing if it has not started. Raises OSError."""
     try:
         lines = storage.read(storage.join_path(place, trial), EXPR_RESULT_FILE).splitlines()
-    except OSError as error:
-        if storage.is_passing_error(error):  # the trial would seem to have no result
-            raise
+    except (FileNotFoundError, NotADirectoryError):
         return
     for line in lines:
         with contextlib.suppress(ValueError):  # a truncated line

@@ -149,8 +149,10 @@ def run_sweep(
 
 def read_stored_trials(sweep: Sweep, place: str) -> dict[str, Outcome]:
     """Returns the trials of a sweep that is about to resume, by their id, without their secrets and histories."""
-    check_saved_state(place)
-    outcomes = {key: update_outcome(sweep, each) for key, each in read_outcomes(place, will_resume=True).items()}
+    with storage.reraise_as_config_error(f"--resume: cannot read the trials in {place}"):
+        check_saved_state(place)
+        stored = read_outcomes(place, will_resume=True)
+    outcomes = {key: update_outcome(sweep, each) for key, each in stored.items()}
     return {
         key: replace(each, point=sweep.mask_secrets_in_point(each.point), history=[]) for key, each in outcomes.items()
     }

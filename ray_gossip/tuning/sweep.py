@@ -174,12 +174,10 @@ def read_saved_tree(place: str | None) -> Tree:
     """Returns the config of that sweep as nested dicts, with the defaults of the version that has stored it."""
     if place is None:
         raise ConfigError("--resume needs --run-dir: name the folder of the sweep to resume")
-    try:
-        if storage.is_uri(place):
-            storage.check_uri(place)
+    if holds_sweep(place) is False:
+        raise ConfigError(f"--resume: --run-dir {place} holds no sweep ({SWEEP_FILE}); omit --resume")
+    with storage.reraise_as_config_error(f"--resume: cannot read the sweep in {place}"):
         content = storage.read(place, SWEEP_FILE)
-    except OSError:
-        raise ConfigError(f"--resume: --run-dir {place} holds no sweep ({SWEEP_FILE}); omit --resume") from None
     tree = configs.parse_config_text(content, called=f"{place}/{SWEEP_FILE}")
     if isinstance(tree.get("gossip"), dict):
         tree["gossip"] |= earlier_gossip_values(tree["gossip"])

@@ -14,8 +14,11 @@ from ray_gossip.checkpoints.parting import list_checkpoints
 from ray_gossip.checkpoints.writer import CheckpointWriter
 from ray_gossip.config import parse
 from ray_gossip.driver.coordinator_runner import CoordinatorRunner
+from ray_gossip.errors import ConfigError
 from ray_gossip.system import outages, storage
 from ray_gossip.system.outages import Patience, Service, request_pool
+from ray_gossip.tuning.earlier import read_trial_results
+from ray_gossip.tuning.sweep import read_saved_tree
 from tests.job.waiting import wait_for
 from tests.outages import KINDS, forward_to, serve_flaky
 from tests.unit.checkpoints.test_checkpoint_coordinator import Driver
@@ -141,3 +144,16 @@ def test_peer_keeps_its_state_at_once_when_its_token_has_expired(bucket, tmp_pat
     assert cli.main(shlex.split(writer.records.get_nowait().text.partition("run: ray-gossip ")[2])) == 0
     (checkpoint,) = list_checkpoints(HOME)
     assert (checkpoint.local_step, describe_checkpoint_damage(HOME, checkpoint)) == (20, "")
+
+
+@pytest.mark.slow
+def test_sweep_does_not_look_empty_when_the_token_has_expired(bucket):
+    assert [*read_trial_results(HOME, "trial")] == []
+    with pytest.raises(ConfigError, match="holds no sweep"):
+        read_saved_tree(HOME)
+
+    bucket.backend = lambda *_: (400, [], b"<Error><Code>ExpiredToken</Code><Message>It has expired.</Message></Error>")
+    with pytest.raises(OSError, match="AWS Error"):
+        [*read_trial_results(HOME, "trial")]
+    with pytest.raises(ConfigError, match="cannot read the sweep"):
+        read_saved_tree(HOME)
