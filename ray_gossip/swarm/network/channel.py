@@ -212,7 +212,48 @@ def _set_tcp_options(connection: socket.socket, *, is_far: bool) -> None:
 
 def dial(address: str, port: int, key: bytes, within_s: float, max_connections: int = 1) -> Channel:
     """Connects to a peer that is listening for this one. Raises OSError if it cannot be reached."""
-    connection = socket.create_connection((address, port), timeout=within_s)
+    return _greet_as_dialer(socket.create_connection((address, port), timeout=within_s), key, max_connections)
+
+
+def accept(listening: socket.socket, key: bytes, within_s: float, max_connections: int = 1) -> Channel:
+    """Waits for the peer that has the key, and closes the listening socket. Raises OSError on a timeout."""
+    deadline = time.monotonic() + within_s
+    with listening, contextlib.ExitStack() as on_failure:
+        channel = None
+        while channel is None:
+            connection = _accept_before(listening, deadline)
+            with contextlib.suppress(OSError):  # a connection without the key
+                channel, num_further = _greet_as_acceptor(connection, key)
+        on_failure.callback(channel.close)
+
+        if num_further:
+            tokens = _make_tokens(key, max_connections - 1)
+            channel.add_connections(_accept_further(listening, tokens, num_further, deadline, on_failure))
+        on_failure.pop_all()
+    return channel
+
+
+def handshake(connection: socket.socket, key: bytes, is_dialer: bool) -> Channel:
+    """Makes a libp2p stream a channel, if the other end proves within the socket's timeout that it has the key."""
+    return _greet_as_dialer(connection, key, 1) if is_dialer else _greet_as_acceptor(connection, key)[0]
+
+
+def _greet_as_acceptor(connection: socket.socket, key: bytes) -> tuple[Channel, int]:
+    """Returns the channel, and the number of further connections that the dialer has opened.
+
+    This end sends first, so that no data reaches the dialer before it has taken over the socket.
+    """
+    channel = Channel(connection, key, is_dialer=False)
+    with contextlib.ExitStack() as on_failure:
+        on_failure.callback(channel.close)
+        channel.send(MessageKind.HELLO)
+        num_further = len(_receive_greeting(channel))
+        connection.setblocking(False)
+        on_failure.pop_all()
+    return channel, num_further
+
+
+def _greet_as_dialer(connection: socket.socket, key: bytes, max_connections: int) -> Channel:
     channel = Channel(connection, key, is_dialer=True)
     with contextlib.ExitStack() as on_failure:
         on_failure.callback(channel.close)
@@ -226,47 +267,6 @@ def dial(address: str, port: int, key: bytes, within_s: float, max_connections: 
         if further:
             channel.add_connections(further)
         on_failure.pop_all()
-    return channel
-
-
-def accept(listening: socket.socket, key: bytes, within_s: float, max_connections: int = 1) -> Channel:
-    """Waits for the peer that has the key, and closes the listening socket. Raises OSError on a timeout."""
-    deadline = time.monotonic() + within_s
-    with listening, contextlib.ExitStack() as on_failure:
-        num_further = None
-        while num_further is None:
-            connection = _accept_before(listening, deadline)
-            channel = Channel(connection, key, is_dialer=False)
-            try:
-                channel.send(MessageKind.HELLO)
-                num_further = len(_receive_greeting(channel))
-            except OSError:  # a connection without the key
-                channel.close()
-        on_failure.callback(channel.close)
-
-        connection.setblocking(False)
-        if num_further:
-            tokens = _make_tokens(key, max_connections - 1)
-            channel.add_connections(_accept_further(listening, tokens, num_further, deadline, on_failure))
-        on_failure.pop_all()
-    return channel
-
-
-def handshake(connection: socket.socket, key: bytes, is_dialer: bool) -> Channel:
-    """Makes a libp2p stream a channel, if the other end proves within the socket's timeout that it has the key.
-
-    The accepting end sends first, so that no data reaches the dialer before it has taken over the socket.
-    """
-    channel = Channel(connection, key, is_dialer=is_dialer)
-    with contextlib.ExitStack() as on_failure:
-        on_failure.callback(channel.close)
-        if is_dialer:
-            _receive_greeting(channel)
-        channel.send(MessageKind.HELLO)
-        if not is_dialer:
-            _receive_greeting(channel)
-        on_failure.pop_all()
-    connection.setblocking(False)
     return channel
 
 
