@@ -2,7 +2,7 @@
 
     mixed pair  a peer on the GPU and one on the CPU: the error of their mean, whether their references have the same
                 bits, the GPU's time to quantize and to apply a round, and the memory that this takes
-    beside DDP  a short training with AdamW and an all-reduced loss: by DDP on the CPU, by DDP, by gossip, with averaged
+    vs. DDP     a short training with AdamW and an all-reduced loss: by DDP on the CPU, by DDP, by gossip, with averaged
                 gradients, with peers of two ranks, and with an overflow of float16. Each uses NCCL if there is a GPU
                 for each of its ranks, which takes up to four. Otherwise its ranks share the GPUs, and use gloo
     on Ray      a few hundred steps of configs/cifar10.yaml on generated images, with a peer on each GPU, at least two

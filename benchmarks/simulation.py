@@ -3,7 +3,7 @@
 Local steps take 1 s, and groups of four average every four steps. Packets take 1 to 20 ms, and 1 % of them are lost.
 Each minute, 1 % of the peers die and are replaced 20 s later. Packets are counted with their TCP and IP headers,
 without the all-reduces. Then half of the peers are cut off for a minute. Next come seeded final averages with faults.
-Then come drawn scripts on 2 to 64 peers, with any pace, unequal speeds, barriers, skipped steps, pauses and deaths.
+Then come random scripts on 2 to 64 peers, with any pace, unequal speeds, barriers, skipped steps, pauses and deaths.
 Last come drawn faults in both modes, with 2 to 16 peers, 1 million to 1 billion parameters, and 1 to 1,000 Mbit/s.
 
 Targets: 0.95 of the rounds that are due average. Packets and bytes for each peer and second grow by at most 1.5 times.
@@ -96,7 +96,7 @@ def measure(num_peers: int, seconds: float) -> dict[str, float]:
 
 
 def check_waits(num_runs: int) -> tuple[dict[str, int], list[str]]:
-    """Runs drawn scripts. Returns how many have given each notice, and the errors."""
+    """Runs random scripts. Returns how many have given each notice, and the errors."""
     counts, failures = Counter({"runs": num_runs}), list[str]()
     for seed in range(num_runs):
         run = ScriptedRun(draw_scenario(seed), seed=seed)

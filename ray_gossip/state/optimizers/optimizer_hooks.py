@@ -73,7 +73,7 @@ class OptimizerHooks:
         if self._groups[0].is_declared and not is_inherited:  # it may change parameters before the closure, as SAM does
             begin_step(has_gradients=False)
             closure = _surround(closure, lambda: gain.enter_closure(optimizer), lambda: gain.leave_closure(optimizer))
-        else:  # torch's optimizers call it first, so the copy can wait until the activations are free
+        else:  # torch's optimizers call it first, so the copy can wait until backward has freed the activations
             closure = _surround(closure, lambda: None, lambda: begin_step())
         return _with_closure(args, kwargs, closure)
 

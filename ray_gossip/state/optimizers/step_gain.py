@@ -3,8 +3,8 @@
     start = d x_before                    d: what the decoupled weight decay leaves, which the gain must not enlarge
     x = start + f (x_after - start)
 
-On a GPU, the copy `start` lives only during the optimizer's step, when the activations are free. On the CPU, its memory
-is kept: torch caches none there, and the page faults of new memory take several times as long as the copy.
+On a GPU, the copy `start` lives only during the optimizer's step, after backward has freed the activations. On the
+CPU, its memory is kept: torch caches none there, and page faults in new memory take several times as long as the copy.
 """
 
 from __future__ import annotations
