@@ -4,10 +4,10 @@
     whole        with quantizing and applying, which a peer with a GPU leaves to its device
 
 The table gives the median seconds of the slowest peer, and a peer's mean processor time in all its processes. Rounds
-and gloo's all-reduces take turns.
+and gloo's all-reduces take turns. So do the two versions with --baseline, because a machine's speed drifts.
 
 Targets, for four bits: a whole round takes at most gloo's processor time with 1,000 parameters, and at most 1.5 times
-that with more. A large all-reduce fills 0.8 of a limited link.
+that with more. A large all-reduce fills 0.8 of a limited link. A whole round takes at most 1.05 of the baseline's time.
 
     python benchmarks/wire.py                                    four peers, three sizes
     python benchmarks/wire.py --millions 25 --links 1000         a limited link needs root
@@ -17,11 +17,15 @@ that with more. A large all-reduce fills 0.8 of a limited link.
 
 from __future__ import annotations
 
+import contextlib
 import itertools
+import os
 import statistics
 import sys
+import tempfile
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
+from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 from typing import Any
 
@@ -38,6 +42,7 @@ import ray_gossip
 MIN_LINK_SHARE = 0.8
 TINY_SIZE, LARGE_SIZE = 1000, 10**7
 MAX_TINY_CPU_RATIO, MAX_CPU_RATIO = 1.0, 1.5
+MAX_BASELINE_RATIO = 1.05
 WARM_UP_ROUNDS = 3
 
 
@@ -56,7 +61,21 @@ def run_round(peer: ray_gossip.LoopPeer) -> Any:
     return report
 
 
-def measure_rounds(size: int, compression: str, num_rounds: int, pause_s: float) -> list[dict[str, float]]:
+@contextlib.contextmanager
+def take_turn(own_pipe: str, next_pipe: str) -> Iterator[None]:
+    """Waits until the swarm of the previous version passes a byte on."""
+    if distributed.get_rank() == 0:
+        with Path(own_pipe).open("rb", buffering=0) as pipe:
+            pipe.read(1)
+    distributed.barrier()
+    yield
+    if distributed.get_rank() == 0:
+        Path(next_pipe).write_bytes(b".")
+
+
+def measure_rounds(
+    size: int, compression: str, num_rounds: int, pause_s: float, pipes: list[str]
+) -> list[dict[str, float]]:
     """Runs in each peer. Returns the figures of each round, and of the all-reduce of gloo that follows it."""
     weights, peer = join(size, compression)
     processes, update = network_processes(), torch.randn(size)
@@ -73,10 +92,11 @@ def measure_rounds(size: int, compression: str, num_rounds: int, pause_s: float)
 
     found = []
     for _ in range(WARM_UP_ROUNDS + num_rounds):
-        weights.data.add_(update)
-        report, whole_s, cpu_s = timed(lambda: run_round(peer), processes)
-        values = update.clone()
-        _, gloo_s, gloo_cpu_s = timed(lambda: distributed.all_reduce(values), [])  # noqa: B023
+        with take_turn(*pipes):
+            weights.data.add_(update)
+            report, whole_s, cpu_s = timed(lambda: run_round(peer), processes)
+            values = update.clone()
+            _, gloo_s, gloo_cpu_s = timed(lambda: distributed.all_reduce(values), [])  # noqa: B023
         own = {
             "allreduce_s": report.allreduce_s,
             "whole_s": whole_s,
@@ -88,6 +108,22 @@ def measure_rounds(size: int, compression: str, num_rounds: int, pause_s: float)
     return found[WARM_UP_ROUNDS:]
 
 
+def measure_in_turns(packages: list[Path | None], num_peers: int, **options: Any) -> list[list[Any]]:
+    """Starts a swarm for each version at once. Returns the results of `measure_rounds` in each swarm."""
+    with tempfile.TemporaryDirectory() as folder, contextlib.ExitStack() as stack:
+        pipes = [f"{folder}/{index}" for index in range(len(packages))]
+        for pipe in pipes:
+            os.mkfifo(pipe)
+            stack.callback(os.close, os.open(pipe, os.O_RDWR))  # so that it keeps a byte until its reader comes
+        Path(pipes[0]).write_bytes(b".")
+
+        def run_swarm(package: Path | None, *own_and_next: str) -> list[Any]:
+            return run_machines(measure_rounds, num_peers, package=package, pipes=own_and_next, **options)
+
+        with ThreadPoolExecutor() as threads:
+            return [*threads.map(run_swarm, packages, pipes, [*pipes[1:], pipes[0]])]
+
+
 def summarize(peers: list[list[dict[str, float]]], mbit_per_s: float) -> dict[str, float]:
     def over_peers(name: str) -> Callable[[Any], float]:
         return statistics.fmean if "cpu" in name or name == "sent_mb" else max
@@ -96,14 +132,26 @@ def summarize(peers: list[list[dict[str, float]]], mbit_per_s: float) -> dict[st
         name: statistics.median(over_peers(name)([own[name] for own in round]) for round in zip(*peers, strict=True))
         for name in peers[0][0]
     }
-    return found | {"link_share": 8 * found["sent_mb"] / found["allreduce_s"] / mbit_per_s if mbit_per_s else 0.0}
+    link_share = 8 * found["sent_mb"] / found["allreduce_s"] / mbit_per_s if mbit_per_s else 0.0
+    return found | {"link_share": link_share, "cpu_ratio": found["cpu_s"] / found["gloo_cpu_s"]}
+
+
+def find_missed_targets(
+    size: int, mbit_per_s: float, ours: dict[str, float], baseline: dict[str, float] | None = None
+) -> Iterator[str]:
+    if ours["cpu_ratio"] > (MAX_TINY_CPU_RATIO if size <= TINY_SIZE else MAX_CPU_RATIO):
+        yield f"a round of {size:,} parameters takes {ours['cpu_ratio']:.2f} times gloo's processor time"
+    if mbit_per_s and size >= LARGE_SIZE and ours["link_share"] < MIN_LINK_SHARE:
+        yield f"an all-reduce fills {ours['link_share']:.2f} of {mbit_per_s:g} Mbit/s"
+    if baseline and (ratio := ours["whole_s"] / baseline["whole_s"]) > MAX_BASELINE_RATIO:
+        yield f"a round of {size:,} parameters takes {ratio:.2f} times the baseline's time"
 
 
 def main() -> int:
     parser = make_parser(__doc__)
     parser.add_argument("--millions", type=float, nargs="+", default=[0.001, 0.11, 25.0], help="of parameters")
     parser.add_argument("--peers", type=int, default=4)
-    parser.add_argument("--rounds", type=int, help="default: 200, or 7 of a large model")
+    parser.add_argument("--rounds", type=int, help="default: 400, or 20 of a large model")
     parser.add_argument("--pause_s", type=float, default=0.0, help="before each, which cools the caches as a step does")
     parser.add_argument("--compression", nargs="+", default=["4bit"])
     parser.add_argument("--links", type=float, nargs="*", default=[0], help="Mbit/s; 0 means no limit")
@@ -117,29 +165,18 @@ def main() -> int:
     CACHE.wait()
     versions = {"ours": None} | ({"baseline": options.baseline} if options.baseline else {})
     rows, failures = [], []
-    for millions, mbit_per_s, compression, version in itertools.product(
-        options.millions, options.links, options.compression, versions
-    ):
+    for millions, mbit_per_s, compression in itertools.product(options.millions, options.links, options.compression):
         size = round(1e6 * millions)
-        setting = {"size": size, "compression": compression}
-        num_rounds = options.rounds or (7 if size >= LARGE_SIZE else 200)
-        peers = run_machines(
-            measure_rounds,
-            options.peers,
-            mbit_per_s=mbit_per_s,
-            package=versions[version],
-            num_rounds=num_rounds,
-            pause_s=options.pause_s,
-            **setting,
+        setting = {"mbit_per_s": mbit_per_s, "size": size, "compression": compression}
+        num_rounds = options.rounds or (20 if size >= LARGE_SIZE else 400)
+        swarms = measure_in_turns(
+            [*versions.values()], options.peers, num_rounds=num_rounds, pause_s=options.pause_s, **setting
         )
-        found = summarize(peers, mbit_per_s)
-        found["cpu_ratio"] = ratio = found["cpu_s"] / found["gloo_cpu_s"]
-        rows.append({"version": version, "mbit_per_s": mbit_per_s, **setting, **found})
-        if version == "ours" and compression == "4bit":
-            if ratio > (MAX_TINY_CPU_RATIO if size <= TINY_SIZE else MAX_CPU_RATIO):
-                failures.append(f"a round of {size:,} parameters takes {ratio:.2f} times gloo's processor time")
-            if mbit_per_s and size >= LARGE_SIZE and found["link_share"] < MIN_LINK_SHARE:
-                failures.append(f"an all-reduce fills {found['link_share']:.2f} of {mbit_per_s:g} Mbit/s")
+        found = [summarize(peers, mbit_per_s) for peers in swarms]
+        rows += [{"version": version, **setting, **each} for version, each in zip(versions, found, strict=True)]
+        if compression == "4bit":
+            failures += find_missed_targets(size, mbit_per_s, *found)
+
     columns = ["all-reduce s", "whole s", "CPU s", "MB sent", "gloo s", "its CPU s", "of the link", "CPU / gloo's"]
     print_table(
         f"a round in a group of {options.peers}",

@@ -11,6 +11,7 @@ import re
 import shutil
 import subprocess
 import sys
+import threading
 from dataclasses import dataclass, replace
 from pathlib import Path
 from types import TracebackType
@@ -80,7 +81,7 @@ class Links:
     """A context manager for `count` emulated hosts on one bridge."""
 
     def __init__(self, count: int, link: Link = Link()) -> None:
-        self._prefix, self._link = f"rg{os.getpid() % 100_000}", link
+        self._prefix, self._link = f"rg{threading.get_native_id() % 100_000}", link
         self.places = [Place(f"{self._prefix}-{n}", f"10.77.0.{n + 1}", "eth0") for n in range(count)]
         self._hub = f"{self._prefix}-hub"
         self._forwarder: subprocess.Popen[str] | None = None
