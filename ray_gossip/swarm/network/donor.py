@@ -14,6 +14,9 @@ from concurrent.futures import Future
 from dataclasses import dataclass, field
 from typing import Any, NamedTuple
 
+import numpy as np
+import torch
+from numpy.typing import NDArray
 from torch import Tensor
 
 from ray_gossip.errors import SwarmError
@@ -46,6 +49,8 @@ _POLL_S = 0.005
 _BRIEF_S = 2.0  # a shorter transfer is not worth news to the whole swarm
 _MAX_SETUP_S = 60.0  # for which rounds of gradients wait for a joining peer after its download
 
+Answer = NDArray[np.uint8]
+
 
 class _Copy(NamedTuple):
     """One copy of the model. Peers that ask at the same time share it."""
@@ -77,7 +82,7 @@ class Donor:
     def __init__(
         self,
         protocol: PeerProtocol,
-        answers: AnswerLog[Tensor],
+        answers: AnswerLog[Answer],
         layout: BlockLayout,
         *,
         layout_digest: str,
@@ -221,7 +226,7 @@ class Donor:
         while self._protocol.rounds.is_running(round):
             await asyncio.sleep(_POLL_S)
 
-    def _find_answers(self, peer_id: str, request: AnswersRequest) -> list[tuple[AnswerInfo, Tensor]] | None:
+    def _find_answers(self, peer_id: str, request: AnswersRequest) -> list[tuple[AnswerInfo, Answer]] | None:
         with self._lock:
             found = self.answers.answers_since(request.axis, request.reference_id)
             if found is None:
@@ -233,7 +238,7 @@ class Donor:
         if request.section == "answers":
             if not (found := self._find_answers(peer_id, request.position)):
                 raise SwarmError("it no longer has these means")
-            return Section(content for _, content in found)
+            return Section(torch.from_numpy(content) for _, content in found)
 
         receiver = self._receivers.get(peer_id)
         if receiver is None or receiver.copy is None:
@@ -252,19 +257,19 @@ class Donor:
             receiver.later_reference = wanted_id, asyncio.create_task(adding)
         return await asyncio.shield(receiver.later_reference[1])
 
-    def _add_answers(self, model: StateTransfer, answers: Sequence[tuple[AnswerInfo, Tensor]]) -> Section:
+    def _add_answers(self, model: StateTransfer, answers: Sequence[tuple[AnswerInfo, Answer]]) -> Section:
         """Returns the parameters of a later reference. A low-rank answer cannot be added to a range alone."""
         values, basis = model.state[: self._layout.num_parameters], BasisSource.unpack(model.basis)
         check_memory_for_copy(values.nbytes)
         values = values.clone()
         for answer, content in answers:
-            basis = add_answer(self._layout, values, basis, answer.plan, content)
+            basis = add_answer(self._layout, values, basis, answer.plan, torch.from_numpy(content))
         return Section([values, basis.pack()])
 
 
 def _answers_up_to(
-    reference_id: int, answers: list[tuple[AnswerInfo, Tensor]]
-) -> list[tuple[AnswerInfo, Tensor]] | None:
+    reference_id: int, answers: list[tuple[AnswerInfo, Answer]]
+) -> list[tuple[AnswerInfo, Answer]] | None:
     ids = [answer.plan.reference_id for answer, _ in answers]
     return answers[: 1 + ids.index(reference_id)] if reference_id in ids else None
 

@@ -75,7 +75,7 @@ from ray_gossip.swarm.network.dht import (
     write_new_identity,
 )
 from ray_gossip.swarm.network.discovery import Discovery, read_swarm_settings
-from ray_gossip.swarm.network.donor import Donor
+from ray_gossip.swarm.network.donor import Answer, Donor
 from ray_gossip.swarm.network.download_channels import DownloadChannels, serve_parts
 from ray_gossip.swarm.network.downloader import Downloader
 from ray_gossip.swarm.network.emulated_link import EmulatedLink, EmulatedStub
@@ -493,7 +493,7 @@ class NetworkServer(Commands):
     def _prepare_transfers(self, layout: BlockLayout) -> None:
         gossip, max_bytes = self._config.gossip, len(self._memory.missed_answers)
         num_arrays = 3 if gossip.averages_gradients else 1  # such a peer would also download Adam's two moments
-        answers = AnswerLog[torch.Tensor](download_bytes=num_arrays * 4 * layout.num_parameters, max_bytes=max_bytes)
+        answers = AnswerLog[Answer](download_bytes=num_arrays * 4 * layout.num_parameters, max_bytes=max_bytes)
         self._donor = Donor(
             self._protocol, answers, layout, layout_digest=self._shape.layout, request_model=self._request_model
         )

@@ -285,7 +285,8 @@ class RoundRunner:
             self._log_answer(axis, answer, members)
 
     def _log_answer(self, axis: int, answer: AnswerInfo, members: Sequence[str]) -> None:
-        content = self._compute(self._slicer.answer[: self._layout.message_bytes(answer.plan)].clone)
+        # numpy copies faster than torch: a small answer for its shorter code, and a large one into huge pages.
+        content = self._compute(self._slicer.answer.numpy()[: self._layout.message_bytes(answer.plan)].copy)
         with self._lock:
             self._answers.add(axis, answer, content, members=members)
 

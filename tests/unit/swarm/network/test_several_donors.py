@@ -25,7 +25,7 @@ class Rounds:
         for round in range(4):
             previous_id = peer.references[0].id
             plan = swarm.train(1)[0].plan
-            content = peer.answer[: self.layout.message_bytes(plan)].clone()
+            content = peer.answer[: self.layout.message_bytes(plan)].numpy().copy()
             self.answers.append((AnswerInfo(previous_id, round, plan), content))
 
             state, origin = peer.read(), ModelOrigin(round, plan.reference_id, round)
@@ -97,7 +97,7 @@ async def test_peer_gets_each_missed_answer_once_and_no_model(rounds, dies_after
     assert [*listed] == [answer for answer, _ in missed]
 
     arrived = torch.cat([content async for _, content in downloader.fetch_answers(IDS, 0, listed)])
-    assert torch.equal(arrived, torch.cat([content for _, content in missed]))
+    assert torch.equal(arrived, torch.cat([torch.from_numpy(content) for _, content in missed]))
     assert sum(stub.sent_bytes.total() for stub in stubs) == len(arrived)
 
 
