@@ -164,7 +164,7 @@ def main() -> int:
 
     CACHE.wait()
     versions = {"ours": None} | ({"baseline": options.baseline} if options.baseline else {})
-    rows, failures = [], []
+    rows, failures = [], list[str]()
     for millions, mbit_per_s, compression in itertools.product(options.millions, options.links, options.compression):
         size = round(1e6 * millions)
         setting = {"mbit_per_s": mbit_per_s, "size": size, "compression": compression}

@@ -285,8 +285,13 @@ class RoundRunner:
             self._log_answer(axis, answer, members)
 
     def _log_answer(self, axis: int, answer: AnswerInfo, members: Sequence[str]) -> None:
-        # numpy copies faster than torch: a small answer for its shorter code, and a large one into huge pages.
-        content = self._compute(self._slicer.answer.numpy()[: self._layout.message_bytes(answer.plan)].copy)
+        num_bytes = self._layout.message_bytes(answer.plan)
+        with self._lock:
+            content = self._answers.take_spare()  # page faults in new memory take several times as long as the copy
+        if content is None or len(content) != num_bytes:
+            content = np.empty(num_bytes, np.uint8)
+
+        self._compute(np.copyto, content, self._slicer.answer.numpy()[:num_bytes])
         with self._lock:
             self._answers.add(axis, answer, content, members=members)
 

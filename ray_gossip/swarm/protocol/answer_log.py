@@ -26,6 +26,7 @@ class _Chain(Generic[_Bytes]):
     members: Sequence[str] = ()  # of its round
     answers: deque[tuple[AnswerInfo, _Bytes]] = field(default_factory=deque)
     first_number: int = 0
+    first_unshared: int = 0  # a transfer may still read an earlier answer after it is dropped
     num_bytes: int = 0
     needed_from: dict[str, int] = field(default_factory=dict)  # by peer id, the first answer that it may lack
     followers: set[str] = field(default_factory=set)  # the peers that are catching up
@@ -47,10 +48,16 @@ class AnswerLog(Generic[_Bytes]):
         self._download_bytes = download_bytes
         self._max_bytes = max_bytes
         self._chains = defaultdict[int, _Chain[_Bytes]](_Chain)
+        self._spare: _Bytes | None = None
 
     @property
     def num_bytes(self) -> int:
         return sum([chain.num_bytes for chain in self._chains.values()])
+
+    def take_spare(self) -> _Bytes | None:
+        """Returns the memory of a dropped answer that nobody reads, for the next one."""
+        spare, self._spare = self._spare, None
+        return spare
 
     def add(self, axis: int, answer: AnswerInfo, content: _Bytes, *, members: Sequence[str]) -> None:
         """Keeps the answer of a round, whose `members` have shown that they hold all earlier ones."""
@@ -77,6 +84,7 @@ class AnswerLog(Generic[_Bytes]):
 
     def clear(self) -> None:
         self._chains.clear()
+        self._spare = None
 
     def answers_since(self, axis: int, reference_id: int) -> list[tuple[AnswerInfo, _Bytes]] | None:
         """Returns the answers that lead from this reference to the latest, or None if they are not all here."""
@@ -87,6 +95,7 @@ class AnswerLog(Generic[_Bytes]):
             return []
         for position, (answer, _) in enumerate(chain.answers):
             if answer.reference_id == reference_id:
+                chain.first_unshared = chain.first_number + len(chain.answers)
                 return [*chain.answers][position:]
         return None
 
@@ -122,4 +131,6 @@ class AnswerLog(Generic[_Bytes]):
             for peer_id in waiting:  # the later answers are of no use to it
                 del chain.needed_from[peer_id]
                 chain.followers.discard(peer_id)
+            if chain.first_number >= chain.first_unshared:
+                self._spare = chain.answers[0][1]
             chain.drop_first()

@@ -72,3 +72,16 @@ def test_no_answers_lead_across_a_gap(log):
     log.keep_for("C", 0)
     add(log, [0, 1, 5, 6], "AB")
     assert (rounds_since(log, 1), rounds_since(log, 5), log.num_bytes) == (None, [5, 6], 2)
+
+
+def test_memory_is_used_again_unless_a_transfer_may_read_it(log):
+    add(log, [0], "ABC")
+    assert log.take_spare() is None
+    add(log, [1], "ABC")
+    assert [log.take_spare(), log.take_spare()] == [b"x", None]
+
+    assert rounds_since(log, 1) == [1]
+    add(log, [2], "ABC")
+    assert (log.num_bytes, log.take_spare()) == (1, None)
+    add(log, [3], "ABC")
+    assert log.take_spare() == b"x"
