@@ -141,7 +141,7 @@ def test_commands_on_each_docs_page_succeed(page: str, ray: str, folder: Path) -
     for line in (command.line for command in RUN if command.page == page):
         if "best.yaml" in line:  # only a sweep that was not interrupted writes it
             shutil.copy(folder / "configs" / "quickstart.yaml", folder / "runs" / "sweep" / "best.yaml")
-        if line.startswith(LONG) and line not in SHORT:
+        if line.startswith(LONG) and line not in SHORT and "--dry-run" not in line:
             interrupt_once_it_works(line, folder, environment)
         else:
             finish(line, folder, environment)
