@@ -126,7 +126,7 @@ def wait_until_mixed(guest: Run, swarm: Run) -> int:
         return bool(own) and any(peer_index in r["group"] for r in averaged(swarm, peer_index=0))
 
     wait_for(has_mixed, within_s=JOIN_S, what=f"a round in which peers 0 and {peer_index} averaged")
-    assert guest.events("RoundReport")[0]["local_step"] > 0  # it counts on from where the swarm is
+    assert guest.wait_for("RoundReport")[0]["local_step"] > 0  # it counts on from where the swarm is
     return peer_index
 
 
