@@ -99,8 +99,14 @@ def test_trial_finishes_after_losing_one_peer(disturbed: Run) -> None:
 def test_trial_is_retried_after_driver_is_killed(disturbed: Run) -> None:
     (retried,) = (each for each in report(disturbed)["ranking"] if each["trial"] == "trial-002")
     assert (retried["end"], retried["num_failures"]) == ("finished", 1)
-    assert len(disturbed.events("PeerStarted", trial="trial-002")) == 2
-    assert len(disturbed.events("PeerStarted", trial="trial-002/attempt-1")) == 2
+
+    # A peer may save a checkpoint while Ray ends it. The retry then resumes, and continues the same files.
+    steps = [each["local_step"] for each in disturbed.events("PeerStarted", trial="trial-002")]
+    if resumed := disturbed.events("RunResumed", trial="trial-002"):
+        assert steps == [0, 0, *2 * [resumed[0]["local_step"]]]
+    else:
+        assert steps == [0, 0]
+        assert len(disturbed.events("PeerStarted", trial="trial-002/attempt-1")) == 2
 
 
 def test_bad_trial_is_stopped_early_and_still_writes_summary(sweep: Run) -> None:
