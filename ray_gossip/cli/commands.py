@@ -57,7 +57,7 @@ def handle_train(options: Namespace, stop: GracefulStop) -> int:
         from ray_gossip.tuning.sweep import holds_sweep
 
         if holds_sweep(options.run_dir):  # `submit` cannot look into a folder on the cluster
-            return handle_tune(options, stop)
+            return handle_tune(Namespace(**vars(options), dry_run=False), stop)
     with _writable_run_dir(options) as run_dir:
         return _run_training(*_load_run_config(options, run_dir), run_dir, options, stop)
 

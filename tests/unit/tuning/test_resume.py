@@ -153,3 +153,13 @@ def test_renamed_attribute_of_tune_is_one_line_before_the_sweep_starts(tmp_path,
 def test_resume_of_mistyped_folder_names_it(tmp_path, capsys) -> None:
     assert cli.main(["tune", "--resume", "--run-dir", str(tmp_path / "typo"), "tune.seeds=5"]) == 2
     assert "typo holds no sweep to resume" in capsys.readouterr().err
+
+
+def test_train_passes_a_stored_sweep_on_to_tune(tmp_path, monkeypatch):
+    """`submit --resume` does that, because it cannot look into a folder on the cluster."""
+    (tmp_path / "sweep.yaml").write_text(sweeps.load(None, GRID).dump())
+    calls = []
+    monkeypatch.setattr("ray_gossip.cli.commands.set_default_env_vars", lambda _: None)
+    monkeypatch.setattr("ray_gossip.api.launch.tune", lambda _, **options: calls.append(options) or {"best": {}})
+    assert cli.main(["train", "--resume", "--run-dir", str(tmp_path)]) == 0
+    assert [(each["place"], each["resume"]) for each in calls] == [(str(tmp_path), True)]
