@@ -218,4 +218,4 @@ def test_verdict_names_averaging_as_better_than_none_on_skewed_shards(ray: str, 
     assert verdict.startswith("the default is better than baseline no_averaging by "), report(again)["settings"]
     assert [each["seeds"] for each in report(again)["settings"]] == [[0, 1, 2]] * 2
     assert report(again)["trials"]["finished"] == 6
-    assert verdict in finish("status", str(run.run_dir)).stdout
+    assert verdict in " ".join(finish("status", str(run.run_dir)).stdout.split())  # it wraps long lines
