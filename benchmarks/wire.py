@@ -63,7 +63,7 @@ def run_round(peer: ray_gossip.LoopPeer) -> Any:
 
 @contextlib.contextmanager
 def take_turn(own_pipe: str, next_pipe: str) -> Iterator[None]:
-    """Waits until the swarm of the previous version passes a byte on."""
+    """Waits for a byte from the other swarm, and sends one back afterwards. `run_machines` limits the wait."""
     if distributed.get_rank() == 0:
         with Path(own_pipe).open("rb", buffering=0) as pipe:
             pipe.read(1)

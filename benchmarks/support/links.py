@@ -81,6 +81,7 @@ class Links:
     """A context manager for `count` emulated hosts on one bridge."""
 
     def __init__(self, count: int, link: Link = Link()) -> None:
+        # Threads of one process may each have their own hosts.
         self._prefix, self._link = f"rg{threading.get_native_id() % 100_000}", link
         self.places = [Place(f"{self._prefix}-{n}", f"10.77.0.{n + 1}", "eth0") for n in range(count)]
         self._hub = f"{self._prefix}-hub"

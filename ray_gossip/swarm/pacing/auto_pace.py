@@ -123,7 +123,10 @@ class AutoPace:
             self._host.update_record(pace=vote)
 
     def _has_slow_link(self, round: int) -> bool:
-        """Waiting in its other groups looks free to such a peer, because it is the one for which they wait."""
+        """Returns whether any group of this peer is too slow to wait for.
+
+        Such a peer arrives last in its other groups. So it measures no wait there, although the others wait for it.
+        """
         bits, step_s = self._voter.pace.bits, self._timer.slowest_step_s
         rounds = range(round, round + self._planner.num_axes)
         return any(self._planner.is_link_too_slow_to_wait(each, bits=bits, step_s=step_s) for each in rounds)

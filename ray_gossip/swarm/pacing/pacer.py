@@ -65,7 +65,7 @@ class PacedRound:
     began_at_s: float
     interval_steps: int | None  # since the previous round
     pace: Pace
-    follows_vote: bool  # only then does it tell the vote anything
+    follows_vote: bool  # otherwise its times must not change this peer's vote
     delay: int | None  # the steps after which its mean must be applied. None: when it has arrived
     blocked_s: float = 0.0  # the training time that it has cost
     waited_s: float = 0.0  # the part of it for which its own step has waited
