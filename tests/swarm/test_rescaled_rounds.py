@@ -12,6 +12,7 @@ from ray_gossip import config
 from ray_gossip.mixing.pace_vote import PaceVoter
 from ray_gossip.state.loop_state import LoopState
 from ray_gossip.state.tensors.model_state import ModelState
+from ray_gossip.swarm.protocol.messages import NO_REFERENCE
 from tests.swarm.swarms import blocking, notices, values_of, wait_until, without
 from tests.swarm.test_quantized_rounds import references
 
@@ -53,7 +54,9 @@ class AdamPeer(GossipPeer):
         return reports
 
     def finish_round(self):
+        """Returns the id of the reference along the first axis, which changes with each round."""
         self.engine.finish_round(self.step)
+        return self.engine.codec.planner.reference_ids[0]
 
 
 class LatePeer(AdamPeer):
@@ -78,6 +81,15 @@ class LatePeer(AdamPeer):
 
     def get_updates(self):
         return self.updates
+
+
+def end_at_same_round(peers, *, num_groups):
+    """Returns whether the members of each group have applied the same last round.
+
+    A peer that stops first misses the last mean of the others. In a run, it replays that in the final average.
+    """
+    reference_ids = set(peers.call_all(AdamPeer.finish_round))
+    return len(reference_ids) == num_groups and NO_REFERENCE not in reference_ids
 
 
 def noisy_gradient(noise):
@@ -127,8 +139,7 @@ def test_defaults_wait_on_a_fast_link_and_a_slow_peer_listens():
             whole = [each for each in on_time if each.rescale_factor and each.group == (0, 1, 2)]
             return len(whole) >= max(12, 0.8 * len(fast), 2.5 * len(slow))
 
-        wait_until(has_settled, 120.0)
-        peers.call_all(AdamPeer.finish_round)
+        wait_until(lambda: has_settled() and end_at_same_round(peers, num_groups=1), 120.0)
         assert len({each[0] for each in peers.call_all(references)}) == 1
         first, _, slow = peers.call_all(AdamPeer.get_values)
     # A listener keeps its weights, so it lags by at most the five steps that the others take during one of its own.
@@ -148,10 +159,12 @@ def test_slow_peer_listens_to_late_rounds_and_the_swarm_keeps_all_updates(num_pe
             whole = [each for each in fast if (each.interval_steps, len(each.group)) == (1, group_size)]
             return len(whole) >= max(12, 2.5 * len(slow))
 
+        def deliver_updates():
+            peers.call_all(LatePeer.idle, 10)
+            return end_at_same_round(peers, num_groups=num_peers // group_size)
+
         wait_until(has_settled, 120.0)
-        peers.call_all(LatePeer.idle, 10)
-        peers.call_all(LatePeer.finish_round)
-        peers.call_all(LatePeer.finish_round)  # a peer that was first may have listened to the others' last round
+        wait_until(deliver_updates)
         assert len({each[0] for each in peers.call_all(references)}) == num_peers // group_size
         values, updates = (torch.stack(peers.call_all(each)) for each in (LatePeer.get_values, LatePeer.get_updates))
     assert (values.mean(dim=0) - values_of(0, SIZE) - updates.mean(dim=0)).abs().mean() < LR / 10
