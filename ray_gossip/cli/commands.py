@@ -339,7 +339,7 @@ def handle_status(options: Namespace, _: GracefulStop) -> int:
         raise ConfigError("only some of these runs are in a folder on the cluster: fetch those, and compare the copies")
     if is_on_cluster:
         if options.watch:
-            raise ConfigError(f"--watch cannot read {place} on the cluster: omit it, or use ray job logs --follow")
+            raise ConfigError(f"--watch cannot read {place} on the cluster: omit it, or use ray-gossip logs --follow")
         return _run_on_cluster(["status", *places, *(["--json"] if options.json else [])], options)
     if others:
         return status.compare_runs(places, stream, as_json=options.json)

@@ -28,6 +28,7 @@ from ray.dashboard.modules import dashboard_sdk
 from ray.dashboard.modules.job import sdk
 from ray.exceptions import RayError
 from ray.job_submission import JobDetails, JobStatus, JobSubmissionClient
+from requests.exceptions import ChunkedEncodingError, JSONDecodeError, RequestException
 
 import ray_gossip
 from ray_gossip.cli.config_arguments import SUBMITTED
@@ -47,7 +48,7 @@ from ray_gossip.system.storage import is_uri, reraise_as_config_error, write_ato
 from ray_gossip.text import format_count, shell_command
 
 _DEFAULT_DASHBOARD = "http://127.0.0.1:8265"
-_DASHBOARD_HINT = "that this is the address of a running dashboard, such as http://HEAD:8265"
+_CHECK_ADDRESS = "check that this is the address of a running dashboard, such as http://HEAD:8265"
 _PACKAGE = Path(ray_gossip.__file__).parent
 _RAY_LOG_LINE = re.compile(r"^(Running entrypoint for job .*|.* -- Runtime env is setting up\.)\n", re.MULTILINE)
 _MAX_UPLOAD_BYTES = 100 * 1024**2  # the dashboard's limit for a request, although Ray's messages say 512 MiB
@@ -103,7 +104,7 @@ def submit(
     """
     address = _select_dashboard(address)
     problem = f"cannot submit to {address}"
-    with _reraise_as_user_error(problem, address):
+    with _reraise_as_user_error(problem):
         sizes = _measure_upload_and_check_limit(Path.cwd())
         if missing := [file for file in needed_files if os.path.normpath(file) not in sizes]:
             raise UserError(
@@ -130,13 +131,13 @@ def submit(
         arguments = [command, *arguments, "--run-dir", run_dir]
         entrypoint = _entrypoint(arguments)
         job = {"entrypoint": entrypoint, "submission_id": job_id, "runtime_env": environment}
-        late = "the job may still start, so look at `ray job list` before you submit it again"
-        with _reraise_as_user_error(problem, address, late=late):
+        if_lost = "the job may still start, so look at `ray job list` before you submit it again"
+        with _reraise_as_user_error(problem, if_lost=if_lost):
             timeout_s = 2 * answer_s + sum(sizes.values()) / _MIN_UPLOAD_BYTES_PER_S  # it also uploads ray_gossip
             job_id = str(_call_with_timeout(timeout_s, client.submit_job, **job, metadata=metadata))
     hints = (
         f"its state:    {_job_command('status', job_id, address)}\n"
-        f"its log:      {_ray_logs_command(job_id, address)} --follow\n"
+        f"its log:      {_ray_logs_command(job_id, address)}\n"  # Ray's --follow needs a websocket
         f"peers' logs:  {_job_command('logs', job_id, address)} --follow\n"
         f"to stop it:   {_job_command('stop', job_id, address)}\n"
     )
@@ -151,7 +152,7 @@ def submit(
         return mask_secrets_for_printing(text.replace(entrypoint, masked_entrypoint))
 
     try:
-        with _reraise_as_user_error(f"cannot follow job {job_id}, which continues", address):
+        with _reraise_as_user_error(f"cannot follow job {job_id}, which continues"):
             return follow_job(client, job_id, stream, answer_s=answer_s, mask=mask)
     except KeyboardInterrupt:
         stream.write(f"\nthe job continues\n{hints}")
@@ -161,7 +162,7 @@ def submit(
 def find_job(job_id: str, *, address: str | None) -> tuple[str, str]:
     """Returns the folder or URI of a job's results, and a line about its state. Raises UserError."""
     address = _select_dashboard(address)
-    with _reraise_as_user_error(f"{job_id} is no folder here, and no job that {address} can show", address):
+    with _reraise_as_user_error(f"{job_id} is no folder here, and no job that {address} can show"):
         client = _connect(address)
         job = _latest_attempt(job_id, _call_with_timeout(_ANSWER_S, client.list_jobs))
         if job is None:
@@ -181,7 +182,7 @@ def find_job(job_id: str, *, address: str | None) -> tuple[str, str]:
 def live_job_start_time(job_id: str, *, address: str | None) -> float | None:
     """Returns when a job was submitted, or None if it has ended. Raises UserError."""
     address = _select_dashboard(address)
-    with _reraise_as_user_error(f"cannot look for job {job_id} on {address}", address):
+    with _reraise_as_user_error(f"cannot look for job {job_id} on {address}"):
         job = _latest_attempt(job_id, _call_with_timeout(_ANSWER_S, _connect(address).list_jobs))
     if job is None or job.start_time is None or job.status.is_terminal():
         return None
@@ -191,7 +192,7 @@ def live_job_start_time(job_id: str, *, address: str | None) -> float | None:
 def stop_job(name: str, *, address: str | None, stream: TextIO) -> bool:
     """Stops the live job with this id, folder or URI, and copies its last output. Returns False if there is none."""
     address = _select_dashboard(address)
-    with _reraise_as_user_error(f"cannot look for the job of {name} on {address}", address):
+    with _reraise_as_user_error(f"cannot look for the job of {name} on {address}"):
         client = _connect(address)
         jobs = _call_with_timeout(_ANSWER_S, client.list_jobs)
         live = [job for job in jobs if job.submission_id and not job.status.is_terminal()]
@@ -308,7 +309,7 @@ def _run_short_job(
 ) -> int:
     address = _select_dashboard(address)
     environment = {"py_modules": [str(_PACKAGE)], "excludes": ["__pycache__"], "env_vars": {"COLUMNS": "120"}}
-    with _reraise_as_user_error(f"cannot run {arguments[0]} on {address}", address):
+    with _reraise_as_user_error(f"cannot run {arguments[0]} on {address}"):
         client = _connect(address)
         entrypoint = _entrypoint(arguments)
         metadata = {DASHBOARD_KEY: mask_secrets_for_printing(address)}
@@ -321,7 +322,11 @@ def _run_short_job(
             if "--follow" in arguments:  # it would last as long as the run
                 _call_with_timeout(_ANSWER_S, client.stop_job, job_id)
             raise
+
+    try:
         _call_with_timeout(_ANSWER_S, client.delete_job, job_id)
+    except (RayError, OSError, RuntimeError):  # some proxies refuse DELETE, and the command's result is here already
+        print(f"ray-gossip: could not delete the finished job {job_id}, so it stays in Ray's list", file=sys.stderr)
     return code
 
 
@@ -334,6 +339,7 @@ def _select_dashboard(address: str | None) -> str:
     address = address or os.environ.get("RAY_API_SERVER_ADDRESS") or os.environ.get("RAY_ADDRESS")
     if not address or address == "local":
         address = _DEFAULT_DASHBOARD
+    address = address.strip().replace(" ", "%20")  # a password with a space would not be masked
     # Ray prefers these variables to the address that it is given. Older versions read only RAY_ADDRESS.
     os.environ["RAY_API_SERVER_ADDRESS"] = os.environ["RAY_ADDRESS"] = address
     for module in (dashboard_sdk, sdk):  # their messages repeat ours
@@ -350,38 +356,56 @@ def _connect(address: str, answer_s: float = _ANSWER_S) -> JobSubmissionClient:
         headers = None
     if not isinstance(headers, dict) or not all(isinstance(value, str) for value in headers.values()):
         raise UserError('RAY_JOB_HEADERS is no JSON object of strings: write it as {"NAME": "VALUE"}')
-    return _call_with_timeout(answer_s, JobSubmissionClient, address, headers=headers)
+
+    try:
+        return _call_with_timeout(answer_s, JobSubmissionClient, address, headers=headers)
+    except (KeyError, TypeError, AttributeError) as error:  # Ray reads its version from whatever JSON comes back
+        raise ConnectionError("another service than Ray answers there") from error
 
 
 @contextlib.contextmanager
-def _reraise_as_user_error(problem: str, address: str, *, late: str = f"check {_DASHBOARD_HINT}") -> Iterator[None]:
+def _reraise_as_user_error(problem: str, *, if_lost: str = _CHECK_ADDRESS) -> Iterator[None]:
     """Turns the errors of Ray's client into one line.
 
     Args:
-        late: the fix if the dashboard does not answer.
+        if_lost: the fix if the dashboard's answer does not arrive.
     """
     try:
         yield
-    except TimeoutError as error:
-        raise UserError(f"{problem}: {error}; {late}") from None
-    except RayError as error:
-        reason = first_line(error).split(". ")[0].rstrip(".")
-        if type(error).__name__ == "AuthenticationError":  # older versions lack the class
-            raise UserError(
-                f"the cluster at {address} requires a token: {reason.removesuffix(': <html>')}; set "
-                "RAY_AUTH_MODE=token and RAY_AUTH_TOKEN, or the headers for its proxy in RAY_JOB_HEADERS"
-            ) from None
-        raise UserError(f"{problem}: {reason}; check {_DASHBOARD_HINT}") from None
-    except (OSError, RuntimeError, ValueError) as error:
+    except (RayError, OSError, RuntimeError, ValueError) as error:
         if taken := re.search(r"Job with submission_id (.*) already exists", str(error)):
             raise UserError(f"the cluster already has a job {taken[1]}: give another --job-id, or none") from None
-        if "status code 413" in str(error):
-            raise UserError(
-                f"{problem}: the upload is too large for its proxy; raise that limit, in nginx client_max_body_size"
-            ) from None
-        if page := re.search("<title>(.*)</title>", str(error)):  # of a proxy; its last line would be </html>
-            raise UserError(f"{problem}: {page[1]}; check {_DASHBOARD_HINT}") from None
-        raise UserError(f"{problem}: {last_traceback_line(error)}") from error
+        raise UserError(f"{problem}: {_describe_client_error(error, if_lost)}") from error
+
+
+def _describe_client_error(error: Exception, if_lost: str) -> str:
+    """Returns the cause and the fix. Many answers come from a proxy, and Ray takes them for the dashboard's."""
+    text = str(error)
+    if isinstance(error, RayError):
+        reason = first_line(error).split(". ")[0].rstrip(".")
+        if type(error).__name__ != "AuthenticationError":  # older versions lack the class
+            return f"{reason}; {_CHECK_ADDRESS}"
+        return (
+            f"the cluster requires a token: {reason.removesuffix(': <html>')}; set RAY_AUTH_MODE=token and "
+            "RAY_AUTH_TOKEN, or the headers for its proxy in RAY_JOB_HEADERS"
+        )
+
+    if "CERTIFICATE_VERIFY_FAILED" in f"{text} {error.__context__}":
+        return "its certificate is not trusted; set REQUESTS_CA_BUNDLE to the file of its authority"
+    if isinstance(error, JSONDecodeError):
+        return f"it answers with a page, such as a login; set the login in RAY_JOB_HEADERS, or {_CHECK_ADDRESS}"
+    if "Version check returned 404" in text:  # Ray blames the age of the cluster
+        return f"404 Not Found; {_CHECK_ADDRESS}, with the path of its proxy"
+    if "status code 413" in text:
+        return "the upload is too large for its proxy; raise that limit, in nginx client_max_body_size"
+
+    if page := re.search("<title>(.*)</title>", text):  # of a proxy; its last line would be </html>
+        return f"{page[1]}; {if_lost}"
+    if isinstance(error, ChunkedEncodingError):
+        return f"the connection broke within an answer; {if_lost}"
+    if isinstance(error, TimeoutError | ConnectionError | RequestException):
+        return f"{last_traceback_line(error).rstrip('.')}; {if_lost}"
+    return last_traceback_line(error)
 
 
 def follow_job(

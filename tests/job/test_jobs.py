@@ -350,7 +350,7 @@ def test_submit_with_wrong_token_prints_one_line_error(head: Head) -> None:
     done = head.our_submit("--run-dir=/x", RAY_AUTH_TOKEN="0" * 64)
     assert (done.returncode, done.stdout) == (2, ""), done
     (line,) = done.stderr.splitlines()
-    assert line.startswith(f"ray-gossip: the cluster at {head.dashboard} requires a token: ")
+    assert line.startswith(f"ray-gossip: cannot submit to {head.dashboard}: the cluster requires a token: ")
 
 
 @pytest.mark.slow

@@ -1,17 +1,23 @@
-"""`ray-gossip submit` with Ray's own client, and a dashboard on this machine that stops answering at some stage."""
+"""`ray-gossip submit` with Ray's own client, and a dashboard on this machine that is silent or answers wrongly."""
 
 from __future__ import annotations
 
 import io
 import json
 import shlex
+import ssl
 import threading
 from collections.abc import Iterator
+from datetime import datetime
 from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 from pathlib import Path
 
 import pytest
 import ray
+from cryptography import x509
+from cryptography.hazmat.primitives import hashes
+from cryptography.hazmat.primitives.asymmetric import ec
+from cryptography.hazmat.primitives.serialization import Encoding, NoEncryption, PrivateFormat
 from ray.job_submission import JobSubmissionClient
 
 from ray_gossip.cli import submission
@@ -19,12 +25,13 @@ from ray_gossip.errors import SwarmError, UserError
 
 
 class Dashboard(ThreadingHTTPServer):
-    """Answers Ray's job API, except for the requests that begin with `silent_at`."""
+    """Answers Ray's job API, except for the requests that begin with `silent_at` or a key of `raw_answers`."""
 
     def __init__(self) -> None:
         super().__init__(("127.0.0.1", 0), Handler)
         self.address = f"http://127.0.0.1:{self.server_port}"
         self.silent_at = "nothing"
+        self.raw_answers = dict[str, str]()
         self.logins = set[str | None]()
         self.was_silent = threading.Event()
         self.is_closed = threading.Event()
@@ -40,6 +47,10 @@ class Handler(BaseHTTPRequestHandler):
             self.server.is_closed.wait()
             return
         self.rfile.read(int(self.headers.get("Content-Length", 0)))
+        for start, answer in self.server.raw_answers.items():
+            if self.requestline.startswith(start):
+                self.wfile.write(f"HTTP/1.0 {answer}".encode())
+                return
         if self.command == "POST":
             content = {"job_id": "my job", "submission_id": "my job"}
         elif self.path == "/api/jobs/":
@@ -50,7 +61,7 @@ class Handler(BaseHTTPRequestHandler):
         self.end_headers()
         self.wfile.write(json.dumps(content).encode())
 
-    do_GET = do_PUT = do_POST = answer
+    do_GET = do_PUT = do_POST = do_DELETE = answer
 
     def log_message(self, *_: object) -> None:
         pass
@@ -95,6 +106,60 @@ def test_unresponsive_dashboard_raises_one_line_error_on_submit(stage: str, fix:
     assert dashboard.was_silent.wait(60)
 
 
+def submit_and_wait(address: str) -> int:
+    return submission.submit("train", [], run_dir="/a", address=address, job_id=None, wait=True, stream=io.StringIO())
+
+
+@pytest.mark.parametrize(
+    ("stage", "answer", "line"),
+    [
+        ("GET /api/version", '200 OK\r\n\r\n{"version": "1.0"}', "another service than Ray answers there; check"),
+        ("GET /api/version", "200 OK\r\n\r\n<html>Sign in</html>", "it answers with a page, .* RAY_JOB_HEADERS"),
+        ("GET /api/version", "404 Not Found\r\n\r\n", "404 Not Found; check .* the path of its proxy"),
+        ("GET /api/version", "502 Bad Gateway\r\n\r\n", "502 Server Error: Bad Gateway .*; check"),
+        ("POST", "504 Late\r\n\r\n<title>504 Late</title>", "504 Late; the job may still start"),
+        ("POST", "200 OK\r\nContent-Length: 99\r\n\r\n{", "the connection broke .*; the job may still start"),
+    ],
+)
+def test_wrong_answer_is_one_line_with_its_fix(stage: str, answer: str, line: str, dashboard: Dashboard) -> None:
+    dashboard.raw_answers = {stage: answer, "GET /api/packages": "200 OK\r\n\r\n"}  # nothing needs an upload
+    with pytest.raises(UserError, match=f"^cannot submit to {dashboard.address}: {line}"):
+        submit_and_wait(dashboard.address)
+
+
+def test_untrusted_certificate_is_one_line_with_its_fix(dashboard: Dashboard, tmp_path: Path) -> None:
+    context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
+    context.load_cert_chain(write_self_signed_certificate(tmp_path / "server.pem"))
+    dashboard.socket = context.wrap_socket(dashboard.socket, server_side=True)
+    with pytest.raises(UserError, match="its certificate is not trusted; set REQUESTS_CA_BUNDLE"):
+        submit_and_wait(dashboard.address.replace("http:", "https:"))
+
+
+def write_self_signed_certificate(path: Path) -> Path:
+    key, name = ec.generate_private_key(ec.SECP256R1()), x509.Name.from_rfc4514_string("CN=127.0.0.1")
+    valid = {"not_valid_before": datetime(2000, 1, 1), "not_valid_after": datetime(2100, 1, 1)}
+    certificate = x509.CertificateBuilder(name, name, key.public_key(), 1, **valid).sign(key, hashes.SHA256())
+    private = key.private_bytes(Encoding.PEM, PrivateFormat.PKCS8, NoEncryption())
+    path.write_bytes(private + certificate.public_bytes(Encoding.PEM))
+    return path
+
+
+@pytest.mark.filterwarnings("ignore:ssl=None is deprecated")
+def test_command_on_cluster_keeps_its_result_if_proxy_refuses_delete(
+    dashboard: Dashboard, capsys: pytest.CaptureFixture[str]
+) -> None:
+    dashboard.raw_answers = {
+        "GET /api/packages": "200 OK\r\n\r\n",
+        "GET /api/jobs/my%20job/logs": '200 OK\r\n\r\n{"logs": "it is running"}',
+        "GET /api/jobs/my%20job": '200 OK\r\n\r\n{"type": "SUBMISSION", "status": "SUCCEEDED", "entrypoint": ""}',
+        "DELETE": "405 Not Allowed\r\n\r\n",
+    }
+    stream = io.StringIO()
+    assert submission.run_on_cluster(["status", "/a"], address=dashboard.address, stream=stream) == 0
+    assert stream.getvalue() == "it is running"
+    assert "could not delete the finished job my job" in capsys.readouterr().err
+
+
 @pytest.mark.filterwarnings("ignore:ssl=None is deprecated")  # in Ray's call of aiohttp
 def test_follow_job_times_out_on_unresponsive_dashboard(dashboard: Dashboard) -> None:
     dashboard.silent_at = "GET /api/jobs"
@@ -121,11 +186,11 @@ def test_invalid_headers_are_one_line(headers: str, dashboard: Dashboard, monkey
 
 def test_printed_stop_command_quotes_arguments_and_masks_password(dashboard: Dashboard) -> None:
     stream = io.StringIO()
-    address = dashboard.address.replace("//", "//me:abc@")
+    address = dashboard.address.replace("//", "//me:abc def@")
     assert (
         submission.submit("train", [], run_dir="/a", address=address, job_id="my job", wait=False, stream=stream) == 0
     )
     shown = dashboard.address.replace("//", "//me:***@")
     stop = shlex.split(stream.getvalue().partition("to stop it: ")[2])
     assert stop == ["ray-gossip", "stop", "my job", "--address", shown]
-    assert ":abc@" not in stream.getvalue()
+    assert ":abc" not in stream.getvalue()
