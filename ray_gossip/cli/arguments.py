@@ -313,7 +313,8 @@ def _add_peer_command(subparsers: _Subparsers) -> None:
     add("--initial_peer", **multiaddrs, help="address of a peer of the swarm to join (default: start a new swarm)")
     text = "address to listen on (default: a free TCP port on 127.0.0.1, or on the interface towards --initial_peer)"
     add("--host_maddr", **multiaddrs, help=text)
-    add("--announce_maddr", **multiaddrs, help="address at which others reach this peer behind a NAT or in a container")
+    text = "address at which others reach this peer behind a NAT or in a container; by default, it listens on that port"
+    add("--announce_maddr", **multiaddrs, help=text)
     text = "key file for the peer id, created if missing; with a port in --host_maddr, the address stays the same"
     add("--identity_path", type=Path, metavar="FILE", help=text)
     text = (

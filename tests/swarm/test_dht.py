@@ -149,3 +149,11 @@ def test_excessive_clock_skew_is_reported_in_one_line(ahead_s: float, line: str)
         late.receive()
         error = late.call(SkewedNode.error)
     assert re.fullmatch(f".*the clock of this machine {line}" if line else "", error), error
+
+
+def test_port_of_another_peer_is_reported_in_one_line() -> None:
+    with nodes(1) as (first,):
+        addresses = first.call(Node.addresses)
+        taken = addresses[0].partition("/p2p/")[0]
+        with pytest.raises(SwarmError, match=f"^the DHT did not start on {taken}: that port is in use; give each peer"):
+            start_node(addresses, ListenOptions((taken,)))

@@ -243,7 +243,13 @@ def start_dht(
         _wait_until_ready(dht, start_s)
     except (P2PDaemonError, OSError, FutureTimeoutError, ValidationError, RuntimeError) as error:
         stop_dht(dht)
-        where = f"from {', '.join(initial_peers)}" if initial_peers else f"on {', '.join(listen.host_maddrs)}"
+        own = ", ".join(listen.host_maddrs)
+        if "address already in use" in str(error):
+            raise SwarmError(
+                f"the DHT did not start on {own}: that port is in use; give each peer of a machine its own port, also "
+                "in the address that it announces"
+            ) from error
+        where = f"from {', '.join(initial_peers)}" if initial_peers else f"on {own}"
         raise SwarmError(f"the DHT did not start {where}: {_describe_start_error(error)}") from error
     return dht
 
