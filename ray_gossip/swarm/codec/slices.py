@@ -322,6 +322,9 @@ class MessageSlicer:
             self._residual.unfinished = None
             self._residuals[axis_of_round(self._gossip, self._round, num_axes)] = self._residual
 
+    def drop_residuals(self) -> None:
+        self._residuals.clear()
+
     def name_common_reference(self, agreed: RoundPlan) -> RoundPlan:
         """Makes the swarm's mean the common reference, if the answer holds all weights and not differences."""
         layout = self._layout

@@ -392,8 +392,9 @@ class GossipEngine(PeerEngine):
         return reports
 
     def _restart_averaging(self, local_step: int) -> list[RoundReport]:
-        """Discards the round in flight, the references and the outer momentum, after the loop has replaced weights."""
+        """Discards the round in flight and all that earlier rounds have left, after the loop has replaced weights."""
         reports = self._complete_round(local_step, discards=True)
+        self.pacer.record_missed_rounds(self.host.restart_averaging())
         self.exchange.reset()
         self.snapshot.capture(local_step)
         self.exchange.start()
@@ -403,6 +404,7 @@ class GossipEngine(PeerEngine):
 
     def _replace_diverged_model(self, why: str) -> None:
         self.joiner.restore_from_peer(why)
+        self.pacer.record_missed_rounds(self.host.restart_averaging())  # its residuals may be as huge as its last mean
         self.pacer.lag.set_age(self._model_age, self._latest_step)
         self.pacer.lag.is_downloaded = True
         self.exchange.start()

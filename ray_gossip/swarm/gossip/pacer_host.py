@@ -86,6 +86,14 @@ class PacerHost:
         except CallInterruptedError:  # the means are lost, so the peer fetches them again
             return []
 
+    def restart_averaging(self) -> list[MissedRound]:
+        """See `Commands.restart_averaging`. The result includes the rounds that `stop_listening` has asked for."""
+        try:
+            latest = self._network.wait(self._network.call(Commands.restart_averaging))
+        except CallInterruptedError:  # a new process has nothing to drop
+            latest = []
+        return latest if self._missed_rounds is None else [*self.take_missed_rounds(), *latest]
+
     # ---- stopwatches ----------------------------------------------------------------------------------------------
 
     def begin_first_step(self) -> None:

@@ -51,6 +51,9 @@ class Commands(Protocol):
             is_ready: the trainer can begin a round, so a peer that has caught up returns to its groups.
         """
 
+    async def restart_averaging(self) -> list[MissedRound]:
+        """Stops listening and catching up, and drops the residuals of replaced weights. Returns the missed rounds."""
+
     async def follow_download(self, *, reference_id: int) -> None:
         """Begins to fetch the answers that follow the reference which `download` has returned as a model."""
 

@@ -263,6 +263,9 @@ class NetworkServer(Commands):
     async def take_missed_rounds(self, is_ready: bool = True) -> list[MissedRound]:
         return await self._rounds.take_missed_rounds(is_ready=is_ready)
 
+    async def restart_averaging(self) -> list[MissedRound]:
+        return await self._rounds.restart_averaging()
+
     async def follow_download(self, reference_id: int) -> None:
         await self._rounds.follow_download(reference_id, self._latest_donors)
 

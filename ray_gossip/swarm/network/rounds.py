@@ -472,17 +472,23 @@ class RoundRunner:
                 await self._catch_up.stop()
             return await self.call(self._take_missed_rounds)
 
+    async def restart_averaging(self) -> list[MissedRound]:
+        """See `Commands.restart_averaging`."""
+        missed = await self._drop_missed_rounds()
+        await self.call(self._slicer.drop_residuals)
+        return missed
+
     async def follow_download(self, reference_id: int, donors: Sequence[str]) -> None:
         """See `Commands.follow_download`."""
         await self._drop_missed_rounds()
         self._signals.has_listened = True
         self._catch_up.start(self._catch_up.rules.after_download(0, reference_id, donors))
 
-    async def _drop_missed_rounds(self) -> None:
+    async def _drop_missed_rounds(self) -> list[MissedRound]:
         async with self._catch_up.storing:
             await self.call(self.listener.stop)  # or a listener's round could begin to catch up again
             await self._catch_up.stop()
-            await self.call(self._take_missed_rounds)
+            return await self.call(self._take_missed_rounds)
 
     def _take_missed_rounds(self) -> list[MissedRound]:
         self._signals.has_listened = self._catch_up.is_active
