@@ -192,6 +192,8 @@ class GradientRounds(Rounds):
                 return min(self._due_at, self._call_at)
             if _may_average(formation, min_size=self._min_size):
                 return self._watch_groupmates(formation)
+            if self._gossip.quorum > 1:
+                self._readmit_callers()
         self.retry()
         return self.advance()
 
@@ -243,6 +245,11 @@ class GradientRounds(Rounds):
         if self._gossip.quorum == 1:
             return False
         return sum(self._is_scheduled(member, round) for member in self._membership.view.training) < self._min_size
+
+    def _readmit_callers(self) -> None:
+        """Otherwise each member may keep another one out after a partition, and no group would reach the quorum."""
+        for peer_id in [*filter(self.has_called, self._left_out)]:
+            del self._left_out[peer_id]
 
     def _is_overtaken(self, formation: GroupFormation) -> bool:
         """Returns whether an attempt that still forms must make way for the next."""

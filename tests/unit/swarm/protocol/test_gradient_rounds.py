@@ -10,7 +10,9 @@ from ray_gossip import config
 from ray_gossip.swarm.protocol.membership import DEAD_S
 
 STEP_S = 0.05  # about as long as a round, so that half of the faults hit one
-pytestmark = pytest.mark.parametrize("seed", [1, *(pytest.param(n, marks=pytest.mark.slow) for n in range(2, 31))])
+pytestmark = pytest.mark.parametrize(
+    "seed", [1, 3, *(pytest.param(n, marks=pytest.mark.slow) for n in (2, *range(4, 31)))]
+)
 
 
 def start(seed, *, num_peers=None, max_pause_s=600, quorum=2, **links):
