@@ -3,6 +3,7 @@
 import pytest
 
 from benchmarks.support.simulation import Links, SimulatedPeer
+from ray_gossip.events.causes import Code, cause_codes
 from ray_gossip.mixing.bit_budget import MAX_STRIPES
 from tests.unit.swarm.protocol.swarms import rounds_since, start
 
@@ -68,8 +69,14 @@ def run_after_death(simulation, victim):
     simulation.run(50)
     for peer, groups in before.items():
         rounds = rounds_since(peer, died_at)
-        if peer.index in groupmates and rounds[0].outcome == "alone":  # it died while their group was forming
-            rounds = rounds[1:]
+        if peer.index in groupmates:
+            # If it died while their group was forming, a part of the group may have averaged without the others.
+            interrupted, *rounds = rounds
+            assert any({*interrupted.group} - {victim.index} <= group for group in groups)
+            # If they were building a reference then, none has a complete one, so they begin again.
+            restart = next((each for each in rounds if Code.NEW_REFERENCE in cause_codes(each.causes)), None)
+            if restart and restart.plan.bits == 32:
+                rounds.remove(restart)
         assert {frozenset(each.group) - {victim.index} for each in rounds} == groups
 
 
