@@ -516,9 +516,10 @@ class Membership:
             if offset == min(num_wanted, _MAX_SUCCESSORS):
                 return
             member = present[(position + offset) % len(present)]
+            is_watched = has_rounds and not (member.is_done or member.is_sitting_out)
             if member.peer_id in self._silent_s:
                 num_wanted += 2 * (self._silent_s[member.peer_id] > _TICK_S)
-            elif now - self._heard_at.get(member.peer_id, -math.inf) >= PING_S and (member.is_done or not has_rounds):
+            elif now - self._heard_at.get(member.peer_id, -math.inf) >= PING_S and not is_watched:
                 self.ping(member.peer_id)
 
     def _ping_a_dead_member(self) -> None:

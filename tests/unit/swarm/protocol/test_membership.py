@@ -52,6 +52,14 @@ def test_dead_peer_is_removed_from_all_views(victim, steps, with_machine):
     assert all([member.peer_index for member in peer.membership.vanished] == [victim] for peer in simulation.living)
 
 
+def test_peer_that_dies_while_it_sits_out_is_removed_from_all_views():
+    simulation, peers = start(4, group_size=4, steps=4)
+    peers[1].update_record(is_sitting_out=True)
+    simulation.run(3.0)
+    peers[1].die(with_machine=True)
+    assert simulation.run(DETECTED_S, until=lambda: all(1 not in present(peer) for peer in simulation.living))
+
+
 def test_death_of_whole_machine_is_detected_without_rounds():
     simulation, peers = start(16, steps=1000)
     for peer in peers[:8]:
