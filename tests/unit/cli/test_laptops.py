@@ -87,7 +87,8 @@ def test_command_that_cannot_work_on_a_laptop_is_one_line(platform, commands, fi
 def test_client_on_macos_submits_and_reads_runs_and_sweeps(dashboard, tmp_path_factory):  # noqa: F811
     stored = tmp_path_factory.mktemp("stored")
     with tarfile.open(ROOT / "tests/job/stored/0.1.0.tar.xz") as archive:
-        archive.extractall(stored, filter="data")
+        archive.extraction_filter = getattr(tarfile, "data_filter", None)  # new in Python 3.11.4
+        archive.extractall(stored)
     sweep = next(stored.rglob("sweep.yaml")).parent
     run = next(sweep.rglob("events.jsonl")).parent
     (run / "logs").mkdir()
