@@ -112,9 +112,9 @@ def test_hivemind_dht_accepts_arguments_passed_by_start_dht() -> None:
     assert callable(hivemind.DHT.get_visible_maddrs)
 
 
-# These warnings come from hivemind itself.
+# These warnings come from hivemind itself. Older Pythons name the socket of an unclosed stream, not its writer.
 @pytest.mark.filterwarnings("ignore:path is deprecated:DeprecationWarning")
-@pytest.mark.filterwarnings("ignore:unclosed <StreamWriter:ResourceWarning")
+@pytest.mark.filterwarnings("ignore:unclosed:ResourceWarning")
 @pytest.mark.parametrize("is_relay", [True, False])
 def test_libp2p_daemon_relays_only_when_relay_is_enabled(is_relay: bool) -> None:
     async def test() -> None:
@@ -140,7 +140,7 @@ def test_libp2p_daemon_relays_only_when_relay_is_enabled(is_relay: bool) -> None
 
 
 @pytest.mark.filterwarnings("ignore:path is deprecated:DeprecationWarning")
-@pytest.mark.filterwarnings("ignore:unclosed <StreamWriter:ResourceWarning")
+@pytest.mark.filterwarnings("ignore:unclosed:ResourceWarning")
 def test_libp2p_daemon_does_not_dial_from_listening_port() -> None:
     """Otherwise the handshake fails if two peers dial each other at once over a slow link."""
 
