@@ -404,7 +404,8 @@ class GossipEngine(PeerEngine):
 
     def _replace_diverged_model(self, why: str) -> None:
         self.joiner.restore_from_peer(why)
-        self.pacer.record_missed_rounds(self.host.restart_averaging())  # its residuals may be as huge as its last mean
+        # The residuals are rounding errors of the diverged model, so they would spoil the next mean.
+        self.pacer.record_missed_rounds(self.host.restart_averaging())
         self.pacer.lag.set_age(self._model_age, self._latest_step)
         self.pacer.lag.is_downloaded = True
         self.exchange.start()

@@ -247,7 +247,10 @@ class GradientRounds(Rounds):
         return sum(self._is_scheduled(member, round) for member in self._membership.view.training) < self._min_size
 
     def _readmit_callers(self) -> None:
-        """Otherwise each member may keep another one out after a partition, and no group would reach the quorum."""
+        """Schedules the members again that have called since they were left out.
+
+        After a partition, each member may have left out a different one, so that no group would reach the quorum.
+        """
         for peer_id in [*filter(self.has_called, self._left_out)]:
             del self._left_out[peer_id]
 
