@@ -1,9 +1,12 @@
 """Channels of several connections, and peers that cannot reach each other."""
 
 import contextlib
+import os
 import shutil
 import socket
 import subprocess
+import sys
+import sysconfig
 from functools import partial
 
 import psutil
@@ -43,6 +46,36 @@ def test_broken_connection_costs_one_round_and_a_pair_needs_no_further_port(tmp_
             (tmp_path / "break").touch()
             assert "averaged" not in {each.report.outcome for each in peers.call_all(gossip)}
         assert average(peers) == [(), ()]
+
+
+def fail_with_several_connections(failing_index, folder, peer_index):
+    count_as_far(folder, peer_index)
+    if peer_index == failing_index:
+        del parallel_tcp._Connection.choose_piece_bytes
+
+
+@pytest.mark.parametrize("failing_index", [0, pytest.param(1, marks=pytest.mark.slow)])
+def test_channel_whose_further_connections_fail_goes_on_with_one(tmp_path, failing_index):
+    patch = partial(fail_with_several_connections, failing_index)
+    with start_swarm(blocking(2, PATIENT), SIZE, build=partial(PatchedPeer, patch, tmp_path)) as peers:
+        assert "averaged" not in {each.report.outcome for each in peers.call_all(gossip)}
+        assert average(peers) == [(), ()]
+        assert peers.call_all(connections_of) == [1, 1]
+
+
+@pytest.mark.slow
+def test_far_peers_average_with_the_python_of_conda_forge(tmp_path):
+    """Ray's images have that Python, whose socket module lacks names. It borrows the packages of this one."""
+    installer = next(filter(shutil.which, ["micromamba", "mamba", "conda"]), None)
+    if installer is None:
+        pytest.skip("needs micromamba, mamba or conda")
+    python = f"python={sys.version_info.major}.{sys.version_info.minor}"
+    create = [installer, "create", "--yes", "--quiet", "--override-channels", "--channel", "conda-forge"]
+    subprocess.run([*create, "--prefix", tmp_path / "conda", python], check=True)
+
+    test = f"{__file__}::{test_broken_connection_costs_one_round_and_a_pair_needs_no_further_port.__name__}"
+    environment = os.environ | {"PYTHONPATH": f"{ROOT}:{sysconfig.get_path('purelib')}"}
+    subprocess.run([tmp_path / "conda/bin/python", "-m", "pytest", test], env=environment, cwd=ROOT, check=True)
 
 
 def count_open_files(peer):

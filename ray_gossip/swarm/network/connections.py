@@ -31,7 +31,7 @@ from hivemind.proto.averaging_pb2 import NO_CODE, JoinRequest, MessageFromLeader
 from ray_gossip.errors import SwarmError
 from ray_gossip.swarm.network.channel import KEY_BYTES, Channel, accept, dial, handshake
 from ray_gossip.swarm.network.emulated_link import EmulatedLink
-from ray_gossip.swarm.network.parallel_tcp import MAX_CONNECTIONS, count_connections
+from ray_gossip.swarm.network.parallel_tcp import MAX_CONNECTIONS, ParallelTcp, count_connections
 from ray_gossip.swarm.network.poller import Poller
 from ray_gossip.swarm.protocol.messages import (
     ConnectReply,
@@ -100,6 +100,7 @@ class ConnectionPool:
         self._listening: dict[tuple[str, bool], socket.socket] = {}  # by that id and `is_for_download`
         self._streams: dict[str, Channel] = {}  # by peer id, if the latest connection is a stream, open or not
         self._retries: dict[str, asyncio.Task[None]] = {}  # by the same ids
+        self._parallel: dict[str, ParallelTcp] = {}  # by peer id, if the latest channel has several connections
         self._tasks: set[asyncio.Task[None]] = set()
 
     async def start(self) -> None:
@@ -170,6 +171,9 @@ class ConnectionPool:
         elif peer_id in self._streams:
             self._close_when_silent(self._streams[peer_id])
         self.poller.add(peer_id, self._pass_emulated_link(channel))
+        self._parallel.pop(peer_id, None)
+        if channel.parallel is not None:
+            self._parallel[peer_id] = channel.parallel
         if not channel.is_direct:
             self._streams[peer_id] = channel
             if peer_id not in self._retries:
@@ -207,9 +211,15 @@ class ConnectionPool:
             address = await self._peer_ip_address(peer_id)
         reply = await self._send_connect_request(peer_id, ConnectRequest(address, is_successor, is_for_download))
         if reply.port:
+            count = self._limit_connections(peer_id, reply.max_connections)
             with suppress_and_log(logger, f"dial {address} port {reply.port}", OSError):
-                return await self._run_in_thread(dial, address, reply.port, reply.key, _DIAL_S, reply.max_connections)
+                return await self._run_in_thread(dial, address, reply.port, reply.key, _DIAL_S, count)
         return None
+
+    def _limit_connections(self, peer_id: str, wanted: int) -> int:
+        """Returns 1 if the previous channel to this peer had several connections that did not work."""
+        previous = self._parallel.get(peer_id)
+        return wanted if previous is None or previous.has_worked else 1
 
     async def _send_connect_request(self, peer_id: str, request: ConnectRequest) -> ConnectReply:
         answer = await self.stub(peer_id).rpc_connect(JoinRequest(gather=to_wire(request)))
@@ -253,7 +263,7 @@ class ConnectionPool:
         wanted = from_wire(ConnectRequest, request.gather)
         group_size = 2 if wanted.is_for_download else self._group_size
         max_connections = count_connections(group_size=group_size, num_peers=self._count_peers())
-        reply = ConnectReply(0, secrets.token_bytes(KEY_BYTES), max_connections)
+        reply = ConnectReply(0, secrets.token_bytes(KEY_BYTES), self._limit_connections(peer_id, max_connections))
         if not wanted.is_successor and not wanted.is_for_download:
             self._keys[peer_id] = reply.key
 

@@ -33,6 +33,7 @@ _NO_QUEUE, _LONG_QUEUE = 1.2, 1.5  # the round trip over its minimum
 _MIN_PIECE_BYTES, _MAX_PIECE_BYTES = 2**13, 2**17
 _MAX_EARLY_BYTES = 2**22  # of a connection, that wait for a late piece on another one
 _LINGER_S = 30.0  # a stream that has ended at one side closes after this silence
+_NOTSENT_LOWAT = 25  # TCP_NOTSENT_LOWAT of linux/tcp.h; conda's Python lacks the name
 _HEAD = struct.Struct("!QI")  # of a piece: its number and its bytes
 _TCP_INFO = struct.Struct("16xI48xI8xI64xI")  # snd_mss, rtt, snd_cwnd and min_rtt of linux/tcp.h
 
@@ -81,7 +82,7 @@ class _Connection:
         """Keeps half a window waiting in the kernel. More would make the whole stream wait for a slow connection."""
         num_bytes = max(_MIN_PIECE_BYTES, read_tcp_info(self.socket).window_bytes // 2)
         with contextlib.suppress(OSError):  # some sandboxes lack the option
-            self.socket.setsockopt(socket.IPPROTO_TCP, socket.TCP_NOTSENT_LOWAT, num_bytes)
+            self.socket.setsockopt(socket.IPPROTO_TCP, _NOTSENT_LOWAT, num_bytes)
         return min(num_bytes, _MAX_PIECE_BYTES)
 
     def flush(self) -> None:
@@ -141,6 +142,7 @@ class ParallelTcp:
         self._pieces: dict[int, tuple[_Connection, memoryview]] = {}  # received, by number
         self._num_delivered = 0
         self._is_closed = False  # by its user
+        self._has_crashed = False
         threading.Thread(target=self._run, name="parallel TCP", daemon=True).start()
 
     @property
@@ -153,6 +155,11 @@ class ParallelTcp:
                 return self._is_sending and bool(self._inner.recv(1, socket.MSG_PEEK))
             return False
 
+    @property
+    def has_worked(self) -> bool:
+        """Whether bytes have arrived, and the thread has had no error."""
+        return self._num_delivered > 0 and not self._has_crashed
+
     def _run(self) -> None:
         try:
             while (self._open or self._can_deliver) and (events := self._wait()):
@@ -160,6 +167,9 @@ class ParallelTcp:
                 self._deliver(events)
                 with self._sending:
                     self._send(events)
+        except Exception:  # the stream ends, and its successor has one connection
+            logger.warning("could not use several connections to a far peer", exc_info=True)
+            self._has_crashed = True
         finally:
             with self._sending:
                 self._give_up_sending()
