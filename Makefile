@@ -27,7 +27,7 @@ QUICK_SWARM := tests/swarm/test_loop.py
 QUICK_JOB := tests/job/test_jobs.py tests/job/test_tune.py
 
 .DEFAULT_GOAL := help
-.PHONY: help setup demo test test-more test-slow test-gpu reference lint format unit swarm job versions oldest newest audit bench docs constraints clean
+.PHONY: help setup demo test test-more test-slow test-gpu reference lint format unit swarm job versions oldest newest audit search bench docs constraints clean
 
 help: ## list these commands
 	@awk -F ':.*## ' '/^[a-z-]+:.*## / { printf "make %-11s %s\n", $$1, $$2 }' $(MAKEFILE_LIST)
@@ -111,6 +111,9 @@ audit: setup ## check the pinned packages for known vulnerabilities, if the pack
 	else \
 		echo "audit: skipped, because this package index does not list vulnerabilities"; \
 	fi
+
+search: $(READY) ## run drawn swarms with faults in the simulation: make search SEEDS=1-1000, or SEEDS=17 for one
+	$(BIN)/python benchmarks/search.py $(or $(SEEDS),1-100) $(ARGS)
 
 bench: setup ## compare the loss with DDP's for nine kinds of work, in about half an hour
 	$(BIN)/python benchmarks/breadth.py $(ARGS)

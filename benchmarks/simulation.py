@@ -25,8 +25,8 @@ from collections import Counter, defaultdict
 
 from support.drawn_faults import FINDINGS, FaultRun, draw_faults
 from support.final_faults import FinalRun, run_final_average_with_faults
+from support.light_swarm import Links, SimulatedPeer, Simulation
 from support.report import conclude, make_parser, print_table
-from support.simulation import Links, SimulatedPeer, Simulation
 from support.waiting_faults import ScriptedRun, draw_scenario
 
 from ray_gossip.config import parse

@@ -22,7 +22,7 @@ from ray_gossip.swarm.pacing.host import Wait
 from ray_gossip.swarm.protocol.membership import DEAD_S
 
 from .gradient_simulation import GradientPeer
-from .simulation import Links, SimulatedPeer, Simulation
+from .light_swarm import Links, SimulatedPeer, Simulation
 
 FAULTS = ("join", "replacement", "freeze", "cut", "death")
 FINDINGS = ("aborted transfer", "hang", "lost work", "two models", "rebuilt reference")

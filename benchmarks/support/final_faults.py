@@ -9,7 +9,7 @@ from typing import NamedTuple
 
 from ray_gossip.config import parse
 
-from .simulation import Links, SimulatedPeer, Simulation
+from .light_swarm import Links, SimulatedPeer, Simulation
 
 FAULTS = ("none", "die", "die with machine", "freeze", "restart", "partition")
 

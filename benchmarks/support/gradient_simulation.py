@@ -14,8 +14,8 @@ from ray_gossip.swarm.protocol.members import ModelAge
 from ray_gossip.swarm.protocol.messages import AnswerInfo, AnswersRequest, RoundPlan
 from ray_gossip.swarm.protocol.rounds import Round, RoundAborted
 
+from .light_swarm import MODEL_BYTES_PER_PARAMETER, AllReducePart, Model, SimulatedPeer
 from .simulated_catching_up import POLL_S, Content
-from .simulation import MODEL_BYTES_PER_PARAMETER, AllReducePart, Model, SimulatedPeer
 
 _BITS = 8
 _SETUP_S = 10.0  # for which a donor awaits the first gradient after a download

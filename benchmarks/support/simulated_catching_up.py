@@ -14,7 +14,7 @@ from ray_gossip.swarm.protocol.catching_up import CatchUp
 from ray_gossip.swarm.protocol.messages import NO_REFERENCE, AnswerInfo, AnswersRequest
 
 if TYPE_CHECKING:
-    from .simulation import SimulatedPeer, Simulation
+    from .light_swarm import SimulatedPeer, Simulation
 
 POLL_S = 0.1
 _BRIEF_S = 2.0  # see `Donor`

@@ -13,7 +13,7 @@ from ray_gossip.config.gossip import WorkShare
 from ray_gossip.events.causes import Code
 from ray_gossip.swarm.pacing.host import Wait
 
-from .simulation import Links, SimulatedPeer, Simulation
+from .light_swarm import Links, SimulatedPeer, Simulation
 
 MAX_PAUSE_S = 30.0
 _ROUND_S = 12.0  # for a round that loses a member: the deadlines of its group and of its all-reduce

@@ -22,7 +22,7 @@ from ray_gossip.swarm.network.rounds import RoundRunner
 def patch_network_processes(change: Callable[[], None]) -> None:
     """Makes this process fork its network processes itself, and apply `change` in each before it serves."""
 
-    def connect() -> tuple[MessageSocket, int, str | None]:
+    def connect() -> network_client.StartedProcess:
         ours, theirs = socket.socketpair()
         pid = os.fork()
         if pid == 0:
@@ -34,9 +34,9 @@ def patch_network_processes(change: Callable[[], None]) -> None:
         wire = MessageSocket(ours)
         wire.send({}, 2)
         wire.receive()
-        return wire, pid, None
+        return network_client.StartedProcess(wire, pid, None)
 
-    network_client._spawn_network_process = connect
+    network_client.start_network_process = connect
 
 
 class PatchedPeer(GossipPeer):
@@ -62,14 +62,14 @@ def fail_in(*commands: str, by: Callable[[], None]) -> None:
     """Makes the next network processes fail, each in the next of these commands. Later ones work."""
     left = iter(commands)
 
-    def connect() -> tuple[MessageSocket, int, str | None]:
+    def connect() -> network_client.StartedProcess:
         command = next(left, None)
         patch_network_processes(lambda: _change(command, by) if command else None)
-        begun = network_client._spawn_network_process()
-        network_client._spawn_network_process = connect
+        begun = network_client.start_network_process()
+        network_client.start_network_process = connect
         return begun
 
-    network_client._spawn_network_process = connect
+    network_client.start_network_process = connect
 
 
 def _change(command: str, fail: Callable[[], None]) -> None:

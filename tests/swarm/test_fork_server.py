@@ -48,7 +48,7 @@ def test_network_process_exits_if_training_process_is_already_dead() -> None:
     gone.wait()
     wire: Any = SimpleNamespace(remote_credentials=(gone.pid, os.getuid()))
     network: Any = SimpleNamespace(wait_for_exit=lambda within_s: "")
-    assert forked(lambda: NetworkServer(wire, folder=None)._exit_if_process_dies(network)) == 0
+    assert forked(lambda: NetworkServer(wire, network, folder=None)._exit_if_process_dies()) == 0
 
 
 def test_network_process_inherits_cpu_affinity_of_training_process(tmp_path: Path) -> None:
@@ -133,8 +133,8 @@ def test_network_process_folder_is_removed_after_fork_server_is_killed(monkeypat
     monkeypatch.setattr(client, "fork_server_address", lambda: f"\0ray_gossip.{os.getpid()}")
     for end in (client.NetworkProcess.shutdown, client.NetworkProcess.kill):
         process = client.NetworkProcess()
-        assert process._folder is not None
-        folder = Path(process._folder)
+        assert process._started._folder is not None
+        folder = Path(process._started._folder)
         assert folder.is_dir()
         os.kill(psutil.Process(process.pid).ppid(), signal.SIGKILL)
         end(process)

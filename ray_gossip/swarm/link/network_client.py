@@ -436,6 +436,35 @@ def make_interrupted_future(why: str) -> Future[Any]:
     return future
 
 
+class StartedProcess:
+    """A network process that has just started.
+
+    Args:
+        folder: its temporary folder, if it has one.
+    """
+
+    def __init__(self, wire: MessageSocket, pid: int, folder: str | None) -> None:
+        self.wire = wire
+        self.pid = pid
+        self._folder = folder
+        self._lock = threading.Lock()  # guards `_pidfd`
+        self._pidfd: int | None = open_process_exit_fd(pid)
+
+    def kill(self) -> None:
+        """Kills the process. The kernel then kills its children."""
+        self.wire.close()
+        with self._lock:
+            pidfd = self._pidfd
+            self._pidfd = None
+        if pidfd is not None:
+            with contextlib.suppress(ProcessLookupError):
+                send_signal(pidfd, signal.SIGKILL, pid=self.pid)
+            wait_until_readable(pidfd, within_s=_END_S)
+            os.close(pidfd)
+            if self._folder is not None:  # the fork server removes it too, but may be gone
+                remove_peer_folder(self._folder)
+
+
 class NetworkProcess:
     """The connection to one network process, from its start to its end."""
 
@@ -443,12 +472,13 @@ class NetworkProcess:
         self._on_event = on_event
         self._request_ids = itertools.count()
         self._futures = dict[int, Future[Any]]()
-        self._lock = threading.Lock()  # guards `_futures`, `exit_reason` and `_pidfd`
+        self._lock = threading.Lock()  # guards `_futures` and `exit_reason`
         self.exit_reason = ""
         self.link: RoundLink | None = None
         self.copy_for_transfer: Callable[[ModelRequest], StateTransfer] | None = None
-        self._wire, self.pid, self._folder = _spawn_network_process()
-        self._pidfd: int | None = open_process_exit_fd(self.pid)
+        self._started = start_network_process()
+        self._wire = self._started.wire
+        self.pid = self._started.pid
         threading.Thread(target=self._receive_loop, name="network client", daemon=True).start()
 
     def call(
@@ -470,18 +500,7 @@ class NetworkProcess:
         self.kill()
 
     def kill(self) -> None:
-        """Kills the process. The kernel then kills its children."""
-        self._wire.close()
-        with self._lock:
-            pidfd = self._pidfd
-            self._pidfd = None
-        if pidfd is not None:
-            with contextlib.suppress(ProcessLookupError):
-                send_signal(pidfd, signal.SIGKILL, pid=self.pid)
-            wait_until_readable(pidfd, within_s=_END_S)
-            os.close(pidfd)
-            if self._folder is not None:  # the fork server removes it too, but may be gone
-                remove_peer_folder(self._folder)
+        self._started.kill()
 
     def _receive_loop(self) -> None:
         why = "the network process of this peer died"
@@ -536,8 +555,8 @@ class NetworkProcess:
         os.close(file)
 
 
-def _spawn_network_process() -> tuple[MessageSocket, int, str | None]:
-    """Has the fork server fork a network process. Returns the wire to it, its id, and its temporary folder."""
+def start_network_process() -> StartedProcess:
+    """Has the fork server fork a network process. Tests and the simulation replace this function."""
     name = fork_server_address()
     why = "it or its fork server kept exiting without an error"
     for _ in range(5):
@@ -571,7 +590,7 @@ def _spawn_network_process() -> tuple[MessageSocket, int, str | None]:
             raise SwarmError(greeting.why)
         connection.settimeout(None)
         pid, folder = greeting
-        return wire, pid, folder
+        return StartedProcess(wire, pid, folder)
     raise SwarmError(
         f"the network process of this peer did not start: {why}; does `python -c 'import hivemind'` work there?"
     )

@@ -21,7 +21,6 @@ import time
 import traceback
 from collections.abc import Coroutine, Sequence
 from concurrent.futures import Future, ThreadPoolExecutor
-from dataclasses import replace
 from functools import lru_cache, partial
 from pathlib import Path
 from types import TracebackType
@@ -32,7 +31,6 @@ from hivemind.averaging.matchmaking import Matchmaking
 from hivemind.p2p import P2PDaemonError, PeerID
 from hivemind.proto.averaging_pb2 import JoinRequest
 from hivemind.utils import MPFuture
-from hivemind.utils.asyncio import switch_to_uvloop
 
 from ray_gossip.config import Config
 from ray_gossip.errors import SwarmError, to_masked_printable_line
@@ -60,19 +58,14 @@ from ray_gossip.swarm.link.ipc import (
 from ray_gossip.swarm.link.network_client import TIMEOUTS
 from ray_gossip.swarm.link.round_link import RoundLink, ViewUpdate
 from ray_gossip.swarm.link.shared_memory import SharedBuffers, SharedSignals
-from ray_gossip.swarm.network.auth import take_auth_refusal_messages
 from ray_gossip.swarm.network.catching_up import CatchUpRunner
 from ray_gossip.swarm.network.connections import ConnectionPool
 from ray_gossip.swarm.network.dht import (
-    DHTWatcher,
     configure_hivemind_logs,
     install_fork_hooks,
     set_os_scheduler_to_sched_batch,
     set_temp_dir,
-    start_dht,
-    stop_dht,
     wait_for_hung_process,
-    write_new_identity,
 )
 from ray_gossip.swarm.network.discovery import Discovery, read_swarm_settings
 from ray_gossip.swarm.network.donor import Answer, Donor
@@ -89,6 +82,7 @@ from ray_gossip.swarm.network.reachability import Reachability
 from ray_gossip.swarm.network.rounds import RoundRunner
 from ray_gossip.swarm.network.rpc_endpoints import GossipAverager
 from ray_gossip.swarm.network.state_transfer import ModelDownload
+from ray_gossip.swarm.network.transport import Transport
 from ray_gossip.swarm.pacing.equal_steps import GAVE_UP, NOTE_PREFIX
 from ray_gossip.swarm.protocol.answer_log import AnswerLog
 from ray_gossip.swarm.protocol.members import (
@@ -145,7 +139,7 @@ def serve(wire: MessageSocket, *, folder: str | None = None) -> None:
     configure_hivemind_logs()
     with contextlib.suppress(EOFError, OSError):  # the training process is gone
         wire.send((os.getpid(), folder))
-        NetworkServer(wire, folder=folder).run()
+        NetworkServer(wire, Transport(), folder=folder).run()
     os._exit(0)  # the kernel kills the children of this process
 
 
@@ -162,8 +156,9 @@ class NetworkServer(Commands):
     and the client starts a new one.
     """
 
-    def __init__(self, wire: MessageSocket, *, folder: str | None) -> None:
+    def __init__(self, wire: MessageSocket, transport: Transport, *, folder: str | None) -> None:
         self._wire = wire
+        self._transport = transport
         self._folder = folder
         self._dht: Any = None
         self._averager: GossipAverager | None = None
@@ -198,20 +193,8 @@ class NetworkServer(Commands):
 
     def join_dht(self, key_file: int, *, config: Config, listen: ListenOptions, entry: SwarmEntry) -> PeerIdentity:
         initial_peers, place, shared, start_s = entry
-        has_users_key = listen.identity_path is not None
-        if not has_users_key:
-            path = Path(f"/proc/{os.getpid()}/fd/{key_file}")
-            if os.fstat(key_file).st_size == 0:
-                write_new_identity(path)
-            listen = replace(listen, identity_path=path)
-        self._dht = start_dht(
-            initial_peers=initial_peers,
-            listen=listen,
-            start_s=start_s,
-            may_be_taken=has_users_key and place is None,
-        )
-        self._dht_watcher = DHTWatcher(self._dht)
-        threading.Thread(target=self._exit_if_process_dies, args=[self._dht_watcher], daemon=True).start()
+        self._dht = self._transport.start(key_file, listen, entry)
+        threading.Thread(target=self._exit_if_process_dies, daemon=True).start()
         if place is None:
             swarm_settings = read_swarm_settings(self._dht, within_s=start_s)
             swarm_settings.check_config_matches(config, only=shared)
@@ -244,7 +227,7 @@ class NetworkServer(Commands):
         self._external_records = ExternalRecordBuffer(self._settings.num_peers)
         self._emulated_link = self._start_emulated_link(own.peer_index)
         loop_thread = ThreadPoolExecutor(1, "event loop")
-        self._loop = loop_thread.submit(switch_to_uvloop).result()
+        self._loop = loop_thread.submit(self._transport.new_event_loop).result()
         loop_thread.submit(self._loop.run_forever)
         asyncio.run_coroutine_threadsafe(self._start_serving(), self._loop).result(self._config.swarm.start_s)
         link = RoundLink(self._memory, request_event, result_event)
@@ -256,7 +239,7 @@ class NetworkServer(Commands):
                 asyncio.run_coroutine_threadsafe(self._stop_serving(self._averager), self._loop).result(_SHUTDOWN_S)
             self._loop.call_soon_threadsafe(self._loop.stop)
         if self._dht is not None:
-            stop_dht(self._dht)
+            self._transport.stop()
 
     # ---- commands in the event loop -------------------------------------------------------------------------------
 
@@ -625,7 +608,7 @@ class NetworkServer(Commands):
             if (is_donating := self._donor.drop_idle_receivers()) != own.is_donating and not own.left:
                 self._membership.update(is_donating=is_donating)
                 self._messenger.advance()
-            if refusals := take_auth_refusal_messages():  # a stranger may retry many times
+            if refusals := self._transport.take_refusals():  # a stranger may retry many times
                 self._notifier.say_once("refused_peer", f"{refusals[0]}; further refusals are not shown")
             await asyncio.sleep(_TICK_S)
 
@@ -633,12 +616,12 @@ class NetworkServer(Commands):
         silent = await wait_for_hung_process(self._dht, self._p2p, silent_s=SILENT_S)
         self._exit(f"the {silent} of this peer has been hung for {SILENT_S:g} s")
 
-    def _exit_if_process_dies(self, children: DHTWatcher) -> None:
+    def _exit_if_process_dies(self) -> None:
         """Ends this process when the DHT process, the daemon or the training process dies."""
         with contextlib.suppress(ProcessLookupError):  # the training process is already gone
             # The socket may stay open, because children of the training process inherit it.
             trainer = open_process_exit_fd(self._wire.remote_credentials[0])
-            if death := children.wait_for_exit(trainer):
+            if death := self._transport.wait_for_exit(trainer):
                 self._exit(death)
         os._exit(0)
 
@@ -649,7 +632,7 @@ class NetworkServer(Commands):
 
     def _exit(self, why: str, trace: str = "") -> NoReturn:
         """Ends this process. If a child has just died, that is the real cause."""
-        death = self._dht_watcher.wait_for_exit(within_s=_DYING_S)
+        death = self._transport.wait_for_exit(within_s=_DYING_S)
         if trace and not death:
             print(trace, file=sys.stderr, flush=True)
         self._send(ExitMessage(death or why))

@@ -2,7 +2,7 @@
 
 import pytest
 
-from benchmarks.support.simulation import Links, Simulation
+from benchmarks.support.light_swarm import Links, Simulation
 from ray_gossip.config import parse
 from ray_gossip.events.notifier import Notifier
 from ray_gossip.swarm.codec.round_result import RoundResult

@@ -1,6 +1,6 @@
 """Starts simulated swarms for the tests of the protocol."""
 
-from benchmarks.support.simulation import Links, Simulation
+from benchmarks.support.light_swarm import Links, Simulation
 from ray_gossip.config import parse
 from ray_gossip.events.causes import Code, cause_codes
 

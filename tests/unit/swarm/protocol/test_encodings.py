@@ -2,7 +2,7 @@
 
 import pytest
 
-from benchmarks.support.simulation import Links, SimulatedPeer
+from benchmarks.support.light_swarm import Links, SimulatedPeer
 from ray_gossip.events.causes import Code, cause_codes
 from ray_gossip.mixing.bit_budget import MAX_STRIPES
 from tests.unit.swarm.protocol.swarms import rounds_since, start

@@ -5,7 +5,7 @@ import statistics
 import pytest
 
 from benchmarks.support.final_faults import FAULTS, run_final_average_with_faults
-from benchmarks.support.simulation import ALLREDUCE_TIMEOUT_S, SimulatedPeer
+from benchmarks.support.light_swarm import ALLREDUCE_TIMEOUT_S, SimulatedPeer
 from ray_gossip.events.causes import Code
 from ray_gossip.swarm.protocol.final_average import ARITY, next_step
 from ray_gossip.swarm.protocol.members import Member, ModelAge, PartialMean, ReferenceVersion

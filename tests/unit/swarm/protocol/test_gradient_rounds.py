@@ -5,7 +5,7 @@ import itertools
 import pytest
 
 from benchmarks.support.gradient_simulation import GradientPeer
-from benchmarks.support.simulation import Links, Simulation
+from benchmarks.support.light_swarm import Links, Simulation
 from ray_gossip import config
 from ray_gossip.swarm.protocol.membership import DEAD_S
 

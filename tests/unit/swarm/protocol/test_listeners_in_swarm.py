@@ -6,7 +6,7 @@ from statistics import fmean
 
 import pytest
 
-from benchmarks.support.simulation import Links
+from benchmarks.support.light_swarm import Links
 from tests.unit.swarm.protocol.swarms import rounds_since, start
 
 STEP_S = 0.2

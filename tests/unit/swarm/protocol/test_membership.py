@@ -2,7 +2,7 @@
 
 import pytest
 
-from benchmarks.support.simulation import Links, SimulatedPeer
+from benchmarks.support.light_swarm import Links, SimulatedPeer
 from ray_gossip.swarm.protocol.membership import DEAD_S, PING_S
 from ray_gossip.swarm.protocol.messages import Packet, Records, SyncRequest
 from tests.unit.swarm.protocol.swarms import present, rounds_since, start

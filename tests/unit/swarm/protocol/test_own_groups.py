@@ -5,7 +5,7 @@ import random
 
 import pytest
 
-from benchmarks.support.simulation import Links, SimulatedPeer
+from benchmarks.support.light_swarm import Links, SimulatedPeer
 from benchmarks.support.waiting_faults import ScriptedRun, draw_scenario
 from tests.unit.swarm.protocol.swarms import rounds_since, start
 

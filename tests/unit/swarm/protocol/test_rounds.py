@@ -8,7 +8,7 @@ import pytest
 from hypothesis import HealthCheck, given, settings
 from hypothesis import strategies as st
 
-from benchmarks.support.simulation import Links, SimulatedPeer
+from benchmarks.support.light_swarm import Links, SimulatedPeer
 from ray_gossip.events.causes import Code
 from ray_gossip.swarm.protocol.members import Slot
 from ray_gossip.swarm.protocol.membership import Membership

@@ -5,7 +5,7 @@ from collections import defaultdict
 
 import pytest
 
-from benchmarks.support.simulation import Links, SimulatedPeer
+from benchmarks.support.light_swarm import Links, SimulatedPeer
 from ray_gossip.mixing.pace import Pace
 from ray_gossip.swarm.protocol.messages import Proposal
 from tests.unit.swarm.protocol.swarms import rounds_since, start

@@ -1,0 +1,298 @@
+"""What must hold in every run, whatever has struck it. Each check yields a sentence for each violation."""
+
+from __future__ import annotations
+
+import hashlib
+import itertools
+import math
+import re
+import statistics
+from collections.abc import Iterator, Sequence
+
+import torch
+from torch import Tensor
+
+from ray_gossip.errors import DivergedError, SwarmError
+
+from ..simulation.swarm import Line
+from .run import NUM_SLOTS, SLOT_S, Disturbance, Peer, Run
+from .scenarios import MAX_PEERS
+
+_SEPARATING = ("freeze", "cut", "cut of a pair", "dead network process")
+_DEATHS = ("death", "replacement")
+_SETTLE_S = 25.0  # for a death to be noticed, or for a healed cut
+_DOWNLOAD_MBIT = 4.0  # a model with Adam's state
+_DROPPED_WEIGHT = 0.15  # of an equal share. Work with less weight in the final model counts as dropped
+_ROUND_S = 5.0  # about the longest time between two averages of a parameter
+
+
+def find_violations(run: Run) -> list[str]:
+    if hanging := [each for each in run.peers if each.machine.is_running]:
+        return [f"hang: {_names(hanging)} never ended"]
+    checks = (_check_errors, _check_recovery, _check_result, _check_work, _check_samples, _check_notices)
+    return [violation for check in checks for violation in check(run)]
+
+
+def digest_run(run: Run) -> str:
+    """Returns a digest of all lines, the moments of all steps, and the bits of all models."""
+    steps = [each.steps for each in run.peers]
+    digest = hashlib.sha256(repr((run.swarm.lines, steps)).encode())
+    for peer in run.peers:
+        digest.update(_bits_of(peer))
+    return digest.hexdigest()[:16]
+
+
+def _names(peers: Sequence[Peer]) -> str:
+    return ", ".join(map(str, peers))
+
+
+def _bits_of(peer: Peer) -> bytes:
+    return b"".join(each.detach().numpy().tobytes() for each in peer.model.parameters())
+
+
+def _survivors(run: Run) -> list[Peer]:
+    return [each for each in run.peers if each.outcome is not None]
+
+
+def _disturbances(run: Run, kinds: Sequence[str], began_s: float = 0.0, ended_s: float = math.inf) -> list[Disturbance]:
+    """Returns those of these kinds that overlap with a time span."""
+    return [
+        each for each in run.disturbances if each.kind in kinds and began_s <= each.ended_s and each.began_s <= ended_s
+    ]
+
+
+def _settle_s(run: Run) -> float:
+    """Returns the time after a fault until the swarm must be whole again. TCP may pause as long as a cut has lasted."""
+    scenario = run.scenario
+    download_s = 0.0 if scenario.links == "fast" else _DOWNLOAD_MBIT / scenario.slow_mbit_per_s
+    return _SETTLE_S + 3 * download_s + 8 * max(scenario.steps_s)
+
+
+# ---- no peer raises, and every wait ends ------------------------------------------------------------------------------
+
+
+def _check_errors(run: Run) -> Iterator[str]:
+    if any(line.text.startswith("Traceback") for line in run.swarm.lines):
+        yield "error: a process has printed a traceback"
+
+    for peer in run.peers:
+        error = peer.machine.error
+        if error is not None and not _is_documented(run, peer, error):
+            yield f"error: {peer} has raised {error!r}"
+
+    over_s = max((each.ended_s for each in _survivors(run) if each.outcome == "averaged"), default=math.inf)
+    for peer in run.peers:
+        is_cut_off = _disturbances(run, _SEPARATING + _DEATHS, peer.started_s - _SETTLE_S)
+        if peer.machine.error and not is_cut_off and peer.ended_s > max(over_s, peer.started_s) + _SETTLE_S:
+            yield f"hang: {peer} has heard only after {peer.ended_s - over_s:.0f} s that the run is over"
+
+
+def _is_documented(run: Run, peer: Peer, error: Exception) -> bool:
+    if isinstance(error, DivergedError):  # no healthy peer was within its reach
+        since_s = peer.ended_s - _SETTLE_S
+        others = [each for each in run.peers if each is not peer and each.steps and each.finished_s > peer.ended_s]
+        healthy = {*others} - {each for nan in _disturbances(run, ["NaN"], since_s) for each in nan.peers}
+        healthy -= {each for each in healthy if each.machine.was_killed or each.machine.error}
+        return not healthy or bool(_disturbances(run, _SEPARATING, since_s, peer.ended_s))
+
+    if not isinstance(error, SwarmError) or peer.joined_s < math.inf:
+        return "too late" in str(error) and not peer.is_founder
+    is_late = any(each.finished_s < peer.ended_s for each in run.peers)
+    return is_late or bool(_disturbances(run, _SEPARATING + _DEATHS, peer.started_s - _SETTLE_S, peer.ended_s))
+
+
+def _check_recovery(run: Run) -> Iterator[str]:
+    """Soon after the last fault, all peers average again, and the swarm steps as fast as its machines and links allow."""
+    scenario, peers = run.scenario, _survivors(run)
+    ended_s = min((each.finished_s for each in run.peers), default=0.0)
+    last_fault_s = max([run.first_step_s, *(each.ended_s for each in run.disturbances if each.began_s < ended_s)])
+    window_s = max(8.0, 12 * max(scenario.steps_s))
+    began_s = ended_s - window_s
+    peers = [each for each in peers if each.started_s < ended_s]
+    if not peers or began_s < last_fault_s + _settle_s(run):
+        return
+
+    steps = {peer: [each for each in peer.steps if began_s <= each.at_s < ended_s] for peer in peers}
+    if idle := [peer for peer in peers if not steps[peer]]:
+        yield f"recovery: {_names(idle)} took no step from {began_s:.0f} to {ended_s:.0f} s"
+    elif scenario.links == "fast" and scenario.latency == "near":
+        slowest_s = max(each.step_s for each in peers)
+        if (share := min(map(len, steps.values())) * slowest_s / window_s) < 0.6:
+            yield f"recovery: the swarm has {share:.0%} of its speed from {began_s:.0f} to {ended_s:.0f} s"
+
+    # With a minimum, or in listed groups, the remaining peers may have no group. Otherwise a few may sit out.
+    has_groups = len(peers) >= max(2, scenario.min_group_size or 2) if scenario.groups == "one" else len(peers) > 3
+    if has_groups and (scenario.minimum == "default" or scenario.groups == "one"):
+        alone = [peer for peer in peers if steps[peer] and not any(each.has_averaged for each in steps[peer])]
+        if len(alone) > (0 if scenario.groups == "one" else len(peers) // 2):
+            yield f"recovery: {_names(alone)} did not average from {began_s:.0f} to {ended_s:.0f} s"
+
+
+# ---- one result -------------------------------------------------------------------------------------------------------
+
+
+def _check_result(run: Run) -> Iterator[str]:
+    survivors = _survivors(run)
+    averaged = [each for each in survivors if each.outcome == "averaged"]
+    if len({*map(_bits_of, averaged)}) > 1:
+        yield f"result: {_names(averaged)} report `averaged`, but hold different models"
+    if (
+        averaged
+        and sum(each.is_leader for each in averaged) != 1
+        and not _disturbances(run, _DEATHS, _first_end_s(run))
+    ):
+        yield f"result: of {_names(averaged)}, {sum(each.is_leader for each in averaged)} lead"
+    if any(not each.model.weight.isfinite().all() for each in survivors):
+        yield "result: a peer has ended with NaN"
+    if _is_end_disturbed(run):
+        return
+
+    if survivors and sum(each.is_leader for each in survivors) != 1:
+        yield f"result: {sum(each.is_leader for each in survivors)} peers lead"
+    on_time = [each for each in survivors if each.joined_s < _first_end_s(run)]
+    if len(on_time) > 1 and (others := [each for each in on_time if each.outcome != "averaged"]):
+        yield f"result: {_names(others)} ended as {others[0].outcome}"
+
+
+def _first_end_s(run: Run) -> float:
+    return min(each.finished_s for each in run.peers)
+
+
+def _is_end_disturbed(run: Run) -> bool:
+    """Returns whether peers may have ended without knowing of each other. A machine that is off looks like a cut."""
+    if any(each.machine.is_off for each in run.peers) and _disturbances(run, _DEATHS, _first_end_s(run) - 135.0):
+        return True
+    return bool(_disturbances(run, _SEPARATING + _DEATHS, _first_end_s(run) - _SETTLE_S))
+
+
+# ---- no work is lost --------------------------------------------------------------------------------------------------
+
+
+def _check_work(run: Run) -> Iterator[str]:
+    survivors = [each for each in _survivors(run) if each.steps]
+    if len({*map(_bits_of, survivors)}) != 1:
+        return
+    final = survivors[0]
+
+    # The seconds that each peer has trained in each slot, and their weight in the final model.
+    trained_s = torch.zeros(MAX_PEERS, NUM_SLOTS)
+    for peer in run.peers:
+        for step in peer.steps:
+            trained_s[peer.row, step.slot] += peer.step_s * (step.generation == final.generation)
+    has_trained = trained_s > 0
+    weights = final.model.cells() / trained_s.clamp(min=1e-9) * has_trained
+    equal_shares = has_trained / has_trained.sum(0).clamp(min=1)
+
+    # What a peer has not yet passed on is lost with its model.
+    lost_models = {each for each in run.peers if each not in survivors}
+    lost_models |= {each for nan in _disturbances(run, ["NaN"]) for each in nan.peers}
+    for peer in lost_models:
+        weights[peer.row] = weights[peer.row].maximum(equal_shares[peer.row])
+
+    for peer in run.peers:
+        print(f"{peer!s:12}", *(f"{each:4.2f}" if each else "    " for each in weights[peer.row].tolist()))
+    is_dropped = has_trained & (weights < _DROPPED_WEIGHT * equal_shares)
+    yield from _check_dropped_work(run, trained_s, is_dropped)
+    if run.scenario.pace != "outer momentum":  # it does not keep sums
+        yield from _check_dilution(run, weights, has_trained.any(0) & (has_trained & ~is_dropped).any(0))
+
+
+def _check_dilution(run: Run, weights: Tensor, is_kept: Tensor) -> Iterator[str]:
+    """The weights of a slot add up to 1. They add up to less if the model was averaged with an older one."""
+    lost_s = SLOT_S * float((1 - weights.sum(0))[is_kept].clamp(min=0).sum())
+
+    # A model that lags by a few steps still counts, and so does one of a peer that was there all along.
+    step_s = statistics.median(run.scenario.steps_s)
+    allowed_s = 3.0 + 2 * max(run.scenario.steps_s)
+    for each in run.disturbances:
+        lag_s = min(each.ended_s - each.began_s, (64 if each.kind == "evaluation" else 12) * step_s + _ROUND_S)
+        allowed_s += 1.0 + lag_s * min(1.0, len(each.peers) / max(1, len(_survivors(run))))
+    if lost_s > allowed_s:
+        yield f"lost work: older models have undone {lost_s:.1f} s of training, and {allowed_s:.1f} s are allowed"
+
+
+def _check_dropped_work(run: Run, trained_s: Tensor, is_dropped: Tensor) -> Iterator[str]:
+    """Work is dropped only for more work, and a peer that drops its work says so."""
+    seconds = torch.zeros_like(trained_s)  # in which a peer has trained, including the waits for its rounds
+    for peer in run.peers:
+        gaps_s = [later.at_s - earlier.at_s for earlier, later in itertools.pairwise(peer.steps)]
+        longest_s = 3 * statistics.median(gaps_s or [0.0])
+        for step, gap_s in zip(peer.steps[1:], gaps_s, strict=True):
+            seconds[peer.row, step.slot] += min(gap_s, longest_s) * bool(trained_s[peer.row, step.slot])
+
+    has_drop = is_dropped.any(0).tolist()
+    for is_span, span in itertools.groupby(range(NUM_SLOTS), has_drop.__getitem__):
+        slots = list(span)
+        around = slice(max(0, slots[0] - 1), slots[-1] + 2)
+        dropped_s = float((trained_s * is_dropped)[:, slots].sum())
+        kept_s = float((seconds * ~is_dropped)[:, around].sum())
+        if is_span and dropped_s > 1.25 * kept_s + SLOT_S:
+            yield f"lost work: in the slots {slots}, {dropped_s:.0f} s of training were dropped for {kept_s:.0f} s"
+
+    for peer in _survivors(run):
+        dropped_s = float((trained_s * is_dropped)[peer.row].sum())
+        reported_s = sum(map(_reported_s, _lines_of(run, peer)))
+        may_replay = run.scenario.mode == "gradients" or run.scenario.work == "equal steps"  # to make up its steps
+        if dropped_s > 2 * reported_s + 2 * SLOT_S + 2 * peer.step_s and not (may_replay and _has_caught_up(run, peer)):
+            yield f"unreported: {peer} has dropped {dropped_s:.0f} s of training, and reported {reported_s:.0f} s"
+        if reported_s > 1.5 * float(seconds[peer.row].sum()) + SLOT_S and not _disturbances(run, ["rewind"]):
+            yield f"false notice: {peer} has reported {reported_s:.0f} s of dropped training, more than it has done"
+
+
+def _lines_of(run: Run, peer: Peer) -> list[Line]:
+    return [line for line in run.swarm.lines if line.machine in {each.number for each in peer.machines}]
+
+
+def _reported_s(line: Line) -> float:
+    found = re.search(r"drops ([\d.]+) s of its", line.text)
+    return float(found[1]) if found else 0.0
+
+
+def _has_caught_up(run: Run, peer: Peer) -> bool:
+    return any(line.code == "catching_up" for line in _lines_of(run, peer))
+
+
+def _check_samples(run: Run) -> Iterator[str]:
+    if run.scenario.work != "shared" or not _survivors(run):
+        return
+    num_missing = run.num_steps * run.scenario.peers - len(run.samples)
+    skipped = [re.search(r"\d[\d,]*", line.text) for line in run.swarm.notices("skipped_samples")]
+    if num_missing > sum(int(found[0].replace(",", "")) for found in skipped if found):
+        yield f"samples: {num_missing} were neither trained on nor counted as skipped"
+
+
+# ---- each notice is true ----------------------------------------------------------------------------------------------
+
+
+def _check_notices(run: Run) -> Iterator[str]:
+    for peer in run.peers:
+        for line in _lines_of(run, peer):
+            if not _is_true(run, peer, line):
+                yield f"false notice: {line}"
+
+
+def _is_true(run: Run, peer: Peer, line: Line) -> bool:
+    def has_happened(*kinds: str) -> bool:
+        return bool(_disturbances(run, kinds, ended_s=line.at_s))
+
+    scenario = run.scenario
+    match line.code:
+        case "slow_link":
+            named = {int(index) for index in re.findall(r"peer-(\d+)", line.text)}
+            slow = {each.peer_index for each in run.peers if each.machine.link.mbit_per_s < 1000}
+            return scenario.links == "changing" or (scenario.links == "unequal" and bool(named & slow))
+        case "unused_setting":
+            return "low_rank" not in line.text
+        case "restored":
+            return has_happened("NaN")
+        case "restarted" | "restarting":
+            return has_happened("dead network process")
+        case "began_apart" | "models_differ":
+            return False
+        case "long_pause":
+            return has_happened("evaluation", "freeze")
+    if "no other peer was ever here" in line.text:
+        return not any(each.has_averaged for each in peer.steps if each.at_s > peer.joined_s)
+    if "overloaded" in line.text and "link" not in line.text:
+        return has_happened("freeze", "evaluation")
+    return True
