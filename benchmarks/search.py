@@ -1,7 +1,8 @@
 """Searches for faults: it runs the real code of drawn swarms in the simulation, and checks what must always hold.
 
 A seed draws the settings, the machines, the links and up to three events (`support/search/scenarios.py`). The checks
-are in `support/search/invariants.py`. Each failure is printed with the command that repeats it.
+are in `support/search/invariants.py`. Each failure is printed with the command that repeats it, and its output is
+kept in `build/search/`.
 
     python benchmarks/search.py 1-1000     the same as `make search SEEDS=1-1000`
     python benchmarks/search.py 17         one seed, with all that its peers print
@@ -16,12 +17,16 @@ import sys
 import time
 from concurrent.futures import ThreadPoolExecutor
 from functools import partial
+from pathlib import Path
 
 from support.report import conclude, make_parser
 from support.search.scenarios import draw_scenario, possible_pairs
 from support.simulation.runner import SimulationError, simulate
 
 from ray_gossip.system.usage import count_cores
+
+LOGS = Path("build/search")
+MAX_CPU_S = 90.0  # of one seed; most need about five
 
 
 def run_and_check(seed: int) -> list[str]:
@@ -34,10 +39,19 @@ def run_and_check(seed: int) -> list[str]:
 
 
 def check_seed(seed: int, *, shows_output: bool) -> list[str]:
+    output = [f"{draw_scenario(seed).describe()}\n"]
     try:
-        return simulate(partial(run_and_check, seed), seed=seed, shows_output=shows_output)
+        violations = simulate(partial(run_and_check, seed), seed=seed, max_cpu_s=MAX_CPU_S, on_output=output.append)
     except SimulationError as error:
-        return [f"error: {str(error).strip().splitlines()[-1]}", *([str(error)] if shows_output else [])]
+        output.append(f"{error}\n")
+        violations = [f"error: {str(error).strip().splitlines()[-1]}"]
+
+    if shows_output:
+        print(*output, sep="", end="")
+    elif violations:
+        LOGS.mkdir(parents=True, exist_ok=True)
+        (LOGS / f"{seed}.log").write_text("".join(output))
+    return violations
 
 
 def parse_seeds(text: str) -> list[int]:
@@ -54,8 +68,6 @@ def main() -> int:
     parser.add_argument("--workers", type=int, default=count_cores())
     options = parser.parse_args()
     seeds, began_at = options.seeds, time.monotonic()
-    if len(seeds) == 1:
-        print(draw_scenario(seeds[0]).describe(), flush=True)
 
     failed = []
     cores = itertools.cycle(random.sample(sorted(os.sched_getaffinity(0)), len(os.sched_getaffinity(0))))

@@ -1,1 +1,1 @@
-"""The search for faults: `scenarios.py` draws one, `run.py` runs it in the simulation, and `invariants.py` judges it."""
+"""The search for faults: `scenarios.py` draws one, `run.py` simulates it, and `invariants.py` judges it."""

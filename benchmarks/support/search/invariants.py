@@ -29,7 +29,15 @@ _ROUND_S = 5.0  # about the longest time between two averages of a parameter
 def find_violations(run: Run) -> list[str]:
     if hanging := [each for each in run.peers if each.machine.is_running]:
         return [f"hang: {_names(hanging)} never ended"]
-    checks = (_check_errors, _check_recovery, _check_result, _check_work, _check_samples, _check_notices)
+    checks = (
+        _check_errors,
+        _check_recovery,
+        _check_members,
+        _check_result,
+        _check_work,
+        _check_samples,
+        _check_notices,
+    )
     return [violation for check in checks for violation in check(run)]
 
 
@@ -68,7 +76,7 @@ def _settle_s(run: Run) -> float:
     return _SETTLE_S + 3 * download_s + 8 * max(scenario.steps_s)
 
 
-# ---- no peer raises, and every wait ends ------------------------------------------------------------------------------
+# ---- no peer raises, and every wait ends -----------------------------------------------------------------------------
 
 
 def _check_errors(run: Run) -> Iterator[str]:
@@ -95,6 +103,8 @@ def _is_documented(run: Run, peer: Peer, error: Exception) -> bool:
         healthy -= {each for each in healthy if each.machine.was_killed or each.machine.error}
         return not healthy or bool(_disturbances(run, _SEPARATING, since_s, peer.ended_s))
 
+    if "for a group of at least" in str(error):  # too few are left for the quorum
+        return sum(each.joined_s < math.inf and each.died_s == math.inf for each in run.peers) < run.num_needed
     if not isinstance(error, SwarmError) or peer.joined_s < math.inf:
         return "too late" in str(error) and not peer.is_founder
     is_late = any(each.finished_s < peer.ended_s for each in run.peers)
@@ -102,7 +112,7 @@ def _is_documented(run: Run, peer: Peer, error: Exception) -> bool:
 
 
 def _check_recovery(run: Run) -> Iterator[str]:
-    """Soon after the last fault, all peers average again, and the swarm steps as fast as its machines and links allow."""
+    """Soon after the last fault, all peers average again, and the swarm has its usual speed."""
     scenario, peers = run.scenario, _survivors(run)
     ended_s = min((each.finished_s for each in run.peers), default=0.0)
     last_fault_s = max([run.first_step_s, *(each.ended_s for each in run.disturbances if each.began_s < ended_s)])
@@ -128,7 +138,19 @@ def _check_recovery(run: Run) -> Iterator[str]:
             yield f"recovery: {_names(alone)} did not average from {began_s:.0f} to {ended_s:.0f} s"
 
 
-# ---- one result -------------------------------------------------------------------------------------------------------
+def _check_members(run: Run) -> Iterator[str]:
+    """A peer that is in contact with the others soon hears of a death."""
+    for peer in _survivors(run):
+        for step in peer.steps:
+            since_s = step.at_s - _SETTLE_S
+            num_living = sum(each.died_s > since_s and each.started_s < step.at_s for each in run.peers)
+            was_in_contact = peer.joined_s < since_s and not _disturbances(run, _SEPARATING, since_s, step.at_s)
+            if step.num_members > num_living and was_in_contact:
+                yield f"recovery: {peer} still counts a dead member at {step.at_s:.0f} s"
+                break
+
+
+# ---- one result ------------------------------------------------------------------------------------------------------
 
 
 def _check_result(run: Run) -> Iterator[str]:
@@ -165,7 +187,7 @@ def _is_end_disturbed(run: Run) -> bool:
     return bool(_disturbances(run, _SEPARATING + _DEATHS, _first_end_s(run) - _SETTLE_S))
 
 
-# ---- no work is lost --------------------------------------------------------------------------------------------------
+# ---- no work is lost -------------------------------------------------------------------------------------------------
 
 
 def _check_work(run: Run) -> Iterator[str]:
@@ -173,6 +195,8 @@ def _check_work(run: Run) -> Iterator[str]:
     if len({*map(_bits_of, survivors)}) != 1:
         return
     final = survivors[0]
+    if final.generation and (largest := float(final.model.cells()[:, :-1].abs().max())) > 5 * SLOT_S:
+        yield f"result: a part of the discarded weights has come back, with a size of {largest:.0f}"
 
     # The seconds that each peer has trained in each slot, and their weight in the final model.
     trained_s = torch.zeros(MAX_PEERS, NUM_SLOTS)
@@ -181,7 +205,10 @@ def _check_work(run: Run) -> Iterator[str]:
             trained_s[peer.row, step.slot] += peer.step_s * (step.generation == final.generation)
     has_trained = trained_s > 0
     weights = final.model.cells() / trained_s.clamp(min=1e-9) * has_trained
-    equal_shares = has_trained / has_trained.sum(0).clamp(min=1)
+    num_sharing = has_trained.sum(0).clamp(min=1)
+    if run.scenario.groups == "listed":  # in a ring, most peers never meet one that has trained while they slept
+        num_sharing = num_sharing.clamp(min=run.scenario.peers)
+    equal_shares = has_trained / num_sharing
 
     # What a peer has not yet passed on is lost with its model.
     lost_models = {each for each in run.peers if each not in survivors}
@@ -199,7 +226,14 @@ def _check_work(run: Run) -> Iterator[str]:
 
 def _check_dilution(run: Run, weights: Tensor, is_kept: Tensor) -> Iterator[str]:
     """The weights of a slot add up to 1. They add up to less if the model was averaged with an older one."""
-    lost_s = SLOT_S * float((1 - weights.sum(0))[is_kept].clamp(min=0).sum())
+    totals = weights.sum(0)
+    if run.scenario.work == "equal steps" or run.scenario.mode == "gradients":  # a peer that waits keeps its share
+        for peer in _survivors(run):
+            totals[peer.steps[-1].slot + 1 if peer.steps else NUM_SLOTS :] += 1 / len(_survivors(run))
+            for earlier, later in itertools.pairwise(peer.steps):
+                if not _disturbances(run, (*_SEPARATING, "evaluation"), earlier.at_s, later.at_s):
+                    totals[earlier.slot + 1 : later.slot] += 1 / len(_survivors(run))
+    lost_s = SLOT_S * float((1 - totals)[is_kept].clamp(min=0).sum())
 
     # A model that lags by a few steps still counts, and so does one of a peer that was there all along.
     step_s = statistics.median(run.scenario.steps_s)
@@ -223,7 +257,10 @@ def _check_dropped_work(run: Run, trained_s: Tensor, is_dropped: Tensor) -> Iter
     has_drop = is_dropped.any(0).tolist()
     for is_span, span in itertools.groupby(range(NUM_SLOTS), has_drop.__getitem__):
         slots = list(span)
-        around = slice(max(0, slots[0] - 1), slots[-1] + 2)
+        # The other model may have been trained earlier, while these peers slept.
+        was_kept = ((trained_s > 0) & ~is_dropped)[is_dropped[:, slots].any(1), : slots[0]]
+        parted_in = min((max(each.nonzero().flatten().tolist(), default=0) for each in was_kept), default=0)
+        around = slice(parted_in, slots[-1] + 2)
         dropped_s = float((trained_s * is_dropped)[:, slots].sum())
         kept_s = float((seconds * ~is_dropped)[:, around].sum())
         if is_span and dropped_s > 1.25 * kept_s + SLOT_S:
@@ -233,9 +270,11 @@ def _check_dropped_work(run: Run, trained_s: Tensor, is_dropped: Tensor) -> Iter
         dropped_s = float((trained_s * is_dropped)[peer.row].sum())
         reported_s = sum(map(_reported_s, _lines_of(run, peer)))
         may_replay = run.scenario.mode == "gradients" or run.scenario.work == "equal steps"  # to make up its steps
+        if reported_s and run.scenario.groups != "one":  # it cannot know what other groups have done with its work
+            dropped_s = 0.0
         if dropped_s > 2 * reported_s + 2 * SLOT_S + 2 * peer.step_s and not (may_replay and _has_caught_up(run, peer)):
             yield f"unreported: {peer} has dropped {dropped_s:.0f} s of training, and reported {reported_s:.0f} s"
-        if reported_s > 1.5 * float(seconds[peer.row].sum()) + SLOT_S and not _disturbances(run, ["rewind"]):
+        if reported_s > 1.1 * (peer.finished_s - peer.started_s) + peer.step_s:
             yield f"false notice: {peer} has reported {reported_s:.0f} s of dropped training, more than it has done"
 
 
@@ -244,7 +283,7 @@ def _lines_of(run: Run, peer: Peer) -> list[Line]:
 
 
 def _reported_s(line: Line) -> float:
-    found = re.search(r"drops ([\d.]+) s of its", line.text)
+    found = re.search(r"drops ([\d.]+) s of its own", line.text)
     return float(found[1]) if found else 0.0
 
 
@@ -261,7 +300,7 @@ def _check_samples(run: Run) -> Iterator[str]:
         yield f"samples: {num_missing} were neither trained on nor counted as skipped"
 
 
-# ---- each notice is true ----------------------------------------------------------------------------------------------
+# ---- each notice is true ---------------------------------------------------------------------------------------------
 
 
 def _check_notices(run: Run) -> Iterator[str]:

@@ -1,7 +1,7 @@
 """Runs a scenario in the simulation, and records what the invariants need.
 
-The model has a *tracer*: a matrix with a cell for each peer and each *slot* of four seconds. A step adds its duration to
-its own cell. Averaging keeps sums, so the final model shows whose work it holds, and with which weight.
+The model has a *tracer*: a matrix with a cell for each peer and each *slot* of four seconds. A step adds its duration
+to its own cell. Averaging keeps sums, so the final model shows whose work it holds, and with which weight.
 """
 
 from __future__ import annotations
@@ -17,9 +17,12 @@ from typing import Any, NamedTuple
 
 import torch
 from torch import Tensor, nn
+from torch.optim import Optimizer
 
 import ray_gossip
+from ray_gossip.swarm.link.network_client import NetworkClient
 from ray_gossip.swarm.network.channel import MessageKind
+from ray_gossip.swarm.protocol.members import MembershipView
 
 from ..simulation.network import Link
 from ..simulation.scheduler import SCHEDULER
@@ -29,6 +32,7 @@ from .scenarios import MAX_PEERS, Event, Scenario
 SLOT_S, NUM_SLOTS = 4.0, 32  # the last slot has all the remaining time
 MAX_RUN_S = 1500.0
 _CELL = 8  # rows and columns, so that rounding errors cancel
+_DIVERGENCE = 1e4  # the size of the steps before a rewind, so that even their rounding errors show
 _JITTER = 0.02  # of a step's duration
 
 
@@ -52,6 +56,7 @@ class Step(NamedTuple):
     slot: int
     generation: int
     has_averaged: bool
+    num_members: int  # that the peer believes to be training, including itself
 
 
 class Disturbance(NamedTuple):
@@ -82,14 +87,20 @@ class Peer:
     joined_s: float = math.inf
     finished_s: float = math.inf  # its steps
     ended_s: float = math.inf
+    died_s: float = math.inf
     outcome: str | None = None
     is_leader: bool = False
     generation: int = 0
     model: TracedModel = field(default_factory=TracedModel)
+    network: NetworkClient | None = None
 
     @property
     def machine(self) -> Machine:
         return self.machines[-1]
+
+    @property
+    def view(self) -> MembershipView:
+        return MembershipView() if self.network is None else self.network.view
 
     def __str__(self) -> str:
         return f"machine {self.machine.number}"
@@ -144,17 +155,17 @@ class Run:
                 resumed=own.saved,
             ) as peer:
                 own.peer_index, own.joined_s, own.saved = peer.peer_index, self.swarm.now_s, None
+                own.network = peer.on_speaker(lambda client: client.network)
                 if own.loads_after_join:
                     model.load_state_dict(TracedModel().state_dict())
                 for samples in self._batches(peer):
                     self._prepare_step(own, peer)
-                    self._take_step(own, peer, [tracing, optimizer])
-                    self.samples.update(samples)
+                    self._take_step(own, peer, [tracing, optimizer], samples)
                     if self._is_saving:
                         own.saved = peer.state_dict()
                         time.sleep(MAX_RUN_S)
                 own.finished_s = self.swarm.now_s
-            own.outcome, own.is_leader = peer.final and peer.final.outcome, peer.is_leader
+            own.outcome, own.is_leader = peer.final.outcome if peer.final else None, peer.is_leader
             own.generation = peer.generation
         finally:
             own.ended_s = self.swarm.now_s
@@ -181,17 +192,23 @@ class Run:
             peer.start_generation(1)
             self._record("rewind", [own], 0.0)
 
-    def _take_step(self, own: Peer, peer: ray_gossip.LoopPeer, optimizers: list[torch.optim.Optimizer]) -> None:
+    def _take_step(self, own: Peer, peer: ray_gossip.LoopPeer, optimizers: list[Optimizer], samples: list[int]) -> None:
         self.first_step_s = min(self.first_step_s, self.swarm.now_s)
         num_averaged = peer.rounds["averaged"]
         time.sleep(own.step_s * self._rng.uniform(1 - _JITTER, 1 + _JITTER))
 
         slot = min(NUM_SLOTS - 1, int((self.swarm.now_s - self.first_step_s) / SLOT_S))
+        self.samples.update(samples)
+        loss = own.model(own.row, slot, own.step_s, self._targets[self._rng.randrange(len(self._targets))])
+        if peer.generation < 1 and self._rewind_at < math.inf:
+            loss = loss + _DIVERGENCE * (own.model.tracer * torch.randn_like(own.model.tracer)).sum()
         own.model.zero_grad()
-        own.model(own.row, slot, own.step_s, self._targets[self._rng.randrange(len(self._targets))]).backward()
+        loss.backward()
         for optimizer in optimizers:
             optimizer.step()
-        own.steps.append(Step(self.swarm.now_s, slot, peer.generation, peer.rounds["averaged"] > num_averaged))
+
+        has_averaged = peer.rounds["averaged"] > num_averaged
+        own.steps.append(Step(self.swarm.now_s, slot, peer.generation, has_averaged, len(own.view.training)))
 
     def _evaluate(self, own: Peer, for_s: float) -> None:
         if for_s:
@@ -205,6 +222,11 @@ class Run:
             self.peers.append(peer := Peer(len(self.peers), step_s, self.swarm.now_s, is_founder))
             peer.loads_after_join = loads
             self._start_machine(peer, self.scenario.peers)
+
+    def _add_joiner(self, *, loads: bool = False) -> None:
+        if self.swarm.running and not self._is_saving:
+            self._record("join", [], 0.0)
+            self._add_peer(self._joiner_step_s, loads=loads)
 
     def _start_machine(self, peer: Peer, num_founders: int) -> None:
         is_slow = self.scenario.links == "slow" or (self.scenario.links == "unequal" and peer.row % 3 == 1)
@@ -236,23 +258,38 @@ class Run:
             swarm.wait_until(lambda: self.first_step_s < math.inf, within_s=MAX_RUN_S / 2)
             time.sleep(event.at_s)
 
+        victims = [self.peers[row] for row in event.victims]
         if event.when == "download":
             self._wait_for_download()
+        elif event.when == "catching up":
+            victims[0] = self._wait_for_peer_that_sits_out() or victims[0]
         elif event.when == "last messages":
-            self._wait_for_mean_from(self.peers[event.victims[0]].machine)
+            self._wait_for_mean_from(victims[0].machine)
         if swarm.running:
-            self._strike(event, [self.peers[row] for row in event.victims if self.peers[row].machine.is_running])
+            self._strike(event, [each for each in dict.fromkeys(victims) if each.machine.is_running])
         self._num_pending -= 1
 
     def _wait_for_download(self) -> None:
         calls: list[str] = []
         self.swarm.directory.on_call = calls.append
-        if self.swarm.running:
-            self._record("join", [], 0.0)
-            self._add_peer(self._joiner_step_s)
+        self._add_joiner()
         deadline = self.swarm.now_s + 10.0
         while self.swarm.now_s < deadline and not any(name.endswith("rpc_download_part") for name in calls):
             time.sleep(0.005)
+
+    def _wait_for_peer_that_sits_out(self) -> Peer | None:
+        """Returns one of which another peer has heard that. On a slow link, a joining peer sits out."""
+
+        def find() -> Peer | None:
+            views = [each.view for each in self.peers if each.machine.is_running]
+            indices = {member.peer_index for view in views for member in view.training if member.is_sitting_out}
+            if indices - {each.peer_index for each in self.peers}:
+                indices.add(-1)  # its `join` has not returned yet
+            return next((each for each in self.peers if each.machine.is_running and each.peer_index in indices), None)
+
+        self._add_joiner()
+        self.swarm.wait_until(find, within_s=15.0)
+        return find()
 
     def _wait_for_mean_from(self, machine: Machine) -> None:
         """Returns when the machine has just handed its part of a mean to a connection."""
@@ -270,9 +307,12 @@ class Run:
         machines, for_s = [each.machine for each in victims], 0.0
         match event.kind:
             case "death" | "replacement":
-                victims = victims[: max(0, len(self._training_peers()) - self._num_needed)]
+                spared = [each for each in victims if each in self._training_peers()]
+                del spared[: max(0, len(self._training_peers()) - self.num_needed)]
+                victims = [each for each in victims if each not in spared]
                 for each in victims:
                     each.machine.kill(with_machine=event.with_machine)
+                    each.died_s = self.swarm.now_s
             case "freeze":
                 for_s = event.for_s
                 for machine in machines:
@@ -307,13 +347,12 @@ class Run:
             self._resume()
         elif event.kind in ("join", "load", "replacement"):
             time.sleep(event.for_s / 2 if event.kind == "replacement" else 0.0)
-            for _ in victims[:3] if self.swarm.running and not self._is_saving else ():
-                self._record("join", [], 0.0)
-                self._add_peer(self._joiner_step_s, loads=event.kind == "load")
+            for _ in victims[:3]:
+                self._add_joiner(loads=event.kind == "load")
 
     def _resume(self) -> None:
         """Lets each peer save after its next step, and starts all of them again from what they have saved."""
-        if self._is_saving or len(self._training_peers()) < self._num_needed:
+        if self._is_saving or len(self._training_peers()) < self.num_needed:
             return
         self._is_saving = True
         self.swarm.wait_until(lambda: all(each.saved for each in self._training_peers()), within_s=60.0)
@@ -331,7 +370,7 @@ class Run:
         return [each for each in self.peers if each.machine.is_running and (each.is_founder or each.steps)]
 
     @property
-    def _num_needed(self) -> int:
+    def num_needed(self) -> int:
         """Fewer peers could not finish the run."""
         return self.scenario.min_group_size or 1 if self.scenario.mode == "gradients" else 1
 

@@ -29,11 +29,11 @@ SETTINGS: dict[str, tuple[Any, ...]] = {
 EVENTS: dict[str, tuple[Any, ...]] = {
     "event": (
         *("freeze", "cut") * 3,
-        *("death", "replacement", "join", "cut of a pair", "broken connection", "dead network process"),
-        *("evaluation", "NaN", "load", "rewind", "resume"),
+        *("death", "replacement", "join", "cut of a pair", "broken connection", "dead network process", "load"),
+        *("evaluation", "NaN", "rewind", "resume") * 3,  # most draws of their moment are invalid
     ),
     "whom": ("one", "minority", "majority", "founder"),
-    "when": ("any", "any", "any", "start", "download", "last messages", "end"),
+    "when": ("any", "any", "any", "start", "download", "catching up", "last messages", "end"),
 }
 _ONLY_AT_ANY_MOMENT = ("evaluation", "NaN", "rewind", "resume")  # the loop causes them between two steps
 _FOR_GRADIENTS = {"groups": "one", "alpha": 1.0, "pace": "auto"}
@@ -76,7 +76,9 @@ class Scenario(NamedTuple):
     def min_group_size(self) -> int | None:
         if self.minimum == "default":
             return None
-        return self.peers // 2 + 1 if self.mode == "gradients" else min(3, self.group_size)
+        if self.mode == "gradients":
+            return max(self.peers // 2 + 1, min(4, self.peers - 1))
+        return min(3, self.group_size)
 
     @property
     def group_size(self) -> int:
@@ -128,7 +130,7 @@ def draw_scenario(seed: int) -> Scenario:
     scenario = _draw_settings(rng)
 
     # The cost of a simulation grows with its steps, and faster than the number of peers.
-    fastest_s = max(0.25, 0.11 * scenario.peers)
+    fastest_s = max(0.3, 0.13 * scenario.peers)
     steps_s = [fastest_s * scenario.speeds ** rng.random() for _ in range(scenario.peers)]
     steps_s[:2] = fastest_s, fastest_s * scenario.speeds
     rng.shuffle(steps_s)
@@ -144,9 +146,12 @@ def draw_scenario(seed: int) -> Scenario:
     )
 
 
-def possible_pairs(seeds: Iterable[int] = range(-40_000, 0)) -> set[tuple[Value, Value]]:
+def possible_pairs(seeds: Iterable[int] = range(-20_000, 0)) -> set[tuple[Value, Value]]:
     """Returns the pairs of values that the product and the rules of the draw allow."""
-    return set().union(*(draw_scenario(seed).value_pairs() for seed in seeds))
+    pairs = set[tuple[Value, Value]]()
+    for seed in seeds:
+        pairs |= draw_scenario(seed).value_pairs()
+    return pairs
 
 
 def _draw_settings(rng: random.Random) -> Scenario:

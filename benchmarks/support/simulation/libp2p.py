@@ -66,8 +66,8 @@ class SimulatedTransport(Transport):
         threading.Event().wait(within_s)
         return ""
 
-    def take_refusals(self) -> list[str]:
-        return []
+    def take_refusals(self) -> tuple[str, ...]:
+        return ()
 
     def stop(self) -> None:
         pass

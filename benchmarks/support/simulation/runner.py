@@ -13,6 +13,7 @@ import io
 import os
 import pickle
 import random
+import signal
 import subprocess
 import sys
 import tempfile
@@ -42,14 +43,25 @@ class SimulationError(AssertionError):
     """The function has raised, or the simulation is stuck."""
 
 
-def simulate(function: Callable[[], _Result], *, seed: int = 0, shows_output: bool = False) -> _Result:
-    """Returns the result of a function that runs on the virtual clock. Each calling thread has its own server."""
+def simulate(
+    function: Callable[[], _Result],
+    *,
+    seed: int = 0,
+    max_cpu_s: float = 1800.0,
+    on_output: Callable[[str], object] = len,
+) -> _Result:
+    """Returns the result of a function that runs on the virtual clock. Each calling thread has its own server.
+
+    Args:
+        max_cpu_s: it fails after so much processor time, because a loop without a wait stops the clock.
+        on_output: gets all that the simulation has printed.
+    """
     if not hasattr(_servers, "process"):
         _servers.process = _start_server()
     server = _servers.process
 
     try:
-        pickle.dump((sys.path, cloudpickle.dumps(function), seed), server.stdin)
+        pickle.dump((sys.path, cloudpickle.dumps(function), seed, max_cpu_s), server.stdin)
         server.stdin.flush()
         error, result, output = pickle.loads(pickle.load(server.stdout))  # noqa: S301 - from this process's own server
     except BaseException:  # its answer would reach the next caller
@@ -57,8 +69,7 @@ def simulate(function: Callable[[], _Result], *, seed: int = 0, shows_output: bo
         _stop_server(server)
         raise
 
-    if shows_output:
-        print(output, end="")
+    on_output(output)
     if error:
         raise SimulationError("\n".join([*output.splitlines()[-_SHOWN_LINES:], error]))
     return result  # type: ignore[no-any-return]
@@ -89,24 +100,27 @@ def _start_server() -> subprocess.Popen[bytes]:
 
 def _stop_server(server: subprocess.Popen[bytes]) -> None:
     if server.returncode is None:
-        os.killpg(server.pid, 9)
+        os.killpg(server.pid, signal.SIGKILL)
         server.communicate()
 
 
 def serve() -> None:
     """Answers the requests of `simulate` until standard input ends."""
-    requests, replies = sys.stdin.buffer, os.fdopen(os.dup(1), "wb")
+    requests, replies = io.BufferedReader(io.FileIO(0)), os.fdopen(os.dup(1), "wb")
     os.dup2(2, 1)
     _import_product_on_virtual_clock()
     from ray_gossip.swarm.network.dht import set_os_scheduler_to_sched_batch
+    from ray_gossip.system.linux import request_signal_on_parent_death
 
     gc.freeze()
+    request_signal_on_parent_death(signal.SIGKILL)  # it has its own session, so no signal of the terminal reaches it
     set_os_scheduler_to_sched_batch()  # or a thread that is woken would preempt the one that still holds the GIL
 
     while requests.peek(1):
         request = pickle.load(requests)  # noqa: S301 - from the process that has started this one
         with tempfile.TemporaryFile() as reply:
             if (child := os.fork()) == 0:
+                request_signal_on_parent_death(signal.SIGKILL)
                 _run(*request, reply=reply)
             _, status = os.waitpid(child, 0)
             reply.seek(0)
@@ -134,7 +148,7 @@ def _import_product_on_virtual_clock() -> None:
         importlib.import_module(name)
 
 
-def _run(path: list[str], pickled: bytes, seed: int, *, reply: Any) -> NoReturn:
+def _run(path: list[str], pickled: bytes, seed: int, max_cpu_s: float, *, reply: Any) -> NoReturn:
     import torch
 
     def end(error: str, result: object = None) -> NoReturn:
@@ -149,7 +163,7 @@ def _run(path: list[str], pickled: bytes, seed: int, *, reply: Any) -> NoReturn:
         gc.collect()  # so that finalizers run at the same moments in each run
         gc.set_threshold(50_000)
         SCHEDULER.start(seed)
-        SCHEDULER.watch_for_real_waits(end)
+        SCHEDULER.watch_progress(end, max_cpu_s=max_cpu_s)
         random.seed(seed)
         torch.manual_seed(seed)
         end("", function())

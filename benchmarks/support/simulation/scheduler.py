@@ -174,19 +174,27 @@ class Scheduler:
         else:
             target()
 
-    def watch_for_real_waits(self, report: Callable[[str], object]) -> None:
-        """Reports a thread that waits for a real lock. Its holder would never run, and so nothing else would."""
+    def watch_progress(self, report: Callable[[str], object], *, max_cpu_s: float) -> None:
+        """Reports a simulation that would never end, with the stack of the running thread.
 
-        def watch() -> None:
+        If that thread waits for a real lock, its holder would never run, and so nothing else would.
+        """
+
+        def find_problem() -> str:
             num_checks, before = 0, None
             while num_checks < _STUCK_CHECKS:
                 _real_sleep(1.0)
+                if time.clock_gettime(time.CLOCK_PROCESS_CPUTIME_ID) > max_cpu_s:
+                    return f"still busy after {max_cpu_s:g} s of processor time, at {self.now - _START_S:.0f} s"
                 thread_id = self.running.thread_id
                 state = thread_id, time.clock_gettime(time.pthread_getcpuclockid(thread_id))
                 num_checks = num_checks + 1 if state == before else 0
                 before = state
-            stack = "".join(traceback.format_stack(sys._current_frames()[thread_id]))
-            report(f"a thread waits outside the simulation, as for a real lock that another holds:\n{stack}")
+            return "a thread waits outside the simulation, as for a real lock that another holds"
+
+        def watch() -> None:
+            problem = find_problem()
+            report("".join([*traceback.format_stack(sys._current_frames()[self.running.thread_id]), problem]))
 
         _thread.start_new_thread(watch, ())
 

@@ -35,6 +35,7 @@ from typing import Any, NamedTuple, NoReturn
 
 from ray_gossip.swarm.link import network_client
 from ray_gossip.swarm.link.ipc import MessageSocket
+from ray_gossip.swarm.network.dht import configure_hivemind_logs
 from ray_gossip.swarm.network.network_server import NetworkServer
 
 from . import network
@@ -127,6 +128,7 @@ class Swarm:
         for owner, values in replacements.items():
             for name, value in values.items():
                 setattr(owner, name, value)
+        configure_hivemind_logs()
 
 
 class Machine(Host):
@@ -248,7 +250,7 @@ class _UnixSocket(socket.socket):
     def recvmsg(self, *arguments: Any) -> Any:
         return self._when_ready(select.EPOLLIN, super().recvmsg, *arguments)
 
-    def recv_into(self, *arguments: Any) -> Any:  # type: ignore[override]
+    def recv_into(self, *arguments: Any) -> Any:
         return self._when_ready(select.EPOLLIN, super().recv_into, *arguments)
 
     def sendmsg(self, *arguments: Any) -> Any:
