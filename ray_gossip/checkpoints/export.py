@@ -20,12 +20,12 @@ from ray_gossip.system.state_dicts import metadata_of, with_metadata
 def averaged_state_dict(place: str, manifest: Manifest) -> dict[str, Tensor]:
     """Returns the peers' mean of the averaged tensors, and the first peer's other tensors.
 
-    The files are read one at a time, to save memory.
+    Outdated models are left out. The files are read one at a time, to save memory.
 
     Raises:
         SwarmError: a file cannot be read.
     """
-    first, *others = manifest.peers
+    first, *others = manifest.current_peers
     state = load_peer_file(place, manifest.mark, first.name)
     state_dict: dict[str, Tensor] = _evaluated_weights(state)
     # Tied parameters share memory, so each name gets a sum of its own.
@@ -36,7 +36,7 @@ def averaged_state_dict(place: str, manifest: Manifest) -> dict[str, Tensor]:
         other = _evaluated_weights(load_peer_file(place, manifest.mark, peer.name))
         for name, total in sums.items():
             total += other[name]
-    means = {name: (total / len(manifest.peers)).to(state_dict[name].dtype) for name, total in sums.items()}
+    means = {name: (total / (1 + len(others))).to(state_dict[name].dtype) for name, total in sums.items()}
     return with_metadata(state_dict | means, metadata_of(state["model"]))
 
 

@@ -15,6 +15,7 @@ from pydantic import Field, ValidationError
 from ray_gossip.config import Config, mask_secrets
 from ray_gossip.errors import first_line
 from ray_gossip.events.records import Saved, validate_dataclass
+from ray_gossip.mixing.worth import Worth, find_best
 from ray_gossip.system import storage
 
 BUSY = "the previous checkpoint is still being written: save less often"  # why a peer skipped a checkpoint
@@ -40,6 +41,8 @@ class PeerFile:
     digest: str  # blake2b, 16 bytes, in hex
     local_step: _Number
     samples: _Number
+    generation: _Number = 0  # of its weights
+    worth: Annotated[tuple[_Number, ...], Field(max_length=len(Worth()))] = ()  # earlier versions have none
 
     @classmethod
     def from_saved_record(cls, saved: Saved) -> PeerFile:
@@ -50,6 +53,8 @@ class PeerFile:
             digest=saved.digest,
             local_step=saved.local_step,
             samples=saved.samples,
+            generation=saved.generation,
+            worth=saved.worth,
         )
 
 
@@ -86,6 +91,14 @@ class Manifest:
     def local_step(self) -> int:
         """The local step of the slowest peer."""
         return min(peer.local_step for peer in self.peers)
+
+    @property
+    def current_peers(self) -> list[PeerFile]:
+        """The files whose models would count in the final average."""
+        generation = max(peer.generation for peer in self.peers)
+        worths = {peer: Worth(*peer.worth) for peer in self.peers if peer.generation == generation}
+        best = find_best([*worths.values()])
+        return [peer for peer, worth in worths.items() if not worth.is_outdated_by(best)]
 
     @property
     def samples(self) -> int:
@@ -268,14 +281,19 @@ class ResumeSource:
 
 
 def assign_files_to_peers(place: str, manifest: Manifest, *, num_peers: int) -> list[ResumeSource]:
-    """Assigns the files of a checkpoint to any number of peers, so that each sample seen is counted once."""
+    """Assigns the files of a checkpoint to any number of peers, so that each sample seen is counted once.
+
+    An outdated model is used only by its own peer in a swarm of the same size, in which rounds replace it.
+    """
     files = {peer.peer_index: peer for peer in manifest.peers}
     samples = [0] * num_peers
     samples[0] += manifest.other_samples
     for index, peer in files.items():
         samples[index % num_peers] += peer.samples
     others = sorted(files)
-    assigned = [files.get(index) or files[others[index % len(others)]] for index in range(num_peers)]
+    current = sorted(manifest.current_peers, key=lambda peer: peer.peer_index)
+    own_files = files if num_peers == manifest.num_peers else {peer.peer_index: peer for peer in current}
+    assigned = [own_files.get(index) or current[index % len(current)] for index in range(num_peers)]
     return [
         ResumeSource(
             place=place,

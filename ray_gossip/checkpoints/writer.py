@@ -199,6 +199,8 @@ class CheckpointWriter:
             local_step=state["local_step"],
             samples=state["samples"],
             positions=tuple(state.get("samplers", ())),
+            generation=state.get("generation", 0),
+            worth=tuple(state.get("worth", ())),
             cause=cause,
         )
 

@@ -34,6 +34,7 @@ _MIN_BYTES_PER_S = 10e3  # far below any link on which training is possible
 _BITS = {"none": 32, "fp16": 16, "int8": 8, "8bit": 8, "4bit": 4, "2bit": 2}  # for each parameter
 # Runs that were stored before these keys existed continue with these values: their learning rate suits the plain mean.
 PLAIN_MEAN = {"rescale": False, "average_second_moments": False}
+FORMAT_LINE = "# format: 9\n"  # begins the stored config of a run or a sweep
 MAX_FRAGMENTS = MAX_RANK = 1000
 RARE_INTERVAL = 4  # steps between two rounds, from which on a gain no longer helps
 RARE_CYCLE = 32  # the same for the steps in which fragments of two bits cover the model
@@ -62,13 +63,19 @@ WorkShare = Literal[
 ]
 
 
-def earlier_gossip_values(stored: Mapping[str, Any]) -> dict[str, Any]:
-    """Returns the values that keep the behaviour of a stored section, which holds all keys that its version had."""
+def earlier_gossip_values(stored: Mapping[str, Any], *, has_format: bool = True) -> dict[str, Any]:
+    """Returns the values that keep the behaviour of a stored section, which holds all keys that its version had.
+
+    Args:
+        has_format: its file begins with `FORMAT_LINE`. Without that, a minimum of 2 was the default, and no quorum.
+    """
     values: dict[str, Any] = {key: value for key, value in PLAIN_MEAN.items() if key not in stored}
     if "delay" not in stored and stored.get("equal_steps") is None:
         values["equal_steps"] = "if_auto"
     if "low_rank" not in stored:
         values |= values_before_low_rank(stored)
+    if not has_format and stored.get("min_group_size") == 2:
+        values["min_group_size"] = None
     return values
 
 
@@ -100,10 +107,10 @@ class GossipConfig(Section):
     """The most peers that average together in a round. Lower it to 4 or 8 for more than 16 peers, or if peers fail
     often. With 1, peers average only at the end of training. With `groups`, it applies only to exact rounds.
     Peers that join a full grid with quantized rounds enlarge its groups, until the swarm has grown by a quarter."""
-    min_group_size: Annotated[int, Meaning(changeable=True, option=True)] = Field(2, ge=2, le=10_000)
-    """The smallest group that still averages when groupmates are missing. A complete group always averages. Keep 2:
-    with more, the others lose their rounds while a member does not answer. With average=gradients, a value above 2 is
-    a quorum: fewer peers take no step, and wait for the others."""
+    min_group_size: Annotated[int | None, Meaning(changeable=True, option=True)] = Field(None, ge=2, le=10_000)
+    """The smallest group that still averages when groupmates are missing. A complete group always averages. Unset,
+    usually best: 2. With more, the others lose their rounds while a member does not answer. With average=gradients, a
+    value that you set is a quorum: fewer peers take no step, and wait for the others."""
     alpha: Annotated[float, Meaning(changeable=True, option=True)] = Field(1.0, gt=0, le=1)
     """The fraction of the way that a peer moves to its group's mean: with 0.25, a weight of 10 and a mean of 6 give 9.
     Keep 1 unless the peers' models should stay different."""
@@ -219,9 +226,13 @@ class GossipConfig(Section):
             check_own_groups(given)
         return given
 
+    def __getstate__(self) -> dict[Any, Any]:
+        return super().__getstate__() | {"has_format": True}
+
     def __setstate__(self, state: dict[Any, Any]) -> None:
         stored = state["__dict__"]
-        super().__setstate__({**state, "__dict__": stored | earlier_gossip_values(stored)})
+        earlier = earlier_gossip_values(stored, has_format="has_format" in state)
+        super().__setstate__({**state, "__dict__": stored | earlier})
 
     @property
     def averages_gradients(self) -> bool:
@@ -230,7 +241,12 @@ class GossipConfig(Section):
     @property
     def quorum(self) -> int:
         """The fewest peers that take steps with averaged gradients."""
-        return self.min_group_size if self.min_group_size > 2 else 1
+        return self.min_group_size or 1
+
+    @property
+    def resolved_min_group_size(self) -> int:
+        """The fewest peers that average their weights."""
+        return self.min_group_size or 2
 
     @property
     def resolved_schedule(self) -> str | OwnGroups:
@@ -448,7 +464,7 @@ class GossipConfig(Section):
         if self.equal_steps is True and (self.seconds is not None or self.schedule == "hivemind"):
             other = "schedule=hivemind" if self.seconds is None else "seconds"
             raise ValueError(f"equal_steps=true needs rounds at fixed steps, unlike {other}; leave one of them out")
-        if 1 < self.group_size < self.min_group_size and not self.averages_gradients:
+        if 1 < self.group_size < self.resolved_min_group_size and not self.averages_gradients:
             raise ValueError(
                 f"min_group_size={self.min_group_size} is above group_size={self.group_size}, so no group could "
                 "ever start; lower min_group_size"

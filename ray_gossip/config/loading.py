@@ -29,6 +29,7 @@ from ray_gossip.config.error_text import (
     masked_repr,
     walk_keys,
 )
+from ray_gossip.config.gossip import FORMAT_LINE
 from ray_gossip.config.masking import mask_secrets
 from ray_gossip.config.schema import AnyConfig, Config, parse
 from ray_gossip.config.section import BUILT_IN_ARGS
@@ -442,7 +443,7 @@ def dump(config: Config) -> str:
         train = {key: value for key, value in tree["train"].items() if key in (*changed["train"], *_KEYS_OF_ANY_LOOP)}
         unused = {name for name in ("data", "model", "optimizer") if name not in changed}
         tree = {name: section for name, section in tree.items() if name not in unused} | {"train": train}
-    return write_yaml(mask_secrets(tree))
+    return FORMAT_LINE + write_yaml(mask_secrets(tree))
 
 
 def dump_changes(config: Config) -> str:

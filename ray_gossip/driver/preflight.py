@@ -297,10 +297,10 @@ def check_gossip_settings(config: Config) -> Iterator[Finding]:
         problem = f"gossip.seconds={gossip.seconds:g} is shorter than a round, which takes at least {_MIN_ROUND_S:g} s"
         yield Finding("config", problem, "raise gossip.seconds: 1 or more suits most models", is_fatal=False)
     largest = _largest_group_size(config)
-    if largest < gossip.min_group_size:
+    if largest < gossip.resolved_min_group_size:
         setting = "gossip.groups" if gossip.groups else f"gossip.schedule={gossip.schedule}"
         problem = (
-            f"no group reaches gossip.min_group_size={gossip.min_group_size}: with {num_peers} peers and "
+            f"no group reaches gossip.min_group_size={gossip.resolved_min_group_size}: with {num_peers} peers and "
             f"{setting} the largest has {largest}, so a group averages only if it is complete"
         )
         yield Finding("config", problem, f"lower gossip.min_group_size to {largest} or less")
@@ -319,7 +319,7 @@ def check_gossip_settings(config: Config) -> Iterator[Finding]:
             f"{key} makes one group of all {num_peers} peers, so each round is an all-reduce that waits for the "
             "slowest link and fails if any peer does"
         )
-        group_size = max(_GOOD_GROUP_SIZE, gossip.min_group_size)
+        group_size = max(_GOOD_GROUP_SIZE, gossip.resolved_min_group_size)
         fix = f"gossip.schedule=grid gossip.group_size={group_size} mixes as well in a few rounds"
         yield Finding("config", problem, fix, is_fatal=False)
     if gossip.exact_every and gossip.schedule != "all":

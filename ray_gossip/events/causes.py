@@ -30,7 +30,7 @@ class CodeInfo(NamedTuple):
 
 _DIVERGED = "the training has diverged: lower the learning rate"
 _SLOW_NETWORK = "the network is slow, or a groupmate stalls: {compress}raise gossip.allreduce_s"
-_OVERLOADED = "machines are overloaded, or peers stall: start fewer on each machine, or {interval}"
+_SILENT = "a link is down, or a machine sleeps or is overloaded: in that case start fewer peers on it, or {interval}"
 _OTHER_RELEASE = "give all peers the same release of ray_gossip, and the same gossip.*"
 _WAIT_LONGER = "raise swarm.final_s"
 CHECK_NETWORK = "check the network between their machines"
@@ -87,8 +87,8 @@ class Code(str, Enum):
         "is busy: no local step for {} s",
         "peers evaluate, save or wait for data: let them do that less often{or_interval}",
     )
-    SILENT = CodeInfo("does not answer", advice=_OVERLOADED)
-    NO_ANSWER = CodeInfo("did not answer in time", advice=_OVERLOADED)
+    SILENT = CodeInfo("does not answer", advice=_SILENT)
+    NO_ANSWER = CodeInfo("did not answer in time", advice=_SILENT)
     TOO_FEW = CodeInfo(
         "too few for gossip.robust",
         "a group of {} is too few for gossip.robust",

@@ -66,7 +66,7 @@ NoticeCode = Literal[
     "gradient_clip",  # a clip acts on each peer's own gradient
     "sparse_gradients",  # an optimizer normalizes sparse gradients, so rare rows move less than under DDP
     "weak_decay",  # weight decay misses the steps without a gradient
-    "missed_rounds",  # a peer is far behind, and drops its own latest steps
+    "missed_rounds",  # a peer's model is outdated, so it drops some seconds of its own training
     "slow_peer",  # a peer is much slower than the others
     "slow_link",  # the link to some peers limits what their groups send
     "shared_link",  # one peer for each node would send less

@@ -20,8 +20,8 @@ class Notifier:
         self._send = send or self._kept.append
         self._given: set[tuple[NoticeCode, Hashable]] = set()
 
-    def say(self, code: NoticeCode, text: str) -> None:
-        self._send(Notice.create(text, code=code))
+    def say(self, code: NoticeCode, text: str, *, dropped_s: float | None = None) -> None:
+        self._send(Notice.create(text, code=code, dropped_s=dropped_s))
 
     def say_once(self, code: NoticeCode, text: str, *, about: Hashable = None) -> None:
         """Gives only the first notice with this code, whatever the text of later ones.

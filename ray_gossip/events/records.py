@@ -191,7 +191,7 @@ class RoundReport(Record):
     blocked_s: float  # how long local steps waited for this round
     bytes_sent: int
     indirect_peers: tuple[int, ...] = ()  # members, of any group, that it reaches only through a libp2p stream
-    slow_links: tuple[int, ...] = ()  # members whose part of the mean came far later than the first
+    slow_links: tuple[int, ...] = ()  # members whose part of the mean came far later than most
     interval_steps: int | None = None  # local steps since this peer's previous round began; None if unknown
     bits: int | None = None  # for each parameter that was sent; None unless the round was quantized and averaged
     fragment_share: float | None = None  # of the parameters that were sent, 0..1; None if `bits` is
@@ -313,6 +313,8 @@ class Saved(Record):
     cause: str = ""  # why there is no file; empty on success
     has_diverged: bool = False  # the cause is that its parameters are not finite
     positions: tuple[Mapping[str, Any], ...] = ()  # of its loaders and samplers, for the manifest
+    generation: int = 0  # of its weights
+    worth: tuple[int, ...] = ()  # of its model; see `mixing/worth.py`
 
 
 LOW_MEMORY_FRACTION = 0.06  # memory is low if less than this fraction is free; at 0.05 Ray kills processes
@@ -359,12 +361,21 @@ class Notice(Record):
     code: str | None = None  # see the list of notices; runs of earlier versions have notices without one
     kind: str | None = None  # of a warning, as in summary.json
     took_s: float | None = None  # how long a restart took
+    dropped_s: float | None = None  # of its own training, for a model into which more has gone
 
     @classmethod
     def create(
-        cls, text: str, *, peer_index: int = -1, code: NoticeCode | None = None, took_s: float | None = None
+        cls,
+        text: str,
+        *,
+        peer_index: int = -1,
+        code: NoticeCode | None = None,
+        took_s: float | None = None,
+        dropped_s: float | None = None,
     ) -> Notice:
-        return cls(peer_index=peer_index, wall_time=time.time(), text=text, code=code, took_s=took_s)
+        return cls(
+            peer_index=peer_index, wall_time=time.time(), text=text, code=code, took_s=took_s, dropped_s=dropped_s
+        )
 
     @property
     def full_code(self) -> str | None:
@@ -377,7 +388,16 @@ KINDS: dict[str, type[Record]] = {kind.__name__: kind for kind in Record.__subcl
 
 # events.jsonl lacks the fields whose names begin so.
 NOT_STORED = ("sketch", "positions", "pixels", "clock", "digests")
-_OMITTED_IF_EMPTY = ("causes", "final_causes", "indirect_peers", "slow_links", "incomplete", "groupmates", "digests")
+_OMITTED_IF_EMPTY = (
+    "causes",
+    "final_causes",
+    "indirect_peers",
+    "slow_links",
+    "incomplete",
+    "groupmates",
+    "digests",
+    "worth",
+)
 
 
 def to_json(record: Record, *, with_sketches: bool = False) -> dict[str, Any]:

@@ -146,6 +146,7 @@ class RankZeroRuntime(PeerRuntime):
         )
         state["round"] = client.network.last_started_round
         state["generation"] = self.status.generation
+        state["worth"] = tuple(client.engine.final_worth(self.local_step).worth)
         state["rescale"] = client.engine.gossip.rescale
         state["equal_steps"] = client.engine.gossip.equal_steps
         state["low_rank"] = client.engine.gossip.low_rank

@@ -130,9 +130,12 @@ class SwarmClient:
 
     @property
     def is_leader(self) -> bool:
-        """Whether no peer with a lower index is alive, or has left with the final average."""
-        own = self.engine.peer_index
-        candidates = (each.peer_index for each in self.network.view.members if not each.left or each.mean)
+        """Whether this is the first peer that is alive or has finished. After a final average, it must hold that."""
+        own, view = self.engine.peer_index, self.network.view
+        if (result := view.final_mean) is not None:  # the records of some holders may not have arrived yet
+            holders = (each for each in view.members if each.mean == result or (each.mean and not each.left))
+            return next(holders).peer_index == own
+        candidates = (each.peer_index for each in view.members if not each.left or each.mean)
         return next(candidates, own) >= own
 
     @property
@@ -336,8 +339,8 @@ class SwarmClient:
         if final.outdated_peers and (self._session is None or self.is_leader):
             self.output.notifier.say(
                 "final_average",
-                f"the final average leaves out {format_peers(final.outdated_peers.keys())}, which missed up to "
-                f"{max(final.outdated_peers.values())} steps at the end: all peers get the mean of the later models",
+                f"the final average leaves out {format_peers(final.outdated_peers.keys())}: all peers get the mean of "
+                "the other models, into which more training has gone",
             )
 
     def _report_pace(self, notice: Notice) -> None:

@@ -18,7 +18,7 @@ from typing import IO, Any
 
 from ray_gossip.config import Config, load, replace_values
 from ray_gossip.config.data import earlier_folder_values, earlier_shard_values
-from ray_gossip.config.gossip import earlier_gossip_values
+from ray_gossip.config.gossip import FORMAT_LINE, earlier_gossip_values
 from ray_gossip.errors import ConfigError
 from ray_gossip.events import causes
 from ray_gossip.events.records import KINDS, Notice, PeerStarted, Record, validate_dataclass
@@ -168,7 +168,8 @@ def read_run_config(run_dir: Path) -> Config:
         raise ConfigError(f"{file.parent} holds no readable run: there is no config.yaml in it")
     try:
         config = load(file)
-        earlier = earlier_gossip_values(config.gossip.model_dump(exclude_unset=True))
+        has_format = file.read_bytes().startswith(FORMAT_LINE.encode())
+        earlier = earlier_gossip_values(config.gossip.model_dump(exclude_unset=True), has_format=has_format)
         values = {f"gossip.{key}": value for key, value in earlier.items()}
         model = config.model
         if "pretrained" not in model.model_fields_set and model.factory_hides_num_classes:  # it got no classes then

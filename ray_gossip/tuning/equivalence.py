@@ -64,7 +64,8 @@ def _effective_groups(config: Config) -> dict[str, Any]:
         size = _largest_group_size(schedule, swarm.num_peers, size, is_quantized=gossip.is_quantized)
 
     may_lack_members = may_lose_peers or gossip.matchmaking_s is not None
-    min_size = min(gossip.min_group_size, size) if may_lack_members else 2
+    own_minimum = gossip.quorum if gossip.averages_gradients else gossip.resolved_min_group_size
+    min_size = min(own_minimum, size) if may_lack_members else 2
     return {"schedule": schedule, "group_size": size, "min_group_size": min_size}
 
 

@@ -289,6 +289,8 @@ class SearchSpace:
     def point_from_base_config(self, variant: str | None = None) -> Point:
         tree = self.base.model_dump(mode="json")
         tree["optimizer"] |= self.base.optimizer.lr_kwargs  # the effective value, if optimizer.lr is unset
+        if not self.base.gossip.averages_gradients:
+            tree["gossip"]["min_group_size"] = self.base.gossip.resolved_min_group_size
         return {key: value for key in self.space_of(variant) if (value := _get_dotted_key(tree, key)) is not _UNSET}
 
     def is_valid(self, point: Point) -> bool:

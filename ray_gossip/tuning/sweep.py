@@ -11,7 +11,7 @@ from typing import Any
 from ray_gossip import config as configs
 from ray_gossip.config.data import earlier_folder_values, earlier_shard_values
 from ray_gossip.config.data_sources import find_source
-from ray_gossip.config.gossip import earlier_gossip_values
+from ray_gossip.config.gossip import FORMAT_LINE, earlier_gossip_values
 from ray_gossip.config.loading import EXCLUSIVE_KEYS, Tree, apply_overrides, with_absolute_paths
 from ray_gossip.errors import ConfigError
 from ray_gossip.events.records import Notice
@@ -66,7 +66,8 @@ class Sweep(SearchSpace):
         """Returns the sweep as YAML, from which `load` restores it, but with its secrets masked."""
         masked = self.with_masked_secrets()
         space = {key: distribution.to_dict() for key, distribution in masked.space.items()}
-        return configs.write_yaml({**with_absolute_paths(masked.settings).model_dump(mode="json"), "space": space})
+        tree = with_absolute_paths(masked.settings).model_dump(mode="json") | {"space": space}
+        return FORMAT_LINE + configs.write_yaml(tree)
 
     def with_earlier_defaults_of(self, saved: Sweep) -> Sweep:
         """Returns the sweep with the defaults of earlier versions, for the unset keys in which `saved` has them."""
@@ -180,7 +181,7 @@ def read_saved_tree(place: str | None) -> Tree:
         content = storage.read(place, SWEEP_FILE)
     tree = configs.parse_config_text(content, called=f"{place}/{SWEEP_FILE}")
     if isinstance(tree.get("gossip"), dict):
-        tree["gossip"] |= earlier_gossip_values(tree["gossip"])
+        tree["gossip"] |= earlier_gossip_values(tree["gossip"], has_format=content.startswith(FORMAT_LINE.encode()))
     data = tree.get("data")
     if isinstance(data, dict):
         data |= earlier_shard_values(data)

@@ -23,6 +23,7 @@ from benchmarks.support.real_peers import START_S, GossipPeer, RemotePeer, Remot
 from ray_gossip import config
 from ray_gossip.config import Config
 from ray_gossip.events.records import RoundReport
+from ray_gossip.mixing.worth import Worth
 from ray_gossip.swarm.access.secret_file import TEXT
 from ray_gossip.swarm.codec.round_result import FinalResult
 from ray_gossip.swarm.network.rpc_endpoints import GossipAverager
@@ -205,7 +206,7 @@ def until_averaged(peer: GossipPeer, count: int) -> None:
     deadline = time.monotonic() + 60.0
     while count:
         assert time.monotonic() < deadline
-        peer.engine.pacer.lag.set_age(0, peer.step)  # its steps train nothing, so lost rounds outdate no model
+        peer.engine.pacer.lag.set_worth(Worth(), peer.step)  # its steps train nothing, so no model is outdated
         count -= peer.run_round().outcome == "averaged"
 
 

@@ -51,7 +51,7 @@ def print_plan(config: Config, conditions: Conditions, *, plot: Path | None, str
     if plot is not None:
         _check_plot_path(plot)  # before the slow simulation
     yours = predict(gossip, _largest_group_size(config, conditions), conditions)
-    possible = range(gossip.min_group_size, conditions.num_peers)
+    possible = range(gossip.resolved_min_group_size, conditions.num_peers)
     sizes = [size for size in _GROUP_SIZES if size in possible and (size != yours.group_size or gossip.groups)]
     grouped = gossip.model_copy(update={"schedule": "grid"} if gossip.schedule == "all" else {"groups": None})
     gradients = yours

@@ -23,6 +23,7 @@ from ray_gossip.mixing.bit_budget import (
     min_bits,
 )
 from ray_gossip.mixing.pace import Pace
+from ray_gossip.mixing.worth import Worth, find_best, worth_of_mean
 from ray_gossip.swarm.codec.basis import BasisSource
 from ray_gossip.swarm.codec.round_result import MissedRound, RoundResult
 from ray_gossip.swarm.protocol.catching_up import CHEAP_BUDGET
@@ -52,13 +53,13 @@ class Reference:
     num_missing: int = 0  # stripes that hold no mean yet
     next_stripe: int = 0  # the first of them
     round: int = -1  # of its latest answer
-    age: int = 0  # of the models in that round
+    worth: Worth = field(default_factory=Worth)  # of the mean of that round
     basis: BasisSource = field(default_factory=BasisSource)
 
     def record_answer(self, agreed: RoundPlan, round: int) -> None:
         self.id = agreed.reference_id
         self.round = round
-        self.age = agreed.age
+        self.worth = agreed.worth
 
 
 class RoundConditions(NamedTuple):
@@ -356,11 +357,11 @@ class RoundPlanner:
         return reference
 
 
-def weigh_by_age(group: Group) -> Group:
+def weigh_by_worth(group: Group) -> Group:
     """Returns the group with `is_behind` set in the plans of the members whose models are outdated."""
-    latest_age = max([plan.age for plan in group.plans.values()], default=0)
+    best = find_best([plan.worth for plan in group.plans.values()] or [Worth()])
     outdated = {
-        member: plan._replace(is_behind=True) for member, plan in group.plans.items() if plan.is_outdated_by(latest_age)
+        member: plan._replace(is_behind=True) for member, plan in group.plans.items() if plan.is_outdated_by(best)
     }
     return group._replace(plans={**group.plans, **outdated}) if outdated else group
 
@@ -390,6 +391,7 @@ def agree_on_plan(group: Group, num_stripes: int) -> tuple[RoundPlan, Code | Non
         digest = hashlib.blake2b(b"%d " % plans[0].reference_id + group.id, digest_size=7).digest()
         reference_id = int.from_bytes(digest, "big")
     moments = {plan.second_moments for plan in senders}
+    counted = [plan for plan in senders if not plan.is_behind] or senders
     agreed = RoundPlan(
         kind=kind,
         bits=LOW_RANK_BITS if smallest.is_low_rank else min([plan.bits for plan in plans]),
@@ -400,17 +402,17 @@ def agree_on_plan(group: Group, num_stripes: int) -> tuple[RoundPlan, Code | Non
         interval_s=min([plan.interval_s for plan in senders]),
         is_behind=all(plan.is_behind for plan in senders),
         is_listening=senders[0].is_listening,
-        age=max([plan.age for plan in senders]),
+        trained_ms=min(sum([plan.trained_ms for plan in counted]), 2**32 - 1),
         step=max([plan.step for plan in senders]),
         interval_steps=max([plan.interval_steps for plan in senders]),
         step_s=max([plan.step_s for plan in senders]),
-        num_founders=max([plan.num_founders for plan in senders]),
         share=smallest.share,
         is_low_rank=smallest.is_low_rank,
         side=smallest.side,
         is_probe=any(plan.is_probe for plan in senders),
         allows_low_rank=all(plan.allows_low_rank for plan in plans),
         second_moments=moments.pop() if len(moments) == 1 else (0, 0),
+        worth=worth_of_mean([plan.worth for plan in counted]),
     )
     if group.has_only_returning_members:
         return agreed, Code.CATCHING_UP

@@ -13,6 +13,7 @@ from ray_gossip.config import Config
 from ray_gossip.config.gossip import WorkShare
 from ray_gossip.events.causes import Cause, Code
 from ray_gossip.events.records import RoundReport
+from ray_gossip.mixing.worth import Worth
 from ray_gossip.state.tensors.device import CPU
 from ray_gossip.state.tensors.tensor_memory import concatenate_on_cpu, is_finite
 from ray_gossip.state.training_state import TrainingState
@@ -35,17 +36,20 @@ from ray_gossip.swarm.link.network_client import NetworkClient
 from ray_gossip.swarm.link.round_link import PendingRound, RoundRequest
 from ray_gossip.swarm.pacing.host import Wait, Work
 from ray_gossip.swarm.pacing.pacer import Deadline, Pacer
-from ray_gossip.swarm.protocol.members import NO_VERSION, MembershipView, ModelAge, ReferenceVersion
+from ray_gossip.swarm.protocol.members import NO_VERSION, FinalWorth, MembershipView, ReferenceVersion
 
 _NUM_COMPARED = 10_000  # values, which tell whether the final average has changed a model
 _MIXED_NOTICE = (
-    "the final average has mixed the weights that this peer loaded after its last step with those of the others: to "
-    "keep them, call peer.leave() before you load them"
+    "the final average has changed the weights that this peer loaded after its last step: to keep them, call "
+    "peer.leave() before you load them"
 )
-_LAG_NOTICE = "it has missed many rounds, so it takes its group's mean and drops its own latest steps"
+_LOAD_AFTER_JOIN_NOTICE = (
+    "the loop has loaded weights after it joined a running swarm, so it takes the swarm's model again: load them "
+    "before join"
+)
 LOAD_WARNING = (
-    "the loop has loaded weights during training, and averaging with peers that have not yet done so undoes a part of "
-    "that: if all peers load, call peer.start_generation(1) after loading, 2 the next time, and so on"
+    "the loop has loaded weights during training, and averaging with peers that have not yet done so undoes that: if "
+    "all peers load, call peer.start_generation(1) after loading, 2 the next time, and so on"
 )
 
 
@@ -57,7 +61,7 @@ class GossipEngine(PeerEngine):
             network.memory.snapshot,
             averaging_state=self._averaging_state,
             usual_step_s=lambda: self.pacer.timer.usual_step_s,
-            age=lambda local_step: self.pacer.lag.age(local_step),
+            worth=lambda local_step: self.pacer.lag.worth(local_step),
             share_reference=lambda *request: self._references.share(*request),
             read_basis=self._read_basis,
         )
@@ -84,7 +88,7 @@ class GossipEngine(PeerEngine):
         self._snapshot_samples = self._earlier_samples = 0  # when the latest round began, and the one before
         self._loaded_after_step: int | None = None
         self._latest_step = 0
-        self._model_age = 0  # of the latest download
+        self._downloaded_worth = Worth()
         self._num_missed_steps = 0  # by which a round has just found this peer's model outdated
         self._has_stepped = self._was_loaded_for_last_step = False
 
@@ -131,14 +135,9 @@ class GossipEngine(PeerEngine):
     def _apply_missed_rounds(self, local_step: int, *, is_last: bool = False) -> None:
         self._references.apply_missed(self.host.take_missed_rounds())
         if is_last or not self.host.has_listened:
-            lag, num_missed = self.pacer.lag, self.pacer.lag.lag(local_step)
+            lag, num_missed = self.pacer.lag, self.pacer.lag.num_missed_steps(local_step)
             if self._references.take_missed_mean(local_step, is_outdated=lag.is_far_behind(local_step)):
-                self._record_outdated_model(num_missed)
-
-    def _record_outdated_model(self, num_missed_steps: int) -> None:
-        self._num_missed_steps = num_missed_steps
-        if not self.pacer.lag.is_downloaded:
-            self._notifier.say_once("missed_rounds", _LAG_NOTICE)
+                self._num_missed_steps = num_missed
 
     def skip_missed_steps(self, local_step: int) -> int:
         """Returns the local step at which to go on, which is the swarm's if this peer would miss the final average.
@@ -200,7 +199,9 @@ class GossipEngine(PeerEngine):
             return "the model has huge negative parameters, such as masks, which would drown the others"
         if not self.codec.layout.tiles.max_rank:
             return "the model has no weight matrix of at least 16 rows and columns"
-        if not self.codec.planner.num_axes and len(self.network.view.training) > self.gossip.resolved_group_size:
+        is_grid = self.gossip.resolved_schedule == "grid"  # a joining peer learns its axes only in its first round
+        is_one_group = len(self.network.view.training) <= self.gossip.resolved_group_size
+        if not (self.codec.planner.num_axes or is_grid or is_one_group):
             return "the groups change in every round; set gossip.schedule=grid"
         return ""
 
@@ -223,7 +224,7 @@ class GossipEngine(PeerEngine):
         pacer.round.blocked_s += host.end_work()
         host.end_round(pacer.timer)
         if result.is_behind and result.plan is not None and not pacer.lag.is_taking_mean:
-            self._record_outdated_model(result.plan.age - pacer.lag.age(began_at))
+            self._num_missed_steps = result.plan.worth.age - pacer.lag.age(began_at)
         pacer.end_round(result, local_step)
         if result.is_overtaken:
             self._snapshot_samples = self._earlier_samples
@@ -260,14 +261,17 @@ class GossipEngine(PeerEngine):
 
     def copy_averaging_state(self) -> AveragingState:
         saved = {name: concatenate_on_cpu(pieces) for name, pieces in self._averaging_state().items()}
-        if extra_age := self.pacer.lag.age(self._latest_step) - self._latest_step:
+        worth = self.pacer.lag.worth(self._latest_step)
+        saved["trained_ms"] = torch.tensor([worth.trained_ms, worth.parted_at_ms], device="cpu")
+        if extra_age := worth.age - self._latest_step:
             saved["extra_age"] = torch.tensor([extra_age], dtype=torch.float32, device="cpu")
         return saved
 
     def load_averaging_state(self, saved: AveragingState) -> None:
         self.gain_control.load_state(saved)
         self.exchange.load_averaging_state(saved)
-        self.pacer.lag.set_age(int(saved.get("extra_age", 0)), 0)
+        trained_ms, parted_at_ms = map(int, saved.get("trained_ms", (0, 0)))
+        self.pacer.lag.set_worth(Worth(trained_ms, int(saved.get("extra_age", 0)), parted_at_ms), 0)
 
     def _averaging_state(self) -> dict[str, list[Tensor]]:
         return self.gain_control.saved_state() | self.exchange.averaging_state()
@@ -275,8 +279,8 @@ class GossipEngine(PeerEngine):
     def _on_model(self, model: StateTransfer) -> None:
         self.load_averaging_state(model.averaging_state)
         self._references.record_download(model)
-        self.pacer.lag.set_age(model.origin.age, model.local_step)
-        self._model_age = model.origin.age
+        self.pacer.lag.set_worth(model.origin.worth, model.local_step)
+        self._downloaded_worth = model.origin.worth
 
     def set_share(self, share: WorkShare, *, is_starting: bool = False) -> None:
         self.pacer.set_share(share, is_starting=is_starting)
@@ -302,7 +306,7 @@ class GossipEngine(PeerEngine):
     def join_running_swarm(self, *, own_step: int | None = None) -> int:
         start = self.joiner.join_running_swarm(own_step=own_step, catch_up=self._references.catch_up_after_download)
         local_step, lag = max(start.swarm_step, self._latest_step), self.pacer.lag
-        lag.set_age(lag.age(start.model_step), local_step)
+        lag.set_worth(lag.worth(start.model_step), local_step)
         lag.is_downloaded = True
 
         self.snapshot.capture(local_step)
@@ -325,18 +329,21 @@ class GossipEngine(PeerEngine):
 
         sample = slice(None, None, 1 + len(self.snapshot.values) // _NUM_COMPARED)
         loaded = self.snapshot.values[sample].clone() if self._loaded_after_step == local_step else None
+        self.pacer.lag.record_members(self.network.view)
+        self.pacer.lag.end_lap(local_step, compute_s=self.pacer.timer.usual_step_s)
         final = self._run_final_average(local_step)
         if final.has_mean:
             if loaded is not None and not loaded.allclose(self.network.memory.mean[sample]):
                 self._notifier.say("loaded_weights", _MIXED_NOTICE)
             self.snapshot.live_state.write_state(self.network.memory.mean)
+        self._report_dropped_training(self.pacer.lag.time, final)
         return replace(final, reports=reports)
 
-    def _final_age(self, local_step: int) -> ModelAge:
+    def final_worth(self, local_step: int) -> FinalWorth:
         # All models count if they meet only now, or if one peer must not be able to outvote the others.
         if self.gossip.group_size == 1 or self.gossip.robust != "none" or not self._runs_rounds:
-            return ModelAge()
-        return self.pacer.lag.final_age(
+            return FinalWorth()
+        return self.pacer.lag.final_worth(
             local_step,
             usual_step_s=self.pacer.timer.usual_step_s,
             has_shared_work=self.has_finished_shared_work,
@@ -382,6 +389,10 @@ class GossipEngine(PeerEngine):
     def _handle_load_before_step(self, local_step: int) -> list[RoundReport]:
         """Restarts averaging if the loop has loaded weights since the previous step."""
         was_loaded = self._take_load()
+        if was_loaded and self._is_external and not self._has_stepped:
+            self._undo_load_after_join()
+            was_loaded = False
+
         # Some algorithms, such as Reptile, load weights at every step. Restarting each time would discard all rounds.
         is_new = was_loaded and not self._was_loaded_for_last_step
         self._was_loaded_for_last_step = was_loaded
@@ -391,10 +402,16 @@ class GossipEngine(PeerEngine):
         self._has_stepped = True
         return reports
 
+    def _undo_load_after_join(self) -> None:
+        """A script that loads its initial weights after `join` does so in a replacement too."""
+        self.snapshot.live_state.write_state(self.snapshot.values)  # no round has overwritten the download yet
+        self._notifier.say("took_swarm_model", _LOAD_AFTER_JOIN_NOTICE)
+
     def _restart_averaging(self, local_step: int) -> list[RoundReport]:
         """Discards the round in flight and all that earlier rounds have left, after the loop has replaced weights."""
         reports = self._complete_round(local_step, discards=True)
         self.pacer.record_missed_rounds(self.host.restart_averaging())
+        self.pacer.lag.record_replaced_weights(local_step)
         self.exchange.reset()
         self.snapshot.capture(local_step)
         self.exchange.start()
@@ -406,7 +423,7 @@ class GossipEngine(PeerEngine):
         self.joiner.restore_from_peer(why)
         # The residuals are rounding errors of the diverged model, so they would spoil the next mean.
         self.pacer.record_missed_rounds(self.host.restart_averaging())
-        self.pacer.lag.set_age(self._model_age, self._latest_step)
+        self.pacer.lag.set_worth(self._downloaded_worth, self._latest_step)
         self.pacer.lag.is_downloaded = True
         self.exchange.start()
 

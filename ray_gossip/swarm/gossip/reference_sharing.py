@@ -56,7 +56,7 @@ class ReferenceSharing:
         if (reference := planner.complete_reference(axis)) is None:
             return None
         self._exchange.read_reference(axis, out=state)
-        return ModelOrigin(reference.age, reference.id, reference.round)
+        return ModelOrigin(reference.worth, reference.id, reference.round)
 
     def write_final_reference(self, local_step: int) -> ReferenceVersion:
         """Puts the reference into the place of the final mean, if all peers are one group."""
@@ -70,9 +70,10 @@ class ReferenceSharing:
     def _close_reference(self, axis: int, local_step: int) -> Reference | None:
         """Returns the reference, unless it would be outdated beside this peer's model."""
         reference = self._planner.complete_reference(axis)
-        if reference is None or self._pacer.lag.age(local_step) - reference.age > self._pacer.max_lag:
+        if reference is None:
             return None
-        return reference
+        worth = reference.worth._replace(max_lag=self._pacer.max_lag)
+        return None if worth.is_outdated_by(self._pacer.lag.worth(local_step)) else reference
 
     def _renew_if_alone(self, axis: int, local_step: int, state: Tensor) -> None:
         """Makes the parameters the reference, if no groupmate keeps that up to date."""
@@ -80,7 +81,7 @@ class ReferenceSharing:
         if is_alone and is_finite(state):
             reference_id = compute_reference_id(state[: self._planner.num_parameters])
             self._exchange.set_reference(
-                axis, Reference(reference_id, age=self._pacer.lag.age(local_step)), state=state
+                axis, Reference(reference_id, worth=self._pacer.lag.worth(local_step)), state=state
             )
 
     # ---- for this peer --------------------------------------------------------------------------------------------
@@ -90,7 +91,7 @@ class ReferenceSharing:
         self._downloaded_id = origin.reference_id
         if origin.reference_id != NO_REFERENCE:
             basis = BasisSource.unpack(model.basis)
-            reference = Reference(origin.reference_id, round=origin.round, age=origin.age, basis=basis)
+            reference = Reference(origin.reference_id, round=origin.round, worth=origin.worth, basis=basis)
             self._exchange.set_reference(0, reference, state=model.state)
 
     def catch_up_after_download(self, local_step: int) -> None:
@@ -122,5 +123,5 @@ class ReferenceSharing:
         if not is_outdated or axis is None or (reference := self._planner.complete_reference(axis)) is None:
             return False
         self._exchange.take_latest_mean(axis)
-        self._pacer.lag.record_taken_reference(reference.age, local_step)
+        self._pacer.lag.record_taken_reference(reference.worth, local_step)
         return True

@@ -41,8 +41,9 @@ from ray_gossip.swarm.joining.snapshot import MemoryBudget, Snapshot
 from ray_gossip.swarm.link.ipc import ModelRequest, StateTransfer
 from ray_gossip.swarm.link.network_client import CallInterruptedError, NetworkClient
 from ray_gossip.swarm.link.round_link import PendingRound, RoundRequest
+from ray_gossip.swarm.pacing.training_time import TrainingTime
 from ray_gossip.swarm.protocol.history import History
-from ray_gossip.swarm.protocol.members import MembershipView, ModelAge
+from ray_gossip.swarm.protocol.members import FinalWorth, MembershipView
 from ray_gossip.swarm.protocol.messages import ModelOrigin, RoundPlan, to_wire
 
 _POLL_S = 0.05
@@ -97,6 +98,7 @@ class GradientEngine(PeerEngine):
             network.memory.snapshot,
             averaging_state=dict,
             usual_step_s=lambda: self._step_s,
+            worth=lambda local_step: self.history.worth,
             share_reference=self._describe_model,
         )
         super().__init__(config, network, snapshot)
@@ -106,7 +108,8 @@ class GradientEngine(PeerEngine):
         self._bits = 8 if self.gossip.compression == "auto" else self.gossip.bits
 
         self.history = History()
-        self._num_founders = 0
+        self._time = TrainingTime(time.monotonic, self._notifier)
+        self._num_passes = 0  # which `_time` counts as steps
         self._step_s: float = 0.0  # of the latest backward pass, with its round
         self._joined_with: StateTransfer | None = None  # until the first backward pass
         self._script, self._model = ScriptModels.of_this_thread(), ScriptModel()
@@ -138,6 +141,8 @@ class GradientEngine(PeerEngine):
         if self.pending_round is not None:  # Ctrl-C has ended the previous wait
             self._wait_for_result(local_step)
         began_at, taken_step = time.monotonic(), None
+        self._num_passes += 1
+        trained_ms = self._time.end_lap(self._num_passes, compute_s=compute_s)
         begins_iteration = self._script.begin_round(self._model) or self._step_began_in is None  # or no step counts
         if (model := self._joined_with) is not None:  # since then, the script may have built its optimizers
             taken_step = local_step = self._load_model(model, local_step)
@@ -145,6 +150,7 @@ class GradientEngine(PeerEngine):
 
         for _ in range(_MAX_REPEATS):
             plan = self._encode(is_behind=taken_step is not None, begins_iteration=begins_iteration)
+            plan = plan._replace(trained_ms=min(trained_ms, 2**32 - 1))
             own = self._describe_step(plan, positions, compute_s)
             request = RoundRequest(plan, self.history.round, local_step, float(weight), self.gossip.max_pause_s, 0.0)
             request = request._replace(step_state=to_wire(own))
@@ -182,7 +188,6 @@ class GradientEngine(PeerEngine):
             is_behind=is_behind,
             is_sampled=False,
             begins_iteration=begins_iteration,
-            num_founders=self._num_founders,
             history=self.history,
         )
         self.snapshot.invalidate()
@@ -252,9 +257,9 @@ class GradientEngine(PeerEngine):
     def _apply(self, result: RoundResult, own: StepState, local_step: int, *, blocked_s: float) -> AveragedGradients:
         assert result.plan is not None
         kinds = self.exchange.decode(result.plan) if result.outcome == "averaged" else []
-        self.history = self.history.extend(
-            result.plan.reference_id, group_size=len(result.group), num_founders=result.plan.num_founders
-        )
+        self.history = self.history.extend(result.plan.reference_id, trained_ms=result.plan.trained_ms)
+        self._time.record_loss({*self._group} - {*result.group, self.peer_index})
+        self._time.record_mean(result.group, present=result.group.__contains__)
 
         members = self._parse_members(result) or [own]
         if self.peer_index in result.group:
@@ -379,6 +384,7 @@ class GradientEngine(PeerEngine):
     def _load_model(self, answer: StateTransfer, local_step: int) -> int:
         """Takes over a model within a backward pass, and returns its local step."""
         self.joiner.load(answer)
+        self._time.drop(present=self.network.view.find_training)
         self._joined_with = None
         if answer.local_step and (error := self.snapshot.optimizer_error) is not None:
             raise SwarmError(
@@ -398,15 +404,15 @@ class GradientEngine(PeerEngine):
         return answer.local_step
 
     def _on_model(self, model: StateTransfer) -> None:
+        self.history = model.origin.history or History(model.origin.worth.trained_ms)
         if model.origin.history is not None:
-            self.history = model.origin.history
             self._joined_with = model
 
     def _describe_model(self, request: ModelRequest, local_step: int, state: Tensor) -> ModelOrigin | None:
         """Returns None outside of a round, when the script may have applied only a part of the latest mean."""
         if self.pending_round is None:
             return None
-        return ModelOrigin(local_step, self.history.digest, history=self.history)
+        return ModelOrigin(self.history.worth, self.history.digest, history=self.history)
 
     def restore_from_peer(self, local_step: int, why: str) -> list[RoundReport]:
         advice = f"the training has diverged: lower {self.joiner.learning_rate_name}"
@@ -432,8 +438,8 @@ class GradientEngine(PeerEngine):
         )
         # Peers may have saved at different steps. Their first round then gives all of them the latest model.
         digest = zlib.crc32(self.snapshot.live_state.digest().encode()) if self.first_step else 0
-        self._num_founders = len(self.network.view.training)
-        self.history = History(1 + self.first_step, round=max(0, self.network.first_round), digest=digest)
+        trained_ms = max(self.history.trained_ms, 1 + self.first_step)  # earlier versions have saved only the step
+        self.history = History(trained_ms, round=max(0, self.network.first_round), digest=digest)
         self._leader = min((each.peer_index for each in self.network.view.training), default=None)
         self.buffers.skip_to(self.history.round)
         self._start_roster()
@@ -443,10 +449,7 @@ class GradientEngine(PeerEngine):
         start = self.joiner.join_running_swarm(own_step=own_step)
         local_step = start.model_step if own_step is None else start.swarm_step
         if self._joined_with is None:  # its model counts only if all others have gone by its first round
-            num_peers = max(2, len(self.network.view.training))
-            self.history = History(
-                num_minority_rounds=start.model_step, digest=-2 - self.peer_index, majority_size=num_peers
-            )
+            self.history = History(max(0, self.history.trained_ms - 1), digest=-2 - self.peer_index)
         self._num_missed_steps = local_step
         self._is_external = True
         self._start_roster()
@@ -480,10 +483,14 @@ class GradientEngine(PeerEngine):
 
     def copy_averaging_state(self) -> AveragingState:
         """Leaves out the residual. It is smaller than the rounding of one step, so it is not worth its bytes."""
-        return {"since_round": torch.tensor([self._since_round], dtype=torch.float32, device="cpu")}
+        return {
+            "since_round": torch.tensor([self._since_round], dtype=torch.float32, device="cpu"),
+            "trained_ms": torch.tensor([self.history.trained_ms] * 2, device="cpu"),
+        }
 
     def load_averaging_state(self, saved: AveragingState) -> None:
         self._since_round = int(saved.get("since_round", 0))
+        self.history = History(int(saved.get("trained_ms", [0])[0]))
 
     def finish_round(self, local_step: int, *, within_s: float = math.inf) -> list[RoundReport]:
         self.buffers.skip_to(self.history.round + 1)
@@ -507,9 +514,10 @@ class GradientEngine(PeerEngine):
             self._notifier.say(
                 "final_average", "it has not ended at the same step as the others, and takes their model"
             )
+        self._report_dropped_training(self._time, final)
         return replace(final, outdated_peers={})
 
-    def _final_age(self, local_step: int) -> ModelAge:
+    def final_worth(self, local_step: int) -> FinalWorth:
         # A loop that counts its own steps makes up for those that it has missed, on its own data alone.
         is_making_up = 0 < self._num_steps_after_others <= self._num_missed_steps
-        return ModelAge(history=() if is_making_up else self.history.rank)
+        return FinalWorth((History() if is_making_up else self.history).worth)

@@ -207,7 +207,7 @@ class HivemindEngine(GossipEngine):
                     # Otherwise a peer that is one round late stays late, and finds a round due after every step.
                     "sync_epoch_when_averaging": True,
                     "target_group_size": gossip.group_size,
-                    "min_group_size": gossip.min_group_size,
+                    "min_group_size": gossip.resolved_min_group_size,
                     "averaging_alpha": gossip.alpha,
                     "request_timeout": min(3.0, matchmaking_s / 2),
                 },

@@ -14,7 +14,7 @@ from ray_gossip.errors import ConfigError, DivergedError, SwarmError
 from ray_gossip.events.notifier import Notifier
 from ray_gossip.state.optimizers.optimizer_state import reset_optimizer_state
 from ray_gossip.swarm.joining.snapshot import Snapshot
-from ray_gossip.swarm.link.commands import ALL_HAVE_ENDED, Commands
+from ray_gossip.swarm.link.commands import TOO_LATE, Commands
 from ray_gossip.swarm.link.ipc import StateTransfer
 from ray_gossip.swarm.link.network_client import CallInterruptedError, NetworkClient, Result
 from ray_gossip.swarm.protocol.members import BUILT_GENERATION, Member, MembershipView, SwarmProgress, member_order
@@ -60,6 +60,7 @@ class SwarmJoiner:
         self._peer_index = network.own_member.peer_index
         self._data_digest = network.own_member.data
         self._has_joined = False
+        self._saw_others_at = time.monotonic()
         self._notifier = Notifier(network.notices.append)
         self.show_notices: Callable[[], None] = lambda: None  # at once, and not after the next step
         self._max_restores = config.train.max_restores
@@ -75,7 +76,7 @@ class SwarmJoiner:
         began_as = self._snapshot.live_state.digest()
         self._call_with_retry(lambda: self._network.join(from_round=0, began_as=began_as))
         self._serve_others_while(lambda: self._num_missing_peers(num_initial_peers) > 0, local_step)
-        if self._num_missing_peers(num_initial_peers):
+        if self._num_missing_peers(num_initial_peers) and not self._have_rounds_begun:
             self._notifier.say(
                 "missing_peers",
                 f"only {len(self._network.view.members)} of {num_initial_peers} initial peers arrived within "
@@ -109,12 +110,17 @@ class SwarmJoiner:
     def _serve_others_while(self, is_waiting: Callable[[], bool], local_step: int) -> None:
         """Waits for other initial peers, until `swarm.start_s` have passed without a download."""
         deadline = self._new_startup_deadline()
-        while is_waiting() and time.monotonic() < deadline:
+        while is_waiting() and time.monotonic() < deadline and not self._have_rounds_begun:
             self._network.restart_if_dead_or_hung()
             self._network.signals.record_step(0.0)  # not busy: a peer that has seen everybody may call this one
             self._snapshot.serve_model_requests(local_step, within_s=_POLL_S)
             if self._network.view.has_download:
                 deadline = self._new_startup_deadline()
+
+    @property
+    def _have_rounds_begun(self) -> bool:
+        """The others may have seen other members at their start. Their rounds now wait for this peer."""
+        return self._network.signals.latest_round_started_by_groupmate >= 0
 
     def set_generation(self, generation: int) -> None:
         """Tells the swarm the generation of the weights that the snapshot holds."""
@@ -177,6 +183,7 @@ class SwarmJoiner:
         while not any(member.peer_index != self._peer_index for member in self._network.view.present):
             if time.monotonic() > deadline:
                 raise SwarmError("no running swarm was found: is the run id the same, and has it begun?")
+            self._raise_if_too_late()
             time.sleep(_FIND_S)
             progress = self.read_progress()
         self._check_same_dataset()
@@ -193,6 +200,8 @@ class SwarmJoiner:
 
         self._call_with_retry(self._network.enable_model_downloads)
         progress = self.read_progress()
+        if self._has_final_average_ended() and self._have_all_ended():  # after a crash, this model would be the last
+            raise SwarmError(TOO_LATE)
         from_round = progress.latest_round + _ROUNDS_AHEAD
         self._network.signals.record_step(0.0)  # the others may call it at once
         self._call_with_retry(lambda: self._network.join(from_round))
@@ -207,14 +216,24 @@ class SwarmJoiner:
         """Downloads the model of any peer, and returns its local step. By default it tries for `swarm.start_s`."""
         deadline = deadline or self._new_startup_deadline()
         digest = self._snapshot.unaveraged_digest()  # computed once, because it takes seconds for a large model
-        seen_at = time.monotonic()
+        self._saw_others_at = time.monotonic()
         while isinstance(answer := self.download(unaveraged_digest=digest, axis=axis), str):
-            if answer != ALL_HAVE_ENDED:
-                seen_at = time.monotonic()
-            elif time.monotonic() > seen_at + DEAD_S:  # a network process restarts sooner
-                raise SwarmError(f"this peer has come too late: {answer}; join while they train, or start a new swarm")
+            self._raise_if_too_late()
             self._pause_or_raise_timeout(deadline, answer)
         return self.load(answer)
+
+    def _raise_if_too_late(self) -> None:
+        """Call it regularly while this peer gets no model."""
+        if not self._have_all_ended():
+            self._saw_others_at = time.monotonic()
+        elif self._has_final_average_ended() or time.monotonic() > self._saw_others_at + DEAD_S:
+            raise SwarmError(TOO_LATE)  # a network process would have restarted by now
+
+    def _have_all_ended(self) -> bool:
+        return self._call_with_retry(lambda: self._network.call(Commands.have_all_ended))
+
+    def _has_final_average_ended(self) -> bool:
+        return any(member.left and member.mean for member in self._network.view.members)
 
     def record_averaged_round(self) -> None:
         """Records a successful round, and resets the count of restores if the last one was long ago."""

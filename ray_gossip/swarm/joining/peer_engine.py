@@ -28,11 +28,12 @@ from ray_gossip.swarm.link.external_records import pack_record
 from ray_gossip.swarm.link.ipc import StateTransfer
 from ray_gossip.swarm.link.network_client import TIMEOUTS, CallInterruptedError, NetworkClient
 from ray_gossip.swarm.link.round_link import PendingRound
+from ray_gossip.swarm.pacing.training_time import TrainingTime
 from ray_gossip.swarm.protocol.members import (
     LOADED_GENERATION,
     NO_VERSION,
+    FinalWorth,
     MembershipView,
-    ModelAge,
     ReferenceVersion,
     Roster,
 )
@@ -128,7 +129,7 @@ class PeerEngine(ABC):
     def _run_final_average(self, local_step: int) -> FinalResult:
         """Runs the final average, and repeats it if the network process dies: the others wait for the new process."""
         deadline = time.monotonic() + self.swarm.final_s
-        age = self._final_age(local_step)
+        worth = self.final_worth(local_step)
         had_others = len(self.network.view.present) > 1
         while True:
             self.network.wait_for_restart(self.swarm.start_s)
@@ -136,10 +137,17 @@ class PeerEngine(ABC):
             reference = self._write_final_reference(local_step)
             with contextlib.suppress(CallInterruptedError):  # too many restarts raise SwarmError
                 averaging = self.network.final_average(
-                    local_step=local_step, wait_s=wait_s, age=age, reference=reference, basis=self._read_basis(0)
+                    local_step=local_step, wait_s=wait_s, worth=worth, reference=reference, basis=self._read_basis(0)
                 )
                 final = self.network.wait(averaging)
                 return replace(final, agreed=final.has_mean or (final.agreed and not had_others))
+
+    def _report_dropped_training(self, trained: TrainingTime, final: FinalResult) -> None:
+        """Says all that this peer has dropped by the end of the final average."""
+        if self.peer_index in final.outdated_peers:
+            finished = {member.peer_index for member in self.network.view.members if member.mean}
+            trained.drop(present=(finished - final.outdated_peers.keys()).__contains__)
+        trained.report_dropped()
 
     def send_to_driver(self, records: Sequence[Record], *, wait_s: float = 0.0) -> None:
         """Forwards the records of an external peer to the driver. Waits at most `wait_s` for the delivery."""
@@ -270,5 +278,5 @@ class PeerEngine(ABC):
         return BasisSource()
 
     @abstractmethod
-    def _final_age(self, local_step: int) -> ModelAge:
+    def final_worth(self, local_step: int) -> FinalWorth:
         """Returns how much training this peer's model holds."""

@@ -14,6 +14,7 @@ import torch
 from torch import Tensor
 
 from ray_gossip.errors import ResourceError, SwarmError, to_masked_printable_line
+from ray_gossip.mixing.worth import Worth
 from ray_gossip.state.optimizers.optimizer_state import (
     NotTransferable,
     export_optimizer_state,
@@ -65,7 +66,7 @@ class Snapshot:
         values: float32 [size], in the memory that is shared with the network process.
         averaging_state: returns the pieces of each vector of the averaging state.
         usual_step_s: returns the usual duration of a local step.
-        age: returns the age of the model at a local step, in any thread.
+        worth: returns the worth of the model at a local step, in any thread.
         share_reference: gets a request for a reference, the local step and a copy of the state. If this peer has one
             to give, it writes that over the parameters of the copy, and describes it.
         read_basis: returns that of an axis's reference.
@@ -79,7 +80,7 @@ class Snapshot:
         *,
         averaging_state: Callable[[], dict[str, list[Tensor]]],
         usual_step_s: Callable[[], float],
-        age: Callable[[int], int] = lambda local_step: local_step,
+        worth: Callable[[int], Worth] = lambda local_step: Worth(),
         share_reference: Callable[[ModelRequest, int, Tensor], ModelOrigin | None] = lambda *_: None,
         read_basis: Callable[[int], BasisSource] = lambda axis: BasisSource(),
     ) -> None:
@@ -87,7 +88,7 @@ class Snapshot:
         self.generation = BUILT_GENERATION  # of the weights; set it after the snapshot holds them
         self._get_averaging_state = averaging_state
         self._usual_step_s = usual_step_s
-        self._age = age
+        self._worth = worth
         self._share_reference = share_reference
         self._read_basis = read_basis
         self._lock = threading.Lock()  # guards the snapshot, so that no reader sees a half-written one
@@ -185,7 +186,7 @@ class Snapshot:
                 optimizer_state=marker,
                 is_current=False,
                 generation=generation,
-                origin=ModelOrigin(self._age(local_step)),
+                origin=ModelOrigin(self._worth(local_step)),
             )
         if not is_finite(state_transfer.state):
             raise SwarmError("its parameters are not finite")
@@ -238,7 +239,7 @@ class Snapshot:
         origin = None if wanted.axis is None else self._share_reference(wanted, local_step, fresh)
         if origin is None and not wanted.is_whole:
             raise SwarmError("it has no reference parameters to give")
-        origin = origin or ModelOrigin(self._age(local_step))
+        origin = origin or ModelOrigin(self._worth(local_step))
         model = StateTransfer(local_step=local_step, state=fresh, generation=self.generation, origin=origin)
         if origin.reference_id != NO_REFERENCE:
             model = replace(model, basis=self._read_basis(wanted.axis or 0).pack())

@@ -12,9 +12,11 @@ from ray_gossip.swarm.access.identity import ListenOptions, PeerIdentity, PeerSl
 from ray_gossip.swarm.codec.basis import BasisSource
 from ray_gossip.swarm.codec.round_result import FinalResult, MissedRound
 from ray_gossip.swarm.link.ipc import StateTransfer
-from ray_gossip.swarm.protocol.members import Member, ModelAge, ReferenceVersion, SwarmProgress
+from ray_gossip.swarm.protocol.members import FinalWorth, Member, ReferenceVersion, SwarmProgress
 
-ALL_HAVE_ENDED = "all other peers have finished or died"  # why there is no model to download
+TOO_LATE = (
+    "this peer has come too late: all other peers have finished or died; join while they train, or start a new swarm"
+)
 
 
 class SwarmEntry(NamedTuple):
@@ -61,7 +63,7 @@ class Commands(Protocol):
         """Returns whether the missed rounds reach up to the latest."""
 
     async def final_average(
-        self, *, local_step: int, wait_s: float, age: ModelAge, reference: ReferenceVersion, basis: BasisSource
+        self, *, local_step: int, wait_s: float, worth: FinalWorth, reference: ReferenceVersion, basis: BasisSource
     ) -> FinalResult:
         """Averages the snapshot with all members, and leaves the swarm; see `RoundRunner.run_final_average`."""
 
@@ -75,6 +77,9 @@ class Commands(Protocol):
 
     async def read_progress(self) -> SwarmProgress:
         """Returns the swarm's progress. A peer that is no member yet asks for that and for the members first."""
+
+    async def have_all_ended(self) -> bool:
+        """Returns whether all other peers are known to have left or died. A peer that is no member yet can ask."""
 
     async def record_progress(self, *, local_step: int, is_done: bool = False) -> None:
         """Tells the swarm this peer's local step, and whether it has finished training."""

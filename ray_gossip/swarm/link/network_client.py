@@ -50,7 +50,7 @@ from ray_gossip.swarm.link.ipc import (
 from ray_gossip.swarm.link.round_link import PendingRound, RoundLink, RoundRequest, ViewUpdate
 from ray_gossip.swarm.link.shared_memory import SharedBuffers, SharedSignals, SilenceTimer
 from ray_gossip.swarm.protocol.group_formation import NOT_KNOWN_YET
-from ray_gossip.swarm.protocol.members import Member, MembershipView, ModelAge, ReferenceVersion
+from ray_gossip.swarm.protocol.members import FinalWorth, Member, MembershipView, ReferenceVersion
 from ray_gossip.system import usage
 from ray_gossip.system.addresses import PortReserver
 from ray_gossip.system.forking.launcher import send_signal, start_server, wait_until_readable
@@ -268,11 +268,11 @@ class NetworkClient:
         return self.call(Commands.update_record, **fields)
 
     def final_average(
-        self, *, local_step: int, wait_s: float, age: ModelAge, reference: ReferenceVersion, basis: BasisSource
+        self, *, local_step: int, wait_s: float, worth: FinalWorth, reference: ReferenceVersion, basis: BasisSource
     ) -> Future[FinalResult]:
         self.own_member = self.own_member._replace(is_done=True)
         return self.call(
-            Commands.final_average, local_step=local_step, wait_s=wait_s, age=age, reference=reference, basis=basis
+            Commands.final_average, local_step=local_step, wait_s=wait_s, worth=worth, reference=reference, basis=basis
         )
 
     def enable_model_downloads(self) -> Future[None]:

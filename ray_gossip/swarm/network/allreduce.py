@@ -12,6 +12,7 @@ keeps the mean, although the others give up. docs/protocol.md says how far that 
 from __future__ import annotations
 
 import logging
+import statistics
 import time
 from collections import deque
 from collections.abc import Callable, Collection, Mapping
@@ -123,10 +124,14 @@ class AllReduce:
 
     @property
     def late_members(self) -> list[str]:
-        """Those whose means have come much later than the first member's."""
+        """Those whose means have come much later than most. On equal links, the means arrive one after the other."""
+        if (
+            self._slices.is_small
+        ):  # a few blocks make unequal slices, and the owner of the smallest has the most to send
+            return []
         seconds = {mate.peer_id: mate.answered_at - self._began_at for mate in self._mates if mate.answered_at}
-        first_s = min(seconds.values(), default=0.0)
-        return [member for member, each in seconds.items() if each > _LATE_FACTOR * first_s + _LATE_MARGIN_S]
+        usual_s = statistics.median_low(seconds.values() or [0.0])
+        return [member for member, each in seconds.items() if each > _LATE_FACTOR * usual_s + _LATE_MARGIN_S]
 
     def run(self, timeout: AdaptiveTimeout, *, on_stall: Callable[[float, list[str]], None] = lambda *_: None) -> None:
         """Runs the all-reduce to its end. It gives up after `timeout` without progress, and never while it advances.

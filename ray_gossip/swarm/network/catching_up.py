@@ -121,7 +121,7 @@ class CatchUpRunner:
 
         # The trainer gets it as an answer that leads from no reference to this one.
         layout, origin = self.downloader.layout, model.origin
-        plan = layout.whole_plan(32)._replace(reference_id=origin.reference_id, age=origin.age)
+        plan = layout.whole_plan(32)._replace(reference_id=origin.reference_id, worth=origin.worth)
         answer = AnswerInfo(NO_REFERENCE, max(0, origin.round), plan)
         basis = BasisSource.unpack(model.basis)
         await self._store(axis, answer, lambda blocks: write_blocks(layout, model.state, 32, out=blocks), basis)

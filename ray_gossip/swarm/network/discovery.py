@@ -24,10 +24,11 @@ from hivemind.utils import get_dht_time
 
 from ray_gossip.errors import SwarmError
 from ray_gossip.swarm.access.identity import SwarmSettings
+from ray_gossip.swarm.link.commands import TOO_LATE
 from ray_gossip.swarm.network.dht import values_by_subkey, wait_for_dht
-from ray_gossip.swarm.network.messenger import ANSWER_S, Messenger
+from ray_gossip.swarm.network.messenger import ANSWER_S, Messenger, do_all_refuse
 from ray_gossip.swarm.network.peer_indices import RENEW_CLAIM_S, store_claim
-from ray_gossip.swarm.protocol.membership import Membership
+from ray_gossip.swarm.protocol.membership import DEAD_S, Membership
 
 _SETTINGS_KEY = "ray_gossip.swarm_settings"  # a DHT serves one swarm
 _SETTINGS_TTL_S = 120.0
@@ -39,19 +40,24 @@ _SETTLE_S = 3.0  # until a peer acts as a seed; when many start at once, each is
 _CHECK_S = 1.0  # how often a peer checks whether it has become a seed
 
 
-def read_swarm_settings(dht: hivemind.DHT, *, within_s: float) -> SwarmSettings:
+def read_swarm_settings(dht: hivemind.DHT, *, within_s: float, initial_peers: Sequence[str] = ()) -> SwarmSettings:
     """Returns the settings of this DHT's swarm.
 
     Raises:
         SwarmError: there are none, the DHT does not answer, or they are from another version.
     """
-    deadline = time.monotonic() + within_s
+    deadline, seen_at = time.monotonic() + within_s, time.monotonic()
+    addresses = [address.rpartition("/p2p/")[0] for address in initial_peers]
     while True:
         lookup = dht.get(_SETTINGS_KEY, latest=True, return_future=True)
         if (record := wait_for_dht(lookup, within_s=max(_POLL_S, deadline - time.monotonic()))) is not None:
             break
         if time.monotonic() > deadline:
             raise SwarmError(f"no swarm of ray_gossip was found behind this address within {within_s:g} s")
+        if not addresses or not asyncio.run(do_all_refuse(addresses)):
+            seen_at = time.monotonic()
+        elif time.monotonic() > seen_at + DEAD_S:  # a network process restarts sooner
+            raise SwarmError(TOO_LATE)
         time.sleep(_POLL_S)
     if (swarm_settings := _parse_swarm_settings(record.value)) is None:
         raise SwarmError("the swarm behind this address speaks another version of ray_gossip: install that version")

@@ -173,6 +173,4 @@ class GradientRoundRunner(RoundRunner):
         else:  # no other peer can repeat a step on this peer's own gradient
             with self._lock:
                 self._answers.restart(0, answer.plan.reference_id)
-        return self._rounds.history.extend(
-            answer.plan.reference_id, group_size=len(answer.group), num_founders=answer.plan.num_founders
-        )
+        return self._rounds.history.extend(answer.plan.reference_id, trained_ms=answer.plan.trained_ms)

@@ -163,7 +163,7 @@ class Messenger:
         try:
             target, multiaddrs = PeerID.from_base58(peer_id), [*map(Multiaddr, addresses)]
             # A peer behind a firewall may have connected to this one.
-            if await _do_all_refuse(addresses) and all(each.peer_id != target for each in await self._p2p.list_peers()):
+            if await do_all_refuse(addresses) and all(each.peer_id != target for each in await self._p2p.list_peers()):
                 self._protocol.membership.record_exit(peer_id)
                 return False
             await asyncio.wait_for(self._p2p._client.connect(target, multiaddrs), ANSWER_S)
@@ -200,7 +200,7 @@ class Messenger:
         self.advance()
 
 
-async def _do_all_refuse(addresses: Sequence[str]) -> bool:
+async def do_all_refuse(addresses: Sequence[str]) -> bool:
     """Returns whether each of these multiaddrs refuses a TCP connection, as when its process has ended."""
     for address in addresses:
         match address.split("/"):

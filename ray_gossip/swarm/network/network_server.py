@@ -44,7 +44,7 @@ from ray_gossip.swarm.codec.kernel_cache import CACHE
 from ray_gossip.swarm.codec.quantization import BlockLayout
 from ray_gossip.swarm.codec.round_result import FinalResult, MissedRound
 from ray_gossip.swarm.link import ipc
-from ray_gossip.swarm.link.commands import ALL_HAVE_ENDED, Commands, SwarmEntry
+from ray_gossip.swarm.link.commands import Commands, SwarmEntry
 from ray_gossip.swarm.link.external_records import ExternalRecordBuffer
 from ray_gossip.swarm.link.ipc import (
     ExitMessage,
@@ -75,7 +75,7 @@ from ray_gossip.swarm.network.emulated_link import EmulatedLink, EmulatedStub
 from ray_gossip.swarm.network.gradient_rounds import GradientRoundRunner
 from ray_gossip.swarm.network.hivemind_matchmaking import WINDOW_S
 from ray_gossip.swarm.network.listening import Listener
-from ray_gossip.swarm.network.messenger import ANSWER_S, GONE, Messenger
+from ray_gossip.swarm.network.messenger import ANSWER_S, GONE, Messenger, do_all_refuse
 from ray_gossip.swarm.network.peer_indices import claim_index
 from ray_gossip.swarm.network.poller import Poller
 from ray_gossip.swarm.network.reachability import Reachability
@@ -86,10 +86,11 @@ from ray_gossip.swarm.network.transport import Transport
 from ray_gossip.swarm.pacing.equal_steps import GAVE_UP, NOTE_PREFIX
 from ray_gossip.swarm.protocol.answer_log import AnswerLog
 from ray_gossip.swarm.protocol.members import (
+    BUILT_GENERATION,
     MAX_ADDRESSES,
+    FinalWorth,
     Member,
     MembershipView,
-    ModelAge,
     ReferenceVersion,
     SwarmProgress,
 )
@@ -196,7 +197,7 @@ class NetworkServer(Commands):
         self._dht = self._transport.start(key_file, listen, entry)
         threading.Thread(target=self._exit_if_process_dies, daemon=True).start()
         if place is None:
-            swarm_settings = read_swarm_settings(self._dht, within_s=start_s)
+            swarm_settings = read_swarm_settings(self._dht, within_s=start_s, initial_peers=initial_peers)
             swarm_settings.check_config_matches(config, only=shared)
             place = PeerSlot(swarm_settings, claim_index(self._dht, swarm_settings, within_s=start_s))
         self._config = config
@@ -256,10 +257,10 @@ class NetworkServer(Commands):
         return self._catch_up.is_current
 
     async def final_average(
-        self, local_step: int, wait_s: float, age: ModelAge, reference: ReferenceVersion, basis: BasisSource
+        self, local_step: int, wait_s: float, worth: FinalWorth, reference: ReferenceVersion, basis: BasisSource
     ) -> FinalResult:
         result = await self._rounds.run_final_average(
-            local_step=local_step, wait_s=wait_s, age=age, reference=reference, basis=basis
+            local_step=local_step, wait_s=wait_s, worth=worth, reference=reference, basis=basis
         )
         await self._connections.drain(within_s=self._config.gossip.allreduce_s)
         return result
@@ -305,11 +306,15 @@ class NetworkServer(Commands):
         ):  # only then, or a model that is always corrupt would never end it
             self._most_downloaded = download.num_bytes
             self._signals.last_download_ns = time.monotonic_ns()
+        return answer
 
+    async def have_all_ended(self) -> bool:
         membership = self._membership
         others = [each for each in membership.view.members if each.peer_index != membership.own.peer_index]
-        have_all_ended = others and all(each.left or membership.has_exited(each.peer_id) for each in others)
-        return ALL_HAVE_ENDED if have_all_ended and isinstance(answer, str) else answer
+        addresses = [address for each in others if not each.left for address in each.addresses]
+        if not others:
+            addresses = [address.rpartition("/p2p/")[0] for address in self._initial_peers]
+        return bool(others or addresses) and await do_all_refuse(addresses)
 
     async def find_unreachable_members(self) -> list[Member]:
         return await self._reachability.find_unreachable_members()
@@ -442,7 +447,7 @@ class NetworkServer(Commands):
             servicer_type=GossipAverager,
             prefix=run_id,
             target_group_size=gossip.group_size,
-            min_group_size=gossip.min_group_size,
+            min_group_size=gossip.resolved_min_group_size,
             min_matchmaking_time=window_s,
             request_timeout=min(3.0, window_s / 2),
             client_mode=False,
@@ -505,6 +510,7 @@ class NetworkServer(Commands):
             own_state=self._memory.snapshot,
             layout_digest=self._shape.layout,
             unaveraged_digest=unaveraged_digest,
+            generation=BUILT_GENERATION if self._config.gossip.averages_gradients else self._membership.own.generation,
         )
 
     async def _stop_serving(self, averager: GossipAverager) -> None:

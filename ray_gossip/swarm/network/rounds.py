@@ -26,7 +26,7 @@ from ray_gossip.mixing import SKETCH_SIZE, Sketch
 from ray_gossip.mixing.update_samples import Comparison, SampleExchange
 from ray_gossip.swarm.codec.basis import BasisSource
 from ray_gossip.swarm.codec.final_values import FinalValues
-from ray_gossip.swarm.codec.planning import agree_on_plan, axis_of_round, weigh_by_age
+from ray_gossip.swarm.codec.planning import agree_on_plan, axis_of_round, weigh_by_worth
 from ray_gossip.swarm.codec.quantization import BlockLayout
 from ray_gossip.swarm.codec.round_result import FinalResult, MissedRound, RoundResult
 from ray_gossip.swarm.codec.sketch import ChangeMeter
@@ -47,7 +47,7 @@ from ray_gossip.swarm.protocol.catching_up import find_holders
 from ray_gossip.swarm.protocol.consensus_control import parameter_summary
 from ray_gossip.swarm.protocol.final_average import OUTCOMES_WITH_MEAN, Step, WantedReference
 from ray_gossip.swarm.protocol.group_formation import FIRST_REPEAT_S, NOBODY, Group
-from ray_gossip.swarm.protocol.members import BUILT_GENERATION, NO_VERSION, ModelAge, ReferenceVersion
+from ray_gossip.swarm.protocol.members import BUILT_GENERATION, NO_VERSION, FinalWorth, ReferenceVersion
 from ray_gossip.swarm.protocol.messages import (
     NO_REFERENCE,
     AnswerInfo,
@@ -210,7 +210,7 @@ class RoundRunner:
             answer, averaged_with = self._memory.answer[: self._layout.message_bytes(agreed)], result.group
             sent = self._compute(self._spare[: len(answer)].copy_, answer)
             with self._lock:
-                round.plan = agreed._replace(max_lag=round.plan.max_lag)
+                round.plan = agreed._replace(worth=agreed.worth._replace(max_lag=round.plan.worth.max_lag))
                 self._protocol.rounds.begin_next_stage()
             try:
                 agreed = self._run_stage(round, sent, 1.0, result)
@@ -242,7 +242,7 @@ class RoundRunner:
         if self._gossip.robust != "none" and len(formed.members) < MIN_ROBUST_GROUP:
             raise RoundAborted("alone", Cause(Code.TOO_FEW, str(len(formed.members))), *rounds.absent)
 
-        group = weigh_by_age(find_holders(formed))
+        group = weigh_by_worth(find_holders(formed))
         agreed, misfit = agree_on_plan(group, self._layout.num_stripes)
         result.plan = agreed
         result.causes += rounds.leave_out_other_references(formed, group)
@@ -533,7 +533,7 @@ class RoundRunner:
     # ---- the final average ----------------------------------------------------------------------------------------
 
     async def run_final_average(
-        self, *, local_step: int, wait_s: float, age: ModelAge, reference: ReferenceVersion, basis: BasisSource
+        self, *, local_step: int, wait_s: float, worth: FinalWorth, reference: ReferenceVersion, basis: BasisSource
     ) -> FinalResult:
         """Averages the snapshot with all members. If the result `has_mean`, shared memory holds the mean.
 
@@ -559,7 +559,7 @@ class RoundRunner:
             self._membership.record_progress(local_step=local_step)
             transfer_s = self._gossip.allreduce_timeout_s(2 * snapshot.nbytes)
             final = self._protocol.begin_final_average(
-                wait_s=wait_s, transfer_s=transfer_s, age=age, digest=digest, reference=reference
+                wait_s=wait_s, transfer_s=transfer_s, worth=worth, digest=digest, reference=reference
             )
             if not is_finite:
                 final.give_up(Cause(Code.NOT_SENT), Cause(Code.NOT_FINITE))

@@ -31,6 +31,7 @@ from ray_gossip.swarm.network.downloader import (
     describe_download_error,
 )
 from ray_gossip.swarm.network.sections import Section, split_into_sections
+from ray_gossip.swarm.protocol.members import BUILT_GENERATION
 from ray_gossip.swarm.protocol.messages import (
     NO_REFERENCE,
     AnswersRequest,
@@ -56,6 +57,7 @@ class ModelDownload:
     Args:
         own_state: this peer's, float32 [size]. Its parameters are not downloaded if the donor has the same.
         unaveraged_digest: the same for the tensors that are not averaged.
+        generation: of this peer's weights. A model must not be of an earlier one, and a reference must be of the same.
 
     Attributes:
         donors: the peers that have offered their model.
@@ -70,6 +72,7 @@ class ModelDownload:
         own_state: Tensor,
         layout_digest: str,
         unaveraged_digest: str = "",
+        generation: int = BUILT_GENERATION,
     ) -> None:
         self._downloader = downloader
         self._request = request
@@ -77,6 +80,7 @@ class ModelDownload:
         self._own_state = own_state
         self._layout_digest = layout_digest
         self._unaveraged_digest = unaveraged_digest
+        self._generation = generation
         self._num_parameters = downloader.layout.num_parameters
         self.donors: list[str] = []
         self._has_seen_corruption = False  # a checksum does not show which of several donors is at fault
@@ -156,6 +160,10 @@ class ModelDownload:
             raise SwarmError(
                 f"the swarm averages {other}: use the same model, with the same parts frozen and the same extra_tensors"
             )
+        if header.generation < self._generation or (
+            header.generation > self._generation and not self._request.is_whole
+        ):
+            raise BadTransferError("it holds another generation of the weights")
         if header.basis_bytes > self._own_state.nbytes:
             raise BadTransferError("its basis is larger than its model")
         return header
@@ -199,7 +207,9 @@ class ModelDownload:
 
         offers = {donor: header, **await self._ask_groupmates(donor, header, within_s)}
         if _is_reference(header):  # a donor can add answers, but not take them back
-            donors = [each for each, offer in offers.items() if _is_reference(offer)]
+            donors = [
+                each for each, offer in offers.items() if _is_reference(offer) and offer.generation == header.generation
+            ]
             header = max((offers[each] for each in donors), key=lambda offer: offer.origin.round)
         else:
             donors = [each for each, offer in offers.items() if _have_same("parameters", offer, header)]

@@ -51,7 +51,7 @@ class Transport:
         """See `DHTWatcher.wait_for_exit`."""
         return self._watcher.wait_for_exit(*others, within_s=within_s)
 
-    def take_refusals(self) -> list[str]:
+    def take_refusals(self) -> tuple[str, ...]:
         """Returns why callers were refused since the previous call."""
         return take_auth_refusal_messages()
 

@@ -1,7 +1,7 @@
-"""Keeps the *age* of a peer's model, which decides whether it counts in rounds and in the final average.
+"""Keeps the worth of a peer's model, by which it counts in rounds and in the final average (`mixing/worth.py`).
 
-A local step adds one to the age, and a mean has the highest age among its parts. A model that lags too far behind the
-latest in its group is *outdated*, however that came about. It has the weight 0, and moves all the way to the mean.
+Each peer adds its own time once for each member that it reaches, because their training flows into its model too, also
+through other groups. An outdated model has the weight 0, and moves all the way to the mean.
 """
 
 from __future__ import annotations
@@ -9,52 +9,56 @@ from __future__ import annotations
 import math
 import statistics
 from collections import deque
+from collections.abc import Callable
 
-from ray_gossip.events.causes import Code
+from ray_gossip.events.causes import Code, peer_indices_in_causes
+from ray_gossip.events.notifier import Notifier
+from ray_gossip.mixing.worth import NO_MAX_LAG, PARTED_MAX_LAG, Worth
 from ray_gossip.swarm.codec.round_result import RoundResult
-from ray_gossip.swarm.protocol.members import MembershipView, ModelAge
+from ray_gossip.swarm.pacing.training_time import TrainingTime
+from ray_gossip.swarm.protocol.members import FinalWorth, MembershipView
 
 _MAX_LAG_STEPS = 64  # in a simulation, a peer that is 30 times slower did no harm
 _MAX_LAG_ROUNDS = 8  # with a long interval, a few lost rounds are bad luck
 _SHORT_LAG_STEPS, _SHORT_LAG_ROUNDS = 8, 2  # the same for a peer that is new or was left out, and not merely slow
-_LONE_STEP = 1 / 8  # the age of a step apart from most of the swarm, so that the larger side of a partition wins
+_PARTED_LAG_ROUNDS = 3  # on a grid, the worth takes a round or two to spread
 _ENOUGH_BITS = 8  # for each parameter; rounding then leaves about 1 % of the distance
-_MAX_AGE = 2**52  # whatever a groupmate claims, this peer's messages stay valid
 _USUAL_TAIL_S = 2.0  # peers with the same work finish this far apart, and their mean is still better than any of them
 _EARLY_STOP_SHARE = 0.05  # in a short run, a peer that stops early is outdated sooner
-_OUT_OF_REACH = (Code.SILENT, Code.UNREACHABLE)
+_MAX_MS = 2**32 - 1  # in a header
+_OUT_OF_REACH = (Code.SILENT, Code.UNREACHABLE, Code.LOST, Code.NO_ANSWER)
 
 
 class LagTracker:
-    """Compares the age of this peer's model with those that its rounds show.
+    """Compares the worth of this peer's model with those that its rounds show.
 
     Attributes:
         is_downloaded: the model is another peer's, and has not been up to date in a round yet.
     """
 
-    def __init__(self) -> None:
+    def __init__(self, clock: Callable[[], float], notifier: Notifier) -> None:
+        self.time = TrainingTime(clock, notifier)
         self.is_downloaded = False
         self._was_left_out = False  # of a round, since its model was last up to date
         self._next_round = math.inf  # after the latest of which it has the result
         self._taken_share = 0.0  # of its groups' means, that an outdated model has got so far
-        self._latest_age = 0  # of any member's model
+        self._best = Worth()  # of any member's model
         self._has_low_rank = False  # in the latest round
+        self._view = MembershipView()
+        self._is_sitting_out = False
+        self._num_trainers = 1  # of its model, including this peer
 
-        # The age at a local step, and what each later one adds:
-        self._base_age = 0.0
-        self._base_step = 0
-        self._step_age = 1.0
+        # Of its model:
+        self._trained_ms = 0  # until the latest lap
+        self._parted_at_ms = 0
+        self._extra_age = 0  # the age minus the local step
 
         # Of the latest rounds that have averaged:
-        self._round = self._round_age = -1
+        self._round = -1
+        self._round_worth = Worth()
         self._local_step = 0
         self._interval_steps = 1.0
         self._ages_per_round = deque[float](maxlen=4)  # a faster groupmate takes more steps in an interval
-
-        # For `_is_in_minority`:
-        self._view = MembershipView()
-        self._known_ids = set[str]()
-        self._num_out_of_reach = 0
 
     @property
     def is_taking_mean(self) -> bool:
@@ -62,12 +66,19 @@ class LagTracker:
         return self._taken_share > 0
 
     def age(self, local_step: int) -> int:
-        """Returns `ModelAge.steps`."""
-        return max(0, int(self._base_age + self._step_age * (local_step - self._base_step)))
+        return max(0, local_step + self._extra_age)
 
-    def set_age(self, age: int, local_step: int) -> None:
-        self._base_age = min(age, _MAX_AGE)
-        self._base_step = local_step
+    def worth(self, local_step: int, *, max_lag: int = NO_MAX_LAG) -> Worth:
+        """Safe in any thread."""
+        num_others = max(1, len(self._view.training) - 1)
+        num_steps = max(1.0, _PARTED_LAG_ROUNDS * self._interval_steps / PARTED_MAX_LAG)  # rare rounds allow more
+        return Worth(
+            trained_ms=self._trained_ms + self._num_trainers * self.time.running_lap_ms(local_step),
+            age=self.age(local_step),
+            parted_at_ms=self._parted_at_ms,
+            step_ms=min(_MAX_MS, round(1000 * num_others * num_steps * self.time.step_s)),
+            max_lag=max_lag,
+        )
 
     def max_lag(self, interval_steps: float) -> int:
         """Returns the steps by which this peer's model may lag behind the latest, and still count in a round."""
@@ -78,49 +89,83 @@ class LagTracker:
         if self.is_downloaded or self._was_left_out:
             steps, rounds = _SHORT_LAG_STEPS, _SHORT_LAG_ROUNDS
         by_groupmates = rounds * statistics.median_high(self._ages_per_round or [0.0])
-        return int(min(_MAX_AGE, max(self._to_age(max(steps, rounds * interval_steps)), by_groupmates)))
+        return round(min(NO_MAX_LAG, max(steps, rounds * interval_steps, by_groupmates)))
 
-    def lag(self, local_step: int) -> int:
-        """Returns the steps by which the model lags behind the latest that this peer has heard of."""
-        return self._latest_age - self.age(local_step)
+    def num_missed_steps(self, local_step: int) -> int:
+        """Returns by how much the age lags behind that of the best model of which this peer has heard."""
+        return self._best.age - self.age(local_step)
 
     def is_far_behind(self, local_step: int) -> bool:
         """Returns whether the model is so outdated that even its group's reference is better."""
+        if not self.is_outdated(local_step):
+            return False
         if self._has_low_rank and not self.is_taking_mean:  # such rounds would never replace most of its directions
-            return self.is_outdated(local_step)
-        return self.lag(local_step) > max(_MAX_LAG_STEPS, self.max_lag(self._interval_steps))
+            return True
+        return self.worth(local_step).lag_behind(self._best) > _MAX_LAG_STEPS
 
     def is_outdated(self, local_step: int) -> bool:
-        return self.lag(local_step) > self.max_lag(self._interval_steps)
+        return self.worth(local_step, max_lag=self.max_lag(self._interval_steps)).is_outdated_by(self._best)
 
-    def final_age(self, local_step: int, *, usual_step_s: float, has_shared_work: bool, is_guest: bool) -> ModelAge:
+    def final_worth(self, local_step: int, *, usual_step_s: float, has_shared_work: bool, is_guest: bool) -> FinalWorth:
         """Describes this peer's model for the final average.
 
         Args:
             has_shared_work: the swarm has finished its work, so fewer local steps only mean that this peer is slower.
             is_guest: it has joined a driver's run by itself. Its steps after the run's end must not replace the result.
         """
-        age = self.age(self._local_step if is_guest else local_step)
         intervals = _SHORT_LAG_ROUNDS * self._interval_steps
-        max_lag = self._to_age(max(_MAX_LAG_STEPS, intervals, _USUAL_TAIL_S / (usual_step_s or math.inf)))
-        early_lag = self._to_age(max(_SHORT_LAG_STEPS, intervals, min(_MAX_LAG_STEPS, _EARLY_STOP_SHARE * age)))
-        return ModelAge(age, local_step, max_lag, max_lag if has_shared_work else early_lag)
+        max_lag = round(max(_MAX_LAG_STEPS, intervals, _USUAL_TAIL_S / (usual_step_s or math.inf)))
+        worth = self.worth(local_step, max_lag=max_lag)
+        if is_guest:
+            worth = worth._replace(trained_ms=self._round_worth.trained_ms, age=self.age(self._local_step))
 
-    # ---- events ---------------------------------------------------------------------------------------------------
+        early_lag = round(max(_SHORT_LAG_STEPS, intervals, min(_MAX_LAG_STEPS, _EARLY_STOP_SHARE * worth.age)))
+        return FinalWorth(worth, local_step, max_lag if has_shared_work else early_lag)
+
+    # ---- the model is replaced --------------------------------------------------------------------------------------
+
+    def set_worth(self, worth: Worth, local_step: int) -> None:
+        """Records that the model has this worth at a local step."""
+        self._trained_ms = min(worth.trained_ms, NO_MAX_LAG)  # whatever a donor claims, the messages stay valid
+        self._parted_at_ms = worth.parted_at_ms
+        self._extra_age = min(worth.age, NO_MAX_LAG) - local_step
+        self.time.begin_lap(local_step)
+
+    def record_replaced_weights(self, local_step: int) -> None:
+        """Records that the loop has loaded or changed the weights. They hold none of the swarm's training."""
+        self.set_worth(Worth(), local_step)
+        self.time.record_replaced_weights()
+        self._best = self._round_worth = Worth()
+        self._round = -1
+        self._taken_share = 0.0
+        self._was_left_out = True
+
+    def record_taken_reference(self, worth: Worth, local_step: int) -> None:
+        """Records that the model is its group's reference now. That lacks what the members have not sent yet."""
+        self.time.end_lap(local_step, compute_s=0.0)
+        self.time.drop(present=self._view.find_training)
+        self.set_worth(worth._replace(age=worth.age - _SHORT_LAG_STEPS), local_step)
+        self._taken_share = 0.5
+
+    # ---- rounds -----------------------------------------------------------------------------------------------------
+
+    def end_lap(self, local_step: int, *, compute_s: float) -> None:
+        """Adds the training since the previous lap."""
+        view = self._view
+        num_lost = sum(view.find_training(index) is not None for index in self.time.lost_members)
+        self._num_trainers = max(1, len(view.training) - view.num_sitting_out - num_lost)
+        if self._is_sitting_out or self.is_taking_mean:  # no other peer will get its training
+            self._num_trainers = 1
+        self._trained_ms += self._num_trainers * self.time.end_lap(local_step, compute_s=compute_s)
 
     def begin_round(self, round: int) -> None:
         self._was_left_out |= round > self._next_round
 
-    def record_taken_reference(self, age: int, local_step: int) -> None:
-        """Records that the model is its group's reference now. That lacks what the members have not sent yet."""
-        self.set_age(age - _SHORT_LAG_STEPS, local_step)
-        self._taken_share = 0.5
-
     def record_missed_round(self, result: RoundResult) -> None:
         self._next_round = result.round + 1
-        if result.plan is not None:
-            self._latest_age = max(self._latest_age, result.plan.age)
-            self._has_low_rank = result.plan.is_low_rank
+        if (agreed := result.plan) is not None:
+            self._best = self._best if agreed.worth.lag_behind(self._best) > 0 else agreed.worth
+            self._has_low_rank = agreed.is_low_rank
         self._was_left_out |= result.is_fetched or any(cause.code is Code.CAME_LATE for cause in result.causes)
 
     def record_round(
@@ -131,50 +176,52 @@ class LagTracker:
         Args:
             waiting_steps: those that it took until its group was complete. The age of the last member includes them.
         """
-        self._num_out_of_reach = sum([cause.code in _OUT_OF_REACH for cause in result.causes])
         self.record_missed_round(result)
-        agreed = result.plan
-        if result.outcome != "averaged" or agreed is None:
-            self._was_left_out |= self._is_in_minority
-            return
+        lost = peer_indices_in_causes(cause for cause in result.causes if cause.code in _OUT_OF_REACH)
+        self.time.record_loss(lost)
+        if result.outcome == "averaged":
+            self._record_interval(result, local_step, interval_steps)
+            self._take_worth_of_mean(result, local_step + waiting_steps)
+        if lost:
+            self._parted_at_ms = self._trained_ms
 
-        if 0 <= self._round < result.round and not result.is_behind:
-            self._ages_per_round.append((agreed.age - self._round_age) / (result.round - self._round))
+    def record_members(self, view: MembershipView, *, is_sitting_out: bool = False) -> None:
+        """Notices members that have been declared dead. They may be beyond a partition."""
+        self._is_sitting_out = is_sitting_out
+        if view is self._view:
+            return
+        gone = {member.peer_index for member in self._view.training if not view.find_training(member.peer_index)}
+        self.time.record_loss(gone)
+        if gone - {member.peer_index for member in view.members}:  # the others have finished
+            self._parted_at_ms = self._trained_ms
+        self._view = view
+
+    def _record_interval(self, result: RoundResult, local_step: int, interval_steps: float) -> None:
+        assert result.plan is not None
+        worth, earlier = result.plan.worth, self._round_worth
+        if 0 <= self._round < result.round and not result.is_behind and worth.parted_at_ms == earlier.parted_at_ms:
+            self._ages_per_round.append((worth.age - earlier.age) / (result.round - self._round))
         self._round = result.round
-        self._round_age = agreed.age
+        self._round_worth = worth
         self._local_step = local_step
         self._interval_steps = max(1.0, interval_steps)
 
-        # An outdated model keeps its age until it has got enough of the mean.
+    def _take_worth_of_mean(self, result: RoundResult, local_step: int) -> None:
+        """An outdated model keeps its own worth until it has got enough of the mean."""
+        assert result.plan is not None
+        agreed, worth = result.plan, result.plan.worth
         if result.is_behind:
+            self.time.drop(present=self._view.find_training)
             self._taken_share += agreed.share * min(1.0, agreed.bits / _ENOUGH_BITS)
             if round(self._taken_share, 9) < 1:
                 return
-        elif self.is_taking_mean and self._latest_age > max(agreed.age, self.age(local_step)):
+        elif self.is_taking_mean and min(each.lag_behind(self._best) for each in (worth, self.worth(local_step))) > 0:
             return  # on a grid, it has met other outdated models
+
+        self.time.record_mean(result.group, present=self._view.find_training)
         self._taken_share = 0.0
         self.is_downloaded = self._was_left_out = False
-        if agreed.age > self.age(local_step + waiting_steps):
-            self.set_age(agreed.age, local_step + waiting_steps)
-
-    def record_members(self, view: MembershipView, local_step: int, *, is_sitting_out: bool = False) -> None:
-        """Sets what the next local steps add to the age."""
-        if view is not self._view:
-            self._view = view
-            ids = {member.peer_id for member in view.members}
-            if not ids <= self._known_ids:  # a new member knows of no earlier loss, and all must count alike
-                self._known_ids = ids
-
-        step_age = _LONE_STEP if is_sitting_out or self._is_in_minority else 1.0
-        if step_age != self._step_age:
-            self.set_age(self.age(local_step), local_step)
-            self._step_age = step_age
-
-    @property
-    def _is_in_minority(self) -> bool:
-        """Whether this peer has lost more members than it reaches."""
-        num_lost = len(self._known_ids) - len(self._view.members) + self._num_out_of_reach
-        return num_lost > 0 and num_lost > max(1, len(self._view.present) - self._num_out_of_reach)
-
-    def _to_age(self, num_steps: float) -> int:
-        return round(num_steps * _LONE_STEP if self._is_in_minority else num_steps)
+        self._trained_ms = min(worth.trained_ms, NO_MAX_LAG)
+        self._parted_at_ms = worth.parted_at_ms
+        if result.is_behind or worth.age > self.age(local_step):  # the age of an outdated model may be the higher one
+            self._extra_age = min(worth.age, NO_MAX_LAG) - local_step

@@ -89,7 +89,7 @@ class Pacer:
         self._planner = planner
         self._is_auto = gossip.has_auto_interval
         self.timer = RoundTimer(gossip, position=0.0)
-        self.lag = LagTracker()
+        self.lag = LagTracker(host.clock, host.notifier)
         self.equal_steps = EqualSteps(gossip, host, self.timer)
         self._auto = AutoPace(gossip, host, self.timer, planner, has_skewed_shards=has_skewed_shards)
         self.share: WorkShare = "open"
@@ -114,6 +114,8 @@ class Pacer:
             is_late: the swarm is running already.
         """
         self._has_joined_late = is_late
+        self.lag.time.begin_lap(local_step)
+        self.lag.record_members(self._host.view)
         self.timer.start(self._position(local_step), round=first_round, is_late=is_late)
         self.equal_steps.start(is_together=not is_late and self.share == "fixed")
         if not is_late and self.equal_steps.is_enabled:
@@ -127,7 +129,7 @@ class Pacer:
 
     def skip_steps(self, local_step: int, reached: int) -> None:
         """Goes on at a later local step, which makes the model no older."""
-        self.lag.set_age(self.lag.age(local_step), reached)
+        self.lag.set_worth(self.lag.worth(local_step), reached)
         self.round.local_step += reached - local_step
 
     @property
@@ -232,7 +234,9 @@ class Pacer:
             return False
 
         yield Work.APPLY_MISSED_ROUNDS
-        self.lag.record_members(host.view, local_step, is_sitting_out=self._is_sitting_out)
+        if self._is_sitting_out:
+            self.lag.record_members(host.view, is_sitting_out=True)
+            self.lag.end_lap(local_step, compute_s=timer.usual_step_s)
         return not host.has_listened
 
     def _wait_if_mean_is_due(self, local_step: int) -> Generator[Wait, None, bool]:
@@ -418,10 +422,12 @@ class Pacer:
     def add_steps_to_plan(self, plan: RoundPlan) -> RoundPlan:
         """Returns the plan of that round, with what groupmates must know of this peer's steps."""
         timer, local_step = self.timer, self.round.local_step
-        self.lag.record_members(self._host.view, local_step)
-        age, max_lag = self.lag.age(local_step), self.max_lag
+        self.lag.record_members(self._host.view)
+        self.lag.end_lap(local_step, compute_s=timer.usual_step_s)
+        worth = self.lag.worth(local_step, max_lag=self.max_lag)
         if not self.equal_steps.is_enabled:
-            return plan._replace(age=age, max_lag=max_lag, step_s=timer.usual_step_s if self.round.delay else 0.0)
+            step_s = timer.usual_step_s if self.round.delay else 0.0
+            return plan._replace(worth=worth, step_s=step_s)
 
         interval = int(timer.interval_before_round(timer.next_round))
         if self._is_auto and self.round.delay is None and not timer.is_waiting:
@@ -429,7 +435,7 @@ class Pacer:
         timer.fix_next_round(local_step + interval)  # until the group has agreed on one
         step = self.equal_steps.step_at(local_step)
         step_s = 2 * timer.usual_step_s if self.equal_steps.is_lagging else timer.usual_step_s
-        return plan._replace(age=age, max_lag=max_lag, step=step, interval_steps=interval, step_s=step_s)
+        return plan._replace(worth=worth, step=step, interval_steps=interval, step_s=step_s)
 
     def end_round(self, result: RoundResult, local_step: int) -> None:
         """Records the result that the host has just applied."""
@@ -461,10 +467,10 @@ class Pacer:
 
         # Later rounds.
         waiting_steps = min(local_step - round.local_step, int(result.matchmaking_s / (timer.usual_step_s or math.inf)))
+        self.lag.record_members(self._host.view)
         self.lag.record_round(
             result, local_step=round.local_step, interval_steps=timer.interval_steps, waiting_steps=waiting_steps
         )
-        self.lag.record_members(self._host.view, round.local_step)
         if self._is_auto and round.follows_vote:
             # With equal steps, the run lasts as long as its slowest peer needs, so waiting for that peer is free.
             lost_s = max(0.0, round.waited_s - (round.awaited_s or 0.0))

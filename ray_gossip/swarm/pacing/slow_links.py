@@ -42,7 +42,8 @@ class SlowLinkNotice:
         own, group = reports[0].peer_index, reports[0].group
         counts = Counter(index for each in reports for index in each.slow_links)
         slow = {index for index, count in counts.items() if count >= _STEADY_SHARE * len(reports)}
-        if any(count > _CHANCE_SHARE * len(reports) for index, count in counts.items() if index not in slow):
+        is_unclear = any(count > _CHANCE_SHARE * len(reports) for index, count in counts.items() if index not in slow)
+        if is_unclear or 2 * len(slow) >= len(group):  # with equal links, the member that begins first answers first
             slow = set()
         if not slow and _SLOW_GROUP_FACTOR * _usual_mbit_per_s(reports) < best_mbit_per_s:
             slow = {*group} - {group[0]}

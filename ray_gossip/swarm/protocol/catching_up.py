@@ -17,6 +17,7 @@ from collections.abc import Sequence
 from typing import Protocol
 
 from ray_gossip.events.notifier import Notifier
+from ray_gossip.mixing.worth import find_best
 from ray_gossip.swarm.protocol.answer_log import FEW_ANSWERS
 from ray_gossip.swarm.protocol.group_formation import Group
 from ray_gossip.swarm.protocol.membership import Membership
@@ -33,8 +34,8 @@ _POLL_S = 0.1
 def find_holders(group: Group) -> Group:
     """Returns the members whose reference the group keeps, or the whole group if it should build a new one.
 
-    The reference with the most members wins. A member that lacks only its latest answer counts for it, because the
-    others could not take that answer back.
+    The reference with the most models that are not outdated wins. A member that lacks only its latest answer counts
+    for it, because the others could not take that answer back.
     """
     if len({plan.reference_id for plan in group.plans.values()}) == 1:
         return group
@@ -49,10 +50,12 @@ def find_holders(group: Group) -> Group:
         return [plan for plan in plans if plan.reference_id in (candidate.reference_id, candidate.previous_id)]
 
     def rank(candidate: RoundPlan) -> tuple[int, ...]:
-        num_current = sum(not plan.is_outdated_by(latest_age) for plan in supporters(candidate))
-        return num_current, len(supporters(candidate)), candidate.age, candidate.reference_id
+        current = [plan for plan in supporters(candidate) if not plan.is_outdated_by(best_worth)]
+        has_current_sender = any(not plan.is_listening for plan in current)  # a listener does not tell its worth
+        worth = candidate.worth
+        return has_current_sender, len(current), len(supporters(candidate)), *worth[:2], candidate.reference_id
 
-    latest_age = max(plan.age for plan in plans)
+    best_worth = find_best([plan.worth for plan in plans])
     best = max(plans, key=rank)
     senders = [plan for plan in supporters(best) if not plan.is_listening]
     is_building = any(plan.bits == 32 for plan in senders)

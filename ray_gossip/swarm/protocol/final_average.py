@@ -4,7 +4,7 @@ Each member publishes in its record which *partial mean* it holds, at first its 
 is a pure function of these records (`next_step`):
 
 - **Up.** When each subcell of a cell has a member that holds its mean, these members compute the cell's weighted mean.
-  Only the latest generation of the weights counts, and of that only the models that have not missed much training.
+  Only the latest generation of the weights counts, and of that only the models that are not outdated.
 - **Down.** When a member holds the mean of the whole swarm, it sends it to one member of each subcell that lacks it.
 - **End.** When all members hold that mean, each applies it and leaves.
 
@@ -12,9 +12,10 @@ Members with equal models send nothing. Members with the same reference send the
 Those that have finished early first fetch the answers that they have missed since.
 
 A step that fails changes nothing, so it is repeated, and a step that only some complete is complete. If the holders of
-a mean die, their cell computes it again. If two groups with different views both compute the swarm's mean, the one with
-more models wins. So two peers end with different models only if they hold each other dead. Then only the larger part of
-the swarm reports `averaged`, and the other one reports `partial`.
+a mean die, their cell computes it again. So does one whose mean is outdated by the model of a member that returns.
+If two groups with different views both compute the swarm's mean, and neither is outdated, the one with more models
+wins. So two peers end with different models only if they hold each other dead. Then only the larger part of the swarm
+reports `averaged`, and the other one reports `partial`.
 """
 
 from __future__ import annotations
@@ -26,12 +27,13 @@ from typing import Literal, NamedTuple
 
 from ray_gossip.events.causes import Cause, Causes, Code
 from ray_gossip.events.records import Outcome
+from ray_gossip.mixing.worth import find_best
 from ray_gossip.swarm.protocol.group_formation import Group
 from ray_gossip.swarm.protocol.members import (
     NO_VERSION,
+    FinalWorth,
     Member,
     MembershipView,
-    ModelAge,
     PartialMean,
     ReferenceVersion,
 )
@@ -100,9 +102,23 @@ def next_step(own: Member, members: Cell) -> Step | None:
 
 def _find_mean_holder(members: Cell) -> Member | None:
     """Returns the first member that holds the best mean of this cell, or None if there is none yet."""
-    best = max(members, key=lambda member: member.mean or ())
     level = split_cell((members[0], members[-1]), arity=ARITY)[0] if len(members) > 1 else 0
-    return best if best.mean is not None and best.mean.level >= level else None
+    means = [member.mean for member in members if member.mean is not None]
+    if not (complete := [mean for mean in means if mean.level >= level]):
+        return None
+
+    # A member that was held dead may return with a better model than any in that mean.
+    latest = _find_best_mean(means)
+    best = max((mean for mean in complete if not mean.is_outdated_by(latest)), default=None)
+    return next(member for member in members if member.mean == best) if best else None
+
+
+def _find_best_mean(means: list[PartialMean]) -> PartialMean:
+    """Returns the one that has the model with the most training in the latest generation."""
+    generation = max(mean.generation for mean in means)
+    latest = [mean for mean in means if mean.generation == generation]
+    worth = find_best([mean.best.worth for mean in latest])
+    return max((mean for mean in latest if mean.best.worth == worth), key=lambda mean: mean.best)
 
 
 def _plan_step_up(level: int, cells: list[Cell]) -> Step | None:
@@ -110,12 +126,10 @@ def _plan_step_up(level: int, cells: list[Cell]) -> Step | None:
     if len(holders) < len(cells):
         return None
     means = [holder.mean for holder in holders if holder.mean is not None]
-    generation, age = max((mean.generation, mean.age) for mean in means)
-    weights = tuple(
-        0 if mean.generation < generation or mean.age.is_outdated_by(age) else mean.weight for mean in means
-    )
+    latest = _find_best_mean(means)
+    weights = tuple(0 if mean.is_outdated_by(latest) else mean.weight for mean in means)
     step_id = _step_id(holders)
-    result = PartialMean(level, sum(weights), step_id, generation, age)
+    result = PartialMean(level, sum(weights), step_id, latest.generation, latest.best)
     if _have_equal_models(holders):
         return Step(holders, weights, step_id, result._replace(digest=means[0].digest), "nothing")
     versions = {(mean.reference.id, mean.reference.checksum) for mean in means}
@@ -161,8 +175,9 @@ class FinalAverage:
         self._had_others = membership.is_isolated
         self._vanished = membership.vanished  # shortly before the final average
         self._members: dict[str, Member] = {}  # all that were present at some time
-        self._ages: dict[int, ModelAge] = {}  # of their own models, by peer index
+        self._worths: dict[int, FinalWorth] = {}  # of their own models, by peer index
         self._is_overdue = False
+        self._is_in_mean = False  # its own model has gone into the mean that it holds, or may be given
         self._view: MembershipView | None = None  # from which `_planned` was computed
         self._planned: Step | None = None
         self._withdrawn_id = 0
@@ -181,9 +196,14 @@ class FinalAverage:
 
     @property
     def outdated_peers(self) -> dict[int, int]:
-        """By peer index, the steps by which the models that were left out lag behind the latest one."""
-        latest = (self._membership.own.mean or self._own_model).age
-        return {index: latest.steps - age.steps for index, age in self._ages.items() if age.is_outdated_by(latest)}
+        """By peer index, the steps by which the models that were left out lag behind the best one."""
+        own = self._membership.own
+        mean = own.mean or self._own_model
+        left_out = {index: each for index, each in self._worths.items() if each.is_outdated_by(mean.best)}
+        is_unchanged = mean.digest and mean.digest == self._own_model.digest
+        if not (self._is_in_mean or is_unchanged) and mean.generation == own.generation:  # it was held dead
+            left_out[own.peer_index] = self._own_model.best
+        return {index: max(0, mean.best.worth.age - each.worth.age) for index, each in left_out.items()}
 
     def end_step(self, failure: Causes = ()) -> None:
         """Records that the all-reduce of `step` has completed, or why it has not."""
@@ -191,6 +211,7 @@ class FinalAverage:
         step = self.step
         self.step = None
         self._progressed_at = self._membership.clock()
+        self._record_own_share(step, has_failed=bool(failure))
         # `_plan` withdraws a failed step from its members, who may still wait for a connection.
         self._planned = step if failure else None
         self._failures[step.group.members] += bool(failure) and step.id != self._abandoned_id
@@ -247,6 +268,14 @@ class FinalAverage:
             self._wait_for_members(self._planned, now)
         return min(at for at in (self._repeat_at, self._finish_at, overdue_at, now + DEAD_S) if at > now)
 
+    def _record_own_share(self, step: Step, *, has_failed: bool) -> None:
+        own = self._membership.own
+        held = own.mean or self._own_model
+        if step.result.id == step.id:  # on the way up. Others may have completed it, even if this peer has not
+            self._is_in_mean = step.weight_of(own.peer_id) > 0 and (held.level == 0 or self._is_in_mean)
+        elif not has_failed and held != step.result and held.level >= step.result.level:
+            self._is_in_mean = False
+
     def _abandon_step(self, step: Step, peer_id: str) -> None:
         """Ends an all-reduce that would wait in vain for a member."""
         self._abandoned_id = step.id
@@ -261,7 +290,7 @@ class FinalAverage:
                 self._progressed_at = now
             self._members[member.peer_id] = member
             if member.mean is not None and member.mean.level == 0:
-                self._ages[member.peer_index] = member.mean.age
+                self._worths[member.peer_index] = member.mean.best
             self._is_overdue |= member.is_overdue
         members = [each for each in view.present if each.layout == own.layout and (each.mean or not self._is_overdue)]
         if _find_mean_holder(members) and all(member.mean == own.mean for member in members):
@@ -341,16 +370,18 @@ class FinalAverage:
 
     def _has_majority(self) -> bool:
         """Returns whether more members end with this peer's model than may end with another. The first breaks ties."""
+        latest_round = max(0, self._membership.progress.latest_round)
         holders: list[int] = []
         others = [each.peer_index for each in self._vanished if self._may_be_cut_off(each)]
         for member in map(self._latest_record, self._members.values()):
             if member.status != "dead" and member.mean == self._membership.own.mean:
-                holders.append(member.peer_index)
+                if member.from_round <= latest_round:  # the other side may not know of one that has come after that
+                    holders.append(member.peer_index)
             elif member.status == "dead" or member.mean is not None:  # these may be beyond a partition
                 others.append(member.peer_index)
         if any(member.num_cut_off > len(holders) for member in self._members.values()):  # a new member knows of none
             return False
-        return (len(holders), -min(holders)) > (len(others), -min(others, default=0))
+        return not others or (len(holders), -min(holders, default=0)) > (len(others), -min(others))
 
     def _may_be_cut_off(self, vanished: Member) -> bool:
         is_counted = any(member.peer_index == vanished.peer_index for member in self._members.values())

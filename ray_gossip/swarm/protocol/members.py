@@ -12,6 +12,7 @@ from typing import Annotated, Literal, NamedTuple
 from pydantic import Field
 
 from ray_gossip.mixing.pace import Pace
+from ray_gossip.mixing.worth import NO_MAX_LAG, Worth
 
 MAX_PEER_INDEX = 10**7  # more peers than any swarm has in its lifetime
 MAX_ADDRESSES = 16  # of one peer
@@ -27,20 +28,16 @@ Generation = Annotated[int, Field(ge=BUILT_GENERATION, lt=2**53)]
 _Text = Annotated[str, Field(max_length=300)]
 
 
-class ModelAge(NamedTuple):
-    """How much training a model holds when its peer finishes, and how far it may lag to count in the final average."""
+class FinalWorth(NamedTuple):
+    """The worth of a model when its peer finishes."""
 
-    steps: Count = 0  # the longest chain of local steps, of any peers, that leads to it
+    worth: Worth = Worth()
     local_step: Count = 0
-    max_lag: Count = 0
-    max_lag_if_stopped_early: Count = 0
-    history: Annotated[tuple[Count, ...], Field(max_length=4)] = ()  # with gradients, only `History.rank` counts
+    max_lag_if_stopped_early: Count = NO_MAX_LAG
 
-    def is_outdated_by(self, latest: ModelAge) -> bool:
-        if self.history < latest.history:
-            return True
-        lag = latest.steps - self.steps
-        return lag > self.max_lag or min(lag, latest.local_step - self.local_step) > self.max_lag_if_stopped_early
+    def is_outdated_by(self, best: FinalWorth) -> bool:
+        lag = min(self.worth.lag_behind(best.worth), best.local_step - self.local_step)
+        return self.worth.is_outdated_by(best.worth) or lag > self.max_lag_if_stopped_early
 
 
 class ReferenceVersion(NamedTuple):
@@ -61,9 +58,14 @@ class PartialMean(NamedTuple):
     weight: Annotated[int, Field(ge=1, le=MAX_PEER_INDEX)]  # the number of models in it
     id: int  # above level 0, equal ids mean equal bits
     generation: Generation = BUILT_GENERATION  # of the models in it
-    age: ModelAge = ModelAge()  # of the latest model in it
+    best: FinalWorth = FinalWorth()  # of the models in it
     digest: _Text = ""  # of its bits, while these are still those of a member's own model
     reference: ReferenceVersion = NO_VERSION  # from which its member can send differences, at level 0
+
+    def is_outdated_by(self, other: PartialMean) -> bool:
+        if self.generation != other.generation:
+            return self.generation < other.generation
+        return self.best.is_outdated_by(other.best)
 
 
 class Slot(NamedTuple):
@@ -188,6 +190,11 @@ class MembershipView:
     @cached_property
     def num_sitting_out(self) -> int:
         return sum(member.is_sitting_out for member in self.training)
+
+    @cached_property
+    def final_mean(self) -> PartialMean | None:
+        """The best mean of several models with which a member has left."""
+        return max((each.mean for each in self.members if each.left and each.mean and each.mean.level), default=None)
 
     @cached_property
     def has_loaded_weights(self) -> bool:

@@ -61,6 +61,7 @@ _MAX_NEWS_DELAY_S = 3.0  # news takes no longer than this to reach everybody
 _REPAIR_S = 1.0  # between two repairs
 _MAX_CHECKED_DEATHS = 8  # in one repair; after a partition, the other side holds all of this one dead
 _MAX_RECORDS_KEPT = 20_000
+_MAX_VISITORS = 16
 _MAX_GONE = 1000  # records of members that are dead or have left
 _RECENT_S = 120.0  # for this long, a dead member counts as vanished
 _MIN_VANISHED = 2  # a peer that has lost all others, and at least this many, is probably the one that is cut off
@@ -103,6 +104,7 @@ class Membership:
         self._neighbours: list[Member] | None = None
         self._gone_at: dict[str, float] = {}  # members that are dead or have left, oldest first
 
+        self._visitors: dict[str, None] = {}  # peers that have called but are no members, as during their download
         self._news: dict[str, str] = {}  # the members whose record is to be passed on, and who sent it
         self._known_rounds: dict[str, int] = {}  # the latest round that each peer has told, or has been told
         self._announced_round = -1
@@ -219,6 +221,9 @@ class Membership:
         if not self.own.left:
             self.update(status="left", mean=mean)
             self._send_news()
+            for peer_id in self._visitors if mean is not None else ():  # or they would take the end for a crash
+                if peer_id not in self._records:
+                    self.send(peer_id, Records((self.own,)))
 
     def record_progress(self, *, round: int = -1, local_step: int = 0) -> None:
         """Records that this peer has begun a round, which calls all others to it, or has reached a local step."""
@@ -278,6 +283,7 @@ class Membership:
                 self._receive_ping(sender, ping)
         record = self._records.get(sender)
         if record is None:
+            self._visitors = dict.fromkeys([*self._visitors, sender][-_MAX_VISITORS:])
             return
         if record.status == "dead":  # it refutes that when it learns of it; until then, it calls nobody to a round
             if not isinstance(packet.message, Records):  # or two peers could accuse each other forever

@@ -17,6 +17,7 @@ from pydantic import AfterValidator, Field, TypeAdapter, ValidationError
 from ray_gossip.config.gossip import MAX_FRAGMENTS
 from ray_gossip.events.causes import Cause
 from ray_gossip.mixing.bit_budget import BIT_WIDTHS, mixed_share
+from ray_gossip.mixing.worth import Worth
 from ray_gossip.swarm.protocol.history import History
 from ray_gossip.swarm.protocol.members import (
     BUILT_GENERATION,
@@ -43,8 +44,8 @@ _MAX_STRING_CHARS = 2**20
 _MAX_ITEMS = 100_000
 GROUP_ID_BYTES = 20  # as hivemind's
 _HEADER = struct.Struct(f"<{GROUP_ID_BYTES}sdII")
-_PROPOSAL = struct.Struct("<7Q Iq BBqHHdd???QQIfQq???Id?B???xxx")  # aligned for the float32 that follows
-_HISTORY = struct.Struct("<4QqQ")  # follows the proposal in a round of gradients
+_PROPOSAL = struct.Struct("<7Q Iq QQQIQ BBqHHdd???IQIfq???d?B???xxx")  # aligned for the float32 that follows
+_HISTORY = struct.Struct("<QQq")  # follows the proposal in a round of gradients
 HEADER_BYTES = _HEADER.size + _PROPOSAL.size  # in a standing group, without a sample of updates
 
 _Text = Annotated[str, Field(max_length=1000)]
@@ -115,23 +116,21 @@ class RoundPlan(NamedTuple):
     num_stripes: Annotated[int, Field(ge=1, le=MAX_FRAGMENTS)]
     bit_budget: Annotated[float, Field(ge=0, le=32)]  # for each parameter, that it wants for the group's next round
     interval_s: Annotated[float, Field(ge=0, allow_inf_nan=False)] = 0.0  # of the sender's rounds; a group's shortest
-    is_behind: bool = False  # it has the weight 0, unless all senders are behind; see `weigh_by_age`
+    is_behind: bool = False  # it has the weight 0, unless all senders are behind; see `weigh_by_worth`
     is_listening: bool = (
         False  # it sends nothing, and has room for an answer of `bits`; see `swarm/network/listening.py`
     )
     is_sampled: bool = True  # its message holds the norm and a sketch of its parameters
-    age: Count = 0  # of its model; see `ModelAge.steps`
+    trained_ms: Annotated[int, Field(ge=0, lt=2**32)] = 0  # for its gradients. A group agrees on the sum
     # These three are 0 unless steps wait for slower members (`swarm/pacing/`). A group agrees on the largest of each.
     step: Count = 0
     interval_steps: Annotated[int, Field(ge=0, lt=2**32)] = 0  # until the next round
     step_s: Annotated[float, Field(ge=0, allow_inf_nan=False)] = 0.0
 
-    max_lag: Count = 2**52  # by which its `age` may lag; see `swarm/pacing/lag.py`
     previous_id: int = NO_REFERENCE  # of its reference, if it has the answer since; see `find_holders`
     asks_to_rebuild: bool = False  # it cannot get its group's reference
     has_new_grid: bool = False  # all groups have just changed
     begins_iteration: bool = True  # new members can start with this round of gradients; see `ScriptModels`
-    num_founders: Annotated[int, Field(ge=0, lt=2**32)] = 0  # that it knows of; see `History.extend`
     share: Annotated[float, Field(gt=0, le=1)] = 1.0  # the values of its message, relative to the parameters
     is_low_rank: bool = False  # each stripe is a direction; see `swarm/codec/tiles.py`
     side: Annotated[int, Field(ge=0, le=1)] = 0  # the same
@@ -139,10 +138,11 @@ class RoundPlan(NamedTuple):
     allows_low_rank: bool = False  # in the group's next round, which needs all members' consent
     is_returning: bool = False  # it has caught up, but not averaged since; see `CatchUp.describe`
     second_moments: tuple[Count, Count] = (0, 0)  # the range of the parameters whose second moments it sends
-    history: History | None = None  # of its model, in a round of gradients
+    worth: Worth = Worth()  # of its model, in a round of weights
+    history: History | None = None  # the same in a round of gradients
 
-    def is_outdated_by(self, latest_age: int) -> bool:
-        return latest_age - self.age > self.max_lag
+    def is_outdated_by(self, best: Worth) -> bool:
+        return not self.is_listening and self.worth.is_outdated_by(best)
 
     @property
     def bits_per_parameter(self) -> float:
@@ -302,7 +302,7 @@ class OfferRequest(NamedTuple):
 class ModelOrigin(NamedTuple):
     """What training the parameters of a transfer hold."""
 
-    age: Count = 0  # see `ModelAge.steps`
+    worth: Worth = Worth()
     reference_id: int = NO_REFERENCE  # if they are a group's reference
     round: _RoundOrNone = -1  # of its latest answer
     history: History | None = None  # if the donor waits in a round of gradients
@@ -399,9 +399,9 @@ def header_to_wire(header: Header) -> bytes:
     digest, progress, local_step, proposal = header.proposal
     assert isinstance(proposal, Proposal)
     assert proposal.plan is not None
-    kind, *numbers, moments, history = proposal.plan
+    kind, *numbers, moments, worth, history = proposal.plan
     counts = *progress, local_step, *proposal.stage, *moments
-    wire += _PROPOSAL.pack(*counts, digest, proposal.generation, ROUND_KINDS.index(kind), *numbers)
+    wire += _PROPOSAL.pack(*counts, digest, proposal.generation, *worth, ROUND_KINDS.index(kind), *numbers)
     return wire if history is None else wire + _HISTORY.pack(*history)
 
 
@@ -417,17 +417,18 @@ def header_from_wire(wire: memoryview) -> tuple[Header, memoryview]:
             return Header(group_id, weight, None, sample, step_state), rest
 
         fields, rest = _PROPOSAL.unpack_from(rest), rest[_PROPOSAL.size :]
-        latest_round, max_step, local_step, round, position, begin, end, digest, generation, kind = fields[:10]
+        latest_round, max_step, local_step, round, position, begin, end, digest, generation = fields[:9]
+        worth, kind = Worth._make(fields[9:14]), fields[14]
         history = None
         if ROUND_KINDS[kind] == "gradients":
             history, rest = History._make(_HISTORY.unpack_from(rest)), rest[_HISTORY.size :]
-        plan = RoundPlan._make((ROUND_KINDS[kind], *fields[10:], (begin, end), history))
+        plan = RoundPlan._make((ROUND_KINDS[kind], *fields[15:], (begin, end), worth, history))
     except (struct.error, IndexError):
         raise MalformedMessageError("it is no header") from None
     has_fragment = plan.bits in BIT_WIDTHS and plan.first_stripe < MAX_FRAGMENTS >= plan.num_stripes > 0
     has_fragment &= plan.side < 2
-    has_counts = max(*fields[:7], plan.age, plan.step, plan.max_lag) < 2**53 and BUILT_GENERATION <= generation < 2**53
-    has_counts &= history is None or max(*history.rank, history.majority_size) < 2**53
+    has_counts = max(*fields[:7], *worth, plan.step) < 2**53 and BUILT_GENERATION <= generation < 2**53
+    has_counts &= history is None or max(history.trained_ms, history.round) < 2**53
     has_times = 0 <= plan.interval_s < math.inf and 0 <= plan.step_s < math.inf
     if not (has_fragment and has_counts and has_times and 0 <= plan.bit_budget <= 32 and 0 < plan.share <= 1):
         raise MalformedMessageError("a number is out of range")

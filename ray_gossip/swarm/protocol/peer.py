@@ -15,7 +15,7 @@ from ray_gossip.config import Config
 from ray_gossip.swarm.protocol.consensus_control import ConsensusControl
 from ray_gossip.swarm.protocol.final_average import FinalAverage
 from ray_gossip.swarm.protocol.gradient_rounds import GradientRounds
-from ray_gossip.swarm.protocol.members import NO_VERSION, Member, ModelAge, PartialMean, ReferenceVersion
+from ray_gossip.swarm.protocol.members import NO_VERSION, FinalWorth, Member, PartialMean, ReferenceVersion
 from ray_gossip.swarm.protocol.membership import Membership
 from ray_gossip.swarm.protocol.messages import Header, Packet, ParameterSummary, Proposal
 from ray_gossip.swarm.protocol.rounds import Rounds
@@ -53,11 +53,11 @@ class PeerProtocol:
         *,
         wait_s: float,
         transfer_s: float,
-        age: ModelAge,
+        worth: FinalWorth,
         digest: str = "",
         reference: ReferenceVersion = NO_VERSION,
     ) -> FinalAverage:
-        model = PartialMean(0, 1, 0, self.membership.own.generation, age, digest, reference)
+        model = PartialMean(0, 1, 0, self.membership.own.generation, worth, digest, reference)
         self.final_average = FinalAverage(self.membership, model, wait_s=wait_s, transfer_s=transfer_s)
         return self.final_average
 

@@ -186,7 +186,7 @@ class Rounds:
         if self._membership.own.peer_id not in holders.members:
             self._round.holders = holders.members
             raise RoundAborted("alone", *causes)
-        if len(holders.members) < self._gossip.min_group_size:
+        if len(holders.members) < self._gossip.resolved_min_group_size:
             raise RoundAborted("alone", *causes)
         return causes
 
@@ -336,14 +336,16 @@ class Rounds:
         members = frozenset([member.peer_id for member in expected])
         if has_stood := members in self._standing:
             self._standing.remove(members)
-        is_enough = not absent or (round.plan.kind != "exact" and len(expected) >= self._gossip.min_group_size)
+        is_enough = not absent or (round.plan.kind != "exact" and len(expected) >= self._gossip.resolved_min_group_size)
         round.stands = has_stood and is_enough and not excuse and not round.num_skips
         self._formation = formation = GroupFormation(
             self._membership,
             stage,
             expected,
             # An incomplete stage would weigh its members more than those of other groups: the mean would move.
-            min_size=len(scheduled) if self._gossip.is_exact_round(round.number) else self._gossip.min_group_size,
+            min_size=len(scheduled)
+            if self._gossip.is_exact_round(round.number)
+            else self._gossip.resolved_min_group_size,
             deadline=max(self._membership.clock(), round.calls_at) + round.wait_s,
             plan=round.plan,
             awaits_groupmates=round.awaits_groupmates,

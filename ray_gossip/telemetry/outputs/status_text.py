@@ -306,6 +306,8 @@ def print_summary(summary: Mapping[str, Any], run_dir: Path, *, stream: TextIO, 
     if summary.get("bits"):  # earlier versions stored none
         sent = format_compression(summary["bits"], summary["fragment_share"], summary.get("low_rank"))
         lines.append(("sent", f"{sent}, in the last rounds"))
+    if summary.get("dropped_s"):  # earlier versions stored none
+        lines.append(("dropped", f"{summary['dropped_s']:,.0f} s of training, in models that were outdated"))
     start_s = summary["time_to_first_step_s"]
     start = "" if start_s is None else f", {start_s:.1f} s of them before the first step"
     speed = f"{format_rate(summary['samples_per_s'])} samples/s, " if summary["samples_per_s"] else ""

@@ -80,6 +80,7 @@ def summarize(
         "wall_s": state.wall_s_before_resume + ended_at - started_at,
         "time_to_first_step_s": None if state.first_step_time is None else state.first_step_time - started_at,
         "peers_lost": [dataclasses.asdict(loss) for loss in state.losses],
+        "dropped_s": state.dropped_s,
         "peers_joined": sum(peer.peer_index not in state.initial_peers for peer in peers),
         "recovery": recovery,
         "plain_mean": "".join(state.plain_mean_lines()) or None,

@@ -242,6 +242,7 @@ class SwarmState:
     unaveraged_causes: Counter[str]  # by their general text, and only of the rounds that did not average
     rescaled_rounds: Counter[str]  # "plain" and "rescaled": the averaged rounds that were reported in full
     plain_mean_notice: str = ""  # the latest
+    dropped_s: float = 0.0  # of training, summed over the peers whose models were outdated
     pace_notice: str = ""  # the latest of an initial peer
     round_totals: RoundTotals  # `diagnostics` writes them
     has_summaries: bool = False  # peers report only a sample of their rounds in full
@@ -331,6 +332,7 @@ class SwarmState:
         if isinstance(record, Fault):
             self.faults.append(record)
         elif isinstance(record, Notice):
+            self.dropped_s += record.dropped_s or 0.0
             self.plain_mean_notice = record.text if record.code == "plain_mean" else self.plain_mean_notice
             self.queue_notice = record.text if record.code == "queued" else self.queue_notice
             if record.code == "pace" and record.peer_index in self.initial_peers:

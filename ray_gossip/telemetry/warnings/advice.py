@@ -29,8 +29,8 @@ def advice_for_failed_rounds(
     latest = next(report for report in reversed(reports) if main_cause_code(report.causes) is code)
     quoted = latest.cause if len(latest.cause) <= _MAX_QUOTE else f"{latest.cause[:_MAX_QUOTE]}..."
     advice = code.info.advice or "peers are out of step, or the network is slow: {interval}"
-    if Code.NO_GROUP in cause_codes(latest.causes) and gossip.min_group_size > 2 and not code.info.is_lasting:
-        advice = f"lower gossip.min_group_size={gossip.min_group_size}"
+    if Code.NO_GROUP in cause_codes(latest.causes) and gossip.resolved_min_group_size > 2 and not code.info.is_lasting:
+        advice = f"lower gossip.min_group_size={gossip.resolved_min_group_size}"
     if code in (Code.UNREACHABLE, Code.LOST) and state is not None:
         advice = _explain_missing_groupmates(latest, state) or advice
     wait_s = gossip.matchmaking_s

@@ -109,14 +109,12 @@ class IsolatedPeerDetector(RoundDetector):
                 f"{silent_s:.0f} s: check their nodes ({nodes})"
             )
 
-        cut_off = "its DHT node is disconnected, suspended or overloaded"
+        cut_off = "its link is down, or its machine sleeps or is overloaded"
         if Code.CUT_OFF in cause_codes(last.causes) and not self._has_other_training_peers(last):
             cause = f"although there were several: either they are gone, or {cut_off}; in that case"
         else:
             cause = f"although others are training: {cut_off};"
-        return (
-            f"{self.tally.warning_prefix} found no other peer, {cause} start fewer peers on its machine, or restart it"
-        )
+        return f"{self.tally.warning_prefix} found no other peer, {cause} check the link, or start fewer peers there"
 
     def _has_other_training_peers(self, report: RoundReport) -> bool:
         def is_other_member(peer: PeerState) -> bool:

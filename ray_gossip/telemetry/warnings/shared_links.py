@@ -22,7 +22,7 @@ def can_merge_peers(config: Config, *, num_peers: int, peers_per_node: int) -> b
     if config.gossip.groups:  # they name each of the present peers
         return False
     num_nodes, num_left = divmod(num_peers, peers_per_node)
-    if peers_per_node == 1 or num_left or num_nodes < max(2, config.gossip.min_group_size):
+    if peers_per_node == 1 or num_left or num_nodes < config.gossip.resolved_min_group_size:
         return False
     has_gpu_for_each_rank = config.swarm.gpus_per_peer in (0, config.processes_per_peer)  # NCCL needs that
     return has_gpu_for_each_rank and config.processes_per_peer * peers_per_node <= _MAX_RANKS

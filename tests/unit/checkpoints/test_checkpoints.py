@@ -35,6 +35,7 @@ from ray_gossip.config import Config, parse
 from ray_gossip.config.loading import dump
 from ray_gossip.driver.resume import summary_if_finished
 from ray_gossip.errors import ConfigError, SwarmError
+from ray_gossip.mixing.worth import Worth
 from ray_gossip.state.checkpoint_state import serialize_in_chunks
 from ray_gossip.state.tensors.model_state import ModelState
 from ray_gossip.telemetry import Observer, RunLog
@@ -277,6 +278,31 @@ def test_bfloat16_weights_are_averaged_without_accumulation_error(tmp_path):
     weights = [torch.tensor([value], dtype=torch.bfloat16) for value in (256.0, 1.0, 1.0, 2.0)]
     model = averaged_state_dict(str(tmp_path), write_checkpoint(tmp_path, 1, states_with(weights)))
     assert torch.equal(model["weight"], torch.tensor([65.0], dtype=torch.bfloat16))
+
+
+@pytest.mark.parametrize(
+    "first",
+    [
+        pytest.param({"generation": 0, "worth": Worth(90_000, 900)}, id="earlier generation"),
+        pytest.param({"generation": 1, "worth": Worth(30_000, 100, max_lag=64)}, id="lags"),
+        pytest.param({"generation": 1, "worth": Worth(30_000, 900, parted_at_ms=10, step_ms=200)}, id="was cut off"),
+    ],
+)
+def test_export_and_resume_with_fewer_peers_leave_out_outdated_model(tmp_path, first):
+    current = {"generation": 1, "worth": Worth(60_000, 300, step_ms=200, max_lag=64)}
+    states = states_with(torch.tensor([[100.0], [1.0], [3.0]]))
+    for state, each in zip(states, [first, current, current], strict=True):
+        state |= each | {"worth": tuple(each["worth"])}
+    write_checkpoint(tmp_path, 1, states)
+    (manifest,) = list_manifests(str(tmp_path))
+
+    def assigned(num_peers):
+        names = [each.name for each in manifest.peers]
+        return [names.index(each.name) for each in assign_files_to_peers("", manifest, num_peers=num_peers)]
+
+    assert averaged_state_dict(str(tmp_path), manifest) == {"weight": 2.0, "unit": 1.0}
+    assert [assigned(1), assigned(2), assigned(4)] == [[1], [1, 1], [1, 1, 2, 2]]
+    assert assigned(3) == [0, 1, 2], "its own peer keeps its shard, and rounds replace the model"
 
 
 @pytest.mark.parametrize("name", ["model.pt", "model.safetensors"])

@@ -24,7 +24,8 @@ errors
 events
 system
 config
-images mixing checkpoints
+images mixing
+checkpoints
 state
 swarm/protocol swarm/access data
 swarm/codec models
@@ -63,6 +64,7 @@ HOMES = {
         "events",
         "checkpoints",
         "config",
+        "mixing",
         "swarm/protocol",
         "swarm/pacing",
         "telemetry",

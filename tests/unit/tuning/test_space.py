@@ -270,6 +270,7 @@ def test_sweep_lists_valid_swarm_configs_before_running():
         ("min_group_size", [4, 3, 2], [], [2]),
         ("min_group_size", [2, 4, 8], ["faults.per_peer_hour=9"], [2, 4]),
         ("min_group_size", [2, 4], ["swarm.min_peers=2"], [2, 4]),
+        ("min_group_size", "[null, 2]", ["swarm.min_peers=2", "gossip.average=gradients"], [None, 2]),
         ("min_group_size", [2, 4], ["gossip.matchmaking_s=0.1"], [2, 4]),
         ("min_group_size", [2, 4], ["tune.scheduler=pbt"], [2, 4]),
         ("alpha", [0.5, 1], ["gossip.group_size=1"], [1]),

@@ -3,6 +3,7 @@
 import pytest
 import torch
 
+from ray_gossip.mixing.worth import Worth
 from ray_gossip.swarm.link.ipc import StateTransfer
 from ray_gossip.swarm.protocol.messages import AnswerInfo, AnswersRequest, ModelOrigin
 from tests.unit.asynchronous import asynchronous
@@ -28,7 +29,7 @@ class Rounds:
             content = peer.answer[: self.layout.message_bytes(plan)].numpy().copy()
             self.answers.append((AnswerInfo(previous_id, round, plan), content))
 
-            state, origin = peer.read(), ModelOrigin(round, plan.reference_id, round)
+            state, origin = peer.read(), ModelOrigin(Worth(age=round), plan.reference_id, round)
             peer.codec.read_blocks(peer.references[0].values, out=state)
             moments = {"moments": torch.full([SIZE // 2], float(round))}
             self.models.append(StateTransfer(local_step=round, state=state, origin=origin, optimizer_state=moments))

@@ -9,6 +9,7 @@ from ray_gossip.config import GossipConfig, parse
 from ray_gossip.errors import ConfigError, SwarmError
 from ray_gossip.events.causes import Cause, Code
 from ray_gossip.mixing.pace_vote import PaceVoter
+from ray_gossip.mixing.worth import Worth
 from ray_gossip.swarm.codec.planning import Reference
 from ray_gossip.swarm.pacing.host import CpuUsage
 from ray_gossip.swarm.protocol.group_formation import Lateness
@@ -393,9 +394,9 @@ def test_allreduce_may_take_a_step_of_the_slowest_or_half_an_interval(steps, slo
 
 def test_age_of_a_late_mean_counts_from_the_step_at_which_its_round_began():
     host = ScriptedHost(steps=5, delay=3)
-    host.agreed = {"age": 100}
+    host.agreed = {"worth": Worth(age=100)}
     host.train(10)
-    assert host.plan.age == 105
+    assert host.plan.worth.age == 105
     host.pacer.start(10, is_late=True)
     assert host.pacer.lag.age(10) == 105
 

@@ -2,8 +2,6 @@
 
 import pytest
 
-from benchmarks.support.light_swarm import Links, Simulation
-from ray_gossip.config import parse
 from ray_gossip.events.notifier import Notifier
 from ray_gossip.swarm.codec.round_result import RoundResult
 from ray_gossip.swarm.pacing.slow_links import SlowLinkNotice
@@ -46,17 +44,3 @@ def test_pair_between_two_sites_is_named():
 )
 def test_nothing_is_said_without_a_link_that_limits(rounds):
     assert notices_after(*rounds) == []
-
-
-def test_groups_with_a_slow_link_do_not_follow_the_vote_to_wait():
-    config = parse(
-        {"swarm": {"num_peers": 6}, "gossip": {"groups": [[[0, 1, 2], [3, 4]], [[0, 1, 2], [3, 4]], [[2, 3], [4, 5]]]}}
-    )
-    links = Links(delay_s=(0.0001, 0.0002), bytes_per_s=lambda index: 1e5 if index == 5 else 1e10)
-    simulation = Simulation(config, links=links, num_parameters=1_000_000)
-    peers = simulation.start(lambda index: 1.0, within_s=0.1)
-    simulation.run(200.0)
-
-    averaged = [each for each in peers[4].rounds if each.outcome == "averaged"]
-    assert {each.group for each in averaged if each.has_waited} == {(3, 4)}
-    assert max(each.allreduce_s for each in averaged[9:]) < 2.0

@@ -1,16 +1,16 @@
-"""Starts simulated swarms for the tests of the protocol."""
+"""Starts swarms on the light host, which runs only the state machines of the protocol."""
 
 from benchmarks.support.light_swarm import Links, Simulation
 from ray_gossip.config import parse
 from ray_gossip.events.causes import Code, cause_codes
 
 
-def start(num_peers, *, step_s=None, links=None, seed=0, swarm=None, **gossip):
+def start(num_peers, *, links=None, seed=0, swarm=None, **gossip):
     """Returns a simulation whose peers train, and these peers. By default they average every four steps of 1 s."""
-    gossip = gossip if "seconds" in gossip else {"steps": 4} | gossip
+    gossip = {"steps": 4} | gossip
     config = parse({"swarm": {"num_peers": num_peers, **(swarm or {})}, "gossip": gossip})
     simulation = Simulation(config, seed=seed, links=links or Links(parses=num_peers <= 8))
-    return simulation, simulation.start(lambda index: step_s[index] if step_s else 1.0)
+    return simulation, simulation.start()
 
 
 def present(peer):

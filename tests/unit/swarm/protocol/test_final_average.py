@@ -7,8 +7,9 @@ import pytest
 from benchmarks.support.final_faults import FAULTS, run_final_average_with_faults
 from benchmarks.support.light_swarm import ALLREDUCE_TIMEOUT_S, SimulatedPeer
 from ray_gossip.events.causes import Code
+from ray_gossip.mixing.worth import Worth
 from ray_gossip.swarm.protocol.final_average import ARITY, next_step
-from ray_gossip.swarm.protocol.members import Member, ModelAge, PartialMean, ReferenceVersion
+from ray_gossip.swarm.protocol.members import FinalWorth, Member, PartialMean, ReferenceVersion
 from tests.unit.swarm.protocol.swarms import named, start
 
 
@@ -77,7 +78,7 @@ def test_all_peers_end_with_mean_of_models_that_are_not_outdated(num_peers, late
     simulation, peers = start(num_peers, steps=1000)
     for index, peer in enumerate(peers):
         steps = 500 + index if index in latest else 400
-        peer.age = ModelAge(steps, local_step=500, max_lag=64, max_lag_if_stopped_early=25)
+        peer.worth = FinalWorth(Worth(age=steps, max_lag=64), local_step=500, max_lag_if_stopped_early=25)
     mean = statistics.fmean(peers[index].model.value for index in latest)
     finish(simulation, peers)
     assert_one_model(peers, mean)

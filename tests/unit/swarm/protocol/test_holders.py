@@ -4,13 +4,14 @@ import itertools
 
 import pytest
 
+from ray_gossip.mixing.worth import Worth
 from ray_gossip.swarm.protocol.catching_up import CHEAP_BUDGET, find_holders
 from ray_gossip.swarm.protocol.group_formation import Group
 from ray_gossip.swarm.protocol.messages import GROUP_ID_BYTES, NO_REFERENCE, RoundPlan
 
 
-def plan(reference_id, **fields):
-    return RoundPlan("lasting", 2, reference_id, 0, 1, 0.25, max_lag=64)._replace(**fields)
+def plan(reference_id, *, age=0, **fields):
+    return RoundPlan("lasting", 2, reference_id, 0, 1, 0.25, worth=Worth(age=age, max_lag=64))._replace(**fields)
 
 
 @pytest.mark.parametrize(
@@ -23,6 +24,7 @@ def plan(reference_id, **fields):
         pytest.param([plan(1, age=10)] * 2 + [plan(2)] * 2, "AB", id="the further of equal sides"),
         pytest.param([plan(1)] * 2 + [plan(2)] * 2, "CD", id="a tie"),
         pytest.param([plan(1, age=100)] * 2 + [plan(2)] * 3, "AB", id="most are outdated"),
+        pytest.param([plan(1, age=100)] * 2 + [plan(2)] + [plan(2, is_listening=True)] * 2, "AB", id="those listen"),
         pytest.param([plan(1, previous_id=2), plan(2), plan(2)], "A", id="only one has the latest answer"),
         pytest.param([plan(1), plan(2), plan(3)], "ABC", id="all differ"),
         pytest.param([plan(1), plan(1), plan(2, asks_to_rebuild=True)], "ABC", id="one cannot catch up"),

@@ -55,8 +55,8 @@ def test_dead_peer_is_removed_from_all_views(victim, steps, with_machine):
 def test_peer_that_dies_while_it_sits_out_is_removed_from_all_views():
     simulation, peers = start(4, group_size=4, steps=4)
     simulation.run(3.0)
-    peers[1].stall(60.0)  # or it would come to a round, and owe an answer
-    peers[1].update_record(is_sitting_out=True)
+    peers[1].is_training = False  # or it would come to a round, and owe an answer
+    peers[1].membership.update(is_sitting_out=True)
     simulation.run(3.0)
     peers[1].die(with_machine=True)
     assert simulation.run(DETECTED_S, until=lambda: all(1 not in present(peer) for peer in simulation.living))

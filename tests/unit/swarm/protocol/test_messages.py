@@ -14,6 +14,7 @@ from hypothesis import strategies as st
 from ray_gossip.errors import SwarmError
 from ray_gossip.events.causes import Cause, Code
 from ray_gossip.events.records import KINDS, Notice, RoundReport
+from ray_gossip.mixing.worth import Worth
 from ray_gossip.swarm.access.identity import SwarmSettings
 from ray_gossip.swarm.link.external_records import ExternalRecordBuffer, pack_record, unpack_record_batch
 from ray_gossip.swarm.network import discovery, peer_indices
@@ -79,7 +80,7 @@ OF_PACKETS = [
     ParameterSummary(7, bytes(4 * (1 + SUMMARY_SKETCH_SIZE))),
     Note(b"note"),
 ]
-HISTORY = History(5, 2, num_minority_rounds=17, round=6, digest=2**55, majority_size=4)
+HISTORY = History(5, round=6, digest=2**55)
 TRANSFER = TransferHeader(
     3,
     True,
@@ -91,7 +92,7 @@ TRANSFER = TransferHeader(
     "id",
     {"rest": "digest"},
     7,
-    ModelOrigin(40, 5, 9, HISTORY),
+    ModelOrigin(Worth(9000, 40, 7000, 250, 64), 5, 9, HISTORY),
     ("B",),
 )
 MESSAGES = [
@@ -146,8 +147,8 @@ def test_arbitrary_bytes_parse_as_message_or_raise_malformed(valid, data):
 
 
 HEADER_PLAN = RoundPlan(
-    "lasting", 4, -1, 3, 5, 0.5, 0.25, True, False, True, 40, 30, 2, 0.125, 64, 5, True, True, False, 6
-)._replace(share=0.25, is_low_rank=True, side=1, allows_low_rank=True, second_moments=(7, 9))
+    "lasting", 4, -1, 3, 5, 0.5, 0.25, True, False, True, 40, 30, 2, 0.125, 5, True, True, False, share=0.25
+)._replace(is_low_rank=True, side=1, allows_low_rank=True, second_moments=(7, 9), worth=Worth(900, 40, 300, 20, 64))
 HEADER = Header(
     bytes(GROUP_ID_BYTES), 3.0, Packet(2**32 - 1, PROGRESS, 120, Proposal(Stage(7, 1), plan=HEADER_PLAN)), b"sample"
 )

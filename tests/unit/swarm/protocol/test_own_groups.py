@@ -1,18 +1,15 @@
 """`gossip.groups` in a simulated swarm, whose peers die, are replaced and join."""
 
-import dataclasses
 import random
 
 import pytest
 
 from benchmarks.support.light_swarm import Links, SimulatedPeer
-from benchmarks.support.waiting_faults import ScriptedRun, draw_scenario
 from tests.unit.swarm.protocol.swarms import rounds_since, start
 
 STAR = [[[0, 1]], [[0, 2]], [[0, 3]], [[0, 4]]]
 TWO_SITES = [[[0, 1, 2], [3, 4, 5]], [[0, 1, 2], [3, 4, 5]], [[2, 3]]]
 CUBE = [[[peer, peer + bit] for peer in range(8) if not peer & bit] for bit in (1, 2, 4)]
-PACES = [{"steps": "auto"}, {"steps": 4}, {"steps": 2, "delay": 1, "compression": "4bit"}]
 
 
 def ring(num_peers):
@@ -40,7 +37,7 @@ def seeds(num_quick, num_all):
     return [pytest.param(seed, marks=[pytest.mark.slow] * (seed >= num_quick)) for seed in range(num_all)]
 
 
-@pytest.mark.parametrize("gossip", [*PACES, {"fragments": 2}], ids=str)
+@pytest.mark.parametrize("gossip", [{}, {"compression": "none"}, {"fragments": 2}], ids=str)
 def test_peers_meet_as_listed_and_sit_out_the_other_rounds(gossip):
     simulation, peers = start(6, groups=TWO_SITES, **gossip)
     simulation.run(60.0)
@@ -51,29 +48,21 @@ def test_peers_meet_as_listed_and_sit_out_the_other_rounds(gossip):
             assert [*ended.group] == next((group for group in listed if peer.index in group), [peer.index])
 
 
-def test_ring_sends_few_bits_and_its_slow_peer_listens():
-    simulation, peers = start(6, step_s=[0.2] * 5 + [1.0], groups=ring(6), steps="auto")
-    simulation.run(20.0)
-    assert {(each.plan.kind, each.plan.bits <= 4) for each in peers[0].rounds} == {("lasting", True)}
-    assert {each.round % 2 for each in peers[5].listened if each.outcome == "averaged"} == {0, 1}
-
-
 @pytest.mark.thorough
 @pytest.mark.parametrize("seed", seeds(3, 60))
 def test_swarm_stays_connected_while_peers_die_and_join(seed):
     rng = random.Random(seed)
     num_peers, groups = [(5, STAR), (6, TWO_SITES), (8, CUBE), (10, ring(10)), (7, draw_groups(rng, 7))][seed % 5]
-    step_s = [rng.choice([0.5, 0.5, 0.6, 1.5]) for _ in range(num_peers)]
-    simulation, _ = start(num_peers, step_s=step_s, groups=groups, seed=seed, links=Links(), **PACES[seed % 3])
+    simulation, _ = start(num_peers, groups=groups, seed=seed, links=Links(), steps=rng.choice([1, 2, 4]))
     for number, fault in enumerate(rng.sample(["die", "replace", "join"] * 3, k=5), start=1):
         simulation.run(rng.uniform(2.0, 15.0))
         victim = rng.choice(simulation.living)
         if fault == "join":
-            SimulatedPeer(simulation, len(simulation.peers), 0.5).join()
+            SimulatedPeer(simulation, len(simulation.peers)).join()
         else:
             victim.die(with_machine=rng.random() < 0.5)
         if fault == "replace":
-            SimulatedPeer(simulation, victim.index, 0.5, incarnation=number).join()
+            SimulatedPeer(simulation, victim.index, incarnation=number).join()
     simulation.run(120.0)
 
     living = simulation.living
@@ -85,10 +74,3 @@ def test_swarm_stays_connected_while_peers_die_and_join(seed):
         peer.finish()
     assert simulation.run(120.0, until=lambda: all(peer.outcome for peer in living))
     assert {peer.model.sources for peer in living} == {frozenset(peer.index for peer in living)}
-
-
-@pytest.mark.parametrize("seed", seeds(3, 100))
-def test_drawn_groups_keep_the_rules_of_waiting(seed):
-    scenario = draw_scenario(seed)
-    own = {"schedule": "grid", "groups": draw_groups(random.Random(seed), len(scenario.step_s))}
-    assert ScriptedRun(dataclasses.replace(scenario, gossip=scenario.gossip | own), seed=seed).find_errors() == []

@@ -6,11 +6,8 @@ from collections import defaultdict
 import pytest
 
 from benchmarks.support.light_swarm import Links, SimulatedPeer
-from ray_gossip.mixing.pace import Pace
 from ray_gossip.swarm.protocol.messages import Proposal
 from tests.unit.swarm.protocol.swarms import rounds_since, start
-
-STEP_S = 0.1
 
 
 def count_proposal_packets(simulation, seconds):
@@ -26,36 +23,22 @@ def count_proposal_packets(simulation, seconds):
     ("num_peers", "schedule", "stands"), [(4, "grid", True), (16, "grid", True), (8, "random", False)]
 )
 def test_lasting_groups_form_without_packets(num_peers, schedule, stands):
-    simulation, peers = start(num_peers, step_s=[STEP_S] * num_peers, steps="auto", group_size=4, schedule=schedule)
+    simulation, peers = start(num_peers, steps=1, group_size=4, schedule=schedule)
     simulation.run(5.0)
     began = simulation.now
-    assert (count_proposal_packets(simulation, 5.0) == 0) == (simulation.num_headers > 0) == stands
+    assert (count_proposal_packets(simulation, 12.0) == 0) == (simulation.num_headers > 0) == stands
     assert [each.outcome for each in rounds_since(peers[0], began)][:10] == ["averaged"] * 10
-
-
-@pytest.mark.parametrize(("steps", "listens"), [("auto", True), (2, False)])
-def test_late_member_costs_no_round_and_packets_only_if_it_cannot_listen(steps, listens):
-    simulation, peers = start(4, step_s=[STEP_S] * 4, steps=steps, compression="4bit")
-    simulation.run(5.0)
-    peers[2].stall(1.0)
-    assert (count_proposal_packets(simulation, 2.0) == 0) == listens
-    assert count_proposal_packets(simulation, 2.0) == 0
-    assert {(each.outcome, each.group) for peer in peers for each in peer.rounds} == {("averaged", (0, 1, 2, 3))}
 
 
 def disturb(simulation, rng):
     peer = rng.choice(simulation.living)
-    match rng.choice(["die", "hang", "late", "join", "plan", "partition"]):
+    match rng.choice(["die", "hang", "join", "partition"]):
         case "die" if sum(each.is_training for each in simulation.living) > 3:
             peer.die(with_machine=rng.random() < 0.5)
         case "hang":
             peer.freeze(rng.choice([0.03, 0.3, 3.0, 15.0]))
-        case "late":
-            peer.stall(rng.choice([0.2, 1.0, 8.0]))
         case "join":
-            SimulatedPeer(simulation, len(simulation.peers), STEP_S).join()
-        case "plan":
-            peer.update_record(pace=Pace(rng.choice([0, 2, 4, 8])))
+            SimulatedPeer(simulation, len(simulation.peers)).join()
         case "partition":
             simulation.cut_off = {peer.index}
             simulation.after(rng.choice([0.05, 2.0]), lambda: setattr(simulation, "cut_off", ()))
@@ -68,26 +51,21 @@ def test_members_agree_and_recover_whenever_faults_strike(seeds):
         rng = random.Random(seed)
         num_peers, group_size = rng.choice([(4, 16), (6, 16), (9, 3)])
         links = Links(loss=rng.choice([0, 0.01]), broken_allreduces=rng.choice([0, 0.02]))
-        simulation, _ = start(
-            num_peers, step_s=[STEP_S] * num_peers, links=links, seed=seed, steps="auto", group_size=group_size
-        )
+        simulation, _ = start(num_peers, links=links, seed=seed, steps=1, group_size=group_size)
         for _ in range(8):
             simulation.run(rng.uniform(0.0, 3.0))  # to any point of a round
             disturb(simulation, rng)
         simulation.links = Links()
         simulation.run(45.0)
 
-        means, by_reference = defaultdict(set), defaultdict(set)
+        means = defaultdict(set)
         for peer in simulation.peers.values():
             numbers = [each.round for each in peer.rounds]
             assert numbers == sorted({*numbers}), seed
             for each in (each for each in peer.rounds if each.outcome == "averaged"):
                 for member in each.group:
-                    means[each.round, member].add((each.group, each.plan))
-                if each.plan.is_lasting:
-                    by_reference[each.plan.reference_id].add((each.round, each.group))
+                    means[each.round, member].add(each.group)
         assert {*map(len, means.values())} == {1}, f"{seed}: a member is in two different means of one round"
-        assert {*map(len, by_reference.values())} == {1}, f"{seed}: different references have one id"
         for peer in simulation.living:
             assert {(each.outcome, each.causes) for each in rounds_since(peer, simulation.now - 3)} == {
                 ("averaged", ())

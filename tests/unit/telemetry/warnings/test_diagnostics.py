@@ -211,7 +211,7 @@ class TestIsolatedPeer:
             swarm.see(rounds_of([0], 10 + number, outcome="alone", cause=Code.NO_OTHERS))
         assert swarm.warnings == []
 
-    @pytest.mark.parametrize(("silent_s", "advice"), [(1, "restart it"), (20, "check their nodes")])
+    @pytest.mark.parametrize(("silent_s", "advice"), [(1, "check the link"), (20, "check their nodes")])
     def test_isolation_warning_blames_the_others_if_they_are_silent_too(self, silent_s, advice):
         swarm = Watched(2)
         swarm.see([replace(progress(1, 5), wall_time=1000.0)])
@@ -589,6 +589,18 @@ def test_advice_keeps_the_automatic_interval(code):
     advice = advice_for_failed_rounds([failed], GossipConfig())
     assert "make steps longer" in advice
     assert "gossip.steps" not in advice
+
+
+def test_summary_gives_the_training_that_all_peers_have_dropped(tmp_path):
+    with RunLog(tmp_path, Observer(a_config(2)), run_id="a") as log:
+        for peer, dropped_s in enumerate([12.5, 30.5]):
+            log.write(started(peer))
+            log.write(Notice.create("it drops", peer_index=peer, code="missed_rounds", dropped_s=dropped_s))
+        summary = log.write_summary(model=log.save_file("model.pt", b"model"))
+
+    print_summary(summary, tmp_path, stream=(stream := io.StringIO()))
+    assert summary["dropped_s"] == 43
+    assert "\ndropped   43 s of training" in stream.getvalue()
 
 
 def test_summary_and_why_name_most_frequent_cause_of_unaveraged_rounds(tmp_path, capsys):

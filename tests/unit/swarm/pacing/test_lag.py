@@ -3,7 +3,9 @@
 import pytest
 
 from ray_gossip.events.causes import Cause, Code
-from ray_gossip.swarm.codec.planning import weigh_by_age
+from ray_gossip.events.notifier import Notifier
+from ray_gossip.mixing.worth import Worth
+from ray_gossip.swarm.codec.planning import weigh_by_worth
 from ray_gossip.swarm.codec.round_result import RoundResult
 from ray_gossip.swarm.pacing.lag import LagTracker
 from ray_gossip.swarm.protocol.group_formation import Group
@@ -12,13 +14,17 @@ from ray_gossip.swarm.protocol.messages import RoundPlan
 from tests.unit.members import member
 
 
+def new_tracker():
+    return LagTracker(lambda: 0.0, Notifier())
+
+
 def age_after(met_at, num_later_steps, *, interval=1, has_shared_work=False, is_guest=False):
     """Returns the age of a peer that has got a mean with 400 steps at its local step `met_at`."""
-    tracker, plan = LagTracker(), RoundPlan("weights", 32, -1, 0, 1, 32.0, age=400)
+    tracker, plan = new_tracker(), RoundPlan("weights", 32, -1, 0, 1, 32.0, worth=Worth(age=400))
     result = RoundResult(round=9, outcome="averaged", plan=plan)
     tracker.record_round(result, local_step=met_at, interval_steps=interval)
     local_step = met_at + num_later_steps
-    return tracker.final_age(local_step, usual_step_s=0.1, has_shared_work=has_shared_work, is_guest=is_guest)
+    return tracker.final_worth(local_step, usual_step_s=0.1, has_shared_work=has_shared_work, is_guest=is_guest)
 
 
 @pytest.mark.parametrize(
@@ -40,12 +46,13 @@ def test_model_is_outdated_if_it_has_missed_much_training(own, latest, is_outdat
     assert not latest.is_outdated_by(own)
 
 
-PLAN = RoundPlan("lasting", 4, 1, 0, 2, 4.0, age=100)
+PLAN = RoundPlan("lasting", 4, 1, 0, 2, 4.0)
 
 
-def record(tracker, *, round=100, interval=1, is_behind=False, outcome="averaged", **fields):
+def record(tracker, *, round=100, interval=1, is_behind=False, outcome="averaged", age=100, **fields):
     """Records a round at local step 100."""
-    result = RoundResult(round=round, outcome=outcome, plan=PLAN._replace(**fields), is_behind=is_behind)
+    plan = PLAN._replace(worth=Worth(age=age), **fields)
+    result = RoundResult(round=round, outcome=outcome, plan=plan, is_behind=is_behind)
     tracker.record_round(result, local_step=100, interval_steps=interval)
 
 
@@ -59,7 +66,7 @@ def record(tracker, *, round=100, interval=1, is_behind=False, outcome="averaged
     ],
 )
 def test_peer_is_behind_if_the_swarm_has_done_far_more_since_its_latest_mean(interval, local_step, max_age):
-    tracker = LagTracker()
+    tracker = new_tracker()
     record(tracker, interval=interval)
     record(tracker, outcome="failed", round=10_000, age=max_age)  # the number of the round does not matter
     assert not tracker.is_outdated(local_step)
@@ -69,7 +76,7 @@ def test_peer_is_behind_if_the_swarm_has_done_far_more_since_its_latest_mean(int
 
 @pytest.mark.parametrize(("bits", "num_stripes", "num_rounds"), [(32, 2, 1), (32, 1, 2), (4, 2, 2), (2, 1, 8)])
 def test_peer_is_behind_until_it_has_got_eight_bits_of_each_parameter(bits, num_stripes, num_rounds):
-    tracker, found = LagTracker(), []
+    tracker, found = new_tracker(), []
     for _ in range(num_rounds):
         record(tracker, is_behind=True, bits=bits, share=num_stripes / 2, age=500)
         found.append((tracker.is_outdated(100), tracker.age(100)))
@@ -78,7 +85,7 @@ def test_peer_is_behind_until_it_has_got_eight_bits_of_each_parameter(bits, num_
 
 def test_peer_stops_taking_the_mean_once_its_model_counts_again():
     """The member that was ahead has died, and the others keep equal steps."""
-    tracker = LagTracker()
+    tracker = new_tracker()
     record(tracker, is_behind=True, age=500)
     for round in range(101, 200):
         record(tracker, round=round)
@@ -88,7 +95,7 @@ def test_peer_stops_taking_the_mean_once_its_model_counts_again():
 
 
 def test_downloaded_model_may_lag_less_until_its_first_mean():
-    tracker = LagTracker()
+    tracker = new_tracker()
     tracker.is_downloaded = True
     assert tracker.max_lag(1) == 8
     record(tracker)
@@ -96,55 +103,91 @@ def test_downloaded_model_may_lag_less_until_its_first_mean():
 
 
 def test_slow_peer_may_lag_by_eight_rounds_of_its_fastest_groupmate():
-    tracker = LagTracker()
+    tracker = new_tracker()
     for round in range(1, 4):
         record(tracker, round=round, age=100 * round)
     assert tracker.max_lag(1) == 800
 
 
 def view_of(names):
-    return MembershipView(tuple(member(name, index) for index, name in enumerate(names)))
+    return MembershipView(tuple(member(name, "ABCDE".index(name)) for name in names))
 
 
-@pytest.mark.parametrize(("names", "age"), [("ABCDE", 180), ("ABC", 180), ("AB", 110), ("A", 110), ("AF", 180)])
-def test_steps_apart_from_most_of_the_swarm_count_an_eighth(names, age):
-    tracker = LagTracker()
-    tracker.record_members(view_of("ABCDE"), 0)
-    tracker.record_members(view_of(names), 100)
-    tracker.record_members(view_of("ABCDE"), 180)
-    assert (tracker.age(180), tracker.age(190)) == (age, age + 10)
+class Training:
+    """Takes steps of 0.1 s, with a lap after each."""
+
+    def __init__(self, names):
+        self.now = self.local_step = 0
+        self.notifier = Notifier()
+        self.tracker = LagTracker(lambda: self.now, self.notifier)
+        self.tracker.record_members(view_of(names))
+
+    def train(self, num_steps, *, step_s=0.1):
+        """Returns the seconds that the steps have added to the worth."""
+        before = self.tracker.worth(self.local_step).trained_ms
+        for _ in range(num_steps):
+            self.now += step_s
+            self.local_step += 1
+            self.tracker.end_lap(self.local_step, compute_s=0.1)
+        return (self.tracker.worth(self.local_step).trained_ms - before) / 1000
 
 
-@pytest.mark.parametrize(("num_silent", "is_sitting_out", "age"), [(1, False, 80), (3, False, 10), (0, True, 10)])
-def test_steps_count_less_before_any_member_is_dropped(num_silent, is_sitting_out, age):
-    tracker = LagTracker()
-    result = RoundResult(round=0, outcome="alone", causes=(Cause(Code.SILENT),) * num_silent)
-    tracker.record_round(result, local_step=0, interval_steps=1)
-    tracker.record_members(view_of("ABCD"), 0, is_sitting_out=is_sitting_out)
-    assert tracker.age(80) == age
+def test_time_counts_once_for_each_member_that_is_reached():
+    training = Training("ABCDE")
+    assert training.train(10) == 5
+
+    result = RoundResult(round=0, outcome="alone", causes=(Cause(Code.SILENT, peer_index=4),))
+    training.tracker.record_round(result, local_step=10, interval_steps=1)
+    assert training.train(10) == 4
+    training.tracker.record_members(view_of("ABC"))
+    assert training.train(10) == 3
+    training.tracker.record_members(view_of("ABC"), is_sitting_out=True)
+    assert training.train(10) == 1
+
+
+def test_sleep_does_not_count_but_the_usual_wait_for_a_link_does():
+    training = Training("A")
+    assert training.train(1, step_s=100) == 0.2
+    training.train(8, step_s=1)
+    assert training.train(10, step_s=1) == 10
+    assert training.train(1, step_s=100) == 2
+
+
+def test_outdated_peer_reports_its_training_since_it_lost_the_others():
+    training = Training("ABCDE")
+    training.train(100)
+    record(training.tracker)
+    training.tracker.record_members(view_of("AB"))
+    training.train(50)
+    record(training.tracker)  # with B
+    training.train(20)
+    training.tracker.record_members(view_of("ABCDE"))
+    record(training.tracker, is_behind=True)
+
+    assert [(each.code, each.dropped_s) for each in training.notifier.take()] == [("missed_rounds", 7.0)]
 
 
 def test_group_weighs_each_member_by_its_own_limit():
     plans = {
-        "latest": PLAN._replace(age=164, max_lag=0),
-        "at its limit": PLAN._replace(max_lag=64),
-        "outdated": PLAN._replace(max_lag=63),
+        "latest": PLAN._replace(worth=Worth(age=164, max_lag=0)),
+        "at its limit": PLAN._replace(worth=Worth(age=100, max_lag=64)),
+        "outdated": PLAN._replace(worth=Worth(age=100, max_lag=63)),
     }
-    weighed = weigh_by_age(Group(b"", tuple(plans), plans))
+    weighed = weigh_by_worth(Group(b"", tuple(plans), plans))
     assert [plan.is_behind for plan in weighed.plans.values()] == [False, False, True]
-    assert weigh_by_age(Group(b"", ("A",))) == Group(b"", ("A",))
+    assert weigh_by_worth(Group(b"", ("A",))) == Group(b"", ("A",))
 
 
 @pytest.mark.parametrize("is_low_rank", [False, True])
 def test_outdated_model_is_replaced_sooner_after_low_rank_rounds(is_low_rank):
-    tracker, plan = LagTracker(), PLAN._replace(age=140, is_low_rank=is_low_rank)
+    tracker, plan = new_tracker(), PLAN._replace(worth=Worth(age=140), is_low_rank=is_low_rank)
     tracker.record_missed_round(RoundResult(round=140, outcome="averaged", is_fetched=True, plan=plan))
     assert tracker.is_outdated(100)
     assert tracker.is_far_behind(100) == is_low_rank
 
 
 def test_steps_during_a_wait_for_the_group_count_once():
-    tracker = LagTracker()
-    result = RoundResult(round=100, outcome="averaged", plan=PLAN._replace(age=140))  # a member came 40 steps later
+    tracker = new_tracker()
+    result = RoundResult(round=100, outcome="averaged", plan=PLAN._replace(worth=Worth(age=140)))  # 40 steps later
     tracker.record_round(result, local_step=100, interval_steps=1, waiting_steps=40)
     assert tracker.age(141) == 141

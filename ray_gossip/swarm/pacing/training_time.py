@@ -1,0 +1,110 @@
+"""Counts the time that one peer trains, and reports the part of it that is dropped."""
+
+from __future__ import annotations
+
+import statistics
+from collections import Counter, deque
+from collections.abc import Callable, Collection, Iterable
+
+from ray_gossip.events.notifier import Notifier
+
+_RECENT_LAPS = 8
+_MAX_LAP_FACTOR = 2.0  # times the usual one; the rest of a longer lap was a sleep or an evaluation
+_ROUNDS_TO_REUNITE = 8  # after a member's return, until its model has surely met this one, also on a grid
+_MIN_REPORTED_MS = 1000
+_MIN_FURTHER_MS, _MIN_FURTHER_SHARE = 5000, 0.1  # of a further notice; the share is that of the earlier ones
+
+
+class TrainingTime:
+    """The time of a peer's steps, including their usual waits for rounds.
+
+    Args:
+        clock: returns seconds.
+
+    Attributes:
+        step_s: the usual time from one step to the next.
+    """
+
+    def __init__(self, clock: Callable[[], float], notifier: Notifier) -> None:
+        self._clock = clock
+        self._notifier = notifier
+        self.step_s = 0.0
+        self._lap_step, self._lap_began_at = 0, clock()
+        self._recent_steps_s = deque([0.0], maxlen=_RECENT_LAPS)  # the zero keeps one long lap from being the median
+
+        # Sums of its laps:
+        self._total_ms = 0
+        self._shared_ms = 0  # until its latest mean
+        self._shared_ms_by_lost_member: dict[int, int] = {}  # the same when it lost the peer with this index
+        self._num_rounds_since_return = Counter[int]()
+        self._unreported_ms = self._reported_ms = 0
+
+    def begin_lap(self, local_step: int) -> None:
+        self._lap_step, self._lap_began_at = local_step, self._clock()
+
+    def running_lap_ms(self, local_step: int) -> int:
+        """Estimates the training since the latest lap. Safe in any thread."""
+        return round(1000 * self.step_s * max(0, local_step - self._lap_step))
+
+    def end_lap(self, local_step: int, *, compute_s: float) -> int:
+        """Returns the milliseconds of training since the previous lap. Call it when a round begins.
+
+        Args:
+            compute_s: the usual duration of a step without any wait.
+        """
+        if (num_steps := local_step - self._lap_step) <= 0:
+            return 0
+        step_s = (self._clock() - self._lap_began_at) / num_steps
+        self.begin_lap(local_step)
+
+        self._recent_steps_s.append(step_s)
+        self.step_s = max(compute_s, statistics.median_low(self._recent_steps_s))
+        lap_ms = round(1000 * num_steps * min(step_s, _MAX_LAP_FACTOR * self.step_s))
+        self._total_ms += lap_ms
+        return lap_ms
+
+    # ---- which of it other peers hold -------------------------------------------------------------------------------
+
+    @property
+    def lost_members(self) -> Collection[int]:
+        """The indices of the peers that have not got this peer's training since it lost them."""
+        return self._shared_ms_by_lost_member.keys()
+
+    def record_loss(self, peer_indices: Iterable[int]) -> None:
+        """Records that these members get none of this peer's training from now on."""
+        for index in peer_indices:
+            self._shared_ms_by_lost_member.setdefault(index, self._shared_ms)
+            del self._num_rounds_since_return[index]
+
+    def record_mean(self, group: Collection[int], *, present: Callable[[int], object]) -> None:
+        """Records that the training up to the latest lap has gone into the mean of this group."""
+        self._shared_ms = self._total_ms
+        for index in [*filter(present, self._shared_ms_by_lost_member)]:
+            self._num_rounds_since_return[index] += 1
+            if index in group or self._num_rounds_since_return[index] > _ROUNDS_TO_REUNITE:
+                del self._shared_ms_by_lost_member[index], self._num_rounds_since_return[index]
+
+    def record_replaced_weights(self) -> None:
+        """Forgets the training so far, which the loop itself has discarded."""
+        self._shared_ms = self._total_ms
+        self._shared_ms_by_lost_member.clear()
+
+    def drop(self, *, present: Callable[[int], object]) -> None:
+        """Records that this peer takes the model of the present members, which lacks its training since they parted."""
+        shared_ms = [each for index, each in self._shared_ms_by_lost_member.items() if present(index)]
+        self._unreported_ms += self._total_ms - min(shared_ms, default=self._shared_ms)
+        self.record_replaced_weights()
+
+        # A very slow peer drops each of its steps, and so does one that still takes the mean.
+        if not self._reported_ms or self._unreported_ms >= max(_MIN_FURTHER_MS, _MIN_FURTHER_SHARE * self._reported_ms):
+            self.report_dropped()
+
+    def report_dropped(self) -> None:
+        """Gives a notice of the dropped training that has had none yet."""
+        if self._unreported_ms < _MIN_REPORTED_MS:
+            return
+        dropped_s = self._unreported_ms / 1000
+        text = f"it takes the others' model, into which more training has gone, and drops {dropped_s:.1f} s of its own"
+        self._notifier.say("missed_rounds", text, dropped_s=dropped_s)
+        self._reported_ms += self._unreported_ms
+        self._unreported_ms = 0

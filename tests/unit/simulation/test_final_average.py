@@ -1,0 +1,55 @@
+"""How long the final average waits. `swarm/protocol/test_final_average.py` tests its tree, on larger swarms."""
+
+import pytest
+import torch
+
+from benchmarks.support.simulation.network import Link
+from benchmarks.support.simulation.runner import simulated
+from ray_gossip.events.causes import Code
+from tests.unit.simulation.loops import Training, named
+
+pytestmark = pytest.mark.thorough
+
+
+def take_three_steps(trainer):
+    for _ in range(3):
+        trainer.step()
+    trainer.trained = trainer.weights.clone()
+
+
+def assert_exact_mean(trainers, causes=()):
+    mean = torch.stack([each.trained for each in trainers]).mean(0)
+    for trainer in trainers:
+        assert (trainer.peer.final.outcome, named(trainer.peer.final.causes)) == ("averaged", list(causes))
+        assert torch.equal(trainer.weights, trainers[0].weights)
+        torch.testing.assert_close(trainer.weights, mean)
+
+
+@simulated
+def test_final_average_waits_for_slower_peer():
+    training = Training([15.0, 0.1, 0.1], script=take_three_steps, steps=1000, compression="none")
+    training.wait_until_all_end(within_s=50)
+    assert_exact_mean(training.trainers)
+
+
+@simulated
+def test_peer_missing_final_deadline_is_reported_late_and_finishes_alone():
+    options = {"steps": 1000, "compression": "none", "swarm": {"final_s": 5.0}}
+    training = Training([15.0, 0.1, 0.1], script=take_three_steps, **options)
+    late, *others = training.trainers
+    assert training.wait_until(lambda: training.living == [late], within_s=10)
+    assert_exact_mean(others, [(Code.TOO_LATE, 0)])
+
+    training.wait_until_all_end(within_s=50)
+    assert late.peer.final.outcome == "alone"
+    assert torch.equal(late.weights, late.trained)
+
+
+@simulated
+def test_transfer_that_advances_is_not_aborted_however_long_it_takes():
+    links = dict.fromkeys(range(3), Link(mbit_per_s=0.1))  # the weights need 42 s
+    options = {"steps": 1000, "compression": "none", "allreduce_s": 10.0, "swarm": {"final_s": 10.0}}
+    training = Training([0.1] * 3, script=take_three_steps, links=links, size=2**17, **options)
+    training.wait_until_all_end(within_s=120)
+    assert training.now_s > 42
+    assert_exact_mean(training.trainers)
