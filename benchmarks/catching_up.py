@@ -35,6 +35,7 @@ import subprocess
 import sys
 import tempfile
 import time
+from abc import ABC, abstractmethod
 from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass, replace
 from multiprocessing.process import BaseProcess
@@ -103,61 +104,48 @@ class Ending(NamedTuple):
     digest: str
 
 
-class Swarm:
-    """Peers on emulated hosts. They report through files, because a frozen peer could hold the lock of a queue."""
+class Swarm(ABC):
+    """Peers on hosts with limited links. They report through files, because a frozen peer could hold a queue's lock."""
 
-    def __init__(self, setup: Setup, links: Links, folder: Path) -> None:
+    def __init__(self, setup: Setup, folder: Path) -> None:
         self.setup = setup
-        self.links = links
-        self.processes: list[BaseProcess] = []
         self._folder = folder
         self._events: list[tuple[float, str]] = []
 
+    @abstractmethod
+    def start_peer(self) -> int:
+        """Starts a peer that calls `train` on the next free host, and returns that host."""
+
+    @abstractmethod
+    def limit_links(self) -> None: ...
+
+    @abstractmethod
+    def take_away(self, host: int, fault: str, for_s: float) -> None:
+        """Causes a fault of `ABSENCE_S`, and returns when it is over."""
+
+    @abstractmethod
+    def count_bytes(self, host: int, direction: str) -> int:
+        """Returns the bytes that a host's interface has received ("rx") or sent ("tx")."""
+
+    @abstractmethod
+    def check_peers(self) -> None:
+        """Raises if a peer has failed."""
+
     def start_founders(self) -> None:
         """Starts the founders, and then limits the links, so that the start is short."""
-        for place in self.links.places:
-            # The machine's default may be BBR, which most hosts lack.
-            ip_route = ["ip", "-n", place.namespace, "route"]
-            for route in subprocess.check_output(ip_route, text=True).splitlines():
-                words = ["change", route.split()[0], "dev", place.interface, "congctl", "cubic"]
-                subprocess.run([*ip_route, *words], check=True)
-
         founders = range(self.setup.num_founders)
         for _ in founders:
             self.start_peer()
-            self.wait_until(self._addresses, "the first peer's address")
         self.wait_until(lambda: all(self.read(host, "joined") for host in founders), "the founders")
 
-        self.links.limit(self.setup.mbit_per_s, burst="3kb")
+        self.limit_links()
         (self._folder / "begun").touch()
         self.note("training begins")
-
-    def start_peer(self) -> int:
-        """Starts a peer on the next free host, and returns that host."""
-        host = len(self.processes)
-        process = multiprocessing.get_context("fork").Process(target=self._run_peer, args=[host])
-        process.start()
-        self.processes.append(process)
-        return host
-
-    def send_signal(self, host: int, number: signal.Signals) -> None:
-        """Signals the peer on a host, and all processes that it has started."""
-        for pid in subprocess.check_output(["ip", "netns", "pids", self.links.places[host].namespace]).split():
-            with contextlib.suppress(ProcessLookupError):
-                os.kill(int(pid), number)
-
-    def count_bytes(self, host: int, direction: str) -> int:
-        """Returns the bytes that a host's interface has received ("rx") or sent ("tx")."""
-        place = self.links.places[host]
-        shown = subprocess.check_output(["ip", "-n", place.namespace, "-j", "-s", "link", "show", place.interface])
-        return int(json.loads(shown)[0]["stats64"][direction]["bytes"])
 
     def wait_until(self, condition: Callable[[], object], awaited: str) -> None:
         deadline = time.monotonic() + DEADLINE_S
         while not condition():
-            for host, process in enumerate(self.processes):
-                if process.exitcode not in (None, 0, -signal.SIGKILL):
-                    raise ChildProcessError(f"the peer on host {host} has failed: {self.read(host, 'log')[-1:]}")
+            self.check_peers()
             if time.monotonic() > deadline:
                 raise TimeoutError(f"waited {DEADLINE_S:g} s for {awaited}")
             time.sleep(0.2)
@@ -178,6 +166,116 @@ class Swarm:
 
     def rounds(self, host: int) -> list[Round]:
         return [Round(*json.loads(line)) for line in self.read(host, "rounds")]
+
+    # In a peer's process
+
+    def _write(self, host: int, kind: str, record: object) -> None:
+        with (self._folder / f"{host}.{kind}").open("a") as file:
+            print(json.dumps(record), file=file)
+
+    def train(self, host: int, *, traffic: Callable[[], tuple[int, int]], **addresses: Any) -> None:
+        """Runs a peer.
+
+        Args:
+            traffic: returns the bytes that its host has sent and received.
+            addresses: arguments of `join`.
+        """
+        setup = self.setup
+        torch.manual_seed(host)
+        random.seed(host)
+
+        # With gradients of 1 or -1, each of Adam's steps has the length of the learning rate.
+        weights = torch.nn.Parameter(torch.zeros(setup.num_parameters))
+        optimizer = torch.optim.Adam([weights], LEARNING_RATE, betas=(0.0, 0.999), fused=True)
+        signs = (torch.rand(2 * setup.num_parameters) - (1 + DRIFT) / 2).sign()
+
+        peer = join(
+            torch.nn.ParameterList([weights]),
+            founders=setup.num_founders,
+            config={"gossip": {"group_size": setup.group_size, "rescale": False}},
+            **addresses,
+        )
+        self._write(host, "joined", peer.peer_index)
+        while not (self._folder / "begun").exists():
+            time.sleep(0.01)
+
+        start_bytes, _ = traffic()
+        stepped_at: dict[int, float] = {}
+        batches: Any = range(10**6)
+        for _ in peer.loader(batches).steps(setup.num_steps) if setup.shares_work else range(setup.num_steps):
+            began_at = time.monotonic()
+            weights.grad = signs.narrow(0, random.randrange(setup.num_parameters), setup.num_parameters)
+            optimizer.step()
+            time.sleep(max(0.0, began_at + setup.step_s - time.monotonic()))
+            reports = peer.step()
+
+            now = time.monotonic()
+            stepped_at[peer.local_step] = began_at
+            progress = weights.detach().mean().item() / LEARNING_RATE / DRIFT
+            self._write(host, "steps", Step(now, progress, traffic()[1]))
+            for report in reports:
+                if report.outcome == "averaged":
+                    snapshot_at = stepped_at.get(report.local_step, began_at)
+                    share = report.fragment_share or 1.0
+                    self._write(host, "rounds", Round(report.round, snapshot_at, now, report.allreduce_s, share))
+
+        earlier_bytes, _ = traffic()
+        outcome = peer.leave()
+        digest = hashlib.sha256(weights.detach().numpy().tobytes()).hexdigest()
+        self._write(host, "ending", Ending(start_bytes, traffic()[0] - earlier_bytes, outcome, digest))
+
+
+class RealSwarm(Swarm):
+    """Runs each peer in a process, within a network namespace."""
+
+    def __init__(self, setup: Setup, links: Links, folder: Path) -> None:
+        super().__init__(setup, folder)
+        self.links = links
+        self.processes: list[BaseProcess] = []
+
+        # The machine's default may be BBR, which most hosts lack.
+        for place in links.places:
+            ip_route = ["ip", "-n", place.namespace, "route"]
+            for route in subprocess.check_output(ip_route, text=True).splitlines():
+                words = ["change", route.split()[0], "dev", place.interface, "congctl", "cubic"]
+                subprocess.run([*ip_route, *words], check=True)
+
+    def start_peer(self) -> int:
+        host = len(self.processes)
+        process = multiprocessing.get_context("fork").Process(target=self._run_peer, args=[host])
+        process.start()
+        self.processes.append(process)
+        self.wait_until(self._addresses, "the first peer's address")
+        return host
+
+    def limit_links(self) -> None:
+        self.links.limit(self.setup.mbit_per_s, burst="3kb")
+
+    def take_away(self, host: int, fault: str, for_s: float) -> None:
+        if fault == "cut":
+            self.links.set(self.links.places[host], "down")
+            time.sleep(for_s)
+            self.links.set(self.links.places[host], "up")
+        else:
+            self.send_signal(host, signal.SIGKILL if fault == "replacement" else signal.SIGSTOP)
+            time.sleep(for_s)
+            self.send_signal(host, signal.SIGCONT)
+
+    def send_signal(self, host: int, number: signal.Signals) -> None:
+        """Signals the peer on a host, and all processes that it has started."""
+        for pid in subprocess.check_output(["ip", "netns", "pids", self.links.places[host].namespace]).split():
+            with contextlib.suppress(ProcessLookupError):
+                os.kill(int(pid), number)
+
+    def count_bytes(self, host: int, direction: str) -> int:
+        place = self.links.places[host]
+        shown = subprocess.check_output(["ip", "-n", place.namespace, "-j", "-s", "link", "show", place.interface])
+        return int(json.loads(shown)[0]["stats64"][direction]["bytes"])
+
+    def check_peers(self) -> None:
+        for host, process in enumerate(self.processes):
+            if process.exitcode not in (None, 0, -signal.SIGKILL):
+                raise ChildProcessError(f"the peer on host {host} has failed: {self.read(host, 'log')[-1:]}")
 
     def print_timeline(self) -> None:
         hosts = range(len(self.processes))
@@ -204,70 +302,25 @@ class Swarm:
     def _addresses(self) -> list[str]:
         return re.findall(r"/ip4/\S+/p2p/\w+", "\n".join(self.read(0, "log")))[:1]
 
-    # In a peer's process
-
-    def _write(self, host: int, kind: str, record: object) -> None:
-        with (self._folder / f"{host}.{kind}").open("a") as file:
-            print(json.dumps(record), file=file)
-
     def _run_peer(self, host: int) -> None:
-        setup, place = self.setup, self.links.places[host]
+        def traffic() -> tuple[int, int]:
+            counters = psutil.net_io_counters(pernic=True)[place.interface]
+            return counters.bytes_sent, counters.bytes_recv
+
+        place = self.links.places[host]
         place.enter()
         os.dup2(os.open(self._folder / f"{host}.log", os.O_WRONLY | os.O_CREAT, 0o600), sys.stderr.fileno())
         os.environ["XDG_STATE_HOME"] = str(self._folder)  # the peers find the swarm's secret there
         torch.set_num_threads(1)
-        torch.manual_seed(host)
-        random.seed(host)
-
-        # With gradients of 1 or -1, each of Adam's steps has the length of the learning rate.
-        weights = torch.nn.Parameter(torch.zeros(setup.num_parameters))
-        optimizer = torch.optim.Adam([weights], LEARNING_RATE, betas=(0.0, 0.999), fused=True)
-        signs = (torch.rand(2 * setup.num_parameters) - (1 + DRIFT) / 2).sign()
-
-        peer = join(
-            torch.nn.ParameterList([weights]),
-            founders=setup.num_founders,
-            config={"gossip": {"group_size": setup.group_size, "rescale": False}},
-            initial_peers=self._addresses(),
-            host_maddrs=[f"/ip4/{place.ip_address}/tcp/0"],
+        self.train(
+            host, traffic=traffic, initial_peers=self._addresses(), host_maddrs=[f"/ip4/{place.ip_address}/tcp/0"]
         )
-        self._write(host, "joined", peer.peer_index)
-        while not (self._folder / "begun").exists():
-            time.sleep(0.01)
-
-        def traffic() -> Any:
-            return psutil.net_io_counters(pernic=True)[place.interface]
-
-        start_bytes = traffic().bytes_sent
-        stepped_at: dict[int, float] = {}
-        batches: Any = range(10**6)
-        for _ in peer.loader(batches).steps(setup.num_steps) if setup.shares_work else range(setup.num_steps):
-            began_at = time.monotonic()
-            weights.grad = signs.narrow(0, random.randrange(setup.num_parameters), setup.num_parameters)
-            optimizer.step()
-            time.sleep(max(0.0, began_at + setup.step_s - time.monotonic()))
-            reports = peer.step()
-
-            now = time.monotonic()
-            stepped_at[peer.local_step] = began_at
-            progress = weights.detach().mean().item() / LEARNING_RATE / DRIFT
-            self._write(host, "steps", Step(now, progress, traffic().bytes_recv))
-            for report in reports:
-                if report.outcome == "averaged":
-                    snapshot_at = stepped_at.get(report.local_step, began_at)
-                    share = report.fragment_share or 1.0
-                    self._write(host, "rounds", Round(report.round, snapshot_at, now, report.allreduce_s, share))
-
-        earlier_bytes = traffic().bytes_sent
-        outcome = peer.leave()
-        digest = hashlib.sha256(weights.detach().numpy().tobytes()).hexdigest()
-        self._write(host, "ending", Ending(start_bytes, traffic().bytes_sent - earlier_bytes, outcome, digest))
 
 
 @contextlib.contextmanager
-def start_swarm(setup: Setup, *, shows_timeline: bool) -> Iterator[Swarm]:
+def start_swarm(setup: Setup, *, shows_timeline: bool) -> Iterator[RealSwarm]:
     with Links(setup.num_founders + 1) as links, tempfile.TemporaryDirectory() as folder:
-        swarm = Swarm(setup, links, Path(folder))
+        swarm = RealSwarm(setup, links, Path(folder))
         try:
             swarm.start_founders()
             yield swarm
@@ -328,23 +381,14 @@ class Arrival(NamedTuple):
 def cause_fault(swarm: Swarm, fault: str) -> Arrival:
     """Takes the last founder away if the fault does so. Then it lets that peer return, or starts a new one."""
     host = swarm.setup.num_founders - 1
-    if fault == "cut":
-        swarm.links.set(swarm.links.places[host], "down")
-    elif fault in ABSENCE_S:
-        swarm.send_signal(host, signal.SIGKILL if fault == "replacement" else signal.SIGSTOP)
-    time.sleep(ABSENCE_S.get(fault, 0.0))
-
+    if fault in ABSENCE_S:
+        swarm.take_away(host, fault, ABSENCE_S[fault])
     if fault in ("join", "replacement", "donor_dies"):
         host = swarm.start_peer()
-    arrival = Arrival(host, swarm.note(f"host {host} arrives"), swarm.count_bytes(host, "rx"))
-    if fault == "cut":
-        swarm.links.set(swarm.links.places[host], "up")
-    elif fault.endswith("freeze"):
-        swarm.send_signal(host, signal.SIGCONT)
-    return arrival
+    return Arrival(host, swarm.note(f"host {host} arrives"), swarm.count_bytes(host, "rx"))
 
 
-def kill_donor(swarm: Swarm, joiner: int) -> None:
+def kill_donor(swarm: RealSwarm, joiner: int) -> None:
     """Kills the busiest donor once a third of a model has arrived. In rounds, a peer receives as much as it sends."""
 
     def surplus_bytes(host: int) -> int:
@@ -357,7 +401,7 @@ def kill_donor(swarm: Swarm, joiner: int) -> None:
     swarm.note(f"host {donor} is killed")
 
 
-def measure_fault(swarm: Swarm, fault: str, *, after_s: float) -> dict[str, Any]:
+def measure_fault(swarm: RealSwarm, fault: str, *, after_s: float) -> dict[str, Any]:
     time.sleep(SETTLING_S + BASELINE_S)
     fault_at = swarm.note(fault)
     arrival = cause_fault(swarm, fault)
