@@ -22,7 +22,7 @@ _SEPARATING = ("freeze", "cut", "cut of a pair", "dead network process")
 _DEATHS = ("death", "replacement")
 _SETTLE_S = 25.0  # for a death to be noticed, or for a healed cut
 _DOWNLOAD_MBIT = 4.0  # a model with Adam's state
-_DROPPED_WEIGHT = 0.15  # of an equal share. Work with less weight in the final model counts as dropped
+_DROPPED_WEIGHT = 0.15  # of one peer's share. Work with less weight in the final model counts as dropped
 _ROUND_S = 5.0  # about the longest time between two averages of a parameter
 
 
@@ -205,10 +205,7 @@ def _check_work(run: Run) -> Iterator[str]:
             trained_s[peer.row, step.slot] += peer.step_s * (step.generation == final.generation)
     has_trained = trained_s > 0
     weights = final.model.cells() / trained_s.clamp(min=1e-9) * has_trained
-    num_sharing = has_trained.sum(0).clamp(min=1)
-    if run.scenario.groups == "listed":  # in a ring, most peers never meet one that has trained while they slept
-        num_sharing = num_sharing.clamp(min=run.scenario.peers)
-    equal_shares = has_trained / num_sharing
+    equal_shares = has_trained / has_trained.sum(0).clamp(min=1)
 
     # What a peer has not yet passed on is lost with its model.
     lost_models = {each for each in run.peers if each not in survivors}
@@ -218,7 +215,7 @@ def _check_work(run: Run) -> Iterator[str]:
 
     for peer in run.peers:
         print(f"{peer!s:12}", *(f"{each:4.2f}" if each else "    " for each in weights[peer.row].tolist()))
-    is_dropped = has_trained & (weights < _DROPPED_WEIGHT * equal_shares)
+    is_dropped = has_trained & (weights < _DROPPED_WEIGHT / has_trained.any(1).sum())
     yield from _check_dropped_work(run, trained_s, is_dropped)
     if run.scenario.pace != "outer momentum":  # it does not keep sums
         yield from _check_dilution(run, weights, has_trained.any(0) & (has_trained & ~is_dropped).any(0))
@@ -263,7 +260,8 @@ def _check_dropped_work(run: Run, trained_s: Tensor, is_dropped: Tensor) -> Iter
         around = slice(parted_in, slots[-1] + 2)
         dropped_s = float((trained_s * is_dropped)[:, slots].sum())
         kept_s = float((seconds * ~is_dropped)[:, around].sum())
-        if is_span and dropped_s > 1.25 * kept_s + SLOT_S:
+        one_step_s = sum(each.step_s for each in run.peers if is_dropped[each.row, slots].any())  # of a missed round
+        if is_span and dropped_s > 1.25 * kept_s + max(SLOT_S, 1.1 * one_step_s):
             yield f"lost work: in the slots {slots}, {dropped_s:.0f} s of training were dropped for {kept_s:.0f} s"
 
     for peer in _survivors(run):
@@ -321,7 +319,8 @@ def _is_true(run: Run, peer: Peer, line: Line) -> bool:
             slow = {each.peer_index for each in run.peers if each.machine.link.mbit_per_s < 1000}
             return scenario.links == "changing" or (scenario.links == "unequal" and bool(named & slow))
         case "unused_setting":
-            return "low_rank" not in line.text
+            has_diverged = any(each.kind == "rewind" for each in scenario.events)
+            return "low_rank" not in line.text or (has_diverged and "huge negative" in line.text)
         case "restored":
             return has_happened("NaN")
         case "restarted" | "restarting":

@@ -156,6 +156,8 @@ class LagTracker:
         self._num_trainers = max(1, len(view.training) - view.num_sitting_out - num_lost)
         if self._is_sitting_out or self.is_taking_mean:  # no other peer will get its training
             self._num_trainers = 1
+        if self.is_downloaded:  # it has met none of the members yet, and they may be dead
+            self._num_trainers = 1
         self._trained_ms += self._num_trainers * self.time.end_lap(local_step, compute_s=compute_s)
 
     def begin_round(self, round: int) -> None:
