@@ -28,6 +28,8 @@ _ROUND_S = 5.0  # about the longest time between two averages of a parameter
 
 def find_violations(run: Run) -> list[str]:
     if hanging := [each for each in run.peers if each.machine.is_running]:
+        if all(_is_still_training(run, each) for each in hanging):
+            return []
         return [f"hang: {_names(hanging)} never ended"]
     checks = (
         _check_errors,
@@ -48,6 +50,12 @@ def digest_run(run: Run) -> str:
     for peer in run.peers:
         digest.update(_bits_of(peer))
     return digest.hexdigest()[:16]
+
+
+def _is_still_training(run: Run, peer: Peer) -> bool:
+    """One slow peer may need longer for the whole work than a run may last."""
+    has_work = run.samples.total() < run.num_steps * run.scenario.peers
+    return has_work and bool(peer.steps) and peer.steps[-1].at_s > run.swarm.now_s - _SETTLE_S
 
 
 def _names(peers: Sequence[Peer]) -> str:
@@ -144,8 +152,9 @@ def _check_members(run: Run) -> Iterator[str]:
         for step in peer.steps:
             since_s = step.at_s - _SETTLE_S
             num_living = sum(each.died_s > since_s and each.started_s < step.at_s for each in run.peers)
-            was_in_contact = peer.joined_s < since_s and not _disturbances(run, _SEPARATING, since_s, step.at_s)
-            if step.num_members > num_living and was_in_contact:
+            has_old_news = any(since_s < each.joined_s < step.at_s for each in run.peers)  # from before a download
+            is_settled = not has_old_news and not _disturbances(run, _SEPARATING, since_s, step.at_s)
+            if step.num_members > num_living and is_settled:
                 yield f"recovery: {peer} still counts a dead member at {step.at_s:.0f} s"
                 break
 

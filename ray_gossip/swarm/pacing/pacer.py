@@ -130,7 +130,8 @@ class Pacer:
     def skip_steps(self, local_step: int, reached: int) -> None:
         """Goes on at a later local step, which makes the model no older."""
         self.lag.set_worth(self.lag.worth(local_step), reached)
-        self.round.local_step += reached - local_step
+        if self._previous_round_step is not None:  # a joining peer may not have begun a round yet
+            self.round.local_step += reached - local_step
 
     @property
     def is_repeatable(self) -> bool:

@@ -343,8 +343,7 @@ class FinalAverage:
         """Returns why each member that was present does not end with this peer's model."""
         own = self._membership.own
         causes: dict[int, Cause] = {}
-        finished = {member.peer_id: member for member in self._membership.view.members if member.left and member.mean}
-        for member in map(self._latest_record, (finished | self._members).values()):  # replacements come later
+        for member in self._known_members():
             if member.status == "dead":
                 causes[member.peer_index] = Cause(Code.UNREACHABLE)
             elif member.layout != own.layout:
@@ -373,7 +372,7 @@ class FinalAverage:
         latest_round = max(0, self._membership.progress.latest_round)
         holders: list[int] = []
         others = [each.peer_index for each in self._vanished if self._may_be_cut_off(each)]
-        for member in map(self._latest_record, self._members.values()):
+        for member in self._known_members():
             if member.status != "dead" and member.mean == self._membership.own.mean:
                 if member.from_round <= latest_round:  # the other side may not know of one that has come after that
                     holders.append(member.peer_index)
@@ -381,11 +380,20 @@ class FinalAverage:
                 others.append(member.peer_index)
         if any(member.num_cut_off > len(holders) for member in self._members.values()):  # a new member knows of none
             return False
-        return not others or (len(holders), -min(holders, default=0)) > (len(others), -min(others))
+
+        # Members that have finished beyond a partition look dead, but the mean of one of them says how many they were.
+        finished = [each.mean for each in self._known_members() if each.left and each.mean]
+        num_others = max([len(others), *(each.weight for each in finished if each != self._membership.own.mean)])
+        return not others or (len(holders), -min(holders, default=0)) > (num_others, -min(others))
 
     def _may_be_cut_off(self, vanished: Member) -> bool:
         is_counted = any(member.peer_index == vanished.peer_index for member in self._members.values())
         return not is_counted and not self._membership.has_exited(vanished.peer_id)
+
+    def _known_members(self) -> list[Member]:
+        """Returns those that had finished before this peer began, and then those that were present since."""
+        finished = {member.peer_id: member for member in self._membership.view.members if member.left and member.mean}
+        return [*map(self._latest_record, (finished | self._members).values())]  # replacements come later
 
     def _latest_record(self, seen: Member) -> Member:
         return self._membership.record_of(seen.peer_id) or seen._replace(status="dead")

@@ -22,3 +22,23 @@ def test_joiners_that_count_dead_members_do_not_dilute_the_work_of_the_last_foun
     settings = {"message": "2bit", "pace": "exact rounds", "optimizer": "Adam", "links": "slow", "latency": "far"}
     scenario = Scenario(peers=8, events=events, steps_s=(1.04,) * 8, slow_mbit_per_s=4.0, **settings)
     assert violations(scenario, seed=153) == []
+
+
+def test_joiner_skips_steps_before_its_first_round():
+    events = (
+        Event("replacement", "majority", "any", 9.58, 8.0, victims=(0, 3, 4, 1, 2), with_machine=True),
+        Event("rewind", "majority", "any", 23.87, 25.0, victims=(3, 4, 0, 2, 1)),
+    )
+    settings = {"alpha": 0.5, "message": "low rank", "pace": "interval", "links": "slow", "latency": "far"}
+    scenario = Scenario(peers=6, events=events, steps_s=(0.78,) * 6, slow_mbit_per_s=0.8, **settings)
+    assert violations(scenario, seed=505) == []
+
+
+def test_side_that_hears_of_the_end_of_an_equal_side_does_not_report_averaged():
+    events = (
+        Event("cut", "minority", "last messages", 8.21, 25.0, victims=(1, 0)),
+        Event("rewind", "one", "any", 9.04, 25.0, victims=(3,)),
+    )
+    settings = {"pace": "delay", "work": "equal steps", "optimizer": "Adam", "speeds": 10}
+    scenario = Scenario(peers=4, events=events, steps_s=(0.087, 0.071, 0.52, 0.052), **settings)
+    assert violations(scenario, seed=467) == []
