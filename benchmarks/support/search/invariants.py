@@ -226,6 +226,7 @@ def _check_work(run: Run) -> Iterator[str]:
         print(f"{peer!s:12}", *(f"{each:4.2f}" if each else "    " for each in weights[peer.row].tolist()))
     is_dropped = has_trained & (weights < _DROPPED_WEIGHT / has_trained.any(1).sum())
     yield from _check_dropped_work(run, trained_s, is_dropped)
+    yield from _check_work_beside_sleepers(run, trained_s * is_dropped)
     if run.scenario.pace != "outer momentum":  # it does not keep sums
         yield from _check_dilution(run, weights, has_trained.any(0) & (has_trained & ~is_dropped).any(0))
 
@@ -283,6 +284,19 @@ def _check_dropped_work(run: Run, trained_s: Tensor, is_dropped: Tensor) -> Iter
             yield f"unreported: {peer} has dropped {dropped_s:.0f} s of training, and reported {reported_s:.0f} s"
         if reported_s > 1.1 * (peer.finished_s - peer.started_s) + peer.step_s:
             yield f"false notice: {peer} has reported {reported_s:.0f} s of dropped training, more than it has done"
+
+
+def _check_work_beside_sleepers(run: Run, dropped_s: Tensor) -> Iterator[str]:
+    """A peer that stays awake and in contact drops nothing for those that sleep, unless it is slow."""
+    if run.scenario.mode == "weights" and (run.scenario.speeds > 1 or run.scenario.groups != "one"):
+        return
+    for freeze in _disturbances(run, ["freeze"]):
+        nearby = _disturbances(run, _SEPARATING, freeze.began_s - SLOT_S, freeze.ended_s + SLOT_S)
+        first, last = (max(0, int((each - run.first_step_s) / SLOT_S)) for each in (freeze.began_s, freeze.ended_s))
+        for peer in _survivors(run):
+            lost_s = float(dropped_s[peer.row, first : last + 1].sum())
+            if nearby == [freeze] and peer.is_founder and peer not in freeze.peers and lost_s > SLOT_S + peer.step_s:
+                yield f"lost work: {peer} has dropped {lost_s:.0f} s of training for peers that slept"
 
 
 def _lines_of(run: Run, peer: Peer) -> list[Line]:

@@ -263,7 +263,7 @@ class Run:
             self._wait_for_download()
         elif event.when == "catching up":
             victims[0] = self._wait_for_peer_that_sits_out() or victims[0]
-        elif event.when == "last messages":
+        elif event.when == "last messages" or ((event.kind, event.when) == ("freeze", "any") and fraction < 0.6):
             self._wait_for_mean_from(victims[0].machine)
         if swarm.running:
             self._strike(event, [each for each in dict.fromkeys(victims) if each.machine.is_running])
@@ -292,7 +292,10 @@ class Run:
         return find()
 
     def _wait_for_mean_from(self, machine: Machine) -> None:
-        """Returns when the machine has just handed its part of a mean to a connection."""
+        """Returns when the machine has just handed its part of a mean to a connection.
+
+        A freeze then splits the round: only the sleeper completes it. That moment is short, so many freezes wait for it.
+        """
         task, deadline = SCHEDULER.running, self.swarm.now_s + 10.0
 
         def on_send(content: bytes) -> None:
@@ -316,7 +319,7 @@ class Run:
             case "freeze":
                 for_s = event.for_s
                 for machine in machines:
-                    machine.freeze(for_s)
+                    machine.freeze(for_s, link_first_s=0.2)
             case "cut":
                 for_s = event.for_s
                 self.swarm.cut(machines, for_s)

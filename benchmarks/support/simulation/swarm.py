@@ -178,17 +178,27 @@ class Machine(Host):
         for process in self._processes[1:]:
             process.kill()
 
-    def freeze(self, for_s: float) -> None:
-        """Suspends the machine. Its clock runs on, as after SIGSTOP or the pause of a virtual machine."""
+    def freeze(self, for_s: float, *, link_first_s: float = 0.0) -> None:
+        """Suspends the machine. Its clock runs on, as after SIGSTOP or the pause of a virtual machine.
+
+        Args:
+            link_first_s: its threads run on for so long, but its last bytes stay behind, as if they had been lost.
+        """
         self.is_asleep = True
-        for process in self._processes:
-            process.is_frozen = True
         self._wakes_at = max(self._wakes_at, SCHEDULER.now + for_s)
         SCHEDULER.call_at(self._wakes_at, self._wake)
+        if link_first_s:
+            SCHEDULER.call_at(SCHEDULER.now + link_first_s, self._stop_threads)
+        else:
+            self._stop_threads()
 
     def break_connections(self) -> None:
         for connection in self.sockets:
             connection.reset()
+
+    def _stop_threads(self) -> None:
+        for process in self._processes:
+            process.is_frozen = True
 
     def _wake(self) -> None:
         if SCHEDULER.now >= self._wakes_at:
