@@ -60,12 +60,16 @@ def test_very_slow_link_builds_references_in_fragments_and_keeps_averaging():
     died_at_s = training.now_s
     for machine in training.machines[1:3]:  # the others form another grid
         machine.kill()
-    training.run(600)
+    training.run(900)  # the trials of the vote make it begin again, which costs six minutes
     averaged = averaged_since(training.trainers[0], died_at_s)
-    assert len(averaged) > 600 / 8
-    assert max(each.fragment_share for each in averaged if each.bits == 32) < 0.1
+    assert len(averaged) > 900 / 8
+
+    # A vote for waiting sets the bits of its rounds. A group agrees on its bits one turn ahead.
+    waited = {each.round for trainer in training.trainers for each in trainer.reports if each.staleness_steps == 0}
+    unvoted = [each for each in averaged if not waited & {each.round, each.round - 1, each.round - 2}]
+    assert {each.fragment_share for each in unvoted if each.bits == 32} == {1 / 32}
     assert averaged[-1].bits == 2
-    assert min(len(each.steps) for each in training.living) > 600, "nobody waits for that link"
+    assert min(len(each.steps) for each in training.living) > 0.9 * training.now_s / STEP_S, "nobody waits for that link"
 
 
 @pytest.mark.slow
