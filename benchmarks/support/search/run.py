@@ -294,7 +294,7 @@ class Run:
     def _wait_for_mean_from(self, machine: Machine) -> None:
         """Returns when the machine has just handed its part of a mean to a connection.
 
-        A freeze then splits the round: only the sleeper completes it. That moment is short, so many freezes wait for it.
+        A freeze then splits the round: only the sleeper completes it. Many freezes wait for this short moment.
         """
         task, deadline = SCHEDULER.running, self.swarm.now_s + 10.0
 

@@ -69,7 +69,8 @@ def test_very_slow_link_builds_references_in_fragments_and_keeps_averaging():
     unvoted = [each for each in averaged if not waited & {each.round, each.round - 1, each.round - 2}]
     assert {each.fragment_share for each in unvoted if each.bits == 32} == {1 / 32}
     assert averaged[-1].bits == 2
-    assert min(len(each.steps) for each in training.living) > 0.9 * training.now_s / STEP_S, "nobody waits for that link"
+    fewest_steps = min(len(each.steps) for each in training.living)
+    assert fewest_steps * STEP_S > 0.9 * training.now_s, "nobody waits for that link"
 
 
 @pytest.mark.slow

@@ -1,5 +1,6 @@
 """Loading a sweep: which points it tries, which scheduler it uses, and which mistakes it rejects."""
 
+import json
 import math
 import random
 from collections import Counter
@@ -270,7 +271,7 @@ def test_sweep_lists_valid_swarm_configs_before_running():
         ("min_group_size", [4, 3, 2], [], [2]),
         ("min_group_size", [2, 4, 8], ["faults.per_peer_hour=9"], [2, 4]),
         ("min_group_size", [2, 4], ["swarm.min_peers=2"], [2, 4]),
-        ("min_group_size", "[null, 2]", ["swarm.min_peers=2", "gossip.average=gradients"], [None, 2]),
+        ("min_group_size", [None, 2], ["swarm.min_peers=2", "gossip.average=gradients"], [None, 2]),
         ("min_group_size", [2, 4], ["gossip.matchmaking_s=0.1"], [2, 4]),
         ("min_group_size", [2, 4], ["tune.scheduler=pbt"], [2, 4]),
         ("alpha", [0.5, 1], ["gossip.group_size=1"], [1]),
@@ -291,7 +292,7 @@ def test_sweep_lists_valid_swarm_configs_before_running():
     ],
 )
 def test_points_that_cannot_differ_run_once(key, values, words, kept):
-    tried, notices = sweep(f"space.gossip.{key}.grid={values}", *words).sample_points()
+    tried, notices = sweep(f"space.gossip.{key}.grid={json.dumps(values)}", *words).sample_points()
     assert [point[f"gossip.{key}"] for point in tried] == kept
     texts = [notice.text for notice in notices]
     explained = [f"skipping {len(values) - len(kept)} point" in each and f"gossip.{key}" in each for each in texts]
