@@ -21,6 +21,7 @@ from .scenarios import MAX_PEERS
 _SEPARATING = ("freeze", "cut", "cut of a pair", "dead network process")
 _DEATHS = ("death", "replacement")
 _SETTLE_S = 25.0  # for a death to be noticed, or for a healed cut
+_OUTDATED_S = 35.0  # after a fault, until every model counts again
 _DOWNLOAD_MBIT = 4.0  # a model with Adam's state
 _DROPPED_WEIGHT = 0.15  # of one peer's share. Work with less weight in the final model counts as dropped
 _ROUND_S = 5.0  # about the longest time between two averages of a parameter
@@ -34,6 +35,7 @@ def find_violations(run: Run) -> list[str]:
     checks = (
         _check_errors,
         _check_recovery,
+        _check_late_drops,
         _check_members,
         _check_result,
         _check_work,
@@ -75,6 +77,12 @@ def _disturbances(run: Run, kinds: Sequence[str], began_s: float = 0.0, ended_s:
     return [
         each for each in run.disturbances if each.kind in kinds and began_s <= each.ended_s and each.began_s <= ended_s
     ]
+
+
+def _last_fault_s(run: Run, before_s: float) -> float:
+    """Returns when the last one has ended. A joining peer disturbs until it has arrived."""
+    faults_s = [each.ended_s for each in run.disturbances if each.began_s < before_s]
+    return max([run.first_step_s, *faults_s, *(each.joined_s for each in run.peers if each.joined_s < before_s)])
 
 
 def _settle_s(run: Run) -> float:
@@ -123,11 +131,10 @@ def _check_recovery(run: Run) -> Iterator[str]:
     """Soon after the last fault, all peers average again, and the swarm has its usual speed."""
     scenario, peers = run.scenario, _survivors(run)
     ended_s = min((each.finished_s for each in run.peers), default=0.0)
-    last_fault_s = max([run.first_step_s, *(each.ended_s for each in run.disturbances if each.began_s < ended_s)])
     window_s = max(8.0, 12 * max(scenario.steps_s))
     began_s = ended_s - window_s
     peers = [each for each in peers if each.started_s < ended_s]
-    if not peers or began_s < last_fault_s + _settle_s(run):
+    if not peers or began_s < _last_fault_s(run, ended_s) + _settle_s(run):
         return
 
     steps = {peer: [each for each in peer.steps if began_s <= each.at_s < ended_s] for peer in peers}
@@ -144,6 +151,15 @@ def _check_recovery(run: Run) -> Iterator[str]:
         alone = [peer for peer in peers if steps[peer] and not any(each.has_averaged for each in steps[peer])]
         if len(alone) > (0 if scenario.groups == "one" else len(peers) // 2):
             yield f"recovery: {_names(alone)} did not average from {began_s:.0f} to {ended_s:.0f} s"
+
+
+def _check_late_drops(run: Run) -> Iterator[str]:
+    """A peer that was outdated soon counts again, also if it is slow."""
+    allowed_s = _OUTDATED_S + 8 * max(run.scenario.steps_s)
+    for peer in _survivors(run):
+        drops = [line for line in _lines_of(run, peer) if _reported_s(line) and line.at_s < _first_end_s(run)]
+        if len(drops) > 1 and drops[-1].at_s > _last_fault_s(run, drops[-1].at_s) + allowed_s:
+            yield f"recovery: {peer} still drops its training at {drops[-1].at_s:.0f} s"
 
 
 def _check_members(run: Run) -> Iterator[str]:
@@ -354,6 +370,6 @@ def _is_true(run: Run, peer: Peer, line: Line) -> bool:
             return has_happened("evaluation", "freeze")
     if "no other peer was ever here" in line.text:
         return not any(each.has_averaged for each in peer.steps if each.at_s > peer.joined_s)
-    if "overloaded" in line.text and "link" not in line.text:
-        return has_happened("freeze", "evaluation")
+    if "is slower or overloaded" in line.text:
+        return scenario.speeds > 1 or has_happened("freeze", "evaluation")
     return True

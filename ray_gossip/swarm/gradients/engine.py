@@ -259,7 +259,7 @@ class GradientEngine(PeerEngine):
         kinds = self.exchange.decode(result.plan) if result.outcome == "averaged" else []
         self.history = self.history.extend(result.plan.reference_id, trained_ms=result.plan.trained_ms)
         self._time.record_loss({*self._group} - {*result.group, self.peer_index})
-        self._time.record_mean(result.group, present=result.group.__contains__)
+        self._time.record_mean(is_whole_swarm=True, present=result.group.__contains__)
 
         members = self._parse_members(result) or [own]
         if self.peer_index in result.group:
@@ -440,7 +440,8 @@ class GradientEngine(PeerEngine):
         digest = zlib.crc32(self.snapshot.live_state.digest().encode()) if self.first_step else 0
         trained_ms = max(self.history.trained_ms, 1 + self.first_step)  # earlier versions have saved only the step
         self.history = History(trained_ms, round=max(0, self.network.first_round), digest=digest)
-        self._leader = min((each.peer_index for each in self.network.view.training), default=None)
+        self._group = tuple(sorted(each.peer_index for each in self.network.view.training))
+        self._leader = min(self._group, default=None)
         self.buffers.skip_to(self.history.round)
         self._start_roster()
         return self.network.view

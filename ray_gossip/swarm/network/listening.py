@@ -145,13 +145,12 @@ class Listener:
         """Returns how much longer the group should wait for this peer's trainer."""
         patience_s = _PATIENCE * interval_s + _PATIENCE_S
         is_slow = trainer.running_step_s > interval_s + patience_s
-        # A slow row of the grid could always be ready for the same axis, and so never average with a fast peer.
+        # A slow peer could always be ready for the same axis, so that its training never reaches the faster peers.
         axis, num_axes = self._axis(self._next_round), len(self._reference_ids)
-        if self._num_own_rounds - self._sent_at[axis] >= 2 * num_axes and axis not in self._lone_axes:
-            patience_s += (num_axes - 1) * interval_s
+        must_send = self._num_own_rounds - self._sent_at[axis] >= 2 * num_axes and axis not in self._lone_axes
 
         left_s = trainer.usual_step_s - trainer.pause_s
-        if is_slow and left_s > patience_s:
+        if is_slow and left_s > patience_s and not must_send:
             return patience_s if trainer.is_between_steps else 0.0
         return left_s + patience_s + _CORE_WAIT_FACTOR * (trainer.usual_step_s - trainer.running_step_s)
 

@@ -23,6 +23,7 @@ _MAX_LAG_ROUNDS = 8  # with a long interval, a few lost rounds are bad luck
 _SHORT_LAG_STEPS, _SHORT_LAG_ROUNDS = 8, 2  # the same for a peer that is new or was left out, and not merely slow
 _PARTED_LAG_ROUNDS = 3  # on a grid, the worth takes a round or two to spread
 _ENOUGH_BITS = 8  # for each parameter; rounding then leaves about 1 % of the distance
+_REFERENCE_SHARE = 0.5  # of the mean, that an outdated model gets with its group's reference
 _USUAL_TAIL_S = 2.0  # peers with the same work finish this far apart, and their mean is still better than any of them
 _EARLY_STOP_SHARE = 0.05  # in a short run, a peer that stops early is outdated sooner
 _MAX_MS = 2**32 - 1  # in a header
@@ -145,7 +146,11 @@ class LagTracker:
         self.time.end_lap(local_step, compute_s=0.0)
         self.time.drop(present=self._view.find_training)
         self.set_worth(worth._replace(age=worth.age - _SHORT_LAG_STEPS), local_step)
-        self._taken_share = 0.5
+        if self._taken_share < _REFERENCE_SHARE:
+            self._taken_share = _REFERENCE_SHARE
+        else:  # a slow peer falls behind again before it has got the rest, so it would never count
+            self._taken_share = 0.0
+            self.is_downloaded = self._was_left_out = False
 
     # ---- rounds -----------------------------------------------------------------------------------------------------
 
@@ -220,7 +225,8 @@ class LagTracker:
         elif self.is_taking_mean and min(each.lag_behind(self._best) for each in (worth, self.worth(local_step))) > 0:
             return  # on a grid, it has met other outdated models
 
-        self.time.record_mean(result.group, present=self._view.find_training)
+        is_whole_swarm = len(result.group) >= len(self._view.training)
+        self.time.record_mean(is_whole_swarm=is_whole_swarm, present=self._view.find_training)
         self._taken_share = 0.0
         self.is_downloaded = self._was_left_out = False
         self._trained_ms = min(worth.trained_ms, NO_MAX_LAG)

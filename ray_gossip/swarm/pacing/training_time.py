@@ -76,12 +76,15 @@ class TrainingTime:
             self._shared_ms_by_lost_member.setdefault(index, self._shared_ms)
             del self._num_rounds_since_return[index]
 
-    def record_mean(self, group: Collection[int], *, present: Callable[[int], object]) -> None:
-        """Records that the training up to the latest lap has gone into the mean of this group."""
+    def record_mean(self, *, is_whole_swarm: bool, present: Callable[[int], object]) -> None:
+        """Records that the training up to the latest lap has gone into a mean.
+
+        The mean of a smaller group may still be dropped, also if a lost member was part of it.
+        """
         self._shared_ms = self._total_ms
         for index in [*filter(present, self._shared_ms_by_lost_member)]:
             self._num_rounds_since_return[index] += 1
-            if index in group or self._num_rounds_since_return[index] > _ROUNDS_TO_REUNITE:
+            if is_whole_swarm or self._num_rounds_since_return[index] > _ROUNDS_TO_REUNITE:
                 del self._shared_ms_by_lost_member[index], self._num_rounds_since_return[index]
 
     def record_replaced_weights(self) -> None:

@@ -41,7 +41,7 @@ def advice_for_failed_rounds(
         compress=f"{fewer_bytes}, or " if fewer_bytes else "",
         late=f"unset gossip.matchmaking_s={wait_s:g}"
         if wait_s
-        else f"peers are overloaded: {longer_interval_advice(gossip)}",
+        else f"that peer is slower or overloaded: {longer_interval_advice(gossip)}",
     )
     return f"{quoted or 'no cause is known'}; {fix}"
 

@@ -42,3 +42,37 @@ def test_side_that_hears_of_the_end_of_an_equal_side_does_not_report_averaged():
     settings = {"pace": "delay", "work": "equal steps", "optimizer": "Adam", "speeds": 10}
     scenario = Scenario(peers=4, events=events, steps_s=(0.087, 0.071, 0.52, 0.052), **settings)
     assert violations(scenario, seed=467) == []
+
+
+def test_slow_peer_that_was_outdated_counts_again_on_a_slow_link():
+    events = (Event("freeze", "one", "any", 6.9, 15.0, victims=(2,)),)
+    scenario = Scenario(speeds=10, links="slow", events=events, steps_s=(0.2, 0.2, 2.0), slow_mbit_per_s=0.25)
+    assert violations(scenario._replace(duration_s=90.0), seed=1) == []
+
+
+def test_slow_peers_in_listed_groups_also_send_to_their_fast_groupmate():
+    settings = {"groups": "listed", "optimizer": "Adam", "speeds": 10, "links": "slow", "slow_mbit_per_s": 0.25}
+    events = (
+        Event("join", "minority", "any", 10.71, 8.0, victims=(2, 4)),
+        Event("cut of a pair", "majority", "last messages", 11.3, 8.0, victims=(1, 4, 2, 3)),
+        Event("evaluation", "majority", "any", 12.03, 8.0, victims=(4, 2, 3)),
+    )
+    scenario = Scenario(peers=5, events=events, steps_s=(2.055, 0.206, 0.452, 0.69, 1.505), **settings)
+    assert violations(scenario, seed=1163) == []
+
+
+def test_peer_reports_training_that_it_has_shared_only_with_an_outdated_one():
+    events = (
+        Event("freeze", "majority", "download", 4.7, 15.0, victims=(0, 3, 1)),
+        Event("replacement", "founder", "end", 12.33, 8.0, victims=(0,), with_machine=True),
+        Event("death", "minority", "any", 16.95, 8.0, victims=(3, 0), with_machine=True),
+    )
+    settings = {"groups": "grid", "message": "float32", "speeds": 3, "links": "slow", "latency": "far"}
+    scenario = Scenario(peers=4, events=events, steps_s=(0.901, 0.3, 0.445, 0.895), slow_mbit_per_s=4.0, **settings)
+    assert violations(scenario, seed=1175) == []
+
+
+def test_founder_that_is_cut_off_before_its_first_gradients_reports_what_it_drops():
+    events = (Event("cut", "majority", "start", 9.96, 25.0, victims=(2, 0)),)
+    scenario = Scenario(mode="gradients", work="equal steps", links="unequal", events=events, steps_s=(0.39,) * 3)
+    assert violations(scenario._replace(slow_mbit_per_s=4.0), seed=1192) == []
