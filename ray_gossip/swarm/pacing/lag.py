@@ -1,7 +1,8 @@
 """Keeps the worth of a peer's model, by which it counts in rounds and in the final average (`mixing/worth.py`).
 
 Each peer adds its own time once for each member that it reaches, because their training flows into its model too, also
-through other groups. An outdated model has the weight 0, and moves all the way to the mean.
+through other groups. If all are one group, only those of its latest round count. An outdated model has the weight 0,
+and moves all the way to the mean.
 """
 
 from __future__ import annotations
@@ -47,7 +48,9 @@ class LagTracker:
         self._has_low_rank = False  # in the latest round
         self._view = MembershipView()
         self._is_sitting_out = False
-        self._num_trainers = 1  # of its model, including this peer
+        self._num_reached = 1  # members that it has not lost, including this peer
+        self._num_trainers = 1  # of its model, the same
+        self._only_group_size: int | None = None  # in the latest round, if all peers are one group
 
         # Of its model:
         self._trained_ms = 0  # until the latest lap
@@ -71,7 +74,7 @@ class LagTracker:
 
     def worth(self, local_step: int, *, max_lag: int = NO_MAX_LAG) -> Worth:
         """Safe in any thread."""
-        num_others = max(1, len(self._view.training) - 1)
+        num_others = max(1, min(len(self._view.training) - 1, self._num_reached))
         num_steps = max(1.0, _PARTED_LAG_ROUNDS * self._interval_steps / PARTED_MAX_LAG)  # rare rounds allow more
         return Worth(
             trained_ms=self._trained_ms + self._num_trainers * self.time.running_lap_ms(local_step),
@@ -158,7 +161,8 @@ class LagTracker:
         """Adds the training since the previous lap."""
         view = self._view
         num_lost = sum(view.find_training(index) is not None for index in self.time.lost_members)
-        self._num_trainers = max(1, len(view.training) - view.num_sitting_out - num_lost)
+        self._num_reached = max(1, len(view.training) - view.num_sitting_out - num_lost)
+        self._num_trainers = min(self._num_reached, self._only_group_size or self._num_reached)
         if self._is_sitting_out or self.is_taking_mean:  # no other peer will get its training
             self._num_trainers = 1
         if self.is_downloaded:  # it has met none of the members yet, and they may be dead
@@ -186,6 +190,7 @@ class LagTracker:
         self.record_missed_round(result)
         lost = peer_indices_in_causes(cause for cause in result.causes if cause.code in _OUT_OF_REACH)
         self.time.record_loss(lost)
+        self._only_group_size = len(result.group) if result.num_axes == 1 else None
         if result.outcome == "averaged":
             self._record_interval(result, local_step, interval_steps)
             self._take_worth_of_mean(result, local_step + waiting_steps)

@@ -76,3 +76,12 @@ def test_founder_that_is_cut_off_before_its_first_gradients_reports_what_it_drop
     events = (Event("cut", "majority", "start", 9.96, 25.0, victims=(2, 0)),)
     scenario = Scenario(mode="gradients", work="equal steps", links="unequal", events=events, steps_s=(0.39,) * 3)
     assert violations(scenario._replace(slow_mbit_per_s=4.0), seed=1192) == []
+
+
+def test_sleepers_that_repeat_old_rounds_do_not_dilute_the_work_of_the_peer_that_stayed_awake():
+    events = (
+        Event("freeze", "minority", "any", 17.2, 8.0, victims=(2, 1)),
+        Event("freeze", "majority", "download", 21.44, 25.0, victims=(2, 0, 1)),
+    )
+    settings = {"message": "2bit", "pace": "interval", "links": "changing", "slow_mbit_per_s": 4.0}
+    assert violations(Scenario(peers=4, events=events, steps_s=(0.52,) * 4, **settings), seed=780) == []
