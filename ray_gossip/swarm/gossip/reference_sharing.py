@@ -11,7 +11,7 @@ from torch import Tensor
 from ray_gossip.config import GossipConfig
 from ray_gossip.state.tensors.tensor_memory import is_finite
 from ray_gossip.swarm.codec.basis import BasisSource
-from ray_gossip.swarm.codec.planning import Reference, RoundPlanner
+from ray_gossip.swarm.codec.planning import COMMON, Reference, RoundPlanner, axis_of_round
 from ray_gossip.swarm.codec.quantization import compute_reference_id
 from ray_gossip.swarm.codec.round_result import MissedRound
 from ray_gossip.swarm.gossip.exchange import StateExchange
@@ -120,7 +120,14 @@ class ReferenceSharing:
     def take_missed_mean(self, local_step: int, *, is_outdated: bool) -> bool:
         """Replaces an outdated model by the latest missed mean, if there is one. Returns whether it has."""
         axis, self._missed_axis = self._missed_axis, None
-        if not is_outdated or axis is None or (reference := self._planner.complete_reference(axis)) is None:
+        return is_outdated and axis is not None and self._take_reference(axis, local_step)
+
+    def take_mean_of_round(self, round: int, local_step: int) -> None:
+        """Replaces an outdated model by the reference that its own round has just moved."""
+        self._take_reference(axis_of_round(self._gossip, round, self._planner.num_axes), local_step)
+
+    def _take_reference(self, axis: int, local_step: int) -> bool:
+        if axis == COMMON or (reference := self._planner.complete_reference(axis)) is None:
             return False
         self._exchange.take_latest_mean(axis)
         self._pacer.lag.record_taken_reference(reference.worth, local_step)

@@ -25,6 +25,7 @@ _SHORT_LAG_STEPS, _SHORT_LAG_ROUNDS = 8, 2  # the same for a peer that is new or
 _PARTED_LAG_ROUNDS = 3  # on a grid, the worth takes a round or two to spread
 _ENOUGH_BITS = 8  # for each parameter; rounding then leaves about 1 % of the distance
 _REFERENCE_SHARE = 0.5  # of the mean, that an outdated model gets with its group's reference
+_MIN_LOW_RANK_SHARE = 1 / 16  # in a round: it sends the directions in which the models differ most
 _USUAL_TAIL_S = 2.0  # peers with the same work finish this far apart, and their mean is still better than any of them
 _EARLY_STOP_SHARE = 0.05  # in a short run, a peer that stops early is outdated sooner
 _MAX_MS = 2**32 - 1  # in a header
@@ -103,7 +104,7 @@ class LagTracker:
         """Returns whether the model is so outdated that even its group's reference is better."""
         if not self.is_outdated(local_step):
             return False
-        if self._has_low_rank and not self.is_taking_mean:  # such rounds would never replace most of its directions
+        if self._has_low_rank and self._taken_share < _REFERENCE_SHARE:  # rounds never replace most of its directions
             return True
         return self.worth(local_step).lag_behind(self._best) > _MAX_LAG_STEPS
 
@@ -224,7 +225,8 @@ class LagTracker:
         agreed, worth = result.plan, result.plan.worth
         if result.is_behind:
             self.time.drop(present=self._view.find_training)
-            self._taken_share += agreed.share * min(1.0, agreed.bits / _ENOUGH_BITS)
+            share = agreed.share * min(1.0, agreed.bits / _ENOUGH_BITS)
+            self._taken_share += max(share, _MIN_LOW_RANK_SHARE) if agreed.is_low_rank else share
             if round(self._taken_share, 9) < 1:
                 return
         elif self.is_taking_mean and min(each.lag_behind(self._best) for each in (worth, self.worth(local_step))) > 0:

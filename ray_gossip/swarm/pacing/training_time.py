@@ -9,7 +9,7 @@ from collections.abc import Callable, Collection, Iterable
 from ray_gossip.events.notifier import Notifier
 
 _RECENT_LAPS = 8
-_MAX_LAP_FACTOR = 2.0  # times the usual one; the rest of a longer lap was a sleep or an evaluation
+_MAX_LAP_FACTOR = 2.0  # times the usual one; a longer lap had a sleep or an evaluation, and counts as a usual one
 _ROUNDS_TO_REUNITE = 8  # after a member's return, until its model has surely met this one, also on a grid
 _MIN_REPORTED_MS = 1000
 _MIN_FURTHER_MS, _MIN_FURTHER_SHARE = 5000, 0.1  # of a further notice; the share is that of the earlier ones
@@ -59,7 +59,7 @@ class TrainingTime:
 
         self._recent_steps_s.append(step_s)
         self.step_s = max(compute_s, statistics.median_low(self._recent_steps_s))
-        lap_ms = round(1000 * num_steps * min(step_s, _MAX_LAP_FACTOR * self.step_s))
+        lap_ms = round(1000 * num_steps * (step_s if step_s <= _MAX_LAP_FACTOR * self.step_s else self.step_s))
         self._total_ms += lap_ms
         return lap_ms
 

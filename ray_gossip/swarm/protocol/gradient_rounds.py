@@ -124,7 +124,6 @@ class GradientRounds(Rounds):
     # ---- events ---------------------------------------------------------------------------------------------------
 
     def receive(self, sender: str, proposal: Proposal) -> None:
-        proposal = proposal._replace(generation=self._membership.own.generation)  # the history decides instead
         history = self._record_history(sender, proposal)
         is_named = short_id(self._membership.own.peer_id) in proposal.members
         can_enter = history == self.history or (proposal.plan is not None and proposal.plan.begins_iteration)
@@ -150,8 +149,6 @@ class GradientRounds(Rounds):
             self._membership.send(sender, formation.proposal() if formation and is_groupmate else self._status())
 
     def receive_header(self, sender: str, group_id: bytes, proposal: Proposal) -> None:
-        if proposal.generation != self._membership.own.generation:
-            proposal = proposal._replace(generation=self._membership.own.generation)
         if (history := self._record_history(sender, proposal)) is not None:
             self._early_headers[sender] = group_id, proposal
         if history == self.history and self._formation is not None and not self._formation.has_ended:

@@ -194,7 +194,7 @@ class GroupFormation:
         elif proposal.stage > self.stage:
             self._latest_absent_round = max(self._latest_absent_round, proposal.stage.round)
             self._remove(sender, Cause(Code.AHEAD))
-        elif proposal.generation != self._own.generation:  # it removes this peer too, and each side may form a group
+        elif self._has_other_generation(proposal):  # it removes this peer too, and each side may form a group
             self._remove(sender, Cause(Code.OTHER_GENERATION))
         elif short_id(self._own.peer_id) in members:
             earlier = self._proposals.get(sender, proposal)
@@ -218,13 +218,17 @@ class GroupFormation:
             # Only a packet names its members, and it sends none unasked if this peer's proposal suits it.
             self.fall_back()
             self._repeat_at = self._membership.clock()
-        elif not self.stands or (proposal.stage, proposal.generation) != (self.stage, self._own.generation):
+        elif not self.stands or proposal.stage != self.stage or self._has_other_generation(proposal):
             self.receive(sender, proposal)
         else:
             self._asked_at.pop(sender, None)
             self._proposals[sender] = proposal
             if len(self._proposals) == len(self._remaining):
                 self._form_group()
+
+    def _has_other_generation(self, proposal: Proposal) -> bool:
+        """In a round of gradients, the history decides instead."""
+        return proposal.generation != self._own.generation and self._plan.kind != "gradients"
 
     def fall_back(self) -> None:
         """Sends this peer's proposal in packets, because its header does not suffice."""

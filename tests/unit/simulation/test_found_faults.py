@@ -85,3 +85,25 @@ def test_sleepers_that_repeat_old_rounds_do_not_dilute_the_work_of_the_peer_that
     )
     settings = {"message": "2bit", "pace": "interval", "links": "changing", "slow_mbit_per_s": 4.0}
     assert violations(Scenario(peers=4, events=events, steps_s=(0.52,) * 4, **settings), seed=780) == []
+
+
+def test_outdated_peer_that_has_missed_no_mean_of_low_rank_counts_again():
+    events = (
+        Event("freeze", "one", "any", 17.44, 15.0, victims=(3,)),
+        Event("broken connection", "founder", "last messages", 22.02, 25.0, victims=(0,)),
+        Event("cut", "one", "any", 32.44, 5.0, victims=(3,)),
+    )
+    settings = {"groups": "grid", "minimum": "set", "message": "low rank", "work": "equal steps", "latency": "far"}
+    scenario = Scenario(peers=5, speeds=3, events=events, steps_s=(0.217, 0.458, 0.396, 0.65, 0.596), **settings)
+    assert violations(scenario, seed=867) == []
+
+
+def test_peer_that_downloads_a_new_generation_averages_its_gradients_with_the_donors():
+    events = (
+        Event("freeze", "minority", "any", 6.26, 25.0, victims=(1,)),
+        Event("cut", "minority", "any", 8.25, 15.0, victims=(1,)),
+        Event("rewind", "majority", "any", 18.18, 8.0, victims=(0, 2)),
+        Event("cut", "minority", "any", 31.26, 2.0, victims=(1,)),
+    )
+    settings = {"mode": "gradients", "optimizer": "Adam", "speeds": 3, "links": "slow", "slow_mbit_per_s": 4.0}
+    assert violations(Scenario(events=events, steps_s=(0.39, 0.153, 0.13), **settings), seed=926) == []
