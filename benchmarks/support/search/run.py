@@ -350,6 +350,8 @@ class Run:
             self._resume()
         elif event.kind in ("join", "load", "replacement"):
             time.sleep(event.for_s / 2 if event.kind == "replacement" else 0.0)
+            if event.kind == "load":  # the whole swarm takes the weights that an initial peer loads
+                self.swarm.wait_until(lambda: self.first_step_s < math.inf, within_s=MAX_RUN_S / 2)
             for _ in victims[:3]:
                 self._add_joiner(loads=event.kind == "load")
 
