@@ -10,6 +10,7 @@ from ray_gossip.events.notifier import Notifier
 
 _RECENT_LAPS = 8
 _MAX_LAP_FACTOR = 2.0  # times the usual one; a longer lap had a sleep or an evaluation, and counts as a usual one
+_MIN_STEPS = 5  # until then, a compilation or a sleep may be the median of the steps
 _ROUNDS_TO_REUNITE = 8  # after a member's return, until its model has surely met this one, also on a grid
 _MIN_REPORTED_MS = 1000
 _MIN_FURTHER_MS, _MIN_FURTHER_SHARE = 5000, 0.1  # of a further notice; the share is that of the earlier ones
@@ -33,7 +34,7 @@ class TrainingTime:
         self._recent_steps_s = deque([0.0], maxlen=_RECENT_LAPS)  # the zero keeps one long lap from being the median
 
         # Sums of its laps:
-        self._total_ms = 0
+        self._num_steps = self._total_ms = 0
         self._shared_ms = 0  # until its latest mean
         self._shared_ms_by_lost_member: dict[int, int] = {}  # the same when it lost the peer with this index
         self._num_rounds_since_return = Counter[int]()
@@ -58,7 +59,8 @@ class TrainingTime:
         self.begin_lap(local_step)
 
         self._recent_steps_s.append(step_s)
-        self.step_s = max(compute_s, statistics.median_low(self._recent_steps_s))
+        self._num_steps += num_steps
+        self.step_s = max(compute_s if self._num_steps >= _MIN_STEPS else 0.0, statistics.median_low(self._recent_steps_s))
         lap_ms = round(1000 * num_steps * (step_s if step_s <= _MAX_LAP_FACTOR * self.step_s else self.step_s))
         self._total_ms += lap_ms
         return lap_ms

@@ -98,6 +98,11 @@ def test_outdated_peer_that_has_missed_no_mean_of_low_rank_counts_again():
     assert violations(scenario, seed=867) == []
 
 
+def test_sleep_within_the_first_steps_does_not_count_as_training():
+    events = (Event("freeze", "one", "start", 15.86, 8.0, victims=(0,)),)
+    assert violations(Scenario(peers=2, message="4bit", events=events, steps_s=(0.3, 0.3)), seed=387) == []
+
+
 def test_peer_that_downloads_a_new_generation_averages_its_gradients_with_the_donors():
     events = (
         Event("freeze", "minority", "any", 6.26, 25.0, victims=(1,)),
