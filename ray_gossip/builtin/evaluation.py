@@ -1,4 +1,4 @@
-"""Evaluates a model on the test split, and recalibrates BatchNorm statistics."""
+"""Evaluates a model on the test or the validation split, and recalibrates BatchNorm statistics."""
 
 from __future__ import annotations
 
@@ -15,6 +15,7 @@ from torch.nn.modules.batchnorm import _BatchNorm
 
 from ray_gossip.builtin.criterion import BatchSum, Criterion, EvaluationResult, map_tensors, mean_over_batches
 from ray_gossip.config import Config
+from ray_gossip.config.data import EvaluatedSplit
 from ray_gossip.data import Batch, Dataset, Normaliser, batches_of
 from ray_gossip.events.notifier import Notifier
 from ray_gossip.events.records import ConfusionCounts, Statistics
@@ -48,7 +49,14 @@ _BATCH_SIZE = 1024
 _BATCH_ELEMENTS = 2**22
 _MAX_OUTPUT_BYTES = 2**31  # kept in host memory for `train.metrics`
 
-Split = Literal["train", "test"]
+Split = Literal["train", "test"]  # of `Dataset`, whose training samples include those for validation
+
+
+def find_samples(dataset: Dataset, split: EvaluatedSplit) -> tuple[Split, Tensor]:
+    """Returns which tensors of the data set hold the samples of a split, and their indices there."""
+    if split == "validation" and dataset.held_out is not None:
+        return "train", dataset.held_out
+    return "test", torch.arange(len(dataset.test_labels), device="cpu")
 
 
 class Evaluator:
@@ -102,15 +110,21 @@ class Evaluator:
                 yield self._normalise(inputs.to(self._device)), labels.to(self._device)
 
     def evaluate(
-        self, model: nn.Module, num_samples: int | None, on_batch: Callable[[float], None]
+        self,
+        model: nn.Module,
+        num_samples: int | None,
+        on_batch: Callable[[float], None],
+        *,
+        split: EvaluatedSplit = "test",
     ) -> EvaluationResult:
-        """Evaluates on this many evenly spaced test samples, or on all. `on_batch` gets the share that is done."""
-        indices = _evenly_spaced_indices(len(self._dataset.test_labels), num_samples)
+        """Evaluates on this many evenly spaced samples, or on all. `on_batch` gets the share that is done."""
+        source, indices = find_samples(self._dataset, split)
+        indices = indices[_evenly_spaced_indices(len(indices), num_samples)]
         stride, num_done = self._metric_stride(len(indices)), 0
         sums, kept_outputs, kept_labels = defaultdict[str, list[BatchSum]](list), [], []
         self._predictions.clear()
         with eval_mode(model):
-            for outputs, labels in self._forward(model, "test", indices):
+            for outputs, labels in self._forward(model, source, indices):
                 if labels.dim() == 1 and self._criterion.can_compute_accuracy(outputs, labels):
                     self._predictions.append(torch.stack([labels, outputs.argmax(dim=1)], dim=1))
                 for name, batch_sum in self._criterion.batch_loss_and_accuracy_sums(outputs, labels.clone()).items():
@@ -123,7 +137,7 @@ class Evaluator:
         if num_samples is None and num_done < len(indices):
             self._notifier.say_once(
                 "partial_evaluation",
-                f"the accuracy is that of {num_done:,} of {len(indices):,} test images, the readable ones",
+                f"the accuracy is that of {num_done:,} of {len(indices):,} {split} images, the readable ones",
             )
         means = {name: mean_over_batches(each) for name, each in sums.items()}
         if kept_labels:
@@ -135,14 +149,14 @@ class Evaluator:
         """Recomputes BatchNorm's statistics, keeps the old or the new ones by their loss, and returns which.
 
         It computes them on augmented samples, as training did, and compares them on plain ones, as the model will get.
-        Both are training samples, so that the test split stays unseen.
+        Both are training samples, so that the other splits stay unseen.
         """
         config, layers = self._config, training_batch_norm_layers(model)
         num_samples = min(config.train.recalibrate_samples, self._dataset.num_train)
         if not layers or not num_samples:
             return "averaged" if layers else "none"
         generator = torch.Generator().manual_seed(config.seed)
-        order = torch.randperm(self._dataset.num_train, generator=generator, device="cpu")
+        order = self._dataset.train_indices[torch.randperm(self._dataset.num_train, generator=generator, device="cpu")]
         buffers = [(each, each.clone()) for each in model.buffers() if each.layout == torch.strided]
         loss_before = self._training_loss(model, order[-num_samples:])
         num_batches = math.ceil(num_samples / self._batch_size)
@@ -170,20 +184,23 @@ class Evaluator:
         tensors: list[Tensor] = []
         map_tensors(tensors.append, outputs)
         self._output_bytes = sum(each.nbytes // size for each in tensors if _has_batch_dimension(each, size))
-        num_test = len(self._dataset.test_labels)
-        parts = self._dataset.test_labels.tensor_split(math.ceil(num_test / self._batch_size))
-        labels = torch.cat([each[:: self._metric_stride(num_test)] for each in parts])
+        split = self._config.data.evaluated_split
+        source, samples = find_samples(self._dataset, split)
+        num_samples = len(samples)
+        all_labels = getattr(self._dataset, f"{source}_labels")[samples]
+        parts = all_labels.tensor_split(math.ceil(num_samples / self._batch_size))
+        labels = torch.cat([each[:: self._metric_stride(num_samples)] for each in parts])
         indices = torch.arange(len(labels), device="cpu") % size
 
         def repeat_for_all_samples(tensor: Tensor) -> Tensor:
             return tensor.detach().cpu()[indices] if _has_batch_dimension(tensor, size) else tensor.detach().cpu()
 
         self._criterion.compute_metrics(map_tensors(repeat_for_all_samples, outputs), labels)
-        if len(labels) < num_test:
+        if len(labels) < num_samples:
             self._notifier.say(
                 "partial_evaluation",
-                f"train.metrics are measured on {len(labels):,} of {num_test:,} test samples: the model's outputs "
-                f"for all of them take {self._output_bytes * num_test / 1e9:.1f} GB",
+                f"train.metrics are measured on {len(labels):,} of {num_samples:,} {split} samples: the model's "
+                f"outputs for all of them take {self._output_bytes * num_samples / 1e9:.1f} GB",
             )
 
     def _metric_stride(self, num_samples: int) -> int:

@@ -8,6 +8,7 @@ from typing import Literal
 
 from torch.optim.lr_scheduler import LambdaLR
 
+from ray_gossip.builtin.evaluation import find_samples
 from ray_gossip.builtin.optimizer import lr_schedule
 from ray_gossip.builtin.trainer import Trainer
 from ray_gossip.builtin.work import BuiltinWork
@@ -53,7 +54,7 @@ def train(trainer: Trainer, peer: LoopPeer, session: Session) -> int:
 
 
 def finish_averaged_model(trainer: Trainer, session: Session, step: int) -> None:
-    """Chooses the statistics of BatchNorm, and evaluates on the whole test split. For the peer whose model is saved."""
+    """Chooses the statistics of BatchNorm, and evaluates on all samples. For the peer whose model is saved."""
     with trainer.lock.hold():
         batch_norm = trainer.finalize_batch_norm()
     _evaluate(trainer, session, "merged", step, batch_norm=batch_norm)
@@ -87,7 +88,7 @@ def _evaluate(
     """Evaluates in rank 0. A long evaluation reports how far it is, and ends early at a stop."""
     if session.ranks.rank > 0:
         return
-    index, reported_at = session.peer_index, time.monotonic()
+    index, split, reported_at = session.peer_index, session.config.data.evaluated_split, time.monotonic()
 
     def report_progress(share_done: float) -> None:
         nonlocal reported_at
@@ -102,19 +103,25 @@ def _evaluate(
     # A schedule-free optimizer moves the parameters for an evaluation, so no other thread may read them.
     lock = trainer.lock.hold() if has_train_and_eval_modes(trainer.optimizer) else contextlib.nullcontext()
     with lock, contextlib.suppress(InterruptedError):
-        result = trainer.evaluate(is_final=model == "merged", on_batch=report_progress)._asdict()
+        result = trainer.evaluate(split, is_final=model == "merged", on_batch=report_progress)._asdict()
         num_sampled = session.config.train.eval_samples
-        if model == "peer" and num_sampled is not None and num_sampled < len(trainer.dataset.test_labels):
+        if model == "peer" and num_sampled is not None and num_sampled < len(find_samples(trainer.dataset, split)[1]):
             result["num_samples"] = num_sampled
+        counts = trainer.confusion_counts if model == "merged" else ()
+        if model == "merged" and split == "validation":
+            tested = trainer.evaluate("test", is_final=True, on_batch=report_progress)
+            result |= {"test_accuracy": tested.accuracy, "test_loss": tested.loss}
         result["clock"] = session.end_evaluation()
         session.queue_records(
             Evaluation(
                 peer_index=index, wall_time=time.time(), local_step=step, model=model, batch_norm=batch_norm, **result
             )
         )
-        if model == "merged" and (counts := trainer.confusion_counts):
+        if counts:
             names = trainer.dataset.class_names or tuple(map(str, range(trainer.dataset.num_outputs)))
-            session.queue_records(Confusion(peer_index=index, wall_time=time.time(), class_names=names, counts=counts))
+            session.queue_records(
+                Confusion(peer_index=index, wall_time=time.time(), class_names=names, counts=counts, split=split)
+            )
     _show_notices(trainer, session)
 
 

@@ -22,6 +22,7 @@ from ray_gossip.builtin.model_checks import check_model
 from ray_gossip.builtin.optimizer import build_optimizer
 from ray_gossip.builtin.optimizer_step import OptimizerStepper
 from ray_gossip.config import Config
+from ray_gossip.config.data import EvaluatedSplit
 from ray_gossip.data import Batch, Batches, Dataset, batches_of, deal
 from ray_gossip.data.mixup import check_can_mix, mix_batch
 from ray_gossip.errors import ConfigError, DataError
@@ -213,12 +214,16 @@ class Trainer(LoopState):
             self._ema = None
 
     def evaluate(
-        self, *, is_final: bool = False, on_batch: Callable[[float], None] = lambda _: None
+        self,
+        split: EvaluatedSplit = "test",
+        *,
+        is_final: bool = False,
+        on_batch: Callable[[float], None] = lambda _: None,
     ) -> EvaluationResult:
-        """Evaluates the model or its EMA, without any effect on training. The final model gets the whole test split."""
+        """Evaluates the model or its EMA, without any effect on training. The final model gets the whole split."""
         with self.optimizer_eval_mode():
             num_samples = None if is_final else self._config.train.eval_samples
-            return self._evaluator.evaluate(self._evaluated_model(), num_samples, on_batch)
+            return self._evaluator.evaluate(self._evaluated_model(), num_samples, on_batch, split=split)
 
     @property
     def confusion_counts(self) -> ConfusionCounts:
@@ -322,9 +327,11 @@ def build_model_state(config: Config, model: nn.Module, optimizer: Optimizer) ->
 
 def select_shard(config: Config, dataset: Dataset, peer_index: int, *, among: tuple[int, ...]) -> Tensor:
     """Returns a peer's sample indices, [num_samples] int64: a function of the members, the config and its seed."""
+    indices = dataset.train_indices
     if config.shares_samples:
-        return torch.arange(dataset.num_train, device="cpu")
-    return deal(dataset.train_labels, len(among), config=config.data, seed=config.seed)[among.index(peer_index)]
+        return indices
+    shards = deal(dataset.train_labels[indices], len(among), config=config.data, seed=config.seed)
+    return indices[shards[among.index(peer_index)]]
 
 
 def choose_memory_format(config: Config, dataset: Dataset, device: torch.device) -> torch.memory_format:

@@ -30,7 +30,7 @@ def prepare(config: DataConfig, *, stream: TextIO) -> int:
         print(line, file=stream)
     show(dataset.notices)
 
-    num_train, num_test = dataset.num_train, len(dataset.test_labels)
+    num_train, num_test = len(dataset.train_labels), len(dataset.test_labels)
     if isinstance(images := dataset.images, FileImages):
         show(_first_files(dataset, images))
         augmentation = data.augmentation(config, in_shape=dataset.in_shape)
@@ -45,7 +45,8 @@ def prepare(config: DataConfig, *, stream: TextIO) -> int:
             raise DataError(f"data.root={config.root}: no image of the {split} split can be read; check the files")
 
     counts = f"{num_train:,} training and {num_test:,} test {_describe_samples(dataset)}"
-    show([f"{config.name or config.factory} is ready: {counts}, {dataset.labels_are}"])
+    held_out = "" if dataset.held_out is None else f"; data.holdout takes {len(dataset.held_out):,} for validation"
+    show([f"{config.name or config.factory} is ready: {counts}, {dataset.labels_are}{held_out}"])
     return 0
 
 

@@ -32,6 +32,7 @@ CLASS_PLACEHOLDER = "CLASS"  # in `train_split` and `val_split`
 Mean = Annotated[float, Field(ge=-1000, le=1000)]  # a validator explains values for pixels in 0..255
 Deviation = Annotated[float, Field(ge=1e-6, le=1000)]
 NamePattern = Annotated[str, Field(min_length=1, coerce_numbers_to_str=True)]  # YAML reads 2019 as a number
+EvaluatedSplit = Literal["test", "validation"]
 ShardSize = Annotated[float, Field(ge=1e-6, le=1e6)]
 
 if TYPE_CHECKING:
@@ -93,6 +94,10 @@ class DataConfig(Section):
     """The share of an image's shorter side that evaluation sees, around its centre. ImageNet's recipes take 0.875."""
     val_share: Annotated[float, _SHARED] = Field(0.1, gt=0, lt=1)
     """The share of each class that name=folder holds out as the test split, if there is no val/."""
+    holdout: Annotated[float | None, _SHARED] = Field(None, gt=0, lt=1)
+    """The share of the training samples that serves for validation instead, such as 0.1. Every run holds out the same
+    ones, from each class alike. All evaluations use them, and only the averaged model is also scored on the test
+    split. Unset: all evaluations use the test split."""
     cache_mb: float = Field(1000.0, ge=0, le=1e9)
     """Megabytes of decoded images that the workers of each training process keep in memory, for name=folder."""
     disk_cache_gb: float = Field(20.0, ge=0, le=1e6)
@@ -156,7 +161,16 @@ class DataConfig(Section):
     @property
     def num_train(self) -> int | None:
         """The number of training samples of a built-in data set; None for a factory, a folder and a text."""
-        return None if self.source.size is None else self.source.size.num_train
+        size = self.source.size
+        return None if size is None else size.num_train - self.count_held_out(size.num_train)
+
+    def count_held_out(self, num_samples: int) -> int:
+        """Returns how many of these training samples `holdout` takes."""
+        return max(1, round(self.holdout * num_samples)) if self.holdout else 0
+
+    @property
+    def evaluated_split(self) -> EvaluatedSplit:
+        return "test" if self.holdout is None else "validation"
 
     @property
     def resolved_augment(self) -> str:
@@ -250,5 +264,7 @@ class DataConfig(Section):
         if self.mean is not None and max(self.mean) > 1:
             raise ValueError(f"mean={list(self.mean)} is for pixels in 0..1; divide mean and std by 255")
         if self.source.size is not None:
-            self._check_augmentation_fits_images(self.source.size.num_train, self.source.size.in_shape[-1])
+            if not self.num_train:
+                raise ValueError(f"holdout={self.holdout:g} leaves no sample of {self.name} to train on; lower it")
+            self._check_augmentation_fits_images(self.num_train, self.source.size.in_shape[-1])
         return self

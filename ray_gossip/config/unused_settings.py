@@ -123,7 +123,7 @@ def _skipped_by_own_loop(config: Config) -> Iterator[SkippedSetting]:
         yield SkippedSetting(keys, "optimizer.* is skipped: train.loop builds its own optimizer")
 
     built_in = _changed_keys(config, "train", ("label_smoothing", "ema_decay", "top_k", "clip_norm", "precision"))
-    built_in += _changed_keys(config, "data", ("batch_size", "shards"))
+    built_in += _changed_keys(config, "data", ("batch_size", "shards", "holdout"))
     for key in built_in:
         yield SkippedSetting((key,), f"{key} is skipped: it is for the built-in loop, not for train.loop")
 

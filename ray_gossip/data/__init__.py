@@ -63,7 +63,7 @@ _MAX_DEVICE_BYTES = 2 * 10**9  # of images that get their resized crops on the d
 def load(config: DataConfig, *, factory: Factory | None = None, on_progress: OnProgress | None = None) -> Dataset:
     """Loads the data set that `data.name` or `data.factory` names.
 
-    The test split does not depend on the seed, so that runs are comparable. Waits at most `data.prepare_s` for another
+    The splits do not depend on the seed, so that runs are comparable. Waits at most `data.prepare_s` for another
     process of this node that is preparing the same data.
 
     Args:
@@ -79,7 +79,8 @@ def load(config: DataConfig, *, factory: Factory | None = None, on_progress: OnP
     else:
         dataset = import_source(config).load(config, on_progress=on_progress)
     dataset = _with_configured_scale(dataset, config)
-    return _keep_images_on_host_if_needed(dataset, config) if dataset.images is None else dataset
+    dataset = _keep_images_on_host_if_needed(dataset, config) if dataset.images is None else dataset
+    return dataset if config.holdout is None else _hold_out(dataset, config)
 
 
 def import_source(config: DataConfig) -> ModuleType:
@@ -100,6 +101,22 @@ def _load_from_factory(config: DataConfig, name: str, factory: Factory | None) -
     if config.augment == "auto" and dataset.has_images:
         notices.append("the images of data.factory get no random crops or flips: set data.augment to standard or none")
     return replace(dataset, notices=(*dataset.notices, *notices)) if notices else dataset
+
+
+def _hold_out(dataset: Dataset, config: DataConfig) -> Dataset:
+    """Marks the validation samples. It copies no inputs, because they may be mapped from a huge file."""
+    num_samples = dataset.num_train
+    num_held_out = config.count_held_out(num_samples)
+    if num_held_out >= num_samples:
+        raise ConfigError(
+            f"data.holdout={config.holdout:g} leaves none of {num_samples:,} samples to train on: lower it"
+        )
+
+    order = torch.randperm(num_samples, generator=torch.Generator().manual_seed(0), device="cpu")
+    if dataset.num_classes is not None and not dataset.label_shape:  # evenly spaced places then hit each class alike
+        order = order[dataset.train_labels[order].argsort(stable=True)]
+    places = (2 * torch.arange(num_held_out, device="cpu") + 1) * num_samples // (2 * num_held_out)
+    return replace(dataset, held_out=order[places])
 
 
 def _with_configured_scale(dataset: Dataset, config: DataConfig) -> Dataset:

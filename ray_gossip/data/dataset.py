@@ -64,6 +64,7 @@ class Dataset:
     notices: tuple[str, ...] = ()  # what was assumed while reading the samples; the run prints them
     class_names: tuple[str, ...] = ()  # for `load_model` and `predict`; if empty, the numbers of the classes
     images: Images | None = None  # internal: if set, the inputs are numbers of these images, [num_samples] int64
+    held_out: Tensor | None = None  # internal: the indices of the training samples that serve for validation
 
     def __post_init__(self) -> None:
         tables = [inputs for inputs in (self.train_inputs, self.test_inputs) if hasattr(inputs, "columns")]
@@ -118,6 +119,8 @@ class Dataset:
         digest.update(repr(self.scale).encode())
         if self.images is not None:
             digest.update(self.images.digest.encode())
+        if self.held_out is not None:
+            digest.update(tensor_to_bytes(self.held_out))
         return digest.hexdigest()
 
     def _check_labels(self, name: str, labels: Tensor) -> None:
@@ -140,7 +143,13 @@ class Dataset:
     @property
     def num_train(self) -> int:
         """The size of the training split."""
-        return len(self.train_labels)
+        return len(self.train_labels) - (0 if self.held_out is None else len(self.held_out))
+
+    @property
+    def train_indices(self) -> Tensor:
+        """Those of the training samples that are not held out, [num_train] int64."""
+        indices = torch.arange(len(self.train_labels), device="cpu")
+        return indices if self.held_out is None else indices[~torch.isin(indices, self.held_out)]
 
     @property
     def in_shape(self) -> tuple[int, ...]:

@@ -111,7 +111,8 @@ class Progress(Record):
     work: SampleCounts | None = None  # None if `share_done` is
     swarm_step: int | None = None  # the work that the swarm has done, in swarm steps; None if `share_done` is
     data_wait_share: float | None = None  # of the time, 0..1, in which the device waited for a batch; None if unknown
-    compute_s: float | None = None  # of a usual local step so far, without rounds, waits and pauses; None if unknown
+    compute_s: float | None = None  # the mean local step so far, without rounds and evaluations; None if unknown
+    first_steps_s: tuple[float, ...] = ()  # the same for each of its first steps; empty in most records
     clock: ClockReading | None = None
 
 
@@ -134,7 +135,7 @@ class BatchPreview(Record):
 
 @dataclass(frozen=True, kw_only=True)
 class Evaluation(Record):
-    """Quality on the held-out test split."""
+    """Quality on the test split, or with `data.holdout` on the validation split."""
 
     local_step: int  # the swarm's step, if the peers share their work
     model: Literal["peer", "merged"]  # this peer's own parameters, or the mean of the swarm after the final round
@@ -143,15 +144,18 @@ class Evaluation(Record):
     metrics: Mapping[str, float] = field(default_factory=dict)  # the user's own metrics
     num_samples: int | None = None  # the value of `train.eval_samples`, if that applies
     batch_norm: Statistics = "none"  # where the averaged model's statistics come from
+    test_accuracy: float | None = None  # with `data.holdout`, that of the averaged model on the test split
+    test_loss: float | None = None  # the same
     clock: ClockReading | None = None
 
 
 @dataclass(frozen=True, kw_only=True)
 class Confusion(Record):
-    """The confusion matrix of the averaged model on the test split."""
+    """The confusion matrix of the averaged model."""
 
     class_names: tuple[str, ...]
     counts: ConfusionCounts  # a list of [true class, predicted class, how often], without zeros
+    split: Literal["test", "validation"] = "test"
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -159,7 +163,7 @@ class Evaluating(Record):
     """The progress of a long evaluation."""
 
     model: Literal["peer", "merged"]  # as in Evaluation
-    share_done: float  # of the test split, 0..1
+    share_done: float  # of the split, 0..1
 
 
 @dataclass(frozen=True, kw_only=True)

@@ -2,13 +2,10 @@
 
 from __future__ import annotations
 
-import bisect
 import contextlib
-import itertools
-import math
 import statistics
 import time
-from collections import Counter, deque
+from collections import deque
 from collections.abc import Iterator
 from typing import Literal
 
@@ -17,9 +14,9 @@ import torch
 from ray_gossip.state.tensors.device import DeviceStopwatch
 from ray_gossip.system.linux import core_wait_s
 
-_BIN_RATIO = 1.005  # between neighbouring bins of the histogram, which stays small however long a run is
 _MIN_STEP_S = 1e-6
 _RECENT_STEPS = 16
+_FIRST_STEPS = 256  # that a peer reports one by one
 
 _LapEnd = Literal["step", "round", "evaluation", "report"]
 
@@ -27,8 +24,8 @@ _LapEnd = Literal["step", "round", "evaluation", "report"]
 class ComputeTimer:
     """Times the loop between two calls of its peer, by the clock of the device.
 
-    The pacer's steps also hold the peer's reports and the emulated delay, so this has its own stopwatch. It takes
-    medians, which ignore a compilation, an evaluation or a wait for work. It leaves out the waits for a CPU core,
+    The pacer's steps also hold the peer's reports and the emulated delay, so this has its own stopwatch. The
+    slowdown follows a median, which ignores a compilation or a wait for work. It leaves out the waits for a CPU core,
     because rounds and other peers cause them.
 
     Attributes:
@@ -44,7 +41,9 @@ class ComputeTimer:
         self._step_wait_s = 0.0  # their waits for a core
         self._until_report_s = 0.0  # the part of `_step_s` that counts as an evaluation so far
         self.evaluation_s = self.core_wait_s = 0.0
-        self._histogram = Counter[int]()
+        self._total_s = 0.0
+        self._first_steps_s: list[float] = []
+        self._num_steps = self._num_taken = 0
         self._recent_s = deque([0.0], maxlen=_RECENT_STEPS)  # the zero keeps one slow step from being the median
 
     def begin_step(self, device: torch.device) -> None:
@@ -94,22 +93,24 @@ class ComputeTimer:
         """The median of the latest steps, with the slowdown."""
         return self._slowdown * statistics.median_low(self._recent_s)
 
-    def usual_s(self, *, may_wait: bool = False) -> float | None:
-        """Returns the median of all steps but the first, with the slowdown, or None if the device has finished none.
+    def mean_s(self, *, may_wait: bool = False) -> float | None:
+        """Returns the mean of all steps but the first, with the slowdown, or None if the device has finished none.
 
         Args:
             may_wait: wait for the device in that case.
         """
-        if may_wait and not self._histogram:
+        if may_wait and not self._num_steps:
             self._stopwatch.wait()
         self._record_laps()
-        if not self._histogram:
-            return None
+        return self._total_s / self._num_steps if self._num_steps else None
 
-        bins = sorted(self._histogram)
-        totals = list(itertools.accumulate(self._histogram[each] for each in bins))
-        median_bin = bins[bisect.bisect_left(totals, totals[-1] / 2)]
-        return self._slowdown * _BIN_RATIO**median_bin
+    def take_first_steps_s(self) -> tuple[float, ...]:
+        """Returns the duration of each of the first steps, or nothing until there are clearly more than last time."""
+        num_steps = len(self._first_steps_s)
+        if num_steps == self._num_taken or num_steps < min(_FIRST_STEPS, 1.5 * self._num_taken):
+            return ()
+        self._num_taken = num_steps
+        return tuple(self._first_steps_s)
 
     def _end_lap(self, device: torch.device, end: _LapEnd) -> None:
         if self._core_wait_s is not None:
@@ -135,9 +136,16 @@ class ComputeTimer:
     def _record_step(self) -> None:
         step_s = max(_MIN_STEP_S, self._step_s)
         self._recent_s.append(step_s)
-        self._histogram[round(math.log(step_s, _BIN_RATIO))] += 1
+        usual_s = statistics.median_low(self._recent_s)
 
         if self._until_report_s:
-            missing_s = statistics.median_low(self._recent_s) - (step_s - self._until_report_s)
-            self.evaluation_s -= max(0.0, min(missing_s, self._until_report_s))
+            trained_s = max(0.0, min(usual_s - (step_s - self._until_report_s), self._until_report_s))
+            self.evaluation_s -= trained_s
+            step_s -= self._until_report_s - trained_s
         self._step_s = self._until_report_s = 0.0
+
+        slowed_s = step_s + (self._slowdown - 1) * usual_s
+        self._total_s += slowed_s
+        self._num_steps += 1
+        if self._num_steps <= _FIRST_STEPS:
+            self._first_steps_s.append(round(slowed_s, 5))

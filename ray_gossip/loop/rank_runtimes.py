@@ -110,7 +110,8 @@ class RankZeroRuntime(PeerRuntime):
             work=now.work,
             swarm_step=self.swarm_step,
             data_wait_share=self.state.data_waits.take_share(),
-            compute_s=self.swarm_client.compute_timer.usual_s(may_wait=is_last),
+            compute_s=self.swarm_client.compute_timer.mean_s(may_wait=is_last),
+            first_steps_s=self.swarm_client.compute_timer.take_first_steps_s(),
             clock=self.swarm_client.training_clock.reading,
         )
         return [progress]

@@ -28,6 +28,7 @@ class Observer:
         self.state = SwarmState(peers=indices, total_steps=total_steps, is_user_loop=config.train.loop is not None)
         self.state.is_sgd = config.train.loop is None and config.optimizer.name == "SGD"
         self.state.averages_gradients = config.gossip.averages_gradients
+        self.state.evaluated_split = config.data.evaluated_split
         self.state.silence = config.silence
         self._recovery = RecoveryTracker() if config.faults.is_enabled else None
         self._diagnostics = Diagnostics(self.state, config.gossip)

@@ -38,8 +38,6 @@ _REPORTED = "reported"  # the tag group for those of a loop's metrics whose name
 # TensorBoard sorts groups and curves by name, and opens the first two groups. These repeat the curves that matter most.
 PEERS, ROUNDS = "1. peers", "2. rounds"
 _PEER_OVERVIEW = {
-    "eval/accuracy": f"{PEERS}/test accuracy",
-    "eval/loss": f"{PEERS}/test loss",
     "train/loss": f"{PEERS}/train loss",
     "round/bits": f"{ROUNDS}/sent bits per parameter",
     "round/staleness_steps": f"{ROUNDS}/staleness in steps",
@@ -69,9 +67,10 @@ def custom_scalars_layout(config: Config) -> Any:
 
     measures: dict[str, str] = {}  # empty for a user's loop, whose metrics are not known in advance
     if config.train.loop is None:
-        measures |= {} if config.train.loss == "mse" else {"eval/accuracy": "accuracy on the test split"}
-        measures |= {"eval/loss": "loss on the test split", "train/loss": "training loss"}
-        measures |= {f"eval/{name}": f"{name} on the test split" for name in config.train.metric_names}
+        where = f"on the {config.data.evaluated_split} split"
+        measures |= {} if config.train.loss == "mse" else {"eval/accuracy": f"accuracy {where}"}
+        measures |= {"eval/loss": f"loss {where}", "train/loss": "training loss"}
+        measures |= {f"eval/{name}": f"{name} {where}" for name in config.train.metric_names}
     learning = [
         _mean_min_max_chart(f"{title}: mean, lowest and highest of the peers", tag) for tag, title in measures.items()
     ]
@@ -196,6 +195,8 @@ class CurveBuilder:
 
     def __init__(self, state: SwarmState) -> None:
         self._state = state
+        scores = {f"eval/{name}": f"{PEERS}/{state.evaluated_split} {name}" for name in ("accuracy", "loss")}
+        self._overview_tags = scores | _PEER_OVERVIEW
         self._latest: dict[str, dict[int, _Measure]] = defaultdict(dict)  # by kind and peer
         # By kind and peer: the records that came after the swarm's last point.
         self._unplotted: dict[str, dict[int, deque[_Measure]]] = defaultdict(dict)
@@ -212,7 +213,7 @@ class CurveBuilder:
         if isinstance(record, RoundReport) and record.outcome == "averaged":
             self._were_rescaled.append(record.rescale_factor is not None)
         if has_curves and isinstance(record, (_Measure, RoundReport, Usage)) and self._should_plot_record(record):
-            copies = {} if isinstance(record, Reported) else _PEER_OVERVIEW
+            copies = {} if isinstance(record, Reported) else self._overview_tags
             values = _with_overview(_peer_scalars_by_tag(record), copies) | self._peer_overview(record)
             yield ScalarPoints(f"peer-{record.peer_index:02d}", values, self._peer_step(record))
         elif isinstance(record, PeerLost):
@@ -413,8 +414,8 @@ def _peer_scalars_by_tag(record: _Measure | RoundReport | Usage) -> dict[str, fl
         return _usage_scalars_by_tag(record)
     if isinstance(record, Evaluation):
         kind = _curve_group_of_record(record)
-        accuracy = {} if record.accuracy is None else {"accuracy": record.accuracy}
-        return {f"{kind}/{name}": value for name, value in {**accuracy, "loss": record.loss, **record.metrics}.items()}
+        scores = {name: getattr(record, name) for name in ("accuracy", "loss", "test_accuracy", "test_loss")}
+        return {f"{kind}/{name}": value for name, value in {**scores, **record.metrics}.items() if value is not None}
     known = {
         "round/moved": record.moved,
         "round/interval_steps": record.interval_steps,

@@ -59,7 +59,7 @@ def plot_confusion_matrix(confusion: Confusion) -> Figure:
 
     side = 3.5 + 0.3 * len(names)
     figure = Figure(figsize=(side + 0.5, side), dpi=100, layout="constrained")
-    figure.suptitle("The final model on the test split")
+    figure.suptitle(f"The final model on the {confusion.split} split")
     axes = figure.subplots()
     axes.imshow(shares, cmap="Blues", vmin=0, vmax=1, aspect="auto", interpolation="nearest")
     axes.set(xlabel="predicted class", ylabel="true class")
@@ -83,7 +83,7 @@ def plot_worst_classes(confusion: Confusion) -> Figure:
     axes = figure.subplots()
     axes.barh(range(len(worst)), [accuracies[label] for label in worst], color="lightsteelblue")
     axes.set_yticks(range(len(worst)), [_as_label(names[label]) for label in worst])
-    axes.set(xlim=(0, 1), ylim=(len(worst) - 0.5, -0.5), xlabel="accuracy on the test split")
+    axes.set(xlim=(0, 1), ylim=(len(worst) - 0.5, -0.5), xlabel=f"accuracy on the {confusion.split} split")
     for place, label in enumerate(worst):
         text = f"{rows[label][label]:,} of {rows[label].total():,} right"
         if mistakes := [each for each, _ in rows[label].most_common(2) if each != label]:

@@ -219,13 +219,14 @@ def metric_columns_to_show(state: SwarmState) -> Sequence[MetricColumn]:
     if state.is_user_loop:
         shown = main_metric_names(dict.fromkeys(name for peer in peers for name in peer.reported))
         return [MetricColumn(name, partial(_reported_metric, name)) for name in shown]
+    split = state.evaluated_split
     losses = [
         MetricColumn("train loss", lambda peer: peer.loss),
-        MetricColumn("test loss", lambda peer: peer.evaluation.loss if peer.evaluation else None),
+        MetricColumn(f"{split} loss", lambda peer: peer.evaluation.loss if peer.evaluation else None),
     ]
     if any(peer.evaluation and peer.evaluation.accuracy is None for peer in peers):
         return losses
-    return [*losses, MetricColumn("test accuracy", lambda peer: peer.accuracy)]
+    return [*losses, MetricColumn(f"{split} accuracy", lambda peer: peer.accuracy)]
 
 
 def _reported_metric(name: str, peer: PeerState) -> float | None:
@@ -363,8 +364,15 @@ def result_lines(summary: Mapping[str, Any]) -> list[tuple[str, str]]:
             sampled = f" (on {count:,} samples)" if (count := summary.get("peer_eval_samples")) else ""
             parts.append(f"peers {min(own):.3f} to {max(own):.3f}{sampled}")
         if parts:
-            return [(name, f"{', '.join(parts)}, on the test split")]
+            split = summary.get("evaluated_split") or "test"
+            return [(name, f"{', '.join(parts)}, on the {split} split"), *_test_split_lines(summary)]
     return []
+
+
+def _test_split_lines(summary: Mapping[str, Any]) -> list[tuple[str, str]]:
+    scores = {name: summary.get(f"merged_test_{name}") for name in ("accuracy", "loss")}
+    parts = [f"{name} {format_number(value, '.4f')}" for name, value in scores.items() if value is not None]
+    return [("test", f"averaged model: {', '.join(parts)}, on the test split")] if parts else []
 
 
 def _fault_recovery_lines(recovery: Mapping[str, Any] | None) -> list[str]:

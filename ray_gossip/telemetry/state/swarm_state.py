@@ -127,6 +127,7 @@ class PeerState:
     started: PeerStarted | None = None
     progress: Progress | None = None
     first_progress: Progress | None = None
+    first_steps_s: tuple[float, ...] = ()  # see `Progress`
     last_step_at: float = 0.0  # the Unix time at which it first reported its current local step
     evaluation: Evaluation | None = None  # of its own parameters
     merged_evaluation: Evaluation | None = None  # of the averaged model
@@ -267,6 +268,7 @@ class SwarmState:
         self.total_steps = total_steps
         self.is_sgd = False  # the run is known to use SGD, so advice about Adam does not apply
         self.averages_gradients = False
+        self.evaluated_split = "test"
         self.is_user_loop = total_steps is None if is_user_loop is None else is_user_loop
         self.peers = {index: self._new_peer(index) for index in peers}
         self.initial_peers = frozenset(self.peers)
@@ -366,6 +368,7 @@ class SwarmState:
                     self.swarm_step = record.swarm_step
                 peer.progress = record
                 peer.first_progress = peer.first_progress or record
+                peer.first_steps_s = record.first_steps_s or peer.first_steps_s
                 if record.share_done is not None and record.peer_index in self.initial_peers:
                     self.share_done = max(record.share_done, self.share_done or 0.0)
                     self.first_share = self.first_share or record

@@ -36,7 +36,8 @@ class DivergedModelDetector(Detector):
         if not all(map(math.isfinite, end.sketch)):
             what = "its parameters have become nan or infinite"
         elif evaluation and math.isnan(evaluation.loss) and not math.isnan(evaluation.accuracy or 0.0):
-            what = "its loss on the test split is nan"  # if the accuracy is nan too, nothing was measured
+            # If the accuracy is nan too, nothing was measured.
+            what = f"its loss on the {self.state.evaluated_split} split is nan"
         else:
             return
         self.warn(f"the saved model is not finite: {what}; {Code.NOT_FINITE.info.advice}")
