@@ -12,6 +12,7 @@ gossip:
   overlap: false
   matchmaking_s: 0.05  # shorter than a pause of the slow peer, so groups often lack it, and min_group_size decides
 data:
+  holdout: 0.2
   shards: label_sorted  # a peer learns most classes only from the others, so slow mixing costs accuracy
 model:
   name: mlp
