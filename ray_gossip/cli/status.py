@@ -32,6 +32,7 @@ from ray_gossip.driver.resume import checkpoint_place
 from ray_gossip.errors import MASK, ConfigError, UserError, mask_secrets_for_printing, to_masked_printable_line
 from ray_gossip.events.causes import Cause, Code, describe_causes, general_cause_texts, has_expected_cause
 from ray_gossip.events.records import PeerLost, RoundReport, RoundSummary, RunResumed
+from ray_gossip.system.folders import has_dead_driver
 from ray_gossip.system.mirror import Mirror, location
 from ray_gossip.system.ray_job import run_command
 from ray_gossip.system.storage import is_uri, join_path, reraise_as_config_error
@@ -182,13 +183,11 @@ def show_sweep(place: str, stream: TextIO, *, as_json: bool, watch: bool) -> int
     while True:
         report = read_report(place)
         is_live = "updated_at" in report
-        is_abandoned = is_live and time.time() - report["updated_at"] > _SWEEP_SILENT_S
+        is_abandoned = is_live and (time.time() - report["updated_at"] > _SWEEP_SILENT_S or has_dead_driver(place))
         if as_json:
             print(dump_json(report, ensure_ascii=True), file=stream)
-        elif shown != (shown := (report["trials"], is_live)):
-            print_report(report, stream=stream)
-        if is_abandoned and not as_json:
-            stream.write("the sweep's driver has crashed or was suspended: continue it with --resume\n")
+        elif shown != (shown := (report["trials"], is_live, is_abandoned)):
+            print_report(report, stream=stream, is_abandoned=is_abandoned)
         if is_abandoned or as_json or not (watch and is_live):
             has_problem = report["trials"]["failed"] or (not is_live and report["ranking"] and report["best"] is None)
             return ABANDONED if is_abandoned else UNHEALTHY if has_problem else HEALTHY

@@ -48,8 +48,8 @@ class SwarmConfig(Section):
     """Deadline in seconds for the swarm to come up. Raise it when many peers share few cores. Peers wait longer
     while a download of the model advances."""
     queue_s: Seconds | None = None
-    """Seconds that a run waits while other jobs hold the resources that it needs. Unset: until they are free, but
-    swarm.start_s if its own driver may hold them."""
+    """Seconds that a run or a sweep waits while other jobs hold the resources that it needs. Unset: until they are
+    free, but swarm.start_s if its own driver may hold them."""
     silent_s: Seconds = 60.0
     """A peer counts as lost when its process does not respond for this many seconds. Long local steps and evaluations
     do not count as silence. Raise it if machines freeze for a minute and then recover."""

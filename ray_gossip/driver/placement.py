@@ -204,7 +204,7 @@ class Placement:
         The first step is all or nothing, so that two runs never hold one half each, and follows `swarm.placement`.
         """
         swarm, num_peers = self._swarm, self._swarm.num_required_peers
-        wait = _WaitForRoom(swarm)
+        wait = WaitForRoom(swarm)
         while not self._groups:
             together = placement_group([peer_bundle(swarm)] * num_peers, strategy=swarm.placement)
             try:
@@ -271,7 +271,7 @@ def _wait_until_placed(group: PlacementGroup, *, within_s: float) -> bool:
     return True
 
 
-class _WaitForRoom:
+class WaitForRoom:
     """Says what a run waits for, and limits that wait: for other jobs to end, or for the cluster to grow."""
 
     def __init__(self, swarm: SwarmConfig) -> None:

@@ -16,6 +16,8 @@ _PROBE_BYTES = 65_536  # more than a run's first files, to detect a full disk
 _MAX_NAME_BYTES, _MAX_PATH_BYTES = 255, 2500  # Linux allows paths of 4,096 bytes; the rest is for files in the folder
 _MAX_TEMP_FOLDER_BYTES = 40  # the path of a socket holds 107 bytes, and a peer's folder and hivemind need the rest
 
+_LOCK_FILE = ".driver"
+
 
 def node_temp_folder() -> str:
     """Returns a folder for sockets, and for files that the peers of a node share.
@@ -61,6 +63,15 @@ def check_writable(folder: Path, option: str = "--run-dir") -> None:
         ) from None
 
 
+def has_dead_driver(place: str) -> bool:
+    """Returns whether a process of this machine has locked a folder, and has died without unlocking it."""
+    try:
+        _, pid, _, host = Path(place, _LOCK_FILE).read_text().split()
+    except (OSError, ValueError):
+        return False
+    return host == socket.gethostname() and not Path("/proc", pid).exists()
+
+
 @contextlib.contextmanager
 def lock_run_dir(folder: Path, option: str = "--run-dir", *, has_lease: bool = False) -> Iterator[None]:
     """Locks a run folder against other drivers, and creates it if it is missing.
@@ -72,7 +83,7 @@ def lock_run_dir(folder: Path, option: str = "--run-dir", *, has_lease: bool = F
         ConfigError: another driver holds the lock.
     """
     folder.mkdir(parents=True, exist_ok=True)
-    path = folder / ".driver"
+    path = folder / _LOCK_FILE
     if has_lease:
         path.unlink(missing_ok=True)
     with path.open("a+") as file:

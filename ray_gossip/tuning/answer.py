@@ -45,16 +45,6 @@ def method_rows(sweep: Sweep, ranking: Ranking) -> list[str]:
     ]
 
 
-def is_ddp_ahead(ranking: Ranking, objective: Objective) -> bool:
-    """Returns whether DDP reaches the target more often than the best setting, or as often at no higher cost."""
-    best, ddp = ranking.best, ranking.ddp
-    if objective not in TARGET_OBJECTIVES or ddp is None or not ddp.values(objective):
-        return False
-    if best is None or not best.values(objective):
-        return True
-    return (ddp.miss_share(objective), _mean(ddp, objective)) <= (best.miss_share(objective), _mean(best, objective))
-
-
 def format_amount(value: float) -> str:
     """Returns two digits, or all before the point: 0.43, 5.2, 41, 1,200."""
     return f"{value:,.0f}" if value >= 10 else f"{value:.2g}"
@@ -86,7 +76,7 @@ def _format_costs(sweep: Sweep, ranking: Ranking, setting: Setting) -> str:
 def _answer_for_target(sweep: Sweep, ranking: Ranking) -> str:
     objective = sweep.settings.tune.objectives[0]
     winner, runner_up = ranking.best, ranking.best_swarm
-    if is_ddp_ahead(ranking, objective):
+    if ranking.is_ddp_ahead:
         winner, runner_up = ranking.ddp, ranking.best
     if winner is None or not winner.values(objective):
         return f"no setting reaches the target{_describe_closest(sweep, winner)}"

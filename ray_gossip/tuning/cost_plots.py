@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import math
 from collections.abc import Callable, Sequence
-from statistics import fmean, median
+from statistics import fmean
 from typing import Any, NamedTuple
 
 import numpy as np
@@ -15,18 +15,17 @@ from matplotlib.figure import Figure
 from matplotlib.ticker import LogLocator, NullFormatter
 
 from ray_gossip.telemetry.outputs.status_text import shorten
-from ray_gossip.tuning.answer import format_amount
 from ray_gossip.tuning.baselines import DDP, ONE_PEER
 from ray_gossip.tuning.conditions import RATE_KEY, format_condition, format_numbers
 from ray_gossip.tuning.outcome import Outcome, Ranking, Setting, best_of_each_method
+from ray_gossip.tuning.settings import objective_metric_name
 from ray_gossip.tuning.sweep import Sweep
 from ray_gossip.tuning.target import Score
 
 _MAX_PANELS = 24
 _MAX_SETTINGS = 6  # in a panel of a sweep without variants, besides the default and the baselines
 _LOG_RATIO = 8  # an axis is logarithmic if its values differ by this factor
-_MARKERS = "os^Dv<>P"
-_EXAMPLE_BYTES, _EXAMPLE_STEP_S = 4 * 124e6, 0.5  # GPT-2 in float32
+MARKERS = "os^Dv<>P"
 _CHARACTERS_PER_INCH, _HANDLE_CHARACTERS = 16, 7  # of a legend
 _COSTS = {"bytes_sent": ("megabytes sent by all peers", 1e6), "train_s": ("seconds of training", 1.0)}
 
@@ -53,6 +52,21 @@ def make_panels(titles: Sequence[str], *, height: float = 4.0) -> tuple[Figure, 
     ]
 
 
+def objective_label(sweep: Sweep) -> str:
+    """Names the first objective on an axis."""
+    objective, split = sweep.settings.tune.objectives[0], sweep.base.data.evaluated_split
+    labels = {
+        "merged_accuracy": f"{split} accuracy",
+        "merged_loss": f"{split} loss",
+        "peer_accuracy": f"{split} accuracy of the peers",
+        "seconds_to_target": "seconds to the target",
+        "bytes_to_target": "bytes to the target",
+        "bytes_sent": "bytes sent by all peers",
+        "train_s": "seconds of training",
+    }
+    return labels.get(objective, objective_metric_name(objective))
+
+
 def plot_score_over_cost(sweep: Sweep, rankings: Sequence[Ranking], cost: str) -> Figure:
     """Plots a panel for each condition, with the best setting of each method."""
     score, target = sweep.settings.score, sweep.settings.target
@@ -68,9 +82,6 @@ def plot_score_over_cost(sweep: Sweep, rankings: Sequence[Ranking], cost: str) -
         axes.set(xlabel=_COSTS[cost][0], ylabel=score.label)
         _choose_scales(axes, may_log_score=not score.is_maximized)
         axes.grid(alpha=0.3)
-
-    dots = " Large dots: the final result." * any(axes.containers for axes in panels)
-    figure.supxlabel(f"Lines: the peers' models, mean and range of the seeds.{dots}", fontsize=8)
     return figure
 
 
@@ -89,13 +100,11 @@ def plot_time_over_bandwidth(sweep: Sweep, rankings: Sequence[Ranking]) -> Figur
     )
 
 
-def plot_speedup_over_bandwidth(sweep: Sweep, rankings: Sequence[Ranking], *, is_small: bool = False) -> Figure:
+def plot_speedup_over_bandwidth(sweep: Sweep, rankings: Sequence[Ranking]) -> Figure:
     figure = _plot_over_bandwidth(sweep, rankings, "speedup over one machine", Ranking.speedup)
-    for axes, alike in zip(figure.axes, split_by_other_conditions(sweep, rankings).values(), strict=False):
+    for axes in figure.axes:
         axes.set_yscale("linear")
         axes.set_ylim(bottom=0)
-        if not is_small and all(dict(each.condition)[RATE_KEY] for each in alike):
-            _add_rates_of_real_model(axes, alike[0])
     return figure
 
 
@@ -114,17 +123,6 @@ def add_legend(figure: Figure) -> None:
             frameon=False,
             columnspacing=1,
         )
-
-
-def _add_rates_of_real_model(axes: Axes, ranking: Ranking) -> None:
-    """Names the links on which a well-known model could send as many bits for each parameter and step."""
-    means = [each.mean.metrics for each in ranking.settings if each.kind.is_swarm]
-    ratios = [each["compute_s"] / each["averaged_bytes"] for each in means if each.get("averaged_bytes")]
-    if ratios := [*filter(math.isfinite, ratios)]:
-        factor = median(ratios) * _EXAMPLE_BYTES / _EXAMPLE_STEP_S
-        top = axes.secondary_xaxis("top", xlabel="the same link for GPT-2 with steps of 0.5 s, in Mbit/s")
-        top.set_xticks(axes.get_xticks(), [format_amount(float(f"{rate * factor:.2g}")) for rate in axes.get_xticks()])
-        top.set_xticks([], minor=True)
 
 
 def _plot_over_bandwidth(
@@ -158,8 +156,6 @@ def _plot_over_bandwidth(
         axes.set_xticks([*positions.values()], ["real" if rate is None else format_numbers(rate) for rate in positions])
         axes.set_xticks([], minor=True)
         axes.grid(alpha=0.3)
-
-    figure.supxlabel("Mean and range of the seeds. Hollow: some seeds miss the target. No dot: all do.", fontsize=8)
     return figure
 
 
@@ -185,7 +181,7 @@ def _choose_styles(sweep: Sweep, settings: Sequence[Setting]) -> dict[str, dict[
             "label": f" {shorten(name, 50)}",  # matplotlib hides a label that begins with an underscore
             "color": colormaps["tab10"](number % 10),
             "linestyle": "-" if number < 10 else "-.",
-            "marker": _MARKERS[number % len(_MARKERS)],
+            "marker": MARKERS[number % len(MARKERS)],
         }
     for setting in settings:
         if not setting.kind.is_swarm:
@@ -204,16 +200,17 @@ def _draw_curves(axes: Axes, setting: Setting, score: Score, cost: str, style: d
     steps = max(curves, key=len)[:, 0]
     costs, scores = (np.array([np.interp(steps, each[:, 0], each[:, at]) for each in curves]) for at in (1, 2))
     note = "" if setting.mean.end == "finished" else f", {setting.mean.end.replace('_', ' ')}"
-    marks = {"label": style["label"] + note, "markersize": 3, "markevery": 1 + len(steps) // 8}
+    marked = slice(None, None, 1 + len(steps) // 8)
+    marks = {"label": style["label"] + note, "markersize": 3, "markevery": marked}
     axes.plot(costs.mean(axis=0), scores.mean(axis=0), **(style | marks))
-    band: dict[str, Any] = {"color": style["color"], "alpha": 0.15, "linewidth": 0}
-    axes.fill_between(costs.mean(axis=0), scores.min(axis=0), scores.max(axis=0), **band)
-    axes.fill_betweenx(scores.mean(axis=0), costs.min(axis=0), costs.max(axis=0), **band)
+    ranges = costs.mean(axis=0)[marked], scores.min(axis=0)[marked], scores.max(axis=0)[marked]
+    axes.vlines(*ranges, color=style["color"], linewidth=1)  # bands would overlap
 
     finals = [value for each in trials if math.isfinite(value := each.metrics.get(score.of_merged, math.nan))]
     if finals and setting.mean.end == "finished":
         ends = [each[-1, 1] for each in curves]
-        axes.errorbar(fmean(ends), fmean(finals), _range(finals), _range(ends), marker="o", color=style["color"])
+        y_bar, x_bar = ([[length] for length in error_bar(each)] for each in (finals, ends))
+        axes.errorbar(fmean(ends), fmean(finals), y_bar, x_bar, marker="o", color=style["color"])
 
 
 def _curve(trial: Outcome, score: Score, cost: str) -> np.ndarray:
@@ -240,9 +237,9 @@ def _draw_dots(axes: Axes, line: Sequence[_Dot], style: dict[str, Any]) -> None:
             axes.plot(position, mean, marker=style["marker"], color=style["color"], markerfacecolor="white")
 
 
-def _range(values: Sequence[float]) -> list[list[float]]:
-    """Returns the lengths of an error bar around the mean."""
-    return [[max(0.0, fmean(values) - min(values))], [max(0.0, max(values) - fmean(values))]]
+def error_bar(values: Sequence[float]) -> tuple[float, float]:
+    """Returns how far the values reach below and above their mean."""
+    return max(0.0, fmean(values) - min(values)), max(0.0, max(values) - fmean(values))
 
 
 def _choose_scales(axes: Axes, *, may_log_score: bool) -> None:

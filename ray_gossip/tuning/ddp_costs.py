@@ -13,9 +13,15 @@ from ray_gossip.tuning.measurements import Measurement
 
 
 def slowest_compute_s(state: SwarmState) -> float:
-    """Returns the time in which the slowest peer computes a step, or nan."""
-    times = [peer.progress.compute_s for peer in state.live_peers() if peer.progress and peer.progress.compute_s]
-    return max(times, default=math.nan)
+    """Returns the mean time of a step that waits for the peer which is slowest in that step, or nan."""
+    peers = state.live_peers()
+    means_s = [peer.progress.compute_s for peer in peers if peer.progress and peer.progress.compute_s]
+
+    # Long batches may strike all peers in the same step, or each in another.
+    by_step = [*zip(*(peer.first_steps_s for peer in peers if peer.first_steps_s), strict=False)]
+    slowest_peer_s = max(map(sum, zip(*by_step, strict=True)), default=0.0)
+    factor = sum(map(max, by_step)) / slowest_peer_s if slowest_peer_s else 1.0
+    return float(factor * max(means_s, default=math.nan))
 
 
 @dataclass(frozen=True)
@@ -23,7 +29,7 @@ class DdpCosts:
     """DDP on the peers and links of a condition.
 
     Attributes:
-        compute_s: of a step of the slowest peer, as swarms have measured it. None if no swarm had DDP's steps.
+        compute_s: see `slowest_compute_s`, as swarms have measured it. None if no swarm had DDP's steps.
         is_single_peer: the trial's peer does the work of all ranks.
     """
 

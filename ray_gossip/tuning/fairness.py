@@ -10,7 +10,7 @@ from ray_gossip.config import Config
 from ray_gossip.tuning.baselines import VARIANT, Point, variant_of
 from ray_gossip.tuning.hardware import timing_doubts
 from ray_gossip.tuning.outcome import Outcome, Ranking, Setting, best_of_each_method, distinct_trials
-from ray_gossip.tuning.settings import TARGET_OBJECTIVES
+from ray_gossip.tuning.settings import COST_OBJECTIVES, TARGET_OBJECTIVES
 from ray_gossip.tuning.space import Choice
 from ray_gossip.tuning.sweep import Sweep
 
@@ -71,6 +71,15 @@ def find_handicaps(sweep: Sweep, points: Sequence[Point]) -> list[str]:
     return [*dict.fromkeys(lines)]
 
 
+def describe_use_of_test_split(sweep: Sweep) -> list[str]:
+    """Returns a sentence if the test split decides between settings."""
+    settings = sweep.settings
+    uses_scores = settings.tune.scheduler != "none" or not COST_OBJECTIVES.issuperset(settings.tune.objectives)
+    if settings.train.loop is not None or settings.data.holdout or not uses_scores:
+        return []
+    return ["this sweep ranks by the test split, so its best score is too good; set data.holdout=0.1 to avoid that"]
+
+
 def find_edges(sweep: Sweep, ranking: Ranking) -> list[str]:
     """Returns a sentence if methods do best at the edge of their grids."""
     objective = sweep.settings.tune.objectives[0]
@@ -96,7 +105,8 @@ def _hints_beyond_grid(sweep: Sweep, best: Setting, tried: Sequence[Setting]) ->
         is_highest = value == max(numbers)
         step = 1 if isinstance(value, int) else abs(value) / 100
         beyond = best.point | {key: value + step if is_highest else value - step}
-        if sweep.is_valid(beyond) and sweep.identity(beyond) != sweep.identity(best.point):
+        turns_gossip_off = beyond[key] == 1 and key in ("gossip.group_size", "swarm.num_peers")
+        if not turns_gossip_off and sweep.is_valid(beyond) and sweep.identity(beyond) != sweep.identity(best.point):
             yield f"{key} {'above' if is_highest else 'below'} {value:g}"
 
 

@@ -73,7 +73,9 @@ class _Table:
             if value is not None
         }
         method = point.get(VARIANT) or baseline_of(point) or NO_BASELINE
-        values |= {"(sweep)": self._name, "(variant)": method}  # these sort before the keys
+        tune = self._sweep.settings.tune
+        # The table shows the first five columns in sorted order, which those that rarely differ must not take.
+        values |= {"sweep": self._name, "(variant)" if tune.variants or tune.baselines else "variant": method}
 
         # TensorBoard averages rows with the same id, and two sweeps may have the same name.
         row_id = f"{trial_folder.name} of {self._name} ({secrets.token_hex(4)})"
@@ -96,7 +98,8 @@ class HParamsLogger(LoggerCallback):
 
         self._curve_tags = {name: f"{_RESULT}{name}" for name in self._table.metrics if name not in TARGET_METRICS}
         own = map(objective_metric_name, sweep.settings.user_objectives)
-        titles = {"peer_accuracy": "test accuracy", "peer_loss": "test loss"} | {name: name for name in own}
+        titles = {f"peer_{name}": f"{sweep.base.data.evaluated_split} {name}" for name in ("accuracy", "loss")}
+        titles |= {"consensus_distance": "consensus distance"} | {name: name for name in own}
         self._overview_tags = {name: f"{_OVERVIEW}/{title}" for name, title in titles.items()}
 
     def log_trial_start(self, trial: Trial) -> None:
@@ -142,7 +145,7 @@ def write_final_rows(sweep: Sweep, rankings: Sequence[Ranking], *, place: str, f
     rows: dict[str, tuple[Outcome, Metrics]] = {}  # a trial of several conditions gets its best rank
     ranked = [(rank, setting, each) for each in rankings for rank, setting in enumerate(each.settings, start=1)]
     for rank, setting, ranking in sorted(ranked, key=lambda each: each[0]):
-        is_ranked = not setting.kind.is_calculated and setting.mean.has_trained_without_failing
+        is_ranked = ranking.rank_of(setting) and setting.mean.has_trained_without_failing
         for trial in setting.trials:
             figures = {"speedup": ranking.speedup(trial), **trial.metrics, "rank": rank if is_ranked else math.nan}
             rows.setdefault(trial.name, (trial, figures))

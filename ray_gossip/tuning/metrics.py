@@ -6,6 +6,7 @@
 | `peer_accuracy`, `peer_loss` | of the peers' own models in that evaluation, mean over the live peers |
 | `train_loss` | mean over the live peers |
 | `merged_accuracy`, `merged_loss` | of the averaged model, at the end |
+| `merged_test_accuracy`, `merged_test_loss` | the same on the test split, if `data.holdout` gives the others theirs |
 | `bytes_sent` | by all peers until that evaluation; in the last result, also in the final average |
 | `train_s` | seconds from the first local step of any peer until the same moment, without `evaluation_s` |
 | `evaluation_s` | see `swarm_clock.py`; nan in a sweep of an earlier version, whose seconds include the evaluations |
@@ -15,7 +16,7 @@
 | `elapsed_s` | seconds from that step until now |
 | `seconds_to_target`, `bytes_to_target`, `steps_to_target` | of the first result whose score has reached `target` |
 | `best_score` | with a target: the best value of its metric so far |
-| `compute_s` | the time in which the slowest peer computes a local step |
+| `compute_s` | the mean time in which all peers compute a local step, if each step waits for its slowest peer |
 | `ddp_step_s` | for the baseline `ddp`: the calculated time of a step. Its bytes and seconds are calculated too |
 | `consensus_distance` | after the latest complete round before the final round |
 | `rounds_averaged`, `_partial`, `_alone`, `_failed` | rounds so far, counted once per peer |
@@ -60,12 +61,14 @@ from ray_gossip.tuning.target import TARGET_METRICS
 
 Metrics = dict[str, float]
 
-HOPELESS = "hopeless"  # a key in the last result of a trial that diverged or ran out of memory, and would again
+HOPELESS = "hopeless"  # a key in the last result of a trial that has failed, and would again
 DIVERGED = "diverged_because"  # a text in the last result of a trial that has diverged
+ERROR_TEXT = "failed_because"  # a text in the last result of any other hopeless trial
 NODES = "node_uses"  # a text: see `hardware.py`
 DIGESTS = "work_digests"  # a text: see `work.py`
 _OTHER_KEYS = (
-    *(HOPELESS, DIVERGED, NODES, DIGESTS, "elapsed_s", "rounds_partial", "rounds_alone", "samples_per_s", "live_peers"),
+    *(HOPELESS, DIVERGED, ERROR_TEXT, NODES, DIGESTS),
+    *("elapsed_s", "rounds_partial", "rounds_alone", "samples_per_s", "live_peers"),
     *("checkpoint_dir_name", *RESERVED_BY_TUNE),
 )
 
@@ -73,6 +76,8 @@ _OTHER_KEYS = (
 METRICS = (
     "merged_accuracy",
     "merged_loss",
+    "merged_test_accuracy",
+    "merged_test_loss",
     "peer_accuracy",
     "peer_loss",
     "train_loss",
@@ -165,8 +170,7 @@ class Scores:
         built_in = {
             "local_step": local_step,
             **{name: measured.scores.get(name, before.get(name, math.nan)) for name in ("peer_accuracy", "peer_loss")},
-            "merged_accuracy": _none_to_nan(summary["merged_accuracy"] if summary else None),
-            "merged_loss": _none_to_nan(summary["merged_loss"] if summary else None),
+            **{name: _none_to_nan((summary or {}).get(name)) for name in METRICS if name.startswith("merged_")},
             "bytes_sent": measured.bytes_sent,
             "train_s": measured.train_s,
             "evaluation_s": math.nan if self._counts_evaluations else measured.evaluation_s,

@@ -28,7 +28,7 @@ def format_setting(sweep: SearchSpace, point: Point) -> str:
 
     method = point.get(VARIANT) if baseline is None else f"baseline {baseline}"
     keys = _swept_keys(point) if method is None else varying_keys(sweep, point)
-    values = _format_short(sweep.effective_values_at(point, keys))
+    values = format_short(sweep.effective_values_at(point, keys))
     if method is None:
         return values or DEFAULT
     return f"{method} ({values})" if values else str(method)
@@ -39,7 +39,7 @@ def format_trial(sweep: SearchSpace, point: Point) -> str:
     effective = sweep.effective_values_at(point, dict(sweep.condition(point)))
     condition = tuple(item for item in sweep.condition(point) if item[0] in effective)
     parts = [
-        format_setting(sweep, point),
+        label_with_values(format_setting(sweep, point), point),
         format_condition(condition),
         f"seed={point['seed']}" if "seed" in point else "",
     ]
@@ -55,8 +55,12 @@ def format_point(sweep: SearchSpace, point: Point) -> str:
 
 def label_with_values(label: str, point: Point) -> str:
     """Returns the label of a setting, and for the default also its values."""
-    values = _format_short({key: point[key] for key in _swept_keys(point)})
+    values = format_swept_values(point)
     return f"{DEFAULT}: {values}" if label == DEFAULT and values else label
+
+
+def format_swept_values(point: Point) -> str:
+    return format_short({key: point[key] for key in _swept_keys(point)})
 
 
 def varying_keys(sweep: SearchSpace, point: Point) -> list[str]:
@@ -98,7 +102,8 @@ def _swept_keys(point: Point) -> list[str]:
     return [key for key in point if key not in ("seed", *NO_CONFIG_KEYS) and not is_condition_key(key)]
 
 
-def _format_short(values: Point) -> str:
+def format_short(values: Point) -> str:
+    """Returns a text such as `lr=0.1, alpha=0.5`."""
     names = [key.rpartition(".")[2] for key in values]
     shown = [
         name if names.count(name) == 1 and name != "name" else key for key, name in zip(values, names, strict=True)

@@ -53,10 +53,11 @@ class OptunaSearch:
 
     def _suggest_in(self, contest: Contest, trials: Sequence[Outcome]) -> Point | None:
         sweep = self._sweep
-        space = sweep.choices_of(contest.variant)
+        idle = sweep.idle_values(contest.variant)
+        space = {key: each for key, each in sweep.choices_of(contest.variant).items() if key not in idle}
         study = self._build_study(space, trials, seed=sweep.base.seed + len(trials) + self.num_skipped[contest])
-        known = {sweep.identity(each.point): each for each in trials if each.end != "stopped_early"}
-        fixed = dict(contest.condition) | ({} if contest.variant is None else {VARIANT: contest.variant})
+        known = {sweep.identity(each.point): each for each in trials}
+        fixed = idle | dict(contest.condition) | ({} if contest.variant is None else {VARIANT: contest.variant})
 
         num_invalid = 0
         while self._num_left(contest, trials) and num_invalid < _MAX_ATTEMPTS:
@@ -71,7 +72,7 @@ class OptunaSearch:
             if earlier is None:
                 return point
             self.num_skipped[contest] += 1
-            study.tell(asked, self._objective_values(earlier.metrics if earlier.end == "finished" else {}))
+            study.tell(asked, self._objective_values({} if earlier.end == "failed" else earlier.metrics))
 
         self.num_skipped[contest] += self._num_left(contest, trials)
         return None
@@ -82,9 +83,9 @@ class OptunaSearch:
         study = optuna.create_study(directions=directions, sampler=optuna.samplers.TPESampler(seed=seed % 2**32))
         for trial in trials:
             if trial.end in ("finished", "stopped_early"):
-                add_result(study, space, trial.point, self._objective_values(trial.metrics))
+                _add_result(study, space, trial.point, self._objective_values(trial.metrics))
             elif trial.end == "failed" and trial.metrics.get(HOPELESS):  # because of its values, not of the cluster
-                add_result(study, space, trial.point, self._objective_values({}))
+                _add_result(study, space, trial.point, self._objective_values({}))
         return study
 
     def _objective_values(self, metrics: Metrics) -> list[float]:
@@ -92,7 +93,7 @@ class OptunaSearch:
         return [comparable_objective_value(each, metrics) for each in self._sweep.settings.tune.objectives]
 
 
-def add_result(study: optuna.Study, space: Space, point: Point, values: Sequence[float]) -> None:
+def _add_result(study: optuna.Study, space: Space, point: Point, values: Sequence[float]) -> None:
     """Adds a result to a study, with those values of its point that lie in the space."""
     space = {key: each for key, each in space.items() if key in point and each.contains(list_to_tuple(point[key]))}
     params = {key: point[key] for key in space}

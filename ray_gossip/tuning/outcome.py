@@ -25,7 +25,7 @@ from ray_gossip.tuning.baselines import (
 from ray_gossip.tuning.conditions import Condition, format_condition
 from ray_gossip.tuning.hardware import NodeUse
 from ray_gossip.tuning.metrics import Metrics, comparable_objective_value
-from ray_gossip.tuning.names import format_setting
+from ray_gossip.tuning.names import format_setting, format_swept_values
 from ray_gossip.tuning.points import is_spared
 from ray_gossip.tuning.settings import TARGET_OBJECTIVES, Objective, is_maximized, objective_metric_name
 from ray_gossip.tuning.sweep import Sweep
@@ -49,6 +49,7 @@ class Outcome:
     num_failures: int
     node_uses: tuple[NodeUse, ...] = ()
     digests: dict[str, str] = field(default_factory=dict)  # see `work.py`
+    first_point: Point | None = None  # with which it began; population based training changes the values later
 
     @property
     def baseline(self) -> str | None:
@@ -135,7 +136,10 @@ class Setting:
         """The label within a sentence."""
         if self.baseline:
             return self.label.replace(f"baseline {self.baseline}", self.kind.title, 1)
-        return "the default" if self.label == DEFAULT else self.label
+        if self.label != DEFAULT:
+            return self.label
+        values = format_swept_values(self.point)
+        return f"the default ({values})" if values else "the default"
 
     @property
     def in_order(self) -> list[Outcome]:
@@ -182,19 +186,33 @@ def split_by_condition(sweep: Sweep, outcomes: Sequence[Outcome]) -> dict[Condit
 
 @dataclass(frozen=True)
 class Ranking:
-    """The settings of one condition, best first and DDP last. Every output of a sweep takes its winner from here."""
+    """The settings of one condition, best first. Every output of a sweep takes its winner from here.
+
+    DDP comes last, unless it wins a race to a target.
+    """
 
     condition: Condition
     label: str  # of the condition; empty if nothing is emulated
     settings: list[Setting]
+    is_ddp_ahead: bool = False
+
+    @property
+    def winner(self) -> Setting | None:
+        return self.ddp if self.is_ddp_ahead else self.best
+
+    def rank_of(self, setting: Setting) -> int | None:
+        if setting.kind.is_calculated and setting is not self.winner:
+            return None
+        return 1 + next(at for at, each in enumerate(self.settings) if each is setting)
 
     @property
     def best(self) -> Setting | None:
+        """The best setting that `ray-gossip train` can run."""
         return next((each for each in self.measured if each.mean.has_trained_without_failing), None)
 
     @property
     def measured(self) -> list[Setting]:
-        """The settings that can win, because `ray-gossip train` can run them."""
+        """The settings whose costs are not calculated."""
         return [each for each in self.settings if not each.kind.is_calculated]
 
     @property
@@ -228,10 +246,25 @@ def distinct_trials(rankings: Sequence[Ranking]) -> list[Outcome]:
 
 def rank_conditions(sweep: Sweep, outcomes: Sequence[Outcome]) -> list[Ranking]:
     by_condition = split_by_condition(sweep, [update_outcome(sweep, each) for each in outcomes])
-    return [
+    rankings = [
         Ranking(condition, format_condition(condition or sweep.fixed_condition), rank_settings(sweep, trials))
         for condition, trials in by_condition.items()
     ]
+    return [_with_ddp_first_if_ahead(each, sweep.settings.tune.objectives[0]) for each in rankings]
+
+
+def _with_ddp_first_if_ahead(ranking: Ranking, objective: Objective) -> Ranking:
+    """DDP is ahead if it reaches the target more often than the best setting, or as often at no higher cost."""
+    best, ddp = ranking.best, ranking.ddp
+    if objective not in TARGET_OBJECTIVES or ddp is None or not ddp.values(objective):
+        return ranking
+
+    def cost(setting: Setting) -> tuple[float, float]:
+        return setting.miss_share(objective), fmean(setting.values(objective).values())
+
+    if best is not None and best.values(objective) and cost(best) < cost(ddp):
+        return ranking
+    return replace(ranking, settings=[ddp, *(each for each in ranking.settings if each is not ddp)], is_ddp_ahead=True)
 
 
 def rank_settings(sweep: Sweep, outcomes: Sequence[Outcome]) -> list[Setting]:

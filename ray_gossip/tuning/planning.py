@@ -13,7 +13,7 @@ from __future__ import annotations
 import math
 from collections.abc import Sequence
 
-from ray_gossip.tuning.baselines import COMPUTE_S, REPEAT, Point, baseline_of, find_baseline
+from ray_gossip.tuning.baselines import COMPUTE_S, REPEAT, Point, baseline_of, find_baseline, variant_of
 from ray_gossip.tuning.outcome import (
     Outcome,
     Setting,
@@ -23,6 +23,7 @@ from ray_gossip.tuning.outcome import (
     split_by_condition,
 )
 from ray_gossip.tuning.settings import objective_metric_name
+from ray_gossip.tuning.space import Range
 from ray_gossip.tuning.sweep import Sweep
 
 _NUM_LEADERS = 3
@@ -60,6 +61,21 @@ def follow_up_points(sweep: Sweep, all_points: Sequence[Point], outcomes: Sequen
         times = _lowest_compute_times(sweep, first_swarms) if wanted else {}
         points += [_with_compute_time(sweep, point, times) for point in wanted]
     return _without_duplicates(sweep, points)
+
+
+def have_all_failed_alike(outcomes: Sequence[Outcome]) -> bool:
+    """Returns whether all trials that have ended had one error, which is thus probably that of the whole config."""
+    ended = [each for each in outcomes if each.end != "unfinished"]
+    return all(each.end == "failed" and each.cause for each in ended) and len({each.cause for each in ended}) == 1
+
+
+def count_untried_values(sweep: Sweep, point: Point, outcomes: Sequence[Outcome]) -> int:
+    """Returns how many values of a point no trial has had. Two values stand for a whole range."""
+    space, count = sweep.space_of(variant_of(point)), 0
+    for key in point.keys() - {REPEAT, COMPUTE_S}:
+        tried = {repr(each.point.get(key)) for each in outcomes}
+        count += repr(point[key]) not in tried and not (isinstance(space.get(key), Range) and len(tried) > 1)
+    return count
 
 
 def estimate_num_trials(sweep: Sweep, points: Sequence[Point], outcomes: Sequence[Outcome]) -> int:
@@ -116,14 +132,21 @@ def _seeds_that_have_run(setting: Setting) -> set[int]:
 
 
 def _lowest_compute_times(sweep: Sweep, swarms: Sequence[Outcome]) -> dict[str, float]:
-    """Returns the lowest measured step time for each kind of step. Rounds beside a step can only lengthen it."""
-    lowest: dict[str, float] = {}
+    """Returns the lowest measured step time for each kind of step. Rounds beside a step can only lengthen it.
+
+    It is at least that of one machine by the sweep's clock, or DDP's speedup would exceed what it saves in steps.
+    """
+    of_swarms: dict[str, float] = {}
+    alone: dict[str, float] = {}
     for trial in swarms:
-        time_s = trial.metrics.get("compute_s", math.nan)
-        if trial.kind.is_swarm and trial.end != "failed" and math.isfinite(time_s):
+        metrics, lowest = trial.metrics, of_swarms if trial.kind.is_swarm else alone
+        time_s = metrics.get("compute_s", math.nan)
+        if not trial.kind.is_swarm:
+            time_s = metrics.get("seconds_to_target", math.nan) / (metrics.get("steps_to_target") or math.nan)
+        if trial.end != "failed" and math.isfinite(time_s):
             kind = _kind_of_step(sweep, trial.point)
             lowest[kind] = min(time_s, lowest.get(kind, math.inf))
-    return lowest
+    return {kind: max(time_s, alone.get(kind, 0.0)) for kind, time_s in of_swarms.items()}
 
 
 def _with_compute_time(sweep: Sweep, point: Point, times: dict[str, float]) -> Point:

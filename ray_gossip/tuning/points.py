@@ -6,6 +6,8 @@ import contextlib
 import hashlib
 import itertools
 import json
+import math
+import random
 import re
 from collections.abc import Hashable, Iterable, Mapping, Sequence
 from dataclasses import dataclass
@@ -34,9 +36,10 @@ from ray_gossip.tuning.baselines import (
 from ray_gossip.tuning.conditions import LINK_KEYS, RATE_KEY, Condition, is_condition_key
 from ray_gossip.tuning.equivalence import effective_config_json
 from ray_gossip.tuning.settings import SweepConfig
-from ray_gossip.tuning.space import Choice, Space, list_to_tuple
+from ray_gossip.tuning.space import Choice, Distribution, Space, list_to_tuple
 
 _UNSET = object()
+_MAX_PROBES = 64  # combinations of the other keys, with which a key must have no effect to count as idle
 
 
 class Contest(NamedTuple):
@@ -123,6 +126,48 @@ class SearchSpace:
     def choices_of(self, variant: str | None) -> Space:
         """Returns those in which its settings differ."""
         return {key: each for key, each in self.space_of(variant).items() if not is_condition_key(key)}
+
+    def idle_values(self, variant: str | None) -> Point:
+        """Returns the drawn keys that have no effect anywhere in a variant's space, with the value that trials get.
+
+        A grid needs none, because its equal points run once.
+        """
+        if variant not in self._idle_values:
+            own, space = self.point_from_base_config(variant), self.choices_of(variant)
+            self._idle_values[variant] = {
+                key: own[key] if key in own and each.contains(own[key]) else each.values_to_validate()[0]
+                for key, each in space.items()
+                if self._is_drawn(each) and self.equal_points(variant, key)
+            }
+        return self._idle_values[variant]
+
+    def _is_drawn(self, distribution: Distribution) -> bool:
+        is_grid = isinstance(distribution, Choice) and self.is_grid(distribution)
+        return not is_grid or self.settings.tune.searcher == "optuna"
+
+    @cached_property
+    def _idle_values(self) -> dict[str | None, Point]:
+        return {}
+
+    def equal_points(self, variant: str | None, key: str) -> list[Point]:
+        """Returns points that differ only in an idle key, or none if that key has an effect somewhere."""
+        values = {name: each.values_to_validate() for name, each in self.space_of(variant).items()}
+        others = {name: each for name, each in values.items() if name != key}
+        combinations: Iterable[Sequence[Any]] = itertools.product(*others.values())
+        if math.prod(map(len, others.values())) > _MAX_PROBES:
+            rng = random.Random(0)
+            combinations = ([*map(rng.choice, others.values())] for _ in range(_MAX_PROBES))
+
+        found: list[Point] = []
+        for combination in combinations:
+            point = dict(zip(others, combination, strict=True)) | ({VARIANT: variant} if variant else {})
+            points: list[Point] = []
+            for each in filter(self.is_valid, (point | {key: value} for value in values[key])):
+                points.append(each)
+                if self.identity(each) != self.identity(points[0]):
+                    return []
+            found = max(found, points, key=len)
+        return found if len(found) > 1 else []
 
     @property
     def swept_keys(self) -> list[str]:

@@ -46,6 +46,7 @@ class Progress(Callback):
         settings = sweep.settings
         self._sweep = sweep
         self._started_at: dict[str, float] = {}  # by trial id
+        self._first_with_cause: dict[str, str] = {}  # the name of a trial, by why it has failed
         self._durations_s: list[float] = []
         self._most_at_once = 1
         self._told_at = time.monotonic()
@@ -72,7 +73,9 @@ class Progress(Callback):
         LOG.info("%s failed and restarts: %s", trial, trial_failure_cause(trial))
 
     def on_trial_error(self, iteration: int, trials: list[Trial], trial: Trial, **info: Any) -> None:
-        self._log_end(trial, f"{trial} failed: {trial_failure_cause(trial)}")
+        cause = trial_failure_cause(trial)
+        first = self._first_with_cause.setdefault(cause, str(trial))
+        self._log_end(trial, f"{trial} failed: {cause}" if first == str(trial) else f"{trial} failed as {first} did")
 
     def on_trial_complete(self, iteration: int, trials: list[Trial], trial: Trial, **info: Any) -> None:
         result = trial.last_result
@@ -120,7 +123,7 @@ class Progress(Callback):
             return f"{missing[0]} not reported so far" + (f", only {others}" if others else "")
         prefix = "averaged model's " if whose == "merged" else ""
         names = {name: name for name in self._reported} | {
-            f"{prefix}test {name}": f"{whose}_{name}" for name in self._built_in
+            f"{prefix}{self._sweep.base.data.evaluated_split} {name}": f"{whose}_{name}" for name in self._built_in
         }
         for name, key in names.items():
             value = result.get(key, math.nan)

@@ -18,11 +18,11 @@ from ray_gossip.errors import ConfigError, first_line, mask_secrets_for_printing
 from ray_gossip.system import storage
 from ray_gossip.system.storage import write_atomically
 from ray_gossip.telemetry import dump_json
-from ray_gossip.tuning.answer import answer, is_ddp_ahead
+from ray_gossip.tuning.answer import answer
 from ray_gossip.tuning.baselines import BASELINES
 from ray_gossip.tuning.comparison import compare
 from ray_gossip.tuning.conditions import RATE_KEY, format_condition
-from ray_gossip.tuning.importance import hyperparameter_importance
+from ray_gossip.tuning.importance import hyperparameter_importance, scores_at_equal_steps
 from ray_gossip.tuning.names import format_point
 from ray_gossip.tuning.outcome import ENDS, Outcome, Ranking, Setting, distinct_trials, pareto_front, rank_conditions
 from ray_gossip.tuning.results_csv import format_results_csv
@@ -58,6 +58,7 @@ def _report_of(sweep: Sweep, rankings: Sequence[Ranking], verdict: Verdict, plac
     return {
         "run_dir": mask_secrets_for_printing(place),
         "objectives": objectives,
+        "evaluated_split": sweep.base.data.evaluated_split,
         "trials": {end: sum(trial.end == end for trial in trials) for end in ENDS},
         "verdict": verdict.lines,
         "assumptions": _assumptions(sweep, rankings),
@@ -86,12 +87,16 @@ def write_report(sweep: Sweep, outcomes: Sequence[Outcome], *, place: str, folde
         write_atomically(folder / name, text.encode(errors="backslashreplace"))
 
     pictures = draw_plots(sweep, rankings)
-    for name, png in pictures.items():
-        write_atomically(folder / name, png)
+    for name, content in pictures.items():
+        write_atomically(folder / name, content)
 
     trials = [trial for setting in rankings[0].settings for trial in setting.trials]
     report = _report_of(sweep, rankings, verdict, place)
-    report |= {"importance": hyperparameter_importance(sweep, trials), "files": [REPORT_FILE, RESULTS_FILE, *pictures]}
+    report |= {
+        "importance": hyperparameter_importance(sweep, trials),
+        "importance_metric": scores_at_equal_steps(sweep, trials).name,
+        "files": [REPORT_FILE, RESULTS_FILE, *pictures],
+    }
     report_json = dump_json(report, indent=2)
     write_atomically(folder / REPORT_FILE, f"{report_json}\n".encode(errors="backslashreplace"))
     for name in {*REPORT_FILES} - {REPORT_FILE, *texts, *pictures}:  # of an earlier report, which had another target
@@ -127,8 +132,8 @@ def _assumptions(sweep: Sweep, rankings: Sequence[Ranking]) -> list[str]:
         return lines
 
     lines.append(
-        "DDP's bytes and seconds are calculated: the slowest peer's measured step, and a ring all-reduce at the full "
-        "rate of the link, without waits for a core"
+        "DDP's bytes and seconds are calculated: each step waits for its slowest peer, and for a ring all-reduce at "
+        "the full rate of the link"
     )
     if any(dict((*sweep.fixed_condition, *each.condition)).get(RATE_KEY) is None for each in rankings):
         lines.append("without emulate.mbit_per_s, DDP sends for free; set it to the rate of your link")
@@ -153,13 +158,13 @@ def _best_config_files(sweep: Sweep, rankings: Sequence[Ranking], verdict: Verdi
     for number, ranking in enumerate(rankings):
         if ranking.best is not None:
             lines = [*verdict.lines_of_condition(number), *_assumptions(sweep, rankings)]
-            text = _best_config_yaml(sweep, ranking.best, lines)
+            text = _best_config_yaml(sweep, ranking.best, lines, is_ddp_ahead=ranking.is_ddp_ahead)
             files[_best_file_name(ranking, rankings)] = text
             files.setdefault(BEST_FILE, text)
     return files
 
 
-def _best_config_yaml(sweep: Sweep, best: Setting, verdict: Sequence[str]) -> str:
+def _best_config_yaml(sweep: Sweep, best: Setting, verdict: Sequence[str], *, is_ddp_ahead: bool = False) -> str:
     config = configs.replace_values(sweep.config(best.point), {"emulate": {}})
     chosen = {key: value for key, value in best.point.items() if key not in dict(sweep.condition(best.point))}
 
@@ -168,7 +173,7 @@ def _best_config_yaml(sweep: Sweep, best: Setting, verdict: Sequence[str]) -> st
         lines += textwrap.wrap(
             to_masked_printable_line(sentence).removeprefix("- "), 118, initial_indent="- ", subsequent_indent="  "
         )
-    lines.append(f"This is the best setting: {format_point(sweep, chosen)}")
+    lines.append(f"This is the best setting{' after DDP' * is_ddp_ahead}: {format_point(sweep, chosen)}")
     lines.append("It has the keys that differ from their defaults, and runs on the real network.")
     lines.append("Train or submit it from the folder in which the sweep was started.")
     return "".join(f"# {line}\n" for line in lines) + dump_changes(config)
@@ -180,7 +185,7 @@ def _condition_as_json(sweep: Sweep, ranking: Ranking, rankings: Sequence[Rankin
         "label": ranking.label,
         "values": dict((*ranking.condition, *sweep.fixed_condition)),
         "answer": answer(sweep, ranking),
-        "is_ddp_ahead": is_ddp_ahead(ranking, sweep.settings.tune.objectives[0]),
+        "is_ddp_ahead": ranking.is_ddp_ahead,
         "best": None if best is None else _outcome_as_json(best.in_order[0]),
         "best_config": None if best is None else _best_file_name(ranking, rankings),
     }

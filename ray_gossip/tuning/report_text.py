@@ -24,6 +24,7 @@ from ray_gossip.tuning.settings import OBJECTIVES, objective_metric_name
 _LABEL_WIDTH = 10
 _HEADINGS = {  # of the built-in metrics
     **{name: name.replace("_", " ") for name in OBJECTIVES},
+    **{"merged_test_accuracy": "test accuracy", "merged_test_loss": "test loss"},
     **{"bytes_sent": "total MB", "bytes_to_target": "MB to target", "train_s": "total seconds"},
 }
 _ROUND_COLUMNS = {  # the metric and the format of each heading
@@ -33,7 +34,7 @@ _ROUND_COLUMNS = {  # the metric and the format of each heading
 }
 
 
-def print_report(report: Report, *, stream: TextIO) -> None:
+def print_report(report: Report, *, stream: TextIO, is_abandoned: bool = False) -> None:
     """Prints the results of a sweep, and where to find its files."""
     verdict = [("verdict" if not number else "", line) for number, line in enumerate(_wrap(report["verdict"]))]
     stream.write("\n" + format_labelled_lines(verdict))
@@ -45,7 +46,9 @@ def print_report(report: Report, *, stream: TextIO) -> None:
             console.print(_plain_text_cell(f"At {condition['label']}:"))
         console.print(_ranking_table(report, condition))
 
-    stream.write("\n" + format_labelled_lines([*_legend_lines(report), *_file_lines(report)]))
+    stream.write(
+        "\n" + format_labelled_lines([*_legend_lines(report), *_file_lines(report, is_abandoned=is_abandoned)])
+    )
     stream.flush()
 
 
@@ -70,18 +73,34 @@ def _legend_lines(report: Report) -> list[tuple[str, str]]:
     if warned := [each["trial"] for each in report["ranking"] if each["metrics"].get("active_warnings")]:
         lines.append(("warnings", run_command("status", storage.join_path(report["run_dir"], warned[0]))))
     if report["importance"]:
-        shares = ", ".join(f"{key} {share:.0%}" for key, share in report["importance"].items())
-        lines.append(("impact", f"{shares} of the variance of {report['objectives'][0]}"))
-    return lines + [("failed", f"{each['trial']}: {each['cause']}") for each in report["ranking"] if each["cause"]]
+        lines.append(("impact", _describe_importance(report)))
+
+    by_cause: dict[str, list[str]] = {}
+    for each in report["ranking"]:
+        by_cause.setdefault(each["cause"], []).append(each["trial"])
+    return lines + [("failed", f"{', '.join(sorted(names))}: {cause}") for cause, names in by_cause.items() if cause]
 
 
-def _file_lines(report: Report) -> list[tuple[str, str]]:
+def _describe_importance(report: Report) -> str:
+    metric = report.get("importance_metric", report["objectives"][0])
+    shares = ", ".join(f"{key} {share:.0%}" for key, share in report["importance"].items() if share)
+    others = ", ".join(key for key, share in report["importance"].items() if not share)
+    if not shares:
+        return f"the effects of {others} on {metric} are within the noise"
+    return f"{shares} of the variance of {metric}" + (f"; within the noise: {others}" if others else "")
+
+
+def _file_lines(report: Report, *, is_abandoned: bool) -> list[tuple[str, str]]:
     folder = report["run_dir"]
     if "updated_at" in report:
-        lines = [("running", f"last update {max(0.0, time.time() - report['updated_at']):.0f} s ago")]
+        age = f"last update {max(0.0, time.time() - report['updated_at']):.0f} s ago"
+        stopped = f"{age}; its driver has crashed or was suspended: continue it with --resume"
+        lines = [("stopped", stopped) if is_abandoned else ("running", age)]
     else:
         lines = [("best", _train_command(folder, each["best_config"])) for each in report["conditions"] if each["best"]]
-        lines.append(("files", f"{folder}: {', '.join(report.get('files', ()))}"))
+        files = [name for name in report.get("files", ()) if not name.endswith(".pdf")]
+        pdfs = "; each picture also as a PDF" if len(files) < len(report.get("files", ())) else ""
+        lines.append(("files", f"{folder}: {', '.join(files)}{pdfs}"))
 
     if is_remote(folder):
         return [*lines, ("download", run_command("fetch", folder))]
@@ -106,10 +125,14 @@ def _ranking_table(report: Report, condition: dict[str, Any]) -> Table:
         if any(metrics.get(name) for metrics in metrics_by_trial.values())
     }
 
+    winner = condition["best"] and condition["best"]["trial"]
+    if condition.get("is_ddp_ahead"):
+        winner = next(each["trials"][0] for each in settings if BASELINES[each["baseline"]].is_calculated)
+
     table = Table(box=None, pad_edge=False)
     for each in settings:
         name = each["trials"][0]
-        is_best = condition["best"] is not None and name == condition["best"]["trial"]
+        is_best = name == winner
         trials = [metrics_by_trial[trial] for trial in each["trials"]]
         trials = [metrics for metrics in trials if metrics.get("finished")] or [each["mean"]]
         trials = trials if BASELINES[each["baseline"]].is_swarm else []  # its rounds, if it has any, are not DDP's
@@ -133,14 +156,18 @@ def _metric_cells(report: Report, setting: dict[str, Any], *, has_ddp: bool) -> 
     """Returns the heading and the text of the objectives, the score with its difference from DDP, and the costs."""
     objectives = [*map(objective_metric_name, report["objectives"])]
     cells = []
-    has_score = any(each["mean"].get(report["gap_metric"]) is not None for each in report["settings"])
-    for name in dict.fromkeys([*objectives, *[report["gap_metric"]] * has_score, "bytes_sent", "train_s"]):
+    scores = [report["gap_metric"], report["gap_metric"].replace("merged_", "merged_test_", 1)]
+    scores = [name for name in scores if any(each["mean"].get(name) is not None for each in report["settings"])]
+    for name in dict.fromkeys([*objectives, *scores, "bytes_sent", "train_s"]):
         text = _format_metric(name, setting["mean"].get(name))
         if name == objectives[0] and setting["std"] is not None:
             text += f" ± {_format_metric(name, setting['std'], digits=2)}"
         if name == objectives[0] and setting["num_misses"] and text != "-":
             text += f" (without {format_count(setting['num_misses'], 'seed')})"
-        cells.append((_HEADINGS.get(name, name), text))
+        heading = _HEADINGS.get(name, name)
+        if report.get("evaluated_split") == "validation" and name in ("merged_accuracy", "merged_loss"):
+            heading = name.replace("merged_", "validation ")
+        cells.append((heading, text))
 
         if name == report["gap_metric"] and has_ddp:
             gap = setting["gap_to_ddp"]

@@ -15,6 +15,7 @@ from ray.tune.experiment import Trial
 
 from ray_gossip.errors import to_masked_printable_line
 from ray_gossip.system.tune_storage import filesystem_for_tune
+from ray_gossip.tuning.baselines import Point
 from ray_gossip.tuning.earlier import read_trial_results
 from ray_gossip.tuning.hardware import decode_node_uses
 from ray_gossip.tuning.metrics import DIGESTS, DIVERGED, HOPELESS, METRICS, NODES, Metrics, user_metric_names
@@ -62,7 +63,9 @@ def build_outcome(trial: Trial, results: Iterable[dict[str, Any]]) -> Outcome:
     """Returns the outcome of a trial with these results."""
     nodes, digests = "[]", "{}"
     history: list[Metrics] = []
+    first_point = None
     for row in results:
+        first_point = first_point or row.get("config")
         if row.get("iterations_since_restore") == 1:  # it restarted, from a checkpoint or from the beginning
             history = [each for each in history if each["local_step"] < row["local_step"]]
         if [each["local_step"] for each in history[-2:]] == [row["local_step"]] * 2:
@@ -72,7 +75,7 @@ def build_outcome(trial: Trial, results: Iterable[dict[str, Any]]) -> Outcome:
         digests = row.get(DIGESTS, digests)
     return Outcome(
         name=str(trial),
-        point={key: list_to_tuple(value) for key, value in trial.config.items()},
+        point=_with_tuples(trial.config),
         end=_trial_end_state(trial),
         metrics=history[-1] if history else {},
         history=history,
@@ -80,7 +83,12 @@ def build_outcome(trial: Trial, results: Iterable[dict[str, Any]]) -> Outcome:
         num_failures=trial.num_failures,
         node_uses=decode_node_uses(nodes),
         digests=json.loads(digests),
+        first_point=first_point and _with_tuples(first_point),
     )
+
+
+def _with_tuples(point: Point) -> Point:
+    return {key: list_to_tuple(value) for key, value in point.items()}
 
 
 def _trial_end_state(trial: Trial) -> End:

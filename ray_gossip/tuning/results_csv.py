@@ -28,8 +28,7 @@ def format_results_csv(sweep: Sweep, rankings: Sequence[Ranking]) -> str:
 
 def _rows_of_condition(sweep: Sweep, ranking: Ranking) -> Iterator[dict[str, Any]]:
     keys = [*sweep.swept_keys, *dict(sweep.fixed_condition), "seed"]
-    best = ranking.best
-    for rank, setting in enumerate(ranking.settings, start=1):
+    for setting in ranking.settings:
         for trial in sorted(setting.trials, key=lambda each: each.name):
             row = {
                 "trial": trial.name,
@@ -38,8 +37,8 @@ def _rows_of_condition(sweep: Sweep, ranking: Ranking) -> Iterator[dict[str, Any
                 **sweep.effective_values_at(trial.point, keys),
                 **dict((*ranking.condition, *sweep.fixed_condition)),
                 "setting": setting.label,
-                "rank": None if setting.kind.is_calculated else rank,
-                "is_best": setting is best,
+                "rank": ranking.rank_of(setting),
+                "is_best": setting is ranking.winner,
                 **({"speedup": ranking.speedup(trial)} if ranking.one_peer else {}),
                 "end": trial.end,
                 "cause": trial.cause,

@@ -38,7 +38,8 @@ def sample_points(sweep: SearchSpace, earlier: Sequence[Point] = ()) -> tuple[li
     if tune.searcher == "optuna":
         own = [dict(each.condition) | {VARIANT: each.variant} for each in sweep.contests if each.variant]
         baselines = sweep.baseline_points([*map(sweep.complete_point, filter(sweep.is_valid, own))])
-        return baselines, _side_effect_notices(sweep, sample_valid_points(sweep, _NUM_OPTUNA_PROBES)[0])
+        notices = [Notice.create(text, code="sweep_settings") for text in _describe_idle_keys(sweep)]
+        return baselines, notices + _side_effect_notices(sweep, sample_valid_points(sweep, _NUM_OPTUNA_PROBES)[0])
     found, texts = sample_valid_points(sweep, tune.num_samples, () if tune.scheduler == "pbt" else earlier)
     if tune.scheduler == "pbt":  # trials that begin alike get other values later
         _require_valid_pbt_population(sweep, len(found), num_trials=len(found) + len(tune.baselines))
@@ -83,7 +84,7 @@ def sample_valid_points(sweep: SearchSpace, num: int, earlier: Sequence[Point] =
 
     _require_valid_point_in_each_contest(sweep, points, errors)
     skipped = [f"space: skipping {format_count(len(errors), 'invalid point')}: {errors[0][1]}"] if errors else []
-    return points, [*skipped, *_notices_for_untried_values(sweep, points)]
+    return points, [*skipped, *_describe_idle_keys(sweep), *_notices_for_untried_values(sweep, points)]
 
 
 def _sample_for_variants(
@@ -105,7 +106,7 @@ def _sample_for_variants(
             except ConfigError as error:
                 errors.append((sweep.contest(point), str(error)))
             else:
-                found[json.dumps(point, default=str)] = point  # points are equal if their variant sets the key
+                found[json.dumps(point, default=str)] = point  # equal if a key is idle, or their variant sets it
                 is_useful = True
         seen.add(identity)
         num_useful += is_useful
@@ -141,6 +142,7 @@ def _combine_with_grid(
         own = sweep.values_of_variant(variant)
         point = {key: value for key, value in zip(space, values, strict=True) if key not in own}
         point |= {key: each[sweep.rates.index(point[RATE_KEY])] for key, each in per_link.items()}
+        point |= sweep.idle_values(variant)
         yield point if variant is None else {VARIANT: variant} | point
 
 
@@ -194,6 +196,18 @@ def _require_valid_pbt_population(sweep: SearchSpace, num: int, *, num_trials: i
         )
 
 
+def _idle_keys(sweep: SearchSpace) -> dict[str, str | None]:
+    """Returns the keys that no variant varies although they are swept, each with a variant that sweeps it."""
+    varied = {key for each in sweep.variants for key in sweep.choices_of(each).keys() - sweep.idle_values(each).keys()}
+    return {key: each for each in sweep.variants for key in sweep.idle_values(each) if key not in varied}
+
+
+def _describe_idle_keys(sweep: SearchSpace) -> Iterator[str]:
+    for key, variant in _idle_keys(sweep).items():
+        configs = [*map(sweep.config, sweep.equal_points(variant, key))]
+        yield f"space.{key} is not varied: {explain_equal_configs(configs, [key])[key]}"
+
+
 def _notices_for_untried_values(sweep: SearchSpace, found: Sequence[Point]) -> list[str]:
     """Returns a notice for each swept key with a value that no draw has, or that every variant replaces."""
     notices = []
@@ -201,7 +215,7 @@ def _notices_for_untried_values(sweep: SearchSpace, found: Sequence[Point]) -> l
         tried = [point[key] for point in found if key in point]
         if not tried:
             notices.append(f"space.{key} is not swept, because every variant sets it")
-        elif isinstance(each, Choice) and not sweep.is_grid(each):
+        elif isinstance(each, Choice) and not sweep.is_grid(each) and key not in _idle_keys(sweep):
             untried = [value for value in each.values if value not in tried]
             if untried and sweep.is_valid(found[0] | {key: untried[0]}):
                 value = sweep.mask_secrets_in_point({key: untried[0]})[key]

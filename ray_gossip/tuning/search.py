@@ -29,10 +29,17 @@ from ray_gossip.system import storage
 from ray_gossip.system.patch_targets import TESTED_RAY, check_patch_targets
 from ray_gossip.system.tune_storage import resolve_filesystem
 from ray_gossip.tuning import earlier
-from ray_gossip.tuning.baselines import Point
-from ray_gossip.tuning.metrics import HOPELESS, comparable_objective_value
+from ray_gossip.tuning.baselines import VARIANT, Point
+from ray_gossip.tuning.metrics import ERROR_TEXT, HOPELESS, comparable_objective_value
 from ray_gossip.tuning.outcome import Outcome, has_run_out_of_time
-from ray_gossip.tuning.planning import estimate_num_trials, first_points, follow_up_points, untried_points
+from ray_gossip.tuning.planning import (
+    count_untried_values,
+    estimate_num_trials,
+    first_points,
+    follow_up_points,
+    have_all_failed_alike,
+    untried_points,
+)
 from ray_gossip.tuning.points import Contest, is_spared
 from ray_gossip.tuning.progress import LOG
 from ray_gossip.tuning.results import end_after, select_metrics
@@ -77,6 +84,10 @@ class Points(Searcher):
             return None
 
         self._left = self._left or self._plan_next_points(outcomes)
+        if self._left and not self._stored and have_all_failed_alike(outcomes):
+            self._left.sort(key=lambda point: -count_untried_values(self._sweep, point, outcomes))
+            if not self._has_untried_values(outcomes):
+                return self._give_up() if not num_running else None
         if not self._left:
             self._is_waiting = num_running > 0
             return None if self._is_waiting else Searcher.FINISHED
@@ -84,6 +95,18 @@ class Points(Searcher):
         point = self._left.pop(0)
         self._outcomes[trial_id] = Outcome(f"trial-{len(outcomes) + 1:03d}", point, "unfinished", {}, [], "", 0)
         return point
+
+    def _has_untried_values(self, outcomes: list[Outcome]) -> bool:
+        """Returns whether the next point has one, or Optuna may still suggest one."""
+        sweep, points = self._sweep, self._left[:1]
+        for variant in sweep.variants if self._optuna is not None else ():
+            choices = {key: each for key, each in sweep.space_of(variant).items() if isinstance(each, Choice)}
+            points += [{VARIANT: variant, key: value} for key, each in choices.items() for value in each.values]
+        return any(count_untried_values(sweep, point, outcomes) for point in points)
+
+    def _give_up(self) -> str:
+        LOG.info("the sweep ends, because each swept value has had that error: mend it, and add --resume")
+        return str(Searcher.FINISHED)
 
     def _plan_next_points(self, outcomes: list[Outcome]) -> list[Point]:
         if self._optuna is not None and (point := self._optuna.suggest(outcomes)) is not None:
@@ -101,7 +124,8 @@ class Points(Searcher):
     def on_trial_result(self, trial_id: str, result: dict[str, Any]) -> None:
         """Notes trials that cannot succeed, because Tune passes on no result with an error."""
         if result.get(HOPELESS):
-            self._outcomes[trial_id] = replace(self._outcomes[trial_id], metrics={HOPELESS: 1})
+            cause = "" if result.get("local_step") else result.get(ERROR_TEXT, "")
+            self._outcomes[trial_id] = replace(self._outcomes[trial_id], metrics={HOPELESS: 1}, cause=cause)
 
     def on_trial_complete(self, trial_id: str, result: dict[str, Any] | None = None, error: bool = False) -> None:
         outcome = self._outcomes[trial_id]
@@ -297,11 +321,12 @@ class _Population(_Sparing, PopulationBasedTraining):
     """
 
     def __init__(self, sweep: Sweep, *, num_at_once: int, **options: Any) -> None:
+        varied = {key: each for key, each in sweep.space.items() if not sweep.equal_points(None, key)} or sweep.space
         super().__init__(
             **options,
             perturbation_interval=sweep.settings.perturb_steps,
             burn_in_period=sweep.settings.grace_steps,
-            hyperparam_mutations={key: _pbt_mutations(distribution) for key, distribution in sweep.space.items()},
+            hyperparam_mutations={key: _pbt_mutations(distribution) for key, distribution in varied.items()},
         )
         check_patch_targets(self, "_metric", "_trial_state", tested_with=TESTED_RAY)
         check_patch_targets(

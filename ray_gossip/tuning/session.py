@@ -14,13 +14,11 @@ from dataclasses import replace
 from fnmatch import fnmatch
 from pathlib import Path
 from typing import Any, TextIO
-from unittest.mock import patch
 
 from ray import tune
 from ray.tune.execution.tune_controller import TuneController
 from ray.tune.experiment import Trial
 from ray.tune.logger import JsonLoggerCallback
-from ray.tune.stopper import TimeoutStopper
 
 from ray_gossip.config.loading import with_absolute_paths
 from ray_gossip.config.section import UNLIMITED
@@ -32,7 +30,7 @@ from ray_gossip.errors import ConfigError, to_masked_printable_line
 from ray_gossip.events.notifier import lines_to_print
 from ray_gossip.events.records import Notice
 from ray_gossip.system import storage
-from ray_gossip.system.environment import TRIAL_CLEANUP_S, set_default_env_vars
+from ray_gossip.system.environment import set_default_env_vars
 from ray_gossip.system.folders import lock_run_dir
 from ray_gossip.system.interrupts import is_duplicate_signal
 from ray_gossip.system.mirror import LAST_UPLOAD_S
@@ -43,9 +41,10 @@ from ray_gossip.system.tune_storage import filesystem_for_tune
 from ray_gossip.telemetry.outputs.trackers.tracker import tracker_environment
 from ray_gossip.text import format_count, shell_command
 from ray_gossip.tuning.baselines import Point
+from ray_gossip.tuning.controller import adjusted_controller
 from ray_gossip.tuning.delivery import TuneFiles, local_output_folder, update_trackers
 from ray_gossip.tuning.earlier import EarlierResults
-from ray_gossip.tuning.fairness import find_handicaps
+from ray_gossip.tuning.fairness import describe_use_of_test_split, find_handicaps
 from ray_gossip.tuning.hparams import HParamsLogger
 from ray_gossip.tuning.outcome import Outcome, has_run_out_of_time, update_outcome
 from ray_gossip.tuning.progress import LOG, LiveReport, Progress, format_remaining
@@ -120,7 +119,8 @@ def run_sweep(
         else:
             tuner = _build_tuner(sweep, trainable, tune_config, callbacks, place)
 
-        skipped += [Notice.create(text, code="sweep_settings") for text in find_handicaps(masked, points)]
+        remarks = [*find_handicaps(masked, points), *describe_use_of_test_split(masked)]
+        skipped += [Notice.create(text, code="sweep_settings") for text in remarks]
         for line in lines_to_print([*skipped, *notices], sweep.base.silence):
             LOG.info(line)
         plan = format_remaining(searcher.count_remaining())
@@ -133,7 +133,8 @@ def run_sweep(
         watch = run_command("status", place) if is_remote(place) else shell_command(["tensorboard", "--logdir", place])
         LOG.info("%s; %s", _describe_capacity(sweep, points), watch)
         interrupt = _GracefulInterrupt()
-        with interrupt, _adjust_controller(new_budget_s=new_budget_s), warnings.catch_warnings():
+        controller = adjusted_controller(new_budget_s=new_budget_s, swarm_of=lambda point: sweep.config(point).swarm)
+        with interrupt, controller, warnings.catch_warnings():
             # advice for scheduler=pbt: it does not apply, because starting the swarm dominates
             warnings.filterwarnings("ignore", message="Consider boosting PBT performance")
             tuner.fit()
@@ -288,24 +289,6 @@ def _max_local_steps(sweep: Sweep) -> int:
     varied = sweep.space.get("train.local_steps")
     longest = max(filter(None, varied.values_to_validate()), default=0) if varied else 0
     return max(int(longest), sweep.base.train.local_steps)
-
-
-def _adjust_controller(*, new_budget_s: float | None) -> contextlib.AbstractContextManager[Any]:
-    """Sets what Tune has no option for.
-
-    It kills the trials of a stopped sweep after 10 s, whatever TUNE_FORCE_TRIAL_CLEANUP_S says. And it restores the
-    time budget with which a sweep began.
-    """
-    initialize = TuneController.__init__
-
-    def initialize_and_adjust(controller: TuneController, *args: Any, **kwargs: Any) -> None:
-        initialize(controller, *args, **kwargs)
-        check_patch_targets(controller, "_actor_force_cleanup_timeout", "_stopper", tested_with=TESTED_RAY)
-        controller._actor_force_cleanup_timeout = TRIAL_CLEANUP_S
-        if new_budget_s is not None:
-            controller._stopper = TimeoutStopper(new_budget_s)
-
-    return patch.object(TuneController, "__init__", initialize_and_adjust)
 
 
 class _GracefulInterrupt:

@@ -57,12 +57,12 @@ def is_maximized(objective: Objective) -> bool:
     return objective in ("merged_accuracy", "peer_accuracy") or objective.startswith("max:")
 
 
-def _to_score(objective: Objective) -> Score:
+def _to_score(objective: Objective, split: str) -> Score:
     name = objective_metric_name(objective)
     if is_user_metric(objective):
         return Score(name, name, name, is_maximized(objective))
     kind = "accuracy" if objective in ACCURACY_OBJECTIVES else "loss"
-    return Score(f"test {kind}", f"peer_{kind}", f"merged_{kind}", is_maximized(objective))
+    return Score(f"{split} {kind}", f"peer_{kind}", f"merged_{kind}", is_maximized(objective))
 
 
 def describe_run_length(config: Config) -> str:
@@ -111,10 +111,10 @@ class TuneConfig(Section):
     min:NAME: maximize or minimize the mean over the peers of a metric from train.metrics, or from peer.report in your
     own loop. A train.loop has only the costs and its own metrics."""
     target_accuracy: float | None = Field(None, gt=0, le=1e15)
-    """The test accuracy that seconds_to_target and bytes_to_target wait for, in (0, 1]. For a train.loop, it is a
+    """The accuracy that seconds_to_target and bytes_to_target wait for, in (0, 1]. For a train.loop, it is a
     value of the first max:NAME in `objectives`, or else of its metric accuracy."""
     target_loss: float | None = Field(None, ge=-1e15, le=1e15)
-    """The test loss to reach, instead of an accuracy. For a train.loop, it is a value of the first min:NAME in
+    """The loss to reach, instead of an accuracy. For a train.loop, it is a value of the first min:NAME in
     `objectives`, or else of its metric loss."""
     stop_at_target: bool = False
     """End each trial when it reaches the target. It then has no averaged model, and --resume takes no harder target."""
@@ -136,7 +136,8 @@ class TuneConfig(Section):
     """Seconds after which all trials are stopped; unset: no limit."""
     max_failures: Count = 1
     """How often a trial restarts after its driver died or raised an error. Lost peers fail a trial only if none is
-    left. A trial that has diverged never restarts."""
+    left. A trial that has diverged never restarts. After an error of its config or a lack of memory, only --resume
+    restarts it."""
 
     def __setstate__(self, state: dict[Any, Any]) -> None:
         super().__setstate__({**state, "__dict__": WITHOUT_REPEATS | state["__dict__"]})
@@ -297,12 +298,13 @@ class SweepConfig(Config):
     @property
     def target(self) -> Target | None:
         value = self.tune.target_accuracy if self.tune.target_loss is None else self.tune.target_loss
-        return None if value is None else Target(_to_score(self._quality_behind("seconds_to_target")), value)
+        score = _to_score(self._quality_behind("seconds_to_target"), self.data.evaluated_split)
+        return None if value is None else Target(score, value)
 
     @property
     def score(self) -> Score:
         """The metric that pictures and curves show."""
-        return _to_score(self.scheduler_objective)
+        return _to_score(self.scheduler_objective, self.data.evaluated_split)
 
     def _quality_behind(self, objective: Objective) -> Objective:
         """Returns what the target is a value of, if the objective is a cost to it. Otherwise returns the objective."""

@@ -25,10 +25,10 @@ from ray_gossip.tuning.settings import TARGET_OBJECTIVES, WITHOUT_REPEATS, Sweep
 from ray_gossip.tuning.space import Choice
 
 SWEEP_FILE = "sweep.yaml"  # the sweep's config, in its folder; `--resume` reads it
-PLOT_FILES = ("bytes.png", "seconds.png", "parallel.png")
-RANKING_PLOT, BANDWIDTH_PLOT, SPEEDUP_PLOT = "ranking.png", "bandwidth.png", "speedup.png"
+_PLOTS = ("effects", "parallel", "ranking", "seconds", "bytes", "bandwidth", "speedup")
+PLOT_FORMATS = ("png", "pdf")
 REPORT_FILE, RESULTS_FILE, BEST_FILE = "report.json", "results.csv", "best.yaml"
-REPORT_FILES = (REPORT_FILE, RESULTS_FILE, BEST_FILE, RANKING_PLOT, BANDWIDTH_PLOT, SPEEDUP_PLOT, *PLOT_FILES)
+REPORT_FILES = (REPORT_FILE, RESULTS_FILE, BEST_FILE, *(f"{name}.{kind}" for name in _PLOTS for kind in PLOT_FORMATS))
 LIVE_REPORT_FILE = "report-so-far.json"  # exists while the sweep runs
 
 _MIN_TRIALS_FACTOR = 3  # scheduler=auto stops trials early only if there are this many times `tune.reduction`

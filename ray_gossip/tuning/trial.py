@@ -11,7 +11,7 @@ import tempfile
 import time
 import warnings
 from collections import Counter
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
 from contextlib import ExitStack
 from dataclasses import replace
 from pathlib import Path
@@ -39,7 +39,7 @@ from ray_gossip.tuning import earlier
 from ray_gossip.tuning.baselines import find_baseline
 from ray_gossip.tuning.hardware import encode_node_uses
 from ray_gossip.tuning.measurements import Measurement, Measurements, latest_step_measured_by_all, measure_now
-from ray_gossip.tuning.metrics import DIGESTS, DIVERGED, HOPELESS, NODES, Metrics, Scores
+from ray_gossip.tuning.metrics import DIGESTS, DIVERGED, ERROR_TEXT, HOPELESS, NODES, Metrics, Scores
 from ray_gossip.tuning.settings import STOPPING
 from ray_gossip.tuning.sweep import Sweep
 from ray_gossip.tuning.target import Target
@@ -56,6 +56,8 @@ class SwarmTrial(tune.Trainable):
 
     Tune reuses this process for the next trial. It runs no code of the user's: each trial has new peers.
     """
+
+    _error: Exception | None  # raised in the next step
 
     def setup(
         self,
@@ -86,13 +88,16 @@ class SwarmTrial(tune.Trainable):
         self._prepare(config)
 
     def reset_config(self, new_config: dict[str, Any]) -> bool:
-        self.cleanup()
-        self._prepare(new_config)
+        try:
+            self.cleanup()
+            self._prepare(new_config)
+        except Exception as error:  # Tune gives a trial a new process only if a step raises
+            self._error = error
         return True
 
     def _prepare(self, point: dict[str, Any]) -> None:
         self._run: Run | None = None
-        self._error: RayGossipError | None = None  # raised in the next step
+        self._error = None
         self._open = ExitStack()
         self._start: bytes | None = None  # the snapshot to continue from
         self._metrics: Metrics = {}
@@ -143,7 +148,7 @@ class SwarmTrial(tune.Trainable):
                 # Tune would restart a trial that raises, now and at each resume.
                 return {**result, DIVERGED: to_masked_printable_line(str(error)), "done": True}
             self._error = error
-            return result
+            return {**result, ERROR_TEXT: to_masked_printable_line(str(error)).replace(self._folder_name, "")}
 
     def _train_until_next_result(self) -> dict[str, Any]:
         run = self._run or self._start_run()
@@ -221,7 +226,8 @@ class SwarmTrial(tune.Trainable):
         self._start = None
         self._began_at = time.monotonic()
         if before.manifest is not None:
-            self._metrics = _metrics_of_earlier_attempt(self._place, self._folder_name, self._settings.target)
+            results = earlier.read_trial_results(self._place, self._folder_name)
+            self._metrics = metrics_of_earlier_attempts(results, self._settings.target, before.manifest.wall_time)
         self._local_step = int(self._metrics.get("local_step", 0))
         metric = self._settings.score.of_peers if self._settings.user_objectives else None
         self._joined = Measurements(run.state, metric)
@@ -264,10 +270,16 @@ def _result_interval_s(age_s: float) -> float:
     return min(_MAX_INTERVAL_S, max(_MIN_INTERVAL_S, age_s / 100))
 
 
-def _metrics_of_earlier_attempt(place: str, trial: str, target: Target | None) -> Metrics:
-    """Returns the metrics of an earlier attempt that the run's own records do not contain."""
+def metrics_of_earlier_attempts(results: Iterable[dict[str, Any]], target: Target | None, saved_at: float) -> Metrics:
+    """Returns the metrics of a trial's earlier results that the run's own records do not contain.
+
+    Args:
+        saved_at: the Unix time of the checkpoint from which it continues.
+    """
     restored: Metrics = {}
-    for result in earlier.read_trial_results(place, trial):
+    reported_at = math.inf
+    for result in results:
+        reported_at = result.get("timestamp", math.inf) + 0.5  # Tune rounds it down
         finite = {
             key: value for key, value in result.items() if isinstance(value, int | float) and math.isfinite(value)
         }
@@ -276,6 +288,10 @@ def _metrics_of_earlier_attempt(place: str, trial: str, target: Target | None) -
         restored |= {key: finite[key] for key in _RESTORED_METRICS if key in finite}
         if target is not None:  # which may have changed since then
             restored |= target.metrics_after(restored, finite)
+
+    # An interrupted trial saves after its last result. A later checkpoint is that of an attempt without any result.
+    if restored.get("elapsed_s") and 0 < saved_at - reported_at < _MAX_INTERVAL_S + TRIAL_CLEANUP_S:
+        restored["elapsed_s"] += saved_at - reported_at
     return restored
 
 

@@ -116,15 +116,16 @@ def _compare_with_rivals(sweep: Sweep, ranking: Ranking) -> list[str]:
 
 def _name_close_methods(best: Setting, settings: Sequence[Setting], objective: Objective) -> list[str]:
     """The rows have the figures, so this says only which gaps may be luck."""
-    close = [
-        each.kind.title or each.method or each.name
-        for each in (*best_of_each_method(settings), *(each for each in settings if each.is_default))
-        if each is not best and (found := compare(best, each, settings, objective)) and found.may_be_luck
-    ]
+    close: dict[int, dict[str, None]] = {}  # names, by the number of seeds that both settings have
+    for each in (*best_of_each_method(settings), *(each for each in settings if each.is_default)):
+        if each is not best and (found := compare(best, each, settings, objective)) and found.may_be_luck:
+            close.setdefault(found.num_seeds, {})[each.kind.title or each.method or each.name] = None
     if close and len(best.values(objective)) == 1:
         return ["one seed cannot tell these gaps from noise"]
-    seeds = format_count(len(best.values(objective)), "seed")
-    return [f"with {seeds}, {best.name} is within the noise of {', '.join(dict.fromkeys(close))}"] if close else []
+    return [
+        f"with {format_count(num_seeds, 'seed')}, {best.name} is within the noise of {', '.join(names)}"
+        for num_seeds, names in close.items()
+    ]
 
 
 def _advise(sweep: Sweep, ranking: Ranking) -> list[str]:

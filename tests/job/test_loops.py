@@ -154,7 +154,7 @@ def test_sweep_ranks_custom_loop_trials_by_reported_metric(ray: str, folder: Pat
     assert report["best"]["values"]["train.loop_args.lr"] == 0.1
     good, bad = (each["metrics"]["accuracy"] for each in report["ranking"])
     assert good > 0.9 > bad
-    assert (folder / "sweep" / "seconds.png").exists()
+    assert (folder / "sweep" / "effects.png").exists()
     hparams = EventAccumulator(str(folder / "sweep" / report["best"]["trial"])).Reload()
     assert hparams.Scalars("trial/accuracy")[-1].value == pytest.approx(good)
 

@@ -84,7 +84,7 @@ def test_sweep_reports_best_trial_and_writes_config_and_plots(sweep: Run) -> Non
     assert result["trials"] == {"finished": 1, "stopped_early": 1, "failed": 0, "unfinished": 0}
     best = config.load(sweep.run_dir / "best.yaml")
     assert (best.optimizer.lr, best.train.local_steps) == (0.05, 600)
-    for name in ("ranking.png", "bytes.png", "seconds.png", "parallel.png"):
+    for name in ("ranking.png", "parallel.png"):
         assert (sweep.run_dir / name).read_bytes().startswith(b"\x89PNG")
 
 

@@ -60,7 +60,9 @@ class TrainingTime:
 
         self._recent_steps_s.append(step_s)
         self._num_steps += num_steps
-        self.step_s = max(compute_s if self._num_steps >= _MIN_STEPS else 0.0, statistics.median_low(self._recent_steps_s))
+        self.step_s = max(
+            compute_s if self._num_steps >= _MIN_STEPS else 0.0, statistics.median_low(self._recent_steps_s)
+        )
         lap_ms = round(1000 * num_steps * (step_s if step_s <= _MAX_LAP_FACTOR * self.step_s else self.step_s))
         self._total_ms += lap_ms
         return lap_ms

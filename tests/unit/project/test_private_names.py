@@ -100,6 +100,7 @@ USES = [
     Use("SearchGenerator", "_finished _total_samples _experiment", "unit/tuning/test_resume.py"),
     Use("Tuner, TunerInternal", "_local_tuner _tune_config", "job/test_sweep_folder.py"),
     Use("TuneController", "_actor_force_cleanup_timeout _stopper", "job/test_stopping.py"),
+    Use("TuneController", "_actor_manager _resetting_trials _trial_task_failure", "job/test_sweep_failures.py"),
     Use("ray.data", "_IterableFromIterator", "job/test_streams.py"),
     # wandb 0.32
     Use("Run.log", "_timestamp", "unit/telemetry/outputs/test_trackers.py"),

@@ -40,7 +40,7 @@ def test_sweeps_with_the_same_name_have_their_own_rows_and_keys(tmp_path):
         write_events(tmp_path / parent / "sweep/trial-001/peer-00", scalar("1. peers/loss"))
 
     keys, metrics, rows = hparams_table(tmp_path)
-    assert keys == {"(sweep)", "(variant)", "optimizer.lr", "gossip.alpha", "seed"}
+    assert keys == {"sweep", "variant", "optimizer.lr", "gossip.alpha", "seed"}
     assert metrics == ["trial/merged_accuracy", "trial_details/local_step"]
     assert {name[0]: row["trial/merged_accuracy"] for name, row in rows.items()} == {"a": 0.75, "b": 0.25}
 
@@ -67,7 +67,7 @@ def test_column_has_one_type_and_an_unset_key_no_value(tmp_path):
     words = ("space.gossip.steps.grid=[auto, 20]", "space.train.clip_norm.loguniform=[0.1, 10]", "tune.baselines=all")
     start_trial(tmp_path, {"gossip.steps": 20, "train.clip_norm": None, "baseline": "all"}, *words)
     (row,) = hparams_table(tmp_path)[2].values()
-    assert row == {"(sweep)": tmp_path.name, "(variant)": "all", "gossip.steps": "20", "seed": 0}
+    assert row == {"sweep": tmp_path.name, "(variant)": "all", "gossip.steps": "20", "seed": 0}
 
 
 def test_report_replaces_the_table_of_an_earlier_version_and_keeps_other_curves(tmp_path):

@@ -12,7 +12,7 @@ from ray_gossip.events.records import Reported
 from ray_gossip.loop.round_sampling import RoundSampler
 from ray_gossip.telemetry import SwarmState
 from ray_gossip.tuning import sweep as sweeps
-from ray_gossip.tuning.ddp_costs import DdpCosts
+from ray_gossip.tuning.ddp_costs import DdpCosts, slowest_compute_s
 from ray_gossip.tuning.measurements import Measurements
 from ray_gossip.tuning.metrics import Scores
 from tests.unit.telemetry_records import a_swarm, evaluation, finished, fold, lost, progress, report, started
@@ -128,3 +128,12 @@ def test_ddp_has_calculated_costs_at_the_step_of_its_score(emulate, compute_s, s
     metrics = scores.compute_trial_metrics(local_step=10, measurement=first)
     assert metrics["bytes_sent"] == 10 * 4 * (2 * 3 / 4) * 19_600
     assert metrics["train_s"] == pytest.approx(10 * step_s)
+
+
+@pytest.mark.parametrize(("second_peer", "step_s"), [((1, 1, 4), 2), ((4, 1, 1), 3), ((5, 5, 5), 5), ((), 2)])
+def test_step_of_ddp_waits_for_the_peer_that_is_slowest_in_it(second_peer, step_s):
+    state = a_swarm(2)
+    for peer, steps_s in enumerate([(1, 1, 4), second_peer]):
+        state.apply_record(replace(progress(peer, 4), compute_s=sum(steps_s) / 3, first_steps_s=steps_s))
+        state.apply_record(replace(progress(peer, 5), compute_s=sum(steps_s) / 3))
+    assert slowest_compute_s(state) == pytest.approx(step_s)

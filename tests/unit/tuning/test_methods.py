@@ -138,6 +138,12 @@ def test_ddp_gets_lowest_step_time_of_swarms_with_its_batch_and_condition():
     assert not any(sweep.config(point).emulate.is_enabled for point in points)
 
 
+def test_step_of_ddp_is_no_shorter_than_that_of_one_machine():
+    sweep = load(VARIANTS, *TARGET, "tune.baselines=[ddp, one_peer]", "tune.seeds=1")
+    (point,) = [each.point for each in run_made_up(sweep) if each.baseline == "ddp"]
+    assert point["ddp_compute_s"] == pytest.approx(0.1)  # a second for ten steps, although they compute for 0.01
+
+
 def test_ddp_also_gets_the_optimizer_and_the_peers_of_each_variant():
     variants = "{a: {}, b: {gossip.steps: 9}, per_token: {optimizer.name: AdamW}, many: {swarm.num_peers: 8}}"
     sweep = load(f"tune.variants={variants}", *TARGET, "tune.baselines=ddp", "tune.seeds=1").with_masked_secrets()

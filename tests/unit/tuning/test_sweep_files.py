@@ -92,7 +92,7 @@ def test_ranking_table_shows_names_and_values_verbatim(text):
 def test_plots_do_not_parse_dollar_signs_as_math():
     text = r"$\nope_$"
     sweep = loop_sweep(f"space.{KEY}.grid={json.dumps([text, 'b'])}", objective=f"min:{text}")
-    assert set(plots.draw_plots(sweep, rank_conditions(sweep, [outcome_with(text, text)]))) > set(sweeps.PLOT_FILES)
+    assert "ranking.pdf" in plots.draw_plots(sweep, rank_conditions(sweep, [outcome_with(text, text)]))
 
 
 @pytest.mark.parametrize(

@@ -27,7 +27,6 @@ from ray_gossip.tuning.results import build_outcome
 from ray_gossip.tuning.search import Points, build_scheduler
 from ray_gossip.tuning.session import check_saved_state
 from ray_gossip.tuning.spent import Spent
-from ray_gossip.tuning.sweep import PLOT_FILES, RANKING_PLOT
 from ray_gossip.tuning.trial import WithinTrial
 from tests.unit.telemetry_records import a_config, a_swarm, evaluation, fold, lost, report, reported, started
 
@@ -119,7 +118,7 @@ class TestRanking:
     def test_sweep_plots_are_drawn_from_partial_results(self):
         sweep = a_sweep("space.optimizer.lr.loguniform=[0.01, 0.2]")
         some = [an_outcome("best", "finished", 0.9), an_outcome("stopped", "stopped_early", 0.4, lr=0.02)]
-        assert set(plots.draw_plots(sweep, rank_conditions(sweep, some))) == {*PLOT_FILES, RANKING_PLOT}
+        assert plots.draw_plots(sweep, rank_conditions(sweep, some)).keys() > {"parallel.png", "ranking.png"}
         assert plots.draw_plots(sweep, []) == {}
         begun = Outcome("begun", {"optimizer.lr": 0.1}, "unfinished", {"local_step": 0}, [], cause="", num_failures=0)
         plots.draw_plots(sweep, rank_conditions(sweep, [begun]))  # without a warning
@@ -141,7 +140,7 @@ class TestStoredTrials:
         for number, outcome in enumerate(outcomes):
             outcome.metrics.update(an_outcome("", "finished", 0.5 + number / 20).metrics)
         assert hyperparameter_importance(sweep, outcomes).keys() == sweep.space.keys()
-        assert set(plots.draw_plots(sweep, rank_conditions(sweep, outcomes))) > set(PLOT_FILES)
+        assert "effects.png" in plots.draw_plots(sweep, rank_conditions(sweep, outcomes))
 
     def test_checkpoints_written_while_trial_stops_are_removed(self, tmp_path):
         spent, trial, folder = Spent(str(tmp_path)), "trial-001", tmp_path / "trial-001" / "checkpoints"
@@ -269,11 +268,12 @@ class TestSearcher:
         points = Points(sweep, sweep.sample_points()[0])
         assert points.suggest("first")["baseline"] == "hivemind"
         points.on_trial_complete("first", result(400, 0.9, merged=0.9))
-        for number in range(12):
+        for number in range(2):  # the minimum is idle
             point = points.suggest(f"trial {number}")
             assert point["baseline"] == "none"
             sweep.config(point)
             points.on_trial_complete(f"trial {number}", result(50, 0.5))
+        assert points.suggest("last") == "FINISHED"
 
 
 @pytest.mark.parametrize(

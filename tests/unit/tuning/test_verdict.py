@@ -55,7 +55,9 @@ def test_settings_that_do_not_differ_are_within_the_noise(space):
 def test_clear_gain_is_named():
     gain = lambda each: 0.05 * (each.optimizer.lr == 0.08)  # noqa: E731
     verdicts = [report_of([RATES], noisy(seed, gain))["verdict"] for seed in range(20)]
-    assert sum(line.startswith("lr=0.08 is better than the default by ") for (line,) in verdicts) >= 18, verdicts
+    assert sum(line.startswith("lr=0.08 is better than the default (lr=0.05) by ") for (line,) in verdicts) >= 18, (
+        verdicts
+    )
 
 
 def test_leaders_default_and_baselines_get_all_seeds_and_a_gap_to_ddp():
@@ -66,7 +68,7 @@ def test_leaders_default_and_baselines_get_all_seeds_and_a_gap_to_ddp():
     assert report["best"] == report["ranking"][0]
     assert (report["best"]["values"]["optimizer.lr"], report["trials"]["finished"]) == (0.09, 20)
     assert [each["gap_to_ddp"] for each in report["settings"][:2]] == pytest.approx([-0.06, -0.07])
-    assert report["verdict"][1].startswith("the default is worse than DDP by 0.1 in merged_accuracy")
+    assert report["verdict"][1].startswith("the default (lr=0.05) is worse than DDP by 0.1 in merged_accuracy")
     assert report["verdict"][1].endswith("it sends 12.5% of DDP's bytes")
     assert json.dumps(report["settings"][-1]["mean"]["train_s"]) == "NaN"
 
@@ -92,7 +94,10 @@ def test_swept_seeds_are_ranked_by_their_mean_and_best_config_keeps_its_own(tmp_
     for stored in (report, earlier):
         (tmp_path / "report.json").write_text(json.dumps(stored))
         assert cli.main(["status", str(tmp_path)]) == 0
-        assert "the default is ahead of lr=0.1 by 0.04 in merged_accuracy, which is within" in capsys.readouterr().out
+        assert (
+            "the default (lr=0.05) is ahead of lr=0.1 by 0.04 in merged_accuracy, which is within"
+            in capsys.readouterr().out
+        )
 
 
 @pytest.mark.thorough
@@ -105,7 +110,9 @@ def test_best_config_begins_with_verdict_that_names_noise_and_bytes(tmp_path, ca
 
     title, first, *_ = (tmp_path / "best.yaml").read_text().replace("\n#   ", " ").splitlines()
     assert title == "# The verdict of the sweep:"
-    assert first.startswith("# - lr=0.1 is ahead of the default by 0.005 in merged_accuracy, which is within the noise")
+    assert first.startswith(
+        "# - lr=0.1 is ahead of the default (lr=0.05) by 0.005 in merged_accuracy, which is within the noise"
+    )
     assert first.endswith("it sends 8.0 times the bytes")
     assert "paired by seed" in capsys.readouterr().out
 
