@@ -104,7 +104,7 @@ def test_two_copies_of_readme_script_finish_with_same_model(script: Path, tmp_pa
         started.callback(process.kill)
         return process
 
-    starts, joins = (each.line for each in commands() if each.page == "README.md" and "train.py" in each.line)
+    starts, joins = (each.line for each in commands() if each.page == "README.md" and " train.py" in each.line)
     first = start("first", starts)
     second = start("second", joins.replace("ADDRESS", first.address()))
     assert min(first.accuracy(), second.accuracy()) > 0.95
