@@ -8,7 +8,7 @@ from statistics import fmean
 from ray_gossip.telemetry.outputs.status_text import shorten
 from ray_gossip.tuning.comparison import compare
 from ray_gossip.tuning.outcome import Ranking, Setting, best_of_each_method, closest_score, has_run_out_of_time
-from ray_gossip.tuning.settings import TARGET_OBJECTIVES, Objective, objective_metric_name
+from ray_gossip.tuning.settings import TARGET_OBJECTIVES, Objective
 from ray_gossip.tuning.sweep import Sweep
 
 _MAX_NAME_WIDTH = 50
@@ -26,9 +26,9 @@ def answer(sweep: Sweep, ranking: Ranking) -> str:
     elif objective in TARGET_OBJECTIVES:
         text = _answer_for_target(sweep, ranking)
     elif best is None or not best.values(objective):
-        text = f"no setting has finished with a value of {objective_metric_name(objective)}"
+        text = f"no setting has finished with a value of {sweep.settings.metric_label(objective)}"
     else:
-        text = f"{best.name} is best, with a {objective_metric_name(objective)} of {_mean(best, objective):.4g}"
+        text = f"{best.name} is best, with a {sweep.settings.metric_label(objective)} of {_mean(best, objective):.4g}"
     return f"At {ranking.label}, {text}." if ranking.label else f"{text}."
 
 

@@ -102,10 +102,8 @@ def _in_order(values: Sequence[Any]) -> list[Any]:
 
 
 def _mean_distance(trial: Outcome) -> float:
-    """Returns the mean over the evaluations. The last one says little, because a decaying rate ends all drift."""
-    by_step = {each["local_step"]: each.get("consensus_distance", math.nan) for each in trial.history}
-    distances = [each for step, each in by_step.items() if step and math.isfinite(each)]
-    return fmean(distances) if distances and trial.end == "finished" else math.nan
+    """The last distance would say little, because a decaying rate ends all drift."""
+    return trial.final_value("min:mean_consensus_distance")
 
 
 def _seed_values(setting: Setting, value_of: Callable[[Outcome], float]) -> list[float]:

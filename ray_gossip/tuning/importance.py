@@ -11,7 +11,7 @@ import numpy as np
 from ray_gossip.tuning.baselines import Point
 from ray_gossip.tuning.outcome import Outcome
 from ray_gossip.tuning.points import is_spared
-from ray_gossip.tuning.settings import COST_OBJECTIVES, TARGET_OBJECTIVES, is_maximized, objective_metric_name
+from ray_gossip.tuning.settings import COST_OBJECTIVES, TARGET_OBJECTIVES, is_maximized
 from ray_gossip.tuning.space import Distribution, Range
 from ray_gossip.tuning.sweep import Sweep
 
@@ -38,7 +38,7 @@ def scores_at_equal_steps(sweep: Sweep, outcomes: Sequence[Outcome]) -> EqualSco
     if not is_population and (not is_stopped or objective in COST_OBJECTIVES | TARGET_OBJECTIVES):
         trials = [each for each in trials if math.isfinite(each.final_value(objective))]
         values = [each.final_value(objective) for each in trials]
-        name = objective_metric_name(objective)
+        name = settings.metric_label(objective)
         return EqualScores(name, is_maximized(objective), [each.point for each in trials], values)
 
     # A population's trials have their own values and weights only until they are first compared.

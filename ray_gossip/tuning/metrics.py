@@ -19,6 +19,7 @@
 | `compute_s` | the mean time in which all peers compute a local step, if each step waits for its slowest peer |
 | `ddp_step_s` | for the baseline `ddp`: the calculated time of a step. Its bytes and seconds are calculated too |
 | `consensus_distance` | after the latest complete round before the final round |
+| `mean_consensus_distance` | its mean over the rounds so far |
 | `rounds_averaged`, `_partial`, `_alone`, `_failed` | rounds so far, counted once per peer |
 | `rounds_per_peer`, `rounds_missed_share` | the rounds in which a peer averaged, and the share of its other rounds |
 | `rounds_rescaled_share` | the share of the averaged rounds after a rescaled step, among those reported in full |
@@ -91,6 +92,7 @@ METRICS = (
     "compute_s",
     "ddp_step_s",
     "consensus_distance",
+    "mean_consensus_distance",
     "rounds_averaged",
     "rounds_failed",
     "rounds_per_peer",
@@ -221,6 +223,7 @@ class Scores:
         return {
             "train_loss": _mean(peer.loss for peer in peers),
             "consensus_distance": state.last_round.consensus_distance if state.last_round else math.nan,
+            "mean_consensus_distance": _ratio(state.distance_sum, state.num_distances),
             **rounds,
             "rounds_per_peer": _ratio(rounds["rounds_averaged"], len(state.initial_peers)),
             "rounds_missed_share": missed_share if len(state.initial_peers) > 1 else math.nan,

@@ -86,7 +86,7 @@ def _describe_importance(report: Report) -> str:
     shares = ", ".join(f"{key} {share:.0%}" for key, share in report["importance"].items() if share)
     others = ", ".join(key for key, share in report["importance"].items() if not share)
     if not shares:
-        return f"the effects of {others} on {metric} are within the noise"
+        return f"these trials cannot tell the effects of {others} on {metric} from noise"
     return f"{shares} of the variance of {metric}" + (f"; within the noise: {others}" if others else "")
 
 

@@ -306,6 +306,11 @@ class SweepConfig(Config):
         """The metric that pictures and curves show."""
         return _to_score(self.scheduler_objective, self.data.evaluated_split)
 
+    def metric_label(self, objective: Objective) -> str:
+        """Names an objective in a sentence."""
+        name = objective_metric_name(objective)
+        return name.replace("merged_", "validation ") if self.data.holdout and not is_user_metric(objective) else name
+
     def _quality_behind(self, objective: Objective) -> Objective:
         """Returns what the target is a value of, if the objective is a cost to it. Otherwise returns the objective."""
         if objective not in TARGET_OBJECTIVES:

@@ -26,7 +26,6 @@ from ray_gossip.tuning.settings import (
     TARGET_OBJECTIVES,
     TIME_OBJECTIVES,
     Objective,
-    objective_metric_name,
 )
 from ray_gossip.tuning.sweep import Sweep
 from ray_gossip.tuning.work import describe_changed_work
@@ -219,9 +218,9 @@ def _describe(sweep: Sweep, best: Setting, other: Setting, settings: Sequence[Se
 
     parts = []
     if found is not None:
-        parts.append(_describe_gap(best, other, found, objective))
+        parts.append(_describe_gap(sweep, best, other, found))
     elif not (num_failed or num_short):
-        metric = objective_metric_name(objective)
+        metric = sweep.settings.metric_label(objective)
         parts.append(f"{best.name} cannot be compared with {other.name}, which has no {metric} for its seeds")
     if num_short and sweep.settings.target is not None:
         label = sweep.settings.target.score.label
@@ -235,8 +234,9 @@ def _describe(sweep: Sweep, best: Setting, other: Setting, settings: Sequence[Se
     return "; ".join(parts) + (_describe_traffic(best, other) if has_traffic else "")
 
 
-def _describe_gap(best: Setting, other: Setting, found: Comparison, objective: Objective) -> str:
-    one, two, metric = best.name, other.name, objective_metric_name(objective)
+def _describe_gap(sweep: Sweep, best: Setting, other: Setting, found: Comparison) -> str:
+    objective = sweep.settings.tune.objectives[0]
+    one, two, metric = best.name, other.name, sweep.settings.metric_label(objective)
     if objective == "seconds_to_target":
         own_s, other_s = (format_amount(each.mean.metrics[metric]) for each in (best, other))
         position = clear_position = f"{one} takes {own_s} s and {two} {other_s} s"

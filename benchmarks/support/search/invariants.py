@@ -22,6 +22,7 @@ _SEPARATING = ("freeze", "cut", "cut of a pair", "dead network process")
 _DEATHS = ("death", "replacement")
 _SETTLE_S = 25.0  # for a death to be noticed, or for a healed cut
 _OUTDATED_S = 35.0  # after a fault, until every model counts again
+_LONGEST_LOAN_S = 5.0  # of shared work on a slow link. Nobody can take over the last loan
 _DOWNLOAD_MBIT = 4.0  # a model with Adam's state
 _DROPPED_WEIGHT = 0.15  # of one peer's share. Work with less weight in the final model counts as dropped
 _ROUND_S = 5.0  # about the longest time between two averages of a parameter
@@ -138,8 +139,9 @@ def _check_recovery(run: Run) -> Iterator[str]:
         return
 
     steps = {peer: [each for each in peer.steps if began_s <= each.at_s < ended_s] for peer in peers}
-    if idle := [peer for peer in peers if not steps[peer]]:
-        yield f"recovery: {_names(idle)} took no step from {began_s:.0f} to {ended_s:.0f} s"
+    idle_from_s = began_s - (_LONGEST_LOAN_S if scenario.work == "shared" and scenario.links != "fast" else 0.0)
+    if idle := [peer for peer in peers if not any(idle_from_s <= each.at_s < ended_s for each in peer.steps)]:
+        yield f"recovery: {_names(idle)} took no step from {idle_from_s:.0f} to {ended_s:.0f} s"
     elif scenario.links == "fast" and scenario.latency == "near":
         slowest_s = max(each.step_s for each in peers)
         if (share := min(map(len, steps.values())) * slowest_s / window_s) < 0.6:

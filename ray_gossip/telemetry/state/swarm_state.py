@@ -251,6 +251,8 @@ class SwarmState:
     samples: int = 0  # since each peer's first report, or since the run was resumed
     wall_s_before_resume: float = 0.0  # the duration of the run before it was last resumed
     last_round: SwarmRound | None = None
+    distance_sum: float = 0.0  # of the consensus distances after the rounds in which it was measured
+    num_distances: int = 0
     warnings: dict[str, RunWarning]  # by kind, oldest first; `diagnostics` writes them
     losses: list[Loss]
     faults: list[Fault]
@@ -595,6 +597,8 @@ class SwarmState:
             reports = [report for report in self._open_rounds.pop(number).values() if report.sketch_before]
             if self._are_representative(reports):
                 self.last_round = self._summarize_round(reports, wall_time=wall_time)
+                self.distance_sum += self.last_round.consensus_distance
+                self.num_distances += 1
                 complete.append(self.last_round)
         return complete
 

@@ -31,8 +31,8 @@ def loss_of(point):
 
 def rankings_of(sweep):
     outcomes = run_made_up(sweep, lambda point: fate([2, loss_of(point)]))
-    distances = [[result | {"consensus_distance": 0.3} for result in each.history] for each in outcomes]
-    return rank_conditions(sweep, [replace(each, history=at) for each, at in zip(outcomes, distances, strict=True)])
+    distance = {"mean_consensus_distance": 0.3}
+    return rank_conditions(sweep, [replace(each, metrics=each.metrics | distance) for each in outcomes])
 
 
 def test_effects_have_a_line_for_each_value_of_the_second_key_and_a_level_for_a_baseline():
