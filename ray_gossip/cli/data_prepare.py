@@ -45,8 +45,7 @@ def prepare(config: DataConfig, *, stream: TextIO) -> int:
             raise DataError(f"data.root={config.root}: no image of the {split} split can be read; check the files")
 
     counts = f"{num_train:,} training and {num_test:,} test {_describe_samples(dataset)}"
-    held_out = "" if dataset.held_out is None else f"; data.holdout takes {len(dataset.held_out):,} for validation"
-    show([f"{config.name or config.factory} is ready: {counts}, {dataset.labels_are}{held_out}"])
+    show([f"{config.name or config.factory} is ready: {counts}, {dataset.labels_are}"])
     return 0
 
 

@@ -264,7 +264,7 @@ class DataConfig(Section):
         if self.mean is not None and max(self.mean) > 1:
             raise ValueError(f"mean={list(self.mean)} is for pixels in 0..1; divide mean and std by 255")
         if self.source.size is not None:
-            if not self.num_train:
-                raise ValueError(f"holdout={self.holdout:g} leaves no sample of {self.name} to train on; lower it")
-            self._check_augmentation_fits_images(self.num_train, self.source.size.in_shape[-1])
+            self._check_augmentation_fits_images(self.source.size.num_train, self.source.size.in_shape[-1])
+            if (self.num_train or 0) < self.batch_size:
+                raise ValueError(f"holdout={self.holdout:g} leaves less than a batch to train on; lower it")
         return self

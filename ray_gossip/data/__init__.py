@@ -105,18 +105,20 @@ def _load_from_factory(config: DataConfig, name: str, factory: Factory | None) -
 
 def _hold_out(dataset: Dataset, config: DataConfig) -> Dataset:
     """Marks the validation samples. It copies no inputs, because they may be mapped from a huge file."""
-    num_samples = dataset.num_train
-    num_held_out = config.count_held_out(num_samples)
-    if num_held_out >= num_samples:
-        raise ConfigError(
-            f"data.holdout={config.holdout:g} leaves none of {num_samples:,} samples to train on: lower it"
-        )
+    num_held_out = config.count_held_out(dataset.num_train)
+    order = torch.randperm(dataset.num_train, generator=torch.Generator().manual_seed(0), device="cpu")
 
-    order = torch.randperm(num_samples, generator=torch.Generator().manual_seed(0), device="cpu")
-    if dataset.num_classes is not None and not dataset.label_shape:  # evenly spaced places then hit each class alike
-        order = order[dataset.train_labels[order].argsort(stable=True)]
-    places = (2 * torch.arange(num_held_out, device="cpu") + 1) * num_samples // (2 * num_held_out)
-    return replace(dataset, held_out=order[places])
+    # Each class keeps one sample to train on. Evenly spaced places among the others then hit all classes alike.
+    has_classes = dataset.num_classes is not None and not dataset.label_shape
+    classes, by_class = (dataset.train_labels[order] if has_classes else torch.zeros_like(order)).sort(stable=True)
+    candidates = order[by_class][1:][classes[1:] == classes[:-1]]
+    if num_held_out > len(candidates):
+        lacking = "a class" if has_classes else "the run"
+        raise ConfigError(f"data.holdout={config.holdout:g} leaves {lacking} no sample to train on: lower it")
+
+    places = (2 * torch.arange(num_held_out, device="cpu") + 1) * len(candidates) // (2 * num_held_out)
+    notice = f"data.holdout takes {num_held_out:,} of the {dataset.num_train:,} training samples for validation"
+    return replace(dataset, held_out=candidates[places], notices=(*dataset.notices, notice))
 
 
 def _with_configured_scale(dataset: Dataset, config: DataConfig) -> Dataset:

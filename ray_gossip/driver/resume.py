@@ -334,6 +334,11 @@ def _resume_point_in(
     if manifest is None:
         archive_earlier_attempt(run_dir)
         return ResumePoint(notices=["there is no checkpoint to resume from: the run starts from scratch"])
+    if previous is not None and config.train.loop is None and previous.data.holdout != config.data.holdout:
+        raise ConfigError(
+            f"{terms.resume}: another data.holdout would mix the samples for training and for validation: keep "
+            f"data.holdout={json.dumps(previous.data.holdout)}, or name a new {terms.run_dir}"
+        )
     num_peers = config.swarm.num_peers
     loaded = {source.name for source in assign_files_to_peers(place, manifest, num_peers=num_peers)}
     local_step = min(file.local_step for file in manifest.peers if file.name in loaded)

@@ -21,6 +21,8 @@ def check_sweep(sweep: SearchSpace) -> None:
         raise ConfigError("space: nothing is swept; add keys such as gossip.group_size: {choice: [2, 4]}")
     if not any(map(sweep.choices_of, sweep.variants)) and tune.searcher == "optuna":
         raise ConfigError("tune.searcher=optuna needs keys in space:; add some, or use searcher=random")
+    if any("data.holdout" in keys for keys in (sweep.space, *tune.variants.values())):
+        raise ConfigError("data.holdout cannot differ between trials, which it scores; set it once, in the config")
     _check_variants(sweep)
     _check_searcher(sweep, sweep.choices_of(None), "space")
     if tune.scheduler == "pbt":

@@ -53,7 +53,7 @@ def plot_effects(sweep: Sweep, rankings: Sequence[Ranking], layout: Layout, *, i
     objective = sweep.settings.tune.objectives[0]
     rows: dict[str, Callable[[Outcome], float]] = {objective_label(sweep): lambda trial: trial.final_value(objective)}
     trials = [trial for each in rankings for setting in _searched_settings(sweep, each) for trial in setting.trials]
-    if not is_small and any(math.isfinite(_mean_distance(each)) for each in trials):
+    if not is_small and any(_mean_distance(each) > 0 for each in trials):
         rows["consensus distance"] = _mean_distance
 
     columns = [

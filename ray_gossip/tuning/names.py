@@ -80,6 +80,8 @@ def varying_keys(sweep: SearchSpace, point: Point) -> list[str]:
 
 
 def format_value(value: Any) -> str:
+    if value is None:
+        return "null"  # as the user writes it
     if isinstance(value, tuple):
         return str(list(value))
     return f"{value:.4g}" if isinstance(value, float) else str(value)

@@ -43,3 +43,13 @@ def test_wrong_test_labels_change_no_rank_stop_or_target(ray, tmp_path):
     assert right[0]["metrics"]["steps_to_target"]
     assert right[0]["metrics"]["merged_test_accuracy"] > 0.8
     assert wrong[0]["metrics"]["merged_test_accuracy"] < 0.1
+
+
+@pytest.mark.slow
+def test_resume_refuses_another_holdout(ray, tmp_path):
+    with Run(tmp_path / "run", "swarm.num_peers=2", "train.steps=20", "data.holdout=0.2", address=ray) as run:
+        assert run.finish().code == 0, run
+    assert "on the validation split" in run.stderr
+    with Run(run.run_dir, "--resume", "train.steps=40", "data.holdout=0.5", address=ray) as resumed:
+        assert resumed.finish().code == 2, resumed
+    assert "keep data.holdout=0.2" in resumed.stderr

@@ -6,6 +6,7 @@ import torch
 from ray_gossip import config, data
 from ray_gossip.builtin.trainer import select_shard
 from ray_gossip.errors import ConfigError
+from ray_gossip.tuning import sweep
 
 
 def load(*words, factory=None):
@@ -28,11 +29,24 @@ def test_peers_train_on_all_other_samples_and_on_no_held_out_one(words):
     assert trained == {*range(len(dataset.train_labels))} - {*dataset.held_out.tolist()}
 
 
+def test_rare_class_keeps_its_only_sample():
+    labels = torch.tensor([0] * 15 + [1] * 10 + [2])
+    inputs = torch.randn(26, 3)
+    own = data.Dataset(train_inputs=inputs, train_labels=labels, test_inputs=inputs, test_labels=labels, num_classes=3)
+    _, dataset = load("data.factory=mine:load", "data.holdout=0.5", factory=lambda: own)
+    assert labels[dataset.train_indices].bincount().tolist() == [7, 5, 1]
+
+
+def test_sweep_cannot_vary_the_samples_that_it_compares_on():
+    with pytest.raises(ConfigError, match=r"data\.holdout cannot differ"):
+        sweep.load(None, ["space.data.holdout.grid=[0.1, 0.2]"])
+
+
 def test_inputs_of_a_factory_are_not_copied():
     inputs, targets = torch.randn(50, 3), torch.randn(50, 2)
     own = data.Dataset(train_inputs=inputs, train_labels=targets, test_inputs=inputs[:5], test_labels=targets[:5])
     _, dataset = load("data.factory=mine:load", "data.holdout=0.001", factory=lambda: own)
     assert (dataset.num_train, dataset.train_inputs.data_ptr()) == (49, inputs.data_ptr())
     assert dataset.digest() != own.digest()
-    with pytest.raises(ConfigError, match="leaves none of 50 samples"):
+    with pytest.raises(ConfigError, match="leaves the run no sample"):
         load("data.factory=mine:load", "data.holdout=0.999", factory=lambda: own)
