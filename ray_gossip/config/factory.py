@@ -185,4 +185,5 @@ def _reraise_as_config_error(prefix: str) -> Iterator[None]:
 
 
 def _is_internal_file(file: str) -> bool:
-    return file.startswith("<frozen") or file in (__file__, importlib.__file__)
+    """An error within torch is the mistake of its caller."""
+    return file.startswith("<frozen") or "/site-packages/torch/" in file or file in (__file__, importlib.__file__)

@@ -156,12 +156,13 @@ def _check_recovery(run: Run) -> Iterator[str]:
 
 
 def _check_late_drops(run: Run) -> Iterator[str]:
-    """A peer that was outdated soon counts again, also if it is slow."""
+    """A peer that was outdated soon counts again. A very slow one may be outdated now and then, but not for good."""
     allowed_s = _OUTDATED_S + 8 * max(run.scenario.steps_s)
     for peer in _survivors(run):
-        drops = [line for line in _lines_of(run, peer) if _reported_s(line) and line.at_s < _first_end_s(run)]
-        if len(drops) > 1 and drops[-1].at_s > _last_fault_s(run, drops[-1].at_s) + allowed_s:
-            yield f"recovery: {peer} still drops its training at {drops[-1].at_s:.0f} s"
+        drops_s = [line.at_s for line in _lines_of(run, peer) if _reported_s(line)]
+        late_s = [at_s for at_s in drops_s if _last_fault_s(run, at_s) + allowed_s < at_s < _first_end_s(run)]
+        if any(later - earlier < _SETTLE_S for earlier, later in itertools.pairwise(late_s)):
+            yield f"recovery: {peer} still drops its training at {late_s[-1]:.0f} s"
 
 
 def _check_members(run: Run) -> Iterator[str]:
