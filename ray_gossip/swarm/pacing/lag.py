@@ -1,8 +1,8 @@
 """Keeps the worth of a peer's model, by which it counts in rounds and in the final average (`mixing/worth.py`).
 
 Each peer adds its own time once for each member that it reaches, because their training flows into its model too, also
-through other groups. If all are one group, only those of its latest round count. An outdated model has the weight 0,
-and moves all the way to the mean.
+through other groups. If all are one group, only those of its latest round count. In smaller groups, none counts after a
+round that has failed. An outdated model has the weight 0, and moves all the way to the mean.
 """
 
 from __future__ import annotations
@@ -12,7 +12,7 @@ import statistics
 from collections import deque
 from collections.abc import Callable
 
-from ray_gossip.events.causes import Code, peer_indices_in_causes
+from ray_gossip.events.causes import Code, cause_codes, peer_indices_in_causes
 from ray_gossip.events.notifier import Notifier
 from ray_gossip.mixing.worth import NO_MAX_LAG, PARTED_MAX_LAG, Worth
 from ray_gossip.swarm.codec.round_result import RoundResult
@@ -51,7 +51,7 @@ class LagTracker:
         self._is_sitting_out = False
         self._num_reached = 1  # members that it has not lost, including this peer
         self._num_trainers = 1  # of its model, the same
-        self._only_group_size: int | None = None  # in the latest round, if all peers are one group
+        self._max_trainers: int | None = None  # as far as the latest round shows
 
         # Of its model:
         self._trained_ms = 0  # until the latest lap
@@ -163,7 +163,7 @@ class LagTracker:
         view = self._view
         num_lost = sum(view.find_training(index) is not None for index in self.time.lost_members)
         self._num_reached = max(1, len(view.training) - view.num_sitting_out - num_lost)
-        self._num_trainers = min(self._num_reached, self._only_group_size or self._num_reached)
+        self._num_trainers = min(self._num_reached, self._max_trainers or self._num_reached)
         if self._is_sitting_out or self.is_taking_mean:  # no other peer will get its training
             self._num_trainers = 1
         if self.is_downloaded:  # it has met none of the members yet, and they may be dead
@@ -191,7 +191,8 @@ class LagTracker:
         self.record_missed_round(result)
         lost = peer_indices_in_causes(cause for cause in result.causes if cause.code in _OUT_OF_REACH)
         self.time.record_loss(lost)
-        self._only_group_size = len(result.group) if result.num_axes == 1 else None
+        has_had_turn = result.outcome == "averaged" or Code.SCHEDULED_ALONE in cause_codes(result.causes)
+        self._max_trainers = len(result.group) if result.num_axes == 1 else None if has_had_turn else 1
         if result.outcome == "averaged":
             self._record_interval(result, local_step, interval_steps)
             self._take_worth_of_mean(result, local_step + waiting_steps)

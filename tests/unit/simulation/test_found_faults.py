@@ -112,3 +112,14 @@ def test_peer_that_downloads_a_new_generation_averages_its_gradients_with_the_do
     )
     settings = {"mode": "gradients", "optimizer": "Adam", "speeds": 3, "links": "slow", "slow_mbit_per_s": 4.0}
     assert violations(Scenario(events=events, steps_s=(0.39, 0.153, 0.13), **settings), seed=926) == []
+
+
+def test_sleeper_that_waits_for_a_dead_groupmate_counts_only_its_own_time():
+    events = (
+        Event("freeze", "minority", "any", 10.88, 25.0, victims=(0, 2)),
+        Event("death", "one", "any", 15.06, 8.0, victims=(1,), with_machine=True),
+        Event("cut", "minority", "any", 35.88, 2.0, victims=(0, 2)),
+    )
+    settings = {"groups": "changing", "message": "2bit", "work": "equal steps", "optimizer": "Adam", "latency": "far"}
+    scenario = Scenario(peers=4, links="unequal", events=events, steps_s=(0.52,) * 4, slow_mbit_per_s=4.0, **settings)
+    assert violations(scenario, seed=1204) == []
