@@ -134,11 +134,13 @@ class Training:
 
 def test_time_counts_once_for_each_member_that_is_reached():
     training = Training("ABCDE")
+    training.train(1)
     assert training.train(10) == 5
 
-    result = RoundResult(round=0, outcome="alone", causes=(Cause(Code.SILENT, peer_index=4),))
-    training.tracker.record_round(result, local_step=10, interval_steps=1)
-    assert training.train(10) == 4
+    for round, (cause, seconds) in enumerate([(Cause(Code.SILENT, peer_index=4), 1), (Cause(Code.SCHEDULED_ALONE), 4)]):
+        result = RoundResult(round=round, outcome="alone", causes=(cause,))
+        training.tracker.record_round(result, local_step=training.local_step, interval_steps=1)
+        assert training.train(10) == seconds
     training.tracker.record_members(view_of("ABC"))
     assert training.train(10) == 3
     training.tracker.record_members(view_of("ABC"), is_sitting_out=True)
@@ -147,10 +149,12 @@ def test_time_counts_once_for_each_member_that_is_reached():
 
 def test_sleep_does_not_count_but_the_usual_wait_for_a_link_does():
     training = Training("A")
-    assert training.train(1, step_s=100) == 0.2
+    assert training.train(1, step_s=100) == 0  # it knows no usual step yet
+    training.train(4)
+    assert training.train(1, step_s=100) == 0.1
     training.train(8, step_s=1)
     assert training.train(10, step_s=1) == 10
-    assert training.train(1, step_s=100) == 2
+    assert training.train(1, step_s=100) == 1
 
 
 def test_outdated_peer_reports_its_training_since_it_lost_the_others():
