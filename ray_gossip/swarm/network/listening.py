@@ -29,6 +29,7 @@ from ray_gossip.swarm.protocol.rounds import Round
 # its interval, plus these seconds.
 _PATIENCE, _PATIENCE_S = 0.3, 0.005
 _CORE_WAIT_FACTOR = 2.0  # peers that share cores finish their steps at uneven times, and use each other's waits
+_TURNS_UNTIL_PATIENT, _TURNS_UNTIL_AWAITED = 2, 6  # missed on an axis, until its group waits longer, or a whole step
 _ALONE = -2  # in place of a reference id: this peer has no groupmate on that axis. No plan of another peer fits it
 
 
@@ -147,10 +148,12 @@ class Listener:
         is_slow = trainer.running_step_s > interval_s + patience_s
         # A slow peer could always be ready for the same axis, so that its training never reaches the faster peers.
         axis, num_axes = self._axis(self._next_round), len(self._reference_ids)
-        must_send = self._num_own_rounds - self._sent_at[axis] >= 2 * num_axes and axis not in self._lone_axes
+        num_turns_missed = (self._num_own_rounds - self._sent_at[axis]) / num_axes * (axis not in self._lone_axes)
+        if num_turns_missed >= _TURNS_UNTIL_PATIENT:
+            patience_s += (num_axes - 1) * interval_s
 
         left_s = trainer.usual_step_s - trainer.pause_s
-        if is_slow and left_s > patience_s and not must_send:
+        if is_slow and left_s > patience_s and num_turns_missed < _TURNS_UNTIL_AWAITED:
             return patience_s if trainer.is_between_steps else 0.0
         return left_s + patience_s + _CORE_WAIT_FACTOR * (trainer.usual_step_s - trainer.running_step_s)
 

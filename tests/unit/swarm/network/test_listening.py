@@ -63,11 +63,11 @@ def test_peer_that_only_waits_for_a_core_is_not_slow_and_gets_more_time():
 def test_axis_that_a_slow_peer_keeps_missing_waits_for_its_step_and_the_fastest_caller_sets_the_time():
     listener, waits_s = Listener(GossipConfig(), LAYOUT, 10**6), []
     listener.record_own_round((1, 2), averaged(99))
-    for round in range(100, 108, 2):
+    for round in range(100, 124, 2):
         listener.record_own_round((1, 2), averaged(round))
         calls = [Proposal(Stage(round + 1), plan=plan) for plan in (PLAN._replace(interval_s=9.0), PLAN)]
         waits_s.append(listener.choose_round(calls, TrainerTimes(1.0, 9.0, 9.0, True)))
-    assert waits_s == pytest.approx([0.3, 0.3, 0.3, 8.3], abs=0.01)
+    assert waits_s == pytest.approx([0.3] * 3 + [1.3] * 8 + [9.3], abs=0.01)
     assert choose(PAUSED).wait_s == 64
 
 
