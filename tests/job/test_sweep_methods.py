@@ -55,14 +55,14 @@ def test_moved_sweep_takes_another_condition_and_all_outputs_agree(ray: str, tmp
     table = pd.read_csv(folder / "results.csv", index_col="trial")
     *_, rows = hparams_table(tmp_path)
     results = {Path(each.path).name: each.metrics for each in ResultGrid(ExperimentAnalysis(str(folder)))}
-    assert [*table.variant] == ["rare", "ddp"] * 2
+    assert [*table.variant] == ["rare", "ddp", "ddp", "rare"]  # DDP wins on the fast link
     for trial in report["ranking"]:
         name = trial["trial"]
         for metric in ("seconds_to_target", "train_s", "bytes_sent", "merged_loss"):
             others = [table.loc[name, metric], rows[f"moved/{name}/hparams"][f"trial/{metric}"], results[name][metric]]
             assert others == pytest.approx([trial["metrics"][metric]] * 3)
 
-    slow, slow_ddp, fast, _ = table.itertuples()
+    slow, slow_ddp, _, fast = table.itertuples()
     assert (slow.steps_to_target, slow.merged_loss) == (fast.steps_to_target, fast.merged_loss)
     assert slow_ddp.compute_s == slow.compute_s
     assert slow_ddp.seconds_to_target == pytest.approx(slow_ddp.steps_to_target * slow_ddp.ddp_step_s)
