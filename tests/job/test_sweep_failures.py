@@ -60,8 +60,10 @@ def test_sweep_says_what_it_waits_for_and_ends_after_queue_s(ray, tmp_path):
 
 def test_next_trial_runs_if_the_idle_process_of_a_finished_one_dies(ray, tmp_path):
     with Run(tmp_path / "sweep", *SHORT, RATES, "tune.max_failures=0", command="tune", address=ray) as run:
+        deadline = time.monotonic() + 200
         while not (run.run_dir / "trial-001" / "summary.json").exists():  # no pause, because the moment is short
             assert run.running, run
+            assert time.monotonic() < deadline, run
         os.kill(run.pid, signal.SIGSTOP)
         try:
             time.sleep(3)  # for the trial to return its last result

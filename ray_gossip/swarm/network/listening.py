@@ -148,7 +148,7 @@ class Listener:
         is_slow = trainer.running_step_s > interval_s + patience_s
         # A slow peer could always be ready for the same axis, so that its training never reaches the faster peers.
         axis, num_axes = self._axis(self._next_round), len(self._reference_ids)
-        num_turns_missed = (self._num_own_rounds - self._sent_at[axis]) / num_axes * (axis not in self._lone_axes)
+        num_turns_missed = 0.0 if axis in self._lone_axes else (self._num_own_rounds - self._sent_at[axis]) / num_axes
         if num_turns_missed >= _TURNS_UNTIL_PATIENT:
             patience_s += (num_axes - 1) * interval_s
 

@@ -191,8 +191,11 @@ class LagTracker:
         self.record_missed_round(result)
         lost = peer_indices_in_causes(cause for cause in result.causes if cause.code in _OUT_OF_REACH)
         self.time.record_loss(lost)
-        has_had_turn = result.outcome == "averaged" or Code.SCHEDULED_ALONE in cause_codes(result.causes)
-        self._max_trainers = len(result.group) if result.num_axes == 1 else None if has_had_turn else 1
+        has_failed = result.outcome != "averaged" and Code.SCHEDULED_ALONE not in cause_codes(result.causes)
+        if result.num_axes == 1:  # all peers are one group
+            self._max_trainers = len(result.group)
+        else:
+            self._max_trainers = 1 if has_failed else None
         if result.outcome == "averaged":
             self._record_interval(result, local_step, interval_steps)
             self._take_worth_of_mean(result, local_step + waiting_steps)
